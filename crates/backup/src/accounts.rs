@@ -138,7 +138,7 @@ fn read_permission(row: &[u8]) -> Result<Option<Permission>, DecodeError> {
         (3, Field::Bytes(bytes)) => range_end = Bytes::copy_from_slice(bytes),
         _ => {}
     })?;
-    let known = i32::try_from(kind).ok().and_then(PermissionKind::of_number);
+    let known = i32::try_from(kind).ok().and_then(PermissionKind::from_number);
     Ok(known.map(|kind| Permission { kind, key, range_end }))
 }
 

@@ -18,7 +18,7 @@ use kvraft_base::{
 };
 use kvraft_bolt::Bolt;
 use kvraft_kv::{
-    Accounts, LEASE_TTL_S_MAX, LeaseTime, Metadata, Record, Values, Versions, lease_row,
+    Accounts, LEASE_TTL_S_MAX, LeaseTime, Metadata, Record, Revisions, Versions, lease_row,
 };
 use kvraft_store::{Identity, RestoreWriter};
 
@@ -258,7 +258,7 @@ pub fn restore(
     let revision = Revision(bumped.ok_or(BackupError::NoRoom { revision, by })?);
     let begins_anew = options.mark_compacted || by > 0;
     let compacted = if begins_anew { revision } else { file.compacted };
-    let values = Values { applied: POSITION, revision, compacted };
+    let values = Revisions { applied: POSITION, revision, compacted };
     let (user_count, role_count) = (accounts.users.len(), accounts.roles.len());
     let accounts_sum = copy.accounts(&accounts)?;
     let cluster = cluster_id(new, values, [copy.sum, accounts_sum, copy.lease_sum]);
@@ -284,7 +284,7 @@ pub fn restore(
 
 /// Derives the cluster id from the data, members and options. It is below 2^63, like the ids in
 /// settings.
-fn cluster_id(new: &NewCluster, values: Values, sums: [u32; 3]) -> ClusterId {
+fn cluster_id(new: &NewCluster, values: Revisions, sums: [u32; 3]) -> ClusterId {
     let mut writer = Writer::new();
     writer.bytes(new.token.as_bytes()).i64(values.revision.0).i64(values.compacted.0);
     for sum in sums {

@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use kvraft_base::{Damage, DiskError, DiskFile, META_MEMBERS, MemberId, Members, Records, TableId};
 use kvraft_bolt::BoltWriter;
-use kvraft_kv::{LeaseTime, Values, read_lease_row};
+use kvraft_kv::{LeaseTime, Revisions, read_lease_row};
 use serde::Serialize;
 
 use super::{
@@ -34,7 +34,7 @@ pub fn write_backup(
     file: &dyn DiskFile,
     progress: &mut Progress<'_>,
 ) -> Result<u64, BackupError> {
-    let values = Values::read(records)?;
+    let values = Revisions::read(records)?;
     let effective = match records.read(TableId::Meta, META_MEMBERS)? {
         Some(row) => Members::decode(row).map_err(row_error(META, b"members"))?,
         None => members.members.clone(),
@@ -150,7 +150,7 @@ struct Configuration {
 
 fn write_meta(
     writer: &mut BoltWriter<'_>,
-    values: Values,
+    values: Revisions,
     effective: &Members,
 ) -> Result<(), DiskError> {
     let ids = |ids: &mut dyn Iterator<Item = MemberId>| ids.map(|id| id.0).collect();

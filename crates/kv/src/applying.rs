@@ -17,7 +17,7 @@ use crate::{
     command::{Command, Header, Origin, SessionOp},
     damage::undecodable,
     kv::{Applied, Kv, Summary},
-    removed::Removed,
+    removed::CompactedRecords,
     request::{CompactRequest, Request, RequestOp},
     request_error::RequestError,
     response::{CompactResponse, Response, ResponseOp},
@@ -346,7 +346,12 @@ impl Compaction {
         }
         if !self.removed.is_empty() {
             let records = std::mem::take(&mut self.removed);
-            kv.removed.push(Removed { loaded: kv.loaded, at, records, pins: kv.pins.rotate() });
+            kv.removed.push(CompactedRecords {
+                loaded: kv.loaded,
+                at,
+                records,
+                pins: kv.pins.rotate(),
+            });
         }
         kv.meta.compacted = self.revision;
         Some(Response::Compact(CompactResponse { revision: kv.revision() }))

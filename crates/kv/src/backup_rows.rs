@@ -16,7 +16,7 @@ use crate::{
 
 /// The state's scalar values that backup and restore need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Values {
+pub struct Revisions {
     /// The last entry applied.
     pub applied: Position,
     /// The store's revision.
@@ -25,7 +25,7 @@ pub struct Values {
     pub compacted: Revision,
 }
 
-impl Values {
+impl Revisions {
     /// Reads the values from a table. An empty table yields those of an empty store.
     ///
     /// # Errors

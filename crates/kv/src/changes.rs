@@ -47,7 +47,7 @@ pub enum Feed {
 
 /// A request for the changes starting at a position.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ChangesWanted {
+pub struct ChangesRequest {
     /// The requesting feed.
     pub feed: Feed,
     /// The position of the first change.
@@ -72,11 +72,11 @@ pub struct KeyChange {
     pub prev_kv: Option<Bytes>,
 }
 
-/// The response to a [`ChangesWanted`].
+/// The response to a [`ChangesRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ChangesFound {
+pub struct ChangesResponse {
     /// The request.
-    pub wanted: ChangesWanted,
+    pub wanted: ChangesRequest,
     /// The changes, or the compaction revision if the requested position is before it.
     pub found: Result<ChangePage, Revision>,
 }
@@ -98,9 +98,9 @@ impl Kv {
     pub fn changes(
         &self,
         records: &dyn Records,
-        wanted: &ChangesWanted,
+        wanted: &ChangesRequest,
         budget: &mut WorkBudget,
-    ) -> Result<Option<ChangesFound>, Damage> {
+    ) -> Result<Option<ChangesResponse>, Damage> {
         let from = wanted.from;
         let revision = self.summary.meta.revision;
         if revision < from.revision {
@@ -110,7 +110,7 @@ impl Kv {
         if from.revision < self.meta.compacted && (queued.is_none() || wanted.feed == Feed::CatchUp)
         {
             let found = Err(Revision(self.meta.compacted));
-            return Ok(Some(ChangesFound { wanted: wanted.clone(), found }));
+            return Ok(Some(ChangesResponse { wanted: wanted.clone(), found }));
         }
         let mut changes = Vec::new();
         let mut next = Cursor::at(revision + 1);
@@ -137,7 +137,10 @@ impl Kv {
             }
             None => self.scan_from(records, from, &mut add)?,
         }
-        Ok(Some(ChangesFound { wanted: wanted.clone(), found: Ok(ChangePage { changes, next }) }))
+        Ok(Some(ChangesResponse {
+            wanted: wanted.clone(),
+            found: Ok(ChangePage { changes, next }),
+        }))
     }
 
     fn scan_from(

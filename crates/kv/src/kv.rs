@@ -15,7 +15,7 @@ use crate::{
     metadata::MetadataLog,
     overlay::Overlay,
     pending_checkpoint::PendingCheckpoint,
-    removed::{PinSource, Removed},
+    removed::{CompactedRecords, PinSource},
     request_error::RequestError,
     response::Response,
     sessions::{self, Sessions},
@@ -50,7 +50,7 @@ pub struct Kv {
     pub(crate) loaded: Position,
     /// Compacted records that have not been passed to the table lane yet.
     #[serde(skip)]
-    pub(crate) removed: Vec<Removed>,
+    pub(crate) removed: Vec<CompactedRecords>,
     #[serde(skip)]
     pub(crate) pins: PinSource,
     #[serde(skip)]
@@ -123,12 +123,12 @@ impl Kv {
     /// An empty store at revision 1, of the first cluster version.
     #[must_use]
     pub fn new() -> Self {
-        Self::of_versions(Versions::OF_BUILD)
+        Self::with_versions(Versions::OF_BUILD)
     }
 
     /// An empty store for a server that supports these cluster versions.
     #[must_use]
-    pub fn of_versions(versions: Versions) -> Self {
+    pub fn with_versions(versions: Versions) -> Self {
         let (index, sessions, leases) = Default::default();
         Self {
             versions,
@@ -245,7 +245,7 @@ impl Kv {
 
     /// Takes the compacted records. The table must remove them once it contains their compactions.
     #[must_use]
-    pub fn take_removed(&mut self) -> Vec<Removed> {
+    pub fn take_removed(&mut self) -> Vec<CompactedRecords> {
         std::mem::take(&mut self.removed)
     }
 

@@ -74,8 +74,8 @@ pub use auth::{
     AUTH_SIZE_BYTES_MAX, Accounts, Action, AuthAnswer, AuthQuery, AuthRequest, AuthStatus, Login,
     Password, Permission, PermissionKind, Requester,
 };
-pub use backup_rows::{Record, Values, lease_row, read_lease_row, record_key};
-pub use changes::{ChangePage, ChangesFound, ChangesWanted, Cursor, Feed, KeyChange};
+pub use backup_rows::{Record, Revisions, lease_row, read_lease_row, record_key};
+pub use changes::{ChangePage, ChangesRequest, ChangesResponse, Cursor, Feed, KeyChange};
 pub use command::{Command, Origin, SessionOp, set_time};
 pub use deferred::{DeferredPairs, DeferredSizes, INLINE_SIZE_BYTES_MAX, PairBatch};
 pub use describe::describe;
@@ -88,9 +88,9 @@ pub use meta::META_STATE;
 pub use metadata::{Metadata, MetadataChange, MetadataContent, MetadataEdit, MetadataUpdate};
 pub use pending_checkpoint::PendingCheckpoint;
 pub use range_cursor::PART_SIZE_BYTES;
-pub use read_cursor::{ANSWER_SIZE_BYTES_MAX, Reading};
+pub use read_cursor::{ANSWER_SIZE_BYTES_MAX, ReadCursor};
 pub use redact::Redaction;
-pub use removed::{Removed, Removing};
+pub use removed::{CompactedRecords, RemovalQueue};
 pub use request::{
     CompactRequest, Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest, Query,
     RangeRequest, Request, RequestOp, SortOrder, SortTarget, TxnRequest,

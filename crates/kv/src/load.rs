@@ -24,7 +24,7 @@ use crate::{
     leases::Leases,
     limits::RequestLimits,
     meta::Meta,
-    removed::Removed,
+    removed::CompactedRecords,
     rev_key::RevKey,
     sessions::Sessions,
     version::{StateError, VERSION_FIRST, Versions},
@@ -40,7 +40,7 @@ impl Kv {
         let Some(meta) = Meta::load(records, versions)? else {
             check_empty(records)?;
             versions.check(VERSION_FIRST)?;
-            return Ok(Self::of_versions(versions));
+            return Ok(Self::with_versions(versions));
         };
         let members = match records.read(TableId::Meta, META_MEMBERS)? {
             Some(row) => {
@@ -84,7 +84,7 @@ impl Kv {
             summary,
             loaded,
             removed,
-            ..Self::of_versions(versions)
+            ..Self::with_versions(versions)
         })
     }
 }
@@ -130,10 +130,10 @@ impl IndexBuffer {
         }
     }
 
-    fn finish(mut self, index: &mut Index, loaded: Position) -> Option<Removed> {
+    fn finish(mut self, index: &mut Index, loaded: Position) -> Option<CompactedRecords> {
         self.flush(index);
         let records = vec![self.removed];
-        (!records[0].is_empty()).then_some(Removed {
+        (!records[0].is_empty()).then_some(CompactedRecords {
             loaded,
             at: loaded.index,
             records,

@@ -34,7 +34,7 @@ pub const ANSWER_SIZE_BYTES_MAX: usize = 256 << 20;
 
 /// A query and its progress.
 #[derive(Clone, Debug)]
-pub struct Reading {
+pub struct ReadCursor {
     /// The requester.
     by: Requester,
     query: Box<Query>,
@@ -70,7 +70,7 @@ enum Current {
     Nothing,
 }
 
-impl Reading {
+impl ReadCursor {
     /// Creates an unstarted query.
     #[must_use]
     pub fn new(query: impl Into<Box<Query>>) -> Self {
@@ -90,7 +90,7 @@ impl Reading {
     }
 
     /// Discards partial results after the state was replaced.
-    pub fn begin_again(&mut self) {
+    pub fn restart(&mut self) {
         self.progress = None;
     }
 
@@ -180,7 +180,7 @@ impl Kv {
         records: &dyn Records,
         query: &Query,
     ) -> Result<Result<Answer, RequestError>, Damage> {
-        let mut reading = Reading::new(query.clone());
+        let mut reading = ReadCursor::new(query.clone());
         let answer = self.read_within(records, &mut reading, &mut WorkBudget::UNLIMITED.clone())?;
         Ok(answer.expect("an unlimited budget is never exhausted"))
     }
@@ -188,7 +188,7 @@ impl Kv {
     /// Whether a query can proceed now. While a compaction is being applied, only ranges that it
     /// does not affect can proceed. Other queries wait for it to finish.
     #[must_use]
-    pub fn can_read(&self, reading: &Reading) -> bool {
+    pub fn can_read(&self, reading: &ReadCursor) -> bool {
         match *reading.query {
             // The partially applied entry may be revoking leases.
             Query::Lease { .. } | Query::Leases | Query::Metadata { .. } => {
@@ -214,7 +214,7 @@ impl Kv {
     pub fn read_within(
         &self,
         records: &dyn Records,
-        reading: &mut Reading,
+        reading: &mut ReadCursor,
         budget: &mut WorkBudget,
     ) -> Result<Option<Result<Answer, RequestError>>, Damage> {
         let answer = ReadError::split(self.advance(records, reading, budget))?;
@@ -226,7 +226,7 @@ impl Kv {
     /// prefetching, so neither permissions nor the revision are checked.
     pub fn upcoming_records(
         &self,
-        reading: &Reading,
+        reading: &ReadCursor,
         budget: &mut WorkBudget,
         keys: &mut Vec<Bytes>,
     ) {
@@ -252,7 +252,7 @@ impl Kv {
     fn advance(
         &self,
         records: &dyn Records,
-        reading: &mut Reading,
+        reading: &mut ReadCursor,
         budget: &mut WorkBudget,
     ) -> Result<Option<Answer>, ReadError> {
         let progress = reading.progress.take();

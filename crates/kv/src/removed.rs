@@ -58,7 +58,7 @@ impl Clone for PinSource {
 
 /// The records that one compaction dropped, unordered.
 #[derive(Clone, Debug)]
-pub struct Removed {
+pub struct CompactedRecords {
     /// The applied position of the table that the state was loaded from.
     pub(crate) loaded: Position,
     /// The index of the entry that the table must contain to include the compaction.
@@ -81,7 +81,7 @@ struct Compaction {
 
 /// The queue of records that a table still has to remove.
 #[derive(Clone, Debug, Default)]
-pub struct Removing {
+pub struct RemovalQueue {
     loaded: Position,
     /// In log order.
     compactions: VecDeque<Compaction>,
@@ -89,7 +89,7 @@ pub struct Removing {
     is_behind: bool,
 }
 
-impl Removed {
+impl CompactedRecords {
     /// Returns the index of the compaction's entry.
     #[must_use]
     pub fn index(&self) -> Index {
@@ -103,7 +103,7 @@ impl Removed {
     }
 }
 
-impl Removing {
+impl RemovalQueue {
     /// Creates an empty queue for a table that was opened at `applied`.
     #[must_use]
     pub fn from_table(applied: Position) -> Self {
@@ -111,14 +111,14 @@ impl Removing {
     }
 
     /// Queues a compaction's records, unless they belong to a replaced table.
-    pub fn add(&mut self, now: Instant, removed: Removed) {
+    pub fn add(&mut self, now: Instant, removed: CompactedRecords) {
         if removed.loaded != self.loaded {
             return;
         }
         let mut records = Vec::with_capacity(removed.record_count());
         records.extend(removed.records.into_iter().flatten().map(Reverse));
         self.is_behind = !self.is_empty();
-        let Removed { at, pins, .. } = removed;
+        let CompactedRecords { at, pins, .. } = removed;
         let (records, pins_expire) = (records.into(), now + PIN_TIME_MAX);
         self.compactions.push_back(Compaction { at, records, pins, pins_expire });
     }
@@ -141,7 +141,7 @@ impl Removing {
         self.compactions.front().is_some_and(|first| first.at <= upto)
     }
 
-    /// Whether [`Removing::next_key`] would return a key.
+    /// Whether [`RemovalQueue::next_key`] would return a key.
     #[must_use]
     pub fn is_due(&self, now: Instant, checkpointed: Index) -> bool {
         self.compactions.front().is_some_and(|first| {

@@ -41,7 +41,7 @@ impl WorkBudget {
     }
 
     /// Returns the unused rest of a share to this budget.
-    pub fn give_back(&mut self, part: Self) {
+    pub fn refund(&mut self, part: Self) {
         self.left += part.left;
     }
 

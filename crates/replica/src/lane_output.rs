@@ -5,8 +5,8 @@ use kvraft_base::{
     Entry, Index, Instant, MemberId, Members, Position, Term, Ticket, Write, WriteId,
 };
 use kvraft_kv::{
-    Answer, ChangesFound, ChangesWanted, Kv, LeaseTime, PendingCheckpoint, Query, Removed,
-    RequestError, RequestLimits, Response, WatchOut, WatchResponse,
+    Answer, ChangesRequest, ChangesResponse, CompactedRecords, Kv, LeaseTime, PendingCheckpoint,
+    Query, RequestError, RequestLimits, Response, WatchOut, WatchResponse,
 };
 use kvraft_raft::{Change, Fetch, Membership, Refusal};
 use kvraft_store::{Directories, RetentionBounds, TableReader};
@@ -82,7 +82,7 @@ pub enum LaneOutput {
     /// To a waiting client.
     Reply(Reply),
     /// To the watch lane.
-    Watch(ChangesFound),
+    Watch(ChangesResponse),
     /// To a client's watch stream.
     WatchResponse {
         /// The stream.
@@ -105,8 +105,8 @@ pub enum LaneOutput {
 impl From<WatchOut> for LaneOutput {
     fn from(output: WatchOut) -> Self {
         match output {
-            WatchOut::Ask(wanted) => Self::Machine(MachineIn::Changes(wanted)),
-            WatchOut::Tell { stream, response } => Self::WatchResponse { stream, response },
+            WatchOut::ReadChanges(wanted) => Self::Machine(MachineIn::Changes(wanted)),
+            WatchOut::Respond { stream, response } => Self::WatchResponse { stream, response },
             WatchOut::Evict(stream) => Self::WatchEvicted(stream),
         }
     }
@@ -337,7 +337,7 @@ pub enum MachineIn {
     Cancel(Ticket),
     /// Requests changes for watchers, to be sent as soon as there are any. Replaces the previous
     /// request for the same feed.
-    Changes(ChangesWanted),
+    Changes(ChangesRequest),
     /// A checkpoint is durable. Sent again if the table has removed records since.
     Checkpointed(Position),
     /// Starts the next checkpoint as soon as possible, because a caller is waiting for it.
@@ -359,7 +359,7 @@ pub enum TableIn {
     /// Writes a checkpoint durably and acknowledges it.
     Commit(PendingCheckpoint),
     /// Removes these records once the compaction that dropped them is in the table.
-    Remove(Removed),
+    Remove(CompactedRecords),
     /// Open a view and stream it to a follower.
     Export {
         /// The follower.

@@ -7,7 +7,7 @@ use std::{
 
 use kvraft_base::{Damage, Entry, Index, Instant, MemberId, Position, Ticket};
 use kvraft_kv::{
-    Applied, ChangesWanted, Kv, Progress, Query, Reading, Response, StateError, Versions,
+    Applied, ChangesRequest, Kv, Progress, Query, ReadCursor, Response, StateError, Versions,
     WorkBudget,
 };
 use kvraft_store::TableReader;
@@ -87,14 +87,14 @@ pub struct MachineLane {
     /// Queries waiting for their read index.
     queries: BTreeMap<(Index, Ticket), Box<Query>>,
     /// Queries in progress, served round-robin one slice at a time.
-    readings: VecDeque<(Ticket, Reading)>,
+    readings: VecDeque<(Ticket, ReadCursor)>,
     /// The per-turn read budget, in bytes. It shrinks while a slow disk makes turns long, because
     /// heartbeats wait for them.
     reading_size_bytes: usize,
     /// The start of the last turn, if it left reads unfinished.
     reading_since: Option<Instant>,
     /// Pending requests for changes, one per watch feed.
-    wanted: Vec<ChangesWanted>,
+    wanted: Vec<ChangesRequest>,
     /// The checkpoint that the table is writing.
     checkpoint_under_way: Option<Position>,
     /// The bytes by which that checkpoint exceeds the size limit because of a single large entry.
@@ -289,7 +289,7 @@ impl MachineLane {
         // Partial query results are from the old state, so the queries restart with their next
         // slice.
         for (_, reading) in &mut self.readings {
-            reading.begin_again();
+            reading.restart();
         }
         let members = self.kv.members().cloned();
         out.push(self.version_news());
@@ -379,7 +379,7 @@ impl MachineLane {
             if applied < at {
                 break;
             }
-            self.readings.push_back((ticket, Reading::new(first.remove())));
+            self.readings.push_back((ticket, ReadCursor::new(first.remove())));
         }
     }
 
@@ -407,7 +407,7 @@ impl MachineLane {
             };
             let mut part = budget.take_part();
             let answer = self.kv.read_within(&self.table, &mut reading, &mut part)?;
-            budget.give_back(part);
+            budget.refund(part);
             if let Some(answer) = answer {
                 if let Ok(answer) = &answer {
                     self.operation_counts.add_answer(answer);
@@ -437,7 +437,7 @@ impl MachineLane {
     }
 
     /// Removes the first query that can proceed. Others may be waiting for a compaction.
-    fn next_reading(&mut self, is_turn_of_small: bool) -> Option<(Ticket, Reading)> {
+    fn next_reading(&mut self, is_turn_of_small: bool) -> Option<(Ticket, ReadCursor)> {
         let mut ready =
             self.readings.iter().enumerate().filter(|(_, (_, reading))| self.kv.can_read(reading));
         // Search only when necessary, because there may be thousands of large queries.

@@ -7,7 +7,7 @@ mod upkeep;
 use std::collections::BTreeMap;
 
 use kvraft_base::{Damage, Disk, DiskError, DiskFile, Index, Instant, MemberId, Position, Term};
-use kvraft_kv::{Kv, PendingCheckpoint, Removing, StateError, Versions};
+use kvraft_kv::{Kv, PendingCheckpoint, RemovalQueue, StateError, Versions};
 use kvraft_store::{Import, ImportError, Options, ReservedDisk, Space, Table, TableView};
 
 use self::{
@@ -51,7 +51,7 @@ pub struct TableLane {
     lacks_room: Option<Lack>,
     /// The defect of the last rejected snapshot, until the owner takes it for the log.
     rejection: Option<Damage>,
-    removing: Removing,
+    removing: RemovalQueue,
     rewriting: Rewriting,
     /// Whether the lane has sent itself a `GoOn` that it has not yet received.
     will_go_on: bool,
@@ -99,7 +99,7 @@ impl TableLane {
         Self {
             told_over_quota: is_over_quota(&options, &table),
             told_room: has_room(&options, &table),
-            removing: Removing::from_table(table.applied()),
+            removing: RemovalQueue::from_table(table.applied()),
             disk,
             options,
             chunk_size_bytes,
@@ -407,7 +407,7 @@ impl TableLane {
         }
         self.table.set_replaced();
         self.table = Table::open(&ReservedDisk::new(&*self.disk), &self.options)?;
-        self.removing = Removing::from_table(position);
+        self.removing = RemovalQueue::from_table(position);
         self.rewriting.on_installed();
         self.tell_space(out);
         assert_eq!(self.table.applied(), position, "the installed table is the announced one");

@@ -40,7 +40,7 @@ impl PermissionKind {
 
     /// Converts from etcd's number.
     #[must_use]
-    pub fn of_number(number: i32) -> Option<Self> {
+    pub fn from_number(number: i32) -> Option<Self> {
         usize::try_from(number).ok().and_then(|number| Self::ALL.get(number)).copied()
     }
 
@@ -83,7 +83,7 @@ impl Permission {
 
     pub(super) fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         let kind = reader.u8("permission kind")?;
-        let kind = PermissionKind::of_number(kind.into())
+        let kind = PermissionKind::from_number(kind.into())
             .ok_or_else(|| unknown("permission kind", kind))?;
         let key = reader.bytes("permission key")?;
         Ok(Self { kind, key, range_end: reader.bytes("permission range_end")? })

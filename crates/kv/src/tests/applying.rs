@@ -5,7 +5,7 @@ use kvraft_base::{Entry, EntryKind, Index, Revision, Term};
 
 use super::harness::{Machine, compact, delete_all, put, range_all};
 use crate::{
-    Action, Applied, Command, Kv, Origin, Progress, Query, RangeRequest, Reading, Request,
+    Action, Applied, Command, Kv, Origin, Progress, Query, RangeRequest, ReadCursor, Request,
     RequestOp, Response, ResponseOp, TxnRequest, Versions, WorkBudget,
 };
 
@@ -46,7 +46,7 @@ fn large_delete_is_sliced_and_atomic() {
     let before = queries.clone().map(|query| machine.query(&query));
     let queued = machine.checkpoint(usize::MAX);
     let entry = next(&machine, Request::DeleteRange(delete_all(false)));
-    let keep_alive = Reading::new(Query::CheckAccess(Action::KeepAlive { lease: 7 }));
+    let keep_alive = ReadCursor::new(Query::CheckAccess(Action::KeepAlive { lease: 7 }));
     let (applied, count) = machine.apply_in_slices(&entry, 16 << 10, |machine| {
         assert!(machine.kv.can_read(&keep_alive));
         assert_eq!(queries.clone().map(|query| machine.query(&query)), before);
@@ -96,17 +96,17 @@ fn only_old_revisions_wait_for_a_compaction() {
     machine.request(Request::DeleteRange(delete_all(false)));
     let revision = machine.kv.revision();
     let old = Query::Range(RangeRequest { revision: Revision(revision.0 - 1), ..range_all() });
-    let mut begun = Reading::new(old.clone());
+    let mut begun = ReadCursor::new(old.clone());
     let mut budget = WorkBudget::of_bytes(1);
     assert_eq!(machine.kv.read_within(&machine.memory, &mut begun, &mut budget).unwrap(), None);
     let entry = next(&machine, compact(revision));
     let (_, count) = machine.apply_in_slices(&entry, 4 << 10, |machine| {
-        assert!(machine.kv.can_read(&Reading::new(Query::Range(range_all()))));
+        assert!(machine.kv.can_read(&ReadCursor::new(Query::Range(range_all()))));
         let range = machine.range(range_all());
         assert_eq!((range.revision, range.count), (revision, 0));
         assert!(!machine.kv.can_read(&begun));
         for query in [old.clone(), Query::Hash, Query::HashKv { revision: Revision(0) }] {
-            assert!(!machine.kv.can_read(&Reading::new(query)));
+            assert!(!machine.kv.can_read(&ReadCursor::new(query)));
         }
     });
     assert!(5 < count, "{count} slices");

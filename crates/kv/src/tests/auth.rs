@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     Accounts, Action, Answer, AuthAnswer, AuthQuery, AuthRequest, AuthStatus, Command, Kv, Origin,
-    Password, Permission, PermissionKind, Query, RangeRequest, Reading, Redaction, Request,
+    Password, Permission, PermissionKind, Query, RangeRequest, ReadCursor, Redaction, Request,
     RequestError, Requester, TxnRequest, VERSION_AUTH, Versions, WorkBudget, describe,
 };
 
@@ -385,8 +385,8 @@ fn read_restarted_by_compaction_is_authorized_again() {
     };
     as_server(machine, put("a2", ""));
     as_server(machine, put("a3", ""));
-    let mut reading = Reading::new(on_behalf_of(identity(machine, "u"), parse_query("get a b")));
-    let read = |machine: &Machine, reading: &mut Reading| {
+    let mut reading = ReadCursor::new(on_behalf_of(identity(machine, "u"), parse_query("get a b")));
+    let read = |machine: &Machine, reading: &mut ReadCursor| {
         machine.kv.read_within(&machine.memory, reading, &mut WorkBudget::of_bytes(1)).unwrap()
     };
     assert_eq!(read(machine, &mut reading), None, "the read is unfinished");
@@ -447,7 +447,7 @@ proptest! {
         }
         let mut readable = Vec::new();
         for ((key, end), role, kind) in permissions {
-            let kind = PermissionKind::of_number(kind).unwrap();
+            let kind = PermissionKind::from_number(kind).unwrap();
             let role = role.to_string();
             if grant(machine, &role, permission(kind, &key, &end)).is_ok() {
                 readable.retain(|(_, known)| *known != (role.clone(), key.clone(), end.clone()));

@@ -11,7 +11,7 @@ use kvraft_base::{
 use super::script::parse_request;
 use crate::{
     Answer, Applied, Command, CompactRequest, DeleteRangeRequest, Kv, Origin, Progress, PutRequest,
-    Query, RangeRequest, RangeResponse, Removing, Request, RequestError, RequestOp, Requester,
+    Query, RangeRequest, RangeResponse, RemovalQueue, Request, RequestError, RequestOp, Requester,
     SessionOp, TxnRequest, Versions, WorkBudget,
 };
 
@@ -62,7 +62,7 @@ pub(super) struct Machine {
     pub(super) log: Vec<Entry>,
     pub(super) time_ms: u64,
     pub(super) term: Term,
-    pub(super) removing: Removing,
+    pub(super) removing: RemovalQueue,
 }
 
 impl Machine {
@@ -183,7 +183,7 @@ impl Machine {
         let before = (self.kv.state_hash(), self.kv.members().cloned());
         let stats = self.kv.stats();
         self.kv = Kv::load(&self.memory, Versions::OF_BUILD).unwrap();
-        self.removing = Removing::from_table(self.kv.applied());
+        self.removing = RemovalQueue::from_table(self.kv.applied());
         let checkpointed = usize::try_from(self.kv.applied().index.0).unwrap();
         for entry in &self.log[checkpointed..] {
             self.kv.apply(&self.memory, entry).unwrap();

@@ -10,7 +10,9 @@ use super::{
     harness::{Machine, Memory, compact, delete_all, put, range_all},
     script::{parse_query, parse_request},
 };
-use crate::{Answer, Query, RangeRequest, Reading, Request, RequestError, SortTarget, WorkBudget};
+use crate::{
+    Answer, Query, RangeRequest, ReadCursor, Request, RequestError, SortTarget, WorkBudget,
+};
 
 fn key(n: u64) -> Bytes {
     Bytes::from(format!("k{n:02}"))
@@ -64,7 +66,7 @@ fn read(
     query: &Query,
     mut meanwhile: impl FnMut(&mut Machine, usize),
 ) -> (Result<Answer, RequestError>, usize) {
-    let mut reading = Reading::new(query.clone());
+    let mut reading = ReadCursor::new(query.clone());
     for count in 1.. {
         let mut budget = WorkBudget::of_bytes(1);
         let answer = machine.kv.read_within(&machine.memory, &mut reading, &mut budget).unwrap();
@@ -228,7 +230,7 @@ fn upcoming_records_predict_the_next_slice() {
         if range.is_filtered() || range.sort_target == SortTarget::Value {
             continue;
         }
-        let (mut reading, mut is_done) = (Reading::new(query.clone()), false);
+        let (mut reading, mut is_done) = (ReadCursor::new(query.clone()), false);
         let mut is_forecast = range.is_natural();
         while !is_done {
             let mut upcoming = Vec::new();

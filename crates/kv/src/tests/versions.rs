@@ -108,7 +108,7 @@ fn raise(index: u64, version: u32) -> Entry {
 /// names both versions.
 #[test]
 fn raise_to_an_unknown_version_is_not_applied() {
-    let mut machine = Machine { kv: Kv::of_versions(OLD), ..Machine::default() };
+    let mut machine = Machine { kv: Kv::with_versions(OLD), ..Machine::default() };
     let before = machine.kv.state_hash();
     let error = machine.kv.apply(&machine.memory, &raise(1, 2)).unwrap_err();
     assert!(matches!(error, StateError::Unsupported(_)));

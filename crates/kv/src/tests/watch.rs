@@ -84,7 +84,7 @@ impl Run {
         if self.is_slow {
             client.unread += response.size_bytes();
         } else {
-            inbox.push(WatchIn::Taken { stream, size_bytes: response.size_bytes() });
+            inbox.push(WatchIn::Sent { stream, size_bytes: response.size_bytes() });
         }
         if response.compact_revision != 0 {
             client.compacted = Some(response.compact_revision);
@@ -110,7 +110,7 @@ impl Run {
 
     fn read_all(&mut self, slice_size_bytes: usize) {
         self.is_slow = false;
-        let taken = self.clients.iter_mut().enumerate().map(|(stream, client)| WatchIn::Taken {
+        let taken = self.clients.iter_mut().enumerate().map(|(stream, client)| WatchIn::Sent {
             stream: stream as u64,
             size_bytes: std::mem::take(&mut client.unread),
         });
@@ -194,7 +194,7 @@ fn run(steps: Vec<Step>, slice_size_bytes: usize) {
         large_size_bytes: 40,
         large_buffers_size_bytes_max: 100,
         stall_timeout: Duration::from_secs(1_000_000),
-        gathering_time: Duration::from_millis(3),
+        batch_delay: Duration::from_millis(3),
         ..WatchOptions::default()
     };
     let mut run = Run { fixture: Fixture::new(options), ..Run::default() };
@@ -340,7 +340,7 @@ impl Fixture {
     /// Reports that the clients have read these responses.
     fn acknowledge(&mut self, responses: &Responses) {
         for (stream, response) in responses {
-            self.step([WatchIn::Taken { stream: *stream, size_bytes: response.size_bytes() }]);
+            self.step([WatchIn::Sent { stream: *stream, size_bytes: response.size_bytes() }]);
         }
     }
 

@@ -30,7 +30,7 @@ impl WatchHub {
                 let Some(first) = events.first_from(from) else { continue };
                 let is_shared = !watcher.fragment && events.is_whole_from(from);
                 if let Some((_, place)) = shared.filter(|(last, _)| is_shared && *last == id)
-                    && let Some(WatchOut::Tell { response, .. }) = out.get_mut(place)
+                    && let Some(WatchOut::Respond { response, .. }) = out.get_mut(place)
                 {
                     watcher.is_idle = false;
                     response.also.push(watch_id);
@@ -66,7 +66,7 @@ impl WatchHub {
                         ..Default::default()
                     };
                     *waiting_size_bytes += stream.add(&response);
-                    out.push(WatchOut::Tell { stream: id, response });
+                    out.push(WatchOut::Respond { stream: id, response });
                 }
                 if let Some(buffer) = events.buffer.filter(|_| is_large) {
                     large.hold(now, id, stream.waiting_size_bytes, buffer);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kvraft_base::Revision;
 
-use crate::changes::{ChangesFound, ChangesWanted};
+use crate::changes::{ChangesRequest, ChangesResponse};
 
 /// The memory overhead of a response.
 const RESPONSE_OVERHEAD_BYTES: usize = 128;
@@ -62,7 +62,7 @@ pub enum WatchIn {
     },
     /// Responses of this total [`WatchResponse::size_bytes`] have left the stream's queue. A size
     /// of 0 reports progress within a large response.
-    Taken {
+    Sent {
         /// The stream.
         stream: u64,
         /// The bytes consumed, as counted by [`WatchResponse::size_bytes`].
@@ -71,21 +71,21 @@ pub enum WatchIn {
     /// A stream has ended.
     Close(u64),
     /// Changes from the state machine.
-    Changes(ChangesFound),
+    Changes(ChangesResponse),
 }
 
 /// An output of [`WatchHub`](super::WatchHub).
 #[derive(Clone, Debug)]
 pub enum WatchOut {
     /// A response to a client.
-    Tell {
+    Respond {
         /// The stream.
         stream: u64,
         /// The response.
         response: WatchResponse,
     },
     /// A request to the state machine. It replaces any earlier request for the same feed.
-    Ask(ChangesWanted),
+    ReadChanges(ChangesRequest),
     /// Ends a stalled stream and drops its queued responses, because other streams need the memory.
     /// Its inputs are ignored until [`WatchIn::Close`].
     Evict(u64),
@@ -153,7 +153,7 @@ pub struct WatchOptions {
     pub stall_timeout: Duration,
     /// The batching delay per response sent for the previous batch. Notifying many streams costs
     /// about the same for one change as for ten, and that work would delay writers.
-    pub gathering_time: Duration,
+    pub batch_delay: Duration,
 }
 
 /// Shorter batching delays save too little and are skipped.
@@ -169,9 +169,9 @@ impl WatchOptions {
     pub const LARGE_SIZE_BYTES: usize = 64 << 10;
 
     /// The batching delay after `response_count` responses with `change_count` changes each.
-    pub(super) fn gathering_time(&self, response_count: usize, change_count: usize) -> Duration {
+    pub(super) fn batch_delay(&self, response_count: usize, change_count: usize) -> Duration {
         let count = u32::try_from(response_count).unwrap_or(u32::MAX);
-        let time = self.gathering_time.saturating_mul(count);
+        let time = self.batch_delay.saturating_mul(count);
         let time_max = match change_count < BUSY_CHANGE_COUNT {
             true => BATCH_DELAY_MAX,
             false => BATCH_DELAY_MAX_BUSY,
@@ -190,7 +190,7 @@ impl Default for WatchOptions {
             large_size_bytes: Self::LARGE_SIZE_BYTES,
             large_buffers_size_bytes_max: 128 << 20,
             stall_timeout: Duration::from_secs(5),
-            gathering_time: Duration::from_micros(300),
+            batch_delay: Duration::from_micros(300),
         }
     }
 }

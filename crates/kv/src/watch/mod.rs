@@ -1,6 +1,6 @@
 //! The watch hub, which tracks all watchers of a server and delivers their events.
 //!
-//! The hub performs no IO. It requests changes from the state machine ([`ChangesWanted`]) and emits
+//! The hub performs no IO. It requests changes from the state machine ([`ChangesRequest`]) and emits
 //! responses for streams. Up-to-date watchers share one live feed. A watcher that starts at an old
 //! revision or reads slowly catches up from history, which is read only on demand.
 //!
@@ -40,7 +40,7 @@ use self::{
     source::Source,
     stream::{State, Stream, Watcher},
 };
-use crate::changes::{ChangesFound, ChangesWanted, Cursor, Feed};
+use crate::changes::{ChangesRequest, ChangesResponse, Cursor, Feed};
 
 /// The maximum number of watchers per server.
 pub const WATCHER_COUNT_MAX: usize = 1 << 20;
@@ -137,7 +137,7 @@ impl WatchHub {
                         self.progress_streams.insert(stream);
                     }
                 }
-                WatchIn::Taken { stream, size_bytes } => {
+                WatchIn::Sent { stream, size_bytes } => {
                     if let Some(found) = self.streams.get_mut(&stream) {
                         found.waiting_size_bytes -= size_bytes;
                         self.waiting_size_bytes -= size_bytes;
@@ -300,8 +300,8 @@ impl WatchHub {
         }
     }
 
-    fn on_changes(&mut self, now: Instant, changes: ChangesFound, out: &mut Vec<WatchOut>) {
-        let ChangesFound { wanted, found } = changes;
+    fn on_changes(&mut self, now: Instant, changes: ChangesResponse, out: &mut Vec<WatchOut>) {
+        let ChangesResponse { wanted, found } = changes;
         let source = self.source(wanted.feed);
         if source.requested != Some(wanted.from) {
             return; // The request was superseded.
@@ -334,7 +334,7 @@ impl WatchHub {
             Feed::Live if has_more => self.live_due = now,
             Feed::Live => {
                 let response_count = out.len() - queued_before;
-                self.live_due = now + self.options.gathering_time(response_count, whole.len());
+                self.live_due = now + self.options.batch_delay(response_count, whole.len());
             }
             Feed::CatchUp => {
                 self.behind.on_read(begin, end);
@@ -346,7 +346,7 @@ impl WatchHub {
     }
 
     /// Cancels the watchers of a feed whose next revision has been compacted.
-    fn on_compacted(&mut self, wanted: &ChangesWanted, compacted: i64, out: &mut Vec<WatchOut>) {
+    fn on_compacted(&mut self, wanted: &ChangesRequest, compacted: i64, out: &mut Vec<WatchOut>) {
         let from = wanted.from.revision;
         let mut compacted_watchers = BTreeSet::new();
         for (stream, found) in &self.streams {
@@ -402,12 +402,12 @@ impl WatchHub {
             return;
         }
         let with_prev = self.interests.with_prev();
-        let wanted = |feed, from| ChangesWanted { feed, from, with_prev: Arc::clone(&with_prev) };
+        let wanted = |feed, from| ChangesRequest { feed, from, with_prev: Arc::clone(&with_prev) };
         // A pending progress request needs the newest changes, so skip the batching delay.
         let is_due = self.live_due <= now || !self.progress_streams.is_empty();
         if is_due && self.live.requested != Some(self.live.next) {
             self.live.requested = Some(self.live.next);
-            out.push(WatchOut::Ask(wanted(Feed::Live, self.live.next)));
+            out.push(WatchOut::ReadChanges(wanted(Feed::Live, self.live.next)));
         }
         if self.catch_up.requested.is_some() {
             return;
@@ -428,7 +428,7 @@ impl WatchHub {
             self.catch_up = Source::at(next);
         }
         self.catch_up.requested = Some(self.catch_up.next);
-        out.push(WatchOut::Ask(wanted(Feed::CatchUp, self.catch_up.next)));
+        out.push(WatchOut::ReadChanges(wanted(Feed::CatchUp, self.catch_up.next)));
     }
 
     // Progress.
@@ -486,7 +486,7 @@ impl WatchHub {
     fn send(&mut self, stream: u64, response: WatchResponse, out: &mut Vec<WatchOut>) {
         let found = self.streams.get_mut(&stream).expect("the stream is open");
         self.waiting_size_bytes += found.add(&response);
-        out.push(WatchOut::Tell { stream, response });
+        out.push(WatchOut::Respond { stream, response });
     }
 }
 

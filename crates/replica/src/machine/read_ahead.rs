@@ -45,7 +45,7 @@ impl MachineLane {
             }
             let mut share = budget.take_share(self.readings.len() - place);
             self.kv.upcoming_records(reading, &mut share, &mut keys);
-            budget.give_back(share);
+            budget.refund(share);
         }
         read_ahead.fetch(table, keys)
     }

@@ -214,7 +214,7 @@ impl LargeEvents {
         if sending.is_empty() {
             *sending = Bytes::new();
         } else {
-            let progress = WatchIn::Taken { stream: self.stream, size_bytes: 0 };
+            let progress = WatchIn::Sent { stream: self.stream, size_bytes: 0 };
             drop(self.inbox.send(Message::In(progress)));
         }
         Ok(Some(Bytes::copy_from_slice(&chunk)))
@@ -278,7 +278,7 @@ impl WatchStream {
         let Self { id, inbox, queue, taken, is_large } = self;
         let report = |taken: &mut usize| {
             let size_bytes = std::mem::take(taken);
-            drop(inbox.send(Message::In(WatchIn::Taken { stream: *id, size_bytes })));
+            drop(inbox.send(Message::In(WatchIn::Sent { stream: *id, size_bytes })));
         };
         let mut queue = queue.lock();
         let queue = queue.as_mut().ok_or(StreamEnd::Evicted)?;

@@ -375,7 +375,7 @@ impl ClusterConfig {
                 large_buffers_size_bytes_max: 200,
                 stall_timeout: Duration::from_millis(300),
                 // One response is enough to trigger batching.
-                gathering_time: Duration::from_millis(5),
+                batch_delay: Duration::from_millis(5),
                 ..Default::default()
             },
             node: NodeOptions {

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kvraft_base::{Damage, Index, MemberId, Records, RowVisitor, TableId};
 use kvraft_kv::{
-    Answer, Applied, AuthAnswer, AuthQuery, ChangesWanted, Cursor, Event, Feed, KeyChange,
+    Answer, Applied, AuthAnswer, AuthQuery, ChangesRequest, Cursor, Event, Feed, KeyChange,
     KeyValue, Kv, LeaseTime, Query, Requester, Response, WorkBudget,
 };
 
@@ -115,7 +115,7 @@ impl States {
 
     fn note_events(&mut self, revision: i64) -> Result<(), String> {
         let from = Cursor::at(revision);
-        let wanted = ChangesWanted { feed: Feed::Live, from, with_prev: Arc::default() };
+        let wanted = ChangesRequest { feed: Feed::Live, from, with_prev: Arc::default() };
         let mut budget = WorkBudget::of_bytes(usize::MAX);
         let changes = self.replayed.changes(&NoTable, &wanted, &mut budget);
         let changes = changes.map_err(|damage| damage.to_string())?.expect("there is one");

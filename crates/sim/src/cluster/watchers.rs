@@ -264,7 +264,7 @@ impl World {
         let it = &mut self.watchers.all[watcher];
         let size_bytes = std::mem::take(&mut it.untaken);
         if let Some(Connection { stream, .. }) = it.connection {
-            self.say(watcher, WatchIn::Taken { stream, size_bytes });
+            self.say(watcher, WatchIn::Sent { stream, size_bytes });
         }
     }
 

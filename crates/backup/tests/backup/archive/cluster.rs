@@ -13,8 +13,8 @@ use kvraft_base::{
     RowVisitor, TableId, TableOp, Term,
 };
 use kvraft_kv::{
-    Answer, AuthAnswer, AuthQuery, AuthRequest, ChangesWanted, Command, Cursor, Feed, KeyValue, Kv,
-    MetadataUpdate, Origin, Password, PutRequest, Query, RangeRequest, Removing, Request,
+    Answer, AuthAnswer, AuthQuery, AuthRequest, ChangesRequest, Command, Cursor, Feed, KeyValue,
+    Kv, MetadataUpdate, Origin, Password, PutRequest, Query, RangeRequest, RemovalQueue, Request,
     Requester, Versions, WorkBudget,
 };
 use kvraft_simdisk::SimDisk;
@@ -95,7 +95,7 @@ impl Records for Table {
 pub(crate) struct Cluster {
     pub(crate) kv: Kv,
     table: Table,
-    removing: Removing,
+    removing: RemovalQueue,
     pub(crate) now_ms: u64,
     /// Each state, with the time at which it began.
     pub(crate) history: Vec<(u64, State)>,
@@ -127,7 +127,7 @@ impl Cluster {
     pub(crate) fn restart(&mut self) {
         self.checkpoint();
         self.kv = Kv::load(&self.table, Versions::OF_BUILD).expect("no damage");
-        self.removing = Removing::from_table(self.kv.applied());
+        self.removing = RemovalQueue::from_table(self.kv.applied());
     }
 
     fn checkpoint(&mut self) {
@@ -218,7 +218,7 @@ impl Backup {
     pub(crate) fn watch(&mut self, cluster: &Cluster, count: i64) -> bool {
         let first = self.sequencer.received().0 + 1;
         let (from, with_prev) = (Cursor::at(first), Default::default());
-        let wanted = ChangesWanted { feed: Feed::CatchUp, from, with_prev };
+        let wanted = ChangesRequest { feed: Feed::CatchUp, from, with_prev };
         let found = cluster.kv.changes(&cluster.table, &wanted, &mut WorkBudget::of_bytes(1 << 30));
         let Some(found) = found.expect("no damage") else { return true };
         let Ok(page) = found.found else { return false };

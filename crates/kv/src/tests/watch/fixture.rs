@@ -3,7 +3,7 @@
 use kvraft_base::Instant;
 
 use crate::{
-    ChangesWanted, WatchHub, WatchIn, WatchOptions, WatchOut, WatchRequest, WatchResponse,
+    ChangesRequest, WatchHub, WatchIn, WatchOptions, WatchOut, WatchRequest, WatchResponse,
     WorkBudget,
     tests::harness::{Machine, put},
 };
@@ -20,7 +20,7 @@ pub(super) struct Fixture {
     pub(super) hub: WatchHub,
     pub(super) now: Instant,
     /// The hub's pending requests for changes, at most one per feed.
-    pub(super) requests: Vec<ChangesWanted>,
+    pub(super) requests: Vec<ChangesRequest>,
     pub(super) evicted: Vec<u64>,
     /// The number of changes read so far.
     pub(super) read_count: usize,
@@ -50,11 +50,11 @@ impl Fixture {
         self.hub.step(self.now, &mut inputs.into_iter().collect(), &mut out);
         for output in out {
             match output {
-                WatchOut::Ask(request) => {
+                WatchOut::ReadChanges(request) => {
                     self.requests.retain(|other| other.feed != request.feed);
                     self.requests.push(request);
                 }
-                WatchOut::Tell { stream, response } => responses.push((stream, response)),
+                WatchOut::Respond { stream, response } => responses.push((stream, response)),
                 WatchOut::Evict(stream) => self.evicted.push(stream),
             }
         }

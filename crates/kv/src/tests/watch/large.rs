@@ -23,7 +23,7 @@ impl Store {
         let options = WatchOptions {
             large_buffers_size_bytes_max: 2 * VALUE_SIZE_BYTES,
             stall_timeout: STALL_TIMEOUT,
-            gathering_time: Duration::ZERO,
+            batch_delay: Duration::ZERO,
             ..WatchOptions::default()
         };
         Self { fixture: Fixture::new(options), unread: BTreeMap::new() }
@@ -41,7 +41,7 @@ impl Store {
 
     fn read(&mut self, stream: u64) {
         let size_bytes = self.unread.remove(&stream).unwrap().iter().map(|(size, _)| size).sum();
-        self.run(vec![WatchIn::Taken { stream, size_bytes }]);
+        self.run(vec![WatchIn::Sent { stream, size_bytes }]);
     }
 
     fn advance(&mut self, time: Duration) {
@@ -56,7 +56,7 @@ impl Store {
             for (stream, response) in self.fixture.step(std::mem::take(&mut inbox)) {
                 let size_bytes = response.size_bytes();
                 match response.events.is_empty() {
-                    true => inbox.push(WatchIn::Taken { stream, size_bytes }),
+                    true => inbox.push(WatchIn::Sent { stream, size_bytes }),
                     false => {
                         self.unread.entry(stream).or_default().push((size_bytes, response.events))
                     }
@@ -129,14 +129,14 @@ fn stalled_stream_is_evicted_only_while_others_wait() {
     assert_eq!(store.fixture.hub.deadline(), Instant::ZERO + STALL_TIMEOUT);
     store.advance(STALL_TIMEOUT / 2);
     // Stream 0 is slow, but still sends.
-    store.run(vec![WatchIn::Taken { stream: 0, size_bytes: 0 }]);
+    store.run(vec![WatchIn::Sent { stream: 0, size_bytes: 0 }]);
     store.advance(STALL_TIMEOUT / 2);
     assert_eq!(store.fixture.evicted, [1]);
     assert_eq!(store.streams_with_events(), [0, 2, 3, 4]);
 
     // Messages that were sent before the eviction must not reopen the stream.
     store.watch(1, "large", 2);
-    store.run(vec![WatchIn::Taken { stream: 1, size_bytes: VALUE_SIZE_BYTES }]);
+    store.run(vec![WatchIn::Sent { stream: 1, size_bytes: VALUE_SIZE_BYTES }]);
     store.advance(10 * STALL_TIMEOUT);
     assert_eq!((store.fixture.evicted.len(), store.fixture.hub.watcher_count()), (1, 4));
 }

@@ -271,7 +271,7 @@ fn permission_to_proto(permission: Permission) -> authpb::Permission {
 /// Rejects an unknown permission type. etcd stores it, but grants nothing for it.
 fn permission_from_proto(permission: authpb::Permission) -> Result<Permission, Status> {
     let authpb::Permission { perm_type, key, range_end } = permission;
-    let kind = PermissionKind::of_number(perm_type);
+    let kind = PermissionKind::from_number(perm_type);
     let kind = kind.ok_or_else(|| errors::refused(RequestError::PermissionNotGiven))?;
     Ok(Permission { kind, key, range_end })
 }

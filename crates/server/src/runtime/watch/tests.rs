@@ -2,7 +2,7 @@
 
 use std::{sync::Weak, time::Duration};
 
-use kvraft_kv::{ChangePage, ChangesFound, Cursor, Feed, KeyChange};
+use kvraft_kv::{ChangePage, ChangesResponse, Cursor, Feed, KeyChange};
 use kvraft_replica::MachineIn;
 
 use super::*;
@@ -28,7 +28,7 @@ fn start() -> Watchers {
                 let (key, kv) = ("k".into(), vec![7; VALUE_SIZE_BYTES].into());
                 let change = KeyChange { revision: 2, key, is_delete: false, kv, prev_kv: None };
                 let found = Ok(ChangePage { changes: vec![change], next: Cursor::at(3) });
-                drop(inbox.send(Message::In(WatchIn::Changes(ChangesFound { wanted, found }))));
+                drop(inbox.send(Message::In(WatchIn::Changes(ChangesResponse { wanted, found }))));
             }
         },
     ));
