@@ -13,12 +13,12 @@ use std::{
 
 use bytes::Bytes;
 use kvraft_base::{
-    ClusterId, DecodeError, Disk, DiskFile, Index, MemberId, Members, Position, Revision, TableId,
-    TableOp, Term, Writer, checksum, checksum_append, checksum_seeded, limits,
+    ClusterId, DecodeError, Disk, DiskFile, Index, LeaseId, MemberId, Members, Position, Revision,
+    TableId, TableOp, Term, Writer, checksum, checksum_append, checksum_seeded, limits,
 };
 use kvraft_bolt::Bolt;
 use kvraft_kv::{
-    Accounts, LEASE_TTL_S_MAX, LeaseTime, Metadata, Record, Revisions, Versions, lease_row,
+    Accounts, LEASE_TTL_S_MAX, LeaseTime, Metadata, Record, StateHeader, Versions, lease_row,
 };
 use kvraft_store::{Identity, RestoreWriter};
 
@@ -258,7 +258,7 @@ pub fn restore(
     let revision = Revision(bumped.ok_or(BackupError::NoRoom { revision, by })?);
     let begins_anew = options.mark_compacted || by > 0;
     let compacted = if begins_anew { revision } else { file.compacted };
-    let values = Revisions { applied: POSITION, revision, compacted };
+    let values = StateHeader { applied: POSITION, revision, compacted };
     let (user_count, role_count) = (accounts.users.len(), accounts.roles.len());
     let accounts_sum = copy.accounts(&accounts)?;
     let cluster = cluster_id(new, values, [copy.sum, accounts_sum, copy.lease_sum]);
@@ -284,7 +284,7 @@ pub fn restore(
 
 /// Derives the cluster id from the data, members and options. It is below 2^63, like the ids in
 /// settings.
-fn cluster_id(new: &NewCluster, values: Revisions, sums: [u32; 3]) -> ClusterId {
+fn cluster_id(new: &NewCluster, values: StateHeader, sums: [u32; 3]) -> ClusterId {
     let mut writer = Writer::new();
     writer.bytes(new.token.as_bytes()).i64(values.revision.0).i64(values.compacted.0);
     for sum in sums {
@@ -302,9 +302,9 @@ fn cluster_id(new: &NewCluster, values: Revisions, sums: [u32; 3]) -> ClusterId 
 /// The state of copying rows from the file into the table.
 struct RestoreState {
     filling: RestoreWriter,
-    leases: BTreeSet<i64>,
+    leases: BTreeSet<LeaseId>,
     /// Keys whose newest record so far references a missing lease.
-    without_lease: BTreeMap<Box<[u8]>, i64>,
+    without_lease: BTreeMap<Box<[u8]>, LeaseId>,
     /// The revision and sub-revision of the last record.
     last: (i64, u32),
     record_count: u64,
@@ -313,16 +313,16 @@ struct RestoreState {
 }
 
 /// Reads etcd's `leasepb.Lease`.
-fn decode_lease(key: &[u8], row: &[u8]) -> Result<(i64, LeaseTime), BackupError> {
-    let (mut lease, mut ttl_s, mut left_s) = (0, 0, 0);
+fn decode_lease(key: &[u8], row: &[u8]) -> Result<(LeaseId, LeaseTime), BackupError> {
+    let (mut lease, mut ttl_s, mut left_s) = (LeaseId::NONE, 0, 0);
     let read = fields(row, |number, field| match (number, field) {
-        (1, Field::Number(value)) => lease = value.cast_signed(),
+        (1, Field::Number(value)) => lease = LeaseId(value.cast_signed()),
         (2, Field::Number(value)) => ttl_s = value.cast_signed(),
         (3 | LEASE_REMAINING_FIELD, Field::Number(value)) => left_s = value.cast_signed(),
         _ => {}
     });
     read.map_err(row_error(LEASE, key))?;
-    if lease == 0 {
+    if lease == LeaseId::NONE {
         return Err(row_error(LEASE, key)(DecodeError::Unknown { what: "lease", value: 0 }));
     }
     let mut time = full_time(ttl_s);
@@ -356,7 +356,7 @@ impl RestoreState {
         Ok(accounts)
     }
 
-    fn lease(&mut self, lease: i64, time: LeaseTime) -> Result<(), BackupError> {
+    fn lease(&mut self, lease: LeaseId, time: LeaseTime) -> Result<(), BackupError> {
         self.leases.insert(lease);
         self.lease_sum = self.add(self.lease_sum, lease_row(lease, time))?;
         Ok(())
@@ -388,7 +388,7 @@ impl RestoreState {
                 most: limits::ENTRY_SIZE_BYTES_CEILING,
             });
         }
-        if record.lease != 0 && !self.leases.contains(&record.lease) {
+        if record.lease != LeaseId::NONE && !self.leases.contains(&record.lease) {
             self.without_lease.insert(record.key.into(), record.lease);
         } else if !self.without_lease.is_empty() {
             self.without_lease.remove(record.key);
@@ -411,7 +411,8 @@ impl RestoreState {
     /// Creates the leases that keys name and that are missing, and returns how many never expire.
     /// etcd keeps a key whose lease is gone. A continuous backup may not have observed the lease.
     fn restore_leases(&mut self, changes: Option<&Chosen<'_>>) -> Result<usize, BackupError> {
-        let lost: BTreeSet<i64> = std::mem::take(&mut self.without_lease).into_values().collect();
+        let lost: BTreeSet<LeaseId> =
+            std::mem::take(&mut self.without_lease).into_values().collect();
         for lease in &lost {
             let ttl_s = changes.map_or(LEASE_TTL_S_MAX, |it| it.ttl_of_attached(*lease));
             self.lease(*lease, full_time(ttl_s))?;

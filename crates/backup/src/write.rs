@@ -2,9 +2,11 @@
 
 use std::ops::ControlFlow;
 
-use kvraft_base::{Damage, DiskError, DiskFile, META_MEMBERS, MemberId, Members, Records, TableId};
+use kvraft_base::{
+    Damage, DiskError, DiskFile, LeaseId, META_MEMBERS, MemberId, Members, Records, TableId,
+};
 use kvraft_bolt::BoltWriter;
-use kvraft_kv::{LeaseTime, Revisions, read_lease_row};
+use kvraft_kv::{LeaseTime, StateHeader, read_lease_row};
 use serde::Serialize;
 
 use super::{
@@ -34,7 +36,7 @@ pub fn write_backup(
     file: &dyn DiskFile,
     progress: &mut Progress<'_>,
 ) -> Result<u64, BackupError> {
-    let values = Revisions::read(records)?;
+    let values = StateHeader::read(records)?;
     let effective = match records.read(TableId::Meta, META_MEMBERS)? {
         Some(row) => Members::decode(row).map_err(row_error(META, b"members"))?,
         None => members.members.clone(),
@@ -82,9 +84,9 @@ fn copy(
 pub(super) const LEASE_REMAINING_FIELD: u64 = 1000;
 
 /// etcd's `leasepb.Lease`.
-fn encode_lease(lease: i64, time: LeaseTime) -> Vec<u8> {
+fn encode_lease(lease: LeaseId, time: LeaseTime) -> Vec<u8> {
     let mut row = Vec::new();
-    put_number(&mut row, 1, lease.cast_unsigned());
+    put_number(&mut row, 1, lease.0.cast_unsigned());
     put_number(&mut row, 2, time.ttl_s.cast_unsigned());
     // 0 means that the full TTL remains.
     let left_s = if time.is_full() { 0 } else { time.left_ms.div_ceil(1000).max(1) };
@@ -150,7 +152,7 @@ struct Configuration {
 
 fn write_meta(
     writer: &mut BoltWriter<'_>,
-    values: Revisions,
+    values: StateHeader,
     effective: &Members,
 ) -> Result<(), DiskError> {
     let ids = |ids: &mut dyn Iterator<Item = MemberId>| ids.map(|id| id.0).collect();

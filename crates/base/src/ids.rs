@@ -123,3 +123,33 @@ impl fmt::Display for Revision {
         self.0.fmt(f)
     }
 }
+
+/// Identifies a lease. Clients may choose any non-zero value, including a negative one.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct LeaseId(pub i64);
+
+impl LeaseId {
+    /// The value that etcd's API uses for "no lease".
+    pub const NONE: Self = Self(0);
+}
+
+/// Prints the bare number, because the simulator's traces contain requests in `Debug` format.
+impl fmt::Debug for LeaseId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl fmt::Display for LeaseId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// The format in which commands print lease ids, as in etcd.
+impl fmt::LowerHex for LeaseId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}

@@ -28,7 +28,8 @@ pub use disk::{Disk, DiskError, DiskErrorKind, DiskFile, write_zeroes};
 pub use entry::{Entry, EntryKind, HardState, Position, Write};
 pub use escaped::Escaped;
 pub use ids::{
-    ClientId, ClusterId, Index, MemberId, OpId, Revision, SessionOp, Term, Ticket, WriteId, id_text,
+    ClientId, ClusterId, Index, LeaseId, MemberId, OpId, Revision, SessionOp, Term, Ticket,
+    WriteId, id_text,
 };
 pub use members::{Learner, MemberInfo, MemberRole, Members, MembersDraft, MembersError, majority};
 pub use prng::{Prng, mix};

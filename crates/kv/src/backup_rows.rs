@@ -4,7 +4,7 @@
 //! a backup must read them as they are stored.
 
 use bytes::Bytes;
-use kvraft_base::{DecodeError, Position, Records, Revision, TableId, TableOp, mix};
+use kvraft_base::{DecodeError, LeaseId, Position, Records, Revision, TableId, TableOp, mix};
 
 use crate::{
     key_value::Fields,
@@ -16,7 +16,7 @@ use crate::{
 
 /// The state's scalar values that backup and restore need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Revisions {
+pub struct StateHeader {
     /// The last entry applied.
     pub applied: Position,
     /// The store's revision.
@@ -25,7 +25,7 @@ pub struct Revisions {
     pub compacted: Revision,
 }
 
-impl Revisions {
+impl StateHeader {
     /// Reads the values from a table. An empty table yields those of an empty store.
     ///
     /// # Errors
@@ -63,8 +63,8 @@ pub struct Record<'a> {
     pub is_tombstone: bool,
     /// The key.
     pub key: &'a [u8],
-    /// The attached lease, or 0 for none.
-    pub lease: i64,
+    /// The attached lease, or [`LeaseId::NONE`].
+    pub lease: LeaseId,
 }
 
 impl<'a> Record<'a> {
@@ -89,7 +89,7 @@ pub fn record_key(revision: Revision, sub: u32, is_tombstone: bool) -> Bytes {
 
 /// The row of a lease.
 #[must_use]
-pub fn lease_row(lease: i64, time: LeaseTime) -> TableOp {
+pub fn lease_row(lease: LeaseId, time: LeaseTime) -> TableOp {
     let (key, value) = (leases::row_key(lease), leases::encode(time));
     TableOp::Put { table: TableId::Leases, key, value }
 }
@@ -98,6 +98,6 @@ pub fn lease_row(lease: i64, time: LeaseTime) -> TableOp {
 ///
 /// # Errors
 /// [`DecodeError`].
-pub fn read_lease_row(key: &[u8], value: &[u8]) -> Result<(i64, LeaseTime), DecodeError> {
+pub fn read_lease_row(key: &[u8], value: &[u8]) -> Result<(LeaseId, LeaseTime), DecodeError> {
     leases::decode(Bytes::copy_from_slice(key), Bytes::copy_from_slice(value))
 }

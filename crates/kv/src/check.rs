@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use kvraft_base::limits;
+use kvraft_base::{LeaseId, limits};
 
 use crate::{
     request::{DeleteRangeRequest, PutRequest, RangeRequest, Request, RequestOp, TxnRequest},
@@ -60,7 +60,7 @@ impl PutRequest {
         if self.ignore_value && !self.value.is_empty() {
             return Err(RequestError::ValueProvided);
         }
-        if self.ignore_lease && self.lease != 0 {
+        if self.ignore_lease && self.lease != LeaseId::NONE {
             return Err(RequestError::LeaseProvided);
         }
         Ok(())

@@ -7,7 +7,7 @@
 //! protobuf requires.
 
 use bytes::Bytes;
-use kvraft_base::{DecodeError, Revision, Writer};
+use kvraft_base::{DecodeError, LeaseId, Revision, Writer};
 
 use crate::rev_key::RevKey;
 
@@ -24,8 +24,8 @@ pub struct KeyValue {
     pub version: i64,
     /// The value.
     pub value: Bytes,
-    /// The attached lease, or 0 for none.
-    pub lease: i64,
+    /// The attached lease, or [`LeaseId::NONE`].
+    pub lease: LeaseId,
 }
 
 /// A decoded record that borrows from the bytes.
@@ -36,7 +36,7 @@ pub(crate) struct Fields<'a> {
     pub(crate) mod_revision: i64,
     pub(crate) version: i64,
     pub(crate) value: &'a [u8],
-    pub(crate) lease: i64,
+    pub(crate) lease: LeaseId,
 }
 
 impl KeyValue {
@@ -49,7 +49,7 @@ impl KeyValue {
         put_number(&mut writer, FIELD_MOD_REVISION, self.mod_revision.0);
         put_number(&mut writer, FIELD_VERSION, self.version);
         put_bytes(&mut writer, FIELD_VALUE, &self.value);
-        put_number(&mut writer, FIELD_LEASE, self.lease);
+        put_number(&mut writer, FIELD_LEASE, self.lease.0);
         writer.finish()
     }
 
@@ -119,7 +119,7 @@ impl<'a> Fields<'a> {
                 }
                 (FIELD_VERSION, WIRE_VARINT) => fields.version = take_number(&mut bytes)?,
                 (FIELD_VALUE, WIRE_BYTES) => fields.value = take_bytes(&mut bytes)?,
-                (FIELD_LEASE, WIRE_VARINT) => fields.lease = take_number(&mut bytes)?,
+                (FIELD_LEASE, WIRE_VARINT) => fields.lease = LeaseId(take_number(&mut bytes)?),
                 (number, wire) => skip(&mut bytes, number, wire)?,
             }
         }

@@ -1,6 +1,6 @@
 //! The state machine's state and accessors.
 
-use kvraft_base::{Members, Position, Records, Revision, checksum, mix};
+use kvraft_base::{LeaseId, Members, Position, Records, Revision, checksum, mix};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -212,12 +212,12 @@ impl Kv {
 
     /// A lease's TTL and remaining time, or `None` if it does not exist. Call only between entries.
     #[must_use]
-    pub fn lease(&self, lease: i64) -> Option<LeaseTime> {
+    pub fn lease(&self, lease: LeaseId) -> Option<LeaseTime> {
         self.leases.time(lease)
     }
 
     /// All leases, ordered by id. Call only between entries.
-    pub fn leases(&self) -> impl Iterator<Item = (i64, LeaseTime)> {
+    pub fn leases(&self) -> impl Iterator<Item = (LeaseId, LeaseTime)> {
         self.leases.all()
     }
 

@@ -16,7 +16,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use kvraft_base::{Damage, DecodeError, Index, Reader, TableId, Writer, mix};
+use kvraft_base::{Damage, DecodeError, Index, LeaseId, Reader, TableId, Writer, mix};
 use serde::{Deserialize, Serialize};
 
 use crate::{codec::check_version, damage::lost, overlay::Overlay, request_error::RequestError};
@@ -67,9 +67,9 @@ pub(crate) struct Totals {
 /// All leases.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Leases {
-    leases: BTreeMap<i64, Lease>,
+    leases: BTreeMap<LeaseId, Lease>,
     /// The lease of each key in `leases`.
-    attached: BTreeMap<Bytes, i64>,
+    attached: BTreeMap<Bytes, LeaseId>,
     digest: u64,
 }
 
@@ -77,14 +77,14 @@ impl Leases {
     pub(crate) fn grant(
         &mut self,
         index: Index,
-        lease: i64,
+        lease: LeaseId,
         ttl_s: i64,
         overlay: &mut Overlay,
     ) -> Result<i64, RequestError> {
         if LEASE_TTL_S_MAX < ttl_s {
             return Err(RequestError::LeaseTooLong);
         }
-        if lease == 0 {
+        if lease == LeaseId::NONE {
             return Err(RequestError::LeaseNotFound);
         }
         if self.leases.contains_key(&lease) {
@@ -99,7 +99,7 @@ impl Leases {
         Ok(ttl_s)
     }
 
-    fn insert(&mut self, lease: i64, time: LeaseTime) {
+    fn insert(&mut self, lease: LeaseId, time: LeaseTime) {
         self.digest = self.digest.wrapping_add(digest(lease, time));
         self.leases.insert(lease, Lease { time, keys: BTreeSet::new() });
     }
@@ -108,7 +108,7 @@ impl Leases {
     pub(crate) fn set_left(
         &mut self,
         index: Index,
-        lease: i64,
+        lease: LeaseId,
         left_ms: u64,
         overlay: &mut Overlay,
     ) {
@@ -121,43 +121,43 @@ impl Leases {
     }
 
     /// Removes a lease that has no keys left.
-    pub(crate) fn remove(&mut self, index: Index, lease: i64, overlay: &mut Overlay) {
+    pub(crate) fn remove(&mut self, index: Index, lease: LeaseId, overlay: &mut Overlay) {
         let Some(removed) = self.leases.remove(&lease) else { return };
         assert!(removed.keys.is_empty(), "the keys of a lease are deleted first");
         self.digest = self.digest.wrapping_sub(digest(lease, removed.time));
         overlay.delete(index, TableId::Leases, row_key(lease));
     }
 
-    fn write(&self, index: Index, lease: i64, overlay: &mut Overlay) {
+    fn write(&self, index: Index, lease: LeaseId, overlay: &mut Overlay) {
         let row = encode(self.leases[&lease].time);
         overlay.put(index, TableId::Leases, row_key(lease), row);
     }
 
-    pub(crate) fn contains(&self, lease: i64) -> bool {
+    pub(crate) fn contains(&self, lease: LeaseId) -> bool {
         self.leases.contains_key(&lease)
     }
 
-    pub(crate) fn time(&self, lease: i64) -> Option<LeaseTime> {
+    pub(crate) fn time(&self, lease: LeaseId) -> Option<LeaseTime> {
         self.leases.get(&lease).map(|found| found.time)
     }
 
     /// All leases, ordered by id.
-    pub(crate) fn all(&self) -> impl Iterator<Item = (i64, LeaseTime)> {
+    pub(crate) fn all(&self) -> impl Iterator<Item = (LeaseId, LeaseTime)> {
         self.leases.iter().map(|(id, lease)| (*id, lease.time))
     }
 
     /// The keys that are attached to a lease, in order.
-    pub(crate) fn keys(&self, lease: i64) -> impl Iterator<Item = &Bytes> {
+    pub(crate) fn keys(&self, lease: LeaseId) -> impl Iterator<Item = &Bytes> {
         self.leases.get(&lease).into_iter().flat_map(|found| &found.keys)
     }
 
     /// The lease that a key is attached to, or 0 for none.
-    pub(crate) fn of_key(&self, key: &[u8]) -> i64 {
-        self.attached.get(key).copied().unwrap_or(0)
+    pub(crate) fn of_key(&self, key: &[u8]) -> LeaseId {
+        self.attached.get(key).copied().unwrap_or(LeaseId::NONE)
     }
 
     /// The first key at or after `from` that is attached to `lease`.
-    pub(crate) fn key_from(&self, lease: i64, from: &[u8]) -> Option<&Bytes> {
+    pub(crate) fn key_from(&self, lease: LeaseId, from: &[u8]) -> Option<&Bytes> {
         let from = (Bound::Included(from), Bound::Unbounded);
         self.leases.get(&lease)?.keys.range::<[u8], _>(from).next()
     }
@@ -169,9 +169,9 @@ impl Leases {
     }
 
     /// Attaches a key to the lease that its newest record references. Lease 0 only detaches it.
-    pub(crate) fn attach(&mut self, key: &[u8], lease: i64) {
+    pub(crate) fn attach(&mut self, key: &[u8], lease: LeaseId) {
         self.detach(key);
-        if lease == 0 {
+        if lease == LeaseId::NONE {
             return;
         }
         // Copy the key, so that it does not keep its request's buffer alive.
@@ -201,7 +201,10 @@ impl Leases {
 
     /// Attaches keys to the leases that their newest records reference. Call after loading all
     /// leases.
-    pub(crate) fn load_attached(&mut self, attached: BTreeMap<Bytes, i64>) -> Result<(), Damage> {
+    pub(crate) fn load_attached(
+        &mut self,
+        attached: BTreeMap<Bytes, LeaseId>,
+    ) -> Result<(), Damage> {
         for (key, lease) in attached {
             if !self.contains(lease) {
                 let what = format!("lease {lease:x}");
@@ -217,12 +220,12 @@ impl Leases {
     }
 }
 
-fn digest(lease: i64, time: LeaseTime) -> u64 {
-    mix(mix(mix(lease.cast_unsigned()) ^ time.ttl_s.cast_unsigned()) ^ time.left_ms)
+fn digest(lease: LeaseId, time: LeaseTime) -> u64 {
+    mix(mix(mix(lease.0.cast_unsigned()) ^ time.ttl_s.cast_unsigned()) ^ time.left_ms)
 }
 
-pub(crate) fn row_key(lease: i64) -> Bytes {
-    Bytes::copy_from_slice(&lease.to_be_bytes())
+pub(crate) fn row_key(lease: LeaseId) -> Bytes {
+    Bytes::copy_from_slice(&lease.0.to_be_bytes())
 }
 
 pub(crate) fn encode(LeaseTime { ttl_s, left_ms }: LeaseTime) -> Bytes {
@@ -232,7 +235,7 @@ pub(crate) fn encode(LeaseTime { ttl_s, left_ms }: LeaseTime) -> Bytes {
 }
 
 /// Reads the row of a lease.
-pub(crate) fn decode(key: Bytes, value: Bytes) -> Result<(i64, LeaseTime), DecodeError> {
+pub(crate) fn decode(key: Bytes, value: Bytes) -> Result<(LeaseId, LeaseTime), DecodeError> {
     let mut reader = Reader::new(key);
     let id = reader.take("lease", size_of::<i64>())?;
     reader.finish()?;
@@ -241,7 +244,7 @@ pub(crate) fn decode(key: Bytes, value: Bytes) -> Result<(i64, LeaseTime), Decod
     check_version(&mut reader, "lease version", VERSION)?;
     let time = LeaseTime { ttl_s: reader.i64("lease ttl")?, left_ms: reader.u64("time left")? };
     reader.finish()?;
-    Ok((lease, time))
+    Ok((LeaseId(lease), time))
 }
 
 const VERSION: u8 = 1;

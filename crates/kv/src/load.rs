@@ -11,7 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use kvraft_base::{
-    Damage, DecodeError, META_MEMBERS, Members, Position, Records, TableId, checksum,
+    Damage, DecodeError, LeaseId, META_MEMBERS, Members, Position, Records, TableId, checksum,
 };
 
 use crate::{
@@ -164,7 +164,7 @@ const BUFFER_SIZE_BYTES_MAX: usize = 16 << 20;
 /// Decodes a record and updates `attached`, which maps each key to the lease of its newest record
 /// so far.
 fn read_record<'a>(
-    attached: &mut BTreeMap<Bytes, i64>,
+    attached: &mut BTreeMap<Bytes, LeaseId>,
     revision: i64,
     rev: RevKey,
     value: &'a [u8],
@@ -178,7 +178,7 @@ fn read_record<'a>(
     if revision < rev.main {
         return Err(wrong("revision of a record", rev.main));
     }
-    if fields.lease != 0 {
+    if fields.lease != LeaseId::NONE {
         attached.insert(Bytes::copy_from_slice(fields.key), fields.lease);
     } else if !attached.is_empty() {
         attached.remove(fields.key);

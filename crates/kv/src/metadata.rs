@@ -10,12 +10,12 @@ mod log;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use kvraft_base::{DecodeError, Index, Reader, Revision, TableOp, Writer};
+use kvraft_base::{DecodeError, Index, LeaseId, Reader, Revision, TableOp, Writer};
 
 pub(crate) use self::log::MetadataLog;
 use crate::{
     auth::{Accounts, AuthStatus},
-    codec::{check_version, unknown},
+    codec::{check_version, decode_lease, unknown},
 };
 
 /// Version of the encoding of a [`MetadataUpdate`].
@@ -27,7 +27,7 @@ pub struct Metadata {
     /// Rows of the auth table.
     auth_rows: BTreeMap<Bytes, Bytes>,
     /// Granted TTL in seconds, by lease id.
-    leases: BTreeMap<i64, i64>,
+    leases: BTreeMap<LeaseId, i64>,
 }
 
 /// A change of one item of [`Metadata`].
@@ -36,7 +36,7 @@ pub enum MetadataEdit {
     /// Grants or removes a lease.
     Lease {
         /// The lease id.
-        id: i64,
+        id: LeaseId,
         /// The granted TTL in seconds; `None` removes the lease.
         ttl_s: Option<i64>,
     },
@@ -83,7 +83,7 @@ pub enum MetadataContent {
 impl Metadata {
     /// Combines accounts with leases, given as id and granted TTL in seconds.
     #[must_use]
-    pub fn new(accounts: Accounts, leases: BTreeMap<i64, i64>) -> Self {
+    pub fn new(accounts: Accounts, leases: BTreeMap<LeaseId, i64>) -> Self {
         let rows = accounts.rows().into_iter().filter_map(|op| match op {
             TableOp::Put { key, value, .. } => Some((key, value)),
             TableOp::Delete { .. } => None,
@@ -109,7 +109,7 @@ impl Metadata {
 
     /// The granted TTL in seconds, by lease id.
     #[must_use]
-    pub fn leases(&self) -> &BTreeMap<i64, i64> {
+    pub fn leases(&self) -> &BTreeMap<LeaseId, i64> {
         &self.leases
     }
 
@@ -181,8 +181,8 @@ impl MetadataEdit {
         writer.count(edits.len());
         for edit in edits {
             match edit {
-                Self::Lease { id, ttl_s: Some(ttl_s) } => writer.u8(1).i64(*id).i64(*ttl_s),
-                Self::Lease { id, ttl_s: None } => writer.u8(2).i64(*id),
+                Self::Lease { id, ttl_s: Some(ttl_s) } => writer.u8(1).i64(id.0).i64(*ttl_s),
+                Self::Lease { id, ttl_s: None } => writer.u8(2).i64(id.0),
                 Self::Auth { key, row: Some(row) } => writer.u8(3).bytes(key).bytes(row),
                 Self::Auth { key, row: None } => writer.u8(4).bytes(key),
             };
@@ -202,8 +202,8 @@ impl MetadataEdit {
         // Rows are long-lived; a slice would keep the whole input in memory.
         let copy = |bytes: Bytes| Bytes::copy_from_slice(&bytes);
         Ok(match reader.u8("metadata edit")? {
-            1 => Self::Lease { id: reader.i64("lease")?, ttl_s: Some(reader.i64("ttl")?) },
-            2 => Self::Lease { id: reader.i64("lease")?, ttl_s: None },
+            1 => Self::Lease { id: decode_lease(reader)?, ttl_s: Some(reader.i64("ttl")?) },
+            2 => Self::Lease { id: decode_lease(reader)?, ttl_s: None },
             3 => {
                 let key = copy(reader.bytes("auth key")?);
                 Self::Auth { key, row: Some(copy(reader.bytes("auth row")?)) }
@@ -267,7 +267,8 @@ mod tests {
 
     #[test]
     fn damaged_updates_are_rejected_or_round_trip() {
-        let metadata = Metadata::new(Metadata::default().accounts().unwrap(), [(5, 60)].into());
+        let metadata =
+            Metadata::new(Metadata::default().accounts().unwrap(), [(LeaseId(5), 60)].into());
         let (index, revision) = (Index(9), Revision(4));
         let edits = [metadata.diff(&Metadata::default()), Metadata::default().diff(&metadata)];
         let changes = edits.map(|edits| MetadataChange { index, revision, edits }).to_vec();

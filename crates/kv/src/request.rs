@@ -6,7 +6,7 @@
 //!   other value is the exclusive end.
 
 use bytes::Bytes;
-use kvraft_base::{ClientId, Index, Revision};
+use kvraft_base::{ClientId, Index, LeaseId, Revision};
 
 use crate::{
     alarms::Alarm,
@@ -117,8 +117,8 @@ pub struct PutRequest {
     pub key: Bytes,
     /// The new value.
     pub value: Bytes,
-    /// The lease to attach; 0 is none.
-    pub lease: i64,
+    /// The lease to attach, or [`LeaseId::NONE`].
+    pub lease: LeaseId,
     /// Return the previous pair.
     pub prev_kv: bool,
     /// Keep the value, change only the lease; the key must exist.
@@ -178,7 +178,7 @@ pub enum CompareTarget {
     /// The value; never holds for a missing key.
     Value(Bytes),
     /// The lease.
-    Lease(i64),
+    Lease(LeaseId),
 }
 
 impl Default for CompareTarget {
@@ -282,22 +282,22 @@ pub enum Request {
     /// Grant a lease.
     GrantLease {
         /// The lease id, which must be unused.
-        lease: i64,
+        lease: LeaseId,
         /// The TTL after a grant or keep-alive, in seconds.
         ttl_s: i64,
     },
     /// Revoke a lease and delete its keys.
     RevokeLease {
         /// The lease id.
-        lease: i64,
+        lease: LeaseId,
     },
     /// Record remaining times and expire leases, according to the leader's clock. Only a leader
     /// proposes this.
     TendLeases {
         /// The remaining time of leases, in milliseconds, for the next leader.
-        left: Vec<(i64, u64)>,
+        left: Vec<(LeaseId, u64)>,
         /// The expired leases.
-        ended: Vec<i64>,
+        ended: Vec<LeaseId>,
     },
     /// Change users, roles or the authentication status.
     Auth(AuthRequest),
@@ -360,7 +360,7 @@ pub enum Query {
     /// A lease's TTL and keys.
     Lease {
         /// The lease id.
-        lease: i64,
+        lease: LeaseId,
     },
     /// List all leases.
     Leases,

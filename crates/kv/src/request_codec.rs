@@ -4,13 +4,13 @@
 //! panics.
 
 use bytes::Bytes;
-use kvraft_base::{ClientId, DecodeError, Index, Reader, Revision, Writer, limits};
+use kvraft_base::{ClientId, DecodeError, Index, LeaseId, Reader, Revision, Writer, limits};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 
 use crate::{
     alarms::Alarm,
     auth::{Action, AuthQuery, AuthRequest, Requester},
-    codec::unknown,
+    codec::{decode_lease, unknown},
     deferred::PairBatch,
     limits::RequestLimits,
     request::{
@@ -48,11 +48,11 @@ impl Request {
             Self::OpenSession { ttl_ms } => _ = writer.u64(*ttl_ms),
             Self::CloseSession { client } => _ = writer.u64(client.0),
             Self::RaiseVersion { version } => _ = writer.u32(*version),
-            Self::GrantLease { lease, ttl_s } => _ = writer.i64(*lease).i64(*ttl_s),
-            Self::RevokeLease { lease } => _ = writer.i64(*lease),
+            Self::GrantLease { lease, ttl_s } => _ = writer.i64(lease.0).i64(*ttl_s),
+            Self::RevokeLease { lease } => _ = writer.i64(lease.0),
             Self::TendLeases { left, ended } => {
                 writer.count(left.len());
-                left.iter().for_each(|(lease, left_ms)| _ = writer.i64(*lease).u64(*left_ms));
+                left.iter().for_each(|(lease, left_ms)| _ = writer.i64(lease.0).u64(*left_ms));
                 encode_leases(ended, writer);
             }
             Self::Auth(request) => request.encode(writer),
@@ -74,13 +74,13 @@ impl Request {
             KIND_CLOSE_SESSION => Self::CloseSession { client: ClientId(reader.u64("client")?) },
             KIND_RAISE_VERSION => Self::RaiseVersion { version: reader.u32("cluster version")? },
             KIND_GRANT_LEASE => {
-                Self::GrantLease { lease: reader.i64("lease")?, ttl_s: reader.i64("lease ttl")? }
+                Self::GrantLease { lease: decode_lease(reader)?, ttl_s: reader.i64("lease ttl")? }
             }
-            KIND_REVOKE_LEASE => Self::RevokeLease { lease: reader.i64("lease")? },
+            KIND_REVOKE_LEASE => Self::RevokeLease { lease: decode_lease(reader)? },
             KIND_TEND_LEASES => {
                 let count = reader.count("lease count", 16)?;
                 let left =
-                    |reader: &mut Reader| Ok((reader.i64("lease")?, reader.u64("time left")?));
+                    |reader: &mut Reader| Ok((decode_lease(reader)?, reader.u64("time left")?));
                 let left = (0..count).map(|_| left(reader)).collect::<Result<_, DecodeError>>()?;
                 Self::TendLeases { left, ended: decode_leases(reader)? }
             }
@@ -103,7 +103,7 @@ impl Query {
             Self::Txn(txn) => txn.encode(writer.u8(2)),
             Self::HashKv { revision } => _ = writer.u8(3).i64(revision.0),
             Self::Hash => _ = writer.u8(4),
-            Self::Lease { lease } => _ = writer.u8(5).i64(*lease),
+            Self::Lease { lease } => _ = writer.u8(5).i64(lease.0),
             Self::Leases => _ = writer.u8(6),
             Self::Metadata { after } => _ = writer.u8(21).u64(after.0),
             Self::RangePage(range) => range.encode(writer.u8(7)),
@@ -138,7 +138,7 @@ impl Query {
             2 => Self::Txn(TxnRequest::decode(reader, 1)?),
             3 => Self::HashKv { revision: Revision(reader.i64("hash revision")?) },
             4 => Self::Hash,
-            5 => Self::Lease { lease: reader.i64("lease")? },
+            5 => Self::Lease { lease: decode_lease(reader)? },
             6 => Self::Leases,
             21 => Self::Metadata { after: Index(reader.u64("metadata cursor")?) },
             7 => Self::RangePage(RangeRequest::decode(reader)?),
@@ -173,7 +173,7 @@ impl PutRequest {
         writer
             .bytes(&self.key)
             .bytes(&self.value)
-            .i64(self.lease)
+            .i64(self.lease.0)
             .bool(self.prev_kv)
             .bool(self.ignore_value)
             .bool(self.ignore_lease);
@@ -183,7 +183,7 @@ impl PutRequest {
         Ok(Self {
             key: reader.bytes("put key")?,
             value: reader.bytes("put value")?,
-            lease: reader.i64("put lease")?,
+            lease: LeaseId(reader.i64("put lease")?),
             prev_kv: reader.bool("put prev_kv")?,
             ignore_value: reader.bool("put ignore_value")?,
             ignore_lease: reader.bool("put ignore_lease")?,
@@ -250,7 +250,7 @@ impl Compare {
             CompareTarget::Create(revision) => writer.u8(1).i64(revision.0),
             CompareTarget::Mod(revision) => writer.u8(2).i64(revision.0),
             CompareTarget::Value(value) => writer.u8(3).bytes(value),
-            CompareTarget::Lease(lease) => writer.u8(4).i64(*lease),
+            CompareTarget::Lease(lease) => writer.u8(4).i64(lease.0),
         };
         writer.bytes(&self.key).bytes(&self.range_end);
     }
@@ -262,7 +262,7 @@ impl Compare {
             1 => CompareTarget::Create(Revision(reader.i64("compare create revision")?)),
             2 => CompareTarget::Mod(Revision(reader.i64("compare mod revision")?)),
             3 => CompareTarget::Value(reader.bytes("compare value")?),
-            4 => CompareTarget::Lease(reader.i64("compare lease")?),
+            4 => CompareTarget::Lease(LeaseId(reader.i64("compare lease")?)),
             other => return Err(unknown("compare target", other)),
         };
         let key = reader.bytes("compare key")?;
@@ -346,14 +346,14 @@ pub(crate) fn check_depth(depth: usize) -> Result<(), DecodeError> {
     Err(DecodeError::TooLarge { what: "transaction depth", value, limit })
 }
 
-pub(crate) fn encode_leases(leases: &[i64], writer: &mut Writer) {
+pub(crate) fn encode_leases(leases: &[LeaseId], writer: &mut Writer) {
     writer.count(leases.len());
-    leases.iter().for_each(|lease| _ = writer.i64(*lease));
+    leases.iter().for_each(|lease| _ = writer.i64(lease.0));
 }
 
-pub(crate) fn decode_leases(reader: &mut Reader) -> Result<Vec<i64>, DecodeError> {
+pub(crate) fn decode_leases(reader: &mut Reader) -> Result<Vec<LeaseId>, DecodeError> {
     let count = reader.count("lease count", 8)?;
-    (0..count).map(|_| reader.i64("lease")).collect()
+    (0..count).map(|_| decode_lease(reader)).collect()
 }
 
 const KIND_PUT: u8 = 1;

@@ -3,7 +3,7 @@
 //! Each `revision` field goes into the response header.
 
 use bytes::Bytes;
-use kvraft_base::{ClientId, Revision};
+use kvraft_base::{ClientId, LeaseId, Revision};
 
 use crate::{
     auth::{AuthAnswer, AuthStatus},
@@ -123,7 +123,7 @@ pub enum Response {
         /// The store's revision.
         revision: Revision,
         /// The lease id.
-        lease: i64,
+        lease: LeaseId,
         /// The granted TTL, in seconds.
         ttl_s: i64,
     },
@@ -132,14 +132,14 @@ pub enum Response {
         /// The revision of the deletion, or the current revision if the lease had no keys.
         revision: Revision,
         /// The lease id.
-        lease: i64,
+        lease: LeaseId,
     },
     /// The leader's lease updates and expiries were applied.
     LeasesTended {
         /// The store's revision.
         revision: Revision,
         /// All leases that the request named.
-        leases: Vec<i64>,
+        leases: Vec<LeaseId>,
     },
     /// The auth change was applied.
     Auth {
@@ -195,7 +195,7 @@ impl Response {
 
     /// The leases that the request may have changed.
     #[must_use]
-    pub fn leases(&self) -> &[i64] {
+    pub fn leases(&self) -> &[LeaseId] {
         match self {
             Self::LeaseGranted { lease, .. } | Self::LeaseRevoked { lease, .. } => {
                 std::slice::from_ref(lease)
@@ -273,7 +273,7 @@ pub enum Answer {
         /// The store's revision.
         revision: Revision,
         /// The lease ids, sorted.
-        leases: Vec<i64>,
+        leases: Vec<LeaseId>,
     },
     /// Changes of users, roles and leases.
     Metadata(crate::MetadataUpdate),

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use kvraft_base::{ClientId, DecodeError, Reader, Revision, Writer};
 
 use crate::{
-    codec::{check_version, unknown},
+    codec::{check_version, decode_lease, unknown},
     key_value::KeyValue,
     request_codec::{check_depth, decode_leases, encode_leases},
     request_error::RequestError,
@@ -56,9 +56,9 @@ impl Response {
                 writer.u8(7).i64(revision.0).u32(*version);
             }
             Self::LeaseGranted { revision, lease, ttl_s } => {
-                writer.u8(8).i64(revision.0).i64(*lease).i64(*ttl_s);
+                writer.u8(8).i64(revision.0).i64(lease.0).i64(*ttl_s);
             }
-            Self::LeaseRevoked { revision, lease } => _ = writer.u8(9).i64(revision.0).i64(*lease),
+            Self::LeaseRevoked { revision, lease } => _ = writer.u8(9).i64(revision.0).i64(lease.0),
             Self::LeasesTended { revision, leases } => {
                 encode_leases(leases, writer.u8(10).i64(revision.0));
             }
@@ -90,10 +90,10 @@ impl Response {
             },
             8 => Self::LeaseGranted {
                 revision: revision(reader)?,
-                lease: reader.i64("lease")?,
+                lease: decode_lease(reader)?,
                 ttl_s: reader.i64("lease ttl")?,
             },
-            9 => Self::LeaseRevoked { revision: revision(reader)?, lease: reader.i64("lease")? },
+            9 => Self::LeaseRevoked { revision: revision(reader)?, lease: decode_lease(reader)? },
             10 => {
                 Self::LeasesTended { revision: revision(reader)?, leases: decode_leases(reader)? }
             }

@@ -1,13 +1,13 @@
 //! Lease revocation: deletes the leases' keys at one revision, in as many slices as needed.
 
-use kvraft_base::{Index, Revision};
+use kvraft_base::{Index, LeaseId, Revision};
 
 use crate::{kv::Kv, work_budget::WorkBudget};
 
 /// A revocation in progress.
 #[derive(Clone, Debug)]
 pub(crate) struct Revocation {
-    leases: Vec<i64>,
+    leases: Vec<LeaseId>,
     /// The index of the current lease.
     place: usize,
     /// Whether a key was deleted.
@@ -15,7 +15,7 @@ pub(crate) struct Revocation {
 }
 
 impl Revocation {
-    pub(crate) fn new(leases: Vec<i64>) -> Self {
+    pub(crate) fn new(leases: Vec<LeaseId>) -> Self {
         Self { leases, place: 0, has_changed: false }
     }
 
@@ -42,7 +42,7 @@ impl Revocation {
     }
 
     /// Deletes a lease's keys in order. Returns true when none is left.
-    fn delete_keys(&mut self, kv: &mut Kv, lease: i64, budget: &mut WorkBudget) -> bool {
+    fn delete_keys(&mut self, kv: &mut Kv, lease: LeaseId, budget: &mut WorkBudget) -> bool {
         loop {
             let Some(key) = kv.leases.keys(lease).next().cloned() else { return true };
             if budget.is_spent() {

@@ -12,7 +12,7 @@
 
 use std::collections::VecDeque;
 
-use kvraft_base::{Damage, Records, Revision};
+use kvraft_base::{Damage, LeaseId, Records, Revision};
 
 use crate::{
     deferred::{InlineAllowance, PairLoader, PairRef},
@@ -297,7 +297,7 @@ impl TxnExecution {
 impl PutRequest {
     /// Validates the put against the state. As in etcd, the lease is checked first.
     fn check_state(&self, view: &View<'_>) -> Result<(), RequestError> {
-        if self.lease != 0 && !view.leases.contains(self.lease) {
+        if self.lease != LeaseId::NONE && !view.leases.contains(self.lease) {
             return Err(RequestError::LeaseNotFound);
         }
         self.check_exists(view)

@@ -22,7 +22,7 @@ use kvraft_backup::{
     BackupError,
     archive::{ArchiveError, ArchiveWriter, Place, Sequencer},
 };
-use kvraft_base::{Index, Revision};
+use kvraft_base::{Index, LeaseId, Revision};
 use kvraft_client::{
     Client, Error,
     proto::{
@@ -205,6 +205,6 @@ fn key_value(kv: mvccpb::KeyValue) -> KeyValue {
         mod_revision: Revision(kv.mod_revision),
         version: kv.version,
         value: kv.value,
-        lease: kv.lease,
+        lease: LeaseId(kv.lease),
     }
 }

@@ -4,7 +4,7 @@
 //! input yields an error, never a panic.
 
 use bytes::Bytes;
-use kvraft_base::{Index, MemberId, Members, Position, Term, Ticket};
+use kvraft_base::{Index, LeaseId, MemberId, Members, Position, Term, Ticket};
 use kvraft_kv::{LeaseTime, RequestLimits, Versions};
 use kvraft_raft::{Change, ChangeError, Message};
 use serde::{Deserialize, Serialize};
@@ -130,7 +130,7 @@ pub struct Attempt {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct LeaseRequest {
     /// The lease id.
-    pub lease: i64,
+    pub lease: LeaseId,
     /// Whether this is a keep-alive, which restores the full TTL.
     pub renew: bool,
 }

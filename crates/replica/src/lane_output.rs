@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use kvraft_base::{
-    Entry, Index, Instant, MemberId, Members, Position, Term, Ticket, Write, WriteId,
+    Entry, Index, Instant, LeaseId, MemberId, Members, Position, Term, Ticket, Write, WriteId,
 };
 use kvraft_kv::{
     Answer, ChangesRequest, ChangesResponse, CompactedRecords, Kv, LeaseTime, PendingCheckpoint,
@@ -210,7 +210,7 @@ pub enum NodeIn {
         /// Whether this is the complete set of leases, because the state was replaced.
         all: bool,
         /// The leases, by id.
-        leases: Vec<(i64, Option<LeaseTime>)>,
+        leases: Vec<(LeaseId, Option<LeaseTime>)>,
     },
     /// The machine's state has this cluster version from now on.
     Version {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use kvraft_base::Revision;
+use kvraft_base::{LeaseId, Revision};
 use kvraft_kv::{Accounts, Metadata, record_key};
 
 use super::{
@@ -25,9 +25,9 @@ pub struct Chosen<'a> {
     accuracy: Accuracy,
     pub(crate) accepts_approximate_auth: bool,
     /// Accounts, and the TTL of each lease. `None`: those of the base apply.
-    pub(crate) metadata: Option<(Accounts, BTreeMap<i64, i64>)>,
+    pub(crate) metadata: Option<(Accounts, BTreeMap<LeaseId, i64>)>,
     /// TTLs of leases that are restored only if a key is attached to them.
-    other_ttls: BTreeMap<i64, i64>,
+    other_ttls: BTreeMap<LeaseId, i64>,
 }
 
 /// How well the backup knows the metadata of a state. Keys are always exact.
@@ -152,7 +152,7 @@ impl Archive {
         &self,
         base: Revision,
         last: Revision,
-        ttls: &mut BTreeMap<i64, i64>,
+        ttls: &mut BTreeMap<LeaseId, i64>,
         take: &mut RowSink<'_>,
     ) -> Result<ScanResult, BackupError> {
         let mut walked = ScanResult { reached: base, broken: None, beyond_gap: None };
@@ -288,7 +288,7 @@ impl Chosen<'_> {
     }
 
     /// The TTL of a lease that a key names and that the metadata lacks.
-    pub(crate) fn ttl_of_attached(&self, lease: i64) -> i64 {
+    pub(crate) fn ttl_of_attached(&self, lease: LeaseId) -> i64 {
         self.other_ttls.get(&lease).copied().unwrap_or(UNKNOWN_LEASE_TTL_S)
     }
 

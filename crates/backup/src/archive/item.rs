@@ -1,7 +1,7 @@
 //! The items of a changes file, and their encoding.
 
 use bytes::Bytes;
-use kvraft_base::{DecodeError, Index, Reader, Revision, Writer};
+use kvraft_base::{DecodeError, Index, LeaseId, Reader, Revision, Writer};
 use kvraft_kv::{Metadata, MetadataEdit};
 
 use super::{Mark, Place};
@@ -29,7 +29,7 @@ pub(super) enum Item {
     Resumed,
     /// The granted TTL of a lease, or 0 if unknown. Only legacy files have these.
     LegacyLease {
-        id: i64,
+        id: LeaseId,
         ttl_s: i64,
     },
     /// All key changes of one revision.
@@ -99,7 +99,7 @@ impl Item {
                 body.u8(RESUMED);
             }
             Self::LegacyLease { id, ttl_s } => {
-                body.u8(LEGACY_LEASE).i64(*id).i64(*ttl_s);
+                body.u8(LEGACY_LEASE).i64(id.0).i64(*ttl_s);
             }
             Self::Change { revision, rows } => {
                 body.u8(CHANGE).i64(revision.0).count(rows.len());
@@ -147,7 +147,7 @@ impl Item {
             }),
             RESUMED => Self::Resumed,
             LEGACY_LEASE => {
-                Self::LegacyLease { id: reader.i64("lease")?, ttl_s: reader.i64("ttl")? }
+                Self::LegacyLease { id: LeaseId(reader.i64("lease")?), ttl_s: reader.i64("ttl")? }
             }
             CHANGE => {
                 let revision = revision(reader)?;
@@ -188,13 +188,13 @@ mod tests {
     fn mutated_items_do_not_panic() {
         let (revision, cursor) = (Revision(17), Index(30));
         let row = Row { is_tombstone: false, bytes: Bytes::from_static(b"\n\x01k") };
-        let edits = vec![MetadataEdit::Lease { id: 5, ttl_s: Some(60) }];
+        let edits = vec![MetadataEdit::Lease { id: LeaseId(5), ttl_s: Some(60) }];
         let items = [
             Item::Begin(Place { cluster: 7, revision, newest: Some(row.clone()) }),
             Item::Mark(Mark { revision, wall_ms: 1, metadata_version: None }),
             Item::Mark(Mark { revision, wall_ms: 1, metadata_version: Some(3) }),
             Item::Resumed,
-            Item::LegacyLease { id: 5, ttl_s: 60 },
+            Item::LegacyLease { id: LeaseId(5), ttl_s: 60 },
             Item::Change { revision, rows: vec![row.clone(), row] },
             Item::Snapshot { version: 3, cursor, metadata: Metadata::default() },
             Item::Edits { cursor, edits: edits.clone() },

@@ -8,8 +8,8 @@ use kvraft_backup::{
     missing_in_wal, restore, sha256, verify, verify_checksum,
 };
 use kvraft_base::{
-    ClusterId, Disk, DiskFile, Entry, EntryKind, HardState, Index, MemberId, Members, Prng,
-    Revision, Term, Write, WriteId,
+    ClusterId, Disk, DiskFile, Entry, EntryKind, HardState, Index, LeaseId, MemberId, Members,
+    Prng, Revision, Term, Write, WriteId,
 };
 use kvraft_bolt::{Bolt, BoltWriter};
 use kvraft_fuzzing::mutated;
@@ -215,6 +215,7 @@ fn key_with_a_missing_lease_is_kept() {
         let (create_revision, mod_revision) = (Revision(revision.min(3)), Revision(revision));
         let (key, value) = (Bytes::from(key), Bytes::new());
         let version = revision - create_revision.0 + 1;
+        let lease = LeaseId(lease);
         let row = KeyValue { key, create_revision, mod_revision, version, value, lease }.encode();
         writer.put(&row_key, &row).expect("the disk works");
     }

@@ -1,7 +1,7 @@
 //! Auth requests and responses, and their encoding.
 
 use bytes::Bytes;
-use kvraft_base::{DecodeError, Reader, Writer};
+use kvraft_base::{DecodeError, LeaseId, Reader, Writer};
 use serde::{Deserialize, Serialize};
 
 use super::{AuthStatus, ROOT};
@@ -367,7 +367,7 @@ pub enum Action {
     /// Keeping a lease alive, and with it all of its keys.
     KeepAlive {
         /// The lease id.
-        lease: i64,
+        lease: LeaseId,
     },
 }
 
@@ -380,7 +380,7 @@ impl Action {
                 writer.u8(3).count(spans.len());
                 spans.iter().for_each(|(key, end)| _ = writer.bytes(key).bytes(end));
             }
-            Self::KeepAlive { lease } => _ = writer.u8(4).i64(*lease),
+            Self::KeepAlive { lease } => _ = writer.u8(4).i64(lease.0),
         }
     }
 
@@ -394,7 +394,7 @@ impl Action {
                 let spans = (0..count).map(|_| span(reader)).collect::<Result<_, DecodeError>>();
                 Self::Watch(spans?)
             }
-            4 => Self::KeepAlive { lease: reader.i64("lease")? },
+            4 => Self::KeepAlive { lease: LeaseId(reader.i64("lease")?) },
             other => return Err(unknown("action", other)),
         })
     }

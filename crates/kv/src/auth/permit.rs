@@ -4,6 +4,7 @@
 //! request cannot be added without a rule.
 
 use bytes::Bytes;
+use kvraft_base::LeaseId;
 
 use super::{
     Action, Auth, AuthQuery, Requester, User,
@@ -213,7 +214,7 @@ impl AccessCheck<'_> {
     }
 
     /// Checks all keys attached to a lease. Lease 0 and unknown leases have no keys.
-    fn lease(&self, access: Access, lease: i64) -> Result<(), RequestError> {
+    fn lease(&self, access: Access, lease: LeaseId) -> Result<(), RequestError> {
         self.keys(access, |from| self.leases.key_from(lease, from))
     }
 

@@ -7,7 +7,7 @@
 
 use std::collections::VecDeque;
 
-use kvraft_base::{Index, Revision, TableId, TableOp};
+use kvraft_base::{Index, LeaseId, Revision, TableId, TableOp};
 
 use super::{Metadata, MetadataChange, MetadataContent, MetadataEdit, MetadataUpdate};
 use crate::{auth::Accounts, backup_rows::read_lease_row, kv::Kv};
@@ -61,7 +61,7 @@ fn edit_of(op: &TableOp) -> Option<MetadataEdit> {
         }
         TableOp::Delete { table: TableId::Leases, key } => {
             let id = key.as_ref().try_into().expect("this build encoded the key");
-            Some(MetadataEdit::Lease { id: i64::from_be_bytes(id), ttl_s: None })
+            Some(MetadataEdit::Lease { id: LeaseId(i64::from_be_bytes(id)), ttl_s: None })
         }
         TableOp::Put { table: TableId::Auth, key, value } => {
             let row = Some(Accounts::without_token_key(key, value));

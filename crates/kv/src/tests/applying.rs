@@ -1,7 +1,7 @@
 //! Entries that are too large for one slice. `harness` checks for every entry in every test that
 //! slicing does not affect the result.
 
-use kvraft_base::{Entry, EntryKind, Index, Revision, Term};
+use kvraft_base::{Entry, EntryKind, Index, LeaseId, Revision, Term};
 
 use super::harness::{Machine, compact, delete_all, put, range_all};
 use crate::{
@@ -46,7 +46,7 @@ fn large_delete_is_sliced_and_atomic() {
     let before = queries.clone().map(|query| machine.query(&query));
     let queued = machine.checkpoint(usize::MAX);
     let entry = next(&machine, Request::DeleteRange(delete_all(false)));
-    let keep_alive = ReadCursor::new(Query::CheckAccess(Action::KeepAlive { lease: 7 }));
+    let keep_alive = ReadCursor::new(Query::CheckAccess(Action::KeepAlive { lease: LeaseId(7) }));
     let (applied, count) = machine.apply_in_slices(&entry, 16 << 10, |machine| {
         assert!(machine.kv.can_read(&keep_alive));
         assert_eq!(queries.clone().map(|query| machine.query(&query)), before);

@@ -1,7 +1,7 @@
 //! Users and roles: etcd's rules, one per line, and a reference model of range permissions.
 
 use bytes::Bytes;
-use kvraft_base::{Checkpoint, Reader, Writer};
+use kvraft_base::{Checkpoint, LeaseId, Reader, Writer};
 use proptest::prelude::*;
 
 use super::{
@@ -234,14 +234,14 @@ fn every_query_kind_is_authorized() {
         (range("a5", "a1"), &allowed),
         (range("b", "a"), &denied),
         (Query::Hash, &denied),
-        (Query::Lease { lease: 2 }, &allowed),
-        (Query::Lease { lease: 3 }, &denied),
+        (Query::Lease { lease: LeaseId(2) }, &allowed),
+        (Query::Lease { lease: LeaseId(3) }, &denied),
         (Query::Leases, &denied),
         (Query::Metadata { after: kvraft_base::Index::ZERO }, &denied),
         (Query::CheckAccess(Action::Any), &allowed),
         (Query::CheckAccess(Action::Admin), &denied),
-        (Query::CheckAccess(Action::KeepAlive { lease: 1 }), &allowed),
-        (Query::CheckAccess(Action::KeepAlive { lease: 2 }), &denied),
+        (Query::CheckAccess(Action::KeepAlive { lease: LeaseId(1) }), &allowed),
+        (Query::CheckAccess(Action::KeepAlive { lease: LeaseId(2) }), &denied),
         (Query::Auth(AuthQuery::Users), &denied),
         (user("u"), &allowed),
         (user("root"), &denied),
@@ -257,7 +257,7 @@ fn every_query_kind_is_authorized() {
     assert_eq!(ask("stranger", &Query::CheckAccess(Action::Any)), allowed);
     let admin = Query::CheckAccess(Action::Admin);
     assert_eq!(ask("stranger", &admin), Err(RequestError::UserNotFound));
-    assert_eq!(ask("stranger", &Query::Lease { lease: 2 }), denied);
+    assert_eq!(ask("stranger", &Query::Lease { lease: LeaseId(2) }), denied);
     let spans = vec![(text("a"), text("b")), (text("a"), text("\0")), (text("c"), text(""))];
     let query = Box::new(Query::CheckAccess(Action::Watch(spans)));
     let answer = machine.query(&Query::OnBehalfOf { by: identity(machine, "u"), query });
@@ -346,7 +346,7 @@ fn auth_messages_round_trip() {
         query(Query::CheckAccess(Action::Any)),
         Query::CheckAccess(Action::Admin),
         Query::CheckAccess(Action::Watch(vec![(name(), name())])),
-        Query::CheckAccess(Action::KeepAlive { lease: 7 }),
+        Query::CheckAccess(Action::KeepAlive { lease: LeaseId(7) }),
     ] {
         let mut writer = Writer::new();
         query.encode(&mut writer);

@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 use expect_test::expect;
-use kvraft_base::{ClientId, EntryKind, MemberId, Members, OpId, Reader, Revision, Ticket, Writer};
+use kvraft_base::{
+    ClientId, EntryKind, LeaseId, MemberId, Members, OpId, Reader, Revision, Ticket, Writer,
+};
 use kvraft_fuzzing::read_mutated;
 use proptest::prelude::*;
 
@@ -152,7 +154,7 @@ fn record_encoding_matches_etcd() {
         mod_revision: Revision(300),
         version: 2,
         value: "bar".into(),
-        lease: -1,
+        lease: LeaseId(-1),
     };
     let bytes = kv.encode();
     expect![[

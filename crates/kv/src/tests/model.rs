@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use kvraft_base::{ClientId, EntryKind, OpId, Revision, checksum, checksum_append};
+use kvraft_base::{ClientId, EntryKind, LeaseId, OpId, Revision, checksum, checksum_append};
 use proptest::prelude::*;
 
 use super::{harness::Machine, random};
@@ -45,7 +45,7 @@ struct Model {
     /// From version 2 on, the latest time stamped by the model's only leader.
     leader_ms: Option<u64>,
     sessions: BTreeMap<ClientId, Session>,
-    leases: BTreeMap<i64, LeaseTime>,
+    leases: BTreeMap<LeaseId, LeaseTime>,
 }
 
 /// A transaction in progress: its view of the store, and the rows that it wrote.
@@ -235,7 +235,9 @@ impl Model {
     fn execute_for_leases(&mut self, request: &Request) -> Outcome {
         let revision = Revision(self.revision());
         match request {
-            Request::GrantLease { lease, .. } if *lease == 0 => Err(RequestError::LeaseNotFound),
+            Request::GrantLease { lease, .. } if *lease == LeaseId::NONE => {
+                Err(RequestError::LeaseNotFound)
+            }
             Request::GrantLease { lease, .. } if self.leases.contains_key(lease) => {
                 Err(RequestError::LeaseExists)
             }
@@ -291,11 +293,11 @@ impl Model {
     }
 
     fn check_lease(&self, put: &PutRequest) -> Result<(), RequestError> {
-        let exists = put.lease == 0 || self.leases.contains_key(&put.lease);
+        let exists = put.lease == LeaseId::NONE || self.leases.contains_key(&put.lease);
         exists.then_some(()).ok_or(RequestError::LeaseNotFound)
     }
 
-    fn end_leases(&mut self, ended: &[i64]) -> Revision {
+    fn end_leases(&mut self, ended: &[LeaseId]) -> Revision {
         self.change(|work| {
             for lease in ended {
                 work.delete_if(|kv| kv.lease == *lease);
@@ -567,7 +569,7 @@ fn is_lease_request(request: &Request) -> bool {
 }
 
 /// Asserts that a lease's keys are exactly those whose pairs reference it.
-fn check_keys(machine: &Machine, model: &Model, lease: i64) {
+fn check_keys(machine: &Machine, model: &Model, lease: LeaseId) {
     let Ok(Answer::Lease(answer)) = machine.query(&Query::Lease { lease }) else {
         panic!("a lease query never fails");
     };

@@ -1,7 +1,9 @@
 //! Random requests over a small key space, so that they collide.
 
+use std::ops::Range;
+
 use bytes::Bytes;
-use kvraft_base::{ClientId, Revision};
+use kvraft_base::{ClientId, LeaseId, Revision};
 use proptest::prelude::*;
 
 use crate::{
@@ -28,6 +30,10 @@ fn range_end() -> impl Strategy<Value = Bytes> {
 
 fn revision() -> impl Strategy<Value = Revision> {
     prop_oneof![2 => Just(0), 4 => 1..40_i64, 1 => -3..0_i64].prop_map(Revision)
+}
+
+fn lease(ids: Range<i64>) -> impl Strategy<Value = LeaseId> + Clone {
+    ids.prop_map(LeaseId)
 }
 
 fn filter() -> impl Strategy<Value = Revision> {
@@ -61,12 +67,12 @@ pub(super) fn range() -> impl Strategy<Value = RangeRequest> {
 
 fn put() -> impl Strategy<Value = PutRequest> {
     let rare = || prop::bool::weighted(0.1);
-    (key(), "[xy]{0,3}", prop::bool::ANY, rare(), rare(), prop::bool::weighted(0.3), 1..4_i64)
+    (key(), "[xy]{0,3}", prop::bool::ANY, rare(), rare(), prop::bool::weighted(0.3), lease(1..4))
         .prop_map(|(key, value, prev_kv, ignore_value, ignore_lease, has_lease, lease)| {
             PutRequest {
                 key,
                 value: if ignore_value && !has_lease { Bytes::new() } else { value.into() },
-                lease: if has_lease && !ignore_lease { lease } else { 0 },
+                lease: if has_lease && !ignore_lease { lease } else { LeaseId::NONE },
                 prev_kv,
                 ignore_value,
                 ignore_lease,
@@ -88,7 +94,7 @@ fn compare() -> impl Strategy<Value = Compare> {
         revision().prop_map(CompareTarget::Create),
         revision().prop_map(CompareTarget::Mod),
         "[xy]{0,3}".prop_map(|value| CompareTarget::Value(value.into())),
-        (0..2_i64).prop_map(CompareTarget::Lease),
+        lease(0..2).prop_map(CompareTarget::Lease),
     ];
     (0..4_usize, target, key(), range_end()).prop_map(|(result, target, key, range_end)| Compare {
         result: CompareResult::ALL[result],
@@ -128,11 +134,12 @@ pub(super) fn request() -> impl Strategy<Value = Request> {
         }),
         1 => (0..20_000_u64).prop_map(|ttl_ms| Request::OpenSession { ttl_ms }),
         1 => (1..20_u64).prop_map(|client| Request::CloseSession { client: ClientId(client) }),
-        2 => (0..4_i64, -1..5_i64).prop_map(|(lease, ttl_s)| Request::GrantLease { lease, ttl_s }),
-        1 => (1..4_i64).prop_map(|lease| Request::RevokeLease { lease }),
+        2 => (lease(0..4), -1..5_i64)
+            .prop_map(|(lease, ttl_s)| Request::GrantLease { lease, ttl_s }),
+        1 => lease(1..4).prop_map(|lease| Request::RevokeLease { lease }),
         1 => (
-            prop::collection::vec((1..4_i64, 0..6_000_u64), 0..3),
-            prop::collection::vec(1..4_i64, 0..3),
+            prop::collection::vec((lease(1..4), 0..6_000_u64), 0..3),
+            prop::collection::vec(lease(1..4), 0..3),
         ).prop_map(|(left, ended)| Request::TendLeases { left, ended }),
         1 => (0..=6_u32).prop_map(|version| Request::RaiseVersion { version }),
     ]

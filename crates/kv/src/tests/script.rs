@@ -17,7 +17,7 @@ use std::fmt::Write as _;
 
 use bytes::Bytes;
 use expect_test::Expect;
-use kvraft_base::{ClientId, Revision, Term};
+use kvraft_base::{ClientId, LeaseId, Revision, Term};
 
 use super::harness::{Machine, compact, session};
 use crate::{
@@ -174,7 +174,7 @@ impl<'a> Words<'a> {
         match self.next() {
             "get" => Query::Range(self.range()),
             "read" => Query::Txn(self.skip("txn").txn()),
-            "lease" => Query::Lease { lease: self.number() },
+            "lease" => Query::Lease { lease: LeaseId(self.number()) },
             "leases" => Query::Leases,
             "hashkv" if self.at_end() => Query::HashKv { revision: Revision(0) },
             "hashkv" => Query::HashKv { revision: Revision(self.number()) },
@@ -232,11 +232,11 @@ impl<'a> Words<'a> {
             "txn" => Request::Txn(self.txn()),
             "compact" => compact(Revision(self.number())),
             "raise" => Request::RaiseVersion { version: self.number() },
-            "grant" => Request::GrantLease { lease: self.number(), ttl_s: self.number() },
-            "revoke" => Request::RevokeLease { lease: self.number() },
+            "grant" => Request::GrantLease { lease: LeaseId(self.number()), ttl_s: self.number() },
+            "revoke" => Request::RevokeLease { lease: LeaseId(self.number()) },
             "expire" => {
                 let ended = std::iter::from_fn(|| (!self.at_end()).then(|| self.number()));
-                Request::TendLeases { left: Vec::new(), ended: ended.collect() }
+                Request::TendLeases { left: Vec::new(), ended: ended.map(LeaseId).collect() }
             }
             "open" => Request::OpenSession { ttl_ms: self.number() },
             "close" => Request::CloseSession { client: ClientId(self.number()) },
@@ -252,7 +252,7 @@ impl<'a> Words<'a> {
                 "prev" => put.prev_kv = true,
                 "ignore_value" => put.ignore_value = true,
                 "ignore_lease" => put.ignore_lease = true,
-                "lease" => put.lease = value,
+                "lease" => put.lease = LeaseId(value),
                 other => panic!("unknown option {other}"),
             }
         }
@@ -337,7 +337,7 @@ fn compare(word: &str) -> Compare {
         "create" => CompareTarget::Create(Revision(number())),
         "mod" => CompareTarget::Mod(Revision(number())),
         "value" => CompareTarget::Value(bytes(value)),
-        "lease" => CompareTarget::Lease(number()),
+        "lease" => CompareTarget::Lease(LeaseId(number())),
         other => panic!("unknown field {other}"),
     };
     Compare { result, target, key: bytes(key), range_end: bytes(range_end) }

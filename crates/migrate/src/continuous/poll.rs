@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, time::Duration};
 use anyhow::{Context as _, Result};
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use kvraft_backup::EtcdFile;
-use kvraft_base::{Disk as _, Index, Revision};
+use kvraft_base::{Disk as _, Index, LeaseId, Revision};
 use kvraft_client::Error;
 use kvraft_kv::{Accounts, AuthStatus, Metadata, MetadataContent, MetadataUpdate};
 use tokio::time::{Instant, sleep_until};
@@ -113,9 +113,9 @@ impl Poller {
             self.known = Metadata::new(accounts?, self.known.leases().clone());
             return Ok(None);
         }
-        let ttls = stream::iter(&listed.leases).map(|lease| self.lease_ttl(lease.id));
+        let ttls = stream::iter(&listed.leases).map(|lease| self.lease_ttl(LeaseId(lease.id)));
         let ttls: Vec<_> = ttls.buffer_unordered(LEASE_LOOKUPS_IN_FLIGHT).try_collect().await?;
-        let leases: BTreeMap<i64, i64> = ttls.into_iter().flatten().collect();
+        let leases: BTreeMap<LeaseId, i64> = ttls.into_iter().flatten().collect();
         let content = MetadataContent::Full(Metadata::new(accounts, leases));
         let listed_at = listed.header.map_or(0, |header| header.revision);
         let revision = Revision(header.revision.max(listed_at));
@@ -129,11 +129,11 @@ impl Poller {
     }
 
     /// Returns the id and the granted TTL, or `None` if the lease has ended.
-    async fn lease_ttl(&self, id: i64) -> Result<Option<(i64, i64)>, Error> {
+    async fn lease_ttl(&self, id: LeaseId) -> Result<Option<(LeaseId, i64)>, Error> {
         if let Some(ttl_s) = self.known.leases().get(&id) {
             return Ok(Some((id, *ttl_s)));
         }
-        let response = self.backup.client.lease_time_to_live(id, false).await?;
+        let response = self.backup.client.lease_time_to_live(id.0, false).await?;
         Ok((response.ttl >= 0).then_some((id, response.granted_ttl)))
     }
 }

@@ -2,8 +2,8 @@
 
 use bytes::{Buf as _, Bytes};
 use kvraft_base::{
-    DecodeError, Entry, EntryKind, Index, MemberId, Members, Position, Reader, Term, Ticket,
-    WriteId, Writer, blank,
+    DecodeError, Entry, EntryKind, Index, LeaseId, MemberId, Members, Position, Reader, Term,
+    Ticket, WriteId, Writer, blank,
 };
 use kvraft_kv::{LeaseTime, Query, RequestLimits};
 
@@ -78,7 +78,7 @@ pub(super) fn encode_node(input: &NodeIn, writer: &mut Writer) -> bool {
             writer.u8(30).bool(*all).count(leases.len());
             for (lease, time) in leases {
                 let known = time.unwrap_or(LeaseTime { ttl_s: 0, left_ms: 0 });
-                writer.i64(*lease).bool(time.is_some()).i64(known.ttl_s).u64(known.left_ms);
+                writer.i64(lease.0).bool(time.is_some()).i64(known.ttl_s).u64(known.left_ms);
             }
         }
         NodeIn::Installed { .. } => return false,
@@ -96,7 +96,7 @@ fn encode_request(ticket: Ticket, request: &ClientRequest, writer: &mut Writer) 
             encode_changes(writer.u8(3).u64(ticket.0), changes);
         }
         ClientRequest::Lease(ask) => {
-            writer.u8(29).u64(ticket.0).i64(ask.lease).bool(ask.renew);
+            writer.u8(29).u64(ticket.0).i64(ask.lease.0).bool(ask.renew);
         }
         ClientRequest::Transfer { to } => {
             writer.u8(4).u64(ticket.0).bool(to.is_some()).u64(to.map_or(0, |to| to.0));
@@ -126,8 +126,8 @@ fn encode_fetched(entry: &Entry, writer: &mut Writer) {
 
 const LEASE_SIZE_BYTES: usize = 8 + 1 + 8 + 8;
 
-fn decode_lease(reader: &mut Reader) -> Result<(i64, Option<LeaseTime>), DecodeError> {
-    let (lease, is_there) = (reader.i64("lease")?, reader.bool("lease is there")?);
+fn decode_lease(reader: &mut Reader) -> Result<(LeaseId, Option<LeaseTime>), DecodeError> {
+    let (lease, is_there) = (LeaseId(reader.i64("lease")?), reader.bool("lease is there")?);
     let time = LeaseTime { ttl_s: reader.i64("ttl")?, left_ms: reader.u64("time left")? };
     Ok((lease, is_there.then_some(time)))
 }
@@ -221,7 +221,8 @@ fn decode_later(kind: u8, reader: &mut Reader) -> Result<NodeIn, DecodeError> {
         28 => NodeIn::Room(reader.u64("room")?),
         29 => {
             let ticket = Ticket(reader.u64("ticket")?);
-            let ask = LeaseRequest { lease: reader.i64("lease")?, renew: reader.bool("renew")? };
+            let ask =
+                LeaseRequest { lease: LeaseId(reader.i64("lease")?), renew: reader.bool("renew")? };
             NodeIn::Client { ticket, request: ClientRequest::Lease(ask) }
         }
         30 => NodeIn::Leases {

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use kvraft_base::{
-    DecodeError, Entry, Index, Members, Position, Reader, Term, Ticket, Writer, limits,
+    DecodeError, Entry, Index, LeaseId, Members, Position, Reader, Term, Ticket, Writer, limits,
 };
 use kvraft_kv::{LeaseTime, RequestLimits, Versions};
 use kvraft_raft::{CHANGES_MAX, Change, Message};
@@ -60,7 +60,7 @@ impl Frame {
             Self::ForwardLost { attempt } => attempt.encode(writer.u8(KIND_FORWARD_LOST)),
             Self::ForwardLease { attempt, ask } => {
                 attempt.encode(writer.u8(KIND_FORWARD_LEASE));
-                writer.i64(ask.lease).bool(ask.renew);
+                writer.i64(ask.lease.0).bool(ask.renew);
             }
             Self::LeaseTold { attempt, told } => {
                 attempt.encode(writer.u8(KIND_LEASE_TOLD));
@@ -178,7 +178,10 @@ impl Frame {
             KIND_LIMITS => Self::Limits(RequestLimits::decode(&mut reader)?),
             KIND_FORWARD_LEASE => Self::ForwardLease {
                 attempt: Attempt::decode(&mut reader)?,
-                ask: LeaseRequest { lease: reader.i64("lease")?, renew: reader.bool("renew")? },
+                ask: LeaseRequest {
+                    lease: LeaseId(reader.i64("lease")?),
+                    renew: reader.bool("renew")?,
+                },
             },
             KIND_LEASE_TOLD => decode_lease_response(&mut reader)?,
             other => {

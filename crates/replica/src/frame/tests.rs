@@ -1,6 +1,6 @@
 //! Decoding of corrupted or forged frames.
 
-use kvraft_base::{Entry, EntryKind, MemberInfo, MembersError};
+use kvraft_base::{Entry, EntryKind, LeaseId, MemberInfo, MembersError};
 use kvraft_fuzzing::read_mutated;
 use kvraft_raft::{AppendOutcome, Body, InfoUpdate};
 
@@ -103,7 +103,7 @@ fn frames() -> Vec<Frame> {
         Frame::Raft(messages()),
         Frame::Forward { attempt, command: Bytes::from_static(b"command") },
         Frame::ForwardChange { attempt, changes },
-        Frame::ForwardLease { attempt, ask: LeaseRequest { lease: 7, renew: true } },
+        Frame::ForwardLease { attempt, ask: LeaseRequest { lease: LeaseId(7), renew: true } },
         Frame::LeaseTold { attempt, told: Some(LeaseTime { ttl_s: 60, left_ms: 59_000 }) },
         Frame::ChangeDone { attempt, index: Index(3), members: members.finish().unwrap() },
         Frame::ForwardLost { attempt },

@@ -23,7 +23,7 @@ use std::{
     time::Duration,
 };
 
-use kvraft_base::{EntryKind, Index, Instant, Term, Ticket};
+use kvraft_base::{EntryKind, Index, Instant, LeaseId, Term, Ticket};
 use kvraft_kv::{Command, LeaseTime, Origin, Request};
 use kvraft_raft::Input;
 use serde::{Deserialize, Serialize};
@@ -78,10 +78,10 @@ struct LeaseTimer {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct LeaseTimers {
     drift_ppm_max: u32,
-    held: BTreeMap<i64, LeaseTimer>,
+    held: BTreeMap<LeaseId, LeaseTimer>,
     /// The term in which this leader runs the timers.
     term: Option<Term>,
-    due: BTreeSet<(Instant, i64)>,
+    due: BTreeSet<(Instant, LeaseId)>,
     /// Requests received in this turn.
     asked: Vec<Asked>,
     /// Waiting for a majority to confirm this leader.
@@ -89,9 +89,9 @@ pub(super) struct LeaseTimers {
     /// Confirmed, and waiting for the machine to apply the read index.
     confirmed: BTreeMap<(Index, Ticket), Vec<Asked>>,
     /// Keep-alives waiting for the log to restore the full TTL.
-    renewing: BTreeMap<i64, Vec<Asker>>,
+    renewing: BTreeMap<LeaseId, Vec<Asker>>,
     /// The leases of each proposed entry that is not yet known to be appended.
-    proposed: VecDeque<Vec<i64>>,
+    proposed: VecDeque<Vec<LeaseId>>,
     /// The last appended lease entry, until it is applied. No new entry is proposed before then.
     entered: Option<Index>,
     /// The earliest time for the next proposal.
@@ -146,7 +146,7 @@ impl LeaseTimers {
     }
 
     /// Extends a lease to `left_ms` from now, unless it already has more time.
-    fn extend(&mut self, now: Instant, lease: i64, left_ms: u64) {
+    fn extend(&mut self, now: Instant, lease: LeaseId, left_ms: u64) {
         let deadline = now + self.span(left_ms);
         let Some(held) = self.held.get_mut(&lease) else { return };
         held.deadline = held.deadline.max(deadline);
@@ -154,7 +154,7 @@ impl LeaseTimers {
     }
 
     /// Schedules the next check of a lease: after half of its remaining time, or at its expiry.
-    fn schedule(&mut self, now: Instant, lease: i64) {
+    fn schedule(&mut self, now: Instant, lease: LeaseId) {
         let held = self.held.get_mut(&lease).expect("only leases that are there are timed");
         self.due.remove(&(held.due, lease));
         let half = held.deadline.since(now) / 2;
@@ -162,14 +162,14 @@ impl LeaseTimers {
         self.due.insert((held.due, lease));
     }
 
-    fn remove(&mut self, lease: i64) {
+    fn remove(&mut self, lease: LeaseId) {
         if let Some(held) = self.held.remove(&lease) {
             self.due.remove(&(held.due, lease));
         }
     }
 
     /// Records an applied change to a lease. `None` means that the lease is gone.
-    fn note(&mut self, now: Instant, lease: i64, time: Option<LeaseTime>) {
+    fn note(&mut self, now: Instant, lease: LeaseId, time: Option<LeaseTime>) {
         let Some(time) = time else { return self.remove(lease) };
         let never = Instant::ZERO;
         let held = self.held.entry(lease).or_insert(LeaseTimer {
@@ -188,7 +188,7 @@ impl LeaseTimers {
 
     fn begin(&mut self, now: Instant, term: Term) {
         self.term = Some(term);
-        let leases: Vec<(i64, u64)> =
+        let leases: Vec<(LeaseId, u64)> =
             self.held.iter().map(|(id, held)| (*id, held.time.left_ms)).collect();
         for (lease, left_ms) in leases {
             self.extend(now, lease, left_ms);
@@ -237,12 +237,12 @@ impl LeaseTimers {
 
     /// Returns the lease entries to propose now.
     fn next_entries(&mut self, now: Instant) -> Vec<Request> {
-        let renewed: Vec<i64> = self.renewing.keys().copied().take(LEFT_COUNT_MAX).collect();
-        let full = |lease: &i64| {
+        let renewed: Vec<LeaseId> = self.renewing.keys().copied().take(LEFT_COUNT_MAX).collect();
+        let full = |lease: &LeaseId| {
             let held = self.held.get(lease)?;
             Some((*lease, LeaseTime::full(held.time.ttl_s).left_ms))
         };
-        let mut left: Vec<(i64, u64)> = renewed.iter().filter_map(full).collect();
+        let mut left: Vec<(LeaseId, u64)> = renewed.iter().filter_map(full).collect();
         let mut ended = Vec::new();
         while let Some(&(due, lease)) = self.due.first().filter(|(due, _)| *due <= now) {
             if ended.len() == ENDED_COUNT_MAX || left.len() == LEFT_COUNT_MAX {
@@ -296,7 +296,7 @@ impl LeaseTimers {
 
 impl Node {
     /// Loads the leases of the initial state.
-    pub(crate) fn learn_leases(&mut self, leases: impl IntoIterator<Item = (i64, LeaseTime)>) {
+    pub(crate) fn learn_leases(&mut self, leases: impl IntoIterator<Item = (LeaseId, LeaseTime)>) {
         for (lease, time) in leases {
             self.lease_timers.note(Instant::ZERO, lease, Some(time));
         }
@@ -331,7 +331,7 @@ impl Node {
         &mut self,
         now: Instant,
         all: bool,
-        leases: Vec<(i64, Option<LeaseTime>)>,
+        leases: Vec<(LeaseId, Option<LeaseTime>)>,
         out: &mut Vec<LaneOutput>,
     ) {
         if all {

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvraft_base::{MemberId, Prng};
+use kvraft_base::{LeaseId, MemberId, Prng};
 use kvraft_history::Action;
 
 use super::{config::Draft, leased_keys, leases::LOCK_COUNT, workload::Workload};
@@ -164,7 +164,7 @@ impl OperationDraw {
     /// Draws an operation on a leased key.
     fn draw_leased(&mut self) -> Intent {
         let lock = self.lease_prng.between(1, LOCK_COUNT.unsigned_abs());
-        let key = leased_keys::key_of(lock.cast_signed());
+        let key = leased_keys::key_of(LeaseId(lock.cast_signed()));
         match self.lease_prng.below(5) {
             0 => Intent::One(Action::Delete { key, end: None }),
             1 => Intent::get(key),

@@ -9,7 +9,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use kvraft_base::{Instant, MemberId, Prng};
+use kvraft_base::{Instant, LeaseId, MemberId, Prng};
 
 use super::leases::HolderRequest;
 
@@ -44,7 +44,7 @@ impl Renewal {
 #[derive(Debug)]
 pub(super) struct LateRenewer {
     prng: Prng,
-    lease: i64,
+    lease: LeaseId,
     /// Constant, so that a delayed keep-alive promises the same time for every lease with this id.
     ttl_s: i64,
     round: u64,
@@ -55,7 +55,7 @@ pub(super) struct LateRenewer {
 }
 
 impl LateRenewer {
-    pub(super) fn new(lease: i64, prng: &Prng) -> Self {
+    pub(super) fn new(lease: LeaseId, prng: &Prng) -> Self {
         let mut prng = prng.fork("late renewals");
         Self {
             ttl_s: prng.one_of(&TTLS_S),
@@ -68,7 +68,7 @@ impl LateRenewer {
         }
     }
 
-    pub(super) fn lease(&self) -> i64 {
+    pub(super) fn lease(&self) -> LeaseId {
         self.lease
     }
 
@@ -131,7 +131,7 @@ impl LateRenewer {
 
     /// # Errors
     /// `lease` is this client's, and has expired earlier than a response has promised.
-    pub(super) fn on_expired(&mut self, lease: i64, now: Instant) -> Result<(), String> {
+    pub(super) fn on_expired(&mut self, lease: LeaseId, now: Instant) -> Result<(), String> {
         if lease != self.lease {
             return Ok(());
         }

@@ -6,7 +6,7 @@
 //! request must.
 
 use bytes::Bytes;
-use kvraft_base::Index;
+use kvraft_base::{Index, LeaseId};
 use kvraft_history::{Action, Answer, OpName, Operation, Outcome, Seen};
 use kvraft_kv::Request;
 
@@ -23,7 +23,7 @@ pub(crate) const CLUSTER_CLIENT: u64 = 0;
 #[derive(Debug)]
 pub(crate) struct LeaseEnd {
     pub(crate) index: Index,
-    pub(crate) leases: Vec<i64>,
+    pub(crate) leases: Vec<LeaseId>,
     /// The store's revision after the entry.
     pub(crate) revision: i64,
     /// The keys deleted with the leases.
@@ -31,13 +31,13 @@ pub(crate) struct LeaseEnd {
 }
 
 /// The key of a lock.
-pub(crate) fn key_of(lease: i64) -> Bytes {
+pub(crate) fn key_of(lease: LeaseId) -> Bytes {
     [PREFIX, lease.to_string().as_bytes()].concat().into()
 }
 
 /// The lease that a put of this key uses, or 0 for none.
-pub(crate) fn lease_of(key: &[u8]) -> i64 {
-    (1..=LOCK_COUNT).find(|lease| key_of(*lease) == key).unwrap_or(0)
+pub(crate) fn lease_of(key: &[u8]) -> LeaseId {
+    (1..=LOCK_COUNT).map(LeaseId).find(|lease| key_of(*lease) == key).unwrap_or(LeaseId::NONE)
 }
 
 /// Attaches the lease to a put of a leased key.
@@ -54,8 +54,7 @@ pub(crate) fn validate(intent: &Intent) -> Result<(), String> {
     if let Intent::One(_) = intent {
         return Ok(());
     }
-    let is_leased =
-        |action: &Action| matches!(action, Action::Put { key, .. } if lease_of(key) != 0);
+    let is_leased = |action: &Action| matches!(action, Action::Put { key, .. } if lease_of(key) != LeaseId::NONE);
     if !intent.actions().iter().any(is_leased) {
         return Ok(());
     }
@@ -72,7 +71,7 @@ impl ClusterConfig {
 
 impl World {
     pub(crate) fn on_lease_end(&mut self, end: &LeaseEnd) {
-        let locks = end.leases.iter().copied().filter(|lease| *lease <= LOCK_COUNT);
+        let locks = end.leases.iter().copied().filter(|lease| lease.0 <= LOCK_COUNT);
         let keys: Vec<Bytes> = locks.map(key_of).collect();
         if !self.config.has_leased_keys() || keys.is_empty() {
             return;

@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use kvraft_base::{Instant, MemberId, Prng, Ticket};
+use kvraft_base::{Instant, LeaseId, MemberId, Prng, Ticket};
 use kvraft_kv::{Command, LeaseTime, Origin, Request, Requester, VERSION_LEASES};
 use kvraft_replica::{ClientRequest, LeaseRequest, NodeIn, Outcome, Reply};
 
@@ -48,12 +48,12 @@ pub(crate) enum HolderEvent {
 /// A holder's request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum HolderRequest {
-    Acquire { lock: i64, ttl_s: i64 },
-    Keep { lock: i64, ttl_s: i64 },
+    Acquire { lock: LeaseId, ttl_s: i64 },
+    Keep { lock: LeaseId, ttl_s: i64 },
 }
 
 impl HolderRequest {
-    fn lock_and_ttl(self) -> (i64, i64) {
+    fn lock_and_ttl(self) -> (LeaseId, i64) {
         match self {
             Self::Acquire { lock, ttl_s } | Self::Keep { lock, ttl_s } => (lock, ttl_s),
         }
@@ -64,7 +64,7 @@ impl HolderRequest {
 #[derive(Debug)]
 struct Holder {
     prng: Prng,
-    lock: i64,
+    lock: LeaseId,
     ttl_s: i64,
     /// The world time until which it may rely on its lock.
     until: Option<Instant>,
@@ -85,9 +85,9 @@ impl Holder {
         let prng = prng.fork(&format!("holder {id}"));
         let sent = BTreeMap::new();
         Self {
-            renewer: LateRenewer::new(LOCK_COUNT + 1 + id.cast_signed(), &prng),
+            renewer: LateRenewer::new(LeaseId(LOCK_COUNT + 1 + id.cast_signed()), &prng),
             prng,
-            lock: 1,
+            lock: LeaseId(1),
             ttl_s: 1,
             until: None,
             since: Instant::ZERO,
@@ -117,7 +117,7 @@ impl Holder {
         }
     }
 
-    fn counts_on(&self, lock: i64, now: Instant) -> bool {
+    fn counts_on(&self, lock: LeaseId, now: Instant) -> bool {
         self.lock == lock && self.until.is_some_and(|until| now < until)
     }
 }
@@ -138,7 +138,7 @@ pub(crate) struct Holders {
     /// The time by which all leases must have ended. Set when the holders stop.
     gone_by: Option<Instant>,
     /// The last time that the log ended each lease.
-    ends: BTreeMap<i64, Instant>,
+    ends: BTreeMap<LeaseId, Instant>,
     /// Whether clock drift exceeded its bound, which voids the lease guarantees.
     has_drifted: bool,
 }
@@ -171,7 +171,7 @@ impl Holders {
         }
         let request = if it.until.is_none() {
             (it.is_silent, it.is_late) = (false, false);
-            it.lock = 1 + i64::try_from(it.prng.below(LOCK_COUNT.unsigned_abs())).expect("small");
+            it.lock = LeaseId(1 + it.prng.below(LOCK_COUNT.unsigned_abs()).cast_signed());
             it.ttl_s = it.prng.between(TTL_S.0, TTL_S.1).cast_signed();
             Some(HolderRequest::Acquire { lock: it.lock, ttl_s: it.ttl_s })
         } else {
@@ -255,7 +255,7 @@ impl Holders {
 
     /// # Errors
     /// Returns a description if a holder still relies on the lease, or if it expired too late.
-    fn end(&mut self, lease: i64, now: Instant) -> Result<(), String> {
+    fn end(&mut self, lease: LeaseId, now: Instant) -> Result<(), String> {
         self.ends.insert(lease, now);
         if let Some(late) = self.gone_by.filter(|by| *by < now).map(|by| now.since(by)) {
             return Err(format!("lock {lease} ends {late:?} too late: nobody has kept it alive"));

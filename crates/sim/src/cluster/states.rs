@@ -14,7 +14,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kvraft_base::{Damage, Index, MemberId, Records, RowVisitor, TableId};
+use kvraft_base::{Damage, Index, LeaseId, MemberId, Records, RowVisitor, TableId};
 use kvraft_kv::{
     Answer, Applied, AuthAnswer, AuthQuery, ChangesRequest, Cursor, Event, Feed, KeyChange,
     KeyValue, Kv, LeaseTime, Query, Requester, Response, WorkBudget,
@@ -166,7 +166,7 @@ impl States {
     }
 
     /// A lease's time according to the log.
-    pub(crate) fn lease(&self, lease: i64) -> Option<LeaseTime> {
+    pub(crate) fn lease(&self, lease: LeaseId) -> Option<LeaseTime> {
         self.replayed.lease(lease)
     }
 
@@ -206,8 +206,8 @@ impl States {
             }
             if let Some(Applied { result: Ok(Response::LeasesTended { leases, .. }), .. }) = applied
             {
-                let is_gone = |lease: &i64| self.replayed.lease(*lease).is_none();
-                let leases: Vec<i64> = leases.into_iter().filter(is_gone).collect();
+                let is_gone = |lease: &LeaseId| self.replayed.lease(*lease).is_none();
+                let leases: Vec<LeaseId> = leases.into_iter().filter(is_gone).collect();
                 if !leases.is_empty() {
                     let revision = self.replayed.revision().0;
                     let events = self.events.range(before + 1, revision);

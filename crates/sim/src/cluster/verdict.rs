@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use kvraft_base::{ClientId, EntryKind, Index, Instant, OpId, Term};
+use kvraft_base::{ClientId, EntryKind, Index, Instant, LeaseId, OpId, Term};
 use kvraft_history::{
     History, HistoryEvent, OpName, Operation, PastModel, Place, Role, Searched, StoreState,
     WitnessViolation, Witnessed, check_witness, describe_violation, words::describe_operation,
@@ -231,7 +231,7 @@ struct Replayed {
     numbered: BTreeSet<OpName>,
     origins: BTreeSet<OriginKey>,
     /// The existing leases.
-    leases: BTreeSet<i64>,
+    leases: BTreeSet<LeaseId>,
     accounts: Accounts,
     /// Users and roles after each of their changes.
     accounts_at: BTreeMap<Index, Accounts>,
@@ -300,7 +300,7 @@ impl Replayed {
             return Ok(());
         }
         if let Request::Put(put) = &command.request
-            && put.lease != 0
+            && put.lease != LeaseId::NONE
             && !self.leases.contains(&put.lease)
         {
             return Ok(()); // It is refused.

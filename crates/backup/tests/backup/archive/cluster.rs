@@ -9,7 +9,7 @@ use kvraft_backup::{
     restore, write_backup,
 };
 use kvraft_base::{
-    Damage, Disk, Entry, EntryKind, Index, Instant, MemberId, Members, Records, Revision,
+    Damage, Disk, Entry, EntryKind, Index, Instant, LeaseId, MemberId, Members, Records, Revision,
     RowVisitor, TableId, TableOp, Term,
 };
 use kvraft_kv::{
@@ -23,6 +23,7 @@ use kvraft_store::Options;
 const CLUSTER: u64 = 7;
 
 pub(crate) fn put(key: &str, lease: i64) -> Request {
+    let lease = LeaseId(lease);
     let key = Bytes::from(key.to_owned());
     Request::Put(PutRequest { key, value: "value".into(), lease, ..PutRequest::default() })
 }
@@ -33,7 +34,7 @@ pub(crate) struct State {
     pub(crate) revision: Revision,
     pub(crate) keys: Vec<KeyValue>,
     /// Granted TTL by id.
-    pub(crate) leases: BTreeMap<i64, i64>,
+    pub(crate) leases: BTreeMap<LeaseId, i64>,
     /// The status, and each user and role.
     pub(crate) auth: Vec<String>,
 }

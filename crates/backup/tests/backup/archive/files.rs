@@ -4,7 +4,7 @@ use kvraft_backup::{
     BackupError,
     archive::{Accuracy, Archive, ArchiveError, base_name},
 };
-use kvraft_base::{Disk, Prng, Revision, Writer, checksum_seeded};
+use kvraft_base::{Disk, LeaseId, Prng, Revision, Writer, checksum_seeded};
 use kvraft_kv::{CompactRequest, Request};
 use kvraft_simdisk::SimDisk;
 
@@ -71,7 +71,7 @@ fn time_within_a_short_stop_is_refused_if_the_state_changed() {
 fn everything_that_has_arrived_shares_one_batch() {
     let (mut cluster, _, mut backup) = sample();
     for lease in 1..=100 {
-        cluster.apply(Request::GrantLease { lease, ttl_s: 5 });
+        cluster.apply(Request::GrantLease { lease: LeaseId(lease), ttl_s: 5 });
         cluster.apply(put("key", lease));
         assert!(backup.watch(&cluster, 1));
     }
@@ -193,13 +193,13 @@ fn legacy_folder_is_restored_and_continued() {
     let mut body = Writer::new();
     body.u8(0).u32(1).u64(7).i64(1).bool(false).u8(1).i64(1).u64(0);
     for lease in [8, 9] {
-        cluster.apply(Request::GrantLease { lease, ttl_s: 30 });
+        cluster.apply(Request::GrantLease { lease: LeaseId(lease), ttl_s: 30 });
         cluster.apply(put("key", lease));
         let pair = &cluster.state_at(cluster.now_ms).keys[0];
         body.u8(2).i64(lease).i64(30);
         body.u8(3).i64(pair.mod_revision.0).count(1).bool(false).bytes(&pair.encode());
         if lease == 8 {
-            cluster.apply(Request::RevokeLease { lease });
+            cluster.apply(Request::RevokeLease { lease: LeaseId(lease) });
             body.u8(3).i64(3).count(1).bool(true).bytes(b"\n\x03key");
         }
     }

@@ -8,7 +8,7 @@ use kvraft_backup::{
     BackupError,
     archive::{Accuracy, Archive, ArchiveError, ChosenAt},
 };
-use kvraft_base::{Index, Prng, Revision};
+use kvraft_base::{Index, LeaseId, Prng, Revision};
 use kvraft_kv::{
     AuthRequest, CompactRequest, DeleteRangeRequest, MetadataUpdate, Password, Permission,
     PermissionKind, PutRequest, Request, RequestOp, TxnRequest,
@@ -20,7 +20,7 @@ use super::cluster::{Backup, Cluster, State, enable_auth, restore_state};
 const SEED_COUNT: u64 = 24;
 const STEP_COUNT: u32 = 600;
 /// The only lease id that is granted more than once.
-const REUSED_LEASE: i64 = 1;
+const REUSED_LEASE: LeaseId = LeaseId(1);
 
 /// How often each situation was checked.
 type Coverage = BTreeMap<&'static str, u32>;
@@ -212,13 +212,13 @@ impl Run<'_> {
 
     fn draw_request(&mut self) -> Request {
         let (prng, kv) = (&mut self.prng, &self.cluster.kv);
-        let leases: Vec<i64> = kv.leases().map(|(id, _)| id).collect();
-        let lease = prng.pick(&leases).copied().unwrap_or(0);
+        let leases: Vec<LeaseId> = kv.leases().map(|(id, _)| id).collect();
+        let lease = prng.pick(&leases).copied().unwrap_or(LeaseId::NONE);
         let key = |prng: &mut Prng| Bytes::from(format!("k{}", prng.below(8)));
         let put = PutRequest {
             key: key(prng),
             value: prng.next_u64().to_string().into(),
-            lease: prng.one_of(&[0, lease]),
+            lease: prng.one_of(&[LeaseId::NONE, lease]),
             ..PutRequest::default()
         };
         let range_end = if prng.chance(1, 3) { key(prng) } else { Bytes::new() };
@@ -232,7 +232,7 @@ impl Run<'_> {
             }
             100..125 => {
                 let unique = kv.applied().index.0.cast_signed() + 1;
-                let lease = prng.one_of(&[REUSED_LEASE, unique, -unique]);
+                let lease = prng.one_of(&[REUSED_LEASE, LeaseId(unique), LeaseId(-unique)]);
                 Request::GrantLease { lease, ttl_s: prng.between(1, 50).cast_signed() }
             }
             125..135 => Request::RevokeLease { lease },

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use kvraft_base::{
-    ClientId, ClusterId, Entry, EntryKind, Index, MemberId, Members, OpId, Revision, SessionOp,
-    TableId, TableOp,
+    ClientId, ClusterId, Entry, EntryKind, Index, LeaseId, MemberId, Members, OpId, Revision,
+    SessionOp, TableId, TableOp,
 };
 use kvraft_kv::{
     AuthRequest, Command, CompactRequest, DeleteRangeRequest, Kv, Origin, Password, Permission,
@@ -59,6 +59,7 @@ fn command(request: Request) -> Command {
 }
 
 fn put(key: &'static str, lease: i64) -> Command {
+    let lease = LeaseId(lease);
     command(Request::Put(PutRequest { key: key.into(), lease, ..PutRequest::default() }))
 }
 
@@ -79,7 +80,7 @@ fn in_session(op: u64, command: Command) -> Command {
 
 fn later_commands() -> [Command; 7] {
     let (name, password) = ("bob".into(), Password::default());
-    let revoke = command(Request::RevokeLease { lease: 7 });
+    let revoke = command(Request::RevokeLease { lease: LeaseId(7) });
     [
         in_session(1, put("a", 0)),
         in_session(2, put("b", 7)),
@@ -103,7 +104,7 @@ fn commands() -> [Command; COMMAND_COUNT] {
     [
         command(Request::RaiseVersion { version: Versions::OF_BUILD.newest }),
         command(Request::OpenSession { ttl_ms: 0 }),
-        command(Request::GrantLease { lease: 7, ttl_s: 60 }),
+        command(Request::GrantLease { lease: LeaseId(7), ttl_s: 60 }),
         in_session(1, put("a", 0)),
         put("a", 7),
         put("b", 0),

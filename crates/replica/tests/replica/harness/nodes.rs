@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use kvraft_base::{Entry, Index, MemberId, Members, Position, Ticket, WriteId};
+use kvraft_base::{Entry, Index, LeaseId, MemberId, Members, Position, Ticket, WriteId};
 use kvraft_kv::{Command, LeaseTime, PutRequest, Request, Versions};
 use kvraft_raft::{Change, Config, Raft, Start};
 use kvraft_replica::{
@@ -42,7 +42,7 @@ pub(crate) struct Nodes {
     /// The server of each journal write that persisted known peers.
     pub(crate) noted: Vec<MemberId>,
     /// The TTL of each lease, in seconds.
-    ttls: BTreeMap<i64, i64>,
+    ttls: BTreeMap<LeaseId, i64>,
     options: NodeOptions,
 }
 
@@ -132,7 +132,7 @@ impl Nodes {
     }
 
     /// Emulates the state machine's lease updates for a request.
-    fn leases_after(&mut self, request: &Request) -> Vec<(i64, Option<LeaseTime>)> {
+    fn leases_after(&mut self, request: &Request) -> Vec<(LeaseId, Option<LeaseTime>)> {
         match request {
             &Request::GrantLease { lease, ttl_s } => {
                 self.ttls.insert(lease, ttl_s);

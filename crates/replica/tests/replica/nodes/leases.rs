@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kvraft_base::{Index, Instant, MemberId};
+use kvraft_base::{Index, Instant, LeaseId, MemberId};
 use kvraft_kv::{Command, LeaseTime, Request};
 use kvraft_replica::{ClientRequest, LeaseRequest, Outcome};
 
@@ -11,17 +11,17 @@ use crate::harness::{A, B, C, NodeGroup as Group, SECOND};
 /// A leads, and lease 7 exists with the given TTL.
 fn group(ttl_s: i64) -> Group {
     let mut group = Group::led_by_a();
-    grant(&mut group, 7, ttl_s);
+    grant(&mut group, LeaseId(7), ttl_s);
     group
 }
 
-fn grant(group: &mut Group, lease: i64, ttl_s: i64) {
+fn grant(group: &mut Group, lease: LeaseId, ttl_s: i64) {
     group.propose(A, Request::GrantLease { lease, ttl_s });
     group.settle();
 }
 
 fn ask(group: &mut Group, id: MemberId, renew: bool) -> Option<Option<LeaseTime>> {
-    let ticket = group.request(id, ClientRequest::Lease(LeaseRequest { lease: 7, renew }));
+    let ticket = group.request(id, ClientRequest::Lease(LeaseRequest { lease: LeaseId(7), renew }));
     group.settle();
     group.advance(Duration::from_millis(200));
     match group.reply(ticket)? {
@@ -31,7 +31,7 @@ fn ask(group: &mut Group, id: MemberId, renew: bool) -> Option<Option<LeaseTime>
 }
 
 /// The remaining times of leases, and the ids of those that ended.
-type Tended = (Vec<(i64, u64)>, Vec<i64>);
+type Tended = (Vec<(LeaseId, u64)>, Vec<LeaseId>);
 
 /// The `TendLeases` entries in the logs, in order.
 fn tended(group: &Group) -> Vec<Tended> {
@@ -50,7 +50,7 @@ fn tended(group: &Group) -> Vec<Tended> {
 
 /// Advances until lease 7 has ended, and returns that time to within 100 ms.
 fn end_of(group: &mut Group, until: Instant) -> Instant {
-    while !tended(group).iter().any(|(_, ended)| ended.contains(&7)) {
+    while !tended(group).iter().any(|(_, ended)| ended.contains(&LeaseId(7))) {
         assert!(group.now < until, "it has not ended in time");
         group.advance(Duration::from_millis(100));
     }
@@ -85,10 +85,10 @@ fn remaining_time_counts_from_the_grant() {
 #[test]
 fn each_expired_lease_gets_its_own_entry() {
     let mut group = group(10);
-    (100..200).for_each(|lease| grant(&mut group, lease, 10));
+    (100..200).for_each(|lease| grant(&mut group, LeaseId(lease), 10));
     cut_off_a(&mut group);
     group.advance(SECOND * 15);
-    let ended: Vec<Vec<i64>> = tended(&group).into_iter().map(|(_, ended)| ended).collect();
+    let ended: Vec<Vec<LeaseId>> = tended(&group).into_iter().map(|(_, ended)| ended).collect();
     assert!(ended.iter().all(|ended| ended.len() <= 1), "{ended:?}");
     assert_eq!(ended.concat().len(), 101);
 }
@@ -117,7 +117,7 @@ fn keep_alives_do_not_wait_for_long_entries() {
     group.put_and_settle(A);
     assert_eq!(ask(&mut group, B, true), Some(Some(LeaseTime::full(10))));
     assert_eq!(ask(&mut group, A, false), None);
-    let unknown = LeaseRequest { lease: 8, renew: true };
+    let unknown = LeaseRequest { lease: LeaseId(8), renew: true };
     let ticket = group.request(A, ClientRequest::Lease(unknown));
     group.settle();
     assert!(group.reply(ticket).is_none());
@@ -133,7 +133,7 @@ fn regranted_lease_is_not_reported_missing() {
     group.advance(SECOND * 19 / 2);
     group.lazy.push(A);
     end_of(&mut group, until);
-    grant(&mut group, 7, 10);
+    grant(&mut group, LeaseId(7), 10);
     assert_eq!(ask(&mut group, A, true), None);
 }
 

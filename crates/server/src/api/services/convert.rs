@@ -2,7 +2,7 @@
 //!
 //! Unknown enum values are rejected here, because the state machine's types cannot represent them.
 
-use kvraft_base::Revision;
+use kvraft_base::{LeaseId, Revision};
 use kvraft_kv as kv;
 use kvraft_kv::RequestError;
 use kvraft_proto::{
@@ -34,7 +34,7 @@ pub(crate) fn put_request(request: pb::PutRequest) -> kv::PutRequest {
     kv::PutRequest {
         key: request.key,
         value: request.value,
-        lease: request.lease,
+        lease: LeaseId(request.lease),
         prev_kv: request.prev_kv,
         ignore_value: request.ignore_value,
         ignore_lease: request.ignore_lease,
@@ -98,8 +98,8 @@ fn compare_target(
         (Kind::Mod, _) => Target::Mod(Revision(0)),
         (Kind::Value, Some(Union::Value(value))) => Target::Value(value),
         (Kind::Value, _) => Target::Value(bytes::Bytes::new()),
-        (Kind::Lease, Some(Union::Lease(lease))) => Target::Lease(lease),
-        (Kind::Lease, _) => Target::Lease(0),
+        (Kind::Lease, Some(Union::Lease(lease))) => Target::Lease(LeaseId(lease)),
+        (Kind::Lease, _) => Target::Lease(LeaseId::NONE),
     })
 }
 
@@ -117,7 +117,7 @@ pub(crate) fn key_value(kv: kv::KeyValue) -> mvccpb::KeyValue {
         mod_revision: kv.mod_revision.0,
         version: kv.version,
         value: kv.value,
-        lease: kv.lease,
+        lease: kv.lease.0,
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use futures::stream;
-use kvraft_base::Revision;
+use kvraft_base::{LeaseId, Revision};
 use kvraft_kv::{AuthStatus, KeyValue, WatchRequest, decode_events};
 use kvraft_proto::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
@@ -26,11 +26,11 @@ impl Election for Service {
         request: GrpcRequest<CampaignRequest>,
     ) -> GrpcResult<CampaignResponse> {
         let CampaignRequest { name, lease, value } = request.into_inner();
-        let lease = self.lease_or_new(lease).await?;
+        let lease = self.lease_or_new(LeaseId(lease)).await?;
         let won = lock_queue::wait_for_turn(self, &name, lease, value).await?;
         let expired = || Status::unknown("election: session is expired");
         let (entry, revision) = won.ok_or_else(expired)?;
-        let (key, rev, lease) = (entry.key.clone(), entry.created.0, entry.lease);
+        let (key, rev, lease) = (entry.key.clone(), entry.created.0, entry.lease.0);
         let leader = Some(LeaderKey { name, key, rev, lease });
         Ok(tonic::Response::new(CampaignResponse { header: self.header(revision), leader }))
     }
@@ -41,7 +41,8 @@ impl Election for Service {
     ) -> GrpcResult<ProclaimResponse> {
         let ProclaimRequest { leader, value } = request.into_inner();
         let LeaderKey { key, rev, lease, .. } = leader.ok_or_else(no_leader_key)?;
-        let written = lock_queue::rewrite(self, &key, Revision(rev), lease, Some(value)).await?;
+        let written =
+            lock_queue::rewrite(self, &key, Revision(rev), LeaseId(lease), Some(value)).await?;
         let header = self.header(written.ok_or_else(not_leader)?);
         Ok(tonic::Response::new(ProclaimResponse { header }))
     }

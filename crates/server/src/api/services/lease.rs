@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures::{Stream, StreamExt as _};
+use kvraft_base::LeaseId;
 use kvraft_kv::{
     Action, Answer, LeaseTime, Query, Request, RequestError, Response, VERSION_LEASES,
 };
@@ -32,17 +33,17 @@ impl Lease for Service {
         request: GrpcRequest<pb::LeaseGrantRequest>,
     ) -> GrpcResult<pb::LeaseGrantResponse> {
         let pb::LeaseGrantRequest { ttl, id } = request.into_inner();
-        let (lease, ttl, revision) = self.grant_lease(id, ttl).await?;
+        let (lease, ttl, revision) = self.grant_lease(LeaseId(id), ttl).await?;
         let header = self.header(revision);
         let error = String::new();
-        Ok(tonic::Response::new(pb::LeaseGrantResponse { header, id: lease, ttl, error }))
+        Ok(tonic::Response::new(pb::LeaseGrantResponse { header, id: lease.0, ttl, error }))
     }
 
     async fn lease_revoke(
         &self,
         request: GrpcRequest<pb::LeaseRevokeRequest>,
     ) -> GrpcResult<pb::LeaseRevokeResponse> {
-        let lease = request.into_inner().id;
+        let lease = LeaseId(request.into_inner().id);
         self.wait_for_version(VERSION_LEASES).await?;
         let response = self.propose(Request::RevokeLease { lease }, 0, None).await?;
         expect_reply!(Response::LeaseRevoked { revision, .. } = response);
@@ -68,14 +69,14 @@ impl Lease for Service {
         request: GrpcRequest<pb::LeaseTimeToLiveRequest>,
     ) -> GrpcResult<pb::LeaseTimeToLiveResponse> {
         let pb::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
-        let time = self.lease_request(LeaseRequest { lease: id, renew: false }).await?;
+        let time = self.lease_request(LeaseRequest { lease: LeaseId(id), renew: false }).await?;
         let mut response = pb::LeaseTimeToLiveResponse { id, ttl: -1, ..Default::default() };
         if let Some(LeaseTime { ttl_s, left_ms }) = time {
             response.ttl = i64::try_from(left_ms / 1000).unwrap_or(i64::MAX);
             response.granted_ttl = ttl_s;
         }
         if keys && time.is_some() {
-            let answer = self.query(Query::Lease { lease: id }, true).await?;
+            let answer = self.query(Query::Lease { lease: LeaseId(id) }, true).await?;
             expect_reply!(Answer::Lease(answer) = answer);
             response.keys = answer.keys;
         }
@@ -91,7 +92,7 @@ impl Lease for Service {
         let ask = |linearizable| self.query(Query::Leases, linearizable);
         let answer = self.read_or_fall_back(ask).await?;
         expect_reply!(Answer::Leases { revision, leases } = answer);
-        let leases = leases.into_iter().map(|id| pb::LeaseStatus { id }).collect();
+        let leases = leases.into_iter().map(|LeaseId(id)| pb::LeaseStatus { id }).collect();
         let header = self.header(revision);
         Ok(tonic::Response::new(pb::LeaseLeasesResponse { header, leases }))
     }
@@ -101,22 +102,23 @@ impl Service {
     /// Grants a lease. If `id` is 0, the server chooses one. Returns the id, TTL and revision.
     pub(super) async fn grant_lease(
         &self,
-        id: i64,
+        id: LeaseId,
         ttl: i64,
-    ) -> Result<(i64, i64, kvraft_base::Revision), Status> {
+    ) -> Result<(LeaseId, i64, kvraft_base::Revision), Status> {
         self.wait_for_version(VERSION_LEASES).await?;
         // As in etcd, the minimum TTL outlasts an election.
         let ttl_min = (self.0.election_timeout * 3 / 2).as_millis().div_ceil(1000);
         let ttl_s = ttl.max(i64::try_from(ttl_min).unwrap_or(i64::MAX));
         loop {
-            let lease = if id == 0 { random_id() } else { id };
+            let lease = if id == LeaseId::NONE { random_id() } else { id };
             match self.propose(Request::GrantLease { lease, ttl_s }, 0, None).await {
                 Ok(Response::LeaseGranted { revision, lease, ttl_s }) => {
                     return Ok((lease, ttl_s, revision));
                 }
                 Ok(_) => return Err(errors::unexpected_reply()),
                 Err(status)
-                    if id == 0 && status.message() == RequestError::LeaseExists.to_string() => {}
+                    if id == LeaseId::NONE
+                        && status.message() == RequestError::LeaseExists.to_string() => {}
                 Err(status) => return Err(status),
             }
         }
@@ -140,9 +142,9 @@ impl Service {
 
     async fn keep_alive(&self, id: i64) -> Result<pb::LeaseKeepAliveResponse, Status> {
         self.0.edge.metrics.calls.on_stream_request("/etcdserverpb.Lease/LeaseKeepAlive");
-        self.permit(Action::KeepAlive { lease: id }).await?;
+        self.permit(Action::KeepAlive { lease: LeaseId(id) }).await?;
         let header = self.current_header();
-        let time = self.lease_request(LeaseRequest { lease: id, renew: true }).await?;
+        let time = self.lease_request(LeaseRequest { lease: LeaseId(id), renew: true }).await?;
         if time.is_some() {
             self.0.edge.metrics.operations.on_lease_renewed();
         }
@@ -173,8 +175,8 @@ impl Service {
 }
 
 /// Returns a random lease id. As in etcd, it is positive.
-fn random_id() -> i64 {
-    (crate::os::random_u64() >> 1).max(1).cast_signed()
+fn random_id() -> LeaseId {
+    LeaseId((crate::os::random_u64() >> 1).max(1).cast_signed())
 }
 
 /// Yields responses as they complete, in any order. Each names its lease, and a slow one must not

@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvraft_base::Revision;
+use kvraft_base::{LeaseId, Revision};
 use kvraft_kv::{
     Answer, Compare, CompareTarget, DeleteRangeRequest, KeyValue, PutRequest, Query, RangeRequest,
     Request, RequestOp, Response, ResponseOp, SortOrder, SortTarget, TxnRequest, TxnResponse,
@@ -54,7 +54,7 @@ pub(super) struct QueueEntry<S: Store> {
     store: S,
     prefix: Bytes,
     pub(super) key: Bytes,
-    pub(super) lease: i64,
+    pub(super) lease: LeaseId,
     /// The key's create revision.
     pub(super) created: Revision,
     /// The revision at which this call wrote the key.
@@ -70,7 +70,7 @@ pub(super) struct QueueEntry<S: Store> {
 pub(super) async fn wait_for_turn<S: Store>(
     store: &S,
     name: &Bytes,
-    lease: i64,
+    lease: LeaseId,
     value: Bytes,
 ) -> Result<Option<(QueueEntry<S>, Revision)>, Status> {
     // Use a separate task, so that the entry is still dropped and cleaned up if the client
@@ -87,7 +87,7 @@ pub(super) async fn wait_for_turn<S: Store>(
 async fn enter<S: Store>(
     store: S,
     name: Bytes,
-    lease: i64,
+    lease: LeaseId,
     value: Bytes,
 ) -> Result<QueueEntry<S>, Status> {
     let prefix = Bytes::from([name.as_ref(), b"/"].concat());
@@ -181,11 +181,11 @@ pub(super) async fn rewrite(
     store: &impl Store,
     key: &Bytes,
     created: Revision,
-    lease: i64,
+    lease: LeaseId,
     value: Option<Bytes>,
 ) -> Result<Option<Revision>, Status> {
     let compare = vec![compare(key, CompareTarget::Create(created))];
-    let (key, ignore_value, ignore_lease) = (key.clone(), value.is_none(), lease == 0);
+    let (key, ignore_value, ignore_lease) = (key.clone(), value.is_none(), lease == LeaseId::NONE);
     let value = value.unwrap_or_default();
     let put = PutRequest { key, value, lease, ignore_value, ignore_lease, prev_kv: false };
     let success = vec![RequestOp::Put(put)];
@@ -243,11 +243,11 @@ impl Service {
     }
 
     /// Returns `lease`, or grants a new lease if it is 0.
-    pub(super) async fn lease_or_new(&self, lease: i64) -> Result<i64, Status> {
-        if lease != 0 {
+    pub(super) async fn lease_or_new(&self, lease: LeaseId) -> Result<LeaseId, Status> {
+        if lease != LeaseId::NONE {
             return Ok(lease);
         }
-        let granted = self.grant_lease(0, LEASE_TTL_S).await;
+        let granted = self.grant_lease(LeaseId::NONE, LEASE_TTL_S).await;
         granted.map(|(lease, ..)| lease).map_err(|status| without_rejection_code(&status))
     }
 }

@@ -9,7 +9,8 @@ use std::{sync::Arc, time::Duration};
 
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use kvraft_base::{
-    Damage, Entry, EntryKind, Index, MemberId, Prng, Records, RowVisitor, TableId, Term, Ticket,
+    Damage, Entry, EntryKind, Index, LeaseId, MemberId, Prng, Records, RowVisitor, TableId, Term,
+    Ticket,
 };
 use kvraft_kv::{Command, Kv, Origin, VERSION_LEASES};
 use parking_lot::Mutex;
@@ -45,7 +46,7 @@ struct World {
     kv: Kv,
     prng: Prng,
     /// The lease of the client that has the lock.
-    holder: Option<i64>,
+    holder: Option<LeaseId>,
 }
 
 /// A cluster with random delays.
@@ -161,7 +162,7 @@ async fn first_of_calls<T: Send + 'static>(
     answer
 }
 
-async fn compete(cluster: Cluster, lease: i64) {
+async fn compete(cluster: Cluster, lease: LeaseId) {
     for _ in 0..ROUND_COUNT {
         let key = loop {
             let lock = |_| {
@@ -196,7 +197,7 @@ async fn locks_have_one_holder() {
             println!("seed {seed}");
             let cluster = Cluster::new(seed);
             let mut clients = JoinSet::new();
-            for lease in 1..=CLIENT_COUNT {
+            for lease in (1..=CLIENT_COUNT).map(LeaseId) {
                 cluster.apply(Request::GrantLease { lease, ttl_s: 60 }).unwrap();
                 clients.spawn(compete(cluster.clone(), lease));
             }
@@ -216,19 +217,19 @@ async fn cancelled_waiter_does_not_block_the_queue() {
     let name = Bytes::from_static(b"name");
     for seed in 0..SEED_COUNT / 4 {
         let cluster = Cluster::new(seed);
-        for lease in 1..=2 {
+        for lease in [1, 2].map(LeaseId) {
             cluster.apply(Request::GrantLease { lease, ttl_s: 60 }).unwrap();
         }
         let key = Bytes::from_static(b"name/1");
-        let put = PutRequest { key, lease: 1, ..PutRequest::default() };
+        let put = PutRequest { key, lease: LeaseId(1), ..PutRequest::default() };
         cluster.apply(Request::Put(put)).unwrap();
-        let entered = enter(cluster.clone(), name.clone(), 2, Bytes::new()).await;
+        let entered = enter(cluster.clone(), name.clone(), LeaseId(2), Bytes::new()).await;
         let Ok(entry) = entered else { continue };
         assert!(!entry.is_first);
         drop(entry);
         // Longer than any request and its retries take.
         yield_times(10_000).await;
-        let left = Query::Lease { lease: 2 };
+        let left = Query::Lease { lease: LeaseId(2) };
         let left = cluster.0.lock().kv.query(&NoTable, &left).unwrap().unwrap();
         let Answer::Lease(left) = left else { panic!("{left:?}") };
         assert!(left.keys.is_empty(), "seed {seed}: {:?}", left.keys);
@@ -240,13 +241,14 @@ async fn cancelled_waiter_does_not_block_the_queue() {
 #[tokio::test]
 async fn queue_entry_keeps_its_lease() {
     let cluster = Cluster::new(1);
-    cluster.apply(Request::GrantLease { lease: 1, ttl_s: 60 }).unwrap();
+    cluster.apply(Request::GrantLease { lease: LeaseId(1), ttl_s: 60 }).unwrap();
     let key = Bytes::from_static(b"name/1");
-    let put = PutRequest { key: key.clone(), lease: 1, ..PutRequest::default() };
+    let put = PutRequest { key: key.clone(), lease: LeaseId(1), ..PutRequest::default() };
     let Response::Put(put) = cluster.apply(Request::Put(put)).unwrap() else { panic!() };
     let value = Bytes::from_static(b"new");
-    while rewrite(&cluster, &key, put.revision, 0, Some(value.clone())).await.is_err() {}
+    let proclaim = || rewrite(&cluster, &key, put.revision, LeaseId::NONE, Some(value.clone()));
+    while proclaim().await.is_err() {}
     let kept = cluster.0.lock().kv.query(&NoTable, &Query::Range(get(&key)));
     let Answer::Range(kept) = kept.unwrap().unwrap() else { panic!() };
-    assert_eq!((&kept.kvs[0].value, kept.kvs[0].lease), (&value, 1));
+    assert_eq!((&kept.kvs[0].value, kept.kvs[0].lease), (&value, LeaseId(1)));
 }
