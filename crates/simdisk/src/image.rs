@@ -8,19 +8,19 @@
 //! Invariant: a sector without an undo record has the same durable and live content, both padded
 //! with zeroes to a whole sector.
 //!
-//! Limitation: intermediate contents between two syncs are not modelled. After a crash, a sector
-//! has its last synced content, its last written content, or a prefix of one followed by a suffix
-//! of the other.
+//! After a crash, a sector has its last synced content, its last written content, or a prefix of
+//! one followed by a suffix of the other. Intermediate contents are modelled only on request.
 
 use std::collections::BTreeSet;
 
 use kvraft_base::Prng;
 
 use super::{
-    CrashPolicy, SECTOR_SIZE_BYTES,
+    ContentLoss, CrashPolicy, SECTOR_SIZE_BYTES,
     pages::{PAGE_SIZE_BYTES, Pages},
     policy::{FilePlan, SectorOutcome},
     undo::{PAGE_SECTORS, UndoRecord, UndoRecords},
+    versions::Versions,
 };
 
 /// One file's bytes. Sizes and offsets are in memory, hence `usize`.
@@ -41,9 +41,15 @@ pub(super) struct Image {
     /// Durable content of sectors that a failed sync has marked clean. No sync writes them until
     /// their page is dirtied again. No page is both here and in `undo`.
     falsely_clean: UndoRecords,
+    /// `None` unless the disk models intermediate versions.
+    versions: Option<Box<Versions>>,
 }
 
 impl Image {
+    pub(super) fn new(keeps_versions: bool) -> Self {
+        Self { versions: keeps_versions.then(Box::default), ..Self::default() }
+    }
+
     pub(super) fn size(&self) -> usize {
         self.live.size()
     }
@@ -65,13 +71,18 @@ impl Image {
         self.damaged.retain(|sector| !whole.contains(sector));
         self.unreadable.retain(|sector| !whole.contains(sector));
         self.redirty(offset, end);
+        self.record_versions(offset, end);
         self.record_undo(offset, end);
         self.live.write_at(offset, bytes);
     }
 
     pub(super) fn set_len(&mut self, size: usize) {
+        if let Some(versions) = self.versions.as_mut().filter(|_| size != self.live.size()) {
+            versions.sizes.extend([self.live.size(), size]);
+        }
         if size < self.size() {
             self.redirty(size, self.size());
+            self.record_versions(size, self.size());
             self.record_undo(size, self.size().min(self.durable_size));
             // Beyond both sizes the live content is zero again, as the durable one always was.
             let clean = size.max(self.durable_size).div_ceil(SECTOR_SIZE_BYTES);
@@ -90,6 +101,9 @@ impl Image {
         if dirty_count > 0 {
             std::mem::swap(&mut self.previous, &mut self.undo);
             self.undo.clear();
+        }
+        if let Some(versions) = &mut self.versions {
+            **versions = Versions::default();
         }
         self.durable_size = self.size();
         dirty_count
@@ -116,7 +130,9 @@ impl Image {
     }
 
     pub(super) fn is_dirty(&self) -> bool {
-        !self.undo.is_empty() || self.has_new_size()
+        !self.undo.is_empty()
+            || self.has_new_size()
+            || self.versions.as_ref().is_some_and(|versions| !versions.is_empty())
     }
 
     /// Whether both images are fully synced and have the same content.
@@ -230,7 +246,12 @@ impl Image {
             self.crash_page(prng, &mut plan, record);
         }
         self.live.resize(size);
-        self.durable_size = size;
+        if let Some(versions) = self.versions.as_mut().map(std::mem::take)
+            && matches!(policy.content, ContentLoss::Each { .. })
+        {
+            versions.revert_some(&mut self.live, prng);
+        }
+        self.durable_size = self.size();
         assert!(!self.is_dirty(), "after a crash, live and durable content are equal");
     }
 
@@ -271,6 +292,15 @@ impl Image {
     fn revert_falsely_clean(&mut self) {
         for record in self.falsely_clean.take(0, usize::MAX) {
             record.sectors().for_each(|sector| self.restore_sector(&record, sector, 0));
+        }
+    }
+
+    /// Records the current content of the dirty pages that `from..end` touches, if enabled.
+    fn record_versions(&mut self, from: usize, end: usize) {
+        let Some(versions) = &mut self.versions else { return };
+        let pages = from / PAGE_SIZE_BYTES..end.div_ceil(PAGE_SIZE_BYTES);
+        for page in pages.filter(|page| self.undo.has_page(*page)) {
+            versions.add(&self.live, page);
         }
     }
 

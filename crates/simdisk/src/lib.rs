@@ -7,7 +7,7 @@
 //! Invariants:
 //! - content synced under a durable name survives every crash;
 //! - after a crash, each byte of a file has its last synced value, its last written value, or zero
-//!   in a region by which the file grew;
+//!   in a region by which the file grew (but see [`SimDisk::with_intermediate_versions`]);
 //! - a handle from before a crash always returns [`kvraft_base::DiskErrorKind::Severed`];
 //! - the same calls with the same seed give the same bytes.
 //!
@@ -31,6 +31,7 @@ mod policy;
 #[cfg(test)]
 mod tests;
 mod undo;
+mod versions;
 
 use std::{
     collections::BTreeMap,
@@ -115,6 +116,8 @@ struct DiskState {
     label: Arc<str>,
     files: BTreeMap<FileId, File>,
     file_count: u64,
+    /// Whether new files record their intermediate versions.
+    keeps_versions: bool,
     names: Names,
     /// Counts power cycles and process exits. Handles of another cycle are severed.
     cycle: u64,
@@ -171,6 +174,7 @@ impl SimDisk {
             label: label.into(),
             files: BTreeMap::new(),
             file_count: 0,
+            keeps_versions: false,
             names: Names::default(),
             cycle: 0,
             powered: true,
@@ -192,6 +196,15 @@ impl SimDisk {
             copies: copies::Copies::default(),
         };
         Self { state: Arc::new(Mutex::new(state)), cycle: 0 }
+    }
+
+    /// Makes files created from now on record their versions between two syncs, which costs time
+    /// and memory. A crash with [`ContentLoss::Each`] may then leave each sector, and the size, at
+    /// any of those versions.
+    #[must_use]
+    pub fn with_intermediate_versions(self) -> Self {
+        lock(&self.state).keeps_versions = true;
+        self
     }
 
     /// Simulates a power loss: severs all handles and applies `policy` to unsynced data.

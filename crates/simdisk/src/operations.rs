@@ -12,7 +12,7 @@ use std::{
 
 use kvraft_base::{Disk, DiskError, DiskErrorKind, DiskFile, Prng};
 
-use super::{ChangePoint, DiskState, File, SECTOR_SIZE_BYTES, SimDisk, lock, names::FileId};
+use super::{ChangePoint, DiskState, File, Image, SECTOR_SIZE_BYTES, SimDisk, lock, names::FileId};
 
 /// An open file of a simulated disk.
 struct SimFile {
@@ -127,7 +127,8 @@ impl DiskState {
         } else {
             self.file_count += 1;
             let id = FileId(self.file_count);
-            self.files.insert(id, File::default());
+            let image = Arc::new(Image::new(self.keeps_versions));
+            self.files.insert(id, File { image, ..File::default() });
             self.names.bind(path, id);
             id
         };

@@ -1,6 +1,9 @@
 //! Tests of the simulated disk: individual guarantees, then property tests against a simple model.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use kvraft_base::{Disk, DiskErrorKind, DiskFile, Prng};
 use proptest::prelude::*;
@@ -572,4 +575,26 @@ fn power_loss_after_a_count_includes_reads_and_has_no_effect() {
     assert_eq!(file.write_at(0, b"new").unwrap_err().kind, DiskErrorKind::Severed);
     assert!(disk.has_lost_power());
     assert_eq!(disk.contents("a"), b"old");
+}
+
+#[test]
+fn intermediate_versions_survive_only_on_request() {
+    let survivors = |disk: SimDisk| {
+        let file = disk.set_contents("a", &[0]);
+        disk.sync_dir("").unwrap();
+        for byte in 1..=6 {
+            file.write_at(0, &[byte]).unwrap();
+            if byte == 3 {
+                file.sync().unwrap();
+            }
+        }
+        let bytes = (0..100).map(|seed| {
+            let copy = disk.copy();
+            copy.crash(&mut Prng::new(seed), CrashPolicy::EACH);
+            copy.contents("a")[0]
+        });
+        Vec::from_iter(bytes.collect::<BTreeSet<_>>())
+    };
+    assert_eq!(survivors(disk()), [3, 6]);
+    assert_eq!(survivors(disk().with_intermediate_versions()), [3, 4, 5, 6]);
 }

@@ -70,6 +70,10 @@ impl UndoRecords {
         self.records.is_empty()
     }
 
+    pub(super) fn has_page(&self, page: usize) -> bool {
+        self.find(page).is_ok()
+    }
+
     pub(super) fn clear(&mut self) {
         self.records.clear();
     }
