@@ -59,8 +59,8 @@ impl<'f> EtcdFile<'f> {
     pub fn open(file: &'f dyn DiskFile) -> Result<Self, BackupError> {
         let bolt = Bolt::open(file)?;
         bolt.bucket(KEY).ok_or(BackupError::NoBucket(KEY))?;
-        let meta = small(&bolt, META)?;
-        let auth = small(&bolt, AUTH)?;
+        let meta = read_small_bucket(&bolt, META)?;
+        let auth = read_small_bucket(&bolt, AUTH)?;
         let first = |row: Option<&Vec<u8>>| Some(u64::from_be_bytes(*row?.first_chunk()?));
         let compacted = [FINISHED_COMPACTION, SCHEDULED_COMPACTION]
             .iter()
@@ -119,7 +119,7 @@ impl<'f> EtcdFile<'f> {
     /// # Errors
     /// [`BackupError`] when it is damaged.
     pub fn is_of_etcd_with_v2(&self) -> Result<bool, BackupError> {
-        let version = small(&self.bolt, "cluster")?.remove(&b"clusterVersion"[..]);
+        let version = read_small_bucket(&self.bolt, "cluster")?.remove(&b"clusterVersion"[..]);
         Ok(version.is_some_and(|it| matches!(it[..], [b'3', b'.', b'0'..=b'5', b'.', ..])))
     }
 
@@ -159,7 +159,10 @@ impl<'f> EtcdFile<'f> {
 const SMALL_COUNT_MAX: usize = 64;
 
 /// Reads a metadata bucket into memory.
-fn small(bolt: &Bolt<'_>, name: &str) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, BackupError> {
+fn read_small_bucket(
+    bolt: &Bolt<'_>,
+    name: &str,
+) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, BackupError> {
     let mut rows = BTreeMap::new();
     if let Some(bucket) = bolt.bucket(name) {
         bolt.scan(bucket, &mut |key, row| {
@@ -256,8 +259,8 @@ pub fn restore(
     let bumped = i64::try_from(by).ok().and_then(|by| revision.checked_add(by));
     let bumped = bumped.filter(|bumped| *bumped < i64::MAX / 2);
     let revision = Revision(bumped.ok_or(BackupError::NoRoom { revision, by })?);
-    let begins_anew = options.mark_compacted || by > 0;
-    let compacted = if begins_anew { revision } else { file.compacted };
+    let compacts_all = options.mark_compacted || by > 0;
+    let compacted = if compacts_all { revision } else { file.compacted };
     let values = StateHeader { applied: POSITION, revision, compacted };
     let (user_count, role_count) = (accounts.users.len(), accounts.roles.len());
     let accounts_sum = copy.accounts(&accounts)?;

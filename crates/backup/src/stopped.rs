@@ -77,8 +77,9 @@ pub fn export(
     let is_alone = members.is_quorum(|voter| voter == member);
     let uncommitted = if is_alone { 0 } else { last.index.0.saturating_sub(commit.0) };
     let is_whole = survey_opened(&opened)?.is_whole();
-    let is_of_table = |note: &&Note| matches!(note, Note::Damaged { path, .. } if path == "table");
-    let table_damage = opened.recovered.notes.iter().find(is_of_table).map(Note::to_string);
+    let is_table_damage =
+        |note: &&Note| matches!(note, Note::Damaged { path, .. } if path == "table");
+    let table_damage = opened.recovered.notes.iter().find(is_table_damage).map(Note::to_string);
     Ok(Exported { size_bytes, hash, last, uncommitted, is_whole, table_damage })
 }
 

@@ -201,7 +201,6 @@ mod tests {
         }
     }
 
-    /// A history without positions is checked by the search alone.
     #[test]
     fn history_without_positions_is_searched() {
         let text: String = sample(Shape { bug: Bug::LostUpdate, ..Shape::SMALL }, 4)
@@ -215,7 +214,6 @@ mod tests {
         assert!(matches!(judgement.searched, Searched::Violation(_)), "{judgement:?}");
     }
 
-    /// Positions are ignored unless all operations have one.
     #[test]
     fn incomplete_positions_are_ignored() {
         let text = sample(Shape::SMALL, 4).to_jsonl();
@@ -252,7 +250,6 @@ mod tests {
         assert_eq!(judged(2, 4), found(&late));
     }
 
-    /// A violation names the operation and its response in readable form.
     #[test]
     fn violation_names_the_operation_and_its_response() {
         let text = r#"{"at":1,"client":1,"op":1,"invoke":{"put":{"key":"a","value":"1"}}}

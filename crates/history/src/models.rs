@@ -106,7 +106,7 @@ impl StoreState {
                     self.keys.remove(&shown.key);
                     self.revision = revision;
                 }
-                Answer::Deleted(i64::try_from(gone.len()).expect("a count of keys in memory"))
+                Answer::Deleted(i64::try_from(gone.len()).expect("the key count fits in an i64"))
             }
         }
     }
@@ -233,7 +233,7 @@ pub struct KeyModel;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KeyState {
     /// The value and the revision that wrote it, if a client has seen that.
-    held: Option<(Bytes, Option<i64>)>,
+    entry: Option<(Bytes, Option<i64>)>,
     /// The highest store revision that an operation on this key has returned.
     floor: i64,
 }
@@ -263,7 +263,7 @@ impl Model for KeyModel {
     type Op = StoreOp;
 
     fn initial(&self) -> KeyState {
-        KeyState { held: None, floor: 1 }
+        KeyState { entry: None, floor: 1 }
     }
 
     /// # Panics
@@ -285,21 +285,21 @@ impl Model for KeyModel {
 impl KeyState {
     fn put(&mut self, value: &Bytes, seen: Option<&Seen>) -> bool {
         let modified = seen.map(|seen| seen.revision);
-        self.held = Some((value.clone(), modified));
+        self.entry = Some((value.clone(), modified));
         self.raise(modified, false)
     }
 
     fn delete(&mut self, seen: Option<&Seen>) -> bool {
-        let was_held = self.held.take().is_some();
+        let existed = self.entry.take().is_some();
         let count_fits = seen.is_none_or(|seen| {
-            matches!(seen.answers[..], [Answer::Deleted(count)] if count == i64::from(was_held))
+            matches!(seen.answers[..], [Answer::Deleted(count)] if count == i64::from(existed))
         });
-        count_fits && self.raise(seen.map(|seen| seen.revision), !was_held)
+        count_fits && self.raise(seen.map(|seen| seen.revision), !existed)
     }
 
     fn show(&mut self, seen: &Seen) -> bool {
         let [Answer::Range(shown)] = &seen.answers[..] else { return false };
-        let fits = match (&mut self.held, &shown[..]) {
+        let fits = match (&mut self.entry, &shown[..]) {
             (None, []) => true,
             (Some((value, modified)), [shown]) => {
                 // If the write's revision is unknown, it must exceed all revisions seen before.

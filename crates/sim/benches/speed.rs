@@ -1,9 +1,9 @@
-//! How fast the simulator is, with all checks on: events, checked operations and virtual time for
-//! each second of one core, and the memory that a seed needs.
+//! Measures the simulator with all checks on: events, checked operations and virtual time per
+//! core-second, and peak memory.
 //!
-//! `cargo bench -p kvraft-sim --bench speed [SEEDS]`. The seeds are always the same, so that two
-//! versions of the simulator can be compared; `valgrind --tool=callgrind` counts its instructions
-//! where the time of a shared machine says little.
+//! `cargo bench -p kvraft-sim --bench speed [SEEDS]`. The seeds are fixed, so that two versions of
+//! the simulator can be compared. Where timings are noisy, count instructions with `valgrind
+//! --tool=callgrind`.
 
 #![expect(clippy::disallowed_types, reason = "a benchmark has a clock")]
 
@@ -11,11 +11,11 @@ use std::time::Instant;
 
 use kvraft_sim::{Choices, FaultChoice, Profile, Report, run};
 
-/// That of the program `kvraft`, which `kvraft sim` runs with.
+/// The allocator that `kvraft sim` uses.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Seeds of each shape, unless it is said otherwise.
+/// The default number of seeds per shape.
 const SEED_COUNT: u64 = 40;
 
 struct Shape {
@@ -67,10 +67,13 @@ fn main() {
 
 fn assert_clean(name: &str, report: &Report) {
     let seed = report.scenario.seed;
-    assert_eq!(report.violation, None, "seed {seed} of {name} is no measure");
+    assert_eq!(
+        report.violation, None,
+        "seed {seed} of {name} failed, so its timing is meaningless"
+    );
 }
 
-/// The most memory that this process has had so far, where the system tells.
+/// The peak resident memory of this process, if available.
 fn peak_megabytes() -> Option<f64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;

@@ -11,7 +11,7 @@
 //! `cargo run -p kvraft-sim --example register -- PAGE.html`
 
 use kvraft_sim::stage::{
-    Asked, BrokenRule, DrawOptions, Input, Script, Step, System, judge_linear, play,
+    BrokenRule, ClientCall, DrawOptions, Input, Script, Step, System, check_linearizable, play,
     play_and_record, shrink_script,
 };
 use kvraft_sim::{Disk, DiskError, DiskErrorKind, DiskFile, Endpoint, Model, Prng, page};
@@ -32,8 +32,8 @@ type Stamped = ((u64, u64), u64);
 #[derive(Clone, Debug)]
 enum Message {
     Ask { round: u64 },
-    Store { round: u64, held: Stamped },
-    Told { round: u64, held: Stamped },
+    Store { round: u64, stamped: Stamped },
+    Response { round: u64, stamped: Stamped },
 }
 
 /// A client and the progress of its current operation.
@@ -45,20 +45,20 @@ struct Client {
     round: u64,
     is_storing: bool,
     newest: Stamped,
-    heard: BTreeSet<Endpoint>,
+    responders: BTreeSet<Endpoint>,
 }
 
 impl Client {
     fn ask(&mut self, step: &mut Step<'_, Register>) {
-        let (round, held) = (self.round, self.newest);
-        let store = Message::Store { round, held };
+        let (round, stamped) = (self.round, self.newest);
+        let store = Message::Store { round, stamped };
         step.send_to_all(&if self.is_storing { store } else { Message::Ask { round } });
         step.wake_after(Duration::from_millis(200));
     }
 
     fn on_majority(&mut self, step: &mut Step<'_, Register>) {
         self.round += 1;
-        self.heard.clear();
+        self.responders.clear();
         if self.is_storing {
             return step.answer(self.newest.1);
         }
@@ -108,15 +108,15 @@ impl System for Register {
         let (Message::Ask { round } | Message::Store { round, .. }) = message else {
             return Ok(());
         };
-        if let Message::Store { held: held @ ((count, writer), value), .. } = message
-            && *kept < held
+        if let Message::Store { stamped: stamped @ ((count, writer), value), .. } = message
+            && *kept < stamped
         {
             // The write is atomic because it is smaller than a sector.
             file.write_at(0, &[count, writer, value].map(u64::to_le_bytes).concat())?;
             file.sync()?;
-            *kept = held;
+            *kept = stamped;
         }
-        step.send(from, Message::Told { round, held: *kept });
+        step.send(from, Message::Response { round, stamped: *kept });
         Ok(())
     }
 
@@ -132,16 +132,16 @@ impl System for Register {
                 client.ask(step);
             }
             Input::Wake => client.ask(step),
-            Input::Message { from, message: Message::Told { round, held } }
+            Input::Message { from, message: Message::Response { round, stamped } }
                 if round == client.round =>
             {
                 // In the store phase the value is fixed, whatever other clients have stored
                 // meanwhile.
                 client.newest =
-                    if client.is_storing { client.newest } else { client.newest.max(held) };
-                client.heard.insert(from);
-                let (all, heard) = (step.servers().len(), client.heard.len());
-                if all < 2 * heard || (all == 2 * heard && self.half_is_enough) {
+                    if client.is_storing { client.newest } else { client.newest.max(stamped) };
+                client.responders.insert(from);
+                let (all, responders) = (step.servers().len(), client.responders.len());
+                if all < 2 * responders || (all == 2 * responders && self.half_is_enough) {
                     client.on_majority(step);
                 }
             }
@@ -149,8 +149,8 @@ impl System for Register {
         }
     }
 
-    fn judge(&self, calls: &[Asked<Self>]) -> Result<(), BrokenRule> {
-        judge_linear(&OneRegister, calls, 100_000)
+    fn judge(&self, calls: &[ClientCall<Self>]) -> Result<(), BrokenRule> {
+        check_linearizable(&OneRegister, calls, 100_000)
     }
 }
 
@@ -192,7 +192,7 @@ fn main() {
 
 #[cfg(test)]
 #[test]
-fn only_the_missing_majority_is_found() {
+fn only_the_planted_bug_is_found() {
     assert_eq!(find(&Register { half_is_enough: false }, 0..200), None);
     let system = Register { half_is_enough: true };
     let smallest = find(&system, 0..200).expect("the bug is found");

@@ -9,13 +9,13 @@ use kvraft_base::Instant;
 
 use crate::plan::RATE_PPM;
 
-/// Both clocks of a machine, as functions of the world's time.
+/// Both clocks of a machine, as functions of simulation time.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock {
     /// Simulation time of the last change of rate or state.
     since: Instant,
     /// The monotonic clock's reading at `since`.
-    shown: Instant,
+    reading: Instant,
     rate_ppm: u64,
     is_stopped: bool,
     /// Wall clock minus monotonic clock, in milliseconds.
@@ -27,7 +27,7 @@ impl Clock {
     pub(crate) fn new(wall_ms: i64) -> Self {
         Self {
             since: Instant::ZERO,
-            shown: Instant::ZERO,
+            reading: Instant::ZERO,
             rate_ppm: RATE_PPM,
             is_stopped: false,
             wall_offset_ms: wall_ms,
@@ -46,14 +46,14 @@ impl Clock {
     /// The monotonic clock.
     pub(crate) fn monotonic(&self, now: Instant) -> Instant {
         if self.is_stopped {
-            return self.shown;
+            return self.reading;
         }
         if self.rate_ppm == RATE_PPM {
-            return self.shown + now.since(self.since);
+            return self.reading + now.since(self.since);
         }
         let passed = now.since(self.since).as_nanos() * u128::from(self.rate_ppm);
         let passed = u64::try_from(passed / u128::from(RATE_PPM)).unwrap_or(u64::MAX);
-        Instant(self.shown.0.saturating_add(passed))
+        Instant(self.reading.0.saturating_add(passed))
     }
 
     /// The wall clock, in milliseconds since 1970; it stops at 0.
@@ -68,20 +68,20 @@ impl Clock {
         if self.is_stopped || at == Instant::NEVER {
             return Instant::NEVER;
         }
-        let left = u128::from(at.0.saturating_sub(self.shown.0)) * u128::from(RATE_PPM);
+        let left = u128::from(at.0.saturating_sub(self.reading.0)) * u128::from(RATE_PPM);
         let left = left.div_ceil(u128::from(self.rate_ppm));
         Instant(self.since.0.saturating_add(u64::try_from(left).unwrap_or(u64::MAX)))
     }
 
     /// Changes the clock rate from `now` on.
     pub(crate) fn set_rate(&mut self, now: Instant, rate_ppm: u64) {
-        self.settle(now);
+        self.rebase(now);
         self.rate_ppm = rate_ppm.max(1);
     }
 
     /// Stops or resumes the clocks.
     pub(crate) fn set_stopped(&mut self, now: Instant, is_stopped: bool) {
-        self.settle(now);
+        self.rebase(now);
         self.is_stopped = is_stopped;
     }
 
@@ -90,8 +90,8 @@ impl Clock {
         self.wall_offset_ms = self.wall_offset_ms.saturating_add(by_ms);
     }
 
-    fn settle(&mut self, now: Instant) {
-        self.shown = self.monotonic(now);
+    fn rebase(&mut self, now: Instant) {
+        self.reading = self.monotonic(now);
         self.since = now;
     }
 }
@@ -105,20 +105,20 @@ mod tests {
     /// The clock stays monotonic across rate changes, and reaches a deadline at the time that
     /// `world_at` predicts.
     #[test]
-    fn monotonic_clock_keeps_its_word() {
+    fn clock_is_monotonic_and_meets_deadlines() {
         let mut prng = Prng::new(7);
         let mut clock = Clock::new(5_000);
         let (mut now, mut last) = (Instant::ZERO, Instant::ZERO);
         for _ in 0..2_000 {
             now = Instant(now.0 + prng.below(1_000_000_000));
-            let shown = clock.monotonic(now);
-            assert!(last <= shown, "the clock never goes back");
-            last = shown;
-            let deadline = Instant(shown.0 + prng.below(1_000_000_000));
+            let reading = clock.monotonic(now);
+            assert!(last <= reading, "the clock never goes back");
+            last = reading;
+            let deadline = Instant(reading.0 + prng.below(1_000_000_000));
             let at = clock.world_at(deadline);
             if at < Instant::NEVER {
-                assert!(deadline <= clock.monotonic(at), "reached when it is said");
-                assert!(now <= at || deadline <= shown);
+                assert!(deadline <= clock.monotonic(at), "the deadline is reached as predicted");
+                assert!(now <= at || deadline <= reading);
             }
             match prng.below(4) {
                 0 => clock.set_rate(now, prng.between(250_000, 4_000_000)),
@@ -129,9 +129,8 @@ mod tests {
         }
     }
 
-    /// The wall clock follows jumps and saturates at 0.
     #[test]
-    fn wall_clock_jumps() {
+    fn wall_clock_follows_jumps_and_saturates_at_zero() {
         let mut clock = Clock::new(5_000);
         let now = Instant(2_000_000_000);
         assert_eq!(clock.wall_ms(now), 7_000);

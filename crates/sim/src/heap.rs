@@ -25,7 +25,7 @@ pub struct EventHeap<T> {
 struct Key {
     at: Instant,
     number: u64,
-    place: usize,
+    slot: usize,
 }
 
 impl<T> Default for EventHeap<T> {
@@ -43,21 +43,21 @@ impl<T> EventHeap<T> {
 
     /// Schedules `event` at `at`, after all events already scheduled for that time.
     pub fn push(&mut self, at: Instant, event: T) {
-        let place = self.free.pop().unwrap_or_else(|| {
+        let slot = self.free.pop().unwrap_or_else(|| {
             self.events.push(None);
             self.events.len() - 1
         });
-        self.events[place] = Some(event);
-        self.heap.push(Reverse(Key { at, number: self.pushed_count, place }));
+        self.events[slot] = Some(event);
+        self.heap.push(Reverse(Key { at, number: self.pushed_count, slot }));
         self.pushed_count += 1;
     }
 
     /// Takes the next event and its time.
     pub fn pop(&mut self) -> Option<(Instant, T)> {
-        let Reverse(Key { at, place, .. }) = self.heap.pop()?;
-        self.free.push(place);
-        let event = self.events[place].take();
-        Some((at, event.expect("a key names a place with an event")))
+        let Reverse(Key { at, slot, .. }) = self.heap.pop()?;
+        self.free.push(slot);
+        let event = self.events[slot].take();
+        Some((at, event.expect("each key refers to an occupied slot")))
     }
 
     /// Time of the next event.
@@ -70,10 +70,10 @@ impl<T> EventHeap<T> {
     pub fn retain(&mut self, mut keep: impl FnMut(&T) -> bool) {
         let Self { heap, events, free, .. } = self;
         heap.retain(|Reverse(key)| {
-            let is_kept = events[key.place].as_ref().is_some_and(&mut keep);
+            let is_kept = events[key.slot].as_ref().is_some_and(&mut keep);
             if !is_kept {
-                events[key.place] = None;
-                free.push(key.place);
+                events[key.slot] = None;
+                free.push(key.slot);
             }
             is_kept
         });
@@ -85,7 +85,7 @@ impl<T> EventHeap<T> {
         let mut keys = std::mem::take(&mut self.heap).into_vec();
         for Reverse(key) in &mut keys {
             let is_late = by < key.at;
-            if is_late && self.events[key.place].as_ref().is_some_and(&is_hastened) {
+            if is_late && self.events[key.slot].as_ref().is_some_and(&is_hastened) {
                 key.at = by;
             }
         }
@@ -111,9 +111,8 @@ mod tests {
 
     use super::EventHeap;
 
-    /// Order is by time, then by arrival.
     #[test]
-    fn events_come_out_by_time_then_by_arrival() {
+    fn events_are_ordered_by_time_then_by_insertion() {
         let mut prng = Prng::new(3);
         let mut heap = EventHeap::new();
         let mut expected: Vec<(Instant, u64)> = Vec::new();
@@ -135,7 +134,7 @@ mod tests {
     /// Moved events come at the new time in insertion order. Other events, and earlier ones, keep
     /// their times.
     #[test]
-    fn hasten_moves_what_is_late() {
+    fn hasten_moves_only_later_matching_events() {
         let mut heap = EventHeap::default();
         for (at, number) in [(9, 0), (3, 1), (9, 2), (8, 3), (12, 4)] {
             heap.push(Instant(at), number);
@@ -146,7 +145,6 @@ mod tests {
         assert_eq!(rest, [at(3, 1), at(5, 0), at(5, 2), at(5, 4), at(8, 3)]);
     }
 
-    /// Removing events preserves the order of the rest.
     #[test]
     fn retain_keeps_order() {
         let mut heap = EventHeap::default();

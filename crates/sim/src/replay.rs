@@ -93,11 +93,11 @@ pub struct Outcome {
 /// # Errors
 /// A message, if there are no segments or they belong to different servers.
 pub fn owner(segments: &[NamedSegment]) -> Result<(ClusterId, MemberId), String> {
-    let last = segments.last().ok_or("there is no file of a recording in it")?;
+    let last = segments.last().ok_or("no recording files found")?;
     let member = last.segment.header.member;
     match segments.iter().find(|named| named.segment.header.member != member) {
         None => Ok((last.segment.header.cluster, member)),
-        Some(other) => Err(format!("{} and {} are of different servers", other.name, last.name)),
+        Some(other) => Err(format!("{} and {} belong to different servers", other.name, last.name)),
     }
 }
 
@@ -120,7 +120,7 @@ pub fn replay(
         let (mut replay, fresh) = match begun {
             Ok(begun) => begun,
             Err(error) => {
-                outcome.notes.push(format!("{}: {error}; it is left out", named.name));
+                outcome.notes.push(format!("{}: {error}; file skipped", named.name));
                 continue;
             }
         };
@@ -130,13 +130,16 @@ pub fn replay(
         let mut begins = fresh.then(|| terms(&replay));
         // The last turn of a file is held back so that it can record how the process ended.
         let mut last: Option<SeenTurn> = None;
-        let mut is_whole = named.segment.cut == Some(Cut::Full);
+        let mut is_complete = named.segment.cut == Some(Cut::Full);
         for (number, step) in (1..).zip(named.segment.steps()) {
             let step = match step {
                 Ok(step) => step,
                 Err(error) => {
-                    outcome.notes.push(format!("{}: {error}; nothing behind is run", named.name));
-                    is_whole = false;
+                    outcome.notes.push(format!(
+                        "{}: {error}; the rest of the file is not replayed",
+                        named.name
+                    ));
+                    is_complete = false;
                     break;
                 }
             };
@@ -156,7 +159,7 @@ pub fn replay(
         progress(named.segment.records_size_bytes());
         note_end(named, at + 1 == segments.len(), &mut outcome);
         outcome.state = replay.machine().map(MachineLane::kv).map(state_of);
-        running = is_whole.then_some((number + 1, replay));
+        running = is_complete.then_some((number + 1, replay));
     }
     outcome
 }
@@ -178,7 +181,7 @@ fn begin(
     if header.software != software {
         let name = &named.name;
         let wrote = &header.software;
-        outcome.notes.push(format!("{name}: written by {wrote}, run by {software}"));
+        outcome.notes.push(format!("{name}: written by {wrote}, replayed by {software}"));
     }
     let image = named.segment.image()?;
     if header.follows == Follows::Nothing
@@ -196,20 +199,20 @@ fn begin(
         return Ok((replay, false));
     }
     match header.follows {
-        Follows::Gap(count) => {
-            outcome.notes.push(format!("{}: {count} turns before it are not recorded", named.name))
-        }
+        Follows::Gap(count) => outcome
+            .notes
+            .push(format!("{}: the preceding {count} turns were not recorded", named.name)),
         Follows::Nothing if !is_first => {
-            outcome.notes.push(format!("{}: what it goes on from is not there", named.name));
+            outcome.notes.push(format!("{}: the preceding file is missing", named.name));
         }
         Follows::Nothing | Follows::Start => {}
     }
     if !image.has_machine() {
         let why = match header.is_redacted {
             true => "it is redacted",
-            false => "the state of the machine was too large",
+            false => "the state machine was too large to record",
         };
-        outcome.notes.push(format!("{}: {why}: consensus alone is run", named.name));
+        outcome.notes.push(format!("{}: {why}: only consensus is replayed", named.name));
     }
     Ok((Replay::new(image), true))
 }
@@ -232,7 +235,7 @@ fn play(
         Ok(played) => played,
         Err(panic) if has_end => {
             outcome.divergence =
-                Some(diverged(format!("a lane panics: {}", text_of_panic(panic.as_ref()))));
+                Some(diverged(format!("a lane panicked: {}", text_of_panic(panic.as_ref()))));
             return None;
         }
         Err(panic) => {
@@ -242,7 +245,7 @@ fn play(
         }
     };
     if !has_end {
-        outcome.notes.push(format!("{}: the server ended in turn {number}", named.name));
+        outcome.notes.push(format!("{}: the server exited in turn {number}", named.name));
     }
     outcome.compared += played.compared;
     outcome.divergence = played.difference.map(|what| diverged(what.to_string()));
@@ -277,9 +280,9 @@ fn terms(replay: &Replay) -> Vec<(u64, u64)> {
 
 fn note_end(named: &NamedSegment, is_last: bool, outcome: &mut Outcome) {
     if let Some(torn) = &named.segment.torn {
-        outcome.notes.push(format!("{}: {torn}; nothing behind is run", named.name));
+        outcome.notes.push(format!("{}: {torn}; the rest of the file is not replayed", named.name));
     } else if named.segment.cut.is_none() {
-        let when = if is_last { "was killed, or still runs" } else { "was killed" };
+        let when = if is_last { "was killed or is still running" } else { "was killed" };
         outcome.notes.push(format!("{}: the server {when}", named.name));
     }
 }

@@ -95,7 +95,7 @@ impl<T: Shrink> Search<'_, T> {
     fn run(&mut self) -> Option<()> {
         loop {
             let before = self.step_count;
-            self.leave_out()?;
+            self.remove_items()?;
             self.simplify()?;
             if self.step_count == before {
                 return Some(());
@@ -104,33 +104,35 @@ impl<T: Shrink> Search<'_, T> {
     }
 
     /// Removes items in chunks, halving the chunk size each time.
-    fn leave_out(&mut self) -> Option<()> {
-        let mut piece = self.smallest.item_count();
-        while 0 < piece {
+    fn remove_items(&mut self) -> Option<()> {
+        let mut chunk_size = self.smallest.item_count();
+        while 0 < chunk_size {
             let before = self.step_count;
-            self.leave_out_pieces(piece)?;
+            self.remove_chunks(chunk_size)?;
             // At chunk size 1, repeat until a whole pass removes nothing.
-            if 1 < piece || self.step_count == before {
-                piece /= 2;
+            if 1 < chunk_size || self.step_count == before {
+                chunk_size /= 2;
             }
         }
         Some(())
     }
 
-    fn leave_out_pieces(&mut self, piece: usize) -> Option<()> {
+    fn remove_chunks(&mut self, chunk_size: usize) -> Option<()> {
         // Start from the end, since late items rarely matter.
         let mut kept = 0;
         while kept < self.smallest.item_count() {
             let count = self.smallest.item_count();
-            let ends = (1..=count - kept).rev().step_by(piece).take(BATCH_COUNT_MAX);
-            let pieces: Vec<_> = ends.map(|end| (end.saturating_sub(piece), end)).collect();
+            let ends = (1..=count - kept).rev().step_by(chunk_size).take(BATCH_COUNT_MAX);
+            let chunks: Vec<_> = ends.map(|end| (end.saturating_sub(chunk_size), end)).collect();
             let without = |(first, end): &(usize, usize)| self.smallest.without(*first, *end);
-            let candidates: Vec<T> = pieces.iter().map(without).collect();
+            let candidates: Vec<T> = chunks.iter().map(without).collect();
             kept = match self.judge_all(&candidates)? {
-                None => count - pieces.last().expect("some are left to try").0,
-                Some((place, smaller)) => {
+                None => {
+                    count - chunks.last().expect("the loop condition leaves at least one chunk").0
+                }
+                Some((index, smaller)) => {
                     self.accept(smaller, "left out");
-                    count - pieces[place].1
+                    count - chunks[index].1
                 }
             };
         }
@@ -148,9 +150,9 @@ impl<T: Shrink> Search<'_, T> {
             }
             match self.judge_all(&candidates)? {
                 None => return Some(()),
-                Some((place, smaller)) => {
-                    self.accept(smaller, &names[place]);
-                    from += place;
+                Some((index, smaller)) => {
+                    self.accept(smaller, &names[index]);
+                    from += index;
                 }
             }
         }
@@ -159,7 +161,7 @@ impl<T: Shrink> Search<'_, T> {
     fn judge_all(&mut self, candidates: &[T]) -> Option<Option<(usize, T)>> {
         match (self.judge)(candidates) {
             Judged::NoneFails => Some(None),
-            Judged::Fails(place, smaller) => Some(Some((place, smaller))),
+            Judged::Fails(index, smaller) => Some(Some((index, smaller))),
             Judged::Stop => None,
         }
     }

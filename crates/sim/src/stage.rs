@@ -100,11 +100,11 @@ pub trait System: Sized {
     ///
     /// # Errors
     /// The violated invariant.
-    fn judge(&self, calls: &[Asked<Self>]) -> Result<(), BrokenRule>;
+    fn judge(&self, calls: &[ClientCall<Self>]) -> Result<(), BrokenRule>;
 }
 
-/// A call of a client: the operation, and the answer if there was one.
-pub type Asked<S> = Call<(<S as System>::Operation, Option<<S as System>::Answer>)>;
+/// A client's operation, and its result if it completed.
+pub type ClientCall<S> = Call<(<S as System>::Operation, Option<<S as System>::Answer>)>;
 
 /// An input to a server or a client.
 #[derive(Clone, Debug)]
@@ -157,7 +157,7 @@ pub struct Report<S: System> {
     /// Virtual time passed.
     pub virtual_time: Duration,
     /// All calls and their results, in invocation order.
-    pub calls: Vec<Asked<S>>,
+    pub calls: Vec<ClientCall<S>>,
     /// Every event in columns, if it was recorded.
     pub lines: Vec<String>,
     /// The data for the viewer, if the play was recorded. See [`kvraft_trace::run::page`].
@@ -178,8 +178,8 @@ pub fn play_and_record<S: System>(system: &S, script: &Script<S::Operation>) -> 
 /// `step_count_max` tries counts as a pass.
 ///
 /// # Errors
-/// A violation of the rule `linearizable`, with the first call that no order explains.
-pub fn judge_linear<M: Model>(
+/// A violation of the rule `linearizable`, with the first call that cannot be linearized.
+pub fn check_linearizable<M: Model>(
     model: &M,
     calls: &[Call<M::Op>],
     step_count_max: u64,
@@ -189,7 +189,7 @@ pub fn judge_linear<M: Model>(
         LinearVerdict::Violation { longest, stuck } => {
             let before: Vec<_> = longest.iter().map(|call| &calls[*call].op).collect();
             let stuck = &calls[stuck].op;
-            let detail = format!("no order explains {stuck:?}; the longest: {before:?}");
+            let detail = format!("{stuck:?} cannot be linearized; longest valid order: {before:?}");
             Err(BrokenRule::new("linearizable", detail))
         }
     }
@@ -210,3 +210,19 @@ pub type Played<S> = Report<S>;
 /// The former name of [`BrokenRule`].
 #[deprecated(note = "it is called `BrokenRule` now")]
 pub type Broken = BrokenRule;
+
+/// The former name of [`ClientCall`].
+#[doc(hidden)]
+#[deprecated(note = "it is called `ClientCall` now")]
+pub type Asked<S> = ClientCall<S>;
+
+/// The former name of [`check_linearizable`].
+#[doc(hidden)]
+#[deprecated(note = "it is called `check_linearizable` now")]
+pub fn judge_linear<M: Model>(
+    model: &M,
+    calls: &[Call<M::Op>],
+    step_count_max: u64,
+) -> Result<(), BrokenRule> {
+    check_linearizable(model, calls, step_count_max)
+}

@@ -89,7 +89,7 @@ pub struct Trace {
     count: u64,
     lines: VecDeque<TraceLine>,
     line_count_max: usize,
-    /// The hash after each block of events, if asked for.
+    /// The hash after each block of events, if enabled.
     marks: Option<Vec<u64>>,
 }
 
@@ -221,7 +221,6 @@ mod tests {
         assert_eq!(run(0, 100, None).hash(), 3_977_190_522_201_682_145);
     }
 
-    /// Keeping lines does not affect the hash.
     #[test]
     fn hash_does_not_depend_on_lines_kept() {
         assert_eq!(run(0, 1_000, None).hash(), run(10, 1_000, None).hash());
@@ -229,9 +228,8 @@ mod tests {
         assert_ne!(run(0, 1_000, None).hash(), run(0, 999, None).hash());
     }
 
-    /// Marks locate the block in which two runs diverge.
     #[test]
-    fn first_difference_is_found() {
+    fn marks_locate_the_first_difference() {
         let trace = run(0, 2_000, None);
         assert_eq!(trace.first_difference(&run(0, 2_000, None)), None);
         assert_eq!(trace.first_difference(&run(0, 2_000, Some(600))), Some(512..768));
@@ -239,7 +237,6 @@ mod tests {
         assert_eq!(trace.first_difference(&run(0, 1_500, None)), Some(1_280..2_000));
     }
 
-    /// Only the last lines are kept, and they print in columns.
     #[test]
     fn last_events_print_in_columns() {
         let mut trace = run(3, 12, None);

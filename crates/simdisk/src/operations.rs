@@ -28,7 +28,7 @@ type Failure = (DiskErrorKind, &'static str);
 const SEVERED: Failure = (DiskErrorKind::Severed, "the machine has lost power");
 const NOT_FOUND: Failure = (DiskErrorKind::NotFound, "no such file or directory");
 const IO_ERROR: Failure = (DiskErrorKind::Failed, "input/output error");
-const TOO_SHORT: Failure = (DiskErrorKind::Failed, "fewer bytes are there than asked for");
+const TOO_SHORT: Failure = (DiskErrorKind::Failed, "read beyond the end of the file");
 const FULL: Failure = (DiskErrorKind::Full, "no space left on device");
 
 /// Decrements an armed failure's countdown and returns whether it fires now.

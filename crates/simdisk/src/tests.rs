@@ -32,7 +32,6 @@ fn crash(disk: &SimDisk, policy: CrashPolicy) -> SimDisk {
     disk.reboot()
 }
 
-/// Durability needs both a file sync and a directory sync.
 #[test]
 fn content_and_name_need_separate_syncs() {
     let disk = disk();
@@ -57,7 +56,6 @@ fn keeping_all_loses_nothing() {
     assert_eq!(content(&after, "a").unwrap(), [7; 2000]);
 }
 
-/// The newest unsynced name change may survive without the earlier ones.
 #[test]
 fn newest_name_change_can_survive_alone() {
     let disk = disk();
@@ -96,8 +94,8 @@ fn misdirected_read_happens_once() {
     let disk = disk();
     let file = put(&disk, "a", &[[1; 512], [2; 512], [1; 512]].concat());
     file.sync().unwrap();
-    assert!(!disk.misread("a", 0, 1024), "both hold the same");
-    assert!(!disk.misread("a", 0, 5000), "there is nothing");
+    assert!(!disk.misread("a", 0, 1024), "both sectors are equal");
+    assert!(!disk.misread("a", 0, 5000), "the source is beyond the end of the file");
     assert!(disk.misread("a", 512, 0));
     assert!(disk.has_damage("a"));
     let mut bytes = [0; 8];
@@ -129,7 +127,7 @@ fn rename_is_atomic() {
         let after = disk.reboot();
         *seen.entry(content(&after, "table").unwrap()).or_insert(0) += 1;
     }
-    assert_eq!(seen.keys().collect::<Vec<_>>(), [b"new", b"old"], "both happen");
+    assert_eq!(seen.keys().collect::<Vec<_>>(), [b"new", b"old"], "both outcomes occur");
 }
 
 /// Open handles keep referring to their file after it is replaced or removed.
@@ -251,7 +249,6 @@ fn costs_accumulate() {
     assert_eq!((stats.written_bytes, stats.sync_count, stats.synced_sectors), (2048, 1, 4));
 }
 
-/// A full disk refuses growth and nothing else.
 #[test]
 fn full_disk_refuses_growth() {
     let disk = disk();
@@ -264,7 +261,6 @@ fn full_disk_refuses_growth() {
     assert_eq!(content(&disk, "a").unwrap(), [1; 10]);
 }
 
-/// A failed sync returns an error and makes nothing durable.
 #[test]
 fn failed_sync_makes_nothing_durable() {
     let disk = disk();
@@ -290,7 +286,7 @@ fn falsely_clean_pages_are_readable_until_power_loss() {
         disk.sever();
         let next = disk.reboot();
         assert!(next.has_falsely_clean_pages());
-        assert!(!next.is_synced("a"), "what is marked clean goes with the power");
+        assert!(!next.is_synced("a"), "falsely clean pages are not durable");
         assert_eq!(content(&next, "a").unwrap(), [2; 1000]);
         let file = next.open("a").unwrap();
         if is_rewritten {
@@ -305,7 +301,6 @@ fn falsely_clean_pages_are_readable_until_power_loss() {
     }
 }
 
-/// A crash point of one kind counts changes of that kind only.
 #[test]
 fn crash_point_counts_only_its_kind_of_change() {
     let disk = disk();
@@ -331,10 +326,9 @@ fn leftover_files_are_listed() {
     for spare in ["1.old", "2.old"] {
         put(&disk, spare, b"3").sync().unwrap();
     }
-    assert_eq!(disk.leftover_files(), ["table.new", "2.old"], "one is kept for use");
+    assert_eq!(disk.leftover_files(), ["table.new", "2.old"], "one spare segment is expected");
 }
 
-/// Bit rot is durable.
 #[test]
 fn corruption_is_durable() {
     let disk = disk();
@@ -545,7 +539,6 @@ proptest! {
         prop_assert_eq!(image, again);
     }
 
-    /// The same program, policy and seed leave the same bytes.
     #[test]
     fn crash_is_a_function_of_its_seed(
         steps in prop::collection::vec(step(), 0..40),

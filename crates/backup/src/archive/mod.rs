@@ -1,7 +1,7 @@
 //! Backups that can be restored to any revision: a folder with whole backups, called bases, and all
 //! changes since the first of them.
 //!
-//! | file | what is in it |
+//! | file | contents |
 //! |---|---|
 //! | `base-REVISION.db` | everything at that revision, as [`write_backup`](super::write_backup) writes it |
 //! | `changes-REVISION.log` | the changes after that revision, up to where the next such file begins |

@@ -35,7 +35,7 @@ fn file_of(bytes: &[u8]) -> Box<dyn DiskFile> {
 
 fn unpack(packed: &[u8]) -> Box<dyn DiskFile> {
     let mut bytes = Vec::new();
-    flate2::read::GzDecoder::new(packed).read_to_end(&mut bytes).expect("the sample is whole");
+    flate2::read::GzDecoder::new(packed).read_to_end(&mut bytes).expect("the sample is intact");
     file_of(&bytes)
 }
 
@@ -60,7 +60,6 @@ fn run(disk: &dyn Disk, restored: &Restored) -> Replica {
     crate::run_server(disk, ME, restored.cluster).expect("the server starts")
 }
 
-/// A server restored from an etcd snapshot becomes leader and has etcd's hash.
 #[test]
 fn restored_etcd_snapshot_has_the_same_hash() {
     let (disk, file) = (new_disk(), sample());
@@ -68,30 +67,30 @@ fn restored_etcd_snapshot_has_the_same_hash() {
     assert_eq!((restored.revision, restored.compacted), (Revision(17), Revision(8)));
     assert_eq!((restored.record_count, restored.lease_count), (825, 2));
     assert_eq!((restored.user_count, restored.role_count), (2, 1));
-    assert_eq!(verify(&disk, &restored).expect("it is the same").hash, ETCDS_HASH);
+    assert_eq!(verify(&disk, &restored).expect("the copy matches").hash, ETCDS_HASH);
     let replica = run(&disk, &restored);
     assert_eq!(replica.node.raft().status().role, RoleName::Leader);
     let kv = replica.machine.kv();
     assert_eq!((kv.revision(), kv.leases().count()), (Revision(17), 2));
 }
 
-/// Exporting restored data gives a file with the same data.
 #[test]
 fn export_and_restore_round_trip() {
     let (first, second, file) = (new_disk(), new_disk(), new_disk().create("copy").expect("works"));
     let restored = restore_to(&first, &*sample(), RestoreOptions::default()).expect("restored");
-    let done = export(&first, ("http", "http"), &*file, &mut |_| true).expect("it is written");
+    let done =
+        export(&first, ("http", "http"), &*file, &mut |_| true).expect("the export succeeds");
     assert_eq!((done.hash.hash, done.uncommitted), (ETCDS_HASH, 0));
     let again = restore_to(&second, &*file, RestoreOptions::default()).expect("restored");
-    assert_eq!(again, restored, "the cluster's id is made of what is in it");
-    assert_eq!(verify(&second, &again).expect("it is the same").hash, ETCDS_HASH);
+    assert_eq!(again, restored, "the cluster id is derived from the contents");
+    assert_eq!(verify(&second, &again).expect("the copy matches").hash, ETCDS_HASH);
     // Users and roles have etcd's bytes, too.
     let sample = sample();
     let (etcds, ours) = (Bolt::open(&*sample).expect("read"), Bolt::open(&*file).expect("read"));
     for name in ["authUsers", "authRoles", "auth", "lease"] {
         let rows = |bolt: &Bolt<'_>| {
             let mut rows = Vec::new();
-            let bucket = bolt.bucket(name).expect("it is there");
+            let bucket = bolt.bucket(name).expect("the item exists");
             let scanned = bolt.scan(bucket, &mut |key, row| {
                 rows.push((key.to_vec(), row.to_vec()));
                 ControlFlow::Continue(())
@@ -118,10 +117,10 @@ fn authentication_stays_on() {
     writer.bucket("key").expect("the disk works");
     writer.finish().expect("the disk works");
     let restored = restore_to(&disk, &*file, RestoreOptions::default()).expect("restored");
-    verify(&disk, &restored).expect("it is the same");
+    verify(&disk, &restored).expect("the copy matches");
     assert!(run(&disk, &restored).machine.kv().auth_status().enabled);
     let copy = new_disk().create("copy").expect("the disk works");
-    export(&disk, ("http", "http"), &*copy, &mut |_| true).expect("it is written");
+    export(&disk, ("http", "http"), &*copy, &mut |_| true).expect("the export succeeds");
     assert!(EtcdFile::open(&*copy).expect("it can be read").has_auth);
 }
 
@@ -133,12 +132,12 @@ fn revision_bump_marks_history_as_compacted() {
         let options = RestoreOptions { bump_revision: 1000, mark_compacted };
         let restored = restore_to(&disk, &*sample(), options).expect("restored");
         assert_eq!((restored.revision, restored.compacted), (Revision(1017), Revision(1017)));
-        verify(&disk, &restored).expect("it is the same");
+        verify(&disk, &restored).expect("the copy matches");
         let replica = run(&disk, &restored);
         assert_eq!(replica.machine.kv().compacted(), Revision(1017));
     }
     let options = RestoreOptions { bump_revision: u64::MAX, mark_compacted: true };
-    let error = restore_to(&new_disk(), &*sample(), options).expect_err("there is no such number");
+    let error = restore_to(&new_disk(), &*sample(), options).expect_err("the revision overflows");
     assert!(matches!(error, BackupError::NoRoom { .. }), "{error}");
 }
 
@@ -158,10 +157,10 @@ fn restore_is_atomic_under_power_loss() {
         let disk = disk.reboot();
         if kvraft_store::is_formatted(&disk).expect("the disk works") {
             let whole = restore_to(&new_disk(), &*sample(), RestoreOptions::default());
-            let hash = verify(&disk, &whole.expect("restored")).expect("it is whole");
+            let hash = verify(&disk, &whole.expect("restored")).expect("the directory is complete");
             assert_eq!(hash.hash, ETCDS_HASH, "change {change}");
         } else {
-            assert!(done.is_err(), "what was done stays done");
+            assert!(done.is_err(), "a completed operation must be durable");
             // A server started here must not initialize an empty store.
             let has_begun = disk.list("").expect("the disk works").contains(&"table.new".into());
             let NewCluster { member, members, directory, .. } = new_cluster();
@@ -177,7 +176,6 @@ fn restore_is_atomic_under_power_loss() {
     assert!(10 < refused, "{refused} were refused");
 }
 
-/// The backup of a stopped server includes log entries that its table does not have yet.
 #[test]
 fn export_includes_unapplied_log_entries() {
     let disk = new_disk();
@@ -198,7 +196,7 @@ fn export_includes_unapplied_log_entries() {
     opened.journal.sync().expect("the disk works");
     drop(opened);
     let file = new_disk().create("copy").expect("the disk works");
-    let done = export(&disk, ("http", "http"), &*file, &mut |_| true).expect("it is written");
+    let done = export(&disk, ("http", "http"), &*file, &mut |_| true).expect("the export succeeds");
     assert_eq!((done.hash.revision, done.uncommitted), (Revision(10), 2));
     let restored = restore_to(&new_disk(), &*file, RestoreOptions::default()).expect("restored");
     assert_eq!((restored.revision, restored.record_count), (Revision(10), 9));
@@ -248,7 +246,7 @@ fn small_sample() -> Buckets {
     let mut buckets = Buckets::new();
     for name in names {
         let rows = buckets.entry(name).or_default();
-        let scanned = bolt.scan(bolt.bucket(name).expect("it is there"), &mut |key, row| {
+        let scanned = bolt.scan(bolt.bucket(name).expect("the item exists"), &mut |key, row| {
             rows.insert(key.to_vec(), row.to_vec());
             if rows.len() < 20 { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         });
@@ -268,11 +266,10 @@ fn write_buckets(buckets: &Buckets) -> Box<dyn DiskFile> {
     file
 }
 
-/// A restore that would enable authentication without a root user is rejected.
 #[test]
 fn authentication_needs_root() {
     let mut buckets = small_sample();
-    buckets.get_mut("auth").expect("it is there").insert(b"authEnabled".to_vec(), vec![1]);
+    buckets.get_mut("auth").expect("the item exists").insert(b"authEnabled".to_vec(), vec![1]);
     let root = b"\x0a\x04root\x1a\x04root".to_vec();
     for (user, is_enough) in [("root", true), ("ruth", false)] {
         let users = [(user.as_bytes().to_vec(), root.clone())].into();
@@ -290,12 +287,12 @@ fn snapshot_with_a_bumped_revision_is_restored() {
     let mut buckets = small_sample();
     for revision in [1_000, 2_000_i64] {
         let key = [&revision.to_be_bytes()[..], b"_", &[0; 8]].concat();
-        buckets.get_mut("key").expect("it is there").insert(key, Vec::new());
+        buckets.get_mut("key").expect("the item exists").insert(key, Vec::new());
     }
     let (disk, file) = (new_disk(), write_buckets(&buckets));
     let restored = restore_to(&disk, &*file, RestoreOptions::default()).expect("restored");
     assert_eq!(restored.revision, Revision(2_000));
-    verify(&disk, &restored).expect("it is the same");
+    verify(&disk, &restored).expect("the copy matches");
     assert_eq!(run(&disk, &restored).machine.kv().revision(), Revision(2_000));
 }
 
@@ -312,7 +309,7 @@ fn different_leases_give_a_different_cluster_id() {
     assert_eq!(cluster(&buckets), before);
     // A lease id and a TTL.
     let (key, row) = (99_i64.to_be_bytes().to_vec(), vec![8, 99, 16, 60]);
-    buckets.get_mut("lease").expect("it is there").insert(key, row);
+    buckets.get_mut("lease").expect("the item exists").insert(key, row);
     assert_ne!(cluster(&buckets), before);
 }
 
@@ -320,7 +317,7 @@ fn different_leases_give_a_different_cluster_id() {
 #[test]
 fn duplicate_revision_is_rejected() {
     let mut buckets = small_sample();
-    let records = buckets.get_mut("key").expect("it is there");
+    let records = buckets.get_mut("key").expect("the item exists");
     let (key, _) = records.first_key_value().expect("some");
     records.insert([key, &b"t"[..]].concat(), b"\x0a\x01b".to_vec());
     let restored = restore_to(&new_disk(), &*write_buckets(&buckets), RestoreOptions::default());
@@ -336,16 +333,16 @@ fn mutated_rows_are_rejected_or_servable() {
     for seed in 0..200 {
         let (mut prng, mut buckets) = (Prng::new(seed), whole.clone());
         let names: Vec<_> = whole.keys().copied().collect();
-        let rows = buckets.get_mut(prng.pick(&names).expect("some")).expect("it is there");
+        let rows = buckets.get_mut(prng.pick(&names).expect("some")).expect("the item exists");
         let keys: Vec<_> = rows.keys().cloned().collect();
         let key = prng.pick(&keys).expect("no bucket is empty");
-        let row = rows.remove(key).expect("it is there");
+        let row = rows.remove(key).expect("the item exists");
         let key = if prng.chance(1, 4) { mutated(key, &mut prng) } else { key.clone() };
         rows.insert(key, mutated(&row, &mut prng));
         rows.remove(&b""[..]);
         let (disk, file) = (new_disk(), write_buckets(&buckets));
         if let Ok(restored) = restore_to(&disk, &*file, RestoreOptions::default()) {
-            verify(&disk, &restored).expect("what was restored can be served");
+            verify(&disk, &restored).expect("the restored state can be served");
             restored_count += 1;
         }
     }
@@ -413,9 +410,10 @@ fn remaining_lease_time_is_kept_but_hidden_from_etcd() {
         let disk = new_disk();
         restore_to(&disk, &*file, RestoreOptions::default()).expect("restored");
         file = new_disk().create("copy").expect("the disk works");
-        export(&disk, ("http", "http"), &*file, &mut |_| true).expect("it is written");
+        export(&disk, ("http", "http"), &*file, &mut |_| true).expect("the export succeeds");
         let bolt = Bolt::open(&*file).expect("it can be read");
-        let row = bolt.last(bolt.bucket("lease").expect("it is there")).expect("it can be read");
+        let row =
+            bolt.last(bolt.bucket("lease").expect("the item exists")).expect("it can be read");
         assert_eq!(row, Some((key.to_vec(), vec![8, 99, 16, 60, 0xc0, 0x3e, 5])));
     }
 }

@@ -57,7 +57,7 @@ fn survivor() -> SimDisk {
     disk
 }
 
-fn look(disk: &SimDisk) -> Survey {
+fn inspect(disk: &SimDisk) -> Survey {
     survey(disk, &Options::default()).expect("the directory can be opened")
 }
 
@@ -65,14 +65,14 @@ fn look(disk: &SimDisk) -> Survey {
 #[test]
 fn survivor_becomes_the_sole_leader() {
     let disk = survivor();
-    let before = look(&disk);
+    let before = inspect(&disk);
     assert!(!before.is_alone() && before.is_whole());
     assert_eq!(before.members.voters_outgoing().len(), 3, "the last configuration is in force");
     assert_eq!((before.cluster, before.last), (OLD, Position::new(Term(3), Index(10))));
 
     let after = force_new_cluster(&disk, &Options::default(), NEW).expect("the disk works");
     assert!(after.is_alone());
-    assert_eq!(look(&disk), Survey { notes: Vec::new(), ..after.clone() });
+    assert_eq!(inspect(&disk), Survey { notes: Vec::new(), ..after.clone() });
     assert_eq!((after.cluster, after.term), (NEW, Term(5)));
     assert_eq!(after.members.id_max(), MemberId(5));
     assert_eq!(after.members.info(ME).map(|info| info.name.as_str()), Some("b"));
@@ -82,14 +82,14 @@ fn survivor_becomes_the_sole_leader() {
     assert_eq!(status.role, RoleName::Leader);
     assert!(Term(5) < status.term && Index(11) < status.commit, "{status:?}");
     assert_eq!(replica.machine.kv().members(), Some(&after.members));
-    assert_eq!(replica.machine.kv().revision().0, 10, "nine puts upon revision 1");
+    assert_eq!(replica.machine.kv().revision().0, 10, "nine puts after revision 1");
 }
 
 /// A crash leaves either the old or the new cluster, and a retry completes the operation.
 #[test]
 fn conversion_is_atomic_under_power_loss() {
     let mut prng = Prng::new(17);
-    let before = look(&survivor());
+    let before = inspect(&survivor());
     for change in 1.. {
         let disk = survivor();
         disk.set_crash_point(change);
@@ -99,15 +99,19 @@ fn conversion_is_atomic_under_power_loss() {
         let policy = CrashPolicy::draw(&mut prng);
         disk.crash(&mut prng, policy);
         let disk = disk.reboot();
-        let found = look(&disk);
+        let found = inspect(&disk);
         assert!(
             found.is_alone() || found == Survey { notes: found.notes.clone(), ..before.clone() }
         );
-        assert!(found.is_alone() || !done, "what was done stays done");
+        assert!(found.is_alone() || !done, "a completed operation must be durable");
         if !found.is_alone() {
             force_new_cluster(&disk, &Options::default(), NEW).expect("the disk works");
         }
-        assert_eq!((look(&disk).cluster, look(&disk).is_alone()), (NEW, true), "change {change}");
+        assert_eq!(
+            (inspect(&disk).cluster, inspect(&disk).is_alone()),
+            (NEW, true),
+            "change {change}"
+        );
         if !power_lost {
             break;
         }
@@ -125,10 +129,10 @@ fn survivor_with_lost_entries_still_leads() {
     opened.journal.sync().expect("the disk works");
     drop(opened);
     assert!(disk.damage("journal/0000000000000001.seg", 700, 1), "the byte is there");
-    let before = look(&disk);
+    let before = inspect(&disk);
     assert!(!before.is_whole(), "{before:?}");
     let after = force_new_cluster(&disk, &Options::default(), NEW).expect("the disk works");
-    assert!(after.is_whole() && look(&disk).is_whole(), "{after:?}");
+    assert!(after.is_whole() && inspect(&disk).is_whole(), "{after:?}");
     let replica = run_server(&disk, ME, NEW).expect("the server starts");
     assert_eq!(replica.node.raft().status().role, RoleName::Leader);
 }
@@ -139,19 +143,20 @@ fn survivor_with_lost_entries_still_leads() {
 fn truncated_journal_stays_unstartable_after_inspection() {
     let disk = survivor();
     // Truncate in the middle of the only batch, which a start that missed the loss would discard.
-    let segment = disk.open("journal/0000000000000001.seg").expect("it is there");
+    let segment = disk.open("journal/0000000000000001.seg").expect("the item exists");
     segment.set_len(1024).expect("the disk works");
     let refused = || kvraft_store::open(&disk, &Options::default(), None).map(drop);
     for _ in 0..2 {
         assert!(matches!(refused(), Err(OpenError::HardStateLost { .. })), "{:?}", refused());
-        let found = look(&disk);
+        let found = inspect(&disk);
         assert!(found.has_lost_end && !found.is_whole(), "it does not count as a voter: {found:?}");
         let copy = disk.create("copy").expect("the disk works");
-        let done = export(&disk, ("http", "http"), &*copy, &mut |_| true).expect("it is written");
+        let done =
+            export(&disk, ("http", "http"), &*copy, &mut |_| true).expect("the export succeeds");
         assert!(!done.is_whole);
     }
     let after = force_new_cluster(&disk, &Options::default(), NEW).expect("the disk works");
-    assert!(after.is_whole() && look(&disk).is_whole(), "{after:?}");
+    assert!(after.is_whole() && inspect(&disk).is_whole(), "{after:?}");
     let replica = run_server(&disk, ME, NEW).expect("the server starts");
     assert_eq!(replica.node.raft().status().role, RoleName::Leader);
 }
@@ -166,12 +171,11 @@ fn table_marked_as_damaged_can_be_exported() {
     opened.table.reader().mark_damaged(&gone);
     drop(opened);
     let copy = disk.create("copy").expect("the disk works");
-    let done = export(&disk, ("http", "http"), &*copy, &mut |_| true).expect("it is written");
+    let done = export(&disk, ("http", "http"), &*copy, &mut |_| true).expect("the export succeeds");
     assert!(done.table_damage.is_some_and(|damage| damage.contains("revision 7")));
     assert!(survey(&disk, &Options::default()).is_err());
 }
 
-/// An unreadable file prevents the start, and the error suggests a fix.
 #[test]
 fn unreadable_file_error_suggests_a_fix() {
     for (path, advice) in
@@ -184,7 +188,6 @@ fn unreadable_file_error_suggests_a_fix() {
     }
 }
 
-/// Terms that no cluster reaches are an error, not a panic.
 #[test]
 fn absurd_terms_are_refused() {
     let disk = survivor();

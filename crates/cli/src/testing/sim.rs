@@ -334,28 +334,29 @@ fn run_and_write_outputs(
 }
 
 /// Shrinks a failing run and prints the result.
-fn shrink_one(args: &SimArgs, whole: &Report, origin: &Origin) -> Result<ExitCode, String> {
+fn shrink_one(args: &SimArgs, original: &Report, origin: &Origin) -> Result<ExitCode, String> {
     let time_limit = Duration::from_secs(args.shrink_time);
     let threads = Threads::new(args.jobs, time_limit);
     if !args.json {
-        print_violation(&origin.replay(), whole, false);
+        print_violation(&origin.replay(), original, false);
     }
-    let mut found = shrinking::search(whole, &threads, args.json).expect("the run has a violation");
+    let mut found =
+        shrinking::search(original, &threads, args.json).expect("the run has a violation");
     let folder = args.out.clone();
-    let folder = folder.unwrap_or_else(|| format!("shrunk-{}", whole.scenario.seed).into());
-    shrinking::write_bundle(&folder, whole, &mut found, origin)?;
+    let folder = folder.unwrap_or_else(|| format!("shrunk-{}", original.scenario.seed).into());
+    shrinking::write_bundle(&folder, original, &mut found, origin)?;
     let replay = Origin::File(shrinking::plan_path(&folder)).replay();
     let plan = &found.report.scenario.plan;
     if args.json {
         let mut json = json_of(args, replay, &found.report);
         json["plan_lines"] = json!(plan.len());
-        json["plan_lines_before"] = json!(whole.scenario.plan.len());
+        json["plan_lines_before"] = json!(original.scenario.plan.len());
         json["minimal"] = json!(found.is_minimal);
         json["shrink_seconds"] = json!(found.took.as_secs_f64());
         println!("{json}");
         return Ok(exit_code(true));
     }
-    println!("\n{} runs tried in {:.1?}; what is left:\n", found.tried_count, found.took);
+    println!("\n{} runs tried in {:.1?}; smallest failing run:\n", found.tried_count, found.took);
     print!("{}", found.report.scenario);
     print_violation(&replay, &found.report, false);
     println!("bundle:   {}", folder.display());
@@ -438,7 +439,7 @@ fn print_violation(replay: &str, report: &Report, with_events: bool) {
     };
     if !report.blamed.is_empty() {
         // The last events would only show the idle time before the verdict.
-        println!("\nthe operations that show it:");
+        println!("\nthe operations involved:");
         print!("{}", report.history.of(&report.blamed).to_jsonl());
     } else if with_events && !report.last_events.is_empty() {
         println!("\nthe last events:");

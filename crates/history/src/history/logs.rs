@@ -32,9 +32,9 @@ impl History {
         let is_exact = history.has_places() && history.unplaced().is_none();
         let mut lines: Vec<_> = numbers.into_iter().zip(history.events).collect();
         lines.sort_by_key(|(_, event)| {
-            let is_question = matches!(event, HistoryEvent::Invoked { .. });
-            let at = event.at() + if is_question { Duration::ZERO } else { clock_error };
-            (at, !is_exact && !is_question)
+            let is_request = matches!(event, HistoryEvent::Invoked { .. });
+            let at = event.at() + if is_request { Duration::ZERO } else { clock_error };
+            (at, !is_exact && !is_request)
         });
         let mut names = Names::default();
         for (line_number, event) in &lines {

@@ -67,7 +67,6 @@ fn history_prints_as_documented() {
     assert_eq!(History::from_jsonl(expected).unwrap(), history);
 }
 
-/// Historical reads, compactions and their rejections round-trip.
 #[test]
 fn historical_operations_round_trip() {
     let mut history = History::new();
@@ -92,7 +91,6 @@ fn foreign_json_is_read() {
     assert_eq!(text, "{\"at\":3,\"client\":2,\"op\":1,\"failed\":\"aé😀\\t/\"}\n");
 }
 
-/// Invalid lines are rejected with their line number.
 #[test]
 fn errors_name_the_line() {
     let error = |line: &str| History::from_jsonl(&format!("\n{line}")).unwrap_err().to_string();
@@ -114,15 +112,15 @@ fn concatenated_logs_are_sorted_by_time() {
     let places = |at| {
         let history = History::from_logs(&[PUT_DONE, get, PUT, at].join("\n")).unwrap();
         let names = history.events().iter().map(|event| match event {
-            HistoryEvent::Invoked { name, .. } => format!("asks {}", name.client),
-            HistoryEvent::Completed { name, .. } => format!("told {}", name.client),
+            HistoryEvent::Invoked { name, .. } => format!("invoke {}", name.client),
+            HistoryEvent::Completed { name, .. } => format!("complete {}", name.client),
             HistoryEvent::Placed { .. } => "placed".to_owned(),
         });
         names.collect::<Vec<_>>()
     };
-    assert_eq!(places(""), ["asks 1", "asks 2", "told 1"]);
+    assert_eq!(places(""), ["invoke 1", "invoke 2", "complete 1"]);
     let placed = r#"{"at":9,"client":1,"op":1,"executed":3}"#;
-    assert_eq!(places(placed), ["asks 1", "told 1", "asks 2", "placed"]);
+    assert_eq!(places(placed), ["invoke 1", "complete 1", "invoke 2", "placed"]);
 }
 
 /// The clock of the second client is behind: its read seems to end before the write began.
@@ -207,14 +205,12 @@ fn executed_operation_reported_as_failed_is_detected() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// Every history round-trips.
     #[test]
     fn histories_round_trip(seed: u64) {
         let history = sample(Shape::SMALL, seed);
         prop_assert_eq!(History::from_jsonl(&history.to_jsonl()).unwrap(), history);
     }
 
-    /// Every string round-trips.
     #[test]
     fn strings_round_trip(text: String) {
         let mut history = History::new();
@@ -222,7 +218,6 @@ proptest! {
         prop_assert_eq!(History::from_jsonl(&history.to_jsonl()).unwrap(), history);
     }
 
-    /// No text makes the reader panic.
     #[test]
     fn arbitrary_text_does_not_panic(text in "[\\[\\]{}:,\"\\\\u0-9a-e -]{0,40}|.*") {
         let _read = History::from_jsonl(&text);

@@ -1,4 +1,4 @@
-//! Histories as JSON lines: one event a line, written by hand and read by anything.
+//! Histories as JSON lines: one event per line, so that other programs can write and read them.
 //!
 //! ```text
 //! {"at":1000,"client":1,"op":1,"invoke":{"put":{"key":"a","value":"1"}}}

@@ -93,7 +93,6 @@ fn unknown_write_may_take_effect_at_any_later_time() {
     assert!(is_linearizable(&[unknown()]) && is_linearizable(&[]));
 }
 
-/// An exhausted budget is inconclusive.
 #[test]
 fn exhausted_budget_is_unknown() {
     let mut calls: Vec<_> =
@@ -125,7 +124,6 @@ impl Model for Huge {
     }
 }
 
-/// The memory limit also ends a search.
 #[test]
 fn exhausted_memory_is_unknown() {
     let calls: Vec<_> = (0..9).map(|n| call(RegisterOp::Write(n), 0, 100)).collect();
@@ -233,7 +231,7 @@ fn per_key_search_reports_the_violating_key() {
         let calls = sample(Shape { bug, ..shape }, seed).calls();
         check_linear_by_key(&KeyModel, &calls, 200_000, key_of).map_err(|(key, verdict)| {
             if let LinearVerdict::Violation { stuck, .. } = verdict {
-                assert_eq!(key_of(&calls[stuck].op), key, "numbers are those of the whole history");
+                assert_eq!(key_of(&calls[stuck].op), key, "indexes refer to the whole history");
             }
             verdict
         })

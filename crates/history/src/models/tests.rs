@@ -32,7 +32,6 @@ fn one(state: &mut StoreState, action: Action) -> (i64, Answer) {
     (seen.revision, seen.answers.into_iter().next().unwrap())
 }
 
-/// Revisions, versions and creation revisions are etcd's.
 #[test]
 fn revisions_and_versions_match_etcd() {
     let mut state = StoreModel.initial();
@@ -56,23 +55,23 @@ fn historical_reads_work_until_compaction() {
     let model = PastModel { keeps: true };
     let mut state = model.initial();
     let name = OpName { client: 1, op: 1 };
-    let mut is_so = |operation: Operation, seen: Seen| {
+    let mut accepts = |operation: Operation, seen: Seen| {
         model.apply(&mut state, &StoreOp { name, operation, seen: Some(seen) })
     };
-    let told = |revision, answer| Seen { revision, succeeded: true, answers: vec![answer] };
+    let response = |revision, answer| Seen { revision, succeeded: true, answers: vec![answer] };
     let past = |revision| Operation::Past { key: Bytes::from("a"), end: None, revision };
-    assert!(is_so(Operation::One(put("a", "1")), told(2, Answer::Put)));
-    assert!(is_so(Operation::One(delete("a")), told(3, Answer::Deleted(1))));
+    assert!(accepts(Operation::One(put("a", "1")), response(2, Answer::Put)));
+    assert!(accepts(Operation::One(delete("a")), response(3, Answer::Deleted(1))));
     let one = || Answer::Range(vec![shown("a", "1", [2, 2, 1])]);
-    assert!(is_so(past(2), told(3, one())));
-    assert!(!is_so(past(3), told(3, one())), "it was gone by then");
-    assert!(is_so(past(1), told(3, Answer::Range(vec![]))));
-    assert!(is_so(past(4), Seen::refused(Answer::TooNew)));
-    assert!(is_so(Operation::Compact { revision: 3 }, told(3, Answer::Compacted)));
-    assert!(is_so(Operation::Compact { revision: 3 }, Seen::refused(Answer::TooOld)));
-    assert!(is_so(past(2), Seen::refused(Answer::TooOld)));
-    assert!(!is_so(past(2), told(3, one())), "it is compacted");
-    assert!(is_so(past(3), told(3, Answer::Range(vec![]))));
+    assert!(accepts(past(2), response(3, one())));
+    assert!(!accepts(past(3), response(3, one())), "the key was deleted at revision 3");
+    assert!(accepts(past(1), response(3, Answer::Range(vec![]))));
+    assert!(accepts(past(4), Seen::refused(Answer::TooNew)));
+    assert!(accepts(Operation::Compact { revision: 3 }, response(3, Answer::Compacted)));
+    assert!(accepts(Operation::Compact { revision: 3 }, Seen::refused(Answer::TooOld)));
+    assert!(accepts(past(2), Seen::refused(Answer::TooOld)));
+    assert!(!accepts(past(2), response(3, one())), "it is compacted");
+    assert!(accepts(past(3), response(3, Answer::Range(vec![]))));
 }
 
 /// A transaction's writes share one revision; its reads see the writes before them.
@@ -101,12 +100,12 @@ fn transactions_are_atomic() {
     ] {
         assert_eq!(state.holds(&condition(relation, operand)), holds);
     }
-    let nobody = Condition {
+    let absent_key = Condition {
         key: Bytes::from("nobody"),
         relation: Relation::NotEqual,
         operand: Operand::Value(Bytes::new()),
     };
-    assert!(!state.holds(&nobody), "an absent key has no value to compare");
+    assert!(!state.holds(&absent_key), "an absent key has no value to compare");
 }
 
 /// Runs single-key operations through the key model and returns which were accepted.

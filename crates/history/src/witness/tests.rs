@@ -7,7 +7,7 @@ use crate::{
     models::StoreModel,
 };
 
-/// A counter: `Add` sees the sum after it, `Look` the sum.
+/// A counter. `Add` increments it and returns the new value; `Look` returns the value.
 struct Counter;
 
 #[derive(Debug)]
@@ -92,10 +92,12 @@ fn write_without_response_takes_effect_at_its_position() {
     };
     assert_eq!(check_witness(&Counter, &[unseen(0), look(1, [5, 6], 1)]), Ok(1));
     let early = check_witness(&Counter, &[unseen(7), look(1, [5, 6], 1)]);
-    assert!(matches!(early, Err(WitnessViolation::OutOfTime { .. })), "seen before it was asked");
+    assert!(
+        matches!(early, Err(WitnessViolation::OutOfTime { .. })),
+        "the write was read before it was called"
+    );
 }
 
-/// Correct histories of any length pass, and buggy ones fail.
 #[test]
 fn long_histories_pass_unless_buggy() {
     let check = |bug, event_count, seed| {

@@ -8,7 +8,7 @@ use crate::plan::FaultKinds;
 
 use super::{Endpoint, Network, NetworkConfig, Partition, exponential};
 
-const WILD: NetworkConfig = NetworkConfig {
+const UNRELIABLE: NetworkConfig = NetworkConfig {
     delay_min: Duration::from_millis(1),
     delay_extra_mean: Duration::from_millis(10),
     kib_ns: 0,
@@ -41,9 +41,8 @@ fn open_after(partition: &Partition, count: u64) -> String {
     open_links(&network, count)
 }
 
-/// Each partition shape blocks exactly the expected links.
 #[test]
-fn partitions_block_what_they_say() {
+fn each_partition_shape_blocks_the_expected_links() {
     assert_eq!(open_after(&Partition::Isolate(MemberId(2)), 3), "1>3 3>1");
     assert_eq!(open_after(&Partition::Deaf(MemberId(2)), 3), "1>3 2>1 2>3 3>1");
     assert_eq!(open_after(&Partition::Mute(MemberId(2)), 3), "1>2 1>3 3>1 3>2");
@@ -60,7 +59,7 @@ fn partitions_block_what_they_say() {
 /// Healing opens links but does not reconnect endpoints. A disconnection affects clients; a
 /// partition does not.
 #[test]
-fn heal_and_reconnect_are_two_things() {
+fn healing_does_not_reconnect_endpoints() {
     let mut network = Network::new(NetworkConfig::CALM);
     let client = Endpoint::Client(1);
     network.partition(&Partition::Isolate(MemberId(1)), &servers(3));
@@ -73,9 +72,8 @@ fn heal_and_reconnect_are_two_things() {
     assert_eq!(open_links(&network, 3).len(), 6 * 3 + 5);
 }
 
-/// A blocked link drops all frames, in one direction only.
 #[test]
-fn blocked_links_lose_frames() {
+fn blocked_link_drops_frames_in_one_direction() {
     let mut network = Network::new(NetworkConfig::CALM);
     let mut prng = Prng::new(1);
     network.block(server(1), server(2));
@@ -88,14 +86,14 @@ fn blocked_links_lose_frames() {
 
 /// Loss, duplication and delay match the configuration, and frames are reordered.
 #[test]
-fn frames_are_lost_doubled_delayed_and_reordered() {
-    let mut network = Network::new(WILD);
+fn frames_are_lost_duplicated_delayed_and_reordered() {
+    let mut network = Network::new(UNRELIABLE);
     let mut prng = Prng::new(5);
     let (mut total_ns, mut overtaken, mut last) = (0, 0, Instant::ZERO);
     for number in 0..10_000 {
         let now = Instant(number * 1_000_000);
         for at in network.send(now, server(1), server(2), 100, &mut prng) {
-            assert!(now + WILD.delay_min <= at);
+            assert!(now + UNRELIABLE.delay_min <= at);
             total_ns += at.since(now).as_nanos();
             overtaken += u64::from(at < last);
             last = at;
@@ -112,7 +110,7 @@ fn frames_are_lost_doubled_delayed_and_reordered() {
 /// FIFO links preserve order, and client frames are neither lost nor duplicated.
 #[test]
 fn fifo_links_keep_order() {
-    let mut network = Network::new(NetworkConfig { fifo: true, ..WILD });
+    let mut network = Network::new(NetworkConfig { fifo: true, ..UNRELIABLE });
     let (mut prng, mut last) = (Prng::new(5), Instant::ZERO);
     for number in 0..1_000 {
         let arrivals =
@@ -123,9 +121,8 @@ fn fifo_links_keep_order() {
     }
 }
 
-/// Clogged links hold frames back; large frames take longer.
 #[test]
-fn clogs_and_sizes_delay() {
+fn clogged_links_and_large_frames_add_delay() {
     let mut network = Network::new(NetworkConfig { fifo: false, ..NetworkConfig::CALM });
     let mut prng = Prng::new(1);
     let until = Instant(5_000_000_000);
@@ -136,9 +133,8 @@ fn clogs_and_sizes_delay() {
     assert!(Instant((1 << 20) * 1_000) < large, "a KiB takes a microsecond");
 }
 
-/// The integer draw has about the mean and the tail it claims.
 #[test]
-fn exponential_is_nearly_exponential() {
+fn exponential_has_the_expected_mean_and_tail() {
     let mut prng = Prng::new(9);
     let mean = Duration::from_micros(1_000);
     let drawn: Vec<_> = (0..20_000).map(|_| exponential(mean, &mut prng)).collect();
@@ -151,7 +147,6 @@ fn exponential_is_nearly_exponential() {
     assert!((800..1_250).contains(&beyond(3)), "{}", beyond(3));
 }
 
-/// The same seed gives the same arrivals.
 #[test]
 fn network_is_a_function_of_its_seed() {
     let run = || {
@@ -166,7 +161,6 @@ fn network_is_a_function_of_its_seed() {
     assert_eq!(run(), run());
 }
 
-/// Endpoints read back as they print.
 #[test]
 fn endpoints_round_trip() {
     for endpoint in [server(3), Endpoint::Client(12)] {
@@ -180,7 +174,7 @@ fn endpoints_round_trip() {
 /// A throttled link delays each frame, queues a few and drops the rest. An idle link accepts any
 /// frame.
 #[test]
-fn throttled_link_queues_and_then_loses() {
+fn throttled_link_queues_and_then_drops() {
     let config =
         NetworkConfig { kib_ns: 0, delay_extra_mean: Duration::ZERO, ..NetworkConfig::CALM };
     let (mut network, mut prng) = (Network::new(config), Prng::new(1));
@@ -192,8 +186,8 @@ fn throttled_link_queues_and_then_loses() {
     };
     assert_eq!(send(&mut network, 0, 2), Some(100));
     assert_eq!(send(&mut network, 0, 2), Some(200));
-    assert_eq!(send(&mut network, 0, 2), None, "three are more than 250 bytes");
-    assert_eq!(send(&mut network, 0, 3), Some(0), "other links are as wide as before");
+    assert_eq!(send(&mut network, 0, 2), None, "three frames exceed the 250-byte queue");
+    assert_eq!(send(&mut network, 0, 3), Some(0), "other links are not throttled");
     assert_eq!(send(&mut network, 1_000, 2), Some(1_100));
     assert_eq!(network.stats().overflowed_count, 1);
     network.heal();
@@ -203,18 +197,18 @@ fn throttled_link_queues_and_then_loses() {
 /// Frames queued on a throttled link arrive soon after it is repaired, and later frames do not
 /// overtake them.
 #[test]
-fn mended_link_is_relieved() {
+fn queued_frames_arrive_soon_after_a_repair() {
     let (mut network, mut prng) = (Network::new(NetworkConfig::CALM), Prng::new(1));
     let link = (server(1), server(2));
     let at = |ms: u64| Instant::ZERO + Duration::from_millis(ms);
     network.throttle(link.0, link.1, 1_000, 1 << 20);
     let slow = network.send(at(0), link.0, link.1, 10_000, &mut prng)[0];
-    assert!(at(10_000) < slow, "ten thousand bytes at a thousand a second");
-    assert_eq!(network.relieve(at(500), link), None, "the link is as narrow as it was");
+    assert!(at(10_000) < slow, "10,000 bytes take 10 s at 1,000 bytes per second");
+    assert_eq!(network.relieve(at(500), link), None, "the link is still throttled");
     network.clog(link.0, link.1, at(2_000));
     network.unthrottle(link.0, link.1);
     let by = network.relieve(at(600), link).unwrap();
-    assert!((at(2_000)..at(2_001)).contains(&by), "it is clogged for a while yet");
+    assert!((at(2_000)..at(2_001)).contains(&by), "the link is still clogged");
     assert_eq!(network.slowed().into_iter().collect::<Vec<_>>(), [link]);
     network.heal();
     assert!(network.slowed().is_empty());
@@ -226,9 +220,8 @@ fn mended_link_is_relieved() {
     }
 }
 
-/// Lag affects one direction, until it is removed.
 #[test]
-fn lagging_link_is_slow_one_way() {
+fn lag_affects_one_direction_until_removed() {
     let (mut network, mut prng) = (Network::new(NetworkConfig::CALM), Prng::new(1));
     network.lag(server(1), server(2), Duration::from_secs(1));
     let mut mean_ms = |network: &mut Network, from: u64, to: u64| {

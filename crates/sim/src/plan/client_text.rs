@@ -22,9 +22,9 @@ use super::{
 /// A line about a client.
 pub(super) enum ClientLine {
     /// The client's settings.
-    Is(ClientPlan),
+    Settings(ClientPlan),
     /// The client's number and one operation.
-    Does(u64, PlannedOperation),
+    Operation(u64, PlannedOperation),
 }
 
 /// The maximum size of a key or a value.
@@ -99,20 +99,20 @@ impl Words<'_> {
     pub(super) fn client(&mut self) -> Result<ClientLine, String> {
         let id = self.positive("client")?;
         if CLIENT_MAX < id {
-            return Err(format!("clients have numbers up to {CLIENT_MAX}: {id}"));
+            return Err(format!("a client number must be at most {CLIENT_MAX}: {id}"));
         }
         match self.next("home, after or reserve")? {
-            "home" => self.client_character(id).map(ClientLine::Is),
-            "after" => self.operation(false).map(|operation| ClientLine::Does(id, operation)),
-            "reserve" => self.operation(true).map(|operation| ClientLine::Does(id, operation)),
+            "home" => self.client_settings(id).map(ClientLine::Settings),
+            "after" => self.operation(false).map(|operation| ClientLine::Operation(id, operation)),
+            "reserve" => self.operation(true).map(|operation| ClientLine::Operation(id, operation)),
             word => Err(format!("not home, after or reserve: {word}")),
         }
     }
 
-    fn client_character(&mut self, id: u64) -> Result<ClientPlan, String> {
+    fn client_settings(&mut self, id: u64) -> Result<ClientPlan, String> {
         let mut client = ClientPlan { home: self.server()?, ..ClientPlan::plain(id) };
         if client.home == MemberId::ZERO {
-            return Err("servers have numbers from 1: 0".to_owned());
+            return Err("a server number must be at least 1".to_owned());
         }
         let mut seen = Vec::new();
         while let Some(word) = self.0.next() {
@@ -128,7 +128,7 @@ impl Words<'_> {
                 "operation" => {
                     client.operation_timeout = self.at_least(Duration::from_millis(1))?
                 }
-                word => return Err(format!("not a property of clients: {word}")),
+                word => return Err(format!("unknown client setting: {word}")),
             }
         }
         Ok(client)

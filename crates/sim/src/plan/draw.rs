@@ -15,8 +15,8 @@ use leaders::draw_usurp;
 
 use crate::network::{Endpoint, Partition};
 
-/// A fault and its repair, where it needs one of its own.
-type Broken = (Fault, Option<Fault>);
+/// A fault and its repair, if it needs one.
+type FaultWithRepair = (Fault, Option<Fault>);
 
 /// Generates all faults of one kind for a run, using that kind's own generator.
 pub(super) fn draw_kind(
@@ -26,9 +26,9 @@ pub(super) fn draw_kind(
     faults: &mut Vec<TimedFault>,
 ) {
     let Some(breaker) = breaker_of(kind) else { return };
-    let is_of_clients =
+    let needs_clients =
         matches!(kind, FaultKind::ClientCut | FaultKind::ClientCrash | FaultKind::ClientPause);
-    if is_of_clients && config.client_count == 0 {
+    if needs_clients && config.client_count == 0 {
         return;
     }
     let is_decay = matches!(
@@ -36,7 +36,7 @@ pub(super) fn draw_kind(
         FaultKind::Rot | FaultKind::Misdirect | FaultKind::LostWrite | FaultKind::Misread
     );
     if is_decay && config.server_count < 2 {
-        return; // Nobody could repair it.
+        return; // There is no peer to repair the damage from.
     }
     // The frequency of a kind varies between runs.
     let rarity = prng.one_of(&[1, 2, 6]);
@@ -57,7 +57,8 @@ pub(super) fn draw_kind(
         if kind == FaultKind::Rolling {
             let pause = repaired_at.since(at) / 4;
             for (number, server) in config.servers().into_iter().enumerate() {
-                let down = at + pause * 2 * u32::try_from(number).expect("at most seven");
+                let down = at
+                    + pause * 2 * u32::try_from(number).expect("there are at most seven servers");
                 push(down, Fault::Kill(Target::Server(server)));
                 push(down + pause, Fault::Restart(Target::Server(server)));
             }
@@ -71,7 +72,7 @@ pub(super) fn draw_kind(
         } else if kind == FaultKind::Regrow {
             let faults = draw_regrow(config, prng, at);
             faults.into_iter().for_each(|timed| push(timed.at, timed.fault));
-            return; // Once is enough for a run.
+            return; // At most once per run.
         } else if kind == FaultKind::Upgrade {
             let faults = draw_upgrade(config, prng, at);
             faults.into_iter().for_each(|timed| push(timed.at, timed.fault));
@@ -108,7 +109,7 @@ fn weight(kind: FaultKind) -> u32 {
 
 /// Returns the generator for one fault; `None` for kinds that are link properties rather than
 /// events.
-fn breaker_of(kind: FaultKind) -> Option<fn(&RunConfig, &mut Prng) -> Broken> {
+fn breaker_of(kind: FaultKind) -> Option<fn(&RunConfig, &mut Prng) -> FaultWithRepair> {
     Some(match kind {
         FaultKind::Crash => |config, prng| break_target(config, prng, Fault::Crash, Fault::Restart),
         FaultKind::Power => break_power,
@@ -184,19 +185,19 @@ fn break_target(
     prng: &mut Prng,
     fault: fn(Target) -> Fault,
     repair: fn(Target) -> Fault,
-) -> Broken {
+) -> FaultWithRepair {
     let target = draw_target(config, prng);
     (fault(target), Some(repair(repair_target(target))))
 }
 
-fn break_fuse(config: &RunConfig, prng: &mut Prng) -> Broken {
+fn break_fuse(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
     let target = draw_target(config, prng);
     let most = *prng.pick(&[4, 30, 300]).unwrap_or(&30);
     let change_count = prng.between(1, most);
     (Fault::Fuse { target, change_count }, Some(Fault::Restart(repair_target(target))))
 }
 
-fn break_partition(config: &RunConfig, prng: &mut Prng) -> Broken {
+fn break_partition(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
     let server = draw_server(config, prng);
     let partition = match prng.below(7) {
         0 => Partition::Isolate(server),
@@ -216,7 +217,7 @@ fn draw_side(config: &RunConfig, prng: &mut Prng) -> Vec<MemberId> {
     let side_count = prng.between(1, (config.server_count - 1).max(1));
     while side_count < servers.len() as u64 {
         let out = prng.below(servers.len() as u64);
-        servers.remove(usize::try_from(out).expect("below a length"));
+        servers.remove(usize::try_from(out).expect("the index is below a length"));
     }
     servers
 }
@@ -228,18 +229,18 @@ fn draw_link(config: &RunConfig, prng: &mut Prng) -> (Endpoint, Endpoint) {
     (Endpoint::Server(from), Endpoint::Server(to))
 }
 
-fn break_block(config: &RunConfig, prng: &mut Prng) -> Broken {
+fn break_block(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
     let (from, to) = draw_link(config, prng);
     (Fault::Block { from, to }, Some(Fault::Unblock { from, to }))
 }
 
-fn break_clog(config: &RunConfig, prng: &mut Prng) -> Broken {
+fn break_clog(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
     let (from, to) = draw_link(config, prng);
     let lasts = prng.duration(Duration::from_millis(1), config.repair_after_max);
     (Fault::Clog { from, to, lasts }, None)
 }
 
-fn break_lag(config: &RunConfig, prng: &mut Prng) -> Broken {
+fn break_lag(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
     let (from, to) = draw_link(config, prng);
     let mean = prng.duration(Duration::from_millis(1), LAG_MAX);
     (Fault::Lag { from, to, mean }, Some(Fault::Lag { from, to, mean: Duration::ZERO }))
@@ -247,7 +248,7 @@ fn break_lag(config: &RunConfig, prng: &mut Prng) -> Broken {
 
 /// The bandwidth ranges from slightly too low to barely enough for heartbeats. Excess frames queue
 /// for a long time or are dropped at once.
-fn break_throttle(config: &RunConfig, prng: &mut Prng) -> Broken {
+fn break_throttle(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
     let (from, to) = draw_link(config, prng);
     let rate_bytes_max = prng.one_of(&[5_000, 200_000]);
     let rate_bytes = prng.between(500, rate_bytes_max);
@@ -260,13 +261,13 @@ fn draw_client(config: &RunConfig, prng: &mut Prng) -> u64 {
     prng.between(1, config.client_count.max(1))
 }
 
-fn break_client(config: &RunConfig, prng: &mut Prng) -> Broken {
+fn break_client(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
     let client = draw_client(config, prng);
     let down = prng.duration(Duration::from_millis(1), config.repair_after_max);
     (Fault::ClientCrash { client, down }, None)
 }
 
-fn pause_client(config: &RunConfig, prng: &mut Prng) -> Broken {
+fn pause_client(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
     let client = draw_client(config, prng);
     let lasts = prng.duration(Duration::from_millis(1), config.repair_after_max);
     (Fault::ClientPause { client, lasts }, None)
@@ -289,21 +290,22 @@ fn draw_client_cut(config: &RunConfig, prng: &mut Prng) -> Vec<(Fault, Fault)> {
     cuts
 }
 
-fn break_power(_config: &RunConfig, _prng: &mut Prng) -> Broken {
+fn break_power(_config: &RunConfig, _prng: &mut Prng) -> FaultWithRepair {
     (Fault::Crash(Target::All), Some(Fault::Restart(Target::All)))
 }
 
 /// Steps the wall clock by up to a second, a minute or two hours, in either direction. There is no
 /// repair.
-fn break_jump(config: &RunConfig, prng: &mut Prng) -> Broken {
+fn break_jump(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
     let most = prng.one_of(&[1_000, 60_000, 7_200_000]);
-    let by_ms = i64::try_from(prng.between(1, most)).expect("hours in milliseconds");
+    let by_ms =
+        i64::try_from(prng.between(1, most)).expect("two hours in milliseconds fit in an i64");
     let by_ms = if prng.chance(1, 2) { by_ms } else { -by_ms };
     (Fault::Jump { target: draw_target(config, prng), by_ms }, None)
 }
 
 /// The drift ranges from an inaccurate crystal to a starved machine.
-fn break_drift(config: &RunConfig, prng: &mut Prng) -> Broken {
+fn break_drift(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
     let (low, high) =
         prng.one_of(&[(999_500, 1_000_500), (800_000, 1_200_000), (250_000, 4_000_000)]);
     let (low, high) = (low.max(config.drift_ppm.0), high.min(config.drift_ppm.1));
@@ -312,14 +314,14 @@ fn break_drift(config: &RunConfig, prng: &mut Prng) -> Broken {
     (Fault::Drift { target, rate_ppm: prng.between(low, high) }, Some(repaired))
 }
 
-fn break_slow(config: &RunConfig, prng: &mut Prng) -> Broken {
+fn break_slow(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
     let target = draw_target(config, prng);
     let factor_max = prng.one_of(&[5, 50]);
     let factor = prng.between(2, factor_max);
     (Fault::Slow { target, factor }, Some(Fault::Slow { target: repair_target(target), factor: 1 }))
 }
 
-fn break_stall(config: &RunConfig, prng: &mut Prng) -> Broken {
+fn break_stall(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
     let target = draw_target(config, prng);
     if prng.chance(1, 4) {
         return (Fault::Hang(target), Some(Fault::Unhang(repair_target(target))));
@@ -327,17 +329,17 @@ fn break_stall(config: &RunConfig, prng: &mut Prng) -> Broken {
     (Fault::Stall { target, lasts: prng.duration(Duration::from_millis(10), STALL_MAX) }, None)
 }
 
-fn break_sync(config: &RunConfig, prng: &mut Prng) -> Broken {
+fn break_sync(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
     let target = draw_target(config, prng);
     (Fault::SyncError { target, sync_count: prng.between(1, 8) }, None)
 }
 
-fn break_clean(config: &RunConfig, prng: &mut Prng) -> Broken {
+fn break_clean(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
     let target = draw_target(config, prng);
     (Fault::FalseClean { target, sync_count: prng.between(1, 8) }, None)
 }
 
-fn break_ambush(config: &RunConfig, prng: &mut Prng) -> Broken {
+fn break_ambush(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
     let target = draw_target(config, prng);
     let point = prng.one_of(&ChangePoint::ALL);
     // Name changes are rarer than writes.
@@ -349,27 +351,27 @@ fn break_ambush(config: &RunConfig, prng: &mut Prng) -> Broken {
     (fault, Some(Fault::Restart(repair_target(target))))
 }
 
-fn break_write(config: &RunConfig, prng: &mut Prng) -> Broken {
+fn break_write(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
     let target = draw_target(config, prng);
     (Fault::WriteError { target, write_count: prng.between(1, 30) }, None)
 }
 
-fn break_full(config: &RunConfig, prng: &mut Prng) -> Broken {
+fn break_full(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
     let target = draw_target(config, prng);
     let left_bytes = prng.below(20_000);
     (Fault::Full { target, left_bytes }, Some(Fault::Space(repair_target(target))))
 }
 
 /// Leaves between 0.25 and 1.5 times the disk reserve free, so some servers are barely affected.
-fn break_nearly_full(config: &RunConfig, prng: &mut Prng) -> Broken {
+fn break_nearly_full(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
     let target = draw_target(config, prng);
     let left_bytes = prng.between(DISK_RESERVE_BYTES / 4, DISK_RESERVE_BYTES * 3 / 2);
     (Fault::Full { target, left_bytes }, Some(Fault::Space(repair_target(target))))
 }
 
-/// Prefers one server, which is thus corrupted repeatedly. Whether the others can do without it is
-/// checked when the fault is applied.
-fn break_rot(config: &RunConfig, prng: &mut Prng, decay: Decay) -> Broken {
+/// Prefers one server, which is thus corrupted repeatedly. Whether the other servers still have the
+/// data is checked when the fault is applied.
+fn break_rot(config: &RunConfig, prng: &mut Prng, decay: Decay) -> FaultWithRepair {
     let often = MemberId(config.server_count);
     let server = if prng.chance(1, 2) { often } else { draw_server(config, prng) };
     let part = draw_part(prng);
@@ -381,7 +383,7 @@ fn draw_part(prng: &mut Prng) -> Part {
     if prng.chance(1, 2) { Part::Journal } else { Part::Table }
 }
 
-fn break_read(config: &RunConfig, prng: &mut Prng) -> Broken {
+fn break_read(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
     if prng.chance(1, 2) {
         let target = draw_target(config, prng);
         return (Fault::ReadError { target, read_count: prng.between(1, 10) }, None);
@@ -392,27 +394,27 @@ fn break_read(config: &RunConfig, prng: &mut Prng) -> Broken {
 }
 
 /// Usually one change; sometimes several at once, which needs joint consensus.
-fn break_members(_config: &RunConfig, prng: &mut Prng) -> Broken {
+fn break_members(_config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
     let count = prng.one_of(&[1, 1, 1, 2, 3, 4]);
     (Fault::Change((0..count).map(|_| MemberChange::draw(prng)).collect()), None)
 }
 
-fn break_transfer(_config: &RunConfig, prng: &mut Prng) -> Broken {
+fn break_transfer(_config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
     let to = prng.chance(1, 2).then(|| MemberChoice::draw(prng));
     (Fault::Transfer(to), None)
 }
 
-fn break_replace(_config: &RunConfig, prng: &mut Prng) -> Broken {
+fn break_replace(_config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
     (Fault::Replace(MemberChoice::draw(prng)), None)
 }
 
 /// False reports are as likely as all other coordinator faults together.
-fn break_coordinator(config: &RunConfig, prng: &mut Prng) -> Broken {
+fn break_coordinator(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
     let most = config.repair_after_max;
     let late = CoordinatorFault::Late(prng.duration(Duration::from_millis(1), most));
     let some = draw_target(config, prng);
-    let whom = if prng.chance(1, 4) { Target::All } else { some };
-    let cut = CoordinatorFault::Cut(whom);
+    let member = if prng.chance(1, 4) { Target::All } else { some };
+    let cut = CoordinatorFault::Cut(member);
     let (fault, repair) = match prng.below(8) {
         0 => (CoordinatorFault::Crash, CoordinatorFault::Restart),
         1 => (CoordinatorFault::Pause, CoordinatorFault::Resume),
@@ -437,7 +439,7 @@ fn draw_regrow(config: &RunConfig, prng: &mut Prng, from: Instant) -> Vec<TimedF
     steps.extend(leaving.next());
     steps.push(vec![add]);
     steps.extend(leaving);
-    let step_count = u32::try_from(steps.len()).expect("a step or two for each server");
+    let step_count = u32::try_from(steps.len()).expect("there are at most two steps per server");
     let pause = config.faults_until.since(from) / step_count;
     let mut faults = Vec::new();
     for (number, step) in (0..).zip(steps) {
@@ -457,7 +459,7 @@ fn draw_regrow(config: &RunConfig, prng: &mut Prng, from: Instant) -> Vec<TimedF
 fn draw_upgrade(config: &RunConfig, prng: &mut Prng, from: Instant) -> Vec<TimedFault> {
     let span = config.faults_until.since(from);
     let count = config.server_count + config.newcomer_count;
-    let step = span / (2 * u32::try_from(count).expect("a few servers"));
+    let step = span / (2 * u32::try_from(count).expect("the server count fits in a u32"));
     let mut faults = Vec::new();
     let mut install = |prng: &mut Prng, id: MemberId, build: Build, at: Instant| {
         let target = Target::Server(id);
@@ -478,8 +480,8 @@ fn draw_upgrade(config: &RunConfig, prng: &mut Prng, from: Instant) -> Vec<Timed
     }
     if prng.chance(1, 2) {
         let late = from + prng.duration(span / 2, span);
-        let late_comer = draw_server(config, prng);
-        install(prng, late_comer, Build::Old, late);
+        let straggler = draw_server(config, prng);
+        install(prng, straggler, Build::Old, late);
     }
     faults
 }

@@ -270,7 +270,7 @@ impl Words<'_> {
 
     fn factor(&mut self) -> Result<u64, String> {
         match self.bounded("factor", FACTOR_MAX)? {
-            0 => Err("a factor counts from 1".to_owned()),
+            0 => Err("a factor must be at least 1".to_owned()),
             factor => Ok(factor),
         }
     }
@@ -304,7 +304,7 @@ impl Words<'_> {
     fn successor(&mut self) -> Result<Option<MemberChoice>, String> {
         match self.next("member, leader, nth-number or any")? {
             "any" => Ok(None),
-            whom => whom.parse().map(Some),
+            member => member.parse().map(Some),
         }
     }
 

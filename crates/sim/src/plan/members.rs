@@ -102,9 +102,9 @@ impl fmt::Display for MemberChange {
             Self::AddVoter => f.write_str("add-voter"),
             Self::AddLearner { promote: false } => f.write_str("add-learner"),
             Self::AddLearner { promote: true } => f.write_str("add-learner+"),
-            Self::Remove(whom) => write!(f, "remove:{whom}"),
-            Self::Promote(whom) => write!(f, "promote:{whom}"),
-            Self::Demote(whom) => write!(f, "demote:{whom}"),
+            Self::Remove(member) => write!(f, "remove:{member}"),
+            Self::Promote(member) => write!(f, "promote:{member}"),
+            Self::Demote(member) => write!(f, "demote:{member}"),
         }
     }
 }
@@ -117,10 +117,10 @@ impl FromStr for MemberChange {
             None if text == "add-voter" => Self::AddVoter,
             None if text == "add-learner" => Self::AddLearner { promote: false },
             None if text == "add-learner+" => Self::AddLearner { promote: true },
-            Some(("remove", whom)) => Self::Remove(whom.parse()?),
-            Some(("promote", whom)) => Self::Promote(whom.parse()?),
-            Some(("demote", whom)) => Self::Demote(whom.parse()?),
-            Some(_) | None => return Err(format!("not a change of a member: {text}")),
+            Some(("remove", member)) => Self::Remove(member.parse()?),
+            Some(("promote", member)) => Self::Promote(member.parse()?),
+            Some(("demote", member)) => Self::Demote(member.parse()?),
+            Some(_) | None => return Err(format!("not a membership change: {text}")),
         })
     }
 }

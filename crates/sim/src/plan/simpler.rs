@@ -13,7 +13,7 @@ use super::{ClientPlan, Fault, Intent, PlannedOperation, RATE_PPM, TimedFault, c
 use crate::network::Partition;
 
 /// The simplest delay between operations.
-const AFTER_PLAIN: Duration = Duration::from_millis(1);
+const DELAY_MIN: Duration = Duration::from_millis(1);
 
 /// Times are rounded down to multiples of these, coarsest first.
 pub(crate) const GRAINS: [Duration; 3] =
@@ -178,8 +178,8 @@ impl PlannedOperation {
     pub(crate) fn simpler(&self) -> Vec<Self> {
         let intents = self.intent.simpler().into_iter();
         let mut all: Vec<Self> = intents.map(|intent| Self { intent, ..self.clone() }).collect();
-        if AFTER_PLAIN < self.after {
-            all.push(Self { after: AFTER_PLAIN, ..self.clone() });
+        if DELAY_MIN < self.after {
+            all.push(Self { after: DELAY_MIN, ..self.clone() });
             let rounder = rounded_duration(self.after);
             all.extend(rounder.map(|after| Self { after, ..self.clone() }));
         }

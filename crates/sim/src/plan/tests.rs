@@ -89,7 +89,6 @@ client 2 reserve 0.050s together put k0 c2v2 + put k1 c2v3 + get k0
 client 3 home 3
 ";
 
-/// Every client and operation round-trips.
 #[test]
 fn every_operation_round_trips() {
     let plan: Plan = CLIENTS.parse().unwrap();
@@ -114,16 +113,14 @@ fn every_fault_round_trips() {
     }
 }
 
-/// Comments and empty lines are ignored.
 #[test]
-fn remarks_are_skipped() {
+fn comments_and_empty_lines_are_ignored() {
     let plan: Plan = "# two lines\n\n  at 1s heal # now\nat 0.5s crash all".parse().unwrap();
     assert_eq!(plan.to_string(), "at 0.500s crash all\nat 1.000s heal\n");
 }
 
-/// Errors include the reason and the line.
 #[test]
-fn errors_name_the_line() {
+fn errors_include_the_line_and_the_reason() {
     let error = |text: &str| text.parse::<Plan>().unwrap_err().to_string();
     let error = |text: &str| error(text).lines().next().unwrap().to_owned();
     assert_eq!(error("\nat 1s explode"), "line 2: no such fault: explode: at 1s explode");
@@ -185,7 +182,7 @@ fn errors_name_the_line() {
     }
 }
 
-fn wild() -> RunConfig {
+fn all_faults() -> RunConfig {
     RunConfig { kinds: FaultKinds::all(), ..RunConfig::calm(5) }
 }
 
@@ -193,10 +190,10 @@ fn draw(config: &RunConfig, seed: u64) -> Vec<TimedFault> {
     Plan::draw_faults(config, &Prng::new(seed))
 }
 
-/// A plan is a function of its seed, ends repaired, and stays within its time.
+/// A plan is a function of its seed, has faults only in the fault window, and ends with repairs.
 #[test]
 fn drawn_plans_are_repaired_and_bounded() {
-    let config = wild();
+    let config = all_faults();
     let faults = draw(&config, 1);
     assert_eq!(faults, draw(&config, 1));
     assert_ne!(faults, draw(&config, 2));
@@ -211,10 +208,9 @@ fn drawn_plans_are_repaired_and_bounded() {
     assert_eq!(draw(&RunConfig { leave_broken: true, ..config }, 1), body);
 }
 
-/// Disabling one kind removes its faults and changes no others.
 #[test]
-fn kinds_do_not_disturb_each_other() {
-    let config = wild();
+fn disabling_one_kind_changes_no_other_faults() {
+    let config = all_faults();
     let all = draw(&config, 3);
     let kinds = config.kinds.without(FaultKind::Partition);
     let some = draw(&RunConfig { kinds, ..config }, 3);
@@ -223,7 +219,6 @@ fn kinds_do_not_disturb_each_other() {
     assert!(draw(&RunConfig { leave_broken: true, ..RunConfig::calm(3) }, 3).is_empty());
 }
 
-/// Fault kinds are switched by name, and the switches round-trip.
 #[test]
 fn kinds_are_switched_by_name() {
     let choice = FaultChoice::default().switch("+crash,-jump,full").unwrap();
@@ -241,7 +236,6 @@ fn kinds_are_switched_by_name() {
 }
 
 proptest! {
-    /// Any drawn plan reads back from its text.
     #[test]
     fn drawn_plans_round_trip(seed: u64) {
         let mut prng = Prng::new(seed);
@@ -250,9 +244,8 @@ proptest! {
         prop_assert_eq!(plan.to_string().parse::<Plan>().unwrap(), plan);
     }
 
-    /// No text makes the reader panic.
     #[test]
-    fn any_text_is_read_or_refused(text in "((at [0-9.s]{0,6}|client [0-3] [a-z]{4,7} [0-9.s]{0,4}) [a-z]{0,9} ?[s0-9, ]{0,6}\n?){0,3}|.*") {
+    fn arbitrary_text_does_not_panic(text in "((at [0-9.s]{0,6}|client [0-3] [a-z]{4,7} [0-9.s]{0,4}) [a-z]{0,9} ?[s0-9, ]{0,6}\n?){0,3}|.*") {
         let _read = text.parse::<Plan>();
     }
 }
@@ -324,9 +317,8 @@ fn parser_accepts_every_form() {
     }
 }
 
-/// Times keep every nanosecond.
 #[test]
-fn times_are_exact() {
+fn times_keep_every_nanosecond() {
     let plan: Plan = "at 12.345678901s heal".parse().unwrap();
     assert_eq!(plan.faults()[0].at, Instant(12_345_678_901));
 }

@@ -46,10 +46,10 @@ pub struct PlanError {
 }
 
 impl PlanError {
-    /// Creates an error for the first statement of `text` that matches `is_it`.
-    pub(crate) fn at(text: &str, is_it: impl Fn(&str) -> bool, reason: String) -> Self {
+    /// Creates an error for the first statement of `text` that matches `is_match`.
+    pub(crate) fn at(text: &str, is_match: impl Fn(&str) -> bool, reason: String) -> Self {
         let mut lines = text.lines().enumerate();
-        let (at, line) = lines.find(|(_, line)| is_it(statement_of(line))).unwrap_or_default();
+        let (at, line) = lines.find(|(_, line)| is_match(statement_of(line))).unwrap_or_default();
         Self { line_number: at + 1, line: line.to_owned(), reason }
     }
 }
@@ -68,7 +68,7 @@ impl std::error::Error for PlanError {}
 pub(crate) fn seconds(time: Duration) -> String {
     let mut text = String::new();
     let nanos = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
-    write_seconds(&mut text, nanos).expect("text takes everything");
+    write_seconds(&mut text, nanos).expect("writing to a String cannot fail");
     text
 }
 
@@ -194,7 +194,7 @@ fn statement_of(line: &str) -> &str {
 pub(crate) enum PlanLine<'a> {
     /// A client's settings.
     Client(&'a ClientPlan),
-    /// What it does.
+    /// A client's operation.
     Operation(&'a Intent),
     /// A fault.
     Fault(&'a TimedFault),
@@ -228,11 +228,11 @@ impl PlanReader {
         }
         let line = words.client().and_then(|line| words.end().map(|()| line));
         match line.map_err(|reason| client_error(&reason, statement))? {
-            ClientLine::Is(client) => match self.clients.entry(client.id) {
+            ClientLine::Settings(client) => match self.clients.entry(client.id) {
                 Entry::Vacant(vacant) => Ok(PlanLine::Client(vacant.insert(client))),
-                Entry::Occupied(_) => Err(format!("there is another client {}", client.id)),
+                Entry::Occupied(_) => Err(format!("client {} is declared twice", client.id)),
             },
-            ClientLine::Does(id, operation) => {
+            ClientLine::Operation(id, operation) => {
                 let client = self.clients.get_mut(&id).ok_or_else(|| {
                     with_expected(&format!("client {id} is not declared above"), "", &[CLIENT_FORM])
                 })?;
@@ -322,7 +322,7 @@ impl<'a> Words<'a> {
 
     pub(super) fn positive(&mut self, what: &str) -> Result<u64, String> {
         match self.bounded(what, NUMBER_MAX)? {
-            0 => Err(format!("a {what} counts from 1")),
+            0 => Err(format!("a {what} must be at least 1")),
             number => Ok(number),
         }
     }

@@ -79,7 +79,7 @@ fn order<'a>(servers: &'a [Viewed], sources: &Sources) -> Vec<(&'a Viewed, usize
     let mut order = Vec::new();
     while let Some((server, turn)) = next(servers, &done, sources) {
         order.push((server, turn));
-        *done.get_mut(&server.member).expect("every server is in it") += 1;
+        *done.get_mut(&server.member).expect("every server has an entry") += 1;
     }
     order
 }
@@ -105,9 +105,10 @@ fn event_count_at_most(seen: &SeenTurn) -> usize {
     };
     let received: usize = seen.frames.iter().map(|(_, frame)| messages(frame)).sum();
     let sent: usize = frames_sent(seen).map(|(.., frame)| messages(frame)).sum();
-    let told = seen.hops.iter().filter(|output| matches!(output, LaneOutput::Event(_))).count();
+    let events_emitted =
+        seen.hops.iter().filter(|output| matches!(output, LaneOutput::Event(_))).count();
     // Plus a possible state change, process start and process end.
-    received + sent + told + 3
+    received + sent + events_emitted + 3
 }
 
 fn wall_ms(server: &Viewed, turn: usize) -> u64 {
@@ -150,7 +151,7 @@ impl<'a> Merge<'a> {
         let at = Instant(seen.now.wall_ms.saturating_sub(self.origin_ms) * 1_000_000).max(self.now);
         self.now = at;
         self.recording.begin_step();
-        if stood_still_before(server, turn) {
+        if was_paused_before(server, turn) {
             self.recording.pause_changed(at, server.member, false);
         }
         if let Some(begins) = &seen.begins {
@@ -172,7 +173,7 @@ impl<'a> Merge<'a> {
             self.recording.on_down(at, server.member, kind);
             self.recording.process_changed(at, server.member, false);
         }
-        if stood_still_before(server, turn + 1) {
+        if was_paused_before(server, turn + 1) {
             self.recording.pause_changed(at, server.member, true);
         }
     }
@@ -213,7 +214,7 @@ fn has_ended(servers: &[Viewed], server: &Viewed, turn: usize) -> bool {
 
 /// Whether a server missed its deadline before this turn, and thus was paused. Uses its monotonic
 /// clock, which is never stepped.
-fn stood_still_before(server: &Viewed, turn: usize) -> bool {
+fn was_paused_before(server: &Viewed, turn: usize) -> bool {
     let before = turn.checked_sub(1).map(|before| &server.turns[before]);
     before.zip(server.turns.get(turn)).is_some_and(|(before, seen)| {
         let delay = seen.now.instant.since(before.due.max(before.now.instant));

@@ -20,10 +20,10 @@ impl Shrink for Numbers {
     }
 
     fn simpler(&self) -> Vec<(String, Self)> {
-        let half = |(place, number): (usize, &u32)| {
+        let half = |(index, number): (usize, &u32)| {
             let mut numbers = self.0.clone();
-            numbers[place] = number / 2;
-            (format!("number {place}"), Self(numbers))
+            numbers[index] = number / 2;
+            (format!("number {index}"), Self(numbers))
         };
         self.0.iter().enumerate().filter(|(_, number)| 0 < **number).map(half).collect()
     }
@@ -41,9 +41,9 @@ const RULES: [Rule; 5] = [
 ];
 
 /// A judge that tests candidates sequentially.
-fn in_turn(fails: impl Fn(&[u32]) -> bool) -> impl FnMut(&[Numbers]) -> Judged<Numbers> {
+fn sequential_judge(fails: impl Fn(&[u32]) -> bool) -> impl FnMut(&[Numbers]) -> Judged<Numbers> {
     move |candidates| match candidates.iter().position(|candidate| fails(&candidate.0)) {
-        Some(place) => Judged::Fails(place, candidates[place].clone()),
+        Some(index) => Judged::Fails(index, candidates[index].clone()),
         None => Judged::NoneFails,
     }
 }
@@ -56,30 +56,28 @@ fn is_minimal(numbers: &Numbers, fails: Rule) -> bool {
 }
 
 proptest! {
-    /// For every predicate, the result fails and is minimal.
     #[test]
-    fn what_is_left_is_minimal(
+    fn result_fails_and_is_minimal(
         numbers in proptest::collection::vec(0_u32..200, 0..60),
         rule in 0..RULES.len(),
     ) {
         prop_assume!(RULES[rule](&numbers));
         let Shrunk { smallest, is_minimal: is_done, .. } =
-            shrink(Numbers(numbers), in_turn(RULES[rule]), |_| {});
+            shrink(Numbers(numbers), sequential_judge(RULES[rule]), |_| {});
         prop_assert!(is_done);
         prop_assert!(RULES[rule](&smallest.0), "{smallest:?}");
         prop_assert!(is_minimal(&smallest, RULES[rule]), "{smallest:?}");
     }
 
-    /// The result still fails if the judge stops the search at any point.
     #[test]
-    fn a_stopped_search_still_fails(
+    fn result_of_a_stopped_search_still_fails(
         numbers in proptest::collection::vec(0_u32..200, 0..60),
         rule in 0..RULES.len(),
         judged_max in 0..40,
     ) {
         prop_assume!(RULES[rule](&numbers));
         let mut left = judged_max;
-        let mut judge = in_turn(RULES[rule]);
+        let mut judge = sequential_judge(RULES[rule]);
         let count = numbers.len();
         let shrunk = shrink(
             Numbers(numbers),
@@ -93,18 +91,17 @@ proptest! {
         prop_assert!(shrunk.smallest.0.len() <= count);
     }
 
-    /// Two relevant items among many are found with few candidates.
     #[test]
-    fn few_questions_are_asked(first in 0_usize..1_000, second in 0_usize..1_000) {
+    fn two_relevant_items_are_found_with_few_candidates(first in 0_usize..1_000, second in 0_usize..1_000) {
         let numbers: Vec<u32> =
-            (0..1_000).map(|place| u32::from(place == first || place == second)).collect();
+            (0..1_000).map(|index| u32::from(index == first || index == second)).collect();
         let wanted: u32 = numbers.iter().sum();
         let mut tried = 0;
         let shrunk = shrink(
             Numbers(numbers),
             |candidates| {
                 tried += candidates.len();
-                in_turn(|numbers| numbers.iter().sum::<u32>() == wanted)(candidates)
+                sequential_judge(|numbers| numbers.iter().sum::<u32>() == wanted)(candidates)
             },
             |_| {},
         );
@@ -120,7 +117,7 @@ fn steps_are_reported() {
     let mut names = Vec::new();
     let numbers = Numbers((60..124).collect());
     let fails = |numbers: &[u32]| numbers.iter().any(|number| 17 <= *number);
-    let shrunk = shrink(numbers, in_turn(fails), |step| {
+    let shrunk = shrink(numbers, sequential_judge(fails), |step| {
         counts.push(step.smallest.0.len());
         names.push(step.what.to_owned());
     });

@@ -59,16 +59,16 @@ impl<S: System> Host<S> {
 }
 
 /// A client and its remaining operations.
-pub(super) struct Player<S: System> {
+pub(super) struct ClientState<S: System> {
     pub(super) client: S::Client,
     pub(super) lines: VecDeque<Line<S::Operation>>,
     /// The index of the pending call.
-    pub(super) calling: Option<usize>,
+    pub(super) pending_call: Option<usize>,
     pub(super) wake_at: Option<Instant>,
 }
 
-impl<S: System> Player<S> {
+impl<S: System> ClientState<S> {
     pub(super) fn is_done(&self) -> bool {
-        self.calling.is_none() && self.lines.is_empty()
+        self.pending_call.is_none() && self.lines.is_empty()
     }
 }

@@ -16,10 +16,10 @@ use kvraft_history::Call;
 use kvraft_simdisk::{CrashPolicy, DiskCosts, SimDisk};
 
 use super::{
-    Asked, BrokenRule, Input, Report, Script, Step, System,
-    host::{Host, Player},
+    BrokenRule, ClientCall, Input, Report, Script, Step, System,
+    host::{ClientState, Host},
     recording::{Recording, Sent},
-    step::Wants,
+    step::Effects,
 };
 use crate::{
     heap::EventHeap,
@@ -29,14 +29,14 @@ use crate::{
     trace::{Trace, digest},
 };
 
-/// The number of events between two calls of `may_go_on`.
-pub(super) const EVENTS_BETWEEN_LOOKS: u64 = 1_024;
+/// The number of events between two calls of `should_continue`.
+pub(super) const CANCEL_CHECK_INTERVAL: u64 = 1_024;
 
 /// A play with more events than this counts as non-terminating.
 const EVENT_COUNT_MAX: u64 = 2_000_000;
 
 /// After all faults are repaired, every call must be answered within this time.
-const ANSWER_MAX: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The restart delay of a server that exited after a disk error.
 const RESTART_AFTER: Duration = Duration::from_millis(50);
@@ -55,7 +55,7 @@ enum Event<S: System> {
     /// A server that exited restarts.
     Restart { server: MemberId },
     /// All faults are repaired.
-    Mend,
+    RepairAll,
 }
 
 struct Stage<'s, S: System> {
@@ -65,17 +65,17 @@ struct Stage<'s, S: System> {
     heap: EventHeap<Event<S>>,
     ids: Vec<MemberId>,
     hosts: BTreeMap<MemberId, Host<S>>,
-    players: BTreeMap<u64, Player<S>>,
-    calls: Vec<Asked<S>>,
+    clients: BTreeMap<u64, ClientState<S>>,
+    calls: Vec<ClientCall<S>>,
     /// The next position in the order of all calls and returns.
     moment: u64,
     network: Network,
     net_prng: Prng,
     crash_prng: Prng,
-    own_prng: Prng,
+    system_prng: Prng,
     trace: Trace,
     event_count: u64,
-    is_mended: bool,
+    is_repaired: bool,
     recording: Option<Recording>,
 }
 
@@ -83,10 +83,10 @@ pub(super) fn play<S: System>(
     system: &S,
     script: &Script<S::Operation>,
     is_recorded: bool,
-    may_go_on: &dyn Fn() -> bool,
+    should_continue: &dyn Fn() -> bool,
 ) -> Report<S> {
     let mut stage = Stage::new(system, script, is_recorded);
-    let result = catch_unwind(AssertUnwindSafe(|| stage.run(script, may_go_on)));
+    let result = catch_unwind(AssertUnwindSafe(|| stage.run(script, should_continue)));
     let broken = result
         .unwrap_or_else(|panic| Err(BrokenRule::new("no-panic", text_of_panic(panic.as_ref()))))
         .err();
@@ -114,17 +114,17 @@ impl<'s, S: System> Stage<'s, S> {
             (*id, Host::new(SimDisk::new(&format!("server{id}"), costs)))
         };
         let hosts = ids.iter().map(host).collect();
-        let mut players: BTreeMap<u64, Player<S>> = BTreeMap::new();
+        let mut clients: BTreeMap<u64, ClientState<S>> = BTreeMap::new();
         for line in &script.lines {
-            let player = players.entry(line.client).or_insert_with(|| Player {
+            let state = clients.entry(line.client).or_insert_with(|| ClientState {
                 client: system.client(line.client),
                 lines: VecDeque::new(),
-                calling: None,
+                pending_call: None,
                 wake_at: None,
             });
-            player.lines.push_back(line.clone());
+            state.lines.push_back(line.clone());
         }
-        let recording = is_recorded.then(|| Recording::new(&ids, players.keys().copied()));
+        let recording = is_recorded.then(|| Recording::new(&ids, clients.keys().copied()));
         Self {
             system,
             faults: &script.faults,
@@ -132,16 +132,16 @@ impl<'s, S: System> Stage<'s, S> {
             heap: EventHeap::new(),
             ids,
             hosts,
-            players,
+            clients,
             calls: Vec::new(),
             moment: 0,
             network: Network::new(script.config.network),
             net_prng: root.fork("network"),
             crash_prng: root.fork("crashes"),
-            own_prng: root.fork("system"),
+            system_prng: root.fork("system"),
             trace: Trace::new(if is_recorded { usize::MAX } else { 0 }),
             event_count: 0,
-            is_mended: false,
+            is_repaired: false,
             recording,
         }
     }
@@ -149,34 +149,34 @@ impl<'s, S: System> Stage<'s, S> {
     fn run(
         &mut self,
         script: &Script<S::Operation>,
-        may_go_on: &dyn Fn() -> bool,
+        should_continue: &dyn Fn() -> bool,
     ) -> Result<(), BrokenRule> {
         for id in self.ids.clone() {
             self.start(id);
         }
-        let clients: Vec<u64> = self.players.keys().copied().collect();
+        let clients: Vec<u64> = self.clients.keys().copied().collect();
         for client in clients {
-            self.ask_next(client);
+            self.schedule_next(client);
         }
         for (item, timed) in self.faults.iter().enumerate() {
             self.heap.push(timed.at, Event::Fault(item));
         }
-        let mended_at = Instant::ZERO + script.config.faults_until;
-        self.heap.push(mended_at, Event::Mend);
-        while !(self.is_mended && self.players.values().all(Player::is_done)) {
-            if mended_at + ANSWER_MAX < self.now {
-                let who = self.players.iter().find(|(_, player)| !player.is_done());
+        let repaired_at = Instant::ZERO + script.config.faults_until;
+        self.heap.push(repaired_at, Event::RepairAll);
+        while !(self.is_repaired && self.clients.values().all(ClientState::is_done)) {
+            if repaired_at + RESPONSE_TIMEOUT < self.now {
+                let who = self.clients.iter().find(|(_, state)| !state.is_done());
                 let who = who.map_or(0, |(client, _)| *client);
                 return Err(BrokenRule::new(
                     "progress",
-                    format!("client {who} was never answered"),
+                    format!("client {who} never received a response"),
                 ));
             }
             if EVENT_COUNT_MAX < self.event_count {
                 return Err(BrokenRule::new("play-ends", "too many events"));
             }
-            if self.event_count.is_multiple_of(EVENTS_BETWEEN_LOOKS) && !may_go_on() {
-                return Err(BrokenRule::new("play-ends", "it was ended from outside"));
+            if self.event_count.is_multiple_of(CANCEL_CHECK_INTERVAL) && !should_continue() {
+                return Err(BrokenRule::new("play-ends", "the play was cancelled"));
             }
             self.step()?;
         }
@@ -186,7 +186,7 @@ impl<'s, S: System> Stage<'s, S> {
     /// Handles the next event.
     fn step(&mut self) -> Result<(), BrokenRule> {
         let Some((at, event)) = self.heap.pop() else {
-            return Err(BrokenRule::new("progress", "nothing is left to happen"));
+            return Err(BrokenRule::new("progress", "the event queue is empty"));
         };
         self.now = at;
         self.event_count += 1;
@@ -200,8 +200,8 @@ impl<'s, S: System> Stage<'s, S> {
                 }
             }
             Event::Wake { end } => self.on_wake(end),
-            Event::Ask { client } => self.on_ask(client),
-            Event::Fault(item) if !self.is_mended => {
+            Event::Ask { client } => self.invoke_next(client),
+            Event::Fault(item) if !self.is_repaired => {
                 let fault = &self.faults[item].fault;
                 self.trace.record(at, None, "fault", item as u64, || fault.to_string());
                 self.note(None, "Fault", &fault.to_string());
@@ -209,7 +209,7 @@ impl<'s, S: System> Stage<'s, S> {
             }
             Event::Fault(_) => {}
             Event::Restart { server } => self.start(server),
-            Event::Mend => self.mend(),
+            Event::RepairAll => self.mend(),
         }
         let up = self.hosts.iter().filter_map(|(id, host)| Some((*id, host.process.as_ref()?)));
         self.system.check(&up.collect())
@@ -222,7 +222,7 @@ impl<'s, S: System> Stage<'s, S> {
     }
 
     fn host(&mut self, id: MemberId) -> &mut Host<S> {
-        self.hosts.get_mut(&id).expect("only ids of the stage are used")
+        self.hosts.get_mut(&id).expect("the server exists")
     }
 
     // Messages.
@@ -246,13 +246,13 @@ impl<'s, S: System> Stage<'s, S> {
     fn on_arrival(&mut self, from: Endpoint, to: Endpoint, message: S::Message, sent: Sent) {
         let is_up = match to {
             Endpoint::Server(id) => self.hosts.get(&id).is_some_and(Host::is_up),
-            Endpoint::Client(client) => self.players.contains_key(&client),
+            Endpoint::Client(client) => self.clients.contains_key(&client),
         };
-        let is_heard = is_up && self.network.is_open(from, to);
+        let is_delivered = is_up && self.network.is_open(from, to);
         if let (Some(recording), Some(sent)) = (&mut self.recording, sent) {
-            recording.on_arrived(self.now, to, sent, is_heard);
+            recording.on_arrived(self.now, to, sent, is_delivered);
         }
-        if !is_heard {
+        if !is_delivered {
             return;
         }
         let text = format!("{message:?}");
@@ -271,17 +271,17 @@ impl<'s, S: System> Stage<'s, S> {
 
     // Clients.
 
-    fn ask_next(&mut self, client: u64) {
-        let player = &self.players[&client];
-        if let Some(line) = player.lines.front() {
+    fn schedule_next(&mut self, client: u64) {
+        let state = &self.clients[&client];
+        if let Some(line) = state.lines.front() {
             self.heap.push(self.now + line.after, Event::Ask { client });
         }
     }
 
-    fn on_ask(&mut self, client: u64) {
-        let player = self.players.get_mut(&client).expect("only clients of the script ask");
-        let line = player.lines.pop_front().expect("it was there when this was put off");
-        player.calling = Some(self.calls.len());
+    fn invoke_next(&mut self, client: u64) {
+        let state = self.clients.get_mut(&client).expect("the client is in the script");
+        let line = state.lines.pop_front().expect("the event was scheduled for this operation");
+        state.pending_call = Some(self.calls.len());
         let op = (line.operation.clone(), None);
         self.calls.push(Call { op, called: self.moment, returned: None });
         self.moment += 1;
@@ -289,34 +289,34 @@ impl<'s, S: System> Stage<'s, S> {
         let end = Some(Endpoint::Client(client));
         self.trace.record(self.now, end, "ask", digest(text.as_bytes()), || text.clone());
         if let Some(recording) = &mut self.recording {
-            recording.on_asked(self.now, client, text);
+            recording.on_invoked(self.now, client, text);
         }
         self.act(client, Input::Ask(line.operation));
     }
 
     fn act(&mut self, client: u64, input: Input<S>) {
         let end = Endpoint::Client(client);
-        let player = self.players.get_mut(&client).expect("only clients of the script act");
+        let state = self.clients.get_mut(&client).expect("the client is in the script");
         let mut step = Step {
             me: end,
             now: self.now,
             wall_ms: self.now.0 / 1_000_000,
             servers: &self.ids,
-            prng: &mut self.own_prng,
+            prng: &mut self.system_prng,
             disk: None,
-            wants: Wants::nothing(),
+            effects: Effects::nothing(),
         };
-        self.system.act(&mut player.client, input, &mut step);
-        let wants = step.wants;
-        if let Some(after) = wants.wake_after {
-            player.wake_at = Some(self.now + after);
+        self.system.act(&mut state.client, input, &mut step);
+        let effects = step.effects;
+        if let Some(after) = effects.wake_after {
+            state.wake_at = Some(self.now + after);
             self.heap.push(self.now + after, Event::Wake { end });
         }
-        let answered = wants.answer.and_then(|answer| Some((answer, player.calling.take()?)));
+        let answered = effects.answer.and_then(|answer| Some((answer, state.pending_call.take()?)));
         if answered.is_some() {
-            player.wake_at = None;
+            state.wake_at = None;
         }
-        for (to, message) in &wants.sends {
+        for (to, message) in &effects.sends {
             self.send(end, *to, Duration::ZERO, message);
         }
         if let Some((answer, call)) = answered {
@@ -329,12 +329,12 @@ impl<'s, S: System> Stage<'s, S> {
         let end = Some(Endpoint::Client(client));
         self.trace.record(self.now, end, "answer", digest(text.as_bytes()), || text.clone());
         if let Some(recording) = &mut self.recording {
-            recording.on_answered(self.now, call, text);
+            recording.on_completed(self.now, call, text);
         }
         self.calls[call].returned = Some(self.moment);
         self.calls[call].op.1 = Some(answer);
         self.moment += 1;
-        self.ask_next(client);
+        self.schedule_next(client);
     }
 
     fn on_wake(&mut self, end: Endpoint) {
@@ -342,8 +342,8 @@ impl<'s, S: System> Stage<'s, S> {
             Endpoint::Server(id) => self.serve_waiting(id),
             Endpoint::Client(client) => {
                 let now = self.now;
-                let player = self.players.get_mut(&client).expect("only clients of the script");
-                if player.wake_at.take_if(|at| *at <= now).is_some() {
+                let state = self.clients.get_mut(&client).expect("the client is in the script");
+                if state.wake_at.take_if(|at| *at <= now).is_some() {
                     self.act(client, Input::Wake);
                 }
             }
@@ -364,13 +364,13 @@ impl<'s, S: System> Stage<'s, S> {
             let is_woken = host.wake_at.take_if(|at| *at <= clock).is_some();
             let input = if is_woken { Some(Input::Wake) } else { host.waiting.pop_front() };
             let Some(input) = input else {
-                return self.plan_wake(id);
+                return self.schedule_wake(id);
             };
             self.serve(id, Some(input));
         }
     }
 
-    fn plan_wake(&mut self, id: MemberId) {
+    fn schedule_wake(&mut self, id: MemberId) {
         let host = &self.hosts[&id];
         if let Some(at) = host.wake_at {
             let at = host.clock.world_at(at);
@@ -398,15 +398,15 @@ impl<'s, S: System> Stage<'s, S> {
     /// Runs one step of a server: it starts, or handles an input.
     fn serve(&mut self, id: MemberId, input: Option<Input<S>>) {
         let now = self.now;
-        let host = self.hosts.get_mut(&id).expect("only ids of the stage are used");
+        let host = self.hosts.get_mut(&id).expect("the server exists");
         let mut step = Step {
             me: Endpoint::Server(id),
             now: host.clock.monotonic(now),
             wall_ms: host.clock.wall_ms(now),
             servers: &self.ids,
-            prng: &mut self.own_prng,
+            prng: &mut self.system_prng,
             disk: Some(&host.disk),
-            wants: Wants::nothing(),
+            effects: Effects::nothing(),
         };
         let done = match (input, &mut host.process) {
             (Some(input), Some(process)) => {
@@ -414,7 +414,7 @@ impl<'s, S: System> Stage<'s, S> {
             }
             _ => self.system.start(&mut step).map(Some),
         };
-        let Wants { sends, wake_after, .. } = step.wants;
+        let Effects { sends, wake_after, .. } = step.effects;
         let cost = host.disk.take_cost();
         if host.disk.has_lost_power() {
             self.end_process(id, true, "Crash");
@@ -502,7 +502,7 @@ impl<'s, S: System> Stage<'s, S> {
             Fault::Unthrottle { from, to } => self.network.unthrottle(*from, *to),
             Fault::Heal => self.network.heal(),
             _ => {
-                let target = fault.target().expect("scripts refuse what a stage knows nothing of");
+                let target = fault.target().expect("scripts reject unsupported faults");
                 self.each(target, |stage, id| fault.apply_to_disk(&stage.hosts[&id].disk));
             }
         }
@@ -535,13 +535,13 @@ impl<'s, S: System> Stage<'s, S> {
     fn set_rate(&mut self, id: MemberId, rate_ppm: u64) {
         let now = self.now;
         self.host(id).clock.set_rate(now, rate_ppm);
-        self.plan_wake(id);
+        self.schedule_wake(id);
     }
 
     fn mend(&mut self) {
-        self.is_mended = true;
+        self.is_repaired = true;
         self.trace.record(self.now, None, "mend", 0, String::new);
-        self.note(None, "Heal", "everything is mended");
+        self.note(None, "Heal", "all faults are repaired");
         self.network.heal();
         for id in self.ids.clone() {
             self.network.reconnect(Endpoint::Server(id));

@@ -8,7 +8,7 @@ use kvraft_trace::run::{
     Violation,
 };
 
-use super::{Asked, BrokenRule, System};
+use super::{BrokenRule, ClientCall, System};
 use crate::network::Endpoint;
 
 /// A message's send event; `None` if the play is not recorded or the recording is full.
@@ -24,7 +24,7 @@ pub(super) struct Recording {
     names: BTreeMap<Endpoint, Arc<str>>,
     /// The number of operations per client so far.
     numbers: BTreeMap<u64, u64>,
-    left_out: u64,
+    omitted_count: u64,
 }
 
 impl Recording {
@@ -42,12 +42,12 @@ impl Recording {
             nodes.insert(end, run.add_node(name.clone(), kind));
             names.insert(end, name.into());
         }
-        Self { run, world, nodes, names, numbers: BTreeMap::new(), left_out: 0 }
+        Self { run, world, nodes, names, numbers: BTreeMap::new(), omitted_count: 0 }
     }
 
     fn push(&mut self, event: Event) -> Sent {
         if EVENT_COUNT_MAX <= self.run.events.len() {
-            self.left_out += 1;
+            self.omitted_count += 1;
             return None;
         }
         Some(self.run.add_event(event))
@@ -89,9 +89,15 @@ impl Recording {
         self.push(event)
     }
 
-    pub(super) fn on_arrived(&mut self, now: Instant, to: Endpoint, sent: EventId, is_heard: bool) {
+    pub(super) fn on_arrived(
+        &mut self,
+        now: Instant,
+        to: Endpoint,
+        sent: EventId,
+        is_delivered: bool,
+    ) {
         let send = &mut self.run.events[sent.0 as usize];
-        if !is_heard {
+        if !is_delivered {
             // A copy may have arrived before.
             if send.fate == Some(Fate::Pending) {
                 send.fate = Some(Fate::Lost);
@@ -104,7 +110,7 @@ impl Recording {
         self.push(Event { cause: Some(sent), ..Event::new(now.0, node, kind) });
     }
 
-    pub(super) fn on_asked(&mut self, now: Instant, client: u64, text: String) {
+    pub(super) fn on_invoked(&mut self, now: Instant, client: u64, text: String) {
         let number = self.numbers.entry(client).or_default();
         *number += 1;
         let operation = Operation {
@@ -122,7 +128,7 @@ impl Recording {
     }
 
     /// Records the answer to the call with this zero-based index.
-    pub(super) fn on_answered(&mut self, now: Instant, call: usize, text: String) {
+    pub(super) fn on_completed(&mut self, now: Instant, call: usize, text: String) {
         let operation = &mut self.run.operations[call];
         (operation.to, operation.outcome) = (Some(now.0), Outcome::Ok);
         operation.answer = text.into();
@@ -132,7 +138,7 @@ impl Recording {
         mut self,
         now: Instant,
         seed: u64,
-        calls: &[Asked<S>],
+        calls: &[ClientCall<S>],
         broken: Option<&BrokenRule>,
     ) -> Run {
         assert_eq!(self.run.operations.len(), calls.len(), "every call is recorded");
@@ -143,9 +149,9 @@ impl Recording {
             let violation = Violation { at: now.0, event: None, nodes: Vec::new(), check, text };
             self.run.violations.push(violation);
         }
-        if 0 < self.left_out {
-            let left_out = self.left_out;
-            self.run.truncated = Some(format!("the last {left_out} events found no room"));
+        if 0 < self.omitted_count {
+            let omitted_count = self.omitted_count;
+            self.run.truncated = Some(format!("the last {omitted_count} events are omitted"));
         }
         self.run
     }

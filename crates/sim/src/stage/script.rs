@@ -97,7 +97,7 @@ impl Default for DrawOptions {
 
 /// Fault kinds that a stage does not support, because they need members, a leader or a known file
 /// layout.
-const FOREIGN: [FaultKind; 14] = [
+const UNSUPPORTED_KINDS: [FaultKind; 14] = [
     FaultKind::Rot,
     FaultKind::Misdirect,
     FaultKind::LostWrite,
@@ -122,7 +122,7 @@ impl<O> Script<O> {
         let mut prng = root.fork("sizes");
         let servers = options.servers.unwrap_or_else(|| prng.between(3, 5));
         let kinds = options.faults.draw(&mut root.fork("kinds"));
-        let kinds = FOREIGN.into_iter().fold(kinds, FaultKinds::without);
+        let kinds = UNSUPPORTED_KINDS.into_iter().fold(kinds, FaultKinds::without);
         let millis = Duration::from_millis;
         let config = StageConfig {
             servers,
@@ -149,14 +149,14 @@ impl<O> Script<O> {
             ..RunConfig::calm(servers)
         };
         let mut faults = Plan::draw_faults(&run, &root.fork("faults"));
-        faults.retain(|timed| refuse(&timed.fault).is_ok());
+        faults.retain(|timed| check_supported(&timed.fault).is_ok());
         Self { seed, check: None, config, lines, faults }
     }
 }
 
 /// Rejects faults that a stage does not support.
-fn refuse(fault: &Fault) -> Result<(), String> {
-    let is_foreign = match fault {
+fn check_supported(fault: &Fault) -> Result<(), String> {
+    let is_unsupported = match fault {
         Fault::Rot { .. }
         | Fault::BadSector { .. }
         | Fault::Change(_)
@@ -172,10 +172,10 @@ fn refuse(fault: &Fault) -> Result<(), String> {
         | Fault::Install { .. } => true,
         _ => fault.target() == Some(Target::Leader),
     };
-    if is_foreign {
+    if is_unsupported {
         Err(format!(
-            "a stage has no members, no leader, no rot, no disks that hang and no processes of \
-             clients: {fault}"
+            "a stage does not support membership, leader, corruption, disk hang or client \
+             process faults: {fault}"
         ))
     } else {
         Ok(())
@@ -211,7 +211,7 @@ impl<O: FromStr<Err: fmt::Display>> FromStr for Script<O> {
         // Read the settings first: faults must fall within the first phase, whose length is a
         // setting.
         read_lines(text, |statement| match statement.split_whitespace().next() {
-            Some("seed" | "check" | "set") => script.read_head(statement),
+            Some("seed" | "check" | "set") => script.read_header(statement),
             _ => Ok(()),
         })?;
         let mut clients: BTreeMap<u64, Vec<Line<O>>> = BTreeMap::new();
@@ -224,7 +224,7 @@ impl<O: FromStr<Err: fmt::Display>> FromStr for Script<O> {
             }
             _ => {
                 let timed: TimedFault = statement.parse()?;
-                refuse(&timed.fault)?;
+                check_supported(&timed.fault)?;
                 if Instant::ZERO + script.config.faults_until <= timed.at {
                     let end = seconds(script.config.faults_until);
                     return Err(format!("the first phase ends at {end}"));
@@ -240,7 +240,7 @@ impl<O: FromStr<Err: fmt::Display>> FromStr for Script<O> {
 }
 
 impl<O> Script<O> {
-    fn read_head(&mut self, statement: &str) -> Result<(), String> {
+    fn read_header(&mut self, statement: &str) -> Result<(), String> {
         let words: Vec<&str> = statement.split_whitespace().collect();
         match words[..] {
             ["seed", word] => {

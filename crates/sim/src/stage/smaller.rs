@@ -10,10 +10,10 @@ use crate::{
 };
 
 /// Settings that are not reset to their defaults, because they shrink in their own way.
-const OWN_WAY: [&str; 2] = ["servers", "first-phase"];
+const SHRUNK_SEPARATELY: [&str; 2] = ["servers", "first-phase"];
 
 /// The simplest delay between operations.
-const AFTER_PLAIN: Duration = Duration::from_millis(1);
+const DELAY_MIN: Duration = Duration::from_millis(1);
 
 /// The number of seeds tried besides a script's own, because removing an item shifts all later
 /// random draws.
@@ -31,16 +31,16 @@ where
 {
     let played = play(system, script, false, &|| true);
     let check = played.broken?.check;
-    let looks_max = played.event_count / super::play::EVENTS_BETWEEN_LOOKS * 2 + 2;
+    let checks_max = played.event_count / super::play::CANCEL_CHECK_INTERVAL * 2 + 2;
     let mut plays_left = play_count_max;
     let mut fails = |script: &Script<S::Operation>| {
         plays_left = plays_left.checked_sub(1)?;
-        let looks_left = Cell::new(looks_max);
-        let may_go_on = || {
-            looks_left.set(looks_left.get().saturating_sub(1));
-            0 < looks_left.get()
+        let checks_left = Cell::new(checks_max);
+        let should_continue = || {
+            checks_left.set(checks_left.get().saturating_sub(1));
+            0 < checks_left.get()
         };
-        let broken = play(system, script, false, &may_go_on).broken;
+        let broken = play(system, script, false, &should_continue).broken;
         Some(broken.is_some_and(|broken| broken.check == check))
     };
     let mut start = script.clone();
@@ -87,14 +87,14 @@ impl<O: Clone + PartialEq> Shrink for Script<O> {
         }
         let plain = StageConfig::plain().settings();
         for ((name, word), (_, plain)) in self.config.settings().into_iter().zip(plain) {
-            if word != plain && !OWN_WAY.contains(&name) {
+            if word != plain && !SHRUNK_SEPARATELY.contains(&name) {
                 let mut config = self.config.clone();
-                config.set(name, &plain).expect("a plain value is allowed");
+                config.set(name, &plain).expect("a default value is valid");
                 all.push((name.to_owned(), Self { config, ..self.clone() }));
             }
         }
         let mut lines = self.lines.clone();
-        lines.iter_mut().for_each(|line| line.after = line.after.min(AFTER_PLAIN));
+        lines.iter_mut().for_each(|line| line.after = line.after.min(DELAY_MIN));
         all.push(("pauses".to_owned(), Self { lines, ..self.clone() }));
         for grain in GRAINS {
             let round = |timed: &TimedFault| {

@@ -16,17 +16,17 @@ pub struct Step<'a, S: System> {
     pub(super) servers: &'a [MemberId],
     pub(super) prng: &'a mut Prng,
     pub(super) disk: Option<&'a SimDisk>,
-    pub(super) wants: Wants<S>,
+    pub(super) effects: Effects<S>,
 }
 
 /// The effects to apply when a step ends.
-pub(super) struct Wants<S: System> {
+pub(super) struct Effects<S: System> {
     pub(super) sends: Vec<(Endpoint, S::Message)>,
     pub(super) wake_after: Option<Duration>,
     pub(super) answer: Option<S::Answer>,
 }
 
-impl<S: System> Wants<S> {
+impl<S: System> Effects<S> {
     pub(super) fn nothing() -> Self {
         Self { sends: Vec::new(), wake_after: None, answer: None }
     }
@@ -74,7 +74,7 @@ impl<S: System> Step<'_, S> {
     /// Sends a message once the step and its disk operations are complete. The message may be lost,
     /// duplicated, delayed or reordered.
     pub fn send(&mut self, to: Endpoint, message: S::Message) {
-        self.wants.sends.push((to, message));
+        self.effects.sends.push((to, message));
     }
 
     /// Sends a message to every server, including the sender if it is one.
@@ -86,12 +86,12 @@ impl<S: System> Step<'_, S> {
 
     /// Sets the timer to expire after this time on the local clock, replacing any earlier timer.
     pub fn wake_after(&mut self, after: Duration) {
-        self.wants.wake_after = Some(after);
+        self.effects.wake_after = Some(after);
     }
 
     /// Completes the client's current operation and cancels its timer. Only for clients.
     pub fn answer(&mut self, answer: S::Answer) {
-        self.wants.answer = Some(answer);
+        self.effects.answer = Some(answer);
     }
 }
 

@@ -81,9 +81,9 @@ impl System for Counting {
     }
 
     /// A call made after another has returned must not get a lower count.
-    fn judge(&self, calls: &[Asked<Self>]) -> Result<(), BrokenRule> {
-        let is_wrong = |early: &Asked<Self>, late: &Asked<Self>| {
-            early.returned.is_some_and(|told| told < late.called)
+    fn judge(&self, calls: &[ClientCall<Self>]) -> Result<(), BrokenRule> {
+        let is_wrong = |early: &ClientCall<Self>, late: &ClientCall<Self>| {
+            early.returned.is_some_and(|returned_at| returned_at < late.called)
                 && late.op.1.is_some_and(|count| Some(count) < early.op.1)
         };
         for early in calls {
@@ -107,12 +107,11 @@ at 0.800s restart 1
 ";
 
 fn script(text: &str) -> Script<u64> {
-    text.parse().expect("the script can be read")
+    text.parse().expect("the script is valid")
 }
 
-/// Scripts round-trip through text, including generated ones.
 #[test]
-fn scripts_are_text() {
+fn scripts_round_trip() {
     assert_eq!(script(SCRIPT).to_string(), SCRIPT);
     for seed in 0..50 {
         let drawn = Script::draw(&Counting { syncs: true }, seed, DrawOptions::default());
@@ -120,12 +119,11 @@ fn scripts_are_text() {
     }
 }
 
-/// Invalid lines are reported with their number and reason.
 #[test]
-fn wrong_lines_are_named() {
+fn invalid_lines_are_reported_with_number_and_reason() {
     let wrong = [
-        ("at 1.000s crash leader", "no members, no leader"),
-        ("at 1.000s transfer any", "no members, no leader"),
+        ("at 1.000s crash leader", "does not support"),
+        ("at 1.000s transfer any", "does not support"),
         ("at 9.000s crash 1", "the first phase ends at 5.000s"),
         ("set servants 3", "no such setting: servants"),
         ("client 1 at 0.001s 1", "write client NUMBER after TIME OPERATION"),
@@ -170,21 +168,19 @@ fn a_missing_sync_is_found_and_shrunk() {
     assert_eq!(shrink_script(&Counting { syncs: true }, &failing, 10), None);
 }
 
-/// A violation during a play is reported by its rule's name.
 #[test]
-fn what_goes_wrong_has_a_name() {
+fn violation_is_reported_by_rule_name() {
     let system = Counting { syncs: true };
     let broken = |text: &str| play(&system, &script(text)).broken.map(|broken| broken.check);
     assert_eq!(broken(SCRIPT), None);
-    let deaf = format!("{SCRIPT}set first-phase 61.000s\n");
-    assert_eq!(broken(&deaf), None, "a long first phase harms nobody");
+    let long = format!("{SCRIPT}set first-phase 61.000s\n");
+    assert_eq!(broken(&long), None, "a long first phase is not a violation");
     let many = "set servers 1\n".to_owned() + &"client 1 after 0.001s 1\n".repeat(1_001);
     assert_eq!(broken(&many).as_deref(), Some("small"));
 }
 
-/// A mutated script is either rejected or round-trips.
 #[test]
-fn damaged_scripts_are_refused_or_read() {
+fn mutated_scripts_are_rejected_or_round_trip() {
     let counting = Counting { syncs: true };
     let draw = |seed| Script::draw(&counting, seed, DrawOptions::default()).to_string();
     kvraft_fuzzing::read_mutated(&(0..20).map(draw).collect::<Vec<_>>(), 1500, |bytes| {

@@ -3,7 +3,7 @@ use std::sync::atomic::AtomicBool;
 use super::{minimize::first_failing, *};
 use crate::Judged;
 
-/// One worker, and a clock that stands still.
+/// One worker, and a stopped clock.
 #[derive(Default)]
 struct Sequential(AtomicBool);
 

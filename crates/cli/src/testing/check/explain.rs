@@ -27,8 +27,8 @@ pub(crate) fn explain(history: &History) -> Option<String> {
     let calls = history.calls();
     let writes: Vec<Write<'_>> = calls.iter().flat_map(writes_of).collect();
     // A range deletion may affect any key.
-    let is_wide = |action: &Action| matches!(action, Action::Delete { end: Some(_), .. });
-    if calls.iter().flat_map(|call| actions_of(&call.op.operation)).any(is_wide) {
+    let is_range_delete = |action: &Action| matches!(action, Action::Delete { end: Some(_), .. });
+    if calls.iter().flat_map(|call| actions_of(&call.op.operation)).any(is_range_delete) {
         return None;
     }
     calls.iter().find_map(|call| contradiction(call, &writes))
@@ -40,9 +40,9 @@ fn contradiction(call: &Call<StoreOp>, writes: &[Write<'_>]) -> Option<String> {
     let seen = shown.first().map(|shown| &shown.value);
     let of_key = || writes.iter().filter(|write| write.key == key);
     let client = call.op.name.client;
-    let read = format!("client {client} read {}", said(key, seen));
-    let gave = |write: &&Write<'_>| write.value == seen;
-    if seen.is_some() && !of_key().any(|write| gave(&write)) {
+    let read = format!("client {client} read {}", describe_pair(key, seen));
+    let wrote_seen_value = |write: &&Write<'_>| write.value == seen;
+    if seen.is_some() && !of_key().any(|write| wrote_seen_value(&write)) {
         return Some(format!("{read}, which no client had written"));
     }
     // Every write that could explain the read finished before `newer` began, or began after the
@@ -53,17 +53,20 @@ fn contradiction(call: &Call<StoreOp>, writes: &[Write<'_>]) -> Option<String> {
             is_before || call.returned < Some(write.called)
         };
         let is_done = newer.returned.is_some_and(|at| at < call.called);
-        newer.is_single && is_done && !gave(newer) && of_key().filter(gave).all(is_hidden)
+        newer.is_single
+            && is_done
+            && !wrote_seen_value(newer)
+            && of_key().filter(wrote_seen_value).all(is_hidden)
     };
     let newer = of_key().filter(hides).max_by_key(|write| write.called)?;
     let what = match newer.value {
-        Some(_) => format!("{} had been acknowledged", said(key, newer.value)),
+        Some(_) => format!("{} had been acknowledged", describe_pair(key, newer.value)),
         None => format!("the deletion of {} had been acknowledged", text_of(key)),
     };
     Some(format!("{read}, although {what} before"))
 }
 
-fn said(key: &Bytes, value: Option<&Bytes>) -> String {
+fn describe_pair(key: &Bytes, value: Option<&Bytes>) -> String {
     match value {
         Some(value) => format!("{}={}", text_of(key), text_of(value)),
         None => "nothing".to_owned(),
@@ -107,18 +110,18 @@ mod tests {
 "#;
 
     fn explained(rest: &str) -> Option<String> {
-        explain(&History::from_jsonl(&format!("{PUT}{rest}")).expect("the history can be read"))
+        explain(&History::from_jsonl(&format!("{PUT}{rest}")).expect("the history is valid"))
     }
 
     fn read(answer: &str) -> String {
-        let asked = r#"{"at":3,"client":2,"op":1,"invoke":{"range":{"key":"a"}}}"#;
-        let told =
+        let request = r#"{"at":3,"client":2,"op":1,"invoke":{"range":{"key":"a"}}}"#;
+        let response =
             r#"{"at":4,"client":2,"op":1,"ok":{"revision":2,"answers":[{"range":[SHOWN]}]}}"#;
-        format!("{asked}\n{}\n", told.replace("SHOWN", answer))
+        format!("{request}\n{}\n", response.replace("SHOWN", answer))
     }
 
     #[test]
-    fn a_read_that_misses_a_write_is_told() {
+    fn read_that_misses_a_write_is_explained() {
         let expected = "client 2 read nothing, although a=1 had been acknowledged before";
         assert_eq!(explained(&read("")).as_deref(), Some(expected));
         let shown =
@@ -130,7 +133,7 @@ mod tests {
 
     /// A pending delete may have removed the key.
     #[test]
-    fn what_may_be_right_is_not_blamed() {
+    fn read_that_may_be_correct_is_not_reported() {
         let delete = r#"{"at":3,"client":3,"op":1,"invoke":{"delete":{"key":"a"}}}"#;
         assert_eq!(explained(&format!("{delete}\n{}", read(""))), None);
     }

@@ -37,7 +37,7 @@ pub(super) const GROUPS: [(&str, &[(&str, &str)]); 4] = [
             ("disk slowed", "a disk was slow"),
             ("stop after a disk failure", "a disk failed, and its server stopped"),
             ("crash inside a write", "power was lost in the middle of a write"),
-            ("synced write lost", "a disk lost what it had synced"),
+            ("synced write lost", "a disk lost a synced write"),
             ("journal rotted", "bits of a log flipped"),
             ("damage healed", "a damaged disk was repaired from other servers"),
             ("disk lost for ever", "a disk was lost with everything on it"),

@@ -42,7 +42,7 @@ mod tests {
     #[test]
     fn two_servers_lead_in_one_term() {
         assert!(RUN.len() <= SIZE_BYTES_MAX, "{} bytes", RUN.len());
-        let run = Run::decode(RUN).expect("it was encoded by this version");
+        let run = Run::decode(RUN).expect("the example uses the current format");
         assert_eq!(run.violations[0].check.as_ref(), "one-leader-per-term");
         let leads = |change: &Change| *change == Change::Role(Role::Leader);
         let elected = run.events.iter().filter(|event| event.changes.iter().any(leads));

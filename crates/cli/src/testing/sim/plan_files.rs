@@ -133,7 +133,7 @@ pub(super) fn write_page(path: &Path, recorded: &Run) -> Result<(), String> {
 /// Returns a message if the directory cannot be created or a file cannot be written.
 pub(super) fn write_traces(folder: &Path, recorded: &Run) -> Result<(), String> {
     std::fs::create_dir_all(folder)
-        .map_err(|error| format!("cannot make {}: {error}", folder.display()))?;
+        .map_err(|error| format!("cannot create {}: {error}", folder.display()))?;
     let log = kvraft_trace::convert::log_of_run(recorded);
     write_text(&folder.join("trace_output.log"), &log.to_json_lines())?;
     write_text(&folder.join("shiviz_output.log"), &kvraft_trace::shiviz::write_log(&log))
@@ -157,7 +157,7 @@ mod tests {
     fn fault_on_a_nonexistent_server_is_reported() {
         let message_for = |text: &str| {
             let plan = format!("set servers 3\nat 1.000s {text}\n");
-            let scenario: Scenario = plan.parse().expect("the faults of this test can be read");
+            let scenario: Scenario = plan.parse().expect("the plan is valid");
             absent_server(&scenario, &scenario.plan.faults()[0].fault)
         };
         let absent = Some("there is no server 9, only servers 1 to 3".to_owned());

@@ -41,11 +41,11 @@ pub(super) fn search(report: &Report, executor: &dyn Executor, is_quiet: bool) -
     Some(Found { report, recorded, is_minimal, tried_count, took: executor.elapsed() })
 }
 
-fn describe(smallest: &Scenario, whole: usize) -> String {
+fn describe(smallest: &Scenario, original: usize) -> String {
     let Scenario { plan, config, .. } = smallest;
     let (operations, faults) = (plan.operation_count(), plan.faults().len());
     format!(
-        "{operations} operations and {faults} faults of {whole}, {} clients, {} servers",
+        "{operations} operations and {faults} faults of {original}, {} clients, {} servers",
         plan.clients().len(),
         config.servers
     )
@@ -65,7 +65,7 @@ fn spinner() -> ProgressBar {
 /// Returns a message if a file cannot be written.
 pub(super) fn write_bundle(
     folder: &Path,
-    whole: &Report,
+    original: &Report,
     found: &mut Found,
     origin: &Origin,
 ) -> Result<(), String> {
@@ -73,9 +73,9 @@ pub(super) fn write_bundle(
         .map_err(|error| format!("cannot write {}: {error}", folder.display()))?;
     let write = |name: &str, text: String| plan_files::write_text(&folder.join(name), &text);
     plan_files::write(&plan_path(folder), &found.report.scenario, origin)?;
-    plan_files::write(&folder.join("whole.plan"), &whole.scenario, origin)?;
+    plan_files::write(&folder.join("whole.plan"), &original.scenario, origin)?;
     write("history.jsonl", found.report.history.to_jsonl())?;
-    write("about.txt", about(folder, whole, found, origin))?;
+    write("about.txt", about(folder, original, found, origin))?;
     let recorded = plan_files::labelled(found.recorded.take(), &Origin::File(plan_path(folder)))?;
     write("events.txt", kvraft_trace::text::write(&recorded))?;
     plan_files::write_page(&page_path(folder), &recorded)
@@ -91,7 +91,7 @@ pub(super) fn page_path(folder: &Path) -> PathBuf {
     folder.join("run.html")
 }
 
-fn about(folder: &Path, whole: &Report, found: &Found, origin: &Origin) -> String {
+fn about(folder: &Path, original: &Report, found: &Found, origin: &Origin) -> String {
     let violation =
         found.report.violation.as_ref().map_or_else(|| "none".to_owned(), ToString::to_string);
     let shrunk = if found.is_minimal {
@@ -107,7 +107,7 @@ fn about(folder: &Path, whole: &Report, found: &Found, origin: &Origin) -> Strin
         ("trace hash", format!("{:016x}", found.report.trace_hash)),
         (
             "lines of the plan",
-            format!("{} of {}", found.report.scenario.plan.len(), whole.scenario.plan.len()),
+            format!("{} of {}", found.report.scenario.plan.len(), original.scenario.plan.len()),
         ),
         ("shrunk", format!("{} runs in {:.1?}; {shrunk}", found.tried_count, found.took)),
     ];

@@ -83,10 +83,10 @@ pub(super) fn serve(
 fn is_local_origin(headers: &HeaderMap, port: u16) -> bool {
     let names = [format!("127.0.0.1:{port}"), format!("localhost:{port}")];
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
-    let is_ours = |host: &str| names.iter().any(|name| name == host);
+    let is_local = |host: &str| names.iter().any(|name| name == host);
     let from = text(header::ORIGIN.as_str());
-    text(header::HOST.as_str()).is_some_and(is_ours)
-        && from.is_none_or(|from| from.strip_prefix("http://").is_some_and(is_ours))
+    text(header::HOST.as_str()).is_some_and(is_local)
+        && from.is_none_or(|from| from.strip_prefix("http://").is_some_and(is_local))
 }
 
 async fn show_page(State(server): State<Server>, headers: HeaderMap) -> Response {

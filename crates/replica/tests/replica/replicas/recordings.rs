@@ -133,7 +133,7 @@ fn replay_continues_after_a_missing_or_torn_file() {
     for files in [without, torn] {
         let outcome = replay_files(files);
         assert_eq!((outcome.divergence, outcome.turns), (None, 80));
-        let is_gap = |note: &String| note.ends_with("what it goes on from is not there");
+        let is_gap = |note: &String| note.ends_with("the preceding file is missing");
         assert!(outcome.notes.iter().any(is_gap), "{:?}", outcome.notes);
     }
 }

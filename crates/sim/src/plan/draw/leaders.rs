@@ -33,8 +33,8 @@ pub(super) fn draw_usurp(
         (from, Fault::Drift { target, rate_ppm: slowest }),
     ];
     match prng.below(3) {
-        0 => faults.extend(draw_forgetful(config, prng, server, from, cut_at)),
-        1 => faults.extend(draw_late_answers(config, prng, server, cut_at)),
+        0 => faults.extend(draw_follower_restarts(config, prng, server, from, cut_at)),
+        1 => faults.extend(draw_late_responses(config, prng, server, cut_at)),
         _ => {}
     }
     faults.extend([
@@ -47,7 +47,7 @@ pub(super) fn draw_usurp(
 
 /// One server is cut off from the leader long enough to campaign. When the leader is isolated, all
 /// other servers restart. Their lease promise to the leader must survive the restart.
-fn draw_forgetful(
+fn draw_follower_restarts(
     config: &RunConfig,
     prng: &mut Prng,
     leader: MemberId,
@@ -72,7 +72,7 @@ fn draw_forgetful(
 
 /// The leader's messages are blocked for a while before it is isolated, and the responses to its
 /// earlier messages are delayed until then.
-fn draw_late_answers(
+fn draw_late_responses(
     config: &RunConfig,
     prng: &mut Prng,
     leader: MemberId,

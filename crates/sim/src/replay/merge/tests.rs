@@ -7,7 +7,7 @@ use kvraft_trace::run::{BandKind, Change};
 
 use super::*;
 
-/// A server that does nothing but go to the next term, once a millisecond.
+/// A server that only increments its term, once per millisecond.
 fn server(turn_count: u64) -> Viewed {
     let status = |term| Status {
         id: MemberId(1),
@@ -65,7 +65,7 @@ fn the_end_of_a_long_run_is_shown() {
 
 /// A server that missed its deadline is shown as paused. A wall clock jump alone is not a pause.
 #[test]
-fn a_server_that_stood_still_is_shown_as_paused() {
+fn missed_deadline_is_shown_as_a_pause() {
     let pauses = |late: Duration| {
         let mut server = server(10);
         for turn in &mut server.turns[5..] {
@@ -82,9 +82,8 @@ fn a_server_that_stood_still_is_shown_as_paused() {
     assert_eq!(pauses(Duration::from_secs(7)), (2, vec![(BandKind::Pause, 7_001_000_000)]));
 }
 
-/// A lost frame is not matched in place of a later identical one.
 #[test]
-fn what_was_overtaken_is_lost() {
+fn lost_frame_is_not_matched_instead_of_a_later_identical_one() {
     let (mut from, mut to) = (server(3), server(2));
     to.member = MemberId(2);
     for (turn, text) in from.turns.iter_mut().zip(["greeting", "vote", "greeting"]) {

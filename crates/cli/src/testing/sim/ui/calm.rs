@@ -33,7 +33,8 @@ pub(in crate::testing::sim) fn scenario(seed: u64, servers: u64) -> Scenario {
         while now_ms < SECONDS * 1_000 {
             let pause = prng.between(PAUSE_MS.0, PAUSE_MS.1);
             (now_ms, number) = (now_ms + pause, number + 1);
-            let key = prng.pick(&["apple", "pear", "plum", "cherry"]).expect("any");
+            let key =
+                prng.pick(&["apple", "pear", "plum", "cherry"]).expect("the list is not empty");
             let after = format!("client {client} after 0.{pause:03}s");
             if prng.chance(1, 3) {
                 add(&mut text, format_args!("{after} get {key}"));

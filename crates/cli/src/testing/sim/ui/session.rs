@@ -49,7 +49,7 @@ impl Session {
     ) -> Result<Self, String> {
         let (commands, requests) = channel();
         let (ready, is_ready) = channel();
-        // The run never leaves the thread that made it.
+        // The run never leaves the thread that created it.
         std::thread::spawn(move || match Live::new(scenario) {
             Ok(live) => {
                 let _sent = ready.send(Ok(()));
