@@ -490,15 +490,24 @@ impl Action {
 }
 
 impl Operation {
+    /// Returns all actions, including both branches of a transaction.
+    pub fn actions(&self) -> impl Iterator<Item = &Action> {
+        let (then, otherwise): (&[Action], &[Action]) = match self {
+            Self::One(action) | Self::Serializable(action) => (std::slice::from_ref(action), &[]),
+            Self::Txn { then, otherwise, .. } => (then, otherwise),
+            Self::Past { .. } | Self::Compact { .. } => (&[], &[]),
+        };
+        then.iter().chain(otherwise)
+    }
+
     /// Whether the operation may change the store.
     #[must_use]
     pub fn may_write(&self) -> bool {
         match self {
-            Self::One(action) => action.may_write(),
-            Self::Serializable(_) | Self::Past { .. } => false,
+            Self::Serializable(_) => false,
             Self::Compact { .. } => true,
-            Self::Txn { then, otherwise, .. } => {
-                then.iter().chain(otherwise).any(Action::may_write)
+            Self::One(_) | Self::Txn { .. } | Self::Past { .. } => {
+                self.actions().any(Action::may_write)
             }
         }
     }

@@ -11,8 +11,6 @@ mod answers;
 
 use std::{collections::BTreeSet, fmt};
 
-use bytes::Bytes;
-
 use self::answers::{check_revisions, check_stale_reads};
 use crate::{
     history::{
@@ -136,18 +134,17 @@ pub fn search(history: &History, step_count_max: u64) -> Searched {
     calls.retain(|call| is_searched(&call.op));
     let is_by_key = calls.iter().all(|call| KeyModel::key_of(&call.op.operation).is_some());
     if !is_by_key {
-        return describe_verdict(
-            &calls,
-            "the store",
-            check_linear(&StoreModel, &calls, step_count_max),
-        );
+        let verdict = check_linear(&StoreModel, &calls, step_count_max);
+        return describe_verdict(&calls, "the store", verdict);
     }
     let key_of = |op: &StoreOp| {
         KeyModel::key_of(&op.operation).cloned().expect("every operation is on one key")
     };
     match check_linear_by_key(&KeyModel, &calls, step_count_max, key_of) {
         Ok(()) => Searched::Linearizable,
-        Err((key, verdict)) => describe_verdict(&calls, &format!("key {}", text_of(&key)), verdict),
+        Err((key, verdict)) => {
+            describe_verdict(&calls, &format!("key {}", String::from_utf8_lossy(&key)), verdict)
+        }
     }
 }
 
@@ -172,10 +169,6 @@ fn describe_verdict(calls: &[Call<StoreOp>], of: &str, verdict: LinearVerdict) -
 fn describe_call(op: &StoreOp) -> String {
     let seen = op.seen.as_ref().map_or_else(|| "no answer".to_owned(), describe_seen);
     format!("{}: {seen}", describe_operation(&op.operation))
-}
-
-fn text_of(bytes: &Bytes) -> String {
-    String::from_utf8_lossy(bytes).into_owned()
 }
 
 #[cfg(test)]

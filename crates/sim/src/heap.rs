@@ -123,10 +123,7 @@ mod tests {
         }
         expected.sort();
         assert_eq!(heap.next_at(), Some(expected[0].0));
-        let mut popped = Vec::new();
-        while let Some(event) = heap.pop() {
-            popped.push(event);
-        }
+        let popped: Vec<_> = std::iter::from_fn(|| heap.pop()).collect();
         assert_eq!(popped, expected);
         assert!(heap.is_empty() && heap.next_at().is_none());
     }

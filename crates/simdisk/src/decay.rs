@@ -37,10 +37,7 @@ impl SimDisk {
     pub fn misread(&self, path: &str, at: u64, from: u64) -> bool {
         let mut state = lock(&self.state);
         let Some(id) = state.names.lookup(path) else { return false };
-        state
-            .files
-            .get_mut(&id)
-            .is_some_and(|file| file.plan_misread(sector_of(at), sector_of(from)))
+        state.file(id).plan_misread(sector_of(at), sector_of(from))
     }
 
     /// Makes the sector at `offset` unreadable until it is fully overwritten or the disk is
@@ -123,7 +120,7 @@ impl SimDisk {
     fn change(&self, path: &str, change: impl FnOnce(&mut Image) -> bool) -> bool {
         let mut state = lock(&self.state);
         let Some(id) = state.names.lookup(path) else { return false };
-        state.files.get_mut(&id).is_some_and(|file| change(Arc::make_mut(&mut file.image)))
+        change(state.image_mut(id))
     }
 }
 

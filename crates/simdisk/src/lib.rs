@@ -111,7 +111,7 @@ struct File {
 }
 
 /// The state shared by all handles.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct DiskState {
     label: Arc<str>,
     files: BTreeMap<FileId, File>,
@@ -172,28 +172,10 @@ impl SimDisk {
     pub fn new(label: &str, costs: DiskCosts) -> Self {
         let state = DiskState {
             label: label.into(),
-            files: BTreeMap::new(),
-            file_count: 0,
-            keeps_versions: false,
-            names: Names::default(),
-            cycle: 0,
             powered: true,
-            crash_countdown: None,
-            operation_countdown: None,
-            sync_failure: None,
-            marks_clean: false,
-            crash_kind: None,
-            write_failure: None,
-            read_failure: None,
-            has_failed: false,
-            has_read_failed: false,
             slowness: 1,
-            stall_ns: 0,
-            capacity_bytes: None,
             costs,
-            cost_ns: 0,
-            stats: DiskStats::default(),
-            copies: copies::Copies::default(),
+            ..DiskState::default()
         };
         Self { state: Arc::new(Mutex::new(state)), cycle: 0 }
     }
@@ -355,9 +337,7 @@ impl SimDisk {
     /// Virtual time spent in operations since the last call.
     #[must_use]
     pub fn take_cost(&self) -> Duration {
-        let mut state = lock(&self.state);
-        let cost_ns = std::mem::take(&mut state.cost_ns);
-        Duration::from_nanos(cost_ns)
+        self.end_step().0
     }
 
     /// Combines [`SimDisk::take_cost`] and [`SimDisk::has_lost_power`]. Every lane step needs both,

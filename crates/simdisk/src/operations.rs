@@ -78,9 +78,7 @@ impl DiskState {
         if self.crash_kind.is_some() && self.crash_kind != point {
             return !self.powered;
         }
-        self.crash_countdown = self.crash_countdown.map(|left| left - 1);
-        if self.crash_countdown == Some(0) {
-            self.crash_countdown = None;
+        if is_due(&mut self.crash_countdown) {
             self.powered = false;
         }
         !self.powered
@@ -272,16 +270,12 @@ impl Disk for SimDisk {
     }
 
     fn open(&self, path: &str) -> Result<Box<dyn DiskFile>, DiskError> {
-        let mut state = lock(&self.state);
-        let opened = state.open(self.cycle, path);
-        let file = opened.map_err(|failure| state.error("open", path, failure))?;
+        let file = self.act("open", path, |state| state.open(self.cycle, path))?;
         Ok(Box::new(self.file_handle(file, path)))
     }
 
     fn create(&self, path: &str) -> Result<Box<dyn DiskFile>, DiskError> {
-        let mut state = lock(&self.state);
-        let created = state.create(self.cycle, path);
-        let file = created.map_err(|failure| state.error("create", path, failure))?;
+        let file = self.act("create", path, |state| state.create(self.cycle, path))?;
         Ok(Box::new(self.file_handle(file, path)))
     }
 

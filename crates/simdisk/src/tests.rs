@@ -27,6 +27,13 @@ fn put(disk: &SimDisk, path: &str, bytes: &[u8]) -> Box<dyn DiskFile> {
     file
 }
 
+/// Creates a file whose content and name are durable.
+fn put_durable(disk: &SimDisk, path: &str, bytes: &[u8]) -> Box<dyn DiskFile> {
+    let file = disk.set_contents(path, bytes);
+    disk.sync_dir("").unwrap();
+    file
+}
+
 fn crash(disk: &SimDisk, policy: CrashPolicy) -> SimDisk {
     disk.crash(&mut Prng::new(1), policy);
     disk.reboot()
@@ -59,8 +66,7 @@ fn keeping_all_loses_nothing() {
 #[test]
 fn newest_name_change_can_survive_alone() {
     let disk = disk();
-    put(&disk, "old", b"old").sync().unwrap();
-    disk.sync_dir("").unwrap();
+    put_durable(&disk, "old", b"old");
     put(&disk, "mark", b"mark").sync().unwrap();
     disk.rename("old", "new").unwrap();
     let policy = CrashPolicy { content: ContentLoss::All, names: NameLoss::AllButLast };
@@ -119,8 +125,7 @@ fn rename_is_atomic() {
     let mut seen = BTreeMap::new();
     for seed in 0..64 {
         let disk = disk();
-        put(&disk, "table", b"old").sync().unwrap();
-        disk.sync_dir("").unwrap();
+        put_durable(&disk, "table", b"old");
         put(&disk, "table.new", b"new").sync().unwrap();
         disk.rename("table.new", "table").unwrap();
         disk.crash(&mut Prng::new(seed), CrashPolicy::EACH);
@@ -153,8 +158,7 @@ fn handles_outlive_names() {
 #[test]
 fn unsynced_removal_is_undone_by_a_crash() {
     let disk = disk();
-    put(&disk, "a", b"alive").sync().unwrap();
-    disk.sync_dir("").unwrap();
+    put_durable(&disk, "a", b"alive");
     disk.remove("a").unwrap();
     assert_eq!(disk.open("a").unwrap_err().kind, DiskErrorKind::NotFound);
     let after = crash(&disk, CrashPolicy::LOSE_ALL);
@@ -202,9 +206,7 @@ fn old_handles_are_severed() {
 #[test]
 fn power_is_lost_in_the_nth_change() {
     let disk = disk();
-    let file = put(&disk, "a", b"first");
-    file.sync().unwrap();
-    disk.sync_dir("").unwrap();
+    let file = put_durable(&disk, "a", b"first");
     disk.set_crash_point(2);
     file.write_at(0, b"F").unwrap();
     file.read_at(0, &mut [0; 5]).unwrap();
@@ -277,9 +279,7 @@ fn failed_sync_makes_nothing_durable() {
 fn falsely_clean_pages_are_readable_until_power_loss() {
     for is_rewritten in [false, true] {
         let disk = disk();
-        let file = put(&disk, "a", &[1; 600]);
-        file.sync().unwrap();
-        disk.sync_dir("").unwrap();
+        let file = put_durable(&disk, "a", &[1; 600]);
         file.write_at(0, &[2; 1000]).unwrap();
         disk.arm_sync_failure(1, true);
         assert_eq!(file.sync().unwrap_err().kind, DiskErrorKind::Failed);
@@ -332,8 +332,7 @@ fn leftover_files_are_listed() {
 #[test]
 fn corruption_is_durable() {
     let disk = disk();
-    put(&disk, "a", &[0; 4]).sync().unwrap();
-    disk.sync_dir("").unwrap();
+    put_durable(&disk, "a", &[0; 4]);
     assert!(disk.damage("a", 2, 0x80));
     assert!(!disk.damage("a", 4, 1) && !disk.damage("b", 0, 1));
     assert_eq!(content(&crash(&disk, CrashPolicy::LOSE_ALL), "a").unwrap(), [0, 0, 0x80, 0]);
@@ -573,8 +572,7 @@ fn power_loss_after_a_count_includes_reads_and_has_no_effect() {
 #[test]
 fn intermediate_versions_survive_only_on_request() {
     let survivors = |disk: SimDisk| {
-        let file = disk.set_contents("a", &[0]);
-        disk.sync_dir("").unwrap();
+        let file = put_durable(&disk, "a", &[0]);
         for byte in 1..=6 {
             file.write_at(0, &[byte]).unwrap();
             if byte == 3 {

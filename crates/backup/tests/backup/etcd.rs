@@ -8,29 +8,24 @@ use kvraft_backup::{
     missing_in_wal, restore, sha256, verify, verify_checksum,
 };
 use kvraft_base::{
-    ClusterId, Disk, DiskFile, Entry, EntryKind, HardState, Index, LeaseId, MemberId, Members,
-    Prng, Revision, Term, Write, WriteId,
+    ClusterId, Disk, DiskFile, HardState, Index, LeaseId, MemberId, Members, Prng, Revision, Term,
 };
 use kvraft_bolt::{Bolt, BoltWriter};
 use kvraft_fuzzing::mutated;
-use kvraft_kv::{Command, KeyValue, Origin, PutRequest, Request};
+use kvraft_kv::KeyValue;
 use kvraft_raft::RoleName;
 use kvraft_replica::Replica;
-use kvraft_simdisk::{CrashPolicy, DiskCosts, SimDisk};
-use kvraft_store::{Identity, OpenError, Options};
+use kvraft_simdisk::SimDisk;
+use kvraft_store::{Identity, OpenError};
+
+use crate::{append, crash, put_entry};
 
 const ME: MemberId = MemberId(1);
 /// The sample's hash according to `etcdctl endpoint hashkv` on etcd 3.7.
 const ETCDS_HASH: u32 = 3_779_582_133;
 
-fn new_disk() -> SimDisk {
-    SimDisk::new("disk", DiskCosts::FREE)
-}
-
 fn file_of(bytes: &[u8]) -> Box<dyn DiskFile> {
-    let file = new_disk().create("file").expect("the disk works");
-    file.write_at(0, bytes).expect("the disk works");
-    file
+    SimDisk::default().set_contents("file", bytes)
 }
 
 fn unpack(packed: &[u8]) -> Box<dyn DiskFile> {
@@ -48,7 +43,11 @@ fn new_cluster() -> NewCluster {
     NewCluster { token: "test".into(), member: ME, members, directory: 1 }
 }
 
-fn restore_to(
+fn restore_to(disk: &SimDisk, file: &dyn DiskFile) -> Result<Restored, BackupError> {
+    restore_with(disk, file, RestoreOptions::default())
+}
+
+fn restore_with(
     disk: &SimDisk,
     file: &dyn DiskFile,
     options: RestoreOptions,
@@ -62,8 +61,8 @@ fn run(disk: &dyn Disk, restored: &Restored) -> Replica {
 
 #[test]
 fn restored_etcd_snapshot_has_the_same_hash() {
-    let (disk, file) = (new_disk(), sample());
-    let restored = restore_to(&disk, &*file, RestoreOptions::default()).expect("it is restored");
+    let (disk, file) = (SimDisk::default(), sample());
+    let restored = restore_to(&disk, &*file).expect("it is restored");
     assert_eq!((restored.revision, restored.compacted), (Revision(17), Revision(8)));
     assert_eq!((restored.record_count, restored.lease_count), (825, 2));
     assert_eq!((restored.user_count, restored.role_count), (2, 1));
@@ -76,50 +75,38 @@ fn restored_etcd_snapshot_has_the_same_hash() {
 
 #[test]
 fn export_and_restore_round_trip() {
-    let (first, second, file) = (new_disk(), new_disk(), new_disk().create("copy").expect("works"));
-    let restored = restore_to(&first, &*sample(), RestoreOptions::default()).expect("restored");
+    let (first, second, file) = (SimDisk::default(), SimDisk::default(), file_of(&[]));
+    let restored = restore_to(&first, &*sample()).expect("restored");
     let done =
         export(&first, ("http", "http"), &*file, &mut |_| true).expect("the export succeeds");
     assert_eq!((done.hash.hash, done.uncommitted), (ETCDS_HASH, 0));
-    let again = restore_to(&second, &*file, RestoreOptions::default()).expect("restored");
+    let again = restore_to(&second, &*file).expect("restored");
     assert_eq!(again, restored, "the cluster id is derived from the contents");
     assert_eq!(verify(&second, &again).expect("the copy matches").hash, ETCDS_HASH);
     // Users and roles have etcd's bytes, too.
-    let sample = sample();
-    let (etcds, ours) = (Bolt::open(&*sample).expect("read"), Bolt::open(&*file).expect("read"));
-    for name in ["authUsers", "authRoles", "auth", "lease"] {
-        let rows = |bolt: &Bolt<'_>| {
-            let mut rows = Vec::new();
-            let bucket = bolt.bucket(name).expect("the item exists");
-            let scanned = bolt.scan(bucket, &mut |key, row| {
-                rows.push((key.to_vec(), row.to_vec()));
-                ControlFlow::Continue(())
-            });
-            scanned.expect("the disk works");
-            // etcd writes this key only if authentication has been enabled.
-            rows.retain(|(key, _)| key != b"authEnabled");
-            rows
-        };
-        assert_eq!(rows(&ours), rows(&etcds), "{name}");
+    let (mut ours, mut etcds) =
+        (read_buckets(&*file, usize::MAX), read_buckets(&*sample(), usize::MAX));
+    for buckets in [&mut ours, &mut etcds] {
+        buckets.retain(|name, _| !["key", "meta"].contains(name));
+        // etcd writes this key only if authentication has been enabled.
+        buckets.entry("auth").or_default().remove(&b"authEnabled"[..]);
     }
+    assert_eq!(ours, etcds);
 }
 
 /// With authentication on, a restore and an export still read everything.
 #[test]
 fn authentication_stays_on() {
-    let (disk, file) = (new_disk(), new_disk().create("file").expect("the disk works"));
-    let mut writer = BoltWriter::new(&*file);
-    writer.bucket("auth").expect("the disk works");
-    writer.put(b"authEnabled", &[1]).expect("the disk works");
-    writer.bucket("authUsers").expect("the disk works");
     // A name, a password and a role.
-    writer.put(b"root", b"\x0a\x04root\x12\x04hash\x1a\x04root").expect("the disk works");
-    writer.bucket("key").expect("the disk works");
-    writer.finish().expect("the disk works");
-    let restored = restore_to(&disk, &*file, RestoreOptions::default()).expect("restored");
+    let root = b"\x0a\x04root\x12\x04hash\x1a\x04root".to_vec();
+    let auth = ("auth", [(b"authEnabled".to_vec(), vec![1])].into());
+    let users = ("authUsers", [(b"root".to_vec(), root)].into());
+    let (disk, file) =
+        (SimDisk::default(), write_buckets(&[auth, users, ("key", [].into())].into()));
+    let restored = restore_to(&disk, &*file).expect("restored");
     verify(&disk, &restored).expect("the copy matches");
     assert!(run(&disk, &restored).machine.kv().auth_status().enabled);
-    let copy = new_disk().create("copy").expect("the disk works");
+    let copy = file_of(&[]);
     export(&disk, ("http", "http"), &*copy, &mut |_| true).expect("the export succeeds");
     assert!(EtcdFile::open(&*copy).expect("it can be read").has_auth);
 }
@@ -128,16 +115,17 @@ fn authentication_stays_on() {
 #[test]
 fn revision_bump_marks_history_as_compacted() {
     for mark_compacted in [true, false] {
-        let disk = new_disk();
+        let disk = SimDisk::default();
         let options = RestoreOptions { bump_revision: 1000, mark_compacted };
-        let restored = restore_to(&disk, &*sample(), options).expect("restored");
+        let restored = restore_with(&disk, &*sample(), options).expect("restored");
         assert_eq!((restored.revision, restored.compacted), (Revision(1017), Revision(1017)));
         verify(&disk, &restored).expect("the copy matches");
         let replica = run(&disk, &restored);
         assert_eq!(replica.machine.kv().compacted(), Revision(1017));
     }
     let options = RestoreOptions { bump_revision: u64::MAX, mark_compacted: true };
-    let error = restore_to(&new_disk(), &*sample(), options).expect_err("the revision overflows");
+    let error =
+        restore_with(&SimDisk::default(), &*sample(), options).expect_err("the revision overflows");
     assert!(matches!(error, BackupError::NoRoom { .. }), "{error}");
 }
 
@@ -147,16 +135,13 @@ fn restore_is_atomic_under_power_loss() {
     let mut prng = Prng::new(3);
     let mut refused = 0;
     for change in 1.. {
-        let disk = new_disk();
+        let disk = SimDisk::default();
         disk.set_crash_point(change);
-        let done = restore_to(&disk, &*sample(), RestoreOptions::default());
+        let done = restore_to(&disk, &*sample());
         let power_lost = disk.has_lost_power();
-        disk.clear_crash_point();
-        let policy = CrashPolicy::draw(&mut prng);
-        disk.crash(&mut prng, policy);
-        let disk = disk.reboot();
+        let disk = crash(&disk, &mut prng);
         if kvraft_store::is_formatted(&disk).expect("the disk works") {
-            let whole = restore_to(&new_disk(), &*sample(), RestoreOptions::default());
+            let whole = restore_to(&SimDisk::default(), &*sample());
             let hash = verify(&disk, &whole.expect("restored")).expect("the directory is complete");
             assert_eq!(hash.hash, ETCDS_HASH, "change {change}");
         } else {
@@ -178,36 +163,24 @@ fn restore_is_atomic_under_power_loss() {
 
 #[test]
 fn export_includes_unapplied_log_entries() {
-    let disk = new_disk();
+    let disk = SimDisk::default();
     let members = Members::new([ME, MemberId(2)]).expect("two members");
     let identity = Identity { cluster: ClusterId(7), member: ME, members, directory: 1 };
     kvraft_store::format(&disk, &identity).expect("the disk is new");
-    let mut opened = kvraft_store::open(&disk, &Options::default(), None).expect("it opens");
-    let put = |index: u64| {
-        let key = Bytes::from(format!("k{index}"));
-        let request = Request::Put(PutRequest { key, ..PutRequest::default() });
-        let payload = Command::new(Origin::default(), 1, request).encode();
-        Entry::new(Term(1), Index(index), EntryKind::Command, payload)
-    };
     let hard_state = HardState { term: Term(1), vote: None, commit: Index(7) };
-    let entries = (1..=9).map(put).collect();
-    let write = Write { id: WriteId(1), hard_state, truncate_from: None, entries };
-    opened.journal.append(&write).expect("the disk works");
-    opened.journal.sync().expect("the disk works");
-    drop(opened);
-    let file = new_disk().create("copy").expect("the disk works");
+    let entries = (1..=9).map(|index| put_entry(1, index)).collect();
+    append(&disk, 1, hard_state, entries);
+    let file = file_of(&[]);
     let done = export(&disk, ("http", "http"), &*file, &mut |_| true).expect("the export succeeds");
     assert_eq!((done.hash.revision, done.uncommitted), (Revision(10), 2));
-    let restored = restore_to(&new_disk(), &*file, RestoreOptions::default()).expect("restored");
+    let restored = restore_to(&SimDisk::default(), &*file).expect("restored");
     assert_eq!((restored.revision, restored.record_count), (Revision(10), 9));
 }
 
 /// etcd keeps a key whose lease is gone. So does a restored server, whose keys need a lease.
 #[test]
 fn key_with_a_missing_lease_is_kept() {
-    let (disk, file) = (new_disk(), new_disk().create("file").expect("the disk works"));
-    let mut writer = BoltWriter::new(&*file);
-    writer.bucket("key").expect("the disk works");
+    let mut rows = BTreeMap::new();
     for (revision, key, lease) in [(2, "a", 7), (3, "b", 8), (4, "b", 0)] {
         let row_key = [&i64::to_be_bytes(revision)[..], b"_", &[0; 8]].concat();
         let (create_revision, mod_revision) = (Revision(revision.min(3)), Revision(revision));
@@ -215,10 +188,10 @@ fn key_with_a_missing_lease_is_kept() {
         let version = revision - create_revision.0 + 1;
         let lease = LeaseId(lease);
         let row = KeyValue { key, create_revision, mod_revision, version, value, lease }.encode();
-        writer.put(&row_key, &row).expect("the disk works");
+        rows.insert(row_key, row.to_vec());
     }
-    writer.finish().expect("the disk works");
-    let restored = restore_to(&disk, &*file, RestoreOptions::default()).expect("restored");
+    let (disk, file) = (SimDisk::default(), write_buckets(&[("key", rows)].into()));
+    let restored = restore_to(&disk, &*file).expect("restored");
     assert_eq!((restored.lease_count, restored.lost_lease_count), (1, 1));
     verify(&disk, &restored).expect("it can be loaded");
 }
@@ -238,25 +211,32 @@ fn requests_only_in_the_wal_are_detected() {
 
 type Buckets = BTreeMap<&'static str, BTreeMap<Vec<u8>, Vec<u8>>>;
 
-/// The sample without most of its keys.
-fn small_sample() -> Buckets {
-    let file = sample();
-    let bolt = Bolt::open(&*file).expect("the sample can be read");
-    let names = ["auth", "authRoles", "authUsers", "key", "lease", "meta"];
+/// Reads up to `row_count_max` rows of each bucket that a restore uses.
+fn read_buckets(file: &dyn DiskFile, row_count_max: usize) -> Buckets {
+    let bolt = Bolt::open(file).expect("the file is valid");
     let mut buckets = Buckets::new();
-    for name in names {
+    for name in ["auth", "authRoles", "authUsers", "key", "lease", "meta"] {
         let rows = buckets.entry(name).or_default();
-        let scanned = bolt.scan(bolt.bucket(name).expect("the item exists"), &mut |key, row| {
+        let scanned = bolt.scan(bolt.bucket(name).expect("the bucket exists"), &mut |key, row| {
             rows.insert(key.to_vec(), row.to_vec());
-            if rows.len() < 20 { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            if rows.len() < row_count_max {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            }
         });
-        scanned.expect("the sample can be read");
+        scanned.expect("the file is valid");
     }
     buckets
 }
 
+/// The sample without most of its keys.
+fn small_sample() -> Buckets {
+    read_buckets(&*sample(), 20)
+}
+
 fn write_buckets(buckets: &Buckets) -> Box<dyn DiskFile> {
-    let file = new_disk().create("file").expect("the disk works");
+    let file = file_of(&[]);
     let mut writer = BoltWriter::new(&*file);
     for (name, rows) in buckets {
         writer.bucket(name).expect("the disk works");
@@ -275,7 +255,7 @@ fn authentication_needs_root() {
         let users = [(user.as_bytes().to_vec(), root.clone())].into();
         buckets.insert("authUsers", users);
         let file = write_buckets(&buckets);
-        let restored = restore_to(&new_disk(), &*file, RestoreOptions::default());
+        let restored = restore_to(&SimDisk::default(), &*file);
         let is_refused = matches!(restored, Err(BackupError::NoRoot));
         assert!(restored.is_ok() == is_enough && is_refused != is_enough, "{user}: {restored:?}");
     }
@@ -289,8 +269,8 @@ fn snapshot_with_a_bumped_revision_is_restored() {
         let key = [&revision.to_be_bytes()[..], b"_", &[0; 8]].concat();
         buckets.get_mut("key").expect("the item exists").insert(key, Vec::new());
     }
-    let (disk, file) = (new_disk(), write_buckets(&buckets));
-    let restored = restore_to(&disk, &*file, RestoreOptions::default()).expect("restored");
+    let (disk, file) = (SimDisk::default(), write_buckets(&buckets));
+    let restored = restore_to(&disk, &*file).expect("restored");
     assert_eq!(restored.revision, Revision(2_000));
     verify(&disk, &restored).expect("the copy matches");
     assert_eq!(run(&disk, &restored).machine.kv().revision(), Revision(2_000));
@@ -302,7 +282,7 @@ fn snapshot_with_a_bumped_revision_is_restored() {
 fn different_leases_give_a_different_cluster_id() {
     let mut buckets = small_sample();
     let cluster = |buckets: &Buckets| {
-        let restored = restore_to(&new_disk(), &*write_buckets(buckets), RestoreOptions::default());
+        let restored = restore_to(&SimDisk::default(), &*write_buckets(buckets));
         restored.expect("restored").cluster
     };
     let before = cluster(&buckets);
@@ -320,7 +300,7 @@ fn duplicate_revision_is_rejected() {
     let records = buckets.get_mut("key").expect("the item exists");
     let (key, _) = records.first_key_value().expect("some");
     records.insert([key, &b"t"[..]].concat(), b"\x0a\x01b".to_vec());
-    let restored = restore_to(&new_disk(), &*write_buckets(&buckets), RestoreOptions::default());
+    let restored = restore_to(&SimDisk::default(), &*write_buckets(&buckets));
     assert!(matches!(restored, Err(BackupError::Row { .. })), "{restored:?}");
 }
 
@@ -340,8 +320,8 @@ fn mutated_rows_are_rejected_or_servable() {
         let key = if prng.chance(1, 4) { mutated(key, &mut prng) } else { key.clone() };
         rows.insert(key, mutated(&row, &mut prng));
         rows.remove(&b""[..]);
-        let (disk, file) = (new_disk(), write_buckets(&buckets));
-        if let Ok(restored) = restore_to(&disk, &*file, RestoreOptions::default()) {
+        let (disk, file) = (SimDisk::default(), write_buckets(&buckets));
+        if let Ok(restored) = restore_to(&disk, &*file) {
             verify(&disk, &restored).expect("the restored state can be served");
             restored_count += 1;
         }
@@ -407,9 +387,9 @@ fn remaining_lease_time_is_kept_but_hidden_from_etcd() {
     buckets.insert("key", BTreeMap::new());
     let mut file = write_buckets(&buckets);
     for _ in 0..2 {
-        let disk = new_disk();
-        restore_to(&disk, &*file, RestoreOptions::default()).expect("restored");
-        file = new_disk().create("copy").expect("the disk works");
+        let disk = SimDisk::default();
+        restore_to(&disk, &*file).expect("restored");
+        file = file_of(&[]);
         export(&disk, ("http", "http"), &*file, &mut |_| true).expect("the export succeeds");
         let bolt = Bolt::open(&*file).expect("it can be read");
         let row =

@@ -1,17 +1,15 @@
 //! Tests forcing a new cluster from one of three servers, on a simulated disk.
 
-use bytes::Bytes;
 use kvraft_backup::{RecoverError, Survey, export, force_new_cluster, survey};
 use kvraft_base::{
     ClusterId, Damage, Disk, Entry, EntryKind, HardState, Index, MemberId, MemberInfo, Members,
-    Position, Prng, Term, Write, WriteId,
+    Position, Prng, Term,
 };
-use kvraft_kv::{Command, Origin, PutRequest, Request};
 use kvraft_raft::RoleName;
-use kvraft_simdisk::{CrashPolicy, DiskCosts, SimDisk};
+use kvraft_simdisk::SimDisk;
 use kvraft_store::{Identity, OpenError, Options};
 
-use crate::run_server;
+use crate::{append, crash, put_entry, run_server};
 
 const ME: MemberId = MemberId(2);
 const OLD: ClusterId = ClusterId(7);
@@ -26,34 +24,23 @@ fn three() -> Members {
 
 /// The log: puts, an unfinished joint configuration, and one more put.
 fn log() -> Vec<Entry> {
-    let put = |index: u64| {
-        let key = Bytes::from(format!("k{index}"));
-        let request = Request::Put(PutRequest { key, ..PutRequest::default() });
-        let payload = Command::new(Origin::default(), 1, request).encode();
-        Entry::new(Term(3), Index(index), EntryKind::Command, payload)
-    };
     let mut joint = three().draft();
     joint.voters_outgoing = joint.voters.clone();
     joint.voters = [ME, MemberId(3), MemberId(5)].into();
     let joint = joint.finish().expect("a configuration").encode();
-    let mut log: Vec<Entry> = (1..=8).map(put).collect();
+    let mut log: Vec<Entry> = (1..=8).map(|index| put_entry(3, index)).collect();
     log.push(Entry::new(Term(3), Index(9), EntryKind::Config, joint));
-    log.push(put(10));
+    log.push(put_entry(3, 10));
     log
 }
 
 /// The directory of a server that was a follower in term 4 and knows of five committed entries.
 fn survivor() -> SimDisk {
-    let disk = SimDisk::new("disk", DiskCosts::FREE);
+    let disk = SimDisk::default();
     let identity = Identity { cluster: OLD, member: ME, members: three(), directory: 1 };
     kvraft_store::format(&disk, &identity).expect("the disk is new");
-    let mut opened =
-        kvraft_store::open(&disk, &Options::default(), None).expect("the disk is formatted");
     let hard_state = HardState { term: Term(4), vote: Some(MemberId(1)), commit: Index(5) };
-    let write = Write { id: WriteId(1), hard_state, truncate_from: None, entries: log() };
-    opened.journal.append(&write).expect("the disk works");
-    opened.journal.sync().expect("the disk works");
-    drop(opened);
+    append(&disk, 1, hard_state, log());
     disk
 }
 
@@ -95,10 +82,7 @@ fn conversion_is_atomic_under_power_loss() {
         disk.set_crash_point(change);
         let done = force_new_cluster(&disk, &Options::default(), NEW).is_ok();
         let power_lost = disk.has_lost_power();
-        disk.clear_crash_point();
-        let policy = CrashPolicy::draw(&mut prng);
-        disk.crash(&mut prng, policy);
-        let disk = disk.reboot();
+        let disk = crash(&disk, &mut prng);
         let found = inspect(&disk);
         assert!(
             found.is_alone() || found == Survey { notes: found.notes.clone(), ..before.clone() }
@@ -122,12 +106,8 @@ fn conversion_is_atomic_under_power_loss() {
 #[test]
 fn survivor_with_lost_entries_still_leads() {
     let disk = survivor();
-    let mut opened = kvraft_store::open(&disk, &Options::default(), None).expect("it opens");
     let hard_state = HardState { term: Term(4), vote: Some(MemberId(1)), commit: Index(10) };
-    let write = Write { id: WriteId(2), hard_state, truncate_from: None, entries: Vec::new() };
-    opened.journal.append(&write).expect("the disk works");
-    opened.journal.sync().expect("the disk works");
-    drop(opened);
+    append(&disk, 2, hard_state, Vec::new());
     assert!(disk.damage("journal/0000000000000001.seg", 700, 1), "the byte is there");
     let before = inspect(&disk);
     assert!(!before.is_whole(), "{before:?}");
@@ -191,12 +171,8 @@ fn unreadable_file_error_suggests_a_fix() {
 #[test]
 fn absurd_terms_are_refused() {
     let disk = survivor();
-    let mut opened = kvraft_store::open(&disk, &Options::default(), None).expect("it opens");
     let hard_state = HardState { term: Term(u64::MAX), vote: None, commit: Index(5) };
-    let write = Write { id: WriteId(2), hard_state, truncate_from: None, entries: Vec::new() };
-    opened.journal.append(&write).expect("the disk works");
-    opened.journal.sync().expect("the disk works");
-    drop(opened);
+    append(&disk, 2, hard_state, Vec::new());
     let error = force_new_cluster(&disk, &Options::default(), NEW).expect_err("no term is left");
     assert!(matches!(error, RecoverError::NoRoom { .. }), "{error}");
 }

@@ -229,7 +229,10 @@ pub(crate) fn main(args: &SimArgs) -> ExitCode {
     panics::install_hook();
     match &args.seeds {
         Some(seeds) => sweep::sweep(args, seeds.clone()),
-        None => one(args),
+        None => run_one_scenario(args).unwrap_or_else(|error| {
+            eprintln!("error: {error}");
+            ExitCode::from(EXIT_USAGE)
+        }),
     }
 }
 
@@ -259,16 +262,6 @@ fn scenario_of(args: &SimArgs) -> Result<(Scenario, Origin), String> {
     let choices = args.choices(args.servers.or(Some(3)), trace_line_count);
     let origin = Origin::Drawn(replay_command(choices, seed));
     Ok((Scenario::draw(seed, choices), origin))
-}
-
-fn one(args: &SimArgs) -> ExitCode {
-    match run_one_scenario(args) {
-        Ok(code) => code,
-        Err(error) => {
-            eprintln!("error: {error}");
-            ExitCode::from(EXIT_USAGE)
-        }
-    }
 }
 
 fn run_one_scenario(args: &SimArgs) -> Result<ExitCode, String> {

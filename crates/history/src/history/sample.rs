@@ -55,10 +55,8 @@ pub(crate) fn sample(shape: Shape, seed: u64) -> History {
         history: History::new(),
         unique: 0,
     };
-    let mut clients: Vec<(u64, PendingOperation)> = Vec::new();
-    clients.resize_with(usize::try_from(shape.client_count).unwrap(), || {
-        (0, PendingOperation::Nothing)
-    });
+    let mut clients: Vec<_> =
+        (0..shape.client_count).map(|_| (0, PendingOperation::Nothing)).collect();
     for number in 0..shape.event_count {
         let at = Instant(number * 1_000);
         let client = prng.below(shape.client_count);

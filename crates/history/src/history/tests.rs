@@ -161,23 +161,20 @@ fn inconsistent_logs_are_rejected() {
 #[test]
 fn each_check_gets_only_relevant_operations() {
     let mut history = History::new();
-    let mut all = [
+    let all = [
         ("ok write", Operation::One(put("a", "1")), Some(seen(2, vec![Answer::Put]))),
         ("failed", Operation::One(put("a", "2")), Some(Outcome::Failed("no".to_owned()))),
         ("unknown write", Operation::One(put("a", "3")), Some(Outcome::Unknown("?".to_owned()))),
         ("unknown read", Operation::One(get("a")), Some(Outcome::Unknown("?".to_owned()))),
         ("stale read", Operation::Serializable(get("a")), Some(seen(1, vec![]))),
         ("pending write", Operation::One(put("a", "4")), None),
-    ]
-    .into_iter()
-    .zip(1..)
-    .collect::<Vec<_>>();
-    for ((_, operation, _), op) in &all {
-        history.invoke(Instant(0), name(1, *op), operation.clone());
+    ];
+    for (op, (_, operation, _)) in (1..).zip(&all) {
+        history.invoke(Instant(0), name(1, op), operation.clone());
     }
-    for ((_, _, outcome), op) in &mut all {
-        if let Some(outcome) = outcome.take() {
-            history.complete(Instant(1), name(1, *op), outcome);
+    for (op, (_, _, outcome)) in (1..).zip(all) {
+        if let Some(outcome) = outcome {
+            history.complete(Instant(1), name(1, op), outcome);
         }
     }
     let calls = history.calls();

@@ -78,7 +78,7 @@ pub(super) fn check_stale_reads(history: &History) -> Result<(), String> {
     let mut written: BTreeMap<(&Bytes, &Bytes), u64> = BTreeMap::new();
     let is_failed = |it: &Episode<'_>| matches!(it.completed, Some((_, Outcome::Failed(_))));
     for episode in episodes.iter().filter(|episode| !is_failed(episode)) {
-        for action in writes_of(episode.operation) {
+        for action in episode.operation.actions().filter(|_| episode.operation.may_write()) {
             if let Action::Put { key, value } = action {
                 written.entry((key, value)).or_insert(episode.called);
             }
@@ -107,15 +107,4 @@ pub(super) fn check_stale_reads(history: &History) -> Result<(), String> {
         }
     }
     Ok(())
-}
-
-fn writes_of(operation: &Operation) -> impl Iterator<Item = &Action> {
-    let (then, otherwise): (&[Action], &[Action]) = match operation {
-        Operation::One(action) => (std::slice::from_ref(action), &[]),
-        Operation::Txn { then, otherwise, .. } => (then, otherwise),
-        Operation::Serializable(_) | Operation::Past { .. } | Operation::Compact { .. } => {
-            (&[], &[])
-        }
-    };
-    then.iter().chain(otherwise)
 }

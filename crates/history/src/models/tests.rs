@@ -10,6 +10,12 @@ use crate::{
     linear::Model,
 };
 
+const NAME: OpName = OpName { client: 1, op: 1 };
+
+fn response(revision: i64, answer: Answer) -> Seen {
+    Seen { revision, succeeded: true, answers: vec![answer] }
+}
+
 fn put(key: &'static str, value: &'static str) -> Action {
     Action::Put { key: Bytes::from(key), value: Bytes::from(value) }
 }
@@ -54,11 +60,10 @@ fn revisions_and_versions_match_etcd() {
 fn historical_reads_work_until_compaction() {
     let model = PastModel { keeps: true };
     let mut state = model.initial();
-    let name = OpName { client: 1, op: 1 };
     let mut accepts = |operation: Operation, seen: Seen| {
-        model.apply(&mut state, &StoreOp { name, operation, seen: Some(seen) })
+        model.apply(&mut state, &StoreOp { name: NAME, operation, seen: Some(seen) })
     };
-    let response = |revision, answer| Seen { revision, succeeded: true, answers: vec![answer] };
+
     let past = |revision| Operation::Past { key: Bytes::from("a"), end: None, revision };
     assert!(accepts(Operation::One(put("a", "1")), response(2, Answer::Put)));
     assert!(accepts(Operation::One(delete("a")), response(3, Answer::Deleted(1))));
@@ -108,28 +113,6 @@ fn transactions_are_atomic() {
     assert!(!state.holds(&absent_key), "an absent key has no value to compare");
 }
 
-/// Runs single-key operations through the key model and returns which were accepted.
-fn explained(steps: Vec<(Action, Option<(i64, Answer)>)>) -> Vec<bool> {
-    let mut state = KeyModel.initial();
-    let mut all = Vec::new();
-    for (action, seen) in steps {
-        let seen = seen.map(|(revision, answer)| Seen {
-            revision,
-            succeeded: true,
-            answers: vec![answer],
-        });
-        let name = OpName { client: 1, op: 1 };
-        let mut next = state.clone();
-        let op = StoreOp { name, operation: Operation::One(action), seen };
-        let fits = KeyModel.apply(&mut next, &op);
-        if fits {
-            state = next;
-        }
-        all.push(fits);
-    }
-    all
-}
-
 /// The key model requires increasing revisions, and infers those of writes with unknown outcome.
 #[test]
 fn key_model_follows_revisions() {
@@ -138,7 +121,7 @@ fn key_model_follows_revisions() {
         Some((revision, Answer::Range(vec![shown("a", value, [modified, modified, 1])])))
     };
     let nothing = |revision| Some((revision, Answer::Range(vec![])));
-    let steps = vec![
+    let steps = [
         (get(), nothing(1), true),
         (put("a", "1"), Some((5, Answer::Put)), true),
         (put("a", "2"), Some((5, Answer::Put)), false),
@@ -157,7 +140,14 @@ fn key_model_follows_revisions() {
         (delete("a"), Some((10, Answer::Deleted(0))), true),
         (get(), nothing(10), true),
     ];
-    let expected: Vec<bool> = steps.iter().map(|step| step.2).collect();
-    let found = explained(steps.into_iter().map(|(action, seen, _)| (action, seen)).collect());
-    assert_eq!(found, expected);
+    let mut state = KeyModel.initial();
+    for (number, (action, seen, is_accepted)) in steps.into_iter().enumerate() {
+        let seen = seen.map(|(revision, answer)| response(revision, answer));
+        let op = StoreOp { name: NAME, operation: Operation::One(action), seen };
+        let mut next = state.clone();
+        assert_eq!(KeyModel.apply(&mut next, &op), is_accepted, "step {number}");
+        if is_accepted {
+            state = next;
+        }
+    }
 }

@@ -225,15 +225,12 @@ fn lag_affects_one_direction_until_removed() {
     let (mut network, mut prng) = (Network::new(NetworkConfig::CALM), Prng::new(1));
     network.lag(server(1), server(2), Duration::from_secs(1));
     let mut mean_ms = |network: &mut Network, from: u64, to: u64| {
-        let all: u64 = (0..1_000)
-            .filter_map(|at| {
-                let at = Instant::ZERO + Duration::from_secs(at * 100);
-                let arrivals = network.send(at, server(from), server(to), 100, &mut prng);
-                arrivals.first().map(|arrival| arrival.since(at).as_millis())
-            })
-            .map(|millis| u64::try_from(millis).unwrap())
-            .sum();
-        all / 1_000
+        let mut total = Duration::ZERO;
+        for number in 0..1_000 {
+            let at = Instant::ZERO + Duration::from_secs(number * 100);
+            total += network.send(at, server(from), server(to), 100, &mut prng)[0].since(at);
+        }
+        total.as_millis() / 1_000
     };
     assert!((900..1_150).contains(&mean_ms(&mut network, 1, 2)));
     assert!(mean_ms(&mut network, 2, 1) < 2);

@@ -25,7 +25,13 @@ pub(super) fn draw_kind(
     kind: FaultKind,
     faults: &mut Vec<TimedFault>,
 ) {
-    let Some(breaker) = breaker_of(kind) else { return };
+    // These are properties of links rather than events.
+    if matches!(
+        kind,
+        FaultKind::Loss | FaultKind::Duplicate | FaultKind::Reorder | FaultKind::Corrupt
+    ) {
+        return;
+    }
     let needs_clients =
         matches!(kind, FaultKind::ClientCut | FaultKind::ClientCrash | FaultKind::ClientPause);
     if needs_clients && config.client_count == 0 {
@@ -78,7 +84,7 @@ pub(super) fn draw_kind(
             faults.into_iter().for_each(|timed| push(timed.at, timed.fault));
             return;
         } else {
-            let (fault, repair) = breaker(config, prng);
+            let (fault, repair) = draw_fault(config, prng, kind);
             push(at, fault);
             if let Some(repair) = repair {
                 push(repaired_at, repair);
@@ -107,58 +113,97 @@ fn weight(kind: FaultKind) -> u32 {
     }
 }
 
-/// Returns the generator for one fault; `None` for kinds that are link properties rather than
-/// events.
-fn breaker_of(kind: FaultKind) -> Option<fn(&RunConfig, &mut Prng) -> FaultWithRepair> {
-    Some(match kind {
-        FaultKind::Crash => |config, prng| break_target(config, prng, Fault::Crash, Fault::Restart),
-        FaultKind::Power => break_power,
-        FaultKind::Kill => |config, prng| break_target(config, prng, Fault::Kill, Fault::Restart),
-        FaultKind::Fuse => break_fuse,
-        FaultKind::Pause => |config, prng| break_target(config, prng, Fault::Pause, Fault::Resume),
-        FaultKind::Suspend => {
-            |config, prng| break_target(config, prng, Fault::Suspend, Fault::Resume)
+/// Generates one fault of a kind that consists of a single event.
+fn draw_fault(config: &RunConfig, prng: &mut Prng, kind: FaultKind) -> FaultWithRepair {
+    use FaultKind as K;
+    let lasts = |prng: &mut Prng| prng.duration(Duration::from_millis(1), config.repair_after_max);
+    match kind {
+        K::Crash => break_target(config, prng, Fault::Crash, Fault::Restart),
+        K::Power => (Fault::Crash(Target::All), Some(Fault::Restart(Target::All))),
+        K::Kill => break_target(config, prng, Fault::Kill, Fault::Restart),
+        K::Stop => break_target(config, prng, Fault::Stop, Fault::Restart),
+        K::Pause => break_target(config, prng, Fault::Pause, Fault::Resume),
+        K::Suspend => break_target(config, prng, Fault::Suspend, Fault::Resume),
+        K::Disconnect => break_target(config, prng, Fault::Disconnect, Fault::Reconnect),
+        K::StaleLeader => (Fault::Sleep(Target::Leader), None),
+        K::Jump => break_jump(config, prng),
+        K::Drift => break_drift(config, prng),
+        K::Fuse
+        | K::Ambush
+        | K::Slow
+        | K::Stall
+        | K::SyncError
+        | K::FalseClean
+        | K::WriteError
+        | K::Full
+        | K::NearlyFull => break_disk(config, prng, kind),
+        K::Rot => break_rot(config, prng, Decay::Flip),
+        K::Misdirect => break_rot(config, prng, Decay::Misdirect),
+        K::Misread => break_rot(config, prng, Decay::Misread),
+        K::LostWrite => break_rot(config, prng, Decay::Lose),
+        K::ReadError => break_read(config, prng),
+        K::Partition => break_partition(config, prng),
+        K::Block | K::Clog | K::Lag | K::Throttle => break_link(config, prng, kind),
+        K::ClientCrash => {
+            (Fault::ClientCrash { client: draw_client(config, prng), down: lasts(prng) }, None)
         }
-        FaultKind::StaleLeader => |_, _| (Fault::Sleep(Target::Leader), None),
-        FaultKind::Jump => break_jump,
-        FaultKind::Drift => break_drift,
-        FaultKind::Slow => break_slow,
-        FaultKind::Stall => break_stall,
-        FaultKind::SyncError => break_sync,
-        FaultKind::WriteError => break_write,
-        FaultKind::Full => break_full,
-        FaultKind::NearlyFull => break_nearly_full,
-        FaultKind::Disconnect => {
-            |config, prng| break_target(config, prng, Fault::Disconnect, Fault::Reconnect)
+        K::ClientPause => {
+            (Fault::ClientPause { client: draw_client(config, prng), lasts: lasts(prng) }, None)
         }
-        FaultKind::Partition => break_partition,
-        FaultKind::Block => break_block,
-        FaultKind::Clog => break_clog,
-        FaultKind::Rot => |config, prng| break_rot(config, prng, Decay::Flip),
-        FaultKind::Misdirect => |config, prng| break_rot(config, prng, Decay::Misdirect),
-        FaultKind::Misread => |config, prng| break_rot(config, prng, Decay::Misread),
-        FaultKind::LostWrite => |config, prng| break_rot(config, prng, Decay::Lose),
-        FaultKind::ReadError => break_read,
-        FaultKind::FalseClean => break_clean,
-        FaultKind::Ambush => break_ambush,
-        FaultKind::Lag => break_lag,
-        FaultKind::Throttle => break_throttle,
-        FaultKind::ClientCrash => break_client,
-        FaultKind::ClientPause => pause_client,
-        FaultKind::Members => break_members,
-        FaultKind::Transfer => break_transfer,
-        FaultKind::Replace => break_replace,
-        FaultKind::Stop => |config, prng| break_target(config, prng, Fault::Stop, Fault::Restart),
-        FaultKind::Coordinator => break_coordinator,
-        FaultKind::Rolling
-        | FaultKind::Regrow
-        | FaultKind::Usurp
-        | FaultKind::Upgrade
-        | FaultKind::ClientCut => |_, _| unreachable!("several faults are drawn at once"),
-        FaultKind::Loss | FaultKind::Duplicate | FaultKind::Reorder | FaultKind::Corrupt => {
-            return None;
+        K::Members => break_members(prng),
+        K::Transfer => (Fault::Transfer(prng.chance(1, 2).then(|| MemberChoice::draw(prng))), None),
+        K::Replace => (Fault::Replace(MemberChoice::draw(prng)), None),
+        K::Coordinator => break_coordinator(config, prng),
+        K::Rolling | K::Regrow | K::Usurp | K::Upgrade | K::ClientCut => {
+            unreachable!("{kind} consists of several faults")
         }
-    })
+        K::Loss | K::Duplicate | K::Reorder | K::Corrupt => unreachable!("{kind} is not an event"),
+    }
+}
+
+fn break_disk(config: &RunConfig, prng: &mut Prng, kind: FaultKind) -> FaultWithRepair {
+    let target = draw_target(config, prng);
+    let repaired = repair_target(target);
+    let full = |left_bytes| (Fault::Full { target, left_bytes }, Some(Fault::Space(repaired)));
+    match kind {
+        FaultKind::Fuse => {
+            let most = *prng.pick(&[4, 30, 300]).unwrap_or(&30);
+            let change_count = prng.between(1, most);
+            (Fault::Fuse { target, change_count }, Some(Fault::Restart(repaired)))
+        }
+        FaultKind::Ambush => {
+            let point = prng.one_of(&ChangePoint::ALL);
+            // Name changes are rarer than writes.
+            let most = if matches!(point, ChangePoint::Write | ChangePoint::Sync) { 20 } else { 2 };
+            let change_count = prng.between(1, most);
+            (Fault::Ambush { target, point, change_count }, Some(Fault::Restart(repaired)))
+        }
+        FaultKind::Slow => {
+            let factor_max = prng.one_of(&[5, 50]);
+            let factor = prng.between(2, factor_max);
+            (Fault::Slow { target, factor }, Some(Fault::Slow { target: repaired, factor: 1 }))
+        }
+        FaultKind::Stall if prng.chance(1, 4) => {
+            (Fault::Hang(target), Some(Fault::Unhang(repaired)))
+        }
+        FaultKind::Stall => {
+            let lasts = prng.duration(Duration::from_millis(10), STALL_MAX);
+            (Fault::Stall { target, lasts }, None)
+        }
+        FaultKind::SyncError => (Fault::SyncError { target, sync_count: prng.between(1, 8) }, None),
+        FaultKind::FalseClean => {
+            (Fault::FalseClean { target, sync_count: prng.between(1, 8) }, None)
+        }
+        FaultKind::WriteError => {
+            (Fault::WriteError { target, write_count: prng.between(1, 30) }, None)
+        }
+        FaultKind::Full => full(prng.below(20_000)),
+        // Around the reserve, so that some servers are barely affected.
+        FaultKind::NearlyFull => {
+            full(prng.between(DISK_RESERVE_BYTES / 4, DISK_RESERVE_BYTES * 3 / 2))
+        }
+        _ => unreachable!("{kind} is not a disk fault"),
+    }
 }
 
 /// Picks the leader with probability 2/5, otherwise a random server.
@@ -190,13 +235,6 @@ fn break_target(
     (fault(target), Some(repair(repair_target(target))))
 }
 
-fn break_fuse(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
-    let target = draw_target(config, prng);
-    let most = *prng.pick(&[4, 30, 300]).unwrap_or(&30);
-    let change_count = prng.between(1, most);
-    (Fault::Fuse { target, change_count }, Some(Fault::Restart(repair_target(target))))
-}
-
 fn break_partition(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
     let server = draw_server(config, prng);
     let partition = match prng.below(7) {
@@ -222,55 +260,36 @@ fn draw_side(config: &RunConfig, prng: &mut Prng) -> Vec<MemberId> {
     servers
 }
 
-fn draw_link(config: &RunConfig, prng: &mut Prng) -> (Endpoint, Endpoint) {
+fn break_link(config: &RunConfig, prng: &mut Prng, kind: FaultKind) -> FaultWithRepair {
     let from = draw_server(config, prng);
     let distance = prng.between(1, (config.server_count - 1).max(1));
     let to = MemberId(1 + (from.0 - 1 + distance) % config.server_count);
-    (Endpoint::Server(from), Endpoint::Server(to))
-}
-
-fn break_block(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
-    let (from, to) = draw_link(config, prng);
-    (Fault::Block { from, to }, Some(Fault::Unblock { from, to }))
-}
-
-fn break_clog(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
-    let (from, to) = draw_link(config, prng);
-    let lasts = prng.duration(Duration::from_millis(1), config.repair_after_max);
-    (Fault::Clog { from, to, lasts }, None)
-}
-
-fn break_lag(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
-    let (from, to) = draw_link(config, prng);
-    let mean = prng.duration(Duration::from_millis(1), LAG_MAX);
-    (Fault::Lag { from, to, mean }, Some(Fault::Lag { from, to, mean: Duration::ZERO }))
-}
-
-/// The bandwidth ranges from slightly too low to barely enough for heartbeats. Excess frames queue
-/// for a long time or are dropped at once.
-fn break_throttle(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
-    let (from, to) = draw_link(config, prng);
-    let rate_bytes_max = prng.one_of(&[5_000, 200_000]);
-    let rate_bytes = prng.between(500, rate_bytes_max);
-    let queue_bytes = prng.one_of(&[0, 500, 10_000, 1 << 20]);
-    let fault = Fault::Throttle { from, to, rate_bytes, queue_bytes };
-    (fault, Some(Fault::Unthrottle { from, to }))
+    let (from, to) = (Endpoint::Server(from), Endpoint::Server(to));
+    match kind {
+        FaultKind::Block => (Fault::Block { from, to }, Some(Fault::Unblock { from, to })),
+        FaultKind::Clog => {
+            let lasts = prng.duration(Duration::from_millis(1), config.repair_after_max);
+            (Fault::Clog { from, to, lasts }, None)
+        }
+        FaultKind::Lag => {
+            let mean = prng.duration(Duration::from_millis(1), LAG_MAX);
+            (Fault::Lag { from, to, mean }, Some(Fault::Lag { from, to, mean: Duration::ZERO }))
+        }
+        // The bandwidth ranges from slightly too low to barely enough for heartbeats. Excess frames
+        // queue for a long time or are dropped at once.
+        FaultKind::Throttle => {
+            let rate_bytes_max = prng.one_of(&[5_000, 200_000]);
+            let rate_bytes = prng.between(500, rate_bytes_max);
+            let queue_bytes = prng.one_of(&[0, 500, 10_000, 1 << 20]);
+            let fault = Fault::Throttle { from, to, rate_bytes, queue_bytes };
+            (fault, Some(Fault::Unthrottle { from, to }))
+        }
+        _ => unreachable!("{kind} is not a link fault"),
+    }
 }
 
 fn draw_client(config: &RunConfig, prng: &mut Prng) -> u64 {
     prng.between(1, config.client_count.max(1))
-}
-
-fn break_client(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
-    let client = draw_client(config, prng);
-    let down = prng.duration(Duration::from_millis(1), config.repair_after_max);
-    (Fault::ClientCrash { client, down }, None)
-}
-
-fn pause_client(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
-    let client = draw_client(config, prng);
-    let lasts = prng.duration(Duration::from_millis(1), config.repair_after_max);
-    (Fault::ClientPause { client, lasts }, None)
 }
 
 /// Cuts a client off from some servers, in both directions or in one: only responses are lost, or
@@ -288,10 +307,6 @@ fn draw_client_cut(config: &RunConfig, prng: &mut Prng) -> Vec<(Fault, Fault)> {
         }
     }
     cuts
-}
-
-fn break_power(_config: &RunConfig, _prng: &mut Prng) -> FaultWithRepair {
-    (Fault::Crash(Target::All), Some(Fault::Restart(Target::All)))
 }
 
 /// Steps the wall clock by up to a second, a minute or two hours, in either direction. There is no
@@ -312,61 +327,6 @@ fn break_drift(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
     let target = draw_target(config, prng);
     let repaired = Fault::Drift { target: repair_target(target), rate_ppm: RATE_PPM };
     (Fault::Drift { target, rate_ppm: prng.between(low, high) }, Some(repaired))
-}
-
-fn break_slow(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
-    let target = draw_target(config, prng);
-    let factor_max = prng.one_of(&[5, 50]);
-    let factor = prng.between(2, factor_max);
-    (Fault::Slow { target, factor }, Some(Fault::Slow { target: repair_target(target), factor: 1 }))
-}
-
-fn break_stall(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
-    let target = draw_target(config, prng);
-    if prng.chance(1, 4) {
-        return (Fault::Hang(target), Some(Fault::Unhang(repair_target(target))));
-    }
-    (Fault::Stall { target, lasts: prng.duration(Duration::from_millis(10), STALL_MAX) }, None)
-}
-
-fn break_sync(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
-    let target = draw_target(config, prng);
-    (Fault::SyncError { target, sync_count: prng.between(1, 8) }, None)
-}
-
-fn break_clean(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
-    let target = draw_target(config, prng);
-    (Fault::FalseClean { target, sync_count: prng.between(1, 8) }, None)
-}
-
-fn break_ambush(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
-    let target = draw_target(config, prng);
-    let point = prng.one_of(&ChangePoint::ALL);
-    // Name changes are rarer than writes.
-    let most = match point {
-        ChangePoint::Write | ChangePoint::Sync => 20,
-        ChangePoint::SyncDir | ChangePoint::Create | ChangePoint::Rename | ChangePoint::Remove => 2,
-    };
-    let fault = Fault::Ambush { target, point, change_count: prng.between(1, most) };
-    (fault, Some(Fault::Restart(repair_target(target))))
-}
-
-fn break_write(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
-    let target = draw_target(config, prng);
-    (Fault::WriteError { target, write_count: prng.between(1, 30) }, None)
-}
-
-fn break_full(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
-    let target = draw_target(config, prng);
-    let left_bytes = prng.below(20_000);
-    (Fault::Full { target, left_bytes }, Some(Fault::Space(repair_target(target))))
-}
-
-/// Leaves between 0.25 and 1.5 times the disk reserve free, so some servers are barely affected.
-fn break_nearly_full(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
-    let target = draw_target(config, prng);
-    let left_bytes = prng.between(DISK_RESERVE_BYTES / 4, DISK_RESERVE_BYTES * 3 / 2);
-    (Fault::Full { target, left_bytes }, Some(Fault::Space(repair_target(target))))
 }
 
 /// Prefers one server, which is thus corrupted repeatedly. Whether the other servers still have the
@@ -394,18 +354,9 @@ fn break_read(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
 }
 
 /// Usually one change; sometimes several at once, which needs joint consensus.
-fn break_members(_config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
+fn break_members(prng: &mut Prng) -> FaultWithRepair {
     let count = prng.one_of(&[1, 1, 1, 2, 3, 4]);
     (Fault::Change((0..count).map(|_| MemberChange::draw(prng)).collect()), None)
-}
-
-fn break_transfer(_config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
-    let to = prng.chance(1, 2).then(|| MemberChoice::draw(prng));
-    (Fault::Transfer(to), None)
-}
-
-fn break_replace(_config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
-    (Fault::Replace(MemberChoice::draw(prng)), None)
 }
 
 /// False reports are as likely as all other coordinator faults together.

@@ -49,95 +49,76 @@ impl TimedFault {
 
 impl Fault {
     fn simpler(&self) -> Vec<Self> {
-        match self {
-            Self::Fuse { target, change_count } => {
-                let with = |change_count| Self::Fuse { target: *target, change_count };
-                smaller(*change_count).map(with).collect()
+        let rounder = |number: u64, unit: u64| {
+            Some(number - number % unit).filter(|it| *it != number && *it != 0)
+        };
+        match *self {
+            Self::Slow { target, factor } => {
+                let factors = smaller(factor).filter(|factor| *factor > 1);
+                factors.map(|factor| Self::Slow { target, factor }).collect()
             }
-            Self::Ambush { target, point, change_count } => {
-                let with =
-                    |change_count| Self::Ambush { target: *target, point: *point, change_count };
-                smaller(*change_count).map(with).collect()
-            }
-            Self::FalseClean { target, sync_count } => {
-                let with = |sync_count| Self::FalseClean { target: *target, sync_count };
-                smaller(*sync_count).map(with).collect()
-            }
-            Self::SyncError { target, sync_count } => {
-                let with = |sync_count| Self::SyncError { target: *target, sync_count };
-                smaller(*sync_count).map(with).collect()
-            }
-            Self::WriteError { target, write_count } => {
-                let with = |write_count| Self::WriteError { target: *target, write_count };
-                smaller(*write_count).map(with).collect()
-            }
-            Self::ReadError { target, read_count } => {
-                let with = |read_count| Self::ReadError { target: *target, read_count };
-                smaller(*read_count).map(with).collect()
-            }
-            Self::Slow { target, factor } if *factor != 1 => {
-                let with = |factor| Self::Slow { target: *target, factor };
-                smaller(*factor).filter(|factor| 1 < *factor).map(with).collect()
-            }
-            Self::Full { target, left_bytes } if 0 < *left_bytes => {
-                vec![Self::Full { target: *target, left_bytes: 0 }]
-            }
+            Self::Full { target, left_bytes: 1.. } => vec![Self::Full { target, left_bytes: 0 }],
             Self::Jump { target, by_ms } => {
-                let seconds = by_ms - by_ms % 1_000;
-                let is_rounder = seconds != *by_ms && seconds != 0;
-                is_rounder
-                    .then_some(Self::Jump { target: *target, by_ms: seconds })
-                    .into_iter()
-                    .collect()
+                let size = rounder(by_ms.unsigned_abs(), 1_000);
+                let by_ms = size.map(|size| size.cast_signed() * by_ms.signum());
+                Vec::from_iter(by_ms.map(|by_ms| Self::Jump { target, by_ms }))
             }
             Self::Drift { target, rate_ppm } => {
-                let percent = RATE_PPM / 100;
-                let round = rate_ppm - rate_ppm % percent;
-                let is_rounder = round != *rate_ppm && round != 0;
-                is_rounder
-                    .then_some(Self::Drift { target: *target, rate_ppm: round })
-                    .into_iter()
-                    .collect()
+                let rate_ppm = rounder(rate_ppm, RATE_PPM / 100);
+                Vec::from_iter(rate_ppm.map(|rate_ppm| Self::Drift { target, rate_ppm }))
             }
-            Self::Partition(partition) => {
+            Self::Partition(ref partition) => {
                 partition.simpler().into_iter().map(Self::Partition).collect()
             }
-            Self::Change(changes) if 1 < changes.len() => {
-                let without = |at| {
-                    let mut fewer = changes.clone();
-                    fewer.remove(at);
-                    Self::Change(fewer)
-                };
+            Self::Change(ref changes) if changes.len() > 1 => {
+                let without =
+                    |at: usize| Self::Change([&changes[..at], &changes[at + 1..]].concat());
                 (0..changes.len()).map(without).collect()
             }
-            _ => self.shorter(),
+            _ => [
+                self.vary(Self::count_mut, smaller),
+                self.vary(Self::duration_mut, rounded_duration),
+            ]
+            .concat(),
         }
     }
 
-    /// For a fault with a duration, the same fault with rounded durations.
-    fn shorter(&self) -> Vec<Self> {
+    /// Returns a copy for each replacement of a field's value; none if there is no such field.
+    fn vary<T: Copy, I: Iterator<Item = T>>(
+        &self,
+        field: fn(&mut Self) -> Option<&mut T>,
+        replacements: fn(T) -> I,
+    ) -> Vec<Self> {
+        let with = |value| {
+            let mut fault = self.clone();
+            *field(&mut fault)? = value;
+            Some(fault)
+        };
+        let value = field(&mut self.clone()).copied();
+        value.into_iter().flat_map(replacements).filter_map(with).collect()
+    }
+
+    /// The number of disk operations until the fault takes effect.
+    fn count_mut(&mut self) -> Option<&mut u64> {
         match self {
-            Self::Stall { target, lasts } => {
-                let with = |lasts| Self::Stall { target: *target, lasts };
-                rounded_duration(*lasts).map(with).collect()
-            }
-            Self::Clog { from, to, lasts } => {
-                let with = |lasts| Self::Clog { from: *from, to: *to, lasts };
-                rounded_duration(*lasts).map(with).collect()
-            }
-            Self::Lag { from, to, mean } => {
-                let with = |mean| Self::Lag { from: *from, to: *to, mean };
-                rounded_duration(*mean).map(with).collect()
-            }
-            Self::ClientCrash { client, down } => {
-                let with = |down| Self::ClientCrash { client: *client, down };
-                rounded_duration(*down).map(with).collect()
-            }
-            Self::ClientPause { client, lasts } => {
-                let with = |lasts| Self::ClientPause { client: *client, lasts };
-                rounded_duration(*lasts).map(with).collect()
-            }
-            _ => Vec::new(),
+            Self::Fuse { change_count: count, .. }
+            | Self::Ambush { change_count: count, .. }
+            | Self::FalseClean { sync_count: count, .. }
+            | Self::SyncError { sync_count: count, .. }
+            | Self::WriteError { write_count: count, .. }
+            | Self::ReadError { read_count: count, .. } => Some(count),
+            _ => None,
+        }
+    }
+
+    fn duration_mut(&mut self) -> Option<&mut Duration> {
+        match self {
+            Self::Stall { lasts: time, .. }
+            | Self::Clog { lasts: time, .. }
+            | Self::Lag { mean: time, .. }
+            | Self::ClientCrash { down: time, .. }
+            | Self::ClientPause { lasts: time, .. } => Some(time),
+            _ => None,
         }
     }
 }

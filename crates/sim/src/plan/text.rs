@@ -66,16 +66,9 @@ impl std::error::Error for PlanError {}
 
 /// Seconds with at least three decimals and no more than needed.
 pub(crate) fn seconds(time: Duration) -> String {
-    let mut text = String::new();
-    let nanos = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
-    write_seconds(&mut text, nanos).expect("writing to a String cannot fail");
-    text
-}
-
-fn write_seconds(f: &mut impl fmt::Write, nanos: u64) -> fmt::Result {
-    let decimals = format!("{:09}", nanos % 1_000_000_000);
+    let decimals = format!("{:09}", time.subsec_nanos());
     let used = decimals.trim_end_matches('0').len().max(3);
-    write!(f, "{}.{}s", nanos / 1_000_000_000, &decimals[..used])
+    format!("{}.{}s", time.as_secs(), &decimals[..used])
 }
 
 /// Parses a number with a unit, such as `1.250s` or `500ms`, into nanoseconds. Never rounds.
@@ -135,9 +128,7 @@ fn client_error(reason: &str, statement: &str) -> String {
 
 impl fmt::Display for TimedFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("at ")?;
-        write_seconds(f, self.at.0)?;
-        write!(f, " {}", self.fault)
+        write!(f, "at {} {}", seconds(Duration::from_nanos(self.at.0)), self.fault)
     }
 }
 

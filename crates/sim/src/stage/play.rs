@@ -165,12 +165,10 @@ impl<'s, S: System> Stage<'s, S> {
         self.heap.push(repaired_at, Event::RepairAll);
         while !(self.is_repaired && self.clients.values().all(ClientState::is_done)) {
             if repaired_at + RESPONSE_TIMEOUT < self.now {
-                let who = self.clients.iter().find(|(_, state)| !state.is_done());
-                let who = who.map_or(0, |(client, _)| *client);
-                return Err(BrokenRule::new(
-                    "progress",
-                    format!("client {who} never received a response"),
-                ));
+                let waiting = self.clients.iter().find(|(_, state)| !state.is_done());
+                let client = waiting.map_or(0, |(client, _)| *client);
+                let detail = format!("client {client} never received a response");
+                return Err(BrokenRule::new("progress", detail));
             }
             if EVENT_COUNT_MAX < self.event_count {
                 return Err(BrokenRule::new("play-ends", "too many events"));
@@ -191,9 +189,7 @@ impl<'s, S: System> Stage<'s, S> {
         self.now = at;
         self.event_count += 1;
         match event {
-            Event::Arrival { from, to, message, sent } => {
-                self.on_arrival(from, to, message, sent);
-            }
+            Event::Arrival { from, to, message, sent } => self.on_arrival(from, to, message, sent),
             Event::Free { server, incarnation } => {
                 if self.hosts[&server].incarnation == incarnation {
                     self.serve_waiting(server);
@@ -304,7 +300,7 @@ impl<'s, S: System> Stage<'s, S> {
             servers: &self.ids,
             prng: &mut self.system_prng,
             disk: None,
-            effects: Effects::nothing(),
+            effects: Effects::NONE,
         };
         self.system.act(&mut state.client, input, &mut step);
         let effects = step.effects;
@@ -406,7 +402,7 @@ impl<'s, S: System> Stage<'s, S> {
             servers: &self.ids,
             prng: &mut self.system_prng,
             disk: Some(&host.disk),
-            effects: Effects::nothing(),
+            effects: Effects::NONE,
         };
         let done = match (input, &mut host.process) {
             (Some(input), Some(process)) => {

@@ -244,16 +244,13 @@ impl<O> Script<O> {
         let words: Vec<&str> = statement.split_whitespace().collect();
         match words[..] {
             ["seed", word] => {
-                self.seed = word.parse().map_err(|_| format!("not a seed: {word}"))?;
-                Ok(())
+                self.seed = word.parse().map_err(|_| format!("not a seed: {word}"))?
             }
-            ["check", word] => {
-                self.check = Some(word.to_owned());
-                Ok(())
-            }
-            ["set", name, word] => self.config.set(name, word),
-            _ => Err(header_error("wrong number of words", &words)),
+            ["check", word] => self.check = Some(word.to_owned()),
+            ["set", name, word] => self.config.set(name, word)?,
+            _ => return Err(header_error("wrong number of words", &words)),
         }
+        Ok(())
     }
 }
 

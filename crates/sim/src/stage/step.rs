@@ -27,9 +27,7 @@ pub(super) struct Effects<S: System> {
 }
 
 impl<S: System> Effects<S> {
-    pub(super) fn nothing() -> Self {
-        Self { sends: Vec::new(), wake_after: None, answer: None }
-    }
+    pub(super) const NONE: Self = Self { sends: Vec::new(), wake_after: None, answer: None };
 }
 
 impl<S: System> Step<'_, S> {

@@ -45,8 +45,7 @@ fn key_is_not_saved_before_the_authentication_that_protects_it() {
     backup.catch_up(&mut cluster);
     assert_eq!(&restored(&folder, None).unwrap(), cluster.state_at(cluster.now_ms));
     for name in logs(&folder) {
-        let file = folder.open(&name).unwrap();
-        let bytes = file.read_vec(0, file.size().unwrap().try_into().unwrap()).unwrap();
+        let bytes = folder.contents(&name);
         assert!(!String::from_utf8_lossy(&bytes).contains("signing secret"));
     }
 }
@@ -85,7 +84,7 @@ fn truncation_at_any_length_is_refused() {
     let (cluster, folder, _) = sample();
     for name in logs(&folder).iter().rev().take(2) {
         let file = folder.open(name).unwrap();
-        let whole = file.read_vec(0, file.size().unwrap().try_into().unwrap()).unwrap();
+        let whole = folder.contents(name);
         for size in (0..whole.len() as u64).rev() {
             file.set_len(size).unwrap();
             let archive = Archive::open(&folder).unwrap();

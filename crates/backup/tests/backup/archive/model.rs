@@ -13,7 +13,7 @@ use kvraft_kv::{
     AuthRequest, CompactRequest, DeleteRangeRequest, MetadataUpdate, Password, Permission,
     PermissionKind, PutRequest, Request, RequestOp, TxnRequest,
 };
-use kvraft_simdisk::{CrashPolicy, SimDisk};
+use kvraft_simdisk::SimDisk;
 
 use super::cluster::{Backup, Cluster, State, enable_auth, restore_state};
 
@@ -112,10 +112,7 @@ impl Run<'_> {
 
     fn lose_power(&mut self) {
         self.backup = None;
-        self.folder.clear_crash_point();
-        let policy = CrashPolicy::draw(&mut self.prng);
-        self.folder.crash(&mut self.prng, policy);
-        self.folder = self.folder.reboot();
+        self.folder = crate::crash(&self.folder, &mut self.prng);
         if has_usable_base(&self.folder) {
             let archive = Archive::open(&self.folder).expect("the disk works");
             let newest = archive.choose(None).expect("a crash is not damage").revision();

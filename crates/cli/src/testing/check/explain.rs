@@ -28,7 +28,7 @@ pub(crate) fn explain(history: &History) -> Option<String> {
     let writes: Vec<Write<'_>> = calls.iter().flat_map(writes_of).collect();
     // A range deletion may affect any key.
     let is_range_delete = |action: &Action| matches!(action, Action::Delete { end: Some(_), .. });
-    if calls.iter().flat_map(|call| actions_of(&call.op.operation)).any(is_range_delete) {
+    if calls.iter().flat_map(|call| call.op.operation.actions()).any(is_range_delete) {
         return None;
     }
     calls.iter().find_map(|call| contradiction(call, &writes))
@@ -80,7 +80,7 @@ fn text_of(bytes: &Bytes) -> String {
 fn writes_of(call: &Call<StoreOp>) -> impl Iterator<Item = Write<'_>> {
     let is_single = matches!(call.op.operation, Operation::One(_));
     let (called, returned) = (call.called, call.returned);
-    actions_of(&call.op.operation).filter_map(move |action| {
+    call.op.operation.actions().filter_map(move |action| {
         let (key, value) = match action {
             Action::Put { key, value } => (key, Some(value)),
             Action::Delete { key, .. } => (key, None),
@@ -88,15 +88,6 @@ fn writes_of(call: &Call<StoreOp>) -> impl Iterator<Item = Write<'_>> {
         };
         Some(Write { key, value, called, returned, is_single })
     })
-}
-
-fn actions_of(operation: &Operation) -> impl Iterator<Item = &Action> {
-    let (one, then, otherwise): (_, &[Action], &[Action]) = match operation {
-        Operation::One(action) | Operation::Serializable(action) => (Some(action), &[], &[]),
-        Operation::Txn { then, otherwise, .. } => (None, then, otherwise),
-        Operation::Past { .. } | Operation::Compact { .. } => (None, &[], &[]),
-    };
-    one.into_iter().chain(then).chain(otherwise)
 }
 
 #[cfg(test)]

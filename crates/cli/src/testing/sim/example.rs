@@ -15,9 +15,6 @@ const RUN: &[u8] = include_bytes!("example/two-leaders.run");
 const PAGE: &str = "two-leaders.html";
 
 /// Writes the page.
-///
-/// # Errors
-/// Returns a message if the file cannot be written.
 pub(super) fn write(path: Option<&Path>) -> Result<ExitCode, String> {
     let path = path.unwrap_or_else(|| Path::new(PAGE));
     let run = Run::decode(RUN).map_err(|error| format!("the example cannot be read: {error}"))?;

@@ -94,9 +94,6 @@ fn servers_of(fault: &str) -> Vec<u64> {
 }
 
 /// Writes a scenario, with a header that gives its origin and how to run it.
-///
-/// # Errors
-/// Returns a message if the file cannot be written.
 pub(super) fn write(path: &Path, scenario: &Scenario, origin: &Origin) -> Result<(), String> {
     let (name, replay) = (path.display(), origin.replay());
     let text = format!("# A simulated run: kvraft sim --plan {name}\n# From: {replay}\n{scenario}");
@@ -120,17 +117,11 @@ pub(super) fn labelled(recorded: Option<Run>, origin: &Origin) -> Result<Run, St
 }
 
 /// Writes an HTML page that shows a run.
-///
-/// # Errors
-/// Returns a message if the file cannot be written.
 pub(super) fn write_page(path: &Path, recorded: &Run) -> Result<(), String> {
     write_text(path, &kvraft_trace::run::page(&[recorded]))
 }
 
 /// Writes a recorded run in the formats of `kvraft tracing-server`.
-///
-/// # Errors
-/// Returns a message if the directory cannot be created or a file cannot be written.
 pub(super) fn write_traces(folder: &Path, recorded: &Run) -> Result<(), String> {
     std::fs::create_dir_all(folder)
         .map_err(|error| format!("cannot create {}: {error}", folder.display()))?;

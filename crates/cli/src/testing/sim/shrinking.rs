@@ -60,9 +60,6 @@ fn spinner() -> ProgressBar {
 }
 
 /// Writes a self-contained bundle: the plan, the events, the history and the origin.
-///
-/// # Errors
-/// Returns a message if a file cannot be written.
 pub(super) fn write_bundle(
     folder: &Path,
     original: &Report,

@@ -1,8 +1,6 @@
 //! The default scenario of `kvraft sim --ui`: ten minutes without faults, so that the only faults
 //! are those that the user injects.
 
-use std::fmt::Write as _;
-
 use kvraft_base::Prng;
 use kvraft_sim::Scenario;
 
@@ -24,11 +22,11 @@ set network-delay-extra 0.002s
 
 /// Generates the scenario for a seed.
 pub(in crate::testing::sim) fn scenario(seed: u64, servers: u64) -> Scenario {
-    let mut text = format!("seed {seed}\nset servers {servers}\n{SETTINGS}");
+    let mut lines = vec![format!("seed {seed}\nset servers {servers}\n{SETTINGS}")];
     let mut prng = Prng::new(seed);
     for client in 1..=CLIENT_COUNT {
         let home = 1 + (client - 1) % servers;
-        add(&mut text, format_args!("client {client} home {home}"));
+        lines.push(format!("client {client} home {home}"));
         let (mut now_ms, mut number) = (0, 0);
         while now_ms < SECONDS * 1_000 {
             let pause = prng.between(PAUSE_MS.0, PAUSE_MS.1);
@@ -37,17 +35,13 @@ pub(in crate::testing::sim) fn scenario(seed: u64, servers: u64) -> Scenario {
                 prng.pick(&["apple", "pear", "plum", "cherry"]).expect("the list is not empty");
             let after = format!("client {client} after 0.{pause:03}s");
             if prng.chance(1, 3) {
-                add(&mut text, format_args!("{after} get {key}"));
+                lines.push(format!("{after} get {key}"));
             } else {
-                add(&mut text, format_args!("{after} put {key} c{client}v{number}"));
+                lines.push(format!("{after} put {key} c{client}v{number}"));
             }
         }
     }
-    text.parse().expect("the generated plan is valid")
-}
-
-fn add(text: &mut String, line: std::fmt::Arguments<'_>) {
-    writeln!(text, "{line}").expect("writing to a String cannot fail");
+    lines.join("\n").parse().expect("the generated plan is valid")
 }
 
 #[cfg(test)]
