@@ -97,7 +97,6 @@ pub enum Fatal {
     OthersOlder {
         /// This server.
         member: MemberId,
-        /// The leader.
         leader: MemberId,
         /// This server's commit index.
         commit: Index,

@@ -32,6 +32,6 @@ pub use redact::redacted;
 pub use replay::{Difference, Played, Replay};
 pub use segment::{
     Cut, FORMAT_VERSION, Follows, Header, KIND_RECORDS, Segment, SegmentError, Step, Steps,
-    end_block, header_bytes, image_block, records_block, seal_block,
+    append_block, end_block, header_bytes, image_block, records_block, seal_block,
 };
 pub use turns::{End, Image, ImageError, Turn, TurnWriter};

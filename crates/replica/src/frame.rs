@@ -15,7 +15,8 @@ mod refusal;
 mod tests;
 
 pub(crate) use codec::{
-    CHUNK_HEAD_BYTES, changes_size_bytes, decode_changes, encode_changes, message_size_bytes_max,
+    CHUNK_HEAD_BYTES, changes_size_bytes, decode_changes, decode_lease_time, encode_changes,
+    encode_lease_time, message_size_bytes_max,
 };
 
 /// A message between two nodes.
@@ -41,19 +42,16 @@ pub enum Frame {
     ForwardLease {
         /// Identifies the attempt in the response.
         attempt: Attempt,
-        /// The lease request.
         ask: LeaseRequest,
     },
     /// The leader's response to a lease request.
     LeaseTold {
-        /// The attempt.
         attempt: Attempt,
         /// The lease's TTL and remaining time, or `None` if it does not exist or has expired.
         told: Option<LeaseTime>,
     },
     /// The forwarded membership change is complete: committed and no longer joint.
     ChangeDone {
-        /// The attempt.
         attempt: Attempt,
         /// The index of the entry with `members`: that of the change, or a later one.
         index: Index,
@@ -61,18 +59,10 @@ pub enum Frame {
         members: Members,
     },
     /// The forwarded request was not appended, and this attempt never will be.
-    ForwardRefused {
-        /// The attempt.
-        attempt: Attempt,
-        /// The reason for the rejection.
-        reason: ForwardRefusal,
-    },
+    ForwardRefused { attempt: Attempt, reason: ForwardRefusal },
     /// The forwarded request was appended, but the sender has since lost leadership. The outcome is
     /// unknown.
-    ForwardLost {
-        /// The attempt.
-        attempt: Attempt,
-    },
+    ForwardLost { attempt: Attempt },
     /// A leader's query for the cluster versions that the receiver supports.
     VersionsWanted {
         /// Echoed in the response.
@@ -101,17 +91,13 @@ pub enum Frame {
     SnapshotChunk(SnapshotChunk),
     /// Acknowledges a snapshot chunk and all chunks before it.
     SnapshotTaken {
-        /// The snapshot.
         position: Position,
         /// The chunk number, or `u64::MAX` once the snapshot is complete.
         seq: u64,
     },
     /// The receiver got a chunk of a snapshot whose start it lacks, because it restarted or
     /// discarded the earlier chunks.
-    SnapshotUnknown {
-        /// The snapshot.
-        position: Position,
-    },
+    SnapshotUnknown { position: Position },
 }
 
 /// Identifies one attempt to forward a command or membership change.
@@ -129,7 +115,6 @@ pub struct Attempt {
 /// A request for a lease's remaining time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct LeaseRequest {
-    /// The lease id.
     pub lease: LeaseId,
     /// Whether this is a keep-alive, which restores the full TTL.
     pub renew: bool,

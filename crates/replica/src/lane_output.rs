@@ -72,9 +72,7 @@ pub enum LaneOutput {
     Table(TableIn),
     /// To a peer. May be lost.
     Peer {
-        /// Receiver.
         to: MemberId,
-        /// The connection to use.
         kind: ConnectionKind,
         /// An encoded [`crate::Frame`].
         frame: Bytes,
@@ -84,12 +82,7 @@ pub enum LaneOutput {
     /// To the watch lane.
     Watch(ChangesResponse),
     /// To a client's watch stream.
-    WatchResponse {
-        /// The stream.
-        stream: u64,
-        /// The response.
-        response: WatchResponse,
-    },
+    WatchResponse { stream: u64, response: WatchResponse },
     /// This stalled watch stream must end and drop its queued responses.
     WatchEvicted(u64),
     /// An event for logs and traces.
@@ -142,7 +135,6 @@ pub enum NodeIn {
     Client {
         /// Identifies the request in its [`Reply`]. Never reused within a process.
         ticket: Ticket,
-        /// The request.
         request: ClientRequest,
     },
     /// The client stopped waiting, so the outcome is no longer needed.
@@ -157,11 +149,9 @@ pub enum NodeIn {
     /// A frame that forwards a client's command was not sent and never will be. This must be
     /// reported, because such frames are not retransmitted. Other frames may be dropped silently.
     Undelivered {
-        /// The peer.
         to: MemberId,
         /// The encoded [`crate::Frame`].
         frame: Bytes,
-        /// The reason why the frame was not sent.
         reason: NotSent,
     },
     /// A peer's connection came up.
@@ -174,7 +164,6 @@ pub enum NodeIn {
     Durable(WriteId),
     /// The journal's response to a fetch.
     Fetched {
-        /// The id of the fetch.
         id: u64,
         /// `None` when the range is gone or damaged.
         entries: Option<Vec<Entry>>,
@@ -199,7 +188,6 @@ pub enum NodeIn {
     },
     /// The machine has loaded an installed snapshot.
     Reloaded {
-        /// The snapshot's position.
         position: Position,
         /// The configuration in it, if it is not the bootstrap one.
         members: Option<Members>,
@@ -214,7 +202,6 @@ pub enum NodeIn {
     },
     /// The machine's state has this cluster version from now on.
     Version {
-        /// The version.
         version: u32,
         /// See [`Kv::founding`].
         founding: u64,
@@ -232,51 +219,26 @@ pub enum NodeIn {
     },
     /// A checkpoint is durable.
     Checkpointed(Position),
-    /// A snapshot chunk to send.
-    SnapshotChunk {
-        /// The follower.
-        to: MemberId,
-        /// The chunk.
-        chunk: SnapshotChunk,
-    },
+    /// A snapshot chunk to send to a follower.
+    SnapshotChunk { to: MemberId, chunk: SnapshotChunk },
     /// An outgoing snapshot was opened at this position. The journal retains the entries after it.
-    ExportOpened {
-        /// The follower.
-        to: MemberId,
-        /// The snapshot's position.
-        position: Position,
-    },
-    /// The table lane has accepted a chunk.
+    ExportOpened { to: MemberId, position: Position },
+    /// The table lane has accepted a chunk of the snapshot at this position.
     ImportTaken {
-        /// The sender.
         from: MemberId,
-        /// The snapshot.
         position: Position,
         /// Chunk number, from 0.
         seq: u64,
     },
     /// A chunk other than the first arrived for a snapshot that the table lane is not receiving.
-    ImportUnknown {
-        /// The sender.
-        from: MemberId,
-        /// The snapshot.
-        position: Position,
-    },
+    ImportUnknown { from: MemberId, position: Position },
     /// All chunks have arrived and were verified.
-    ImportReady {
-        /// The sender.
-        from: MemberId,
-        /// The sender's term.
-        term: Term,
-        /// The snapshot.
-        position: Position,
-    },
+    ImportReady { from: MemberId, term: Term, position: Position },
     /// The snapshot to install was superseded by a newer one or found to be invalid. Nothing has
     /// changed.
     InstallRefused(Position),
     /// The received table has durably replaced the old one.
     Installed {
-        /// The snapshot.
         position: Position,
         /// Read access to the new table.
         reader: TableReader,
@@ -308,7 +270,6 @@ pub enum JournalIn {
     },
     /// Resets the journal after a snapshot was installed.
     Reset {
-        /// The snapshot's position.
         position: Position,
         /// The configuration at that position, if it is known for certain.
         members: Option<Members>,
@@ -360,42 +321,22 @@ pub enum TableIn {
     Commit(PendingCheckpoint),
     /// Removes these records once the compaction that dropped them is in the table.
     Remove(CompactedRecords),
-    /// Open a view and stream it to a follower.
+    /// Opens a view and streams it to a follower.
     Export {
-        /// The follower.
         to: MemberId,
         /// Term of the sending leader.
         term: Term,
     },
     /// The follower has acknowledged the chunks up to this number.
-    ExportTaken {
-        /// The follower.
-        to: MemberId,
-        /// The snapshot.
-        position: Position,
-        /// Chunk number.
-        seq: u64,
-    },
+    ExportTaken { to: MemberId, position: Position, seq: u64 },
     /// Retransmits the unacknowledged chunks, or the end if all were acknowledged.
-    ExportResend {
-        /// The follower.
-        to: MemberId,
-    },
+    ExportResend { to: MemberId },
     /// The follower is gone or no longer needs the snapshot.
-    ExportClose {
-        /// The follower.
-        to: MemberId,
-    },
+    ExportClose { to: MemberId },
     /// A chunk of an incoming snapshot.
-    Import {
-        /// The sender.
-        from: MemberId,
-        /// The chunk.
-        chunk: SnapshotChunk,
-    },
+    Import { from: MemberId, chunk: SnapshotChunk },
     /// Replaces the table with the received snapshot.
     Install {
-        /// The snapshot's position.
         position: Position,
         /// Whether the journal contains that position and continues after it. Otherwise it is reset
         /// next.
@@ -415,9 +356,7 @@ pub enum TableIn {
 /// The reply to a client's request.
 #[derive(Clone, Debug)]
 pub struct Reply {
-    /// The request.
     pub ticket: Ticket,
-    /// The request's outcome.
     pub outcome: Outcome,
     /// The request's log index, or the index at which it was read. Checkers use it as a witness.
     pub index: Index,

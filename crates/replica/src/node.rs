@@ -6,8 +6,8 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
-use kvraft_base::{Entry, Index, Instant, MemberId, Members, Position, Term, Ticket};
-use kvraft_kv::{Kv, RequestLimits, Versions};
+use kvraft_base::{Entry, EntryKind, Index, Instant, MemberId, Members, Position, Term, Ticket};
+use kvraft_kv::{Command, Kv, Origin, Request, RequestLimits, Versions};
 use kvraft_raft::{Input, Output, Raft, Refusal, SnapshotRequest, Status};
 use kvraft_store::{RetentionBounds, TableReader};
 
@@ -419,6 +419,13 @@ impl Node {
         }
     }
 
+    /// Proposes a command that no client waits for.
+    fn propose_as_leader(&mut self, now: Now, proposer: Proposer, request: Request) {
+        let payload = Command::new(Origin::default(), now.wall_ms, request).encode();
+        let (ticket, kind) = (proposer.ticket(), EntryKind::Command);
+        self.raft.step(now.instant, Input::Propose { ticket, kind, payload });
+    }
+
     // Raft's output.
 
     fn emit(&mut self, now: Now, output: &mut Output, out: &mut Vec<LaneOutput>) {
@@ -476,7 +483,7 @@ impl Node {
                 }
                 (Proposer::Limits, result) => self.on_limits_proposed(result.ok()),
                 (Proposer::Leases, result) => {
-                    self.on_lease_entry(now, result.ok().map(|at| at.index))
+                    self.lease_timers.on_entry(now, result.ok().map(|at| at.index))
                 }
                 (Proposer::Version, Err(_)) => self.version_rounds.on_refused(),
                 (Proposer::Version | Proposer::LeaseConfirmation(_) | Proposer::StepDown, _) => {}

@@ -247,7 +247,7 @@ impl PendingRequests {
         }
         match self.sent.remove(&ticket) {
             Some(Stage::Forwarded(_, original)) => Some(original),
-            Some(Stage::Proposed(_) | Stage::Appended(_) | Stage::ChangeAppended(_)) | None => None,
+            _ => None,
         }
     }
 

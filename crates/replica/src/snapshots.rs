@@ -52,7 +52,7 @@ const TAIL_PATIENCE: Duration = Duration::from_secs(30);
 const HELD_GROWTH_BYTES_BASE: u64 = 256 << 20;
 
 /// One outgoing transfer.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct OutgoingSnapshot {
     /// Whether the follower already has the log, so that its match index does not prove that it has
     /// the snapshot.
@@ -96,17 +96,7 @@ struct Tail {
 
 impl OutgoingSnapshot {
     fn new(state_only: bool, now: Instant) -> Self {
-        Self {
-            state_only,
-            is_installed: false,
-            position: None,
-            begun_at: now,
-            taken: None,
-            resend_at: now + RESEND_INTERVAL,
-            resend_count: 0,
-            sent: None,
-            growth: Growth::default(),
-        }
+        Self { state_only, begun_at: now, resend_at: now + RESEND_INTERVAL, ..Self::default() }
     }
 
     fn is_hopeless(&self) -> bool {

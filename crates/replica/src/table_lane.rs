@@ -360,13 +360,12 @@ impl TableLane {
         keeps_log: bool,
         out: &mut Vec<LaneOutput>,
     ) -> Result<(), Fatal> {
-        let complete = |incoming: &Incoming| incoming.position == position && incoming.complete;
-        if !self.incoming.as_ref().is_some_and(complete) {
+        let is_ready = |it: &mut Incoming| it.position == position && it.complete;
+        let Some(incoming) = self.incoming.take_if(is_ready) else {
             // A newer snapshot started to arrive between `ImportReady` and `Install`.
             out.push(LaneOutput::Node(NodeIn::InstallRefused(position)));
             return Ok(());
-        }
-        let incoming = self.incoming.take().expect("looked at above");
+        };
         let lack = Lack::new(now, incoming.free_bytes);
         assert!(
             self.table.applied().index < position.index,

@@ -113,11 +113,11 @@ fn view_of<'a>(
     reader: &TableReader,
     view: &'a OnceCell<Box<TableView>>,
 ) -> Result<&'a TableView, Damage> {
-    if view.get().is_none() {
-        let opened = Box::new(reader.view()?);
-        return Ok(view.get_or_init(|| opened));
+    if let Some(view) = view.get() {
+        return Ok(view);
     }
-    Ok(view.get().expect("looked at above"))
+    let opened = Box::new(reader.view()?);
+    Ok(view.get_or_init(|| opened))
 }
 
 fn unrecorded() -> Damage {

@@ -8,7 +8,10 @@ use kvraft_base::{
 use kvraft_kv::{LeaseTime, Query, RequestLimits};
 
 use crate::{
-    frame::{CHUNK_HEAD_BYTES, Frame, LeaseRequest, SnapshotChunk, decode_changes, encode_changes},
+    frame::{
+        CHUNK_HEAD_BYTES, Frame, LeaseRequest, SnapshotChunk, decode_changes, decode_lease_time,
+        encode_changes, encode_lease_time,
+    },
     lane_output::{ClientRequest, MachineIn, NodeIn, NotSent},
 };
 
@@ -76,10 +79,7 @@ pub(super) fn encode_node(input: &NodeIn, writer: &mut Writer) -> bool {
         }
         NodeIn::Leases { all, leases } => {
             writer.u8(30).bool(*all).count(leases.len());
-            for (lease, time) in leases {
-                let known = time.unwrap_or(LeaseTime { ttl_s: 0, left_ms: 0 });
-                writer.i64(lease.0).bool(time.is_some()).i64(known.ttl_s).u64(known.left_ms);
-            }
+            leases.iter().for_each(|(lease, time)| encode_lease_time(*time, writer.i64(lease.0)));
         }
         NodeIn::Installed { .. } => return false,
     }
@@ -127,9 +127,7 @@ fn encode_fetched(entry: &Entry, writer: &mut Writer) {
 const LEASE_SIZE_BYTES: usize = 8 + 1 + 8 + 8;
 
 fn decode_lease(reader: &mut Reader) -> Result<(LeaseId, Option<LeaseTime>), DecodeError> {
-    let (lease, is_there) = (LeaseId(reader.i64("lease")?), reader.bool("lease is there")?);
-    let time = LeaseTime { ttl_s: reader.i64("ttl")?, left_ms: reader.u64("time left")? };
-    Ok((lease, is_there.then_some(time)))
+    Ok((LeaseId(reader.i64("lease")?), decode_lease_time(reader)?))
 }
 
 const FETCHED_SIZE_BYTES_MIN: usize = 8 + 8 + 1 + 1 + 1 + 4;

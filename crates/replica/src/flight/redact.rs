@@ -15,8 +15,8 @@ use kvraft_base::{Writer, blank};
 use kvraft_kv::Redaction;
 
 use super::{
-    Header, Image, Segment, SegmentError, Step, Turn, end_block, header_bytes, image_block,
-    records_block, seal_block,
+    Header, Image, Segment, SegmentError, Step, Turn, append_block, end_block, header_bytes,
+    image_block, records_block,
     turns::{End, encode_end, encode_turn},
 };
 use crate::{
@@ -39,7 +39,7 @@ pub fn redacted(segment: &Segment, redaction: Redaction) -> Result<Vec<u8>, Segm
     node.redact(redaction);
     let header = Header { is_redacted: true, ..segment.header.clone() };
     let mut file = header_bytes(&header).to_vec();
-    add(&mut file, &image_block(&Image { node, machine: None }));
+    append_block(&mut file, &image_block(&Image { node, machine: None }));
     let mut turns = Writer::new();
     let mut is_whole = true;
     for step in segment.steps() {
@@ -49,23 +49,17 @@ pub fn redacted(segment: &Segment, redaction: Redaction) -> Result<Vec<u8>, Segm
         };
         encode_step(step, redaction, &mut turns);
         if BLOCK_SIZE_BYTES <= turns.len() {
-            add(&mut file, &records_block(turns.as_slice()));
+            append_block(&mut file, &records_block(turns.as_slice()));
             turns.clear();
         }
     }
     if !turns.is_empty() {
-        add(&mut file, &records_block(turns.as_slice()));
+        append_block(&mut file, &records_block(turns.as_slice()));
     }
     if let Some(cut) = segment.cut.filter(|_| is_whole) {
-        add(&mut file, &end_block(cut));
+        append_block(&mut file, &end_block(cut));
     }
     Ok(file)
-}
-
-fn add(file: &mut Vec<u8>, block: &[u8]) {
-    let head = seal_block(file.len() as u64, block);
-    file.extend_from_slice(&head);
-    file.extend_from_slice(block);
 }
 
 fn encode_step(step: Step, redaction: Redaction, writer: &mut Writer) {

@@ -58,17 +58,17 @@ pub enum Follows {
     Gap(u64),
 }
 
-/// The reason why a segment ends.
+/// The reason why a segment ends. The values are those in the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cut {
     /// The segment is full, and the next one continues it.
-    Full,
+    Full = 1,
     /// The server was stopped.
-    Stopped,
+    Stopped = 2,
     /// Turns were dropped for lack of space.
-    Lost,
+    Lost = 3,
     /// A snapshot was installed.
-    Installed,
+    Installed = 4,
 }
 
 /// The reason why a file is not a valid segment.
@@ -126,22 +126,13 @@ pub const KIND_RECORDS: u8 = 2;
 /// Wraps the output of a [`super::TurnWriter`] in a block.
 #[must_use]
 pub fn records_block(records: &[u8]) -> Vec<u8> {
-    let mut block = Vec::with_capacity(records.len() + 1);
-    block.push(KIND_RECORDS);
-    block.extend_from_slice(records);
-    block
+    [&[KIND_RECORDS], records].concat()
 }
 
 /// Encodes the last block of a segment.
 #[must_use]
 pub fn end_block(cut: Cut) -> Vec<u8> {
-    let why = match cut {
-        Cut::Full => 1,
-        Cut::Stopped => 2,
-        Cut::Lost => 3,
-        Cut::Installed => 4,
-    };
-    vec![KIND_END, why]
+    vec![KIND_END, cut as u8]
 }
 
 /// Returns the size and checksum that precede a block written at `offset`.
@@ -155,6 +146,12 @@ pub fn seal_block(offset: u64, block: &[u8]) -> [u8; BLOCK_HEAD_BYTES] {
     head[..4].copy_from_slice(&size.to_le_bytes());
     head[4..].copy_from_slice(&checksum_seeded(offset, block).to_le_bytes());
     head
+}
+
+/// Appends a sealed block to a file in memory.
+pub fn append_block(file: &mut Vec<u8>, block: &[u8]) {
+    file.extend(seal_block(file.len() as u64, block));
+    file.extend_from_slice(block);
 }
 
 /// A turn and its result.
@@ -205,7 +202,7 @@ impl Segment {
             cut: None,
             torn: None,
         };
-        while segment.cut.is_none() && offset < file.len() {
+        while segment.cut.is_none() && segment.torn.is_none() && offset < file.len() {
             match read_block(file, offset) {
                 Ok(block) => {
                     segment.add(offset, &block);
@@ -213,21 +210,13 @@ impl Segment {
                 }
                 Err(error) => segment.torn = Some(error),
             }
-            if segment.torn.is_some() {
-                break;
-            }
         }
         Ok(segment)
     }
 
     fn add(&mut self, offset: usize, block: &Bytes) {
-        let cut = match block.get(..2) {
-            Some([KIND_END, 1]) => Some(Cut::Full),
-            Some([KIND_END, 2]) => Some(Cut::Stopped),
-            Some([KIND_END, 3]) => Some(Cut::Lost),
-            Some([KIND_END, 4]) => Some(Cut::Installed),
-            _ => None,
-        };
+        let cuts = [Cut::Full, Cut::Stopped, Cut::Lost, Cut::Installed];
+        let cut = cuts.into_iter().find(|cut| block.starts_with(&end_block(*cut)));
         if cut.is_some() {
             self.cut = cut;
         } else if block.first() == Some(&KIND_RECORDS) {

@@ -64,8 +64,7 @@ impl Frame {
             }
             Self::LeaseTold { attempt, told } => {
                 attempt.encode(writer.u8(KIND_LEASE_TOLD));
-                let time = told.unwrap_or(LeaseTime { ttl_s: 0, left_ms: 0 });
-                writer.bool(told.is_some()).i64(time.ttl_s).u64(time.left_ms);
+                encode_lease_time(*told, &mut writer);
             }
             Self::SnapshotUnknown { position } => position.encode(writer.u8(KIND_SNAPSHOT_UNKNOWN)),
             Self::VersionsWanted { round } => round.encode(writer.u8(KIND_VERSIONS_WANTED)),
@@ -100,20 +99,7 @@ impl Frame {
                 Self::Forward { command, .. } => command.len(),
                 Self::SnapshotChunk(chunk) => chunk.bytes.len(),
                 // Rare, and of a few kilobytes at most.
-                Self::ForwardChange { .. }
-                | Self::ChangeDone { .. }
-                | Self::ForwardRefused { .. }
-                | Self::ForwardLost { .. }
-                | Self::ForwardLease { .. }
-                | Self::LeaseTold { .. }
-                | Self::VersionsWanted { .. }
-                | Self::Versions { .. }
-                | Self::Greeting(_)
-                | Self::Room { .. }
-                | Self::Health(_)
-                | Self::Limits(_)
-                | Self::SnapshotTaken { .. }
-                | Self::SnapshotUnknown { .. } => 0,
+                _ => 0,
             }
     }
 
@@ -124,11 +110,8 @@ impl Frame {
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let size = bytes.len();
         if size > limits::FRAME_SIZE_BYTES_CEILING {
-            return Err(DecodeError::TooLarge {
-                what: "frame",
-                value: size as u64,
-                limit: limits::FRAME_SIZE_BYTES_CEILING as u64,
-            });
+            let (value, limit) = (size as u64, limits::FRAME_SIZE_BYTES_CEILING as u64);
+            return Err(DecodeError::TooLarge { what: "frame", value, limit });
         }
         let mut reader = Reader::new(bytes);
         let frame = match reader.u8("frame kind")? {
@@ -183,7 +166,10 @@ impl Frame {
                     renew: reader.bool("renew")?,
                 },
             },
-            KIND_LEASE_TOLD => decode_lease_response(&mut reader)?,
+            KIND_LEASE_TOLD => Self::LeaseTold {
+                attempt: Attempt::decode(&mut reader)?,
+                told: decode_lease_time(&mut reader)?,
+            },
             other => {
                 return Err(DecodeError::Unknown { what: "frame kind", value: u64::from(other) });
             }
@@ -222,20 +208,7 @@ impl Frame {
             Self::Forward { attempt, .. }
             | Self::ForwardChange { attempt, .. }
             | Self::ForwardLease { attempt, .. } => Some(*attempt),
-            Self::Raft(_)
-            | Self::ChangeDone { .. }
-            | Self::ForwardRefused { .. }
-            | Self::ForwardLost { .. }
-            | Self::LeaseTold { .. }
-            | Self::VersionsWanted { .. }
-            | Self::Versions { .. }
-            | Self::Greeting(_)
-            | Self::Room { .. }
-            | Self::Health(_)
-            | Self::Limits(_)
-            | Self::SnapshotChunk(_)
-            | Self::SnapshotTaken { .. }
-            | Self::SnapshotUnknown { .. } => None,
+            _ => None,
         }
     }
 
@@ -342,11 +315,15 @@ pub(crate) fn message_size_bytes_max(message: &Message) -> usize {
     FIXED_BYTES + message.body.entries().iter().map(Entry::size_bytes).sum::<usize>()
 }
 
-fn decode_lease_response(reader: &mut Reader) -> Result<Frame, DecodeError> {
-    let attempt = Attempt::decode(reader)?;
-    let is_there = reader.bool("lease is there")?;
+pub(crate) fn encode_lease_time(time: Option<LeaseTime>, writer: &mut Writer) {
+    let LeaseTime { ttl_s, left_ms } = time.unwrap_or(LeaseTime { ttl_s: 0, left_ms: 0 });
+    writer.bool(time.is_some()).i64(ttl_s).u64(left_ms);
+}
+
+pub(crate) fn decode_lease_time(reader: &mut Reader) -> Result<Option<LeaseTime>, DecodeError> {
+    let exists = reader.bool("lease exists")?;
     let time = LeaseTime { ttl_s: reader.i64("ttl")?, left_ms: reader.u64("time left")? };
-    Ok(Frame::LeaseTold { attempt, told: is_there.then_some(time) })
+    Ok(exists.then_some(time))
 }
 
 fn decode_health(reader: &mut Reader) -> Result<Health, DecodeError> {

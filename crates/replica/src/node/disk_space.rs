@@ -40,7 +40,7 @@ const PEER_PATIENCE: Duration = Duration::from_secs(4);
 const SPENT_PART: u64 = 16;
 
 /// The disk space status of this server and its peers.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct DiskSpace {
     /// The free space, in bytes, below which the disk is nearly full. 0 disables the check.
     reserve: u64,
@@ -70,21 +70,7 @@ pub(super) struct DiskSpace {
 
 impl DiskSpace {
     pub(super) fn new(reserve: u64) -> Self {
-        Self {
-            reserve,
-            left: u64::MAX,
-            is_scarce: false,
-            is_over_quota: false,
-            has_table_room: false,
-            is_relieved: false,
-            is_paused: false,
-            has_dropped_entries: false,
-            reported_refusal: false,
-            look_at: Instant::ZERO,
-            is_told_next: false,
-            peers: BTreeMap::new(),
-            needs: RetentionBounds::default(),
-        }
+        Self { reserve, left: u64::MAX, ..Self::default() }
     }
 
     /// Records a sample of the free space. To avoid flapping, a nearly full disk needs 1.5 times

@@ -23,15 +23,15 @@ use std::{
     time::Duration,
 };
 
-use kvraft_base::{EntryKind, Index, Instant, LeaseId, Term, Ticket};
-use kvraft_kv::{Command, LeaseTime, Origin, Request};
+use kvraft_base::{Index, Instant, LeaseId, MemberId, Term, Ticket};
+use kvraft_kv::{LeaseTime, Request};
 use kvraft_raft::Input;
 use serde::{Deserialize, Serialize};
 
 use super::{Node, clients::refuse_forward};
 use crate::{
     forwards::Remote,
-    frame::{ForwardRefusal, Frame, LeaseRequest},
+    frame::{Attempt, ForwardRefusal, Frame, LeaseRequest},
     lane_output::{ConnectionKind, LaneOutput, Now, Outcome},
     outgoing::send,
     pending::{LeaderRequest, OriginalRequest, reply},
@@ -75,7 +75,7 @@ struct LeaseTimer {
 }
 
 /// The lease timers and pending lease requests.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct LeaseTimers {
     drift_ppm_max: u32,
     held: BTreeMap<LeaseId, LeaseTimer>,
@@ -102,21 +102,8 @@ pub(super) struct LeaseTimers {
 
 impl LeaseTimers {
     pub(super) fn new(drift_ppm_max: u32) -> Self {
-        Self {
-            drift_ppm_max,
-            held: BTreeMap::new(),
-            term: None,
-            due: BTreeSet::new(),
-            asked: Vec::new(),
-            confirming: BTreeMap::new(),
-            confirmed: BTreeMap::new(),
-            renewing: BTreeMap::new(),
-            proposed: VecDeque::new(),
-            entered: None,
-            retry_at: Instant::ZERO,
-            applied: Index::ZERO,
-            ticket_next: Proposer::LeaseConfirmation(0).ticket(),
-        }
+        let ticket_next = Proposer::LeaseConfirmation(0).ticket();
+        Self { drift_ppm_max, ticket_next, ..Self::default() }
     }
 
     pub(super) fn deadline(&self) -> Instant {
@@ -276,7 +263,7 @@ impl LeaseTimers {
     }
 
     /// Handles the result of the oldest proposal. `at` is its index, or `None` if it was rejected.
-    fn on_entry(&mut self, now: Instant, at: Option<Index>) {
+    pub(super) fn on_entry(&mut self, now: Instant, at: Option<Index>) {
         // The queue is empty if the timers were stopped in the meantime.
         let Some(leases) = self.proposed.pop_front() else { return };
         if at.is_some() {
@@ -433,10 +420,6 @@ impl Node {
         }
     }
 
-    pub(super) fn on_lease_entry(&mut self, now: Instant, at: Option<Index>) {
-        self.lease_timers.on_entry(now, at);
-    }
-
     /// Starts or stops the timers, requests leadership confirmation, and proposes expiries and
     /// remaining times.
     pub(super) fn tick_leases(&mut self, now: Now, out: &mut Vec<LaneOutput>) {
@@ -467,22 +450,19 @@ impl Node {
             return;
         }
         for request in it.next_entries(now.instant) {
-            let payload = Command::new(Origin::default(), now.wall_ms, request).encode();
-            let (ticket, kind) = (Proposer::Leases.ticket(), EntryKind::Command);
-            self.raft.step(now.instant, Input::Propose { ticket, kind, payload });
+            self.propose_as_leader(now, Proposer::Leases, request);
         }
     }
 
     /// Handles the leader's response to a forwarded lease request.
     pub(super) fn on_lease_told(
         &mut self,
-        from: kvraft_base::MemberId,
-        attempt: crate::frame::Attempt,
+        from: MemberId,
+        attempt: Attempt,
         told: Option<LeaseTime>,
         out: &mut Vec<LaneOutput>,
     ) {
-        let original: Option<OriginalRequest> =
-            self.pending.take_forwarded(attempt.ticket, from, attempt.number);
+        let original = self.pending.take_forwarded(attempt.ticket, from, attempt.number);
         if let Some(OriginalRequest { request: LeaderRequest::Lease(_), .. }) = original {
             reply(attempt.ticket, Outcome::Lease(told), out);
         }

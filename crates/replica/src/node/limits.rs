@@ -14,9 +14,8 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use kvraft_base::{EntryKind, Index, Instant, MemberId, Position, Term};
-use kvraft_kv::{Command, Origin, Request, RequestLimits, VERSION_LIMITS};
-use kvraft_raft::Input;
+use kvraft_base::{Index, Instant, MemberId, Position, Term};
+use kvraft_kv::{Request, RequestLimits, VERSION_LIMITS};
 use serde::{Deserialize, Serialize};
 
 use super::Node;
@@ -108,10 +107,7 @@ impl Node {
         }
         let Some(limits) = self.limits_to_propose() else { return };
         self.limit_reports.retry_at = now.instant + RETRY_INTERVAL;
-        let command = Command::new(Origin::default(), now.wall_ms, Request::SetLimits(limits));
-        let (ticket, kind, payload) =
-            (Proposer::Limits.ticket(), EntryKind::Command, command.encode());
-        self.raft.step(now.instant, Input::Propose { ticket, kind, payload });
+        self.propose_as_leader(now, Proposer::Limits, Request::SetLimits(limits));
     }
 
     /// Forgets the reports to an earlier leader.

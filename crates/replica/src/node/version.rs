@@ -27,9 +27,8 @@ use std::{
     time::Duration,
 };
 
-use kvraft_base::{EntryKind, Instant, MemberId, Term};
-use kvraft_kv::{Command, Origin, Request, Versions};
-use kvraft_raft::Input;
+use kvraft_base::{Instant, MemberId, Term};
+use kvraft_kv::{Request, Versions};
 use serde::{Deserialize, Serialize};
 
 use super::Node;
@@ -155,11 +154,7 @@ impl Node {
             let known = self.version_rounds.known;
             assert!(known.supports(version), "a leader raises to a version that it knows");
             self.version_rounds.proposed = Some(version);
-            let request = Request::RaiseVersion { version };
-            let command = Command::new(Origin::default(), now.wall_ms, request);
-            let (ticket, kind) = (Proposer::Version.ticket(), EntryKind::Command);
-            let payload = command.encode();
-            self.raft.step(now.instant, Input::Propose { ticket, kind, payload });
+            self.propose_as_leader(now, Proposer::Version, Request::RaiseVersion { version });
         }
     }
 

@@ -11,8 +11,8 @@ use kvraft_base::{Instant, MemberId};
 use kvraft_replica::{
     LaneOutput, NodeIn, Now, Replica,
     flight::{
-        Cut, Follows, Header, Image, Replay, Segment, TurnWriter, end_block, header_bytes,
-        image_block, records_block, seal_block,
+        Cut, Follows, Header, Image, Replay, Segment, TurnWriter, append_block, end_block,
+        header_bytes, image_block, records_block,
     },
 };
 use kvraft_sim::replay::{NamedSegment, Outcome, replay};
@@ -117,12 +117,12 @@ impl FlightRecorder {
         let written = self.written.as_mut().expect("a segment is being written");
         let block = records_block(written.bytes());
         written.clear();
-        add_block(&mut self.file, &block);
+        append_block(&mut self.file, &block);
     }
 
     fn end_segment(&mut self, why: Cut) {
         self.add_records();
-        add_block(&mut self.file, &end_block(why));
+        append_block(&mut self.file, &end_block(why));
         self.files.last_mut().expect("a segment has begun").1 = std::mem::take(&mut self.file);
     }
 
@@ -194,14 +194,8 @@ pub(crate) fn header() -> Header {
 /// A segment file with these blocks.
 pub(crate) fn file_of(header: &Header, blocks: &[&[u8]]) -> Vec<u8> {
     let mut file = header_bytes(header).to_vec();
-    blocks.iter().for_each(|block| add_block(&mut file, block));
+    blocks.iter().for_each(|block| append_block(&mut file, block));
     file
-}
-
-fn add_block(file: &mut Vec<u8>, block: &[u8]) {
-    let head = seal_block(file.len() as u64, block);
-    file.extend_from_slice(&head);
-    file.extend_from_slice(block);
 }
 
 /// Replays segment files, which may be torn.
