@@ -19,7 +19,8 @@ pub enum Fatal {
     Table(#[from] TableError),
     /// A peer is connected to a newer process with this server's member id.
     #[error(
-        "member {peer:x} is connected to a later process with this server's id: only one may run"
+        "member {peer:x} is connected to a later process with this server's id; only one may \
+         run"
     )]
     Superseded {
         /// The peer that reported it.
@@ -35,11 +36,11 @@ pub enum Fatal {
     /// This server has a new data directory and is configured as an initial member, but the cluster
     /// has since removed it.
     #[error(
-        "the data directory is new, and member {peer:x} says that the cluster has removed this \
-         server, member {member:x}, by the change at {index}. If the old directory still exists (a \
-         volume that was not mounted?), start with that one. Otherwise look for this server in \
+        "the data directory is new, and member {peer:x} reports that the cluster has removed \
+         this server, member {member:x}, by the change at {index}. If the old directory still \
+         exists (is the volume mounted?), start with that one. Otherwise find this server in \
          'kvraft member list', remove it, and start it with an empty data directory and --join \
-         ENDPOINTS (with etcd's flags: --initial-cluster-state=existing). To begin another \
+         ENDPOINTS (with etcd's flags: --initial-cluster-state=existing). To create another \
          cluster, start it with an empty data directory and another --cluster-id (with etcd's \
          flags: --initial-cluster-token)"
     )]
@@ -54,11 +55,12 @@ pub enum Fatal {
     /// This server has a new data directory, but a peer knows the member with a different one. The
     /// member's votes and acknowledged entries are lost.
     #[error(
-        "member {peer:x} knows this member, {member:x}, by another data directory: this one is \
-         new, and what the member had promised is lost. If the old directory still exists \
-         (a volume that was not mounted?), start with that one. Otherwise bring this server back as \
-         a new member: 'kvraft member remove {member:x}', then 'kvraft server --join ENDPOINTS', or \
-         --initial-cluster-state=existing with etcd's flags, and an empty data directory"
+        "member {peer:x} knows this member, {member:x}, by another data directory: this one \
+         is new, so the member's votes and acknowledged entries are lost. If the old directory \
+         still exists (is the volume mounted?), start with that one. Otherwise bring this \
+         server back as a new member: 'kvraft member remove {member:x}', then 'kvraft server \
+         --join ENDPOINTS', or --initial-cluster-state=existing with etcd's flags, and an \
+         empty data directory"
     )]
     DiskReplaced {
         /// This server.
@@ -69,11 +71,11 @@ pub enum Fatal {
     /// This server's log ends before a position that it once acknowledged to a peer: the data
     /// directory was replaced with an older copy.
     #[error(
-        "this member, {member:x}, once told member {peer:x} that it had the log up to {confirmed}, \
-         and its data directory ends at {last}: it is an older copy, in which votes and \
-         acknowledged entries are missing. Start with the newest directory, or bring this server \
-         back as a new member: 'kvraft member remove {member:x}', then \
-         'kvraft server --join ENDPOINTS' with an empty data directory"
+        "this member, {member:x}, acknowledged the log up to {confirmed} to member {peer:x}, \
+         but its data directory ends at {last}: it is an older copy, in which votes and \
+         acknowledged entries are missing. Start with the newest directory, or bring this \
+         server back as a new member: 'kvraft member remove {member:x}', then 'kvraft server \
+         --join ENDPOINTS' with an empty data directory"
     )]
     DiskOlder {
         /// This server.
@@ -88,11 +90,12 @@ pub enum Fatal {
     /// The leader's log lacks entries that are committed on this server, as did the logs of the
     /// majority that elected it.
     #[error(
-        "member {leader:x} leads, and its log lacks entries that were committed here, up to index \
-         {commit}: another server was started on an older copy of its data, or its disk has lost \
-         what was written. Save what is here with 'kvraft export'. Then bring this server back as a \
-         new member, with 'kvraft member remove {member:x}' and 'kvraft server --join ENDPOINTS' \
-         with an empty data directory; or stop the others, and go on from here with 'kvraft recover'"
+        "the log of the leader, member {leader:x}, lacks entries that were committed here, up \
+         to index {commit}: another server was started on an older copy of its data, or its \
+         disk has lost writes. Save this server's data with 'kvraft export'. Then bring this \
+         server back as a new member, with 'kvraft member remove {member:x}' and 'kvraft \
+         server --join ENDPOINTS' with an empty data directory; or stop the others, and \
+         continue from this data with 'kvraft recover'"
     )]
     OthersOlder {
         /// This server.

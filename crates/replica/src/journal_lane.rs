@@ -17,9 +17,9 @@ pub struct JournalLane {
     journal: Journal,
     room: SpaceMonitor,
     /// Free space is sampled again after this many bytes are written.
-    look_size_bytes: u64,
+    sample_interval_bytes: u64,
     /// Bytes written since the last sample.
-    unseen_size_bytes: u64,
+    unsampled_bytes: u64,
     /// The last index in the newest checkpoint.
     checkpointed: Index,
     /// Set at the first failure. The lane does no IO afterwards.
@@ -31,8 +31,15 @@ impl JournalLane {
     /// bytes free. The table contains all entries up to `checkpointed`.
     #[must_use]
     pub fn new(journal: Journal, room: SpaceMonitor, reserve: u64, checkpointed: Index) -> Self {
-        let look_size_bytes = reserve / LOOK_PART;
-        Self { journal, room, look_size_bytes, unseen_size_bytes: 0, checkpointed, failed: false }
+        let sample_interval_bytes = reserve / SAMPLES_PER_RESERVE;
+        Self {
+            journal,
+            room,
+            sample_interval_bytes,
+            unsampled_bytes: 0,
+            checkpointed,
+            failed: false,
+        }
     }
 
     /// The bytes available for new entries. Excludes the space, with page overhead, that logged
@@ -42,8 +49,8 @@ impl JournalLane {
         Some(self.room.measure()?.saturating_sub(pending_size_bytes.saturating_mul(2)))
     }
 
-    fn look(&mut self, out: &mut Vec<LaneOutput>) {
-        self.unseen_size_bytes = 0;
+    fn sample_free_space(&mut self, out: &mut Vec<LaneOutput>) {
+        self.unsampled_bytes = 0;
         out.extend(self.room().map(|left| LaneOutput::Node(NodeIn::Room(left))));
     }
 
@@ -79,7 +86,7 @@ impl JournalLane {
         match input {
             JournalIn::Write(write) => {
                 let size_bytes = write.entries.iter().map(Entry::size_bytes).sum::<usize>();
-                self.unseen_size_bytes += size_bytes as u64;
+                self.unsampled_bytes += size_bytes as u64;
                 self.journal.append(&write).map_err(Fatal::Journal)?;
                 *unsynced = Some(write.id);
             }
@@ -91,7 +98,7 @@ impl JournalLane {
                 if needs.is_scarce {
                     self.room.remove_damaged_table();
                 }
-                self.look(out);
+                self.sample_free_space(out);
             }
             JournalIn::Reset { position, members } => {
                 self.sync(unsynced, out)?;
@@ -124,12 +131,12 @@ impl JournalLane {
         };
         self.journal.sync().map_err(Fatal::Journal)?;
         out.push(LaneOutput::Node(NodeIn::Durable(write)));
-        if self.look_size_bytes < self.unseen_size_bytes {
-            self.look(out);
+        if self.sample_interval_bytes < self.unsampled_bytes {
+            self.sample_free_space(out);
         }
         Ok(())
     }
 }
 
-/// Free space is sampled after every `reserve / LOOK_PART` bytes written.
-const LOOK_PART: u64 = 16;
+/// Free space is sampled after every `reserve / SAMPLES_PER_RESERVE` bytes written.
+const SAMPLES_PER_RESERVE: u64 = 16;

@@ -402,7 +402,7 @@ pub enum Failure {
     NoRoom,
     /// This server lacks the state that precedes its log, and serves nothing locally until a peer
     /// sends a snapshot.
-    #[error("this server waits for a peer to send it the state that it has lost")]
+    #[error("this server has lost its state and is waiting for a snapshot")]
     StateMissing,
     /// This server is [stalled](crate::Stall), and another server leads.
     #[error("this server is stalled")]

@@ -4,7 +4,7 @@
 //! get normal responses. Waiting is worthwhile because etcd's clients do not retry writes and treat
 //! an unknown outcome as an error.
 //!
-//! Invariant: a command waits only until the first entry of a later term, or for `patience`. An
+//! Invariant: a command waits only until the first entry of a later term, or until its deadline. An
 //! entry of an earlier term that does not precede that entry will never be committed. The command
 //! may still be in flight to a server that leads again, so its outcome remains unknown.
 

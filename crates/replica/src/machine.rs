@@ -96,7 +96,7 @@ pub struct MachineLane {
     /// Pending requests for changes, one per watch feed.
     wanted: Vec<ChangesRequest>,
     /// The checkpoint that the table is writing.
-    checkpoint_under_way: Option<Position>,
+    pending_checkpoint_at: Option<Position>,
     /// The bytes by which that checkpoint exceeds the size limit because of a single large entry.
     checkpoint_excess_bytes: usize,
     /// The last position that is in the table.
@@ -136,7 +136,7 @@ impl MachineLane {
             reading_size_bytes: options.slice_size_bytes,
             reading_since: None,
             wanted: Vec::new(),
-            checkpoint_under_way: None,
+            pending_checkpoint_at: None,
             checkpoint_excess_bytes: 0,
             checkpointed_upto,
             checkpoint_due: None,
@@ -164,7 +164,7 @@ impl MachineLane {
     /// In a replay, which has no table.
     #[must_use]
     pub fn reader(&self) -> &TableReader {
-        self.table.reader().expect("only a replay is without a table")
+        self.table.reader().expect("only a replay has no table")
     }
 
     /// The time of the next step without input. It is immediate while work remains from the last
@@ -180,7 +180,7 @@ impl MachineLane {
         if has_work || has_changes {
             return Instant::ZERO;
         }
-        match (self.checkpoint_under_way, self.checkpoint_due) {
+        match (self.pending_checkpoint_at, self.checkpoint_due) {
             (None, Some(due)) => due,
             (None | Some(_), None | Some(_)) => Instant::NEVER,
         }
@@ -223,8 +223,8 @@ impl MachineLane {
         self.begin_readings();
         self.pace_reading(now.instant);
         self.read_ahead()?;
-        self.read_on(out)?;
-        self.tell_changes(out)?;
+        self.continue_reads(out)?;
+        self.send_changes(out)?;
         self.reading_since = Some(now.instant).filter(|_| !self.readings.is_empty());
         self.checkpoint(now.instant, out);
         Ok(())
@@ -258,10 +258,10 @@ impl MachineLane {
     fn on_checkpointed(&mut self, position: Position) {
         // The space of removed rows is freed only when no view references them.
         self.table.refresh();
-        if self.checkpoint_under_way != Some(position) {
-            return; // Of a table that an installed snapshot has replaced.
+        if self.pending_checkpoint_at != Some(position) {
+            return; // The checkpoint belongs to a table that a snapshot has replaced.
         }
-        (self.checkpoint_under_way, self.checkpoint_excess_bytes) = (None, 0);
+        (self.pending_checkpoint_at, self.checkpoint_excess_bytes) = (None, 0);
         self.checkpointed_upto = position;
         self.kv.on_checkpointed(position);
     }
@@ -274,7 +274,7 @@ impl MachineLane {
     fn reload(&mut self, reader: TableReader, kv: Kv, out: &mut Vec<LaneOutput>) {
         assert!(
             self.kv.applied().index <= kv.applied().index,
-            "a snapshot never takes the state back"
+            "a snapshot is never older than the state"
         );
         let position = kv.applied();
         if kv.limits() != self.kv.limits() {
@@ -282,7 +282,7 @@ impl MachineLane {
         }
         self.kv = kv;
         self.read_from(reader, out);
-        (self.checkpoint_under_way, self.checkpoint_excess_bytes) = (None, 0);
+        (self.pending_checkpoint_at, self.checkpoint_excess_bytes) = (None, 0);
         self.checkpointed_upto = position;
         self.checkpoint_due = None;
         self.backlog.clear();
@@ -292,7 +292,7 @@ impl MachineLane {
             reading.restart();
         }
         let members = self.kv.members().cloned();
-        out.push(self.version_news());
+        out.push(self.version_output());
         let leases = self.kv.leases().map(|(lease, time)| (lease, Some(time))).collect();
         out.push(LaneOutput::Node(NodeIn::Leases { all: true, leases }));
         out.push(LaneOutput::Node(NodeIn::Reloaded { position, members }));
@@ -348,12 +348,12 @@ impl MachineLane {
             out.push(LaneOutput::Node(NodeIn::Applied { index, answered }));
         }
         if version < self.kv.cluster_version() {
-            out.push(self.version_news());
+            out.push(self.version_output());
         }
         Ok(())
     }
 
-    fn version_news(&self) -> LaneOutput {
+    fn version_output(&self) -> LaneOutput {
         let (version, founding) = (self.kv.cluster_version(), self.kv.founding());
         LaneOutput::Node(NodeIn::Version { version, founding })
     }
@@ -396,7 +396,7 @@ impl MachineLane {
 
     /// Spends the turn's read budget, giving each query a share. When their buffered results exceed
     /// the limit, only the first large query and the small ones proceed until it completes.
-    fn read_on(&mut self, out: &mut Vec<LaneOutput>) -> Result<(), Damage> {
+    fn continue_reads(&mut self, out: &mut Vec<LaneOutput>) -> Result<(), Damage> {
         let mut budget = WorkBudget::of_bytes(self.reading_size_bytes);
         let is_full = self.gathered_size_bytes() > GATHERED_SIZE_BYTES_MAX;
         let mut is_turn_of_small = false;
@@ -424,7 +424,7 @@ impl MachineLane {
     }
 
     /// Sends new changes, if any, to the watch feeds.
-    fn tell_changes(&mut self, out: &mut Vec<LaneOutput>) -> Result<(), Damage> {
+    fn send_changes(&mut self, out: &mut Vec<LaneOutput>) -> Result<(), Damage> {
         let mut budget = WorkBudget::of_bytes(self.reading_size_bytes);
         for wanted in std::mem::take(&mut self.wanted) {
             let mut part = budget.take_part();
@@ -456,7 +456,7 @@ impl MachineLane {
     }
 
     fn checkpoint(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
-        if self.checkpoint_under_way.is_some() {
+        if self.pending_checkpoint_at.is_some() {
             return;
         }
         if self.kv.applied() == self.checkpointed_upto {
@@ -470,7 +470,7 @@ impl MachineLane {
         }
         self.checkpoint_due = None;
         if let Some(pending) = self.kv.pending_checkpoint(self.options.checkpoint_size_bytes) {
-            self.checkpoint_under_way = Some(pending.applied());
+            self.pending_checkpoint_at = Some(pending.applied());
             let size_bytes_max = self.options.checkpoint_size_bytes;
             self.checkpoint_excess_bytes = pending.size_bytes().saturating_sub(size_bytes_max);
             let (index, size_bytes) = (pending.applied().index, pending.size_bytes() as u64);

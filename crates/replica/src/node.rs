@@ -370,7 +370,7 @@ impl Node {
             return;
         }
         match frame {
-            Frame::Greeting(_) => unreachable!("greetings are heard from everybody"),
+            Frame::Greeting(_) => unreachable!("greetings are handled above"),
             Frame::Raft(messages) => {
                 for message in messages {
                     if self.disk_space.drops(&message) {

@@ -72,7 +72,7 @@ pub enum ReplicaError {
     #[error("table: {0}")]
     Damage(#[from] Damage),
     /// A file cannot be read. The error may be transient, so no data is discarded.
-    #[error("{error}. If the disk cannot read this file any more, {advice}")]
+    #[error("{error}. If this file stays unreadable, {advice}")]
     Unreadable {
         /// The failed read.
         error: DiskError,
@@ -216,12 +216,12 @@ pub fn open(disk: &dyn Disk, options: OpenOptions, now: Now) -> Result<Replica, 
     let (directory, founding) = (opened.identity.directory, machine.kv().founding());
     node.introduce(now.instant, directory, recovered.peers, founding, is_new);
     node.on_limits(machine.kv().limits());
-    node.learn_leases(machine.kv().leases());
+    node.init_leases(machine.kv().leases());
     let reserve = options.store.reserve_size_bytes;
     let room = SpaceMonitor::new(disk, reserve);
     let journal = JournalLane::new(opened.journal, room, reserve, applied.index);
     if let Some(left) = journal.room() {
-        node.learn_room(left);
+        node.init_free_space(left);
     }
     let table = TableLane::new(
         disk.handle(),
@@ -230,7 +230,7 @@ pub fn open(disk: &dyn Disk, options: OpenOptions, now: Now) -> Result<Replica, 
         options.versions,
         opened.table,
     );
-    node.learn_table(table.is_over_quota(), table.has_room());
+    node.init_table_status(table.is_over_quota(), table.has_room());
     let (watch, inboxes) = (WatchHub::new(options.watch), Inboxes::default());
     Ok(Replica { node, journal, machine, table, watch, inboxes, identity: opened.identity, notes })
 }
@@ -269,7 +269,8 @@ fn open_state(
     }
 }
 
-const TABLE_ADVICE: &str = "and there are other voters, move it away: they fill a new one";
+const TABLE_ADVICE: &str =
+    "and there are other voters, move it away: it is then rebuilt from a peer";
 const JOURNAL_ADVICE: &str = "bring this server back as a new member: 'kvraft member remove', then \
                               'kvraft server --join' with an empty data directory";
 /// An interrupted rebuild needs two attempts: one to finish it, and one for damage found

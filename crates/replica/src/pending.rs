@@ -228,7 +228,7 @@ impl PendingRequests {
         match self.sent.remove(&ticket)? {
             Stage::Proposed(original) => Some(original),
             Stage::Appended(_) | Stage::ChangeAppended(_) | Stage::Forwarded(..) => {
-                unreachable!("only what was proposed and not yet appended is taken back")
+                unreachable!("only a proposed request can be taken back")
             }
         }
     }
@@ -289,7 +289,7 @@ impl PendingRequests {
     /// Handles a snapshot that replaced the log up to `index`. The outcomes of those entries are
     /// unknown, and any forwarded command may be among them.
     pub(crate) fn on_snapshot(&mut self, index: Index, out: &mut Vec<LaneOutput>) {
-        self.give_up(out, |stage| match stage {
+        self.abandon(out, |stage| match stage {
             Stage::Appended(position) | Stage::ChangeAppended(position) => position.index <= index,
             Stage::Forwarded(..) => true,
             Stage::Proposed(_) => false,
@@ -303,8 +303,8 @@ impl PendingRequests {
         until: Instant,
         out: &mut Vec<LaneOutput>,
     ) {
-        self.note_lost(until, |to| to.leader == peer);
-        self.give_up(out, |stage| match stage {
+        self.track_lost(until, |to| to.leader == peer);
+        self.abandon(out, |stage| match stage {
             Stage::Forwarded(to, original) => to.leader == peer && !original.request.is_command(),
             Stage::Proposed(_) | Stage::Appended(_) | Stage::ChangeAppended(_) => false,
         });
@@ -322,8 +322,8 @@ impl PendingRequests {
         out: &mut Vec<LaneOutput>,
     ) {
         let is_past = |to: &ForwardedTo| Some(to.leader) != leader || to.term != term;
-        self.note_lost(until, is_past);
-        self.give_up(out, |stage| match stage {
+        self.track_lost(until, is_past);
+        self.abandon(out, |stage| match stage {
             Stage::Forwarded(to, original) => is_past(to) && !original.request.is_command(),
             // Either this server's leadership of that term has ended, or nothing has changed.
             Stage::ChangeAppended(position) => position.term != term || leader.is_none(),
@@ -332,7 +332,7 @@ impl PendingRequests {
     }
 
     /// Waits until `until` for the log to reveal the outcome of the lost forwarded commands.
-    fn note_lost(&mut self, until: Instant, is_lost: impl Fn(&ForwardedTo) -> bool) {
+    fn track_lost(&mut self, until: Instant, is_lost: impl Fn(&ForwardedTo) -> bool) {
         for (ticket, stage) in &self.sent {
             if let Stage::Forwarded(to, original) = stage
                 && original.request.is_command()
@@ -359,7 +359,7 @@ impl PendingRequests {
     }
 
     /// Replies "unknown" to all requests that match `lost`.
-    fn give_up(&mut self, out: &mut Vec<LaneOutput>, lost: impl Fn(&Stage) -> bool) {
+    fn abandon(&mut self, out: &mut Vec<LaneOutput>, lost: impl Fn(&Stage) -> bool) {
         for (ticket, stage) in self.sent.extract_if(.., |_, stage| lost(stage)) {
             if let Stage::Appended(position) = stage {
                 self.appended.remove(&(position.index, position.term));

@@ -20,8 +20,8 @@ use kvraft_store::{Options, Rewrite, Space, Table, TableError};
 const RETRY_INTERVAL: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Default)]
-pub(crate) struct Rewriting {
-    under_way: Option<Rewrite>,
+pub(crate) struct RewriteScheduler {
+    rewrite: Option<Rewrite>,
     /// Whether a caller is waiting for a rewrite.
     is_asked: bool,
     /// Whether the table was just written, by a rewrite or a snapshot, with no checkpoint since.
@@ -34,7 +34,7 @@ pub(crate) struct Rewriting {
     not_before: Instant,
 }
 
-impl Rewriting {
+impl RewriteScheduler {
     /// Requests a rewrite, unless the table has just been written.
     pub(crate) fn ask(&mut self) {
         self.refusal = None;
@@ -46,8 +46,8 @@ impl Rewriting {
         (!self.is_asked).then(|| self.refusal.as_ref().map_or(Ok(()), Err))
     }
 
-    pub(crate) fn is_under_way(&self) -> bool {
-        self.under_way.is_some()
+    pub(crate) fn is_running(&self) -> bool {
+        self.rewrite.is_some()
     }
 
     /// Whether a rewrite is in progress, requested or due.
@@ -57,12 +57,12 @@ impl Rewriting {
             && space.size_bytes < 2 * free
             && !self.is_fresh
             && self.not_before <= now;
-        self.under_way.is_some() || self.is_asked || is_due
+        self.rewrite.is_some() || self.is_asked || is_due
     }
 
     /// Copies about `size_bytes`. Returns true when the copy is complete and ready for
-    /// [`Rewriting::install`].
-    pub(crate) fn go_on(
+    /// [`RewriteScheduler::install`].
+    pub(crate) fn run_slice(
         &mut self,
         now: Instant,
         disk: &dyn Disk,
@@ -81,7 +81,7 @@ impl Rewriting {
         table: &Table,
         size_bytes: usize,
     ) -> Result<bool, TableError> {
-        let rewrite = match &mut self.under_way {
+        let rewrite = match &mut self.rewrite {
             Some(rewrite) => rewrite,
             none => {
                 check_room(disk, options, table.space())?;
@@ -94,7 +94,7 @@ impl Rewriting {
     /// Mirrors operations on the table into the copy.
     pub(crate) fn follow(&mut self, now: Instant, ops: &[TableOp]) -> Result<(), TableError> {
         self.is_fresh = false;
-        let followed = self.under_way.as_mut().map_or(Ok(()), |rewrite| rewrite.follow(ops));
+        let followed = self.rewrite.as_mut().map_or(Ok(()), |rewrite| rewrite.follow(ops));
         self.unless_full(now, followed)
     }
 
@@ -106,7 +106,7 @@ impl Rewriting {
     ) -> Result<T, TableError> {
         match result {
             Err(TableError::Damage(Damage::Disk(error))) if error.kind == DiskErrorKind::Full => {
-                self.give_up()?;
+                self.abandon()?;
                 self.is_asked = false;
                 self.refusal = Some(error);
                 self.not_before = now + RETRY_INTERVAL;
@@ -122,7 +122,7 @@ impl Rewriting {
         disk: &dyn Disk,
         options: &Options,
     ) -> Result<Table, TableError> {
-        let rewrite = self.under_way.take().expect("a whole copy is under way");
+        let rewrite = self.rewrite.take().expect("the copy is complete");
         let table = rewrite.install(disk, options)?;
         self.on_installed();
         self.residue_bytes = table.space().free_bytes();
@@ -131,8 +131,8 @@ impl Rewriting {
 
     /// Abandons the copy, as when a snapshot starts to arrive. A pending request is served
     /// afterwards.
-    pub(crate) fn give_up(&mut self) -> Result<(), TableError> {
-        self.under_way.take().map_or(Ok(()), Rewrite::abandon)
+    pub(crate) fn abandon(&mut self) -> Result<(), TableError> {
+        self.rewrite.take().map_or(Ok(()), Rewrite::abandon)
     }
 
     /// Records that the table was replaced with a freshly written one.

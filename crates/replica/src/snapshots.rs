@@ -12,9 +12,9 @@
 //!   lost;
 //! - a fully acknowledged transfer lasts as long as its recipient reports that it is installing.
 //!   Abandoning it would release the journal, and the next snapshot would end the same way;
-//! - the journal is not retained for a follower that makes no progress ([`TAIL_PATIENCE`], and the
+//! - the journal is not retained for a follower that makes no progress ([`PIN_TIMEOUT`], and the
 //!   retry limit during the transfer), nor once it has grown by more than
-//!   [`HELD_GROWTH_BYTES_BASE`] plus twice the snapshot's size since the transfer began. Another
+//!   [`PINNED_GROWTH_BYTES_BASE`] plus twice the snapshot's size since the transfer began. Another
 //!   snapshot is then cheaper than reading those entries.
 
 use std::{collections::BTreeMap, time::Duration};
@@ -45,11 +45,11 @@ const RESEND_COUNT_MAX_STATE_ONLY: u32 = 10;
 
 /// The time without progress after which a follower that has installed its snapshot loses its
 /// journal pin. It may have failed permanently.
-const TAIL_PATIENCE: Duration = Duration::from_secs(30);
+const PIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The journal may grow by this much, plus twice the snapshot's size, for one follower. It is one
 /// or two seconds of full disk throughput, so small snapshots succeed under any load.
-const HELD_GROWTH_BYTES_BASE: u64 = 256 << 20;
+const PINNED_GROWTH_BYTES_BASE: u64 = 256 << 20;
 
 /// One outgoing transfer.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -80,7 +80,7 @@ struct Growth {
 
 impl Growth {
     fn is_excessive(self) -> bool {
-        HELD_GROWTH_BYTES_BASE + 2 * self.snapshot_bytes < self.journal_bytes
+        PINNED_GROWTH_BYTES_BASE + 2 * self.snapshot_bytes < self.journal_bytes
     }
 }
 
@@ -99,7 +99,7 @@ impl OutgoingSnapshot {
         Self { state_only, begun_at: now, resend_at: now + RESEND_INTERVAL, ..Self::default() }
     }
 
-    fn is_hopeless(&self) -> bool {
+    fn is_exhausted(&self) -> bool {
         let count_max =
             if self.state_only { RESEND_COUNT_MAX_STATE_ONLY } else { RESEND_COUNT_MAX };
         count_max < self.resend_count
@@ -121,7 +121,7 @@ impl OutgoingSnapshot {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Due {
     Resend(MemberId),
-    GiveUp(MemberId),
+    Abandon(MemberId),
 }
 
 /// All outgoing transfers, and the followers that have just completed one.
@@ -253,7 +253,7 @@ impl OutgoingSnapshots {
                 tail.matched = matched;
                 tail.moved_at = now;
             }
-            now.since(tail.moved_at) < TAIL_PATIENCE && !tail.growth.is_excessive()
+            now.since(tail.moved_at) < PIN_TIMEOUT && !tail.growth.is_excessive()
         });
     }
 
@@ -289,10 +289,10 @@ impl OutgoingSnapshots {
                 continue;
             }
             transfer.resend_count += 1;
-            let hopeless = transfer.is_hopeless();
-            due.push(if hopeless { Due::GiveUp(*peer) } else { Due::Resend(*peer) });
+            let is_exhausted = transfer.is_exhausted();
+            due.push(if is_exhausted { Due::Abandon(*peer) } else { Due::Resend(*peer) });
         }
-        self.by_peer.retain(|_, transfer| !transfer.is_hopeless());
+        self.by_peer.retain(|_, transfer| !transfer.is_exhausted());
         due
     }
 }

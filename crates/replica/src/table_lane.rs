@@ -1,4 +1,4 @@
-//! The table's lane: checkpoints, outgoing snapshots, incoming snapshots.
+//! The table lane: writes checkpoints, and sends and receives snapshots.
 
 mod incoming;
 mod outgoing;
@@ -11,14 +11,14 @@ use kvraft_kv::{Kv, PendingCheckpoint, RemovalQueue, StateError, Versions};
 use kvraft_store::{Import, ImportError, Options, ReservedDisk, Space, Table, TableView};
 
 use self::{
-    incoming::{Incoming, Lack},
+    incoming::{ImportBackoff, Incoming},
     outgoing::Outgoing,
 };
 use crate::{
     fatal::Fatal,
     frame::SnapshotChunk,
     lane_output::{LaneOutput, MachineIn, NodeIn, Now, TableIn},
-    rewriting::{Rewriting, check_room},
+    rewriting::{RewriteScheduler, check_room},
 };
 
 /// The default number of bytes of rows per snapshot chunk. It is large enough to need few round
@@ -26,15 +26,14 @@ use crate::{
 /// Gb/s.
 pub const SNAPSHOT_CHUNK_BYTES: usize = 128 * 1024;
 
-/// Settles the machine's state in the table, removes what was compacted, moves whole tables between
-/// servers, and gives back the room of what was removed.
+/// Writes checkpoints to the table, removes compacted records, transfers snapshots between servers,
+/// and defragments the table.
 ///
 /// Invariants:
-/// - one incoming snapshot at a time, a newer one supersedes;
-/// - chunks are taken strictly in order; of those that come early no more are kept than a sender
-///   has in flight;
-/// - a chunk that comes early is answered with what was taken last, one that comes again with its
-///   own number;
+/// - at most one snapshot is being received, and a newer one replaces it;
+/// - chunks are imported strictly in order, and at most one send window of early chunks is
+///   buffered;
+/// - an early chunk is acknowledged with the last imported number, and a duplicate with its own;
 /// - a received table replaces the old one only on [`TableIn::Install`], durably, and only if
 ///   its content is a valid state.
 #[derive(Debug)]
@@ -48,19 +47,19 @@ pub struct TableLane {
     outgoing: BTreeMap<MemberId, Outgoing>,
     incoming: Option<Incoming>,
     /// Set if the last incoming snapshot did not fit on the disk.
-    lacks_room: Option<Lack>,
+    import_backoff: Option<ImportBackoff>,
     /// The defect of the last rejected snapshot, until the owner takes it for the log.
     rejection: Option<Damage>,
     removing: RemovalQueue,
-    rewriting: Rewriting,
+    rewriting: RewriteScheduler,
     /// Whether the lane has sent itself a `GoOn` that it has not yet received.
-    will_go_on: bool,
+    is_upkeep_queued: bool,
     /// Whether upkeep uses small slices.
     is_gentle: bool,
     failed: bool,
     /// The quota status last reported to the node.
-    told_over_quota: bool,
-    told_room: bool,
+    is_over_quota: bool,
+    has_room: bool,
 }
 
 /// The name of the temporary backup file. The file is unlinked immediately, so a crash can leave
@@ -97,8 +96,8 @@ impl TableLane {
         table: Table,
     ) -> Self {
         Self {
-            told_over_quota: is_over_quota(&options, &table),
-            told_room: has_room(&options, &table),
+            is_over_quota: is_over_quota(&options, &table),
+            has_room: has_room(&options, &table),
             removing: RemovalQueue::from_table(table.applied()),
             disk,
             options,
@@ -107,10 +106,10 @@ impl TableLane {
             table,
             outgoing: BTreeMap::new(),
             incoming: None,
-            lacks_room: None,
+            import_backoff: None,
             rejection: None,
-            rewriting: Rewriting::default(),
-            will_go_on: false,
+            rewriting: RewriteScheduler::default(),
+            is_upkeep_queued: false,
             is_gentle: false,
             failed: false,
         }
@@ -136,11 +135,11 @@ impl TableLane {
     }
 
     pub(crate) fn is_over_quota(&self) -> bool {
-        self.told_over_quota
+        self.is_over_quota
     }
 
     pub(crate) fn has_room(&self) -> bool {
-        self.told_room
+        self.has_room
     }
 
     /// The result of [`TableIn::Defragment`], or `None` while it is in progress.
@@ -177,8 +176,8 @@ impl TableLane {
                 out.push(LaneOutput::Fatal(fatal));
             }
         }
-        if !self.failed && !self.will_go_on && self.has_work(now.instant) {
-            self.will_go_on = true;
+        if !self.failed && !self.is_upkeep_queued && self.has_work(now.instant) {
+            self.is_upkeep_queued = true;
             out.push(LaneOutput::Table(TableIn::GoOn));
         }
     }
@@ -201,7 +200,7 @@ impl TableLane {
             }
             TableIn::ImportDrop => self.abandon_incoming()?,
             TableIn::Defragment => self.rewriting.ask(),
-            TableIn::GoOn => self.go_on(now, out)?,
+            TableIn::GoOn => self.run_slice(now, out)?,
             TableIn::Close(reader) => drop(reader),
         }
         Ok(())
@@ -221,22 +220,22 @@ impl TableLane {
             self.table.commit(&checkpoint)?;
             out.push(LaneOutput::Machine(MachineIn::Checkpointed(applied)));
             out.push(LaneOutput::Node(NodeIn::Checkpointed(applied)));
-            self.tell_space(out);
+            self.report_space(out);
             self.rewriting.follow(now.instant, &checkpoint.ops)?;
         }
         Ok(())
     }
 
     /// Notifies the node when the table's quota or free space status changes.
-    fn tell_space(&mut self, out: &mut Vec<LaneOutput>) {
+    fn report_space(&mut self, out: &mut Vec<LaneOutput>) {
         let is_over = is_over_quota(&self.options, &self.table);
-        if self.told_over_quota != is_over {
-            self.told_over_quota = is_over;
+        if self.is_over_quota != is_over {
+            self.is_over_quota = is_over;
             out.push(LaneOutput::Node(NodeIn::OverQuota(is_over)));
         }
         let has_room = has_room(&self.options, &self.table);
-        if self.told_room != has_room {
-            self.told_room = has_room;
+        if self.has_room != has_room {
+            self.has_room = has_room;
             out.push(LaneOutput::Node(NodeIn::TableRoom(has_room)));
         }
     }
@@ -254,7 +253,7 @@ impl TableLane {
             return self.refuse_incoming(now);
         }
         if self.incoming.is_none()
-            && self.lacks_room.is_some_and(|lack| lack.lasts(now, &*self.disk))
+            && self.import_backoff.is_some_and(|backoff| backoff.is_active(now, &*self.disk))
         {
             return Ok(());
         }
@@ -269,7 +268,7 @@ impl TableLane {
             return Ok(());
         }
         if !self.receives(from, chunk.term, position) {
-            return Ok(()); // Of a snapshot that was superseded.
+            return Ok(()); // The chunk belongs to a superseded snapshot.
         }
         let Some(incoming) = self.incoming.as_mut() else {
             return Ok(());
@@ -277,7 +276,7 @@ impl TableLane {
         let answer = match incoming.take(chunk.seq, chunk.bytes) {
             Ok(answer) => answer,
             Err(error @ ImportError::Table(_)) if !error.is_out_of_space() => {
-                return Err(error.into()); // Our disk.
+                return Err(error.into()); // The local disk failed.
             }
             Err(ImportError::Table(_)) => return self.refuse_incoming(now),
             Err(_) => {
@@ -303,16 +302,16 @@ impl TableLane {
         first: &SnapshotChunk,
     ) -> Result<bool, Fatal> {
         self.abandon_incoming()?;
-        self.rewriting.give_up()?;
+        self.rewriting.abandon()?;
         let free_bytes = self.disk.free_bytes().unwrap_or(u64::MAX);
         let import = match Import::begin(self.disk.as_ref(), first.position) {
             Err(error) if ImportError::from(error.clone()).is_out_of_space() => {
-                self.lacks_room = Some(Lack::new(now, free_bytes));
+                self.import_backoff = Some(ImportBackoff::new(now, free_bytes));
                 return Ok(false);
             }
             begun => begun?,
         };
-        self.lacks_room = None;
+        self.import_backoff = None;
         self.incoming = Some(Incoming {
             from,
             term: first.term,
@@ -337,7 +336,7 @@ impl TableLane {
     /// immediately.
     fn refuse_incoming(&mut self, now: Instant) -> Result<(), Fatal> {
         if let Some(incoming) = &self.incoming {
-            self.lacks_room = Some(Lack::new(now, incoming.free_bytes));
+            self.import_backoff = Some(ImportBackoff::new(now, incoming.free_bytes));
         }
         self.abandon_incoming()
     }
@@ -366,7 +365,7 @@ impl TableLane {
             out.push(LaneOutput::Node(NodeIn::InstallRefused(position)));
             return Ok(());
         };
-        let lack = Lack::new(now, incoming.free_bytes);
+        let backoff = ImportBackoff::new(now, incoming.free_bytes);
         assert!(
             self.table.applied().index < position.index,
             "an older snapshot never replaces newer state"
@@ -379,7 +378,7 @@ impl TableLane {
             Err(error) => {
                 match error {
                     StateError::Damage(Damage::Disk(error)) if error.is_out_of_space() => {
-                        self.lacks_room = Some(lack);
+                        self.import_backoff = Some(backoff);
                     }
                     StateError::Damage(defect @ Damage::Lost { .. }) => {
                         self.rejection = Some(defect)
@@ -390,7 +389,7 @@ impl TableLane {
                 return Ok(import.abandon()?);
             }
         };
-        self.outgoing.clear(); // Their views are of the table that goes away.
+        self.outgoing.clear(); // Their views reference the table that is being replaced.
         let installed = if keeps_log { import.install_keeping_log() } else { import.install() };
         match installed {
             Ok(()) => {}
@@ -399,7 +398,7 @@ impl TableLane {
             }
             Err(error) => {
                 // The snapshot is invalid or the disk is full. Nothing has been replaced yet.
-                self.lacks_room = error.is_out_of_space().then_some(lack);
+                self.import_backoff = error.is_out_of_space().then_some(backoff);
                 out.push(LaneOutput::Node(NodeIn::InstallRefused(position)));
                 return Ok(());
             }
@@ -408,8 +407,8 @@ impl TableLane {
         self.table = Table::open(&ReservedDisk::new(&*self.disk), &self.options)?;
         self.removing = RemovalQueue::from_table(position);
         self.rewriting.on_installed();
-        self.tell_space(out);
-        assert_eq!(self.table.applied(), position, "the installed table is the announced one");
+        self.report_space(out);
+        assert_eq!(self.table.applied(), position, "the installed table has the expected position");
         let reader = self.table.reader();
         out.push(LaneOutput::Node(NodeIn::Installed { position, reader, kv }));
         Ok(())
@@ -420,7 +419,8 @@ impl TableLane {
 fn load_state(import: &mut Import, versions: Versions) -> Result<Kv, StateError> {
     let kv = Kv::load(import.rows()?, versions)?;
     if kv.applied() != import.position() {
-        let detail = format!("its rows are of {}, not of {}", kv.applied(), import.position());
+        let detail =
+            format!("its rows are at position {}, expected {}", kv.applied(), import.position());
         return Err(Damage::Lost { what: "snapshot".to_owned(), detail }.into());
     }
     Ok(kv)

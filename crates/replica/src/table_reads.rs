@@ -121,7 +121,10 @@ fn view_of<'a>(
 }
 
 fn unrecorded() -> Damage {
-    Damage::Lost { what: "recording".into(), detail: "it lacks a row that is read".into() }
+    Damage::Lost {
+        what: "recording".into(),
+        detail: "a row that the replay reads was not recorded".into(),
+    }
 }
 
 impl Records for TableReads {

@@ -293,7 +293,7 @@ pub(super) fn encode_machine(input: &MachineIn, writer: &mut Writer) -> bool {
         | MachineIn::Changes(_)
         | MachineIn::Moved(_) => _ = writer.u8(2),
         MachineIn::Checkpoint => _ = writer.u8(3),
-        MachineIn::Committed(_) => unreachable!("the node alone says what is committed"),
+        MachineIn::Committed(_) => unreachable!("committed entries come only from the node"),
         MachineIn::Reload { .. } => return false,
     }
     true

@@ -107,7 +107,7 @@ fn redact_input(input: NodeIn, redaction: Redaction) -> NodeIn {
         | NodeIn::Room(_)
         | NodeIn::OverQuota(_)
         | NodeIn::TableRoom(_) => input,
-        NodeIn::Installed { .. } => unreachable!("a recording holds no state but its first"),
+        NodeIn::Installed { .. } => unreachable!("an install is never recorded"),
     }
 }
 

@@ -36,8 +36,8 @@ impl fmt::Display for Difference {
                 write!(f, "the machine's digest was {was:08x} and is {is:08x}")
             }
             Self::State(was, is) => write!(f, "the state's hash was {was:016x} and is {is:016x}"),
-            Self::Unread(count) => write!(f, "{count} rows were read from the table and are not"),
-            Self::Border => write!(f, "the whole state is not as the next segment begins with it"),
+            Self::Unread(count) => write!(f, "the replay did not read {count} recorded rows"),
+            Self::Border => write!(f, "the state differs from the next segment's image"),
         }
     }
 }

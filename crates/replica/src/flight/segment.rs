@@ -190,7 +190,7 @@ impl Segment {
         let (header, mut offset) = read_header(file)?;
         let image = read_block(file, offset)?;
         if image.first() != Some(&KIND_IMAGE) {
-            return Err(SegmentError::new(offset, "it does not begin with a state"));
+            return Err(SegmentError::new(offset, "the file does not begin with a state image"));
         }
         let image_offset = offset;
         offset += BLOCK_HEAD_BYTES + image.len();
@@ -304,11 +304,11 @@ fn read_header(file: &Bytes) -> Result<(Header, usize), SegmentError> {
     let mut reader = Reader::new(file.clone());
     let magic = reader.take("magic", MAGIC.len()).map_err(at(0))?;
     if magic != MAGIC.as_slice() {
-        return Err(SegmentError::new(0, "it is no recording of kvraft"));
+        return Err(SegmentError::new(0, "not a kvraft flight recording"));
     }
     let version = reader.u32("format version").map_err(at(8))?;
     if version != FORMAT_VERSION {
-        let what = format!("it is of format {version}; this program reads {FORMAT_VERSION}");
+        let what = format!("unsupported format {version}; this program reads {FORMAT_VERSION}");
         return Err(SegmentError::new(8, what));
     }
     let inner = reader.bytes("header").map_err(at(12))?;
@@ -333,14 +333,14 @@ fn decode_header(inner: Bytes) -> Result<Header, DecodeError> {
         follows: Follows::Start,
         is_redacted: false,
     };
-    let (follows, gap) = (reader.u8("what it follows")?, reader.u64("gap")?);
+    let (follows, gap) = (reader.u8("relation to the previous segment")?, reader.u64("gap")?);
     header.follows = match follows {
         0 => Follows::Start,
         1 => Follows::Nothing,
         2 => Follows::Gap(gap),
         other => {
             let value = u64::from(other);
-            return Err(DecodeError::Unknown { what: "what it follows", value });
+            return Err(DecodeError::Unknown { what: "relation to the previous segment", value });
         }
     };
     header.is_redacted = reader.bool("redacted")?;

@@ -61,7 +61,7 @@ impl Image {
     /// Never, because encoding only needs memory.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("every part of a state has an encoding")
+        postcard::to_stdvec(self).expect("the state is serializable")
     }
 
     /// Decodes an image.
@@ -179,12 +179,12 @@ pub(super) fn encode_turn(now: Now, node: &[NodeIn], machine: &[MachineIn], writ
     writer.u8(KIND_TURN).u64(now.instant.0).u64(now.wall_ms).count(node.len());
     for input in node {
         let known = encode_node(input, writer);
-        assert!(known, "a turn that brings a state is not recorded");
+        assert!(known, "a turn that installs a snapshot is not recorded");
     }
     writer.count(machine.len());
     for input in machine {
         let known = encode_machine(input, writer);
-        assert!(known, "a turn that brings a state is not recorded");
+        assert!(known, "a turn that installs a snapshot is not recorded");
     }
 }
 

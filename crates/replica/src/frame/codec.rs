@@ -33,7 +33,7 @@ impl Frame {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         // Preallocate, because growing the buffer would copy it repeatedly.
-        let mut writer = Writer::with_capacity(self.size_bytes_about());
+        let mut writer = Writer::with_capacity(self.estimated_size_bytes());
         match self {
             Self::Raft(messages) => {
                 writer.u8(KIND_RAFT).count(messages.len());
@@ -91,7 +91,7 @@ impl Frame {
     }
 
     /// An estimate of the encoded size that is accurate for large frames.
-    fn size_bytes_about(&self) -> usize {
+    fn estimated_size_bytes(&self) -> usize {
         const FIXED_BYTES: usize = 64;
         FIXED_BYTES
             + match self {

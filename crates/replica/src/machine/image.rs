@@ -17,7 +17,7 @@ pub(crate) struct MachineImage {
     options: MachineOptions,
     pub(crate) kv: Kv,
     backlog: VecDeque<Entry>,
-    checkpoint_under_way: Option<Position>,
+    pending_checkpoint_at: Option<Position>,
     checkpoint_excess_bytes: usize,
     checkpointed_upto: Position,
     checkpoint_due: Option<Instant>,
@@ -51,7 +51,7 @@ impl MachineLane {
             options: self.options,
             kv: self.kv.clone(),
             backlog: self.backlog.clone(),
-            checkpoint_under_way: self.checkpoint_under_way,
+            pending_checkpoint_at: self.pending_checkpoint_at,
             checkpoint_excess_bytes: self.checkpoint_excess_bytes,
             checkpointed_upto: self.checkpointed_upto,
             checkpoint_due: self.checkpoint_due,
@@ -74,7 +74,7 @@ impl MachineLane {
             reading_size_bytes: image.options.slice_size_bytes,
             reading_since: None,
             wanted: Vec::new(),
-            checkpoint_under_way: image.checkpoint_under_way,
+            pending_checkpoint_at: image.pending_checkpoint_at,
             checkpoint_excess_bytes: image.checkpoint_excess_bytes,
             checkpointed_upto: image.checkpointed_upto,
             checkpoint_due: image.checkpoint_due,
@@ -112,7 +112,7 @@ impl MachineLane {
             self.kv.revision().0.cast_unsigned(),
             self.kv.overlay_size_bytes() as u64,
             self.backlog.len() as u64,
-            self.checkpoint_under_way.map_or(0, |position| position.index.0),
+            self.pending_checkpoint_at.map_or(0, |position| position.index.0),
         ]
     }
 }

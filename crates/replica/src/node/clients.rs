@@ -100,10 +100,10 @@ impl Node {
                 reply(ticket, Outcome::Changed(Err(refusal)), out);
                 return;
             }
-            LeaderRequest::Lease(ask) if self.measures_leases() => {
+            LeaderRequest::Lease(ask) if self.runs_lease_timers() => {
                 let ask = *ask;
                 self.pending.on_propose(ticket, original);
-                return self.on_lease_asked(ticket, ask);
+                return self.on_lease_request(ticket, ask);
             }
             LeaderRequest::Lease(_) => return self.forward_to_leader(ticket, original, out),
             LeaderRequest::Command(_) if self.rejects_as_stalled() => {
@@ -166,7 +166,7 @@ impl Node {
                 reply(ticket, Outcome::Changed(Err(refusal)), out);
             }
             Refusal::Unsupported | Refusal::Transfer(_) => {
-                unreachable!("only commands are proposed, and no transfer is")
+                unreachable!("a proposal is never rejected as a transfer")
             }
         }
     }
@@ -262,7 +262,7 @@ impl Node {
                 self.on_forward_lease(Remote { from, attempt }, ask, out);
             }
             Frame::LeaseTold { attempt, told } if is_mine(&attempt) => {
-                self.on_lease_told(from, attempt, told, out);
+                self.on_lease_response(from, attempt, told, out);
             }
             Frame::ChangeDone { attempt, index, members } if is_mine(&attempt) => {
                 let members = Arc::new(members);

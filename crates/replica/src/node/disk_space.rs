@@ -12,7 +12,7 @@
 //!
 //! Invariants:
 //! - a command is rejected before it is proposed, never when it is applied;
-//! - a request is repeated only after the disk was measured, and expires after [`PEER_PATIENCE`],
+//! - a request is repeated only after the disk was measured, and expires after [`REPORT_TIME_TO_LIVE`],
 //!   so neither a dead member nor a hung disk blocks writes.
 
 use std::{collections::BTreeMap, time::Duration};
@@ -31,10 +31,10 @@ use crate::{
 };
 
 /// The interval at which free space is sampled when idle, and at which peers are notified.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The lifetime of a peer's notification. It tolerates three lost notifications.
-const PEER_PATIENCE: Duration = Duration::from_secs(4);
+const REPORT_TIME_TO_LIVE: Duration = Duration::from_secs(4);
 
 /// With less than `reserve / SPENT_PART` bytes free, a follower accepts no more entries.
 const SPENT_PART: u64 = 16;
@@ -47,9 +47,9 @@ pub(super) struct DiskSpace {
     /// The free space at the last sample.
     left: u64,
     is_scarce: bool,
-    /// The table's rows take more than they may.
+    /// The table's rows exceed the quota.
     pub(super) is_over_quota: bool,
-    /// The table can take as much as the reserve without growing.
+    /// The table's file can absorb the size of the reserve without growing.
     pub(super) has_table_room: bool,
     /// Whether a deletion or compaction was committed since the disk became nearly full.
     is_relieved: bool,
@@ -59,9 +59,9 @@ pub(super) struct DiskSpace {
     has_dropped_entries: bool,
     /// The last value that was sent in [`Frame::Room`].
     reported_refusal: bool,
-    look_at: Instant,
+    sample_at: Instant,
     /// Whether peers are notified after the next sample.
-    is_told_next: bool,
+    is_report_due: bool,
     /// Peers whose disk is nearly full, with the expiry time of their notification.
     peers: BTreeMap<MemberId, Instant>,
     /// The retention bounds last sent to the journal.
@@ -90,7 +90,7 @@ impl DiskSpace {
     }
 
     pub(super) fn deadline(&self) -> Instant {
-        self.look_at
+        self.sample_at
     }
 
     /// Whether to treat a message as lost, because there is no space for its entries.
@@ -157,7 +157,7 @@ impl Node {
     }
 
     /// Sets the free space before the first turn.
-    pub(crate) fn learn_room(&mut self, left: u64) {
+    pub(crate) fn init_free_space(&mut self, left: u64) {
         self.disk_space.on_measured(left);
     }
 
@@ -174,25 +174,25 @@ impl Node {
         disk.is_paused = may_pause && (disk.is_paused || disk.is_half_spent());
         disk.has_dropped_entries &= disk.is_paused || disk.is_spent();
         if self.refuses_growth() != self.disk_space.reported_refusal {
-            self.tell_room(out);
+            self.report_disk_space(out);
         }
     }
 
     /// Sets the table's status before the first turn.
-    pub(crate) fn learn_table(&mut self, is_over_quota: bool, has_room: bool) {
+    pub(crate) fn init_table_status(&mut self, is_over_quota: bool, has_room: bool) {
         (self.disk_space.is_over_quota, self.disk_space.has_table_room) = (is_over_quota, has_room);
     }
 
     pub(super) fn on_peer_room(&mut self, now: Instant, from: MemberId, refuses_growth: bool) {
         // Learners are ignored; one that runs an older build still sends this request.
         if refuses_growth && self.raft.members().is_voter(from) {
-            self.disk_space.peers.insert(from, now + PEER_PATIENCE);
+            self.disk_space.peers.insert(from, now + REPORT_TIME_TO_LIVE);
         } else {
             self.disk_space.peers.remove(&from);
         }
     }
 
-    fn tell_room(&mut self, out: &mut Vec<LaneOutput>) {
+    fn report_disk_space(&mut self, out: &mut Vec<LaneOutput>) {
         let refuses_growth = self.refuses_growth();
         self.disk_space.reported_refusal = refuses_growth;
         for to in self.raft.members().ids().into_iter().filter(|id| *id != self.me) {
@@ -210,7 +210,7 @@ impl Node {
         let it = &mut self.disk_space;
         let needs = needs.unwrap_or(it.needs);
         it.peers.retain(|_, until| now < *until);
-        let is_due = it.look_at <= now;
+        let is_due = it.sample_at <= now;
         if !is_due && it.needs == needs {
             return;
         }
@@ -220,15 +220,15 @@ impl Node {
             checkpointed: self.checkpoint.index,
         }));
         if is_due {
-            self.disk_space.look_at = now + LOOK_INTERVAL;
-            self.disk_space.is_told_next = true;
+            self.disk_space.sample_at = now + SAMPLE_INTERVAL;
+            self.disk_space.is_report_due = true;
         }
     }
 
     /// Notifies the peers after a periodic sample if this server is short of space.
     pub(super) fn on_disk_space_sampled(&mut self, out: &mut Vec<LaneOutput>) {
-        if std::mem::take(&mut self.disk_space.is_told_next) && self.refuses_growth() {
-            self.tell_room(out);
+        if std::mem::take(&mut self.disk_space.is_report_due) && self.refuses_growth() {
+            self.report_disk_space(out);
         }
     }
 }
@@ -240,7 +240,7 @@ mod tests {
     /// The status does not flap when free space hovers around the threshold, and a deletion is
     /// enough to allow writes again.
     #[test]
-    fn a_disk_is_nearly_full_until_there_is_more_room_or_something_was_deleted() {
+    fn low_space_status_has_hysteresis() {
         let mut room = DiskSpace::new(100);
         let mut measure = |left| {
             room.on_measured(left);

@@ -119,7 +119,7 @@ impl Greetings {
         }
     }
 
-    fn is_anybody_silent(&self) -> bool {
+    fn has_silent_peers(&self) -> bool {
         self.admission.is_some() || self.connected.values().any(|has_greeted| !has_greeted)
     }
 }
@@ -178,14 +178,14 @@ impl Node {
     ) {
         if self.greetings.directory != 0 {
             self.greetings.connected.insert(peer, false);
-            let again = now + self.patience();
+            let again = now + self.greeting_timeout();
             self.greetings.greet_at.get_or_insert(again);
             self.greet(peer, true, out);
         }
     }
 
     /// The timeout for a response to a greeting.
-    fn patience(&self) -> Duration {
+    fn greeting_timeout(&self) -> Duration {
         self.raft.election_timeout()
     }
 
@@ -227,10 +227,10 @@ impl Node {
             self.greet(*peer, true, out);
         }
         let pause = match self.greetings.admission {
-            Some(_) => self.patience() / 10,
-            None => self.patience(),
+            Some(_) => self.greeting_timeout() / 10,
+            None => self.greeting_timeout(),
         };
-        self.greetings.greet_at = self.greetings.is_anybody_silent().then_some(now + pause);
+        self.greetings.greet_at = self.greetings.has_silent_peers().then_some(now + pause);
         if let Some(admission) = &mut self.greetings.admission
             && admission.remind_at <= now
         {
@@ -259,7 +259,7 @@ impl Node {
         let is_restored = self.greetings.met.is_empty() && !is_other_state;
         if knows_another && (self.greetings.admission.is_some() || is_restored) {
             let fatal = Fatal::DiskReplaced { member: self.me, peer: from };
-            return self.end_by_greeting(fatal, out);
+            return self.fail_greetings(fatal, out);
         }
         let noted = self.greetings.noted.get(&from).copied();
         let is_replaced = noted.is_some_and(|noted| noted != greeting.directory);
@@ -280,7 +280,7 @@ impl Node {
         if last < confirmed && !is_replaceable && !self.raft.is_log_incomplete_or_replaced() {
             let member = self.me;
             let fatal = Fatal::DiskOlder { member, peer: from, confirmed, last };
-            return self.end_by_greeting(fatal, out);
+            return self.fail_greetings(fatal, out);
         }
         if noted.is_none() {
             self.note(from, greeting.directory, out);
@@ -310,7 +310,7 @@ impl Node {
         let has_greeted = self.greetings.connected.get(&leader) == Some(&true);
         if self.greetings.directory != 0 && has_greeted && !self.greetings.is_stranger(leader) {
             let (member, commit) = (self.me, self.raft.status().commit);
-            self.end_by_greeting(Fatal::OthersOlder { member, leader, commit }, out);
+            self.fail_greetings(Fatal::OthersOlder { member, leader, commit }, out);
         }
     }
 
@@ -328,7 +328,7 @@ impl Node {
     }
 
     /// Emits a fatal error once. The owner of the lanes then stops the server.
-    fn end_by_greeting(&mut self, fatal: Fatal, out: &mut Vec<LaneOutput>) {
+    fn fail_greetings(&mut self, fatal: Fatal, out: &mut Vec<LaneOutput>) {
         (self.greetings.directory, self.greetings.greet_at) = (0, None);
         out.push(LaneOutput::Fatal(fatal));
     }
@@ -361,7 +361,7 @@ impl Node {
         let is_known_enough = voters.len() - majority < answered;
         let is_founding = answers.values().all(|is_new| *is_new)
             && majority <= answered + 1
-            && admission.since + self.patience() * 2 <= now;
+            && admission.since + self.greeting_timeout() * 2 <= now;
         if is_known_enough || is_founding {
             self.greetings.admission = None;
             self.raft.admit();

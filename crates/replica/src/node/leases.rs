@@ -52,12 +52,12 @@ const NOT_LEADING: ForwardRefusal = ForwardRefusal::NotLeader { leader: None };
 
 /// The origin of a lease request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-enum Asker {
+enum Requester {
     Client(Ticket),
     Peer(Remote),
 }
 
-type Asked = (Asker, LeaseRequest);
+type PendingRequest = (Requester, LeaseRequest);
 
 /// The timer state of one lease.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -78,22 +78,22 @@ struct LeaseTimer {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct LeaseTimers {
     drift_ppm_max: u32,
-    held: BTreeMap<LeaseId, LeaseTimer>,
+    timers: BTreeMap<LeaseId, LeaseTimer>,
     /// The term in which this leader runs the timers.
     term: Option<Term>,
     due: BTreeSet<(Instant, LeaseId)>,
     /// Requests received in this turn.
-    asked: Vec<Asked>,
+    requests: Vec<PendingRequest>,
     /// Waiting for a majority to confirm this leader.
-    confirming: BTreeMap<Ticket, Vec<Asked>>,
+    confirming: BTreeMap<Ticket, Vec<PendingRequest>>,
     /// Confirmed, and waiting for the machine to apply the read index.
-    confirmed: BTreeMap<(Index, Ticket), Vec<Asked>>,
+    confirmed: BTreeMap<(Index, Ticket), Vec<PendingRequest>>,
     /// Keep-alives waiting for the log to restore the full TTL.
-    renewing: BTreeMap<LeaseId, Vec<Asker>>,
+    renewing: BTreeMap<LeaseId, Vec<Requester>>,
     /// The leases of each proposed entry that is not yet known to be appended.
     proposed: VecDeque<Vec<LeaseId>>,
     /// The last appended lease entry, until it is applied. No new entry is proposed before then.
-    entered: Option<Index>,
+    last_entry: Option<Index>,
     /// The earliest time for the next proposal.
     retry_at: Instant,
     applied: Index,
@@ -107,15 +107,15 @@ impl LeaseTimers {
     }
 
     pub(super) fn deadline(&self) -> Instant {
-        if self.is_entering() || self.term.is_none() {
+        if self.has_pending_entry() || self.term.is_none() {
             return Instant::NEVER;
         }
         let due = self.due.first().map_or(Instant::NEVER, |(due, _)| *due);
         if self.renewing.is_empty() { due.max(self.retry_at) } else { self.retry_at }
     }
 
-    fn is_entering(&self) -> bool {
-        !self.proposed.is_empty() || self.entered.is_some()
+    fn has_pending_entry(&self) -> bool {
+        !self.proposed.is_empty() || self.last_entry.is_some()
     }
 
     /// The local duration after which `left_ms` has elapsed on every other clock.
@@ -135,39 +135,39 @@ impl LeaseTimers {
     /// Extends a lease to `left_ms` from now, unless it already has more time.
     fn extend(&mut self, now: Instant, lease: LeaseId, left_ms: u64) {
         let deadline = now + self.span(left_ms);
-        let Some(held) = self.held.get_mut(&lease) else { return };
-        held.deadline = held.deadline.max(deadline);
+        let Some(timer) = self.timers.get_mut(&lease) else { return };
+        timer.deadline = timer.deadline.max(deadline);
         self.schedule(now, lease);
     }
 
     /// Schedules the next check of a lease: after half of its remaining time, or at its expiry.
     fn schedule(&mut self, now: Instant, lease: LeaseId) {
-        let held = self.held.get_mut(&lease).expect("only leases that are there are timed");
-        self.due.remove(&(held.due, lease));
-        let half = held.deadline.since(now) / 2;
-        held.due = if LEFT_MIN < half { now + half } else { held.deadline };
-        self.due.insert((held.due, lease));
+        let timer = self.timers.get_mut(&lease).expect("a scheduled lease has a timer");
+        self.due.remove(&(timer.due, lease));
+        let half = timer.deadline.since(now) / 2;
+        timer.due = if LEFT_MIN < half { now + half } else { timer.deadline };
+        self.due.insert((timer.due, lease));
     }
 
     fn remove(&mut self, lease: LeaseId) {
-        if let Some(held) = self.held.remove(&lease) {
-            self.due.remove(&(held.due, lease));
+        if let Some(timer) = self.timers.remove(&lease) {
+            self.due.remove(&(timer.due, lease));
         }
     }
 
     /// Records an applied change to a lease. `None` means that the lease is gone.
-    fn note(&mut self, now: Instant, lease: LeaseId, time: Option<LeaseTime>) {
+    fn record(&mut self, now: Instant, lease: LeaseId, time: Option<LeaseTime>) {
         let Some(time) = time else { return self.remove(lease) };
         let never = Instant::ZERO;
-        let held = self.held.entry(lease).or_insert(LeaseTimer {
+        let timer = self.timers.entry(lease).or_insert(LeaseTimer {
             time,
             deadline: never,
             due: never,
             is_shortened: false,
             is_ending: false,
         });
-        held.time = time;
-        held.is_shortened = !time.is_full();
+        timer.time = time;
+        timer.is_shortened = !time.is_full();
         if self.term.is_some() {
             self.extend(now, lease, time.left_ms);
         }
@@ -176,58 +176,60 @@ impl LeaseTimers {
     fn begin(&mut self, now: Instant, term: Term) {
         self.term = Some(term);
         let leases: Vec<(LeaseId, u64)> =
-            self.held.iter().map(|(id, held)| (*id, held.time.left_ms)).collect();
+            self.timers.iter().map(|(id, timer)| (*id, timer.time.left_ms)).collect();
         for (lease, left_ms) in leases {
             self.extend(now, lease, left_ms);
         }
     }
 
     /// Stops the timers and returns the pending requests.
-    fn end(&mut self) -> Vec<Asked> {
+    fn end(&mut self) -> Vec<PendingRequest> {
         self.term = None;
         self.proposed.clear();
-        self.entered = None;
+        self.last_entry = None;
         self.due.clear();
-        for held in self.held.values_mut() {
-            held.is_shortened = !held.time.is_full();
-            (held.deadline, held.due, held.is_ending) = (Instant::ZERO, Instant::ZERO, false);
+        for timer in self.timers.values_mut() {
+            timer.is_shortened = !timer.time.is_full();
+            (timer.deadline, timer.due, timer.is_ending) = (Instant::ZERO, Instant::ZERO, false);
         }
         let renewing =
-            std::mem::take(&mut self.renewing).into_iter().flat_map(|(lease, askers)| {
-                askers.into_iter().map(move |asker| (asker, LeaseRequest { lease, renew: true }))
+            std::mem::take(&mut self.renewing).into_iter().flat_map(|(lease, requesters)| {
+                requesters
+                    .into_iter()
+                    .map(move |requester| (requester, LeaseRequest { lease, renew: true }))
             });
         let confirming = std::mem::take(&mut self.confirming).into_values();
         let confirmed = std::mem::take(&mut self.confirmed).into_values();
-        let asked = std::mem::take(&mut self.asked);
-        asked.into_iter().chain(confirming.chain(confirmed).flatten()).chain(renewing).collect()
+        let requests = std::mem::take(&mut self.requests);
+        requests.into_iter().chain(confirming.chain(confirmed).flatten()).chain(renewing).collect()
     }
 
     /// Answers a lease request from the current state. Returns `None` if a log entry is needed
     /// first.
-    fn answer(&mut self, now: Instant, asked: Asked) -> Option<Option<LeaseTime>> {
-        let (asker, LeaseRequest { lease, renew }) = asked;
-        let Some(held) = self.held.get(&lease).copied() else { return Some(None) };
-        if renew && held.is_ending {
+    fn answer(&mut self, now: Instant, request: PendingRequest) -> Option<Option<LeaseTime>> {
+        let (requester, LeaseRequest { lease, renew }) = request;
+        let Some(timer) = self.timers.get(&lease).copied() else { return Some(None) };
+        if renew && timer.is_ending {
             return Some(None);
         }
-        if renew && held.is_shortened {
-            self.renewing.entry(lease).or_default().push(asker);
+        if renew && timer.is_shortened {
+            self.renewing.entry(lease).or_default().push(requester);
             return None;
         }
         if renew {
-            self.extend(now, lease, LeaseTime::full(held.time.ttl_s).left_ms);
+            self.extend(now, lease, LeaseTime::full(timer.time.ttl_s).left_ms);
         }
-        let left_ms = self.left_ms(self.held[&lease].deadline.since(now));
-        let left_ms = left_ms.min(LeaseTime::full(held.time.ttl_s).left_ms);
-        Some(Some(LeaseTime { ttl_s: held.time.ttl_s, left_ms }))
+        let left_ms = self.left_ms(self.timers[&lease].deadline.since(now));
+        let left_ms = left_ms.min(LeaseTime::full(timer.time.ttl_s).left_ms);
+        Some(Some(LeaseTime { ttl_s: timer.time.ttl_s, left_ms }))
     }
 
     /// Returns the lease entries to propose now.
     fn next_entries(&mut self, now: Instant) -> Vec<Request> {
         let renewed: Vec<LeaseId> = self.renewing.keys().copied().take(LEFT_COUNT_MAX).collect();
         let full = |lease: &LeaseId| {
-            let held = self.held.get(lease)?;
-            Some((*lease, LeaseTime::full(held.time.ttl_s).left_ms))
+            let timer = self.timers.get(lease)?;
+            Some((*lease, LeaseTime::full(timer.time.ttl_s).left_ms))
         };
         let mut left: Vec<(LeaseId, u64)> = renewed.iter().filter_map(full).collect();
         let mut ended = Vec::new();
@@ -236,16 +238,16 @@ impl LeaseTimers {
                 break;
             }
             self.due.remove(&(due, lease));
-            let held = self.held.get_mut(&lease).expect("only leases that are there are timed");
+            let timer = self.timers.get_mut(&lease).expect("a scheduled lease has a timer");
             if self.renewing.contains_key(&lease) {
-                held.due = held.deadline.max(now + RETRY_INTERVAL);
-                self.due.insert((held.due, lease));
-            } else if held.deadline <= now {
-                held.is_ending = true;
+                timer.due = timer.deadline.max(now + RETRY_INTERVAL);
+                self.due.insert((timer.due, lease));
+            } else if timer.deadline <= now {
+                timer.is_ending = true;
                 ended.push(lease);
             } else {
-                held.is_shortened = true;
-                let left_time = held.deadline.since(now).as_millis();
+                timer.is_shortened = true;
+                let left_time = timer.deadline.since(now).as_millis();
                 left.push((lease, u64::try_from(left_time).unwrap_or(u64::MAX)));
                 self.schedule(now, lease);
             }
@@ -267,36 +269,36 @@ impl LeaseTimers {
         // The queue is empty if the timers were stopped in the meantime.
         let Some(leases) = self.proposed.pop_front() else { return };
         if at.is_some() {
-            self.entered = at;
+            self.last_entry = at;
             return;
         }
         self.retry_at = now + RETRY_INTERVAL;
         for lease in leases {
-            let Some(held) = self.held.get_mut(&lease) else { continue };
-            self.due.remove(&(held.due, lease));
-            held.is_ending = false;
-            held.due = self.retry_at;
-            self.due.insert((held.due, lease));
+            let Some(timer) = self.timers.get_mut(&lease) else { continue };
+            self.due.remove(&(timer.due, lease));
+            timer.is_ending = false;
+            timer.due = self.retry_at;
+            self.due.insert((timer.due, lease));
         }
     }
 }
 
 impl Node {
     /// Loads the leases of the initial state.
-    pub(crate) fn learn_leases(&mut self, leases: impl IntoIterator<Item = (LeaseId, LeaseTime)>) {
+    pub(crate) fn init_leases(&mut self, leases: impl IntoIterator<Item = (LeaseId, LeaseTime)>) {
         for (lease, time) in leases {
-            self.lease_timers.note(Instant::ZERO, lease, Some(time));
+            self.lease_timers.record(Instant::ZERO, lease, Some(time));
         }
     }
 
     /// Whether this server runs the lease timers.
-    pub(super) fn measures_leases(&self) -> bool {
+    pub(super) fn runs_lease_timers(&self) -> bool {
         self.lease_timers.term.is_some()
     }
 
     /// Queues a local client's lease request. Call only while this server runs the timers.
-    pub(super) fn on_lease_asked(&mut self, ticket: Ticket, ask: LeaseRequest) {
-        self.lease_timers.asked.push((Asker::Client(ticket), ask));
+    pub(super) fn on_lease_request(&mut self, ticket: Ticket, ask: LeaseRequest) {
+        self.lease_timers.requests.push((Requester::Client(ticket), ask));
     }
 
     pub(super) fn on_forward_lease(
@@ -305,8 +307,8 @@ impl Node {
         ask: LeaseRequest,
         out: &mut Vec<LaneOutput>,
     ) {
-        if self.measures_leases() {
-            self.lease_timers.asked.push((Asker::Peer(remote), ask));
+        if self.runs_lease_timers() {
+            self.lease_timers.requests.push((Requester::Peer(remote), ask));
         } else {
             refuse_forward(remote, NOT_LEADING, out);
         }
@@ -322,16 +324,16 @@ impl Node {
         out: &mut Vec<LaneOutput>,
     ) {
         if all {
-            self.lease_timers.held.clear();
+            self.lease_timers.timers.clear();
             self.lease_timers.due.clear();
         }
         for (lease, time) in leases {
-            self.lease_timers.note(now, lease, time);
+            self.lease_timers.record(now, lease, time);
             if time.is_some_and(|time| !time.is_full()) {
                 continue;
             }
-            for asker in self.lease_timers.renewing.remove(&lease).unwrap_or_default() {
-                self.tell_lease(asker, time, out);
+            for requester in self.lease_timers.renewing.remove(&lease).unwrap_or_default() {
+                self.respond_to_lease(requester, time, out);
             }
         }
     }
@@ -345,33 +347,43 @@ impl Node {
     ) {
         let it = &mut self.lease_timers;
         it.applied = index;
-        it.entered = it.entered.filter(|at| index < *at);
+        it.last_entry = it.last_entry.filter(|at| index < *at);
         while let Some(first) = self.lease_timers.confirmed.first_entry() {
             if index < first.key().0 {
                 break;
             }
-            let asked = first.remove();
-            self.answer_leases(now, asked, out);
+            let requests = first.remove();
+            self.answer_leases(now, requests, out);
         }
     }
 
-    fn answer_leases(&mut self, now: Instant, asked: Vec<Asked>, out: &mut Vec<LaneOutput>) {
-        for asked in asked {
-            if let Some(told) = self.lease_timers.answer(now, asked) {
-                self.tell_lease(asked.0, told, out);
+    fn answer_leases(
+        &mut self,
+        now: Instant,
+        requests: Vec<PendingRequest>,
+        out: &mut Vec<LaneOutput>,
+    ) {
+        for request in requests {
+            if let Some(told) = self.lease_timers.answer(now, request) {
+                self.respond_to_lease(request.0, told, out);
             }
         }
     }
 
-    fn tell_lease(&mut self, asker: Asker, told: Option<LeaseTime>, out: &mut Vec<LaneOutput>) {
-        match asker {
-            Asker::Client(ticket) => {
+    fn respond_to_lease(
+        &mut self,
+        requester: Requester,
+        told: Option<LeaseTime>,
+        out: &mut Vec<LaneOutput>,
+    ) {
+        match requester {
+            Requester::Client(ticket) => {
                 // The request may have been cancelled in the meantime.
                 if self.pending.take_proposed(ticket).is_some() {
                     reply(ticket, Outcome::Lease(told), out);
                 }
             }
-            Asker::Peer(Remote { from, attempt }) => {
+            Requester::Peer(Remote { from, attempt }) => {
                 send(from, ConnectionKind::Control, &Frame::LeaseTold { attempt, told }, out);
             }
         }
@@ -385,37 +397,37 @@ impl Node {
         at: Option<Index>,
         out: &mut Vec<LaneOutput>,
     ) {
-        let Some(asked) = self.lease_timers.confirming.remove(&ticket) else { return };
+        let Some(requests) = self.lease_timers.confirming.remove(&ticket) else { return };
         match at {
             Some(at) if at <= self.lease_timers.applied => {
-                self.answer_leases(now.instant, asked, out)
+                self.answer_leases(now.instant, requests, out)
             }
             Some(at) => {
                 // Answer keep-alives now, because waiting behind a long entry would make them too
                 // late. Those for a missing or expiring lease must wait: an unapplied entry may
                 // grant it again.
-                let is_ready = |(_, ask): &Asked| {
-                    let held = self.lease_timers.held.get(&ask.lease);
-                    ask.renew && held.is_some_and(|held| !held.is_ending)
+                let is_ready = |(_, ask): &PendingRequest| {
+                    let timer = self.lease_timers.timers.get(&ask.lease);
+                    ask.renew && timer.is_some_and(|timer| !timer.is_ending)
                 };
-                let (ready, waiting) = asked.into_iter().partition(is_ready);
+                let (ready, waiting) = requests.into_iter().partition(is_ready);
                 self.answer_leases(now.instant, ready, out);
                 self.lease_timers.confirmed.insert((at, ticket), waiting);
             }
-            None => self.requeue(asked, out),
+            None => self.requeue(requests, out),
         }
     }
 
     /// Requeues local lease requests for the next leader, and rejects forwarded ones.
-    fn requeue(&mut self, asked: Vec<Asked>, out: &mut Vec<LaneOutput>) {
-        for (asker, _) in asked {
-            match asker {
-                Asker::Client(ticket) => {
+    fn requeue(&mut self, requests: Vec<PendingRequest>, out: &mut Vec<LaneOutput>) {
+        for (requester, _) in requests {
+            match requester {
+                Requester::Client(ticket) => {
                     if let Some(original) = self.pending.take_proposed(ticket) {
                         self.pending.park_for_leader(ticket, original);
                     }
                 }
-                Asker::Peer(remote) => refuse_forward(remote, NOT_LEADING, out),
+                Requester::Peer(remote) => refuse_forward(remote, NOT_LEADING, out),
             }
         }
     }
@@ -429,24 +441,24 @@ impl Node {
             self.is_leading() && self.raft.term_at(self.lease_timers.applied) == Some(term);
         let term = is_confirmed.then_some(term);
         if self.lease_timers.term != term {
-            let asked = self.lease_timers.end();
+            let requests = self.lease_timers.end();
             if let Some(term) = term {
                 self.lease_timers.begin(now.instant, term);
             }
-            self.requeue(asked, out);
+            self.requeue(requests, out);
         }
         if term.is_none() {
             return;
         }
         let it = &mut self.lease_timers;
-        if !it.asked.is_empty() {
+        if !it.requests.is_empty() {
             let ticket = it.ticket_next;
             it.ticket_next = ticket.next();
-            it.confirming.insert(ticket, std::mem::take(&mut it.asked));
+            it.confirming.insert(ticket, std::mem::take(&mut it.requests));
             self.raft.step(now.instant, Input::Read { ticket });
         }
         let it = &mut self.lease_timers;
-        if it.is_entering() || now.instant < it.retry_at {
+        if it.has_pending_entry() || now.instant < it.retry_at {
             return;
         }
         for request in it.next_entries(now.instant) {
@@ -455,7 +467,7 @@ impl Node {
     }
 
     /// Handles the leader's response to a forwarded lease request.
-    pub(super) fn on_lease_told(
+    pub(super) fn on_lease_response(
         &mut self,
         from: MemberId,
         attempt: Attempt,

@@ -32,7 +32,7 @@ pub(super) struct MembershipState {
     /// The index of this server's removal, and the time at which it may stop.
     removed: Option<(Index, Instant)>,
     /// Whether the transport has received a configuration.
-    told: bool,
+    is_reported: bool,
     /// Whether the owner has been asked to stop the server.
     stopping: bool,
 }
@@ -116,7 +116,7 @@ impl Node {
     /// those and stays in effect, so that the server does not lose contact with the leader while
     /// catching up.
     fn tell_members(&mut self, membership: Membership, out: &mut Vec<LaneOutput>) {
-        let first = !std::mem::replace(&mut self.membership_state.told, true);
+        let first = !std::mem::replace(&mut self.membership_state.is_reported, true);
         let members = &membership.members;
         if members.contains(self.me) || self.me <= members.id_max() {
             out.push(LaneOutput::Members(membership));

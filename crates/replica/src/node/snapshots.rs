@@ -32,7 +32,7 @@ impl Node {
         for due in self.outgoing_snapshots.due(now, |peer| self.pace.is_waiting(peer)) {
             match due {
                 Due::Resend(to) => out.push(LaneOutput::Table(TableIn::ExportResend { to })),
-                Due::GiveUp(to) => {
+                Due::Abandon(to) => {
                     out.push(LaneOutput::Table(TableIn::ExportClose { to }));
                     self.raft.step(now, Input::SnapshotReport { to, position: None });
                 }
@@ -103,7 +103,7 @@ impl Node {
         }
         if self.installing.is_none() && chunk.position.index <= self.checkpoint.index {
             // The sender missed the acknowledgement that the snapshot is installed.
-            return self.tell_installed(from, chunk.position, out);
+            return self.report_installed(from, chunk.position, out);
         }
         // A delayed first chunk of an older snapshot would replace the partial import of a newer
         // one, whose first chunk is not resent.
@@ -149,7 +149,7 @@ impl Node {
     }
 
     pub(super) fn on_install_refused(&mut self, now: Instant, position: Position) {
-        assert_eq!(self.installing, Some(position), "the table answers what was asked");
+        assert_eq!(self.installing, Some(position), "the table refuses only a requested install");
         self.installing = None;
         self.raft.step(now, Input::SnapshotAbandoned);
     }
@@ -180,11 +180,11 @@ impl Node {
         self.checkpoint_previous = position;
         self.raft.step(now.instant, Input::SnapshotInstalled { position, members });
         if let Some(leader) = self.raft.leader() {
-            self.tell_installed(leader, position, out);
+            self.report_installed(leader, position, out);
         }
     }
 
-    fn tell_installed(&self, leader: MemberId, position: Position, out: &mut Vec<LaneOutput>) {
+    fn report_installed(&self, leader: MemberId, position: Position, out: &mut Vec<LaneOutput>) {
         let installed = Frame::SnapshotTaken { position, seq: SEQ_INSTALLED };
         send(leader, ConnectionKind::Bulk, &installed, out);
     }

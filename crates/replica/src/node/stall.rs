@@ -21,10 +21,10 @@ use crate::lane_output::NodeIn;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Stall {
     /// A write or sync of the journal does not return.
-    #[error("a journal write does not finish")]
+    #[error("a journal write is not completing")]
     Journal,
     /// The table finishes no request. Entries are still applied in memory.
-    #[error("a table write or read does not finish")]
+    #[error("a table write or read is not completing")]
     Table,
     /// Applying has stopped because the overlay is full.
     #[error("entries cannot be applied until the table finishes a checkpoint")]

@@ -1,11 +1,10 @@
-//! How the cluster version is raised: the leader asks all members what they know.
+//! Raises the cluster version: the leader polls all members for the versions that they support.
 //!
-//! The leader asks in rounds for as long as it knows a newer version than the cluster has. A round
-//! in which every member of the configuration in force has said that it knows one, learners too,
-//! ends with an entry that raises the version to that. Within a round it asks again and again who
-//! has not answered, since a question or an answer may get lost. What was said in an earlier round,
-//! or over a connection that has closed since, does not count: its sender may run an older build by
-//! now.
+//! The leader polls in rounds while it supports a newer version than the cluster has. Once every
+//! member of the active configuration, including learners, reports a newer version within one
+//! round, the leader proposes the highest common one. Silent members are polled again within the
+//! round, since frames may be lost. Responses from an earlier round, or from a connection that has
+//! since closed, are discarded: the sender may now run an older build.
 //!
 //! A new cluster does not wait for founding members that were never started: if only this leader
 //! has ever sent entries, and it was never connected to a founder, that founder has no state of any
@@ -14,13 +13,12 @@
 //! it is about to start, possibly with an older build.
 //!
 //! Invariants:
-//! - an entry that raises the version is proposed only by a leader, and only to a version that it
-//!   knows and that all members of the configuration in force, but for those above, have said to
-//!   know in this round;
-//! - in a cluster that has the newest version that its leader knows nothing is asked.
+//! - only a leader proposes a version, and only one that it supports and that all members, except
+//!   the absent founders above, have reported in this round;
+//! - nothing is sent once the cluster has the leader's newest version.
 //!
-//! What it lacks: a promise of a member not to change its build between its answer and the entry.
-//! One that does stops when it applies the entry, and needs a build that knows the version.
+//! Limitation: a member can be downgraded between its response and the entry. It then exits when it
+//! applies the entry, and needs a build that supports the version.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,7 +38,7 @@ use crate::{
 };
 
 /// The number of times per round that unresponsive members are queried.
-const ASKS_OF_A_ROUND: u32 = 10;
+const POLLS_PER_ROUND: u32 = 10;
 
 /// The state of the leader's version queries.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -56,11 +54,11 @@ pub(super) struct VersionRounds {
     /// The number of rounds in this incarnation.
     round: u64,
     /// The queries remaining in this round.
-    asks_left: u32,
+    polls_left: u32,
     /// The time of the next query or round.
-    ask_at: Instant,
+    poll_at: Instant,
     /// The versions that each member reported in this round.
-    said: BTreeMap<MemberId, Versions>,
+    reported: BTreeMap<MemberId, Versions>,
     /// The version that this leader has proposed in this term.
     proposed: Option<u32>,
 }
@@ -73,9 +71,9 @@ impl VersionRounds {
             current,
             term: None,
             round: 0,
-            asks_left: 0,
-            ask_at: Instant::NEVER,
-            said: BTreeMap::new(),
+            polls_left: 0,
+            poll_at: Instant::NEVER,
+            reported: BTreeMap::new(),
             proposed: None,
         }
     }
@@ -90,7 +88,7 @@ impl VersionRounds {
 
     /// Discards the peer's response, because a different process may connect next.
     pub(super) fn on_disconnected(&mut self, peer: MemberId) {
-        self.said.remove(&peer);
+        self.reported.remove(&peer);
     }
 
     /// Handles a rejected proposal. The next round retries.
@@ -101,12 +99,12 @@ impl VersionRounds {
     /// Discards the round's responses, which are either used or stale.
     fn end_round(&mut self) {
         self.proposed = None;
-        self.asks_left = 0;
-        self.said.clear();
+        self.polls_left = 0;
+        self.reported.clear();
     }
 
     pub(super) fn deadline(&self) -> Instant {
-        if self.is_raising() { self.ask_at } else { Instant::NEVER }
+        if self.is_raising() { self.poll_at } else { Instant::NEVER }
     }
 
     fn is_raising(&self) -> bool {
@@ -115,11 +113,11 @@ impl VersionRounds {
 
     /// The highest version that all `members` support, if it exceeds the cluster version.
     fn agreed(&self, members: &BTreeSet<MemberId>) -> Option<u32> {
-        let said: Option<Vec<Versions>> =
-            members.iter().map(|id| self.said.get(id).copied()).collect();
-        let said = said?;
-        let least = said.iter().map(|versions| versions.newest).min()?;
-        let is_known = said.iter().all(|versions| versions.supports(least));
+        let reported: Option<Vec<Versions>> =
+            members.iter().map(|id| self.reported.get(id).copied()).collect();
+        let reported = reported?;
+        let least = reported.iter().map(|versions| versions.newest).min()?;
+        let is_known = reported.iter().all(|versions| versions.supports(least));
         (self.current < least && is_known).then_some(least)
     }
 }
@@ -135,24 +133,24 @@ impl Node {
             it.end_round();
             // Start soon, because clients of a new cluster may be waiting for features of the
             // newest version.
-            (it.term, it.ask_at) = (term, now.instant + it.interval / ASKS_OF_A_ROUND);
+            (it.term, it.poll_at) = (term, now.instant + it.interval / POLLS_PER_ROUND);
         }
         if !self.version_rounds.is_raising() {
             return;
         }
-        if self.version_rounds.ask_at <= now.instant {
-            self.ask(now.instant, out);
+        if self.version_rounds.poll_at <= now.instant {
+            self.poll_members(now.instant, out);
         }
         // A removed leader keeps leading until its removal is committed, but is no longer among the
         // members.
         let mut asked = self.raft.members().ids();
         asked.insert(self.me);
-        if self.version_rounds.asks_left == 0 && self.raft.leads_from_the_beginning() {
+        if self.version_rounds.polls_left == 0 && self.raft.leads_from_the_beginning() {
             asked.retain(|id| !self.is_absent_founder(*id));
         }
         if let Some(version) = self.version_rounds.agreed(&asked) {
             let known = self.version_rounds.known;
-            assert!(known.supports(version), "a leader raises to a version that it knows");
+            assert!(known.supports(version), "the leader supports the version it proposes");
             self.version_rounds.proposed = Some(version);
             self.propose_as_leader(now, Proposer::Version, Request::RaiseVersion { version });
         }
@@ -162,7 +160,7 @@ impl Node {
     /// cluster has no earlier process that could have sent it entries.
     fn is_absent_founder(&self, member: MemberId) -> bool {
         let is_known = member == self.me
-            || self.version_rounds.said.contains_key(&member)
+            || self.version_rounds.reported.contains_key(&member)
             || self.greetings.has_met(member)
             || self.unreachable.contains(&member);
         self.bootstrap.contains(member) && !is_known
@@ -170,17 +168,17 @@ impl Node {
 
     /// Queries the members that have not responded in this round, or starts a new round with all of
     /// them.
-    fn ask(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
+    fn poll_members(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
         let it = &mut self.version_rounds;
-        if it.asks_left == 0 {
+        if it.polls_left == 0 {
             it.round += 1;
-            it.asks_left = ASKS_OF_A_ROUND;
-            it.said = [(self.me, it.known)].into();
+            it.polls_left = POLLS_PER_ROUND;
+            it.reported = [(self.me, it.known)].into();
         }
-        it.asks_left -= 1;
-        it.ask_at = now + it.interval / ASKS_OF_A_ROUND;
+        it.polls_left -= 1;
+        it.poll_at = now + it.interval / POLLS_PER_ROUND;
         let round = Round { incarnation: self.incarnation, number: it.round };
-        for to in self.raft.members().ids().iter().filter(|id| !it.said.contains_key(id)) {
+        for to in self.raft.members().ids().iter().filter(|id| !it.reported.contains_key(id)) {
             send(*to, ConnectionKind::Control, &Frame::VersionsWanted { round }, out);
         }
     }
@@ -200,7 +198,7 @@ impl Node {
     pub(super) fn on_versions(&mut self, from: MemberId, round: Round, versions: Versions) {
         let it = &mut self.version_rounds;
         if round == (Round { incarnation: self.incarnation, number: it.round }) {
-            it.said.insert(from, versions);
+            it.reported.insert(from, versions);
         }
     }
 }

@@ -17,18 +17,18 @@ fn opened(now: Instant) -> OutgoingSnapshots {
 }
 
 /// Fires the timer repeatedly and returns the number of expiries until the transfer is abandoned.
-/// `say` simulates the follower's responses in between.
+/// `respond` simulates the follower's responses in between.
 fn ends_after(
     mut transfers: OutgoingSnapshots,
-    say: impl Fn(&mut OutgoingSnapshots, Instant),
+    respond: impl Fn(&mut OutgoingSnapshots, Instant),
 ) -> Option<u32> {
     for count in 1..100 {
         let now = transfers.deadline();
         let due = transfers.due(now, |_| false);
-        if due == [Due::GiveUp(C)] {
+        if due == [Due::Abandon(C)] {
             return Some(count);
         }
-        say(&mut transfers, now);
+        respond(&mut transfers, now);
     }
     None
 }
@@ -37,11 +37,11 @@ fn ends_after(
 #[test]
 fn only_progress_keeps_a_transfer() {
     let begun = Instant(1);
-    let give_up = Some(RESEND_COUNT_MAX + 1);
-    assert_eq!(ends_after(opened(begun), |_, _| {}), give_up);
+    let abandon = Some(RESEND_COUNT_MAX + 1);
+    assert_eq!(ends_after(opened(begun), |_, _| {}), abandon);
     let mut stuck = opened(begun);
     stuck.on_taken(C, position(9), 4, begun);
-    assert_eq!(ends_after(stuck, |t, now| t.on_taken(C, position(9), 4, now)), give_up);
+    assert_eq!(ends_after(stuck, |t, now| t.on_taken(C, position(9), 4, now)), abandon);
     let moving = ends_after(opened(begun), |t, now| t.on_taken(C, position(9), now.0, now));
     assert_eq!(moving, None);
 }
@@ -49,7 +49,7 @@ fn only_progress_keeps_a_transfer() {
 /// A follower that repeats its acknowledgement of the last chunk is installing, and keeps the
 /// transfer alive. With earlier acknowledgements or none, the normal retry limit applies.
 #[test]
-fn who_installs_is_waited_for() {
+fn installing_follower_keeps_its_transfer() {
     let begun = Instant(1);
     let all_taken = || {
         let mut transfers = opened(begun);
@@ -59,19 +59,19 @@ fn who_installs_is_waited_for() {
         transfers
     };
     assert_eq!(ends_after(all_taken(), |t, now| t.on_taken(C, position(9), 1, now)), None);
-    let give_up = Some(RESEND_COUNT_MAX + 1);
-    assert_eq!(ends_after(all_taken(), |t, now| t.on_taken(C, position(9), 0, now)), give_up);
-    assert_eq!(ends_after(all_taken(), |_, _| {}), give_up);
+    let abandon = Some(RESEND_COUNT_MAX + 1);
+    assert_eq!(ends_after(all_taken(), |t, now| t.on_taken(C, position(9), 0, now)), abandon);
+    assert_eq!(ends_after(all_taken(), |_, _| {}), abandon);
 }
 
 /// A follower that lost the start of a snapshot triggers one restart, however many chunks it
 /// reports as unknown.
 #[test]
-fn a_forgotten_beginning_is_sent_again_once() {
+fn lost_first_chunk_restarts_the_transfer_once() {
     let mut transfers = opened(Instant(1));
     let later = Instant(1) + RESEND_INTERVAL;
-    assert!(!transfers.restart(C, position(9), Instant(2)), "its first part is on its way");
-    assert!(!transfers.restart(C, position(8), later), "that was another snapshot");
+    assert!(!transfers.restart(C, position(9), Instant(2)), "the first chunk may be in flight");
+    assert!(!transfers.restart(C, position(8), later), "the report is about another snapshot");
     assert!(transfers.restart(C, position(9), later));
     assert!(!transfers.restart(C, position(9), later), "not opened yet");
     transfers.on_opened(C, position(9));
@@ -87,7 +87,7 @@ fn chunk(seq: u64, size_bytes: usize) -> SnapshotChunk {
 /// The journal is pinned at the snapshot during the transfer, and then at the recipient's match
 /// index until it is no longer needed.
 #[test]
-fn the_journal_stays_for_who_reads_it() {
+fn pin_follows_the_match_index() {
     let mut transfers = opened(Instant(1));
     assert_eq!(transfers.pin(), Some(Index(9)));
     transfers.end(C, Some(position(9)), Instant(2));
@@ -101,7 +101,7 @@ fn the_journal_stays_for_who_reads_it() {
 
 /// A failed transfer releases its pin.
 #[test]
-fn the_journal_does_not_stay_for_a_failure() {
+fn failed_transfer_releases_its_pin() {
     let mut transfers = opened(Instant(1));
     transfers.end(C, None, Instant(2));
     assert_eq!(transfers.pin(), None);
@@ -110,7 +110,7 @@ fn the_journal_does_not_stay_for_a_failure() {
 /// A follower that lacks only its state accepts no more entries than fit in memory until it has the
 /// state. The rest must still be in the journal then, or the next snapshot would end the same way.
 #[test]
-fn the_journal_stays_for_who_lacks_the_state_alone() {
+fn state_only_transfer_pins_the_journal() {
     let mut transfers = OutgoingSnapshots::default();
     assert!(transfers.begin(C, true, Instant(3)));
     transfers.on_opened(C, position(9));
@@ -123,7 +123,7 @@ fn the_journal_stays_for_who_lacks_the_state_alone() {
 /// A follower's repeated request may predate its snapshot, so the first pin is kept during the
 /// second transfer, and after it if that transfer fails.
 #[test]
-fn the_journal_stays_for_who_asks_again() {
+fn first_pin_survives_a_second_transfer() {
     let mut transfers = opened(Instant(1));
     transfers.end(C, Some(position(9)), Instant(2));
     assert!(transfers.begin(C, true, Instant(3)));
@@ -142,28 +142,28 @@ fn the_journal_stays_for_who_asks_again() {
 
 /// A follower that makes no progress pins the journal only for a limited time.
 #[test]
-fn a_dead_follower_lets_the_journal_go() {
+fn pin_expires_without_progress() {
     let mut transfers = opened(Instant(1));
     transfers.end(C, Some(position(9)), Instant(2));
-    let late = Instant(2) + TAIL_PATIENCE;
+    let late = Instant(2) + PIN_TIMEOUT;
     transfers.release_snapshot_pins(late, |_| Some(Index(10)));
-    assert_eq!(transfers.pin(), Some(Index(10)), "it has moved");
-    transfers.release_snapshot_pins(late + TAIL_PATIENCE / 2, |_| Some(Index(10)));
+    assert_eq!(transfers.pin(), Some(Index(10)), "the follower has made progress");
+    transfers.release_snapshot_pins(late + PIN_TIMEOUT / 2, |_| Some(Index(10)));
     assert_eq!(transfers.pin(), Some(Index(10)));
-    transfers.release_snapshot_pins(late + TAIL_PATIENCE, |_| Some(Index(10)));
+    transfers.release_snapshot_pins(late + PIN_TIMEOUT, |_| Some(Index(10)));
     assert_eq!(transfers.pin(), None);
 }
 
 /// The pin is released once the journal has grown by more than another snapshot would cost, whether
 /// or not the snapshot has arrived.
 #[test]
-fn the_journal_does_not_grow_for_ever() {
+fn pin_is_released_after_excessive_growth() {
     let size_bytes = 1 << 20;
-    let bound = HELD_GROWTH_BYTES_BASE + 2 * size_bytes as u64;
+    let bound = PINNED_GROWTH_BYTES_BASE + 2 * size_bytes as u64;
     for arrived in [false, true] {
         let mut transfers = opened(Instant(1));
         transfers.on_sent(C, &chunk(0, size_bytes), Instant(1));
-        transfers.on_sent(C, &chunk(0, size_bytes), Instant(1)); // Once more.
+        transfers.on_sent(C, &chunk(0, size_bytes), Instant(1)); // A retransmission.
         transfers.on_written(bound);
         if arrived {
             transfers.end(C, Some(position(9)), Instant(2));
@@ -178,7 +178,7 @@ fn the_journal_does_not_grow_for_ever() {
 
 /// Chunks that are still queued locally are not retransmitted.
 #[test]
-fn nothing_is_overdue_that_has_not_left() {
+fn queued_chunks_are_not_retransmitted() {
     let mut transfers = opened(Instant(1));
     for _ in 0..200 {
         let now = transfers.deadline();

@@ -44,9 +44,9 @@ impl Incoming {
             self.complete = self.import.is_complete();
         }
         if self.complete {
-            self.early.clear(); // There is nothing after the last one.
+            self.early.clear(); // No chunk follows the last one.
         }
-        assert!(self.early.len() < CHUNKS_IN_FLIGHT_MAX, "more was kept than may be in flight");
+        assert!(self.early.len() < CHUNKS_IN_FLIGHT_MAX, "early chunks exceed the send window");
         Ok(self.next_seq.checked_sub(1))
     }
 }
@@ -54,19 +54,19 @@ impl Incoming {
 /// The backoff after a snapshot did not fit. The next one would be just as large: it would fill the
 /// disk and be discarded, and the whole cluster would reject puts in the meantime.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Lack {
+pub(super) struct ImportBackoff {
     /// The free disk space when the import began.
     free_bytes: u64,
     /// The end of the backoff. The snapshot may have shrunk by then.
     until: Instant,
 }
 
-impl Lack {
+impl ImportBackoff {
     pub(super) fn new(now: Instant, free_bytes: u64) -> Self {
-        Self { free_bytes, until: now + LACK_TIME_MAX }
+        Self { free_bytes, until: now + BACKOFF_TIME_MAX }
     }
 
-    pub(super) fn lasts(&self, now: Instant, disk: &dyn Disk) -> bool {
+    pub(super) fn is_active(&self, now: Instant, disk: &dyn Disk) -> bool {
         let enough = self.free_bytes.saturating_add(GAIN_BYTES_MIN);
         now < self.until && disk.free_bytes().is_ok_and(|free| free < enough)
     }
@@ -77,4 +77,4 @@ impl Lack {
 const GAIN_BYTES_MIN: u64 = 256 << 20;
 
 /// The maximum duration of the backoff.
-const LACK_TIME_MAX: Duration = Duration::from_secs(300);
+const BACKOFF_TIME_MAX: Duration = Duration::from_secs(300);

@@ -116,7 +116,7 @@ impl TableLane {
             return Ok(());
         };
         if outgoing.position != position {
-            return Ok(()); // Of an earlier attempt.
+            return Ok(()); // The acknowledgement belongs to an earlier transfer.
         }
         let mut taken = None;
         while outgoing.in_flight.front().is_some_and(|chunk| chunk.seq <= seq) {

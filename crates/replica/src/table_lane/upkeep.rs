@@ -1,6 +1,6 @@
 //! Upkeep, the lane's background work: it removes compacted revisions and rewrites the table.
 //!
-//! Invariant: a slice at a time, so that checkpoints and snapshots have their turn in between.
+//! Invariant: upkeep runs one slice at a time, so that it does not block checkpoints and snapshots.
 
 use kvraft_base::{Instant, TableId};
 use kvraft_store::ReservedDisk;
@@ -20,7 +20,7 @@ impl TableLane {
     /// Whether upkeep must not be throttled, because it has fallen behind or disk space is low.
     #[must_use]
     pub fn is_upkeep_urgent(&self) -> bool {
-        let is_copy_paused = self.rewriting.is_under_way() && !self.removing.is_empty();
+        let is_copy_paused = self.rewriting.is_running() && !self.removing.is_empty();
         // Clients can fill the disk faster than throttled upkeep frees it.
         let is_disk_tight = check_room(&*self.disk, &self.options, self.table.space()).is_err();
         self.removing.is_behind() || is_copy_paused || is_disk_tight
@@ -52,15 +52,15 @@ impl TableLane {
     }
 
     /// Runs one slice of upkeep.
-    pub(super) fn go_on(&mut self, now: Now, out: &mut Vec<LaneOutput>) -> Result<(), Fatal> {
-        self.will_go_on = false;
+    pub(super) fn run_slice(&mut self, now: Now, out: &mut Vec<LaneOutput>) -> Result<(), Fatal> {
+        self.is_upkeep_queued = false;
         let size_bytes = self.chunk_size_bytes * if self.is_gentle { 1 } else { SLICE_CHUNKS };
         if self.removing.is_due(now.instant, self.checkpointed()) {
             self.remove(now, size_bytes, out)
         } else if self.can_rewrite(now.instant) {
             self.rewrite(now, size_bytes, out)
         } else {
-            Ok(()) // A snapshot has come in between.
+            Ok(()) // A snapshot started to arrive in the meantime.
         }
     }
 
@@ -76,7 +76,7 @@ impl TableLane {
         let mut next = || removing.next_key(now.instant, applied.index);
         let ops = table.remove(TableId::Records, &mut next, size_bytes)?;
         out.push(LaneOutput::Machine(MachineIn::Checkpointed(applied)));
-        self.tell_space(out);
+        self.report_space(out);
         Ok(self.rewriting.follow(now.instant, &ops)?)
     }
 
@@ -88,13 +88,13 @@ impl TableLane {
         out: &mut Vec<LaneOutput>,
     ) -> Result<(), Fatal> {
         let (disk, options) = (self.disk.as_ref(), &self.options);
-        if self.rewriting.go_on(now.instant, disk, options, &self.table, size_bytes)? {
+        if self.rewriting.run_slice(now.instant, disk, options, &self.table, size_bytes)? {
             let table = self.rewriting.install(&ReservedDisk::new(disk), options)?;
             self.table.set_replaced();
             self.table = table;
             // The machine must receive this before any checkpoint in the new table is acknowledged.
             out.push(LaneOutput::Machine(MachineIn::Moved(self.table.reader())));
-            self.tell_space(out);
+            self.report_space(out);
         }
         Ok(())
     }

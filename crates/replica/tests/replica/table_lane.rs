@@ -83,7 +83,7 @@ fn apply(kv: &mut Kv, request: Option<Request>) {
 }
 
 fn commit(kv: &Kv) -> TableIn {
-    TableIn::Commit(kv.pending_checkpoint(usize::MAX).expect("nothing was settled"))
+    TableIn::Commit(kv.pending_checkpoint(usize::MAX).expect("there are changes to checkpoint"))
 }
 
 fn export(lane: &mut TableLane, from: MemberId, index: u64) -> Vec<SnapshotChunk> {
@@ -296,7 +296,7 @@ fn spurious_retransmission_causes_no_further_ones() {
     let count = sent.len();
     sent.sort_unstable();
     sent.dedup();
-    assert!(sent.len() > 8, "there is time for another");
+    assert!(sent.len() > 8, "the transfer spans several windows");
     assert_eq!(count - sent.len(), 1);
 }
 
@@ -344,7 +344,7 @@ fn table_is_defragmented_during_an_export() {
     let disk = SimDisk::new("disk", DiskCosts::FREE);
     let mut sender = lane_on(&disk, A);
     let first = export(&mut sender, A, 9);
-    assert_eq!(moves(&run(&mut sender, removal(10))), 0, "it is too small for that");
+    assert_eq!(moves(&run(&mut sender, removal(10))), 0, "the table is too small for a rewrite");
     let before = sender.space();
     assert_eq!(moves(&run(&mut sender, vec![TableIn::Defragment])), 1);
     assert_eq!(sender.defragmented(), Some(Ok(())));
@@ -483,7 +483,7 @@ fn import_backs_off_after_running_out_of_space() {
     assert!(disk.open("table.new").is_err(), "its space is freed");
     has_left(41 << 20);
     for part in [&parts[2], &parts[0], &parts[1]] {
-        assert!(import(&mut receiver, A, part).is_empty(), "there is no more room than before");
+        assert!(import(&mut receiver, A, part).is_empty(), "free space has not grown");
     }
     // Time passes, or the disk is enlarged.
     let mut later = Vec::new();

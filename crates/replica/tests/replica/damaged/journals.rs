@@ -246,7 +246,7 @@ impl World {
         let Some(first) = self.start().map(|opened| opened.recovered) else { return false };
         let second = self.open(false);
         if !self.is_forged {
-            let second = second.as_ref().expect("it was opened just now").recovered.clone();
+            let second = second.as_ref().expect("the journal is open").recovered.clone();
             let without_notes = |found| Recovered { notes: Vec::new(), ..found };
             assert_eq!(without_notes(first), without_notes(second));
         }
@@ -278,7 +278,7 @@ fn entries(follower: &Opened) -> Vec<Entry> {
         return Vec::new();
     }
     let found = follower.journal.read(released, released.index.next(), last.index, usize::MAX);
-    found.expect("what was recovered can be read").expect("what was recovered is there")
+    found.expect("recovered entries are readable").expect("recovered entries exist")
 }
 
 fn commit(follower: &mut Opened, applied: Position) {

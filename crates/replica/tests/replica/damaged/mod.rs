@@ -15,7 +15,7 @@ use self::journals::{APPEND, FLIP, FORGE, SYNCS};
 
 /// Returns how many of `count` mutated samples are accepted.
 fn taken_count(samples: &[Vec<u8>], count: u64, read: fn(&[u8]) -> bool) -> u64 {
-    assert!(samples.iter().all(|sample| read(sample)), "the samples are taken");
+    assert!(samples.iter().all(|sample| read(sample)), "the samples are accepted");
     let taken = Cell::new(0);
     read_mutated(samples, count, |input| taken.set(taken.get() + u64::from(read(input))));
     taken.get()

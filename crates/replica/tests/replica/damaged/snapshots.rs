@@ -1,12 +1,12 @@
-//! A snapshot that is made, sent, installed and served as the input says.
+//! Builds, sends, installs and serves a snapshot as the fuzz input directs.
 //!
 //! The input is a list of steps: a kind, and then numbers of one byte, and texts that begin with
 //! their size in one byte. Chunks get checksums and totals that are right.
 //!
-//! What must hold:
+//! Invariants:
 //! - a snapshot that is not installed leaves the table as it was, and ends the server only if its
 //!   cluster version is unknown;
-//! - a state that is installed answers and goes on, and a start finds the same one.
+//! - an installed state serves queries and commands, and a restart loads the same state.
 
 use bytes::Bytes;
 use kvraft_base::{

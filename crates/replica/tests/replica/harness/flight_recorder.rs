@@ -202,14 +202,14 @@ pub(crate) fn file_of(header: &Header, blocks: &[&[u8]]) -> Vec<u8> {
 pub(crate) fn replay_files(files: Vec<Vec<u8>>) -> Outcome {
     let named = |file: Vec<u8>| NamedSegment {
         name: "file".into(),
-        segment: Segment::read(&file.into()).expect("it is a segment"),
+        segment: Segment::read(&file.into()).expect("a valid segment"),
     };
     replay(&files.into_iter().map(named).collect::<Vec<_>>(), SOFTWARE, |_| {}, |_| {})
 }
 
 /// Parses a file and checks that it matches what was written.
 fn read((header, file): (Header, Vec<u8>)) -> NamedSegment {
-    let segment = Segment::read(&Bytes::from(file)).expect("it is a segment");
+    let segment = Segment::read(&Bytes::from(file)).expect("a valid segment");
     assert_eq!(segment.header, header);
     assert!(segment.torn.is_none() && segment.cut.is_some(), "{:?}", segment.torn);
     NamedSegment { name: format!("segment {}", segment.header.number), segment }
@@ -217,10 +217,10 @@ fn read((header, file): (Header, Vec<u8>)) -> NamedSegment {
 
 /// Checks that different inputs give different digests.
 fn assert_differs(segment: &Segment) {
-    let mut replay = Replay::new(segment.image().expect("it is an image"));
+    let mut replay = Replay::new(segment.image().expect("a valid image"));
     let mut is_moved = false;
     for step in segment.steps() {
-        let mut step = step.expect("it is a turn");
+        let mut step = step.expect("a valid turn");
         // A durable write always affects the state.
         is_moved |= step.turn.node.iter().any(|input| matches!(input, NodeIn::Durable(_)));
         step.turn.node.clear();
@@ -228,15 +228,15 @@ fn assert_differs(segment: &Segment) {
             return;
         }
     }
-    assert!(!is_moved, "nothing differs");
+    assert!(!is_moved, "changed inputs went undetected");
 }
 
 /// Checks that applying entries changes the digest, since a constant digest would match anything.
 fn assert_digest_moves(segment: &Segment) {
-    let mut replay = Replay::new(segment.image().expect("it is an image"));
+    let mut replay = Replay::new(segment.image().expect("a valid image"));
     let (mut applied, mut digests) = (BTreeSet::new(), BTreeSet::new());
     for step in segment.steps() {
-        let step = step.expect("it is a turn");
+        let step = step.expect("a valid turn");
         let end = step.end.as_ref().map(|end| end.machine);
         replay.play(step);
         if let (Some(digest), Some(machine)) = (end, replay.machine()) {
@@ -244,5 +244,5 @@ fn assert_digest_moves(segment: &Segment) {
             digests.insert(digest);
         }
     }
-    assert!(applied.len() < 2 || 1 < digests.len(), "the machine's digest stands still");
+    assert!(applied.len() < 2 || 1 < digests.len(), "the machine's digest never changes");
 }

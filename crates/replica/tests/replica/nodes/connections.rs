@@ -85,7 +85,7 @@ fn delayed_bulk_traffic_is_not_retransmitted() {
         group.advance(HEARTBEAT);
     }
     let bulk = connections(&group).iter().filter(|kind| **kind == ConnectionKind::Bulk).count();
-    assert!(bulk <= 20, "each part leaves once: {bulk}");
+    assert!(bulk <= 20, "each Append is sent once: {bulk}");
     assert!(!has_conflict_or_loss(&group), "{:?}", group.events);
     assert_eq!(
         connections(&group).last(),

@@ -171,7 +171,7 @@ fn a_cancelled_request_is_forgotten() {
     assert_eq!((group.nodes[&B].waiting_count(), group.cancelled.len()), (0, 0));
     let answered = Ticket(ticket.0 + 1);
     group.input(B, vec![NodeIn::Cancel(answered)]);
-    assert_eq!(group.cancelled, [(B, answered)], "the machine may have it");
+    assert_eq!(group.cancelled, [(B, answered)], "the cancellation reaches the machine");
 }
 
 /// Responses to another incarnation or an earlier attempt are ignored.

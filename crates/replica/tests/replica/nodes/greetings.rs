@@ -214,7 +214,7 @@ fn greetings_of_a_removed_server_are_not_persisted() {
     assert!(group.sent.iter().filter(greets).count() > 20, "C does not give up");
     group.noted.retain(|id| *id != C);
     group.noted.sort();
-    assert_eq!(group.noted, [A, B], "they have met each other");
+    assert_eq!(group.noted, [A, B], "only A and B persisted a peer");
 }
 
 /// B and C were removed and return with empty disks. They would be a majority of the initial

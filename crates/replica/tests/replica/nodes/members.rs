@@ -217,7 +217,7 @@ fn removed_leader_responds_and_transfers_leadership() {
         let mut group = Group::led_by_a();
         let ticket = group.change_and_settle(asked, vec![Change::Remove { id: A }]);
         assert_eq!(changed(&group, ticket).unwrap().members.to_string(), "(2 3)");
-        assert!(group.removed.is_empty(), "it lingers");
+        assert!(group.removed.is_empty(), "the exit is delayed");
         group.advance(Duration::from_millis(500));
         assert!(group.leads(B) || group.leads(C), "handed over at once");
         group.advance(SECOND * 2);
@@ -233,7 +233,11 @@ fn removed_follower_responds_before_it_exits() {
     let ticket = group.change_and_settle(C, vec![Change::Remove { id: C }]);
     assert_eq!(changed(&group, ticket).unwrap().members.to_string(), "(1 2)");
     assert!(group.removed.is_empty());
-    assert_eq!(group.last_reported(C).members.to_string(), "(1 2)", "its transport knows");
+    assert_eq!(
+        group.last_reported(C).members.to_string(),
+        "(1 2)",
+        "the change is reported to the transport"
+    );
     group.advance(SECOND * 2);
     assert_eq!(group.removed.len(), 1);
 }

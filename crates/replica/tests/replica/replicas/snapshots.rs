@@ -264,7 +264,7 @@ fn newer_snapshot_replaces_a_partial_one() {
     let mut group = c_has_half_a_snapshot();
     group.isolate(A);
     group.advance(Duration::from_secs(6));
-    assert!(group.leads(B), "C lacks too much");
+    assert!(group.leads(B), "C's log is too short to win");
     assert_eq!(group.status(C).applied, group.status(B).commit);
     let from_b = |sent: &&Sent| is_chunk(sent) && sent.from == B;
     assert!(group.sent.iter().any(|sent| from_b(&sent)));
