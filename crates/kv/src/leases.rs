@@ -151,7 +151,7 @@ impl Leases {
         self.leases.get(&lease).into_iter().flat_map(|found| &found.keys)
     }
 
-    /// The lease that a key is attached to, or 0 for none.
+    /// The lease that a key is attached to, or [`LeaseId::NONE`].
     pub(crate) fn of_key(&self, key: &[u8]) -> LeaseId {
         self.attached.get(key).copied().unwrap_or(LeaseId::NONE)
     }
@@ -168,7 +168,7 @@ impl Leases {
         self.attached.range::<[u8], _>(from).next().map(|(key, _)| key)
     }
 
-    /// Attaches a key to the lease that its newest record references. Lease 0 only detaches it.
+    /// Attaches a key to the lease that its newest record references, if any.
     pub(crate) fn attach(&mut self, key: &[u8], lease: LeaseId) {
         self.detach(key);
         if lease == LeaseId::NONE {

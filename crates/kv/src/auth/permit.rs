@@ -213,7 +213,7 @@ impl AccessCheck<'_> {
         }
     }
 
-    /// Checks all keys attached to a lease. Lease 0 and unknown leases have no keys.
+    /// Checks all keys attached to a lease. An unknown lease has no keys.
     fn lease(&self, access: Access, lease: LeaseId) -> Result<(), RequestError> {
         self.keys(access, |from| self.leases.key_from(lease, from))
     }

@@ -49,7 +49,7 @@ proptest! {
     }
 
     #[test]
-    fn decoding_arbitrary_bytes_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+    fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
         let bytes = Bytes::from(bytes);
         drop((Command::decode(bytes.clone()), set_time(&bytes, 1), decode_result(bytes.clone())));
         drop((RevKey::decode(&bytes), describe(&bytes)));

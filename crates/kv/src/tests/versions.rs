@@ -112,8 +112,8 @@ fn raise_to_an_unknown_version_is_not_applied() {
     let before = machine.kv.state_hash();
     let error = machine.kv.apply(&machine.memory, &raise(1, 2)).unwrap_err();
     assert!(matches!(error, StateError::Unsupported(_)));
-    let expected = "the cluster has version 2, but this build supports versions 1 to 1; install a build \
-         that supports it";
+    let expected = "the cluster has version 2, but this build supports versions 1 to 1; \
+         install a build that supports it";
     assert_eq!(error.to_string(), expected);
     assert_eq!(machine.kv.state_hash(), before);
     assert!(machine.kv.apply(&machine.memory, &raise(1, 1)).is_ok());
@@ -134,7 +134,7 @@ fn table_with_an_unsupported_version_is_rejected() {
     row.push(0);
     machine.memory.0.insert(place, row.into());
     let rejected = Kv::load(&machine.memory, Versions::OF_BUILD).unwrap_err();
-    let expected = "the cluster has version 77, but this build supports versions 1 to 7; install a build \
-         that supports it";
+    let expected = "the cluster has version 77, but this build supports versions 1 to 7; \
+         install a build that supports it";
     assert_eq!(rejected.to_string(), expected);
 }

@@ -1,6 +1,6 @@
 //! The watch hub, which tracks all watchers of a server and delivers their events.
 //!
-//! The hub performs no IO. It requests changes from the state machine ([`ChangesRequest`]) and emits
+//! The hub performs no IO. It reads changes from the state machine ([`ChangesRequest`]) and emits
 //! responses for streams. Up-to-date watchers share one live feed. A watcher that starts at an old
 //! revision or reads slowly catches up from history, which is read only on demand.
 //!
