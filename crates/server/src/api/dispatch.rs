@@ -180,7 +180,7 @@ impl Dispatcher {
         permit: &mut MemoryPermit,
     ) -> Result<Payload, Status> {
         let memory = self.request_memory();
-        let body = message::decompress(memory, message::first_message(body), headers, permit)?;
+        let body = message::decompress(memory, message::first_message(body)?, headers, permit)?;
         if let Some(method) = method
             && let Some(content) = message::plain_content(&body, headers)
         {

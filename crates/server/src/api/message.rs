@@ -69,11 +69,16 @@ pub(crate) fn ok_trailers() -> HeaderMap {
     trailers
 }
 
-/// Drops any bytes after the first message, which tonic would also ignore.
-pub(crate) fn first_message(mut body: Bytes) -> Bytes {
-    let size = body.first_chunk().map_or(0, declared_size);
-    body.truncate(PREFIX_SIZE.saturating_add(size));
-    body
+/// Drops any further messages, and rejects an incomplete one after the first, as tonic would.
+pub(crate) fn first_message(mut body: Bytes) -> Result<Bytes, Status> {
+    let size = PREFIX_SIZE.saturating_add(body.first_chunk().map_or(0, declared_size));
+    let mut rest = MessageCounter::default();
+    rest.count(body.get(size..).unwrap_or_default());
+    if rest.incomplete_size() > 0 {
+        return Err(Status::internal("kvraft: the request ends with an incomplete message"));
+    }
+    body.truncate(size);
+    Ok(body)
 }
 
 /// Returns the content of a complete, uncompressed message, unless its call declares an
@@ -243,6 +248,16 @@ mod tests {
         for (room, is_read) in [(10_000, true), (8000, false)] {
             let messages = charge_stream(body(&pieces), RequestMemory::new(room));
             assert_eq!(messages.collect().await.is_ok(), is_read, "{room}");
+        }
+    }
+
+    #[test]
+    fn only_complete_messages_may_follow_the_first() {
+        let first = |rest: &[u8]| first_message([&message(3)[..], rest].concat().into());
+        assert_eq!(first(&[]).unwrap(), message(3));
+        assert_eq!(first(&message(9)).unwrap(), message(3));
+        for size in [1, PREFIX_SIZE, PREFIX_SIZE + 8] {
+            assert_eq!(first(&message(9)[..size]).unwrap_err().code(), tonic::Code::Internal);
         }
     }
 
