@@ -31,14 +31,16 @@ use super::{
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct ConfigFile {
     /// This server's member id. Optional if `name` is set.
-    #[serde(default, deserialize_with = "id")]
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "id")]
     pub member: Option<u64>,
     /// This server's member name. Optional if `member` is set.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
     /// The cluster id, shared by all its servers. By default it is derived from the token, or is 1.
-    #[serde(default, deserialize_with = "id")]
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "id")]
     pub cluster: Option<u64>,
     /// A string unique to this cluster, from which missing ids are derived.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster_token: Option<String>,
     /// The data directory, relative to the configuration file.
     pub data_dir: PathBuf,
@@ -55,7 +57,11 @@ pub struct ConfigFile {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub listen_client_unix: Vec<UnixUrl>,
     /// A listen address for metrics and health checks, in addition to the client addresses.
-    #[serde(default, deserialize_with = "listen_address_option")]
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        deserialize_with = "listen_address_option"
+    )]
     pub listen_metrics: Option<SocketAddr>,
     /// Whether `listen-metrics` uses TLS, with the client TLS settings.
     #[serde(default)]
@@ -95,14 +101,14 @@ pub struct ConfigFile {
     pub election_timeout: Duration,
     /// Maximum delay before a campaign once the connection to the leader has closed. Defaults to 50
     /// ms, or to the election timeout if that is shorter.
-    #[serde(default, with = "units::time_option")]
+    #[serde(default, skip_serializing_if = "Option::is_none", with = "units::time_option")]
     pub fail_over_jitter: Option<Duration>,
     /// The request timeout. Defaults to 5 s plus two election timeouts, as in etcd.
-    #[serde(default, with = "units::time_option")]
+    #[serde(default, skip_serializing_if = "Option::is_none", with = "units::time_option")]
     pub request_timeout: Option<Duration>,
     /// The retention for auto-compaction: `8h` or `10000 revisions`. By default, all revisions are
     /// kept.
-    #[serde(default, with = "super::retention")]
+    #[serde(default, skip_serializing_if = "Option::is_none", with = "super::retention")]
     pub auto_compaction: Option<Retention>,
     /// Serves linearizable reads from a clock-based lease, without a quorum round.
     #[serde(default)]
@@ -114,30 +120,38 @@ pub struct ConfigFile {
     #[serde(default)]
     pub volatile_disk: bool,
     /// The server certificate for clients. Enables TLS, except on `listen-client-plain`.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub cert_file: Option<PathBuf>,
     /// Its private key.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub key_file: Option<PathBuf>,
     /// The CA for verifying client certificates, which are then required.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub trusted_ca_file: Option<PathBuf>,
     /// Whether a client's certificate identifies its user. A certificate is required whenever a CA
     /// is set.
     #[serde(default)]
     pub client_cert_auth: bool,
     /// The revocation list for client certificates.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub client_crl_file: Option<PathBuf>,
     /// Serves clients over TLS with a self-signed certificate, unless `cert-file` is set.
     #[serde(default)]
     pub auto_tls: bool,
     /// The certificate presented to peers. Makes all peer connections use TLS.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub peer_cert_file: Option<PathBuf>,
     /// Its private key.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub peer_key_file: Option<PathBuf>,
     /// The CA for verifying peer certificates.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub peer_trusted_ca_file: Option<PathBuf>,
     /// Whether peers must present a certificate. With TLS, they always must.
     #[serde(default)]
     pub peer_client_cert_auth: bool,
     /// The revocation list for peer certificates.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub peer_crl_file: Option<PathBuf>,
     /// The allowed common names of peer certificates. If empty, all are allowed.
     #[serde(default)]
@@ -150,8 +164,10 @@ pub struct ConfigFile {
     #[serde(default)]
     pub cipher_suites: Vec<String>,
     /// The minimum TLS version.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub tls_min_version: Option<String>,
     /// The maximum TLS version.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub tls_max_version: Option<String>,
     /// The type of token that clients receive at login, in the syntax of etcd's flag.
     #[serde(default, with = "super::auth_token")]
@@ -169,6 +185,7 @@ pub struct ConfigFile {
     #[serde(default = "default_log_level")]
     pub log_level: String,
     /// The coordinator's address for servers, as `host:port`.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub coord: Option<String>,
     /// Client addresses of a running cluster for a new server to join.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -180,8 +197,10 @@ pub struct ConfigFile {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub learner: bool,
     /// The tracing server's address, as `host:port`. Without it, tracing is disabled.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub tracing_server: Option<String>,
     /// This server's name in traces; `server` and its id by default.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub tracing_identity: Option<String>,
     /// The size of the flight recorder's ring, or `off`.
     #[serde(default = "default_flight_recorder", with = "units::size_or_off")]
@@ -199,7 +218,7 @@ pub struct ConfigFile {
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct MemberEntry {
     /// Its id. Optional if `name` is set.
-    #[serde(default, deserialize_with = "id")]
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "id")]
     pub id: Option<u64>,
     /// Its name.
     #[serde(default)]

@@ -86,6 +86,13 @@ fn file_round_trips() {
 }
 
 #[test]
+fn absent_settings_are_omitted_from_json() {
+    let file = ConfigFile::parse(SMALLEST).unwrap();
+    let json = serde_json::to_string(&file).unwrap();
+    assert!(!json.contains("null"), "{json}");
+}
+
+#[test]
 fn units_are_optional() {
     let more = "heartbeat-interval = \"3s\"\nelection-timeout = 30000\n";
     let limits = "[limits]\njournal-segment-size = 8192\nuncommitted-size = \"1MiB\"\n";
