@@ -88,7 +88,7 @@ impl Accounts {
             AuthRequest::DeleteUser { .. }
             | AuthRequest::DeleteRole { .. }
             | AuthRequest::ChangePassword { .. } => {
-                unreachable!("nobody asks for that in a run: {request:?}")
+                unreachable!("the simulated administrator never sends {request:?}")
             }
         };
         self.change_count += u64::from(has_changed);

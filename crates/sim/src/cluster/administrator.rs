@@ -51,7 +51,7 @@ impl Administrator {
         let (user, role) = (user(prng.below(USER_COUNT)), role(prng.below(USER_COUNT)));
         let (key, range_end) = prng.one_of(&RANGES);
         let kinds = [PermissionKind::ReadWrite, PermissionKind::Read, PermissionKind::Write];
-        let kind = *prng.pick(&kinds).expect("there are kinds");
+        let kind = *prng.pick(&kinds).expect("the list is not empty");
         match prng.below(16) {
             0..=5 => grant(role, kind, (key, range_end)),
             6..=9 => {

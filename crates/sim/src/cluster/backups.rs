@@ -62,8 +62,7 @@ impl World {
         }
     }
 
-    /// # Errors
-    /// Returns a description if the backup or restore fails, or if the restored data differs.
+    /// Fails if the backup or restore fails, or if the restored data differs.
     fn check_backup(&mut self, disk: &SimDisk) -> Result<(), String> {
         let copy = SimDisk::new("restored", DiskCosts::FREE);
         let (last, restored) = save_and_restore(disk, &copy).map_err(|error| error.to_string())?;
@@ -78,7 +77,9 @@ impl World {
         let expected = contents(&replayed, &NoTable).map_err(|damage| damage.to_string())?;
         match expected == restored {
             true => Ok(()),
-            false => Err(format!("saved at {last}: {restored:?} instead of {expected:?}")),
+            false => {
+                Err(format!("the backup at {last} restores {restored:?}, expected {expected:?}"))
+            }
         }
     }
 }
@@ -107,7 +108,7 @@ fn save_and_restore(from: &SimDisk, to: &SimDisk) -> Result<(Position, Vec<Answe
 fn contents(kv: &Kv, records: &dyn Records) -> Result<Vec<Answer>, Damage> {
     let ask = |query| {
         let query = Query::OnBehalfOf { by: Requester::server(), query: Box::new(query) };
-        kv.query(records, &query).map(|answer| answer.expect("a server may ask for everything"))
+        kv.query(records, &query).map(|answer| answer.expect("a server has all permissions"))
     };
     let mut all = vec![ask(Query::HashKv { revision: Revision(0) })?];
     for (lease, _) in kv.leases() {

@@ -84,7 +84,7 @@ impl ChangeRequests {
     pub(crate) fn on_step(&mut self, step: &ConfigStep) -> Result<(), Violation> {
         let ConfigStep { position, before, next } = step;
         if before.is_joint() {
-            return Ok(()); // What it is left for is judged elsewhere.
+            return Ok(()); // `check_step` checks the exit from a joint configuration.
         }
         let promoted = before.learners().iter().filter(|learner| learner.promote);
         let mut promotions = promoted.map(|learner| [Change::Promote { id: learner.id }]);
@@ -98,7 +98,8 @@ impl ChangeRequests {
         if by_itself {
             return Ok(());
         }
-        let detail = format!("{before} is followed by {next} at {position}, as nobody asked");
+        let detail =
+            format!("membership changed from {before} to {next} at {position} without a request");
         Err(Violation::new(Check::ChangeIsAskedFor, detail))
     }
 
@@ -117,7 +118,7 @@ impl ChangeRequests {
             return Ok(());
         }
         let (changes, position) = (&self.0[number].changes, step.position);
-        let detail = format!("{changes:?} was refused, and is in the log at {position}");
+        let detail = format!("{changes:?} was rejected, but is in the log at {position}");
         Err(Violation::new(Check::ChangeIsAskedFor, detail))
     }
 
@@ -137,8 +138,10 @@ impl ChangeRequests {
                 at.index <= membership.index && agreed(at) && request.takes(step)
             });
             if !is_there || membership.is_pending() {
-                let detail =
-                    format!("{:?} was said to be done, by {membership:?}", request.changes);
+                let detail = format!(
+                    "{:?} returned {membership:?}, but is not committed there",
+                    request.changes
+                );
                 return Err(Violation::new(Check::ChangeIsAskedFor, detail));
             }
         }
@@ -174,7 +177,7 @@ fn settle(members: &Members) -> Members {
     let mut draft = members.draft();
     draft.voters_outgoing.clear();
     forget(&mut draft);
-    draft.finish().expect("the new half of a joint configuration can stand alone")
+    draft.finish().expect("the new half of a joint configuration is valid by itself")
 }
 
 /// Applies `changes` to a non-joint configuration. Returns `None` if they are invalid.

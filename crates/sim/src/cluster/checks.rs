@@ -121,7 +121,7 @@ impl Checks {
         let (bootstrap, is_lost) = (Arc::new(bootstrap), false);
         let held = Held { durable, durable_once: None, written, bootstrap, is_lost };
         let before = self.held.insert(id, held);
-        assert!(before.is_none(), "the simulator gives no id out twice");
+        assert!(before.is_none(), "member ids are unique");
     }
 
     /// Records the permanent loss of a server's disk. Its entries still count toward commits in
@@ -195,7 +195,7 @@ impl Checks {
     /// Checks that a server with an undamaged disk reports no data loss.
     pub(crate) fn on_notes(&mut self, server: MemberId, notes: &[Note]) {
         if let Some(note) = Self::loss(notes) {
-            let detail = format!("server {server}, whose disk is sound, has found: {note}");
+            let detail = format!("server {server} reports data loss on an undamaged disk: {note}");
             self.fail(Check::SyncedSurvives, detail);
         }
     }
@@ -252,7 +252,10 @@ impl Checks {
         if !self.held(server).written.holds(committed) {
             self.fail(
                 Check::LeaderCompleteness,
-                format!("server {server} leads term {term}, ends at {last}, lacks {committed}"),
+                format!(
+                    "leader {server} of term {term} lacks committed entry {committed}; its \
+                     log ends at {last}"
+                ),
             );
         }
     }
@@ -271,7 +274,10 @@ impl Checks {
                     let durable = self.durable(from).last();
                     self.fail(
                         Check::PromiseIsDurable,
-                        format!("server {from} answered for {matched}, durable is {durable}"),
+                        format!(
+                            "server {from} acknowledged {matched}, but its durable log ends \
+                             at {durable}"
+                        ),
                     );
                 }
             }
@@ -304,7 +310,10 @@ impl Checks {
         if durable.term <= term && !kept {
             self.fail(
                 Check::PromiseIsDurable,
-                format!("server {voter} voted for {candidate} in {term}, durable is {durable:?}"),
+                format!(
+                    "server {voter} voted for {candidate} in term {term}, but its durable \
+                     state is {durable:?}"
+                ),
             );
         }
     }
@@ -319,7 +328,8 @@ impl Checks {
                     self.fail(
                         Check::CommittedNeverChanges,
                         format!(
-                            "server {server} commits {}, others committed term {was} there",
+                            "server {server} commits {}, but a different entry of term {was} \
+                             is committed at that index",
                             entry.position()
                         ),
                     );
@@ -335,7 +345,7 @@ impl Checks {
         if entry.index != expected {
             self.fail(
                 Check::CommittedNeverChanges,
-                format!("server {server} commits {} after {expected}", entry.position()),
+                format!("server {server} commits {}, expected index {expected}", entry.position()),
             );
             return;
         }
@@ -343,7 +353,10 @@ impl Checks {
             let (position, counted) = (entry.position(), self.counted);
             self.fail(
                 Check::CommittedIsDurable,
-                format!("server {server} applies {position}, leaders have counted to {counted}"),
+                format!(
+                    "server {server} applies {position}, but the highest commit index is \
+                     {counted}"
+                ),
             );
         }
         if entry.kind == EntryKind::Command

@@ -106,16 +106,13 @@ pub(crate) struct Client {
 
 impl Client {
     /// Creates a client of a cluster whose initial servers are 1 to `servers`. `seed` seeds the
-    /// retry backoff.
-    ///
-    /// # Errors
-    /// Returns a description if the plan is invalid.
+    /// retry backoff. Fails if the plan is invalid.
     pub(crate) fn new(plan: &ClientPlan, servers: u64, seed: u64) -> Result<Self, String> {
         let wrong = |reason: &dyn fmt::Display| format!("client {}: {reason}", plan.id);
         let home = plan.home.0.checked_sub(1).and_then(|place| usize::try_from(place).ok());
-        let home = EndpointId(home.ok_or_else(|| wrong(&"no server is its home"))?);
+        let home = EndpointId(home.ok_or_else(|| wrong(&"its home must be a server id from 1"))?);
         if servers < plan.home.0 {
-            return Err(wrong(&format!("server {} is not there in the beginning", plan.home)));
+            return Err(wrong(&format!("server {} is not an initial member", plan.home)));
         }
         let config = Config {
             endpoint_count: usize::try_from(servers).expect("at most seven servers"),
@@ -243,7 +240,7 @@ impl Client {
             history.complete(now, name, Outcome::Unknown("the client crashed".to_owned()));
         }
         let session = Session::new(self.config.clone(), seed);
-        self.session = session.expect("the first one was made with the same configuration");
+        self.session = session.expect("`new` has validated the configuration");
         self.session.prefer(self.home);
         self.memory = Memory::default();
     }
@@ -251,7 +248,10 @@ impl Client {
     pub(crate) fn describe(&self) -> String {
         let Self { id, home, operations, current, .. } = self;
         let server = self.places[home.0];
-        format!("client {id} of server {server}: {} left, {current:?}", operations.len())
+        format!(
+            "client {id} of server {server}: {} operations left, current: {current:?}",
+            operations.len()
+        )
     }
 
     /// Starts or retries an operation. Returns `None` if there is nothing to do now.
@@ -262,9 +262,9 @@ impl Client {
         if self.current.is_none() {
             self.begin(now, history)?;
         }
-        let current = self.current.as_mut().expect("begun above");
+        let current = self.current.as_mut().expect("an operation was started above");
         let attempt = self.session.attempt(now, &current.operation);
-        let attempt = attempt.expect("one operation at a time: its session is still there");
+        let attempt = attempt.expect("the session outlives its only operation");
         let number = self.attempt_next;
         self.attempt_next += 1;
         current.waiting = Some((number, attempt.endpoint, attempt.deadline));
@@ -325,8 +325,8 @@ impl Client {
         if !self.waits_for(number) {
             return Step::Stale;
         }
-        let mut current = self.current.take().expect("it waits");
-        let (_, endpoint, _) = current.waiting.take().expect("it waits");
+        let mut current = self.current.take().expect("an attempt is in flight");
+        let (_, endpoint, _) = current.waiting.take().expect("an attempt is in flight");
         let (failure, words) = match verdict_on(result) {
             Verdict::Opened(session) => {
                 self.session.succeed(current.operation);
@@ -379,7 +379,7 @@ fn verdict_on(result: &AttemptResult) -> Verdict {
         }
     };
     let index = reply.index;
-    let unexpected = || unreachable!("the workload does not ask for what answers so: {reply:?}");
+    let unexpected = || unreachable!("unexpected reply to a workload request: {reply:?}");
     match &reply.outcome {
         ReplicaOutcome::Done(Ok(Response::SessionOpened { client, .. })) => {
             Verdict::Opened(*client)
@@ -402,7 +402,7 @@ fn verdict_on(result: &AttemptResult) -> Verdict {
             Verdict::Failure(Failure::Refused, ReplicaFailure::TooLarge.to_string())
         }
         ReplicaOutcome::Changed(_) | ReplicaOutcome::Lease(_) | ReplicaOutcome::Transferred(_) => {
-            unreachable!("the workload does not ask for what answers so: {reply:?}")
+            unreachable!("unexpected reply to a workload request: {reply:?}")
         }
         // The edge reports this alongside the status, and the client trusts it.
         ReplicaOutcome::Failed(failure) => Verdict::Failure(Failure::NotSent, failure.to_string()),

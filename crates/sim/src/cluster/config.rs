@@ -331,7 +331,7 @@ impl ClusterConfig {
         self.overlay_size_bytes_max.max(self.checkpoint_size_bytes)
     }
 
-    /// By how much clocks may run apart where leases are relied on.
+    /// The maximum clock drift that leases tolerate.
     pub(crate) fn clock_drift_ppm_max(&self) -> u32 {
         let default = NodeOptions::default().clock_drift_ppm_max;
         self.lease.map_or(default, |lease| lease.drift_ppm_max)
@@ -464,6 +464,6 @@ fn draw_lease(prng: &mut Prng) -> (Option<LeaseReads>, (u64, u64)) {
     }
     // The fraction by which the slowest clock lags while the fastest measures an election timeout.
     let drift = ((fastest - slowest) * RATE_PPM).div_ceil(fastest);
-    let drift_ppm_max = u32::try_from(drift).expect("less than a whole");
+    let drift_ppm_max = u32::try_from(drift).expect("the drift is below one million ppm");
     (Some(LeaseReads { drift_ppm_max, margin: Duration::ZERO }), (slowest, fastest))
 }

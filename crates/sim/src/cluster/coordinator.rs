@@ -257,7 +257,7 @@ impl World {
                 Output::Server(link, message) => self.send_from_coordinator(link, message),
                 Output::Client(..) => {}
                 Output::Close(link) => {
-                    let coordinator = self.coordinator.as_mut().expect("it has just spoken");
+                    let coordinator = self.coordinator.as_mut().expect("it was stepped above");
                     coordinator.links.retain(|_, (known, _)| *known != link);
                 }
                 Output::Event(event) => self.record_coordinator(&event),
@@ -339,7 +339,8 @@ impl World {
         let has_campaigned = after.term != before.term || (is_elected && after.role != before.role);
         let has_moved = hears && before != after;
         if has_campaigned || has_moved {
-            let detail = format!("a hint moved server {id} from {before:?} to {after:?}");
+            let detail =
+                format!("a coordinator hint changed server {id} from {before:?} to {after:?}");
             self.checks.fail(Check::HintDeposesNobody, detail);
         }
     }

@@ -142,7 +142,7 @@ impl World {
             .lose_power_on(id, copy, expected, &LOSSES)
             .and_then(|()| self.kill_on(id, copy, expected));
         if let Err(Violation { check, detail }) = judged {
-            self.checks.fail(check, format!("server {id}, if {detail}"));
+            self.checks.fail(check, format!("server {id}, in a crash trial: {detail}"));
         }
     }
 
@@ -163,7 +163,7 @@ impl World {
             expected.tried.push(disk.copy());
             let recovered = self.recover_on(id, &disk, expected, false).map(drop);
             recovered.map_err(|Violation { check, detail }| {
-                Violation::new(check, format!("power were lost as {policy:?}: {detail}"))
+                Violation::new(check, format!("after a power loss with {policy:?}: {detail}"))
             })?;
         }
         Ok(())
@@ -177,9 +177,8 @@ impl World {
         copy: &SimDisk,
         expected: &mut Expected<'_>,
     ) -> Result<(), Violation> {
-        let told = |Violation { check, detail }| {
-            Violation::new(check, format!("the process were killed: {detail}"))
-        };
+        let told =
+            |Violation { check, detail }| Violation::new(check, format!("after a kill: {detail}"));
         let disk = copy.copy();
         disk.sever();
         disk.keep_copies(CopyCounts { names: RECOVERY_COPIES_MAX, sizes: RECOVERY_COPIES_MAX });

@@ -74,7 +74,7 @@ fn draw_client(id: u64, draft: &Draft, prng: &mut Prng) -> ClientPlan {
         session,
         pause_max: prng.one_of(&[millis(50), millis(500)]),
         attempt_timeout: least.max(prng.one_of(&[millis(500), millis(2_000)])),
-        operation_timeout: least.max(*prng.pick(timeouts).expect("there are timeouts")),
+        operation_timeout: least.max(*prng.pick(timeouts).expect("the list is not empty")),
         operations: Vec::new(),
     }
 }

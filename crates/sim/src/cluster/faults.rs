@@ -189,7 +189,7 @@ impl World {
                 self.relieve([(*from, *to)]);
             }
             Fault::Heal => self.heal_links(),
-            _ => unreachable!("only faults of links come here: {fault:?}"),
+            _ => unreachable!("not a link fault: {fault:?}"),
         }
     }
 
@@ -207,7 +207,7 @@ impl World {
     }
 
     fn inject_disk(&mut self, fault: &Fault) {
-        let target = fault.target().expect("faults of disks have a target");
+        let target = fault.target().expect("disk faults have a target");
         self.each(target, |world, id| {
             fault.apply_to_disk(&world.servers[&id].disk);
             match fault {
@@ -368,7 +368,7 @@ impl World {
         self.second_phase.begin();
         self.trace.record(self.now, None, "heal", 0, String::new);
         if let Some(recording) = &mut self.recording {
-            recording.on_world(self.now, "Heal", "no more faults from the plan".to_owned());
+            recording.on_world(self.now, "Heal", "end of the fault phase".to_owned());
         }
         self.heal_links();
         // By design, a member with a nearly full disk prevents all others from growing.

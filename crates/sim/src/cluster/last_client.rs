@@ -49,7 +49,7 @@ impl World {
             let value = format!("s{server}").into();
             wanted.insert(0, Intent::One(Action::Put { key, value }));
         }
-        let client = self.clients.get_mut(&id).expect("it was made above");
+        let client = self.clients.get_mut(&id).expect("the client was created above");
         client.turn_to(server);
         client.ask(wanted.into_iter().map(|intent| PlannedOperation::new(Duration::ZERO, intent)));
         self.after(Duration::ZERO, Event::ClientWake { client: id });
@@ -65,10 +65,9 @@ impl World {
             operation_timeout: attempt_timeout * ((1 << ATTEMPT_COUNT) - 1),
             ..ClientPlan::plain(id)
         };
-        Client::new(&plan, self.config.servers, id).expect("a plain client can always be made")
+        Client::new(&plan, self.config.servers, id).expect("the default client plan is valid")
     }
 
-    /// # Errors
     /// Fails if a server did not serve the final client. The evidence names the operation.
     pub(crate) fn check_service(&mut self, server: MemberId) -> Result<(), Violation> {
         let id = number(&self.plan);
@@ -83,7 +82,10 @@ impl World {
         let Some((name, why)) = refused else { return Ok(()) };
         let what = operation_of(&self.evidence, name).map(describe_operation).unwrap_or_default();
         self.evidence.blamed = vec![name];
-        let detail = format!("all is well, and server {server} serves no client: {what}: {why}");
+        let detail = format!(
+            "server {server} does not serve clients after all faults were repaired: {what}: \
+             {why}"
+        );
         Err(Violation::new(Check::Convergence, detail))
     }
 }

@@ -99,11 +99,9 @@ impl LateRenewer {
         leader.filter(|_| self.prng.chance(1, 2)).or_else(|| self.prng.pick(servers).copied())
     }
 
-    /// Handles a successful response as it leaves the server, and returns the next steps with their
-    /// delays. Ignores requests of other clients. `exists` is true if the lease is in the applied log.
-    ///
-    /// # Errors
-    /// The lease has already expired, earlier than the response promises.
+    /// Handles a successful response as it leaves the server, and returns the next steps with
+    /// their delays. Ignores requests of other clients. `exists` is true if the lease is in the
+    /// applied log. Fails if the lease has already expired, earlier than the response promises.
     pub(super) fn on_acknowledged(
         &mut self,
         number: u64,
@@ -129,8 +127,7 @@ impl LateRenewer {
         Ok(steps)
     }
 
-    /// # Errors
-    /// `lease` is this client's, and has expired earlier than a response has promised.
+    /// Fails if this client's lease expired earlier than a response promised.
     pub(super) fn on_expired(&mut self, lease: LeaseId, now: Instant) -> Result<(), String> {
         if lease != self.lease {
             return Ok(());

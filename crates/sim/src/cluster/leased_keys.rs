@@ -47,9 +47,8 @@ pub(crate) fn attach(request: &mut Request) {
     }
 }
 
-/// # Errors
-/// Returns a description if a transaction puts a leased key, because the branch taken would
-/// determine whether the key has a lease.
+/// Fails if a transaction puts a leased key, because the branch taken would determine whether the
+/// key has a lease.
 pub(crate) fn validate(intent: &Intent) -> Result<(), String> {
     if let Intent::One(_) = intent {
         return Ok(());

@@ -187,8 +187,7 @@ impl Holders {
         Turn { request, pause }
     }
 
-    /// # Errors
-    /// Returns a description if the response violates a lease guarantee.
+    /// Fails if the response violates a lease guarantee.
     fn hear(
         &mut self,
         holder: usize,
@@ -200,7 +199,7 @@ impl Holders {
         let it = &mut self.all[holder];
         let Some((sent, request)) = it.sent.remove(&number) else { return Ok(()) };
         if matches!(request, HolderRequest::Keep { .. }) && sent < it.since {
-            return Ok(()); // It is about a lease that the holder had before.
+            return Ok(()); // The response concerns an earlier lease of this holder.
         }
         let (lock, ttl_s) = request.lock_and_ttl();
         let until = sent + Duration::from_secs(ttl_s.unsigned_abs());
@@ -209,7 +208,9 @@ impl Holders {
         let has_won = matches!(request, HolderRequest::Acquire { .. }) && it.until.is_none();
         if !has_it {
             if counts_on_it && matches!(request, HolderRequest::Keep { .. }) {
-                return Err(format!("holder {holder} is told that lock {lock} is gone"));
+                return Err(format!(
+                    "lock {lock} was not found while holder {holder} still holds it"
+                ));
             }
             return Ok(());
         }
@@ -218,7 +219,9 @@ impl Holders {
         }
         let is_other = |(other, it): (usize, &Holder)| other != holder && it.counts_on(lock, now);
         if has_won && let Some(other) = self.all.iter().enumerate().position(is_other) {
-            return Err(format!("holder {holder} is given lock {lock}, which holder {other} has"));
+            return Err(format!(
+                "holder {holder} acquired lock {lock} while holder {other} holds it"
+            ));
         }
         let it = &mut self.all[holder];
         (it.lock, it.ttl_s) = (lock, ttl_s);
@@ -230,42 +233,44 @@ impl Holders {
         sometimes.locks_kept += u64::from(!has_won);
         // A successful acquire may have waited for the previous lease to end.
         if !has_won && self.ends.get(&lock).is_some_and(|end| sent <= *end) {
-            return Err(format!("lock {lock} has ended since holder {holder} asked for it"));
+            return Err(format!(
+                "holder {holder} renewed lock {lock}, which expired after the keep-alive was \
+                 sent"
+            ));
         }
         Ok(())
     }
 
-    /// The time left in the log must cover what the holder was promised, since a new leader starts
-    /// from it. Checked on every response, as few runs change leader at just the wrong moment.
-    ///
-    /// # Errors
-    /// Returns a description if the holder relies on more time than that.
+    /// Checks that the remaining TTL in the log covers the time promised to the holder, since a
+    /// new leader starts from it. Checked on every response, as few runs change leader at just the
+    /// wrong moment. Fails if the holder relies on more time than that.
     fn check_log(&self, holder: usize, now: Instant, states: &States) -> Result<(), String> {
         let Holder { lock, until: Some(until), .. } = self.all[holder] else { return Ok(()) };
         let Some(LeaseTime { left_ms, .. }) = states.lease(lock) else { return Ok(()) };
         let promised = until.since(now);
         if u128::from(left_ms) < promised.as_millis() {
             return Err(format!(
-                "holder {holder} has lock {lock} for {promised:?} more, but a new leader would end \
-                 it after the {left_ms} ms that the log says"
+                "holder {holder} has lock {lock} for {promised:?} more, but the log records a \
+                 remaining TTL of only {left_ms} ms"
             ));
         }
         Ok(())
     }
 
-    /// # Errors
-    /// Returns a description if a holder still relies on the lease, or if it expired too late.
+    /// Fails if a holder still relies on the lease, or if it expired too late.
     fn end(&mut self, lease: LeaseId, now: Instant) -> Result<(), String> {
         self.ends.insert(lease, now);
         if let Some(late) = self.gone_by.filter(|by| *by < now).map(|by| now.since(by)) {
-            return Err(format!("lock {lease} ends {late:?} too late: nobody has kept it alive"));
+            return Err(format!(
+                "lock {lease} expired {late:?} too late after its last keep-alive"
+            ));
         }
         self.all.iter_mut().try_for_each(|holder| holder.renewer.on_expired(lease, now))?;
         match self.all.iter().position(|holder| holder.counts_on(lease, now)) {
             None => Ok(()),
             Some(holder) => {
                 let until = self.all[holder].until;
-                Err(format!("lock {lease} ends, holder {holder} has it {until:?}"))
+                Err(format!("lock {lease} expired, but holder {holder} holds it until {until:?}"))
             }
         }
     }

@@ -120,7 +120,7 @@ impl Live {
         let mut done = self.done.clone();
         done.push(timed);
         self.replay(faults, done, |world| world.event_count < count)?;
-        assert!(self.world.now == now, "a replay comes to the same moment");
+        assert!(self.world.now == now, "the replay must reach the same time");
         Ok(())
     }
 
@@ -135,7 +135,7 @@ impl Live {
         let mut faults = self.scenario.plan.faults().to_vec();
         for timed in undone {
             let place = faults.iter().rposition(|one| *one == timed);
-            faults.remove(place.expect("what was done is in the plan"));
+            faults.remove(place.expect("injected faults are in the plan"));
         }
         let is_before = |world: &World| world.heap.next_at().is_some_and(|at| at <= until);
         self.replay(faults, kept, is_before)

@@ -108,7 +108,10 @@ impl World {
         self.sometimes.removed_stopped += 1;
         let (_, members) = self.checks.agreed_members();
         if members.contains(id) || members.id_max() < id {
-            let detail = format!("server {id} ends as removed at {index}, agreed is {members}");
+            let detail = format!(
+                "server {id} exited as removed at {index}, but the committed configuration is \
+                 {members}"
+            );
             self.checks.fail(Check::RemovedNeverLeads, detail);
         }
         self.kill(id);

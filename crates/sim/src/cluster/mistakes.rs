@@ -117,7 +117,8 @@ impl World {
             return;
         }
         if found.last < self.checks.durable(id).last() {
-            let detail = format!("server {id} starts with {}, its journal was longer", found.last);
+            let detail =
+                format!("server {id} started with a truncated log that ends at {}", found.last);
             self.checks.fail(Check::LostDiskIsSilent, detail);
         }
         self.kill(id);
@@ -129,7 +130,9 @@ impl World {
         if matches!(error, ReplicaError::Store(OpenError::HardStateLost { .. })) {
             self.sometimes.mistakes_found += 1;
         } else if !self.servers[&id].disk.has_failed() {
-            let detail = format!("server {id}, whose journal was spoiled, says: {error}");
+            let detail = format!(
+                "server {id} reports an unexpected error for its truncated journal: {error}"
+            );
             self.checks.fail(Check::Recovery, detail);
         }
         self.server(id).lifecycle = Lifecycle::Destroyed;

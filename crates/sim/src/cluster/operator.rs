@@ -283,7 +283,7 @@ impl World {
 
     /// Reports that the operator's current task is not carried out as the plan describes it.
     fn note_task(&mut self, operator: usize, note: impl Into<String>) {
-        let current = self.operators.all[operator].current.as_ref().expect("a task is under way");
+        let current = self.operators.all[operator].current.as_ref().expect("a task is in progress");
         self.plan_notes.add(current.item, note);
     }
 
@@ -297,7 +297,7 @@ impl World {
         let it = &mut self.operators.all[operator];
         it.request_count += 1;
         let request = OperatorRequest { operator, number: it.request_count, change_request };
-        let current = it.current.as_mut().expect("a task is under way");
+        let current = it.current.as_mut().expect("a task is in progress");
         (current.waits_for, current.command) = (Some(request.number), Some(command.clone()));
         let from = it.endpoint();
         let patience = self.config.election_timeout * 2 + PATIENCE_EXTRA;
@@ -446,18 +446,16 @@ impl World {
         self.wake_later(operator);
     }
 
-    /// What the task comes to, as far as the asked server knows the members. What it needs is done
-    /// first: a disk is lost, or a server set up.
-    ///
-    /// # Errors
-    /// The reason why the task ends without a request.
+    /// Converts the task to a request, based on the members that the contacted server knows. First
+    /// destroys a disk or sets up a server, if the task requires that. The error explains why the
+    /// task ends without a request.
     fn prepare_command(
         &mut self,
         operator: usize,
         known: &Members,
         leader: Option<MemberId>,
     ) -> Result<OperatorCommand, &'static str> {
-        let current = self.operators.all[operator].current.as_ref().expect("a task is under way");
+        let current = self.operators.all[operator].current.as_ref().expect("a task is in progress");
         if let Some(command) = &current.command {
             // The request was safe when first sent, but a disk may have been damaged since.
             let is_harmless = match command {
@@ -514,7 +512,7 @@ impl World {
         self.lose_disk(id, &mut prng);
         let remove = MemberChange::Remove(MemberChoice::Member(id));
         let it = &mut self.operators.all[operator];
-        let current = it.current.as_mut().expect("a task is under way");
+        let current = it.current.as_mut().expect("a task is in progress");
         let planned = if it.prng.chance(1, 2) {
             vec![remove, MemberChange::AddVoter]
         } else {
@@ -565,15 +563,14 @@ fn next_step(result: &AttemptResult) -> NextStep {
         },
         Outcome::Changed(Err(_)) => NextStep::Again,
         Outcome::Done(_) | Outcome::Answered(_) | Outcome::Lease(_) => {
-            unreachable!("operators do not ask for what answers so: {reply:?}")
+            unreachable!("unexpected reply to an operator: {reply:?}")
         }
     }
 }
 
-/// Shortest pause of an operator.
+/// The range of an operator's pause between requests.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 
-/// Longest pause of an operator.
 const PAUSE_MAX: Duration = Duration::from_millis(400);
 
 /// The extra time that a person waits compared to a program.

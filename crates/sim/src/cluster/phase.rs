@@ -147,8 +147,6 @@ impl Phase {
     }
 
     /// Changes phase if that is due, and then handles one event. Returns false if the run is over.
-    ///
-    /// # Errors
     /// Returns the first violation.
     pub(crate) fn step(&mut self, world: &mut World) -> Result<bool, Violation> {
         loop {
@@ -161,7 +159,7 @@ impl Phase {
             return Ok(false);
         }
         if !world.step() {
-            return Err(Violation::new(Check::RunEnds, "nothing is left to happen"));
+            return Err(Violation::new(Check::RunEnds, "the event queue is empty"));
         }
         if let Some(violation) = world.checks.first_violation() {
             return Err(violation);
@@ -209,10 +207,7 @@ impl Goal {
         }
     }
 
-    /// Returns the next goal, if any.
-    ///
-    /// # Errors
-    /// Fails if this goal was not reached in time.
+    /// Returns the next goal, if any. Fails if this goal was not reached in time.
     fn end(self, world: &mut World) -> Result<Option<Self>, Violation> {
         match self {
             Self::Progress(limit) => {

@@ -186,8 +186,10 @@ impl World {
             let allowed =
                 [before.info(id), Some(&own_info(id, 0)), Some(&own_info(id, 1))].map(clients);
             if !allowed.contains(&clients(next.info(id))) {
-                let detail =
-                    format!("member {id} is announced as {:?} at {position}", next.info(id));
+                let detail = format!(
+                    "member {id} has the wrong client addresses {:?} at {position}",
+                    next.info(id)
+                );
                 self.checks.fail(Check::ChangeIsAskedFor, detail);
             }
         }
@@ -211,8 +213,11 @@ impl World {
             Retention::Revisions(count) => revision.0.saturating_add_unsigned(count) <= newest,
         };
         if !is_expired {
-            let detail =
-                format!("server {id} compacts to {} of {newest}, within {retention:?}", revision.0);
+            let detail = format!(
+                "server {id} compacts to revision {} of {newest}, which violates the \
+                     retention {retention:?}",
+                revision.0
+            );
             self.checks.fail(Check::WatchIsComplete, detail);
         }
         self.compact(id, Policy::Compact(retention), revision);
@@ -260,13 +265,17 @@ impl World {
         if admission != Admission::Serve {
             self.record_decision(id, Policy::CatchUp, || format!("{admission:?}"));
         } else if follows && applied < committed_at_start {
-            let detail = format!("server {id} serves at {applied}, before {committed_at_start}");
+            let detail = format!(
+                "server {id} serves a request at index {applied}, before catching up to \
+                 {committed_at_start}"
+            );
             self.checks.fail(Check::Linearizable, detail);
         }
         admission
     }
 
-    /// Returns the rest before the table's next slice of upkeep, after a step that lasted `took`.
+    /// Returns the delay before the table's next maintenance slice, after a step that lasted
+    /// `took`.
     pub(crate) fn pace_upkeep(&mut self, id: MemberId, took: Duration) -> Duration {
         let (now, is_paced) = (self.local_time(id), self.has_policy(Policy::PaceUpkeep));
         let lanes = self.servers.get_mut(&id).and_then(|server| server.lanes.as_mut());

@@ -163,7 +163,7 @@ impl Recording {
             self.coordinator = Some(self.run.add_node("coord", NodeKind::Coordinator));
             self.names.push("coord".into());
         }
-        let node = self.coordinator.expect("it has just been added, or before");
+        let node = self.coordinator.expect("the node was added above");
         let event = Event::new(now.0, node, kind).with("what", text);
         self.push(event);
     }
@@ -178,12 +178,12 @@ impl Recording {
     ) -> Sent {
         let node = self.server(ends.0);
         let to = self.name(Endpoint::Server(ends.1));
-        let first = u32::try_from(self.run.events.len()).expect("bounded by the greatest count");
+        let first = u32::try_from(self.run.events.len()).expect("the event count is bounded");
         for mut event in describe_frame(now, node, &to, frame) {
             event.fate = Some(if is_lost { Fate::Lost } else { Fate::Pending });
             self.push(event);
         }
-        let end = u32::try_from(self.run.events.len()).expect("bounded by the greatest count");
+        let end = u32::try_from(self.run.events.len()).expect("the event count is bounded");
         Sent { first, count: end - first }
     }
 
@@ -403,7 +403,7 @@ impl Recording {
             let kept = self.run.events.len();
             let left_out = self.left_out;
             self.run.truncated =
-                Some(format!("the first {kept} events are shown; {left_out} more found no room"));
+                Some(format!("the first {kept} events are shown; {left_out} more were dropped"));
         }
     }
 
@@ -482,7 +482,7 @@ fn sort_nodes(run: &mut Run) {
     order.sort_by_key(|at| rank(&run.nodes[*at]));
     let mut place = vec![NodeId(0); order.len()];
     for (new, old) in order.iter().enumerate() {
-        place[*old] = NodeId(u16::try_from(new).expect("as many as there were"));
+        place[*old] = NodeId(u16::try_from(new).expect("the node count is unchanged"));
     }
     run.nodes = order.iter().map(|old| run.nodes[*old].clone()).collect();
     run.renumber_nodes(|node| place[usize::from(node.0)]);

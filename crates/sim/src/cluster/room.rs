@@ -40,7 +40,8 @@ impl World {
             Outcome::Failed(Failure::NoRoom) => {
                 self.sometimes.no_room += 1;
                 if let Some(wrong) = self.wrong_refusal(name) {
-                    let detail = format!("server {id} refuses {name:?} for want of room: {wrong}");
+                    let detail =
+                        format!("server {id} rejected {name} as out of space, but {wrong}");
                     self.checks.fail(Check::RoomIsUsed, detail);
                 }
             }
@@ -59,14 +60,11 @@ impl World {
         // Besides the current state, a table may still hold records that a compaction just removed.
         let size_bytes_max = 2 * self.states.table_size_bytes_max();
         let had_full_table = 0 < self.config.quota && self.config.quota < size_bytes_max;
-        (!had_full_disk && !had_full_table).then_some("there always was some")
+        (!had_full_disk && !had_full_table).then_some("no disk or table was ever full")
     }
 
     /// Checks that no server rejects writes if there is space and the cluster has been healthy for
-    /// a while.
-    ///
-    /// # Errors
-    /// Fails if a server still does.
+    /// a while. Fails if a server still does.
     pub(crate) fn check_room(&self) -> Result<(), Violation> {
         let size = self.states.table_size_bytes();
         if 0 < self.config.quota && self.config.quota <= size {
@@ -77,7 +75,10 @@ impl World {
             lanes.is_some_and(|lanes| !lanes.node.members_refusing_growth().is_empty())
         };
         let Some(id) = self.members_in_use().into_iter().find(refuses) else { return Ok(()) };
-        let detail = format!("server {id} refuses values, though tables take {size} bytes at most");
+        let detail = format!(
+            "server {id} still rejects writes as out of space, but tables use at most {size} \
+             bytes"
+        );
         Err(Violation::new(Check::RoomIsUsed, detail))
     }
 }

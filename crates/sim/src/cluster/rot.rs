@@ -97,10 +97,7 @@ impl Disks {
 }
 
 impl World {
-    /// Power is lost, and when it comes back the disk does not have what was written.
-    ///
-    /// # Errors
-    /// The reason why nothing was damaged.
+    /// Cuts a server's power and corrupts its disk. The error explains why nothing was damaged.
     pub(crate) fn rot(
         &mut self,
         id: MemberId,
@@ -156,10 +153,8 @@ impl World {
         Ok(())
     }
 
-    /// A sector cannot be read any more: whoever needs it ends, and cannot start before it can.
-    ///
-    /// # Errors
-    /// The reason why no sector was broken.
+    /// Makes a sector unreadable. A process that reads it exits, and cannot start until the sector
+    /// is repaired. The error explains why no sector was broken.
     pub(crate) fn break_sector(
         &mut self,
         id: MemberId,
@@ -299,8 +294,9 @@ fn lose_writes(disk: &SimDisk, place: &Place, prng: &mut Prng) -> bool {
     if written.is_empty() {
         return false;
     }
-    let first = usize::try_from(prng.below(written.len() as u64)).expect("below a length");
-    let count = usize::try_from(prng.between(1, SECTOR_COUNT_MAX)).expect("a few");
+    let first =
+        usize::try_from(prng.below(written.len() as u64)).expect("it is less than a slice length");
+    let count = usize::try_from(prng.between(1, SECTOR_COUNT_MAX)).expect("the count is small");
     let mut is_hit = false;
     for offset in written[first..].iter().take(count) {
         is_hit |= disk.lose_write(&place.path, *offset);

@@ -40,7 +40,7 @@ pub struct Report {
     pub scenario: Scenario,
     /// The first violation.
     pub violation: Option<Violation>,
-    /// Fingerprint of everything that happened: equal for equal runs.
+    /// The hash of all events. Identical runs have the same hash.
     pub trace_hash: u64,
     /// Events handled.
     pub event_count: u64,
@@ -105,7 +105,7 @@ pub fn first_difference(seed: u64, choices: Choices) -> Option<String> {
 fn difference(left: &Report, right: &Report) -> Option<String> {
     let (left, right) = (&left.last_events, &right.last_events);
     let parted = (0..left.len().max(right.len())).find(|at| left.get(*at) != right.get(*at))?;
-    let none = "(nothing more)".to_owned();
+    let none = "(end of trace)".to_owned();
     let of = |lines: &Vec<String>| lines.get(parted).unwrap_or(&none).clone();
     Some(format!("{}\n{}", of(left), of(right)))
 }
@@ -223,7 +223,7 @@ impl World {
 
     fn ask_whether_to_go_on(&self, may_go_on: &dyn Fn() -> bool) -> Result<(), Violation> {
         if self.event_count.is_multiple_of(EVENTS_BETWEEN_LOOKS) && !may_go_on() {
-            return Err(Violation::new(Check::RunEnds, "the time for one seed is over"));
+            return Err(Violation::new(Check::RunEnds, "the time limit per seed was exceeded"));
         }
         Ok(())
     }
@@ -274,7 +274,8 @@ impl World {
         let (_, members) = self.checks.agreed_members();
         let version = self.checks.raised_to();
         let mut text = format!(
-            "after {after:?} {end} entries are agreed on, members {members}, raised to {version};"
+            "after {after:?}: {end} committed entries, members {members}, cluster version \
+             {version};"
         );
         for server in self.servers.values() {
             match &server.lanes {
@@ -390,7 +391,6 @@ mod tests {
     use super::{Choices, Scenario, World, difference, first_difference, run, run_bounded};
     use crate::{History, judge};
 
-    /// Equal runs have no difference; of unequal ones the first event that differs is shown.
     #[test]
     fn difference_shows_the_first_event_that_differs() {
         let choices = Choices { ops_max: 3, ..Choices::default() };

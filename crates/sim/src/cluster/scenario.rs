@@ -80,7 +80,7 @@ impl Scenario {
         let least = election_timeout_min(network, *free_disks);
         if *election_timeout < least {
             let (is, least) = (seconds(*election_timeout), seconds(least));
-            beyond.push(format!("the election timeout is {is}, and these delays need {least}"));
+            beyond.push(format!("the election timeout is {is}, but these delays need {least}"));
         }
         let rates = self.plan.faults().iter().filter_map(|timed| match timed.fault {
             Fault::Drift { rate_ppm, .. } => Some(rate_ppm),
@@ -91,7 +91,7 @@ impl Scenario {
         let drift = ((fastest - slowest) * RATE_PPM).div_ceil(fastest);
         if let Some(lease) = lease.filter(|lease| u64::from(lease.drift_ppm_max) < drift) {
             let most = lease.drift_ppm_max;
-            beyond.push(format!("clocks drift by {drift} ppm, and leases stand {most}"));
+            beyond.push(format!("clocks drift by {drift} ppm, but leases tolerate only {most}"));
         }
         beyond
     }
@@ -118,7 +118,7 @@ fn validate_fault(timed: &TimedFault, config: &ClusterConfig) -> Result<(), Stri
         return Ok(());
     }
     let end = seconds(config.faults_until);
-    Err(format!("the first phase ends at {end}, and nothing goes wrong from then on: {timed}"))
+    Err(format!("faults must precede the end of the first phase at {end}: {timed}"))
 }
 
 impl fmt::Display for Scenario {

@@ -226,7 +226,7 @@ impl World {
     /// Toggles the connectivity of a flapping server and schedules the next toggle.
     pub(crate) fn on_flap(&mut self, id: MemberId) {
         if self.second_phase.mended.is_empty() {
-            return; // It was mended.
+            return; // The server was repaired.
         }
         if self.network.is_offline(Endpoint::Server(id)) {
             self.reconnect(id);
@@ -290,8 +290,11 @@ impl World {
     /// The violation for repaired servers that made no progress within `after`.
     pub(crate) fn no_progress(&self, after: Duration) -> Violation {
         let mended: Vec<_> = self.second_phase.mended.iter().map(ToString::to_string).collect();
-        let detail =
-            format!("servers {} are well: {}", mended.join(", "), self.describe_state(after));
+        let detail = format!(
+            "healthy servers {} made no progress {}",
+            mended.join(", "),
+            self.describe_state(after)
+        );
         Violation::new(Check::Progress, detail)
     }
 }

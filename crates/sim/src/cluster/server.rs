@@ -183,7 +183,7 @@ impl Server {
 
     /// Starts the process: the same recovery as in production.
     pub(crate) fn start(&mut self, options: OpenOptions, now: Now) -> Result<Found, ReplicaError> {
-        assert!(self.lanes.is_none(), "a server is started when it is down");
+        assert!(self.lanes.is_none(), "the server is already running");
         self.incarnation += 1;
         self.newest_known = self.newest_known.max(options.versions.newest);
         let (replica, found) = Self::open(&self.disk, options, now)?;
@@ -209,10 +209,7 @@ impl Server {
     }
 
     /// Runs recovery on this disk and returns the result. If `writes` is set, also writes one
-    /// durable entry, unless the log is incomplete.
-    ///
-    /// # Errors
-    /// Returns a description if recovery or the write fails.
+    /// durable entry, unless the log is incomplete. Fails if recovery or the write fails.
     pub(crate) fn recover(
         disk: &SimDisk,
         options: OpenOptions,
@@ -327,5 +324,5 @@ fn write_of(input: &JournalIn) -> Option<Write> {
 
 /// The members of a simulated cluster: 1 to `count`.
 pub(crate) fn members(count: u64) -> Members {
-    Members::new((1..=count).map(MemberId)).expect("sizes 1 to 7 are checked before")
+    Members::new((1..=count).map(MemberId)).expect("the cluster size was validated")
 }

@@ -24,7 +24,7 @@ impl Servers {
     /// # Panics
     /// Panics if a server with that id exists.
     pub(crate) fn insert(&mut self, server: Server) {
-        let place = self.place(server.id).expect_err("no id is given out twice");
+        let place = self.place(server.id).expect_err("member ids are unique");
         self.0.insert(place, server);
     }
 
@@ -57,7 +57,7 @@ impl Index<&MemberId> for Servers {
     type Output = Server;
 
     fn index(&self, id: &MemberId) -> &Server {
-        self.get(id).expect("only ids of this cluster are used")
+        self.get(id).expect("the server exists")
     }
 }
 

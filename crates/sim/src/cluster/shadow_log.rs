@@ -92,14 +92,18 @@ impl ShadowLog {
     ) -> Result<(), String> {
         let known = self.last();
         if last < known && !log_incomplete {
-            return Err(format!("the log ended at {known} when it was synced and ends at {last}"));
+            return Err(format!(
+                "the log was synced up to {known}, but recovered only up to {last}"
+            ));
         }
         let before = self.hard_state;
         let vote_lost = hard_state.term == before.term
             && before.vote.is_some()
             && hard_state.vote != before.vote;
         if hard_state.term < before.term || vote_lost {
-            return Err(format!("hard state {before:?} was synced, {hard_state:?} was recovered"));
+            return Err(format!(
+                "hard state {before:?} was synced, but {hard_state:?} was recovered"
+            ));
         }
         self.hard_state = hard_state;
         // This includes the case where the log had a different, uncommitted entry there.

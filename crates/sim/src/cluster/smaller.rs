@@ -149,7 +149,7 @@ impl Scenario {
         let with = |changes: &[(&str, String)]| {
             let mut config = self.config.clone();
             for (name, word) in changes {
-                config.set(name, word).expect("plain settings are within their bounds");
+                config.set(name, word).expect("default settings are valid");
             }
             self.with_config(config)
         };

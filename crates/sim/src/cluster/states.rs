@@ -48,10 +48,7 @@ impl Records for NoTable {
     }
 }
 
-/// Replays the log on an empty store up to an index.
-///
-/// # Errors
-/// Returns a description if an entry cannot be applied.
+/// Replays the log on an empty store up to an index. Fails if an entry cannot be applied.
 pub(crate) fn replayed(agreed: &[Agreed], upto: Index) -> Result<Kv, String> {
     let mut kv = Kv::new();
     for (index, entry) in (1..=upto.0).map(Index).zip(agreed) {
@@ -78,10 +75,8 @@ pub(crate) struct States {
 }
 
 impl States {
-    /// Checks a server that has applied the log up to `kv.applied()`.
-    ///
-    /// # Errors
-    /// Fails if its state differs from the replayed state.
+    /// Checks a server that has applied the log up to `kv.applied()`. Fails if its state differs
+    /// from the replayed state.
     pub(crate) fn check(
         &mut self,
         server: MemberId,
@@ -96,10 +91,12 @@ impl States {
         if let Err(detail) = self.replay(applied.index, agreed) {
             return wrong(&detail);
         }
-        let slot = usize::try_from(slot).expect("an index of a log in memory");
+        let slot = usize::try_from(slot).expect("the log fits in memory");
         let (version, found) = (self.versions[slot], kv.cluster_version());
         if version != found {
-            let detail = format!("server {server}: at {applied} it has {found}, not {version}");
+            let detail = format!(
+                "server {server} has cluster version {found} at {applied}, expected {version}"
+            );
             return Err(Violation::new(Check::VersionsAreSupported, detail));
         }
         let expected = self.hashes[slot];
@@ -108,7 +105,8 @@ impl States {
             return Ok(());
         }
         wrong(&format!(
-            "at {applied} its state is {found:016x}, the log makes it {expected:016x}; {:?}",
+            "the state hash at {applied} is {found:016x}, but replaying the log gives \
+             {expected:016x}; {:?}",
             kv.stats()
         ))
     }
@@ -118,7 +116,8 @@ impl States {
         let wanted = ChangesRequest { feed: Feed::Live, from, with_prev: Arc::default() };
         let mut budget = WorkBudget::of_bytes(usize::MAX);
         let changes = self.replayed.changes(&NoTable, &wanted, &mut budget);
-        let changes = changes.map_err(|damage| damage.to_string())?.expect("there is one");
+        let changes =
+            changes.map_err(|damage| damage.to_string())?.expect("the budget is unlimited");
         let found = changes.found.map_err(|at| format!("compacted at {at}"))?;
         let event = |change: KeyChange| {
             let kv = KeyValue::decode(change.kv).map_err(|error| error.to_string())?;
@@ -129,13 +128,10 @@ impl States {
         Ok(())
     }
 
-    /// The events of the revisions `from..=upto`.
-    ///
-    /// # Errors
-    /// Fails if no server has reached `upto` yet.
+    /// The events of the revisions `from..=upto`. Fails if no server has reached `upto` yet.
     pub(crate) fn events(&self, from: i64, upto: i64) -> Result<Vec<Event>, String> {
         if self.revision() < upto {
-            return Err(format!("nobody has come to revision {upto} yet"));
+            return Err(format!("no server has reached revision {upto} yet"));
         }
         Ok(self.events.range(from, upto))
     }
@@ -194,7 +190,7 @@ impl States {
         while self.replayed.applied().index < upto {
             let index = self.replayed.applied().index.next();
             let Some(agreed) = agreed.get(self.hashes.len()) else {
-                return Err(format!("it has applied {upto}, nobody has committed {index}"));
+                return Err(format!("applied index {upto}, but entry {index} is not committed"));
             };
             let entry = agreed.at(index);
             let before = self.replayed.revision().0;
@@ -258,11 +254,10 @@ mod tests {
         assert_eq!(violation.check, Check::StateIsReplayed);
     }
 
-    /// A server that applied an uncommitted entry is detected.
     #[test]
     fn state_beyond_the_log_is_found() {
         let log = [put(1, b"a"), put(2, b"b")];
         let violation = check(&mut States::default(), &log, &log[..1]).unwrap_err();
-        assert!(violation.detail.contains("nobody has committed 2"), "{violation}");
+        assert!(violation.detail.contains("entry 2 is not committed"), "{violation}");
     }
 }

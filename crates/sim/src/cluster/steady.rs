@@ -47,10 +47,7 @@ impl Steady {
         self.until
     }
 
-    /// Ends the steady period.
-    ///
-    /// # Errors
-    /// Fails if more than `most` terms have started.
+    /// Ends the steady period. Fails if more than `most` terms have started.
     pub(crate) fn end(self, world: &mut World, most: u64) -> Result<(), Violation> {
         world.sometimes.steady += 1;
         check_terms(self.term, world.term_max(), most)
@@ -58,10 +55,8 @@ impl Steady {
 }
 
 impl World {
-    /// Checks for leaks once all servers are healthy and no client is waiting.
-    ///
-    /// # Errors
-    /// Fails if a server has leftover requests or files.
+    /// Checks for leaks once all servers are healthy and no client is waiting. Fails if a server
+    /// has leftover requests or files.
     pub(crate) fn check_left_over(&self) -> Result<(), Violation> {
         let ids = self.members_in_use();
         let found = ids.into_iter().find_map(|id| self.leak_of(id));
@@ -85,18 +80,17 @@ impl World {
         let lanes = server.lanes.as_ref()?;
         let waiting = lanes.node.waiting_count();
         if 0 < waiting {
-            return Some(format!("server {id} still has {waiting} requests that wait"));
+            return Some(format!("server {id} still has {waiting} pending requests"));
         }
         if lanes.node.is_sending_snapshots() {
             // The recipient is gone. The old table is released when the transfer is abandoned.
             return None;
         }
         let left = server.disk.leftover_files();
-        (!left.is_empty()).then(|| format!("server {id} still has {}", left.join(", ")))
+        (!left.is_empty()).then(|| format!("server {id} has leftover files: {}", left.join(", ")))
     }
 }
 
-/// # Errors
 /// Fails if too many terms have started.
 fn check_terms(before: Term, after: Term, most: u64) -> Result<(), Violation> {
     let begun = after.0.saturating_sub(before.0);
@@ -104,8 +98,8 @@ fn check_terms(before: Term, after: Term, most: u64) -> Result<(), Violation> {
         return Ok(());
     }
     let detail = format!(
-        "{begun} terms in {LENGTH_ELECTION_TIMEOUTS} election timeouts, up to term {after}; {most} \
-         would be understandable"
+        "{begun} terms in {LENGTH_ELECTION_TIMEOUTS} election timeouts, up to term {after}; \
+         the limit is {most}"
     );
     Err(Violation::new(Check::ElectionsAreRare, detail))
 }

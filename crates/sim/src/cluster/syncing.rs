@@ -79,8 +79,8 @@ impl World {
         let bound = (self.config.election_timeout * BOUND_ELECTION_TIMEOUTS).max(BOUND_MIN);
         if bound < self.now.since(goal.since) {
             let detail = format!(
-                "server {follower} has {durable} of {} after {bound:?} with leader {leader}; \
-                 {status:?}",
+                "follower {follower} has replicated only {durable} of {} entries from leader \
+                 {leader} after {bound:?}; {status:?}",
                 goal.index
             );
             self.checks.fail(Check::LogsKeepSyncing, detail);

@@ -45,8 +45,10 @@ impl World {
             || self.checks.raised_to() < said.version
         {
             let agreed = self.checks.raised_to();
-            let detail =
-                format!("server {id} says that {said}; it knows {known:?}, it is {agreed}");
+            let detail = format!(
+                "server {id} wrongly reports: {said}; it supports {known:?}, and the \
+                     cluster version is {agreed}"
+            );
             self.checks.fail(Check::VersionsAreSupported, detail);
             return;
         }
@@ -59,9 +61,8 @@ impl World {
         self.after(pause, Event::Restart { server: id });
     }
 
-    /// Somebody has taken an entry that raises the version as committed: every member of the
-    /// configuration that was in force there must have been able to say that it knows the version,
-    /// unless it is a founder that has never had an entry.
+    /// Checks newly committed version raises. Every member of the configuration at that index must
+    /// have run a build that supports the version, except for founders that never had an entry.
     pub(crate) fn check_raises(&mut self) {
         for raise in self.checks.take_raises() {
             self.sometimes.versions_raised += 1;
@@ -75,7 +76,8 @@ impl World {
             let unable = raise.members.ids().into_iter().find(|id| !knows(id));
             if let Some(id) = unable {
                 let detail = format!(
-                    "the entry {} raises the version to {}, which server {id} has never known",
+                    "entry {} raises the cluster version to {}, which server {id} has never \
+                     supported",
                     raise.index, raise.version
                 );
                 self.checks.fail(Check::VersionsAreSupported, detail);
@@ -102,7 +104,8 @@ impl World {
         let Some(lanes) = &server.lanes else { return };
         let (version, known) = (lanes.machine.kv().cluster_version(), server.versions());
         if !known.supports(version) {
-            let detail = format!("server {id} knows {known:?} and runs on a state of {version}");
+            let detail =
+                format!("server {id} supports {known:?}, but runs at cluster version {version}");
             self.checks.fail(Check::VersionsAreSupported, detail);
         }
     }

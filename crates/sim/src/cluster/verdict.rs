@@ -84,14 +84,13 @@ impl From<Violation> for Blame {
 }
 
 impl Evidence {
-    /// # Errors
-    /// Returns a description if the same write got a different response before.
+    /// Fails if the same write got a different response before.
     pub(crate) fn on_answer(&mut self, name: OpName, answer: Bytes) -> Result<(), String> {
         let first = self.answers.entry(name).or_insert_with(|| answer.clone());
         if *first == answer {
             return Ok(());
         }
-        Err(format!("{name:?} was answered {first:?} and then {answer:?}"))
+        Err(format!("{name} got two different responses: {first:?} and {answer:?}"))
     }
 
     /// Records a server's authorization decision. Returns whether the request was denied.
@@ -124,10 +123,8 @@ pub(crate) struct Judged {
     pub(crate) expired_count: u64,
 }
 
-/// Assigns each operation its log position, and then checks the history.
-///
-/// # Errors
-/// Returns the first violation. The evidence names the operations that demonstrate it.
+/// Assigns each operation its log position, and then checks the history. Returns the first
+/// violation. The evidence names the operations that demonstrate it.
 pub(crate) fn check(
     agreed: &[Agreed],
     evidence: &mut Evidence,
@@ -156,7 +153,10 @@ fn judge(agreed: &[Agreed], evidence: &mut Evidence, at: Instant) -> Result<Judg
             Some(_) => Check::FailedIsHonest,
             None => Check::Linearizable,
         };
-        let detail = format!("{}: the log has it at {executed:?}", describe(evidence, *name));
+        let detail = format!(
+            "{}: the response contradicts the log, where its index is {executed:?}",
+            describe(evidence, *name)
+        );
         return Err(Blame::new(check, detail, *name));
     }
     let state = check_order(&replayed, evidence)?;
@@ -303,11 +303,11 @@ impl Replayed {
             && put.lease != LeaseId::NONE
             && !self.leases.contains(&put.lease)
         {
-            return Ok(()); // It is refused.
+            return Ok(()); // The lease does not exist, so the put is rejected.
         }
         if let Some(first) = self.places.insert(name, index) {
             let what = describe(evidence, name);
-            let detail = format!("{what} was done at {first} and again at {index}");
+            let detail = format!("{what} was applied at {first} and again at {index}");
             return Err(Blame::new(Check::ExactlyOnce, detail, name));
         }
         Ok(())
@@ -324,7 +324,7 @@ impl Replayed {
         let origin = &command.origin;
         let key = (origin.member, origin.incarnation, origin.ticket);
         let Some(sent) = evidence.sent.get(&key) else {
-            let detail = format!("entry {index} is of {key:?}, which no client has sent");
+            let detail = format!("entry {index} has origin {key:?}, but no client sent it");
             return Err(Violation::new(Check::Linearizable, detail).into());
         };
         if !self.origins.insert(key) {
@@ -333,7 +333,8 @@ impl Replayed {
         }
         if sent.failed {
             let what = describe(evidence, sent.name);
-            let detail = format!("{what}: an attempt was said to have failed, it is at {index}");
+            let detail =
+                format!("{what}: an attempt was reported as failed, but is committed at {index}");
             return Err(Blame::new(Check::FailedIsHonest, detail, sent.name));
         }
         Ok(sent.name)
@@ -394,7 +395,7 @@ fn check_opened(replayed: &Replayed, evidence: &Evidence) -> Result<(), Blame> {
     for Opened { name, session } in &evidence.opened {
         if replayed.opened.get(session) != Some(name) {
             let what = describe(evidence, *name);
-            let detail = format!("{what} was told of session {session}, not its own");
+            let detail = format!("{what} returned session {session}, which it did not open");
             return Err(Blame::new(Check::ExactlyOnce, detail, *name));
         }
     }
@@ -409,7 +410,8 @@ fn check_read_indexes(agreed: &[Agreed], evidence: &Evidence) -> Result<(), Blam
             && end < place.order
         {
             let (what, index) = (describe(evidence, *name), place.order);
-            let detail = format!("{what} was answered at index {index}, {end} is committed");
+            let detail =
+                format!("{what} was served at index {index}, but the commit index is {end}");
             return Err(Blame::new(Check::Linearizable, detail, *name));
         }
     }
@@ -427,7 +429,8 @@ fn check_judged_reads(replayed: &Replayed, evidence: &Evidence) -> Result<(), Bl
         if is_allowed == *is_denied {
             let what = describe(evidence, *name);
             let said = if *is_denied { "refused" } else { "served" };
-            let detail = format!("{what} by {by:?} was {said} at {index}, by {accounts:?}");
+            let detail =
+                format!("{what} by {by:?} was {said} at {index}, contrary to {accounts:?}");
             return Err(Blame::new(Check::RightsHold, detail, *name));
         }
     }
@@ -457,7 +460,7 @@ fn check_order(replayed: &Replayed, evidence: &Evidence) -> Result<StoreState, B
         for number in numbers {
             let Witnessed { op, place, .. } = &witnessed[number];
             let what = describe(evidence, op.name);
-            detail.push_str(&format!("; {what} has its place at index {}", place.order));
+            detail.push_str(&format!("; {what} is ordered at index {}", place.order));
             names.push(op.name);
         }
         Blame { violation: Violation::new(check, detail), names }

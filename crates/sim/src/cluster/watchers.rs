@@ -74,7 +74,7 @@ impl Watcher {
     fn new(id: u64, prng: &Prng) -> Self {
         let mut prng = prng.fork(&format!("watcher {id}"));
         let spans = [("k", "l"), ("k0", ""), ("\0", "\0"), ("k1", "k4")];
-        let (key, range_end) = *prng.pick(&spans).expect("there are spans");
+        let (key, range_end) = *prng.pick(&spans).expect("the list is not empty");
         let is_slow = prng.chance(1, 4);
         let (key, range_end) = (Bytes::from_static(key.as_bytes()), range_end.as_bytes());
         Self {
@@ -98,10 +98,7 @@ impl Watcher {
         }
     }
 
-    /// Skips the revisions lost to a compaction.
-    ///
-    /// # Errors
-    /// Returns a description if the server could have delivered them.
+    /// Skips the revisions lost to a compaction. Fails if the server could have delivered them.
     fn skip_compacted(&mut self, compacted: i64, states: &States) -> Result<(), String> {
         let newest = states.compacted();
         if self.next.is_none_or(|next| next < compacted) && compacted <= newest {
@@ -110,7 +107,8 @@ impl Watcher {
         }
         let next = self.next;
         Err(format!(
-            "it is told of a compaction at {compacted}: that was at {newest}, {next:?} is next"
+            "wrongly cancelled as compacted at {compacted}; the log is compacted at {newest}, \
+             and the next revision is {next:?}"
         ))
     }
 
@@ -134,12 +132,14 @@ impl Watcher {
                 self.next = Some(response.revision + 1);
                 return Ok(());
             }
-            None => return Err("it hears before it begins".to_owned()),
+            None => return Err("received a response before the watch was created".to_owned()),
         };
         if response.created || response.revision < from {
             return match heard.first() {
                 None => Ok(()),
-                Some(event) => Err(format!("{event:?} comes again, {from} is next")),
+                Some(event) => {
+                    Err(format!("received {event:?} again; the next revision is {from}"))
+                }
             };
         }
         let mut expected = states.events(from, response.revision)?;
@@ -155,7 +155,9 @@ impl Watcher {
         };
         if heard.len() != expected.len() || !heard.iter().zip(&expected).all(is_right) {
             let upto = response.revision;
-            return Err(format!("from {from} to {upto} it hears {heard:?}, not {expected:?}"));
+            return Err(format!(
+                "for revisions {from} to {upto}, received {heard:?}, expected {expected:?}"
+            ));
         }
         sometimes.watch_events += heard.len() as u64;
         sometimes.watch_progress += u64::from(heard.is_empty());
@@ -344,7 +346,7 @@ impl World {
         let arrivals = self.send(Endpoint::Server(server), endpoint(watcher));
         let it = &mut self.watchers.all[watcher];
         let Some(at) = arrivals.into_iter().min() else { return it.lose_connection() };
-        let connection = it.connection.as_mut().expect("it was found by it");
+        let connection = it.connection.as_mut().expect("the watcher was found by its connection");
         let at = at.max(connection.last_arrival + Duration::from_nanos(1));
         connection.last_arrival = at;
         let event = WatcherEvent::Hears { watcher, stream, response };
@@ -365,7 +367,7 @@ impl World {
         let checked = if response.compact_revision != 0 {
             it.skip_compacted(response.compact_revision, &self.states)
         } else if response.canceled {
-            Err(format!("its watch is cancelled: {}", response.cancel_reason))
+            Err(format!("the watch was cancelled: {}", response.cancel_reason))
         } else {
             it.check(response, &self.states, &mut self.sometimes)
         };

@@ -205,7 +205,7 @@ pub(crate) fn query(operation: &Operation) -> (Query, bool) {
         | Operation::Serializable(_)
         | Operation::Txn { .. }
         | Operation::Compact { .. } => {
-            unreachable!("only ranges are asked as queries")
+            unreachable!("only range reads are queries")
         }
     }
 }
@@ -348,7 +348,6 @@ pub(crate) fn shown(kv: &KeyValue) -> Shown {
 mod tests {
     use super::*;
 
-    /// A padded value in the store appears unpadded in the history.
     #[test]
     fn longer_value_is_shown_as_it_was() {
         let put = PutRequest { value: Bytes::from_static(b"v1"), ..PutRequest::default() };

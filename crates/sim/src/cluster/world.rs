@@ -214,10 +214,8 @@ pub(crate) struct World {
 }
 
 impl World {
-    /// Creates a cluster whose servers are formatted but not started.
-    ///
-    /// # Errors
-    /// Fails if the scenario cannot be run.
+    /// Creates a cluster whose servers are formatted but not started. Fails if the scenario cannot
+    /// be run.
     pub(crate) fn new(scenario: &Scenario) -> Result<Self, Violation> {
         let Scenario { seed, config, plan, .. } = scenario.clone();
         let root = Prng::new(seed);
@@ -281,7 +279,7 @@ impl World {
         let Some((at, event)) = self.heap.pop() else {
             return false;
         };
-        assert!(self.now <= at, "time never goes back");
+        assert!(self.now <= at, "virtual time must be monotonic");
         self.now = at;
         self.event_count += 1;
         if let Some(until) = self.idle_until(&event) {
@@ -357,7 +355,7 @@ impl World {
     }
 
     pub(crate) fn server(&mut self, id: MemberId) -> &mut Server {
-        self.servers.get_mut(&id).expect("only ids of this cluster are used")
+        self.servers.get_mut(&id).expect("the server exists")
     }
 
     /// The running leader with the highest term.

@@ -21,7 +21,7 @@ fn one_seed_gives_one_run() {
     let beside: Vec<_> = std::thread::scope(|scope| {
         let start = |seed| scope.spawn(move || fingerprint(seed, 10));
         let threads: Vec<_> = (100..106).map(start).collect();
-        threads.into_iter().map(|thread| thread.join().expect("it runs")).collect()
+        threads.into_iter().map(|thread| thread.join().expect("the run does not panic")).collect()
     });
     assert_eq!(alone, beside);
     assert!(alone.windows(2).all(|pair| pair[0] != pair[1]), "seeds differ");

@@ -1,5 +1,5 @@
 //! Checks that deprecated public names still work.
-#![expect(deprecated, reason = "that is what is tested")]
+#![expect(deprecated, reason = "the deprecated names are under test")]
 
 use kvraft_sim::{
     ChangePoint, DiskCosts, MemberId, SimDisk, Whom, Wish,

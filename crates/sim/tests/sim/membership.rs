@@ -55,6 +55,6 @@ fn everything_about_members_happens() {
         ("read by lease", seen.lease_reads),
     ];
     for (name, count) in happened {
-        assert!(0 < count, "never: {name}");
+        assert!(0 < count, "{name} never occurred");
     }
 }

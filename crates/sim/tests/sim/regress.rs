@@ -13,12 +13,12 @@ const KEYS: [&str; 3] = ["found", "check", "fails before"];
 /// Validates and runs a regression plan, and describes any failure.
 fn fault_of(text: &str) -> Result<(), String> {
     if let Some(key) = KEYS.iter().find(|key| head(text, key).is_none()) {
-        return Err(format!("its head lacks a line '# {key}: …'"));
+        return Err(format!("the header lacks a line '# {key}: …'"));
     }
     let scenario: Scenario = text.parse().map_err(|error| format!("{error}"))?;
     let check: Check = head(text, "check").unwrap_or_default().parse()?;
     if scenario.check != Some(check) {
-        return Err(format!("its head says {check}, and its plan does not"));
+        return Err(format!("the header names {check}, but the plan does not"));
     }
     match run_scenario(scenario, &|| true).violation {
         None => Ok(()),
@@ -26,7 +26,6 @@ fn fault_of(text: &str) -> Result<(), String> {
     }
 }
 
-/// Every plan in the folder runs clean.
 #[test]
 fn bugs_that_were_found_stay_mended() {
     let plans = plans_in("regress");
@@ -36,7 +35,6 @@ fn bugs_that_were_found_stay_mended() {
     }
 }
 
-/// A plan with an incomplete header is rejected.
 #[test]
 fn a_head_without_its_story_fails() {
     let plan = "check convergence\nseed 1\nset first-phase 0.100s\n";

@@ -18,8 +18,8 @@ fn puts_wait_for_room_and_all_else_goes_on() {
         report.assert_clean();
         let seen = report.sometimes;
         assert_eq!(seen.disk_failures, 0, "a server exited");
-        assert!(0 < seen.no_room, "nothing was refused");
-        assert_eq!(seen.answered, report.operation_count, "answered in the end");
+        assert!(0 < seen.no_room, "no write was rejected");
+        assert_eq!(seen.answered, report.operation_count, "all operations complete");
     }
 }
 
@@ -30,5 +30,5 @@ fn a_disk_that_is_nearly_full_ends_no_server() {
     let faults = FaultChoice { profile: Profile::Quiet, on, ..FaultChoice::default() };
     let seen = crate::run_clean(40, |_| Choices { faults, ..Choices::default() });
     assert_eq!(seen.disk_failures, 0, "a server exited");
-    assert!(seen.no_room > 0, "nothing was refused");
+    assert!(seen.no_room > 0, "no write was rejected");
 }

@@ -1,4 +1,4 @@
-//! Seeds in which one server's disk rots: table and journal are repaired, and nothing is lost.
+//! Seeds with silent disk corruption: the table and the journal are repaired without data loss.
 
 use kvraft_sim::{Choices, FaultChoice};
 

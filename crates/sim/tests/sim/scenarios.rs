@@ -26,16 +26,16 @@ fn judge(text: &str, report: &Report) -> Result<(), String> {
     let rows = report.sometimes.rows();
     let count = |name: &str| {
         let row = rows.iter().find(|(known, _)| *known == name);
-        row.map(|(_, count)| *count).ok_or_else(|| format!("nothing is called {name:?}"))
+        row.map(|(_, count)| *count).ok_or_else(|| format!("no such counter: {name:?}"))
     };
-    let answered = head(text, "answered").ok_or("its head lacks answered:")?;
+    let answered = head(text, "answered").ok_or("the header lacks answered:")?;
     let open = report.operation_count - count("operation answered")?;
     if open != 0 || !is_within(count("operation answered")?, answered) {
         return Err(format!("{} answered, {open} not", count("operation answered")?));
     }
-    for name in head(text, "shows").ok_or("its head lacks shows:")?.split(", ") {
+    for name in head(text, "shows").ok_or("the header lacks shows:")?.split(", ") {
         if count(name)? == 0 {
-            return Err(format!("{name}: never"));
+            return Err(format!("{name} never occurred"));
         }
     }
     let members = u64::try_from(report.members.ids().len()).expect("few servers");
@@ -50,7 +50,6 @@ fn judge(text: &str, report: &Report) -> Result<(), String> {
     Ok(())
 }
 
-/// Every plan in the folder meets its header's expectations.
 #[test]
 fn scenarios_of_the_older_system() {
     let plans = plans_in("scenarios");

@@ -113,6 +113,6 @@ fn everything_about_builds_happens() {
         ("turned away", seen.builds_refused),
     ];
     for (name, count) in happened {
-        assert!(0 < count, "never: {name}");
+        assert!(0 < count, "{name} never occurred");
     }
 }

@@ -122,13 +122,14 @@ impl Checks {
     fn on_configuration(&mut self, server: MemberId, entry: &Entry) -> Option<Arc<Members>> {
         let position = (entry.index, entry.term);
         let Ok(members) = Members::decode(entry.payload.clone()) else {
-            let detail = format!("server {server} appends a wrong one at {}", entry.position());
+            let detail =
+                format!("server {server} appends an invalid configuration at {}", entry.position());
             self.fail(Check::OneChangeAtATime, detail);
             return None;
         };
         if let Some(known) = self.configurations.get(&position) {
             if **known != members {
-                let detail = format!("{} is {known} and {members}", entry.position());
+                let detail = format!("entry {} is both {known} and {members}", entry.position());
                 self.fail(Check::CommittedNeverChanges, detail);
             }
             return None;
@@ -162,7 +163,8 @@ impl Checks {
         if !in_force.iter().any(|members| members.is_quorum(holds)) {
             let on: Vec<_> = self.held.keys().filter(|id| holds(**id)).collect();
             let detail = format!(
-                "server {} commits {position}, on the disks of {on:?}; in force is {}",
+                "server {} commits {position}, which is durable only on {on:?}: not a quorum \
+                 of {}",
                 status.id, in_force[1]
             );
             self.fail(Check::CommittedIsDurable, detail);
@@ -187,7 +189,8 @@ impl Checks {
             self.fail(
                 Check::CommitsOwnTerm,
                 format!(
-                    "leader {} of term {} commits {}@{term} by counting",
+                    "leader {} of term {} commits {}@{term} of an earlier term by counting \
+                     replicas",
                     status.id, status.term, status.commit
                 ),
             );
@@ -208,7 +211,7 @@ impl Checks {
         let same = if status.state_missing { has_same_roles } else { Members::eq };
         if !same(&status.membership.members, members) {
             let detail = format!(
-                "server {} counts by {}, its log has {members} at {index}",
+                "server {} uses configuration {}, but its log has {members} at {index}",
                 status.id, status.membership.members
             );
             self.fail(Check::MembersWhenAppended, detail);
@@ -227,15 +230,15 @@ impl Checks {
         if self.counted < index {
             let counted = self.counted;
             let detail = format!(
-                "server {server} appends {members} at {position} after {before} at {index}, \
-                 committed is {counted}"
+                "server {server} appends {members} at {position} while {before} at {index} is \
+                 uncommitted; the commit index is {counted}"
             );
             self.fail(Check::OneChangeAtATime, detail);
         }
         if !self.settled_terms.contains(&position.term) {
             let detail = format!(
-                "server {server} appends {members} at {position} and has committed nothing of \
-                 its term"
+                "server {server} appends {members} at {position} before committing an entry \
+                 of its own term"
             );
             self.fail(Check::ChangeAfterOwnCommit, detail);
         }
@@ -253,7 +256,10 @@ impl Checks {
         let votes = |id| id == server || self.votes.get(&(id, term)) == Some(&server);
         if !members.is_quorum(votes) {
             let voters: Vec<_> = members.ids().into_iter().filter(|id| votes(*id)).collect();
-            let detail = format!("server {server} leads term {term} by {voters:?} of {members}");
+            let detail = format!(
+                "server {server} won term {term} with votes {voters:?}: not a quorum of \
+                 {members}"
+            );
             self.fail(Check::ElectedByQuorum, detail);
         }
         let Held { written, durable, .. } = self.held(server);
@@ -261,8 +267,8 @@ impl Checks {
         let (index, known) = self.configuration_before(written, server, known);
         if !known.contains(server) && !members.contains(server) {
             let detail = format!(
-                "server {server} leads term {term} though removed; it knows that {known} at \
-                 {index} is committed, and has {members}"
+                "server {server} leads term {term} after its removal; it knows that {known} \
+                 at {index} is committed, and its active configuration is {members}"
             );
             self.fail(Check::RemovedNeverLeads, detail);
         }

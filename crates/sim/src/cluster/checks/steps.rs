@@ -7,10 +7,7 @@ use kvraft_base::{MemberId, Members};
 
 use crate::cluster::violation::Check;
 
-/// Checks that `next` may be appended after `before`.
-///
-/// # Errors
-/// Returns the violated rule and a description.
+/// Checks that `next` may be appended after `before`. Returns the violated rule and a description.
 pub(super) fn check_step(before: &Members, next: &Members) -> Result<(), (Check, String)> {
     check_overlap(before, next)?;
     check_ids(before, next)
@@ -20,18 +17,21 @@ fn check_overlap(before: &Members, next: &Members) -> Result<(), (Check, String)
     let wrong = |check, what: &str| Err((check, format!("{before} is followed by {next}: {what}")));
     if before.is_joint() {
         let is_left = !next.is_joint() && next.voters() == before.voters();
-        let why = "a joint configuration is followed by its new half";
+        let why = "a joint configuration must be followed by its new half";
         return if is_left { Ok(()) } else { wrong(Check::OneChangeAtATime, why) };
     }
     if next.is_joint() {
         let is_entered = next.voters_outgoing() == before.voters();
-        let why = "the old half of a joint configuration is the one before";
+        let why = "the old half of a joint configuration must equal the previous voters";
         return if is_entered { Ok(()) } else { wrong(Check::ConfigurationsOverlap, why) };
     }
     // If the voters differ by one server, the two majorities must overlap (Ongaro 2014, §4.1).
     let (old, new) = (set(before.voters()), set(next.voters()));
     if 1 < old.symmetric_difference(&new).count() {
-        return wrong(Check::ConfigurationsOverlap, "more than one voter comes or goes at once");
+        return wrong(
+            Check::ConfigurationsOverlap,
+            "several voters change without joint consensus",
+        );
     }
     Ok(())
 }
@@ -41,13 +41,19 @@ fn check_ids(before: &Members, next: &Members) -> Result<(), (Check, String)> {
         Err((Check::IdsNeverReused, format!("{before} is followed by {next}: {what}")))
     };
     if next.id_max() < before.id_max() {
-        return wrong(format!("greatest id {} goes back to {}", before.id_max(), next.id_max()));
+        return wrong(format!(
+            "highest id decreases from {} to {}",
+            before.id_max(),
+            next.id_max()
+        ));
     }
     let known = before.ids();
     let reused = |id: &&MemberId| !known.contains(id) && **id <= before.id_max();
     let ids = next.ids();
     match ids.iter().find(reused) {
-        Some(id) => wrong(format!("{id} is added, up to {} were used", before.id_max())),
+        Some(id) => {
+            wrong(format!("id {id} is added, but ids up to {} are already used", before.id_max()))
+        }
         None => Ok(()),
     }
 }

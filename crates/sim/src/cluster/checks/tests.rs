@@ -32,7 +32,7 @@ fn plain(voters: &[u64]) -> Members {
     members(voters, &[], &[])
 }
 
-/// Three servers and a leader's log, driven by hand. Server 1 leads in term 1.
+/// A scripted cluster of three servers. Server 1 leads in term 1.
 struct Scene {
     checks: Checks,
     in_force: Members,
@@ -117,7 +117,7 @@ impl Scene {
 
     #[track_caller]
     fn breaks(&mut self, check: Check) {
-        let found = self.checks.first_violation().expect("a rule is broken");
+        let found = self.checks.first_violation().expect("a check has failed");
         assert_eq!(found.check, check, "{found}");
     }
 }
@@ -164,7 +164,6 @@ fn quorum_grows_with_the_configuration() {
     scene.breaks(Check::CommittedIsDurable);
 }
 
-/// A learner does not count toward a quorum.
 #[test]
 fn learners_do_not_count() {
     let mut scene = Scene::settled();
@@ -193,7 +192,6 @@ fn configurations_come_and_go_with_their_entries() {
     assert_eq!(scene.checks.possible_members().len(), 1);
 }
 
-/// Detects a server that keeps using the previous configuration.
 #[test]
 fn server_that_counts_by_another_configuration_is_seen() {
     let mut scene = Scene::settled();
@@ -202,7 +200,6 @@ fn server_that_counts_by_another_configuration_is_seen() {
     scene.breaks(Check::MembersWhenAppended);
 }
 
-/// The next change waits until the last one is committed.
 #[test]
 fn second_change_waits_for_the_first() {
     let mut scene = Scene::settled();
@@ -211,7 +208,6 @@ fn second_change_waits_for_the_first() {
     scene.breaks(Check::OneChangeAtATime);
 }
 
-/// A joint configuration must be followed by its new half.
 #[test]
 fn joint_configuration_is_left_for_its_new_half() {
     let mut scene = Scene::settled();
@@ -222,7 +218,6 @@ fn joint_configuration_is_left_for_its_new_half() {
     scene.breaks(Check::OneChangeAtATime);
 }
 
-/// A leader must commit an entry of its term before it changes the membership.
 #[test]
 fn change_waits_for_an_own_commit() {
     let mut scene = Scene::new();
@@ -243,7 +238,7 @@ fn change_may_be_the_last_act_of_a_leader() {
     scene.is_clean();
 }
 
-/// Two voters at once need the joint step; so does a swap of one for another.
+/// Adding or removing two voters requires joint consensus, and so does replacing one.
 #[test]
 fn larger_steps_are_joint() {
     for next in [plain(&[1, 2, 3, 4, 5]), plain(&[1, 2, 4]), plain(&[1])] {
@@ -256,7 +251,7 @@ fn larger_steps_are_joint() {
     scene.breaks(Check::ConfigurationsOverlap);
 }
 
-/// A removed member never comes back, and the greatest id never shrinks.
+/// A removed id is never added again, and the highest id never decreases.
 #[test]
 fn ids_are_used_once() {
     let mut scene = Scene::settled();
@@ -281,7 +276,6 @@ fn vote(scene: &mut Scene, voter: u64, candidate: u64, term: u64) {
     scene.checks.on_message(&Message { from, to, term: Term(term), body });
 }
 
-/// A leader needs the votes of a quorum of both halves.
 #[test]
 fn election_needs_both_halves() {
     for (voters, is_elected) in [(&[4, 5][..], false), (&[2, 4], true)] {

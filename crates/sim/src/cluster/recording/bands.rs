@@ -168,7 +168,7 @@ fn cuts(world: &World) -> BTreeMap<Endpoint, String> {
     while !closed.is_empty() {
         let links = |end: &Endpoint| closed.iter().filter(|(f, t)| f == end || t == end).count();
         let worst = ends.iter().rev().max_by_key(|end| links(end));
-        let worst = *worst.expect("a closed link has ends");
+        let worst = *worst.expect("a blocked link has endpoints");
         let to: BTreeSet<_> = closed.iter().filter(|l| l.0 == worst).map(|l| l.1).collect();
         let from: BTreeSet<_> = closed.iter().filter(|l| l.1 == worst).map(|l| l.0).collect();
         closed.retain(|(f, t)| *f != worst && *t != worst);
@@ -176,7 +176,7 @@ fn cuts(world: &World) -> BTreeMap<Endpoint, String> {
     }
     for end in ends {
         if world.network.is_offline(end) {
-            named.insert(end, "cut off from everybody, clients too".to_owned());
+            named.insert(end, "cut off from all servers and clients".to_owned());
         }
     }
     named
@@ -188,7 +188,7 @@ fn say_cut(to: &BTreeSet<Endpoint>, from: &BTreeSet<Endpoint>) -> String {
     let groups = [
         ("cut off from", both.clone()),
         ("cannot reach", to - &both),
-        ("does not hear", from - &both),
+        ("receives nothing from", from - &both),
     ];
     for (what, group) in groups.into_iter().filter(|(_, group)| !group.is_empty()) {
         let names: Vec<_> = group.iter().map(ToString::to_string).collect();

@@ -35,7 +35,7 @@ impl Recording {
         // A server's own event is more informative than the messages that it then sent.
         let shows = step.iter().rposition(|event| event.fate.is_none());
         let place = self.step + shows.or_else(|| step.len().checked_sub(1))?;
-        Some(EventId(u32::try_from(place).expect("bounded by the greatest count")))
+        Some(EventId(u32::try_from(place).expect("the event count is bounded")))
     }
 }
 

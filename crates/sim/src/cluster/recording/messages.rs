@@ -101,7 +101,7 @@ fn describe_body(event: Event, body: &Body) -> Event {
         Body::CommitNotice { commit } => event.with("commit", commit.0),
         // Read contexts are random and mean nothing to a reader, so they are omitted.
         Body::ReadAnswer { index: Some(index), .. } => event.with("index", index.0),
-        Body::ReadAnswer { index: None, .. } => event.with("refused", "it does not lead"),
+        Body::ReadAnswer { index: None, .. } => event.with("refused", "not the leader"),
         Body::SnapshotNotice { position } => event.with("index", position.index.0),
         Body::ReadRequest { .. } | Body::SnapshotWanted | Body::TimeoutNow => event,
     }
@@ -199,7 +199,7 @@ pub(super) fn describe_outcome(outcome: &Outcome) -> String {
         Outcome::Unknown(why) => format!("unknown: {why}"),
         Outcome::Changed(_) => "members changed".to_owned(),
         Outcome::Transferred(_) => "leadership moved".to_owned(),
-        Outcome::Lease(Some(_)) => "the lease lives".to_owned(),
+        Outcome::Lease(Some(_)) => "lease is alive".to_owned(),
         Outcome::Lease(None) => "no such lease".to_owned(),
     }
 }

@@ -15,22 +15,20 @@ fn recorded(seed: u64) -> Run {
     record_scenario(Scenario::draw(seed, choices())).1.expect("the cluster can be set up")
 }
 
-/// A run is the same to the last event whether or not it is recorded.
 #[test]
 fn recording_changes_nothing() {
     for seed in 0..20 {
         let (report, recorded) = record_scenario(Scenario::draw(seed, choices()));
         assert_eq!(report.trace_hash, run(seed, choices()).trace_hash, "seed {seed}");
-        assert_eq!(recorded.expect("there is a world").check(), Ok(()), "seed {seed}");
+        assert_eq!(recorded.expect("the cluster can be set up").check(), Ok(()), "seed {seed}");
     }
 }
 
-/// Replaying the recorded changes reproduces each server's final log.
 #[test]
 fn logs_follow_from_changes() {
     for seed in 0..20 {
         let (report, recorded) = record_scenario(Scenario::draw(seed, choices()));
-        let recorded = recorded.expect("there is a world");
+        let recorded = recorded.expect("the cluster can be set up");
         let mut longest = 0;
         for (node, _) in servers(&recorded) {
             let (mut log, mut first, mut commit) = (Vec::<u64>::new(), 1, 0);
@@ -39,7 +37,7 @@ fn logs_follow_from_changes() {
                     match change {
                         Change::LogAppend(entry) => {
                             assert_eq!(entry.index, first + log.len() as u64, "seed {seed}: gap");
-                            assert!(!entry.text.is_empty(), "seed {seed}: an entry says nothing");
+                            assert!(!entry.text.is_empty(), "seed {seed}: entry without text");
                             log.push(entry.term);
                         }
                         Change::LogCut { from } => {
@@ -77,7 +75,7 @@ fn operations_take_effect_while_they_are_asked_for() {
     let mut placed = 0;
     for seed in 0..20 {
         let (report, recorded) = record_scenario(Scenario::draw(seed, choices()));
-        let recorded = recorded.expect("there is a world");
+        let recorded = recorded.expect("the cluster can be set up");
         // Exclude the cluster's own operations, which belong to no client.
         let asked = report.history.of_clients(1..u64::MAX).operation_count();
         assert_eq!(recorded.operations.len() as u64, asked);
@@ -99,15 +97,15 @@ fn trouble_is_seen() {
     for seed in 0..40 {
         let faults = FaultChoice { profile: Profile::default(), ..FaultChoice::default() };
         let choices = Choices { faults, ..choices() };
-        let run = record_scenario(Scenario::draw(seed, choices)).1.expect("there is a world");
+        let run =
+            record_scenario(Scenario::draw(seed, choices)).1.expect("the cluster can be set up");
         kinds.extend(run.bands.iter().map(|band| band.kind));
         lost += run.events.iter().filter(|event| event.fate == Some(Fate::Lost)).count();
     }
-    assert_eq!(kinds.len(), 6, "not every kind of trouble was seen: {kinds:?}");
+    assert_eq!(kinds.len(), 6, "a kind of fault band is missing: {kinds:?}");
     assert!(100 < lost);
 }
 
-/// The recording of a real run round-trips through its encoding.
 #[test]
 fn recorded_run_reads_back() {
     let run = recorded(3);

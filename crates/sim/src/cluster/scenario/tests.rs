@@ -24,7 +24,6 @@ fn a_written_run_replays() {
     }
 }
 
-/// The seed determines what the lines leave open.
 #[test]
 fn the_seed_has_its_say() {
     let scenario: Scenario = "seed 1\nclient 1 home 1\nclient 1 after 1s put k v".parse().unwrap();
@@ -34,7 +33,6 @@ fn the_seed_has_its_say() {
     assert_ne!(first.trace_hash, second.trace_hash);
 }
 
-/// A longer first phase adds faults and changes nothing else.
 #[test]
 fn a_first_phase_of_ones_own_changes_nothing_else() {
     let drawn = Scenario::draw(3, Choices::default());
@@ -66,11 +64,11 @@ fn what_is_not_assumed_is_said() {
         assert_eq!(Scenario::draw(seed, Choices::default()).beyond_assumptions(), [""; 0]);
     }
     let beyond = |text: &str| text.parse::<Scenario>().unwrap().beyond_assumptions();
-    let slow = "the election timeout is 0.300s, and these delays need ";
+    let slow = "the election timeout is 0.300s, but these delays need ";
     assert!(beyond("set network-delay 0.200s")[0].starts_with(slow));
     let drift = "at 1s drift 1 2000000";
     assert_eq!(beyond(drift), [""; 0]);
-    let expected = "clocks drift by 500000 ppm, and leases stand 1000";
+    let expected = "clocks drift by 500000 ppm, but leases tolerate only 1000";
     assert_eq!(beyond(&format!("set lease-drift 1000\n{drift}")), [expected]);
 }
 
@@ -86,7 +84,6 @@ fn simpler_runs_keep_to_what_is_assumed() {
     }
 }
 
-/// Errors name the line and the offending word.
 #[test]
 fn errors_name_line_and_word() {
     let error = |text: &str| text.parse::<Scenario>().unwrap_err().to_string();
@@ -99,12 +96,12 @@ fn errors_name_line_and_word() {
     assert!(error("set cake 9").starts_with("line 1: no such setting: cake; there are servers,"));
     assert_eq!(
         error("client 1 home 2\nclient 2 home 4"),
-        "line 2: client 2: server 4 is not there in the beginning: client 2 home 4"
+        "line 2: client 2: server 4 is not an initial member: client 2 home 4"
     );
     assert_eq!(
         error("at 1s heal\nset first-phase 0.500s"),
-        "line 1: the first phase ends at 0.500s, and nothing goes wrong from then on: \
-         at 1.000s heal: at 1s heal"
+        "line 1: faults must precede the end of the first phase at 0.500s: at 1.000s heal: at \
+         1s heal"
     );
     assert!(error("seed 1\nset heartbeat 0.200s").starts_with("line 2: "));
     assert!(error("set lease-drift 999999").starts_with("line 1: "));

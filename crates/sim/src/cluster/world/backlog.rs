@@ -90,7 +90,8 @@ impl World {
         let [for_requests, for_peers] = [(); 2].map(|()| prng.one_of(&READ_LATE_MAX));
         while !sources.is_empty() {
             let place = self.links.prng.below(sources.len() as u64);
-            let source = sources.swap_remove(usize::try_from(place).expect("below a length"));
+            let source = sources
+                .swap_remove(usize::try_from(place).expect("it is less than a slice length"));
             let late_max = match source {
                 Source::Request(_) => for_requests,
                 Source::Peer(_) => for_peers,
@@ -116,7 +117,8 @@ impl World {
         };
         let Some(mut waiting) = lanes.backlog.0.remove(&source) else { return };
         let count = self.links.prng.between(1, 2 * waiting.len() as u64);
-        let count = usize::try_from(count).expect("twice a length").min(waiting.len());
+        let count =
+            usize::try_from(count).expect("it is at most twice a slice length").min(waiting.len());
         let rest = waiting.split_off(count);
         if !rest.is_empty() {
             lanes.backlog.0.insert(source, rest);

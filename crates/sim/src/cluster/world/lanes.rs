@@ -199,7 +199,7 @@ impl World {
         };
         let checked = match lane {
             LaneId::Node => bounded(
-                "requests that wait",
+                "pending requests",
                 lanes.node.waiting_count(),
                 self.config.waiting_count_max,
             ),
@@ -208,7 +208,7 @@ impl World {
                 let most = self.config.overlay_size_bytes_max();
                 self.sometimes.overlay_full += u64::from(most <= size);
                 let most = most + ENTRY_EFFECT_SIZE_BYTES_MAX;
-                bounded("bytes that are not settled", size, most)
+                bounded("bytes in the overlay", size, most)
             }
             LaneId::Journal | LaneId::Table | LaneId::Watch => Ok(()),
         };
@@ -261,7 +261,8 @@ impl World {
             self.stop_on_failure(id);
             return;
         }
-        self.checks.fail(Check::Recovery, format!("server {id} gave up: {fatal}"));
+        self.checks
+            .fail(Check::Recovery, format!("server {id} exited with a fatal error: {fatal}"));
     }
 
     fn on_event(&mut self, id: MemberId, event: &RaftEvent) {
@@ -349,10 +350,9 @@ fn is_of_disk(fatal: &Fatal) -> bool {
 /// values that it replaces, and the result cached by its session.
 const ENTRY_EFFECT_SIZE_BYTES_MAX: usize = 16 << 10;
 
-/// # Errors
-/// Returns a description if `count` exceeds `most`.
+/// Fails if `count` exceeds `most`.
 fn bounded(what: &str, count: usize, most: usize) -> Result<(), String> {
-    if count <= most { Ok(()) } else { Err(format!("{count} {what}, {most} at most")) }
+    if count <= most { Ok(()) } else { Err(format!("{count} {what} exceed the limit of {most}")) }
 }
 
 fn digest(event: &RaftEvent) -> u64 {
@@ -369,6 +369,6 @@ mod tests {
     #[test]
     fn queue_over_its_bound_is_noticed() {
         assert_eq!(bounded("requests", 2, 2), Ok(()));
-        assert_eq!(bounded("requests", 3, 2), Err("3 requests, 2 at most".to_owned()));
+        assert_eq!(bounded("requests", 3, 2), Err("3 requests exceed the limit of 2".to_owned()));
     }
 }

@@ -112,13 +112,13 @@ impl World {
             Err(error) => {
                 self.checks.fail(
                     Check::NoPanic,
-                    format!("server {from} sent what cannot be decoded: {error}"),
+                    format!("server {from} sent an undecodable frame: {error}"),
                 );
                 return;
             }
         };
         if !self.servers.contains_key(&to) {
-            return; // It is a member, and nobody has set it up yet.
+            return; // The member's server has not been set up yet.
         }
         let ends = (Endpoint::Server(from), Endpoint::Server(to));
         let prng = &mut self.links.prng;
@@ -158,11 +158,11 @@ impl World {
         let mut damaged = bytes.to_vec();
         if self.links.prng.chance(1, 4) {
             let left = self.links.prng.below(damaged.len() as u64);
-            damaged.truncate(usize::try_from(left).expect("below a length"));
+            damaged.truncate(usize::try_from(left).expect("it is less than a slice length"));
         } else {
             for _ in 0..self.links.prng.between(1, 3) {
                 let bit = usize::try_from(self.links.prng.below(damaged.len() as u64 * 8));
-                let bit = bit.expect("below a length");
+                let bit = bit.expect("it is less than a slice length");
                 damaged[bit / 8] ^= 1 << (bit % 8);
             }
         }
@@ -170,7 +170,9 @@ impl World {
         let is_whole = damaged == *bytes;
         let is_caught = kvraft_base::checksum_seeded(self.event_count, &damaged) != sealed;
         if !is_whole && !is_caught {
-            let detail = format!("a frame from {from} to {to} was damaged, its checksum fits");
+            let detail = format!(
+                "a frame from {from} to {to} was corrupted, but its checksum still matches"
+            );
             self.checks.fail(Check::DamageIsCaught, detail);
         }
         for (at, peer) in [(from, to), (to, from)] {
@@ -185,7 +187,7 @@ impl World {
     fn note_message(&mut self, from: MemberId, message: &Message) {
         if self.servers[&from].lifecycle == Lifecycle::DataLost {
             let (name, to) = (message.body.name(), message.to);
-            let detail = format!("server {from} has lost its disk and sends {name} to {to}");
+            let detail = format!("server {from} lost its disk, but sends {name} to {to}");
             return self.checks.fail(Check::LostDiskIsSilent, detail);
         }
         self.checks.on_message(message);
@@ -296,9 +298,9 @@ mod tests {
     fn news_of_a_connection_keep_their_order() {
         let (one, other) = (MemberId(1), MemberId(2));
         let mut links = Links::new(Prng::new(1));
-        assert_eq!(links.on_news(one, other, false, Instant(5)), None, "it begins with up");
+        assert_eq!(links.on_news(one, other, false, Instant(5)), None, "the first state is up");
         assert_eq!(links.on_news(one, other, true, Instant(5)), Some(Instant(5)));
-        assert_eq!(links.on_news(one, other, true, Instant(6)), None, "it alternates");
+        assert_eq!(links.on_news(one, other, true, Instant(6)), None, "states alternate");
         assert_eq!(links.on_news(one, other, false, Instant(900)), Some(Instant(900)));
         assert_eq!(links.on_news(one, other, true, Instant(100)), Some(Instant(901)));
         assert!(links.is_up(one, other) && !links.is_up(other, one));

@@ -149,7 +149,7 @@ impl World {
     /// now be lost, because the page cache is undefined after a failed sync.
     pub(super) fn stop_on_failure(&mut self, id: MemberId) {
         let node = Some(Endpoint::Server(id));
-        self.trace.record(self.now, node, "stop", id.0, || "its disk has failed".to_owned());
+        self.trace.record(self.now, node, "stop", id.0, || "disk failure".to_owned());
         self.sometimes.disk_failures += 1;
         let has_failed_to_read = self.servers[&id].disk.take_read_failure();
         self.sometimes.read_failures += u64::from(has_failed_to_read);

@@ -25,7 +25,7 @@ use crate::{
 impl World {
     pub(super) fn on_client_wake(&mut self, id: u64) {
         let now = self.now;
-        let client = self.clients.get_mut(&id).expect("only clients of this run are used");
+        let client = self.clients.get_mut(&id).expect("the client exists");
         let Some(attempt) = client.wake(now, &mut self.evidence.history) else {
             return;
         };
@@ -95,7 +95,7 @@ impl World {
             // response is in flight. Two definite responses are a violation.
             let is_known = !matches!(reply.outcome, Outcome::Unknown(_));
             if is_known && !self.servers[&id].released.contains(&reply.ticket) {
-                let detail = format!("server {id} answers ticket {} again", reply.ticket);
+                let detail = format!("server {id} responded twice to ticket {}", reply.ticket);
                 self.checks.fail(Check::ExactlyOnce, detail);
             }
             return;
@@ -120,7 +120,7 @@ impl World {
         }
     }
 
-    /// Completes a large response. `None`: it is lost, because the server cannot read its records.
+    /// Loads the deferred pairs of a large response. Returns `None` if the server cannot read them.
     fn with_deferred_pairs(&self, id: MemberId, mut reply: Reply) -> Option<Reply> {
         let load = |range: &mut RangeResponse| {
             if range.deferred.is_some() {
@@ -280,7 +280,7 @@ impl World {
         if let (Some(recording), AttemptResult::Reply(_)) = (&mut self.recording, result) {
             recording.on_reply_arrived(now, id, attempt);
         }
-        let client = self.clients.get_mut(&id).expect("only clients of this run are used");
+        let client = self.clients.get_mut(&id).expect("the client exists");
         let Evidence { history, opened, .. } = &mut self.evidence;
         match client.on_result(now, attempt, result, history, opened) {
             Step::Stale => {}
