@@ -8,13 +8,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use kvraft_base::{MemberId, Prng};
 use kvraft_kv::{
-    AuthRequest, Command, Origin, Password, Permission, PermissionKind, Request, Requester,
-    VERSION_AUTH,
+    AuthRequest, Password, Permission, PermissionKind, Request, Requester, VERSION_AUTH,
 };
-use kvraft_replica::{ClientRequest, NodeIn};
 
 use super::{
-    server::{LaneIn, Waiter},
+    server::Waiter,
     world::{Event, LANE_DELAY, World},
 };
 
@@ -134,21 +132,13 @@ impl World {
     }
 
     fn ask_for_change(&mut self, id: MemberId, request: AuthRequest) {
-        let now = self.now;
-        let server = self.server(id);
-        let Some(lanes) = &server.lanes else { return };
+        let Some(lanes) = self.servers.lanes(id) else { return };
         // In production the edge waits for the cluster version. Here the administrator does.
         if lanes.machine.kv().cluster_version() < VERSION_AUTH {
             return;
         }
-        let wall_ms = server.clock.wall_ms(now);
-        let ticket = server.ticket(Waiter::Administrator);
-        let incarnation = server.incarnation;
-        self.trace.record(now, None, "accounts", ticket.0, || format!("s{id} {request:?}"));
-        let origin = Origin { member: id, incarnation, ticket };
-        let command = Command::new(origin, wall_ms, Request::Auth(request));
-        let request = ClientRequest::Propose(command.by(Requester::server()).encode());
-        self.deliver_to(id, LANE_DELAY, LaneIn::Node(NodeIn::Client { ticket, request }));
-        self.give_up_at_edge(id, incarnation, ticket);
+        let ticket = self.server(id).ticket(Waiter::Administrator);
+        self.trace.record(self.now, None, "accounts", ticket.0, || format!("s{id} {request:?}"));
+        self.submit_request(id, ticket, self.own_proposal(id, ticket, Request::Auth(request)));
     }
 }

@@ -10,7 +10,7 @@
 
 use kvraft_backup::{BackupError, EtcdFile, NewCluster, RestoreOptions, export, restore, verify};
 use kvraft_base::{Damage, Disk, MemberId, Position, Prng, Records, Revision};
-use kvraft_kv::{Answer, AuthAnswer, AuthQuery, Kv, Query, Requester, Versions};
+use kvraft_kv::{Answer, AuthAnswer, AuthQuery, Kv, Query, Versions};
 use kvraft_simdisk::{DiskCosts, SimDisk};
 use kvraft_store::Options;
 
@@ -18,6 +18,7 @@ use super::{
     server::members,
     states::{NoTable, replayed},
     violation::Check,
+    workload::as_server,
     world::World,
 };
 
@@ -107,8 +108,7 @@ fn save_and_restore(from: &SimDisk, to: &SimDisk) -> Result<(Position, Vec<Answe
 /// The state that a backup preserves: the records' hash, leases with their keys, users and roles.
 fn contents(kv: &Kv, records: &dyn Records) -> Result<Vec<Answer>, Damage> {
     let ask = |query| {
-        let query = Query::OnBehalfOf { by: Requester::server(), query: Box::new(query) };
-        kv.query(records, &query).map(|answer| answer.expect("a server has all permissions"))
+        kv.query(records, &as_server(query)).map(|it| it.expect("a server has all permissions"))
     };
     let mut all = vec![ask(Query::HashKv { revision: Revision(0) })?];
     for (lease, _) in kv.leases() {

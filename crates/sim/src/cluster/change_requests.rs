@@ -61,22 +61,14 @@ pub(crate) struct ChangeRequests(Vec<ChangeRequest>);
 impl ChangeRequests {
     /// Records a sent request and returns its number.
     pub(crate) fn on_sent(&mut self, changes: &[Change]) -> usize {
-        let changes = changes.to_vec();
-        self.0.push(ChangeRequest {
-            changes,
-            outcome: Outcome::Unknown,
-            became: None,
-            by_itself: false,
-        });
+        let (changes, outcome) = (changes.to_vec(), Outcome::Unknown);
+        self.0.push(ChangeRequest { changes, outcome, became: None, by_itself: false });
         self.0.len() - 1
     }
 
     /// Requests that may still take effect.
     pub(crate) fn open(&self) -> impl Iterator<Item = &[Change]> {
-        let open = self
-            .0
-            .iter()
-            .filter(|request| request.outcome == Outcome::Unknown && request.became.is_none());
+        let open = self.0.iter().filter(|it| it.outcome == Outcome::Unknown && it.became.is_none());
         open.map(|request| request.changes.as_slice())
     }
 
@@ -89,13 +81,7 @@ impl ChangeRequests {
         let promoted = before.learners().iter().filter(|learner| learner.promote);
         let mut promotions = promoted.map(|learner| [Change::Promote { id: learner.id }]);
         let by_itself = promotions.any(|change| apply(before, &change).as_ref() == Some(&**next));
-        if let Some(request) =
-            self.0.iter_mut().find(|request| request.is_open() && request.takes(step))
-        {
-            (request.became, request.by_itself) = (Some(step.clone()), by_itself);
-            return Ok(());
-        }
-        if by_itself {
+        if self.attribute(step, by_itself) {
             return Ok(());
         }
         let detail =
@@ -103,18 +89,20 @@ impl ChangeRequests {
         Err(Violation::new(Check::ChangeIsAskedFor, detail))
     }
 
+    /// Attributes a transition to an open request. Returns false if it needs one and none matches.
+    fn attribute(&mut self, step: &ConfigStep, by_itself: bool) -> bool {
+        let Some(request) = self.0.iter_mut().find(|it| it.is_open() && it.takes(step)) else {
+            return by_itself;
+        };
+        (request.became, request.by_itself) = (Some(step.clone()), by_itself);
+        true
+    }
+
     /// Records that a server rejected a request as having no effect.
     pub(crate) fn on_refused(&mut self, number: usize) -> Result<(), Violation> {
         self.0[number].outcome = Outcome::Refused;
         let Some(step) = self.0[number].became.take() else { return Ok(()) };
-        let by_itself = self.0[number].by_itself;
-        if let Some(twin) =
-            self.0.iter_mut().find(|request| request.is_open() && request.takes(&step))
-        {
-            (twin.became, twin.by_itself) = (Some(step), by_itself);
-            return Ok(());
-        }
-        if by_itself {
+        if self.attribute(&step, self.0[number].by_itself) {
             return Ok(());
         }
         let (changes, position) = (&self.0[number].changes, step.position);
@@ -271,9 +259,13 @@ mod tests {
         assert_eq!(requests.on_refused(number), Ok(()));
         assert!(requests.on_step(&step(6, &three(), &add(4))).is_err());
 
+        assert_only_one_can_be_rejected(&add(4), &add(4));
+    }
+
+    fn assert_only_one_can_be_rejected(one: &[Change], two: &[Change]) {
         let mut requests = ChangeRequests::default();
-        let (first, second) = (requests.on_sent(&add(4)), requests.on_sent(&add(4)));
-        assert_eq!(requests.on_step(&step(6, &three(), &add(4))), Ok(()));
+        let (first, second) = (requests.on_sent(one), requests.on_sent(two));
+        assert_eq!(requests.on_step(&step(6, &three(), one)), Ok(()));
         assert_eq!(requests.on_refused(first), Ok(()));
         assert!(requests.on_refused(second).is_err());
     }
@@ -298,11 +290,7 @@ mod tests {
         assert_eq!(outcome(&two), Ok(()));
         assert!(outcome(&remove(3)).is_err());
 
-        let mut requests = ChangeRequests::default();
-        let (first, second) = (requests.on_sent(&one), requests.on_sent(&two));
-        assert_eq!(requests.on_step(&step(6, &three(), &one)), Ok(()));
-        assert_eq!(requests.on_refused(first), Ok(()));
-        assert!(requests.on_refused(second).is_err());
+        assert_only_one_can_be_rejected(&one, &two);
     }
 
     /// An automatic promotion does not prove that a promotion request took effect.

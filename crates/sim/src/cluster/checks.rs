@@ -221,6 +221,11 @@ impl Checks {
         self.violations.push(Violation::new(check, detail));
     }
 
+    /// Records the violation in `result`, if any.
+    pub(crate) fn report(&mut self, result: Result<(), Violation>) {
+        self.violations.extend(result.err());
+    }
+
     pub(crate) fn first_violation(&mut self) -> Option<Violation> {
         (!self.violations.is_empty()).then(|| self.violations.swap_remove(0))
     }
@@ -235,10 +240,8 @@ impl Checks {
     pub(crate) fn on_leader(&mut self, server: MemberId, term: Term, last: Option<Position>) {
         let first = *self.leaders.entry(term).or_insert(server);
         if first != server {
-            self.fail(
-                Check::OneLeaderPerTerm,
-                format!("servers {first} and {server} both lead in term {term}"),
-            );
+            let detail = format!("servers {first} and {server} both lead in term {term}");
+            self.fail(Check::OneLeaderPerTerm, detail);
         }
         let Some(last) = last else { return };
         self.check_election(server, term);
@@ -299,10 +302,8 @@ impl Checks {
     fn on_vote(&mut self, voter: MemberId, term: Term, candidate: MemberId) {
         let first = *self.votes.entry((voter, term)).or_insert(candidate);
         if first != candidate {
-            self.fail(
-                Check::OneVotePerTerm,
-                format!("server {voter} voted for {first} and {candidate} in term {term}"),
-            );
+            let detail = format!("server {voter} voted for {first} and {candidate} in term {term}");
+            self.fail(Check::OneVotePerTerm, detail);
         }
         self.counts.votes += 1;
         let durable = self.durable(voter).hard_state();
@@ -343,10 +344,9 @@ impl Checks {
     fn on_first_commit(&mut self, server: MemberId, term: Term, entry: &Entry) {
         let expected = Index(self.agreed.len() as u64 + 1);
         if entry.index != expected {
-            self.fail(
-                Check::CommittedNeverChanges,
-                format!("server {server} commits {}, expected index {expected}", entry.position()),
-            );
+            let detail =
+                format!("server {server} commits {}, expected index {expected}", entry.position());
+            self.fail(Check::CommittedNeverChanges, detail);
             return;
         }
         if self.counted < entry.index {

@@ -14,7 +14,7 @@ use std::{
 use bytes::Bytes;
 use kvraft_base::{ClientId, Index, Instant, MemberId, Prng, Ticket};
 use kvraft_history::{Action, History, OpName, Outcome, Place, Role, Seen};
-use kvraft_kv::{RequestError, Response};
+use kvraft_kv::Response;
 use kvraft_replica::{Failure as ReplicaFailure, Outcome as ReplicaOutcome, Reply};
 use kvraft_session::{
     Config, Ending, EndpointId, Failure, Kind, Mode, Next, Operation as SessionOperation,
@@ -256,7 +256,7 @@ impl Client {
 
     /// Starts or retries an operation. Returns `None` if there is nothing to do now.
     pub(crate) fn wake(&mut self, now: Instant, history: &mut History) -> Option<Attempt> {
-        if self.current.as_ref().is_some_and(|current| current.waiting.is_some()) {
+        if self.waited_for().is_some() {
             return None;
         }
         if self.current.is_none() {
@@ -307,10 +307,7 @@ impl Client {
 
     /// Whether this attempt is in flight.
     pub(crate) fn waits_for(&self, number: u64) -> bool {
-        self.current
-            .as_ref()
-            .and_then(|current| current.waiting)
-            .is_some_and(|(waited, _, _)| waited == number)
+        self.waited_for() == Some(number)
     }
 
     /// Handles the response to an attempt, or its absence.
@@ -369,14 +366,11 @@ enum Verdict {
 
 /// Classifies a result as the real edge and client together would.
 fn verdict_on(result: &AttemptResult) -> Verdict {
+    let failed = |failure, text: &str| Verdict::Failure(failure, text.to_owned());
     let reply = match result {
         AttemptResult::Reply(reply) => reply,
-        AttemptResult::NotConnected => {
-            return Verdict::Failure(Failure::NotSent, "no connection".to_owned());
-        }
-        AttemptResult::NoAnswer => {
-            return Verdict::Failure(Failure::Unknown, "no answer".to_owned());
-        }
+        AttemptResult::NotConnected => return failed(Failure::NotSent, "no connection"),
+        AttemptResult::NoAnswer => return failed(Failure::Unknown, "no answer"),
     };
     let index = reply.index;
     let unexpected = || unreachable!("unexpected reply to a workload request: {reply:?}");
@@ -395,7 +389,10 @@ fn verdict_on(result: &AttemptResult) -> Verdict {
         ReplicaOutcome::Done(Err(refused)) | ReplicaOutcome::Answered(Err(refused)) => {
             match seen_of_refused(refused) {
                 Some(seen) => Verdict::Seen { seen, index },
-                None => Verdict::Failure(failure_of(refused), refused.to_string()),
+                None => {
+                    let text = refused.to_string();
+                    Verdict::Failure(Failure::of_answer(refused.code() as u32, &text), text)
+                }
             }
         }
         ReplicaOutcome::Failed(ReplicaFailure::TooLarge) => {
@@ -410,10 +407,6 @@ fn verdict_on(result: &AttemptResult) -> Verdict {
     }
 }
 
-fn failure_of(refused: &RequestError) -> Failure {
-    Failure::of_answer(refused.code() as u32, &refused.to_string())
-}
-
 fn outcome_of(ending: Ending, words: String) -> Outcome {
     match ending {
         Ending::NotDone | Ending::Refused | Ending::SessionLost => Outcome::Failed(words),
@@ -423,14 +416,6 @@ fn outcome_of(ending: Ending, words: String) -> Outcome {
 
 /// The response in a time-independent form. A duplicate request must get the same one.
 pub(crate) fn answer_of(reply: &Reply) -> Option<Bytes> {
-    match &reply.outcome {
-        ReplicaOutcome::Done(Ok(response)) => Some(Bytes::from(format!("{response:?}"))),
-        ReplicaOutcome::Done(Err(_))
-        | ReplicaOutcome::Answered(_)
-        | ReplicaOutcome::Failed(_)
-        | ReplicaOutcome::Unknown(_)
-        | ReplicaOutcome::Changed(_)
-        | ReplicaOutcome::Lease(_)
-        | ReplicaOutcome::Transferred(_) => None,
-    }
+    let ReplicaOutcome::Done(Ok(response)) = &reply.outcome else { return None };
+    Some(format!("{response:?}").into())
 }

@@ -169,11 +169,7 @@ impl World {
                 self.after(again, Event::Coordinator(CoordinatorEvent::Tick));
             }
             CoordinatorEvent::Input { incarnation, input } => {
-                if self
-                    .coordinator
-                    .as_ref()
-                    .is_some_and(|coordinator| coordinator.incarnation == incarnation)
-                {
+                if self.coordinator.as_ref().is_some_and(|it| it.incarnation == incarnation) {
                     self.step_coordinator(input);
                 }
             }
@@ -273,10 +269,8 @@ impl World {
             to.filter(|(id, _)| self.is_in_touch(&coordinator, *id))
         {
             let delay = self.coordinator_delay(&mut coordinator);
-            self.after(
-                delay,
-                Event::Coordinator(CoordinatorEvent::Message { server, incarnation, message }),
-            );
+            let event = CoordinatorEvent::Message { server, incarnation, message };
+            self.after(delay, Event::Coordinator(event));
         }
         self.coordinator = Some(coordinator);
     }
@@ -292,12 +286,10 @@ impl World {
             }
             _ => return,
         };
-        let mut digest = crate::trace::TraceHash::EMPTY;
-        digest.mix_bytes(text.as_bytes());
         if let Some(recording) = &mut self.recording {
             recording.on_coordinator(self.now, recorded_kind(event), text.clone());
         }
-        self.trace.record(self.now, None, "coordinator", digest.value(), || text);
+        self.trace.record(self.now, None, "coordinator", crate::digest(text.as_bytes()), || text);
     }
 
     fn on_said(&mut self, id: MemberId, incarnation: u64, message: &ToServer) {
@@ -402,18 +394,13 @@ impl World {
             && coordinator.prng.chance(1, 2)
         {
             let only = coordinator.prng.chance(1, 2).then(|| coordinator.prng.next_u64());
-            let all: Vec<_> = coordinator
-                .links
-                .iter()
-                .map(|(id, (_, incarnation))| (*id, *incarnation))
-                .collect();
+            let all: Vec<_> = coordinator.links.iter().map(|(id, link)| (*id, link.1)).collect();
             let leader = coordinator.prng.between(1, self.config.servers);
-            for (at, (server, incarnation)) in (0..).zip(&all) {
+            for (at, &(server, incarnation)) in (0..).zip(&all) {
                 let is_meant = only.is_none_or(|draw| draw % all.len() as u64 == at);
-                if is_meant && self.is_in_touch(&coordinator, *server) {
+                if is_meant && self.is_in_touch(&coordinator, server) {
                     self.sometimes.lies += 1;
                     let delay = self.coordinator_delay(&mut coordinator);
-                    let (server, incarnation) = (*server, *incarnation);
                     let message = ToServer::LeaderLost { leader };
                     let event = CoordinatorEvent::Message { server, incarnation, message };
                     self.after(delay, Event::Coordinator(event));

@@ -130,11 +130,8 @@ impl World {
         }
         self.processes.trials.starts_left -= 1;
         let (copy, found) = (self.servers[&id].disk.copy(), self.checks.durable(id).clone());
-        self.try_crashes(
-            id,
-            &copy,
-            &mut Expected { durable: &found, reset: None, tried: Vec::new() },
-        );
+        let mut expected = Expected { durable: &found, reset: None, tried: Vec::new() };
+        self.try_crashes(id, &copy, &mut expected);
     }
 
     fn try_crashes(&mut self, id: MemberId, copy: &SimDisk, expected: &mut Expected<'_>) {

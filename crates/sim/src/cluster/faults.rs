@@ -57,9 +57,7 @@ impl World {
         if self.second_phase.has_begun() {
             return;
         }
-        let Some(timed) = self.plan.faults().get(item).cloned() else {
-            return;
-        };
+        let Some(timed) = self.plan.faults().get(item).cloned() else { return };
         self.trace.record(self.now, None, "fault", item as u64, || timed.fault.to_string());
         if let Some(recording) = &mut self.recording {
             recording.on_world(self.now, "Fault", timed.fault.to_string());
@@ -71,7 +69,7 @@ impl World {
     pub(crate) fn targets(&self, target: Target) -> Vec<MemberId> {
         match target {
             Target::Server(id) => {
-                self.servers.get(&id).map(|server| server.id).into_iter().collect()
+                self.servers.contains_key(&id).then_some(id).into_iter().collect()
             }
             Target::Leader => self.leader().into_iter().collect(),
             Target::All => self.server_ids(),
@@ -261,10 +259,8 @@ impl World {
         }
         self.suspend(id);
         self.server(id).sleeps = true;
-        self.after(
-            self.config.election_timeout * SLEEP_ELECTION_TIMEOUTS,
-            Event::Awake { server: id },
-        );
+        let time_max = self.config.election_timeout * SLEEP_ELECTION_TIMEOUTS;
+        self.after(time_max, Event::Awake { server: id });
         for client in self.clients.values_mut().filter(|client| client.only_reads()) {
             client.turn_to(id);
         }

@@ -7,13 +7,13 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use kvraft_base::{Instant, LeaseId, MemberId, Prng, Ticket};
-use kvraft_kv::{Command, LeaseTime, Origin, Request, Requester, VERSION_LEASES};
-use kvraft_replica::{ClientRequest, LeaseRequest, NodeIn, Outcome, Reply};
+use kvraft_kv::{LeaseTime, Request, VERSION_LEASES};
+use kvraft_replica::{ClientRequest, LeaseRequest, Outcome, Reply};
 
 use super::{
     late_renewals::{LateRenewer, Renewal},
     leased_keys::LeaseEnd,
-    server::{LaneIn, Waiter},
+    server::Waiter,
     sometimes::Sometimes,
     states::States,
     violation::Check,
@@ -201,7 +201,8 @@ impl Holders {
         if matches!(request, HolderRequest::Keep { .. }) && sent < it.since {
             return Ok(()); // The response concerns an earlier lease of this holder.
         }
-        let (lock, ttl_s) = request.lock_and_ttl();
+        let (HolderRequest::Acquire { lock, ttl_s } | HolderRequest::Keep { lock, ttl_s }) =
+            request;
         let until = sent + Duration::from_secs(ttl_s.unsigned_abs());
         // A response that arrives after its own TTL may refer to the next holder's lease.
         let counts_on_it = it.counts_on(lock, now);
@@ -358,30 +359,23 @@ impl World {
         id: MemberId,
         request: HolderRequest,
     ) {
-        let now = self.now;
-        let server = self.server(id);
-        let wall_ms = server.clock.wall_ms(now);
-        let Some(lanes) = &server.lanes else { return };
+        let Some(lanes) = self.servers.lanes(id) else { return };
         // In production the edge waits for the cluster version. Here the holder does.
         if lanes.machine.kv().cluster_version() < VERSION_LEASES {
             return;
         }
-        let ticket = server.ticket(Waiter::Holder(holder, number));
-        let incarnation = server.incarnation;
+        let ticket = self.server(id).ticket(Waiter::Holder(holder, number));
         let request = match request {
             HolderRequest::Acquire { lock, ttl_s } => {
-                let origin = Origin { member: id, incarnation, ticket };
-                let grant = Request::GrantLease { lease: lock, ttl_s };
-                let command = Command::new(origin, wall_ms, grant).by(Requester::server());
-                ClientRequest::Propose(command.encode())
+                self.own_proposal(id, ticket, Request::GrantLease { lease: lock, ttl_s })
             }
             HolderRequest::Keep { lock, .. } => {
                 ClientRequest::Lease(LeaseRequest { lease: lock, renew: true })
             }
         };
-        self.trace.record(now, Some(endpoint(holder)), "lock", ticket.0, || format!("{request:?}"));
-        self.deliver_to(id, LANE_DELAY, LaneIn::Node(NodeIn::Client { ticket, request }));
-        self.give_up_at_edge(id, incarnation, ticket);
+        let node = Some(endpoint(holder));
+        self.trace.record(self.now, node, "lock", ticket.0, || format!("{request:?}"));
+        self.submit_request(id, ticket, request);
     }
 
     /// Sends a server's response to the holder.
@@ -391,9 +385,8 @@ impl World {
         (holder, number): (usize, u64),
         reply: &Reply,
     ) {
-        let node = Some(Endpoint::Server(id));
         let Ticket(digest) = reply.ticket;
-        self.trace.record(self.now, node, "lock", digest, || format!("{:?}", reply.outcome));
+        self.trace_server(id, "lock", digest, || format!("{:?}", reply.outcome));
         let has_it = match &reply.outcome {
             Outcome::Done(result) => result.is_ok(),
             Outcome::Lease(time) => time.is_some(),

@@ -19,9 +19,7 @@ use std::{
 use kvraft_base::Instant;
 use kvraft_trace::run::Run;
 
-use super::{
-    phase::Phase, recording::Recording, scenario::Scenario, violation::Violation, world::World,
-};
+use super::{phase::Phase, scenario::Scenario, violation::Violation, world::World};
 use crate::plan::{Fault, TimedFault};
 
 /// The delay before an injected item takes effect, which orders it after all events shown so far.
@@ -59,8 +57,7 @@ impl Live {
     /// Returns a description if the scenario cannot be run.
     pub fn new(scenario: Scenario) -> Result<Self, String> {
         let mut world = World::new(&scenario).map_err(|violation| violation.to_string())?;
-        let clients: Vec<u64> = world.clients.keys().copied().collect();
-        world.recording = Some(Box::new(Recording::new(&world.server_ids(), &clients)));
+        world.start_recording();
         let phase = Phase::begin(&mut world);
         Ok(Self { scenario, done: Vec::new(), world, phase, ending: None })
     }

@@ -14,7 +14,6 @@ use super::{
     violation::{Check, Violation},
     world::{CLUSTER, Event, LANE_DELAY, World},
 };
-use crate::network::Endpoint;
 
 /// The maximum number of times that a removed server exits when its supervisor restarts it.
 const REMOVED_START_COUNT_MAX: u64 = 3;
@@ -44,11 +43,9 @@ impl World {
     }
 
     pub(crate) fn add_server(&mut self, id: MemberId, members: Members) {
-        let node = Some(Endpoint::Server(id));
-        self.trace.record(self.now, node, "format", id.0, || format!("{members}"));
-        if let Err(violation) = self.format_server(id, members) {
-            self.checks.fail(violation.check, violation.detail);
-        }
+        self.trace_server(id, "format", id.0, || format!("{members}"));
+        let formatted = self.format_server(id, members);
+        self.checks.report(formatted);
     }
 
     /// Servers that may run, whether or not they are members.
@@ -131,9 +128,7 @@ impl World {
         if self.is_announcement(&step.before, &step.next) {
             return self.check_announcement(step);
         }
-        if let Err(violation) = self.operators.change_requests.on_step(step) {
-            self.checks.fail(violation.check, violation.detail);
-        }
+        self.checks.report(self.operators.change_requests.on_step(step));
         let missing = step.next.ids().into_iter().filter(|id| !self.servers.contains_key(id));
         for server in missing.collect::<Vec<_>>() {
             let delay = self.operators.set_up_delay();
@@ -144,8 +139,7 @@ impl World {
     /// Sets up the server of a new member, unless it has been removed again.
     pub(crate) fn on_set_up(&mut self, id: MemberId) {
         let (_, members) = self.checks.agreed_members();
-        let has_left = members.has_removed(id);
-        if !has_left {
+        if !members.has_removed(id) {
             self.set_up(id, &members);
         }
     }
@@ -190,8 +184,7 @@ impl World {
         self.sometimes.stops += 1;
         let incarnation = self.servers[&id].incarnation;
         if lanes.node.status().role != RoleName::Leader {
-            self.on_stop(id, incarnation);
-            return;
+            return self.on_stop(id, incarnation);
         }
         self.sometimes.stops_of_leaders += 1;
         let ticket = self.server(id).ticket(Waiter::Stop);

@@ -47,9 +47,7 @@ impl World {
         }
         let is_ready = match mistake {
             Mistake::EmptyDisk => self.empty_disk(id),
-            Mistake::CutJournal | Mistake::MissingJournal | Mistake::BlankJournal => {
-                self.spoil_journal(id, mistake, draw)
-            }
+            _ => self.spoil_journal(id, mistake, draw),
         };
         if is_ready {
             self.sometimes.mistakes += 1;
@@ -83,9 +81,7 @@ impl World {
         // failed in the previous process must not be attributed to this one.
         self.servers[&id].disk.sever();
         let disk = self.servers[&id].disk.reboot();
-        let mut segments = disk.peek_files("journal");
-        segments.retain(|path| path.ends_with(".seg"));
-        let Some(newest) = segments.pop() else { return false };
+        let Some(newest) = super::rot::segments(&disk).pop() else { return false };
         let spoil = || {
             if mistake == Mistake::MissingJournal {
                 disk.remove(&newest)?;

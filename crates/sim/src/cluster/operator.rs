@@ -117,15 +117,15 @@ impl Operator {
     fn take_up(&mut self) -> Option<&mut Current> {
         if self.current.is_none() {
             let (item, task) = self.waiting.pop_front()?;
-            let (command, try_count, waits_for, maybe_done) = (None, 0, None, false);
+            let (command, waits_for, refusal) = (None, None, None);
             self.current = Some(Current {
                 item,
                 task,
                 command,
-                try_count,
+                try_count: 0,
                 waits_for,
-                maybe_done,
-                refusal: None,
+                maybe_done: false,
+                refusal,
             });
         }
         self.current.as_mut()
@@ -202,7 +202,10 @@ impl Operators {
             };
             let learners = known.learners().iter().map(|learner| learner.id);
             let change = match change {
-                MemberChange::AddVoter => Some(self.new_voter(known)),
+                MemberChange::AddVoter => {
+                    let (id, info) = self.new_member(known);
+                    Some(Change::AddVoter { id, info })
+                }
                 MemberChange::AddLearner { promote } => {
                     let (id, info) = self.new_member(known);
                     Some(Change::AddLearner { id, info, promote: *promote })
@@ -220,11 +223,6 @@ impl Operators {
             changes.extend(change);
         }
         changes
-    }
-
-    fn new_voter(&mut self, known: &Members) -> Change {
-        let (id, info) = self.new_member(known);
-        Change::AddVoter { id, info }
     }
 
     /// Assigns the next unused member id, and a name.
@@ -257,20 +255,15 @@ impl World {
             let note =
                 format!("was abandoned after {TRY_COUNT_MAX} attempts{}", last.unwrap_or_default());
             self.note_task(operator, note);
-            self.end_task(operator);
-            return;
+            return self.end_task(operator);
         }
         // Prefer the leader, which rejects fewer requests.
         let asked =
             leader.filter(|_| it.prng.chance(2, 3)).or_else(|| it.prng.pick(&in_use).copied());
         let known = asked.and_then(|id| self.servers[&id].members.clone());
-        let (Some(server), Some(known)) = (asked, known) else {
-            self.wake_later(operator);
-            return;
-        };
+        let (Some(server), Some(known)) = (asked, known) else { return self.wake_later(operator) };
         if it.is_fulfilled(&known) {
-            self.end_task(operator);
-            return;
+            return self.end_task(operator);
         }
         match self.prepare_command(operator, &known, leader) {
             Ok(command) => self.send_request(operator, server, command),
@@ -341,9 +334,8 @@ impl World {
 
     /// Sends a server's response to the operator.
     pub(crate) fn answer_operator(&mut self, id: MemberId, request: OperatorRequest, reply: Reply) {
-        let node = Some(Endpoint::Server(id));
         let digest = reply.ticket.0;
-        self.trace.record(self.now, node, "reply", digest, || format!("{:?}", reply.outcome));
+        self.trace_server(id, "reply", digest, || format!("{:?}", reply.outcome));
         let to = self.operators.all[request.operator].endpoint();
         for at in self.send(Endpoint::Server(id), to) {
             let result = AttemptResult::Reply(reply.clone());
@@ -408,16 +400,10 @@ impl World {
                     self.sometimes.change_refused += 1;
                     self.operators.change_requests.on_refused(change_request)
                 }
-                Outcome::Unknown(_)
-                | Outcome::Done(_)
-                | Outcome::Answered(_)
-                | Outcome::Lease(_)
-                | Outcome::Transferred(_) => return,
+                _ => return,
             },
         };
-        if let Err(violation) = result {
-            self.checks.fail(violation.check, violation.detail);
-        }
+        self.checks.report(result);
     }
 
     fn wake_later(&mut self, operator: usize) {

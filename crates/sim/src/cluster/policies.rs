@@ -6,10 +6,10 @@ use std::{collections::BTreeMap, time::Duration};
 
 use kvraft_base::{Index, Instant, MemberId, MemberInfo, Members, Revision, Ticket};
 use kvraft_history::{OpName, Operation};
-use kvraft_kv::{Command, CompactRequest, Origin, Query, RangeRequest, Request, Requester};
+use kvraft_kv::{CompactRequest, Query, RangeRequest, Request, Requester};
 use kvraft_raft::{Change, RoleName};
 use kvraft_replica::{
-    ClientRequest, NodeIn, Outcome, Reply,
+    ClientRequest, Outcome, Reply,
     policy::{
         Admission, Announcer, CatchingUp, Compactor, MemberRequest, MemberView, Retention,
         UpkeepPace,
@@ -17,15 +17,10 @@ use kvraft_replica::{
 };
 
 use super::{
-    change_requests::ConfigStep,
-    leased_keys::CLUSTER_CLIENT,
-    phase::TICK,
-    server::{LaneIn, Waiter},
-    verdict::Sent,
-    violation::Check,
-    world::{LANE_DELAY, World},
+    change_requests::ConfigStep, leased_keys::CLUSTER_CLIENT, phase::TICK, server::Waiter,
+    verdict::Sent, violation::Check, world::World,
 };
-use crate::{network::Endpoint, plan::Policy};
+use crate::plan::Policy;
 
 /// Compactions are numbered from here in a history. Lease ends use their log index.
 const COMPACTION_OP_FIRST: u64 = 1 << 32;
@@ -65,10 +60,6 @@ impl World {
         self.has_policy(Policy::Announce) && has_same_roles(before, next)
     }
 
-    fn is_pending(&self, id: MemberId, policy: Policy) -> bool {
-        self.servers[&id].tickets.values().any(|waiter| *waiter == Waiter::Policy(policy))
-    }
-
     fn local_time(&self, id: MemberId) -> Instant {
         self.servers[&id].clock.monotonic(self.now)
     }
@@ -78,7 +69,7 @@ impl World {
     }
 
     fn record_decision(&mut self, id: MemberId, policy: Policy, detail: impl FnOnce() -> String) {
-        self.trace.record(self.now, Some(Endpoint::Server(id)), policy.name(), id.0, detail);
+        self.trace_server(id, policy.name(), id.0, detail);
     }
 
     /// Resets the policies for a new process.
@@ -110,20 +101,18 @@ impl World {
             if status.leader.is_some() {
                 let request_timeout = self.config.request_time_max();
                 self.policies_of(id).progress.on_leader_known(now, request_timeout);
-                if let Some((change, _)) = self.announcement(id).filter(|(_, at)| *at <= now) {
-                    self.submit(id, Policy::Announce, |_| {
-                        ClientRequest::ChangeMembers(vec![change])
-                    });
+                if let Some((change, _)) = self.announcement(id).filter(|(_, at)| *at <= now)
+                    && let Some(ticket) = self.policy_ticket(id, Policy::Announce)
+                {
+                    self.submit_request(id, ticket, ClientRequest::ChangeMembers(vec![change]));
                 }
             }
-            if self.policies[&id].progress != CatchingUp::Done {
-                let query =
-                    Box::new(Query::Range(RangeRequest { key: "\0".into(), ..Default::default() }));
-                let query = Box::new(Query::OnBehalfOf { by: Requester::server(), query });
-                self.submit(id, Policy::CatchUp, |_| ClientRequest::Query {
-                    query,
-                    linearizable: true,
-                });
+            if self.policies[&id].progress != CatchingUp::Done
+                && let Some(ticket) = self.policy_ticket(id, Policy::CatchUp)
+            {
+                let range = RangeRequest { key: "\0".into(), ..Default::default() };
+                let query = Box::new(super::workload::as_server(Query::Range(range)));
+                self.submit_request(id, ticket, ClientRequest::Query { query, linearizable: true });
             }
             // Without new entries after the fault phase, the cluster can become idle.
             let may_compact = status.role == RoleName::Leader && !self.second_phase.has_begun();
@@ -131,16 +120,10 @@ impl World {
         }
     }
 
-    /// Submits a policy's request, unless its previous one is pending.
-    fn submit(&mut self, id: MemberId, policy: Policy, make: impl FnOnce(Ticket) -> ClientRequest) {
-        if self.is_pending(id, policy) {
-            return;
-        }
-        let server = self.server(id);
-        let (incarnation, ticket) = (server.incarnation, server.ticket(Waiter::Policy(policy)));
-        let request = make(ticket);
-        self.deliver_to(id, LANE_DELAY, LaneIn::Node(NodeIn::Client { ticket, request }));
-        self.give_up_at_edge(id, incarnation, ticket);
+    /// Allocates a ticket for a policy's request, unless its previous one is pending.
+    fn policy_ticket(&mut self, id: MemberId, policy: Policy) -> Option<Ticket> {
+        let (server, waiter) = (self.server(id), Waiter::Policy(policy));
+        (!server.tickets.values().any(|it| *it == waiter)).then(|| server.ticket(waiter))
     }
 
     pub(crate) fn on_policy_reply(&mut self, id: MemberId, policy: Policy, reply: &Reply) {
@@ -176,10 +159,8 @@ impl World {
     }
 
     /// Checks that every member keeps its client address or gets its own.
-    pub(crate) fn check_announcement(
-        &mut self,
-        ConfigStep { before, next, position }: &ConfigStep,
-    ) {
+    pub(crate) fn check_announcement(&mut self, step: &ConfigStep) {
+        let ConfigStep { before, next, position } = step;
         for id in next.ids() {
             let clients =
                 |info: Option<&MemberInfo>| info.cloned().unwrap_or_default().client_addresses;
@@ -226,26 +207,16 @@ impl World {
     /// Proposes a compaction. The history shows it as an operation of the cluster, whose outcome
     /// follows from the log.
     fn compact(&mut self, id: MemberId, policy: Policy, revision: Revision) {
-        let server = &self.servers[&id];
-        let (incarnation, wall_ms) = (server.incarnation, server.clock.wall_ms(self.now));
-        let mut key = None;
-        self.submit(id, policy, |ticket| {
-            key = Some((id, incarnation, ticket));
-            let request = Request::Compact(CompactRequest { revision, physical: false });
-            let command =
-                Command::new(Origin { member: id, incarnation, ticket }, wall_ms, request);
-            ClientRequest::Propose(command.by(Requester::server()).encode())
-        });
-        let Some(key) = key else { return };
+        let Some(ticket) = self.policy_ticket(id, policy) else { return };
+        let request = Request::Compact(CompactRequest { revision, physical: false });
+        self.submit_request(id, ticket, self.own_proposal(id, ticket, request));
+        let key = (id, self.servers[&id].incarnation, ticket);
         let history = &mut self.evidence.history;
         let op = COMPACTION_OP_FIRST + history.events().len() as u64;
         let name = OpName { client: CLUSTER_CLIENT, op };
         history.invoke(self.now, name, Operation::Compact { revision: revision.0 });
-        history.complete(
-            self.now,
-            name,
-            kvraft_history::Outcome::Unknown("auto-compaction".into()),
-        );
+        let outcome = kvraft_history::Outcome::Unknown("auto-compaction".into());
+        history.complete(self.now, name, outcome);
         self.evidence.sent.insert(key, Sent { name, by: Requester::server(), failed: false });
         self.record_decision(id, policy, || format!("compacts to {}", revision.0));
     }
@@ -278,7 +249,7 @@ impl World {
     /// `took`.
     pub(crate) fn pace_upkeep(&mut self, id: MemberId, took: Duration) -> Duration {
         let (now, is_paced) = (self.local_time(id), self.has_policy(Policy::PaceUpkeep));
-        let lanes = self.servers.get_mut(&id).and_then(|server| server.lanes.as_mut());
+        let lanes = self.servers.lanes_mut(id);
         let (Some(lanes), Some(it), true) = (lanes, self.policies.get_mut(&id), is_paced) else {
             return Duration::ZERO;
         };

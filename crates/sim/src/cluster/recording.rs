@@ -27,7 +27,7 @@ use self::{
     messages::{describe_frame, describe_raft},
     shown::Shown,
 };
-use super::{clients::Attempt, violation::Violation, world::World};
+use super::{clients::Attempt, server::writes, violation::Violation, world::World};
 use crate::network::Endpoint;
 
 /// The send events of the messages in one frame. Empty if nothing is recorded.
@@ -153,19 +153,16 @@ impl Recording {
 
     /// Records an event of the world itself.
     pub(crate) fn on_world(&mut self, now: Instant, kind: &'static str, text: String) {
-        let event = Event::new(now.0, self.world, kind).with("what", text);
-        self.push(event);
+        self.push(Event::new(now.0, self.world, kind).with("what", text));
     }
 
     /// Records a coordinator event.
     pub(crate) fn on_coordinator(&mut self, now: Instant, kind: &'static str, text: String) {
-        if self.coordinator.is_none() {
-            self.coordinator = Some(self.run.add_node("coord", NodeKind::Coordinator));
+        let node = *self.coordinator.get_or_insert_with(|| {
             self.names.push("coord".into());
-        }
-        let node = self.coordinator.expect("the node was added above");
-        let event = Event::new(now.0, node, kind).with("what", text);
-        self.push(event);
+            self.run.add_node("coord", NodeKind::Coordinator)
+        });
+        self.push(Event::new(now.0, node, kind).with("what", text));
     }
 
     /// Records a sent frame. `is_lost` means that it will not arrive.
@@ -378,7 +375,11 @@ impl Recording {
             let broken = self.broken(world, violation);
             self.run.violations.push(broken);
         }
-        self.say_what_is_left_out();
+        let (kept, left_out) = (self.run.events.len(), self.left_out);
+        if left_out > 0 {
+            self.run.truncated =
+                Some(format!("the first {kept} events are shown; {left_out} more were dropped"));
+        }
         sort_nodes(&mut self.run);
         self.run
     }
@@ -398,17 +399,8 @@ impl Recording {
         self.run
     }
 
-    fn say_what_is_left_out(&mut self) {
-        if 0 < self.left_out {
-            let kept = self.run.events.len();
-            let left_out = self.left_out;
-            self.run.truncated =
-                Some(format!("the first {kept} events are shown; {left_out} more were dropped"));
-        }
-    }
-
     fn learn_entries(&mut self, outputs: &[LaneOutput]) {
-        for write in outputs.iter().filter_map(shown::write_of) {
+        for write in writes(outputs) {
             for entry in &write.entries {
                 let describe = || messages::describe_entry(entry);
                 self.entries.entry(entry.position()).or_insert_with(describe);
@@ -425,6 +417,11 @@ fn node_in(nodes: &BTreeMap<Endpoint, NodeId>, id: MemberId) -> Option<NodeId> {
 }
 
 impl World {
+    pub(crate) fn start_recording(&mut self) {
+        let clients: Vec<u64> = self.clients.keys().copied().collect();
+        self.recording = Some(Box::new(Recording::new(&self.server_ids(), &clients)));
+    }
+
     /// Updates the recording before an event is handled.
     pub(crate) fn record_step(&mut self) {
         if let Some(recording) = &mut self.recording {
@@ -435,9 +432,7 @@ impl World {
     /// Updates the recording after an event: running processes, active faults and the commit index.
     /// `is_rare` means that more than messages may have changed.
     pub(crate) fn record_state(&mut self, is_rare: bool) {
-        let Some(mut recording) = self.recording.take() else {
-            return;
-        };
+        let Some(mut recording) = self.recording.take() else { return };
         recording.on_committed(self.now, self.checks.agreed().len());
         recording.look_at_processes(self);
         if is_rare {
@@ -455,9 +450,7 @@ impl World {
 
     /// Records a successful or failed process start.
     pub(crate) fn record_start(&mut self, id: MemberId) {
-        let Some(mut recording) = self.recording.take() else {
-            return;
-        };
+        let Some(mut recording) = self.recording.take() else { return };
         let found = self.servers[&id].lanes.as_ref().map(|lanes| {
             let status = lanes.node.status();
             let indexes = (status.released.index.0 + 1..=status.last.index.0).map(Index);

@@ -107,10 +107,7 @@ impl World {
     ) -> Result<(), &'static str> {
         const ONLY_CRASHED: &str =
             "only crashed the server: the file has no data to damage in this way";
-        let in_use = |world: &Self| {
-            world.servers.get(&id).is_some_and(|server| server.lifecycle == Lifecycle::InUse)
-        };
-        if !in_use(self) {
+        if self.servers.get(&id).is_none_or(|server| server.lifecycle != Lifecycle::InUse) {
             return Err("had no effect: the server is not in use");
         }
         self.find_healed();
@@ -130,9 +127,9 @@ impl World {
         let is_hit = match decay {
             Decay::Flip => choose_byte(&disk, &place, &mut prng)
                 .is_some_and(|offset| disk.damage(&place.path, offset, 1 << prng.below(8))),
-            Decay::Misdirect => misdirect(&disk, &place, &mut prng),
+            Decay::Misdirect => each_pair(&disk, &place, &mut prng, SimDisk::misdirect),
             Decay::Lose => lose_writes(&disk, &place, &mut prng),
-            Decay::Misread => misread(&disk, &place, &mut prng),
+            Decay::Misread => each_pair(&disk, &place, &mut prng, SimDisk::misread),
         };
         let _: std::time::Duration = disk.take_cost();
         if !is_hit {
@@ -185,7 +182,7 @@ struct Place {
     is_newest: bool,
 }
 
-fn segments(disk: &SimDisk) -> Vec<String> {
+pub(super) fn segments(disk: &SimDisk) -> Vec<String> {
     let mut paths = disk.peek_files("journal");
     paths.retain(|path| path.ends_with(".seg"));
     paths
@@ -258,22 +255,12 @@ fn choose_byte(disk: &SimDisk, place: &Place, prng: &mut Prng) -> Option<u64> {
     Some(offset)
 }
 
-/// Misdirects the writes of some sectors to other sectors in the range.
-fn misdirect(disk: &SimDisk, place: &Place, prng: &mut Prng) -> bool {
-    each_pair(disk, place, prng, |from, to| disk.misdirect(&place.path, from, to))
-}
-
-/// Misdirects one read of some sectors to other sectors in the range.
-fn misread(disk: &SimDisk, place: &Place, prng: &mut Prng) -> bool {
-    each_pair(disk, place, prng, |at, from| disk.misread(&place.path, at, from))
-}
-
 /// Draws two runs of sectors in the range, and calls `hit` for each pair of sectors.
 fn each_pair(
     disk: &SimDisk,
     place: &Place,
     prng: &mut Prng,
-    hit: impl Fn(u64, u64) -> bool,
+    hit: fn(&SimDisk, &str, u64, u64) -> bool,
 ) -> bool {
     let ends = (choose_byte(disk, place, prng), choose_byte(disk, place, prng));
     let (Some(from), Some(to)) = ends else { return false };
@@ -282,7 +269,7 @@ fn each_pair(
     for sector in 0..count {
         let (from, to) = (from + sector * SECTOR, to + sector * SECTOR);
         let fits = from.max(to) / SECTOR * SECTOR + SECTOR <= place.bytes.end;
-        is_hit |= fits && hit(from, to);
+        is_hit |= fits && hit(disk, &place.path, from, to);
     }
     is_hit
 }
@@ -316,11 +303,7 @@ impl Sometimes {
                 Note::LogIncomplete { .. } => self.muted_start += 1,
                 Note::JournalCut { .. } => self.journal_cut += 1,
                 Note::InstallRolledForward { .. } => self.install_completed += 1,
-                Note::TornTail { .. }
-                | Note::EndLost { .. }
-                | Note::Damaged { .. }
-                | Note::NewCluster { .. }
-                | Note::LeftoverRemoved { .. } => {}
+                _ => {}
             }
         }
     }

@@ -7,20 +7,19 @@ use std::{
 
 use kvraft_base::{Index, Instant, MemberId, Members, Revision};
 use kvraft_history::{History, HistoryEvent, OpName, Role, Searched, StoreState, search};
-use kvraft_kv::{Answer, Query, RangeRequest, Requester};
+use kvraft_kv::{Answer, Query, RangeRequest};
 use kvraft_trace::run::Run;
 
 use super::{
     config::Choices,
     last_client,
     phase::{Phase, TICK},
-    recording::Recording,
     scenario::Scenario,
     server::{Lifecycle, members},
     sometimes::Sometimes,
     verdict,
     violation::{Check, Violation},
-    workload::shown,
+    workload::{as_server, shown},
     world::{Event, World},
 };
 
@@ -151,8 +150,7 @@ fn run_and_record(scenario: Scenario, may_go_on: &dyn Fn() -> bool, is_recorded:
         }
     };
     if is_recorded {
-        let clients: Vec<u64> = world.clients.keys().copied().collect();
-        world.recording = Some(Box::new(Recording::new(&world.server_ids(), &clients)));
+        world.start_recording();
     }
     // Treat a panic as a violation, so that a sweep continues after its first finding.
     let result = catch_unwind(AssertUnwindSafe(|| world.run(may_go_on)));
@@ -216,14 +214,9 @@ impl World {
         // Safety: the plan injects faults, and no invariant may be violated. Then liveness: no new
         // faults occur, and client requests must complete.
         while phase.step(self)? {
-            self.ask_whether_to_go_on(may_go_on)?;
-        }
-        Ok(())
-    }
-
-    fn ask_whether_to_go_on(&self, may_go_on: &dyn Fn() -> bool) -> Result<(), Violation> {
-        if self.event_count.is_multiple_of(EVENTS_BETWEEN_LOOKS) && !may_go_on() {
-            return Err(Violation::new(Check::RunEnds, "the time limit per seed was exceeded"));
+            if self.event_count.is_multiple_of(EVENTS_BETWEEN_LOOKS) && !may_go_on() {
+                return Err(Violation::new(Check::RunEnds, "the time limit per seed was exceeded"));
+            }
         }
         Ok(())
     }
@@ -247,8 +240,7 @@ impl World {
         let end = Index(self.checks.agreed().len() as u64);
         let (_, members) = self.checks.agreed_members();
         let has_all = |id: &MemberId| {
-            let lanes = self.servers.get(id).and_then(|server| server.lanes.as_ref());
-            lanes.is_some_and(|lanes| {
+            self.servers.lanes(*id).is_some_and(|lanes| {
                 lanes.machine.kv().applied().index == end && lanes.node.raft().last().index == end
             })
         };
@@ -287,11 +279,8 @@ impl World {
                 }
             }
         }
-        text.push_str(&format!(
-            " {} leases; {};",
-            self.states.lease_count(),
-            self.watchers.describe()
-        ));
+        let lease_count = self.states.lease_count();
+        text.push_str(&format!(" {lease_count} leases; {};", self.watchers.describe()));
         for client in self.clients.values().filter(|client| !client.is_done()) {
             text.push_str(&format!(" {};", client.describe()));
         }
@@ -332,15 +321,10 @@ impl World {
         }
         self.sometimes.searched += 1;
         let history = self.evidence.history.prefix(SEARCH_EVENT_COUNT_MAX);
-        let searched = search(&history, SEARCH_STEP_COUNT_MAX);
-        let result = match &searched {
-            Searched::Violation(detail) => {
-                Err(Violation::new(Check::LinearizableSearch, detail.clone()))
-            }
+        match self.evidence.searched.insert(search(&history, SEARCH_STEP_COUNT_MAX)) {
+            Searched::Violation(detail) => Err(Violation::new(Check::LinearizableSearch, &*detail)),
             Searched::Linearizable | Searched::Unknown => Ok(()),
-        };
-        self.evidence.searched = Some(searched);
-        result
+        }
     }
 
     /// Checks that every server's store equals the result of applying the history to an empty
@@ -353,15 +337,11 @@ impl World {
             let kv = lanes.machine.kv();
             let damaged =
                 |damage| Violation::new(Check::Recovery, format!("server {}: {damage}", server.id));
-            let ask = |query: &Query| {
-                let query =
-                    Query::OnBehalfOf { by: Requester::server(), query: Box::new(query.clone()) };
-                kv.query(lanes.machine.reader(), &query).map_err(damaged)
-            };
+            let ask = |query| kv.query(lanes.machine.reader(), &as_server(query)).map_err(damaged);
             let all = bytes::Bytes::from_static(b"\0");
             let range =
                 RangeRequest { key: all.clone(), range_end: all, ..RangeRequest::default() };
-            if let Ok(Answer::Range(mut range)) = ask(&Query::Range(range))? {
+            if let Ok(Answer::Range(mut range)) = ask(Query::Range(range))? {
                 super::workload::load_deferred(&lanes.machine, &mut range).map_err(damaged)?;
                 let is_equal = range.kvs.len() == expected.shown().len()
                     && range.kvs.iter().map(shown).zip(expected.shown()).all(|(l, r)| l == *r);
@@ -370,7 +350,7 @@ impl World {
                     return Err(Violation::new(Check::Convergence, detail));
                 }
             }
-            if let Ok(Answer::HashKv(hash)) = ask(&Query::HashKv { revision: Revision(0) })? {
+            if let Ok(Answer::HashKv(hash)) = ask(Query::HashKv { revision: Revision(0) })? {
                 hashes.push((server.id, hash.hash));
             }
         }

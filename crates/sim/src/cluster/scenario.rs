@@ -105,10 +105,7 @@ fn validate_timing(config: &ClusterConfig) -> Result<(), String> {
 fn validate_client(client: &ClientPlan, config: &ClusterConfig) -> Result<(), String> {
     Client::new(client, config.servers, 0)?;
     if config.has_leased_keys() {
-        client
-            .operations
-            .iter()
-            .try_for_each(|operation| leased_keys::validate(&operation.intent))?;
+        client.operations.iter().try_for_each(|it| leased_keys::validate(&it.intent))?;
     }
     Ok(())
 }

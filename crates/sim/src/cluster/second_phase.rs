@@ -11,7 +11,7 @@ use std::{collections::BTreeSet, time::Duration};
 use kvraft_base::{Index, MemberId, Prng};
 
 use super::{
-    server::{LaneId, Lanes, Lifecycle},
+    server::{LaneId, Lifecycle},
     violation::{Check, Violation},
     world::{Event, World},
 };
@@ -259,28 +259,19 @@ impl World {
             return self.is_led();
         }
         let end = Index(self.checks.agreed().len() as u64);
-        let is_behind = |lanes: &Lanes| lanes.machine.kv().applied().index != end;
-        let leads = self.leader().and_then(|id| self.servers[&id].lanes.as_ref());
-        let mut clients = self.clients.values();
-        leads.is_some_and(|lanes| !is_behind(lanes))
+        let has_applied =
+            |id| self.servers.lanes(id).is_some_and(|it| it.machine.kv().applied().index == end);
+        let mended = &self.second_phase.mended;
+        self.leader().is_some_and(has_applied)
             && self.have_stalled_stepped_aside()
-            && clients
-                .all(|client| client.is_done() || !client.asks_only(&self.second_phase.mended))
-            && self.members_in_use().iter().filter(|id| self.second_phase.mended.contains(id)).all(
-                |id| {
-                    let lanes = self.servers[id].lanes.as_ref();
-                    lanes.is_some_and(|lanes| !is_behind(lanes))
-                },
-            )
+            && self.clients.values().all(|client| client.is_done() || !client.asks_only(mended))
+            && self.members_in_use().into_iter().filter(|id| mended.contains(id)).all(has_applied)
     }
 
     fn is_led(&self) -> bool {
         let Some(leader) = self.leader() else { return false };
         let (_, members) = self.checks.members_of(leader);
-        let status = |id: &MemberId| {
-            let lanes = self.servers.get(id).and_then(|server| server.lanes.as_ref());
-            lanes.map(|lanes| lanes.node.raft().own_status())
-        };
+        let status = |id: &MemberId| Some(self.servers.lanes(*id)?.node.raft().own_status());
         let has_all = status(&leader).is_some_and(|status| status.commit == status.last.index);
         has_all
             && members

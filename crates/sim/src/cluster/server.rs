@@ -322,6 +322,14 @@ fn write_of(input: &JournalIn) -> Option<Write> {
     if let JournalIn::Write(write) = input { Some(write.clone()) } else { None }
 }
 
+/// The journal writes that a step requested.
+pub(crate) fn writes(outputs: &[LaneOutput]) -> impl Iterator<Item = &Write> {
+    outputs.iter().filter_map(|output| match output {
+        LaneOutput::Journal(JournalIn::Write(write)) => Some(write),
+        _ => None,
+    })
+}
+
 /// The members of a simulated cluster: 1 to `count`.
 pub(crate) fn members(count: u64) -> Members {
     Members::new((1..=count).map(MemberId)).expect("the cluster size was validated")

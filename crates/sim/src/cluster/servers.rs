@@ -5,7 +5,7 @@ use std::ops::Index;
 
 use kvraft_base::MemberId;
 
-use super::server::Server;
+use super::server::{Lanes, Server};
 
 /// The servers, sorted by id.
 #[derive(Debug, Default)]
@@ -34,6 +34,19 @@ impl Servers {
 
     pub(crate) fn get_mut(&mut self, id: &MemberId) -> Option<&mut Server> {
         self.place(*id).ok().map(|place| &mut self.0[place])
+    }
+
+    /// The lanes of a server, if it exists and is running.
+    pub(crate) fn lanes(&self, id: MemberId) -> Option<&Lanes> {
+        self.get(&id)?.lanes.as_ref()
+    }
+
+    pub(crate) fn lanes_mut(&mut self, id: MemberId) -> Option<&mut Lanes> {
+        self.get_mut(&id)?.lanes.as_mut()
+    }
+
+    pub(crate) fn running(&self) -> impl Iterator<Item = (MemberId, &Lanes)> {
+        self.0.iter().filter_map(|server| Some((server.id, server.lanes.as_ref()?)))
     }
 
     pub(crate) fn contains_key(&self, id: &MemberId) -> bool {

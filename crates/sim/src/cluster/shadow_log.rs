@@ -58,9 +58,7 @@ impl ShadowLog {
             self.terms.truncate(slot);
         }
         for entry in &write.entries {
-            let Some(slot) = self.slot(entry.index) else {
-                continue;
-            };
+            let Some(slot) = self.slot(entry.index) else { continue };
             self.terms.truncate(slot);
             self.terms.push(entry.term);
         }

@@ -113,6 +113,14 @@ impl Scenario {
         Self { plan, ..self.clone() }
     }
 
+    fn with_clients(&self, clients: Vec<ClientPlan>) -> Self {
+        self.with_plan(clients, self.plan.faults().to_vec())
+    }
+
+    fn with_faults(&self, faults: Vec<TimedFault>) -> Self {
+        self.with_plan(self.plan.clients().to_vec(), faults)
+    }
+
     fn with_config(&self, config: ClusterConfig) -> Self {
         Self { config, ..self.clone() }
     }
@@ -123,9 +131,8 @@ impl Scenario {
             for client in &mut clients {
                 client.home = MemberId(1 + (client.home.0 - 1) % servers);
             }
-            let smaller = self.with_plan(clients, self.plan.faults().to_vec());
             let config = ClusterConfig { servers, ..self.config.clone() };
-            (format!("servers {servers}"), smaller.with_config(config))
+            (format!("servers {servers}"), self.with_clients(clients).with_config(config))
         };
         (1..self.config.servers).map(with).collect()
     }
@@ -133,8 +140,7 @@ impl Scenario {
     fn with_fewer_clients(&self) -> Simpler {
         let without = |gone: &ClientPlan| {
             let kept = self.plan.clients().iter().filter(|client| client.id != gone.id);
-            let smaller = self.with_plan(kept.cloned().collect(), self.plan.faults().to_vec());
-            (format!("client {}", gone.id), smaller)
+            (format!("client {}", gone.id), self.with_clients(kept.cloned().collect()))
         };
         self.plan.clients().iter().map(without).collect()
     }
@@ -186,7 +192,7 @@ impl Scenario {
             for operation in clients.iter_mut().flat_map(|client| &mut client.operations) {
                 operation.intent = operation.intent.moved(key, &first)?;
             }
-            let smaller = self.with_plan(clients, self.plan.faults().to_vec());
+            let smaller = self.with_clients(clients);
             let name = format!("key {}", String::from_utf8_lossy(key));
             (smaller != *self).then_some((name, smaller))
         };
@@ -209,19 +215,14 @@ impl Scenario {
                 TimedFault { at, fault: timed.fault.clone() }
             };
             let faults = self.plan.faults().iter().map(round).collect();
-            let smaller = self.with_plan(self.plan.clients().to_vec(), faults);
-            if smaller != *self {
-                all.push(("times".to_owned(), smaller));
-            }
+            all.push(("times".to_owned(), self.with_faults(faults)));
         }
         let mut clients = self.plan.clients().to_vec();
         for operation in clients.iter_mut().flat_map(|client| &mut client.operations) {
             operation.after = operation.after.min(Duration::from_millis(1));
         }
-        let smaller = self.with_plan(clients, self.plan.faults().to_vec());
-        if smaller != *self {
-            all.push(("pauses".to_owned(), smaller));
-        }
+        all.push(("pauses".to_owned(), self.with_clients(clients)));
+        all.retain(|(_, smaller)| smaller != self);
         all
     }
 
@@ -231,8 +232,7 @@ impl Scenario {
             let mut push = |simpler: ClientPlan| {
                 let mut clients = self.plan.clients().to_vec();
                 clients[at] = simpler;
-                let smaller = self.with_plan(clients, self.plan.faults().to_vec());
-                all.push((format!("client {}", client.id), smaller));
+                all.push((format!("client {}", client.id), self.with_clients(clients)));
             };
             client.simpler().into_iter().for_each(&mut push);
             for (place, operation) in client.operations.iter().enumerate() {
@@ -252,8 +252,7 @@ impl Scenario {
             for simpler in timed.simpler() {
                 let mut faults = self.plan.faults().to_vec();
                 faults[at] = simpler;
-                let smaller = self.with_plan(self.plan.clients().to_vec(), faults);
-                all.push((format!("{}", timed.fault), smaller));
+                all.push((timed.fault.to_string(), self.with_faults(faults)));
             }
         }
         all

@@ -291,21 +291,7 @@ impl Sometimes {
             Event::LearnerPromoted { .. } => self.learner_promoted += 1,
             Event::TransferDone { .. } => self.transfer_done += 1,
             Event::TransferFailed { .. } => self.transfer_failed += 1,
-            Event::BecameFollower { .. }
-            | Event::BecamePreCandidate { .. }
-            | Event::BecameCandidate { .. }
-            | Event::VoteGranted { .. }
-            | Event::CommitAdvanced { .. }
-            | Event::MembersChanged { .. }
-            | Event::MembersCommitted { .. }
-            | Event::Dismissed { .. }
-            | Event::TransferBegun { .. }
-            | Event::FollowerRegressed { .. }
-            | Event::LogRepaired { .. }
-            | Event::Admitted
-            | Event::AdmissionAwaited { .. }
-            | Event::StrangerMet { .. }
-            | Event::Ignored { .. } => {}
+            _ => {}
         }
     }
 

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use kvraft_base::{Damage, Index, LeaseId, MemberId, Records, RowVisitor, TableId};
 use kvraft_kv::{
     Answer, Applied, AuthAnswer, AuthQuery, ChangesRequest, Cursor, Event, Feed, KeyChange,
-    KeyValue, Kv, LeaseTime, Query, Requester, Response, WorkBudget,
+    KeyValue, Kv, LeaseTime, Query, Response, WorkBudget,
 };
 
 use super::{
@@ -26,6 +26,7 @@ use super::{
     room,
     violation::{Check, Violation},
     watchers::EventLog,
+    workload::as_server,
 };
 
 /// An empty table. The reference store keeps everything in memory.
@@ -153,9 +154,7 @@ impl States {
 
     /// The number of users.
     pub(crate) fn user_count(&self) -> u64 {
-        let query = Query::Auth(AuthQuery::Users);
-        let query = Query::OnBehalfOf { by: Requester::server(), query: Box::new(query) };
-        match self.replayed.query(&NoTable, &query) {
+        match self.replayed.query(&NoTable, &as_server(Query::Auth(AuthQuery::Users))) {
             Ok(Ok(Answer::Auth { answer: AuthAnswer::Names(names), .. })) => names.len() as u64,
             other => unreachable!("users are in memory: {other:?}"),
         }

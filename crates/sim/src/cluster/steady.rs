@@ -64,14 +64,13 @@ impl World {
     }
 
     fn term_max(&self) -> Term {
-        let running = self.servers.values().filter_map(|server| server.lanes.as_ref());
-        running.map(|lanes| lanes.node.raft().hard_state().term).max().unwrap_or_default()
+        let terms = self.servers.running().map(|(_, lanes)| lanes.node.raft().hard_state().term);
+        terms.max().unwrap_or_default()
     }
 
     /// The length of the longest log among running servers.
     pub(crate) fn log_length_max(&self) -> u64 {
-        let running = self.servers.values().filter_map(|server| server.lanes.as_ref());
-        running.map(|lanes| lanes.node.status().last.index.0).max().unwrap_or_default()
+        self.servers.running().map(|(_, it)| it.node.status().last.index.0).max().unwrap_or(0)
     }
 
     /// Describes a server's leftover requests or files, if any.

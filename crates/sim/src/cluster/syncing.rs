@@ -52,7 +52,7 @@ impl World {
             self.network.is_open(from, to) && !self.network.is_slowed(from, to, self.now)
         };
         let open = is_good(ends) && is_good((ends.1, ends.0));
-        let lanes = |id: &MemberId| self.servers.get(id).and_then(|server| server.lanes.as_ref());
+        let lanes = |id: &MemberId| self.servers.lanes(*id);
         // A paused or permanently broken server does not count as connected.
         let is_well = |id: &MemberId| {
             let server = &self.servers[id];

@@ -9,7 +9,7 @@ use super::{
     violation::Check,
     world::{Event, World},
 };
-use crate::{network::Endpoint, plan::Build};
+use crate::plan::Build;
 
 impl World {
     /// A server's initial build.
@@ -31,8 +31,7 @@ impl World {
             (Build::New, Build::Old) => self.sometimes.downgrades += 1,
             (Build::Old, Build::Old) | (Build::New, Build::New) => {}
         }
-        let node = Some(Endpoint::Server(id));
-        self.trace.record(self.now, node, "install", id.0, || format!("{build}"));
+        self.trace_server(id, "install", id.0, || format!("{build}"));
         self.kill(id);
     }
 
@@ -53,8 +52,7 @@ impl World {
             return;
         }
         self.sometimes.builds_refused += 1;
-        let node = Some(Endpoint::Server(id));
-        self.trace.record(self.now, node, "refuse", id.0, || said.to_string());
+        self.trace_server(id, "refuse", id.0, || said.to_string());
         self.kill(id);
         self.server(id).build = Build::New;
         let pause = self.processes.restart_pause();

@@ -137,7 +137,8 @@ pub(crate) fn check(
 }
 
 fn judge(agreed: &[Agreed], evidence: &mut Evidence, at: Instant) -> Result<Judged, Blame> {
-    let replayed = replay(agreed, evidence)?;
+    let mut replayed = Replayed::default();
+    replayed.replay(agreed, evidence)?;
     for (name, index) in &replayed.places {
         evidence.history.place(at, *name, Place { order: index.0, role: Role::Executed });
     }
@@ -168,14 +169,7 @@ fn judge(agreed: &[Agreed], evidence: &mut Evidence, at: Instant) -> Result<Judg
 /// prefix that can be replayed.
 pub(crate) fn places(agreed: &[Agreed], evidence: &Evidence) -> BTreeMap<OpName, Place> {
     let mut replayed = Replayed::default();
-    for (slot, entry) in agreed.iter().enumerate() {
-        if entry.kind == EntryKind::Command
-            && let Ok(command) = Command::decode(entry.payload.clone())
-            && replayed.apply(entry.term, Index(slot as u64 + 1), &command, evidence).is_err()
-        {
-            break;
-        }
-    }
+    let _reported_by_check = replayed.replay(agreed, evidence);
     let place = |index: Index| Place { order: index.0, role: Role::Executed };
     replayed.places.into_iter().map(|(name, index)| (name, place(index))).collect()
 }
@@ -241,21 +235,18 @@ struct Replayed {
     expired_count: u64,
 }
 
-fn replay(agreed: &[Agreed], evidence: &Evidence) -> Result<Replayed, Blame> {
-    let mut replayed = Replayed::default();
-    for (slot, entry) in agreed.iter().enumerate() {
-        if entry.kind == EntryKind::Command {
-            let index = Index(slot as u64 + 1);
-            let command = Command::decode(entry.payload.clone()).map_err(|error| {
-                Violation::new(Check::Recovery, format!("entry {index} cannot be decoded: {error}"))
-            })?;
-            replayed.apply(entry.term, index, &command, evidence)?;
-        }
-    }
-    Ok(replayed)
-}
-
 impl Replayed {
+    fn replay(&mut self, agreed: &[Agreed], evidence: &Evidence) -> Result<(), Blame> {
+        for (index, entry) in (1..).map(Index).zip(agreed) {
+            if entry.kind == EntryKind::Command {
+                let command = Command::decode(entry.payload.clone()).map_err(|error| {
+                    Violation::new(Check::Recovery, format!("cannot decode entry {index}: {error}"))
+                })?;
+                self.apply(entry.term, index, &command, evidence)?;
+            }
+        }
+        Ok(())
+    }
     fn apply(
         &mut self,
         term: Term,
@@ -470,9 +461,7 @@ fn check_order(replayed: &Replayed, evidence: &Evidence) -> Result<StoreState, B
 pub(crate) fn operation_of(evidence: &Evidence, name: OpName) -> Option<&Operation> {
     evidence.history.events().iter().find_map(|event| match event {
         HistoryEvent::Invoked { name: other, operation, .. } if *other == name => Some(operation),
-        HistoryEvent::Invoked { .. }
-        | HistoryEvent::Completed { .. }
-        | HistoryEvent::Placed { .. } => None,
+        _ => None,
     })
 }
 

@@ -76,17 +76,8 @@ impl Watcher {
         let spans = [("k", "l"), ("k0", ""), ("\0", "\0"), ("k1", "k4")];
         let (key, range_end) = *prng.pick(&spans).expect("the list is not empty");
         let is_slow = prng.chance(1, 4);
-        let (key, range_end) = (Bytes::from_static(key.as_bytes()), range_end.as_bytes());
-        Self {
-            prng,
-            key,
-            range_end: Bytes::from_static(range_end),
-            connection: None,
-            next: None,
-            silent_count: 0,
-            is_slow,
-            untaken: 0,
-        }
+        let (key, range_end, connection) = (key.into(), range_end.into(), None);
+        Self { prng, key, range_end, connection, next: None, silent_count: 0, is_slow, untaken: 0 }
     }
 
     fn wants(&self, event: &WatchEvent) -> bool {
@@ -287,16 +278,9 @@ impl World {
         self.watchers.stream_count += 1;
         let (stream, incarnation) = (self.watchers.stream_count, self.servers[&server].incarnation);
         let it = &mut self.watchers.all[watcher];
-        let last_arrival = self.now;
-        let with_prev = it.prng.chance(1, 2);
-        it.connection = Some(Connection {
-            stream,
-            server,
-            incarnation,
-            with_prev,
-            last_arrival,
-            is_lost: false,
-        });
+        let (last_arrival, with_prev, is_lost) = (self.now, it.prng.chance(1, 2), false);
+        it.connection =
+            Some(Connection { stream, server, incarnation, with_prev, last_arrival, is_lost });
         self.sometimes.watches_resumed += u64::from(it.next.is_some());
         let request = WatchRequest {
             key: it.key.clone(),
@@ -340,9 +324,8 @@ impl World {
         response: WatchResponse,
     ) {
         let Some(watcher) = self.watchers.listener(stream) else { return };
-        let node = Some(Endpoint::Server(server));
         let digest = stream ^ response.revision.cast_unsigned() << 20;
-        self.trace.record(self.now, node, "watch", digest, || format!("{response:?}"));
+        self.trace_server(server, "watch", digest, || format!("{response:?}"));
         let arrivals = self.send(Endpoint::Server(server), endpoint(watcher));
         let it = &mut self.watchers.all[watcher];
         let Some(at) = arrivals.into_iter().min() else { return it.lose_connection() };

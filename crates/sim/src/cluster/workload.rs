@@ -153,13 +153,7 @@ pub(crate) fn request(request: &WorkloadRequest) -> Request {
         WorkloadRequest::Do(Operation::Compact { revision }) => {
             Request::Compact(CompactRequest { revision: Revision(*revision), physical: false })
         }
-        WorkloadRequest::Do(
-            Operation::One(Action::Range { .. })
-            | Operation::Serializable(_)
-            | Operation::Past { .. },
-        ) => {
-            unreachable!("reads do not go through the log")
-        }
+        WorkloadRequest::Do(_) => unreachable!("reads do not go through the log"),
     }
 }
 
@@ -201,12 +195,7 @@ pub(crate) fn query(operation: &Operation) -> (Query, bool) {
             let revision = Revision(*revision);
             (Query::Range(RangeRequest { revision, ..range(key, end.as_ref()) }), true)
         }
-        Operation::One(_)
-        | Operation::Serializable(_)
-        | Operation::Txn { .. }
-        | Operation::Compact { .. } => {
-            unreachable!("only range reads are queries")
-        }
+        _ => unreachable!("only range reads are queries"),
     }
 }
 
@@ -248,6 +237,11 @@ fn compare(condition: &Condition) -> Compare {
     Compare { result, target, key: condition.key.clone(), range_end: Bytes::new() }
 }
 
+/// Wraps a query so that it runs with a server's permissions.
+pub(crate) fn as_server(query: Query) -> Query {
+    Query::OnBehalfOf { by: Requester::server(), query: Box::new(query) }
+}
+
 /// Reads the deferred pairs of a range, as a server does while it sends the response.
 pub(crate) fn load_deferred(
     machine: &MachineLane,
@@ -255,8 +249,7 @@ pub(crate) fn load_deferred(
 ) -> Result<(), Damage> {
     let Some(mut pairs) = range.deferred.take() else { return Ok(()) };
     while let Some(batch) = pairs.next_batch(INLINE_SIZE_BYTES_MAX / 4) {
-        let query = Box::new(Query::Pairs(batch));
-        let query = Query::OnBehalfOf { by: Requester::server(), query };
+        let query = as_server(Query::Pairs(batch));
         let Ok(KvAnswer::Pairs(rows)) = machine.kv().query(machine.reader(), &query)? else {
             unreachable!("the records are pinned");
         };
@@ -277,14 +270,7 @@ pub(crate) fn seen_of_response(response: &Response) -> Option<Seen> {
             (txn.succeeded, txn.responses.iter().map(answer_of).collect::<Option<_>>()?)
         }
         Response::Compact(_) => (true, vec![Answer::Compacted]),
-        Response::SessionOpened { .. }
-        | Response::SessionClosed { .. }
-        | Response::LeaseGranted { .. }
-        | Response::LeaseRevoked { .. }
-        | Response::LeasesTended { .. }
-        | Response::Auth { .. }
-        | Response::Set { .. }
-        | Response::VersionRaised { .. } => return None,
+        _ => return None,
     };
     Some(Seen { revision: response.revision().0, succeeded, answers })
 }
@@ -301,22 +287,9 @@ pub(crate) fn seen_of_refused(refused: &RequestError) -> Option<Seen> {
 /// Converts a query response to a client observation. Returns `None` for queries outside the
 /// workload.
 pub(crate) fn seen_of_answer(answer: &KvAnswer) -> Option<Seen> {
-    match answer {
-        KvAnswer::Range(range) => Some(Seen {
-            revision: range.revision.0,
-            succeeded: true,
-            answers: vec![Answer::Range(shown_in(range))],
-        }),
-        KvAnswer::Txn(_)
-        | KvAnswer::Pairs(_)
-        | KvAnswer::HashKv(_)
-        | KvAnswer::Hash { .. }
-        | KvAnswer::Lease(_)
-        | KvAnswer::Leases { .. }
-        | KvAnswer::Metadata(_)
-        | KvAnswer::Auth { .. }
-        | KvAnswer::Allowed { .. } => None,
-    }
+    let KvAnswer::Range(range) = answer else { return None };
+    let answers = vec![Answer::Range(shown_in(range))];
+    Some(Seen { revision: range.revision.0, succeeded: true, answers })
 }
 
 fn answer_of(response: &ResponseOp) -> Option<Answer> {
@@ -350,27 +323,15 @@ mod tests {
 
     #[test]
     fn longer_value_is_shown_as_it_was() {
-        let put = PutRequest { value: Bytes::from_static(b"v1"), ..PutRequest::default() };
-        let mut requests = [
-            Request::Put(put.clone()),
-            Request::Txn(TxnRequest {
-                success: vec![RequestOp::Put(put)],
-                ..TxnRequest::default()
-            }),
-        ];
-        for request in &mut requests {
-            lengthen_values(request, 10);
-            let value = match request {
-                Request::Put(put) => &put.value,
-                Request::Txn(txn) => match &txn.success[0] {
-                    RequestOp::Put(put) => &put.value,
-                    other => unreachable!("a put stays one: {other:?}"),
-                },
-                other => unreachable!("a request stays what it is: {other:?}"),
-            };
-            assert_eq!(value.len(), 10);
-            let kv = KeyValue { value: value.clone(), ..KeyValue::default() };
-            assert_eq!(shown(&kv).value, Bytes::from_static(b"v1"));
-        }
+        let with_value = |value: &'static [u8]| {
+            let put = PutRequest { value: value.into(), ..PutRequest::default() };
+            let success = vec![RequestOp::Put(put.clone())];
+            [Request::Put(put), Request::Txn(TxnRequest { success, ..TxnRequest::default() })]
+        };
+        let mut requests = with_value(b"v1");
+        requests.iter_mut().for_each(|request| lengthen_values(request, 4));
+        assert_eq!(requests, with_value(b"v1\0\0"));
+        let kv = KeyValue { value: "v1\0\0".into(), ..KeyValue::default() };
+        assert_eq!(shown(&kv).value, "v1");
     }
 }

@@ -142,36 +142,23 @@ impl Event {
 
     /// Whether the event may change more than one server's state and the messages in flight.
     fn is_rare(&self) -> bool {
-        match self {
+        !matches!(
+            self,
             Self::Deliver { .. }
-            | Self::Free { .. }
-            | Self::Wake { .. }
-            | Self::Read { .. }
-            | Self::Frame { .. }
-            | Self::ClientWake { .. }
-            | Self::Request(_)
-            | Self::Response { .. }
-            | Self::Timeout { .. }
-            | Self::Coordinator(_)
-            | Self::Watcher(_)
-            | Self::Holder(_)
-            | Self::AdministratorWake
-            | Self::Cancel { .. } => false,
-            Self::Damaged { .. }
-            | Self::Fault(_)
-            | Self::Restart { .. }
-            | Self::PowerLoss { .. }
-            | Self::Stop { .. }
-            | Self::Awake { .. }
-            | Self::OperatorWake { .. }
-            | Self::OperatorRequest { .. }
-            | Self::OperatorResponse { .. }
-            | Self::SetUp { .. }
-            | Self::Retire { .. }
-            | Self::Flap { .. }
-            | Self::Silence
-            | Self::Tick => true,
-        }
+                | Self::Free { .. }
+                | Self::Wake { .. }
+                | Self::Read { .. }
+                | Self::Frame { .. }
+                | Self::ClientWake { .. }
+                | Self::Request(_)
+                | Self::Response { .. }
+                | Self::Timeout { .. }
+                | Self::Coordinator(_)
+                | Self::Watcher(_)
+                | Self::Holder(_)
+                | Self::AdministratorWake
+                | Self::Cancel { .. }
+        )
     }
 }
 
@@ -268,6 +255,17 @@ impl World {
         self.heap.push(self.now + delay, event);
     }
 
+    /// Records an event of a server in the trace.
+    pub(crate) fn trace_server(
+        &mut self,
+        id: MemberId,
+        kind: &'static str,
+        digest: u64,
+        detail: impl FnOnce() -> String,
+    ) {
+        self.trace.record(self.now, Some(Endpoint::Server(id)), kind, digest, detail);
+    }
+
     /// Sends a small message. Returns the arrival times of its copies, which are empty if it is
     /// lost.
     pub(crate) fn send(&mut self, from: Endpoint, to: Endpoint) -> Vec<Instant> {
@@ -276,9 +274,7 @@ impl World {
 
     /// Handles the next event. False when there is none.
     pub(crate) fn step(&mut self) -> bool {
-        let Some((at, event)) = self.heap.pop() else {
-            return false;
-        };
+        let Some((at, event)) = self.heap.pop() else { return false };
         assert!(self.now <= at, "virtual time must be monotonic");
         self.now = at;
         self.event_count += 1;
@@ -299,9 +295,7 @@ impl World {
                 self.on_read(server, incarnation, source)
             }
             Event::Frame { from, to, bytes, sent } => self.on_frame(from, to, bytes, sent),
-            Event::Damaged { from, to, bytes, sent } => {
-                self.on_damaged(from, to, &bytes, sent);
-            }
+            Event::Damaged { from, to, bytes, sent } => self.on_damaged(from, to, &bytes, sent),
             Event::ClientWake { client } => self.on_client_wake(client),
             Event::Request(attempt) => self.on_request(attempt),
             Event::Response { client, attempt, result } => {
@@ -348,8 +342,7 @@ impl World {
         let Some((id, part)) = self.running.take() else {
             return Violation::new(Check::NoPanic, said);
         };
-        let node = Some(Endpoint::Server(id));
-        self.trace.record(self.now, node, "panic", id.0, || format!("{part}: {said}"));
+        self.trace_server(id, "panic", id.0, || format!("{part}: {said}"));
         self.record_down(id, "Panic");
         Violation::new(Check::NoPanic, format!("server {id}, {part}: {said}"))
     }
@@ -360,11 +353,8 @@ impl World {
 
     /// The running leader with the highest term.
     pub(crate) fn leader(&self) -> Option<MemberId> {
-        let of = |server: &Server| {
-            let raft = server.lanes.as_ref()?.node.raft();
-            (raft.role() == RoleName::Leader).then(|| (raft.hard_state().term, server.id))
-        };
-        let leaders = self.servers.values().filter_map(of);
-        leaders.max_by_key(|(term, _)| *term).map(|(_, id)| id)
+        let rafts = self.servers.running().map(|(id, lanes)| (id, lanes.node.raft()));
+        let leaders = rafts.filter(|(_, raft)| raft.role() == RoleName::Leader);
+        leaders.max_by_key(|(_, raft)| raft.hard_state().term).map(|(id, _)| id)
     }
 }

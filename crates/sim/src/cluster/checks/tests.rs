@@ -107,18 +107,14 @@ impl Scene {
         scene.append(1, None);
         scene.sync(&[1, 2, 3], 1);
         scene.commit(1, 1);
-        scene.is_clean();
+        scene.assert_fails(None);
         scene
     }
 
-    fn is_clean(&mut self) {
-        assert_eq!(self.checks.first_violation(), None);
-    }
-
     #[track_caller]
-    fn breaks(&mut self, check: Check) {
-        let found = self.checks.first_violation().expect("a check has failed");
-        assert_eq!(found.check, check, "{found}");
+    fn assert_fails(&mut self, check: impl Into<Option<Check>>) {
+        let found = self.checks.first_violation();
+        assert_eq!(found.as_ref().map(|it| it.check), check.into(), "{found:?}");
     }
 }
 
@@ -144,11 +140,7 @@ fn both_halves_of_a_joint_configuration_count() {
         scene.append(2, Some(&members(&[1, 4, 5], &[1, 2, 3], &[])));
         scene.sync(holders, 2);
         scene.commit(2, 2);
-        if is_quorum {
-            scene.is_clean();
-        } else {
-            scene.breaks(Check::CommittedIsDurable);
-        }
+        scene.assert_fails((!is_quorum).then_some(Check::CommittedIsDurable));
     }
 }
 
@@ -161,7 +153,7 @@ fn quorum_grows_with_the_configuration() {
     scene.append(3, None);
     scene.sync(&[1, 2], 3);
     scene.commit(3, 3);
-    scene.breaks(Check::CommittedIsDurable);
+    scene.assert_fails(Check::CommittedIsDurable);
 }
 
 #[test]
@@ -171,7 +163,7 @@ fn learners_do_not_count() {
     scene.append(2, Some(&members(&[1, 2, 3], &[], &[4])));
     scene.sync(&[1, 4], 2);
     scene.commit(2, 2);
-    scene.breaks(Check::CommittedIsDurable);
+    scene.assert_fails(Check::CommittedIsDurable);
 }
 
 /// A configuration takes effect on append, and is reverted on truncation.
@@ -187,7 +179,7 @@ fn configurations_come_and_go_with_their_entries() {
     let last = Position::new(Term(2), Index(2));
     let status = Status { role: RoleName::Follower, last, ..scene.status(1, 2, 1) };
     scene.checks.on_turn(&status, Some(Term(1)), &[&cut]);
-    scene.is_clean();
+    scene.assert_fails(None);
     assert_eq!(*scene.checks.members_of(MemberId(1)).1, plain(&[1, 2, 3]));
     assert_eq!(scene.checks.possible_members().len(), 1);
 }
@@ -197,7 +189,7 @@ fn server_that_counts_by_another_configuration_is_seen() {
     let mut scene = Scene::settled();
     let next = members(&[1, 2, 3], &[], &[4]);
     scene.checks.on_turn(&scene.status(1, 2, 1), Some(Term(1)), &[&write(2, 1, Some(&next))]);
-    scene.breaks(Check::MembersWhenAppended);
+    scene.assert_fails(Check::MembersWhenAppended);
 }
 
 #[test]
@@ -205,7 +197,7 @@ fn second_change_waits_for_the_first() {
     let mut scene = Scene::settled();
     scene.append(2, Some(&plain(&[1, 2, 3, 4])));
     scene.append(3, Some(&plain(&[1, 2, 3, 4, 5])));
-    scene.breaks(Check::OneChangeAtATime);
+    scene.assert_fails(Check::OneChangeAtATime);
 }
 
 #[test]
@@ -215,14 +207,14 @@ fn joint_configuration_is_left_for_its_new_half() {
     scene.sync(&[1, 2, 3, 4, 5][..3], 2);
     scene.checks.counted = Index(2);
     scene.append(3, Some(&plain(&[1, 2, 4])));
-    scene.breaks(Check::OneChangeAtATime);
+    scene.assert_fails(Check::OneChangeAtATime);
 }
 
 #[test]
 fn change_waits_for_an_own_commit() {
     let mut scene = Scene::new();
     scene.append(1, Some(&plain(&[1, 2, 3, 4])));
-    scene.breaks(Check::ChangeAfterOwnCommit);
+    scene.assert_fails(Check::ChangeAfterOwnCommit);
 }
 
 /// In one turn a leader may commit in its term, change the members, and step down.
@@ -235,36 +227,30 @@ fn change_may_be_the_last_act_of_a_leader() {
     let status = Status { role: RoleName::Follower, ..scene.status(1, 2, 1) };
     let change = write(2, 1, Some(&scene.in_force));
     scene.checks.on_turn(&status, Some(Term(1)), &[&change]);
-    scene.is_clean();
+    scene.assert_fails(None);
 }
 
 /// Adding or removing two voters requires joint consensus, and so does replacing one.
 #[test]
 fn larger_steps_are_joint() {
-    for next in [plain(&[1, 2, 3, 4, 5]), plain(&[1, 2, 4]), plain(&[1])] {
+    let wrong_old_half = members(&[4, 5, 6], &[1, 2], &[]);
+    for next in [plain(&[1, 2, 3, 4, 5]), plain(&[1, 2, 4]), plain(&[1]), wrong_old_half] {
         let mut scene = Scene::settled();
         scene.append(2, Some(&next));
-        scene.breaks(Check::ConfigurationsOverlap);
+        scene.assert_fails(Check::ConfigurationsOverlap);
     }
-    let mut scene = Scene::settled();
-    scene.append(2, Some(&members(&[4, 5, 6], &[1, 2], &[])));
-    scene.breaks(Check::ConfigurationsOverlap);
 }
 
 /// A removed id is never added again, and the highest id never decreases.
 #[test]
 fn ids_are_used_once() {
-    let mut scene = Scene::settled();
-    scene.append(2, Some(&plain(&[1, 2])));
-    scene.checks.counted = Index(2);
-    scene.append(3, Some(&plain(&[1, 2, 3])));
-    scene.breaks(Check::IdsNeverReused);
-
-    let mut scene = Scene::settled();
-    scene.append(2, Some(&members(&[1, 2, 3], &[], &[7])));
-    scene.checks.counted = Index(2);
-    scene.append(3, Some(&plain(&[1, 2, 3])));
-    scene.breaks(Check::IdsNeverReused);
+    for before in [plain(&[1, 2]), members(&[1, 2, 3], &[], &[7])] {
+        let mut scene = Scene::settled();
+        scene.append(2, Some(&before));
+        scene.checks.counted = Index(2);
+        scene.append(3, Some(&plain(&[1, 2, 3])));
+        scene.assert_fails(Check::IdsNeverReused);
+    }
 }
 
 fn vote(scene: &mut Scene, voter: u64, candidate: u64, term: u64) {
@@ -287,11 +273,7 @@ fn election_needs_both_halves() {
         }
         let last = Position::new(Term(1), Index(2));
         scene.checks.on_leader(MemberId(1), Term(3), Some(last));
-        if is_elected {
-            scene.is_clean();
-        } else {
-            scene.breaks(Check::ElectedByQuorum);
-        }
+        scene.assert_fails((!is_elected).then_some(Check::ElectedByQuorum));
     }
 }
 
@@ -317,11 +299,7 @@ fn leader_that_was_removed_is_seen() {
         }
         let last = Position::new(Term(1), Index(2));
         scene.checks.on_leader(MemberId(4), Term(3), Some(last));
-        if may_lead {
-            scene.is_clean();
-        } else {
-            scene.breaks(Check::RemovedNeverLeads);
-        }
+        scene.assert_fails((!may_lead).then_some(Check::RemovedNeverLeads));
     }
 }
 
@@ -332,7 +310,7 @@ fn machine_gets_what_was_counted() {
     scene.append(1, None);
     scene.sync(&[1, 2, 3], 1);
     scene.checks.on_committed(MemberId(2), Term(1), &write(1, 1, None).entries);
-    scene.breaks(Check::CommittedIsDurable);
+    scene.assert_fails(Check::CommittedIsDurable);
 }
 
 /// A sufficiently long log may still have a different entry at the committed index.

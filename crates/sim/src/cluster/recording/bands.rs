@@ -132,20 +132,15 @@ impl Recording {
 
 fn disk_trouble(server: &Server) -> Option<String> {
     let trouble = server.disk.trouble();
-    let mut said = Vec::new();
-    if 1 < trouble.slowness {
-        said.push(format!("slow disk, {} times as long", trouble.slowness));
-    }
-    if server.disk_hangs {
-        said.push("disk hangs".to_owned());
-    }
-    if trouble.is_bounded {
-        said.push("full disk".to_owned());
-    }
-    if trouble.is_armed {
-        said.push("disk about to fail".to_owned());
-    }
-    (!said.is_empty()).then(|| said.join(", "))
+    let slow = format!("slow disk, {} times as long", trouble.slowness);
+    let faults = [
+        (trouble.slowness > 1, slow.as_str()),
+        (server.disk_hangs, "disk hangs"),
+        (trouble.is_bounded, "full disk"),
+        (trouble.is_armed, "disk about to fail"),
+    ];
+    let active: Vec<_> = faults.iter().filter(|it| it.0).map(|it| it.1).collect();
+    (!active.is_empty()).then(|| active.join(", "))
 }
 
 fn clock_trouble(server: &Server) -> Option<String> {

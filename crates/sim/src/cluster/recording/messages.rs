@@ -218,17 +218,7 @@ fn key_of(request: &Request) -> Option<String> {
             let first = keys.next()?;
             keys.all(|key| key == first).then_some(first)
         }
-        Request::DeleteRange(_)
-        | Request::Compact(_)
-        | Request::OpenSession { .. }
-        | Request::CloseSession { .. }
-        | Request::GrantLease { .. }
-        | Request::RevokeLease { .. }
-        | Request::TendLeases { .. }
-        | Request::Auth(_)
-        | Request::SetLimits(_)
-        | Request::SetAlarm { .. }
-        | Request::RaiseVersion { .. } => None,
+        _ => None,
     }
 }
 

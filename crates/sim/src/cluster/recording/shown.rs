@@ -2,9 +2,9 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use kvraft_base::{Index, MemberId, Position, Term, Write};
+use kvraft_base::{Index, MemberId, Position, Term};
 use kvraft_raft::{RoleName, Status};
-use kvraft_replica::{JournalIn, LaneOutput};
+use kvraft_replica::LaneOutput;
 use kvraft_trace::run::{Change, LogEntry, NodeId, Role};
 
 use super::Terms;
@@ -131,7 +131,7 @@ impl Shown {
         entries: &Entries,
         changes: &mut Vec<Change>,
     ) {
-        for write in outputs.iter().filter_map(write_of) {
+        for write in crate::cluster::server::writes(outputs) {
             if let Some(from) = write.truncate_from {
                 self.cut(from, changes);
             }
@@ -152,13 +152,12 @@ impl Shown {
     ) {
         self.follow_log(status, changes);
         for (index, term) in terms.range(self.first..) {
-            match self.log.get(index) {
-                Some(shown) if shown == term => {}
-                Some(_) => {
+            let shown = self.log.get(index).copied();
+            if shown != Some(*term) {
+                if shown.is_some() {
                     self.cut(*index, changes);
-                    self.append(Position::new(*term, *index), entries, changes);
                 }
-                None => self.append(Position::new(*term, *index), entries, changes),
+                self.append(Position::new(*term, *index), entries, changes);
             }
         }
     }
@@ -179,9 +178,7 @@ impl Shown {
 }
 
 fn replaced<T: PartialEq>(shown: &mut T, now: T) -> bool {
-    let is_new = *shown != now;
-    *shown = now;
-    is_new
+    std::mem::replace(shown, now) != *shown
 }
 
 fn role(role: RoleName) -> Role {
@@ -190,14 +187,6 @@ fn role(role: RoleName) -> Role {
         RoleName::PreCandidate => Role::PreCandidate,
         RoleName::Candidate => Role::Candidate,
         RoleName::Leader => Role::Leader,
-    }
-}
-
-/// The write that an output carries.
-pub(super) fn write_of(output: &LaneOutput) -> Option<&Write> {
-    match output {
-        LaneOutput::Journal(JournalIn::Write(write)) => Some(write),
-        _ => None,
     }
 }
 

@@ -2,35 +2,33 @@
 
 use kvraft_trace::run::{Change, Fate, NodeKind, Run};
 
-use crate::{
-    cluster::{Choices, Scenario, record_scenario, run},
-    plan::{FaultChoice, Profile},
-};
+use crate::cluster::{Choices, Scenario, record_scenario, run};
 
 fn choices() -> Choices {
     Choices { ops_max: 20, servers: Some(3), ..Choices::default() }
 }
 
-fn recorded(seed: u64) -> Run {
-    record_scenario(Scenario::draw(seed, choices())).1.expect("the cluster can be set up")
+fn record(seed: u64) -> (crate::Report, Run) {
+    let (report, recorded) = record_scenario(Scenario::draw(seed, choices()));
+    (report, recorded.expect("the cluster can be set up"))
 }
 
 #[test]
 fn recording_changes_nothing() {
     for seed in 0..20 {
-        let (report, recorded) = record_scenario(Scenario::draw(seed, choices()));
+        let (report, recorded) = record(seed);
         assert_eq!(report.trace_hash, run(seed, choices()).trace_hash, "seed {seed}");
-        assert_eq!(recorded.expect("the cluster can be set up").check(), Ok(()), "seed {seed}");
+        assert_eq!(recorded.check(), Ok(()), "seed {seed}");
     }
 }
 
 #[test]
 fn logs_follow_from_changes() {
     for seed in 0..20 {
-        let (report, recorded) = record_scenario(Scenario::draw(seed, choices()));
-        let recorded = recorded.expect("the cluster can be set up");
+        let (report, recorded) = record(seed);
         let mut longest = 0;
-        for (node, _) in servers(&recorded) {
+        let is_server = |node: &usize| recorded.nodes[*node].kind == NodeKind::Server;
+        for node in (0..recorded.nodes.len()).filter(is_server) {
             let (mut log, mut first, mut commit) = (Vec::<u64>::new(), 1, 0);
             for event in recorded.events.iter().filter(|event| usize::from(event.node.0) == node) {
                 for change in &event.changes {
@@ -62,20 +60,13 @@ fn logs_follow_from_changes() {
     }
 }
 
-fn servers(run: &Run) -> impl Iterator<Item = (usize, &str)> {
-    let nodes = run.nodes.iter().enumerate();
-    let servers = nodes.filter(|(_, node)| node.kind == NodeKind::Server);
-    servers.map(|(number, node)| (number, node.name.as_str()))
-}
-
 /// Every operation in the history is recorded, and each linearization point lies between request
 /// and response.
 #[test]
 fn operations_take_effect_while_they_are_asked_for() {
     let mut placed = 0;
     for seed in 0..20 {
-        let (report, recorded) = record_scenario(Scenario::draw(seed, choices()));
-        let recorded = recorded.expect("the cluster can be set up");
+        let (report, recorded) = record(seed);
         // Exclude the cluster's own operations, which belong to no client.
         let asked = report.history.of_clients(1..u64::MAX).operation_count();
         assert_eq!(recorded.operations.len() as u64, asked);
@@ -95,10 +86,7 @@ fn trouble_is_seen() {
     let mut kinds = std::collections::BTreeSet::new();
     let mut lost = 0;
     for seed in 0..40 {
-        let faults = FaultChoice { profile: Profile::default(), ..FaultChoice::default() };
-        let choices = Choices { faults, ..choices() };
-        let run =
-            record_scenario(Scenario::draw(seed, choices)).1.expect("the cluster can be set up");
+        let (_, run) = record(seed);
         kinds.extend(run.bands.iter().map(|band| band.kind));
         lost += run.events.iter().filter(|event| event.fate == Some(Fate::Lost)).count();
     }
@@ -108,7 +96,7 @@ fn trouble_is_seen() {
 
 #[test]
 fn recorded_run_reads_back() {
-    let run = recorded(3);
+    let (_, run) = record(3);
     let read = Run::decode(&run.encode()).expect("it was encoded just now");
     for (written, read) in run.events.iter().zip(&read.events) {
         assert_eq!(written, read);

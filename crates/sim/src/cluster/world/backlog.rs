@@ -72,9 +72,7 @@ impl World {
             return;
         }
         let status = |id| self.servers[&id].lanes.as_ref().map(|lanes| lanes.node.status());
-        let (Some(own), Some(other)) = (status(id), self.leader().and_then(status)) else {
-            return;
-        };
+        let (Some(own), Some(other)) = (status(id), self.leader().and_then(status)) else { return };
         if own.term < other.term && own.last.index.next() < other.applied {
             // The request is in its buffers by then.
             self.after(LANE_DELAY * 2, Event::Awake { server: id });
@@ -112,9 +110,7 @@ impl World {
 
     /// Reads all buffered input of a connection, or only a prefix.
     fn read(&mut self, id: MemberId, source: Source) {
-        let Some(lanes) = self.servers.get_mut(&id).and_then(|it| it.lanes.as_mut()) else {
-            return;
-        };
+        let Some(lanes) = self.servers.lanes_mut(id) else { return };
         let Some(mut waiting) = lanes.backlog.0.remove(&source) else { return };
         let count = self.links.prng.between(1, 2 * waiting.len() as u64);
         let count =

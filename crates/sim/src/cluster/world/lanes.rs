@@ -15,17 +15,14 @@ use kvraft_base::{Damage, Index, Instant, MemberId, Term};
 use kvraft_kv::WatchResponse;
 use kvraft_raft::{Event as RaftEvent, Membership, RoleName};
 use kvraft_replica::{
-    ClientRequest, ConnectionKind, Fatal, Host, JournalIn, LaneOutput, MachineIn, NodeIn, NotSent,
-    Now, Reply, TableIn, route,
+    ClientRequest, ConnectionKind, Fatal, Host, LaneOutput, MachineIn, NodeIn, NotSent, Now, Reply,
+    TableIn, route,
 };
 
 use super::{Event, LANE_DELAY, RESTART_MIN, World};
-use crate::{
-    cluster::{
-        server::{LaneId, LaneIn, Lanes, Lifecycle},
-        violation::Check,
-    },
-    network::Endpoint,
+use crate::cluster::{
+    server::{LaneId, LaneIn, Lanes, Lifecycle},
+    violation::Check,
 };
 
 impl World {
@@ -152,18 +149,12 @@ impl World {
         if lane != LaneId::Node {
             return;
         }
-        let Some(lanes) = self.servers.get(&id).and_then(|server| server.lanes.as_ref()) else {
-            return;
-        };
+        let Some(lanes) = self.servers.lanes(id) else { return };
         let raft = lanes.node.raft();
         let is_recorded = self.recording.is_some();
         let status = if is_recorded { raft.status() } else { raft.own_status() };
         let term_at_commit = raft.term_at(status.commit);
-        let write = |output| match output {
-            &LaneOutput::Journal(JournalIn::Write(ref write)) => Some(write),
-            _ => None,
-        };
-        let writes: Vec<_> = outputs.iter().filter_map(write).collect();
+        let writes: Vec<_> = crate::cluster::server::writes(outputs).collect();
         let by_lease = status.role == RoleName::Leader
             && status.lease_until.is_some_and(|until| clock.instant < until);
         let is_read = |output: &&LaneOutput| matches!(output, LaneOutput::Machine(MachineIn::Query { at, .. }) if *at != Index::ZERO);
@@ -181,28 +172,21 @@ impl World {
     /// Checks a server's applied state against the replayed log.
     pub(super) fn check_state(&mut self, id: MemberId) {
         self.check_version(id);
-        let Some(lanes) = self.servers.get(&id).and_then(|server| server.lanes.as_ref()) else {
-            return;
-        };
+        let Some(lanes) = self.servers.lanes(id) else { return };
         let checked = self.states.check(id, lanes.machine.kv(), self.checks.agreed());
-        if let Err(violation) = checked {
-            self.checks.fail(violation.check, violation.detail);
-        }
+        self.checks.report(checked);
         let ended = self.states.take_ended();
         self.on_leases_ended(&ended);
     }
 
     /// Checks that queues are within their limits.
     fn check_bounds(&mut self, id: MemberId, lane: LaneId) {
-        let Some(lanes) = self.servers.get(&id).and_then(|server| server.lanes.as_ref()) else {
-            return;
-        };
+        let Some(lanes) = self.servers.lanes(id) else { return };
         let checked = match lane {
-            LaneId::Node => bounded(
-                "pending requests",
-                lanes.node.waiting_count(),
-                self.config.waiting_count_max,
-            ),
+            LaneId::Node => {
+                let count = lanes.node.waiting_count();
+                bounded("pending requests", count, self.config.waiting_count_max)
+            }
             LaneId::Machine => {
                 let size = lanes.machine.kv().overlay_size_bytes();
                 let most = self.config.overlay_size_bytes_max();
@@ -221,9 +205,7 @@ impl World {
         let now = self.now;
         let server = self.server(id);
         let incarnation = server.incarnation;
-        let Some(lanes) = server.lanes.as_mut() else {
-            return;
-        };
+        let Some(lanes) = server.lanes.as_mut() else { return };
         let deadline = server.clock.world_at(lanes.deadline(lane));
         // A busy lane is rescheduled when it becomes free.
         if deadline == Instant::NEVER || lanes.busy[lane as usize] {
@@ -258,17 +240,15 @@ impl World {
             return;
         }
         if self.servers[&id].disk.has_failed() && is_of_disk(fatal) {
-            self.stop_on_failure(id);
-            return;
+            return self.stop_on_failure(id);
         }
         self.checks
             .fail(Check::Recovery, format!("server {id} exited with a fatal error: {fatal}"));
     }
 
     fn on_event(&mut self, id: MemberId, event: &RaftEvent) {
-        let node = Some(Endpoint::Server(id));
-        let digest = digest(event);
-        self.trace.record(self.now, node, "raft", digest, || format!("{event:?}"));
+        let digest = crate::digest(format!("{event:?}").as_bytes());
+        self.trace_server(id, "raft", digest, || format!("{event:?}"));
         self.sometimes.on_event(event);
         if let RaftEvent::BecameLeader { term } = event
             && let Some(lanes) = &self.servers[&id].lanes
@@ -353,12 +333,6 @@ const ENTRY_EFFECT_SIZE_BYTES_MAX: usize = 16 << 10;
 /// Fails if `count` exceeds `most`.
 fn bounded(what: &str, count: usize, most: usize) -> Result<(), String> {
     if count <= most { Ok(()) } else { Err(format!("{count} {what} exceed the limit of {most}")) }
-}
-
-fn digest(event: &RaftEvent) -> u64 {
-    let mut hash = crate::trace::TraceHash::EMPTY;
-    hash.mix_bytes(format!("{event:?}").as_bytes());
-    hash.value()
 }
 
 #[cfg(test)]

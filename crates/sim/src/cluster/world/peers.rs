@@ -82,41 +82,16 @@ impl World {
         kind: ConnectionKind,
         bytes: Bytes,
     ) {
-        let decoded = Frame::decode(bytes.clone());
-        let single = match &decoded {
-            Ok(Frame::Raft(messages)) => {
-                for message in messages {
-                    self.note_message(from, message);
-                }
-                false
-            }
-            // A connection delivers a frame at most once, and these kinds rely on that. The others
-            // may be duplicated anyway, since they must tolerate it.
-            Ok(Frame::Forward { .. } | Frame::ForwardChange { .. }) => true,
-            Ok(
-                Frame::ForwardRefused { .. }
-                | Frame::ChangeDone { .. }
-                | Frame::ForwardLost { .. }
-                | Frame::ForwardLease { .. }
-                | Frame::LeaseTold { .. }
-                | Frame::VersionsWanted { .. }
-                | Frame::Versions { .. }
-                | Frame::Greeting(_)
-                | Frame::Room { .. }
-                | Frame::Health(_)
-                | Frame::Limits(_)
-                | Frame::SnapshotChunk(_)
-                | Frame::SnapshotTaken { .. }
-                | Frame::SnapshotUnknown { .. },
-            ) => false,
+        let frame = match Frame::decode(bytes.clone()) {
+            Ok(frame) => frame,
             Err(error) => {
-                self.checks.fail(
-                    Check::NoPanic,
-                    format!("server {from} sent an undecodable frame: {error}"),
-                );
-                return;
+                let detail = format!("server {from} sent an undecodable frame: {error}");
+                return self.checks.fail(Check::NoPanic, detail);
             }
         };
+        if let Frame::Raft(messages) = &frame {
+            messages.iter().for_each(|message| self.note_message(from, message));
+        }
         if !self.servers.contains_key(&to) {
             return; // The member's server has not been set up yet.
         }
@@ -124,15 +99,14 @@ impl World {
         let prng = &mut self.links.prng;
         let mut arrivals =
             self.network.send_on(kind.number(), self.now, ends.0, ends.1, bytes.len(), prng);
-        if single {
+        // A connection delivers a frame at most once, and these kinds rely on that. The others may
+        // be duplicated, since they must tolerate it.
+        if matches!(frame, Frame::Forward { .. } | Frame::ForwardChange { .. }) {
             arrivals.truncate(1);
         }
-        let sent = match (&mut self.recording, &decoded) {
-            (Some(recording), Ok(frame)) => {
-                recording.on_frame_sent(self.now, (from, to), frame, arrivals.is_empty())
-            }
-            (None, _) | (_, Err(_)) => Sent::default(),
-        };
+        let sent = self.recording.as_mut().map_or_else(Sent::default, |recording| {
+            recording.on_frame_sent(self.now, (from, to), &frame, arrivals.is_empty())
+        });
         for at in arrivals {
             let bytes = bytes.clone();
             if self.network.draw_damage(&mut self.links.prng) {
@@ -196,10 +170,9 @@ impl World {
             let is_removed = members.has_removed(from);
             self.sometimes.removed_disturbed += u64::from(is_removed);
         }
-        let node = Some(Endpoint::Server(from));
         let digest = message.term.0 ^ (message.to.0 << 48);
         let name = message.body.name();
-        self.trace.record(self.now, node, name, digest, || {
+        self.trace_server(from, name, digest, || {
             format!("to s{} term {} {:?}", message.to, message.term, message.body)
         });
     }

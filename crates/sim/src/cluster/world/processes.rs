@@ -11,14 +11,11 @@ use kvraft_simdisk::CrashPolicy;
 use kvraft_store::OpenError;
 
 use super::{CLUSTER, Event, NOTICE_MAX, RESTART_MIN, World};
-use crate::{
-    cluster::{
-        clients::AttemptResult,
-        crash_trials::CrashTrials,
-        server::{LaneId, Lifecycle, Waiter},
-        violation::Check,
-    },
-    network::Endpoint,
+use crate::cluster::{
+    clients::AttemptResult,
+    crash_trials::CrashTrials,
+    server::{LaneId, Lifecycle, Waiter},
+    violation::Check,
 };
 
 /// The random generators for process starts and crashes.
@@ -85,20 +82,14 @@ impl World {
         let started = self.server(id).start(options, clock);
         self.running = None;
         let cost = self.server(id).disk.take_cost();
-        let node = Some(Endpoint::Server(id));
-        self.trace
-            .record(self.now, node, "start", incarnation, || format!("{:?}", started.is_ok()));
+        self.trace_server(id, "start", incarnation, || format!("{:?}", started.is_ok()));
         self.record_start(id);
         self.start_policies(id);
-        let rotted = self.disks.is_unhealed(id);
+        let (rotted, has_lost_data) =
+            (self.disks.is_unhealed(id), lifecycle == Lifecycle::DataLost);
         match started {
-            Ok(found) if lifecycle == Lifecycle::DataLost => {
-                self.on_start_without_data(id, &found);
-                self.connect_all();
-                self.schedule_wake(id, LaneId::Node);
-                self.schedule_wake(id, LaneId::Machine);
-            }
-            Err(error) if lifecycle == Lifecycle::DataLost => self.on_data_loss_refused(id, &error),
+            Ok(found) if has_lost_data => self.on_start_without_data(id, &found),
+            Err(error) if has_lost_data => return self.on_data_loss_refused(id, &error),
             Ok(found) => {
                 self.checks.on_recovered(id, &found, found.log_incomplete && rotted);
                 if !rotted {
@@ -110,12 +101,12 @@ impl World {
                 self.sometimes.compactions_resumed += u64::from(is_resumed);
                 self.check_state(id);
                 self.try_crashes_after_start(id);
-                self.connect_all();
-                self.schedule_wake(id, LaneId::Node);
-                self.schedule_wake(id, LaneId::Machine);
             }
-            Err(error) => self.on_start_failed(id, cost, &error),
+            Err(error) => return self.on_start_failed(id, cost, &error),
         }
+        self.connect_all();
+        self.schedule_wake(id, LaneId::Node);
+        self.schedule_wake(id, LaneId::Machine);
     }
 
     fn on_start_failed(&mut self, id: MemberId, cost: Duration, error: &ReplicaError) {
@@ -127,12 +118,10 @@ impl World {
             return;
         }
         if self.servers[&id].disk.has_failed() {
-            self.stop_on_failure(id);
-            return;
+            return self.stop_on_failure(id);
         }
         if let ReplicaError::Unsupported(said) = error {
-            self.on_unsupported(id, *said);
-            return;
+            return self.on_unsupported(id, *said);
         }
         if self.disks.was_hit(id) && matches!(error, ReplicaError::Store(OpenError::Damaged { .. }))
         {
@@ -148,8 +137,7 @@ impl World {
     /// Handles a process that correctly exited after an injected disk failure. Unsynced data may
     /// now be lost, because the page cache is undefined after a failed sync.
     pub(super) fn stop_on_failure(&mut self, id: MemberId) {
-        let node = Some(Endpoint::Server(id));
-        self.trace.record(self.now, node, "stop", id.0, || "disk failure".to_owned());
+        self.trace_server(id, "stop", id.0, || "disk failure".to_owned());
         self.sometimes.disk_failures += 1;
         let has_failed_to_read = self.servers[&id].disk.take_read_failure();
         self.sometimes.read_failures += u64::from(has_failed_to_read);
@@ -174,8 +162,7 @@ impl World {
         if !self.servers[&id].is_up() {
             return;
         }
-        let node = Some(Endpoint::Server(id));
-        self.trace.record(self.now, node, "crash", id.0, String::new);
+        self.trace_server(id, "crash", id.0, String::new);
         self.sometimes.crashes += 1;
         self.record_down(id, "Crash");
         self.lose_power(id);
@@ -203,8 +190,7 @@ impl World {
         if !self.servers[&id].is_up() {
             return;
         }
-        let node = Some(Endpoint::Server(id));
-        self.trace.record(self.now, node, "kill", id.0, String::new);
+        self.trace_server(id, "kill", id.0, String::new);
         self.sometimes.kills += 1;
         self.record_down(id, "Kill");
         self.servers[&id].disk.sever();
@@ -220,10 +206,9 @@ impl World {
     }
 
     fn end_process(&mut self, id: MemberId) {
-        let server = self.server(id);
-        let broken = server.stop();
         self.links.forget(id);
         let server = self.server(id);
+        let broken = server.stop();
         server.disk = server.disk.reboot();
         // Discard the disk time that the dead process accrued.
         let _: Duration = server.disk.take_cost();

@@ -26,9 +26,7 @@ impl World {
     pub(super) fn on_client_wake(&mut self, id: u64) {
         let now = self.now;
         let client = self.clients.get_mut(&id).expect("the client exists");
-        let Some(attempt) = client.wake(now, &mut self.evidence.history) else {
-            return;
-        };
+        let Some(attempt) = client.wake(now, &mut self.evidence.history) else { return };
         let event = Event::Timeout { client: id, attempt: attempt.number };
         // The deadline may already have passed if the client was paused.
         self.heap.push(attempt.deadline.max(now), event);
@@ -80,6 +78,25 @@ impl World {
             // The stream's close overtook the request.
             self.give_up_at_edge(id, incarnation, ticket);
         }
+    }
+
+    /// Submits a request to a running server as its edge would, with a timeout.
+    pub(crate) fn submit_request(&mut self, id: MemberId, ticket: Ticket, request: ClientRequest) {
+        self.deliver_to(id, LANE_DELAY, LaneIn::Node(NodeIn::Client { ticket, request }));
+        self.give_up_at_edge(id, self.servers[&id].incarnation, ticket);
+    }
+
+    /// Builds a proposal that a server makes with its own permissions.
+    pub(crate) fn own_proposal(
+        &self,
+        id: MemberId,
+        ticket: Ticket,
+        request: kvraft_kv::Request,
+    ) -> ClientRequest {
+        let server = &self.servers[&id];
+        let origin = Origin { member: id, incarnation: server.incarnation, ticket };
+        let command = Command::new(origin, server.clock.wall_ms(self.now), request);
+        ClientRequest::Propose(command.by(Requester::server()).encode())
     }
 
     /// Schedules the edge's request timeout, which cancels a request that is still pending.
@@ -149,26 +166,19 @@ impl World {
         reply: Reply,
     ) {
         let incarnation = self.servers[&id].incarnation;
-        let node = Some(Endpoint::Server(id));
         let digest = reply.ticket.0 ^ reply.index.0 << 20;
-        self.trace.record(self.now, node, "reply", digest, || {
+        self.trace_server(id, "reply", digest, || {
             format!("to c{client} ticket {} {:?}", reply.ticket, reply.outcome)
         });
         match reply.outcome {
-            Outcome::Done(_)
-            | Outcome::Answered(_)
-            | Outcome::Changed(_)
-            | Outcome::Lease(_)
-            | Outcome::Transferred(_) => {}
             // A response from `MachineLane` may still be in flight when `Node` gives up.
-            Outcome::Unknown(_) => {
-                self.server(id).released.insert(reply.ticket);
-            }
+            Outcome::Unknown(_) => _ = self.server(id).released.insert(reply.ticket),
             Outcome::Failed(failure) => {
                 self.sometimes.busy += u64::from(failure == Failure::Busy);
                 let sent = self.evidence.sent.get_mut(&(id, incarnation, reply.ticket));
                 sent.expect("every ticket was sent").failed = true;
             }
+            _ => {}
         }
         if self.config.accounts {
             let is_denied = self.evidence.note_denial((id, incarnation, reply.ticket), &reply);
@@ -192,9 +202,7 @@ impl World {
     fn check_answer(&mut self, name: OpName, reply: &Reply) {
         let is_opening =
             matches!(reply.outcome, Outcome::Done(Ok(kvraft_kv::Response::SessionOpened { .. })));
-        let Some(answer) = answer_of(reply).filter(|_| !is_opening) else {
-            return;
-        };
+        let Some(answer) = answer_of(reply).filter(|_| !is_opening) else { return };
         if let Err(detail) = self.evidence.on_answer(name, answer) {
             self.checks.fail(Check::ExactlyOnce, detail);
         }
