@@ -32,7 +32,7 @@ pub(crate) struct Accounts {
 }
 
 /// A key range that a request reads or writes. Without `end`, a single key.
-struct Need<'a> {
+struct RangeAccess<'a> {
     is_write: bool,
     key: &'a Bytes,
     end: Option<&'a Bytes>,
@@ -105,17 +105,17 @@ impl Accounts {
         }
         // Revisions start at 1. The requester must have authenticated since the last change.
         let is_known = self.change_count < by.auth_revision;
-        let may = |need: &Need<'_>| roles.contains(ROOT) || self.covers(roles, need);
-        is_known && needs(operation).iter().all(may)
+        let may = |need: &RangeAccess<'_>| roles.contains(ROOT) || self.covers(roles, need);
+        is_known && accesses_of(operation).iter().all(may)
     }
 
     /// Whether the user may currently open a session.
-    pub(crate) fn know(&self, user: &Bytes) -> bool {
+    pub(crate) fn may_open_session(&self, user: &Bytes) -> bool {
         !self.is_on || self.users.contains_key(user)
     }
 
     /// A range is covered if its first key and every permission end inside the range are covered.
-    fn covers(&self, roles: &BTreeSet<Bytes>, need: &Need<'_>) -> bool {
+    fn covers(&self, roles: &BTreeSet<Bytes>, need: &RangeAccess<'_>) -> bool {
         let missing = if need.is_write { PermissionKind::Read } else { PermissionKind::Write };
         let granted = roles.iter().filter_map(|role| self.roles.get(role)).flatten();
         let granted = granted.filter(|(_, kind)| **kind != missing).map(|(range, _)| range);
@@ -134,11 +134,11 @@ fn end_of(key: &Bytes, end: Option<&Bytes>) -> Bytes {
     end.unwrap_or_else(|| [key.as_ref(), b"\0"].concat().into())
 }
 
-fn needs<'a>(operation: &'a Operation) -> Vec<Need<'a>> {
-    let read = |key, end| Need { is_write: false, key, end };
+fn accesses_of<'a>(operation: &'a Operation) -> Vec<RangeAccess<'a>> {
+    let read = |key, end| RangeAccess { is_write: false, key, end };
     let of_action = |action: &'a Action| match action {
-        Action::Put { key, .. } => Need { is_write: true, key, end: None },
-        Action::Delete { key, end } => Need { is_write: true, key, end: end.as_ref() },
+        Action::Put { key, .. } => RangeAccess { is_write: true, key, end: None },
+        Action::Delete { key, end } => RangeAccess { is_write: true, key, end: end.as_ref() },
         Action::Range { key, end } => read(key, end.as_ref()),
     };
     match operation {

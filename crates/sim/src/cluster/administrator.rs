@@ -30,17 +30,17 @@ const PAUSE_MAX: Duration = Duration::from_millis(200);
 #[derive(Debug)]
 pub(crate) struct Administrator {
     prng: Prng,
-    is_dismissed: bool,
+    is_stopped: bool,
 }
 
 impl Administrator {
     pub(crate) fn new(root: &Prng) -> Self {
-        Self { prng: root.fork("administrator"), is_dismissed: false }
+        Self { prng: root.fork("administrator"), is_stopped: false }
     }
 
     /// Stops all further changes.
     pub(crate) fn dismiss(&mut self) {
-        self.is_dismissed = true;
+        self.is_stopped = true;
     }
 
     /// Draws a permission change. Grants are more frequent than revocations.
@@ -78,7 +78,7 @@ fn grant(role: Bytes, kind: PermissionKind, (key, range_end): (&str, &str)) -> A
 }
 
 /// The requests that create the users and roles needed before authentication is enabled.
-fn founders() -> Vec<AuthRequest> {
+fn setup_requests() -> Vec<AuthRequest> {
     let add = |name: Bytes| AuthRequest::AddUser { name, password: Password::default() };
     let root = Bytes::from_static(b"root");
     let mut all =
@@ -113,7 +113,7 @@ impl World {
     pub(crate) fn on_administrator_wake(&mut self) {
         let servers = self.servers_in_use();
         let Some(administrator) = &mut self.administrator else { return };
-        if administrator.is_dismissed {
+        if administrator.is_stopped {
             return;
         }
         let server = administrator.prng.pick(&servers).copied();
@@ -121,17 +121,17 @@ impl World {
         let requests = if self.states.has_authentication() {
             vec![administrator.draw()]
         } else if self.states.user_count() <= USER_COUNT {
-            founders()
+            setup_requests()
         } else {
             vec![AuthRequest::Enable { token_key: "key".into() }]
         };
         for request in requests {
-            server.into_iter().for_each(|server| self.ask_for_change(server, request.clone()));
+            server.into_iter().for_each(|server| self.submit_auth_request(server, request.clone()));
         }
         self.after(pause, Event::AdministratorWake);
     }
 
-    fn ask_for_change(&mut self, id: MemberId, request: AuthRequest) {
+    fn submit_auth_request(&mut self, id: MemberId, request: AuthRequest) {
         let Some(lanes) = self.servers.lanes(id) else { return };
         // In production the edge waits for the cluster version. Here the administrator does.
         if lanes.machine.kv().cluster_version() < VERSION_AUTH {

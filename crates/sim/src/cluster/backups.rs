@@ -26,7 +26,7 @@ use super::{
 const BACKUP_COUNT_MAX: u64 = 3;
 
 /// A backup is taken at one in this many opportunities.
-const MOMENT_ONE_IN: u64 = 8;
+const BACKUP_ONE_IN: u64 = 8;
 
 /// The remaining backup budget, and the generator that schedules backups.
 #[derive(Debug)]
@@ -46,12 +46,12 @@ impl World {
     pub(crate) fn try_backup(&mut self) {
         let servers = self.members_in_use();
         let backups = &mut self.backups;
-        if !self.config.is_rehearsed || backups.left == 0 || !backups.prng.chance(1, MOMENT_ONE_IN)
+        if !self.config.is_rehearsed || backups.left == 0 || !backups.prng.chance(1, BACKUP_ONE_IN)
         {
             return;
         }
         let Some(id) = backups.prng.pick(&servers).copied() else { return };
-        if self.disks.is_unhealed(id) {
+        if self.disks.is_damaged(id) {
             return;
         }
         self.backups.left -= 1;

@@ -36,21 +36,21 @@ struct ChangeRequest {
     changes: Vec<Change>,
     outcome: Outcome,
     /// The transition attributed to this request.
-    became: Option<ConfigStep>,
+    step_caused: Option<ConfigStep>,
     /// Whether that transition could also have occurred without a request.
-    by_itself: bool,
+    is_automatic: bool,
 }
 
 impl ChangeRequest {
     /// Whether this request would produce the same transition. Two requests may list their changes
     /// in different orders, and either may have caused it.
-    fn takes(&self, step: &ConfigStep) -> bool {
+    fn produces(&self, step: &ConfigStep) -> bool {
         apply(&step.before, &self.changes).as_ref() == Some(&*step.next)
     }
 
     /// Whether a log entry can still be attributed to this request.
     fn is_open(&self) -> bool {
-        self.outcome != Outcome::Refused && self.became.is_none()
+        self.outcome != Outcome::Refused && self.step_caused.is_none()
     }
 }
 
@@ -62,13 +62,14 @@ impl ChangeRequests {
     /// Records a sent request and returns its number.
     pub(crate) fn on_sent(&mut self, changes: &[Change]) -> usize {
         let (changes, outcome) = (changes.to_vec(), Outcome::Unknown);
-        self.0.push(ChangeRequest { changes, outcome, became: None, by_itself: false });
+        self.0.push(ChangeRequest { changes, outcome, step_caused: None, is_automatic: false });
         self.0.len() - 1
     }
 
     /// Requests that may still take effect.
     pub(crate) fn open(&self) -> impl Iterator<Item = &[Change]> {
-        let open = self.0.iter().filter(|it| it.outcome == Outcome::Unknown && it.became.is_none());
+        let open =
+            self.0.iter().filter(|it| it.outcome == Outcome::Unknown && it.step_caused.is_none());
         open.map(|request| request.changes.as_slice())
     }
 
@@ -80,8 +81,9 @@ impl ChangeRequests {
         }
         let promoted = before.learners().iter().filter(|learner| learner.promote);
         let mut promotions = promoted.map(|learner| [Change::Promote { id: learner.id }]);
-        let by_itself = promotions.any(|change| apply(before, &change).as_ref() == Some(&**next));
-        if self.attribute(step, by_itself) {
+        let is_automatic =
+            promotions.any(|change| apply(before, &change).as_ref() == Some(&**next));
+        if self.attribute(step, is_automatic) {
             return Ok(());
         }
         let detail =
@@ -90,19 +92,19 @@ impl ChangeRequests {
     }
 
     /// Attributes a transition to an open request. Returns false if it needs one and none matches.
-    fn attribute(&mut self, step: &ConfigStep, by_itself: bool) -> bool {
-        let Some(request) = self.0.iter_mut().find(|it| it.is_open() && it.takes(step)) else {
-            return by_itself;
+    fn attribute(&mut self, step: &ConfigStep, is_automatic: bool) -> bool {
+        let Some(request) = self.0.iter_mut().find(|it| it.is_open() && it.produces(step)) else {
+            return is_automatic;
         };
-        (request.became, request.by_itself) = (Some(step.clone()), by_itself);
+        (request.step_caused, request.is_automatic) = (Some(step.clone()), is_automatic);
         true
     }
 
     /// Records that a server rejected a request as having no effect.
     pub(crate) fn on_refused(&mut self, number: usize) -> Result<(), Violation> {
         self.0[number].outcome = Outcome::Refused;
-        let Some(step) = self.0[number].became.take() else { return Ok(()) };
-        if self.attribute(&step, self.0[number].by_itself) {
+        let Some(step) = self.0[number].step_caused.take() else { return Ok(()) };
+        if self.attribute(&step, self.0[number].is_automatic) {
             return Ok(());
         }
         let (changes, position) = (&self.0[number].changes, step.position);
@@ -120,10 +122,10 @@ impl ChangeRequests {
     pub(crate) fn judge(&self, agreed: impl Fn(Position) -> bool) -> Result<(), Violation> {
         for request in &self.0 {
             let Outcome::Done(membership) = &request.outcome else { continue };
-            let mut steps = self.0.iter().filter_map(|twin| twin.became.as_ref());
+            let mut steps = self.0.iter().filter_map(|twin| twin.step_caused.as_ref());
             let is_there = steps.any(|step| {
                 let at = step.position;
-                at.index <= membership.index && agreed(at) && request.takes(step)
+                at.index <= membership.index && agreed(at) && request.produces(step)
             });
             if !is_there || membership.is_pending() {
                 let detail = format!(
@@ -253,7 +255,7 @@ mod tests {
     /// A rejected request must not appear in the log, before or after the rejection, unless an
     /// identical request can account for the entry.
     #[test]
-    fn refusals_are_honest() {
+    fn rejected_request_is_not_in_the_log() {
         let mut requests = ChangeRequests::default();
         let number = requests.on_sent(&add(4));
         assert_eq!(requests.on_refused(number), Ok(()));
@@ -319,8 +321,8 @@ mod tests {
 
     /// A successful request must be in the committed log, at or before the returned configuration.
     #[test]
-    fn done_is_in_the_log() {
-        let done = |shown: u64, is_agreed: bool| {
+    fn successful_request_is_committed() {
+        let done = |shown: u64, is_committed_at: bool| {
             let mut requests = ChangeRequests::default();
             let number = requests.on_sent(&add(4));
             let step = step(6, &three(), &add(4));
@@ -328,7 +330,7 @@ mod tests {
             let membership =
                 Membership { index: Index(shown), members: step.next, committed: true };
             requests.on_done(number, &membership);
-            requests.judge(|_| is_agreed)
+            requests.judge(|_| is_committed_at)
         };
         assert_eq!(done(6, true), Ok(()));
         assert!(done(5, true).is_err() && done(6, false).is_err());
@@ -336,7 +338,7 @@ mod tests {
 
     /// Covers all possible results of pending requests, including joint configurations.
     #[test]
-    fn reachable_are_all_orders() {
+    fn reachable_covers_every_order_of_requests() {
         let (add, remove) = (add(4), remove(1));
         let found = reachable(vec![three()], &[&add, &remove]);
         let texts: BTreeSet<String> = found.iter().map(ToString::to_string).collect();

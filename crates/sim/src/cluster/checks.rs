@@ -27,7 +27,7 @@ use super::{
 
 /// An entry of the cluster's committed log.
 #[derive(Clone, Debug)]
-pub(crate) struct Agreed {
+pub(crate) struct CommittedEntry {
     pub(crate) term: Term,
     pub(crate) kind: EntryKind,
     pub(crate) payload: Bytes,
@@ -37,7 +37,7 @@ pub(crate) struct Agreed {
     committed_in: Term,
 }
 
-impl Agreed {
+impl CommittedEntry {
     pub(crate) fn new(entry: &Entry, committed_in: Term) -> Self {
         let Entry { term, kind, payload, checksum, .. } = entry.clone();
         Self { term, kind, payload, checksum, committed_in }
@@ -51,12 +51,12 @@ impl Agreed {
 
 /// The simulator's view of one server's log.
 #[derive(Debug)]
-struct Held {
+struct ServerLog {
     /// The synced log.
     durable: ShadowLog,
     /// The synced log before the disk was damaged. It was acknowledged, and a quorum tolerates the
     /// loss of a minority. Kept until the server has recovered all entries.
-    durable_once: Option<ShadowLog>,
+    durable_before_damage: Option<ShadowLog>,
     /// The log that Raft has requested to write, on which it bases its decisions.
     written: ShadowLog,
     /// The configuration that applies if the log contains none.
@@ -79,7 +79,7 @@ pub(crate) struct CheckCounts {
 
 /// An entry that raised the cluster version.
 #[derive(Debug)]
-pub(crate) struct Raise {
+pub(crate) struct VersionRaise {
     pub(crate) index: Index,
     pub(crate) version: u32,
     /// The active configuration at that index.
@@ -92,24 +92,24 @@ pub(crate) struct Checks {
     leaders: BTreeMap<Term, MemberId>,
     votes: BTreeMap<(MemberId, Term), MemberId>,
     /// Index 1 is at slot 0.
-    agreed: Vec<Agreed>,
-    held: BTreeMap<MemberId, Held>,
+    agreed: Vec<CommittedEntry>,
+    logs: BTreeMap<MemberId, ServerLog>,
     /// Every configuration entry ever appended. A position identifies an entry: two logs have the
     /// same entry at the same position.
     configurations: BTreeMap<(Index, Term), Arc<Members>>,
     /// The term and last observed commit index of each leader.
     commits: BTreeMap<MemberId, (Term, Index)>,
     /// The highest commit index that was checked for a quorum on the disks.
-    counted: Index,
+    commit_max: Index,
     /// Terms whose leader has committed an entry of its own.
     settled_terms: BTreeSet<Term>,
     /// The number of configurations reverted by truncation.
     pub(crate) cut_count: u64,
     pub(crate) counts: CheckCounts,
     /// The cluster version according to the committed log.
-    raised_to: u32,
+    cluster_version: u32,
     /// Entries that raised the version and have not been checked yet.
-    raises: Vec<Raise>,
+    raises: Vec<VersionRaise>,
     violations: Vec<Violation>,
     pub(crate) syncing: Syncing,
 }
@@ -119,18 +119,18 @@ impl Checks {
     pub(crate) fn add_server(&mut self, id: MemberId, bootstrap: Members) {
         let (durable, written) = (ShadowLog::default(), ShadowLog::default());
         let (bootstrap, is_lost) = (Arc::new(bootstrap), false);
-        let held = Held { durable, durable_once: None, written, bootstrap, is_lost };
-        let before = self.held.insert(id, held);
+        let logs = ServerLog { durable, durable_before_damage: None, written, bootstrap, is_lost };
+        let before = self.logs.insert(id, logs);
         assert!(before.is_none(), "member ids are unique");
     }
 
     /// Records the permanent loss of a server's disk. Its entries still count toward commits in
     /// progress, because a quorum tolerates the loss of a minority.
     pub(crate) fn on_destroyed(&mut self, id: MemberId) {
-        self.held_mut(id).is_lost = true;
+        self.log_mut(id).is_lost = true;
     }
 
-    pub(crate) fn agreed(&self) -> &[Agreed] {
+    pub(crate) fn agreed(&self) -> &[CommittedEntry] {
         &self.agreed
     }
 
@@ -138,28 +138,28 @@ impl Checks {
         self.leaders.len()
     }
 
-    fn held(&self, server: MemberId) -> &Held {
-        self.held.get(&server).expect("every server is added before it starts")
+    fn logs(&self, server: MemberId) -> &ServerLog {
+        self.logs.get(&server).expect("every server is added before it starts")
     }
 
-    fn held_mut(&mut self, server: MemberId) -> &mut Held {
-        self.held.get_mut(&server).expect("every server is added before it starts")
+    fn log_mut(&mut self, server: MemberId) -> &mut ServerLog {
+        self.logs.get_mut(&server).expect("every server is added before it starts")
     }
 
     /// Whether a server has ever made an entry durable.
     pub(crate) fn has_log(&self, server: MemberId) -> bool {
-        self.held.get(&server).is_some_and(|held| Position::ZERO < held.durable.last())
+        self.logs.get(&server).is_some_and(|logs| Position::ZERO < logs.durable.last())
     }
 
     /// A server's synced log.
     pub(crate) fn durable(&self, server: MemberId) -> &ShadowLog {
-        &self.held(server).durable
+        &self.logs(server).durable
     }
 
     /// Whether the durable log of `server` is at least as up to date as the log of `other`,
     /// including its pending writes.
-    pub(crate) fn is_as_complete(&self, server: MemberId, other: MemberId) -> bool {
-        let of = |id| self.held.get(&id);
+    pub(crate) fn is_as_up_to_date(&self, server: MemberId, other: MemberId) -> bool {
+        let of = |id| self.logs.get(&id);
         of(server).zip(of(other)).is_some_and(|(server, other)| {
             other.written.last().max(other.durable.last()) <= server.durable.last()
         })
@@ -167,25 +167,25 @@ impl Checks {
 
     /// Records a synced write.
     pub(crate) fn on_synced(&mut self, server: MemberId, write: &Write) {
-        self.held_mut(server).durable.on_synced(write);
+        self.log_mut(server).durable.on_synced(write);
     }
 
     /// Records a journal reset after a snapshot.
     pub(crate) fn on_reset(&mut self, server: MemberId, position: Position) {
-        let held = self.held_mut(server);
-        held.durable.on_reset(position);
-        held.written.on_reset(position);
+        let logs = self.log_mut(server);
+        logs.durable.on_reset(position);
+        logs.written.on_reset(position);
     }
 
     /// Checks a server's recovered state. `may_miss` means that its disk was damaged and it reports
     /// missing data.
     pub(crate) fn on_recovered(&mut self, server: MemberId, found: &Found, may_miss: bool) {
-        let held = self.held_mut(server);
-        if may_miss && held.durable_once.is_none() {
-            held.durable_once = Some(held.durable.clone());
+        let logs = self.log_mut(server);
+        if may_miss && logs.durable_before_damage.is_none() {
+            logs.durable_before_damage = Some(logs.durable.clone());
         }
-        let recovered = held.durable.on_found(found, may_miss);
-        held.written = held.durable.clone();
+        let recovered = logs.durable.on_found(found, may_miss);
+        logs.written = logs.durable.clone();
         self.counts.recoveries += 1;
         if let Err(detail) = recovered {
             self.fail(Check::SyncedSurvives, format!("server {server}: {detail}"));
@@ -230,7 +230,7 @@ impl Checks {
         (!self.violations.is_empty()).then(|| self.violations.swap_remove(0))
     }
 
-    fn agreed_at(&self, index: Index) -> Option<&Agreed> {
+    fn committed_at_index(&self, index: Index) -> Option<&CommittedEntry> {
         let slot = usize::try_from(index.0.checked_sub(1)?).ok()?;
         self.agreed.get(slot)
     }
@@ -252,7 +252,7 @@ impl Checks {
         let earlier = self.agreed.iter().rposition(|agreed| agreed.committed_in < term);
         let Some(slot) = earlier else { return };
         let committed = Position::new(self.agreed[slot].term, Index(slot as u64 + 1));
-        if !self.held(server).written.holds(committed) {
+        if !self.logs(server).written.holds(committed) {
             self.fail(
                 Check::LeaderCompleteness,
                 format!(
@@ -322,7 +322,8 @@ impl Checks {
     /// Checks entries that a server considers committed.
     pub(crate) fn on_committed(&mut self, server: MemberId, term: Term, entries: &[Entry]) {
         for entry in entries {
-            let agreed = self.agreed_at(entry.index).map(|agreed| (agreed.term, agreed.checksum));
+            let agreed =
+                self.committed_at_index(entry.index).map(|agreed| (agreed.term, agreed.checksum));
             if let Some((was, checksum)) = agreed {
                 self.counts.commits += 1;
                 if was != entry.term || checksum != entry.checksum {
@@ -349,34 +350,34 @@ impl Checks {
             self.fail(Check::CommittedNeverChanges, detail);
             return;
         }
-        if self.counted < entry.index {
-            let (position, counted) = (entry.position(), self.counted);
+        if self.commit_max < entry.index {
+            let (position, commit_max) = (entry.position(), self.commit_max);
             self.fail(
                 Check::CommittedIsDurable,
                 format!(
                     "server {server} applies {position}, but the highest commit index is \
-                     {counted}"
+                     {commit_max}"
                 ),
             );
         }
         if entry.kind == EntryKind::Command
             && let Ok(command) = Command::decode(entry.payload.clone())
             && let Request::RaiseVersion { version } = command.request
-            && self.raised_to < version
+            && self.cluster_version < version
         {
-            self.raised_to = version;
-            let (_, members) = self.agreed_members();
-            self.raises.push(Raise { index: entry.index, version, members });
+            self.cluster_version = version;
+            let (_, members) = self.committed_members();
+            self.raises.push(VersionRaise { index: entry.index, version, members });
         }
-        self.agreed.push(Agreed::new(entry, term));
+        self.agreed.push(CommittedEntry::new(entry, term));
     }
 
     /// The cluster version according to the committed log, or 0 if it was never raised.
-    pub(crate) fn raised_to(&self) -> u32 {
-        self.raised_to
+    pub(crate) fn cluster_version(&self) -> u32 {
+        self.cluster_version
     }
 
-    pub(crate) fn take_raises(&mut self) -> Vec<Raise> {
+    pub(crate) fn take_raises(&mut self) -> Vec<VersionRaise> {
         std::mem::take(&mut self.raises)
     }
 

@@ -57,7 +57,7 @@ pub(crate) enum Step {
     /// The result arrived too late: the client no longer waits for that attempt.
     Stale,
     /// The client retries, no earlier than this time.
-    Again(Instant),
+    Retry(Instant),
     /// The operation has ended.
     Ended,
 }
@@ -153,7 +153,7 @@ impl Client {
 
     /// How long the client waits for a response. A write without a sequence number gets only one
     /// attempt.
-    pub(crate) fn patience(&self) -> Duration {
+    pub(crate) fn timeout(&self) -> Duration {
         let Config { retry, operation_timeout, .. } = &self.config;
         if self.session_ttl_ms.is_some() { retry.attempt_timeout } else { *operation_timeout }
     }
@@ -175,7 +175,7 @@ impl Client {
     }
 
     /// Whether every server that the client may contact is in `servers`.
-    pub(crate) fn asks_only(&self, servers: &BTreeSet<MemberId>) -> bool {
+    pub(crate) fn contacts_only(&self, servers: &BTreeSet<MemberId>) -> bool {
         match self.pinned_to() {
             Some(home) => servers.contains(&home),
             None => self.places.iter().all(|place| servers.contains(place)),
@@ -201,7 +201,7 @@ impl Client {
     }
 
     /// Points the client's home endpoint at this server.
-    pub(crate) fn turn_to(&mut self, server: MemberId) {
+    pub(crate) fn redirect_to(&mut self, server: MemberId) {
         self.places[self.home.0] = server;
     }
 
@@ -256,7 +256,7 @@ impl Client {
 
     /// Starts or retries an operation. Returns `None` if there is nothing to do now.
     pub(crate) fn wake(&mut self, now: Instant, history: &mut History) -> Option<Attempt> {
-        if self.waited_for().is_some() {
+        if self.pending_attempt().is_some() {
             return None;
         }
         if self.current.is_none() {
@@ -300,14 +300,14 @@ impl Client {
     }
 
     /// The number of the attempt in flight.
-    pub(crate) fn waited_for(&self) -> Option<u64> {
+    pub(crate) fn pending_attempt(&self) -> Option<u64> {
         let waiting = self.current.as_ref()?.waiting;
         waiting.map(|(number, ..)| number)
     }
 
     /// Whether this attempt is in flight.
     pub(crate) fn waits_for(&self, number: u64) -> bool {
-        self.waited_for() == Some(number)
+        self.pending_attempt() == Some(number)
     }
 
     /// Handles the response to an attempt, or its absence.
@@ -324,7 +324,7 @@ impl Client {
         }
         let mut current = self.current.take().expect("an attempt is in flight");
         let (_, endpoint, _) = current.waiting.take().expect("an attempt is in flight");
-        let (failure, words) = match verdict_on(result) {
+        let (failure, words) = match classify(result) {
             Verdict::Opened(session) => {
                 self.session.succeed(current.operation);
                 self.session.attach(session);
@@ -346,7 +346,7 @@ impl Client {
         match self.session.fail(now, &mut current.operation, endpoint, failure) {
             Next::Retry { at } => {
                 self.current = Some(current);
-                Step::Again(at)
+                Step::Retry(at)
             }
             Next::End(ending) => {
                 if let WorkloadRequest::Do(_) = current.request {
@@ -365,7 +365,7 @@ enum Verdict {
 }
 
 /// Classifies a result as the real edge and client together would.
-fn verdict_on(result: &AttemptResult) -> Verdict {
+fn classify(result: &AttemptResult) -> Verdict {
     let failed = |failure, text: &str| Verdict::Failure(failure, text.to_owned());
     let reply = match result {
         AttemptResult::Reply(reply) => reply,

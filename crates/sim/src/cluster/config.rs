@@ -244,8 +244,8 @@ impl Draft {
             is_rehearsed: prng.fork("rehearsed").chance(1, CRASH_TRIALS_ONE_IN),
             chunk_size_bytes: draw_chunk_size(seed),
             operators: prng.fork("members").between(1, 2),
-            watchers: draw_few(seed, "watchers"),
-            holders: draw_few(seed, "holders"),
+            watchers: draw_small_count(seed, "watchers"),
+            holders: draw_small_count(seed, "holders"),
             accounts: draw_accounts(seed),
             coordinator: kinds.has(FaultKind::Coordinator),
             lease,
@@ -407,7 +407,7 @@ impl ClusterConfig {
 }
 
 /// Draws a count from 0 to 3.
-fn draw_few(seed: u64, what: &str) -> u64 {
+fn draw_small_count(seed: u64, what: &str) -> u64 {
     Prng::new(seed).fork(what).below(4)
 }
 

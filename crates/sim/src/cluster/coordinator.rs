@@ -52,7 +52,7 @@ pub(crate) struct SimCoordinator {
     incarnation: u64,
     is_up: bool,
     is_paused: bool,
-    is_lying: bool,
+    sends_false_hints: bool,
     /// The servers from which it is partitioned.
     cut: BTreeSet<MemberId>,
     /// The extra delay of every message.
@@ -62,7 +62,7 @@ pub(crate) struct SimCoordinator {
     link_next: u64,
     /// For each server, the sender, term and local arrival time of the last frame from a leader,
     /// regardless of how the server handled it.
-    heard: BTreeMap<MemberId, (MemberId, Term, Instant)>,
+    last_frames: BTreeMap<MemberId, (MemberId, Term, Instant)>,
     /// Inputs received while paused. Only the last report of each connection is kept.
     waiting: Vec<Input>,
     /// The arrival time of the last message sent so far. Connections preserve order.
@@ -98,12 +98,12 @@ impl SimCoordinator {
             incarnation: 1,
             is_up: true,
             is_paused: false,
-            is_lying: false,
+            sends_false_hints: false,
             cut: BTreeSet::new(),
             late: Duration::ZERO,
             links: BTreeMap::new(),
             link_next: 1,
-            heard: BTreeMap::new(),
+            last_frames: BTreeMap::new(),
             waiting: Vec::new(),
             arrived: Instant::ZERO,
             prng: root.fork("coordinator"),
@@ -164,7 +164,7 @@ impl World {
             }
             CoordinatorEvent::Tick => {
                 self.step_coordinator(Input::Tick);
-                self.lie();
+                self.send_false_hints();
                 let again = (self.config.heartbeat_interval / 4).max(Duration::from_millis(1));
                 self.after(again, Event::Coordinator(CoordinatorEvent::Tick));
             }
@@ -174,7 +174,7 @@ impl World {
                 }
             }
             CoordinatorEvent::Message { server, incarnation, message } => {
-                self.on_said(server, incarnation, &message);
+                self.on_coordinator_message(server, incarnation, &message);
             }
         }
     }
@@ -182,40 +182,40 @@ impl World {
     /// Sends a report from every server that can, and detects closed connections.
     fn report_all(&mut self) {
         let Some(mut coordinator) = self.coordinator.take() else { return };
-        let mut said = Vec::new();
+        let mut inputs = Vec::new();
         for server in self.servers.values() {
             let id = server.id;
             if let Some((link, incarnation)) = coordinator.links.get(&id).copied()
                 && (!server.is_up() || server.incarnation != incarnation)
             {
                 coordinator.links.remove(&id);
-                said.push(Input::Closed(link));
+                inputs.push(Input::Closed(link));
             }
             let is_silent =
-                server.paused || !coordinator.is_up || !self.is_in_touch(&coordinator, id);
+                server.paused || !coordinator.is_up || !self.is_reachable(&coordinator, id);
             let Some(report) = self.report_of(id).filter(|_| !is_silent) else { continue };
             let link = coordinator.links.get(&id).map(|(link, _)| *link).unwrap_or_else(|| {
                 let (link, hello) = coordinator.connect(id, server.incarnation);
-                said.push(Input::Message(link, ToCoordinator::Join(hello)));
+                inputs.push(Input::Message(link, ToCoordinator::Join(hello)));
                 link
             });
-            said.push(Input::Message(link, ToCoordinator::Report(report)));
+            inputs.push(Input::Message(link, ToCoordinator::Report(report)));
         }
-        self.send_to_coordinator(&mut coordinator, said);
+        self.send_to_coordinator(&mut coordinator, inputs);
         self.coordinator = Some(coordinator);
     }
 
     /// Sends inputs to the coordinator in FIFO order.
-    fn send_to_coordinator(&mut self, coordinator: &mut SimCoordinator, said: Vec<Input>) {
+    fn send_to_coordinator(&mut self, coordinator: &mut SimCoordinator, inputs: Vec<Input>) {
         let arrives = (self.now + self.coordinator_delay(coordinator)).max(coordinator.arrived);
         coordinator.arrived = arrives;
         let (incarnation, delay) = (coordinator.incarnation, arrives.since(self.now));
-        for input in said {
+        for input in inputs {
             self.after(delay, Event::Coordinator(CoordinatorEvent::Input { incarnation, input }));
         }
     }
 
-    fn is_in_touch(&self, coordinator: &SimCoordinator, id: MemberId) -> bool {
+    fn is_reachable(&self, coordinator: &SimCoordinator, id: MemberId) -> bool {
         !coordinator.cut.contains(&id) && !self.network.is_offline(Endpoint::Server(id))
     }
 
@@ -266,7 +266,7 @@ impl World {
         let to = coordinator.links.iter().find(|(_, (known, _))| *known == link);
         let to = to.map(|(id, (_, incarnation))| (*id, *incarnation));
         if let Some((server, incarnation)) =
-            to.filter(|(id, _)| self.is_in_touch(&coordinator, *id))
+            to.filter(|(id, _)| self.is_reachable(&coordinator, *id))
         {
             let delay = self.coordinator_delay(&mut coordinator);
             let event = CoordinatorEvent::Message { server, incarnation, message };
@@ -292,22 +292,22 @@ impl World {
         self.trace.record(self.now, None, "coordinator", crate::digest(text.as_bytes()), || text);
     }
 
-    fn on_said(&mut self, id: MemberId, incarnation: u64, message: &ToServer) {
+    fn on_coordinator_message(&mut self, id: MemberId, incarnation: u64, message: &ToServer) {
         if self.servers[&id].incarnation != incarnation || !self.servers[&id].is_up() {
             return;
         }
         match message {
             ToServer::LeaderLost { .. } => self.on_hint(id, incarnation),
-            ToServer::GetLogState {} if !self.servers[&id].paused => self.tell_log_state(id),
+            ToServer::GetLogState {} if !self.servers[&id].paused => self.send_log_state(id),
             _ => {}
         }
     }
 
-    fn tell_log_state(&mut self, id: MemberId) {
+    fn send_log_state(&mut self, id: MemberId) {
         let Some(report) = self.report_of(id) else { return };
         let Some(mut coordinator) = self.coordinator.take() else { return };
         let link = coordinator.links.get(&id).map(|(link, _)| *link);
-        if let Some(link) = link.filter(|_| self.is_in_touch(&coordinator, id)) {
+        if let Some(link) = link.filter(|_| self.is_reachable(&coordinator, id)) {
             let input = Input::Message(link, ToCoordinator::LogState(report));
             self.send_to_coordinator(&mut coordinator, vec![input]);
         }
@@ -318,18 +318,18 @@ impl World {
     /// server may go further than a pre-vote.
     fn on_hint(&mut self, id: MemberId, incarnation: u64) {
         let before = self.leader_view(id);
-        let hears = self.hears_leader(id);
+        let has_leader = self.has_live_leader(id);
         self.on_deliver(id, incarnation, LaneIn::Node(NodeIn::LeaderSuspected));
         let (Some(before), Some(after)) = (before, self.leader_view(id)) else { return };
-        let is_alone = self.checks.agreed_members().1.voters().len() == 1;
+        let is_alone = self.checks.committed_members().1.voters().len() == 1;
         if self.servers[&id].incarnation != incarnation || is_alone {
             return;
         }
-        self.sometimes.hints_ignored += u64::from(hears);
+        self.sometimes.hints_ignored += u64::from(has_leader);
         self.sometimes.hints_followed += u64::from(before != after);
         let is_elected = matches!(after.role, RoleName::Candidate | RoleName::Leader);
         let has_campaigned = after.term != before.term || (is_elected && after.role != before.role);
-        let has_moved = hears && before != after;
+        let has_moved = has_leader && before != after;
         if has_campaigned || has_moved {
             let detail =
                 format!("a coordinator hint changed server {id} from {before:?} to {after:?}");
@@ -352,16 +352,17 @@ impl World {
 
     /// Whether a server is the leader, or recently received a frame from its leader over an
     /// established connection.
-    fn hears_leader(&self, id: MemberId) -> bool {
+    fn has_live_leader(&self, id: MemberId) -> bool {
         let server = &self.servers[&id];
         let Some(lanes) = &server.lanes else { return false };
         let status = lanes.node.raft().own_status();
-        let heard = self.coordinator.as_ref().and_then(|coordinator| coordinator.heard.get(&id));
-        let patience = self.config.heartbeat_interval * HEARTBEATS_MISSED_MAX;
+        let last_frames =
+            self.coordinator.as_ref().and_then(|coordinator| coordinator.last_frames.get(&id));
+        let timeout = self.config.heartbeat_interval * HEARTBEATS_MISSED_MAX;
         let is_heard = |leader| {
-            heard.is_some_and(|(from, term, at)| {
+            last_frames.is_some_and(|(from, term, at)| {
                 let missed = server.clock.monotonic(self.now).since(*at);
-                *from == leader && *term == status.term && missed < patience
+                *from == leader && *term == status.term && missed < timeout
             })
         };
         match (status.role, status.leader) {
@@ -381,14 +382,14 @@ impl World {
             |body: &Body| matches!(body, Body::Append { .. } | Body::Heartbeat { .. });
         if let Some(message) = messages.iter().rfind(|message| is_of_leader(&message.body)) {
             let at = self.servers[&to].clock.monotonic(self.now);
-            coordinator.heard.insert(to, (message.from, message.term, at));
+            coordinator.last_frames.insert(to, (message.from, message.term, at));
         }
     }
 
     /// Sends one server, or all, a hint that the leader is dead, whether or not that is true.
-    fn lie(&mut self) {
+    fn send_false_hints(&mut self) {
         let Some(mut coordinator) = self.coordinator.take() else { return };
-        if coordinator.is_lying
+        if coordinator.sends_false_hints
             && coordinator.is_up
             && !coordinator.is_paused
             && coordinator.prng.chance(1, 2)
@@ -398,7 +399,7 @@ impl World {
             let leader = coordinator.prng.between(1, self.config.servers);
             for (at, &(server, incarnation)) in (0..).zip(&all) {
                 let is_meant = only.is_none_or(|draw| draw % all.len() as u64 == at);
-                if is_meant && self.is_in_touch(&coordinator, server) {
+                if is_meant && self.is_reachable(&coordinator, server) {
                     self.sometimes.lies += 1;
                     let delay = self.coordinator_delay(&mut coordinator);
                     let message = ToServer::LeaderLost { leader };
@@ -429,9 +430,9 @@ impl World {
             }
             CoordinatorFault::Cut(_) => coordinator.cut.extend(cut),
             CoordinatorFault::Late(by) => coordinator.late = by,
-            CoordinatorFault::Lie => coordinator.is_lying = true,
+            CoordinatorFault::Lie => coordinator.sends_false_hints = true,
             CoordinatorFault::Mend => {
-                coordinator.is_lying = false;
+                coordinator.sends_false_hints = false;
                 coordinator.late = Duration::ZERO;
                 coordinator.cut.clear();
             }

@@ -95,8 +95,7 @@ impl World {
             names: left.names.min(TURN_COPIES_MAX),
             sizes: left.sizes.min(TURN_COPIES_MAX),
         };
-        if !self.config.is_rehearsed || turn == CopyCounts::default() || self.disks.is_unhealed(id)
-        {
+        if !self.config.is_rehearsed || turn == CopyCounts::default() || self.disks.is_damaged(id) {
             return;
         }
         if lane != LaneId::Journal || self.processes.trials.prng.chance(1, JOURNAL_ONE_IN) {
@@ -125,7 +124,7 @@ impl World {
     pub(crate) fn try_crashes_after_start(&mut self, id: MemberId) {
         let is_first = self.servers[&id].incarnation == 1;
         let is_tried = self.config.is_rehearsed && 0 < self.processes.trials.starts_left;
-        if is_first || !is_tried || self.disks.is_unhealed(id) {
+        if is_first || !is_tried || self.disks.is_damaged(id) {
             return;
         }
         self.processes.trials.starts_left -= 1;

@@ -114,10 +114,10 @@ const READ_PAUSE_MAX: Duration = Duration::from_millis(200);
 /// The possible maximum pauses between a client's operations. Fast clients finish long before the
 /// fault phase ends, while slow ones generate light load throughout.
 const PAUSES_MAX: [Duration; 4] =
-    [HASTY_PAUSE_MAX, HASTY_PAUSE_MAX, Duration::from_millis(250), Duration::from_millis(800)];
+    [FAST_PAUSE_MAX, FAST_PAUSE_MAX, Duration::from_millis(250), Duration::from_millis(800)];
 
 /// The longest pause of a fast client.
-const HASTY_PAUSE_MAX: Duration = Duration::from_millis(50);
+const FAST_PAUSE_MAX: Duration = Duration::from_millis(50);
 
 /// Draws the operations of one client.
 struct OperationDraw {
@@ -134,11 +134,11 @@ impl OperationDraw {
         for number in 0..budget + RESERVE_OPERATION_COUNT {
             let is_reserve = budget <= number;
             // Operations in the second phase follow each other quickly.
-            let longest = if is_reserve { HASTY_PAUSE_MAX } else { pause_max };
+            let longest = if is_reserve { FAST_PAUSE_MAX } else { pause_max };
             let pause = self.prng.duration(Duration::from_millis(1), longest);
             let after = if number == 0 { Duration::from_millis(1) } else { pause };
-            let makes_room = self.workload.fills_tables && number == budget;
-            let intent = if makes_room { Intent::Compact { back: 0 } } else { self.draw() };
+            let frees_space = self.workload.fills_tables && number == budget;
+            let intent = if frees_space { Intent::Compact { back: 0 } } else { self.draw() };
             operations
                 .push(PlannedOperation { is_reserve, ..PlannedOperation::new(after, intent) });
         }
@@ -156,7 +156,9 @@ impl OperationDraw {
             6 if self.workload.rich => Intent::Swap { key, value: self.value() },
             7 if self.workload.rich => self.draw_wide(),
             8 if self.workload.stale_reads => Intent::Stale(Action::Range { key, end: None }),
-            9 if self.workload.looks_back || self.workload.fills_tables => self.draw_look_back(key),
+            9 if self.workload.reads_history || self.workload.fills_tables => {
+                self.draw_historical(key)
+            }
             _ => Intent::get(key),
         }
     }
@@ -174,7 +176,7 @@ impl OperationDraw {
 
     /// Draws a historical read or a compaction, usually close to the latest revision so that the
     /// two interact.
-    fn draw_look_back(&mut self, key: Bytes) -> Intent {
+    fn draw_historical(&mut self, key: Bytes) -> Intent {
         let back = self.prng.below(BACK_END);
         match self.prng.below(4) {
             0 => Intent::Compact { back },

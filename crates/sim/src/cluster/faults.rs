@@ -138,7 +138,7 @@ impl World {
             Fault::Change(changes) => self.on_operator_task(item, Task::Change(changes.clone())),
             Fault::Transfer(to) => self.on_operator_task(item, Task::Transfer(*to)),
             Fault::Replace(whom) => self.on_operator_task(item, Task::Replace(*whom)),
-            Fault::Stop(target) => self.each(*target, Self::ask_to_stop),
+            Fault::Stop(target) => self.each(*target, Self::stop_gracefully),
             Fault::Coordinator(fault) => self.inject_coordinator(*fault),
             Fault::Install { target, build } => {
                 self.each(*target, |world, id| world.install(id, *build));
@@ -262,7 +262,7 @@ impl World {
         let time_max = self.config.election_timeout * SLEEP_ELECTION_TIMEOUTS;
         self.after(time_max, Event::Awake { server: id });
         for client in self.clients.values_mut().filter(|client| client.only_reads()) {
-            client.turn_to(id);
+            client.redirect_to(id);
         }
     }
 
@@ -281,10 +281,10 @@ impl World {
             self.holders.on_drift();
         }
         self.server(id).clock.set_rate(now, rate_ppm);
-        self.replan_wakes(id);
+        self.reschedule_wakes(id);
     }
 
-    fn replan_wakes(&mut self, id: MemberId) {
+    fn reschedule_wakes(&mut self, id: MemberId) {
         if let Some(lanes) = self.server(id).lanes.as_mut() {
             lanes.wake_at = Default::default();
         }
@@ -307,7 +307,7 @@ impl World {
         if let Some(lanes) = self.server(id).lanes.as_mut() {
             lanes.stale_term = is_stale.then(|| lanes.node.status().term);
         }
-        self.take_up_backlog(id);
+        self.deliver_backlog(id);
         self.run_all_ready(id);
     }
 
@@ -315,7 +315,7 @@ impl World {
         for lane in LANES {
             self.run_if_ready(id, lane);
         }
-        self.replan_wakes(id);
+        self.reschedule_wakes(id);
     }
 
     /// Makes the disk hang, or resume.

@@ -35,12 +35,12 @@ pub(crate) fn number(plan: &Plan) -> u64 {
 impl World {
     /// Sends the final client to the next server after `after`. Returns `None` if no server is
     /// left.
-    pub(crate) fn ask_server_after(&mut self, after: Option<MemberId>) -> Option<MemberId> {
+    pub(crate) fn probe_next_server(&mut self, after: Option<MemberId>) -> Option<MemberId> {
         let servers = if self.config.accounts { Vec::new() } else { self.members_in_use() };
         let server = servers.into_iter().find(|id| after < Some(*id))?;
         let id = number(&self.plan);
         if !self.clients.contains_key(&id) {
-            let client = self.make_last_client(id);
+            let client = self.new_final_client(id);
             self.clients.insert(id, client);
         }
         let key = Bytes::from_static(b"last");
@@ -50,13 +50,13 @@ impl World {
             wanted.insert(0, Intent::One(Action::Put { key, value }));
         }
         let client = self.clients.get_mut(&id).expect("the client was created above");
-        client.turn_to(server);
+        client.redirect_to(server);
         client.ask(wanted.into_iter().map(|intent| PlannedOperation::new(Duration::ZERO, intent)));
         self.after(Duration::ZERO, Event::ClientWake { client: id });
         Some(server)
     }
 
-    fn make_last_client(&self, id: u64) -> Client {
+    fn new_final_client(&self, id: u64) -> Client {
         let attempt_timeout = (self.config.election_timeout * 2).max(ATTEMPT_TIME_MIN);
         let plan = ClientPlan {
             is_pinned: true,
@@ -99,7 +99,7 @@ mod tests {
 
     /// Reports and viewer pages show the blamed operation instead of the last event.
     #[test]
-    fn an_operation_without_an_answer_is_blamed() {
+    fn unanswered_operation_is_blamed() {
         let mut world = World::new(&Scenario::draw(1, Choices::default())).unwrap();
         let name = OpName { client: number(&world.plan), op: 1 };
         assert_eq!(world.check_service(MemberId(1)), Ok(()));

@@ -40,9 +40,9 @@ pub(crate) enum HolderEvent {
     /// A step of a holder's [`LateRenewer`] is due.
     Renew { holder: usize, renewal: Renewal },
     /// A request arrives at its server.
-    Arrives { holder: usize, number: u64, server: MemberId, request: HolderRequest },
+    Request { holder: usize, number: u64, server: MemberId, request: HolderRequest },
     /// A response arrives at a holder.
-    Hears { holder: usize, number: u64, has_it: bool },
+    Response { holder: usize, number: u64, is_held: bool },
 }
 
 /// A holder's request.
@@ -117,7 +117,7 @@ impl Holder {
         }
     }
 
-    fn counts_on(&self, lock: LeaseId, now: Instant) -> bool {
+    fn relies_on(&self, lock: LeaseId, now: Instant) -> bool {
         self.lock == lock && self.until.is_some_and(|until| now < until)
     }
 }
@@ -136,7 +136,7 @@ pub(crate) struct Holders {
     all: Vec<Holder>,
     request_count: u64,
     /// The time by which all leases must have ended. Set when the holders stop.
-    gone_by: Option<Instant>,
+    expiry_deadline: Option<Instant>,
     /// The last time that the log ended each lease.
     ends: BTreeMap<LeaseId, Instant>,
     /// Whether clock drift exceeded its bound, which voids the lease guarantees.
@@ -148,15 +148,15 @@ impl Holders {
         Self {
             all: (0..count).map(|id| Holder::new(id, prng)).collect(),
             request_count: 0,
-            gone_by: None,
+            expiry_deadline: None,
             ends: BTreeMap::new(),
             has_drifted: false,
         }
     }
 
-    /// Stops all holders. Every lease must then expire by `gone_by`.
-    pub(crate) fn dismiss(&mut self, gone_by: Instant) {
-        self.gone_by = Some(gone_by);
+    /// Stops all holders. Every lease must then expire by `expiry_deadline`.
+    pub(crate) fn dismiss(&mut self, expiry_deadline: Instant) {
+        self.expiry_deadline = Some(expiry_deadline);
     }
 
     /// Records that a clock drifts more than leases allow.
@@ -188,11 +188,11 @@ impl Holders {
     }
 
     /// Fails if the response violates a lease guarantee.
-    fn hear(
+    fn on_response(
         &mut self,
         holder: usize,
         number: u64,
-        has_it: bool,
+        is_held: bool,
         now: Instant,
         sometimes: &mut Sometimes,
     ) -> Result<(), String> {
@@ -205,20 +205,20 @@ impl Holders {
             request;
         let until = sent + Duration::from_secs(ttl_s.unsigned_abs());
         // A response that arrives after its own TTL may refer to the next holder's lease.
-        let counts_on_it = it.counts_on(lock, now);
+        let is_relied_on = it.relies_on(lock, now);
         let has_won = matches!(request, HolderRequest::Acquire { .. }) && it.until.is_none();
-        if !has_it {
-            if counts_on_it && matches!(request, HolderRequest::Keep { .. }) {
+        if !is_held {
+            if is_relied_on && matches!(request, HolderRequest::Keep { .. }) {
                 return Err(format!(
                     "lock {lock} was not found while holder {holder} still holds it"
                 ));
             }
             return Ok(());
         }
-        if until <= now || !(counts_on_it || has_won) {
+        if until <= now || !(is_relied_on || has_won) {
             return Ok(());
         }
-        let is_other = |(other, it): (usize, &Holder)| other != holder && it.counts_on(lock, now);
+        let is_other = |(other, it): (usize, &Holder)| other != holder && it.relies_on(lock, now);
         if has_won && let Some(other) = self.all.iter().enumerate().position(is_other) {
             return Err(format!(
                 "holder {holder} acquired lock {lock} while holder {other} holds it"
@@ -261,13 +261,13 @@ impl Holders {
     /// Fails if a holder still relies on the lease, or if it expired too late.
     fn end(&mut self, lease: LeaseId, now: Instant) -> Result<(), String> {
         self.ends.insert(lease, now);
-        if let Some(late) = self.gone_by.filter(|by| *by < now).map(|by| now.since(by)) {
+        if let Some(late) = self.expiry_deadline.filter(|by| *by < now).map(|by| now.since(by)) {
             return Err(format!(
                 "lock {lease} expired {late:?} too late after its last keep-alive"
             ));
         }
         self.all.iter_mut().try_for_each(|holder| holder.renewer.on_expired(lease, now))?;
-        match self.all.iter().position(|holder| holder.counts_on(lease, now)) {
+        match self.all.iter().position(|holder| holder.relies_on(lease, now)) {
             None => Ok(()),
             Some(holder) => {
                 let until = self.all[holder].until;
@@ -293,17 +293,17 @@ impl World {
         match event {
             HolderEvent::Wake { holder } => self.on_holder_wake(holder),
             HolderEvent::Renew { holder, renewal } => self.on_renewal(holder, renewal),
-            HolderEvent::Arrives { holder, number, server, request } => {
+            HolderEvent::Request { holder, number, server, request } => {
                 self.on_holder_request(holder, number, server, request);
             }
-            HolderEvent::Hears { holder, number, has_it } => {
-                self.on_holder_hears(holder, number, has_it);
+            HolderEvent::Response { holder, number, is_held } => {
+                self.on_holder_response(holder, number, is_held);
             }
         }
     }
 
     fn on_holder_wake(&mut self, holder: usize) {
-        if self.holders.gone_by.is_some() {
+        if self.holders.expiry_deadline.is_some() {
             return;
         }
         let servers = self.servers_in_use();
@@ -315,7 +315,7 @@ impl World {
     }
 
     fn on_renewal(&mut self, holder: usize, renewal: Renewal) {
-        if self.holders.gone_by.is_some() {
+        if self.holders.expiry_deadline.is_some() {
             return;
         }
         let (servers, leader) = (self.servers_in_use(), self.leader());
@@ -347,7 +347,7 @@ impl World {
         request: HolderRequest,
     ) {
         for at in self.send(endpoint(holder), Endpoint::Server(server)) {
-            let event = HolderEvent::Arrives { holder, number, server, request };
+            let event = HolderEvent::Request { holder, number, server, request };
             self.heap.push(at, Event::Holder(event));
         }
     }
@@ -387,7 +387,7 @@ impl World {
     ) {
         let Ticket(digest) = reply.ticket;
         self.trace_server(id, "lock", digest, || format!("{:?}", reply.outcome));
-        let has_it = match &reply.outcome {
+        let is_held = match &reply.outcome {
             Outcome::Done(result) => result.is_ok(),
             Outcome::Lease(time) => time.is_some(),
             // A response from `MachineLane` may still be in flight when `Node` gives up.
@@ -398,7 +398,7 @@ impl World {
             // The next keep-alive will reveal the outcome.
             _ => return,
         };
-        if has_it {
+        if is_held {
             let drift_ppm = self.config.clock_drift_ppm_max();
             let renewer = &mut self.holders.all[holder].renewer;
             let exists = self.states.lease(renewer.lease()).is_some();
@@ -408,12 +408,13 @@ impl World {
             }
         }
         for at in self.send(Endpoint::Server(id), endpoint(holder)) {
-            self.heap.push(at, Event::Holder(HolderEvent::Hears { holder, number, has_it }));
+            self.heap.push(at, Event::Holder(HolderEvent::Response { holder, number, is_held }));
         }
     }
 
-    fn on_holder_hears(&mut self, holder: usize, number: u64, has_it: bool) {
-        let heard = self.holders.hear(holder, number, has_it, self.now, &mut self.sometimes);
+    fn on_holder_response(&mut self, holder: usize, number: u64, is_held: bool) {
+        let heard =
+            self.holders.on_response(holder, number, is_held, self.now, &mut self.sometimes);
         let heard = heard.and_then(|()| self.holders.check_log(holder, self.now, &self.states));
         self.check_lease(heard);
     }

@@ -56,7 +56,7 @@ impl World {
 
     /// Members of the committed configuration whose servers may run.
     pub(crate) fn members_in_use(&self) -> Vec<MemberId> {
-        let (_, members) = self.checks.agreed_members();
+        let (_, members) = self.checks.committed_members();
         self.servers_in_use().into_iter().filter(|id| members.contains(*id)).collect()
     }
 
@@ -68,8 +68,8 @@ impl World {
     }
 
     /// Handles a newly committed configuration. The clients' endpoint lists eventually follow it.
-    pub(crate) fn on_members_agreed(&mut self, before: Index, previous: &Members) {
-        let (index, members) = self.checks.agreed_members();
+    pub(crate) fn on_members_committed(&mut self, before: Index, previous: &Members) {
+        let (index, members) = self.checks.committed_members();
         if index == before || self.is_announcement(previous, &members) {
             return;
         }
@@ -103,7 +103,7 @@ impl World {
     /// Handles a server that exits because it was removed. A supervisor may restart it a few times.
     pub(crate) fn on_removed(&mut self, id: MemberId, index: Index) {
         self.sometimes.removed_stopped += 1;
-        let (_, members) = self.checks.agreed_members();
+        let (_, members) = self.checks.committed_members();
         if members.contains(id) || members.id_max() < id {
             let detail = format!(
                 "server {id} exited as removed at {index}, but the committed configuration is \
@@ -112,8 +112,8 @@ impl World {
             self.checks.fail(Check::RemovedNeverLeads, detail);
         }
         self.kill(id);
-        let is_stubborn = self.servers[&id].incarnation < REMOVED_START_COUNT_MAX;
-        if is_stubborn && !self.second_phase.has_begun() && self.operators.prng.chance(1, 3) {
+        let may_restart = self.servers[&id].incarnation < REMOVED_START_COUNT_MAX;
+        if may_restart && !self.second_phase.has_begun() && self.operators.prng.chance(1, 3) {
             let delay =
                 self.operators.prng.duration(Duration::from_millis(10), Duration::from_secs(1));
             self.after(delay, Event::Restart { server: id });
@@ -138,7 +138,7 @@ impl World {
 
     /// Sets up the server of a new member, unless it has been removed again.
     pub(crate) fn on_set_up(&mut self, id: MemberId) {
-        let (_, members) = self.checks.agreed_members();
+        let (_, members) = self.checks.committed_members();
         if !members.has_removed(id) {
             self.set_up(id, &members);
         }
@@ -166,7 +166,7 @@ impl World {
 
     /// Shuts a server down permanently, if its removal is committed.
     pub(crate) fn on_retire(&mut self, id: MemberId) {
-        let (_, members) = self.checks.agreed_members();
+        let (_, members) = self.checks.committed_members();
         let is_left = members.has_removed(id);
         let is_in_use = |server: &Server| server.lifecycle == Lifecycle::InUse;
         if is_left && self.servers.get(&id).is_some_and(is_in_use) {
@@ -179,7 +179,7 @@ impl World {
 
     /// Stops a process gracefully. A leader first transfers leadership, and waits at most one
     /// election timeout for that.
-    pub(crate) fn ask_to_stop(&mut self, id: MemberId) {
+    pub(crate) fn stop_gracefully(&mut self, id: MemberId) {
         let Some(lanes) = &self.servers[&id].lanes else { return };
         self.sometimes.stops += 1;
         let incarnation = self.servers[&id].incarnation;
@@ -190,8 +190,8 @@ impl World {
         let ticket = self.server(id).ticket(Waiter::Stop);
         let request = ClientRequest::Transfer { to: None };
         self.deliver_to(id, LANE_DELAY, LaneIn::Node(NodeIn::Client { ticket, request }));
-        let patience = self.config.election_timeout;
-        self.after(patience, Event::Stop { server: id, incarnation });
+        let timeout = self.config.election_timeout;
+        self.after(timeout, Event::Stop { server: id, incarnation });
     }
 
     pub(crate) fn on_stop(&mut self, id: MemberId, incarnation: u64) {

@@ -40,14 +40,14 @@ impl World {
     pub(crate) fn lose_disk(&mut self, id: MemberId, prng: &mut Prng) {
         let mistake = prng.one_of(&MISTAKES);
         let draw = prng.next_u64();
-        let is_made = prng.chance(1, 2) && self.may_mistake(id);
+        let is_made = prng.chance(1, 2) && self.may_restart_on_lost_disk(id);
         self.destroy(id);
         if !is_made {
             return;
         }
         let is_ready = match mistake {
             Mistake::EmptyDisk => self.empty_disk(id),
-            _ => self.spoil_journal(id, mistake, draw),
+            _ => self.truncate_journal(id, mistake, draw),
         };
         if is_ready {
             self.sometimes.mistakes += 1;
@@ -57,8 +57,8 @@ impl World {
     }
 
     /// Only a founder's settings make a new disk look like that of an original member.
-    fn may_mistake(&self, id: MemberId) -> bool {
-        let (_, agreed) = self.checks.agreed_members();
+    fn may_restart_on_lost_disk(&self, id: MemberId) -> bool {
+        let (_, agreed) = self.checks.committed_members();
         let has_log = |id: &MemberId| self.checks.has_log(*id);
         id.0 <= self.config.servers && has_log(&id) && agreed.voters().iter().all(has_log)
     }
@@ -76,7 +76,7 @@ impl World {
         server.format(&identity).is_ok()
     }
 
-    fn spoil_journal(&mut self, id: MemberId, mistake: Mistake, draw: u64) -> bool {
+    fn truncate_journal(&mut self, id: MemberId, mistake: Mistake, draw: u64) -> bool {
         // A pending failure or power loss would mask the next process's error, and a sync that
         // failed in the previous process must not be attributed to this one.
         self.servers[&id].disk.sever();
@@ -136,7 +136,7 @@ impl World {
 
     /// Handles a server with an empty disk that exits because a peer knows it with a different
     /// disk.
-    pub(crate) fn on_data_loss_told(&mut self, id: MemberId) {
+    pub(crate) fn on_disk_replaced(&mut self, id: MemberId) {
         self.sometimes.mistakes_told += 1;
         self.kill(id);
         self.server(id).lifecycle = Lifecycle::Destroyed;

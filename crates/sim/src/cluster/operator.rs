@@ -114,7 +114,7 @@ impl Operator {
     }
 
     /// Returns the current task, starting the next one if idle.
-    fn take_up(&mut self) -> Option<&mut Current> {
+    fn current_task(&mut self) -> Option<&mut Current> {
         if self.current.is_none() {
             let (item, task) = self.waiting.pop_front()?;
             let (command, waits_for, refusal) = (None, None, None);
@@ -153,7 +153,7 @@ pub(crate) struct Operators {
     /// All membership change requests.
     pub(crate) change_requests: ChangeRequests,
     /// The highest member id assigned so far.
-    id_given: MemberId,
+    id_max_assigned: MemberId,
     /// The generator for the side effects of membership changes.
     pub(crate) prng: Prng,
 }
@@ -163,7 +163,7 @@ impl Operators {
         Self {
             all: (0..count).map(|id| Operator::new(id, prng)).collect(),
             change_requests: ChangeRequests::default(),
-            id_given: MemberId::ZERO,
+            id_max_assigned: MemberId::ZERO,
             prng: prng.fork("members"),
         }
     }
@@ -227,9 +227,9 @@ impl Operators {
 
     /// Assigns the next unused member id, and a name.
     fn new_member(&mut self, known: &Members) -> (MemberId, MemberInfo) {
-        self.id_given = self.id_given.max(known.id_max()).next();
-        let name = format!("server {}", self.id_given);
-        (self.id_given, MemberInfo { name, ..MemberInfo::default() })
+        self.id_max_assigned = self.id_max_assigned.max(known.id_max()).next();
+        let name = format!("server {}", self.id_max_assigned);
+        (self.id_max_assigned, MemberInfo { name, ..MemberInfo::default() })
     }
 }
 
@@ -245,7 +245,7 @@ impl World {
         let leader = self.leader();
         let in_use = self.servers_in_use();
         let it = &mut self.operators.all[operator];
-        let Some(current) = it.take_up() else { return };
+        let Some(current) = it.current_task() else { return };
         if current.waits_for.is_some() {
             return;
         }
@@ -293,12 +293,12 @@ impl World {
         let current = it.current.as_mut().expect("a task is in progress");
         (current.waits_for, current.command) = (Some(request.number), Some(command.clone()));
         let from = it.endpoint();
-        let patience = self.config.election_timeout * 2 + PATIENCE_EXTRA;
+        let timeout = self.config.election_timeout * 2 + TIMEOUT_EXTRA;
         for at in self.send(from, Endpoint::Server(server)) {
             let command = command.clone();
             self.heap.push(at, Event::OperatorRequest { request, server, command });
         }
-        self.after(patience, Event::OperatorResponse { request, result: AttemptResult::NoAnswer });
+        self.after(timeout, Event::OperatorResponse { request, result: AttemptResult::NoAnswer });
     }
 
     pub(crate) fn on_operator_request(
@@ -324,7 +324,7 @@ impl World {
         }
         let server = self.server(id);
         let (incarnation, ticket) = (server.incarnation, server.ticket(Waiter::Operator(request)));
-        self.give_up_at_edge(id, incarnation, ticket);
+        self.schedule_edge_timeout(id, incarnation, ticket);
         let request = match command {
             OperatorCommand::Change(changes) => ClientRequest::ChangeMembers(changes),
             OperatorCommand::Transfer(to) => ClientRequest::Transfer { to },
@@ -366,17 +366,17 @@ impl World {
                 }
                 self.end_task(operator);
             }
-            NextStep::Doubt => {
+            NextStep::Unknown => {
                 current.maybe_done = true;
                 self.sometimes.change_unknown += u64::from(request.change_request.is_some());
                 self.wake_later(operator);
             }
-            NextStep::Again => self.wake_later(operator),
+            NextStep::Retry => self.wake_later(operator),
             // This same request may have taken the id. The next server contacted may know.
-            NextStep::Anew if current.maybe_done && current.try_count < TRY_COUNT_MAX / 2 => {
+            NextStep::Rebuild if current.maybe_done && current.try_count < TRY_COUNT_MAX / 2 => {
                 self.wake_later(operator);
             }
-            NextStep::Anew => {
+            NextStep::Rebuild => {
                 current.command = None;
                 self.wake_later(operator);
             }
@@ -468,7 +468,7 @@ impl World {
         if changes.is_empty() {
             return Err("had no effect: no member matches the change");
         }
-        if !self.may_ask(&changes) {
+        if !self.may_request(&changes) {
             return Err(UNSAFE_CHANGE);
         }
         for change in &changes {
@@ -515,11 +515,11 @@ impl World {
 enum NextStep {
     End,
     /// The request may have taken effect.
-    Doubt,
+    Unknown,
     /// The request had no effect, and is retried unchanged.
-    Again,
+    Retry,
     /// The request had no effect, and cannot succeed in this form.
-    Anew,
+    Rebuild,
 }
 
 fn refusal_of(result: &AttemptResult) -> Option<Refusal> {
@@ -532,22 +532,22 @@ fn refusal_of(result: &AttemptResult) -> Option<Refusal> {
 
 fn next_step(result: &AttemptResult) -> NextStep {
     let reply = match result {
-        AttemptResult::NoAnswer => return NextStep::Doubt,
-        AttemptResult::NotConnected => return NextStep::Again,
+        AttemptResult::NoAnswer => return NextStep::Unknown,
+        AttemptResult::NotConnected => return NextStep::Retry,
         AttemptResult::Reply(reply) => reply,
     };
     match &reply.outcome {
         // Unlike a change of members, a transfer is not forwarded to the leader.
-        Outcome::Transferred(Err(Refusal::NotLeader { .. })) => NextStep::Again,
+        Outcome::Transferred(Err(Refusal::NotLeader { .. })) => NextStep::Retry,
         Outcome::Changed(Ok(_)) | Outcome::Transferred(_) => NextStep::End,
-        Outcome::Unknown(_) => NextStep::Doubt,
-        Outcome::Failed(_) => NextStep::Again,
+        Outcome::Unknown(_) => NextStep::Unknown,
+        Outcome::Failed(_) => NextStep::Retry,
         Outcome::Changed(Err(Refusal::Change(error))) => match error {
-            ChangeError::NotInStep(_) => NextStep::Again,
-            ChangeError::AlreadyMember(_) | ChangeError::IdReused { .. } => NextStep::Anew,
+            ChangeError::NotInStep(_) => NextStep::Retry,
+            ChangeError::AlreadyMember(_) | ChangeError::IdReused { .. } => NextStep::Rebuild,
             _ => NextStep::End,
         },
-        Outcome::Changed(Err(_)) => NextStep::Again,
+        Outcome::Changed(Err(_)) => NextStep::Retry,
         Outcome::Done(_) | Outcome::Answered(_) | Outcome::Lease(_) => {
             unreachable!("unexpected reply to an operator: {reply:?}")
         }
@@ -560,4 +560,4 @@ const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_millis(400);
 
 /// The extra time that a person waits compared to a program.
-const PATIENCE_EXTRA: Duration = Duration::from_millis(500);
+const TIMEOUT_EXTRA: Duration = Duration::from_millis(500);

@@ -11,7 +11,7 @@ use kvraft_base::{Instant, MemberId};
 use super::{
     clients::Client,
     last_client,
-    steady::{Steady, TERM_COUNT_MAX_BROKEN, TERM_COUNT_MAX_WELL},
+    steady::{Steady, TERM_COUNT_MAX_BROKEN, TERM_COUNT_MAX_HEALTHY},
     violation::{Check, Violation},
     world::{Event, World},
 };
@@ -72,7 +72,7 @@ pub(crate) enum Goal {
     /// Some servers stay broken, and the others make progress within a time limit.
     Progress(Limit),
     /// In some runs, an idle period follows in which the repaired servers must stay stable.
-    SteadyMended(Steady),
+    SteadyRepaired(Steady),
     /// All servers are repaired and converge within a time limit.
     Convergence(Limit),
     /// Each server in turn serves a client within a time limit.
@@ -112,7 +112,7 @@ impl Limit {
         let heartbeats = world.config.heartbeat_interval * HEARTBEATS_PER_OPERATION;
         let is_lossy = 0 < world.config.network.loss_ppm;
         let lost = if is_lossy { LOST_ATTEMPTS_PER_OPERATION } else { 0 };
-        let for_one = OPERATION_TIME_MAX + heartbeats + client.patience() * lost;
+        let for_one = OPERATION_TIME_MAX + heartbeats + client.timeout() * lost;
         for_one.saturating_mul(u32::try_from(client.left()).unwrap_or(u32::MAX))
     }
 
@@ -198,11 +198,11 @@ impl Goal {
     fn is_due(self, world: &World) -> bool {
         let now = world.now;
         match self {
-            Self::Progress(limit) => limit.end <= now || world.have_mended_progressed(),
+            Self::Progress(limit) => limit.end <= now || world.have_repaired_progressed(),
             Self::Convergence(limit) | Self::Service(_, limit) => {
                 limit.end <= now || world.has_converged()
             }
-            Self::SteadyMended(steady) | Self::SteadyAll(steady) => steady.until() <= now,
+            Self::SteadyRepaired(steady) | Self::SteadyAll(steady) => steady.until() <= now,
             Self::Drain(end) => end <= now,
         }
     }
@@ -211,13 +211,13 @@ impl Goal {
     fn end(self, world: &mut World) -> Result<Option<Self>, Violation> {
         match self {
             Self::Progress(limit) => {
-                if !world.have_mended_progressed() {
+                if !world.have_repaired_progressed() {
                     return Err(world.no_progress(limit.time));
                 }
-                let steady = Steady::begin(world).map(Self::SteadyMended);
+                let steady = Steady::begin(world).map(Self::SteadyRepaired);
                 Ok(Some(steady.unwrap_or_else(|| Self::mend(world))))
             }
-            Self::SteadyMended(steady) => {
+            Self::SteadyRepaired(steady) => {
                 steady.end(world, TERM_COUNT_MAX_BROKEN)?;
                 Ok(Some(Self::mend(world)))
             }
@@ -231,14 +231,14 @@ impl Goal {
                 Ok(Self::serve(world, Some(server)))
             }
             Self::SteadyAll(steady) => {
-                let is_well = world.has_votes_to_spare();
-                let most = if is_well { TERM_COUNT_MAX_WELL } else { TERM_COUNT_MAX_BROKEN };
+                let is_healthy = world.has_spare_voters();
+                let most = if is_healthy { TERM_COUNT_MAX_HEALTHY } else { TERM_COUNT_MAX_BROKEN };
                 steady.end(world, most)?;
                 Ok(Some(Self::Drain(world.now + world.config.request_time_max())))
             }
             Self::Drain(_) => {
-                world.check_left_over()?;
-                world.check_room()?;
+                world.check_leaks()?;
+                world.check_space_is_used()?;
                 Ok(None)
             }
         }
@@ -247,7 +247,7 @@ impl Goal {
     /// Sends the final client to the next server. After the last server, a steady period may
     /// follow.
     fn serve(world: &mut World, after: Option<MemberId>) -> Option<Self> {
-        match world.ask_server_after(after) {
+        match world.probe_next_server(after) {
             Some(server) => Some(Self::Service(server, Limit::begin_service(world))),
             None => Steady::begin(world).map(Self::SteadyAll),
         }
@@ -258,7 +258,7 @@ impl Goal {
         let lease_time_max =
             LEASE_TIME_MAX + world.config.election_timeout * LEASE_ELECTION_TIMEOUTS;
         world.holders.dismiss(world.now + lease_time_max);
-        world.second_phase.mend_all();
+        world.second_phase.repair_all();
         for id in world.server_ids() {
             world.mend(id);
         }
@@ -275,7 +275,7 @@ mod tests {
 
     /// An operation takes dozens of events, so a large workload alone can exceed any fixed limit.
     #[test]
-    fn much_work_may_take_many_events() {
+    fn event_limit_grows_with_the_workload() {
         let get = PlannedOperation::new(Duration::ZERO, Intent::get("k".into()));
         let client = ClientPlan { operations: vec![get; 1_000], ..ClientPlan::plain(1) };
         let most = event_count_max(&Plan::new(vec![client], Vec::new()));

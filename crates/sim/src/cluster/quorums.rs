@@ -23,9 +23,9 @@ impl World {
     }
 
     /// Whether a server is healthy, now or as soon as it is set up.
-    pub(crate) fn is_sound(&self, id: MemberId) -> bool {
+    pub(crate) fn is_healthy(&self, id: MemberId) -> bool {
         let is_in_use = |server: &Server| server.lifecycle == Lifecycle::InUse;
-        !self.disks.is_unhealed(id)
+        !self.disks.is_damaged(id)
             && !self.may_wait_for_others(id)
             && self.servers.get(&id).is_none_or(is_in_use)
     }
@@ -37,7 +37,7 @@ impl World {
     }
 
     /// Whether an operator may request these changes now.
-    pub(crate) fn may_ask(&mut self, changes: &[Change]) -> bool {
+    pub(crate) fn may_request(&mut self, changes: &[Change]) -> bool {
         let is_allowed = self.operators.change_requests.open().count() < OPEN_COUNT_MAX
             && self.leaves_quorums(changes);
         self.sometimes.change_forbidden += u64::from(!is_allowed);
@@ -48,7 +48,7 @@ impl World {
     /// changes.
     pub(crate) fn leaves_quorums(&self, changes: &[Change]) -> bool {
         let reachable = self.reachable_members(Some(changes));
-        reachable.iter().all(|members| members.is_quorum(|id| self.is_sound(id)))
+        reachable.iter().all(|members| members.is_quorum(|id| self.is_healthy(id)))
     }
 
     /// Whether the cluster can tolerate the permanent loss of this server's disk under all pending
@@ -59,22 +59,22 @@ impl World {
         !promoted.any(|learner| learner.promote && learner.id == id)
             && reachable
                 .iter()
-                .all(|members| members.is_quorum(|other| other != id && self.is_sound(other)))
+                .all(|members| members.is_quorum(|other| other != id && self.is_healthy(other)))
     }
 
     /// Whether every other voter is healthy, and at least one has a log as up to date as this
     /// server's.
-    pub(crate) fn may_be_led_past(&self, id: MemberId) -> bool {
+    pub(crate) fn can_others_lead(&self, id: MemberId) -> bool {
         self.reachable_members(None).iter().all(|members| {
             let others = || members.voters().iter().filter(|other| **other != id);
-            others().all(|other| self.is_sound(*other))
-                && others().any(|other| self.checks.is_as_complete(*other, id))
+            others().all(|other| self.is_healthy(*other))
+                && others().any(|other| self.checks.is_as_up_to_date(*other, id))
         })
     }
 
     /// Whether permanent disk losses have left no remaining voter indispensable for a quorum.
-    pub(crate) fn has_votes_to_spare(&self) -> bool {
-        let (_, members) = self.checks.agreed_members();
+    pub(crate) fn has_spare_voters(&self) -> bool {
+        let (_, members) = self.checks.committed_members();
         let voters = members.voters();
         let is_there = |id: MemberId| !self.is_lost(id);
         let without = |spared: MemberId| members.is_quorum(|id| id != spared && is_there(id));

@@ -434,9 +434,9 @@ impl World {
     pub(crate) fn record_state(&mut self, is_rare: bool) {
         let Some(mut recording) = self.recording.take() else { return };
         recording.on_committed(self.now, self.checks.agreed().len());
-        recording.look_at_processes(self);
+        recording.record_processes(self);
         if is_rare {
-            recording.look_at_faults(self);
+            recording.record_faults(self);
         }
         self.recording = Some(recording);
     }

@@ -35,11 +35,11 @@ pub(crate) fn table_size_bytes_max(stats: &Stats) -> u64 {
 
 impl World {
     /// Checks a server's response to a client.
-    pub(crate) fn check_room_of(&mut self, id: MemberId, name: OpName, outcome: &Outcome) {
+    pub(crate) fn check_space_rejection(&mut self, id: MemberId, name: OpName, outcome: &Outcome) {
         match outcome {
             Outcome::Failed(Failure::NoRoom) => {
                 self.sometimes.no_room += 1;
-                if let Some(wrong) = self.wrong_refusal(name) {
+                if let Some(wrong) = self.rejection_error(name) {
                     let detail =
                         format!("server {id} rejected {name} as out of space, but {wrong}");
                     self.checks.fail(Check::RoomIsUsed, detail);
@@ -52,7 +52,7 @@ impl World {
         }
     }
 
-    fn wrong_refusal(&self, name: OpName) -> Option<&'static str> {
+    fn rejection_error(&self, name: OpName) -> Option<&'static str> {
         if !operation_of(&self.evidence, name).is_some_and(may_write_value) {
             return Some("it writes no value");
         }
@@ -65,7 +65,7 @@ impl World {
 
     /// Checks that no server rejects writes if there is space and the cluster has been healthy for
     /// a while. Fails if a server still does.
-    pub(crate) fn check_room(&self) -> Result<(), Violation> {
+    pub(crate) fn check_space_is_used(&self) -> Result<(), Violation> {
         let size = self.states.table_size_bytes();
         if 0 < self.config.quota && self.config.quota <= size {
             return Ok(());

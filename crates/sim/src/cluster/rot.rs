@@ -34,12 +34,12 @@ pub(crate) struct Disks {
     /// Servers whose disk was ever damaged.
     hit: BTreeSet<MemberId>,
     /// The damaged servers that are not yet known to be repaired.
-    unhealed: BTreeSet<MemberId>,
+    damaged: BTreeSet<MemberId>,
 }
 
 impl Disks {
     pub(crate) fn new(cost_prng: Prng) -> Self {
-        Self { cost_prng, hit: BTreeSet::new(), unhealed: BTreeSet::new() }
+        Self { cost_prng, hit: BTreeSet::new(), damaged: BTreeSet::new() }
     }
 
     /// Creates a disk with this run's latencies.
@@ -47,25 +47,25 @@ impl Disks {
         SimDisk::new(&format!("s{id}"), config.disk_costs(&mut self.cost_prng))
     }
 
-    fn on_hit(&mut self, id: MemberId) {
+    fn on_damaged(&mut self, id: MemberId) {
         self.hit.insert(id);
-        self.unhealed.insert(id);
+        self.damaged.insert(id);
     }
 
     /// Whether this server's disk was ever damaged.
-    pub(crate) fn was_hit(&self, id: MemberId) -> bool {
+    pub(crate) fn was_damaged(&self, id: MemberId) -> bool {
         self.hit.contains(&id)
     }
 
-    pub(crate) fn is_unhealed(&self, id: MemberId) -> bool {
-        self.unhealed.contains(&id)
+    pub(crate) fn is_damaged(&self, id: MemberId) -> bool {
+        self.damaged.contains(&id)
     }
 
     /// Marks as repaired the running servers that report no missing data and have no damaged sector
     /// left. Returns their number.
-    fn find_healed(&mut self, servers: &Servers) -> u64 {
-        let before = self.unhealed.len();
-        self.unhealed.retain(|id| {
+    fn find_repaired(&mut self, servers: &Servers) -> u64 {
+        let before = self.damaged.len();
+        self.damaged.retain(|id| {
             let Some(server) = servers.get(id) else { return false };
             let is_whole = server.lanes.as_ref().is_some_and(|lanes| {
                 let status = lanes.node.status();
@@ -73,7 +73,7 @@ impl Disks {
             });
             !is_whole || has_damage(&server.disk)
         });
-        (before - self.unhealed.len()) as u64
+        (before - self.damaged.len()) as u64
     }
 
     /// Whether injected damage explains a fatal error. A server may detect the damage while
@@ -92,7 +92,7 @@ impl Disks {
             | Fatal::Unsupported(_)
             | Fatal::Import(_) => return false,
         };
-        self.was_hit(id) && matches!(damage, kvraft_base::Damage::Lost { .. })
+        self.was_damaged(id) && matches!(damage, kvraft_base::Damage::Lost { .. })
     }
 }
 
@@ -110,12 +110,12 @@ impl World {
         if self.servers.get(&id).is_none_or(|server| server.lifecycle != Lifecycle::InUse) {
             return Err("had no effect: the server is not in use");
         }
-        self.find_healed();
+        self.find_repaired();
         let may_hit = match part {
             Part::Journal => self.may_lose(id),
             // With an intact log it still votes, but it cannot lead without its state. In a cluster
             // of two, the other server must be able to lead.
-            Part::Table => self.may_lose(id) || self.may_be_led_past(id),
+            Part::Table => self.may_lose(id) || self.can_others_lead(id),
         };
         if !may_hit {
             return Err("had no effect: no quorum would be left without this server's data");
@@ -135,7 +135,7 @@ impl World {
         if !is_hit {
             return Err(ONLY_CRASHED);
         }
-        self.disks.on_hit(id);
+        self.disks.on_damaged(id);
         match part {
             Part::Table => self.sometimes.table_rotted += 1,
             Part::Journal => self.sometimes.journal_rotted += 1,
@@ -170,8 +170,8 @@ impl World {
         Ok(())
     }
 
-    pub(crate) fn find_healed(&mut self) {
-        self.sometimes.healed += self.disks.find_healed(&self.servers);
+    pub(crate) fn find_repaired(&mut self) {
+        self.sometimes.healed += self.disks.find_repaired(&self.servers);
     }
 }
 

@@ -29,8 +29,8 @@ const SEARCH_EVENT_COUNT_MAX: usize = 600;
 /// The search tries this many operations before it gives up.
 const SEARCH_STEP_COUNT_MAX: u64 = 10_000;
 
-/// The number of events between calls of the caller's `may_go_on`.
-pub(crate) const EVENTS_BETWEEN_LOOKS: u64 = 4_096;
+/// The number of events between calls of the caller's `may_continue`.
+pub(crate) const EVENTS_BETWEEN_POLLS: u64 = 4_096;
 
 /// The result of a run.
 #[derive(Clone, Debug)]
@@ -85,11 +85,11 @@ pub fn run(seed: u64, choices: Choices) -> Report {
     run_scenario(Scenario::draw(seed, choices), &|| true)
 }
 
-/// Runs a seed like [`run`], and periodically calls `may_go_on`. This lets the caller enforce a
+/// Runs a seed like [`run`], and periodically calls `may_continue`. This lets the caller enforce a
 /// time limit, since the simulator has no real clock.
 #[must_use]
-pub fn run_bounded(seed: u64, choices: Choices, may_go_on: &dyn Fn() -> bool) -> Report {
-    run_scenario(Scenario::draw(seed, choices), may_go_on)
+pub fn run_bounded(seed: u64, choices: Choices, may_continue: &dyn Fn() -> bool) -> Report {
+    run_scenario(Scenario::draw(seed, choices), may_continue)
 }
 
 /// Runs a seed twice and returns the first differing event of each run. Returns `None` if the runs
@@ -109,10 +109,10 @@ fn difference(left: &Report, right: &Report) -> Option<String> {
     Some(format!("{}\n{}", of(left), of(right)))
 }
 
-/// Runs a drawn or edited scenario, and periodically calls `may_go_on`.
+/// Runs a drawn or edited scenario, and periodically calls `may_continue`.
 #[must_use]
-pub fn run_scenario(scenario: Scenario, may_go_on: &dyn Fn() -> bool) -> Report {
-    run_and_record(scenario, may_go_on, false).report
+pub fn run_scenario(scenario: Scenario, may_continue: &dyn Fn() -> bool) -> Report {
+    run_and_record(scenario, may_continue, false).report
 }
 
 /// Runs a scenario like [`run_scenario`], and records it for the viewer. The recording is `None` if
@@ -141,11 +141,15 @@ pub fn run_plan(scenario: Scenario, is_recorded: bool) -> PlanRun {
     run_and_record(scenario, &|| true, is_recorded)
 }
 
-fn run_and_record(scenario: Scenario, may_go_on: &dyn Fn() -> bool, is_recorded: bool) -> PlanRun {
+fn run_and_record(
+    scenario: Scenario,
+    may_continue: &dyn Fn() -> bool,
+    is_recorded: bool,
+) -> PlanRun {
     let mut world = match World::new(&scenario) {
         Ok(world) => world,
         Err(violation) => {
-            let report = Report::of_nothing(scenario, violation);
+            let report = Report::of_failed_setup(scenario, violation);
             return PlanRun { report, recording: None, notes: Vec::new() };
         }
     };
@@ -153,7 +157,7 @@ fn run_and_record(scenario: Scenario, may_go_on: &dyn Fn() -> bool, is_recorded:
         world.start_recording();
     }
     // Treat a panic as a violation, so that a sweep continues after its first finding.
-    let result = catch_unwind(AssertUnwindSafe(|| world.run(may_go_on)));
+    let result = catch_unwind(AssertUnwindSafe(|| world.run(may_continue)));
     let violation = result.unwrap_or_else(|panic| Err(world.on_panic(panic.as_ref()))).err();
     // Dropping a table writes to disk. That must not happen for a dead server, and is unnecessary
     // for a live one.
@@ -176,7 +180,7 @@ fn run_and_record(scenario: Scenario, may_go_on: &dyn Fn() -> bool, is_recorded:
         operation_count: asked.operation_count(),
         entry_count: world.checks.agreed().len() as u64,
         leader_count: world.checks.leader_count() as u64,
-        members: Members::clone(&world.checks.agreed_members().1),
+        members: Members::clone(&world.checks.committed_members().1),
         searched: world.evidence.searched,
         history: world.evidence.history,
         blamed: world.evidence.blamed,
@@ -187,7 +191,7 @@ fn run_and_record(scenario: Scenario, may_go_on: &dyn Fn() -> bool, is_recorded:
 }
 
 impl Report {
-    fn of_nothing(scenario: Scenario, violation: Violation) -> Self {
+    fn of_failed_setup(scenario: Scenario, violation: Violation) -> Self {
         Self {
             violation: Some(violation),
             trace_hash: 0,
@@ -209,12 +213,12 @@ impl Report {
 
 impl World {
     /// Runs the world to completion.
-    fn run(&mut self, may_go_on: &dyn Fn() -> bool) -> Result<(), Violation> {
+    fn run(&mut self, may_continue: &dyn Fn() -> bool) -> Result<(), Violation> {
         let mut phase = Phase::begin(self);
         // Safety: the plan injects faults, and no invariant may be violated. Then liveness: no new
         // faults occur, and client requests must complete.
         while phase.step(self)? {
-            if self.event_count.is_multiple_of(EVENTS_BETWEEN_LOOKS) && !may_go_on() {
+            if self.event_count.is_multiple_of(EVENTS_BETWEEN_POLLS) && !may_continue() {
                 return Err(Violation::new(Check::RunEnds, "the time limit per seed was exceeded"));
             }
         }
@@ -227,7 +231,7 @@ impl World {
 
     pub(crate) fn on_tick(&mut self) {
         self.check_syncing();
-        self.find_healed();
+        self.find_repaired();
         self.try_backup();
         self.step_policies();
         self.after(TICK, Event::Tick);
@@ -238,7 +242,7 @@ impl World {
     /// Servers that permanently lost their disk are exempt.
     pub(crate) fn has_converged(&self) -> bool {
         let end = Index(self.checks.agreed().len() as u64);
-        let (_, members) = self.checks.agreed_members();
+        let (_, members) = self.checks.committed_members();
         let has_all = |id: &MemberId| {
             self.servers.lanes(*id).is_some_and(|lanes| {
                 lanes.machine.kv().applied().index == end && lanes.node.raft().last().index == end
@@ -252,7 +256,7 @@ impl World {
             && !members.learners().iter().any(|it| it.promote && !is_lost(&it.id))
             && members.ids().iter().all(|id| is_lost(id) || has_all(id))
             && self.is_raised()
-            && self.watchers.have_heard(self.states.revision())
+            && self.watchers.have_received(self.states.revision())
             && self.are_policies_idle()
     }
 
@@ -263,8 +267,8 @@ impl World {
 
     pub(crate) fn describe_state(&self, after: Duration) -> String {
         let end = self.checks.agreed().len();
-        let (_, members) = self.checks.agreed_members();
-        let version = self.checks.raised_to();
+        let (_, members) = self.checks.committed_members();
+        let version = self.checks.cluster_version();
         let mut text = format!(
             "after {after:?}: {end} committed entries, members {members}, cluster version \
              {version};"
@@ -308,9 +312,9 @@ impl World {
         let judged = verdict::check(self.checks.agreed(), &mut self.evidence, self.now)?;
         self.sometimes.duplicates += judged.duplicate_count;
         self.sometimes.expired += judged.expired_count;
-        self.operators.change_requests.judge(|position| self.checks.is_agreed(position))?;
+        self.operators.change_requests.judge(|position| self.checks.is_committed_at(position))?;
         self.search()?;
-        self.judge_states(&judged.state)
+        self.check_final_states(&judged.state)
     }
 
     /// Runs the black-box search on a prefix of the history. A prefix of a linearizable history is
@@ -329,7 +333,7 @@ impl World {
 
     /// Checks that every server's store equals the result of applying the history to an empty
     /// store.
-    fn judge_states(&self, expected: &StoreState) -> Result<(), Violation> {
+    fn check_final_states(&self, expected: &StoreState) -> Result<(), Violation> {
         let mut hashes = Vec::new();
         for id in self.members_in_use() {
             let server = &self.servers[&id];
@@ -391,7 +395,7 @@ mod tests {
 
     /// A run that takes too long is stopped and reports that. Its history is still valid.
     #[test]
-    fn run_ends_when_it_may_not_go_on() {
+    fn run_stops_at_the_time_limit() {
         let choices = Choices { ops_max: 60, servers: Some(5), ..Choices::default() };
         let ended = (0..10).map(|seed| run_bounded(seed, choices, &|| false));
         let ended = ended.filter(|report| report.violation.is_some());

@@ -149,14 +149,14 @@ impl FromStr for Scenario {
         let mut scenario =
             Self { seed: 0, check: None, config: ClusterConfig::plain(), plan: Plan::default() };
         // Read all settings first, because the other lines are validated against them.
-        read_lines(text, |statement| scenario.read_head(statement).map(drop))?;
+        read_lines(text, |statement| scenario.read_header(statement).map(drop))?;
         if let Err(reason) = validate_timing(&scenario.config) {
             let is_timing = |statement: &str| TIMINGS.iter().any(|it| statement.starts_with(it));
             return Err(PlanError::at(text, is_timing, reason));
         }
         let mut reader = PlanReader::default();
         read_lines(text, |statement| {
-            if scenario.read_head(statement)? {
+            if scenario.read_header(statement)? {
                 return Ok(());
             }
             match reader.read(statement)? {
@@ -198,7 +198,7 @@ impl Scenario {
     }
 
     /// Parses a `seed`, `check` or `set` line. Returns false for any other line.
-    fn read_head(&mut self, statement: &str) -> Result<bool, String> {
+    fn read_header(&mut self, statement: &str) -> Result<bool, String> {
         let words: Vec<&str> = statement.split_whitespace().collect();
         match words[..] {
             ["seed", word] => {

@@ -63,7 +63,7 @@ const SLOWNESS: u64 = 50;
 pub(crate) struct SecondPhase {
     has_begun: bool,
     /// Empty during the fault phase, and again once all servers are repaired.
-    mended: BTreeSet<MemberId>,
+    repaired: BTreeSet<MemberId>,
     /// Whether a broken server is reachable by only some of the others.
     is_partial: bool,
     prng: Prng,
@@ -71,7 +71,7 @@ pub(crate) struct SecondPhase {
 
 impl SecondPhase {
     pub(crate) fn new(prng: Prng) -> Self {
-        Self { has_begun: false, mended: BTreeSet::new(), is_partial: false, prng }
+        Self { has_begun: false, repaired: BTreeSet::new(), is_partial: false, prng }
     }
 
     /// Whether the fault phase is over.
@@ -84,13 +84,13 @@ impl SecondPhase {
     }
 
     /// Marks all servers as repaired.
-    pub(crate) fn mend_all(&mut self) {
-        self.mended.clear();
+    pub(crate) fn repair_all(&mut self) {
+        self.repaired.clear();
     }
 
     /// Whether the server was not left permanently broken.
-    pub(crate) fn is_mended(&self, id: MemberId) -> bool {
-        self.mended.is_empty() || self.mended.contains(&id)
+    pub(crate) fn is_repaired(&self, id: MemberId) -> bool {
+        self.repaired.is_empty() || self.repaired.contains(&id)
     }
 }
 
@@ -105,13 +105,13 @@ impl World {
         if let Some(administrator) = &mut self.administrator {
             administrator.dismiss();
         }
-        self.find_healed();
-        let mended = self.draw_mended(prng);
+        self.find_repaired();
+        let repaired = self.draw_repaired(prng);
         let members = self.members_in_use();
         let leader = self.leader();
         self.end_plan();
         for id in self.server_ids() {
-            if mended.contains(&id) {
+            if repaired.contains(&id) {
                 self.mend(id);
             } else if members.contains(&id) {
                 let fate = prng.one_of(&FATES);
@@ -121,51 +121,51 @@ impl World {
             }
         }
         for (id, client) in &mut self.clients {
-            if !client.asks_only(&mended) {
+            if !client.contacts_only(&repaired) {
                 self.plan_notes.on_reserve_skipped(*id);
             } else if let Some(pause) = client.grant() {
                 self.heap.push(self.now + pause, Event::ClientWake { client: *id });
             }
         }
-        self.second_phase.mended = mended;
+        self.second_phase.repaired = repaired;
     }
 
     /// Picks the servers to repair: all members or a majority, plus any others that may be needed.
-    fn draw_mended(&self, prng: &mut Prng) -> BTreeSet<MemberId> {
+    fn draw_repaired(&self, prng: &mut Prng) -> BTreeSet<MemberId> {
         let servers = self.members_in_use();
         let able = servers.iter().filter(|id| !self.may_wait_for_others(**id)).count();
-        let mut mended = if self.config.leave_broken && servers.len() / 2 < able {
+        let mut repaired = if self.config.leave_broken && servers.len() / 2 < able {
             self.draw_majority(&servers, prng)
         } else {
             servers.into_iter().collect()
         };
-        self.add_needed(&mut mended);
-        mended
+        self.add_needed(&mut repaired);
+        repaired
     }
 
     /// Adds the servers that must also run in the second phase: a quorum of every reachable
     /// configuration, and the learners that may be promoted.
-    fn add_needed(&self, mended: &mut BTreeSet<MemberId>) {
+    fn add_needed(&self, repaired: &mut BTreeSet<MemberId>) {
         let reachable = self.reachable_members(None);
-        let is_there = |id: &MemberId| self.servers.contains_key(id) && self.is_sound(*id);
+        let is_there = |id: &MemberId| self.servers.contains_key(id) && self.is_healthy(*id);
         // A server with a damaged table still votes, so it is included if there are too few others.
         let is_able = |id: &MemberId| {
             self.servers.get(id).is_some_and(|server| server.lifecycle == Lifecycle::InUse)
         };
         for members in &reachable {
             let promoted = members.learners().iter().filter(|learner| learner.promote);
-            mended.extend(promoted.map(|learner| learner.id).filter(is_able));
+            repaired.extend(promoted.map(|learner| learner.id).filter(is_able));
         }
         for members in &reachable {
             let ids = members.ids();
             let sound = ids.iter().filter(|id| is_there(id));
-            for id in sound.chain(ids.iter().filter(|id| is_able(id) && !self.is_sound(**id))) {
-                let counts = |id: MemberId| mended.contains(&id) && is_able(&id);
-                let has_sound = members.is_quorum(|id| counts(id) && self.is_sound(id));
-                if has_sound || !self.is_sound(*id) && members.is_quorum(counts) {
+            for id in sound.chain(ids.iter().filter(|id| is_able(id) && !self.is_healthy(**id))) {
+                let counts = |id: MemberId| repaired.contains(&id) && is_able(&id);
+                let has_healthy = members.is_quorum(|id| counts(id) && self.is_healthy(id));
+                if has_healthy || !self.is_healthy(*id) && members.is_quorum(counts) {
                     break;
                 }
-                mended.insert(*id);
+                repaired.insert(*id);
             }
         }
     }
@@ -177,22 +177,21 @@ impl World {
         let mut homes: Vec<MemberId> =
             self.clients.values().filter_map(|c| c.pinned_to()).collect();
         homes.retain(|home| servers.contains(home));
-        let mut mended: BTreeSet<MemberId> = prng.pick(&homes).copied().into_iter().collect();
-        while (mended.len() as u64) < wanted {
-            mended.insert(*prng.pick(servers).expect("at least one server"));
+        let mut repaired: BTreeSet<MemberId> = prng.pick(&homes).copied().into_iter().collect();
+        while (repaired.len() as u64) < wanted {
+            repaired.insert(*prng.pick(servers).expect("at least one server"));
         }
         // A server with a damaged disk may depend on the others before it can contribute.
         let majority = servers.len() / 2 + 1;
-        let is_able =
-            |id: &MemberId| !self.disks.is_unhealed(*id) && !self.may_wait_for_others(*id);
+        let is_able = |id: &MemberId| !self.disks.is_damaged(*id) && !self.may_wait_for_others(*id);
         let sound = || servers.iter().filter(|id| is_able(id));
         for id in sound() {
-            if majority <= sound().filter(|id| mended.contains(id)).count() {
+            if majority <= sound().filter(|id| repaired.contains(id)).count() {
                 break;
             }
-            mended.insert(*id);
+            repaired.insert(*id);
         }
-        mended
+        repaired
     }
 
     fn leave(&mut self, id: MemberId, fate: Fate) {
@@ -225,7 +224,7 @@ impl World {
 
     /// Toggles the connectivity of a flapping server and schedules the next toggle.
     pub(crate) fn on_flap(&mut self, id: MemberId) {
-        if self.second_phase.mended.is_empty() {
+        if self.second_phase.repaired.is_empty() {
             return; // The server was repaired.
         }
         if self.network.is_offline(Endpoint::Server(id)) {
@@ -254,21 +253,24 @@ impl World {
     /// The leader must have applied them too, since only it can renew leases. A server with one-way
     /// links may be the leader, and servers that receive from it do not help those that do not. In
     /// that case it is enough that a leader has a quorum and has committed its whole log.
-    pub(crate) fn have_mended_progressed(&self) -> bool {
+    pub(crate) fn have_repaired_progressed(&self) -> bool {
         if self.second_phase.is_partial {
-            return self.is_led();
+            return self.has_stable_leader();
         }
         let end = Index(self.checks.agreed().len() as u64);
         let has_applied =
             |id| self.servers.lanes(id).is_some_and(|it| it.machine.kv().applied().index == end);
-        let mended = &self.second_phase.mended;
+        let repaired = &self.second_phase.repaired;
         self.leader().is_some_and(has_applied)
             && self.have_stalled_stepped_aside()
-            && self.clients.values().all(|client| client.is_done() || !client.asks_only(mended))
-            && self.members_in_use().into_iter().filter(|id| mended.contains(id)).all(has_applied)
+            && self
+                .clients
+                .values()
+                .all(|client| client.is_done() || !client.contacts_only(repaired))
+            && self.members_in_use().into_iter().filter(|id| repaired.contains(id)).all(has_applied)
     }
 
-    fn is_led(&self) -> bool {
+    fn has_stable_leader(&self) -> bool {
         let Some(leader) = self.leader() else { return false };
         let (_, members) = self.checks.members_of(leader);
         let status = |id: &MemberId| Some(self.servers.lanes(*id)?.node.raft().own_status());
@@ -280,10 +282,10 @@ impl World {
 
     /// The violation for repaired servers that made no progress within `after`.
     pub(crate) fn no_progress(&self, after: Duration) -> Violation {
-        let mended: Vec<_> = self.second_phase.mended.iter().map(ToString::to_string).collect();
+        let repaired: Vec<_> = self.second_phase.repaired.iter().map(ToString::to_string).collect();
         let detail = format!(
             "healthy servers {} made no progress {}",
-            mended.join(", "),
+            repaired.join(", "),
             self.describe_state(after)
         );
         Violation::new(Check::Progress, detail)

@@ -157,7 +157,7 @@ impl Server {
     }
 
     /// Whether this lane is blocked, regardless of pending input.
-    pub(crate) fn stands_still(&self, lane: LaneId) -> bool {
+    pub(crate) fn is_blocked(&self, lane: LaneId) -> bool {
         let needs_disk = matches!(lane, LaneId::Journal | LaneId::Table);
         self.paused || (self.disk_hangs && needs_disk) || self.hung_lane == Some(lane)
     }

@@ -82,7 +82,7 @@ mod tests {
 
     /// Lookups are correct for ids with gaps, inserted in any order.
     #[test]
-    fn servers_are_found_whatever_their_ids_are() {
+    fn lookup_handles_sparse_ids() {
         let mut servers = Servers::default();
         for id in [1, 2, 9, 4].map(MemberId) {
             servers.insert(Server::new(id, SimDisk::new("disk", DiskCosts::FREE), Build::New));

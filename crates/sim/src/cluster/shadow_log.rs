@@ -170,7 +170,7 @@ mod tests {
 
     /// A recovered log that is shorter than the synced one is detected. A longer one is adopted.
     #[test]
-    fn lost_sync_is_noticed() {
+    fn lost_sync_is_detected() {
         let mut log = ShadowLog::default();
         log.on_synced(&write(None, &[(1, 1), (2, 1)]));
         let hard_state = HardState::default();

@@ -9,7 +9,7 @@ use kvraft_history::Action;
 
 use super::{
     config::ClusterConfig,
-    run::{EVENTS_BETWEEN_LOOKS, Report, run_scenario},
+    run::{EVENTS_BETWEEN_POLLS, Report, run_scenario},
     scenario::Scenario,
     violation::Check,
 };
@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// Settings that are not reset to their defaults, because each has its own shrinking strategy.
-const OWN_WAY: [&str; 2] = ["servers", "first-phase"];
+const SHRUNK_SEPARATELY: [&str; 2] = ["servers", "first-phase"];
 
 /// The criteria for deciding whether a smaller run reproduces a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,7 +39,7 @@ impl Trial {
     pub fn of(report: &Report) -> Option<Self> {
         let check = report.violation.as_ref()?.check;
         // Fewer faults may mean more traffic.
-        let event_count_max = report.event_count * 2 + 2 * EVENTS_BETWEEN_LOOKS;
+        let event_count_max = report.event_count * 2 + 2 * EVENTS_BETWEEN_POLLS;
         Some(Self { check, event_count_max, seed_count: 2 })
     }
 
@@ -49,14 +49,14 @@ impl Trial {
         let own = std::iter::once(candidate.seed);
         let seeds = own.chain((0..self.seed_count).filter(|seed| *seed != candidate.seed));
         let mut scenarios = seeds.map(|seed| Scenario { seed, ..candidate.clone() });
-        scenarios.find(|scenario| self.fails_as_it_is(scenario))
+        scenarios.find(|scenario| self.fails_with_own_seed(scenario))
     }
 
-    fn fails_as_it_is(&self, scenario: &Scenario) -> bool {
-        let looks_left = Cell::new(self.event_count_max / EVENTS_BETWEEN_LOOKS);
+    fn fails_with_own_seed(&self, scenario: &Scenario) -> bool {
+        let polls_left = Cell::new(self.event_count_max / EVENTS_BETWEEN_POLLS);
         let report = run_scenario(scenario.clone(), &|| {
-            looks_left.set(looks_left.get().saturating_sub(1));
-            0 < looks_left.get()
+            polls_left.set(polls_left.get().saturating_sub(1));
+            0 < polls_left.get()
         });
         report.violation.is_some_and(|violation| violation.check == self.check)
     }
@@ -149,8 +149,9 @@ impl Scenario {
     fn with_plainer_settings(&self) -> Simpler {
         let plain = ClusterConfig::plain().settings().into_iter();
         let pairs = self.config.settings().into_iter().zip(plain);
-        let odd =
-            pairs.filter(|((name, word), (_, plain))| word != plain && !OWN_WAY.contains(name));
+        let odd = pairs.filter(|((name, word), (_, plain))| {
+            word != plain && !SHRUNK_SEPARATELY.contains(name)
+        });
         let odd: Vec<(&str, String)> = odd.map(|(_, plain)| plain).collect();
         let with = |changes: &[(&str, String)]| {
             let mut config = self.config.clone();

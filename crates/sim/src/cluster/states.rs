@@ -21,7 +21,7 @@ use kvraft_kv::{
 };
 
 use super::{
-    checks::Agreed,
+    checks::CommittedEntry,
     leased_keys::LeaseEnd,
     room,
     violation::{Check, Violation},
@@ -50,7 +50,7 @@ impl Records for NoTable {
 }
 
 /// Replays the log on an empty store up to an index. Fails if an entry cannot be applied.
-pub(crate) fn replayed(agreed: &[Agreed], upto: Index) -> Result<Kv, String> {
+pub(crate) fn replayed(agreed: &[CommittedEntry], upto: Index) -> Result<Kv, String> {
     let mut kv = Kv::new();
     for (index, entry) in (1..=upto.0).map(Index).zip(agreed) {
         let applied = kv.apply(&NoTable, &entry.at(index));
@@ -82,7 +82,7 @@ impl States {
         &mut self,
         server: MemberId,
         kv: &Kv,
-        agreed: &[Agreed],
+        agreed: &[CommittedEntry],
     ) -> Result<(), Violation> {
         let wrong = |detail: &str| {
             Err(Violation::new(Check::StateIsReplayed, format!("server {server}: {detail}")))
@@ -185,7 +185,7 @@ impl States {
         std::mem::take(&mut self.ended)
     }
 
-    fn replay(&mut self, upto: Index, agreed: &[Agreed]) -> Result<(), String> {
+    fn replay(&mut self, upto: Index, agreed: &[CommittedEntry]) -> Result<(), String> {
         while self.replayed.applied().index < upto {
             let index = self.replayed.applied().index.next();
             let Some(agreed) = agreed.get(self.hashes.len()) else {
@@ -234,7 +234,8 @@ mod tests {
 
     /// Applies `applied` on a server, and checks each state against `log`.
     fn check(states: &mut States, applied: &[Entry], log: &[Entry]) -> Result<(), Violation> {
-        let log: Vec<Agreed> = log.iter().map(|entry| Agreed::new(entry, Term(1))).collect();
+        let log: Vec<CommittedEntry> =
+            log.iter().map(|entry| CommittedEntry::new(entry, Term(1))).collect();
         let mut kv = Kv::new();
         applied.iter().try_for_each(|entry| {
             kv.apply(&NoTable, entry).unwrap();
@@ -244,7 +245,7 @@ mod tests {
 
     /// Equal states pass repeatedly, and a server that applied a different entry is detected.
     #[test]
-    fn state_that_the_log_does_not_make_is_found() {
+    fn diverged_state_is_detected() {
         let (log, other) = ([put(1, b"a"), put(2, b"b")], [put(1, b"a"), put(2, b"c")]);
         let mut states = States::default();
         assert_eq!(check(&mut states, &log, &log), Ok(()));
@@ -254,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn state_beyond_the_log_is_found() {
+    fn applied_uncommitted_entry_is_detected() {
         let log = [put(1, b"a"), put(2, b"b")];
         let violation = check(&mut States::default(), &log, &log[..1]).unwrap_err();
         assert!(violation.detail.contains("entry 2 is not committed"), "{violation}");

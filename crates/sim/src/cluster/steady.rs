@@ -26,7 +26,7 @@ pub(crate) const TERM_COUNT_MAX_BROKEN: u64 = 12;
 
 /// The maximum number of new terms if all servers are healthy and no vote is indispensable because
 /// of lost disks. A transfer requested earlier may still change the leader.
-pub(crate) const TERM_COUNT_MAX_WELL: u64 = 3;
+pub(crate) const TERM_COUNT_MAX_HEALTHY: u64 = 3;
 
 /// An idle period.
 #[derive(Clone, Copy, Debug)]
@@ -57,7 +57,7 @@ impl Steady {
 impl World {
     /// Checks for leaks once all servers are healthy and no client is waiting. Fails if a server
     /// has leftover requests or files.
-    pub(crate) fn check_left_over(&self) -> Result<(), Violation> {
+    pub(crate) fn check_leaks(&self) -> Result<(), Violation> {
         let ids = self.members_in_use();
         let found = ids.into_iter().find_map(|id| self.leak_of(id));
         found.map_or(Ok(()), |detail| Err(Violation::new(Check::NothingLeaks, detail)))
@@ -109,9 +109,9 @@ mod tests {
 
     /// A few campaigns are tolerated, but a livelock is not.
     #[test]
-    fn too_many_terms_are_noticed() {
-        assert_eq!(check_terms(Term(7), Term(10), TERM_COUNT_MAX_WELL), Ok(()));
-        let violation = check_terms(Term(7), Term(11), TERM_COUNT_MAX_WELL).unwrap_err();
+    fn too_many_terms_are_detected() {
+        assert_eq!(check_terms(Term(7), Term(10), TERM_COUNT_MAX_HEALTHY), Ok(()));
+        let violation = check_terms(Term(7), Term(11), TERM_COUNT_MAX_HEALTHY).unwrap_err();
         assert_eq!(violation.check, Check::ElectionsAreRare);
     }
 }

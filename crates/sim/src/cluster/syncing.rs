@@ -54,14 +54,14 @@ impl World {
         let open = is_good(ends) && is_good((ends.1, ends.0));
         let lanes = |id: &MemberId| self.servers.lanes(*id);
         // A paused or permanently broken server does not count as connected.
-        let is_well = |id: &MemberId| {
+        let is_healthy = |id: &MemberId| {
             let server = &self.servers[id];
             !server.paused
                 && !server.disk_hangs
                 && server.hung_lane.is_none()
-                && self.second_phase.is_mended(*id)
+                && self.second_phase.is_repaired(*id)
         };
-        let open = open && is_well(&leader) && is_well(&follower);
+        let open = open && is_healthy(&leader) && is_healthy(&follower);
         let (Some(leads), Some(follows), true) = (lanes(&leader), lanes(&follower), open) else {
             self.checks.syncing.goals.remove(&follower);
             return;

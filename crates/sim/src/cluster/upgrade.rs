@@ -37,22 +37,22 @@ impl World {
 
     /// Handles a server that reports an unsupported cluster version. The report must be true, and
     /// the server must have lost no data: an operator installs the new build, and it continues.
-    pub(crate) fn on_unsupported(&mut self, id: MemberId, said: Unsupported) {
+    pub(crate) fn on_unsupported(&mut self, id: MemberId, unsupported: Unsupported) {
         let known = versions_of(self.servers[&id].build);
-        if said.known != known
-            || known.supports(said.version)
-            || self.checks.raised_to() < said.version
+        if unsupported.known != known
+            || known.supports(unsupported.version)
+            || self.checks.cluster_version() < unsupported.version
         {
-            let agreed = self.checks.raised_to();
+            let agreed = self.checks.cluster_version();
             let detail = format!(
-                "server {id} wrongly reports: {said}; it supports {known:?}, and the \
+                "server {id} wrongly reports: {unsupported}; it supports {known:?}, and the \
                      cluster version is {agreed}"
             );
             self.checks.fail(Check::VersionsAreSupported, detail);
             return;
         }
         self.sometimes.builds_refused += 1;
-        self.trace_server(id, "refuse", id.0, || said.to_string());
+        self.trace_server(id, "refuse", id.0, || unsupported.to_string());
         self.kill(id);
         self.server(id).build = Build::New;
         let pause = self.processes.restart_pause();
@@ -66,10 +66,10 @@ impl World {
             self.sometimes.versions_raised += 1;
             self.sometimes.raised_by_upgrade += u64::from(0 < self.config.old_servers);
             let knows = |id: &MemberId| {
-                let was_told =
+                let has_supported =
                     self.servers.get(id).is_some_and(|it| raise.version <= it.newest_known);
                 let is_founder = id.0 <= self.config.servers;
-                was_told || (is_founder && !self.checks.has_log(*id))
+                has_supported || (is_founder && !self.checks.has_log(*id))
             };
             let unable = raise.members.ids().into_iter().find(|id| !knows(id));
             if let Some(id) = unable {
@@ -85,14 +85,14 @@ impl World {
 
     /// Whether the cluster has the newest version that all members can confirm.
     pub(crate) fn is_raised(&self) -> bool {
-        let (_, members) = self.checks.agreed_members();
+        let (_, members) = self.checks.committed_members();
         let known = members.ids().into_iter().map(|id| match self.servers.get(&id) {
             Some(server) if server.lifecycle != Lifecycle::Destroyed => versions_of(server.build),
             // A lost server never reports its versions, so the cluster version is not raised.
             _ => versions_of(Build::Old),
         });
         known.map(|versions| versions.newest).min().is_none_or(|least| {
-            least == versions_of(Build::Old).newest || least <= self.checks.raised_to()
+            least == versions_of(Build::Old).newest || least <= self.checks.cluster_version()
         })
     }
 

@@ -20,7 +20,7 @@ use kvraft_replica::{Outcome as ReplicaOutcome, Reply};
 
 use super::{
     accounts::{Accounts, is_denial},
-    checks::Agreed,
+    checks::CommittedEntry,
     clients::{Opened, OriginKey},
     violation::{Check, Violation},
 };
@@ -126,7 +126,7 @@ pub(crate) struct Judged {
 /// Assigns each operation its log position, and then checks the history. Returns the first
 /// violation. The evidence names the operations that demonstrate it.
 pub(crate) fn check(
-    agreed: &[Agreed],
+    agreed: &[CommittedEntry],
     evidence: &mut Evidence,
     at: Instant,
 ) -> Result<Judged, Violation> {
@@ -136,7 +136,7 @@ pub(crate) fn check(
     })
 }
 
-fn judge(agreed: &[Agreed], evidence: &mut Evidence, at: Instant) -> Result<Judged, Blame> {
+fn judge(agreed: &[CommittedEntry], evidence: &mut Evidence, at: Instant) -> Result<Judged, Blame> {
     let mut replayed = Replayed::default();
     replayed.replay(agreed, evidence)?;
     for (name, index) in &replayed.places {
@@ -167,7 +167,7 @@ fn judge(agreed: &[Agreed], evidence: &mut Evidence, at: Instant) -> Result<Judg
 
 /// The log positions at which operations took effect. For a log with violations, covers only the
 /// prefix that can be replayed.
-pub(crate) fn places(agreed: &[Agreed], evidence: &Evidence) -> BTreeMap<OpName, Place> {
+pub(crate) fn places(agreed: &[CommittedEntry], evidence: &Evidence) -> BTreeMap<OpName, Place> {
     let mut replayed = Replayed::default();
     let _reported_by_check = replayed.replay(agreed, evidence);
     let place = |index: Index| Place { order: index.0, role: Role::Executed };
@@ -195,7 +195,7 @@ struct ReplicatedClock {
 }
 
 impl ReplicatedClock {
-    fn tell(&mut self, term: Term, time_ms: u64) {
+    fn advance(&mut self, term: Term, time_ms: u64) {
         match self.leader {
             // Use the highest timestamp from any server.
             None => self.now_ms = self.now_ms.max(time_ms),
@@ -236,7 +236,7 @@ struct Replayed {
 }
 
 impl Replayed {
-    fn replay(&mut self, agreed: &[Agreed], evidence: &Evidence) -> Result<(), Blame> {
+    fn replay(&mut self, agreed: &[CommittedEntry], evidence: &Evidence) -> Result<(), Blame> {
         for (index, entry) in (1..).map(Index).zip(agreed) {
             if entry.kind == EntryKind::Command {
                 let command = Command::decode(entry.payload.clone()).map_err(|error| {
@@ -254,7 +254,7 @@ impl Replayed {
         command: &Command,
         evidence: &Evidence,
     ) -> Result<(), Blame> {
-        self.clock.tell(term, command.time_ms);
+        self.clock.advance(term, command.time_ms);
         if let Request::RaiseVersion { version } = command.request {
             // The leader proposed this itself, not a client.
             self.clock.raise(version, term, command.time_ms);
@@ -332,7 +332,7 @@ impl Replayed {
     }
 
     fn open(&mut self, index: Index, ttl_ms: u64, user: &Bytes, name: OpName) {
-        if !self.accounts.know(user) {
+        if !self.accounts.may_open_session(user) {
             return;
         }
         let owner = self.accounts.owner(user).cloned().unwrap_or_default();
@@ -394,7 +394,7 @@ fn check_opened(replayed: &Replayed, evidence: &Evidence) -> Result<(), Blame> {
 }
 
 /// Checks that no read was served at an uncommitted index.
-fn check_read_indexes(agreed: &[Agreed], evidence: &Evidence) -> Result<(), Blame> {
+fn check_read_indexes(agreed: &[CommittedEntry], evidence: &Evidence) -> Result<(), Blame> {
     let end = agreed.len() as u64;
     for event in evidence.history.events() {
         if let HistoryEvent::Placed { name, place, .. } = event

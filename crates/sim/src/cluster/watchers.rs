@@ -36,9 +36,9 @@ pub(crate) enum WatcherEvent {
     /// A watcher checks its stream.
     Wake { watcher: usize },
     /// A watcher's request arrives at its server, whose edge adds the revision.
-    Arrives { server: MemberId, incarnation: u64, input: WatchIn },
+    Request { server: MemberId, incarnation: u64, input: WatchIn },
     /// A response arrives at a watcher.
-    Hears { watcher: usize, stream: u64, response: WatchResponse },
+    Response { watcher: usize, stream: u64, response: WatchResponse },
 }
 
 /// A watcher's connection to a server.
@@ -67,7 +67,7 @@ struct Watcher {
     /// Whether it reads slowly.
     is_slow: bool,
     /// The size of the responses that it has not consumed yet, in bytes.
-    untaken: usize,
+    unconsumed: usize,
 }
 
 impl Watcher {
@@ -77,7 +77,16 @@ impl Watcher {
         let (key, range_end) = *prng.pick(&spans).expect("the list is not empty");
         let is_slow = prng.chance(1, 4);
         let (key, range_end, connection) = (key.into(), range_end.into(), None);
-        Self { prng, key, range_end, connection, next: None, silent_count: 0, is_slow, untaken: 0 }
+        Self {
+            prng,
+            key,
+            range_end,
+            connection,
+            next: None,
+            silent_count: 0,
+            is_slow,
+            unconsumed: 0,
+        }
     }
 
     fn wants(&self, event: &WatchEvent) -> bool {
@@ -116,7 +125,7 @@ impl Watcher {
         states: &States,
         sometimes: &mut Sometimes,
     ) -> Result<(), String> {
-        let heard = decode_events(&response.events).map_err(|error| error.to_string())?;
+        let received = decode_events(&response.events).map_err(|error| error.to_string())?;
         let from = match self.next {
             Some(next) => next,
             None if response.created => {
@@ -126,7 +135,7 @@ impl Watcher {
             None => return Err("received a response before the watch was created".to_owned()),
         };
         if response.created || response.revision < from {
-            return match heard.first() {
+            return match received.first() {
                 None => Ok(()),
                 Some(event) => {
                     Err(format!("received {event:?} again; the next revision is {from}"))
@@ -136,22 +145,22 @@ impl Watcher {
         let mut expected = states.events(from, response.revision)?;
         expected.retain(|event| self.wants(event));
         let with_prev = self.connection.is_some_and(|connection| connection.with_prev);
-        let is_right = |(heard, expected): (&WatchEvent, &WatchEvent)| {
-            let may_lack_prev = !with_prev || heard.kv.mod_revision.0 <= states.compacted();
-            (heard.is_delete, &heard.kv) == (expected.is_delete, &expected.kv)
-                && match &heard.prev_kv {
-                    Some(_) => with_prev && heard.prev_kv == expected.prev_kv,
+        let is_right = |(received, expected): (&WatchEvent, &WatchEvent)| {
+            let may_lack_prev = !with_prev || received.kv.mod_revision.0 <= states.compacted();
+            (received.is_delete, &received.kv) == (expected.is_delete, &expected.kv)
+                && match &received.prev_kv {
+                    Some(_) => with_prev && received.prev_kv == expected.prev_kv,
                     None => may_lack_prev || expected.prev_kv.is_none(),
                 }
         };
-        if heard.len() != expected.len() || !heard.iter().zip(&expected).all(is_right) {
+        if received.len() != expected.len() || !received.iter().zip(&expected).all(is_right) {
             let upto = response.revision;
             return Err(format!(
-                "for revisions {from} to {upto}, received {heard:?}, expected {expected:?}"
+                "for revisions {from} to {upto}, received {received:?}, expected {expected:?}"
             ));
         }
-        sometimes.watch_events += heard.len() as u64;
-        sometimes.watch_progress += u64::from(heard.is_empty());
+        sometimes.watch_events += received.len() as u64;
+        sometimes.watch_progress += u64::from(received.is_empty());
         self.next = Some(response.revision + 1);
         Ok(())
     }
@@ -171,14 +180,14 @@ impl Watchers {
     }
 
     /// The watcher that owns a stream.
-    fn listener(&self, stream: u64) -> Option<usize> {
+    fn owner_of(&self, stream: u64) -> Option<usize> {
         self.all.iter().position(|watcher| {
             watcher.connection.is_some_and(|it| it.stream == stream && !it.is_lost)
         })
     }
 
     /// Whether all watchers have received everything up to and including a revision.
-    pub(crate) fn have_heard(&self, revision: i64) -> bool {
+    pub(crate) fn have_received(&self, revision: i64) -> bool {
         self.all.iter().all(|watcher| watcher.next.is_some_and(|next| revision < next))
     }
 
@@ -212,12 +221,12 @@ impl World {
     pub(crate) fn on_watcher_event(&mut self, event: WatcherEvent) {
         match event {
             WatcherEvent::Wake { watcher } => {
-                self.look_after_stream(watcher);
+                self.check_stream(watcher);
                 let (least, most) = CHECK_INTERVAL_RANGE;
                 let pause = self.watchers.all[watcher].prng.duration(least, most);
                 self.after(pause, Event::Watcher(WatcherEvent::Wake { watcher }));
             }
-            WatcherEvent::Arrives { server, incarnation, mut input } => {
+            WatcherEvent::Request { server, incarnation, mut input } => {
                 if let WatchIn::Create { revision, .. } | WatchIn::Progress { revision, .. } =
                     &mut input
                 {
@@ -225,14 +234,14 @@ impl World {
                 }
                 self.on_deliver(server, incarnation, LaneIn::Watch(input));
             }
-            WatcherEvent::Hears { watcher, stream, response } => {
-                self.on_watcher_hears(watcher, stream, &response);
+            WatcherEvent::Response { watcher, stream, response } => {
+                self.on_watcher_response(watcher, stream, &response);
             }
         }
     }
 
     /// Reconnects, or requests a progress notification.
-    fn look_after_stream(&mut self, watcher: usize) {
+    fn check_stream(&mut self, watcher: usize) {
         let it = &mut self.watchers.all[watcher];
         it.silent_count += 1;
         let is_over =
@@ -242,10 +251,10 @@ impl World {
             Some(connection) if !is_over(&connection) && !moves => {
                 self.take(watcher);
                 let (stream, revision) = (connection.stream, Revision(0));
-                self.say(watcher, WatchIn::Progress { stream, revision });
+                self.send_watch_request(watcher, WatchIn::Progress { stream, revision });
             }
             Some(connection) => {
-                self.say(watcher, WatchIn::Close(connection.stream));
+                self.send_watch_request(watcher, WatchIn::Close(connection.stream));
                 self.connect_watcher(watcher);
             }
             None => self.connect_watcher(watcher),
@@ -255,9 +264,9 @@ impl World {
     /// Reports all responses received so far as consumed.
     fn take(&mut self, watcher: usize) {
         let it = &mut self.watchers.all[watcher];
-        let size_bytes = std::mem::take(&mut it.untaken);
+        let size_bytes = std::mem::take(&mut it.unconsumed);
         if let Some(Connection { stream, .. }) = it.connection {
-            self.say(watcher, WatchIn::Sent { stream, size_bytes });
+            self.send_watch_request(watcher, WatchIn::Sent { stream, size_bytes });
         }
     }
 
@@ -270,7 +279,7 @@ impl World {
         let servers = self.servers_in_use();
         let it = &mut self.watchers.all[watcher];
         it.connection = None;
-        (it.silent_count, it.untaken) = (0, 0);
+        (it.silent_count, it.unconsumed) = (0, 0);
         let Some(server) = it.prng.pick(&servers).copied() else { return };
         if !self.servers[&server].is_up() {
             return;
@@ -289,11 +298,14 @@ impl World {
             prev_kv: with_prev,
             ..WatchRequest::default()
         };
-        self.say(watcher, WatchIn::Create { stream, request, revision: Revision(0) });
+        self.send_watch_request(
+            watcher,
+            WatchIn::Create { stream, request, revision: Revision(0) },
+        );
     }
 
     /// Sends a request to the watcher's server. A lost message closes the connection.
-    fn say(&mut self, watcher: usize, input: WatchIn) {
+    fn send_watch_request(&mut self, watcher: usize, input: WatchIn) {
         let Some(Connection { server, incarnation, .. }) = self.watchers.all[watcher].connection
         else {
             return;
@@ -301,7 +313,7 @@ impl World {
         let arrivals = self.send(endpoint(watcher), Endpoint::Server(server));
         match arrivals.into_iter().min() {
             Some(at) => {
-                let event = WatcherEvent::Arrives { server, incarnation, input };
+                let event = WatcherEvent::Request { server, incarnation, input };
                 self.heap.push(at, Event::Watcher(event));
             }
             None => self.watchers.all[watcher].lose_connection(),
@@ -311,7 +323,7 @@ impl World {
     /// Disconnects the watcher of a stream that its server has evicted.
     pub(crate) fn on_watch_evicted(&mut self, stream: u64) {
         self.sometimes.watches_evicted += 1;
-        if let Some(watcher) = self.watchers.listener(stream) {
+        if let Some(watcher) = self.watchers.owner_of(stream) {
             self.watchers.all[watcher].lose_connection();
         }
     }
@@ -323,7 +335,7 @@ impl World {
         stream: u64,
         response: WatchResponse,
     ) {
-        let Some(watcher) = self.watchers.listener(stream) else { return };
+        let Some(watcher) = self.watchers.owner_of(stream) else { return };
         let digest = stream ^ response.revision.cast_unsigned() << 20;
         self.trace_server(server, "watch", digest, || format!("{response:?}"));
         let arrivals = self.send(Endpoint::Server(server), endpoint(watcher));
@@ -332,17 +344,17 @@ impl World {
         let connection = it.connection.as_mut().expect("the watcher was found by its connection");
         let at = at.max(connection.last_arrival + Duration::from_nanos(1));
         connection.last_arrival = at;
-        let event = WatcherEvent::Hears { watcher, stream, response };
+        let event = WatcherEvent::Response { watcher, stream, response };
         self.heap.push(at, Event::Watcher(event));
     }
 
-    fn on_watcher_hears(&mut self, watcher: usize, stream: u64, response: &WatchResponse) {
+    fn on_watcher_response(&mut self, watcher: usize, stream: u64, response: &WatchResponse) {
         let it = &mut self.watchers.all[watcher];
         if it.connection.is_none_or(|connection| connection.stream != stream) {
             return;
         }
         it.silent_count = 0;
-        it.untaken += response.size_bytes();
+        it.unconsumed += response.size_bytes();
         if !it.is_slow {
             self.take(watcher);
         }

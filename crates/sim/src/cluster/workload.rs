@@ -52,7 +52,7 @@ pub(crate) struct Workload {
     /// Whether clients send serializable reads, which may be stale.
     pub(crate) stale_reads: bool,
     /// Whether clients send historical reads and compactions.
-    pub(crate) looks_back: bool,
+    pub(crate) reads_history: bool,
     /// Whether tables reach their quota. Each client then compacts at the end.
     pub(crate) fills_tables: bool,
     /// Whether some keys have leases.
@@ -65,7 +65,7 @@ impl Workload {
             keys: prng.between(1, 6),
             rich: prng.chance(2, 3),
             stale_reads: prng.chance(2, 3),
-            looks_back: prng.chance(1, 2),
+            reads_history: prng.chance(1, 2),
             fills_tables: 0 < config.quota,
             has_leased_keys: config.has_leased_keys(),
         }
@@ -158,14 +158,14 @@ pub(crate) fn request(request: &WorkloadRequest) -> Request {
 }
 
 /// The padding byte of lengthened values. The workload's own values never contain it.
-const FILLER: u8 = 0;
+const PADDING: u8 = 0;
 
 /// Pads values to at least `size_bytes`. Histories show them without the padding.
-pub(crate) fn lengthen_values(request: &mut Request, size_bytes: usize) {
+pub(crate) fn pad_values(request: &mut Request, size_bytes: usize) {
     let lengthen = |put: &mut PutRequest| {
         if put.value.len() < size_bytes {
             let mut value = put.value.to_vec();
-            value.resize(size_bytes, FILLER);
+            value.resize(size_bytes, PADDING);
             put.value = value.into();
         }
     };
@@ -307,7 +307,7 @@ fn shown_in(range: &RangeResponse) -> Vec<Shown> {
 
 /// Converts a key-value pair to its form in a history.
 pub(crate) fn shown(kv: &KeyValue) -> Shown {
-    let end = kv.value.iter().rposition(|byte| *byte != FILLER).map_or(0, |last| last + 1);
+    let end = kv.value.iter().rposition(|byte| *byte != PADDING).map_or(0, |last| last + 1);
     Shown {
         key: kv.key.clone(),
         value: kv.value.slice(..end),
@@ -322,14 +322,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn longer_value_is_shown_as_it_was() {
+    fn padded_value_is_unpadded_in_the_history() {
         let with_value = |value: &'static [u8]| {
             let put = PutRequest { value: value.into(), ..PutRequest::default() };
             let success = vec![RequestOp::Put(put.clone())];
             [Request::Put(put), Request::Txn(TxnRequest { success, ..TxnRequest::default() })]
         };
         let mut requests = with_value(b"v1");
-        requests.iter_mut().for_each(|request| lengthen_values(request, 4));
+        requests.iter_mut().for_each(|request| pad_values(request, 4));
         assert_eq!(requests, with_value(b"v1\0\0"));
         let kv = KeyValue { value: "v1\0\0".into(), ..KeyValue::default() };
         assert_eq!(shown(&kv).value, "v1");

@@ -35,7 +35,7 @@ fn cluster_moves_to_other_servers() {
 
 /// Every kind of membership event occurs, and all invariants hold.
 #[test]
-fn everything_about_members_happens() {
+fn every_membership_event_occurs() {
     let faults = FaultChoice { profile: Profile::Membership, ..FaultChoice::default() };
     let seen = crate::run_clean(60, |_| Choices { faults, ..Choices::default() });
     let happened = [

@@ -11,7 +11,7 @@ use crate::{head, plans_in};
 const KEYS: [&str; 3] = ["found", "check", "fails before"];
 
 /// Validates and runs a regression plan, and describes any failure.
-fn fault_of(text: &str) -> Result<(), String> {
+fn check_plan(text: &str) -> Result<(), String> {
     if let Some(key) = KEYS.iter().find(|key| head(text, key).is_none()) {
         return Err(format!("the header lacks a line '# {key}: …'"));
     }
@@ -27,22 +27,22 @@ fn fault_of(text: &str) -> Result<(), String> {
 }
 
 #[test]
-fn bugs_that_were_found_stay_mended() {
+fn regression_plans_run_clean() {
     let plans = plans_in("regress");
     assert!(!plans.is_empty(), "the folder holds plans");
     for (name, text) in plans {
-        assert_eq!(fault_of(&text), Ok(()), "{name}");
+        assert_eq!(check_plan(&text), Ok(()), "{name}");
     }
 }
 
 #[test]
-fn a_head_without_its_story_fails() {
+fn incomplete_header_is_rejected() {
     let plan = "check convergence\nseed 1\nset first-phase 0.100s\n";
     let whole = format!("# found: x\n# check: convergence\n# fails before: y\n{plan}");
-    assert_eq!(fault_of(&whole), Ok(()));
+    assert_eq!(check_plan(&whole), Ok(()));
     for key in KEYS {
         let without = whole.replace(&format!("# {key}:"), "# nothing:");
-        assert!(fault_of(&without).is_err_and(|error| error.contains(key)), "{key}");
+        assert!(check_plan(&without).is_err_and(|error| error.contains(key)), "{key}");
     }
-    assert!(fault_of(&whole.replace("check: convergence", "check: progress")).is_err());
+    assert!(check_plan(&whole.replace("check: convergence", "check: progress")).is_err());
 }

@@ -6,7 +6,7 @@ use kvraft_sim::{Choices, FaultChoice, FaultKind, FaultKinds, Profile, Scenario,
 /// The plans' headers describe what is rejected on a nearly full disk, and what still works on a
 /// full one.
 #[test]
-fn puts_wait_for_room_and_all_else_goes_on() {
+fn only_puts_wait_for_space() {
     let plans = [
         include_str!("../../testdata/disk-nearly-full.plan"),
         include_str!("../../testdata/disk-full-restart.plan"),
@@ -25,7 +25,7 @@ fn puts_wait_for_room_and_all_else_goes_on() {
 
 /// Holds for any seed that has no other faults.
 #[test]
-fn a_disk_that_is_nearly_full_ends_no_server() {
+fn nearly_full_disk_stops_no_server() {
     let on = FaultKinds::NONE.with(FaultKind::NearlyFull);
     let faults = FaultChoice { profile: Profile::Quiet, on, ..FaultChoice::default() };
     let seen = crate::run_clean(40, |_| Choices { faults, ..Choices::default() });

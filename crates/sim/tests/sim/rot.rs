@@ -5,7 +5,7 @@ use kvraft_sim::{Choices, FaultChoice};
 /// A table with a flipped bit is discarded and rebuilt from the journal or a snapshot. A journal is
 /// repaired from peers. All servers converge.
 #[test]
-fn rotten_disks_are_repaired() {
+fn corrupted_disks_are_repaired() {
     let faults = FaultChoice::default().switch("rot,crash").expect("kinds of fault");
     let choices = |seed| Choices { servers: Some(2 + seed % 4), faults, ..Choices::default() };
     let seen = crate::run_clean(120, choices);

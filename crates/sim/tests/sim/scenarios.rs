@@ -51,7 +51,7 @@ fn judge(text: &str, report: &Report) -> Result<(), String> {
 }
 
 #[test]
-fn scenarios_of_the_older_system() {
+fn scenario_plans_meet_their_expectations() {
     let plans = plans_in("scenarios");
     assert!(plans.len() >= 9, "the folder holds plans");
     let mut failed = Vec::new();

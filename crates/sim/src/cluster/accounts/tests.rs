@@ -37,7 +37,7 @@ fn may(accounts: &Accounts, user: &'static str, operation: &Operation) -> bool {
 
 /// Two adjacent ranges cover a request that spans both, but not if there is a gap of one key.
 #[test]
-fn a_range_is_allowed_when_no_key_is_missing() {
+fn range_is_allowed_only_if_fully_covered() {
     let kind = PermissionKind::ReadWrite;
     let whole = accounts(&[grant(kind, "k0", "k3"), grant(kind, "k3", "l")]);
     assert!(may(&whole, "u", &get("k0", "l")));
@@ -49,7 +49,7 @@ fn a_range_is_allowed_when_no_key_is_missing() {
 
 /// Read permission does not allow writes, and a user must authenticate again after a change.
 #[test]
-fn kind_and_revision_count() {
+fn permission_kind_and_auth_revision_are_enforced() {
     let accounts = accounts(&[grant(PermissionKind::Read, "k0", "")]);
     let put = Operation::One(Action::Put { key: "k0".into(), value: "v".into() });
     assert!(may(&accounts, "u", &get("k0", "")) && !may(&accounts, "u", &put));

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use kvraft_base::{Entry, EntryKind, Index, MemberId, Members, Position, Term, Write};
 use kvraft_raft::{RoleName, Status};
 
-use super::{Checks, Held, steps::check_step};
+use super::{Checks, ServerLog, steps::check_step};
 use crate::cluster::{
     change_requests::ConfigStep, policies::has_same_roles, shadow_log::ShadowLog, violation::Check,
 };
@@ -26,44 +26,45 @@ pub(crate) type Configured = (Index, Arc<Members>);
 
 impl Checks {
     /// The last committed configuration and its index.
-    pub(crate) fn agreed_members(&self) -> Configured {
+    pub(crate) fn committed_members(&self) -> Configured {
         let mut latest = self.configurations.iter().rev();
-        let found = latest.find(|((index, term), _)| self.is_agreed(Position::new(*term, *index)));
+        let found =
+            latest.find(|((index, term), _)| self.is_committed_at(Position::new(*term, *index)));
         match found {
             Some(((index, _), members)) => (*index, Arc::clone(members)),
             None => {
-                let first = self.held.values().next().expect("a cluster has servers");
+                let first = self.logs.values().next().expect("a cluster has servers");
                 (Index::ZERO, Arc::clone(&first.bootstrap))
             }
         }
     }
 
     /// Whether the entry at this position is in the committed log.
-    pub(crate) fn is_agreed(&self, position: Position) -> bool {
-        self.agreed_at(position.index).is_some_and(|agreed| agreed.term == position.term)
+    pub(crate) fn is_committed_at(&self, position: Position) -> bool {
+        self.committed_at_index(position.index).is_some_and(|agreed| agreed.term == position.term)
     }
 
     /// Every configuration that is or may become active: the last committed one, and all later ones
     /// in any log.
     pub(crate) fn possible_members(&self) -> Vec<Arc<Members>> {
-        let (agreed, members) = self.agreed_members();
+        let (agreed, members) = self.committed_members();
         let after = self.configurations.range((agreed.next(), Term::ZERO)..);
-        let base = self.agreed_at(agreed).map(|entry| Position::new(entry.term, agreed));
-        let held = after.filter(|((index, term), _)| {
+        let base = self.committed_at_index(agreed).map(|entry| Position::new(entry.term, agreed));
+        let logs = after.filter(|((index, term), _)| {
             let position = Position::new(*term, *index);
             // A log that lacks the committed configuration cannot prevail.
             let has = |log: &ShadowLog| {
                 log.has_entry(position) && base.is_none_or(|base| log.holds(base))
             };
-            let mut logs = self.held.values().filter(|held| !held.is_lost);
-            logs.any(|held| has(&held.durable) || has(&held.written))
+            let mut logs = self.logs.values().filter(|logs| !logs.is_lost);
+            logs.any(|logs| has(&logs.durable) || has(&logs.written))
         });
-        std::iter::once(members).chain(held.map(|(_, members)| Arc::clone(members))).collect()
+        std::iter::once(members).chain(logs.map(|(_, members)| Arc::clone(members))).collect()
     }
 
     /// The active configuration in a server's written log.
     pub(crate) fn members_of(&self, server: MemberId) -> Configured {
-        self.configuration_before(&self.held(server).written, server, INDEX_END)
+        self.configuration_before(&self.logs(server).written, server, INDEX_END)
     }
 
     /// The last configuration of a log before `end`.
@@ -73,11 +74,11 @@ impl Checks {
             if log.base().index < *index {
                 return log.has_entry(Position::new(*term, *index));
             }
-            self.is_agreed(Position::new(*term, *index))
+            self.is_committed_at(Position::new(*term, *index))
         });
         match in_log.next() {
             Some(((index, _), members)) => (*index, Arc::clone(members)),
-            None => (Index::ZERO, Arc::clone(&self.held(server).bootstrap)),
+            None => (Index::ZERO, Arc::clone(&self.logs(server).bootstrap)),
         }
     }
 
@@ -90,12 +91,12 @@ impl Checks {
         writes: &[&Write],
     ) -> Vec<ConfigStep> {
         if !status.log_incomplete {
-            self.held_mut(status.id).durable_once = None;
+            self.log_mut(status.id).durable_before_damage = None;
         }
         let before = self.members_of(status.id);
         let mut appended = Vec::new();
         for write in writes {
-            self.held_mut(status.id).written.on_synced(write);
+            self.log_mut(status.id).written.on_synced(write);
             for entry in write.entries.iter().filter(|entry| entry.kind == EntryKind::Config) {
                 if let Some(members) = self.on_configuration(status.id, entry) {
                     appended.push((entry.position(), members));
@@ -104,9 +105,9 @@ impl Checks {
         }
         let after = if writes.is_empty() { before.clone() } else { self.members_of(status.id) };
         self.cut_count += u64::from(after.0 < before.0);
-        self.check_counting(status, term_at_commit, [&before.1, &after.1]);
+        self.check_commit_quorum(status, term_at_commit, [&before.1, &after.1]);
         self.check_own_term(status, term_at_commit);
-        self.check_in_force(status, &after);
+        self.check_active_members(status, &after);
         // A resumed leader may commit its entry, change the membership and step down in one turn,
         // so it is no longer the leader when the turn ends.
         let own = |term: &Term| appended.iter().any(|(position, _)| position.term == *term);
@@ -141,31 +142,31 @@ impl Checks {
 
     /// Checks that a new highest commit index is backed by a quorum. Within one turn, the server
     /// may have counted before or after appending a configuration.
-    fn check_counting(
+    fn check_commit_quorum(
         &mut self,
         status: &Status,
         term_at_commit: Option<Term>,
-        in_force: [&Arc<Members>; 2],
+        active: [&Arc<Members>; 2],
     ) {
-        if status.commit <= self.counted {
+        if status.commit <= self.commit_max {
             return;
         }
-        self.counted = status.commit;
+        self.commit_max = status.commit;
         let Some(term) = term_at_commit else { return };
         let position = Position::new(term, status.commit);
         self.counts.quorums += 1;
         let holds = |id| {
-            self.held.get(&id).is_some_and(|held| {
-                let once = held.durable_once.as_ref();
-                held.durable.holds(position) || once.is_some_and(|once| once.holds(position))
+            self.logs.get(&id).is_some_and(|logs| {
+                let once = logs.durable_before_damage.as_ref();
+                logs.durable.holds(position) || once.is_some_and(|once| once.holds(position))
             })
         };
-        if !in_force.iter().any(|members| members.is_quorum(holds)) {
-            let on: Vec<_> = self.held.keys().filter(|id| holds(**id)).collect();
+        if !active.iter().any(|members| members.is_quorum(holds)) {
+            let on: Vec<_> = self.logs.keys().filter(|id| holds(**id)).collect();
             let detail = format!(
                 "server {} commits {position}, which is durable only on {on:?}: not a quorum \
                  of {}",
-                status.id, in_force[1]
+                status.id, active[1]
             );
             self.fail(Check::CommittedIsDurable, detail);
         }
@@ -200,10 +201,10 @@ impl Checks {
     /// Checks that a server uses the last configuration in its log. This includes a server that
     /// lacks its state, unless it knows no configuration and so uses none. Between the two halves
     /// of a snapshot install, the log does not determine the configuration.
-    fn check_in_force(&mut self, status: &Status, (index, members): &Configured) {
-        let held = self.held(status.id);
+    fn check_active_members(&mut self, status: &Status, (index, members): &Configured) {
+        let logs = self.logs(status.id);
         let knows_none = status.state_missing && status.membership.index == Index::ZERO;
-        if knows_none || status.last != held.written.last() {
+        if knows_none || status.last != logs.written.last() {
             return;
         }
         self.counts.configurations += 1;
@@ -225,13 +226,13 @@ impl Checks {
         position: Position,
         members: &Arc<Members>,
     ) -> Arc<Members> {
-        let log = &self.held(server).written;
+        let log = &self.logs(server).written;
         let (index, before) = self.configuration_before(log, server, position.index);
-        if self.counted < index {
-            let counted = self.counted;
+        if self.commit_max < index {
+            let commit_max = self.commit_max;
             let detail = format!(
                 "server {server} appends {members} at {position} while {before} at {index} is \
-                 uncommitted; the commit index is {counted}"
+                 uncommitted; the commit index is {commit_max}"
             );
             self.fail(Check::OneChangeAtATime, detail);
         }
@@ -262,7 +263,7 @@ impl Checks {
             );
             self.fail(Check::ElectedByQuorum, detail);
         }
-        let Held { written, durable, .. } = self.held(server);
+        let ServerLog { written, durable, .. } = self.logs(server);
         let known = durable.hard_state().commit.next();
         let (index, known) = self.configuration_before(written, server, known);
         if !known.contains(server) && !members.contains(server) {

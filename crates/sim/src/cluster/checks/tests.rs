@@ -33,18 +33,18 @@ fn plain(voters: &[u64]) -> Members {
 }
 
 /// A scripted cluster of three servers. Server 1 leads in term 1.
-struct Scene {
+struct Fixture {
     checks: Checks,
-    in_force: Members,
+    active: Members,
 }
 
-impl Scene {
+impl Fixture {
     fn new() -> Self {
         let mut checks = Checks::default();
         for id in ids(&[1, 2, 3]) {
             checks.add_server(id, plain(&[1, 2, 3]));
         }
-        Self { checks, in_force: plain(&[1, 2, 3]) }
+        Self { checks, active: plain(&[1, 2, 3]) }
     }
 
     fn add(&mut self, id: u64) {
@@ -55,7 +55,7 @@ impl Scene {
     fn append(&mut self, index: u64, members: Option<&Members>) {
         let write = write(index, 1, members);
         if let Some(members) = members {
-            self.in_force = members.clone();
+            self.active = members.clone();
         }
         let status = self.status(1, index, 0);
         self.checks.on_turn(&status, None, &[&write]);
@@ -77,7 +77,7 @@ impl Scene {
             log_incomplete: false,
             membership: Membership {
                 index: Index(0),
-                members: Arc::new(self.in_force.clone()),
+                members: Arc::new(self.active.clone()),
                 committed: false,
             },
             transfer: None,
@@ -135,7 +135,7 @@ fn write(index: u64, term: u64, members: Option<&Members>) -> Write {
 #[test]
 fn both_halves_of_a_joint_configuration_count() {
     for (holders, is_quorum) in [(&[1, 4, 5][..], false), (&[1, 2, 4, 5], true)] {
-        let mut scene = Scene::settled();
+        let mut scene = Fixture::settled();
         (4..=5).for_each(|id| scene.add(id));
         scene.append(2, Some(&members(&[1, 4, 5], &[1, 2, 3], &[])));
         scene.sync(holders, 2);
@@ -147,7 +147,7 @@ fn both_halves_of_a_joint_configuration_count() {
 /// Two voters are a quorum of three, but no longer of four.
 #[test]
 fn quorum_grows_with_the_configuration() {
-    let mut scene = Scene::settled();
+    let mut scene = Fixture::settled();
     scene.add(4);
     scene.append(2, Some(&plain(&[1, 2, 3, 4])));
     scene.append(3, None);
@@ -158,7 +158,7 @@ fn quorum_grows_with_the_configuration() {
 
 #[test]
 fn learners_do_not_count() {
-    let mut scene = Scene::settled();
+    let mut scene = Fixture::settled();
     scene.add(4);
     scene.append(2, Some(&members(&[1, 2, 3], &[], &[4])));
     scene.sync(&[1, 4], 2);
@@ -168,14 +168,14 @@ fn learners_do_not_count() {
 
 /// A configuration takes effect on append, and is reverted on truncation.
 #[test]
-fn configurations_come_and_go_with_their_entries() {
-    let mut scene = Scene::settled();
+fn truncation_reverts_a_configuration() {
+    let mut scene = Fixture::settled();
     scene.add(4);
     scene.append(2, Some(&plain(&[1, 2, 3, 4])));
     assert_eq!(scene.checks.members_of(MemberId(1)).0, Index(2));
     assert_eq!(scene.checks.possible_members().len(), 2);
     let cut = Write { truncate_from: Some(Index(2)), ..write(2, 2, None) };
-    scene.in_force = plain(&[1, 2, 3]);
+    scene.active = plain(&[1, 2, 3]);
     let last = Position::new(Term(2), Index(2));
     let status = Status { role: RoleName::Follower, last, ..scene.status(1, 2, 1) };
     scene.checks.on_turn(&status, Some(Term(1)), &[&cut]);
@@ -185,47 +185,47 @@ fn configurations_come_and_go_with_their_entries() {
 }
 
 #[test]
-fn server_that_counts_by_another_configuration_is_seen() {
-    let mut scene = Scene::settled();
+fn use_of_a_stale_configuration_is_detected() {
+    let mut scene = Fixture::settled();
     let next = members(&[1, 2, 3], &[], &[4]);
     scene.checks.on_turn(&scene.status(1, 2, 1), Some(Term(1)), &[&write(2, 1, Some(&next))]);
     scene.assert_fails(Check::MembersWhenAppended);
 }
 
 #[test]
-fn second_change_waits_for_the_first() {
-    let mut scene = Scene::settled();
+fn change_during_an_uncommitted_change_is_detected() {
+    let mut scene = Fixture::settled();
     scene.append(2, Some(&plain(&[1, 2, 3, 4])));
     scene.append(3, Some(&plain(&[1, 2, 3, 4, 5])));
     scene.assert_fails(Check::OneChangeAtATime);
 }
 
 #[test]
-fn joint_configuration_is_left_for_its_new_half() {
-    let mut scene = Scene::settled();
+fn joint_configuration_must_end_in_its_new_half() {
+    let mut scene = Fixture::settled();
     scene.append(2, Some(&members(&[1, 4, 5], &[1, 2, 3], &[])));
     scene.sync(&[1, 2, 3, 4, 5][..3], 2);
-    scene.checks.counted = Index(2);
+    scene.checks.commit_max = Index(2);
     scene.append(3, Some(&plain(&[1, 2, 4])));
     scene.assert_fails(Check::OneChangeAtATime);
 }
 
 #[test]
-fn change_waits_for_an_own_commit() {
-    let mut scene = Scene::new();
+fn change_before_a_commit_in_the_term_is_detected() {
+    let mut scene = Fixture::new();
     scene.append(1, Some(&plain(&[1, 2, 3, 4])));
     scene.assert_fails(Check::ChangeAfterOwnCommit);
 }
 
 /// In one turn a leader may commit in its term, change the members, and step down.
 #[test]
-fn change_may_be_the_last_act_of_a_leader() {
-    let mut scene = Scene::new();
+fn leader_may_change_members_and_step_down_in_one_turn() {
+    let mut scene = Fixture::new();
     scene.append(1, None);
     scene.sync(&[1, 2, 3], 1);
-    scene.in_force = plain(&[1, 2, 3, 4]);
+    scene.active = plain(&[1, 2, 3, 4]);
     let status = Status { role: RoleName::Follower, ..scene.status(1, 2, 1) };
-    let change = write(2, 1, Some(&scene.in_force));
+    let change = write(2, 1, Some(&scene.active));
     scene.checks.on_turn(&status, Some(Term(1)), &[&change]);
     scene.assert_fails(None);
 }
@@ -235,7 +235,7 @@ fn change_may_be_the_last_act_of_a_leader() {
 fn larger_steps_are_joint() {
     let wrong_old_half = members(&[4, 5, 6], &[1, 2], &[]);
     for next in [plain(&[1, 2, 3, 4, 5]), plain(&[1, 2, 4]), plain(&[1]), wrong_old_half] {
-        let mut scene = Scene::settled();
+        let mut scene = Fixture::settled();
         scene.append(2, Some(&next));
         scene.assert_fails(Check::ConfigurationsOverlap);
     }
@@ -245,15 +245,15 @@ fn larger_steps_are_joint() {
 #[test]
 fn ids_are_used_once() {
     for before in [plain(&[1, 2]), members(&[1, 2, 3], &[], &[7])] {
-        let mut scene = Scene::settled();
+        let mut scene = Fixture::settled();
         scene.append(2, Some(&before));
-        scene.checks.counted = Index(2);
+        scene.checks.commit_max = Index(2);
         scene.append(3, Some(&plain(&[1, 2, 3])));
         scene.assert_fails(Check::IdsNeverReused);
     }
 }
 
-fn vote(scene: &mut Scene, voter: u64, candidate: u64, term: u64) {
+fn vote(scene: &mut Fixture, voter: u64, candidate: u64, term: u64) {
     let (from, to) = (MemberId(voter), MemberId(candidate));
     let body = Body::VoteAnswer { granted: true };
     let hard_state = HardState { term: Term(term), vote: Some(to), commit: Index::ZERO };
@@ -263,9 +263,9 @@ fn vote(scene: &mut Scene, voter: u64, candidate: u64, term: u64) {
 }
 
 #[test]
-fn election_needs_both_halves() {
+fn joint_election_needs_a_quorum_of_both_halves() {
     for (voters, is_elected) in [(&[4, 5][..], false), (&[2, 4], true)] {
-        let mut scene = Scene::settled();
+        let mut scene = Fixture::settled();
         (4..=5).for_each(|id| scene.add(id));
         scene.append(2, Some(&members(&[1, 4, 5], &[1, 2, 3], &[])));
         for voter in voters {
@@ -279,9 +279,9 @@ fn election_needs_both_halves() {
 
 /// A removed member must not lead, regardless of votes. A learner may, to pass on its log.
 #[test]
-fn leader_that_was_removed_is_seen() {
+fn removed_leader_is_detected() {
     for (learners, may_lead) in [(&[4][..], true), (&[][..], false)] {
-        let mut scene = Scene::settled();
+        let mut scene = Fixture::settled();
         scene.add(4);
         let next = members(&[1, 2, 3], &[], learners);
         scene.append(2, Some(&next));
@@ -305,8 +305,8 @@ fn leader_that_was_removed_is_seen() {
 
 /// An entry must not reach the state machine before a quorum was counted.
 #[test]
-fn machine_gets_what_was_counted() {
-    let mut scene = Scene::new();
+fn apply_before_commit_is_detected() {
+    let mut scene = Fixture::new();
     scene.append(1, None);
     scene.sync(&[1, 2, 3], 1);
     scene.checks.on_committed(MemberId(2), Term(1), &write(1, 1, None).entries);
@@ -315,9 +315,9 @@ fn machine_gets_what_was_counted() {
 
 /// A sufficiently long log may still have a different entry at the committed index.
 #[test]
-fn a_leader_has_the_committed_entry_itself() {
+fn leader_completeness_compares_terms() {
     let lacks = |term_of_second: u64| {
-        let mut scene = Scene::settled();
+        let mut scene = Fixture::settled();
         for (index, term) in [(1, 1), (2, 2)] {
             let entries = write(index, term, None).entries;
             scene.checks.on_committed(MemberId(1), Term(term), &entries);

@@ -20,7 +20,7 @@ fn crash(id: u64) -> Fault {
 
 /// A run with injected faults and the replay of its saved plan match event by event.
 #[test]
-fn a_saved_plan_is_what_was_seen() {
+fn saved_plan_reproduces_the_live_run() {
     let mut live = Live::new(quiet()).unwrap();
     assert!(live.run_until(Duration::from_millis(900), u64::MAX));
     live.inject(crash(1)).unwrap();
@@ -43,7 +43,7 @@ fn a_saved_plan_is_what_was_seen() {
 
 /// Rewinding removes later faults, and the run then repeats its original events.
 #[test]
-fn going_back_undoes() {
+fn rewind_removes_later_faults() {
     let mut live = Live::new(quiet()).unwrap();
     assert!(live.run_until(Duration::from_millis(1_200), u64::MAX));
     let before = live.recorded();
@@ -58,7 +58,7 @@ fn going_back_undoes() {
 
 /// A step advances by one visible event, and a finished run rejects further faults.
 #[test]
-fn steps_lead_to_the_end() {
+fn finished_run_rejects_faults() {
     let text = "set first-phase 1s\nclient 1 home 1\nclient 1 after 0.1s put k v";
     let mut live = Live::new(text.parse().unwrap()).unwrap();
     let count = live.recorded().events.len();

@@ -65,7 +65,7 @@ impl Open {
 
 impl Recording {
     /// Records which processes are running or paused.
-    pub(super) fn look_at_processes(&mut self, world: &World) {
+    pub(super) fn record_processes(&mut self, world: &World) {
         for server in world.servers.values() {
             let id = server.id;
             if server.is_up() != self.bands.up.contains(&id) {
@@ -110,11 +110,11 @@ impl Recording {
     }
 
     /// Records disk, clock and link faults.
-    pub(super) fn look_at_faults(&mut self, world: &World) {
+    pub(super) fn record_faults(&mut self, world: &World) {
         for server in world.servers.values() {
             let end = Endpoint::Server(server.id);
-            self.set(world.now, end, BandKind::Disk, disk_trouble(server));
-            self.set(world.now, end, BandKind::Clock, clock_trouble(server));
+            self.set(world.now, end, BandKind::Disk, describe_disk_faults(server));
+            self.set(world.now, end, BandKind::Clock, describe_clock_fault(server));
         }
         let mut cut = cuts(world);
         for id in world.servers.keys() {
@@ -130,7 +130,7 @@ impl Recording {
     }
 }
 
-fn disk_trouble(server: &Server) -> Option<String> {
+fn describe_disk_faults(server: &Server) -> Option<String> {
     let trouble = server.disk.trouble();
     let slow = format!("slow disk, {} times as long", trouble.slowness);
     let faults = [
@@ -143,7 +143,7 @@ fn disk_trouble(server: &Server) -> Option<String> {
     (!active.is_empty()).then(|| active.join(", "))
 }
 
-fn clock_trouble(server: &Server) -> Option<String> {
+fn describe_clock_fault(server: &Server) -> Option<String> {
     if server.clock.is_stopped() {
         return Some("clock stopped".to_owned());
     }
@@ -167,7 +167,7 @@ fn cuts(world: &World) -> BTreeMap<Endpoint, String> {
         let to: BTreeSet<_> = closed.iter().filter(|l| l.0 == worst).map(|l| l.1).collect();
         let from: BTreeSet<_> = closed.iter().filter(|l| l.1 == worst).map(|l| l.0).collect();
         closed.retain(|(f, t)| *f != worst && *t != worst);
-        named.insert(worst, say_cut(&to, &from));
+        named.insert(worst, describe_cut(&to, &from));
     }
     for end in ends {
         if world.network.is_offline(end) {
@@ -177,7 +177,7 @@ fn cuts(world: &World) -> BTreeMap<Endpoint, String> {
     named
 }
 
-fn say_cut(to: &BTreeSet<Endpoint>, from: &BTreeSet<Endpoint>) -> String {
+fn describe_cut(to: &BTreeSet<Endpoint>, from: &BTreeSet<Endpoint>) -> String {
     let mut said = Vec::new();
     let both: BTreeSet<_> = to & from;
     let groups = [

@@ -27,11 +27,11 @@ pub(super) fn of(
             HistoryEvent::Invoked { at, name, operation } => {
                 let Some(client) = nodes.get(&Endpoint::Client(name.client)) else { continue };
                 numbers.insert(*name, shown.len());
-                shown.push(asked(*client, name.op, at.0, operation));
+                shown.push(invoked(*client, name.op, at.0, operation));
             }
             HistoryEvent::Completed { at, name, outcome } => {
                 if let Some(number) = numbers.get(name) {
-                    told(&mut shown[*number], at.0, outcome);
+                    complete(&mut shown[*number], at.0, outcome);
                 }
             }
             HistoryEvent::Placed { name, place, .. } => {
@@ -47,7 +47,7 @@ pub(super) fn of(
     shown
 }
 
-fn asked(client: NodeId, number: u64, from: u64, operation: &Operation) -> Shown {
+fn invoked(client: NodeId, number: u64, from: u64, operation: &Operation) -> Shown {
     Shown {
         client,
         number,
@@ -61,7 +61,7 @@ fn asked(client: NodeId, number: u64, from: u64, operation: &Operation) -> Shown
     }
 }
 
-fn told(shown: &mut Shown, at: u64, outcome: &Outcome) {
+fn complete(shown: &mut Shown, at: u64, outcome: &Outcome) {
     let (outcome, answer) = match outcome {
         Outcome::Ok(seen) => (ShownOutcome::Ok, describe_seen(seen)),
         Outcome::Failed(why) => (ShownOutcome::Failed, why.clone()),

@@ -14,7 +14,7 @@ fn record(seed: u64) -> (crate::Report, Run) {
 }
 
 #[test]
-fn recording_changes_nothing() {
+fn recording_does_not_change_the_trace() {
     for seed in 0..20 {
         let (report, recorded) = record(seed);
         assert_eq!(report.trace_hash, run(seed, choices()).trace_hash, "seed {seed}");
@@ -23,7 +23,7 @@ fn recording_changes_nothing() {
 }
 
 #[test]
-fn logs_follow_from_changes() {
+fn recorded_changes_reproduce_the_final_logs() {
     for seed in 0..20 {
         let (report, recorded) = record(seed);
         let mut longest = 0;
@@ -63,7 +63,7 @@ fn logs_follow_from_changes() {
 /// Every operation in the history is recorded, and each linearization point lies between request
 /// and response.
 #[test]
-fn operations_take_effect_while_they_are_asked_for() {
+fn linearization_points_lie_within_operations() {
     let mut placed = 0;
     for seed in 0..20 {
         let (report, recorded) = record(seed);
@@ -82,7 +82,7 @@ fn operations_take_effect_while_they_are_asked_for() {
 
 /// Across a few runs, faults appear as bands and lost messages are marked as lost.
 #[test]
-fn trouble_is_seen() {
+fn faults_and_lost_messages_are_recorded() {
     let mut kinds = std::collections::BTreeSet::new();
     let mut lost = 0;
     for seed in 0..40 {
@@ -95,7 +95,7 @@ fn trouble_is_seen() {
 }
 
 #[test]
-fn recorded_run_reads_back() {
+fn recording_round_trips() {
     let (_, run) = record(3);
     let read = Run::decode(&run.encode()).expect("it was encoded just now");
     for (written, read) in run.events.iter().zip(&read.events) {

@@ -13,7 +13,7 @@ use crate::{
 
 /// A printed and reparsed scenario gives the same run, to the last event.
 #[test]
-fn a_written_run_replays() {
+fn printed_scenario_replays_identically() {
     for seed in 0..6 {
         let choices = Choices { ops_max: 20, ..Choices::default() };
         let first = run(seed, choices);
@@ -25,7 +25,7 @@ fn a_written_run_replays() {
 }
 
 #[test]
-fn the_seed_has_its_say() {
+fn same_plan_with_another_seed_gives_another_trace() {
     let scenario: Scenario = "seed 1\nclient 1 home 1\nclient 1 after 1s put k v".parse().unwrap();
     let other = Scenario { seed: 2, ..scenario.clone() };
     let (first, second) = (run_scenario(scenario, &|| true), run_scenario(other, &|| true));
@@ -34,7 +34,7 @@ fn the_seed_has_its_say() {
 }
 
 #[test]
-fn a_first_phase_of_ones_own_changes_nothing_else() {
+fn longer_first_phase_only_adds_faults() {
     let drawn = Scenario::draw(3, Choices::default());
     let first_phase = Some(Duration::from_secs(30));
     let longer = Scenario::draw(3, Choices { first_phase, ..Choices::default() });
@@ -47,7 +47,7 @@ fn a_first_phase_of_ones_own_changes_nothing_else() {
 
 /// Omitted settings take their defaults, and defaults are not printed.
 #[test]
-fn plain_settings_are_not_said() {
+fn default_settings_are_not_printed() {
     let empty: Scenario = "".parse().unwrap();
     assert_eq!(empty.config, ClusterConfig::plain());
     assert_eq!(empty.to_string(), "seed 0\n");
@@ -59,7 +59,7 @@ fn plain_settings_are_not_said() {
 
 /// Drawn runs stay within the assumptions, and scenarios that exceed them are reported.
 #[test]
-fn what_is_not_assumed_is_said() {
+fn exceeded_assumptions_are_reported() {
     for seed in 0..200 {
         assert_eq!(Scenario::draw(seed, Choices::default()).beyond_assumptions(), [""; 0]);
     }
@@ -74,7 +74,7 @@ fn what_is_not_assumed_is_said() {
 
 /// Shrunk runs stay within the assumptions, so their failures still indicate server bugs.
 #[test]
-fn simpler_runs_keep_to_what_is_assumed() {
+fn shrinking_stays_within_the_assumptions() {
     let choices =
         Choices { ops_max: 3, first_phase: Some(Duration::from_secs(1)), ..Choices::default() };
     for seed in 0..20 {
@@ -129,7 +129,7 @@ proptest! {
 
     /// No setting value makes the parser panic, and every accepted scenario can be run.
     #[test]
-    fn any_setting_is_taken_or_refused(which in 0..64_usize, word in "[0-9]{0,20}|[0-9]{1,4}s|yes|no|none") {
+    fn any_setting_is_valid_or_rejected(which in 0..64_usize, word in "[0-9]{0,20}|[0-9]{1,4}s|yes|no|none") {
         let names = super::super::settings::SETTINGS;
         let text = format!("set {} {word}", names[which % names.len()]);
         if let Ok(scenario) = text.parse::<Scenario>() {
@@ -140,7 +140,7 @@ proptest! {
 
 /// A mutated plan that parses can be run, and round-trips.
 #[test]
-fn damaged_scenarios_are_refused_or_read() {
+fn mutated_scenarios_are_valid_or_rejected() {
     let drawn = (0..20).map(|seed| Scenario::draw(seed, Choices::default()).to_string());
     read_mutated(&drawn.collect::<Vec<_>>(), 1500, |bytes| {
         if let Ok(scenario) = String::from_utf8_lossy(bytes).parse::<Scenario>() {

@@ -46,8 +46,8 @@ pub(crate) struct Backlog(BTreeMap<Source, Vec<LaneIn>>);
 impl Backlog {
     /// Buffers input while the process is paused, or if its source already has buffered input.
     /// Otherwise returns it for delivery.
-    pub(crate) fn keep(&mut self, input: LaneIn, stands_still: bool) -> Option<LaneIn> {
-        let source = Source::of(&input).filter(|it| stands_still || self.0.contains_key(it));
+    pub(crate) fn keep(&mut self, input: LaneIn, is_blocked: bool) -> Option<LaneIn> {
+        let source = Source::of(&input).filter(|it| is_blocked || self.0.contains_key(it));
         let Some(source) = source else { return Some(input) };
         self.0.entry(source).or_default().push(input);
         None
@@ -81,7 +81,7 @@ impl World {
 
     /// Delivers the backlog of a resumed process. It reads some connections immediately, in
     /// arbitrary order, and others slightly later.
-    pub(crate) fn take_up_backlog(&mut self, id: MemberId) {
+    pub(crate) fn deliver_backlog(&mut self, id: MemberId) {
         let Some(lanes) = &self.servers[&id].lanes else { return };
         let mut sources: Vec<Source> = lanes.backlog.0.keys().copied().collect();
         let prng = &mut self.links.prng;
@@ -122,7 +122,7 @@ impl World {
             self.read_after(late, id, source);
         }
         for input in waiting {
-            self.take_in(id, input);
+            self.enqueue_input(id, input);
         }
     }
 

@@ -37,14 +37,14 @@ impl World {
         let Some(lanes) = self.lanes_of(id, incarnation) else { return };
         let lane = input.lane();
         let Some(input) = lanes.backlog.keep(input, is_paused) else { return };
-        self.take_in(id, input);
+        self.enqueue_input(id, input);
         if !is_paused {
             self.run_if_ready(id, lane);
         }
     }
 
     /// Adds input to its lane's inbox, for the next step.
-    pub(super) fn take_in(&mut self, id: MemberId, input: LaneIn) {
+    pub(super) fn enqueue_input(&mut self, id: MemberId, input: LaneIn) {
         match &input {
             LaneIn::Node(NodeIn::Frame { frame, .. }) => self.note_leader_frame(id, frame),
             LaneIn::Node(NodeIn::Client {
@@ -62,16 +62,16 @@ impl World {
     pub(crate) fn run_if_ready(&mut self, id: MemberId, lane: LaneId) {
         let server = &self.servers[&id];
         let has_time = |it: &Lanes| it.has_input(lane) && !it.busy[lane as usize];
-        if server.lanes.as_ref().is_some_and(has_time) && !server.stands_still(lane) {
+        if server.lanes.as_ref().is_some_and(has_time) && !server.is_blocked(lane) {
             self.run_lane(id, lane);
         }
     }
 
     pub(super) fn on_free(&mut self, id: MemberId, incarnation: u64, lane: LaneId) {
-        let stands_still = self.servers[&id].stands_still(lane);
+        let is_blocked = self.servers[&id].is_blocked(lane);
         let Some(lanes) = self.lanes_of(id, incarnation) else { return };
         lanes.busy[lane as usize] = false;
-        if stands_still {
+        if is_blocked {
             return; // The lane is checked again on resume.
         }
         if lanes.has_input(lane) {
@@ -83,10 +83,10 @@ impl World {
 
     pub(super) fn on_wake(&mut self, id: MemberId, incarnation: u64, lane: LaneId) {
         let (now, local_now) = (self.now, self.servers[&id].clock.monotonic(self.now));
-        let stands_still = self.servers[&id].stands_still(lane);
+        let is_blocked = self.servers[&id].is_blocked(lane);
         let Some(lanes) = self.lanes_of(id, incarnation) else { return };
         lanes.wake_at[lane as usize].take_if(|at| *at <= now);
-        if stands_still {
+        if is_blocked {
             return; // The lane is checked again on resume.
         }
         if lanes.deadline(lane) <= local_now && !lanes.busy[lane as usize] {
@@ -229,7 +229,7 @@ impl World {
             Fatal::Unsupported(unsupported) => return self.on_unsupported(id, *unsupported),
             Fatal::Removed { index } => return self.on_removed(id, *index),
             Fatal::DiskReplaced { .. } if self.servers[&id].lifecycle == Lifecycle::DataLost => {
-                return self.on_data_loss_told(id);
+                return self.on_disk_replaced(id);
             }
             _ => {}
         }
@@ -239,7 +239,7 @@ impl World {
             self.after(RESTART_MIN, Event::Restart { server: id });
             return;
         }
-        if self.servers[&id].disk.has_failed() && is_of_disk(fatal) {
+        if self.servers[&id].disk.has_failed() && is_disk_error(fatal) {
             return self.stop_on_failure(id);
         }
         self.checks
@@ -273,9 +273,9 @@ impl Host for StepHost<'_> {
         if let LaneIn::Machine(MachineIn::Committed(entries)) = &input {
             let lanes = world.servers[&id].lanes.as_ref();
             let term = lanes.map_or(Term::ZERO, |lanes| lanes.node.raft().hard_state().term);
-            let (before, members) = world.checks.agreed_members();
+            let (before, members) = world.checks.committed_members();
             world.checks.on_committed(id, term, entries);
-            world.on_members_agreed(before, &members);
+            world.on_members_committed(before, &members);
             world.check_raises();
         }
         let is_rewritten = matches!(input, LaneIn::Machine(MachineIn::Moved(_)));
@@ -319,7 +319,7 @@ impl Host for StepHost<'_> {
 }
 
 /// Whether a disk failure can explain the error. It explains only failed reads and writes.
-fn is_of_disk(fatal: &Fatal) -> bool {
+fn is_disk_error(fatal: &Fatal) -> bool {
     matches!(
         fatal,
         Fatal::Journal(_) | Fatal::Table(_) | Fatal::Import(_) | Fatal::Damage(Damage::Disk(_))
@@ -341,7 +341,7 @@ mod tests {
 
     /// A queue may reach its limit, but not exceed it.
     #[test]
-    fn queue_over_its_bound_is_noticed() {
+    fn queue_over_its_limit_is_detected() {
         assert_eq!(bounded("requests", 2, 2), Ok(()));
         assert_eq!(bounded("requests", 3, 2), Err("3 requests exceed the limit of 2".to_owned()));
     }

@@ -37,7 +37,7 @@ impl Links {
 
     /// Records a notification about a peer and returns its arrival time, or `None` if the state is
     /// unchanged.
-    fn on_news(
+    fn on_notice(
         &mut self,
         at: MemberId,
         peer: MemberId,
@@ -140,7 +140,7 @@ impl World {
                 damaged[bit / 8] ^= 1 << (bit % 8);
             }
         }
-        let _whatever_it_says = Frame::decode(Bytes::from(damaged.clone()));
+        let _must_not_panic = Frame::decode(Bytes::from(damaged.clone()));
         let is_whole = damaged == *bytes;
         let is_caught = kvraft_base::checksum_seeded(self.event_count, &damaged) != sealed;
         if !is_whole && !is_caught {
@@ -150,11 +150,11 @@ impl World {
             self.checks.fail(Check::DamageIsCaught, detail);
         }
         for (at, peer) in [(from, to), (to, from)] {
-            self.tell_link(at, peer, false, LANE_DELAY);
+            self.notify_link(at, peer, false, LANE_DELAY);
         }
         let delay = self.links.prng.duration(LANE_DELAY * 2, NOTICE_MAX * 10);
         for (at, peer) in [(from, to), (to, from)] {
-            self.tell_link(at, peer, true, delay);
+            self.notify_link(at, peer, true, delay);
         }
     }
 
@@ -166,7 +166,7 @@ impl World {
         }
         self.checks.on_message(message);
         if matches!(message.body, Body::PreVoteRequest { .. } | Body::VoteRequest { .. }) {
-            let (_, members) = self.checks.agreed_members();
+            let (_, members) = self.checks.committed_members();
             let is_removed = members.has_removed(from);
             self.sometimes.removed_disturbed += u64::from(is_removed);
         }
@@ -191,11 +191,11 @@ impl World {
     }
 
     /// Notifies a process that its connection to a peer came up or went down.
-    fn tell_link(&mut self, at: MemberId, peer: MemberId, is_up: bool, delay: Duration) {
+    fn notify_link(&mut self, at: MemberId, peer: MemberId, is_up: bool, delay: Duration) {
         if !self.servers[&at].is_up() {
             return;
         }
-        if let Some(on) = self.links.on_news(at, peer, is_up, self.now + delay) {
+        if let Some(on) = self.links.on_notice(at, peer, is_up, self.now + delay) {
             let notice = if is_up { NodeIn::Connected(peer) } else { NodeIn::Disconnected(peer) };
             self.deliver_to(at, on.since(self.now), LaneIn::Node(notice));
         }
@@ -207,7 +207,7 @@ impl World {
         for peer in self.server_ids() {
             if peer != id && self.network.is_open(Endpoint::Server(id), Endpoint::Server(peer)) {
                 let delay = self.links.prng.duration(Duration::ZERO, NOTICE_MAX);
-                self.tell_link(peer, id, false, delay);
+                self.notify_link(peer, id, false, delay);
             }
         }
     }
@@ -226,7 +226,7 @@ impl World {
             if !self.network.is_open(ends.0, ends.1) && !self.network.is_open(ends.1, ends.0) {
                 for (at, peer) in [(one, other), (other, one)] {
                     self.sometimes.silences += u64::from(self.links.is_up(at, peer));
-                    self.tell_link(at, peer, false, LANE_DELAY);
+                    self.notify_link(at, peer, false, LANE_DELAY);
                 }
             }
         }
@@ -240,14 +240,14 @@ impl World {
             let is_open =
                 self.network.is_open(ends.0, ends.1) && self.network.is_open(ends.1, ends.0);
             let are_up = self.servers[&one].is_up() && self.servers[&other].is_up();
-            let are_told = self.links.is_up(one, other) && self.links.is_up(other, one);
-            if !is_open || !are_up || are_told {
+            let are_notified = self.links.is_up(one, other) && self.links.is_up(other, one);
+            if !is_open || !are_up || are_notified {
                 continue;
             }
             let delay = self.links.prng.duration(Duration::ZERO, NOTICE_MAX);
             for (at, peer) in [(one, other), (other, one)] {
-                self.tell_link(at, peer, false, delay);
-                self.tell_link(at, peer, true, delay);
+                self.notify_link(at, peer, false, delay);
+                self.notify_link(at, peer, true, delay);
             }
         }
     }
@@ -268,16 +268,16 @@ mod tests {
     /// Notifications stay in order regardless of their delays, even if a connection is restored
     /// before its loss was reported.
     #[test]
-    fn news_of_a_connection_keep_their_order() {
+    fn connection_notices_stay_in_order() {
         let (one, other) = (MemberId(1), MemberId(2));
         let mut links = Links::new(Prng::new(1));
-        assert_eq!(links.on_news(one, other, false, Instant(5)), None, "the first state is up");
-        assert_eq!(links.on_news(one, other, true, Instant(5)), Some(Instant(5)));
-        assert_eq!(links.on_news(one, other, true, Instant(6)), None, "states alternate");
-        assert_eq!(links.on_news(one, other, false, Instant(900)), Some(Instant(900)));
-        assert_eq!(links.on_news(one, other, true, Instant(100)), Some(Instant(901)));
+        assert_eq!(links.on_notice(one, other, false, Instant(5)), None, "the first state is up");
+        assert_eq!(links.on_notice(one, other, true, Instant(5)), Some(Instant(5)));
+        assert_eq!(links.on_notice(one, other, true, Instant(6)), None, "states alternate");
+        assert_eq!(links.on_notice(one, other, false, Instant(900)), Some(Instant(900)));
+        assert_eq!(links.on_notice(one, other, true, Instant(100)), Some(Instant(901)));
         assert!(links.is_up(one, other) && !links.is_up(other, one));
         links.forget(one);
-        assert_eq!(links.on_news(one, other, true, Instant(7)), Some(Instant(7)));
+        assert_eq!(links.on_notice(one, other, true, Instant(7)), Some(Instant(7)));
     }
 }

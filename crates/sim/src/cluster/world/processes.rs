@@ -85,8 +85,7 @@ impl World {
         self.trace_server(id, "start", incarnation, || format!("{:?}", started.is_ok()));
         self.record_start(id);
         self.start_policies(id);
-        let (rotted, has_lost_data) =
-            (self.disks.is_unhealed(id), lifecycle == Lifecycle::DataLost);
+        let (rotted, has_lost_data) = (self.disks.is_damaged(id), lifecycle == Lifecycle::DataLost);
         match started {
             Ok(found) if has_lost_data => self.on_start_without_data(id, &found),
             Err(error) if has_lost_data => return self.on_data_loss_refused(id, &error),
@@ -120,10 +119,11 @@ impl World {
         if self.servers[&id].disk.has_failed() {
             return self.stop_on_failure(id);
         }
-        if let ReplicaError::Unsupported(said) = error {
-            return self.on_unsupported(id, *said);
+        if let ReplicaError::Unsupported(unsupported) = error {
+            return self.on_unsupported(id, *unsupported);
         }
-        if self.disks.was_hit(id) && matches!(error, ReplicaError::Store(OpenError::Damaged { .. }))
+        if self.disks.was_damaged(id)
+            && matches!(error, ReplicaError::Store(OpenError::Damaged { .. }))
         {
             // A misdirected read temporarily hid the damage. The next start must find it, or the
             // server makes no progress.

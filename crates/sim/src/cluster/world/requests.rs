@@ -76,14 +76,14 @@ impl World {
         self.wake_if_replaced(id);
         if !is_awaited {
             // The stream's close overtook the request.
-            self.give_up_at_edge(id, incarnation, ticket);
+            self.schedule_edge_timeout(id, incarnation, ticket);
         }
     }
 
     /// Submits a request to a running server as its edge would, with a timeout.
     pub(crate) fn submit_request(&mut self, id: MemberId, ticket: Ticket, request: ClientRequest) {
         self.deliver_to(id, LANE_DELAY, LaneIn::Node(NodeIn::Client { ticket, request }));
-        self.give_up_at_edge(id, self.servers[&id].incarnation, ticket);
+        self.schedule_edge_timeout(id, self.servers[&id].incarnation, ticket);
     }
 
     /// Builds a proposal that a server makes with its own permissions.
@@ -100,7 +100,12 @@ impl World {
     }
 
     /// Schedules the edge's request timeout, which cancels a request that is still pending.
-    pub(crate) fn give_up_at_edge(&mut self, server: MemberId, incarnation: u64, ticket: Ticket) {
+    pub(crate) fn schedule_edge_timeout(
+        &mut self,
+        server: MemberId,
+        incarnation: u64,
+        ticket: Ticket,
+    ) {
         let time_max = self.config.request_time_max();
         self.after(time_max, Event::Cancel { server, incarnation, ticket });
     }
@@ -185,7 +190,7 @@ impl World {
             self.sometimes.denied += u64::from(is_denied);
         }
         self.check_answer(name, &reply);
-        self.check_room_of(id, name, &reply.outcome);
+        self.check_space_rejection(id, name, &reply.outcome);
         let arrivals = self.send(Endpoint::Server(id), Endpoint::Client(client));
         if let Some(recording) = &mut self.recording {
             let is_lost = arrivals.is_empty();
@@ -232,13 +237,13 @@ impl World {
     pub(crate) fn crash_client(&mut self, id: u64, down: Duration) {
         let Some(client) = self.clients.get_mut(&id) else { return };
         self.sometimes.client_crashes += 1;
-        let waited = client.waited_for();
+        let waited = client.pending_attempt();
         let seed = self.processes.next_client_seed();
         client.crash(self.now, seed, &mut self.evidence.history);
         client.pause_until(self.now + down);
         if let Some(number) = waited {
             self.sometimes.client_crashes_waiting += 1;
-            self.hang_up(id, number);
+            self.close_stream(id, number);
         }
         self.after(down, Event::ClientWake { client: id });
     }
@@ -248,13 +253,13 @@ impl World {
         if !waits {
             return;
         }
-        self.hang_up(id, number);
+        self.close_stream(id, number);
         self.on_response(id, number, &AttemptResult::NoAnswer);
     }
 
     /// Closes an attempt's stream. If the close arrives, the server cancels the request as far as
     /// possible.
-    fn hang_up(&mut self, id: u64, number: u64) {
+    fn close_stream(&mut self, id: u64, number: u64) {
         let waited = self.servers.values().find_map(|server| {
             let is_it = |waiter: &Waiter| {
                 matches!(waiter, Waiter::Client(client, n, _) if (*client, *n) == (id, number))
@@ -266,7 +271,7 @@ impl World {
             let ends = (Endpoint::Client(id), Endpoint::Server(server));
             let arrivals = self.network.send(self.now, ends.0, ends.1, 0, &mut self.links.prng);
             if arrivals.is_empty() {
-                self.give_up_at_edge(server, incarnation, ticket);
+                self.schedule_edge_timeout(server, incarnation, ticket);
             }
             for at in arrivals {
                 self.heap.push(at, Event::Cancel { server, incarnation, ticket });
@@ -292,7 +297,7 @@ impl World {
         let Evidence { history, opened, .. } = &mut self.evidence;
         match client.on_result(now, attempt, result, history, opened) {
             Step::Stale => {}
-            Step::Again(at) => {
+            Step::Retry(at) => {
                 self.sometimes.repeated += 1;
                 self.heap.push(at.max(now), Event::ClientWake { client: id });
             }
@@ -322,7 +327,7 @@ fn request_of(
         return ClientRequest::Query { query, linearizable };
     }
     let mut request = workload::request(&attempt.request);
-    workload::lengthen_values(&mut request, config.value_size_bytes);
+    workload::pad_values(&mut request, config.value_size_bytes);
     if config.has_leased_keys() {
         leased_keys::attach(&mut request);
     }
