@@ -30,17 +30,11 @@ const PAUSE_MAX: Duration = Duration::from_millis(200);
 #[derive(Debug)]
 pub(crate) struct Administrator {
     prng: Prng,
-    is_stopped: bool,
 }
 
 impl Administrator {
     pub(crate) fn new(root: &Prng) -> Self {
-        Self { prng: root.fork("administrator"), is_stopped: false }
-    }
-
-    /// Stops all further changes.
-    pub(crate) fn dismiss(&mut self) {
-        self.is_stopped = true;
+        Self { prng: root.fork("administrator") }
     }
 
     /// Draws a permission change. Grants are more frequent than revocations.
@@ -112,10 +106,8 @@ impl World {
 
     pub(crate) fn on_administrator_wake(&mut self) {
         let servers = self.servers_in_use();
-        let Some(administrator) = &mut self.administrator else { return };
-        if administrator.is_stopped {
-            return;
-        }
+        let is_active = !self.second_phase.has_begun();
+        let Some(administrator) = self.administrator.as_mut().filter(|_| is_active) else { return };
         let server = administrator.prng.pick(&servers).copied();
         let pause = administrator.prng.duration(Duration::from_millis(1), PAUSE_MAX);
         let requests = if self.states.has_authentication() {

@@ -65,18 +65,6 @@ struct ServerLog {
     is_lost: bool,
 }
 
-/// The number of comparisons per check. A check that never runs cannot find bugs.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct CheckCounts {
-    pub(crate) acknowledgements: u64,
-    pub(crate) votes: u64,
-    pub(crate) elections: u64,
-    pub(crate) quorums: u64,
-    pub(crate) commits: u64,
-    pub(crate) recoveries: u64,
-    pub(crate) configurations: u64,
-}
-
 /// An entry that raised the cluster version.
 #[derive(Debug)]
 pub(crate) struct VersionRaise {
@@ -103,9 +91,8 @@ pub(crate) struct Checks {
     commit_max: Index,
     /// Terms whose leader has committed an entry of its own.
     settled_terms: BTreeSet<Term>,
-    /// The number of configurations reverted by truncation.
-    pub(crate) cut_count: u64,
-    pub(crate) counts: CheckCounts,
+    /// Coverage counters of the checks. A check that never runs cannot find bugs.
+    pub(crate) counts: super::Sometimes,
     /// The cluster version according to the committed log.
     cluster_version: u32,
     /// Entries that raised the version and have not been checked yet.
@@ -186,7 +173,7 @@ impl Checks {
         }
         let recovered = logs.durable.on_found(found, may_miss);
         logs.written = logs.durable.clone();
-        self.counts.recoveries += 1;
+        self.counts.recoveries_checked += 1;
         if let Err(detail) = recovered {
             self.fail(Check::SyncedSurvives, format!("server {server}: {detail}"));
         }
@@ -272,7 +259,7 @@ impl Checks {
             Body::AppendAnswer { outcome: AppendOutcome::Accepted { matched } }
             | Body::HeartbeatAnswer { matched, .. } => {
                 let matched = *matched;
-                self.counts.acknowledgements += 1;
+                self.counts.acknowledgements_checked += 1;
                 if !self.durable(from).holds(matched) {
                     let durable = self.durable(from).last();
                     self.fail(
@@ -305,7 +292,7 @@ impl Checks {
             let detail = format!("server {voter} voted for {first} and {candidate} in term {term}");
             self.fail(Check::OneVotePerTerm, detail);
         }
-        self.counts.votes += 1;
+        self.counts.votes_checked += 1;
         let durable = self.durable(voter).hard_state();
         let kept = durable.term == term && durable.vote == Some(candidate);
         if durable.term <= term && !kept {
@@ -325,16 +312,13 @@ impl Checks {
             let agreed =
                 self.committed_at_index(entry.index).map(|agreed| (agreed.term, agreed.checksum));
             if let Some((was, checksum)) = agreed {
-                self.counts.commits += 1;
+                self.counts.commits_checked += 1;
                 if was != entry.term || checksum != entry.checksum {
-                    self.fail(
-                        Check::CommittedNeverChanges,
-                        format!(
-                            "server {server} commits {}, but a different entry of term {was} \
-                             is committed at that index",
-                            entry.position()
-                        ),
+                    let position = entry.position();
+                    let detail = format!(
+                        "server {server} commits {position}, but a different entry of term {was} is committed"
                     );
+                    self.fail(Check::CommittedNeverChanges, detail);
                 }
                 continue;
             }

@@ -246,7 +246,7 @@ impl Draft {
             operators: prng.fork("members").between(1, 2),
             watchers: draw_small_count(seed, "watchers"),
             holders: draw_small_count(seed, "holders"),
-            accounts: draw_accounts(seed),
+            accounts: Prng::new(seed).fork("accounts").chance(1, ACCOUNTS_ONE_IN),
             coordinator: kinds.has(FaultKind::Coordinator),
             lease,
             trace_line_count: choices.trace_line_count,
@@ -409,10 +409,6 @@ impl ClusterConfig {
 /// Draws a count from 0 to 3.
 fn draw_small_count(seed: u64, what: &str) -> u64 {
     Prng::new(seed).fork(what).below(4)
-}
-
-fn draw_accounts(seed: u64) -> bool {
-    Prng::new(seed).fork("accounts").chance(1, ACCOUNTS_ONE_IN)
 }
 
 /// Whether the faults include membership changes.

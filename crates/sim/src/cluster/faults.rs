@@ -59,9 +59,7 @@ impl World {
         }
         let Some(timed) = self.plan.faults().get(item).cloned() else { return };
         self.trace.record(self.now, None, "fault", item as u64, || timed.fault.to_string());
-        if let Some(recording) = &mut self.recording {
-            recording.on_world(self.now, "Fault", timed.fault.to_string());
-        }
+        self.record_world("Fault", &timed.fault);
         self.note_if_ineffective(item, &timed.fault);
         self.inject(item, &timed.fault);
     }
@@ -100,9 +98,7 @@ impl World {
                 self.each(*target, |world, id| world.set_rate(id, *rate_ppm));
             }
             Fault::Hang(target) => self.each(*target, |world, id| world.set_disk_hangs(id, true)),
-            Fault::Unhang(target) => {
-                self.each(*target, |world, id| world.set_disk_hangs(id, false));
-            }
+            Fault::Unhang(target) => self.each(*target, |it, id| it.set_disk_hangs(id, false)),
             Fault::BadSector { server, part, draw } => {
                 let result = self.break_sector(*server, *part, *draw);
                 self.plan_notes.add_error(item, result);
@@ -363,9 +359,7 @@ impl World {
     pub(crate) fn end_plan(&mut self) {
         self.second_phase.begin();
         self.trace.record(self.now, None, "heal", 0, String::new);
-        if let Some(recording) = &mut self.recording {
-            recording.on_world(self.now, "Heal", "end of the fault phase".to_owned());
-        }
+        self.record_world("Heal", "end of the fault phase");
         self.heal_links();
         // By design, a member with a nearly full disk prevents all others from growing.
         for server in self.servers.values() {

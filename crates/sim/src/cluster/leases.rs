@@ -52,14 +52,6 @@ pub(crate) enum HolderRequest {
     Keep { lock: LeaseId, ttl_s: i64 },
 }
 
-impl HolderRequest {
-    fn lock_and_ttl(self) -> (LeaseId, i64) {
-        match self {
-            Self::Acquire { lock, ttl_s } | Self::Keep { lock, ttl_s } => (lock, ttl_s),
-        }
-    }
-}
-
 /// A client that acquires locks.
 #[derive(Debug)]
 struct Holder {
@@ -262,9 +254,7 @@ impl Holders {
     fn end(&mut self, lease: LeaseId, now: Instant) -> Result<(), String> {
         self.ends.insert(lease, now);
         if let Some(late) = self.expiry_deadline.filter(|by| *by < now).map(|by| now.since(by)) {
-            return Err(format!(
-                "lock {lease} expired {late:?} too late after its last keep-alive"
-            ));
+            return Err(format!("lock {lease} expired {late:?} too late"));
         }
         self.all.iter_mut().try_for_each(|holder| holder.renewer.on_expired(lease, now))?;
         match self.all.iter().position(|holder| holder.relies_on(lease, now)) {

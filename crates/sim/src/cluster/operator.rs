@@ -319,9 +319,7 @@ impl World {
             return;
         }
         self.trace.record(self.now, Some(from), "operator", id.0, || command.to_string());
-        if let Some(recording) = &mut self.recording {
-            recording.on_world(self.now, "Operator", format!("asks server{id}: {command}"));
-        }
+        self.record_world("Operator", format_args!("asks server{id}: {command}"));
         let server = self.server(id);
         let (incarnation, ticket) = (server.incarnation, server.ticket(Waiter::Operator(request)));
         self.schedule_edge_timeout(id, incarnation, ticket);

@@ -297,8 +297,7 @@ impl Recording {
         let mut changes = vec![Change::Power(Power::Up)];
         let (shown, entries) = (self.shown.entry(id).or_default(), &self.entries);
         shown.recover(status, terms, entries, &mut changes);
-        let peers = &self.nodes;
-        shown.follow(status, |id| node_in(peers, id), &mut changes);
+        shown.follow(status, |id| self.nodes.get(&Endpoint::Server(id)).copied(), &mut changes);
         self.push(Event { changes, ..Event::new(now.0, node, "Start") });
     }
 
@@ -344,8 +343,7 @@ impl Recording {
         let mut changes = Vec::new();
         let shown = self.shown.entry(id).or_default();
         shown.write(outputs, &self.entries, &mut changes);
-        let peers = &self.nodes;
-        shown.follow(status, |id| node_in(peers, id), &mut changes);
+        shown.follow(status, |id| self.nodes.get(&Endpoint::Server(id)).copied(), &mut changes);
         if changes.is_empty() {
             return;
         }
@@ -412,14 +410,16 @@ impl Recording {
 /// Terms of the entries that a recovered server has in memory, by index.
 pub(crate) type Terms = BTreeMap<Index, kvraft_base::Term>;
 
-fn node_in(nodes: &BTreeMap<Endpoint, NodeId>, id: MemberId) -> Option<NodeId> {
-    nodes.get(&Endpoint::Server(id)).copied()
-}
-
 impl World {
     pub(crate) fn start_recording(&mut self) {
         let clients: Vec<u64> = self.clients.keys().copied().collect();
         self.recording = Some(Box::new(Recording::new(&self.server_ids(), &clients)));
+    }
+
+    pub(crate) fn record_world(&mut self, kind: &'static str, text: impl std::fmt::Display) {
+        if let Some(recording) = &mut self.recording {
+            recording.on_world(self.now, kind, text.to_string());
+        }
     }
 
     /// Updates the recording before an event is handled.

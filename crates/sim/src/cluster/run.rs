@@ -306,8 +306,7 @@ impl World {
 
     /// Checks the complete history and the final states.
     pub(crate) fn judge(&mut self) -> Result<(), Violation> {
-        self.sometimes.members_cut += self.checks.cut_count;
-        self.sometimes.on_check_counts(self.checks.counts);
+        self.sometimes += self.checks.counts;
         self.sometimes.overflows += self.network.stats().overflowed_count;
         let judged = verdict::check(self.checks.agreed(), &mut self.evidence, self.now)?;
         self.sometimes.duplicates += judged.duplicate_count;

@@ -102,9 +102,6 @@ impl World {
         let prng = &mut self.second_phase.prng.clone();
         self.note_unfinished_items();
         self.operators.dismiss();
-        if let Some(administrator) = &mut self.administrator {
-            administrator.dismiss();
-        }
         self.find_repaired();
         let repaired = self.draw_repaired(prng);
         let members = self.members_in_use();
@@ -197,9 +194,7 @@ impl World {
     fn leave(&mut self, id: MemberId, fate: Fate) {
         self.sometimes.left_behind += 1;
         self.trace.record(self.now, None, "leave", id.0, || format!("s{id} {fate:?}"));
-        if let Some(recording) = &mut self.recording {
-            recording.on_world(self.now, "LeftBroken", format!("server{id} {fate:?}"));
-        }
+        self.record_world("LeftBroken", format_args!("server{id} {fate:?}"));
         let servers = self.server_ids();
         match fate {
             Fate::Down => self.kill(id),
@@ -263,10 +258,7 @@ impl World {
         let repaired = &self.second_phase.repaired;
         self.leader().is_some_and(has_applied)
             && self.have_stalled_stepped_aside()
-            && self
-                .clients
-                .values()
-                .all(|client| client.is_done() || !client.contacts_only(repaired))
+            && self.clients.values().all(|it| it.is_done() || !it.contacts_only(repaired))
             && self.members_in_use().into_iter().filter(|id| repaired.contains(id)).all(has_applied)
     }
 

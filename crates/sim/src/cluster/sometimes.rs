@@ -6,8 +6,6 @@ use std::ops::AddAssign;
 use kvraft_history::{History, HistoryEvent, Outcome};
 use kvraft_raft::Event;
 
-use super::checks::CheckCounts;
-
 macro_rules! sometimes {
     ($($(#[$doc:meta])* $field:ident: $name:literal,)*) => {
         /// The number of occurrences of each event.
@@ -293,17 +291,6 @@ impl Sometimes {
             Event::TransferFailed { .. } => self.transfer_failed += 1,
             _ => {}
         }
-    }
-
-    /// Adds the check counts of a finished run.
-    pub(crate) fn on_check_counts(&mut self, counts: CheckCounts) {
-        self.acknowledgements_checked += counts.acknowledgements;
-        self.votes_checked += counts.votes;
-        self.elections_checked += counts.elections;
-        self.quorums_checked += counts.quorums;
-        self.commits_checked += counts.commits;
-        self.recoveries_checked += counts.recoveries;
-        self.configurations_checked += counts.configurations;
     }
 
     /// Counts how the operations of a finished run ended.

@@ -16,7 +16,7 @@ const BOUND_MIN: Duration = Duration::from_secs(10);
 
 /// The index that a follower must reach in time, unless it is interrupted.
 #[derive(Clone, Copy, Debug)]
-struct Goal {
+pub(crate) struct Goal {
     leader: MemberId,
     term: Term,
     index: Index,
@@ -25,21 +25,18 @@ struct Goal {
 }
 
 /// One goal per follower.
-#[derive(Debug, Default)]
-pub(crate) struct Syncing {
-    goals: BTreeMap<MemberId, Goal>,
-}
+pub(crate) type Syncing = BTreeMap<MemberId, Goal>;
 
 impl World {
     pub(crate) fn check_syncing(&mut self) {
         let Some(leader) = self.leader() else {
-            self.checks.syncing.goals.clear();
+            self.checks.syncing.clear();
             return;
         };
         for follower in self.server_ids() {
             let is_sent_to = self.checks.members_of(leader).1.contains(follower);
             if !is_sent_to {
-                self.checks.syncing.goals.remove(&follower);
+                self.checks.syncing.remove(&follower);
             } else if follower != leader {
                 self.check_follower(leader, follower);
             }
@@ -63,17 +60,17 @@ impl World {
         };
         let open = open && is_healthy(&leader) && is_healthy(&follower);
         let (Some(leads), Some(follows), true) = (lanes(&leader), lanes(&follower), open) else {
-            self.checks.syncing.goals.remove(&follower);
+            self.checks.syncing.remove(&follower);
             return;
         };
         let (status, durable) = (leads.node.status(), follows.node.status().durable);
         let boots = (self.servers[&leader].incarnation, self.servers[&follower].incarnation);
         let fresh =
             Goal { leader, term: status.term, index: status.last.index, since: self.now, boots };
-        let goal = *self.checks.syncing.goals.entry(follower).or_insert(fresh);
+        let goal = *self.checks.syncing.entry(follower).or_insert(fresh);
         let same = (goal.leader, goal.term, goal.boots) == (leader, status.term, boots);
         if !same || goal.index <= durable {
-            self.checks.syncing.goals.insert(follower, fresh);
+            self.checks.syncing.insert(follower, fresh);
             return;
         }
         let bound = (self.config.election_timeout * BOUND_ELECTION_TIMEOUTS).max(BOUND_MIN);

@@ -251,10 +251,10 @@ impl World {
             Some(connection) if !is_over(&connection) && !moves => {
                 self.take(watcher);
                 let (stream, revision) = (connection.stream, Revision(0));
-                self.send_watch_request(watcher, WatchIn::Progress { stream, revision });
+                self.send_input(watcher, WatchIn::Progress { stream, revision });
             }
             Some(connection) => {
-                self.send_watch_request(watcher, WatchIn::Close(connection.stream));
+                self.send_input(watcher, WatchIn::Close(connection.stream));
                 self.connect_watcher(watcher);
             }
             None => self.connect_watcher(watcher),
@@ -266,7 +266,7 @@ impl World {
         let it = &mut self.watchers.all[watcher];
         let size_bytes = std::mem::take(&mut it.unconsumed);
         if let Some(Connection { stream, .. }) = it.connection {
-            self.send_watch_request(watcher, WatchIn::Sent { stream, size_bytes });
+            self.send_input(watcher, WatchIn::Sent { stream, size_bytes });
         }
     }
 
@@ -298,14 +298,11 @@ impl World {
             prev_kv: with_prev,
             ..WatchRequest::default()
         };
-        self.send_watch_request(
-            watcher,
-            WatchIn::Create { stream, request, revision: Revision(0) },
-        );
+        self.send_input(watcher, WatchIn::Create { stream, request, revision: Revision(0) });
     }
 
     /// Sends a request to the watcher's server. A lost message closes the connection.
-    fn send_watch_request(&mut self, watcher: usize, input: WatchIn) {
+    fn send_input(&mut self, watcher: usize, input: WatchIn) {
         let Some(Connection { server, incarnation, .. }) = self.watchers.all[watcher].connection
         else {
             return;

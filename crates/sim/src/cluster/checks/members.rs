@@ -104,7 +104,7 @@ impl Checks {
             }
         }
         let after = if writes.is_empty() { before.clone() } else { self.members_of(status.id) };
-        self.cut_count += u64::from(after.0 < before.0);
+        self.counts.members_cut += u64::from(after.0 < before.0);
         self.check_commit_quorum(status, term_at_commit, [&before.1, &after.1]);
         self.check_own_term(status, term_at_commit);
         self.check_active_members(status, &after);
@@ -154,7 +154,7 @@ impl Checks {
         self.commit_max = status.commit;
         let Some(term) = term_at_commit else { return };
         let position = Position::new(term, status.commit);
-        self.counts.quorums += 1;
+        self.counts.quorums_checked += 1;
         let holds = |id| {
             self.logs.get(&id).is_some_and(|logs| {
                 let once = logs.durable_before_damage.as_ref();
@@ -187,14 +187,9 @@ impl Checks {
             && let Some(term) = term_at_commit
             && term != status.term
         {
-            self.fail(
-                Check::CommitsOwnTerm,
-                format!(
-                    "leader {} of term {} commits {}@{term} of an earlier term by counting \
-                     replicas",
-                    status.id, status.term, status.commit
-                ),
-            );
+            let Status { id, term: own, commit, .. } = status;
+            let detail = format!("leader {id} of term {own} commits older entry {commit}@{term}");
+            self.fail(Check::CommitsOwnTerm, detail);
         }
     }
 
@@ -207,7 +202,7 @@ impl Checks {
         if knows_none || status.last != logs.written.last() {
             return;
         }
-        self.counts.configurations += 1;
+        self.counts.configurations_checked += 1;
         // The journal of a server that lacks its state may lack some names and addresses.
         let same = if status.state_missing { has_same_roles } else { Members::eq };
         if !same(&status.membership.members, members) {
@@ -253,7 +248,7 @@ impl Checks {
     /// learner may lead in order to pass on its log.
     pub(super) fn check_election(&mut self, server: MemberId, term: Term) {
         let (_, members) = self.members_of(server);
-        self.counts.elections += 1;
+        self.counts.elections_checked += 1;
         let votes = |id| id == server || self.votes.get(&(id, term)) == Some(&server);
         if !members.is_quorum(votes) {
             let voters: Vec<_> = members.ids().into_iter().filter(|id| votes(*id)).collect();

@@ -157,7 +157,10 @@ impl World {
         let writes: Vec<_> = crate::cluster::server::writes(outputs).collect();
         let by_lease = status.role == RoleName::Leader
             && status.lease_until.is_some_and(|until| clock.instant < until);
-        let is_read = |output: &&LaneOutput| matches!(output, LaneOutput::Machine(MachineIn::Query { at, .. }) if *at != Index::ZERO);
+        let is_read = |output: &&LaneOutput| match output {
+            LaneOutput::Machine(MachineIn::Query { at, .. }) => *at != Index::ZERO,
+            _ => false,
+        };
         let read_count = outputs.iter().filter(is_read).count();
         self.sometimes.lease_reads += if by_lease { read_count as u64 } else { 0 };
         if let Some(recording) = &mut self.recording {
