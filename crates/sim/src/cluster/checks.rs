@@ -240,13 +240,11 @@ impl Checks {
         let Some(slot) = earlier else { return };
         let committed = Position::new(self.agreed[slot].term, Index(slot as u64 + 1));
         if !self.logs(server).written.holds(committed) {
-            self.fail(
-                Check::LeaderCompleteness,
-                format!(
-                    "leader {server} of term {term} lacks committed entry {committed}; its \
-                     log ends at {last}"
-                ),
+            let detail = format!(
+                "leader {server} of term {term} with a log up to {last} lacks committed \
+                     entry {committed}"
             );
+            self.fail(Check::LeaderCompleteness, detail);
         }
     }
 
@@ -262,13 +260,9 @@ impl Checks {
                 self.counts.acknowledgements_checked += 1;
                 if !self.durable(from).holds(matched) {
                     let durable = self.durable(from).last();
-                    self.fail(
-                        Check::PromiseIsDurable,
-                        format!(
-                            "server {from} acknowledged {matched}, but its durable log ends \
-                             at {durable}"
-                        ),
-                    );
+                    let detail =
+                        format!("server {from} acknowledged {matched}, but synced only {durable}");
+                    self.fail(Check::PromiseIsDurable, detail);
                 }
             }
             Body::PreVoteRequest { .. }
@@ -296,13 +290,9 @@ impl Checks {
         let durable = self.durable(voter).hard_state();
         let kept = durable.term == term && durable.vote == Some(candidate);
         if durable.term <= term && !kept {
-            self.fail(
-                Check::PromiseIsDurable,
-                format!(
-                    "server {voter} voted for {candidate} in term {term}, but its durable \
-                     state is {durable:?}"
-                ),
-            );
+            let detail =
+                format!("server {voter} voted for {candidate} in {term}, but synced {durable:?}");
+            self.fail(Check::PromiseIsDurable, detail);
         }
     }
 
@@ -316,7 +306,8 @@ impl Checks {
                 if was != entry.term || checksum != entry.checksum {
                     let position = entry.position();
                     let detail = format!(
-                        "server {server} commits {position}, but a different entry of term {was} is committed"
+                        "server {server} commits {position}, which differs from the committed \
+                         entry of term {was}"
                     );
                     self.fail(Check::CommittedNeverChanges, detail);
                 }
@@ -336,13 +327,9 @@ impl Checks {
         }
         if self.commit_max < entry.index {
             let (position, commit_max) = (entry.position(), self.commit_max);
-            self.fail(
-                Check::CommittedIsDurable,
-                format!(
-                    "server {server} applies {position}, but the highest commit index is \
-                     {commit_max}"
-                ),
-            );
+            let detail =
+                format!("server {server} applies {position} beyond commit index {commit_max}");
+            self.fail(Check::CommittedIsDurable, detail);
         }
         if entry.kind == EntryKind::Command
             && let Ok(command) = Command::decode(entry.payload.clone())

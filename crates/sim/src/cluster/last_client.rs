@@ -82,10 +82,7 @@ impl World {
         let Some((name, why)) = refused else { return Ok(()) };
         let what = operation_of(&self.evidence, name).map(describe_operation).unwrap_or_default();
         self.evidence.blamed = vec![name];
-        let detail = format!(
-            "server {server} does not serve clients after all faults were repaired: {what}: \
-             {why}"
-        );
+        let detail = format!("healthy server {server} failed a request: {what}: {why}");
         Err(Violation::new(Check::Convergence, detail))
     }
 }

@@ -201,9 +201,7 @@ impl Holders {
         let has_won = matches!(request, HolderRequest::Acquire { .. }) && it.until.is_none();
         if !is_held {
             if is_relied_on && matches!(request, HolderRequest::Keep { .. }) {
-                return Err(format!(
-                    "lock {lock} was not found while holder {holder} still holds it"
-                ));
+                return Err(format!("holder {holder} lost lock {lock} before its expiry"));
             }
             return Ok(());
         }
@@ -212,9 +210,7 @@ impl Holders {
         }
         let is_other = |(other, it): (usize, &Holder)| other != holder && it.relies_on(lock, now);
         if has_won && let Some(other) = self.all.iter().enumerate().position(is_other) {
-            return Err(format!(
-                "holder {holder} acquired lock {lock} while holder {other} holds it"
-            ));
+            return Err(format!("holder {holder} acquired lock {lock}, held by holder {other}"));
         }
         let it = &mut self.all[holder];
         (it.lock, it.ttl_s) = (lock, ttl_s);
@@ -226,10 +222,7 @@ impl Holders {
         sometimes.locks_kept += u64::from(!has_won);
         // A successful acquire may have waited for the previous lease to end.
         if !has_won && self.ends.get(&lock).is_some_and(|end| sent <= *end) {
-            return Err(format!(
-                "holder {holder} renewed lock {lock}, which expired after the keep-alive was \
-                 sent"
-            ));
+            return Err(format!("holder {holder} renewed lock {lock} although it had expired"));
         }
         Ok(())
     }

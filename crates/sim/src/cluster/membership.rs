@@ -105,10 +105,8 @@ impl World {
         self.sometimes.removed_stopped += 1;
         let (_, members) = self.checks.committed_members();
         if members.contains(id) || members.id_max() < id {
-            let detail = format!(
-                "server {id} exited as removed at {index}, but the committed configuration is \
-                 {members}"
-            );
+            let detail =
+                format!("server {id} wrongly exited as removed at {index}; members: {members}");
             self.checks.fail(Check::RemovedNeverLeads, detail);
         }
         self.kill(id);

@@ -126,9 +126,7 @@ impl World {
         if matches!(error, ReplicaError::Store(OpenError::HardStateLost { .. })) {
             self.sometimes.mistakes_found += 1;
         } else if !self.servers[&id].disk.has_failed() {
-            let detail = format!(
-                "server {id} reports an unexpected error for its truncated journal: {error}"
-            );
+            let detail = format!("server {id} misreports its truncated journal: {error}");
             self.checks.fail(Check::Recovery, detail);
         }
         self.server(id).lifecycle = Lifecycle::Destroyed;

@@ -237,7 +237,7 @@ impl World {
             self.record_decision(id, Policy::CatchUp, || format!("{admission:?}"));
         } else if follows && applied < committed_at_start {
             let detail = format!(
-                "server {id} serves a request at index {applied}, before catching up to \
+                "server {id} serves at index {applied} before catching up to \
                  {committed_at_start}"
             );
             self.checks.fail(Check::Linearizable, detail);

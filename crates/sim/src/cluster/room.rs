@@ -75,10 +75,7 @@ impl World {
             lanes.is_some_and(|lanes| !lanes.node.members_refusing_growth().is_empty())
         };
         let Some(id) = self.members_in_use().into_iter().find(refuses) else { return Ok(()) };
-        let detail = format!(
-            "server {id} still rejects writes as out of space, but tables use at most {size} \
-             bytes"
-        );
+        let detail = format!("server {id} reports no space, but tables use at most {size} bytes");
         Err(Violation::new(Check::RoomIsUsed, detail))
     }
 }

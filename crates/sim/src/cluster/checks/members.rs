@@ -253,8 +253,7 @@ impl Checks {
         if !members.is_quorum(votes) {
             let voters: Vec<_> = members.ids().into_iter().filter(|id| votes(*id)).collect();
             let detail = format!(
-                "server {server} won term {term} with votes {voters:?}: not a quorum of \
-                 {members}"
+                "server {server} won term {term} with {voters:?}, not a quorum of {members}"
             );
             self.fail(Check::ElectedByQuorum, detail);
         }

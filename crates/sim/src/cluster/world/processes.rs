@@ -157,7 +157,7 @@ impl World {
         self.after(pause, Event::Restart { server: id });
     }
 
-    /// Ends a server's process with a loss of power: what was not synced may be lost or torn.
+    /// Cuts a server's power. Unsynced data may be lost or torn.
     pub(crate) fn crash(&mut self, id: MemberId) {
         if !self.servers[&id].is_up() {
             return;
@@ -185,7 +185,7 @@ impl World {
         self.after(pause + life, Event::PowerLoss { server: id, incarnation });
     }
 
-    /// Ends a server's process; the machine keeps its power, so nothing written is lost.
+    /// Kills a server's process. The machine keeps its power, so no written data is lost.
     pub(crate) fn kill(&mut self, id: MemberId) {
         if !self.servers[&id].is_up() {
             return;
