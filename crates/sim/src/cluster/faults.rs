@@ -359,7 +359,7 @@ impl World {
     pub(crate) fn end_plan(&mut self) {
         self.second_phase.begin();
         self.trace.record(self.now, None, "heal", 0, String::new);
-        self.record_world("Heal", "end of the fault phase");
+        self.record_world("Heal", "no more faults from the plan");
         self.heal_links();
         // By design, a member with a nearly full disk prevents all others from growing.
         for server in self.servers.values() {
