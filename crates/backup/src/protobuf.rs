@@ -67,14 +67,10 @@ pub(super) fn put_bytes(out: &mut Vec<u8>, field: u64, value: &[u8]) {
 
 fn put_numbers(out: &mut Vec<u8>, numbers: [u64; 2]) {
     for mut rest in numbers {
-        loop {
-            let low = u8::try_from(rest & 0x7f).expect("seven bits fit in a byte");
+        while rest >= 0x80 {
+            out.push(rest.to_le_bytes()[0] | 0x80);
             rest >>= 7;
-            if rest == 0 {
-                out.push(low);
-                break;
-            }
-            out.push(low | 0x80);
         }
+        out.push(rest.to_le_bytes()[0]);
     }
 }

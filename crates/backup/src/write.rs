@@ -2,9 +2,7 @@
 
 use std::ops::ControlFlow;
 
-use kvraft_base::{
-    Damage, DiskError, DiskFile, LeaseId, META_MEMBERS, MemberId, Members, Records, TableId,
-};
+use kvraft_base::{Damage, DiskError, DiskFile, LeaseId, META_MEMBERS, Members, Records, TableId};
 use kvraft_bolt::BoltWriter;
 use kvraft_kv::{LeaseTime, StateHeader, read_lease_row};
 use serde::Serialize;
@@ -99,7 +97,7 @@ struct Member<'a> {
     id: u64,
     #[serde(rename = "peerURLs")]
     peer_urls: Vec<String>,
-    #[serde(rename = "isLearner", skip_serializing_if = "is_false")]
+    #[serde(rename = "isLearner", skip_serializing_if = "std::ops::Not::not")]
     is_learner: bool,
     name: &'a str,
     #[serde(rename = "clientURLs", skip_serializing_if = "Vec::is_empty")]
@@ -110,11 +108,6 @@ struct Member<'a> {
 #[must_use]
 pub fn member_url(scheme: &str, address: &str) -> String {
     if address.contains("://") { address.to_owned() } else { format!("{scheme}://{address}") }
-}
-
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
-fn is_false(value: &bool) -> bool {
-    !value
 }
 
 fn write_members(
@@ -155,10 +148,9 @@ fn write_meta(
     values: StateHeader,
     effective: &Members,
 ) -> Result<(), DiskError> {
-    let ids = |ids: &mut dyn Iterator<Item = MemberId>| ids.map(|id| id.0).collect();
     let configuration = Configuration {
-        voters: ids(&mut effective.voters().iter().copied()),
-        learners: ids(&mut effective.learners().iter().map(|learner| learner.id)),
+        voters: effective.voters().iter().map(|id| id.0).collect(),
+        learners: effective.learners().iter().map(|learner| learner.id.0).collect(),
         auto_leave: false,
     };
     writer.bucket(META)?;

@@ -12,8 +12,6 @@
 #[cfg(test)]
 mod tests;
 
-use std::fmt;
-
 use crate::linear::Model;
 
 /// The position at which an operation took effect.
@@ -48,15 +46,20 @@ pub struct Witnessed<Op> {
 }
 
 /// The reason why the order is invalid. Numbers are indexes into the slice of operations.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WitnessViolation {
     /// The observed result differs from the model's result at that position.
+    #[error("operation {operation} returned a wrong result for its position in the order")]
     WrongResult {
         /// The operation.
         operation: usize,
     },
     /// The order violates real time: an operation is ordered after one that was called only after
     /// it had returned.
+    #[error(
+        "operation {ordered_second} had returned before {ordered_first} was called, but is \
+         ordered after it"
+    )]
     OutOfTime {
         /// The operation that is ordered first but was called later.
         ordered_first: usize,
@@ -64,6 +67,7 @@ pub enum WitnessViolation {
         ordered_second: usize,
     },
     /// Two operations were executed at the same position.
+    #[error("operations {first} and {second} were executed at the same position")]
     SharedPlace {
         /// One of them.
         first: usize,
@@ -71,29 +75,6 @@ pub enum WitnessViolation {
         second: usize,
     },
 }
-
-impl fmt::Display for WitnessViolation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::WrongResult { operation } => {
-                write!(
-                    f,
-                    "operation {operation} returned a wrong result for its position in the order"
-                )
-            }
-            Self::OutOfTime { ordered_first, ordered_second } => write!(
-                f,
-                "operation {ordered_second} had returned before {ordered_first} was called, \
-                 but is ordered after it"
-            ),
-            Self::SharedPlace { first, second } => {
-                write!(f, "operations {first} and {second} were executed at the same position")
-            }
-        }
-    }
-}
-
-impl std::error::Error for WitnessViolation {}
 
 /// Executes `operations` in order of position and compares the results, in O(n log n). Returns the
 /// final state.

@@ -165,9 +165,7 @@ impl Trace {
         if self.hash == other.hash && self.count == other.count {
             return None;
         }
-        let none = Vec::new();
-        let (left, right) =
-            (self.marks.as_ref().unwrap_or(&none), other.marks.as_ref().unwrap_or(&none));
+        let [left, right] = [self, other].map(|it| it.marks.as_deref().unwrap_or_default());
         let equal_count = left.iter().zip(right).take_while(|(left, right)| left == right).count();
         let start = equal_count as u64 * MARK_EVENT_COUNT;
         let marked = equal_count < left.len().min(right.len());
@@ -187,10 +185,7 @@ fn node_number(node: Option<Endpoint>) -> u64 {
 /// The last events in columns: number, time, node, kind, detail.
 impl fmt::Display for Trace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for line in &self.lines {
-            writeln!(f, "{line}")?;
-        }
-        Ok(())
+        self.lines.iter().try_for_each(|line| writeln!(f, "{line}"))
     }
 }
 

@@ -132,10 +132,8 @@ impl Sequencer {
         match content {
             MetadataContent::Changes(changes) => {
                 for change in changes {
-                    self.push(
-                        change.revision,
-                        Item::Edits { cursor: change.index, edits: change.edits },
-                    );
+                    let item = Item::Edits { cursor: change.index, edits: change.edits };
+                    self.push(change.revision, item);
                 }
             }
             MetadataContent::Full(metadata) => {

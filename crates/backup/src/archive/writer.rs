@@ -66,13 +66,8 @@ impl LogFile {
         disk.sync_dir("")?;
         // Reopened so that errors show the final name.
         let file = disk.open(&name)?;
-        Ok(Self {
-            file,
-            after: place.revision,
-            start_bytes: size_bytes,
-            size_bytes,
-            is_legacy: false,
-        })
+        let after = place.revision;
+        Ok(Self { file, after, start_bytes: size_bytes, size_bytes, is_legacy: false })
     }
 
     /// The file must be durable up to its size.

@@ -16,21 +16,14 @@ use super::{Action, Condition, History, HistoryEvent, OpName, Operation, Outcome
 use crate::witness::{Place, Role};
 
 /// A line that is not a valid event.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("line {line_number}: {reason}")]
 pub struct HistoryError {
     /// The line number, starting at 1.
     pub line_number: usize,
     /// The reason why the line is invalid.
     pub reason: String,
 }
-
-impl std::fmt::Display for HistoryError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "line {}: {}", self.line_number, self.reason)
-    }
-}
-
-impl std::error::Error for HistoryError {}
 
 impl History {
     /// The history as JSON lines.

@@ -114,7 +114,7 @@ impl Words<'_> {
         if client.home == MemberId::ZERO {
             return Err("a server number must be at least 1".to_owned());
         }
-        let mut seen = Vec::new();
+        let (mut seen, one_ms) = (Vec::new(), Duration::from_millis(1));
         while let Some(word) = self.0.next() {
             if seen.contains(&word) {
                 return Err(format!("{word} is given twice"));
@@ -122,12 +122,10 @@ impl Words<'_> {
             seen.push(word);
             match word {
                 "pinned" => client.is_pinned = true,
-                "session" => client.session = Some(self.at_least(Duration::from_millis(1))?),
+                "session" => client.session = Some(self.at_least(one_ms)?),
                 "pause" => client.pause_max = self.at_least(PAUSE_MIN)?,
-                "attempt" => client.attempt_timeout = self.at_least(Duration::from_millis(1))?,
-                "operation" => {
-                    client.operation_timeout = self.at_least(Duration::from_millis(1))?
-                }
+                "attempt" => client.attempt_timeout = self.at_least(one_ms)?,
+                "operation" => client.operation_timeout = self.at_least(one_ms)?,
                 word => return Err(format!("unknown client setting: {word}")),
             }
         }
@@ -180,14 +178,8 @@ impl Words<'_> {
     fn action(&mut self, verb: &str) -> Result<Action, String> {
         Ok(match verb {
             "put" => Action::Put { key: self.key()?, value: self.word("value")? },
-            "get" => {
-                let (key, end) = self.range()?;
-                Action::Range { key, end }
-            }
-            "delete" => {
-                let (key, end) = self.range()?;
-                Action::Delete { key, end }
-            }
+            "get" => self.range().map(|(key, end)| Action::Range { key, end })?,
+            "delete" => self.range().map(|(key, end)| Action::Delete { key, end })?,
             word => return Err(format!("no such operation: {word}")),
         })
     }

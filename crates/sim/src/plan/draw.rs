@@ -75,14 +75,10 @@ pub(super) fn draw_kind(
                 push(at, fault);
                 push(repaired_at, repair);
             }
-        } else if kind == FaultKind::Regrow {
-            let faults = draw_regrow(config, prng, at);
-            faults.into_iter().for_each(|timed| push(timed.at, timed.fault));
+        } else if matches!(kind, FaultKind::Regrow | FaultKind::Upgrade) {
+            let draw = if kind == FaultKind::Regrow { draw_regrow } else { draw_upgrade };
+            draw(config, prng, at).into_iter().for_each(|timed| push(timed.at, timed.fault));
             return; // At most once per run.
-        } else if kind == FaultKind::Upgrade {
-            let faults = draw_upgrade(config, prng, at);
-            faults.into_iter().for_each(|timed| push(timed.at, timed.fault));
-            return;
         } else {
             let (fault, repair) = draw_fault(config, prng, kind);
             push(at, fault);

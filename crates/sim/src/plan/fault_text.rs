@@ -41,8 +41,8 @@ impl fmt::Display for Partition {
     }
 }
 
-fn list(servers: &[MemberId]) -> String {
-    servers.iter().map(MemberId::to_string).collect::<Vec<_>>().join(",")
+fn list(items: &[impl ToString]) -> String {
+    items.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
 
 impl fmt::Display for Part {
@@ -84,31 +84,23 @@ trait Written {
 }
 
 macro_rules! written {
-    ($($type:ty: |$value:ident| $text:expr;)*) => {$(
+    ($($($type:ty),+ => $format:expr;)*) => {$($(
         impl Written for $type {
             fn written(&self) -> String {
-                let $value = self;
-                $text
+                let format: fn(&Self) -> String = $format;
+                format(self)
             }
         }
-    )*};
+    )+)*};
 }
 
 written! {
-    Target: |it| it.to_string();
-    MemberId: |it| it.to_string();
-    Endpoint: |it| it.to_string();
-    Partition: |it| it.to_string();
-    Part: |it| it.to_string();
-    Build: |it| it.to_string();
-    MemberChoice: |it| it.to_string();
-    CoordinatorFault: |it| it.to_string();
-    u64: |it| it.to_string();
-    i64: |it| it.to_string();
-    Duration: |it| seconds(*it);
-    ChangePoint: |it| it.name().to_owned();
-    Vec<MemberChange>: |it| it.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
-    Option<MemberChoice>: |it| it.as_ref().map_or_else(|| "any".to_owned(), ToString::to_string);
+    Target, MemberId, MemberChoice, Endpoint, Partition => ToString::to_string;
+    Part, Build, CoordinatorFault, u64, i64 => ToString::to_string;
+    Duration => |it| seconds(*it);
+    ChangePoint => |it| it.name().to_owned();
+    Vec<MemberChange> => |it| list(it);
+    Option<MemberChoice> => |it| it.as_ref().map_or_else(|| "any".to_owned(), ToString::to_string);
 }
 
 macro_rules! joined {
@@ -246,11 +238,8 @@ impl Words<'_> {
         let with_unit = || {
             let nanos = parse_time(word.strip_prefix(['-', '+']).unwrap_or(word)).ok()?;
             let size = i64::try_from(nanos / 1_000_000).ok()?;
-            nanos.is_multiple_of(1_000_000).then_some(if word.starts_with('-') {
-                -size
-            } else {
-                size
-            })
+            let sign = if word.starts_with('-') { -1 } else { 1 };
+            nanos.is_multiple_of(1_000_000).then_some(sign * size)
         };
         let milliseconds = word.parse().ok().or_else(with_unit);
         let milliseconds: i64 =

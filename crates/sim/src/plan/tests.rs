@@ -199,10 +199,7 @@ fn drawn_plans_are_repaired_and_bounded() {
     assert_ne!(faults, draw(&config, 2));
     assert!(20 < faults.len());
     let (body, repairs) = faults.split_at(faults.len() - 8);
-    assert!(
-        body.iter()
-            .all(|timed| { config.faults_from <= timed.at && timed.at < config.faults_until })
-    );
+    assert!(body.iter().all(|it| (config.faults_from..config.faults_until).contains(&it.at)));
     assert!(repairs.iter().all(|timed| timed.at == config.faults_until));
     assert_eq!(repairs[7].fault, Fault::Restart(Target::All));
     assert_eq!(draw(&RunConfig { leave_broken: true, ..config }, 1), body);

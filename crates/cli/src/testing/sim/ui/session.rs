@@ -116,7 +116,7 @@ impl Runner {
         let Some((since, from)) = self.running else { return };
         let until = from + since.elapsed().mul_f64(self.speed);
         if !self.live.run_until(until, TURN_EVENT_COUNT_MAX) {
-            self.running = Some((Instant::now(), self.live.now()));
+            self.start();
         }
         if self.live.ending().is_some() {
             self.running = None;
