@@ -4,8 +4,9 @@
 //! Checksum groups are small in these tests, so a table of a few hundred blocks has many of them,
 //! and grows and shrinks across their boundaries.
 //!
-//! The file is not a `SimDisk` file, because these tests need a crash state that `SimDisk` does not
-//! model: a sector that was written several times between two syncs may keep any of those writes.
+//! The file is not a `SimDisk` file, because these tests need a different model: a failed sync
+//! writes some sectors and marks the others clean, where `SimDisk` writes none and tracks whole
+//! pages, and a truncation is atomic.
 
 use std::{
     collections::BTreeMap,

@@ -5,7 +5,7 @@ use kvraft_simdisk::SimDisk;
 use kvraft_store::open;
 
 use crate::{
-    disk::{DiskExt, Loss, losses},
+    disk::{DiskExt, Loss, losses, new_disk},
     world::{
         Model, OPTIONS, check_and_use, crash_at_each_step, formatted, identity, run, snapshot,
     },
@@ -88,7 +88,7 @@ fn interrupted_recovery_can_be_repeated() {
 #[test]
 fn interrupted_format_can_be_repeated() {
     let format = |disk: &SimDisk| kvraft_store::format(disk, &identity());
-    for (at, disk, done) in crash_at_each_step(&SimDisk::default(), |disk| format(disk).is_ok()) {
+    for (at, disk, done) in crash_at_each_step(&new_disk(), |disk| format(disk).is_ok()) {
         for loss in losses(at, 3) {
             let disk = disk.after_crash(loss);
             if !kvraft_store::is_formatted(&disk).unwrap() {

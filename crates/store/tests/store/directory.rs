@@ -5,7 +5,7 @@ use kvraft_simdisk::SimDisk;
 use kvraft_store::{Identity, Note, OpenError, format, is_formatted, open, reformat};
 
 use crate::{
-    disk::{DiskExt, losses},
+    disk::{DiskExt, losses, new_disk},
     world::{
         OPTIONS, append_all, checkpoint, configuration, crash_at_each_step, entry, formatted,
         hard_state, identity, open_error, opened, release, write,
@@ -26,7 +26,7 @@ fn directory_of_another_cluster_or_member_is_rejected() {
 
 #[test]
 fn segment_of_another_member_is_rejected() {
-    let other = SimDisk::default();
+    let other = new_disk();
     format(&other, &Identity { member: MemberId(2), ..identity() }).unwrap();
     let disk = formatted();
     let path = "journal/0000000000000001.seg";
@@ -78,7 +78,7 @@ fn error_for_a_damaged_identity_names_the_file() {
 /// identity file.
 #[test]
 fn format_rejects_a_used_directory() {
-    let empty = SimDisk::default();
+    let empty = new_disk();
     assert!(!is_formatted(&empty).unwrap());
     let error = open_error(&empty);
     assert!(matches!(error, OpenError::NotFormatted { .. }), "{error}");
@@ -106,7 +106,7 @@ fn format_rejects_a_used_directory() {
 /// Builds a journal that begins after the table's position. If given, `members` is the
 /// configuration at entry 19.
 fn with_a_gap(founders: &[u64], members: Option<&[u64]>, commit: u64) -> SimDisk {
-    let disk = SimDisk::default();
+    let disk = new_disk();
     let of = |ids: &[u64]| Members::new(ids.iter().copied().map(MemberId)).unwrap();
     format(&disk, &Identity { members: of(founders), ..identity() }).unwrap();
     let mut at = opened(&disk);

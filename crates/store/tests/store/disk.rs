@@ -3,6 +3,11 @@
 use kvraft_base::Prng;
 use kvraft_simdisk::{ContentLoss, CrashPolicy, NameLoss, SimDisk};
 
+/// An empty disk on which a crash may leave a sector at any version since the last sync.
+pub(crate) fn new_disk() -> SimDisk {
+    SimDisk::default().with_intermediate_versions()
+}
+
 /// The effect of a power loss on unsynced changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Loss {

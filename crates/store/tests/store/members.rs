@@ -4,11 +4,10 @@
 use std::collections::BTreeMap;
 
 use kvraft_base::{Entry, Index, MemberId, MemberInfo, Members, MembersDraft, Prng};
-use kvraft_simdisk::SimDisk;
 use kvraft_store::{Identity, Opened, format};
 
 use crate::{
-    disk::{DiskExt, Loss},
+    disk::{DiskExt, Loss, new_disk},
     world::{
         configuration, entry, formatted, hard_state, identity, opened, position, release, write,
     },
@@ -100,7 +99,7 @@ fn journal_tracks_its_base_configuration() {
 /// configuration is unknown until the log or a snapshot provides one.
 #[test]
 fn joining_server_has_no_base_configuration() {
-    let disk = SimDisk::default();
+    let disk = new_disk();
     let draft = MembersDraft {
         learners: BTreeMap::from([(MemberId(4), true)]),
         id_max: MemberId(4),

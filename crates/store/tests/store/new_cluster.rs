@@ -7,7 +7,7 @@ use kvraft_store::{
 };
 
 use crate::{
-    disk::{DiskExt, Loss, losses},
+    disk::{DiskExt, Loss, losses, new_disk},
     world::{
         OPTIONS, append_all, append_synced, checkpoint, crash_at_each_step, entry, formatted,
         hard_state, identity, open_error, opened, position, release, rows, write,
@@ -137,7 +137,7 @@ fn table_can_be_recovered_without_its_journal() {
     let remove = |disk: &SimDisk, paths: &[String]| {
         paths.iter().for_each(|path| disk.remove(path).unwrap());
     };
-    let bare = SimDisk::default();
+    let bare = new_disk();
     for path in whole.paths().iter().filter(|path| !path.starts_with("journal")) {
         bare.set_contents(path, &whole.contents(path));
     }

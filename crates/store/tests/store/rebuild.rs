@@ -6,7 +6,7 @@ use kvraft_simdisk::SimDisk;
 use kvraft_store::{Identity, Note, OpenError, Options, format, open, rebuild};
 
 use crate::{
-    disk::{DiskExt, Loss, losses},
+    disk::{DiskExt, Loss, losses, new_disk},
     world::{
         Failed, OPTIONS, append_all, checkpoint, chunks, configuration, crash_at_each_step, entry,
         formatted, hard_state, identity, import, open_error, opened, release, rows,
@@ -20,7 +20,7 @@ fn used(members: &[u64], released: u64) -> (SimDisk, Vec<Entry>) {
 
 /// Like `used`, but entry 20 changes the members to `later`, if given.
 fn used_by(members: &[u64], later: Option<&[u64]>, released: u64) -> (SimDisk, Vec<Entry>) {
-    let disk = SimDisk::default();
+    let disk = new_disk();
     let of = |ids: &[u64]| Members::new(ids.iter().copied().map(MemberId)).unwrap();
     format(&disk, &Identity { members: of(members), ..identity() }).unwrap();
     let mut at = opened(&disk);

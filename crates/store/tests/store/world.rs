@@ -10,7 +10,7 @@ use kvraft_store::{
     Identity, Import, Journal, OpenError, Opened, Options, RetentionBounds, Table, format, open,
 };
 
-use crate::disk::{DiskExt, Loss};
+use crate::disk::{DiskExt, Loss, new_disk};
 
 pub(crate) const OPTIONS: Options = Options {
     segment_size_bytes: 4096,
@@ -30,7 +30,7 @@ pub(crate) fn identity() -> Identity {
 }
 
 pub(crate) fn formatted() -> SimDisk {
-    let disk = SimDisk::default();
+    let disk = new_disk();
     format(&disk, &identity()).unwrap();
     disk
 }
