@@ -96,7 +96,7 @@ pub fn check_linear<M: Model>(
     let mut at = search.list.first();
     while search.returns_left > 0 {
         match search.list.events[at] {
-            Event::Call(call) => {
+            Boundary::Call(call) => {
                 step_count += 1;
                 if step_count_max < step_count {
                     return LinearVerdict::Unknown { step_count: step_count_max };
@@ -106,7 +106,7 @@ pub fn check_linear<M: Model>(
                 }
                 at = if search.place(call) { search.list.first() } else { search.list.next[at] };
             }
-            Event::Return(call) => {
+            Boundary::Return(call) => {
                 search.record_dead_end(call);
                 let Some(unplaced) = search.unplace() else {
                     let Search { longest, stuck, .. } = search;
@@ -114,7 +114,7 @@ pub fn check_linear<M: Model>(
                 };
                 at = search.list.next[search.list.call_at[unplaced]];
             }
-            Event::End => unreachable!("an unplaced return precedes the end"),
+            Boundary::End => unreachable!("an unplaced return precedes the end"),
         }
     }
     LinearVerdict::Linearizable { order: search.placed.into_iter().map(|(call, _)| call).collect() }
@@ -156,7 +156,7 @@ where
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Event {
+enum Boundary {
     Call(usize),
     Return(usize),
     End,
@@ -164,7 +164,7 @@ enum Event {
 
 /// The ordered list of calls and returns, from which linearized operations are lifted.
 struct EventList {
-    events: Vec<Event>,
+    events: Vec<Boundary>,
     next: Vec<usize>,
     prev: Vec<usize>,
     /// The index of each operation's call and return.
@@ -190,15 +190,15 @@ impl EventList {
         for (_, kind, number) in moments {
             if kind == 0 {
                 call_at[number] = events.len();
-                events.push(Event::Call(number));
+                events.push(Boundary::Call(number));
             } else {
                 return_at[number] = Some(events.len());
-                events.push(Event::Return(number));
+                events.push(Boundary::Return(number));
             }
         }
         // The list is circular, with `End` as its sentinel.
         let end = events.len();
-        events.push(Event::End);
+        events.push(Boundary::End);
         let next = (0..=end).map(|at| if at == end { 0 } else { at + 1 }).collect();
         let prev = (0..=end).map(|at| if at == 0 { end } else { at - 1 }).collect();
         Self { events, next, prev, call_at, return_at }

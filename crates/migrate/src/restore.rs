@@ -38,7 +38,7 @@ pub struct Options {
 
 /// The result of a restore.
 #[derive(Debug)]
-pub struct Outcome {
+pub struct RestoreReport {
     /// The new cluster id, and counts of the restored data.
     pub restored: Restored,
     /// The `HashKV` of the restored data.
@@ -54,7 +54,7 @@ pub fn run(
     cluster: &NewCluster,
     options: &Options,
     reporter: &dyn Reporter,
-) -> Result<Outcome> {
+) -> Result<RestoreReport> {
     // Claimed before the source is read, which can take minutes.
     let target = Target::claim(data_dir)?;
     let archive = point::open_archive(path)?;
@@ -91,7 +91,7 @@ pub fn run(
     ensure!(progress(size), "the restore was cancelled");
     let hash = kvraft_backup::verify(disk, &restored)?.hash;
     target.keep();
-    Ok(Outcome { restored, hash, notes })
+    Ok(RestoreReport { restored, hash, notes })
 }
 
 /// Resolves the membership by the same rules as `kvraft server`. `name` or `id` selects this server

@@ -45,7 +45,7 @@ pub enum Frame {
         ask: LeaseRequest,
     },
     /// The leader's response to a lease request.
-    LeaseTold {
+    LeaseResponse {
         attempt: Attempt,
         /// The lease's TTL and remaining time, or `None` if it does not exist or has expired.
         told: Option<LeaseTime>,
@@ -76,7 +76,7 @@ pub enum Frame {
         versions: Versions,
     },
     /// The sender's identity and its record of the receiver. Earlier builds drop this frame.
-    Greeting(Greeting),
+    DiskIdentity(DiskIdentity),
     /// The sender's disk space status. Repeated while the sender is short of space.
     Room {
         /// The sender is a voter over its quota, or the quorum needs its nearly full disk. No
@@ -122,7 +122,7 @@ pub struct LeaseRequest {
 
 /// The identity that servers exchange when they connect, used to detect replaced disks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Greeting {
+pub struct DiskIdentity {
     /// The id of the sender's data directory.
     pub directory: u64,
     /// The founding id, which distinguishes the sender's state from that of any other cluster. 0

@@ -55,7 +55,7 @@ mod ticket;
 
 pub use fatal::Fatal;
 pub use frame::{
-    Attempt, ForwardRefusal, Frame, Greeting, Health, LeaseRequest, Round, SnapshotChunk,
+    Attempt, DiskIdentity, ForwardRefusal, Frame, Health, LeaseRequest, Round, SnapshotChunk,
 };
 pub use journal_lane::JournalLane;
 pub use lane_output::{

@@ -362,7 +362,7 @@ impl Node {
             self.frames_refused += 1;
             return;
         };
-        if let Frame::Greeting(greeting) = &frame {
+        if let Frame::DiskIdentity(greeting) = &frame {
             return self.on_greeting(now.instant, from, greeting, out);
         }
         if self.greetings.is_stranger(from) {
@@ -370,7 +370,7 @@ impl Node {
             return;
         }
         match frame {
-            Frame::Greeting(_) => unreachable!("greetings are handled above"),
+            Frame::DiskIdentity(_) => unreachable!("greetings are handled above"),
             Frame::Raft(messages) => {
                 for message in messages {
                     if self.disk_space.drops(&message) {
@@ -388,7 +388,7 @@ impl Node {
             | Frame::ForwardChange { .. }
             | Frame::ForwardLease { .. }
             | Frame::ChangeDone { .. }
-            | Frame::LeaseTold { .. }
+            | Frame::LeaseResponse { .. }
             | Frame::ForwardRefused { .. }
             | Frame::ForwardLost { .. } => self.on_forward_frame(now, from, frame, out),
             Frame::VersionsWanted { round } => self.on_versions_wanted(from, round, out),

@@ -13,7 +13,7 @@ use crate::{
     node::{EntryTag, LEFT, Local, ME, RIGHT, Removed, View},
     rules::Rule,
     state::{Committed, SERVER_COUNT, Server, State},
-    table::{Digest, Event, MessageId, NodeId, Outcome, Table, Tables},
+    table::{Digest, Event, MessageId, NodeId, Table, Tables, Transition},
 };
 
 /// One step of the group. Servers are identified by their position in the ring, from 0.
@@ -138,7 +138,7 @@ impl Group {
         }
     }
 
-    fn is_noop(state: &State, place: usize, outcome: &Outcome) -> bool {
+    fn is_noop(state: &State, place: usize, outcome: &Transition) -> bool {
         let has = |(right, message): &(bool, _)| {
             let receiver = neighbour(place, *right);
             state.servers[receiver].inbox.binary_search(message).is_ok()
@@ -212,7 +212,7 @@ impl Group {
         }
     }
 
-    fn apply(&self, state: &mut State, place: usize, event: Event, outcome: &Outcome) {
+    fn apply(&self, state: &mut State, place: usize, event: Event, outcome: &Transition) {
         let tables = self.table.read();
         match event {
             Event::Local(Local::Propose) => state.proposal_count += 1,
@@ -236,7 +236,7 @@ impl Group {
         tables: &Tables,
         state: &mut State,
         place: usize,
-        outcome: &Outcome,
+        outcome: &Transition,
         crashed: bool,
     ) {
         for (right, message) in &outcome.sent {
@@ -384,7 +384,7 @@ fn check_rules(
     tables: &Tables,
     state: &mut State,
     place: usize,
-    outcome: &Outcome,
+    outcome: &Transition,
 ) -> Option<Rule> {
     let nodes: [NodeId; SERVER_COUNT] = state.servers.each_ref().map(|server| server.node);
     let views = nodes.map(|node| &tables.node(node).view);
@@ -394,7 +394,7 @@ fn check_rules(
         .or_else(|| check_logs(state, &views, place))
 }
 
-fn check_votes(server: &mut Server, view: &View, outcome: &Outcome) -> Option<Rule> {
+fn check_votes(server: &mut Server, view: &View, outcome: &Transition) -> Option<Rule> {
     server.votes.retain(|(term, _)| view.disk_term <= *term);
     for (term, name) in &outcome.votes {
         let at = server.votes.partition_point(|(other, _)| other < term);

@@ -70,7 +70,7 @@ pub(crate) struct MessageRecord {
 
 /// The result of an event in a server state.
 #[derive(Debug)]
-pub(crate) struct Outcome {
+pub(crate) struct Transition {
     /// The state afterwards.
     pub node: NodeId,
     /// The sent messages, each with `true` if it goes to the right neighbour.
@@ -88,7 +88,7 @@ pub(crate) struct Tables {
     node_ids: HashMap<(u64, u64), NodeId>,
     messages: Vec<MessageRecord>,
     message_ids: HashMap<Message, MessageId>,
-    outcomes: HashMap<(NodeId, Event), Arc<Outcome>>,
+    outcomes: HashMap<(NodeId, Event), Arc<Transition>>,
 }
 
 /// [`Tables`] that grow while they are used.
@@ -113,7 +113,7 @@ impl Table {
     }
 
     /// Returns the result of `event` in state `id`, computing it on first use.
-    pub(crate) fn outcome(&self, id: NodeId, event: Event) -> Arc<Outcome> {
+    pub(crate) fn outcome(&self, id: NodeId, event: Event) -> Arc<Transition> {
         let tables = self.read();
         if let Some(outcome) = tables.outcomes.get(&(id, event)) {
             return Arc::clone(outcome);
@@ -131,7 +131,7 @@ impl Table {
         drop(tables);
         let mut tables = self.tables.write().expect("no step panics while it holds the lock");
         let outcome = if refused && effect.violated.is_none() {
-            Outcome { node: id, sent: Vec::new(), votes: Vec::new(), violated: None }
+            Transition { node: id, sent: Vec::new(), votes: Vec::new(), violated: None }
         } else {
             tables.record_outcome(id, &record, effect)
         };
@@ -160,7 +160,12 @@ impl Tables {
         [self.nodes.len(), self.messages.len(), self.outcomes.len()]
     }
 
-    fn record_outcome(&mut self, before: NodeId, record: &NodeRecord, effect: Effect) -> Outcome {
+    fn record_outcome(
+        &mut self,
+        before: NodeId,
+        record: &NodeRecord,
+        effect: Effect,
+    ) -> Transition {
         let Effect { node, messages, violated } = effect;
         let votes = messages.iter().filter_map(vote_of).collect();
         let mut sent: Vec<(bool, MessageId)> = Vec::new();
@@ -173,7 +178,7 @@ impl Tables {
         sent.dedup();
         let same = node.is_same(&record.node);
         let node = if same { before } else { self.node_id(node) };
-        Outcome { node, sent, votes, violated }
+        Transition { node, sent, votes, violated }
     }
 
     fn node_id(&mut self, node: Node) -> NodeId {

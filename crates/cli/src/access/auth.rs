@@ -20,11 +20,11 @@ const ROOT_ROLE_IS_MISSING: &str = "etcdserver: root user does not have root rol
   kvraft --user root auth disable")]
 pub(crate) struct AuthArgs {
     #[command(subcommand)]
-    action: Action,
+    action: AuthCommand,
 }
 
 #[derive(Subcommand, Debug)]
-enum Action {
+enum AuthCommand {
     /// Enable authentication; requires a user root, which is granted the role root if needed
     #[command(after_help = "Example:
   kvraft auth enable")]
@@ -42,16 +42,16 @@ enum Action {
 /// `kvraft auth`.
 pub(crate) async fn run(args: AuthArgs) -> Result<()> {
     match args.action {
-        Action::Enable(Common { output, connection }) => {
+        AuthCommand::Enable(Common { output, connection }) => {
             let done = connection.ask(async |client| enable(client).await).await?;
             show_done("Authentication Enabled", done.header, output)
         }
-        Action::Disable(Common { output, connection }) => {
+        AuthCommand::Disable(Common { output, connection }) => {
             let disable = async |client: &Client| Ok(client.auth().disable().await?);
             let done = connection.ask(disable).await?;
             show_done("Authentication Disabled", done.header, output)
         }
-        Action::Status(Common { output, connection }) => {
+        AuthCommand::Status(Common { output, connection }) => {
             let status = async |client: &Client| Ok(client.auth().status().await?);
             let status = connection.ask(status).await?;
             let (enabled, revision) = (status.enabled, status.auth_revision);

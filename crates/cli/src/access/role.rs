@@ -24,11 +24,11 @@ use crate::{
   kvraft role delete web")]
 pub(crate) struct RoleArgs {
     #[command(subcommand)]
-    action: Action,
+    action: RoleCommand,
 }
 
 #[derive(Subcommand, Debug)]
-enum Action {
+enum RoleCommand {
     /// Add a role with no permissions
     #[command(after_help = "Example:
   kvraft role add web")]
@@ -99,29 +99,29 @@ enum Kind {
 /// `kvraft role`.
 pub(crate) async fn run(args: RoleArgs) -> Result<()> {
     match args.action {
-        Action::Add(NameArgs { role, common }) => {
+        RoleCommand::Add(NameArgs { role, common }) => {
             let add = async |client: &Client| Ok(client.auth().role_add(&role).await?);
             let done = common.connection.ask(add).await?;
             show_done(&format!("Role {role} created"), done.header, common.output)
         }
-        Action::Delete(NameArgs { role, common }) => {
+        RoleCommand::Delete(NameArgs { role, common }) => {
             let delete = async |client: &Client| Ok(client.auth().role_delete(&role).await?);
             let done = common.connection.ask(delete).await?;
             show_done(&format!("Role {role} deleted"), done.header, common.output)
         }
-        Action::Get(NameArgs { role, common }) => {
+        RoleCommand::Get(NameArgs { role, common }) => {
             let get = async |client: &Client| Ok(client.auth().role_get(&role).await?);
             let found = common.connection.ask(get).await?;
             let fields = [("perm", permissions_json(&found.perm))];
             show(&role_text(&role, &found.perm), found.header, fields, common.output)
         }
-        Action::List(Common { output, connection }) => {
+        RoleCommand::List(Common { output, connection }) => {
             let list = async |client: &Client| Ok(client.auth().role_list().await?);
             let list = connection.ask(list).await?;
             show(&lines(&list.roles), list.header, [("roles", plain(list.roles))], output)
         }
-        Action::GrantPermission(args) => grant(args).await,
-        Action::RevokePermission(args) => revoke(args).await,
+        RoleCommand::GrantPermission(args) => grant(args).await,
+        RoleCommand::RevokePermission(args) => revoke(args).await,
     }
 }
 

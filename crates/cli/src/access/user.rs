@@ -25,11 +25,11 @@ use crate::{
   kvraft user delete alice")]
 pub(crate) struct UserArgs {
     #[command(subcommand)]
-    action: Action,
+    action: UserCommand,
 }
 
 #[derive(Subcommand, Debug)]
-enum Action {
+enum UserCommand {
     Add(AddArgs),
     /// Delete a user
     #[command(after_help = "Example:
@@ -149,27 +149,27 @@ struct RoleArgs {
 /// `kvraft user`.
 pub(crate) async fn run(args: UserArgs) -> Result<()> {
     match args.action {
-        Action::Add(args) => add(args).await,
-        Action::Get(args) => get(args).await,
-        Action::Passwd(args) => passwd(args).await,
-        Action::List(Common { output, connection }) => {
+        UserCommand::Add(args) => add(args).await,
+        UserCommand::Get(args) => get(args).await,
+        UserCommand::Passwd(args) => passwd(args).await,
+        UserCommand::List(Common { output, connection }) => {
             let list = async |client: &Client| Ok(client.auth().user_list().await?);
             let list = connection.ask(list).await?;
             show(&lines(&list.users), list.header, [("users", plain(list.users))], output)
         }
-        Action::Delete(NameArgs { name, common }) => {
+        UserCommand::Delete(NameArgs { name, common }) => {
             let delete = async |client: &Client| Ok(client.auth().user_delete(&name).await?);
             let done = common.connection.ask(delete).await?;
             show_done(&format!("User {name} deleted"), done.header, common.output)
         }
-        Action::GrantRole(RoleArgs { name, role, common }) => {
+        UserCommand::GrantRole(RoleArgs { name, role, common }) => {
             let grant =
                 async |client: &Client| Ok(client.auth().user_grant_role(&name, &role).await?);
             let done = common.connection.ask(grant).await?;
             let text = format!("Role {role} is granted to user {name}");
             show_done(&text, done.header, common.output)
         }
-        Action::RevokeRole(RoleArgs { name, role, common }) => {
+        UserCommand::RevokeRole(RoleArgs { name, role, common }) => {
             let revoke =
                 async |client: &Client| Ok(client.auth().user_revoke_role(&name, &role).await?);
             let done = common.connection.ask(revoke).await?;

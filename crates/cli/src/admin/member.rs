@@ -41,11 +41,11 @@ use crate::{
 `kvraft server --join ENDPOINTS` adds a server and starts it in one step.")]
 pub(crate) struct MemberArgs {
     #[command(subcommand)]
-    action: Action,
+    action: MemberCommand,
 }
 
 #[derive(Subcommand, Debug)]
-enum Action {
+enum MemberCommand {
     List(ListArgs),
     Add(AddArgs),
     /// Promote a learner that has caught up to a voter
@@ -121,21 +121,21 @@ struct UpdateArgs {
 /// `kvraft member`.
 pub(crate) async fn run(args: MemberArgs) -> Result<()> {
     match args.action {
-        Action::List(args) => list(args).await,
-        Action::Add(args) => add(args).await,
-        Action::Promote(target) => {
+        MemberCommand::List(args) => list(args).await,
+        MemberCommand::Add(args) => add(args).await,
+        MemberCommand::Promote(target) => {
             let promote = async |client: &Client, id| {
                 client.member_promote(id).await.map(|done| (done.header, done.members))
             };
             change(&target, ["promoting", "promoted in"], promote).await
         }
-        Action::Remove(target) => {
+        MemberCommand::Remove(target) => {
             let remove = async |client: &Client, id| {
                 client.member_remove(id).await.map(|done| (done.header, done.members))
             };
             change(&target, ["removing", "removed from"], remove).await
         }
-        Action::Update(UpdateArgs { peer, target }) => {
+        MemberCommand::Update(UpdateArgs { peer, target }) => {
             let update = async |client: &Client, id| {
                 client.member_update(id, &peer).await.map(|done| (done.header, done.members))
             };

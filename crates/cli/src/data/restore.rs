@@ -6,7 +6,9 @@ use anyhow::Result;
 use kvraft_backup::{NewCluster, RestoreOptions};
 use kvraft_base::{Revision, id_text};
 use kvraft_bootstrap::{parse_id, parse_member};
-use kvraft_migrate::restore::{self, Options, Outcome, RestorePoint, new_cluster, parse_time};
+use kvraft_migrate::restore::{
+    self, Options, RestorePoint, RestoreReport, new_cluster, parse_time,
+};
 use kvraft_server::MemberEntry;
 
 use super::Terminal;
@@ -92,8 +94,8 @@ pub(crate) fn run(args: RestoreArgs) -> Result<()> {
 }
 
 /// Prints a summary of the restored data, and the next steps.
-fn print_report(args: &RestoreArgs, new: &NewCluster, outcome: &Outcome) {
-    let (directory, Outcome { restored, hash, notes }) = (args.data_dir.display(), outcome);
+fn print_report(args: &RestoreArgs, new: &NewCluster, outcome: &RestoreReport) {
+    let (directory, RestoreReport { restored, hash, notes }) = (args.data_dir.display(), outcome);
     println!(
         "{directory}: revision {}, records: {}, leases: {}, hash {hash} (HashKV)",
         restored.revision, restored.record_count, restored.lease_count,

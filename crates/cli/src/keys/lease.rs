@@ -26,11 +26,11 @@ use crate::{
   kvraft lease revoke 694d82c1a2c0f508")]
 pub(crate) struct LeaseArgs {
     #[command(subcommand)]
-    action: Action,
+    action: LeaseCommand,
 }
 
 #[derive(Subcommand, Debug)]
-enum Action {
+enum LeaseCommand {
     Grant(GrantArgs),
     /// Revoke a lease and delete its keys
     #[command(after_help = "Example:
@@ -95,25 +95,25 @@ struct KeepAliveArgs {
 /// `kvraft lease`.
 pub(crate) async fn run(args: LeaseArgs) -> Result<()> {
     let (reply, output) = match args.action {
-        Action::Grant(GrantArgs { ttl, common }) => {
+        LeaseCommand::Grant(GrantArgs { ttl, common }) => {
             let request = LeaseGrantRequest { ttl, id: 0 };
             let grant = async |client: &Client| Ok(client.lease_grant_with(request).await?);
             (LeaseReply::Granted(common.connection.ask(grant).await?), common.output)
         }
-        Action::Revoke(TargetArgs { id, common }) => {
+        LeaseCommand::Revoke(TargetArgs { id, common }) => {
             let revoke = async |client: &Client| Ok(client.lease_revoke(id).await?);
             (LeaseReply::Revoked(id, common.connection.ask(revoke).await?), common.output)
         }
-        Action::Timetolive(TimeToLiveArgs { keys, target: TargetArgs { id, common } }) => {
+        LeaseCommand::Timetolive(TimeToLiveArgs { keys, target: TargetArgs { id, common } }) => {
             let ask = async |client: &Client| Ok(client.lease_time_to_live(id, keys).await?);
             (LeaseReply::TimeToLive(common.connection.ask(ask).await?, keys), common.output)
         }
-        Action::KeepAlive(KeepAliveArgs { once, target: TargetArgs { id, common } }) => {
+        LeaseCommand::KeepAlive(KeepAliveArgs { once, target: TargetArgs { id, common } }) => {
             let write_out = common.output.write_out;
             let renew = async |client: &Client| keep_alive(client, id, once, write_out).await;
             return common.connection.ask(renew).await;
         }
-        Action::List(Common { output, connection }) => {
+        LeaseCommand::List(Common { output, connection }) => {
             let list = async |client: &Client| Ok(client.lease_list().await?);
             (LeaseReply::List(connection.ask(list).await?), output)
         }

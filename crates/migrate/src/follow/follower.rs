@@ -47,7 +47,7 @@ pub(super) struct Follower<'a> {
 }
 
 /// An event of the main loop.
-enum Event {
+enum LoopInput {
     Response(Response),
     Change(Option<Change>),
 }
@@ -101,28 +101,28 @@ impl<'a> Follower<'a> {
     }
 
     /// Waits for the next event. Cancel safe.
-    async fn next(&mut self) -> Result<Event> {
+    async fn next(&mut self) -> Result<LoopInput> {
         tokio::select! {
-            Some(response) = self.applier.next_response() => Ok(Event::Response(response)),
-            change = self.changes.next(), if self.applier.has_capacity() => Ok(Event::Change(change?)),
+            Some(response) = self.applier.next_response() => Ok(LoopInput::Response(response)),
+            change = self.changes.next(), if self.applier.has_capacity() => Ok(LoopInput::Change(change?)),
         }
     }
 
     /// Handles an event. Returns false if there is nothing more to follow.
-    async fn handle(&mut self, next: Event) -> Result<bool> {
+    async fn handle(&mut self, next: LoopInput) -> Result<bool> {
         match next {
-            Event::Response(response) => match self.applier.on_response(response).await {
+            LoopInput::Response(response) => match self.applier.on_response(response).await {
                 // The change was not rejected, but got a different revision.
                 Err(error) if self.is_cut_over && !error.is::<Error>() => {
                     return self.leave_to_clients();
                 }
                 handled => handled?,
             },
-            Event::Change(None) if self.is_cut_over => {
+            LoopInput::Change(None) if self.is_cut_over => {
                 return self.check_complete().await.map(|()| false);
             }
-            Event::Change(None) => bail!("a different cluster responds at etcd's addresses"),
-            Event::Change(Some(change)) => {
+            LoopInput::Change(None) => bail!("a different cluster responds at etcd's addresses"),
+            LoopInput::Change(Some(change)) => {
                 self.newest = self.newest.max(change.revision);
                 // Check once per burst of changes, or etcd could be stopped before all are copied.
                 if self.is_cut_over && self.applier.is_idle() && !self.is_only_writer().await? {

@@ -151,12 +151,12 @@ fn redact_frame(bytes: &Bytes, redaction: Redaction) -> Bytes {
         | Frame::ForwardRefused { .. }
         | Frame::ForwardLost { .. }
         | Frame::ForwardLease { .. }
-        | Frame::LeaseTold { .. }
+        | Frame::LeaseResponse { .. }
         | Frame::SnapshotTaken { .. }
         | Frame::SnapshotUnknown { .. }
         | Frame::VersionsWanted { .. }
         | Frame::Versions { .. }
-        | Frame::Greeting(_)
+        | Frame::DiskIdentity(_)
         | Frame::Limits(_)
         | Frame::Health(_)
         | Frame::Room { .. } => bytes.clone(),

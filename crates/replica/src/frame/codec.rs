@@ -7,7 +7,9 @@ use kvraft_base::{
 use kvraft_kv::{LeaseTime, RequestLimits, Versions};
 use kvraft_raft::{CHANGES_MAX, Change, Message};
 
-use super::{Attempt, ForwardRefusal, Frame, Greeting, Health, LeaseRequest, Round, SnapshotChunk};
+use super::{
+    Attempt, DiskIdentity, ForwardRefusal, Frame, Health, LeaseRequest, Round, SnapshotChunk,
+};
 
 // Kinds of frames. The next free one is 18.
 const KIND_RAFT: u8 = 1;
@@ -62,7 +64,7 @@ impl Frame {
                 attempt.encode(writer.u8(KIND_FORWARD_LEASE));
                 writer.i64(ask.lease.0).bool(ask.renew);
             }
-            Self::LeaseTold { attempt, told } => {
+            Self::LeaseResponse { attempt, told } => {
                 attempt.encode(writer.u8(KIND_LEASE_TOLD));
                 encode_lease_time(*told, &mut writer);
             }
@@ -72,7 +74,7 @@ impl Frame {
                 round.encode(writer.u8(KIND_VERSIONS));
                 writer.u32(versions.oldest).u32(versions.newest);
             }
-            Self::Greeting(greeting) => greeting.encode(writer.u8(KIND_GREETING)),
+            Self::DiskIdentity(greeting) => greeting.encode(writer.u8(KIND_GREETING)),
             Self::Room { refuses_growth } => _ = writer.u8(KIND_ROOM).bool(*refuses_growth),
             Self::Health(health) => _ = writer.u8(KIND_HEALTH).u8(*health as u8),
             Self::Limits(limits) => limits.encode(writer.u8(KIND_LIMITS)),
@@ -155,7 +157,7 @@ impl Frame {
                     newest: reader.u32("newest version")?,
                 },
             },
-            KIND_GREETING => Self::Greeting(Greeting::decode(&mut reader)?),
+            KIND_GREETING => Self::DiskIdentity(DiskIdentity::decode(&mut reader)?),
             KIND_ROOM => Self::Room { refuses_growth: reader.bool("nearly full")? },
             KIND_HEALTH => Self::Health(decode_health(&mut reader)?),
             KIND_LIMITS => Self::Limits(RequestLimits::decode(&mut reader)?),
@@ -166,7 +168,7 @@ impl Frame {
                     renew: reader.bool("renew")?,
                 },
             },
-            KIND_LEASE_TOLD => Self::LeaseTold {
+            KIND_LEASE_TOLD => Self::LeaseResponse {
                 attempt: Attempt::decode(&mut reader)?,
                 told: decode_lease_time(&mut reader)?,
             },
@@ -245,7 +247,7 @@ impl Attempt {
     }
 }
 
-impl Greeting {
+impl DiskIdentity {
     fn encode(&self, writer: &mut Writer) {
         writer.u64(self.directory).u64(self.founding).bool(self.is_new).u64(self.knows);
         self.confirmed.encode(writer);

@@ -89,7 +89,7 @@ fn frames() -> Vec<Frame> {
     ];
     let mut members = Members::new([MemberId(1), MemberId(2)]).unwrap().draft();
     members.infos.insert(MemberId(1), info());
-    let greeting = Greeting {
+    let greeting = DiskIdentity {
         directory: 1,
         founding: 2,
         is_new: false,
@@ -104,12 +104,12 @@ fn frames() -> Vec<Frame> {
         Frame::Forward { attempt, command: Bytes::from_static(b"command") },
         Frame::ForwardChange { attempt, changes },
         Frame::ForwardLease { attempt, ask: LeaseRequest { lease: LeaseId(7), renew: true } },
-        Frame::LeaseTold { attempt, told: Some(LeaseTime { ttl_s: 60, left_ms: 59_000 }) },
+        Frame::LeaseResponse { attempt, told: Some(LeaseTime { ttl_s: 60, left_ms: 59_000 }) },
         Frame::ChangeDone { attempt, index: Index(3), members: members.finish().unwrap() },
         Frame::ForwardLost { attempt },
         Frame::VersionsWanted { round },
         Frame::Versions { round, versions },
-        Frame::Greeting(greeting),
+        Frame::DiskIdentity(greeting),
         Frame::Room { refuses_growth: true },
         Frame::Health(Health::DiskLow),
         Frame::Limits(RequestLimits::DEFAULT),

@@ -261,7 +261,7 @@ impl Node {
             Frame::ForwardLease { attempt, ask } => {
                 self.on_forward_lease(Remote { from, attempt }, ask, out);
             }
-            Frame::LeaseTold { attempt, told } if is_mine(&attempt) => {
+            Frame::LeaseResponse { attempt, told } if is_mine(&attempt) => {
                 self.on_lease_response(from, attempt, told, out);
             }
             Frame::ChangeDone { attempt, index, members } if is_mine(&attempt) => {

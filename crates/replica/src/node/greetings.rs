@@ -41,7 +41,7 @@ use serde::{Deserialize, Serialize};
 use super::Node;
 use crate::{
     fatal::Fatal,
-    frame::{Frame, Greeting},
+    frame::{DiskIdentity, Frame},
     lane_output::{ConnectionKind, JournalIn, LaneOutput},
     outgoing::send,
 };
@@ -196,7 +196,7 @@ impl Node {
 
     fn greet(&self, to: MemberId, wants_answer: bool, out: &mut Vec<LaneOutput>) {
         let it = &self.greetings;
-        let greeting = Greeting {
+        let greeting = DiskIdentity {
             directory: it.directory,
             founding: it.founding,
             is_new: self.is_new(),
@@ -204,7 +204,7 @@ impl Node {
             confirmed: it.confirmed.get(&to).copied().unwrap_or(Position::ZERO),
             wants_answer,
         };
-        send(to, ConnectionKind::Control, &Frame::Greeting(greeting), out);
+        send(to, ConnectionKind::Control, &Frame::DiskIdentity(greeting), out);
     }
 
     /// Resends unanswered greetings, and checks whether a new server can now be admitted.
@@ -244,7 +244,7 @@ impl Node {
         &mut self,
         now: Instant,
         from: MemberId,
-        greeting: &Greeting,
+        greeting: &DiskIdentity,
         out: &mut Vec<LaneOutput>,
     ) {
         let own = self.greetings.directory;

@@ -384,7 +384,7 @@ impl Node {
                 }
             }
             Requester::Peer(Remote { from, attempt }) => {
-                send(from, ConnectionKind::Control, &Frame::LeaseTold { attempt, told }, out);
+                send(from, ConnectionKind::Control, &Frame::LeaseResponse { attempt, told }, out);
             }
         }
     }

@@ -22,7 +22,7 @@ pub(crate) struct ConfigStep {
 
 /// The outcome of a request, as seen by the requester.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Outcome {
+enum ChangeState {
     /// The request is pending, or its outcome is unknown.
     Unknown,
     /// It had no effect and never will.
@@ -34,7 +34,7 @@ enum Outcome {
 #[derive(Debug)]
 struct ChangeRequest {
     changes: Vec<Change>,
-    outcome: Outcome,
+    outcome: ChangeState,
     /// The transition attributed to this request.
     step_caused: Option<ConfigStep>,
     /// Whether that transition could also have occurred without a request.
@@ -50,7 +50,7 @@ impl ChangeRequest {
 
     /// Whether a log entry can still be attributed to this request.
     fn is_open(&self) -> bool {
-        self.outcome != Outcome::Refused && self.step_caused.is_none()
+        self.outcome != ChangeState::Refused && self.step_caused.is_none()
     }
 }
 
@@ -61,15 +61,17 @@ pub(crate) struct ChangeRequests(Vec<ChangeRequest>);
 impl ChangeRequests {
     /// Records a sent request and returns its number.
     pub(crate) fn on_sent(&mut self, changes: &[Change]) -> usize {
-        let (changes, outcome) = (changes.to_vec(), Outcome::Unknown);
+        let (changes, outcome) = (changes.to_vec(), ChangeState::Unknown);
         self.0.push(ChangeRequest { changes, outcome, step_caused: None, is_automatic: false });
         self.0.len() - 1
     }
 
     /// Requests that may still take effect.
     pub(crate) fn open(&self) -> impl Iterator<Item = &[Change]> {
-        let open =
-            self.0.iter().filter(|it| it.outcome == Outcome::Unknown && it.step_caused.is_none());
+        let open = self
+            .0
+            .iter()
+            .filter(|it| it.outcome == ChangeState::Unknown && it.step_caused.is_none());
         open.map(|request| request.changes.as_slice())
     }
 
@@ -102,7 +104,7 @@ impl ChangeRequests {
 
     /// Records that a server rejected a request as having no effect.
     pub(crate) fn on_refused(&mut self, number: usize) -> Result<(), Violation> {
-        self.0[number].outcome = Outcome::Refused;
+        self.0[number].outcome = ChangeState::Refused;
         let Some(step) = self.0[number].step_caused.take() else { return Ok(()) };
         if self.attribute(&step, self.0[number].is_automatic) {
             return Ok(());
@@ -114,14 +116,14 @@ impl ChangeRequests {
 
     /// Records that a server reported success with the given membership.
     pub(crate) fn on_done(&mut self, number: usize, membership: &Membership) {
-        self.0[number].outcome = Outcome::Done(membership.clone());
+        self.0[number].outcome = ChangeState::Done(membership.clone());
     }
 
     /// Checks that every successful request is in the final committed log. `agreed` returns whether
     /// a position is in that log.
     pub(crate) fn judge(&self, agreed: impl Fn(Position) -> bool) -> Result<(), Violation> {
         for request in &self.0 {
-            let Outcome::Done(membership) = &request.outcome else { continue };
+            let ChangeState::Done(membership) = &request.outcome else { continue };
             let mut steps = self.0.iter().filter_map(|twin| twin.step_caused.as_ref());
             let is_there = steps.any(|step| {
                 let at = step.position;

@@ -3,7 +3,7 @@
 use clap::Parser;
 use kvraft_client::proto::etcdserverpb::{Member, ResponseHeader};
 
-use super::{Action, AddArgs, MemberArgs, MemberReply, find, start_command};
+use super::{AddArgs, MemberArgs, MemberCommand, MemberReply, find, start_command};
 use crate::output::WriteOut;
 
 #[derive(Parser)]
@@ -15,7 +15,7 @@ struct Line {
 fn add(arguments: &str) -> AddArgs {
     let words = ["member", "add"].into_iter().chain(arguments.split(' '));
     match Line::try_parse_from(words).unwrap().member.action {
-        Action::Add(args) => args,
+        MemberCommand::Add(args) => args,
         other => panic!("{other:?}"),
     }
 }

@@ -30,7 +30,7 @@ use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 
-use self::session::{Answer, Session};
+use self::session::{CommandResponse, Session};
 use crate::common::signals::interrupted;
 
 /// A command holds at most one line of a plan.
@@ -134,7 +134,9 @@ where
 {
     while let Some(Ok(message)) = socket.next().await {
         let Message::Text(text) = message else { continue };
-        let Some(Answer { status, run }) = session.ask(text.to_string()).await else { return };
+        let Some(CommandResponse { status, run }) = session.ask(text.to_string()).await else {
+            return;
+        };
         if socket.send(Message::text(status.to_string())).await.is_err() {
             return;
         }

@@ -162,7 +162,7 @@ fn overwritten_log_is_not_mistaken_for_an_older_disk() {
     assert_eq!(group.status(C).last, Position::new(prev.term, prev.index.next()));
     connect(&mut group, &[(A, C)]);
     let confirms = |sent: &Sent| match &sent.frame {
-        Frame::Greeting(greeting) => sent.to == C && greeting.confirmed.term == Term(8),
+        Frame::DiskIdentity(greeting) => sent.to == C && greeting.confirmed.term == Term(8),
         _ => false,
     };
     assert!(group.sent.iter().any(confirms), "A remembers");
@@ -210,7 +210,7 @@ fn greetings_of_a_removed_server_are_not_persisted() {
     group.sent.clear();
     connect(&mut group, &[(A, B), (A, C), (B, C)]);
     group.advance(Duration::from_secs(5));
-    let greets = |sent: &&Sent| sent.from == C && matches!(sent.frame, Frame::Greeting(_));
+    let greets = |sent: &&Sent| sent.from == C && matches!(sent.frame, Frame::DiskIdentity(_));
     assert!(group.sent.iter().filter(greets).count() > 20, "C does not give up");
     group.noted.retain(|id| *id != C);
     group.noted.sort();

@@ -8,7 +8,7 @@ use kvraft_kv::{
 };
 use kvraft_raft::{Body, Message};
 use kvraft_replica::{
-    Attempt, ClientRequest, Frame, Greeting, NodeIn, NotSent, SnapshotChunk,
+    Attempt, ClientRequest, DiskIdentity, Frame, NodeIn, NotSent, SnapshotChunk,
     flight::{Segment, redacted},
 };
 
@@ -66,7 +66,7 @@ fn from_leader(body: Body) -> NodeIn {
 
 /// A greeting from a peer that is also new and knows this server by its current data directory.
 fn greeting(from: MemberId) -> NodeIn {
-    let greeting = Greeting {
+    let greeting = DiskIdentity {
         directory: from.0,
         founding: 0,
         is_new: true,
@@ -74,7 +74,7 @@ fn greeting(from: MemberId) -> NodeIn {
         confirmed: Position::ZERO,
         wants_answer: false,
     };
-    NodeIn::Frame { from, frame: Frame::Greeting(greeting).encode() }
+    NodeIn::Frame { from, frame: Frame::DiskIdentity(greeting).encode() }
 }
 
 /// Records every input that can carry a value, on a server that waits for a leader, learns of one,

@@ -41,14 +41,14 @@ pub(super) fn describe_frame(
         Frame::ForwardLease { ask, .. } => {
             event("ForwardLease").with("lease", format!("{:x}", ask.lease))
         }
-        Frame::LeaseTold { told, .. } => {
+        Frame::LeaseResponse { told, .. } => {
             event("LeaseTold").with("left", told.map_or(0, |time| time.left_ms))
         }
         Frame::VersionsWanted { .. } => event("VersionsWanted"),
         Frame::Versions { versions, .. } => {
             event("Versions").with("newest", u64::from(versions.newest))
         }
-        Frame::Greeting(greeting) => {
+        Frame::DiskIdentity(greeting) => {
             event("Greeting").with("new", yes_no(greeting.is_new)).with("knows", greeting.knows)
         }
         Frame::Room { refuses_growth } => {

@@ -25,7 +25,7 @@ pub(super) struct Session {
 }
 
 /// The response to a command.
-pub(super) struct Answer {
+pub(super) struct CommandResponse {
     /// The current status.
     pub(super) status: Value,
     /// The encoded run so far, if requested.
@@ -33,7 +33,7 @@ pub(super) struct Answer {
 }
 
 enum Request {
-    Command(String, oneshot::Sender<Answer>),
+    Command(String, oneshot::Sender<CommandResponse>),
     Page(oneshot::Sender<String>),
 }
 
@@ -62,7 +62,7 @@ impl Session {
     }
 
     /// Sends a command. Returns `None` if the run's thread has exited.
-    pub(super) async fn ask(&self, command: String) -> Option<Answer> {
+    pub(super) async fn ask(&self, command: String) -> Option<CommandResponse> {
         let (answer, response) = oneshot::channel();
         self.commands.send(Request::Command(command, answer)).ok()?;
         response.await.ok()
@@ -179,7 +179,7 @@ impl Runner {
         Ok(true)
     }
 
-    fn answer(&self, result: Result<bool, String>) -> Answer {
+    fn answer(&self, result: Result<bool, String>) -> CommandResponse {
         let (is_shown, error) = match result {
             Ok(is_shown) => (is_shown, None),
             Err(error) => (true, Some(error)),
@@ -198,7 +198,7 @@ impl Runner {
             "done": self.live.done().iter().map(ToString::to_string).collect::<Vec<_>>(),
             "plan": (!is_shown).then(|| self.live.scenario().to_string()),
         });
-        Answer { status, run: is_shown.then(|| self.recorded().encode_quickly()) }
+        CommandResponse { status, run: is_shown.then(|| self.recorded().encode_quickly()) }
     }
 
     fn recorded(&self) -> kvraft_trace::run::Run {
