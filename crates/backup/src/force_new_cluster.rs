@@ -174,7 +174,7 @@ fn single_member_log(
     found: &Survey,
 ) -> Result<(HardState, Vec<Entry>), RecoverError> {
     let last = found.last;
-    if NUMBER_MAX <= found.term.0 || NUMBER_MAX <= last.index.0 {
+    if found.term.0 >= NUMBER_MAX || last.index.0 >= NUMBER_MAX {
         return Err(RecoverError::NoRoom { term: found.term, last });
     }
     let term = found.term.next();

@@ -78,7 +78,7 @@ fn next_record(
     let (size, flags) = (field & (u64::MAX >> 8), field >> 56);
     let padding = if flags & 0x80 == 0 { 0 } else { flags & 7 };
     let next = at + 8 + size + padding;
-    if size == 0 || RECORD_SIZE_BYTES_MAX < size || file_size < next {
+    if size == 0 || size > RECORD_SIZE_BYTES_MAX || file_size < next {
         return Ok(None);
     }
     let size = usize::try_from(size).expect("bounded above");

@@ -150,10 +150,10 @@ impl MembersDraft {
             return Err(MembersError::NoVoters);
         }
         let count = self.voters.len().max(self.voters_outgoing.len());
-        if limits::VOTERS_MAX < count {
+        if count > limits::VOTERS_MAX {
             return Err(MembersError::TooManyVoters(count));
         }
-        if limits::LEARNERS_MAX < self.learners.len() {
+        if self.learners.len() > limits::LEARNERS_MAX {
             return Err(MembersError::TooManyLearners(self.learners.len()));
         }
         if let Some(both) = self.learners.keys().find(|id| self.voters.contains(id)) {
@@ -382,7 +382,7 @@ impl Members {
     fn decode_version_1(reader: &mut Reader) -> Result<MembersDraft, DecodeError> {
         let voters = decode_set(reader)?;
         let others = decode_set(reader)?.len() + decode_set(reader)?.len();
-        if 0 < others {
+        if others > 0 {
             return Err(unknown("outgoing voters or learners", others as u64));
         }
         let id_max = voters.last().copied().unwrap_or_default();

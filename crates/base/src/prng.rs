@@ -68,7 +68,7 @@ impl Prng {
     /// # Panics
     /// When `bound` is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
-        assert!(0 < bound, "the bound must be positive");
+        assert!(bound > 0, "the bound must be positive");
         // Lemire's multiply-shift; its bias is under 2^-32 for every bound used here.
         let product = u128::from(self.next_u64()) * u128::from(bound);
         u64::try_from(product >> 64).expect("the upper half of 128 bits fits in 64")

@@ -93,7 +93,7 @@ impl<'f> Bolt<'f> {
             if !element.is_bucket {
                 return Err(page.damaged("the root tree contains a value instead of a bucket"));
             }
-            if BUCKET_COUNT_MAX <= buckets.len() {
+            if buckets.len() >= BUCKET_COUNT_MAX {
                 return Err(page.damaged("there are too many buckets"));
             }
             buckets.insert(element.key.to_vec(), Bucket::decode(page, element.value)?);
@@ -231,7 +231,7 @@ impl<'f> Bolt<'f> {
         let used = 1 + u64::from(header.overflow);
         *pages_left =
             pages_left.checked_sub(used).ok_or_else(|| wrong("the tree contains a cycle"))?;
-        if 0 < more {
+        if more > 0 {
             bytes.extend(self.file.read_vec(offset + self.page_size, to_size(more))?);
         }
         Ok(Page { header, bytes, id, offset })

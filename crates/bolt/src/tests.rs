@@ -141,7 +141,7 @@ fn reading_a_corrupt_file_terminates() {
             }
         }
     }
-    assert!(1000 < refused && 0 < read, "{refused} were refused and {read} were read");
+    assert!(refused > 1000 && read > 0, "{refused} were refused and {read} were read");
 }
 
 #[test]

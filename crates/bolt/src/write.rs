@@ -124,7 +124,7 @@ impl Pages<'_> {
         header(id, flags, count, used - 1).encode(&mut self.buffer);
         self.buffer.extend(body);
         self.buffer.resize(self.buffer.len().next_multiple_of(PAGE_SIZE), 0);
-        if BUFFER_SIZE_BYTES <= self.buffer.len() {
+        if self.buffer.len() >= BUFFER_SIZE_BYTES {
             self.flush()?;
         }
         Ok(id)
@@ -188,7 +188,7 @@ impl Tree {
             self.branches.push(Node::default());
         }
         let node = &mut self.branches[level];
-        if CHILDREN_MIN < node.elements.len() && !node.has_room(key.len()) {
+        if node.elements.len() > CHILDREN_MIN && !node.has_room(key.len()) {
             // Move the last child to the next page, so that the new child is not alone there.
             let (last_key, last) = node.pop_child();
             let full = std::mem::take(node);
@@ -204,7 +204,7 @@ impl Tree {
     /// Encodes the tree as an inline page, if it is a single small leaf.
     fn inline(&self) -> Option<Vec<u8>> {
         let size = HEADER_SIZE + self.leaf.size();
-        if !self.branches.is_empty() || INLINE_SIZE_BYTES_MAX < size {
+        if !self.branches.is_empty() || size > INLINE_SIZE_BYTES_MAX {
             return None;
         }
         let mut page = Vec::new();

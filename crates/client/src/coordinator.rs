@@ -168,7 +168,7 @@ pub(crate) async fn follow(
     mut watch: Option<LeaderWatch>,
     mut leader: u64,
 ) {
-    while 0 < client.strong_count() {
+    while client.strong_count() > 0 {
         if let Some(open) = &mut watch {
             while let Some(Ok(info)) = while_alive(&client, open.news()).await {
                 let Some(inner) = client.upgrade() else { return };
@@ -183,7 +183,7 @@ pub(crate) async fn follow(
 /// Awaits `what`, but returns `None` shortly after the client is dropped.
 async fn while_alive<T>(client: &Weak<Inner>, what: impl Future<Output = T>) -> Option<T> {
     let mut what = std::pin::pin!(what);
-    while 0 < client.strong_count() {
+    while client.strong_count() > 0 {
         if let Ok(done) = tokio::time::timeout(RETRY_INTERVAL, &mut what).await {
             return Some(done);
         }

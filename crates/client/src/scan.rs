@@ -108,7 +108,7 @@ impl Cursor {
     }
 
     async fn read_page(&mut self) -> Result<RangeResponse, Error> {
-        while RECORD_COUNT_MIN < self.request.limit {
+        while self.request.limit > RECORD_COUNT_MIN {
             match self.read_large_page().await {
                 // etcd before 3.7 has no streamed ranges.
                 Err(Error::Refused { code: Code::Unimplemented, .. }) if self.can_stream => {

@@ -82,7 +82,7 @@ impl Server {
     pub(crate) fn channel(&self) -> Channel {
         let runtime = Handle::try_current().ok().map(|runtime| runtime.id());
         let mut channels = self.channels.lock();
-        channels.retain(|known| 0 < known.liveness.strong_count());
+        channels.retain(|known| known.liveness.strong_count() > 0);
         let is_ours = |known: &&RuntimeChannel| runtime.is_none_or(|id| id == known.runtime);
         if let Some(known) = channels.iter().find(is_ours) {
             return known.channel.clone();

@@ -367,7 +367,7 @@ impl Coordinator {
     /// Subscribes a client to the leader. It is notified once a leader is known, at each leader
     /// change, and when all servers have joined.
     fn on_client(&mut self, link: LinkId, client: String, out: &mut Vec<Output>) {
-        if CLIENTS_MAX <= self.clients.len() && !self.clients.contains_key(&link) {
+        if self.clients.len() >= CLIENTS_MAX && !self.clients.contains_key(&link) {
             let why = "the coordinator has reached its limit of clients";
             out.push(Output::Client(link, ToClient::Refused(why.to_owned())));
             return out.push(Output::Close(link));

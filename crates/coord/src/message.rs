@@ -156,7 +156,7 @@ pub fn encode(message: &impl Serialize) -> String {
 /// # Errors
 /// A description of the problem and its position.
 pub fn decode<T: DeserializeOwned>(line: &str) -> Result<T, String> {
-    if LINE_SIZE_BYTES_MAX < line.len() {
+    if line.len() > LINE_SIZE_BYTES_MAX {
         return Err(format!("a line may have at most {LINE_SIZE_BYTES_MAX} bytes"));
     }
     serde_json::from_str(line).map_err(|error| error.to_string())

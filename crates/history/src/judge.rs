@@ -190,7 +190,7 @@ mod tests {
         };
         assert_eq!(caught(Bug::None), 0);
         for bug in [Bug::StaleRead, Bug::LostUpdate, Bug::FalseFailure] {
-            assert!(30 < caught(bug), "{bug:?}");
+            assert!(caught(bug) > 30, "{bug:?}");
         }
     }
 

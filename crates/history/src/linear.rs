@@ -101,7 +101,7 @@ pub fn check_linear<M: Model>(
                 if step_count_max < step_count {
                     return LinearVerdict::Unknown { step_count: step_count_max };
                 }
-                if SIZE_BYTES_MAX < search.size_bytes {
+                if search.size_bytes > SIZE_BYTES_MAX {
                     return LinearVerdict::Unknown { step_count };
                 }
                 at = if search.place(call) { search.list.first() } else { search.list.next[at] };

@@ -168,7 +168,7 @@ pub(crate) fn take_varint(bytes: &mut &[u8]) -> Result<u64, DecodeError> {
         };
         *bytes = rest;
         let low = u64::from(byte & 0x7f);
-        if place == VARINT_BYTES_MAX - 1 && 1 < *byte {
+        if place == VARINT_BYTES_MAX - 1 && *byte > 1 {
             break;
         }
         value |= low << (7 * place);

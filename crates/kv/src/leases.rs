@@ -81,7 +81,7 @@ impl Leases {
         ttl_s: i64,
         overlay: &mut Overlay,
     ) -> Result<i64, RequestError> {
-        if LEASE_TTL_S_MAX < ttl_s {
+        if ttl_s > LEASE_TTL_S_MAX {
             return Err(RequestError::LeaseTooLong);
         }
         if lease == LeaseId::NONE {
@@ -90,7 +90,7 @@ impl Leases {
         if self.leases.contains_key(&lease) {
             return Err(RequestError::LeaseExists);
         }
-        if LEASE_COUNT_MAX <= self.leases.len() {
+        if self.leases.len() >= LEASE_COUNT_MAX {
             return Err(RequestError::TooManyLeases);
         }
         let ttl_s = ttl_s.max(1);

@@ -125,7 +125,7 @@ impl IndexBuffer {
         let start = self.keys.len();
         self.keys.extend_from_slice(key);
         self.changes.push((start..self.keys.len(), change, generation));
-        if self.changes.len() == BUFFER_COUNT_MAX || BUFFER_SIZE_BYTES_MAX <= self.keys.len() {
+        if self.changes.len() == BUFFER_COUNT_MAX || self.keys.len() >= BUFFER_SIZE_BYTES_MAX {
             self.flush(index);
         }
     }
@@ -149,7 +149,7 @@ impl IndexBuffer {
             let key = &keys[key];
             let count = index.record(key, |_| (change, generation));
             // Compact immediately, so that a long history is never held in memory.
-            if change.rev.main <= *compacted && (1 < count || change.rev.tombstone) {
+            if change.rev.main <= *compacted && (count > 1 || change.rev.tombstone) {
                 index.compact_key(key, *compacted, removed);
             }
         }

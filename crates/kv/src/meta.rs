@@ -82,10 +82,10 @@ impl Meta {
 
     /// Raises the cluster version, effective from the next entry. Never lowers it.
     pub(crate) fn raise(&mut self, version: u32, term: Term, time_ms: u64) {
-        if self.cluster_version < VERSION_TERM_CLOCK && VERSION_TERM_CLOCK <= version {
+        if self.cluster_version < VERSION_TERM_CLOCK && version >= VERSION_TERM_CLOCK {
             self.leader_clock = LeaderClock { term, time_ms };
         }
-        if self.cluster_version < VERSION_FOUNDING && VERSION_FOUNDING <= version {
+        if self.cluster_version < VERSION_FOUNDING && version >= VERSION_FOUNDING {
             self.founding = mix(mix(term.0) ^ time_ms) | 1;
         }
         self.cluster_version = self.cluster_version.max(version);
@@ -95,7 +95,7 @@ impl Meta {
     pub(crate) fn ops(&self) -> [TableOp; 2] {
         let mut applied = Writer::new();
         self.applied.encode(&mut applied);
-        let has_leader_clock = VERSION_TERM_CLOCK <= self.cluster_version;
+        let has_leader_clock = self.cluster_version >= VERSION_TERM_CLOCK;
         let mut state = Writer::new();
         state
             .u8(row_version(self.cluster_version))
@@ -106,7 +106,7 @@ impl Meta {
         if has_leader_clock {
             state.u64(self.leader_clock.term.0).u64(self.leader_clock.time_ms);
         }
-        if VERSION_FOUNDING <= self.cluster_version {
+        if self.cluster_version >= VERSION_FOUNDING {
             state.u64(self.founding);
         }
         [(META_APPLIED, applied), (META_STATE, state)].map(|(key, writer)| TableOp::Put {
@@ -156,11 +156,11 @@ impl Meta {
             leader_clock: LeaderClock::default(),
             founding: 0,
         };
-        let has_leader_clock = VERSION_TERM_CLOCK <= meta.cluster_version;
+        let has_leader_clock = meta.cluster_version >= VERSION_TERM_CLOCK;
         if row != row_version(meta.cluster_version) {
             return Err(unknown("state version", row));
         }
-        if REVISION_MAX < meta.revision {
+        if meta.revision > REVISION_MAX {
             let (value, limit) = (meta.revision.cast_unsigned(), REVISION_MAX.cast_unsigned());
             return Err(DecodeError::TooLarge { what: "revision", value, limit });
         }
@@ -170,7 +170,7 @@ impl Meta {
                 time_ms: reader.u64("leader's clock")?,
             };
         }
-        if VERSION_FOUNDING <= meta.cluster_version {
+        if meta.cluster_version >= VERSION_FOUNDING {
             meta.founding = reader.u64("founding id")?;
         }
         reader.finish()?;

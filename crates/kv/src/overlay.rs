@@ -207,7 +207,7 @@ impl Overlay {
         sub: u32,
     ) -> Option<impl Iterator<Item = (RevKey, Bytes)>> {
         let first = self.batches.front()?;
-        let checkpointed = first.meta.revision - i64::from(0 < first.changes.records.count());
+        let checkpointed = first.meta.revision - i64::from(first.changes.records.count() > 0);
         (checkpointed < main).then(|| self.records_from(main, sub))
     }
 

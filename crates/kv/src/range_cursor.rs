@@ -221,7 +221,7 @@ impl RangeCursor {
         let mut left = request.read_max().saturating_sub(self.pairs.len());
         let span = Span::new(&request.key, &request.range_end);
         let mut histories = index.walk(span, self.after.as_deref());
-        while 0 < left
+        while left > 0
             && !budget.is_spent()
             && let Some((_, history)) = histories.next()
         {
@@ -274,7 +274,7 @@ fn read(
 }
 
 fn limit_of(request: &RangeRequest) -> Option<usize> {
-    usize::try_from(request.limit).ok().filter(|limit| 0 < *limit)
+    usize::try_from(request.limit).ok().filter(|limit| *limit > 0)
 }
 
 /// Target size of one message of a `RangeStream`. Clients accept 4 MiB by default.

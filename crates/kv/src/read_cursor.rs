@@ -314,7 +314,7 @@ impl Kv {
                 Current::Nothing => return Ok(Some(progress.finish())),
             }
             reading.progress = Some(progress);
-            if ANSWER_SIZE_BYTES_MAX < reading.size_bytes() {
+            if reading.size_bytes() > ANSWER_SIZE_BYTES_MAX {
                 return Err(RequestError::AnswerTooLarge.into());
             }
             return Ok(None);

@@ -67,7 +67,7 @@ impl Rows {
         let end = tail.writer.len();
         tail.ends.push(u32::try_from(end).expect("a piece is below 4 GiB"));
         self.tail = tail;
-        if PIECE_SIZE_BYTES <= end {
+        if end >= PIECE_SIZE_BYTES {
             self.close();
         }
         change

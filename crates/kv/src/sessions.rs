@@ -162,7 +162,7 @@ impl Sessions {
         clock_ms: u64,
         overlay: &mut Overlay,
     ) -> Result<ClientId, RequestError> {
-        if SESSION_COUNT_MAX <= self.sessions.len() {
+        if self.sessions.len() >= SESSION_COUNT_MAX {
             return Err(RequestError::TooManySessions);
         }
         let ttl_ms = match ttl_ms {
@@ -255,10 +255,10 @@ impl Sessions {
         if let Some(kept) = session.results.get(&op) {
             return Ok(OpState::Done(*kept));
         }
-        if SESSION_RESULTS_SIZE_BYTES_MAX <= session.results_size_bytes {
+        if session.results_size_bytes >= SESSION_RESULTS_SIZE_BYTES_MAX {
             return Err(RequestError::WindowFull { client });
         }
-        if RESULTS_SIZE_BYTES_MAX <= totals.results_size_bytes {
+        if totals.results_size_bytes >= RESULTS_SIZE_BYTES_MAX {
             return Err(RequestError::ResultsFull);
         }
         Ok(OpState::New)

@@ -330,7 +330,7 @@ impl<'a> RevisionWriter<'a> {
 
     /// The revision as the next operation sees it.
     fn revision(&self) -> i64 {
-        self.begin + i64::from(0 < self.count)
+        self.begin + i64::from(self.count > 0)
     }
 
     fn view(&self) -> View<'_> {

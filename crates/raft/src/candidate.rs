@@ -47,7 +47,7 @@ impl Raft {
     }
 
     pub(crate) fn on_pre_vote_request(&mut self, from: MemberId, campaign: Term, last: Position) {
-        if TERM_MAX < campaign {
+        if campaign > TERM_MAX {
             return self.core.ignore(from, "PreVoteRequest", IgnoreReason::Absurd);
         }
         if self.core.is_log_incomplete() {

@@ -249,7 +249,7 @@ pub(crate) fn change(
     if changes.is_empty() {
         return Err(ChangeError::Empty);
     }
-    if CHANGES_MAX < changes.len() {
+    if changes.len() > CHANGES_MAX {
         return Err(ChangeError::TooMany(changes.len()));
     }
     let mut draft = before.draft();
@@ -263,10 +263,10 @@ pub(crate) fn change(
     let before = before.draft();
     // Reject this now: a later automatic promotion would fail without a caller to report to.
     let to_vote = future_voter_count(&draft);
-    if limits::VOTERS_MAX < to_vote && future_voter_count(&before) < to_vote {
+    if to_vote > limits::VOTERS_MAX && future_voter_count(&before) < to_vote {
         return Err(MembersError::TooManyVoters(to_vote).into());
     }
-    if 1 < draft.voters.symmetric_difference(&before.voters).count() {
+    if draft.voters.symmetric_difference(&before.voters).count() > 1 {
         draft.voters_outgoing = before.voters;
     }
     Ok(drop_removed_infos(draft).finish()?)

@@ -80,7 +80,7 @@ impl Config {
         if self.id == MemberId::ZERO {
             return Err(ConfigError::NoId);
         }
-        if self.heartbeat_interval.is_zero() || TIMEOUT_MAX < self.election_timeout {
+        if self.heartbeat_interval.is_zero() || self.election_timeout > TIMEOUT_MAX {
             return Err(ConfigError::Timing(self.heartbeat_interval, self.election_timeout));
         }
         if self.election_timeout < self.heartbeat_interval * 3 {
@@ -89,7 +89,7 @@ impl Config {
         if self.election_timeout < self.fail_over_jitter_max {
             return Err(ConfigError::Jitter(self.fail_over_jitter_max, self.election_timeout));
         }
-        if limits::ENTRY_SIZE_BYTES_MAX < self.append_size_bytes_max {
+        if self.append_size_bytes_max > limits::ENTRY_SIZE_BYTES_MAX {
             return Err(ConfigError::AppendTooLarge(self.append_size_bytes_max));
         }
         if let Some(lease) = self.lease

@@ -112,7 +112,7 @@ impl Core {
             outbox: Output::default(),
             log: Log::new(start.released, base, start.tail),
         };
-        if Term::ZERO < core.term {
+        if core.term > Term::ZERO {
             core.bind_to_read_lease();
         }
         let mut index = core.applied.next();

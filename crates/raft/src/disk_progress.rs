@@ -114,7 +114,7 @@ impl DiskProgress {
         if let Some(promise) = self.held.last_mut()
             && promise.needs == needs
             && promise.message.to == message.to
-            && Index::ZERO < promise.last
+            && promise.last > Index::ZERO
             && promise.last <= last
         {
             *promise = Promise { needs, last, message };

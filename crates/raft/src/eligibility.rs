@@ -46,7 +46,7 @@ impl Core {
         }
         // A configuration without a log entry is the one that this server was started with. It
         // lists a joining server as a learner regardless of its future role, and may be stale.
-        let knows_members = Index::ZERO < self.members_index();
+        let knows_members = self.members_index() > Index::ZERO;
         let is_learner = self.members().role(self.id()) == Some(MemberRole::Learner);
         match (self.may_vote(), self.is_state_missing()) {
             (true, false) => Eligibility::Always,

@@ -192,7 +192,7 @@ impl Raft {
         if core.installing.is_some() {
             return Some(IgnoreReason::Installing);
         }
-        if INDEX_MAX < prev.index || !entries_are_valid(prev, entries, core.term) {
+        if prev.index > INDEX_MAX || !entries_are_valid(prev, entries, core.term) {
             return Some(IgnoreReason::Malformed);
         }
         let positions = entries.iter().map(Entry::position);
@@ -336,7 +336,7 @@ impl Raft {
         if follower.leader != Some(from) {
             return self.core.ignore(from, "ReadAnswer", IgnoreReason::WrongRole);
         }
-        if index.is_some_and(|index| INDEX_MAX < index) {
+        if index.is_some_and(|index| index > INDEX_MAX) {
             return self.core.ignore(from, "ReadAnswer", IgnoreReason::Absurd);
         }
         // A leader responds only after committing everything that was committed before its term.

@@ -379,7 +379,7 @@ impl Leader {
                     return core.ignore(from, name, IgnoreReason::Absurd);
                 }
                 self.on_heartbeat_answer(core, from, round, received, last);
-                if Index::ZERO < matched.index {
+                if matched.index > Index::ZERO {
                     self.on_accepted(core, from, matched);
                 }
                 self.confirm_reads(core);

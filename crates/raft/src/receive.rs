@@ -20,7 +20,7 @@ impl Raft {
         if !self.accepts_sender(from, &body, self.core.term < term) {
             return self.core.ignore(from, body.name(), IgnoreReason::UnknownMember);
         }
-        if TERM_MAX < term {
+        if term > TERM_MAX {
             return self.core.ignore(from, body.name(), IgnoreReason::Absurd);
         }
         self.core.down.remove(&from);

@@ -126,7 +126,7 @@ fn read_is_repeated_until_its_deadline() {
             }
             Next::End(ending) => {
                 assert_eq!(ending, Ending::Unknown);
-                assert!(10 < count);
+                assert!(count > 10);
                 break;
             }
         }

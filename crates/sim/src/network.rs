@@ -152,7 +152,7 @@ impl Throttle {
         let waiting_ns = u128::from(self.free_at.max(now).0 - now.0);
         let waiting_bytes = waiting_ns * u128::from(self.rate_bytes) / 1_000_000_000;
         let wanted_bytes = waiting_bytes + size_bytes as u128;
-        if 0 < waiting_ns && u128::from(self.queue_bytes) < wanted_bytes {
+        if waiting_ns > 0 && u128::from(self.queue_bytes) < wanted_bytes {
             return None;
         }
         let takes_ns = (size_bytes as u64).saturating_mul(1_000_000_000) / self.rate_bytes;
@@ -388,7 +388,7 @@ impl Network {
     }
 
     fn is_hit(&self, ppm: u64, prng: &mut Prng) -> bool {
-        0 < ppm && prng.chance(ppm, 1_000_000)
+        ppm > 0 && prng.chance(ppm, 1_000_000)
     }
 
     fn arrival(

@@ -487,7 +487,7 @@ impl Plan {
     #[must_use]
     pub fn draw_faults(config: &RunConfig, prng: &Prng) -> Vec<TimedFault> {
         let mut faults = Vec::new();
-        for kind in config.kinds.iter().filter(|_| 0 < config.server_count) {
+        for kind in config.kinds.iter().filter(|_| config.server_count > 0) {
             draw::draw_kind(config, &mut prng.fork(kind.name()), kind, &mut faults);
         }
         if !config.leave_broken {

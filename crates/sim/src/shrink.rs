@@ -106,11 +106,11 @@ impl<T: Shrink> Search<'_, T> {
     /// Removes items in chunks, halving the chunk size each time.
     fn remove_items(&mut self) -> Option<()> {
         let mut chunk_size = self.smallest.item_count();
-        while 0 < chunk_size {
+        while chunk_size > 0 {
             let before = self.step_count;
             self.remove_chunks(chunk_size)?;
             // At chunk size 1, repeat until a whole pass removes nothing.
-            if 1 < chunk_size || self.step_count == before {
+            if chunk_size > 1 || self.step_count == before {
                 chunk_size /= 2;
             }
         }

@@ -126,7 +126,7 @@ impl Trace {
         self.hash.mix(node_number(node));
         self.hash.mix_bytes(kind.as_bytes());
         self.hash.mix(digest);
-        if 0 < self.line_count_max {
+        if self.line_count_max > 0 {
             if self.lines.len() == self.line_count_max {
                 self.lines.pop_front();
             }

@@ -184,7 +184,7 @@ pub(crate) fn parse(bytes: &[u8], path: &str) -> Result<Identity, OpenError> {
     }
     let mut reader = Reader::new(Bytes::copy_from_slice(body));
     let (needed, identity) = decode(&mut reader).map_err(|error| damaged(error.to_string()))?;
-    if FORMAT_VERSION < needed {
+    if needed > FORMAT_VERSION {
         let supported = FORMAT_VERSION;
         return Err(OpenError::Newer { path: path.into(), needed, supported });
     }
@@ -196,7 +196,7 @@ fn decode(reader: &mut Reader) -> Result<(u32, Option<Identity>), DecodeError> {
     reader.u64("identity magic")?;
     reader.u32("identity format version")?;
     let needed = reader.u32("identity reader version")?;
-    if FORMAT_VERSION < needed {
+    if needed > FORMAT_VERSION {
         return Ok((needed, None));
     }
     reader.u64("identity group")?;

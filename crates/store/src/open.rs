@@ -255,7 +255,7 @@ pub fn open(
     options: &Options,
     expected: Option<(ClusterId, MemberId)>,
 ) -> Result<Opened, OpenError> {
-    assert!(4096 <= options.segment_size_bytes, "a segment has at least 4 KiB");
+    assert!(options.segment_size_bytes >= 4096, "a segment has at least 4 KiB");
     // This must come before any other read, because a conversion may be only partly applied.
     let is_new_cluster = new_cluster::finish(disk)?;
     let identity = read_identity(disk)?;

@@ -75,7 +75,7 @@ pub fn rebuild(
         let covered = table.map_or(Index::ZERO, |table| table.applied().index);
         let journal = journal::recover(disk, &identity, options, covered, &mut notes)?;
         let released = journal.released();
-        let is_lost = Index::ZERO < released.index && is_sole_voter(&identity, &journal, table);
+        let is_lost = released.index > Index::ZERO && is_sole_voter(&identity, &journal, table);
         Ok::<_, OpenError>((released, is_lost))
     })??;
     if is_lost {

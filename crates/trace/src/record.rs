@@ -144,7 +144,7 @@ impl Log {
         let mut hosts = std::collections::BTreeSet::new();
         for (record, line) in self.records.iter().zip(&self.lines) {
             hosts.insert(record.identity.as_ref());
-            if HOST_COUNT_MAX < hosts.len() {
+            if hosts.len() > HOST_COUNT_MAX {
                 let what = format!("a trace has at most {HOST_COUNT_MAX} nodes");
                 return Err(LogError { line: *line, column: 1, what });
             }

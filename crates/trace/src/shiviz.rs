@@ -48,7 +48,7 @@ pub fn write_log(log: &Log) -> String {
 /// # Errors
 /// [`WindowError`] if the clocks contain a cycle or cannot be ordered.
 pub fn windows(log: &Log, events_max: usize) -> Result<Vec<String>, WindowError> {
-    assert!(0 < events_max, "the window size must be positive");
+    assert!(events_max > 0, "the window size must be positive");
     let history = History::new(log);
     let order = checked_order(&history)?;
     let hosts = host_names(&history)?;

@@ -91,7 +91,7 @@ impl Token {
         let sender = input.text("the sender's name")?;
         let trace_id = input.number("the trace's id")?;
         let count = input.map_header("the clock")?;
-        if CLOCK_NODES_MAX < count {
+        if count > CLOCK_NODES_MAX {
             return Err(TokenError::Nodes(count));
         }
         let mut components = Vec::new();
@@ -189,7 +189,7 @@ impl<'a> Input<'a> {
             0xda => self.size(2, what)?,
             byte => return Err(TokenError::Type { what, byte }),
         };
-        if size == 0 || IDENTITY_SIZE_BYTES_MAX < size {
+        if size == 0 || size > IDENTITY_SIZE_BYTES_MAX {
             return Err(TokenError::Name);
         }
         let text = std::str::from_utf8(self.take(size, what)?).map_err(|_| TokenError::Name)?;

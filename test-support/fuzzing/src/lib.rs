@@ -63,10 +63,10 @@ mod tests {
         let sample = b"{\"count\": 17, \"names\": [\"one\", \"two\"]}";
         let copies = (0..1000).map(|seed| mutated(sample, &mut Prng::new(seed)));
         let copies: std::collections::BTreeSet<_> = copies.collect();
-        assert!(800 < copies.len(), "{} different copies", copies.len());
+        assert!(copies.len() > 800, "{} different copies", copies.len());
         let has = |what: &[u8]| copies.iter().any(|it| it.windows(what.len()).any(|it| it == what));
         assert!(has(b": 18446744073709551615,") && has(&[0xff; 8]));
-        assert!(copies.iter().any(|it| it.len() < 10) && copies.iter().any(|it| 100 < it.len()));
+        assert!(copies.iter().any(|it| it.len() < 10) && copies.iter().any(|it| it.len() > 100));
     }
 
     #[test]

@@ -92,13 +92,13 @@ impl Group {
 
     fn locals(&self, state: &State, view: &View, add: &mut impl FnMut(Local)) {
         let bounds = &self.bounds;
-        if 0 < view.write_count {
+        if view.write_count > 0 {
             add(Local::Sync);
         }
         if !bounds.whole_elections {
             self.next_terms(state, view).for_each(|term| add(Local::Campaign(term)));
         }
-        if view.follows && 0 < bounds.heartbeat_count_max {
+        if view.follows && bounds.heartbeat_count_max > 0 {
             add(Local::LeaderTimeout);
         }
         if view.role == RoleName::Leader {
@@ -125,12 +125,12 @@ impl Group {
 
     fn may_crash(&self, state: &State, view: &View) -> bool {
         state.crash_count < self.bounds.crash_total_max
-            && (0 < view.write_count || self.bounds.idle_crashes)
+            && (view.write_count > 0 || self.bounds.idle_crashes)
             && view.crash_count < self.bounds.crash_count_max
     }
 
     fn elections(&self, state: &State, view: &View, candidate: usize, actions: &mut Vec<Action>) {
-        let voters = if 0 < state.change_count { &Voters::ALL[..] } else { &Voters::ALL[..2] };
+        let voters = if state.change_count > 0 { &Voters::ALL[..] } else { &Voters::ALL[..2] };
         for term in self.next_terms(state, view) {
             for voters in voters {
                 actions.push(Action::Elect { candidate, voters: *voters, term });
@@ -181,7 +181,7 @@ impl Group {
     fn sync_all(&self, state: &mut State, place: usize) {
         let busy = |state: &State| {
             let tables = self.table.read();
-            0 < tables.node(state.servers[place].node).view.write_count
+            tables.node(state.servers[place].node).view.write_count > 0
         };
         while state.violated.is_none() && busy(state) {
             self.step(state, place, Event::Local(Local::Sync));
@@ -403,7 +403,7 @@ fn check_votes(server: &mut Server, view: &View, outcome: &Transition) -> Option
         }
         server.votes[at].1 |= 1 << name;
     }
-    let twice = server.votes.iter().any(|(_, names)| 1 < names.count_ones());
+    let twice = server.votes.iter().any(|(_, names)| names.count_ones() > 1);
     twice.then_some(Rule::OneVotePerTerm)
 }
 
@@ -412,7 +412,7 @@ fn check_leaders(state: &mut State, views: &[&View], place: usize) -> Option<Rul
     if view.role == RoleName::Leader {
         state.leaders[usize::try_from(view.term - 1).expect("terms are small")] |= 1 << place;
     }
-    let twice = state.leaders.iter().any(|places| 1 < places.count_ones());
+    let twice = state.leaders.iter().any(|places| places.count_ones() > 1);
     let left = views.iter().map(|view| view.disk_term).min().unwrap_or(0);
     for (term, places) in (1..).zip(&mut state.leaders) {
         if term < left {

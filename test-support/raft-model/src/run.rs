@@ -102,7 +102,7 @@ fn watch(
             stopped = true;
             checker.model().stop(true);
         }
-        if PROGRESS_INTERVAL < reported_at.elapsed() {
+        if reported_at.elapsed() > PROGRESS_INTERVAL {
             reported_at = Instant::now();
             progress(format_progress(&checker, start));
         }

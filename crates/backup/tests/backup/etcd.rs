@@ -158,7 +158,7 @@ fn restore_is_atomic_under_power_loss() {
             break;
         }
     }
-    assert!(10 < refused, "{refused} were refused");
+    assert!(refused > 10, "{refused} were refused");
 }
 
 #[test]

@@ -98,7 +98,7 @@ async fn report_outages(client: &Client, connection: &Connection) -> Infallible 
         tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
         let probes = probe_endpoints(client, STATUS_TIME_MAX).await;
         if leader(&probes).is_some() || describe_rejection(&probes).is_some() {
-            if LEADERLESS_COUNT <= leaderless_count {
+            if leaderless_count >= LEADERLESS_COUNT {
                 eprintln!("A leader was elected: the watch has resumed.");
             }
             leaderless_count = 0;

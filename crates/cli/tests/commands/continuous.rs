@@ -169,7 +169,7 @@ async fn any_saved_revision_can_be_restored() {
     server.wait(&["get", "x"], |_| true);
     let last = change(&client, &mut prng, 20, &mut states).await;
     server.wait(&["user", "add", "root:r"], |printed| printed.contains("created"));
-    backup.wait(server, |archive| 1 < archive.bases().len());
+    backup.wait(server, |archive| archive.bases().len() > 1);
     backup.wait_for_revision(server, last);
     drop(backup);
 
@@ -182,7 +182,7 @@ async fn any_saved_revision_can_be_restored() {
     assert!(folder.join(format!("changes-{gone:020}.log")).exists());
     fs::remove_dir(&in_the_way).unwrap();
     let mut backup = Backup::start(&folder, server);
-    backup.wait(server, |archive| 2 < archive.bases().len());
+    backup.wait(server, |archive| archive.bases().len() > 2);
     let newest = change(&client, &mut prng, 10, &mut states).await;
     backup.wait_for_revision(server, newest);
 

@@ -322,7 +322,7 @@ async fn a_watch_survives_its_server() {
             assert!(value == wanted || value + 1 == wanted, "{value} instead of {wanted}");
             wanted = value + 1;
         }
-        if 50 < wanted {
+        if wanted > 50 {
             stores[0].0.kill();
         }
     }

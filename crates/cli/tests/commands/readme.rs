@@ -48,7 +48,7 @@ fn every_mentioned_command_exists() {
         let output = run(&["help", first]);
         assert!(output.status.success(), "README.md mentions the unknown command `kvraft {first}`");
     }
-    assert!(10 < count, "found only {count} commands in README.md");
+    assert!(count > 10, "found only {count} commands in README.md");
 }
 
 /// Whether `word` follows `kvraft` in code.

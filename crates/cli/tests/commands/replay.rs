@@ -92,7 +92,7 @@ fn incident(nodes: &mut [Node]) {
     load.args(["bench", "put", "--duration", "4s", "--rate", "1500", "--value-size", "1024"]);
     load.args(["--endpoints", &endpoints]).stdout(Stdio::null());
     let mut load = load.spawn().unwrap();
-    let is_under_way = |line: &str| line.parse().is_ok_and(|count: u32| 200 < count);
+    let is_under_way = |line: &str| line.parse().is_ok_and(|count: u32| count > 200);
     let count = ["get", "", "--prefix", "--count-only"];
     nodes[1].wait(&count, |printed| printed.lines().any(is_under_way));
     nodes[0].kill();
@@ -166,7 +166,7 @@ fn count(folder: &Path, what: &str) -> usize {
 fn assert_redaction(root: &Path, data: &[&str]) {
     for folder in data {
         let flight = Path::new(folder).join("flight");
-        assert!(0 < count(&flight, SECRET) && 0 < count(&flight, KEY), "{folder}");
+        assert!(count(&flight, SECRET) > 0 && count(&flight, KEY) > 0, "{folder}");
     }
     for (name, more, keys_stay) in [("copy", None, true), ("bare", Some("--redact-keys"), false)] {
         let folder = root.join(name);
@@ -178,7 +178,7 @@ fn assert_redaction(root: &Path, data: &[&str]) {
         let printed = assert_replay_matches(&redacted);
         assert!(printed.contains("it is redacted"), "{printed}");
         assert_eq!(count(&folder, SECRET), 0, "{printed}");
-        assert_eq!(0 < count(&folder, KEY), keys_stay, "{printed}");
+        assert_eq!(count(&folder, KEY) > 0, keys_stay, "{printed}");
         let refused = run(&[&arguments, data].concat());
         assert_eq!(refused.status.code(), Some(2), "an existing copy is not overwritten");
 

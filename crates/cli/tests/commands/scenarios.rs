@@ -206,7 +206,7 @@ async fn operations_survive_leader_failure() {
         assert!(puts.iter().any(|line| line.contains(&name)), "{name} in {puts:#?}");
     }
     let noops = logs[0].iter().filter(|line| line.contains("Entry=No-Op")).count();
-    assert!(2 <= noops, "{:#?}", logs[0]);
+    assert!(noops >= 2, "{:#?}", logs[0]);
     stop(tracing_server);
     let trace = trace.to_str().unwrap();
     run(&["trace", "verify", trace]);
@@ -222,7 +222,7 @@ async fn operations_survive_leader_failure() {
     for tag in ["Put", "PutResultRecvd", "Get", "GetResultRecvd"] {
         assert_eq!(of_client(tag), 20, "{tag}: a retry is not recorded again");
     }
-    assert!(1 <= of_client("LeaderResRecvd") && 1 <= of_client("ReceiveTokenTrace"));
+    assert!(of_client("LeaderResRecvd") >= 1 && of_client("ReceiveTokenTrace") >= 1);
 }
 
 /// With two of three servers down, operations stay pending. They complete when one restarts.

@@ -54,7 +54,7 @@ fn traces_are_converted() {
     assert!(html.starts_with("<!doctype html>"));
     let perfetto = stdout(&trace(&["convert", "--to", "perfetto", file]));
     let json: serde_json::Value = serde_json::from_str(&perfetto).unwrap();
-    assert!(10 < json["traceEvents"].as_array().unwrap().len());
+    assert!(json["traceEvents"].as_array().unwrap().len() > 10);
 }
 
 /// The reader has closed the pipe, as with `| head`.

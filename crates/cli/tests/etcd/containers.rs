@@ -71,7 +71,7 @@ fn the_compose_file_makes_a_cluster() {
         let (volume, place) = volumes[0].split_once(':').unwrap();
         assert_eq!(place, "/var/lib/kvraft");
         // Compose treats a single letter as a Windows drive and would not mount the volume.
-        assert!(1 < volume.len() && file["volumes"].get(volume).is_some(), "{volume}");
+        assert!(volume.len() > 1 && file["volumes"].get(volume).is_some(), "{volume}");
         let mut variables = variables_of_image();
         let own = service["environment"].as_object().unwrap().iter();
         variables.extend(own.map(|(name, it)| (name.clone(), it.as_str().unwrap().to_owned())));

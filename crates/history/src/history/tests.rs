@@ -195,7 +195,7 @@ fn executed_operation_reported_as_failed_is_detected() {
         let shape = Shape { bug: Bug::FalseFailure, ..Shape::SMALL };
         !sample(shape, *seed).dishonest().is_empty()
     });
-    assert!(40 < caught.count());
+    assert!(caught.count() > 40);
     assert!((0..50).all(|seed| sample(Shape::SMALL, seed).dishonest().is_empty()));
 }
 

@@ -215,7 +215,7 @@ fn buggy_histories_are_rejected() {
         let shape = Shape { event_count: 120, bug, ..Shape::SMALL };
         let verdicts = (0..60).map(|seed| store_verdict(shape, seed));
         let caught = verdicts.filter(|v| matches!(v, LinearVerdict::Violation { .. })).count();
-        assert!(40 < caught, "{bug:?} was seen in {caught} of 60");
+        assert!(caught > 40, "{bug:?} was seen in {caught} of 60");
     }
 }
 

@@ -227,7 +227,7 @@ impl Auth {
         let all = self.size_bytes - before + size_bytes;
         // A change that shrinks a row is never rejected.
         let is_growing = before < size_bytes;
-        match is_growing && (ROW_SIZE_BYTES_MAX < size_bytes || AUTH_SIZE_BYTES_MAX < all) {
+        match is_growing && (size_bytes > ROW_SIZE_BYTES_MAX || all > AUTH_SIZE_BYTES_MAX) {
             true => Err(RequestError::AuthFull),
             false => Ok(()),
         }

@@ -109,7 +109,7 @@ fn only_old_revisions_wait_for_a_compaction() {
             assert!(!machine.kv.can_read(&ReadCursor::new(query)));
         }
     });
-    assert!(5 < count, "{count} slices");
+    assert!(count > 5, "{count} slices");
     assert!(machine.kv.can_read(&begun));
     assert_eq!(machine.query(&old), Err(crate::RequestError::Compacted));
 }

@@ -223,7 +223,7 @@ impl Model {
             Request::Auth(_) => unreachable!("auth is tested separately"),
             Request::SetLimits(_) | Request::SetAlarm { .. } => unreachable!("tested separately"),
             Request::RaiseVersion { version } => {
-                if self.version < 2 && 2 <= *version {
+                if self.version < 2 && *version >= 2 {
                     self.leader_ms = Some(self.time_ms);
                 }
                 self.version = self.version.max(*version);
@@ -353,7 +353,7 @@ impl Model {
             responses.push(match op {
                 RequestOp::Range(range) => {
                     let pairs = match range.revision.0 {
-                        revision if 0 < revision => &self.stores[&revision],
+                        revision if revision > 0 => &self.stores[&revision],
                         _ => &work.pairs,
                     };
                     ResponseOp::Range(range_of(pairs, range, work.revision()))
@@ -455,7 +455,7 @@ fn range_of(pairs: &Pairs, range: &RangeRequest, revision: i64) -> RangeResponse
     kvs.retain(|kv| {
         within(kv.create_revision, range.min_create_revision, range.max_create_revision)
     });
-    let limit = usize::try_from(range.limit).ok().filter(|limit| 0 < *limit).unwrap_or(usize::MAX);
+    let limit = usize::try_from(range.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
     let more = limit < kvs.len();
     // Without a sort order, the limit is applied in key order, and one extra pair takes part in any
     // later sort.

@@ -134,7 +134,7 @@ fn full_window_rejects_new_operations() {
     for op in 1..=3 {
         machine.request_as(session(op, 0), large_put("k", true)).result.unwrap();
     }
-    assert!(SESSION_RESULTS_SIZE_BYTES_MAX <= machine.kv.stats().results_size_bytes);
+    assert!(machine.kv.stats().results_size_bytes >= SESSION_RESULTS_SIZE_BYTES_MAX);
     let revision = machine.kv.revision();
     let full = machine.request_as(session(4, 0), large_put("k", true));
     assert_eq!(full.result, Err(RequestError::WindowFull { client }));

@@ -87,7 +87,7 @@ fn sliced_query_matches_unsliced_query() {
         let (sliced, slices) = read(&mut machine, &query, |_, _| ());
         assert_eq!(sliced, whole, "{query:?}");
         if query == Query::Range(range_all()) {
-            assert!(40 <= slices, "only {slices} slices");
+            assert!(slices >= 40, "only {slices} slices");
         }
     }
 }
@@ -128,7 +128,7 @@ fn compaction_restarts_a_query() {
             Query::Txn(txn) => txn.success.len() < 5,
             _ => true,
         };
-        if 3 <= slices && has_restarted {
+        if slices >= 3 && has_restarted {
             assert_eq!(sliced, after, "{query:?}");
         }
         if query == (Query::HashKv { revision: Revision(30) }) {

@@ -32,7 +32,7 @@ fn events_of(full: &mut Machine) -> Vec<Event> {
         };
         let mut before = full.range(range);
         // Revision 0 would be the newest.
-        let prev_kv = before.kvs.pop().filter(|_| 1 < rev.main);
+        let prev_kv = before.kvs.pop().filter(|_| rev.main > 1);
         Event { is_delete: rev.tombstone, kv, prev_kv }
     };
     rows.map(|((_, key), row)| event((key, row))).collect()
@@ -454,7 +454,7 @@ fn backlog_is_delivered_without_batching_delay() {
     let responses: Responses = (0..40).flat_map(|_| fixture.serve(PAGE_SIZE_BYTES)).collect();
     assert_eq!(revisions(&responses, 0).pop(), Some(fixture.machine.kv.revision().0));
     assert!(fixture.requests.is_empty(), "later changes are batched");
-    assert!(Instant::ZERO < fixture.hub.deadline());
+    assert!(fixture.hub.deadline() > Instant::ZERO);
 }
 
 /// Deleting many large values costs nothing for watchers of other keys.

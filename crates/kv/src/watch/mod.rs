@@ -115,7 +115,7 @@ impl WatchHub {
     /// The time of the next step without input.
     #[must_use]
     pub fn deadline(&self) -> Instant {
-        let is_batching = self.live.requested.is_none() && 0 < self.watcher_count;
+        let is_batching = self.live.requested.is_none() && self.watcher_count > 0;
         let live_due = if is_batching { self.live_due } else { Instant::NEVER };
         let progress_due = self.progress_due.first().map_or(Instant::NEVER, |(due, _)| *due);
         live_due.min(progress_due).min(self.large.deadline())
@@ -239,8 +239,8 @@ impl WatchHub {
             Some("mvcc: watcher range is empty")
         } else if *watch_id != 0 && self.streams[&stream].watchers.contains_key(watch_id) {
             Some("mvcc: duplicate watch ID provided on the WatchStream")
-        } else if WATCHER_COUNT_MAX <= self.watcher_count
-            || KEYS_SIZE_BYTES_MAX < self.keys_size_bytes + key.len() + range_end.len()
+        } else if self.watcher_count >= WATCHER_COUNT_MAX
+            || self.keys_size_bytes + key.len() + range_end.len() > KEYS_SIZE_BYTES_MAX
         {
             Some("kvraft: too many watchers on this server")
         } else {
@@ -313,7 +313,7 @@ impl WatchHub {
             Err(compacted) => return self.on_compacted(&wanted, compacted.0, out),
         };
         // A full page ends within a revision.
-        let mut has_more = 0 < page.next.sub;
+        let mut has_more = page.next.sub > 0;
         if let Some(revision) = self.interests.first_without_prev(&page.changes, &wanted.with_prev)
         {
             // A watcher that needs previous values was added after the request. Reread from this

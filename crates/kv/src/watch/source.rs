@@ -24,12 +24,12 @@ impl Source {
 
     /// The first revision of which nothing has been read.
     pub(super) fn first_unread(&self) -> i64 {
-        self.next.revision + i64::from(0 < self.next.sub)
+        self.next.revision + i64::from(self.next.sub > 0)
     }
 
     /// Whether this revision is partially read.
     pub(super) fn is_partially_read(&self, revision: i64) -> bool {
-        0 < self.next.sub && self.next.revision == revision
+        self.next.sub > 0 && self.next.revision == revision
     }
 
     /// Consumes the next page and returns the changes of the revisions that are now complete.

@@ -153,8 +153,8 @@ pub(crate) fn step(world: &mut World, params: &RunConfig, prng: &mut Prng) {
             // Simulate a process pause, during which the server does not observe time passing.
             world.now = world.now + prng.duration(Duration::ZERO, Duration::from_millis(1500));
         }
-        71..76 if 0 < params.spares => change_members(world, leader, prng),
-        76..79 if 0 < params.spares => {
+        71..76 if params.spares > 0 => change_members(world, leader, prng),
+        76..79 if params.spares > 0 => {
             let to = prng.pick(&ids).copied().filter(|_| prng.chance(3, 4));
             world.transfer(leader, to);
         }

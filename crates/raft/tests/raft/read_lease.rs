@@ -23,7 +23,7 @@ fn read_lease_expires_before_another_leader_commits() {
             assert!(successor, "no new leader committed: seed {seed}, delay {delay_ms} ms");
         }
     }
-    assert!(1000 < read_by_lease, "too few reads were served by the read lease");
+    assert!(read_by_lease > 1000, "too few reads were served by the read lease");
 }
 
 /// Returns the number of reads that the partitioned leader served, and whether another leader has

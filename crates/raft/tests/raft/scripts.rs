@@ -67,7 +67,7 @@ fn scenarios_match_their_golden_output() {
     let mut paths: Vec<_> = dir.read_dir().unwrap().map(|entry| entry.unwrap().path()).collect();
     paths.retain(|path| path.extension().is_some_and(|extension| extension == "txt"));
     paths.sort();
-    assert!(12 <= paths.len(), "scenario files are missing");
+    assert!(paths.len() >= 12, "scenario files are missing");
     let mut failed = Vec::new();
     for path in paths {
         let name = path.file_stem().unwrap().to_string_lossy().into_owned();

@@ -48,7 +48,7 @@ pub fn redacted(segment: &Segment, redaction: Redaction) -> Result<Vec<u8>, Segm
             break;
         };
         encode_step(step, redaction, &mut turns);
-        if BLOCK_SIZE_BYTES <= turns.len() {
+        if turns.len() >= BLOCK_SIZE_BYTES {
             append_block(&mut file, &records_block(turns.as_slice()));
             turns.clear();
         }

@@ -231,7 +231,7 @@ fn decode_inputs(reader: &mut Reader) -> Result<Vec<NodeIn>, DecodeError> {
         if let NodeIn::Frame { frame, .. } = &input {
             frames_size_bytes += frame.len();
         }
-        if FRAMES_SIZE_BYTES_MAX < frames_size_bytes {
+        if frames_size_bytes > FRAMES_SIZE_BYTES_MAX {
             let (value, limit) = (frames_size_bytes as u64, FRAMES_SIZE_BYTES_MAX as u64);
             return Err(DecodeError::TooLarge { what: "frames of a turn", value, limit });
         }

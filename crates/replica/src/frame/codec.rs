@@ -289,7 +289,7 @@ const CHANGE_SIZE_BYTES_MIN: usize = 1 + 8;
 pub(crate) fn decode_changes(reader: &mut Reader) -> Result<Vec<Change>, DecodeError> {
     let what = "change count";
     let count = reader.count(what, CHANGE_SIZE_BYTES_MIN)?;
-    if CHANGES_MAX < count {
+    if count > CHANGES_MAX {
         let (value, limit) = (count as u64, CHANGES_MAX as u64);
         return Err(DecodeError::TooLarge { what, value, limit });
     }

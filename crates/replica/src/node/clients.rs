@@ -95,7 +95,7 @@ impl Node {
         }
         let input = match &original.request {
             // No peer would decode a request this large.
-            LeaderRequest::Members(changes) if CHANGES_MAX < changes.len() => {
+            LeaderRequest::Members(changes) if changes.len() > CHANGES_MAX => {
                 let refusal = Refusal::Change(ChangeError::TooMany(changes.len()));
                 reply(ticket, Outcome::Changed(Err(refusal)), out);
                 return;

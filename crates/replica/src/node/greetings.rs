@@ -138,7 +138,7 @@ impl Node {
     ) {
         let lone_founder_waits = self.options.lone_founder_waits;
         let waits =
-            self.founding_members().is_some_and(|it| 1 < it.voters().len() || lone_founder_waits);
+            self.founding_members().is_some_and(|it| it.voters().len() > 1 || lone_founder_waits);
         // An entry for this server means that it was already admitted with this disk.
         let is_admitted = met.contains_key(&self.me);
         let admission = (is_new && waits && !is_admitted).then(|| {

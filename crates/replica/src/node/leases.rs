@@ -145,7 +145,7 @@ impl LeaseTimers {
         let timer = self.timers.get_mut(&lease).expect("a scheduled lease has a timer");
         self.due.remove(&(timer.due, lease));
         let half = timer.deadline.since(now) / 2;
-        timer.due = if LEFT_MIN < half { now + half } else { timer.deadline };
+        timer.due = if half > LEFT_MIN { now + half } else { timer.deadline };
         self.due.insert((timer.due, lease));
     }
 

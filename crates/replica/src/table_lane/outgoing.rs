@@ -48,7 +48,7 @@ impl Outgoing {
     /// reordered. A sole chunk in flight does not count as missed, because nothing can have
     /// overtaken it.
     fn missed(&mut self, taken: u64) -> Option<SnapshotChunk> {
-        let first = self.in_flight.front().filter(|_| 1 < self.in_flight.len())?;
+        let first = self.in_flight.front().filter(|_| self.in_flight.len() > 1)?;
         let is_missed = taken.checked_add(1) == Some(first.seq);
         if !is_missed || self.repeated == Some(first.seq) {
             return None;

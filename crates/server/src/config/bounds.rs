@@ -154,7 +154,7 @@ impl Limits {
             let number = self.journal_segment_size;
             return Err(limit("journal-segment-size", number, "is too small: at least 4KiB"));
         }
-        if SEGMENT_SIZE_MAX < self.journal_segment_size {
+        if self.journal_segment_size > SEGMENT_SIZE_MAX {
             let number = self.journal_segment_size;
             return Err(limit("journal-segment-size", number, "is too large: at most 1GiB"));
         }

@@ -44,7 +44,7 @@ impl JoinInfo {
                 draft.voters.insert(id);
             }
         }
-        while limits::VOTERS_MAX < draft.voters.len() {
+        while draft.voters.len() > limits::VOTERS_MAX {
             let earliest = draft.voters.pop_first();
             earliest.and_then(|id| draft.infos.remove(&id));
         }
@@ -64,7 +64,7 @@ impl JoinInfo {
         draft.voters_outgoing.clear();
         // Even a future voter needs a learner slot. The log supplies any learners dropped here.
         draft.learners.remove(&id);
-        while limits::LEARNERS_MAX <= draft.learners.len() {
+        while draft.learners.len() >= limits::LEARNERS_MAX {
             draft.learners.pop_first();
         }
         draft.learners.insert(id, false);

@@ -326,7 +326,7 @@ impl Sink {
     /// Returns false if the buffer is full.
     fn push_records(&self, bytes: &[u8], is_urgent: bool) -> bool {
         let mut state = self.state.lock();
-        if BUFFER_SIZE_BYTES_MAX < state.size_bytes + bytes.len() {
+        if state.size_bytes + bytes.len() > BUFFER_SIZE_BYTES_MAX {
             return false;
         }
         state.size_bytes += bytes.len();

@@ -79,7 +79,7 @@ impl KnownMembers {
             self.committed = Some(membership.clone());
         }
         // The initial configuration has not gone through consensus.
-        if !membership.is_pending() && Index::ZERO < membership.index {
+        if !membership.is_pending() && membership.index > Index::ZERO {
             self.settled = Some(membership.clone());
         }
         self.in_force = Some(membership.clone());

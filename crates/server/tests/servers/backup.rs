@@ -148,7 +148,7 @@ async fn slow_snapshot_client_does_not_block_shutdown() {
         put(&mut kv, number).await;
     }
     let mut parts = maintenance.snapshot(SnapshotRequest {}).await.unwrap().into_inner();
-    assert!(0 < parts.message().await.unwrap().unwrap().remaining_bytes);
+    assert!(parts.message().await.unwrap().unwrap().remaining_bytes > 0);
     server.stop().await;
     RealDisk::open(&directory.path().join("data")).unwrap();
     drop(parts);

@@ -63,7 +63,7 @@ impl Cluster {
         let header = response.header.unwrap();
         assert_eq!(header.cluster_id, 77);
         assert_eq!(header.member_id, self.configs[at].member.0);
-        assert!(0 < header.raft_term);
+        assert!(header.raft_term > 0);
         Ok(header.revision)
     }
 
@@ -142,7 +142,7 @@ async fn errors_and_responses_match_etcd() {
     let mut maintenance = MaintenanceClient::connect(cluster.url(follower)).await.unwrap();
     let status = maintenance.status(StatusRequest {}).await.unwrap().into_inner();
     assert_eq!(status.leader, cluster.configs[leader].member.0);
-    assert!(0 < status.db_size);
+    assert!(status.db_size > 0);
     assert_eq!((status.version.as_str(), status.storage_version.as_str()), ("3.7.4", "3.6.0"));
     assert!(status.downgrade_info.is_some_and(|info| !info.enabled));
     let refused = maintenance.downgrade(DowngradeRequest::default()).await.unwrap_err();

@@ -160,15 +160,15 @@ async fn joins_and_hints_are_in_the_trace() {
         assert_eq!(count(tag), 3, "{tag}");
     }
     for tag in ["AllServersJoined", "LeaderReconfigDone", "LeaderReqRecvd", "LeaderRes"] {
-        assert!(0 < count(tag), "{tag}");
+        assert!(count(tag) > 0, "{tag}");
     }
-    assert!(0 < count("ServerFailRecvd") && 0 < count("NewClusterView"));
-    assert!(0 < count("LeaderNodeUpdateRecvd"), "the client recorded the new leader");
+    assert!(count("ServerFailRecvd") > 0 && count("NewClusterView") > 0);
+    assert!(count("LeaderNodeUpdateRecvd") > 0, "the client recorded the new leader");
     assert_one_trace_per_put(&log);
     assert_leaders_announced_after_election(&log);
     let knows = |tag: &str, tracer: &str| {
         let mut lines = log.records.iter().filter(|it| it.tag.as_ref() == tag);
-        lines.any(|it| 0 < it.clock.get(tracer))
+        lines.any(|it| it.clock.get(tracer) > 0)
     };
     assert!(knows("LeaderReqRecvd", "client1") && knows("LeaderResRecvd", "coord"));
 }

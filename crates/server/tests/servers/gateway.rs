@@ -123,7 +123,7 @@ async fn watch_sends_one_chunk_per_message() {
         while !received.contains(expected) {
             let mut buffer = [0; 4096];
             let size = watch.read(&mut buffer).await.unwrap();
-            assert!(0 < size, "the stream has ended: {received}");
+            assert!(size > 0, "the stream has ended: {received}");
             received.push_str(str::from_utf8(&buffer[..size]).unwrap());
         }
         if expected.contains("created") {

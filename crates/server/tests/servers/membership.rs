@@ -278,14 +278,14 @@ async fn a_cluster_moves_to_other_servers_under_load() {
     while let Some(founder) = fleet.servers.keys().copied().find(|id| *id <= 3) {
         fleet.remove(founder).await;
     }
-    while 3 < fleet.servers.len() {
+    while fleet.servers.len() > 3 {
         let leader = fleet.leader().await;
         fleet.remove(leader).await;
     }
     writer.wait_for_keys(10).await;
     let count = writer.finish().await;
     for id in fleet.servers.keys() {
-        assert!(3 < *id, "only new servers are left");
+        assert!(*id > 3, "only new servers are left");
         assert_all_readable(fleet.channel(*id), count).await;
     }
     fleet.stop().await;

@@ -200,7 +200,7 @@ async fn permissions_of_every_call_match_etcd() {
     // Probes need no credentials.
     let response = http_get(server.local_addr(), "/readyz").await;
     assert!(response.starts_with("HTTP/1.1 200"), "{response}");
-    assert!(400 < count, "the table has rows: {count}");
+    assert!(count > 400, "the table has rows: {count}");
     stop_all(servers).await;
 }
 

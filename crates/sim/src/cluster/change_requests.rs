@@ -204,7 +204,7 @@ pub(crate) fn apply(before: &Members, changes: &[Change]) -> Option<Members> {
         draft.id_max = draft.id_max.max(id);
     }
     let voters: BTreeSet<MemberId> = before.voters().iter().copied().collect();
-    if 1 < voters.symmetric_difference(&draft.voters).count() {
+    if voters.symmetric_difference(&draft.voters).count() > 1 {
         draft.voters_outgoing = voters;
     }
     forget(&mut draft);

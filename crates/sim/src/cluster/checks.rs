@@ -135,7 +135,7 @@ impl Checks {
 
     /// Whether a server has ever made an entry durable.
     pub(crate) fn has_log(&self, server: MemberId) -> bool {
-        self.logs.get(&server).is_some_and(|logs| Position::ZERO < logs.durable.last())
+        self.logs.get(&server).is_some_and(|logs| logs.durable.last() > Position::ZERO)
     }
 
     /// A server's synced log.

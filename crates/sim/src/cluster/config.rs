@@ -229,7 +229,7 @@ impl Draft {
             retain_count: prng.one_of(&[0, 10, 1_000]),
             disk_reserve: draw_disk_reserve(seed, kinds),
             quota: draw_quota(seed),
-            value_size_bytes: if 0 < draw_quota(seed) { FULL_VALUE_SIZE_BYTES } else { 0 },
+            value_size_bytes: if draw_quota(seed) > 0 { FULL_VALUE_SIZE_BYTES } else { 0 },
             checkpoint_size_bytes: prng.one_of(&[256, 4 << 10, 1 << 20]),
             checkpoint_interval: millis(prng.one_of(&[20, 200, 2_000])),
             quick_repair_bytes: repair_prng.one_of(&QUICK_REPAIR_BYTES),

@@ -123,7 +123,7 @@ impl World {
     /// Checks that the state a server has just recovered is durable.
     pub(crate) fn try_crashes_after_start(&mut self, id: MemberId) {
         let is_first = self.servers[&id].incarnation == 1;
-        let is_tried = self.config.is_rehearsed && 0 < self.processes.trials.starts_left;
+        let is_tried = self.config.is_rehearsed && self.processes.trials.starts_left > 0;
         if is_first || !is_tried || self.disks.is_damaged(id) {
             return;
         }

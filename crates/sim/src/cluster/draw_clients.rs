@@ -37,7 +37,7 @@ pub(crate) fn draw(seed: u64, draft: &Draft) -> Vec<ClientPlan> {
         let budget = budget_prng.between(1, draft.ops_max);
         // At least one client must write, and one must be able to observe a stale leader's reads.
         let is_wanted = id == 2 && draft.kinds.has(FaultKind::StaleLeader);
-        if 1 < id && (is_wanted || prng.fork("reader").chance(1, READERS_ONE_IN)) {
+        if id > 1 && (is_wanted || prng.fork("reader").chance(1, READERS_ONE_IN)) {
             return draw_reader(id, draft, &mut prng);
         }
         let mut client = draw_client(id, draft, &mut prng);

@@ -205,7 +205,7 @@ impl World {
         self.each(target, |world, id| {
             fault.apply_to_disk(&world.servers[&id].disk);
             match fault {
-                Fault::Slow { factor, .. } => world.sometimes.slow_disks += u64::from(1 < *factor),
+                Fault::Slow { factor, .. } => world.sometimes.slow_disks += u64::from(*factor > 1),
                 Fault::Stall { .. } => world.sometimes.stalls += 1,
                 Fault::Full { .. } => world.sometimes.full_disks += 1,
                 Fault::Ambush { .. } => {

@@ -64,7 +64,7 @@ impl ClusterConfig {
     /// Whether some keys have leases. Not with authentication, where a lease would require
     /// permission for all its keys.
     pub(crate) fn has_leased_keys(&self) -> bool {
-        0 < self.holders && !self.accounts
+        self.holders > 0 && !self.accounts
     }
 }
 

@@ -163,7 +163,7 @@ impl Live {
         let result = catch_unwind(AssertUnwindSafe(|| phase.step(world)));
         let result = result.unwrap_or_else(|panic| Err(world.on_panic(panic.as_ref())));
         self.ending = match result {
-            Ok(true) if RECORDED_COUNT_MAX <= self.recorded_count() => Some(Ending::Long),
+            Ok(true) if self.recorded_count() >= RECORDED_COUNT_MAX => Some(Ending::Long),
             Ok(true) => None,
             Ok(false) => Some(Ending::Clean),
             Err(violation) => {

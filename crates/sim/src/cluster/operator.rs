@@ -250,7 +250,7 @@ impl World {
             return;
         }
         current.try_count += 1;
-        if TRY_COUNT_MAX < current.try_count {
+        if current.try_count > TRY_COUNT_MAX {
             let last = current.refusal.as_ref().map(|refusal| format!(": {refusal}"));
             let note =
                 format!("was abandoned after {TRY_COUNT_MAX} attempts{}", last.unwrap_or_default());

@@ -110,7 +110,7 @@ impl Limit {
     /// The time that a client needs to run its operations sequentially.
     fn for_client(world: &World, client: &Client) -> Duration {
         let heartbeats = world.config.heartbeat_interval * HEARTBEATS_PER_OPERATION;
-        let is_lossy = 0 < world.config.network.loss_ppm;
+        let is_lossy = world.config.network.loss_ppm > 0;
         let lost = if is_lossy { LOST_ATTEMPTS_PER_OPERATION } else { 0 };
         let for_one = OPERATION_TIME_MAX + heartbeats + client.timeout() * lost;
         for_one.saturating_mul(u32::try_from(client.left()).unwrap_or(u32::MAX))
@@ -119,7 +119,7 @@ impl Limit {
     /// With tiny appends, a server without a log receives the longest log one entry at a time.
     fn for_backlog(world: &World) -> Duration {
         let config = &world.config;
-        if CATCH_UP_BYTES_FEW <= config.catch_up_size_bytes {
+        if config.catch_up_size_bytes >= CATCH_UP_BYTES_FEW {
             return Duration::ZERO;
         }
         let entries = u32::try_from(world.log_length_max()).unwrap_or(u32::MAX);
@@ -164,7 +164,7 @@ impl Phase {
         if let Some(violation) = world.checks.first_violation() {
             return Err(violation);
         }
-        if EVENT_COUNT_MAX < world.event_count && event_count_max(&world.plan) < world.event_count {
+        if world.event_count > EVENT_COUNT_MAX && event_count_max(&world.plan) < world.event_count {
             return Err(Violation::new(Check::RunEnds, "too many events"));
         }
         Ok(true)

@@ -389,7 +389,7 @@ impl Recording {
         self.run.clock = Clock::Wall;
         self.run.origin_ms = Some(origin_ms);
         self.bands.close_all(now.0, &mut self.run.bands);
-        if 0 < self.left_out {
+        if self.left_out > 0 {
             let kept = self.run.events.len();
             self.run.truncated = Some(format!("these are the last {kept} events"));
         }

@@ -46,7 +46,7 @@ impl World {
                 }
             }
             Outcome::Done(Ok(Response::Put(_))) => {
-                self.sometimes.room_again += u64::from(0 < self.sometimes.no_room);
+                self.sometimes.room_again += u64::from(self.sometimes.no_room > 0);
             }
             _ => {}
         }
@@ -56,7 +56,7 @@ impl World {
         if !operation_of(&self.evidence, name).is_some_and(may_write_value) {
             return Some("it writes no value");
         }
-        let had_full_disk = 0 < self.config.disk_reserve && 0 < self.sometimes.full_disks;
+        let had_full_disk = self.config.disk_reserve > 0 && self.sometimes.full_disks > 0;
         // Besides the current state, a table may still hold records that a compaction just removed.
         let size_bytes_max = 2 * self.states.table_size_bytes_max();
         let had_full_table = 0 < self.config.quota && self.config.quota < size_bytes_max;

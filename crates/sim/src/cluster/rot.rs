@@ -236,7 +236,7 @@ fn attested_end(disk: &SimDisk, path: &str) -> Option<u64> {
         durable = durable.max(u64::from_le_bytes(field));
     }
     let after = batches.iter().find(|(_, sequence)| durable < *sequence)?;
-    Some(after.0).filter(|end| SECTOR < *end)
+    Some(after.0).filter(|end| *end > SECTOR)
 }
 
 /// The offset of the field in which a batch records which earlier batches were durable.
@@ -244,7 +244,7 @@ const DURABLE_OFFSET: u64 = 24;
 
 /// Prefers a non-zero byte, because most of a file is preallocated space.
 fn choose_byte(disk: &SimDisk, place: &Place, prng: &mut Prng) -> Option<u64> {
-    let size = place.bytes.end.checked_sub(place.bytes.start).filter(|size| 0 < *size)?;
+    let size = place.bytes.end.checked_sub(place.bytes.start).filter(|size| *size > 0)?;
     let mut offset = 0;
     for _ in 0..TRY_COUNT_MAX {
         offset = place.bytes.start + prng.below(size);

@@ -405,8 +405,8 @@ mod tests {
             assert_eq!(history, report.history);
             let judgement = judge(&history, 1);
             assert_eq!(judgement.witness, [""; 0], "seed {}", report.scenario.seed);
-            placed_count += usize::from(judgement.is_placed && 0 < judgement.known_count);
+            placed_count += usize::from(judgement.is_placed && judgement.known_count > 0);
         }
-        assert!(0 < placed_count);
+        assert!(placed_count > 0);
     }
 }

@@ -56,7 +56,7 @@ impl Trial {
         let polls_left = Cell::new(self.event_count_max / EVENTS_BETWEEN_POLLS);
         let report = run_scenario(scenario.clone(), &|| {
             polls_left.set(polls_left.get().saturating_sub(1));
-            0 < polls_left.get()
+            polls_left.get() > 0
         });
         report.violation.is_some_and(|violation| violation.check == self.check)
     }
@@ -161,7 +161,7 @@ impl Scenario {
             self.with_config(config)
         };
         let mut all = Vec::new();
-        if 1 < odd.len() {
+        if odd.len() > 1 {
             all.push(("settings".to_owned(), with(&odd)));
         }
         // Timings must be consistent with each other.

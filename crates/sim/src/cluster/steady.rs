@@ -78,7 +78,7 @@ impl World {
         let server = &self.servers[&id];
         let lanes = server.lanes.as_ref()?;
         let waiting = lanes.node.waiting_count();
-        if 0 < waiting {
+        if waiting > 0 {
             return Some(format!("server {id} still has {waiting} pending requests"));
         }
         if lanes.node.is_sending_snapshots() {

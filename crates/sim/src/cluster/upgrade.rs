@@ -64,7 +64,7 @@ impl World {
     pub(crate) fn check_raises(&mut self) {
         for raise in self.checks.take_raises() {
             self.sometimes.versions_raised += 1;
-            self.sometimes.raised_by_upgrade += u64::from(0 < self.config.old_servers);
+            self.sometimes.raised_by_upgrade += u64::from(self.config.old_servers > 0);
             let knows = |id: &MemberId| {
                 let has_supported =
                     self.servers.get(id).is_some_and(|it| raise.version <= it.newest_known);

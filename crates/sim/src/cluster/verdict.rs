@@ -209,7 +209,7 @@ impl ReplicatedClock {
     }
 
     fn raise(&mut self, version: u32, term: Term, time_ms: u64) {
-        if 2 <= version && self.leader.is_none() {
+        if version >= 2 && self.leader.is_none() {
             self.leader = Some((term, time_ms));
         }
     }

@@ -245,7 +245,7 @@ impl World {
         let it = &mut self.watchers.all[watcher];
         it.silent_count += 1;
         let is_over =
-            |connection: &Connection| connection.is_lost || SILENT_COUNT_MAX < it.silent_count;
+            |connection: &Connection| connection.is_lost || it.silent_count > SILENT_COUNT_MAX;
         let moves = it.prng.chance(1, 20);
         match it.connection {
             Some(connection) if !is_over(&connection) && !moves => {

@@ -66,7 +66,7 @@ impl Workload {
             rich: prng.chance(2, 3),
             stale_reads: prng.chance(2, 3),
             reads_history: prng.chance(1, 2),
-            fills_tables: 0 < config.quota,
+            fills_tables: config.quota > 0,
             has_leased_keys: config.has_leased_keys(),
         }
     }

@@ -104,7 +104,7 @@ fn frames_are_lost_duplicated_delayed_and_reordered() {
     assert!((700..900).contains(&stats.duplicated_count), "{stats:?}");
     let arrived = u128::from(10_000 - stats.lost_count + stats.duplicated_count);
     assert!((10_000_000..13_000_000).contains(&(total_ns / arrived)), "{}", total_ns / arrived);
-    assert!(1_000 < overtaken);
+    assert!(overtaken > 1_000);
 }
 
 /// FIFO links preserve order, and client frames are neither lost nor duplicated.

@@ -98,7 +98,7 @@ impl Words<'_> {
     /// Parses the rest of a line after the word `client`.
     pub(super) fn client(&mut self) -> Result<ClientLine, String> {
         let id = self.positive("client")?;
-        if CLIENT_MAX < id {
+        if id > CLIENT_MAX {
             return Err(format!("a client number must be at most {CLIENT_MAX}: {id}"));
         }
         match self.next("home, after or reserve")? {
@@ -204,7 +204,7 @@ impl Words<'_> {
         let word = self.next("key or range")?;
         let bytes = |text: &str| Bytes::copy_from_slice(text.as_bytes());
         match word.split_once("..") {
-            _ if WORD_SIZE_BYTES_MAX < word.len() => Err(format!("not a key: {word}")),
+            _ if word.len() > WORD_SIZE_BYTES_MAX => Err(format!("not a key: {word}")),
             None => Ok((bytes(word), None)),
             Some((key, end)) if !key.is_empty() && key < end && !end.contains("..") => {
                 Ok((bytes(key), Some(bytes(end))))

@@ -244,7 +244,7 @@ impl Words<'_> {
         let milliseconds = word.parse().ok().or_else(with_unit);
         let milliseconds: i64 =
             milliseconds.ok_or_else(|| format!("not a whole number of milliseconds: {word}"))?;
-        if NUMBER_MAX < milliseconds.unsigned_abs() {
+        if milliseconds.unsigned_abs() > NUMBER_MAX {
             return Err(format!("more than {NUMBER_MAX} milliseconds: {word}"));
         }
         Ok(milliseconds)

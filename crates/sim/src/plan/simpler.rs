@@ -159,7 +159,7 @@ impl PlannedOperation {
     pub(crate) fn simpler(&self) -> Vec<Self> {
         let intents = self.intent.simpler().into_iter();
         let mut all: Vec<Self> = intents.map(|intent| Self { intent, ..self.clone() }).collect();
-        if DELAY_MIN < self.after {
+        if self.after > DELAY_MIN {
             all.push(Self { after: DELAY_MIN, ..self.clone() });
             let rounder = rounded_duration(self.after);
             all.extend(rounder.map(|after| Self { after, ..self.clone() }));

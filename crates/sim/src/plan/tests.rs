@@ -197,7 +197,7 @@ fn drawn_plans_are_repaired_and_bounded() {
     let faults = draw(&config, 1);
     assert_eq!(faults, draw(&config, 1));
     assert_ne!(faults, draw(&config, 2));
-    assert!(20 < faults.len());
+    assert!(faults.len() > 20);
     let (body, repairs) = faults.split_at(faults.len() - 8);
     assert!(body.iter().all(|it| (config.faults_from..config.faults_until).contains(&it.at)));
     assert!(repairs.iter().all(|timed| timed.at == config.faults_until));

@@ -63,9 +63,9 @@ fn merge_end(servers: &[Viewed], title: &str, last_ms: Option<u64>, event_count_
     let mut merge = Merge::new(servers, &sources);
     merge.origin_ms = shown.iter().map(|(server, turn)| wall_ms(server, *turn)).min().unwrap_or(0);
     // Earlier turns determine the servers' state at the first moment shown.
-    merge.recording.leave_out(0 < first);
+    merge.recording.leave_out(first > 0);
     before.iter().for_each(|(server, turn)| merge.add(server, *turn));
-    if 0 < first {
+    if first > 0 {
         merge.recording.leave_out(false);
         merge.begin_after(before);
     }
@@ -288,7 +288,7 @@ fn match_frames(servers: &[Viewed]) -> Sources {
                 let is_lost = |(sent, kind): &(SentAt, ConnectionKind)| {
                     last.get(&(*from, server.member, *kind)).is_some_and(|last| sent < last)
                 };
-                while 1 < equal.len() && is_lost(&equal[0]) {
+                while equal.len() > 1 && is_lost(&equal[0]) {
                     equal.pop_front();
                 }
                 if let Some((found, kind)) = equal.pop_front() {

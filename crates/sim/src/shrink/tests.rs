@@ -33,7 +33,7 @@ type Rule = fn(&[u32]) -> bool;
 
 /// Failure predicates, some monotonic and some not.
 const RULES: [Rule; 5] = [
-    |numbers| numbers.iter().any(|number| 100 < *number),
+    |numbers| numbers.iter().any(|number| *number > 100),
     |numbers| 300 < numbers.iter().sum::<u32>(),
     |numbers| numbers.iter().filter(|number| **number % 2 == 1).count() == 3,
     |numbers| numbers.windows(2).any(|pair| pair[1] < pair[0]),
@@ -116,7 +116,7 @@ fn steps_are_reported() {
     let mut counts = Vec::new();
     let mut names = Vec::new();
     let numbers = Numbers((60..124).collect());
-    let fails = |numbers: &[u32]| numbers.iter().any(|number| 17 <= *number);
+    let fails = |numbers: &[u32]| numbers.iter().any(|number| *number >= 17);
     let shrunk = shrink(numbers, sequential_judge(fails), |step| {
         counts.push(step.smallest.0.len());
         names.push(step.what.to_owned());

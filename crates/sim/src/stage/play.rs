@@ -170,7 +170,7 @@ impl<'s, S: System> Stage<'s, S> {
                 let detail = format!("client {client} never received a response");
                 return Err(BrokenRule::new("progress", detail));
             }
-            if EVENT_COUNT_MAX < self.event_count {
+            if self.event_count > EVENT_COUNT_MAX {
                 return Err(BrokenRule::new("play-ends", "too many events"));
             }
             if self.event_count.is_multiple_of(CANCEL_CHECK_INTERVAL) && !should_continue() {

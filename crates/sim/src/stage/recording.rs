@@ -46,7 +46,7 @@ impl Recording {
     }
 
     fn push(&mut self, event: Event) -> Sent {
-        if EVENT_COUNT_MAX <= self.run.events.len() {
+        if self.run.events.len() >= EVENT_COUNT_MAX {
             self.omitted_count += 1;
             return None;
         }
@@ -149,7 +149,7 @@ impl Recording {
             let violation = Violation { at: now.0, event: None, nodes: Vec::new(), check, text };
             self.run.violations.push(violation);
         }
-        if 0 < self.omitted_count {
+        if self.omitted_count > 0 {
             let omitted_count = self.omitted_count;
             self.run.truncated = Some(format!("the last {omitted_count} events are omitted"));
         }

@@ -261,7 +261,7 @@ fn read_line<O: FromStr<Err: fmt::Display>>(statement: &str) -> Result<Line<O>, 
     let mut next = || words.next().ok_or_else(wrong);
     let (_, client, after_word, time, rest) = (next()?, next()?, next()?, next()?, next()?);
     let client = client.parse().map_err(|_| format!("not a client: {client}"))?;
-    if after_word != "after" || CLIENT_MAX < client {
+    if after_word != "after" || client > CLIENT_MAX {
         return Err(wrong());
     }
     let after = Duration::from_nanos(parse_time(time)?);

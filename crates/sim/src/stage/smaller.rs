@@ -38,7 +38,7 @@ where
         let checks_left = Cell::new(checks_max);
         let should_continue = || {
             checks_left.set(checks_left.get().saturating_sub(1));
-            0 < checks_left.get()
+            checks_left.get() > 0
         };
         let broken = play(system, script, false, &should_continue).broken;
         Some(broken.is_some_and(|broken| broken.check == check))

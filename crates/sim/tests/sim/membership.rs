@@ -29,7 +29,7 @@ fn cluster_moves_to_other_servers() {
         report.assert_clean();
         let members = &report.members;
         assert_eq!(members.voters().len(), 3, "seed {seed}: {members}");
-        assert!(members.voters().iter().all(|id| 3 < id.0), "seed {seed}: {members}");
+        assert!(members.voters().iter().all(|id| id.0 > 3), "seed {seed}: {members}");
     }
 }
 
@@ -55,6 +55,6 @@ fn every_membership_event_occurs() {
         ("read by lease", seen.lease_reads),
     ];
     for (name, count) in happened {
-        assert!(0 < count, "{name} never occurred");
+        assert!(count > 0, "{name} never occurred");
     }
 }

@@ -18,7 +18,7 @@ fn only_puts_wait_for_space() {
         report.assert_clean();
         let seen = report.sometimes;
         assert_eq!(seen.disk_failures, 0, "a server exited");
-        assert!(0 < seen.no_room, "no write was rejected");
+        assert!(seen.no_room > 0, "no write was rejected");
         assert_eq!(seen.answered, report.operation_count, "all operations complete");
     }
 }

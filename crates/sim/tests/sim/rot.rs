@@ -17,5 +17,5 @@ fn corrupted_disks_are_repaired() {
         seen.hollow_start,
         seen.muted_start,
     ];
-    assert!(happened.iter().all(|count| 0 < *count), "{rows:?}");
+    assert!(happened.iter().all(|count| *count > 0), "{rows:?}");
 }

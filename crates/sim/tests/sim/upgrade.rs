@@ -24,7 +24,7 @@ fn clean(settings: &str, faults: &str) -> Report {
     scenario.config.trace_line_count = 60;
     let report = run_scenario(scenario, &|| true);
     report.assert_clean();
-    assert!(0 < report.sometimes.answered, "clients are served");
+    assert!(report.sometimes.answered > 0, "clients are served");
     report
 }
 
@@ -77,7 +77,7 @@ at 4.000s change add-voter
     let report = clean("set old-newcomers yes\n", faults);
     let seen = report.sometimes;
     assert_eq!((seen.versions_raised, seen.downgrades), (1, 1));
-    assert!(2 <= seen.builds_refused, "the downgraded one and the newcomer: {seen:?}");
+    assert!(seen.builds_refused >= 2, "the downgraded one and the newcomer: {seen:?}");
     assert_eq!(report.members.voters().len(), 4, "with the new build it is one of them");
 }
 
@@ -93,7 +93,7 @@ set segment-bytes 4096
 ";
     let seen = clean(settings, "at 4.500s change add-voter\n").sometimes;
     assert_eq!((seen.versions_raised, seen.builds_refused), (1, 1));
-    assert!(0 < seen.snapshot_needed && 0 < seen.snapshot_installed, "{seen:?}");
+    assert!(seen.snapshot_needed > 0 && seen.snapshot_installed > 0, "{seen:?}");
 }
 
 /// Combined with all other faults, every upgrade event occurs and all invariants hold.
@@ -113,6 +113,6 @@ fn everything_about_builds_happens() {
         ("turned away", seen.builds_refused),
     ];
     for (name, count) in happened {
-        assert!(0 < count, "{name} never occurred");
+        assert!(count > 0, "{name} never occurred");
     }
 }

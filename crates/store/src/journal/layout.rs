@@ -111,11 +111,11 @@ impl SegmentHeader {
         if magic != SEGMENT_MAGIC {
             return Err(HeaderFault::Damaged("not a kvraft journal segment"));
         }
-        if FORMAT_VERSION < needed {
+        if needed > FORMAT_VERSION {
             return Err(HeaderFault::Newer { needed });
         }
         let header = Self::decode_fields(&mut reader).map_err(damaged)?;
-        if NUMBER_MAX < header.sequence.max(header.prev.index.0) {
+        if header.sequence.max(header.prev.index.0) > NUMBER_MAX {
             return Err(HeaderFault::Damaged("header has a number out of range"));
         }
         Ok(header)
@@ -245,7 +245,7 @@ impl BatchHeader {
         let synced = reader.u64("synced")?;
         let attested = Index(reader.u64("attested")?);
         let hard_state = read_hard_state(reader)?;
-        let truncate_from = Some(Index(reader.u64("truncate from")?)).filter(|i| 0 < i.0);
+        let truncate_from = Some(Index(reader.u64("truncate from")?)).filter(|i| i.0 > 0);
         let prev = Position::decode(reader)?;
         let entry_count = reader.u32("entry count")?;
         let file_size = u64::from(reader.u32("file size")?) * SECTOR;

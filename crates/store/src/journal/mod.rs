@@ -216,7 +216,7 @@ impl Journal {
     fn try_append(&mut self, write: &Write) -> Result<(), DiskError> {
         self.check_hard_state(write.hard_state);
         let size = batch_size(&write.entries);
-        if SECTOR < self.end && self.segment_size_limit() < self.end + size {
+        if self.end > SECTOR && self.segment_size_limit() < self.end + size {
             self.rotate()?;
         }
         let prev = self.prev_position(write)?;

@@ -113,7 +113,7 @@ pub(crate) fn check_log(prev: Position, hard_state: HardState, entries: &[Entry]
     let last = super::check_contiguous(prev, entries);
     assert!(last.term <= hard_state.term, "no entry's term may exceed the current term");
     assert!(hard_state.commit <= last.index, "the commit index must be within the log");
-    assert!(Index::ZERO < last.index, "a new cluster's log must contain its configuration");
+    assert!(last.index > Index::ZERO, "a new cluster's log must contain its configuration");
 }
 
 /// Maximum size of the entries in one batch, like the limit on a server's turn.

@@ -126,7 +126,7 @@ impl Blocks {
         };
         let (writing, state) = (Mutex::default(), Mutex::new(state));
         let blocks = Self { file, path: path.into(), writing, state };
-        if 0 < len {
+        if len > 0 {
             blocks.read_state()?;
         }
         Ok(blocks)
@@ -220,7 +220,7 @@ impl Blocks {
     fn read_header(&self, offset: u64, out: &mut [u8]) -> Result<(), Damage> {
         let first = usize::try_from(offset).unwrap_or(usize::MAX);
         let end = first.saturating_add(out.len());
-        if HEADER_BYTES_MAX < end {
+        if end > HEADER_BYTES_MAX {
             return Err(self.lost(offset, "read beyond the end of the header"));
         }
         out.copy_from_slice(&self.lock().header[first..end]);
@@ -249,7 +249,7 @@ impl Blocks {
     }
 
     fn write_header(&self, offset: u64, bytes: &[u8]) -> Result<(), Damage> {
-        if offset != 0 || HEADER_BYTES_MAX < bytes.len() {
+        if offset != 0 || bytes.len() > HEADER_BYTES_MAX {
             return Err(self.lost(offset, "write beyond the end of the header"));
         }
         let _change = self.begin_change();

@@ -28,7 +28,7 @@ pub(super) fn apply(
         let mut rows = transaction.open_table(definition(table))?;
         let small_rows = ops.clone().map_while(small_row);
         let size_bytes: usize = small_rows.map(|(key, value)| key.len() + value.len()).sum();
-        if APPEND_SIZE_BYTES_MIN <= size_bytes {
+        if size_bytes >= APPEND_SIZE_BYTES_MIN {
             append(&mut rows, &mut ops, space)?;
         }
         for op in ops {

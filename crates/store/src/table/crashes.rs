@@ -312,7 +312,7 @@ fn committed_rows_survive_any_crash() {
             );
         }
     }
-    assert!(500 < commit_count, "{commit_count}");
+    assert!(commit_count > 500, "{commit_count}");
 }
 
 /// If the disk loses some writes of its last sync, the table either holds the rows of some commit

@@ -29,7 +29,7 @@ impl TableBuilder {
 
     pub(crate) fn add(&mut self, row: TableOp) -> Result<(), TableError> {
         let size_bytes = size_in_memory(&row);
-        if BATCH_BYTES <= self.buffer([row], size_bytes) { Ok(self.flush(None)?) } else { Ok(()) }
+        if self.buffer([row], size_bytes) >= BATCH_BYTES { Ok(self.flush(None)?) } else { Ok(()) }
     }
 
     /// Buffers rows of `size_bytes` until the next [`TableBuilder::flush`]. Returns the total bytes

@@ -116,7 +116,7 @@ impl Export {
             let range = open.range::<&[u8]>((start, Bound::Unbounded));
             for row in range.map_err(|error| self.store.fault(&error))? {
                 let (key, value) = row.map_err(|error| self.store.fault(&error))?;
-                if 0 < count && size_bytes < rows.len() + key.value().len() + value.value().len() {
+                if count > 0 && size_bytes < rows.len() + key.value().len() + value.value().len() {
                     return Ok((rows, count, Some(cursor)));
                 }
                 rows.u8(table as u8).bytes(key.value()).bytes(value.value());
@@ -216,7 +216,7 @@ impl Import {
         }
         self.number += 1;
         self.complete = chunk.last;
-        if IMPORT_BATCH_BYTES <= self.fill.buffer(chunk.ops, chunk.rows.len()) {
+        if self.fill.buffer(chunk.ops, chunk.rows.len()) >= IMPORT_BATCH_BYTES {
             self.fill.flush(Some(self.position)).map_err(TableError::from)?;
         }
         Ok(())

@@ -22,7 +22,7 @@ fn small_journal() -> (SimDisk, Vec<Entry>, Vec<HardState>) {
     let mut states = Vec::new();
     for turn in 0..10_u64 {
         let truncate = (turn == 1).then_some(2);
-        let term = 1 + turn / 3 + u64::from(1 <= turn);
+        let term = 1 + turn / 3 + u64::from(turn >= 1);
         let first = truncate.unwrap_or(log.len() as u64 + 1);
         log.truncate(usize::try_from(first).unwrap() - 1);
         let count = if turn == 9 { 0 } else { 2 };
@@ -68,7 +68,7 @@ fn every_flipped_journal_byte_is_detected() {
         }
     });
     assert!(
-        0 < whole && 0 < torn && 0 < incomplete,
+        whole > 0 && torn > 0 && incomplete > 0,
         "{whole} whole, {torn} torn, {incomplete} incomplete"
     );
     assert_eq!(refused, 0, "the newest segment has batches");
@@ -103,7 +103,7 @@ fn damage_to_checkpointed_entries_loses_nothing() {
         assert_eq!((at.recovered.last, at.recovered.attested), (last, attested), "{context}");
         assert_eq!(at.recovered.tail, tail, "{context}");
     });
-    assert!(0 < whole && 0 < incomplete, "{whole} whole, {incomplete} incomplete");
+    assert!(whole > 0 && incomplete > 0, "{whole} whole, {incomplete} incomplete");
 }
 
 /// An incomplete log accepts appends and stays incomplete across restarts until it regains its
@@ -261,7 +261,7 @@ fn flipped_table_bytes_never_yield_wrong_rows() {
             Err(_) => seen += 1,
         }
     }
-    assert!(300 < seen && 0 < same, "{seen} detected, {same} without effect");
+    assert!(seen > 300 && same > 0, "{seen} detected, {same} without effect");
 }
 
 fn read_all(disk: &SimDisk) -> Result<Rows, Box<dyn std::error::Error>> {

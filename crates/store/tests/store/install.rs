@@ -83,7 +83,7 @@ fn install_is_atomic_under_power_loss() {
             *(if installed { &mut new } else { &mut old }) += 1;
         }
     }
-    assert!(100 < old && 50 < new && 20 < forward, "{old} old, {new} new, {forward} completed");
+    assert!(old > 100 && new > 50 && forward > 20, "{old} old, {new} new, {forward} completed");
 }
 
 #[test]
@@ -123,7 +123,7 @@ fn checkpointed() -> (SimDisk, Vec<Entry>) {
     append_all(&mut at, hard_state(1, 1, 20), log.chunks(1).map(<[Entry]>::to_vec));
     at.table.commit(&checkpoint(&log)).unwrap();
     drop(at);
-    assert!(3 < disk.segments().len());
+    assert!(disk.segments().len() > 3);
     (disk, log)
 }
 
@@ -183,7 +183,7 @@ fn damage_below_the_table_does_not_reset_the_journal() {
         assert_eq!(at.recovered.attested, end.index, "{context}");
         whole += 1;
     });
-    assert!(0 < whole && 0 < refused, "{whole} whole, {refused} refused");
+    assert!(whole > 0 && refused > 0, "{whole} whole, {refused} refused");
 }
 
 /// The journal is damaged at the table's position, so it restarts there.

@@ -29,7 +29,7 @@ fn indexes(entries: Option<Vec<Entry>>) -> Option<Vec<u64>> {
 fn reads_check_their_range_and_preceding_position() {
     let disk = formatted();
     let at = filled(&disk, 20);
-    assert!(2 < disk.segments().len(), "the log spans segments");
+    assert!(disk.segments().len() > 2, "the log spans segments");
     let read = |prev, first, last, size| {
         indexes(at.journal.read(prev, Index(first), Index(last), size).unwrap())
     };
@@ -152,7 +152,7 @@ fn released_segment_files_are_reused() {
     let mut unreadable = 0;
     let is_unreadable = |item| matches!(item, DumpItem::Unreadable { .. });
     dump(&disk, &mut |item| unreadable += u64::from(is_unreadable(item))).unwrap();
-    assert!(0 < unreadable, "the recycled file still has stale batches");
+    assert!(unreadable > 0, "the recycled file still has stale batches");
     let at = opened(&disk);
     assert_eq!(at.recovered.notes, []);
     assert_eq!(at.recovered.last, position(1, last));
@@ -245,7 +245,7 @@ fn dump_skips_segments_released_concurrently() {
     let disk = formatted();
     let mut at = filled(&disk, 40);
     let listed = disk.segments().len();
-    assert!(3 < listed);
+    assert!(listed > 3);
     let (mut released, mut last) = (0, Position::ZERO);
     dump(&disk, &mut |item| match item {
         DumpItem::Entry { entry, .. } => {
@@ -261,7 +261,7 @@ fn dump_skips_segments_released_concurrently() {
     assert_eq!(last, position(1, 40));
     // The first segment was read before it was released.
     assert_eq!(released, listed - disk.segments().len() - 1);
-    assert!(0 < released);
+    assert!(released > 0);
 }
 
 /// Batches discarded as torn never reappear, even if new batches end just before them.

@@ -92,7 +92,7 @@ fn journal_tracks_its_base_configuration() {
             named_count += usize::from(members_at != model.base);
         }
     }
-    assert!(100 < named_count, "too few configuration entries were released");
+    assert!(named_count > 100, "too few configuration entries were released");
 }
 
 /// The members that a joining server received may differ from those at the log's start. The base

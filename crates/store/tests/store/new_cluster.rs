@@ -114,7 +114,7 @@ fn conversion_is_atomic_under_power_loss() {
             }
         }
     }
-    assert!(40 < old_count && 20 < new_count, "{old_count} stayed old, {new_count} became new");
+    assert!(old_count > 40 && new_count > 20, "{old_count} stayed old, {new_count} became new");
 }
 
 /// Returns a copy of `whole` in which `lose` has destroyed part of the journal.

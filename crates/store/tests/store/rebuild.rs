@@ -79,7 +79,7 @@ fn a_damaged_table_is_set_aside() {
         assert!(at.recovered.attested <= Index(30), "offset {offset}: log incomplete");
         rebuilt += 1;
     }
-    assert!(50 < rebuilt && 0 < same, "{rebuilt} rebuilt, {same} without effect");
+    assert!(rebuilt > 50 && same > 0, "{rebuilt} rebuilt, {same} without effect");
 }
 
 /// Damage found at runtime is persisted, so the next start rejects the table even if it would not
@@ -163,7 +163,7 @@ fn rebuild_with_released_entries_waits_for_a_snapshot() {
     for _ in 0..2 {
         let at = opened(&disk);
         let released = at.recovered.released;
-        assert!(Index::ZERO < released.index);
+        assert!(released.index > Index::ZERO);
         assert_eq!(at.recovered.applied, Position::ZERO);
         assert!(at.recovered.attested <= Index(30), "log incomplete");
         assert_eq!(at.recovered.tail, log[usize::try_from(released.index.0).unwrap()..]);

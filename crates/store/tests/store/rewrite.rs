@@ -34,7 +34,7 @@ fn change(at: &Opened, upto: u64) -> Checkpoint {
     let mut checkpoint = checkpoint(&entries);
     let (table, value) = (TableId::Records, Bytes::from(format!("changed at {upto}")));
     checkpoint.ops.push(TableOp::Put { table, key: key(1), value });
-    let removed = (upto % 10..upto).step_by(10).filter(|index| 1 < *index);
+    let removed = (upto % 10..upto).step_by(10).filter(|index| *index > 1);
     checkpoint.ops.extend(removed.map(|index| TableOp::Delete { table, key: key(index) }));
     checkpoint.ops.push(applied_row(checkpoint.applied));
     checkpoint
@@ -184,7 +184,7 @@ fn large_checkpoint_is_atomic() {
         let table = opened(&disk.after_crash(Loss::Torn(last))).table;
         assert!(states.contains(&(table.applied(), rows(&table.reader()))), "operation {last}");
         if result.is_ok() {
-            return assert!(5 < last, "the checkpoint has only {last} operations");
+            return assert!(last > 5, "the checkpoint has only {last} operations");
         }
     }
 }

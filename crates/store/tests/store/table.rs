@@ -118,7 +118,7 @@ fn snapshots_are_deterministic() {
 fn missing_duplicate_and_corrupt_chunks_are_rejected() {
     let source = formatted();
     let chunks = chunks(&filled(&source), 700);
-    assert!(3 < chunks.len());
+    assert!(chunks.len() > 3);
     let disk = formatted();
     let begin = || Import::begin(&disk, position(2, 60)).unwrap();
 

@@ -224,7 +224,7 @@ impl Encoder {
 /// The stored form of a value. Numbers that are too large for a browser become text.
 fn stored(value: &Value) -> Value {
     match value {
-        Value::Number(number) if NUMBER_MAX < *number => Value::Text(number.to_string().into()),
+        Value::Number(number) if *number > NUMBER_MAX => Value::Text(number.to_string().into()),
         Value::Number(_) | Value::Text(_) => value.clone(),
     }
 }

@@ -44,6 +44,6 @@ mod tests {
         let leads = |change: &Change| *change == Change::Role(Role::Leader);
         let elected = run.events.iter().filter(|event| event.changes.iter().any(leads));
         let leaders: BTreeSet<_> = elected.map(|event| event.node).collect();
-        assert!(2 <= leaders.len(), "{leaders:?}");
+        assert!(leaders.len() >= 2, "{leaders:?}");
     }
 }

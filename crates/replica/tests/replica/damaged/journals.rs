@@ -296,7 +296,7 @@ fn overwrite(bytes: &mut [u8], at: usize, with: &[u8]) {
 
 /// Recomputes the checksums of the segment header or batch at `begin`.
 fn seal(bytes: &mut [u8], segment: u64, begin: usize) -> Option<()> {
-    let bytes = bytes.get_mut(begin..).filter(|bytes| SECTOR_BYTES <= bytes.len())?;
+    let bytes = bytes.get_mut(begin..).filter(|bytes| bytes.len() >= SECTOR_BYTES)?;
     if begin == 0 {
         let sum = checksum_seeded(segment, &bytes[..SECTOR_BYTES - 4]);
         overwrite(bytes, SECTOR_BYTES - 4, &sum.to_le_bytes());

@@ -244,5 +244,5 @@ fn assert_digest_moves(segment: &Segment) {
             digests.insert(digest);
         }
     }
-    assert!(applied.len() < 2 || 1 < digests.len(), "the machine's digest never changes");
+    assert!(applied.len() < 2 || digests.len() > 1, "the machine's digest never changes");
 }

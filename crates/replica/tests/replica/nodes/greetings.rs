@@ -175,7 +175,7 @@ fn overwritten_log_is_not_mistaken_for_an_older_disk() {
 fn follower_exits_if_it_committed_more_than_the_leader() {
     let mut group = met();
     let commit = group.status(C).commit;
-    assert!(Index::ZERO < commit);
+    assert!(commit > Index::ZERO);
     let body = Body::Append {
         prev: Position::new(Term(9), commit),
         commit: Index::ZERO,

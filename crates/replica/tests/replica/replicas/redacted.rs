@@ -113,17 +113,17 @@ fn follower() -> Vec<Vec<u8>> {
 #[test]
 fn redacted_copy_has_no_values_and_replays_to_the_same_digests() {
     let files = follower();
-    assert!(16 < count(&files, VALUE.as_bytes()), "the recording holds values everywhere");
+    assert!(count(&files, VALUE.as_bytes()) > 16, "the recording holds values everywhere");
     let checksums = entries().into_iter().skip(1).map(|entry| entry.checksum.to_le_bytes());
     let checksums: Vec<_> = checksums.collect();
-    assert!(checksums.iter().all(|checksum| 0 < count(&files, checksum)));
+    assert!(checksums.iter().all(|checksum| count(&files, checksum) > 0));
     let kept = count(&files, KEY.as_bytes());
     for redaction in [Redaction::Values, Redaction::KeysAndValues] {
         let copies = copies(&files, redaction);
         assert_eq!(count(&copies, VALUE.as_bytes()), 0);
         assert!(checksums.iter().all(|checksum| count(&copies, checksum) == 0));
         let keys = count(&copies, KEY.as_bytes());
-        assert_eq!(0 < keys && 0 < kept, redaction == Redaction::Values, "{keys}");
+        assert_eq!(keys > 0 && kept > 0, redaction == Redaction::Values, "{keys}");
         let outcome = replay_files(copies);
         assert_eq!(outcome.divergence, None);
         assert_eq!((outcome.turns, outcome.borders, outcome.compared), (9, 3, 9));

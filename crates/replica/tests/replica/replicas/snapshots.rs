@@ -207,7 +207,7 @@ fn c_has_half_a_snapshot() -> Group {
     }
     c_falls_behind(&mut group);
     for _ in 0..20_000 {
-        if 10 <= group.chunks(C).len() {
+        if group.chunks(C).len() >= 10 {
             return group;
         }
         group.rounds(1);
@@ -287,7 +287,7 @@ fn server_without_its_table_keeps_the_current_membership() {
     group.isolate(C);
     group.start(C);
     let term = group.status(C).term;
-    assert!(group.status(C).state_missing && 100 < group.status(C).released.index.0);
+    assert!(group.status(C).state_missing && group.status(C).released.index.0 > 100);
     assert_eq!(group.members(C), "(1 3 4)");
     group.sent.clear();
     group.advance(Duration::from_secs(6));

@@ -200,7 +200,7 @@ impl Scan {
                 self.skip = size;
                 continue;
             }
-            if FRAME_SIZE_MAX < size {
+            if size > FRAME_SIZE_MAX {
                 return Next::Done;
             }
             let Some(payload) = rest.get_mut(..size) else {
@@ -306,7 +306,7 @@ fn is_plain_huffman(value: &[u8]) -> bool {
             _ => return false,
         };
     }
-    0 < at && colon_count <= 1
+    at > 0 && colon_count <= 1
 }
 
 /// Reads a string and its Huffman flag (RFC 7541 §5.2), and advances `at`.

@@ -25,7 +25,7 @@ impl QuotaWarning {
     pub(super) fn observe(&mut self, in_use_bytes: u64) {
         let quota = self.quota;
         let Some(percent) = in_use_bytes.saturating_mul(100).checked_div(quota) else { return };
-        if !self.is_raised && HIGH_PERCENT <= percent {
+        if !self.is_raised && percent >= HIGH_PERCENT {
             self.is_raised = true;
             tracing::warn!(
                 in_use_bytes,

@@ -27,7 +27,7 @@ fn check_overlap(before: &Members, next: &Members) -> Result<(), (Check, String)
     }
     // If the voters differ by one server, the two majorities must overlap (Ongaro 2014, §4.1).
     let (old, new) = (set(before.voters()), set(next.voters()));
-    if 1 < old.symmetric_difference(&new).count() {
+    if old.symmetric_difference(&new).count() > 1 {
         return wrong(
             Check::ConfigurationsOverlap,
             "several voters change without joint consensus",

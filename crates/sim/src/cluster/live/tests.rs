@@ -33,7 +33,7 @@ fn saved_plan_reproduces_the_live_run() {
     let (report, replayed) = record_scenario(saved);
     assert_eq!(report.violation, None);
     let (seen, replayed) = (live.recorded(), replayed.unwrap());
-    assert!(500 < seen.events.len(), "{} events", seen.events.len());
+    assert!(seen.events.len() > 500, "{} events", seen.events.len());
     for (seen, replayed) in seen.events.iter().zip(&replayed.events) {
         // Messages that were still in flight have arrived in the replay.
         assert_eq!((seen.at, seen.node, &seen.kind), (replayed.at, replayed.node, &replayed.kind));

@@ -77,7 +77,7 @@ fn linearization_points_lie_within_operations() {
             placed += 1;
         }
     }
-    assert!(100 < placed, "only {placed} operations were placed");
+    assert!(placed > 100, "only {placed} operations were placed");
 }
 
 /// Across a few runs, faults appear as bands and lost messages are marked as lost.
@@ -91,7 +91,7 @@ fn faults_and_lost_messages_are_recorded() {
         lost += run.events.iter().filter(|event| event.fate == Some(Fate::Lost)).count();
     }
     assert_eq!(kinds.len(), 6, "a kind of fault band is missing: {kinds:?}");
-    assert!(100 < lost);
+    assert!(lost > 100);
 }
 
 #[test]

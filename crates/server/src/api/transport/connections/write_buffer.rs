@@ -80,7 +80,7 @@ impl<S: AsyncWrite + Unpin> WriteBuffer<S> {
         context: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        if SIZE_BYTES_MAX <= self.bytes.len() {
+        if self.bytes.len() >= SIZE_BYTES_MAX {
             ready!(self.poll_drain(context))?;
         }
         let before = self.bytes.len();
