@@ -15,7 +15,7 @@ use kvraft_sim::{Choices, FaultChoice, Profile, Report, run};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// The default number of seeds per shape.
+/// The default number of seeds for each kind of run that is measured.
 const SEED_COUNT: u64 = 40;
 
 struct Shape {

@@ -135,8 +135,7 @@ impl System for Register {
             Input::Message { from, message: Message::Response { round, stamped } }
                 if round == client.round =>
             {
-                // In the store phase the value is fixed, whatever other clients have stored
-                // meanwhile.
+                // Once the store phase has begun, newer values in responses are ignored.
                 client.newest =
                     if client.is_storing { client.newest } else { client.newest.max(stamped) };
                 client.responders.insert(from);

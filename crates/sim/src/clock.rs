@@ -34,7 +34,6 @@ impl Clock {
         }
     }
 
-    /// The clock rate relative to simulation time, in parts per million.
     pub(crate) fn rate_ppm(&self) -> u64 {
         self.rate_ppm
     }
@@ -43,7 +42,6 @@ impl Clock {
         self.is_stopped
     }
 
-    /// The monotonic clock.
     pub(crate) fn monotonic(&self, now: Instant) -> Instant {
         if self.is_stopped {
             return self.reading;
@@ -56,7 +54,7 @@ impl Clock {
         Instant(self.reading.0.saturating_add(passed))
     }
 
-    /// The wall clock, in milliseconds since 1970; it stops at 0.
+    /// The wall clock, in milliseconds since 1970. A jump to before 1970 yields 0.
     pub(crate) fn wall_ms(&self, now: Instant) -> u64 {
         let monotonic_ms = i64::try_from(self.monotonic(now).0 / 1_000_000).unwrap_or(i64::MAX);
         u64::try_from(monotonic_ms.saturating_add(self.wall_offset_ms)).unwrap_or(0)
@@ -73,19 +71,16 @@ impl Clock {
         Instant(self.since.0.saturating_add(u64::try_from(left).unwrap_or(u64::MAX)))
     }
 
-    /// Changes the clock rate from `now` on.
     pub(crate) fn set_rate(&mut self, now: Instant, rate_ppm: u64) {
         self.rebase(now);
         self.rate_ppm = rate_ppm.max(1);
     }
 
-    /// Stops or resumes the clocks.
     pub(crate) fn set_stopped(&mut self, now: Instant, is_stopped: bool) {
         self.rebase(now);
         self.is_stopped = is_stopped;
     }
 
-    /// Steps the wall clock by `by_ms`.
     pub(crate) fn jump(&mut self, by_ms: i64) {
         self.wall_offset_ms = self.wall_offset_ms.saturating_add(by_ms);
     }

@@ -79,8 +79,8 @@ impl<T> EventHeap<T> {
         });
     }
 
-    /// Moves the events that match `is_hastened` forward to `by`, unless they are due earlier. The
-    /// moved events are ordered by insertion.
+    /// Reschedules the events that match `is_hastened` to the time `by`, unless they are due
+    /// earlier. The moved events are ordered by insertion.
     pub fn hasten(&mut self, by: Instant, is_hastened: impl Fn(&T) -> bool) {
         let mut keys = std::mem::take(&mut self.heap).into_vec();
         for Reverse(key) in &mut keys {

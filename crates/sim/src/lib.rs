@@ -27,7 +27,7 @@ pub mod stage;
 pub mod sweep;
 mod trace;
 
-// Re-exported so that systems on a stage need to depend only on this crate.
+// Re-exported so that a custom system that uses `stage` needs to depend only on this crate.
 pub use kvraft_base::{Disk, DiskError, DiskErrorKind, DiskFile, Instant, MemberId, Prng};
 pub use kvraft_trace::run::{Run, page};
 
@@ -62,7 +62,6 @@ pub type Wish = MemberChange;
 #[deprecated(note = "it is called `MemberChoice` now")]
 pub type Whom = MemberChoice;
 
-/// Returns the message of a panic.
 fn text_of_panic(panic: &(dyn std::any::Any + Send)) -> &str {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message")

@@ -10,9 +10,8 @@
 //! - with FIFO links, frames of one connection arrive in the order they were sent, except for
 //!   duplicates.
 //!
-//! Not modelled here: connections (the simulator decides which side detects a disconnect),
-//! corruption itself (this module picks the frames, the simulator has their bytes), and bandwidth
-//! shared between links.
+//! This module only chooses which frames are corrupted. The simulator corrupts their bytes, and
+//! decides which side detects a disconnect. Bandwidth shared between links is not modelled.
 
 #[cfg(test)]
 mod tests;
@@ -44,13 +43,13 @@ pub struct NetworkConfig {
     pub delay_min: Duration,
     /// The mean additional delay, roughly exponentially distributed.
     pub delay_extra_mean: Duration,
-    /// Nanoseconds for each KiB of a frame.
+    /// The transfer time per KiB of a frame, in nanoseconds.
     pub kib_ns: u64,
     /// Chance that a frame between servers is lost.
     pub loss_ppm: u64,
     /// Chance that a frame between servers arrives twice, each copy with its own delay.
     pub duplicate_ppm: u64,
-    /// Chance that a frame between servers is damaged, or its connection ends inside it.
+    /// Chance that a frame between servers is corrupted, or truncated by a broken connection.
     pub corrupt_ppm: u64,
     /// Whether links preserve the order of frames, like a TCP connection.
     pub fifo: bool,
@@ -134,7 +133,6 @@ pub struct Network {
     stats: NetworkStats,
 }
 
-/// The bandwidth limit of a link.
 #[derive(Clone, Copy, Debug)]
 struct Throttle {
     /// Bytes per second, at least 1.
@@ -251,7 +249,7 @@ impl Network {
         self.is_hit(self.config.corrupt_ppm, prng)
     }
 
-    /// Frames from `from` may reach `to` now.
+    /// Whether frames from `from` can currently reach `to`.
     #[must_use]
     pub fn is_open(&self, from: Endpoint, to: Endpoint) -> bool {
         !self.blocked.contains(&(from, to))
@@ -298,7 +296,7 @@ impl Network {
         self.offline.contains(&endpoint)
     }
 
-    /// Holds frames that leave on a link until `until`; they arrive after that.
+    /// Delays all frames sent on a link until the time `until`, without dropping them.
     pub fn clog(&mut self, from: Endpoint, to: Endpoint, until: Instant) {
         self.clogged.insert((from, to), until);
     }
@@ -360,9 +358,9 @@ impl Network {
         links.copied().collect()
     }
 
-    /// Returns the time by which all frames in flight must arrive on a link that became faster at
-    /// `now`. With FIFO links, later frames arrive after them. Returns `None`, and changes nothing,
-    /// if the link is still throttled.
+    /// Handles a link that became faster at `now`, and returns the time by which its frames in
+    /// flight must now arrive. With FIFO links, frames sent later arrive after those. Returns
+    /// `None`, and changes nothing, if the link is still throttled.
     ///
     /// The arrival times that [`Network::send`] returned for a slow link may be far in the future:
     /// 10,000 bytes take ten seconds at 1,000 bytes per second. That delay must not outlast the
@@ -422,8 +420,8 @@ impl Network {
 /// Draws from an approximately exponential distribution with the given mean, using only integers.
 ///
 /// Computes the negative binary logarithm of a uniform number: the leading zeroes give the integer
-/// part, and the bits after the first one are interpolated linearly. The result is within 9 % of
-/// the true curve, and its mean is 4 % too high.
+/// part, and the bits after the first set bit give the fraction by linear interpolation. The result
+/// is within 9 % of the true curve, and its mean is 4 % too high.
 fn exponential(mean: Duration, prng: &mut Prng) -> Duration {
     const HALVINGS_MAX: u64 = 16;
     const LN_2_PPM: u64 = 693_147;

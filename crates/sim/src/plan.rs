@@ -39,8 +39,8 @@ pub(crate) use simpler::{GRAINS, rounded};
 pub use text::PlanError;
 pub(crate) use text::{PlanLine, PlanReader, header_error, parse_time, read_lines, seconds};
 
-/// The free disk space that a simulated server reserves, if it has a reserve: a few times its
-/// table's growth step.
+/// The disk space that a simulated server keeps free, in runs with a reserve. It is a few times the
+/// increment by which the table file grows.
 pub(crate) const DISK_RESERVE_BYTES: u64 = 8 << 20;
 
 /// The rate of a clock that does not drift.
@@ -56,7 +56,7 @@ pub enum Target {
     Server(MemberId),
     /// The leader at that time; no server if there is no leader.
     Leader,
-    /// Every server to which it can apply.
+    /// Every server to which the fault can apply.
     All,
 }
 
@@ -157,11 +157,11 @@ pub enum Fault {
     },
     /// Removes the limit on free space.
     Space(Target),
-    /// Cut off from everything, clients included.
+    /// A server is cut off from all other servers and from clients.
     Disconnect(Target),
     /// Undoes a disconnection.
     Reconnect(Target),
-    /// Cut off from the other servers, but not from clients.
+    /// A server is cut off from the other servers, but not from clients.
     Isolate(Target),
     /// Partitions the servers, in addition to any links already blocked.
     Partition(Partition),
@@ -262,7 +262,8 @@ pub enum Fault {
     GoodSectors(Target),
     /// The operator requests an atomic membership change.
     Change(Vec<MemberChange>),
-    /// The operator requests a leadership transfer; `None` picks the nearest candidate.
+    /// The operator requests a leadership transfer; with `None`, the leader picks the most
+    /// up-to-date voter.
     Transfer(Option<MemberChoice>),
     /// A disk is lost completely, and the operator replaces its server with a new one.
     Replace(MemberChoice),
@@ -388,7 +389,7 @@ pub enum Decay {
 pub enum Part {
     /// The table, which holds the applied state.
     Table,
-    /// The log, up to the point that a later record attests.
+    /// The log. Corruption affects only records that a later record marks as durable.
     Journal,
 }
 

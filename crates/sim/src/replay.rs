@@ -39,7 +39,7 @@ pub struct NamedSegment {
 /// The data of one turn that is kept for display.
 #[derive(Debug)]
 pub struct SeenTurn {
-    /// The clocks.
+    /// The monotonic and wall clock times of the turn.
     pub now: Now,
     /// Received frames, with their senders.
     pub frames: Vec<(MemberId, bytes::Bytes)>,
@@ -51,8 +51,8 @@ pub struct SeenTurn {
     pub begins: Option<Vec<(u64, u64)>>,
     /// The node's next deadline, regardless of input.
     pub due: Instant,
-    /// `Stop` or `Kill` if the process ended after this turn. `Kill` may also mean that nothing
-    /// more has been written yet.
+    /// `Stop` or `Kill` if the process ended after this turn. `Kill` may also mean that the server
+    /// is still running and has not recorded more yet.
     pub ended: Option<&'static str>,
 }
 
@@ -81,14 +81,14 @@ pub struct Outcome {
     pub borders: u64,
     /// The first turn that diverged.
     pub divergence: Option<Divergence>,
-    /// Warnings for the user: gaps, torn ends and unreadable files.
+    /// Warnings for the user: gaps, torn writes and unreadable files.
     pub notes: Vec<String>,
     /// The state machine's final applied index and hash; `None` if it was not recorded.
     pub state: Option<(u64, u64)>,
 }
 
-/// Returns the recording's final cluster id and its member id. A server that continued alone after
-/// a loss of quorum has been in two clusters.
+/// Returns the cluster id and member id of the recorded server. The cluster id is that of the last
+/// segment, because it changes when a server continues alone after a loss of quorum.
 ///
 /// # Errors
 /// A message, if there are no segments or they belong to different servers.
@@ -128,7 +128,8 @@ pub fn replay(
             return outcome;
         }
         let mut begins = fresh.then(|| terms(&replay));
-        // The last turn of a file is held back so that it can record how the process ended.
+        // Pass each turn to `see` one step late, so that a file's last turn can be marked with how
+        // the process ended.
         let mut last: Option<SeenTurn> = None;
         let mut is_complete = named.segment.cut == Some(Cut::Full);
         for (number, step) in (1..).zip(named.segment.steps()) {

@@ -50,7 +50,7 @@ pub enum Judged<T> {
 pub struct ShrinkStep<'a, T> {
     /// The smallest failing value so far.
     pub smallest: &'a T,
-    /// The name of the last step.
+    /// The name of the last successful simplification.
     pub what: &'a str,
 }
 
@@ -80,7 +80,7 @@ pub fn shrink<T: Shrink>(
     Shrunk { smallest: search.smallest, step_count: search.step_count, is_minimal }
 }
 
-/// Limits the batch size, because each candidate is a full copy.
+/// The maximum number of candidates per batch. It is limited because each candidate is a full copy.
 const BATCH_COUNT_MAX: usize = 32;
 
 struct Search<'a, T> {
@@ -91,7 +91,8 @@ struct Search<'a, T> {
 }
 
 impl<T: Shrink> Search<'_, T> {
-    /// Returns `None` once the judge stops the search, as do the methods below.
+    /// Shrinks until no step succeeds. Like the methods below, returns `None` if the judge stops
+    /// the search.
     fn run(&mut self) -> Option<()> {
         loop {
             let before = self.step_count;

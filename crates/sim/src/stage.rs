@@ -48,7 +48,8 @@ pub use step::Step;
 /// Its methods must be deterministic: no clocks, no threads, and no randomness except
 /// [`Step::prng`].
 pub trait System: Sized {
-    /// A client operation. Its text form must fit on one line, where it ends a line of a script.
+    /// A client operation. Its text form is the last part of a script line, so it must not contain
+    /// a line break.
     type Operation: Clone + fmt::Debug + fmt::Display + FromStr<Err: fmt::Display>;
     /// The result of an operation.
     type Answer: Clone + fmt::Debug;
@@ -158,7 +159,7 @@ pub struct Report<S: System> {
     pub virtual_time: Duration,
     /// All calls and their results, in invocation order.
     pub calls: Vec<ClientCall<S>>,
-    /// Every event in columns, if it was recorded.
+    /// One formatted line per event, if the play was recorded.
     pub lines: Vec<String>,
     /// The data for the viewer, if the play was recorded. See [`kvraft_trace::run::page`].
     pub recorded: Option<Run>,

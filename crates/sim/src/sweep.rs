@@ -56,9 +56,10 @@ pub struct SweepOptions<'a> {
     pub choices: Choices,
     /// The real time limit of one run. A seed that exceeds it twice fails.
     pub timeout: Duration,
-    /// One in this many clean seeds runs twice, to check determinism.
+    /// One in this many seeds without a violation runs twice, to check determinism.
     pub repeat_one_in: Option<u64>,
-    /// Whether a violation of a check is a failure. Other violations are only counted.
+    /// Decides whether a violation of the given check fails the sweep. Other violations are only
+    /// counted.
     pub is_failure: &'a (dyn Fn(Check) -> bool + Sync),
     /// No further seed starts after this many failures.
     pub failure_count_max: u64,
@@ -77,7 +78,6 @@ pub struct SeedResult {
     difference: Option<String>,
 }
 
-/// The progress of a running seed.
 struct Running {
     started: Duration,
     /// Calls of [`Sweep::poll_stuck`] since the run last checked for cancellation.
@@ -134,8 +134,8 @@ impl<'a> Sweep<'a> {
         running.iter().map(|(seed, run)| (*seed, now.saturating_sub(run.started))).collect()
     }
 
-    /// Returns a seed that has hung inside one event for `timeout`, where it cannot be cancelled.
-    /// Must be called once per `interval`.
+    /// Returns a seed that has been stuck in a single event for `timeout`, and so cannot be
+    /// cancelled. Must be called once per `interval`.
     ///
     /// Counts calls instead of elapsed time, because suspending the whole process would make every
     /// seed look stuck.
@@ -155,13 +155,15 @@ impl<'a> Sweep<'a> {
             // Retry once: the process may have been suspended, or the machine busy.
             (report, elapsed, _) = self.run_once(seed, timeout);
         }
-        // Choose by seed rather than every nth, which a shard could miss entirely.
+        // Select the repeated seeds by hash. With every nth seed, a shard could contain none of
+        // them.
         let is_drawn = |one_in| Prng::new(seed).fork("repeated").chance(1, one_in);
         let is_repeated = report.violation.is_none() && repeat_one_in.is_some_and(is_drawn);
         let differs = is_repeated
             && self.run_once(seed, Duration::MAX).0.trace_hash != report.trace_hash
             && !self.executor.is_cancelled();
-        // The runs of `first_difference` never check for cancellation, and would look stuck.
+        // Stop tracking the seed first: `first_difference` never checks for cancellation, so
+        // `poll_stuck` would report it.
         lock(&self.running).remove(&seed);
         let difference = differs.then(|| {
             let found = first_difference(seed, choices);

@@ -14,7 +14,7 @@ use kvraft_base::Instant;
 
 use crate::network::Endpoint;
 
-/// The rolling hash alone.
+/// The rolling hash of a trace, without the stored events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TraceHash(u64);
 
@@ -93,7 +93,7 @@ pub struct Trace {
     marks: Option<Vec<u64>>,
 }
 
-/// Events between two marks.
+/// The number of events between two stored hashes (marks).
 const MARK_EVENT_COUNT: u64 = 256;
 
 impl Trace {
@@ -112,8 +112,8 @@ impl Trace {
         self
     }
 
-    /// Records an event. `digest` stands for its content; `detail` is called only if lines are
-    /// kept.
+    /// Records an event. `digest` is hashed in place of the event's content; `detail` is called
+    /// only if lines are kept.
     pub fn record(
         &mut self,
         at: Instant,
@@ -159,7 +159,8 @@ impl Trace {
     }
 
     /// Returns the range of event numbers in which two traces first differ, or `None` if they are
-    /// equal. The range is one block if both have marks, and all events otherwise.
+    /// equal. If both were created [`Trace::with_marks`], the range is narrowed to one block of
+    /// events.
     #[must_use]
     pub fn first_difference(&self, other: &Self) -> Option<std::ops::Range<u64>> {
         if self.hash == other.hash && self.count == other.count {
@@ -245,7 +246,6 @@ mod tests {
         assert_eq!((trace.lines().count(), trace.count()), (3, 13));
     }
 
-    /// Small inputs hash differently for every order and length.
     #[test]
     fn mixing_does_not_collide_easily() {
         let mut seen = BTreeSet::new();

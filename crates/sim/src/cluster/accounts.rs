@@ -43,7 +43,8 @@ impl Accounts {
         self.is_on
     }
 
-    /// The owner of a session that `by` opens or uses now. `None` means that any user may use it.
+    /// The session owner for a request by user `by`. `None` if authentication is disabled, in which
+    /// case any user may use the session.
     pub(crate) fn owner<'a>(&self, by: &'a Bytes) -> Option<&'a Bytes> {
         self.is_on.then_some(by)
     }
@@ -103,18 +104,19 @@ impl Accounts {
         if let Operation::Compact { .. } = operation {
             return roles.contains(ROOT);
         }
-        // Revisions start at 1. The requester must have authenticated since the last change.
+        // Auth revisions start at 1, so the current one is `change_count + 1`. The requester must
+        // have authenticated since the last change.
         let is_known = self.change_count < by.auth_revision;
         let may = |need: &RangeAccess<'_>| roles.contains(ROOT) || self.covers(roles, need);
         is_known && accesses_of(operation).iter().all(may)
     }
 
-    /// Whether the user may currently open a session.
     pub(crate) fn may_open_session(&self, user: &Bytes) -> bool {
         !self.is_on || self.users.contains_key(user)
     }
 
-    /// A range is covered if its first key and every permission end inside the range are covered.
+    /// Whether the roles' permissions cover the whole range. A gap can only begin at the range's
+    /// first key or where a permission ends, so only those keys are checked.
     fn covers(&self, roles: &BTreeSet<Bytes>, need: &RangeAccess<'_>) -> bool {
         let missing = if need.is_write { PermissionKind::Read } else { PermissionKind::Write };
         let granted = roles.iter().filter_map(|role| self.roles.get(role)).flatten();
@@ -145,7 +147,7 @@ fn accesses_of<'a>(operation: &'a Operation) -> Vec<RangeAccess<'a>> {
         Operation::One(action) | Operation::Serializable(action) => vec![of_action(action)],
         Operation::Past { key, end, .. } => vec![read(key, end.as_ref())],
         Operation::Compact { .. } => Vec::new(),
-        // The branch taken reveals information about the compared keys.
+        // Compared keys need read permission, because the branch taken reveals their state.
         Operation::Txn { conditions, then, otherwise } => {
             let compared = conditions.iter().map(|condition| read(&condition.key, None));
             compared.chain(then.iter().chain(otherwise).map(of_action)).collect()

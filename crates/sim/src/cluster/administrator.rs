@@ -23,10 +23,8 @@ const USER_COUNT: u64 = 2;
 const RANGES: [(&str, &str); 6] =
     [("k", "l"), ("k", "l"), ("k0", "k2"), ("k1", "l"), ("k0", ""), ("k1", "")];
 
-/// The longest pause between two changes.
 const PAUSE_MAX: Duration = Duration::from_millis(200);
 
-/// The administrator of a run, if it has one.
 #[derive(Debug)]
 pub(crate) struct Administrator {
     prng: Prng,
@@ -125,7 +123,8 @@ impl World {
 
     fn submit_auth_request(&mut self, id: MemberId, request: AuthRequest) {
         let Some(lanes) = self.servers.lanes(id) else { return };
-        // In production the edge waits for the cluster version. Here the administrator does.
+        // Skip the request until the cluster version supports authentication. In production, the
+        // API layer makes this check.
         if lanes.machine.kv().cluster_version() < VERSION_AUTH {
             return;
         }

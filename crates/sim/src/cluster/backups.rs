@@ -1,7 +1,8 @@
 //! Takes backups of server disks during a run and restores them immediately.
 //!
 //! The restored records, leases, users and roles must equal the result of replaying the log on an
-//! empty store, up to the last entry in the backup. Sessions do not outlive their cluster.
+//! empty store, up to the last entry in the backup. Sessions are not compared, because a restore
+//! discards them.
 //!
 //! Invariant: backups do not affect the run. They use a copy of the disk, in the state in which a
 //! process killed at that moment would leave it.
@@ -25,7 +26,7 @@ use super::{
 /// The maximum number of backups per run. Each costs as much as several recoveries.
 const BACKUP_COUNT_MAX: u64 = 3;
 
-/// A backup is taken at one in this many opportunities.
+/// One in this many calls of `try_backup` takes a backup.
 const BACKUP_ONE_IN: u64 = 8;
 
 /// The remaining backup budget, and the generator that schedules backups.

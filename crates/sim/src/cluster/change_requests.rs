@@ -25,7 +25,7 @@ pub(crate) struct ConfigStep {
 enum ChangeState {
     /// The request is pending, or its outcome is unknown.
     Unknown,
-    /// It had no effect and never will.
+    /// The request was rejected and can never take effect.
     Refused,
     /// The request succeeded with this membership.
     Done(Membership),
@@ -59,7 +59,6 @@ impl ChangeRequest {
 pub(crate) struct ChangeRequests(Vec<ChangeRequest>);
 
 impl ChangeRequests {
-    /// Records a sent request and returns its number.
     pub(crate) fn on_sent(&mut self, changes: &[Change]) -> usize {
         let (changes, outcome) = (changes.to_vec(), ChangeState::Unknown);
         self.0.push(ChangeRequest { changes, outcome, step_caused: None, is_automatic: false });
@@ -93,7 +92,8 @@ impl ChangeRequests {
         Err(Violation::new(Check::ChangeIsAskedFor, detail))
     }
 
-    /// Attributes a transition to an open request. Returns false if it needs one and none matches.
+    /// Attributes a transition to an open request. Returns false if no request matches and the
+    /// transition is not automatic.
     fn attribute(&mut self, step: &ConfigStep, is_automatic: bool) -> bool {
         let Some(request) = self.0.iter_mut().find(|it| it.is_open() && it.produces(step)) else {
             return is_automatic;
@@ -102,7 +102,6 @@ impl ChangeRequests {
         true
     }
 
-    /// Records that a server rejected a request as having no effect.
     pub(crate) fn on_refused(&mut self, number: usize) -> Result<(), Violation> {
         self.0[number].outcome = ChangeState::Refused;
         let Some(step) = self.0[number].step_caused.take() else { return Ok(()) };
@@ -131,7 +130,8 @@ impl ChangeRequests {
             });
             if !is_there || membership.is_pending() {
                 let detail = format!(
-                    "{:?} returned {membership:?}, but is not committed there",
+                    "{:?} returned {membership:?}, but the change is not committed in that \
+                     membership",
                     request.changes
                 );
                 return Err(Violation::new(Check::ChangeIsAskedFor, detail));

@@ -32,8 +32,8 @@ pub(crate) struct CommittedEntry {
     pub(crate) kind: EntryKind,
     pub(crate) payload: Bytes,
     checksum: u32,
-    /// The term of the first server that saw it committed. The commit happened in this term or
-    /// earlier.
+    /// The current term of the first server that reported the entry as committed. The commit
+    /// happened in this term or earlier.
     committed_in: Term,
 }
 
@@ -54,10 +54,10 @@ impl CommittedEntry {
 struct ServerLog {
     /// The synced log.
     durable: ShadowLog,
-    /// The synced log before the disk was damaged. It was acknowledged, and a quorum tolerates the
-    /// loss of a minority. Kept until the server has recovered all entries.
+    /// The synced log before the disk was damaged. Its entries were acknowledged, so they still
+    /// count toward a commit quorum. Kept until the server has recovered all entries.
     durable_before_damage: Option<ShadowLog>,
-    /// The log that Raft has requested to write, on which it bases its decisions.
+    /// The log including writes that are not yet synced. Raft bases its decisions on this log.
     written: ShadowLog,
     /// The configuration that applies if the log contains none.
     bootstrap: Arc<Members>,
@@ -65,7 +65,6 @@ struct ServerLog {
     is_lost: bool,
 }
 
-/// An entry that raised the cluster version.
 #[derive(Debug)]
 pub(crate) struct VersionRaise {
     pub(crate) index: Index,
@@ -79,7 +78,7 @@ pub(crate) struct VersionRaise {
 pub(crate) struct Checks {
     leaders: BTreeMap<Term, MemberId>,
     votes: BTreeMap<(MemberId, Term), MemberId>,
-    /// Index 1 is at slot 0.
+    /// The committed log. The entry with index 1 is `agreed[0]`.
     agreed: Vec<CommittedEntry>,
     logs: BTreeMap<MemberId, ServerLog>,
     /// Every configuration entry ever appended. A position identifies an entry: two logs have the
@@ -95,14 +94,13 @@ pub(crate) struct Checks {
     pub(crate) counts: super::Sometimes,
     /// The cluster version according to the committed log.
     cluster_version: u32,
-    /// Entries that raised the version and have not been checked yet.
+    /// Entries that raised the cluster version and have not been checked yet.
     raises: Vec<VersionRaise>,
     violations: Vec<Violation>,
     pub(crate) syncing: Syncing,
 }
 
 impl Checks {
-    /// Registers a server with an empty log.
     pub(crate) fn add_server(&mut self, id: MemberId, bootstrap: Members) {
         let (durable, written) = (ShadowLog::default(), ShadowLog::default());
         let (bootstrap, is_lost) = (Arc::new(bootstrap), false);
@@ -138,7 +136,6 @@ impl Checks {
         self.logs.get(&server).is_some_and(|logs| logs.durable.last() > Position::ZERO)
     }
 
-    /// A server's synced log.
     pub(crate) fn durable(&self, server: MemberId) -> &ShadowLog {
         &self.logs(server).durable
     }
@@ -152,7 +149,6 @@ impl Checks {
         })
     }
 
-    /// Records a synced write.
     pub(crate) fn on_synced(&mut self, server: MemberId, write: &Write) {
         self.log_mut(server).durable.on_synced(write);
     }
@@ -164,8 +160,8 @@ impl Checks {
         logs.written.on_reset(position);
     }
 
-    /// Checks a server's recovered state. `may_miss` means that its disk was damaged and it reports
-    /// missing data.
+    /// Checks a server's recovered state. `may_miss` allows entries to be missing, because the disk
+    /// was damaged and recovery reported the loss.
     pub(crate) fn on_recovered(&mut self, server: MemberId, found: &Found, may_miss: bool) {
         let logs = self.log_mut(server);
         if may_miss && logs.durable_before_damage.is_none() {
@@ -208,7 +204,6 @@ impl Checks {
         self.violations.push(Violation::new(check, detail));
     }
 
-    /// Records the violation in `result`, if any.
     pub(crate) fn report(&mut self, result: Result<(), Violation>) {
         self.violations.extend(result.err());
     }
@@ -222,8 +217,8 @@ impl Checks {
         self.agreed.get(slot)
     }
 
-    /// Checks a server that reports becoming leader. `last` is the end of its log if it is still
-    /// the leader. It may have lost leadership, and part of its log, in the same turn.
+    /// Checks a server that reports becoming leader. `last` is the position of its last log entry,
+    /// or `None` if it lost leadership again in the same turn, which may have truncated its log.
     pub(crate) fn on_leader(&mut self, server: MemberId, term: Term, last: Option<Position>) {
         let first = *self.leaders.entry(term).or_insert(server);
         if first != server {
@@ -232,10 +227,10 @@ impl Checks {
         }
         let Some(last) = last else { return };
         self.check_election(server, term);
-        // A leader may be elected late, after a later term has committed more. It only has to hold
-        // the entries committed in terms before its own. By log matching, checking the last of
-        // these suffices. It must be that exact entry, because a tail from an old term can be as
-        // long.
+        // A leader may win its election after a later term has already committed entries, so it
+        // only needs the entries committed in terms before its own. By the log matching property,
+        // checking the last of those entries suffices. Both index and term must match, because a
+        // log with uncommitted entries from an old term can reach the same index.
         let earlier = self.agreed.iter().rposition(|agreed| agreed.committed_in < term);
         let Some(slot) = earlier else { return };
         let committed = Position::new(self.agreed[slot].term, Index(slot as u64 + 1));
@@ -248,7 +243,6 @@ impl Checks {
         }
     }
 
-    /// Checks a message that a server sends.
     pub(crate) fn on_message(&mut self, message: &Message) {
         let (from, term) = (message.from, message.term);
         match &message.body {
@@ -296,7 +290,6 @@ impl Checks {
         }
     }
 
-    /// Checks entries that a server considers committed.
     pub(crate) fn on_committed(&mut self, server: MemberId, term: Term, entries: &[Entry]) {
         for entry in entries {
             let agreed =

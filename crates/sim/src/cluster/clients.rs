@@ -1,9 +1,9 @@
 //! Simulated clients: the production [`Session`], driven by a workload over the simulated network.
 //!
-//! Each client is pinned to one server or roams, may use sequence numbers for its writes, and runs
-//! its planned operations one at a time. As in the real client, the session decides whether, where,
-//! when and with which sequence number to retry. All requests and responses are recorded in the
-//! history.
+//! Each client is either pinned to one server or fails over between servers. It may use sequence
+//! numbers for its writes, and runs its planned operations one at a time. As in the real client,
+//! the session decides whether, where, when and with which sequence number to retry. All requests
+//! and responses are recorded in the history.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -27,7 +27,6 @@ use crate::plan::{ClientPlan, Intent, PAUSE_MIN, PlannedOperation};
 /// A server's identifier for an attempt: member, incarnation and ticket.
 pub(crate) type OriginKey = (MemberId, u64, Ticket);
 
-/// One attempt at an operation.
 #[derive(Clone, Debug)]
 pub(crate) struct Attempt {
     pub(crate) client: u64,
@@ -40,7 +39,6 @@ pub(crate) struct Attempt {
     pub(crate) deadline: Instant,
 }
 
-/// The result of an attempt, as seen by the client.
 #[derive(Clone, Debug)]
 pub(crate) enum AttemptResult {
     /// The server has answered.
@@ -78,7 +76,6 @@ struct Current {
     waiting: Option<(u64, EndpointId, Instant)>,
 }
 
-/// One client.
 #[derive(Debug)]
 pub(crate) struct Client {
     id: u64,
@@ -91,7 +88,7 @@ pub(crate) struct Client {
     operations: VecDeque<PlannedOperation>,
     /// The operations reserved for the second phase.
     reserve: VecDeque<PlannedOperation>,
-    /// Set if writes must be applied exactly once.
+    /// The TTL of the client's session. Set only if its writes must be applied exactly once.
     session_ttl_ms: Option<u64>,
     session: Session,
     memory: Memory,
@@ -151,8 +148,8 @@ impl Client {
         self.operations.is_empty() && self.current.is_none()
     }
 
-    /// How long the client waits for a response. A write without a sequence number gets only one
-    /// attempt.
+    /// How long the client waits for one response. Without a session, a write is not retried, so
+    /// its only attempt gets the whole operation timeout.
     pub(crate) fn timeout(&self) -> Duration {
         let Config { retry, operation_timeout, .. } = &self.config;
         if self.session_ttl_ms.is_some() { retry.attempt_timeout } else { *operation_timeout }
@@ -194,7 +191,6 @@ impl Client {
         }
     }
 
-    /// Whether all remaining operations are reads.
     pub(crate) fn only_reads(&self) -> bool {
         let mut left = self.operations.iter().chain(&self.reserve);
         left.all(|operation| matches!(operation.intent, Intent::One(Action::Range { .. })))
@@ -205,7 +201,7 @@ impl Client {
         self.places[self.home.0] = server;
     }
 
-    /// Queues more operations.
+    /// Appends operations to the client's workload.
     pub(crate) fn ask(&mut self, operations: impl IntoIterator<Item = PlannedOperation>) {
         self.operations.extend(operations);
     }
@@ -223,12 +219,11 @@ impl Client {
         self.operations.front().map_or(Duration::ZERO, |operation| operation.after)
     }
 
-    /// The time until which the client's process is idle.
     pub(crate) fn idle_until(&self) -> Instant {
         self.idle_until
     }
 
-    /// Pauses the client's process until the given time. Incoming messages wait.
+    /// Pauses the client's process until the given time. Incoming messages are delayed until then.
     pub(crate) fn pause_until(&mut self, until: Instant) {
         self.idle_until = self.idle_until.max(until);
     }
@@ -305,7 +300,6 @@ impl Client {
         waiting.map(|(number, ..)| number)
     }
 
-    /// Whether this attempt is in flight.
     pub(crate) fn waits_for(&self, number: u64) -> bool {
         self.pending_attempt() == Some(number)
     }
@@ -401,7 +395,8 @@ fn classify(result: &AttemptResult) -> Verdict {
         ReplicaOutcome::Changed(_) | ReplicaOutcome::Lease(_) | ReplicaOutcome::Transferred(_) => {
             unreachable!("unexpected reply to a workload request: {reply:?}")
         }
-        // The edge reports this alongside the status, and the client trusts it.
+        // The request had no effect. A real server indicates this alongside the error status, so
+        // the client treats the request as not sent.
         ReplicaOutcome::Failed(failure) => Verdict::Failure(Failure::NotSent, failure.to_string()),
         ReplicaOutcome::Unknown(failure) => Verdict::Failure(Failure::Unknown, failure.to_string()),
     }
@@ -414,7 +409,8 @@ fn outcome_of(ending: Ending, words: String) -> Outcome {
     }
 }
 
-/// The response in a time-independent form. A duplicate request must get the same one.
+/// Encodes a successful response for comparison. A duplicate of the request must get an identical
+/// response, however much later it arrives.
 pub(crate) fn answer_of(reply: &Reply) -> Option<Bytes> {
     let ReplicaOutcome::Done(Ok(response)) = &reply.outcome else { return None };
     Some(format!("{response:?}").into())

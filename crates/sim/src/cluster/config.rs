@@ -21,19 +21,19 @@ use crate::{
 /// The approximate duration of a turn on the slowest drawn disk: two syncs plus queueing.
 const DISK_TURN_MAX: Duration = Duration::from_millis(100);
 
-/// Table sizes from which a checkpoint records its free pages: always, from a size that simulated
-/// tables reach, or never, which is twice as likely.
+/// Choices for the table size above which a checkpoint records its free pages. They mean: always,
+/// only for large simulated tables, and never. The last is listed twice to make it more likely.
 const QUICK_REPAIR_BYTES: [u64; 4] = [0, 1 << 21, 1 << 40, 1 << 40];
 
 /// The minimum length of the fault phase, in election timeouts.
 const FIRST_PHASE_ELECTION_TIMEOUTS: u32 = 8;
 
-/// One in this many runs has its history searched. The search costs more than the pass that checks
-/// every history.
+/// One in this many runs also gets the black-box linearizability search, which costs more than the
+/// single-pass check that every run gets.
 const SEARCHED_ONE_IN: u64 = 2;
 
-/// One in this many runs continues in a steady state after its end, which costs time while little
-/// happens.
+/// One in this many runs ends with an idle period that checks stability. The period costs time and
+/// exercises little code, so most runs skip it.
 const STEADY_ONE_IN: u64 = 4;
 
 /// One in this many runs tests power loss on copies of its disks, which doubles the run time.
@@ -42,7 +42,6 @@ const CRASH_TRIALS_ONE_IN: u64 = 4;
 /// One in this many runs has users and roles, so some client requests are denied.
 const ACCOUNTS_ONE_IN: u64 = 5;
 
-/// One in this many runs has a table quota.
 const QUOTA_ONE_IN: u64 = 5;
 
 /// Quotas that hold a few dozen values, which clients reach in most runs.
@@ -57,7 +56,7 @@ const WAITING_COUNT_MAX: usize = 65_536;
 /// A limit on a server's unapplied entries that no run reaches.
 const UNAPPLIED_COUNT_MAX: u64 = 5_000;
 
-/// An overlay that no run can fill.
+/// A limit on the overlay size that no run reaches.
 const OVERLAY_SIZE_BYTES_MAX: usize = 64 << 20;
 
 /// The number of servers added during a run that faults may target.
@@ -76,7 +75,7 @@ pub struct Choices {
     pub first_phase: Option<Duration>,
     /// The allowed faults.
     pub faults: FaultChoice,
-    /// Events kept as text for the report; 0 keeps none and is fastest.
+    /// The number of events kept as text for the report; 0 keeps none and is fastest.
     pub trace_line_count: usize,
 }
 
@@ -124,7 +123,7 @@ pub struct ClusterConfig {
     pub quota: u64,
     /// The minimum value size, in bytes.
     pub value_size_bytes: usize,
-    /// Checkpoint size, in bytes.
+    /// The size of applied changes that triggers a checkpoint, in bytes.
     pub checkpoint_size_bytes: usize,
     /// The interval between checkpoints.
     pub checkpoint_interval: Duration,
@@ -139,15 +138,15 @@ pub struct ClusterConfig {
     pub waiting_count_max: usize,
     /// The number of unapplied log entries above which commands are rejected.
     pub unapplied_count_max: u64,
-    /// The size of applied but unsettled changes at which the state machine waits for its table, in
-    /// bytes.
+    /// The maximum size of applied changes that are not yet in the table, in bytes. At this size,
+    /// the state machine waits for a checkpoint.
     pub overlay_size_bytes_max: usize,
     /// The number of servers, counted from the first, that start with an older build, which does
     /// not support the newest cluster version.
     pub old_servers: u64,
     /// Whether added servers also start with the older build.
     pub old_newcomers: bool,
-    /// Whether the run continues for a while in a steady state.
+    /// Whether the run includes idle periods in which the cluster must stay stable.
     pub is_steady: bool,
     /// Whether power loss is tested on copies of the disks.
     pub is_rehearsed: bool,
@@ -190,7 +189,6 @@ pub(crate) struct Draft {
 }
 
 impl Draft {
-    /// Draws a configuration and the parameters of its plan.
     pub(crate) fn draw(seed: u64, choices: Choices) -> Self {
         let mut prng = Prng::new(seed).fork("configuration");
         let mut workload_prng = prng.fork("workload");
@@ -207,7 +205,7 @@ impl Draft {
         let (lease, drift_ppm) = draw_lease(&mut prng.fork("lease"));
         let is_usurped = lease.is_some() && prng.fork("usurp").chance(1, 2);
         let kinds = if is_usurped { choices.faults.admit(kinds, FaultKind::Usurp) } else { kinds };
-        // Membership changes are slow and run one at a time.
+        // Membership changes are slow and run one at a time, so they get a longer fault phase.
         let faults_until =
             prng.duration(millis(1_000), millis(8_000)) * if has_changes { 2 } else { 1 };
         // Leave time for several leader changes.
@@ -320,18 +318,18 @@ impl ClusterConfig {
         }
     }
 
-    /// The request timeout of a server's edge, as in a real server.
+    /// The time after which a server times out a client request, as in production.
     pub(crate) fn request_time_max(&self) -> Duration {
         Duration::from_secs(5) + self.election_timeout * 2
     }
 
-    /// The limit on applied but unsettled changes. Like real servers, this requires at least one
-    /// full checkpoint. Otherwise the table would be written only once per checkpoint interval.
+    /// The limit on applied changes that are not yet in the table. As on real servers, it is at
+    /// least the checkpoint size. Otherwise the table would be written only once per checkpoint
+    /// interval.
     pub(crate) fn overlay_size_bytes_max(&self) -> usize {
         self.overlay_size_bytes_max.max(self.checkpoint_size_bytes)
     }
 
-    /// The maximum clock drift that leases tolerate.
     pub(crate) fn clock_drift_ppm_max(&self) -> u32 {
         let default = NodeOptions::default().clock_drift_ppm_max;
         self.lease.map_or(default, |lease| lease.drift_ppm_max)
@@ -383,7 +381,7 @@ impl ClusterConfig {
                 reserve_size_bytes: self.disk_reserve,
                 waiting_count_max: self.waiting_count_max,
                 unapplied_count_max: self.unapplied_count_max,
-                // Expires before the shortest attempt timeout of any client.
+                // A parked request must expire before any client's attempt times out.
                 parked_time_max: self.election_timeout.max(Duration::from_millis(500)) * 7 / 8,
                 version_interval: self.election_timeout,
                 clock_drift_ppm_max: self.clock_drift_ppm_max(),
@@ -406,12 +404,10 @@ impl ClusterConfig {
     }
 }
 
-/// Draws a count from 0 to 3.
 fn draw_small_count(seed: u64, what: &str) -> u64 {
     Prng::new(seed).fork(what).below(4)
 }
 
-/// Whether the faults include membership changes.
 fn change_members(kinds: FaultKinds) -> bool {
     let changes = [FaultKind::Members, FaultKind::Regrow, FaultKind::Replace];
     changes.into_iter().any(|kind| kinds.has(kind))
@@ -423,7 +419,8 @@ fn draw_chunk_size(seed: u64) -> usize {
     Prng::new(seed).fork("chunks").one_of(&sizes)
 }
 
-/// Some runs have no reserve, so that servers encounter full disks.
+/// Draws the disk space that servers keep free. Some runs have no reserve, so that servers
+/// encounter full disks.
 fn draw_disk_reserve(seed: u64, kinds: FaultKinds) -> u64 {
     let is_kept = Prng::new(seed).fork("reserve").chance(1, 2);
     if is_kept || kinds.has(FaultKind::NearlyFull) { DISK_RESERVE_BYTES } else { 0 }
@@ -442,7 +439,8 @@ fn draw_rewrite_size(seed: u64) -> u64 {
     if is_eager { 0 } else { Options::default().rewrite_from_bytes }
 }
 
-/// In runs with upgrades, usually all servers start with the old build, and sometimes only some.
+/// Draws how many initial servers run the old build (usually all), and whether added servers do.
+/// Only runs with upgrades use the old build.
 fn draw_old(seed: u64, kinds: FaultKinds, servers: u64) -> (u64, bool) {
     if !kinds.has(FaultKind::Upgrade) {
         return (0, false);

@@ -3,8 +3,8 @@
 //!
 //! Invariants:
 //! - no server operation waits for the coordinator;
-//! - it is never repaired beyond what the plan does, because liveness and safety must not depend on
-//!   it. Any hint may be false.
+//! - the second phase does not repair the coordinator, because liveness and safety must not depend
+//!   on it. Any hint may be false.
 //!
 //! Not covered: clients that query it for the leader, and the initial cluster formation, because
 //! servers start with their data.
@@ -31,7 +31,6 @@ use super::{
 };
 use crate::{network::Endpoint, plan::CoordinatorFault};
 
-/// An event between the coordinator and the servers.
 #[derive(Debug)]
 pub(crate) enum CoordinatorEvent {
     /// The servers send their reports.
@@ -65,7 +64,8 @@ pub(crate) struct SimCoordinator {
     last_frames: BTreeMap<MemberId, (MemberId, Term, Instant)>,
     /// Inputs received while paused. Only the last report of each connection is kept.
     waiting: Vec<Input>,
-    /// The arrival time of the last message sent so far. Connections preserve order.
+    /// The arrival time of the last message sent so far. Later messages must not arrive earlier,
+    /// because connections preserve order.
     arrived: Instant,
     prng: Prng,
 }
@@ -76,7 +76,7 @@ const HEARTBEATS_MISSED_MAX: u32 = 3;
 /// The time within which Raft learns of a new or lost connection.
 const LINK_NOTICED_MAX: Duration = Duration::from_millis(1);
 
-/// The state that a hint must not change in a server with a live leader.
+/// The part of a server's state that a hint must not change while its leader is alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct LeaderView {
     role: RoleName,
@@ -147,7 +147,6 @@ impl SimCoordinator {
 }
 
 impl World {
-    /// Starts the coordinator, if there is one.
     pub(crate) fn start_coordinator(&mut self) {
         if self.coordinator.is_some() {
             self.after(Duration::ZERO, Event::Coordinator(CoordinatorEvent::Reports));
@@ -179,7 +178,8 @@ impl World {
         }
     }
 
-    /// Sends a report from every server that can, and detects closed connections.
+    /// Sends the coordinator a report from every running, reachable server, and detects closed
+    /// connections.
     fn report_all(&mut self) {
         let Some(mut coordinator) = self.coordinator.take() else { return };
         let mut inputs = Vec::new();
@@ -337,7 +337,8 @@ impl World {
         }
     }
 
-    /// Returns `None` if other work could be processed in the same turn as a hint.
+    /// The server's state for comparison before and after a hint. `None` if other work could be
+    /// processed in the same turn, so that a change could not be attributed to the hint.
     fn leader_view(&self, id: MemberId) -> Option<LeaderView> {
         let server = &self.servers[&id];
         let lanes = server.lanes.as_ref()?;
@@ -440,7 +441,6 @@ impl World {
     }
 }
 
-/// The event's name in recordings.
 fn recorded_kind(event: &CoordEvent) -> &'static str {
     match event {
         CoordEvent::ServerFailed(_) => "CoordinatorSawFailure",

@@ -1,10 +1,10 @@
 //! Tests several kinds of power loss on copies of a server's disk, while the server keeps running.
 //!
 //! A missing sync shows only if power fails between two specific operations and exactly the wrong
-//! writes are lost. A real power loss gives one trial and changes the rest of the run. Copies allow
-//! a trial at every change of a file name, and at the end of a recovery: the recovered state must
-//! be durable, and so must the next write. Power fails either before or after that write, because
-//! its sync can mask a missing one.
+//! writes are lost. A real power loss gives one trial and changes the rest of the run. With copies,
+//! power loss can be tested at every change of a file name and at the end of a recovery. Both the
+//! recovered state and the next write must be durable. Power fails before that write in some trials
+//! and after it in others, because the write's sync can mask a sync that recovery omitted.
 //!
 //! Invariant: trials do not affect the run. The copies use their own random generator.
 //!
@@ -22,11 +22,13 @@ use super::{
     world::{CLUSTER, World},
 };
 
-/// The maximum number of copies of each kind per turn.
+/// The maximum number of disk copies per turn, counted separately for changes of file names and of
+/// file sizes.
 const TURN_COPIES_MAX: usize = 6;
 
 /// The maximum numbers of copies per run, by kind. Each costs one recovery per kind of power loss.
-/// A table changes size in every run, but its file names change only during an install.
+/// A table changes size in every run, but its file names change only during a snapshot install, so
+/// the two have separate budgets.
 const JOURNAL_COPIES_MAX: usize = 6;
 const TABLE_NAME_COPIES_MAX: usize = 8;
 const TABLE_SIZE_COPIES_MAX: usize = 12;
@@ -38,8 +40,9 @@ const RECOVERY_COPIES_MAX: usize = 4;
 /// One in this many journal turns is tested.
 const JOURNAL_ONE_IN: u64 = 3;
 
-/// The kinds of power loss, in order: all unsynced data is lost; only names survive; only the
-/// newest name survives; content survives, but random names are lost; and arbitrary loss.
+/// The kinds of power loss, in order: all unsynced data is lost; only directory entries survive;
+/// only the newest directory change survives; file contents survive, but random directory changes
+/// are lost; and arbitrary loss.
 const LOSSES: [CrashPolicy; 5] = [
     CrashPolicy::LOSE_ALL,
     CrashPolicy { content: ContentLoss::All, names: NameLoss::None },

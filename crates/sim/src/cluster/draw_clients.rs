@@ -27,7 +27,6 @@ const RESERVE_OPERATION_COUNT: u64 = 2;
 /// The session TTLs that clients request. Some expire during a run, and some never do.
 const TTLS_MS: [u64; 3] = [2_000, 10_000, 3_600_000];
 
-/// Draws the clients for a seed.
 pub(crate) fn draw(seed: u64, draft: &Draft) -> Vec<ClientPlan> {
     let root = Prng::new(seed);
     let client_prng = root.fork("clients");
@@ -35,7 +34,8 @@ pub(crate) fn draw(seed: u64, draft: &Draft) -> Vec<ClientPlan> {
     let draw = |id| {
         let mut prng = client_prng.fork(&format!("client {id}"));
         let budget = budget_prng.between(1, draft.ops_max);
-        // At least one client must write, and one must be able to observe a stale leader's reads.
+        // Client 1 always writes. In runs with stale leaders, client 2 only reads, so that it can
+        // observe stale data.
         let is_wanted = id == 2 && draft.kinds.has(FaultKind::StaleLeader);
         if id > 1 && (is_wanted || prng.fork("reader").chance(1, READERS_ONE_IN)) {
             return draw_reader(id, draft, &mut prng);
@@ -63,9 +63,10 @@ fn draw_client(id: u64, draft: &Draft, prng: &mut Prng) -> ClientPlan {
         &[millis(1_000), millis(3_000)]
     };
     let is_pinned = prng.chance(2, 3);
-    // A write that waits for space blocks its client from freeing any.
+    // Use the shortest timeout if tables fill up, because a client cannot free space while its
+    // write is waiting for space.
     let timeouts = if draft.workload.fills_tables { &timeouts[..1] } else { timeouts };
-    // A response can take this long, so a shorter timeout would be futile.
+    // A response can take a whole election timeout, so a shorter timeout would be futile.
     let least = draft.config.election_timeout;
     ClientPlan {
         id,
@@ -108,7 +109,7 @@ const READERS_ONE_IN: u64 = 4;
 /// The timeout of a read-only client.
 const READ_TIME_MAX: Duration = Duration::from_millis(250);
 
-/// The longest pause between its reads, chosen so that the reads span the fault phase.
+/// The longest pause of a read-only client, chosen so that the reads span the fault phase.
 const READ_PAUSE_MAX: Duration = Duration::from_millis(200);
 
 /// The possible maximum pauses between a client's operations. Fast clients finish long before the
@@ -116,10 +117,8 @@ const READ_PAUSE_MAX: Duration = Duration::from_millis(200);
 const PAUSES_MAX: [Duration; 4] =
     [FAST_PAUSE_MAX, FAST_PAUSE_MAX, Duration::from_millis(250), Duration::from_millis(800)];
 
-/// The longest pause of a fast client.
 const FAST_PAUSE_MAX: Duration = Duration::from_millis(50);
 
-/// Draws the operations of one client.
 struct OperationDraw {
     client: u64,
     workload: Workload,
@@ -163,7 +162,6 @@ impl OperationDraw {
         }
     }
 
-    /// Draws an operation on a leased key.
     fn draw_leased(&mut self) -> Intent {
         let lock = self.lease_prng.between(1, LOCK_COUNT.unsigned_abs());
         let key = leased_keys::key_of(LeaseId(lock.cast_signed()));

@@ -19,17 +19,19 @@ use crate::{
 /// The lanes that a resumed process runs, in order.
 const LANES: [LaneId; 4] = [LaneId::Journal, LaneId::Table, LaneId::Machine, LaneId::Node];
 
-/// If nothing is written for this long, power is lost without reaching the crash point.
+/// The longest wait for a planned crash point. If the disk has not reached it by then, the machine
+/// loses power anyway.
 const CRASH_POINT_WAIT_MAX: Duration = Duration::from_millis(500);
 
-/// The maximum sleep of a machine, even if no other leader is elected and no request arrives.
+/// A sleeping machine wakes after this many election timeouts, even if no other leader was elected
+/// or no request arrived.
 const SLEEP_ELECTION_TIMEOUTS: u32 = 8;
 
-/// Draws the faults for a seed.
 pub(crate) fn draw(seed: u64, draft: &Draft) -> Vec<TimedFault> {
     let mut prng = Prng::new(seed).fork("faults");
     let until = u64::try_from(draft.config.faults_until.as_nanos()).unwrap_or(u64::MAX);
-    // A leader that returns within two election timeouts is not replaced.
+    // Allow faults to last long enough for an election: a leader that returns within two election
+    // timeouts is not replaced.
     let repair_after_max = Duration::from_secs(2).max(draft.config.election_timeout * 4);
     let run = RunConfig {
         server_count: draft.config.servers,
@@ -262,7 +264,8 @@ impl World {
         }
     }
 
-    /// Wakes a sleeping server, unless it is one of those that stay broken.
+    /// Wakes a sleeping server, unless the second phase has begun, which decides itself which
+    /// servers to repair.
     pub(crate) fn on_awake(&mut self, id: MemberId) {
         if self.servers[&id].sleeps && !self.second_phase.has_begun() {
             self.resume(id);
@@ -314,7 +317,6 @@ impl World {
         self.reschedule_wakes(id);
     }
 
-    /// Makes the disk hang, or resume.
     pub(crate) fn set_disk_hangs(&mut self, id: MemberId, hangs: bool) {
         let server = self.server(id);
         let is_paused = server.paused;
@@ -361,14 +363,15 @@ impl World {
         self.trace.record(self.now, None, "heal", 0, String::new);
         self.record_world("Heal", "no more faults from the plan");
         self.heal_links();
-        // By design, a member with a nearly full disk prevents all others from growing.
+        // Lift all disk limits, because one member with a nearly full disk makes the whole cluster
+        // reject writes that add data.
         for server in self.servers.values() {
             server.disk.set_capacity(None);
         }
     }
 
-    /// Clears all faults of a server and starts it. This includes a server started on a disk that
-    /// lacks its acknowledged state, because the cluster must reject it.
+    /// Clears all faults of a server and starts it. A server whose disk has lost acknowledged state
+    /// is started too, to check that the cluster rejects it.
     pub(crate) fn mend(&mut self, id: MemberId) {
         if !matches!(self.servers[&id].lifecycle, Lifecycle::InUse | Lifecycle::DataLost) {
             return;

@@ -20,8 +20,8 @@ use super::{
 };
 use crate::plan::{ClientPlan, Intent, Plan, PlannedOperation};
 
-/// The number of attempts. All but one may be lost in a row: on a lossy network, up to one in three
-/// forwarded requests is lost.
+/// The number of attempts per operation. Many may fail in a row: on a lossy network, up to one in
+/// three forwarded requests is lost.
 const ATTEMPT_COUNT: u32 = 9;
 
 /// The minimum timeout of the first attempt. It doubles with each retry.
@@ -33,8 +33,8 @@ pub(crate) fn number(plan: &Plan) -> u64 {
 }
 
 impl World {
-    /// Sends the final client to the next server after `after`. Returns `None` if no server is
-    /// left.
+    /// Queues the final client's requests for the server whose id follows `after`. Returns `None`
+    /// if no server is left.
     pub(crate) fn probe_next_server(&mut self, after: Option<MemberId>) -> Option<MemberId> {
         let servers = if self.config.accounts { Vec::new() } else { self.members_in_use() };
         let server = servers.into_iter().find(|id| after < Some(*id))?;
@@ -68,7 +68,8 @@ impl World {
         Client::new(&plan, self.config.servers, id).expect("the default client plan is valid")
     }
 
-    /// Fails if a server did not serve the final client. The evidence names the operation.
+    /// Fails if a server did not serve the final client. The failed operation is recorded in
+    /// `evidence.blamed`.
     pub(crate) fn check_service(&mut self, server: MemberId) -> Result<(), Violation> {
         let id = number(&self.plan);
         let refused = self.evidence.history.events().iter().find_map(|event| match event {

@@ -5,7 +5,7 @@
 //!
 //! Invariant that it checks: after a grant or keep-alive sent at `t` is acknowledged, the lease
 //! does not expire before `t + ttl`. The id is reused, but a later lease with the same id expires
-//! later still, so the check needs no knowledge of which one was renewed.
+//! later still, so the check need not know which of these leases was renewed.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -13,21 +13,22 @@ use kvraft_base::{Instant, LeaseId, MemberId, Prng};
 
 use super::leases::HolderRequest;
 
-/// Mostly 1 s: for longer leases the leader logs the remaining time, and then a keep-alive waits
-/// for the log as well.
+/// The lease TTLs, in seconds. Most are 1 s, because the leader logs the remaining time of longer
+/// leases, and their keep-alives must then also wait for a commit.
 const TTLS_S: [i64; 5] = [1, 1, 1, 2, 3];
 /// Keep-alives sent around one expiry.
 const KEEP_ALIVE_COUNT: usize = 3;
-/// Bounds for the distance between a keep-alive and the expiry. Commit latency varies this much.
+/// Choices for the maximum time between a keep-alive and the expiry, in microseconds. They span the
+/// range of commit latencies.
 const SPREADS_US: [u64; 4] = [300, 2_000, 10_000, 50_000];
 /// Time between the expected expiry and the next grant.
 const GRANT_DELAY: Duration = Duration::from_millis(100);
 const GRANT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A scheduled request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Renewal {
-    /// The request is dropped if an acknowledgement has started another round since.
+    /// The round in which the request was scheduled. Each acknowledgement starts a new round, and
+    /// requests of earlier rounds are dropped.
     round: u64,
     is_grant: bool,
 }
@@ -45,7 +46,8 @@ impl Renewal {
 pub(super) struct LateRenewer {
     prng: Prng,
     lease: LeaseId,
-    /// Constant, so that a delayed keep-alive promises the same time for every lease with this id.
+    /// The TTL never changes, so that a delayed keep-alive promises the same time for every lease
+    /// with this id.
     ttl_s: i64,
     round: u64,
     /// Send times by request number.
@@ -90,7 +92,7 @@ impl LateRenewer {
         })
     }
 
-    /// Prefers the leader, because forwarding blurs the timing.
+    /// Prefers the leader, because forwarding makes the arrival time less predictable.
     pub(super) fn pick_server(
         &mut self,
         servers: &[MemberId],
@@ -116,7 +118,7 @@ impl LateRenewer {
         }
         self.round += 1;
         let round = self.round;
-        // The leader adds twice the drift bound to a lease's time.
+        // The leader adds twice the drift bound to a lease's TTL.
         let expiry = ttl + ttl * drift_ppm * 2 / 1_000_000;
         let mut steps = vec![(expiry + GRANT_DELAY, Renewal { round, is_grant: true })];
         for _ in 0..KEEP_ALIVE_COUNT {

@@ -1,9 +1,9 @@
-//! Keys attached to leases: a put of `lock-1` names the lease of lock 1, and the key is deleted
-//! when that lease ends.
+//! Keys attached to leases: a put of `lock-1` attaches the key to the lease of lock 1, and the key
+//! is deleted when that lease ends.
 //!
 //! The history records the deletion as an operation of client 0, at the moment when the first
-//! server applies the end of the lease. No client can have observed it earlier, and every later
-//! request must.
+//! server applies the end of the lease. No client can have observed the deletion earlier, and every
+//! later request must observe it.
 
 use bytes::Bytes;
 use kvraft_base::{Index, LeaseId};
@@ -19,7 +19,7 @@ const PREFIX: &[u8] = b"lock-";
 /// The client id of the cluster itself in a history. Real clients start at 1.
 pub(crate) const CLUSTER_CLIENT: u64 = 0;
 
-/// The leases that one entry ended.
+/// The leases that one log entry expired or revoked.
 #[derive(Debug)]
 pub(crate) struct LeaseEnd {
     pub(crate) index: Index,
@@ -61,8 +61,8 @@ pub(crate) fn validate(intent: &Intent) -> Result<(), String> {
 }
 
 impl ClusterConfig {
-    /// Whether some keys have leases. Not with authentication, where a lease would require
-    /// permission for all its keys.
+    /// Whether some keys have leases. False in runs with authentication, where using a lease would
+    /// require permission for all its keys.
     pub(crate) fn has_leased_keys(&self) -> bool {
         self.holders > 0 && !self.accounts
     }

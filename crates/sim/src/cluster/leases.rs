@@ -21,18 +21,18 @@ use super::{
 };
 use crate::network::Endpoint;
 
-/// The first network endpoint of the holders' own range.
+/// The first client endpoint number reserved for lock holders.
 const ENDPOINT_FIRST: u64 = 3_000;
 /// The number of locks that holders compete for.
 pub(crate) const LOCK_COUNT: i64 = 2;
 /// Shortest and longest time to live, in seconds.
 const TTL_S: (u64, u64) = (1, 6);
-/// One in this many keep-alives is late, so the log has recorded a shorter remaining TTL by then.
+/// One in this many keep-alives is sent late, so that it arrives after the leader has logged a
+/// shorter remaining TTL.
 const LATE_ONE_IN: u64 = 4;
-/// A holder abandons its lock instead of sending one in this many keep-alives.
+/// Before each keep-alive, a holder abandons its lock with a probability of one in this many.
 const SILENT_ONE_IN: u64 = 12;
 
-/// An event of a lock holder.
 #[derive(Debug)]
 pub(crate) enum HolderEvent {
     /// A holder wakes to acquire or renew a lock.
@@ -45,7 +45,6 @@ pub(crate) enum HolderEvent {
     Response { holder: usize, number: u64, is_held: bool },
 }
 
-/// A holder's request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum HolderRequest {
     Acquire { lock: LeaseId, ttl_s: i64 },
@@ -58,12 +57,12 @@ struct Holder {
     prng: Prng,
     lock: LeaseId,
     ttl_s: i64,
-    /// The world time until which it may rely on its lock.
+    /// The simulation time until which the holder may rely on its lock.
     until: Option<Instant>,
-    /// The time at which it acquired the lock. Earlier requests referred to a previous holder's
-    /// lease.
+    /// The time at which the holder acquired the lock. Keep-alives sent before then concern an
+    /// earlier lease, and their responses are ignored.
     since: Instant,
-    /// Whether it has abandoned the lock by stopping its keep-alives.
+    /// Whether the holder has abandoned the lock by stopping its keep-alives.
     is_silent: bool,
     /// Whether its next keep-alive is late.
     is_late: bool,
@@ -100,7 +99,6 @@ impl Holder {
         (!self.is_silent).then_some(HolderRequest::Keep { lock: self.lock, ttl_s: self.ttl_s })
     }
 
-    /// Draws the delay until the holder's next wake-up.
     fn pause(&mut self) -> Duration {
         let ttl = self.ttl();
         match self.is_late {
@@ -129,7 +127,7 @@ pub(crate) struct Holders {
     request_count: u64,
     /// The time by which all leases must have ended. Set when the holders stop.
     expiry_deadline: Option<Instant>,
-    /// The last time that the log ended each lease.
+    /// The time at which each lease last expired or was revoked.
     ends: BTreeMap<LeaseId, Instant>,
     /// Whether clock drift exceeded its bound, which voids the lease guarantees.
     has_drifted: bool,
@@ -220,7 +218,8 @@ impl Holders {
         it.until = it.until.max(Some(until));
         sometimes.locks_acquired += u64::from(has_won);
         sometimes.locks_kept += u64::from(!has_won);
-        // A successful acquire may have waited for the previous lease to end.
+        // A renewal must not succeed if the lease ended after it was sent. An acquire is exempt,
+        // because it may have waited for the previous lease to end.
         if !has_won && self.ends.get(&lock).is_some_and(|end| sent <= *end) {
             return Err(format!("holder {holder} renewed lock {lock} although it had expired"));
         }
@@ -343,7 +342,8 @@ impl World {
         request: HolderRequest,
     ) {
         let Some(lanes) = self.servers.lanes(id) else { return };
-        // In production the edge waits for the cluster version. Here the holder does.
+        // Skip the request until the cluster version supports leases. In production, the API layer
+        // makes this check.
         if lanes.machine.kv().cluster_version() < VERSION_LEASES {
             return;
         }
@@ -361,7 +361,6 @@ impl World {
         self.submit_request(id, ticket, request);
     }
 
-    /// Sends a server's response to the holder.
     pub(crate) fn answer_holder(
         &mut self,
         id: MemberId,
@@ -373,7 +372,8 @@ impl World {
         let is_held = match &reply.outcome {
             Outcome::Done(result) => result.is_ok(),
             Outcome::Lease(time) => time.is_some(),
-            // A response from `MachineLane` may still be in flight when `Node` gives up.
+            // `MachineLane` may still respond after `Node` has reported an unknown outcome, so
+            // remember the ticket to permit that second response.
             Outcome::Unknown(_) => {
                 self.server(id).released.insert(reply.ticket);
                 return;

@@ -25,8 +25,8 @@ use crate::plan::{Fault, TimedFault};
 /// The delay before an injected item takes effect, which orders it after all events shown so far.
 const ITEM_DELAY: Duration = Duration::from_nanos(1);
 
-/// The run stops at this many recorded events, because the page could no longer be regenerated
-/// often enough.
+/// The run stops at this many recorded events, because regenerating the viewer's page would then be
+/// too slow.
 const RECORDED_COUNT_MAX: usize = 300_000;
 
 /// A run that advances on request.
@@ -157,7 +157,6 @@ impl Live {
         Ok(())
     }
 
-    /// Handles one event.
     fn go(&mut self) {
         let (phase, world) = (&mut self.phase, &mut self.world);
         let result = catch_unwind(AssertUnwindSafe(|| phase.step(world)));

@@ -15,7 +15,7 @@ use super::{
     world::{CLUSTER, Event, LANE_DELAY, World},
 };
 
-/// The maximum number of times that a removed server exits when its supervisor restarts it.
+/// A removed server is not restarted once it has been started this many times.
 const REMOVED_START_COUNT_MAX: u64 = 3;
 
 impl World {
@@ -48,13 +48,13 @@ impl World {
         self.checks.report(formatted);
     }
 
-    /// Servers that may run, whether or not they are members.
+    /// Servers that have not been retired or lost their data, whether or not they are members.
     pub(crate) fn servers_in_use(&self) -> Vec<MemberId> {
         let in_use = self.servers.values().filter(|server| server.lifecycle == Lifecycle::InUse);
         in_use.map(|server| server.id).collect()
     }
 
-    /// Members of the committed configuration whose servers may run.
+    /// Members of the committed configuration that have not been retired or lost their data.
     pub(crate) fn members_in_use(&self) -> Vec<MemberId> {
         let (_, members) = self.checks.committed_members();
         self.servers_in_use().into_iter().filter(|id| members.contains(*id)).collect()
@@ -67,7 +67,7 @@ impl World {
         }
     }
 
-    /// Handles a newly committed configuration. The clients' endpoint lists eventually follow it.
+    /// Handles a newly committed configuration. Updates the clients' endpoint lists to match.
     pub(crate) fn on_members_committed(&mut self, before: Index, previous: &Members) {
         let (index, members) = self.checks.committed_members();
         if index == before || self.is_announcement(previous, &members) {
@@ -148,11 +148,11 @@ impl World {
         let mut draft = known.draft();
         draft.voters.remove(&id);
         draft.voters_outgoing.clear();
-        // The cluster may already have the maximum number of learners.
+        // Omit the other learners, because the cluster may already have the maximum number.
         draft.learners = [(id, false)].into();
         draft.id_max = draft.id_max.max(id);
         draft.infos.clear();
-        // If this is the only member left, there is no other voter for its initial configuration.
+        // `finish` fails if no other voter is left for the initial configuration.
         if let Ok(members) = draft.finish()
             && !self.servers.contains_key(&id)
         {

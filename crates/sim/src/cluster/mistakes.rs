@@ -56,7 +56,9 @@ impl World {
         }
     }
 
-    /// Only a founder's settings make a new disk look like that of an original member.
+    /// Whether the mistake can be simulated on this server. It must be a founder, because only a
+    /// founder's settings format an empty disk as an original member. It and all voters must also
+    /// have a log.
     fn may_restart_on_lost_disk(&self, id: MemberId) -> bool {
         let (_, agreed) = self.checks.committed_members();
         let has_log = |id: &MemberId| self.checks.has_log(*id);
@@ -77,8 +79,8 @@ impl World {
     }
 
     fn truncate_journal(&mut self, id: MemberId, mistake: Mistake, draw: u64) -> bool {
-        // A pending failure or power loss would mask the next process's error, and a sync that
-        // failed in the previous process must not be attributed to this one.
+        // Reboot the disk first. A pending failure or power loss would mask the error expected from
+        // the next process, and an earlier failed sync must not be attributed to that process.
         self.servers[&id].disk.sever();
         let disk = self.servers[&id].disk.reboot();
         let Some(newest) = super::rot::segments(&disk).pop() else { return false };
@@ -104,9 +106,9 @@ impl World {
         is_spoiled
     }
 
-    /// Checks a server that started on a disk without its acknowledged state. With an empty disk it
-    /// waits for its peers. A missing journal tail must be detected, unless that part was created
-    /// but never used.
+    /// Checks a server that started although its disk lost acknowledged state. With an empty disk,
+    /// it must wait for admission by its peers. With a damaged journal, it may start only if the
+    /// missing part held no entries.
     pub(crate) fn on_start_without_data(&mut self, id: MemberId, found: &Found) {
         let status = self.servers[&id].lanes.as_ref().map(|lanes| lanes.node.raft());
         if status.is_some_and(|raft| raft.awaits_admission()) {
@@ -126,7 +128,9 @@ impl World {
         if matches!(error, ReplicaError::Store(OpenError::HardStateLost { .. })) {
             self.sometimes.mistakes_found += 1;
         } else if !self.servers[&id].disk.has_failed() {
-            let detail = format!("server {id} misreports its truncated journal: {error}");
+            let detail = format!(
+                "server {id} has a truncated journal, but failed with a different error: {error}"
+            );
             self.checks.fail(Check::Recovery, detail);
         }
         self.server(id).lifecycle = Lifecycle::Destroyed;

@@ -34,7 +34,6 @@ const TRY_COUNT_MAX: u32 = 12;
 const NO_SUCH_VOTER: &str = "had no effect: no voter matches";
 const UNSAFE_CHANGE: &str = "was abandoned: the change could leave the cluster without a quorum";
 
-/// A task of the plan.
 #[derive(Clone, Debug)]
 pub(crate) enum Task {
     Change(Vec<MemberChange>),
@@ -42,7 +41,6 @@ pub(crate) enum Task {
     Transfer(Option<MemberChoice>),
 }
 
-/// An operator's request to a server.
 #[derive(Clone, Debug)]
 pub(crate) enum OperatorCommand {
     Change(Vec<Change>),
@@ -77,7 +75,7 @@ struct Current {
     /// The request for this task, once it is determined.
     command: Option<OperatorCommand>,
     try_count: u32,
-    /// The per-operator number of the request that awaits a response.
+    /// The sequence number of this operator's pending request.
     waits_for: Option<u64>,
     /// Whether an earlier attempt may have taken effect.
     maybe_done: bool,
@@ -85,7 +83,6 @@ struct Current {
     refusal: Option<Refusal>,
 }
 
-/// One operator.
 #[derive(Debug)]
 struct Operator {
     id: u64,
@@ -154,7 +151,8 @@ pub(crate) struct Operators {
     pub(crate) change_requests: ChangeRequests,
     /// The highest member id assigned so far.
     id_max_assigned: MemberId,
-    /// The generator for the side effects of membership changes.
+    /// The random generator for what follows a membership change: client redirects and restarts of
+    /// removed servers.
     pub(crate) prng: Prng,
 }
 
@@ -183,7 +181,6 @@ impl Operators {
         }
     }
 
-    /// Draws the delay until a new member's server is set up.
     pub(crate) fn set_up_delay(&mut self) -> Duration {
         self.all[0].prng.duration(PAUSE_MIN, PAUSE_MAX * 2)
     }
@@ -330,7 +327,6 @@ impl World {
         self.deliver_to(id, LANE_DELAY, LaneIn::Node(NodeIn::Client { ticket, request }));
     }
 
-    /// Sends a server's response to the operator.
     pub(crate) fn answer_operator(&mut self, id: MemberId, request: OperatorRequest, reply: Reply) {
         let digest = reply.ticket.0;
         self.trace_server(id, "reply", digest, || format!("{:?}", reply.outcome));
@@ -370,7 +366,8 @@ impl World {
                 self.wake_later(operator);
             }
             NextStep::Retry => self.wake_later(operator),
-            // This same request may have taken the id. The next server contacted may know.
+            // The member id is in use, possibly because an earlier attempt of this request
+            // succeeded. Retry unchanged, since the next server may show the change.
             NextStep::Rebuild if current.maybe_done && current.try_count < TRY_COUNT_MAX / 2 => {
                 self.wake_later(operator);
             }
@@ -479,7 +476,8 @@ impl World {
         Ok(OperatorCommand::Change(changes))
     }
 
-    /// Loses a disk and replaces its server with a new one, either in one step or via a learner.
+    /// Destroys a server's disk and returns the changes that replace the server, either in one step
+    /// or via a learner.
     fn replacement(
         &mut self,
         operator: usize,
@@ -503,7 +501,7 @@ impl World {
             it.waiting.push_front((current.item, Task::Change(vec![remove])));
             vec![MemberChange::AddLearner { promote: true }]
         };
-        // Retries of this task must not lose another disk.
+        // Retries of this task must not destroy another disk.
         current.task = Task::Change(planned.clone());
         Ok(self.operators.changes_of(&planned, known, leader))
     }
@@ -557,5 +555,5 @@ const PAUSE_MIN: Duration = Duration::from_millis(10);
 
 const PAUSE_MAX: Duration = Duration::from_millis(400);
 
-/// The extra time that a person waits compared to a program.
+/// An operator's request times out after two election timeouts plus this margin.
 const TIMEOUT_EXTRA: Duration = Duration::from_millis(500);

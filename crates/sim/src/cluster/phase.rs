@@ -34,13 +34,15 @@ const OPERATION_TIME_MAX: Duration = Duration::from_secs(2);
 const HEARTBEATS_PER_OPERATION: u32 = 20;
 
 /// The additional timed-out attempts per operation on a lossy network. Up to one in three forwarded
-/// requests or responses is lost, and with a short request queue these block others.
+/// requests or responses is lost, and in a short request queue the lost requests block others until
+/// they time out.
 const LOST_ATTEMPTS_PER_OPERATION: u32 = 4;
 
 /// Below this append size, a lagging follower receives only a few entries per append.
 const CATCH_UP_BYTES_FEW: usize = 1024;
 
-/// A lost append is detected by a heartbeat response, which may also be lost.
+/// The heartbeat intervals allowed per entry for a follower that catches up with tiny appends.
+/// Detecting a lost append takes a heartbeat response, which may also be lost.
 const HEARTBEATS_PER_ENTRY: u32 = 6;
 
 /// The time within which leases expire after the last keep-alive. The TTL is at most 6 s, a new
@@ -55,7 +57,6 @@ const LEASE_ELECTION_TIMEOUTS: u32 = 30;
 const EVENT_COUNT_MAX: u64 = 5_000_000;
 const EVENTS_PER_OPERATION: u64 = 500;
 
-/// A phase of a run.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Phase {
     /// The plan is executed, and no invariant may be violated.
@@ -79,11 +80,10 @@ pub(crate) enum Goal {
     Service(MemberId, Limit),
     /// In some runs, an idle period follows in which all servers must stay stable.
     SteadyAll(Steady),
-    /// Abandoned requests expire by this time and leave no state behind.
+    /// By this time, abandoned requests must have expired and left no state behind.
     Drain(Instant),
 }
 
-/// A time limit and its deadline.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limit {
     time: Duration,
@@ -91,7 +91,7 @@ pub(crate) struct Limit {
 }
 
 impl Limit {
-    /// Clients run concurrently, so the slowest one determines the limit.
+    /// Starts a time limit. Clients run concurrently, so the slowest client determines it.
     fn begin(world: &World) -> Self {
         let for_clients = world.clients.values().map(|client| Self::for_client(world, client));
         let for_all = for_clients.max().unwrap_or_default();
@@ -99,7 +99,8 @@ impl Limit {
         Self { time, end: world.now + time }
     }
 
-    /// Leaves time for the final client's operations to time out and report the cause.
+    /// Starts a time limit that is long enough for the final client's operations to time out, so
+    /// that the violation can name the cause.
     fn begin_service(world: &World) -> Self {
         let Self { time, .. } = Self::begin(world);
         let last = world.clients.get(&last_client::number(&world.plan));
@@ -116,7 +117,8 @@ impl Limit {
         for_one.saturating_mul(u32::try_from(client.left()).unwrap_or(u32::MAX))
     }
 
-    /// With tiny appends, a server without a log receives the longest log one entry at a time.
+    /// The extra catch-up time in runs with tiny appends, where an empty server may have to receive
+    /// the longest log one entry at a time.
     fn for_backlog(world: &World) -> Duration {
         let config = &world.config;
         if config.catch_up_size_bytes >= CATCH_UP_BYTES_FEW {
@@ -146,11 +148,12 @@ impl Phase {
         Self::Safety
     }
 
-    /// Changes phase if that is due, and then handles one event. Returns false if the run is over.
-    /// Returns the first violation.
+    /// Changes phase if that is due, and then handles one event. Returns false if the run is over,
+    /// and fails with the first violation.
     pub(crate) fn step(&mut self, world: &mut World) -> Result<bool, Violation> {
         loop {
-            // A violation found by a phase check must not be attributed to the last event.
+            // Begin a new step in the recording, so that a violation found by a phase check is not
+            // attributed to the last event.
             world.record_step();
             let Some(next) = self.next(world)? else { break };
             *self = next;

@@ -31,7 +31,7 @@ pub(crate) struct PlanNotes {
 }
 
 impl PlanNotes {
-    /// `note` continues a sentence whose subject is the fault.
+    /// Records the first note on a fault. `note` is printed after the fault, as in "had no effect".
     pub(crate) fn add(&mut self, item: usize, note: impl Into<String>) {
         self.faults.entry(item).or_insert_with(|| note.into());
     }

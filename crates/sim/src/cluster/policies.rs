@@ -22,7 +22,8 @@ use super::{
 };
 use crate::plan::Policy;
 
-/// Compactions are numbered from here in a history. Lease ends use their log index.
+/// The first operation number for auto-compactions in a history. It avoids collisions with lease
+/// expiries, which are numbered by their log index.
 const COMPACTION_OP_FIRST: u64 = 1 << 32;
 
 /// The policies' state in one process.
@@ -55,7 +56,7 @@ impl World {
         self.plan.policies.contains(&policy)
     }
 
-    /// Whether an announcement explains the step from one configuration to the next.
+    /// Whether a configuration change may result from a member announcing its name and addresses.
     pub(crate) fn is_announcement(&self, before: &Members, next: &Members) -> bool {
         self.has_policy(Policy::Announce) && has_same_roles(before, next)
     }
@@ -72,7 +73,6 @@ impl World {
         self.trace_server(id, policy.name(), id.0, detail);
     }
 
-    /// Resets the policies for a new process.
     pub(crate) fn start_policies(&mut self, id: MemberId) {
         let Some(lanes) = &self.servers[&id].lanes else { return };
         let (now, revision) = (self.local_time(id), lanes.machine.kv().revision());
@@ -114,7 +114,7 @@ impl World {
                 let query = Box::new(super::workload::as_server(Query::Range(range)));
                 self.submit_request(id, ticket, ClientRequest::Query { query, linearizable: true });
             }
-            // Without new entries after the fault phase, the cluster can become idle.
+            // Stop compacting after the fault phase, so that the cluster can become idle.
             let may_compact = status.role == RoleName::Leader && !self.second_phase.has_begun();
             self.step_compactor(id, may_compact);
         }
@@ -158,7 +158,8 @@ impl World {
         self.policies[&id].announcer.next(&members, &own_info(id, server.incarnation))
     }
 
-    /// Checks that every member keeps its client address or gets its own.
+    /// Checks that each member's client address is either unchanged or one that this member
+    /// announces.
     pub(crate) fn check_announcement(&mut self, step: &ConfigStep) {
         let ConfigStep { before, next, position } = step;
         for id in next.ids() {
@@ -221,8 +222,8 @@ impl World {
         self.record_decision(id, policy, || format!("compacts to {}", revision.0));
     }
 
-    /// Decides on a client's request, and checks that a follower serves it only after applying all
-    /// entries that were committed before its start.
+    /// Decides whether to serve a client's request now. Checks that a follower serves requests only
+    /// after applying all entries that were committed before its process started.
     pub(crate) fn admit(&mut self, id: MemberId) -> Admission {
         let server = &self.servers[&id];
         let is_gated = self.has_policy(Policy::CatchUp) && !server.paused;

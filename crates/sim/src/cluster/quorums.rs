@@ -30,13 +30,12 @@ impl World {
             && self.servers.get(&id).is_none_or(is_in_use)
     }
 
-    /// Whether this is a founder that has never had an entry. It may have to contact most of the
-    /// others before it votes.
+    /// Whether this is a founder that has never had an entry. Such a server may have to contact
+    /// most other founders before it can vote.
     pub(crate) fn may_wait_for_others(&self, id: MemberId) -> bool {
         id.0 <= self.config.servers && !self.checks.has_log(id)
     }
 
-    /// Whether an operator may request these changes now.
     pub(crate) fn may_request(&mut self, changes: &[Change]) -> bool {
         let is_allowed = self.operators.change_requests.open().count() < OPEN_COUNT_MAX
             && self.leaves_quorums(changes);
@@ -72,7 +71,8 @@ impl World {
         })
     }
 
-    /// Whether permanent disk losses have left no remaining voter indispensable for a quorum.
+    /// Whether no voter has permanently lost its disk, or the remaining voters can tolerate one
+    /// more failure.
     pub(crate) fn has_spare_voters(&self) -> bool {
         let (_, members) = self.checks.committed_members();
         let voters = members.voters();

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - recording is passive: it draws no random numbers, schedules no events and affects no hash, so
 //!   a run is the same with and without it;
-//! - a server is shown by its own actions and status, not by the state that the checks track.
+//! - the recording shows each server's own actions and status, not the state that the checks track.
 //!
 //! Not recorded: snapshot contents, lanes other than consensus, and responses to operators.
 
@@ -44,7 +44,6 @@ impl Sent {
     }
 }
 
-/// A recording in progress.
 #[derive(Clone, Debug)]
 pub(crate) struct Recording {
     run: Run,
@@ -64,7 +63,7 @@ pub(crate) struct Recording {
     /// The index of the first event of the current simulation step.
     step: usize,
     event_count_max: usize,
-    /// Whether events only update the tracked server state and are then discarded.
+    /// If true, events update the tracked server state but are not stored.
     leaves_out: bool,
     /// The number of discarded events.
     left_out: u64,
@@ -75,7 +74,6 @@ pub(crate) struct Recording {
 pub(crate) const EVENT_COUNT_MAX: usize = 1_500_000;
 
 impl Recording {
-    /// Creates a recording with these initial servers and clients.
     pub(crate) fn new(servers: &[MemberId], clients: &[u64]) -> Self {
         let mut run = Run::new("", Clock::Virtual);
         let world = run.add_node("world", NodeKind::World);
@@ -137,7 +135,6 @@ impl Recording {
         Some(self.run.add_event(event))
     }
 
-    /// The number of events recorded so far.
     pub(crate) fn event_count(&self) -> usize {
         self.run.events.len()
     }
@@ -146,17 +143,14 @@ impl Recording {
         &mut self.run.events[id.0 as usize]
     }
 
-    /// Marks the start of a simulation step.
     pub(crate) fn begin_step(&mut self) {
         self.step = self.run.events.len();
     }
 
-    /// Records an event of the world itself.
     pub(crate) fn on_world(&mut self, now: Instant, kind: &'static str, text: String) {
         self.push(Event::new(now.0, self.world, kind).with("what", text));
     }
 
-    /// Records a coordinator event.
     pub(crate) fn on_coordinator(&mut self, now: Instant, kind: &'static str, text: String) {
         let node = *self.coordinator.get_or_insert_with(|| {
             self.names.push("coord".into());
@@ -229,7 +223,6 @@ impl Recording {
         }
     }
 
-    /// Records that a client sends an attempt.
     pub(crate) fn on_request_sent(&mut self, now: Instant, attempt: &Attempt, is_lost: bool) {
         let client = self.node(Endpoint::Client(attempt.client));
         let to = self.name(Endpoint::Server(attempt.server));
@@ -252,7 +245,6 @@ impl Recording {
         }
     }
 
-    /// Records a server's response to a client attempt.
     pub(crate) fn on_reply_sent(
         &mut self,
         now: Instant,
@@ -273,7 +265,6 @@ impl Recording {
         }
     }
 
-    /// Records that a client receives a response.
     pub(crate) fn on_reply_arrived(&mut self, now: Instant, client: u64, attempt: u64) {
         let node = self.node(Endpoint::Client(client));
         if let Some(cause) = self.replies.remove(&(client, attempt)) {
@@ -301,19 +292,18 @@ impl Recording {
         self.push(Event { changes, ..Event::new(now.0, node, "Start") });
     }
 
-    /// Sets whether subsequent events are discarded, for a run of which only the end is shown.
+    /// Sets whether subsequent events are discarded. Used to show only the end of a long run.
     pub(crate) fn leave_out(&mut self, leaves_out: bool) {
         self.leaves_out = leaves_out;
         self.run.bands.clear();
     }
 
-    /// Records a server's current state at the point from which events are kept.
+    /// Records a server's full state as its starting point, after earlier events were discarded.
     pub(crate) fn begin_with(&mut self, now: Instant, id: MemberId, status: &Status) {
         let terms = self.shown.remove(&id).map(Shown::into_terms).unwrap_or_default();
         self.on_start(now, id, Some((status, &terms)));
     }
 
-    /// Records a process exit.
     pub(crate) fn on_down(&mut self, now: Instant, id: MemberId, kind: &'static str) {
         let node = self.server(id);
         let changes = vec![Change::Power(Power::Down)];
@@ -382,8 +372,8 @@ impl Recording {
         self.run
     }
 
-    /// Returns the run of a replay, which has no information on clients, networks or disks. It
-    /// started at the wall-clock time `origin_ms`.
+    /// Finishes the recording of a replay, which has no information on clients, networks or disks.
+    /// `origin_ms` is the wall-clock time at which the replayed run started.
     pub(crate) fn finish_replay(mut self, title: &str, now: Instant, origin_ms: u64) -> Run {
         self.run.title = title.to_owned();
         self.run.clock = Clock::Wall;
@@ -430,7 +420,8 @@ impl World {
     }
 
     /// Updates the recording after an event: running processes, active faults and the commit index.
-    /// `is_rare` means that more than messages may have changed.
+    /// Faults are re-examined only if `is_rare` is set, since frequent events such as message
+    /// deliveries do not change them.
     pub(crate) fn record_state(&mut self, is_rare: bool) {
         let Some(mut recording) = self.recording.take() else { return };
         recording.on_committed(self.now, self.checks.agreed().len());
@@ -441,14 +432,12 @@ impl World {
         self.recording = Some(recording);
     }
 
-    /// Records a process exit.
     pub(crate) fn record_down(&mut self, id: MemberId, kind: &'static str) {
         if let Some(recording) = &mut self.recording {
             recording.on_down(self.now, id, kind);
         }
     }
 
-    /// Records a successful or failed process start.
     pub(crate) fn record_start(&mut self, id: MemberId) {
         let Some(mut recording) = self.recording.take() else { return };
         let found = self.servers[&id].lanes.as_ref().map(|lanes| {

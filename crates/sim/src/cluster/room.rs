@@ -25,7 +25,8 @@ const ROW_EXTRA_BYTES_MAX: u64 = 200;
 /// The maximum total size of the rows for members, users, roles and versions.
 const OTHER_ROWS_BYTES_MAX: u64 = 4 << 10;
 
-/// An upper bound on the table size of a state. Pages may be half empty.
+/// An upper bound on the table size for a store with these statistics. The content counts twice,
+/// because pages may be half empty.
 pub(crate) fn table_size_bytes_max(stats: &Stats) -> u64 {
     let rows =
         stats.change_count + (stats.session_count + stats.result_count + stats.lease_count) as u64;
@@ -34,7 +35,7 @@ pub(crate) fn table_size_bytes_max(stats: &Stats) -> u64 {
 }
 
 impl World {
-    /// Checks a server's response to a client.
+    /// If the response is an out-of-space rejection, checks that it is justified.
     pub(crate) fn check_space_rejection(&mut self, id: MemberId, name: OpName, outcome: &Outcome) {
         match outcome {
             Outcome::Failed(Failure::NoRoom) => {
@@ -57,14 +58,15 @@ impl World {
             return Some("it writes no value");
         }
         let had_full_disk = self.config.disk_reserve > 0 && self.sometimes.full_disks > 0;
-        // Besides the current state, a table may still hold records that a compaction just removed.
+        // Double the estimate, because a table may still hold records that a compaction just
+        // removed.
         let size_bytes_max = 2 * self.states.table_size_bytes_max();
         let had_full_table = 0 < self.config.quota && self.config.quota < size_bytes_max;
         (!had_full_disk && !had_full_table).then_some("no disk or table was ever full")
     }
 
-    /// Checks that no server rejects writes if there is space and the cluster has been healthy for
-    /// a while. Fails if a server still does.
+    /// Fails if a server still rejects writes although there is free space. Called after the
+    /// cluster has been healthy for a while.
     pub(crate) fn check_space_is_used(&self) -> Result<(), Violation> {
         let size = self.states.table_size_bytes();
         if 0 < self.config.quota && self.config.quota <= size {

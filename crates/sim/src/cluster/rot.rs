@@ -2,12 +2,12 @@
 //! sectors.
 //!
 //! The location is drawn at injection time from a number in the plan, because the disk contents are
-//! not known earlier. In the newest journal segment, only batches attested by later ones are
-//! damaged, because damage to the last batch is indistinguishable from a torn write.
+//! not known earlier. In the newest journal segment, a batch is damaged only if a later batch
+//! records it as durable, because damage to the last batch is indistinguishable from a torn write.
 //!
 //! Invariants:
 //! - a damaged server may lose durable data, but must detect the loss;
-//! - until a damaged server is repaired, the others can do without it in every reachable
+//! - until a damaged server is repaired, the other servers form a quorum in every reachable
 //!   configuration, so acknowledged data stays on a quorum.
 
 use std::{collections::BTreeSet, ops::Range};
@@ -52,7 +52,6 @@ impl Disks {
         self.damaged.insert(id);
     }
 
-    /// Whether this server's disk was ever damaged.
     pub(crate) fn was_damaged(&self, id: MemberId) -> bool {
         self.hit.contains(&id)
     }
@@ -62,7 +61,7 @@ impl Disks {
     }
 
     /// Marks as repaired the running servers that report no missing data and have no damaged sector
-    /// left. Returns their number.
+    /// left. Returns how many were marked.
     fn find_repaired(&mut self, servers: &Servers) -> u64 {
         let before = self.damaged.len();
         self.damaged.retain(|id| {
@@ -113,8 +112,8 @@ impl World {
         self.find_repaired();
         let may_hit = match part {
             Part::Journal => self.may_lose(id),
-            // With an intact log it still votes, but it cannot lead without its state. In a cluster
-            // of two, the other server must be able to lead.
+            // A server with a damaged table still votes, but cannot lead. The damage is thus
+            // tolerable even in a cluster of two, if the other server can lead.
             Part::Table => self.may_lose(id) || self.can_others_lead(id),
         };
         if !may_hit {
@@ -192,7 +191,7 @@ fn has_damage(disk: &SimDisk) -> bool {
     disk.has_damage("table") || segments(disk).iter().any(|segment| disk.has_damage(segment))
 }
 
-/// Picks an entire file of this part.
+/// Picks the table file or a journal segment, with its whole byte range.
 fn choose_whole(disk: &SimDisk, part: Part, prng: &mut Prng) -> Option<Place> {
     let segments = segments(disk);
     let path = match part {
@@ -291,7 +290,8 @@ fn lose_writes(disk: &SimDisk, place: &Place, prng: &mut Prng) -> bool {
     is_hit
 }
 
-/// Enough to find a small table in a file of a megabyte, and few enough to miss sometimes.
+/// The maximum number of draws in the search for a non-zero byte. This usually finds a small
+/// table's data in a 1 MB file, but sometimes ends on a zero byte.
 const TRY_COUNT_MAX: u32 = 200;
 
 impl Sometimes {

@@ -23,7 +23,7 @@ use super::{
     world::{Event, World},
 };
 
-/// The length of the history prefix that is searched.
+/// The linearizability search covers only this many events at the start of a history.
 const SEARCH_EVENT_COUNT_MAX: usize = 600;
 
 /// The search tries this many operations before it gives up.
@@ -159,8 +159,8 @@ fn run_and_record(
     // Treat a panic as a violation, so that a sweep continues after its first finding.
     let result = catch_unwind(AssertUnwindSafe(|| world.run(may_continue)));
     let violation = result.unwrap_or_else(|panic| Err(world.on_panic(panic.as_ref()))).err();
-    // Dropping a table writes to disk. That must not happen for a dead server, and is unnecessary
-    // for a live one.
+    // Detach the disks, because dropping a table writes to its disk. A crashed server must not
+    // write, and for a running server the write is wasted work.
     world.sever_all();
     let recording = world.recording.take();
     let recorded = recording.map(|one| one.finish(&world, scenario.seed, violation.as_ref()));
@@ -212,7 +212,6 @@ impl Report {
 }
 
 impl World {
-    /// Runs the world to completion.
     fn run(&mut self, may_continue: &dyn Fn() -> bool) -> Result<(), Violation> {
         let mut phase = Phase::begin(self);
         // Safety: the plan injects faults, and no invariant may be violated. Then liveness: no new
@@ -291,8 +290,8 @@ impl World {
         text
     }
 
-    /// Completes the history of a run that ended before its verdict, so that it can be checked
-    /// later.
+    /// Adds the operations' log positions to the history of a run that ended before the final
+    /// checks, so that the history can be checked later.
     fn place_operations(&mut self) {
         let history = &self.evidence.history;
         let is_placed = |event: &HistoryEvent| matches!(event, HistoryEvent::Placed { place, .. } if place.role == Role::Executed);

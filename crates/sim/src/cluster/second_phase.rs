@@ -24,21 +24,22 @@ enum Fate {
     Down,
     /// The process is paused.
     Paused,
-    /// It is fully disconnected.
+    /// The server is fully disconnected.
     Cut,
-    /// It receives nothing from its peers.
+    /// The server receives nothing from its peers.
     Deaf,
-    /// Its peers receive nothing from it.
+    /// The server's peers receive nothing from it.
     Mute,
-    /// Some of its links are blocked in one direction.
+    /// Some of the server's links are blocked in one direction.
     OneWay,
-    /// It is repeatedly disconnected and reconnected.
+    /// The server is repeatedly disconnected and reconnected.
     Flapping,
-    /// Its disk is very slow.
+    /// The disk is very slow.
     Slow,
-    /// Its disk hangs.
+    /// The disk hangs.
     Hung,
-    /// Keeps its faults from the first phase, except on links. Its table or machine lane may hang.
+    /// The server keeps its faults from the first phase, except link faults. Its table or machine
+    /// lane may hang.
     Left,
 }
 
@@ -62,7 +63,7 @@ const SLOWNESS: u64 = 50;
 #[derive(Debug)]
 pub(crate) struct SecondPhase {
     has_begun: bool,
-    /// Empty during the fault phase, and again once all servers are repaired.
+    /// The repaired servers. Empty during the fault phase, and again once all servers are repaired.
     repaired: BTreeSet<MemberId>,
     /// Whether a broken server is reachable by only some of the others.
     is_partial: bool,
@@ -74,7 +75,6 @@ impl SecondPhase {
         Self { has_begun: false, repaired: BTreeSet::new(), is_partial: false, prng }
     }
 
-    /// Whether the fault phase is over.
     pub(crate) fn has_begun(&self) -> bool {
         self.has_begun
     }
@@ -83,7 +83,6 @@ impl SecondPhase {
         self.has_begun = true;
     }
 
-    /// Marks all servers as repaired.
     pub(crate) fn repair_all(&mut self) {
         self.repaired.clear();
     }
@@ -112,7 +111,7 @@ impl World {
                 self.mend(id);
             } else if members.contains(&id) {
                 let fate = prng.one_of(&FATES);
-                // The cluster depends more on the leader's disk than on any other.
+                // Hang the leader's disk more often, because the cluster depends on it most.
                 let hangs = leader == Some(id) && prng.chance(1, 3);
                 self.leave(id, if hangs { Fate::Hung } else { fate });
             }
@@ -245,9 +244,10 @@ impl World {
     }
 
     /// Whether the repaired servers have served their clients and applied all committed entries.
-    /// The leader must have applied them too, since only it can renew leases. A server with one-way
-    /// links may be the leader, and servers that receive from it do not help those that do not. In
-    /// that case it is enough that a leader has a quorum and has committed its whole log.
+    /// The leader must have applied them too, since only it can renew leases. If a broken server
+    /// has one-way links, the condition is weaker: a leader must have a quorum and have committed
+    /// its whole log. The broken server may then be the leader, and its followers do not relay
+    /// entries to the servers that it cannot reach.
     pub(crate) fn have_repaired_progressed(&self) -> bool {
         if self.second_phase.is_partial {
             return self.has_stable_leader();

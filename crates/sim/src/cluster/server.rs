@@ -37,7 +37,8 @@ pub(crate) struct Lanes {
     pub(crate) replica: Replica,
     /// Input buffered in connections while the process was paused.
     pub(crate) backlog: Backlog,
-    /// The term in which it was leader when it resumed, if another server led a later term.
+    /// The server's term, if it resumed from a pause as a stale leader, after another server was
+    /// elected in a later term.
     pub(crate) stale_term: Option<Term>,
     /// Lanes whose last step is still taking virtual time. Inputs accumulate meanwhile, which
     /// models group commit.
@@ -83,7 +84,7 @@ pub(crate) struct Server {
     pub(crate) incarnation: u64,
     pub(crate) lanes: Option<Lanes>,
     pub(crate) lifecycle: Lifecycle,
-    /// The last non-pending configuration that it reported in any incarnation.
+    /// The last non-pending configuration that the server reported in any incarnation.
     pub(crate) members: Option<Arc<Members>>,
     /// The waiter of each pending ticket.
     pub(crate) tickets: BTreeMap<Ticket, Waiter>,
@@ -94,11 +95,11 @@ pub(crate) struct Server {
     pub(crate) clock: Clock,
     /// Whether the process is paused.
     pub(crate) paused: bool,
-    /// Whether its disk hangs.
     pub(crate) disk_hangs: bool,
-    /// This lane takes no steps, while the others do.
+    /// A lane that is blocked while the server's other lanes keep running.
     pub(crate) hung_lane: Option<LaneId>,
-    /// Whether it is paused until a client request arrives while another server leads.
+    /// Whether the server stays paused until another server is the leader and a client request
+    /// arrives.
     pub(crate) sleeps: bool,
     /// The build that its next process runs.
     pub(crate) build: Build,
@@ -167,12 +168,10 @@ impl Server {
         Now { instant: self.clock.monotonic(world), wall_ms: self.clock.wall_ms(world) }
     }
 
-    /// Formats the disk of a new server.
     pub(crate) fn format(&self, identity: &Identity) -> Result<(), String> {
         kvraft_store::format(&self.disk, identity).map_err(|error| error.to_string())
     }
 
-    /// The cluster versions that its build supports.
     pub(crate) fn versions(&self) -> Versions {
         versions_of(self.build)
     }
@@ -181,7 +180,7 @@ impl Server {
         self.lanes.is_some()
     }
 
-    /// Starts the process: the same recovery as in production.
+    /// Starts the process, which runs the same recovery as in production.
     pub(crate) fn start(&mut self, options: OpenOptions, now: Now) -> Result<Found, ReplicaError> {
         assert!(self.lanes.is_none(), "the server is already running");
         self.incarnation += 1;
@@ -238,7 +237,6 @@ impl Server {
         std::mem::take(&mut self.tickets).into_values().collect()
     }
 
-    /// Allocates a ticket for a request.
     pub(crate) fn ticket(&mut self, waiter: Waiter) -> Ticket {
         let ticket = self.ticket_next;
         self.ticket_next = ticket.next();
@@ -247,8 +245,8 @@ impl Server {
     }
 }
 
-/// Durably appends an entry after the recovered log. It uses the next term, in which this server
-/// has neither voted nor seen another entry.
+/// Durably appends an entry after the recovered log. The entry has the next term, in which this
+/// server has neither voted nor seen another entry.
 fn write_next(journal: &mut JournalLane, found: &Found, now: Now) -> Result<Write, String> {
     let (term, index) = (found.hard_state.term.next(), found.last.index.next());
     let write = Write {

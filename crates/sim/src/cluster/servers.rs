@@ -1,5 +1,5 @@
-//! The servers of a world by id. Every event needs at least one lookup, which takes a single probe
-//! as long as ids are consecutive from 1.
+//! The servers of a world by id. Every event looks up a server, so lookups use the id as a direct
+//! index while ids are consecutive from 1, and binary search otherwise.
 
 use std::ops::Index;
 
@@ -7,7 +7,6 @@ use kvraft_base::MemberId;
 
 use super::server::{Lanes, Server};
 
-/// The servers, sorted by id.
 #[derive(Debug, Default)]
 pub(crate) struct Servers(Vec<Server>);
 
@@ -80,7 +79,6 @@ mod tests {
     use crate::plan::Build;
     use kvraft_simdisk::{DiskCosts, SimDisk};
 
-    /// Lookups are correct for ids with gaps, inserted in any order.
     #[test]
     fn lookup_handles_sparse_ids() {
         let mut servers = Servers::default();

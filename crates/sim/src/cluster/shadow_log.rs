@@ -7,7 +7,6 @@ use kvraft_base::{HardState, Index, Position, Term, Write};
 
 use super::server::Found;
 
-/// A log and a hard state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ShadowLog {
     /// Everything up to here is in a durable snapshot or checkpoint.
@@ -37,7 +36,7 @@ impl ShadowLog {
         self.term_at(position.index) == Some(position.term)
     }
 
-    /// Whether the entry at this position is durable here.
+    /// Whether the log contains the entry at this position, or its base covers that index.
     pub(crate) fn holds(&self, position: Position) -> bool {
         position.index <= self.base.index || self.has_entry(position)
     }
@@ -51,7 +50,6 @@ impl ShadowLog {
         self.terms.get(self.slot(index)?).copied()
     }
 
-    /// Applies a synced write.
     pub(crate) fn on_synced(&mut self, write: &Write) {
         self.hard_state = write.hard_state;
         if let Some(slot) = write.truncate_from.and_then(|first| self.slot(first)) {
@@ -76,10 +74,11 @@ impl ShadowLog {
         self.on_recovered(*hard_state, (*applied).max(*released), tail, *last, may_miss)
     }
 
-    /// Checks and adopts a recovered log. Unsynced writes may survive. Synced writes must survive,
-    /// unless the server knows that its log is incomplete. `begin` is the later of the table's last
-    /// entry and the journal's base. They differ if the table of a snapshot that was being
-    /// installed is damaged. The error describes what is missing.
+    /// Checks a recovered log against this one, and then updates this one to match. Unsynced writes
+    /// may survive. Synced writes must survive, unless the server knows that its log is incomplete.
+    /// `begin` is the later of the table's last entry and the journal's base. The journal's base
+    /// can be the later one if the table of a partly installed snapshot is damaged. The error
+    /// describes what is missing.
     pub(crate) fn on_recovered(
         &mut self,
         hard_state: HardState,
@@ -104,7 +103,8 @@ impl ShadowLog {
             ));
         }
         self.hard_state = hard_state;
-        // This includes the case where the log had a different, uncommitted entry there.
+        // Reset if the log lacks the entry at `begin`, or has a different, uncommitted entry at
+        // that index.
         if self.base.index < begin.index && !self.has_entry(begin) {
             self.on_reset(begin);
         }
@@ -140,8 +140,8 @@ mod tests {
         }
     }
 
-    /// A journal that starts after a snapshot whose completion was not observed is not mistaken for
-    /// the start of the log.
+    /// A recovered journal may start after a snapshot whose install the simulator did not see
+    /// finish. The shadow log must then move its base to that snapshot.
     #[test]
     fn shadow_log_follows_a_journal_that_begins_later() {
         let mut log = ShadowLog::default();
@@ -157,7 +157,6 @@ mod tests {
         assert_eq!(log.last(), newer);
     }
 
-    /// A truncation discards the durable entries from its index on.
     #[test]
     fn shadow_log_follows_truncation() {
         let mut log = ShadowLog::default();

@@ -38,7 +38,7 @@ impl Trial {
     #[must_use]
     pub fn of(report: &Report) -> Option<Self> {
         let check = report.violation.as_ref()?.check;
-        // Fewer faults may mean more traffic.
+        // Allow more events than the original run had, because fewer faults may mean more traffic.
         let event_count_max = report.event_count * 2 + 2 * EVENTS_BETWEEN_POLLS;
         Some(Self { check, event_count_max, seed_count: 2 })
     }
@@ -67,7 +67,8 @@ impl Shrink for Scenario {
         self.plan.len()
     }
 
-    /// Operations come first, client by client, then the faults.
+    /// Removes the items `first..end`. Items are numbered with the operations first, client by
+    /// client, and then the faults.
     fn without(&self, first: usize, end: usize) -> Self {
         let mut number = 0;
         let mut is_kept = || {

@@ -77,13 +77,13 @@ sometimes! {
     table_set_aside: "table set aside",
     /// A server exited because it detected damage while running.
     damage_met: "damage met in use",
-    /// A server started with a log but not the state before it.
+    /// A server started with its log, but without the applied state that precedes the log.
     hollow_start: "hollow start",
     /// A server started with a part of its log missing.
     muted_start: "muted start",
-    /// A damaged journal was restarted after the table's last entry.
+    /// Recovery discarded a damaged journal and began a new one after the table's last entry.
     journal_cut: "journal cut",
-    /// Recovery completed an install.
+    /// Recovery completed an interrupted snapshot install.
     install_completed: "install completed",
     /// A server's process was killed.
     kills: "kill",
@@ -133,7 +133,7 @@ sometimes! {
     client_crashes_waiting: "client crashed waiting",
     /// A client was paused.
     client_pauses: "client paused",
-    /// A crash point was set for one kind of change.
+    /// A power loss was scheduled for a specific kind of disk operation.
     ambushes: "ambush laid",
     /// A server started with cached pages that were marked clean but were not on disk.
     forsaken_starts: "start on falsely clean pages",
@@ -171,9 +171,9 @@ sometimes! {
     disks_lost: "disk lost for ever",
     /// A server that had lost its disk, or a part of its journal, was started under its old id.
     mistakes: "server started on a lost disk",
-    /// Such a server detected the loss itself.
+    /// A server that had lost part of its journal detected the loss itself.
     mistakes_found: "lost journal noticed",
-    /// Such a server learned of the loss from its peers.
+    /// A server with a replaced disk learned of the loss from its peers.
     mistakes_told: "replaced disk noticed by peers",
     /// An operator's membership change succeeded.
     change_done: "change done",
@@ -251,7 +251,7 @@ sometimes! {
     locks_kept: "lock kept alive",
     /// A lease expired.
     leases_ended: "lease ended",
-    /// A key was deleted since its lease had ended.
+    /// A key was deleted because its lease had ended.
     leased_keys_ended: "key deleted with its lease",
     /// A server's data was backed up and restored.
     backups: "backup restored",

@@ -5,8 +5,9 @@
 //! snapshot. A server that has reached an index must be in the reference store's state at that
 //! index, whether it got there by applying entries, loading its table or installing a snapshot.
 //!
-//! This is not a model: `verdict` checks responses against models. This check finds state that is
-//! lost across restarts or between servers: sessions, members, clocks, revisions and records.
+//! The reference store runs the production state machine, so it does not check responses; `verdict`
+//! does that with independent models. This check finds state that is lost across restarts or
+//! between servers: sessions, members, clocks, revisions and records.
 //!
 //! Invariant: the hash of each index is computed once, and compared with every server that reaches
 //! it.
@@ -147,12 +148,10 @@ impl States {
         self.replayed.compacted().0
     }
 
-    /// Whether authentication is on.
     pub(crate) fn has_authentication(&self) -> bool {
         self.replayed.auth_status().enabled
     }
 
-    /// The number of users.
     pub(crate) fn user_count(&self) -> u64 {
         match self.replayed.query(&NoTable, &as_server(Query::Auth(AuthQuery::Users))) {
             Ok(Ok(Answer::Auth { answer: AuthAnswer::Names(names), .. })) => names.len() as u64,
@@ -160,12 +159,11 @@ impl States {
         }
     }
 
-    /// A lease's time according to the log.
+    /// A lease's granted and remaining TTL according to the log.
     pub(crate) fn lease(&self, lease: LeaseId) -> Option<LeaseTime> {
         self.replayed.lease(lease)
     }
 
-    /// The number of leases.
     pub(crate) fn lease_count(&self) -> usize {
         self.replayed.stats().lease_count
     }

@@ -1,9 +1,9 @@
 //! Checks for an idle cluster: leadership is stable, no request waits forever, and nothing leaks.
 //!
-//! A run that ends with its last response never observes the time after it. Some runs therefore
-//! continue idle, once with the permanently broken servers and once with all servers healthy. Terms
-//! may grow only slightly, all requests must be gone, and files left by interrupted steps must be
-//! removed.
+//! A run that ends with the last client response cannot detect problems of an idle cluster. Some
+//! runs therefore continue idle, once with the permanently broken servers and once with all servers
+//! healthy. Terms may grow only slightly, all requests must be gone, and files left by interrupted
+//! steps must be removed.
 //!
 //! Terms are counted instead of won elections, because every campaign uses a term and a livelock
 //! consists of failed campaigns.
@@ -18,17 +18,15 @@ use super::{
 /// The length of a steady period, in election timeouts.
 const LENGTH_ELECTION_TIMEOUTS: u32 = 30;
 
-/// The maximum number of new terms while some servers are broken. A flapping server may be the
-/// leader each time it is disconnected, and a candidate may fail a few times. So may a candidate
-/// that needs the votes of all remaining servers on a lossy network. Each such campaign uses a
-/// term.
+/// The maximum number of new terms while some servers are broken. Each election attempt uses a
+/// term. A flapping server may force an election each time it is disconnected, and elections may
+/// fail a few times, especially if a candidate needs every remaining vote on a lossy network.
 pub(crate) const TERM_COUNT_MAX_BROKEN: u64 = 12;
 
 /// The maximum number of new terms if all servers are healthy and no vote is indispensable because
 /// of lost disks. A transfer requested earlier may still change the leader.
 pub(crate) const TERM_COUNT_MAX_HEALTHY: u64 = 3;
 
-/// An idle period.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Steady {
     until: Instant,
@@ -82,7 +80,8 @@ impl World {
             return Some(format!("server {id} still has {waiting} pending requests"));
         }
         if lanes.node.is_sending_snapshots() {
-            // The recipient is gone. The old table is released when the transfer is abandoned.
+            // A snapshot transfer to an unreachable server may keep an old table file until the
+            // transfer is abandoned. That is not a leak.
             return None;
         }
         let left = server.disk.leftover_files();
@@ -90,7 +89,6 @@ impl World {
     }
 }
 
-/// Fails if too many terms have started.
 fn check_terms(before: Term, after: Term, most: u64) -> Result<(), Violation> {
     let begun = after.0.saturating_sub(before.0);
     if begun <= most {

@@ -11,10 +11,12 @@ use crate::network::Endpoint;
 /// A follower gets this many election timeouts, and at least [`BOUND_MIN`], to catch up.
 const BOUND_ELECTION_TIMEOUTS: u32 = 50;
 
-/// Slow disks and large snapshots take time regardless of the election timeout.
+/// The minimum catch-up time. Slow disks and large snapshots take time regardless of the election
+/// timeout.
 const BOUND_MIN: Duration = Duration::from_secs(10);
 
-/// The index that a follower must reach in time, unless it is interrupted.
+/// The log index that a follower must reach within the time bound. A fault, a restart or a leader
+/// change resets the goal.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Goal {
     leader: MemberId,

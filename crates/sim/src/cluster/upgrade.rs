@@ -12,7 +12,6 @@ use super::{
 use crate::plan::Build;
 
 impl World {
-    /// A server's initial build.
     pub(crate) fn first_build(&self, id: MemberId) -> Build {
         let is_newcomer = self.config.servers < id.0;
         let is_old =
@@ -35,8 +34,9 @@ impl World {
         self.kill(id);
     }
 
-    /// Handles a server that reports an unsupported cluster version. The report must be true, and
-    /// the server must have lost no data: an operator installs the new build, and it continues.
+    /// Handles a server that reports an unsupported cluster version. Checks that the report is
+    /// correct, and then restarts the server with the new build, as an operator would. The server
+    /// must have lost no data.
     pub(crate) fn on_unsupported(&mut self, id: MemberId, unsupported: Unsupported) {
         let known = versions_of(self.servers[&id].build);
         if unsupported.known != known
@@ -83,7 +83,7 @@ impl World {
         }
     }
 
-    /// Whether the cluster has the newest version that all members can confirm.
+    /// Whether the cluster has the newest version that all members support.
     pub(crate) fn is_raised(&self) -> bool {
         let (_, members) = self.checks.committed_members();
         let known = members.ids().into_iter().map(|id| match self.servers.get(&id) {

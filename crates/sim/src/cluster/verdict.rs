@@ -4,8 +4,8 @@
 //! then checked like any other: in the order that the servers report (`witness`), and by a search
 //! that uses only client observations (`judge`).
 //!
-//! Sessions are replayed by a small independent implementation, so that the servers alone do not
-//! decide which duplicate of an operation takes effect.
+//! Sessions are replayed by a small independent implementation, so that the check does not have to
+//! trust the servers about which duplicate of an operation took effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -124,7 +124,7 @@ pub(crate) struct Judged {
 }
 
 /// Assigns each operation its log position, and then checks the history. Returns the first
-/// violation. The evidence names the operations that demonstrate it.
+/// violation. The operations that demonstrate it are stored in `evidence.blamed`.
 pub(crate) fn check(
     agreed: &[CommittedEntry],
     evidence: &mut Evidence,
@@ -256,12 +256,12 @@ impl Replayed {
     ) -> Result<(), Blame> {
         self.clock.advance(term, command.time_ms);
         if let Request::RaiseVersion { version } = command.request {
-            // The leader proposed this itself, not a client.
+            // The leader proposes version raises, so there is no client operation to match.
             self.clock.raise(version, term, command.time_ms);
             return Ok(());
         }
         if let Request::GrantLease { lease, .. } = command.request {
-            // Lock holders keep no history.
+            // Lease grants come from lock holders, whose requests are not in the history.
             self.leases.insert(lease);
             return Ok(());
         }
@@ -304,8 +304,8 @@ impl Replayed {
         Ok(())
     }
 
-    /// Returns the operation of which an entry is an attempt. An attempt may appear in the log at
-    /// most once, and never if it was reported as failed.
+    /// Returns the client operation whose attempt produced this entry. An attempt may appear in the
+    /// log at most once, and never if it was reported as failed.
     fn attempt_of(
         &mut self,
         index: Index,
@@ -342,7 +342,8 @@ impl Replayed {
         self.opened.insert(ClientId(index.0), name);
     }
 
-    /// Whether the user has permission for a write. A denied write may be retried.
+    /// Whether the user has permission for a write. A denied write is removed from its session's
+    /// completed set, so that a retry can take effect.
     fn allows(&mut self, command: &Command, name: OpName, evidence: &Evidence) -> bool {
         let by = Requester { user: command.user.clone(), auth_revision: command.auth_revision };
         let operation = operation_of(evidence, name).filter(|_| self.accounts.is_on());
@@ -409,7 +410,7 @@ fn check_read_indexes(agreed: &[CommittedEntry], evidence: &Evidence) -> Result<
     Ok(())
 }
 
-/// Checks that reads were served exactly if they were permitted.
+/// Checks that each read was served if and only if it was permitted.
 fn check_judged_reads(replayed: &Replayed, evidence: &Evidence) -> Result<(), Blame> {
     for JudgedRead { name, by, index, is_denied } in &evidence.judged_reads {
         let accounts = replayed.accounts_at.range(..=*index).next_back();

@@ -30,9 +30,9 @@ checks! {
     OneLeaderPerTerm: "one-leader-per-term",
     /// A server votes for one candidate per term, crashes included.
     OneVotePerTerm: "one-vote-per-term",
-    /// A message promises only what is durable at its sender.
+    /// A server sends a vote or an acknowledgement only after it is durable on that server's disk.
     PromiseIsDurable: "promise-is-durable",
-    /// What is committed at an index never differs between servers or over time (Raft §5.4.3).
+    /// The entry committed at an index never differs between servers or over time (Raft §5.4.3).
     CommittedNeverChanges: "committed-never-changes",
     /// A committed entry is durable on a quorum of the active configuration of the server that
     /// committed it.
@@ -45,16 +45,17 @@ checks! {
     ElectedByQuorum: "elected-by-quorum",
     /// A configuration is active from its append until it is truncated (Raft §6).
     MembersWhenAppended: "members-when-appended",
-    /// The next configuration is appended when the last one is committed, and a joint one is
-    /// followed by its new half.
+    /// A configuration is appended only after the previous one is committed, and a joint
+    /// configuration is followed by its new half.
     OneChangeAtATime: "one-change-at-a-time",
-    /// A leader changes members after it has committed an entry of its own term (Ongaro 2015).
+    /// A leader changes the membership only after it has committed an entry of its own term (Ongaro
+    /// 2015).
     ChangeAfterOwnCommit: "change-after-own-commit",
-    /// Any quorum of a configuration and any of the next have a server in common.
+    /// Every quorum of a configuration overlaps every quorum of the next configuration.
     ConfigurationsOverlap: "configurations-overlap",
     /// An id that was used is never given to another member.
     IdsNeverReused: "ids-never-reused",
-    /// A server that knows that it is no longer a voter never leads again.
+    /// A server that knows that it was removed from the cluster never leads again.
     RemovedNeverLeads: "removed-never-leads",
     /// The membership changes only as requested, at most once per request, and never for a rejected
     /// request.
@@ -84,7 +85,8 @@ checks! {
     /// same version at the same index, and it is raised only when every member supports the new
     /// one.
     VersionsAreSupported: "versions-are-supported",
-    /// Only requests that write a value are rejected for lack of space, and only if there is none.
+    /// Only requests that write a value are rejected for lack of space, and only if a disk or table
+    /// is full.
     RoomIsUsed: "room-is-used",
     /// A server's queues stay within their configured limits.
     QueuesAreBounded: "queues-are-bounded",
@@ -93,12 +95,12 @@ checks! {
     /// At the end of a run, no server has pending requests or leftover files.
     NothingLeaks: "nothing-leaks",
     /// A watcher receives every matching event once, in order and in whole revisions. A progress
-    /// notification follows all events that it covers. Auto-compaction keeps the events of its
-    /// retention.
+    /// notification follows all events that it covers. Auto-compaction keeps all events within its
+    /// retention limit.
     WatchIsComplete: "watch-is-complete",
     /// A lease never ends before the time promised to its holder, even if the leader changes.
     LeaseLivesItsTime: "lease-lives-its-time",
-    /// A request is served exactly if its user had permission at the index at which it was
+    /// A request is served if and only if its user had permission at the index at which it was
     /// authorized.
     RightsHold: "rights-hold",
     /// An operation with a sequence number takes effect once.

@@ -22,7 +22,7 @@ use super::{
 };
 use crate::network::Endpoint;
 
-/// The first network endpoint of the watchers' own range.
+/// The first client endpoint number reserved for watchers.
 const ENDPOINT_FIRST: u64 = 2_000;
 /// The range of intervals at which a watcher checks its stream.
 const CHECK_INTERVAL_RANGE: (Duration, Duration) =
@@ -30,18 +30,16 @@ const CHECK_INTERVAL_RANGE: (Duration, Duration) =
 /// A watcher switches servers after this many checks without a response.
 const SILENT_COUNT_MAX: u32 = 6;
 
-/// An event of a watcher.
 #[derive(Debug)]
 pub(crate) enum WatcherEvent {
     /// A watcher checks its stream.
     Wake { watcher: usize },
-    /// A watcher's request arrives at its server, whose edge adds the revision.
+    /// A watcher's request arrives at its server, which fills in its current revision.
     Request { server: MemberId, incarnation: u64, input: WatchIn },
     /// A response arrives at a watcher.
     Response { watcher: usize, stream: u64, response: WatchResponse },
 }
 
-/// A watcher's connection to a server.
 #[derive(Clone, Copy, Debug)]
 struct Connection {
     stream: u64,
@@ -49,12 +47,12 @@ struct Connection {
     incarnation: u64,
     /// Whether the watch requests previous values.
     with_prev: bool,
-    /// The arrival time of the last response, which keeps responses in order.
+    /// The arrival time of the last response. Later responses are scheduled after it, to keep them
+    /// in order.
     last_arrival: Instant,
     is_lost: bool,
 }
 
-/// One client that watches.
 #[derive(Debug)]
 struct Watcher {
     prng: Prng,
@@ -64,7 +62,7 @@ struct Watcher {
     /// The next expected revision, or `None` before the watch has started.
     next: Option<i64>,
     silent_count: u32,
-    /// Whether it reads slowly.
+    /// Whether the watcher consumes responses only at its periodic checks, instead of on arrival.
     is_slow: bool,
     /// The size of the responses that it has not consumed yet, in bytes.
     unconsumed: usize,
@@ -166,7 +164,6 @@ impl Watcher {
     }
 }
 
-/// All clients that watch.
 #[derive(Debug)]
 pub(crate) struct Watchers {
     all: Vec<Watcher>,
@@ -179,7 +176,6 @@ impl Watchers {
         Self { all: (0..count).map(|id| Watcher::new(id, prng)).collect(), stream_count: 0 }
     }
 
-    /// The watcher that owns a stream.
     fn owner_of(&self, stream: u64) -> Option<usize> {
         self.all.iter().position(|watcher| {
             watcher.connection.is_some_and(|it| it.stream == stream && !it.is_lost)
@@ -325,7 +321,6 @@ impl World {
         }
     }
 
-    /// Sends a server's response to the watcher of a stream.
     pub(crate) fn send_to_watcher(
         &mut self,
         server: MemberId,
@@ -393,7 +388,6 @@ impl EventLog {
         self.events.insert(revision, events);
     }
 
-    /// The events of the revisions `from..=upto`.
     pub(crate) fn range(&self, from: i64, upto: i64) -> Vec<WatchEvent> {
         if upto < from {
             return Vec::new();

@@ -41,7 +41,7 @@ impl WorkloadRequest {
     }
 }
 
-/// How a seed's clients behave.
+/// The kinds of operations that a run's clients send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Workload {
     /// The number of keys in use.
@@ -102,7 +102,7 @@ impl Memory {
         }
     }
 
-    /// The revision `back` before the newest one observed, but at least 1.
+    /// The newest observed revision minus `back`, but at least 1.
     fn revision_before(&self, back: u64) -> i64 {
         self.revision.saturating_sub_unsigned(back).max(1)
     }
@@ -242,7 +242,8 @@ pub(crate) fn as_server(query: Query) -> Query {
     Query::OnBehalfOf { by: Requester::server(), query: Box::new(query) }
 }
 
-/// Reads the deferred pairs of a range, as a server does while it sends the response.
+/// Loads the key-value pairs that a large range response left unread, as a server does while it
+/// sends the response.
 pub(crate) fn load_deferred(
     machine: &MachineLane,
     range: &mut RangeResponse,

@@ -68,7 +68,6 @@ pub(crate) const RESTART_MIN: Duration = Duration::from_millis(50);
 /// The assumed size of a message from a client or operator.
 const MESSAGE_SIZE_BYTES: usize = 100;
 
-/// An event of the simulation.
 #[derive(Debug)]
 pub(crate) enum Event {
     /// Input arrives at a lane.
@@ -140,7 +139,8 @@ impl Event {
         }
     }
 
-    /// Whether the event may change more than one server's state and the messages in flight.
+    /// Whether the event may start or end a fault. False for frequent events, which affect only one
+    /// server's state and the messages in flight.
     fn is_rare(&self) -> bool {
         !matches!(
             self,
@@ -162,7 +162,6 @@ impl Event {
     }
 }
 
-/// The complete state of a simulation.
 pub(crate) struct World {
     pub(crate) config: ClusterConfig,
     pub(crate) now: Instant,
@@ -255,7 +254,6 @@ impl World {
         self.heap.push(self.now + delay, event);
     }
 
-    /// Records an event of a server in the trace.
     pub(crate) fn trace_server(
         &mut self,
         id: MemberId,
@@ -266,8 +264,8 @@ impl World {
         self.trace.record(self.now, Some(Endpoint::Server(id)), kind, digest, detail);
     }
 
-    /// Sends a small message. Returns the arrival times of its copies, which are empty if it is
-    /// lost.
+    /// Sends a small message. Returns the arrival time of each copy: none if the message is lost,
+    /// several if it is duplicated.
     pub(crate) fn send(&mut self, from: Endpoint, to: Endpoint) -> Vec<Instant> {
         self.network.send(self.now, from, to, MESSAGE_SIZE_BYTES, &mut self.links.prng)
     }

@@ -19,7 +19,6 @@ use super::{
     text::{Words, seconds},
 };
 
-/// A line about a client.
 pub(super) enum ClientLine {
     /// The client's settings.
     Settings(ClientPlan),

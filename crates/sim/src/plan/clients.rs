@@ -18,8 +18,8 @@ pub struct ClientPlan {
     pub home: MemberId,
     /// Whether the client contacts only its home server.
     pub is_pinned: bool,
-    /// The idle timeout of the client's session, if any. With a session, writes are numbered and
-    /// execute exactly once.
+    /// The idle timeout of the client's session, if any. With a session, writes have sequence
+    /// numbers and execute exactly once.
     pub session: Option<Duration>,
     /// The maximum backoff before a retry.
     pub pause_max: Duration,
@@ -36,8 +36,8 @@ pub struct ClientPlan {
 pub struct PlannedOperation {
     /// The delay after the end of the previous operation.
     pub after: Duration,
-    /// Whether the operation runs only in the second phase, and only if the client's server must
-    /// make progress.
+    /// Whether the operation runs only in the second phase, and only if all servers that the client
+    /// may contact were repaired.
     pub is_reserve: bool,
     /// The operation.
     pub intent: Intent,

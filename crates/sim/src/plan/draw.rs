@@ -25,7 +25,7 @@ pub(super) fn draw_kind(
     kind: FaultKind,
     faults: &mut Vec<TimedFault>,
 ) {
-    // These are properties of links rather than events.
+    // These kinds are part of the network configuration, and need no timed faults.
     if matches!(
         kind,
         FaultKind::Loss | FaultKind::Duplicate | FaultKind::Reorder | FaultKind::Corrupt
@@ -169,7 +169,7 @@ fn break_disk(config: &RunConfig, prng: &mut Prng, kind: FaultKind) -> FaultWith
         }
         FaultKind::Ambush => {
             let point = prng.one_of(&ChangePoint::ALL);
-            // Name changes are rarer than writes.
+            // Directory operations are rarer than writes and syncs, so use a lower count for them.
             let most = if matches!(point, ChangePoint::Write | ChangePoint::Sync) { 20 } else { 2 };
             let change_count = prng.between(1, most);
             (Fault::Ambush { target, point, change_count }, Some(Fault::Restart(repaired)))
@@ -194,7 +194,7 @@ fn break_disk(config: &RunConfig, prng: &mut Prng, kind: FaultKind) -> FaultWith
             (Fault::WriteError { target, write_count: prng.between(1, 30) }, None)
         }
         FaultKind::Full => full(prng.below(20_000)),
-        // Around the reserve, so that some servers are barely affected.
+        // Leave free space near the size of the reserve, so that some servers are barely affected.
         FaultKind::NearlyFull => {
             full(prng.between(DISK_RESERVE_BYTES / 4, DISK_RESERVE_BYTES * 3 / 2))
         }
@@ -315,7 +315,7 @@ fn break_jump(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
     (Fault::Jump { target: draw_target(config, prng), by_ms }, None)
 }
 
-/// The drift ranges from an inaccurate crystal to a starved machine.
+/// Draws a clock rate, from the slight drift of an inaccurate crystal to that of a starved machine.
 fn break_drift(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
     let (low, high) =
         prng.one_of(&[(999_500, 1_000_500), (800_000, 1_200_000), (250_000, 4_000_000)]);
@@ -325,8 +325,8 @@ fn break_drift(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
     (Fault::Drift { target, rate_ppm: prng.between(low, high) }, Some(repaired))
 }
 
-/// Prefers one server, which is thus corrupted repeatedly. Whether the other servers still have the
-/// data is checked when the fault is applied.
+/// Draws a disk corruption. One server is preferred, so that its disk is corrupted repeatedly.
+/// Whether the other servers still have the data is checked when the fault is applied.
 fn break_rot(config: &RunConfig, prng: &mut Prng, decay: Decay) -> FaultWithRepair {
     let often = MemberId(config.server_count);
     let server = if prng.chance(1, 2) { often } else { draw_server(config, prng) };
@@ -349,13 +349,14 @@ fn break_read(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
     (fault, Some(Fault::GoodSectors(Target::Server(server))))
 }
 
-/// Usually one change; sometimes several at once, which needs joint consensus.
+/// Draws a membership request: usually one change, but sometimes several at once, which needs joint
+/// consensus.
 fn break_members(prng: &mut Prng) -> FaultWithRepair {
     let count = prng.one_of(&[1, 1, 1, 2, 3, 4]);
     (Fault::Change((0..count).map(|_| MemberChange::draw(prng)).collect()), None)
 }
 
-/// False reports are as likely as all other coordinator faults together.
+/// Draws a coordinator fault. False reports are as likely as all other coordinator faults together.
 fn break_coordinator(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
     let most = config.repair_after_max;
     let late = CoordinatorFault::Late(prng.duration(Duration::from_millis(1), most));
@@ -372,9 +373,9 @@ fn break_coordinator(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
     (Fault::Coordinator(fault), Some(Fault::Coordinator(repair)))
 }
 
-/// Replaces all initial servers: adds two, removes the initial ones singly or in groups, and adds
-/// one more meanwhile. Three servers thus become five and end as three new ones. A server loses
-/// power in every step.
+/// Replaces all initial servers: adds two servers, removes the initial ones singly or in groups,
+/// and adds a third after the first removal. Three servers thus become five and end as three new
+/// ones. A server loses power in every step.
 fn draw_regrow(config: &RunConfig, prng: &mut Prng, from: Instant) -> Vec<TimedFault> {
     let add = prng.one_of(&[MemberChange::AddVoter, MemberChange::AddLearner { promote: true }]);
     let mut steps = if prng.chance(1, 2) { vec![vec![add]; 2] } else { vec![vec![add; 2]] };
@@ -402,7 +403,7 @@ fn draw_regrow(config: &RunConfig, prng: &mut Prng, from: Instant) -> Vec<TimedF
 }
 
 /// A rolling upgrade. Some servers are temporarily downgraded, and often one is downgraded near the
-/// end, when that may be too late.
+/// end, when the cluster version may already be too high for the old build.
 fn draw_upgrade(config: &RunConfig, prng: &mut Prng, from: Instant) -> Vec<TimedFault> {
     let span = config.faults_until.since(from);
     let count = config.server_count + config.newcomer_count;
@@ -433,8 +434,6 @@ fn draw_upgrade(config: &RunConfig, prng: &mut Prng, from: Instant) -> Vec<Timed
     faults
 }
 
-/// The maximum mean lag of a link.
 const LAG_MAX: Duration = Duration::from_millis(500);
 
-/// The maximum stall of one disk operation.
 const STALL_MAX: Duration = Duration::from_secs(3);

@@ -11,7 +11,6 @@ use super::{
 };
 use crate::network::{Endpoint, Partition};
 
-/// The maximum disk slowdown factor in a plan.
 const FACTOR_MAX: u64 = 1_000_000;
 
 /// The maximum clock rate in a plan, in parts per million.
@@ -107,9 +106,10 @@ macro_rules! joined {
     ($first:literal $(, $next:literal)*) => { concat!($first $(, ", ", $next)*) };
 }
 
-/// Gives each fault its text, to write and to read. A row has the name in a plan, the forms of its
-/// arguments, the variant, and then one value in parentheses or fields in braces, each with the
-/// method of [`Words`] that reads it. Brackets after [`Fault::Rot`] name its kind.
+/// Generates the formatter and the parser for faults. Each row lists the fault's name in a plan,
+/// the syntax of its arguments, and its variant. Then follows one value in parentheses, or fields
+/// in braces, each with the method of [`Words`] that parses it. For [`Fault::Rot`], brackets after
+/// the variant give its `Decay`.
 macro_rules! faults {
     ($(
         $name:literal [$($form:literal),+] $fault:ident $([$decay:ident])? $(($one:ident))?

@@ -70,22 +70,22 @@ fault_kinds! {
     Duplicate: "duplicate",
     /// Links do not keep the order of frames.
     Reorder: "reorder",
-    /// Bits of frames flip at random, or a connection ends inside a frame.
+    /// Bits of frames flip at random, or a broken connection truncates a frame.
     Corrupt: "corrupt",
-    /// Bits of a server's disk flip; its peers repair that.
+    /// Bits on a server's disk flip, and the server recovers the data from its peers.
     Rot: "rot",
     /// Servers are added, removed, promoted and demoted.
     Members: "members",
     /// The cluster migrates to new servers step by step, with a power loss in each step.
     Regrow: "regrow",
-    /// Leadership is transferred to a given server or to the nearest one.
+    /// Leadership is transferred to a given server or to the most up-to-date voter.
     Transfer: "transfer",
-    /// A disk is lost completely, and a new server replaces its owner.
+    /// A disk is lost completely, and its server is replaced with a new one.
     Replace: "replace",
     /// A graceful shutdown: a leader transfers leadership first.
     Stop: "stop",
-    /// A leader on a slow clock is cut off from the other servers, whose clocks are fast, and not
-    /// from its clients.
+    /// A leader with a slow clock is cut off from its peers, whose clocks are fast, but stays
+    /// reachable for clients. This stresses lease reads.
     Usurp: "usurp",
     /// A read fails, once; or a sector cannot be read for a while.
     ReadError: "read-error",
@@ -97,13 +97,14 @@ fault_kinds! {
     Misread: "misread",
     /// A sync fails, once, and its unwritten pages are marked clean.
     FalseClean: "false-clean",
-    /// Power is lost at a named point: in a sync, a rename, a removal.
+    /// Power is lost during a specific kind of disk operation, such as a sync, a rename or a
+    /// removal.
     Ambush: "ambush",
     /// One directed link is slower than the others.
     Lag: "lag",
     /// One directed link has low bandwidth, and drops frames that overflow its queue.
     Throttle: "throttle",
-    /// A client does not reach some of the servers, or they do not reach it.
+    /// The links between a client and some servers are blocked, in one or both directions.
     ClientCut: "client-cut",
     /// A client process crashes and is replaced.
     ClientCrash: "client-crash",
@@ -175,8 +176,9 @@ impl FaultKinds {
         FaultKind::ALL.iter().copied().filter(move |kind| self.has(*kind))
     }
 
-    /// Draws a subset, including each kind independently with probability `num / den`. Draws once
-    /// for every existing kind, so that omitting one kind does not affect the others.
+    /// Draws a subset, including each kind independently with probability `num / den`. A random
+    /// number is consumed even for kinds outside this set, so that omitting one kind does not
+    /// affect the others.
     #[must_use]
     pub fn draw(self, prng: &mut Prng, num: u64, den: u64) -> Self {
         let drawn: Self =
@@ -353,7 +355,8 @@ impl FaultChoice {
         Ok(self)
     }
 
-    /// The switches as [`FaultChoice::switch`] reads them; empty when there are none.
+    /// Formats the kinds that are forced on or off, in the syntax of [`FaultChoice::switch`]. Empty
+    /// if there are none.
     #[must_use]
     pub fn switches(self) -> String {
         let on = self.on.iter().map(|kind| format!("+{kind}"));

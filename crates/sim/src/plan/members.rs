@@ -14,7 +14,7 @@ pub enum MemberChoice {
     Member(MemberId),
     /// The leader at that time.
     Leader,
-    /// The n-th candidate, modulo their number.
+    /// The candidate at this index, modulo the number of candidates.
     Nth(u64),
 }
 
@@ -125,5 +125,6 @@ impl FromStr for MemberChange {
     }
 }
 
-/// Far more than the number of members, so that all are about equally likely.
+/// The exclusive bound for a drawn `Nth` index. It far exceeds the member count, so that all
+/// members are about equally likely.
 const NTH_COUNT: u64 = 1_000;

@@ -13,7 +13,7 @@ pub(super) const FORMS: &[&str] = &[
     "policy retain-revisions N",
 ];
 
-/// A decision of [`kvraft_replica::policy`] that every server makes.
+/// A policy from [`kvraft_replica::policy`]. If enabled, it runs on every server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Policy {
     Announce,

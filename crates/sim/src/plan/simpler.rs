@@ -1,7 +1,7 @@
 //! Simplifications of a plan's parts for shrinking: fewer, shorter, earlier, or closer to the
 //! defaults.
 //!
-//! Invariant: simplification has no cycles.
+//! Invariant: repeated simplification never returns to an earlier value, so shrinking terminates.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ fn rounded_duration(time: Duration) -> impl Iterator<Item = Duration> {
     GRAINS.into_iter().filter_map(of).filter(|time| !time.is_zero())
 }
 
-/// Smaller positive numbers, smallest first.
+/// The shrinking candidates for a count: 1 and half of `number`, if they are positive and smaller.
 fn smaller(number: u64) -> impl Iterator<Item = u64> {
     let mut wanted = vec![1, number / 2];
     wanted.dedup();
@@ -38,7 +38,8 @@ fn smaller(number: u64) -> impl Iterator<Item = u64> {
 }
 
 impl TimedFault {
-    /// Simpler faults at the same time, then the same fault at rounder times.
+    /// Returns the shrinking candidates: simpler faults at the same time, then the same fault at
+    /// rounder times.
     pub(crate) fn simpler(&self) -> Vec<Self> {
         let at = self.at;
         let faults = self.fault.simpler().into_iter().map(|fault| Self { at, fault });

@@ -180,7 +180,6 @@ fn statement_of(line: &str) -> &str {
     line[..end.unwrap_or(line.len())].trim()
 }
 
-/// The kind of a parsed line.
 #[derive(Debug)]
 pub(crate) enum PlanLine<'a> {
     /// A client's settings.
@@ -193,7 +192,6 @@ pub(crate) enum PlanLine<'a> {
     Policy,
 }
 
-/// An incremental plan parser.
 #[derive(Debug, Default)]
 pub(crate) struct PlanReader {
     clients: BTreeMap<u64, ClientPlan>,

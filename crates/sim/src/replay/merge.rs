@@ -35,14 +35,15 @@ struct SentAt {
     output: usize,
 }
 
-/// A running server is never silent, or late for its next turn, for this long.
+/// A server that records nothing for this long counts as stopped, and one that misses a deadline by
+/// this much counts as paused.
 const SILENCE_MS: u64 = 1_000;
 
 /// Maps a received frame (receiver, turn, frame index) to the sender's turn and output.
 type Sources = BTreeMap<(MemberId, usize, usize), SentAt>;
 
 /// Merges the servers' turns into one run, keeping only the end if it exceeds what a page can show.
-/// Frames from servers without a recording have no source.
+/// Frames from servers without a recording are shown without a send event.
 #[must_use]
 pub fn merge(servers: &[Viewed], title: &str) -> Run {
     merge_last(servers, title, None)
@@ -84,7 +85,8 @@ fn order<'a>(servers: &'a [Viewed], sources: &Sources) -> Vec<(&'a Viewed, usize
     order
 }
 
-/// Returns the first turn to show. The end of a recording is usually the interesting part.
+/// Returns the index of the first turn to show. If not all turns fit, the latest are kept, since
+/// they are usually the interesting ones.
 fn first_shown(order: &[(&Viewed, usize)], last_ms: Option<u64>, event_count_max: usize) -> usize {
     let newest = order.iter().map(|(server, turn)| wall_ms(server, *turn)).max().unwrap_or(0);
     let oldest = last_ms.map_or(0, |last_ms| newest.saturating_sub(last_ms));
@@ -265,8 +267,8 @@ fn fingerprint(frame: &Bytes) -> (u32, usize) {
     (checksum(Frame::head(frame)), frame.len())
 }
 
-/// Matches each received frame to a sent one: among equal frames, the first that was not lost.
-/// Connections preserve order, so an unmatched frame sent before a received one was lost.
+/// Matches each received frame to the earliest identical sent frame that was not lost. Connections
+/// preserve order, so an unmatched frame sent before a received one was lost.
 fn match_frames(servers: &[Viewed]) -> Sources {
     let mut sent: BTreeMap<_, VecDeque<(SentAt, ConnectionKind)>> = BTreeMap::new();
     for server in servers {

@@ -40,7 +40,6 @@ const RULES: [Rule; 5] = [
     |numbers| numbers.len() % 3 == 2,
 ];
 
-/// A judge that tests candidates sequentially.
 fn sequential_judge(fails: impl Fn(&[u32]) -> bool) -> impl FnMut(&[Numbers]) -> Judged<Numbers> {
     move |candidates| match candidates.iter().position(|candidate| fails(&candidate.0)) {
         Some(index) => Judged::Fails(index, candidates[index].clone()),

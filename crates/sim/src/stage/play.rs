@@ -67,7 +67,7 @@ struct Stage<'s, S: System> {
     hosts: BTreeMap<MemberId, Host<S>>,
     clients: BTreeMap<u64, ClientState<S>>,
     calls: Vec<ClientCall<S>>,
-    /// The next position in the order of all calls and returns.
+    /// A logical clock that orders all invocations and returns of calls.
     moment: u64,
     network: Network,
     net_prng: Prng,
@@ -181,7 +181,6 @@ impl<'s, S: System> Stage<'s, S> {
         self.system.judge(&self.calls)
     }
 
-    /// Handles the next event.
     fn step(&mut self) -> Result<(), BrokenRule> {
         let Some((at, event)) = self.heap.pop() else {
             return Err(BrokenRule::new("progress", "the event queue is empty"));

@@ -15,7 +15,7 @@ use crate::{
     settings::settings,
 };
 
-/// How a stage is set up.
+/// The settings of a stage: servers, fault phase, disks and network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StageConfig {
     /// Servers, with ids 1 and upwards.
@@ -69,7 +69,7 @@ pub struct Script<O> {
     pub check: Option<String>,
     /// How the stage is set up.
     pub config: StageConfig,
-    /// The client operations; each client's are in execution order.
+    /// The client operations. Those of one client are in execution order.
     pub lines: Vec<Line<O>>,
     /// The faults, sorted by time. All are in the first phase.
     pub faults: Vec<TimedFault>,
@@ -154,7 +154,6 @@ impl<O> Script<O> {
     }
 }
 
-/// Rejects faults that a stage does not support.
 fn check_supported(fault: &Fault) -> Result<(), String> {
     let is_unsupported = match fault {
         Fault::Rot { .. }
@@ -254,7 +253,7 @@ impl<O> Script<O> {
     }
 }
 
-/// `client NUMBER after TIME OPERATION`.
+/// Parses a line of the form `client NUMBER after TIME OPERATION`.
 fn read_line<O: FromStr<Err: fmt::Display>>(statement: &str) -> Result<Line<O>, String> {
     let wrong = || "write client NUMBER after TIME OPERATION".to_owned();
     let mut words = statement.splitn(5, ' ');

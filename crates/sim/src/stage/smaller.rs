@@ -9,7 +9,7 @@ use crate::{
     shrink::{Judged, Shrink, Shrunk, shrink},
 };
 
-/// Settings that are not reset to their defaults, because they shrink in their own way.
+/// Settings that are not reset to their defaults, because each has its own shrinking strategy.
 const SHRUNK_SEPARATELY: [&str; 2] = ["servers", "first-phase"];
 
 /// The simplest delay between operations.
@@ -67,7 +67,7 @@ impl<O: Clone + PartialEq> Shrink for Script<O> {
         self.lines.len() + self.faults.len()
     }
 
-    /// Operations come first, then the faults.
+    /// Removes the items `first..end`. Operations are numbered first, then the faults.
     fn without(&self, first: usize, end: usize) -> Self {
         let mut number = 0;
         let mut is_kept = || {

@@ -21,7 +21,8 @@ pub struct Minimized {
 }
 
 /// Shrinks a failing run until it is minimal or the executor is cancelled. Returns `None` if the
-/// run has no violation. A run that panicked must have been the last to panic on this thread.
+/// run has no violation. If the run failed with a panic, that must be the most recent panic on this
+/// thread, because its location identifies the failure.
 ///
 /// `on_progress` receives the smallest run so far and the number of candidates tried.
 pub fn minimize(
@@ -62,7 +63,8 @@ pub(super) fn first_failing<T: Send + Sync>(
     let next = AtomicUsize::new(0);
     let results = Mutex::new(Vec::<(usize, Option<T>)>::new());
     executor.run_workers(&|| {
-        // Candidates start in list order, so none that starts after a failure can precede it.
+        // Candidates start in list order, so once one has failed, no unstarted candidate can be the
+        // first failure.
         while lock(&results).iter().all(|(_, failing)| failing.is_none()) {
             let index = next.fetch_add(1, Ordering::Relaxed);
             let Some(candidate) = candidates.get(index).filter(|_| !executor.is_cancelled()) else {

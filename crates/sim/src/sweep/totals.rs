@@ -43,7 +43,7 @@ impl Coverage {
 pub struct FaultTotals {
     /// The number of such seeds.
     pub seeds: u64,
-    /// The number of those that violated a rule.
+    /// The number of such seeds that violated a rule.
     pub violations: u64,
 }
 

@@ -6,7 +6,7 @@ use kvraft_sim::{
     stage::{Broken, Casting, Heard, Played, Script, System, play},
 };
 
-/// It is enough that these compile.
+/// This function and the next are never called. They only have to compile.
 fn _play_on<S: System>(system: &S) -> Option<Broken> {
     let options = Casting { clients_max: 1, ..Casting::default() };
     let played: Played<S> = play(system, &Script::draw(system, 1, options));

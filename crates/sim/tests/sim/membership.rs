@@ -33,7 +33,6 @@ fn cluster_moves_to_other_servers() {
     }
 }
 
-/// Every kind of membership event occurs, and all invariants hold.
 #[test]
 fn every_membership_event_occurs() {
     let faults = FaultChoice { profile: Profile::Membership, ..FaultChoice::default() };

@@ -7,7 +7,6 @@ use kvraft_sim::{Check, Scenario, run_scenario};
 
 use crate::{head, plans_in};
 
-/// The required header keys.
 const KEYS: [&str; 3] = ["found", "check", "fails before"];
 
 /// Validates and runs a regression plan, and describes any failure.

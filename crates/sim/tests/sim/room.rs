@@ -1,5 +1,5 @@
-//! Tests of full and nearly full disks and tables: growth is rejected, everything else continues,
-//! and no server exits.
+//! Tests of full and nearly full disks and tables: writes that add data are rejected, other
+//! requests succeed, and no server exits.
 
 use kvraft_sim::{Choices, FaultChoice, FaultKind, FaultKinds, Profile, Scenario, run_scenario};
 
@@ -23,7 +23,7 @@ fn only_puts_wait_for_space() {
     }
 }
 
-/// Holds for any seed that has no other faults.
+/// Runs seeds whose only fault is a nearly full disk.
 #[test]
 fn nearly_full_disk_stops_no_server() {
     let on = FaultKinds::NONE.with(FaultKind::NearlyFull);

@@ -9,7 +9,7 @@ use kvraft_sim::{Report, Scenario, run_scenario};
 
 use crate::{head, plans_in};
 
-/// `3` is exactly three, `2..` at least two, `1..1` exactly one.
+/// Whether `count` is in `range`: `3` is exactly three, `2..` at least two, `1..1` exactly one.
 fn is_within(count: u64, range: &str) -> bool {
     let number = |text: &str| text.parse::<u64>().expect("a number");
     match range.split_once("..") {

@@ -46,7 +46,7 @@ at 5.200s restart 3
 ";
     let seen = clean("set old-servers 3\n", faults).sometimes;
     assert_eq!((seen.upgrades, seen.downgrades, seen.builds_refused), (4, 1, 0));
-    // First to the old build's version, then to the new build's.
+    // The version is raised twice: first to the old build's version, then to the new build's.
     assert_eq!((seen.versions_raised, seen.raised_by_upgrade), (2, 2));
 }
 
@@ -77,11 +77,18 @@ at 4.000s change add-voter
     let report = clean("set old-newcomers yes\n", faults);
     let seen = report.sometimes;
     assert_eq!((seen.versions_raised, seen.downgrades), (1, 1));
-    assert!(seen.builds_refused >= 2, "the downgraded one and the newcomer: {seen:?}");
-    assert_eq!(report.members.voters().len(), 4, "with the new build it is one of them");
+    assert!(
+        seen.builds_refused >= 2,
+        "the downgraded server and the new server are both rejected: {seen:?}"
+    );
+    assert_eq!(
+        report.members.voters().len(),
+        4,
+        "the new server becomes a voter once it has the new build"
+    );
 }
 
-/// The same, when the new server receives a snapshot.
+/// The old build is also rejected when a new server catches up from a snapshot.
 #[test]
 fn snapshot_of_a_raised_cluster_is_refused_before_it_replaces_anything() {
     let settings = "\

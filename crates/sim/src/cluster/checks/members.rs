@@ -3,7 +3,7 @@
 //!
 //! A server's own status cannot be trusted, because a server that uses the wrong configuration also
 //! reports it. Each configuration is therefore decoded from its entry on append. A server's active
-//! configuration is the last one in the log that it has requested to write.
+//! configuration is the last one in its log, including unsynced writes.
 //!
 //! Invariant: truncation needs no code here. Configurations are looked up by position, and a
 //! truncated position is no longer in the log.
@@ -25,7 +25,6 @@ const INDEX_END: Index = Index(u64::MAX);
 pub(crate) type Configured = (Index, Arc<Members>);
 
 impl Checks {
-    /// The last committed configuration and its index.
     pub(crate) fn committed_members(&self) -> Configured {
         let mut latest = self.configurations.iter().rev();
         let found =
@@ -52,7 +51,8 @@ impl Checks {
         let base = self.committed_at_index(agreed).map(|entry| Position::new(entry.term, agreed));
         let logs = after.filter(|((index, term), _)| {
             let position = Position::new(*term, *index);
-            // A log that lacks the committed configuration cannot prevail.
+            // Ignore logs that lack the committed configuration: their servers cannot become
+            // leader.
             let has = |log: &ShadowLog| {
                 log.has_entry(position) && base.is_none_or(|base| log.holds(base))
             };
@@ -108,8 +108,8 @@ impl Checks {
         self.check_commit_quorum(status, term_at_commit, [&before.1, &after.1]);
         self.check_own_term(status, term_at_commit);
         self.check_active_members(status, &after);
-        // A resumed leader may commit its entry, change the membership and step down in one turn,
-        // so it is no longer the leader when the turn ends.
+        // A resumed leader may commit an entry of its term, change the membership and step down in
+        // one turn. `check_own_term` skips non-leaders, so record that commit here.
         let own = |term: &Term| appended.iter().any(|(position, _)| position.term == *term);
         self.settled_terms.extend(term_at_commit.filter(own));
         let steps = appended.into_iter().map(|(position, next)| {
@@ -141,7 +141,8 @@ impl Checks {
     }
 
     /// Checks that a new highest commit index is backed by a quorum. Within one turn, the server
-    /// may have counted before or after appending a configuration.
+    /// may have counted acknowledgements before or after appending a configuration, so a quorum of
+    /// either `active` configuration is accepted.
     fn check_commit_quorum(
         &mut self,
         status: &Status,
@@ -193,9 +194,9 @@ impl Checks {
         }
     }
 
-    /// Checks that a server uses the last configuration in its log. This includes a server that
-    /// lacks its state, unless it knows no configuration and so uses none. Between the two halves
-    /// of a snapshot install, the log does not determine the configuration.
+    /// Checks that a server uses the last configuration in its log. A server that has lost its
+    /// applied state is checked too, unless it knows no configuration at all. The check is skipped
+    /// in the middle of a snapshot install, when the log does not determine the configuration.
     fn check_active_members(&mut self, status: &Status, (index, members): &Configured) {
         let logs = self.logs(status.id);
         let knows_none = status.state_missing && status.membership.index == Index::ZERO;
@@ -245,7 +246,7 @@ impl Checks {
     }
 
     /// Checks that a leader has the votes of a quorum and does not know that it was removed. A
-    /// learner may lead in order to pass on its log.
+    /// learner may become leader, so that it can replicate entries that the voters lack.
     pub(super) fn check_election(&mut self, server: MemberId, term: Term) {
         let (_, members) = self.members_of(server);
         self.counts.elections_checked += 1;

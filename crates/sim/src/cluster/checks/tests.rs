@@ -1,4 +1,4 @@
-//! Violates each membership rule on purpose.
+//! Violates each membership rule on purpose, to test that the checks detect it.
 
 use std::sync::Arc;
 
@@ -131,7 +131,7 @@ fn write(index: u64, term: u64, members: Option<&Members>) -> Write {
     }
 }
 
-/// While joint, a majority of the new voters alone commits nothing.
+/// In a joint configuration, a majority of the new voters alone commits nothing.
 #[test]
 fn both_halves_of_a_joint_configuration_count() {
     for (holders, is_quorum) in [(&[1, 4, 5][..], false), (&[1, 2, 4, 5], true)] {
@@ -277,7 +277,7 @@ fn joint_election_needs_a_quorum_of_both_halves() {
     }
 }
 
-/// A removed member must not lead, regardless of votes. A learner may, to pass on its log.
+/// A removed member must not lead, regardless of votes. A learner may lead, to replicate its log.
 #[test]
 fn removed_leader_is_detected() {
     for (learners, may_lead) in [(&[4][..], true), (&[][..], false)] {
@@ -303,7 +303,7 @@ fn removed_leader_is_detected() {
     }
 }
 
-/// An entry must not reach the state machine before a quorum was counted.
+/// An entry must not reach the state machine before a quorum has committed it.
 #[test]
 fn apply_before_commit_is_detected() {
     let mut scene = Fixture::new();

@@ -1,4 +1,5 @@
-//! Fault intervals per server, derived from the world's state regardless of their cause.
+//! Records bands: the time intervals during which a server has a fault. They are derived from the
+//! world's state, regardless of their cause.
 //!
 //! The plan is not used because it only states intent. The affected server and the duration depend
 //! on which server was the leader, which were up, and what repaired the fault.
@@ -18,7 +19,7 @@ use crate::{
 /// A server and a kind of fault band.
 type Key = (Endpoint, BandKind);
 
-/// The open bands.
+/// The bands of the faults that are still active.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Bands {
     open: BTreeMap<Key, Open>,
@@ -47,7 +48,6 @@ impl Bands {
         }
     }
 
-    /// Closes all bands at the end of the run.
     pub(super) fn close_all(&mut self, now: u64, to: &mut Vec<Band>) {
         for (key, open) in std::mem::take(&mut self.open) {
             to.push(open.close(key.1, now));
@@ -78,7 +78,6 @@ impl Recording {
         }
     }
 
-    /// Records a process start or exit.
     pub(crate) fn process_changed(&mut self, now: Instant, id: MemberId, is_up: bool) {
         if is_up {
             self.bands.up.insert(id);
@@ -89,7 +88,6 @@ impl Recording {
         self.set(now, Endpoint::Server(id), BandKind::Crash, text);
     }
 
-    /// Records that a process pauses or resumes.
     pub(crate) fn pause_changed(&mut self, now: Instant, id: MemberId, is_paused: bool) {
         let is_up = self.bands.up.contains(&id);
         if is_paused {

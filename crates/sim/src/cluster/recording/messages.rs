@@ -188,7 +188,6 @@ pub(super) fn describe_entry(entry: &Entry) -> (Arc<str>, Arc<str>) {
     (text.into(), key.into())
 }
 
-/// A one-line description of a server's response.
 pub(super) fn describe_outcome(outcome: &Outcome) -> String {
     match outcome {
         Outcome::Done(Ok(_)) | Outcome::Answered(Ok(_)) => "done".to_owned(),

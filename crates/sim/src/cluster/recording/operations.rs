@@ -71,11 +71,11 @@ fn complete(shown: &mut Shown, at: u64, outcome: &Outcome) {
 }
 
 /// The linearization point: the time at which the operation's entry was first known to be
-/// committed, clamped between request and response. A write took effect then, and a read saw no
-/// earlier state.
+/// committed, clamped between request and response. For a read, the entry is the last one that its
+/// server had applied.
 fn point(shown: &Shown, place: Place, committed_at: &[u64]) -> Option<Point> {
     if shown.text.starts_with(STALE) {
-        return None; // It may have seen any earlier state.
+        return None; // A serializable read has no linearization point.
     }
     let slot = place.order.checked_sub(1).and_then(|slot| usize::try_from(slot).ok());
     let committed = slot.map_or(Some(0), |slot| committed_at.get(slot).copied())?;
@@ -83,7 +83,6 @@ fn point(shown: &Shown, place: Place, committed_at: &[u64]) -> Option<Point> {
     Some(Point { at, index: place.order })
 }
 
-/// A one-line description of a client request.
 pub(super) fn describe_request(request: &WorkloadRequest) -> String {
     match request {
         WorkloadRequest::OpenSession { .. } => "open a session".to_owned(),

@@ -1,4 +1,4 @@
-//! Tracks the displayed state of a server and computes its changes.
+//! Tracks the server state that the viewer displays, and computes the changes to record.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -46,7 +46,6 @@ impl Default for Shown {
 }
 
 impl Shown {
-    /// Terms of the log.
     pub(super) fn into_terms(self) -> Terms {
         self.log
     }
@@ -86,8 +85,9 @@ impl Shown {
     /// Applies log changes that writes do not show: released entries, and entries replaced by a
     /// snapshot.
     fn follow_log(&mut self, status: &Status, changes: &mut Vec<Change>) {
-        // A recovery may read entries that were damaged during the previous one. Their terms are
-        // unknown, so the start of the displayed log moves back only if the log lost its tail.
+        // A recovery may find old entries that the previous recovery could not read. Their terms
+        // are unknown, so they are not displayed: the first displayed index decreases only if the
+        // log now ends before it.
         let shown = self.first.min(status.last.index.next());
         let first = status.released.index.next().max(shown);
         if replaced(&mut self.first, first) {
@@ -190,7 +190,7 @@ fn role(role: RoleName) -> Role {
     }
 }
 
-/// The name of a turn that has no other event.
+/// The event name under which to record state changes that no other event accounts for.
 pub(super) fn name_of(changes: &[Change]) -> &'static str {
     let is = |wanted: fn(&Change) -> bool| changes.iter().any(wanted);
     if is(|change| matches!(change, Change::LogAppend(_) | Change::LogCut { .. })) {

@@ -45,7 +45,6 @@ fn longer_first_phase_only_adds_faults() {
     assert!(drawn.plan.faults().len() < longer.plan.faults().len());
 }
 
-/// Omitted settings take their defaults, and defaults are not printed.
 #[test]
 fn default_settings_are_not_printed() {
     let empty: Scenario = "".parse().unwrap();
@@ -118,7 +117,6 @@ fn overridden_lines_are_reported() {
 }
 
 proptest! {
-    /// Any drawn scenario reads back from its text and can be run.
     #[test]
     fn drawn_scenarios_round_trip(seed: u64) {
         let scenario = Scenario::draw(seed, Choices::default());
@@ -138,7 +136,6 @@ proptest! {
     }
 }
 
-/// A mutated plan that parses can be run, and round-trips.
 #[test]
 fn mutated_scenarios_are_valid_or_rejected() {
     let drawn = (0..20).map(|seed| Scenario::draw(seed, Choices::default()).to_string());

@@ -1,4 +1,5 @@
-//! Stops a single lane of a server, and checks that stalled servers step aside.
+//! Stops a single lane of a server, and checks that a stalled server gives up leadership and sends
+//! its clients to other servers.
 
 use kvraft_base::MemberId;
 use kvraft_raft::RoleName;

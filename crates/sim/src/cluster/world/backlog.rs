@@ -55,8 +55,8 @@ impl Backlog {
 }
 
 impl World {
-    /// Whether the server still leads the term in which it was paused while another leader was
-    /// elected.
+    /// Whether the server was replaced as leader during a pause, and still considers itself the
+    /// leader.
     pub(super) fn is_stale_leader(&self, id: MemberId) -> bool {
         let Some(lanes) = &self.servers[&id].lanes else { return false };
         lanes.stale_term.is_some_and(|term| {
@@ -66,7 +66,7 @@ impl World {
     }
 
     /// Called when a request reaches a sleeping leader. If a new leader has progressed beyond the
-    /// start of its term, the machine resumes now, at the worst moment.
+    /// start of its term, the machine resumes now, when it is most likely to serve a stale read.
     pub(super) fn wake_if_replaced(&mut self, id: MemberId) {
         if !self.servers[&id].sleeps {
             return;
@@ -74,7 +74,7 @@ impl World {
         let status = |id| self.servers[&id].lanes.as_ref().map(|lanes| lanes.node.status());
         let (Some(own), Some(other)) = (status(id), self.leader().and_then(status)) else { return };
         if own.term < other.term && own.last.index.next() < other.applied {
-            // The request is in its buffers by then.
+            // The delay lets the request reach the server's backlog first.
             self.after(LANE_DELAY * 2, Event::Awake { server: id });
         }
     }
@@ -108,7 +108,8 @@ impl World {
         self.after(late, Event::Read { server: id, incarnation, source });
     }
 
-    /// Reads all buffered input of a connection, or only a prefix.
+    /// Reads a connection's buffered input. Sometimes reads only a prefix, and schedules another
+    /// read for the rest.
     fn read(&mut self, id: MemberId, source: Source) {
         let Some(lanes) = self.servers.lanes_mut(id) else { return };
         let Some(mut waiting) = lanes.backlog.0.remove(&source) else { return };

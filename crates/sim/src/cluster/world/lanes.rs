@@ -96,7 +96,8 @@ impl World {
         }
     }
 
-    /// Steps a lane, charges the elapsed time, and dispatches its outputs.
+    /// Steps a lane, dispatches its outputs, and keeps the lane busy for the virtual time that its
+    /// disk operations took.
     pub(crate) fn run_lane(&mut self, id: MemberId, lane: LaneId) {
         let now = self.now;
         self.start_copies(id, lane);
@@ -182,7 +183,6 @@ impl World {
         self.on_leases_ended(&ended);
     }
 
-    /// Checks that queues are within their limits.
     fn check_bounds(&mut self, id: MemberId, lane: LaneId) {
         let Some(lanes) = self.servers.lanes(id) else { return };
         let checked = match lane {
@@ -290,7 +290,7 @@ impl Host for StepHost<'_> {
         world.deliver_to(id, self.delay + rest, input);
     }
 
-    /// The simulated network loses frames silently.
+    /// Never fails, because the simulated network loses frames silently.
     fn send(&mut self, to: MemberId, kind: ConnectionKind, frame: Bytes) -> Result<(), NotSent> {
         self.world.send_frame(self.id, to, kind, frame);
         Ok(())
@@ -321,7 +321,7 @@ impl Host for StepHost<'_> {
     }
 }
 
-/// Whether a disk failure can explain the error. It explains only failed reads and writes.
+/// Whether the error is a failed read or write, which an injected disk failure can cause.
 fn is_disk_error(fatal: &Fatal) -> bool {
     matches!(
         fatal,
@@ -333,7 +333,6 @@ fn is_disk_error(fatal: &Fatal) -> bool {
 /// values that it replaces, and the result cached by its session.
 const ENTRY_EFFECT_SIZE_BYTES_MAX: usize = 16 << 10;
 
-/// Fails if `count` exceeds `most`.
 fn bounded(what: &str, count: usize, most: usize) -> Result<(), String> {
     if count <= most { Ok(()) } else { Err(format!("{count} {what} exceed the limit of {most}")) }
 }
@@ -342,7 +341,6 @@ fn bounded(what: &str, count: usize, most: usize) -> Result<(), String> {
 mod tests {
     use super::bounded;
 
-    /// A queue may reach its limit, but not exceed it.
     #[test]
     fn queue_over_its_limit_is_detected() {
         assert_eq!(bounded("requests", 2, 2), Ok(()));

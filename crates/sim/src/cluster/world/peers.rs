@@ -21,12 +21,12 @@ use crate::{
     network::Endpoint,
 };
 
-/// Connections between servers.
 #[derive(Debug)]
 pub(crate) struct Links {
     /// The generator for all links, including those of clients.
     pub(crate) prng: Prng,
-    /// The last notification to each running process about each peer, and its arrival time.
+    /// For each running process and peer: whether the last notification said "connected", and its
+    /// arrival time.
     reported: BTreeMap<(MemberId, MemberId), (bool, Instant)>,
 }
 
@@ -99,8 +99,8 @@ impl World {
         let prng = &mut self.links.prng;
         let mut arrivals =
             self.network.send_on(kind.number(), self.now, ends.0, ends.1, bytes.len(), prng);
-        // A connection delivers a frame at most once, and these kinds rely on that. The others may
-        // be duplicated, since they must tolerate it.
+        // Never duplicate forwarded requests: they rely on a connection delivering each frame at
+        // most once. All other frames must tolerate duplication.
         if matches!(frame, Frame::Forward { .. } | Frame::ForwardChange { .. }) {
             arrivals.truncate(1);
         }
@@ -118,8 +118,9 @@ impl World {
     }
 
     /// Handles a frame that arrives with flipped bits or truncated. The connection's checksum
-    /// detects it, and the connection is re-established. The loss of its other frames is drawn
-    /// separately. Damage that the checksum misses must still not crash a server.
+    /// detects it, and the connection is re-established. Other frames on that connection are not
+    /// dropped here, since frame loss is drawn separately. Damage that the checksum misses must
+    /// still not crash a server.
     pub(super) fn on_damaged(&mut self, from: MemberId, to: MemberId, bytes: &Bytes, sent: Sent) {
         if let Some(recording) = &mut self.recording {
             recording.on_frame_arrived(self.now, to, sent, true);

@@ -41,7 +41,6 @@ impl Processes {
         self.crash_prng.next_u64()
     }
 
-    /// Draws the delay before a process that exited is restarted.
     pub(crate) fn restart_pause(&mut self) -> Duration {
         self.crash_prng.duration(RESTART_MIN, RESTART_MIN * 20)
     }
@@ -62,7 +61,6 @@ impl World {
         self.config.open_options(id, CLUSTER, incarnation, versions, seed)
     }
 
-    /// Starts a server that is down.
     pub(crate) fn start(&mut self, id: MemberId) {
         let lifecycle = self.servers[&id].lifecycle;
         if self.servers[&id].is_up() || !matches!(lifecycle, Lifecycle::InUse | Lifecycle::DataLost)
@@ -125,8 +123,8 @@ impl World {
         if self.disks.was_damaged(id)
             && matches!(error, ReplicaError::Store(OpenError::Damaged { .. }))
         {
-            // A misdirected read temporarily hid the damage. The next start must find it, or the
-            // server makes no progress.
+            // A misdirected read temporarily hid the damage from recovery. Restart the server: the
+            // next recovery must detect the damage, or the progress check fails.
             self.sometimes.damage_met += 1;
             self.after(RESTART_MIN, Event::Restart { server: id });
             return;
@@ -170,8 +168,9 @@ impl World {
         self.on_links_broken(id);
     }
 
-    /// Handles a reached crash point. Sometimes only the process is killed: its unsynced writes are
-    /// visible to the next process, and are lost if power fails soon afterwards.
+    /// Ends a process whose disk has reached its scheduled crash point. Sometimes only the process
+    /// is killed: its unsynced writes are visible to the next process, and are lost if power fails
+    /// soon afterwards.
     pub(super) fn end_inside_write(&mut self, id: MemberId) {
         if !self.processes.crash_prng.chance(1, 3) {
             return self.crash(id);

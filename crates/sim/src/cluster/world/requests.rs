@@ -75,12 +75,13 @@ impl World {
         self.deliver_to(id, LANE_DELAY, LaneIn::Node(NodeIn::Client { ticket, request }));
         self.wake_if_replaced(id);
         if !is_awaited {
-            // The stream's close overtook the request.
+            // The client gave up before the request arrived, so only the server's timeout can
+            // cancel it.
             self.schedule_edge_timeout(id, incarnation, ticket);
         }
     }
 
-    /// Submits a request to a running server as its edge would, with a timeout.
+    /// Submits a request to a running server as its API layer would, with a timeout.
     pub(crate) fn submit_request(&mut self, id: MemberId, ticket: Ticket, request: ClientRequest) {
         self.deliver_to(id, LANE_DELAY, LaneIn::Node(NodeIn::Client { ticket, request }));
         self.schedule_edge_timeout(id, self.servers[&id].incarnation, ticket);
@@ -99,7 +100,7 @@ impl World {
         ClientRequest::Propose(command.by(Requester::server()).encode())
     }
 
-    /// Schedules the edge's request timeout, which cancels a request that is still pending.
+    /// Schedules the server-side request timeout, which cancels a request that is still pending.
     pub(crate) fn schedule_edge_timeout(
         &mut self,
         server: MemberId,
@@ -113,8 +114,8 @@ impl World {
     pub(super) fn send_reply(&mut self, id: MemberId, reply: Reply) {
         let incarnation = self.servers[&id].incarnation;
         let Some(waiter) = self.server(id).tickets.remove(&reply.ticket) else {
-            // `MachineLane` and `Node` respond independently, so one may give up while the other's
-            // response is in flight. Two definite responses are a violation.
+            // `MachineLane` and `Node` respond independently, so one may report an unknown outcome
+            // while the other's response is in flight. Two definite responses are a violation.
             let is_known = !matches!(reply.outcome, Outcome::Unknown(_));
             if is_known && !self.servers[&id].released.contains(&reply.ticket) {
                 let detail = format!("server {id} responded twice to ticket {}", reply.ticket);
@@ -142,7 +143,8 @@ impl World {
         }
     }
 
-    /// Loads the deferred pairs of a large response. Returns `None` if the server cannot read them.
+    /// Loads the key-value pairs that a large response left unread. Returns `None` if the server
+    /// cannot read them.
     fn with_deferred_pairs(&self, id: MemberId, mut reply: Reply) -> Option<Reply> {
         let load = |range: &mut RangeResponse| {
             if range.deferred.is_some() {
@@ -176,7 +178,8 @@ impl World {
             format!("to c{client} ticket {} {:?}", reply.ticket, reply.outcome)
         });
         match reply.outcome {
-            // A response from `MachineLane` may still be in flight when `Node` gives up.
+            // `MachineLane` may still respond after `Node` has reported an unknown outcome, so
+            // remember the ticket to permit that second response.
             Outcome::Unknown(_) => _ = self.server(id).released.insert(reply.ticket),
             Outcome::Failed(failure) => {
                 self.sometimes.busy += u64::from(failure == Failure::Busy);

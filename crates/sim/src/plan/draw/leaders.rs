@@ -45,8 +45,9 @@ pub(super) fn draw_usurp(
     faults
 }
 
-/// One server is cut off from the leader long enough to campaign. When the leader is isolated, all
-/// other servers restart. Their lease promise to the leader must survive the restart.
+/// Tests that a follower's lease promise to the leader survives a restart. One follower is cut off
+/// from the leader long enough to campaign, and the other followers restart at the moment when the
+/// leader is isolated.
 fn draw_follower_restarts(
     config: &RunConfig,
     prng: &mut Prng,
@@ -70,8 +71,9 @@ fn draw_follower_restarts(
     faults
 }
 
-/// The leader's messages are blocked for a while before it is isolated, and the responses to its
-/// earlier messages are delayed until then.
+/// Tests that late responses do not extend the leader's lease. The leader's messages are blocked
+/// for a while before it is isolated, and the responses to its earlier messages arrive just before
+/// the isolation.
 fn draw_late_responses(
     config: &RunConfig,
     prng: &mut Prng,
@@ -87,12 +89,13 @@ fn draw_late_responses(
         Fault::Clog { from, to, lasts }
     });
     let mut faults: Vec<_> = held.map(|fault| (from, fault)).collect();
-    // All responses in flight are to earlier messages.
+    // Block the leader's messages, so that all delayed responses answer messages sent before now.
     faults.push((from + Duration::from_millis(1), Fault::Partition(Partition::Mute(leader))));
     faults
 }
 
-/// The maximum delay of responses. With most election timeouts, the leader waits that long.
+/// The maximum delay of responses. With most election timeouts, the leader does not step down
+/// within this time.
 const LATE_MAX: Duration = Duration::from_millis(400);
 
 /// The maximum time that a leader is isolated, unless another repair comes first.
