@@ -12,10 +12,10 @@ use crate::codec::{DecodeError, Reader, Writer};
 
 static ZEROES: [u8; 64 * 1024] = [0; 64 * 1024];
 
-/// Maximum accepted length in bytes. Exceeds any entry or snapshot chunk.
+/// The longest blanked payload that decoding accepts. No entry or snapshot chunk is longer.
 const SIZE_BYTES_MAX: usize = crate::limits::FRAME_SIZE_BYTES_CEILING;
 
-/// Allocated lazily, because it is too large to embed in the binary.
+/// The shared buffer for payloads larger than `ZEROES`. Too large to embed in the binary.
 static LARGE_ZEROES: LazyLock<Bytes> = LazyLock::new(|| vec![0; SIZE_BYTES_MAX].into());
 
 /// Returns `size_bytes` zeroes. They share one buffer, so decoding a length allocates nothing.

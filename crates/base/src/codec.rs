@@ -143,7 +143,7 @@ impl Reader {
         }
     }
 
-    /// A length-prefixed byte string, shared with the input.
+    /// Reads a length-prefixed byte string without copying it.
     ///
     /// # Errors
     /// [`DecodeError::TooLarge`] when the length runs past the end.
@@ -152,7 +152,7 @@ impl Reader {
         Ok(self.bytes.split_to(size))
     }
 
-    /// Exactly `size` bytes without a length prefix.
+    /// Reads exactly `size` bytes without a length prefix.
     ///
     /// # Errors
     /// [`DecodeError::Short`].
@@ -192,7 +192,7 @@ impl Writer {
         Self::default()
     }
 
-    /// An empty buffer with room for `size` bytes.
+    /// An empty buffer with capacity for `size` bytes.
     #[must_use]
     pub fn with_capacity(size: usize) -> Self {
         Self { bytes: Vec::with_capacity(size) }

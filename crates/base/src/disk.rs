@@ -42,8 +42,8 @@ pub struct DiskError {
 }
 
 impl DiskError {
-    /// Whether the operation only ran out of space. Unlike after a failed sync, previously written
-    /// data is intact.
+    /// Whether the disk is full but previously written data is intact. A failed sync does not
+    /// qualify, because it may have lost data.
     #[must_use]
     pub fn is_out_of_space(&self) -> bool {
         self.kind == DiskErrorKind::Full && !self.operation.starts_with("sync")
@@ -149,8 +149,8 @@ pub trait DiskFile: fmt::Debug + Send + Sync {
     /// Any IO error.
     fn set_len(&self, size: u64) -> Result<(), DiskError>;
 
-    /// Preallocates disk space for the first `size` bytes. Their contents are lost, unless the
-    /// system can allocate without writing.
+    /// Preallocates disk space for the first `size` bytes. This may overwrite the existing contents
+    /// with zeroes.
     ///
     /// # Errors
     /// [`DiskErrorKind::Full`] and other IO errors.
@@ -159,7 +159,7 @@ pub trait DiskFile: fmt::Debug + Send + Sync {
     }
 
     /// Whether the disk is permanently gone, so that every operation returns
-    /// [`DiskErrorKind::Severed`]. Only simulated disks know this in advance.
+    /// [`DiskErrorKind::Severed`]. Only a simulated disk returns true.
     fn is_severed(&self) -> bool {
         false
     }
@@ -186,5 +186,4 @@ pub fn write_zeroes(file: &(impl DiskFile + ?Sized), size: u64) -> Result<(), Di
     Ok(())
 }
 
-/// Size of each write in `write_zeroes`.
 const ZEROES_SIZE_BYTES: usize = 64 * 1024;

@@ -184,8 +184,8 @@ impl Entry {
 
 /// The persistent state of a server, apart from the log (Raft figure 2).
 ///
-/// `commit` is a hint that speeds up recovery and stops it from truncating committed entries. It
-/// may lag behind the actual commit index.
+/// `commit` is a hint: it speeds up recovery and prevents recovery from truncating committed
+/// entries. It may lag behind the actual commit index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct HardState {
     /// The latest term seen. Never decreases.
@@ -201,7 +201,7 @@ pub struct HardState {
 /// its id. Writes are processed strictly in order of `id`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Write {
-    /// Identifies this write in its completion. Strictly increasing.
+    /// The id that the journal reports once this write is durable. Strictly increasing.
     pub id: WriteId,
     /// The hard state as of this write; replaces the previous one.
     pub hard_state: HardState,

@@ -1,4 +1,4 @@
-//! Newtypes for every number that could be mistaken for another.
+//! Newtypes for ids and counters, so that they cannot be mixed up.
 
 use std::fmt;
 
@@ -84,7 +84,7 @@ id!(
     ClientId
 );
 id!(
-    /// Numbers a client's operations, from 1 upwards.
+    /// The sequence number of a client's operation, starting at 1.
     OpId
 );
 id!(
@@ -97,20 +97,20 @@ id!(
 pub struct SessionOp {
     /// The session.
     pub client: ClientId,
-    /// The operation, from 1 upwards; the same on every attempt.
+    /// The operation's sequence number, starting at 1. Retries use the same number.
     pub op: OpId,
     /// All operations up to this one have completed, so the server may discard their results.
     pub acked: OpId,
 }
 
 /// Formats a member or cluster id as `31 (0x1f)`, because settings mostly use decimal and commands
-/// print hexadecimal. Ids below 10 are printed only once.
+/// print hexadecimal. Ids below 10 look the same in both bases, so the suffix is omitted.
 #[must_use]
 pub fn id_text(id: u64) -> String {
     if id < 10 { id.to_string() } else { format!("{id} ({id:#x})") }
 }
 
-/// The store's version: one per mutating transaction. A fresh store is at 1 (as etcd's).
+/// The store's version, which each mutating transaction increments. It starts at 1, as in etcd.
 ///
 /// Signed because etcd's API is: negative values arrive from clients and mean "latest".
 #[derive(

@@ -1,7 +1,7 @@
 //! Limits shared by several crates, with their rationale.
 
-/// Default limit of a client request, as etcd's `--max-request-bytes`. Fixed before cluster
-/// version 7.
+/// Default limit of a client request, as etcd's `--max-request-bytes`. It cannot be raised before
+/// cluster version 7.
 pub const REQUEST_SIZE_BYTES_MAX: usize = 1_572_864;
 
 /// Largest entry payload under the default limits: a request and its envelope.
@@ -11,8 +11,8 @@ pub const ENTRY_SIZE_BYTES_MAX: usize = REQUEST_SIZE_BYTES_MAX + 64 * 1024;
 /// and headers. Twice the largest entry, so that one entry always fits.
 pub const FRAME_SIZE_BYTES_MAX: usize = 2 * ENTRY_SIZE_BYTES_MAX;
 
-/// Default limit of the operations in one branch of a transaction, as etcd's `--max-txn-ops`.
-/// Fixed before cluster version 7.
+/// Default limit of the operations in one branch of a transaction, as etcd's `--max-txn-ops`. It
+/// cannot be raised before cluster version 7.
 pub const TXN_OPS_MAX: usize = 128;
 
 /// Highest configurable request size. Raising a ceiling needs a new cluster version.
@@ -21,15 +21,16 @@ pub const REQUEST_SIZE_BYTES_CEILING: usize = 32 << 20;
 /// Highest configurable number of operations in one branch of a transaction.
 pub const TXN_OPS_CEILING: usize = 65_536;
 
-/// Upper bound on how much larger a comparison and one operation of each branch are in the log,
-/// whose fields have a fixed width, than in protobuf.
+/// The log's fixed-width encoding of a transaction is larger than protobuf. This bounds the extra
+/// bytes for one comparison, one success operation and one failure operation.
 pub const TXN_OP_OVERHEAD_BYTES: usize = 160;
 
-/// Largest entry payload under any limits.
+/// Largest entry payload when all limits are configured to their ceilings.
 pub const ENTRY_SIZE_BYTES_CEILING: usize =
     REQUEST_SIZE_BYTES_CEILING + 64 * 1024 + TXN_OPS_CEILING * TXN_OP_OVERHEAD_BYTES;
 
-/// Largest frame under any limits: the largest entry or row on top of an ordinary frame.
+/// Largest frame when all limits are at their ceilings: an ordinary frame plus the largest entry or
+/// row.
 pub const FRAME_SIZE_BYTES_CEILING: usize = ENTRY_SIZE_BYTES_CEILING + FRAME_SIZE_BYTES_MAX;
 
 /// Maximum number of voters in each half of a joint configuration. Seven tolerate three failures,

@@ -202,7 +202,7 @@ impl MemberInfo {
         }
     }
 
-    /// Decodes a name and addresses. Its limits are checked later, with the configuration.
+    /// Decodes a name and addresses. [`MembersDraft::finish`] checks their size limits later.
     ///
     /// # Errors
     /// Any [`DecodeError`].

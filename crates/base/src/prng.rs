@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 
 /// xoshiro256** (Blackman and Vigna 2018), seeded through SplitMix64. Not for secrets.
 ///
-/// One stream per concern: [`Prng::fork`] derives streams that do not disturb each other, so adding
-/// a draw in one place does not change the others.
+/// Give each component its own stream with [`Prng::fork`]. An extra draw in one component then does
+/// not change the numbers that the others draw.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Prng {
     state: [u64; 4],

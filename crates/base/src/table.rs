@@ -68,7 +68,7 @@ impl TableOp {
 
 /// A batch of changes that becomes durable atomically: the state as of `applied`.
 ///
-/// Invariant: the ops include the one that records `applied` itself in [`TableId::Meta`].
+/// Invariant: `ops` includes an operation that writes `applied` to [`TableId::Meta`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Checkpoint {
     /// The last entry whose effects are in the table once this is durable.
@@ -94,10 +94,10 @@ pub enum Damage {
     Disk(#[from] DiskError),
 }
 
-/// Called with each row; breaks to stop a scan early.
+/// A callback for each row of a scan. It returns `Break` to stop the scan early.
 pub type RowVisitor<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
-/// Read access to what has been checkpointed in the tables.
+/// Read access to the checkpointed rows of the tables.
 pub trait Records {
     /// Reads the value of `key`, if it exists.
     ///

@@ -21,7 +21,7 @@ use crate::{
 /// The state of a candidate or pre-candidate.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct Campaign {
-    /// Votes received so far, including the own vote once it counts.
+    /// The votes received so far. A candidate's own vote is added once it is durable.
     pub(crate) votes: BTreeMap<MemberId, bool>,
     /// The time at which the campaign restarts.
     pub(crate) deadline: Instant,
@@ -37,8 +37,8 @@ impl Raft {
         self.count_vote(self.core.id(), true);
     }
 
-    /// Requests votes once the own vote is durable. `transfer` marks a leadership transfer, in
-    /// which voters respond although they have a live leader.
+    /// Queues vote requests, which are sent once this server's own vote is durable. `transfer`
+    /// marks a leadership transfer, in which voters vote even if they have a live leader.
     pub(crate) fn request_votes(&mut self, transfer: bool) {
         let last = self.core.log.last();
         for peer in self.core.other_voters() {

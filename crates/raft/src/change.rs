@@ -23,7 +23,8 @@ mod update;
 /// A change to one member. Changes to different members can be combined.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Change {
-    /// Adds a voter. It counts as a failed member until it has caught up.
+    /// Adds a voter. Until it has caught up, it raises the quorum size without helping to commit,
+    /// like a failed member.
     AddVoter {
         /// An unused id.
         id: MemberId,
@@ -44,7 +45,7 @@ pub enum Change {
         /// The member to remove.
         id: MemberId,
     },
-    /// Makes a learner that has caught up a voter.
+    /// Promotes a learner to voter. The learner must have caught up.
     Promote {
         /// The learner to promote.
         id: MemberId,
@@ -261,7 +262,8 @@ pub(crate) fn change(
         change.apply(before, &mut draft, &is_caught_up)?;
     }
     let before = before.draft();
-    // Reject this now: a later automatic promotion would fail without a caller to report to.
+    // Count pending promotions against the voter limit now. Otherwise an automatic promotion would
+    // fail later, when no caller waits for the error.
     let to_vote = future_voter_count(&draft);
     if to_vote > limits::VOTERS_MAX && future_voter_count(&before) < to_vote {
         return Err(MembersError::TooManyVoters(to_vote).into());
@@ -286,7 +288,6 @@ pub(crate) fn leave(joint: &Members) -> Members {
     members.expect("the incoming half of a joint configuration is valid on its own")
 }
 
-/// Drops the names and addresses of removed members.
 fn drop_removed_infos(mut draft: MembersDraft) -> MembersDraft {
     let MembersDraft { voters, voters_outgoing, learners, infos, .. } = &mut draft;
     infos.retain(|id, _| {

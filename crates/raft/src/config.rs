@@ -29,12 +29,13 @@ pub struct Config {
     pub inflight_count_max: usize,
     /// The maximum size of the entries in those Appends.
     pub inflight_bytes_max: usize,
-    /// A follower that lacks more than this, or entries that are no longer in memory, catches up on
-    /// the bulk connection until the rest fits into one Append.
+    /// A follower catches up on the separate bulk connection if it lags by more than this many
+    /// bytes, or needs entries that are no longer in memory. It switches back once the remaining
+    /// entries fit into one Append.
     pub catch_up_bytes_min: usize,
-    /// The size of the log window in memory, of which a quarter may be applied entries. Entries
-    /// that are not yet durable and applied can grow it to twice this size; then proposals are
-    /// rejected and Appends are dropped.
+    /// The target size of the in-memory log window. Applied entries may use a quarter of it.
+    /// Entries that wait to be persisted or applied can grow the window to twice this size, at
+    /// which point proposals are rejected and Appends are dropped.
     pub window_bytes_max: usize,
     /// The maximum size of the entries delivered to the state machine but not yet applied.
     pub apply_bytes_max: usize,
@@ -147,8 +148,8 @@ pub struct Start {
     /// The configuration at `applied`. If the applied state is missing, the configuration at
     /// `released`, if that is known.
     pub members: Members,
-    /// Whether `members` is only some earlier configuration, because the applied state is missing.
-    /// The server bases no decision on it.
+    /// Whether `members` may be outdated, because the applied state with the current configuration
+    /// is missing. The server then bases no decision on `members`.
     pub members_are_old: bool,
     /// The last entry whose effects are in the table. If it is before `released`, the applied state
     /// is missing: the server needs a snapshot before it can apply or serve, and campaigns only to
@@ -158,8 +159,8 @@ pub struct Start {
     pub released: Position,
     /// The journal's last entry, or `released` if it has none.
     pub last: Position,
-    /// The end of the journal: contiguous, ends at `last`, begins at or before the entry after
-    /// `applied`, or after `released` if that is later.
+    /// The journal's last entries, without gaps and ending at `last`. They include at least every
+    /// entry after the later of `applied` and `released`.
     pub tail: Vec<Entry>,
     /// The index up to which the journal was once durable. If the log is now shorter, the server
     /// neither votes nor campaigns until a leader has restored it.
@@ -182,7 +183,7 @@ impl Start {
         }
     }
 
-    /// The position after which the usable log starts.
+    /// The later of `applied` and `released`: the position after which the usable log starts.
     pub(crate) fn base(&self) -> Position {
         if self.applied.index < self.released.index { self.released } else { self.applied }
     }
@@ -203,7 +204,7 @@ impl Start {
     }
 
     /// Whether the newest configuration in the log is committed and has no other voter. The table's
-    /// configuration proves nothing, since later entries are lost.
+    /// configuration is not consulted, because the lost entries after it may have added voters.
     fn is_certainly_alone(&self, id: MemberId) -> bool {
         let newest = self.tail.iter().rfind(|entry| entry.kind == EntryKind::Config);
         let whole = self.attested <= self.last.index;

@@ -31,8 +31,8 @@ pub(crate) struct Core {
     pub(crate) vote: Option<MemberId>,
     pub(crate) log: Log,
     pub(crate) disk_progress: DiskProgress,
-    /// The start of the current wait for the disk: its last completion, or the first request since
-    /// it was idle.
+    /// The time since which the disk has completed nothing, for stall detection. Reset by each
+    /// completion, and by the first request to an idle disk.
     disk_silent_since: Instant,
     pub(crate) commit: Index,
     /// The last entry delivered to the state machine.
@@ -40,8 +40,8 @@ pub(crate) struct Core {
     pub(crate) applied: Index,
     /// Bytes of entries between `applied` and `delivered`.
     unapplied_size_bytes: usize,
-    /// Whether the applied state before the log is missing. Until a snapshot arrives, `applied` and
-    /// `delivered` stay at the start of the log.
+    /// Whether the state machine's data (the table) is missing, so the log cannot be applied. Until
+    /// a snapshot arrives, `applied` and `delivered` stay at the start of the log.
     state_missing: bool,
     /// Configurations by entry index. The last one takes effect when it is appended (Raft §6).
     /// Invariant: never empty, and the first is at or before `applied`.
@@ -50,7 +50,8 @@ pub(crate) struct Core {
     members_changed: bool,
     /// Whether this server has an empty disk, and its peers have not yet confirmed that it is new.
     pub(crate) awaits_admission: bool,
-    /// The index up to which the log must be durable again before this server votes or campaigns.
+    /// Set if recovery found that durable entries were lost. This server neither votes nor
+    /// campaigns until its log is durable up to this index again.
     repair_until: Option<Index>,
     /// The snapshot being installed. The log must not change meanwhile.
     pub(crate) installing: Option<Position>,
@@ -76,13 +77,14 @@ impl Core {
     pub(crate) fn new(config: Config, start: Start, seed: u64, now: Instant) -> Self {
         // Servers given the same or related seeds must not draw the same delays.
         let prng = Prng::new(seed).fork(&format!("member {}", config.id));
-        // Differs in each process run, so responses to an earlier run match no read.
+        // Read request ids start at a random value, so that a response to a request from before a
+        // restart does not match a new request.
         let next_context = (Prng::new(seed ^ now.0).fork("contexts").next_u64() >> 1) + 1;
         let repair = start.attested.max(start.hard_state.commit);
         let base = start.base();
         let commit = start.hard_state.commit.min(start.last.index).max(base.index);
-        // It is unknown at which index these members came into force. Zero never equals the index
-        // of an entry.
+        // The entry index of an outdated configuration is unknown. Zero marks this case, since no
+        // entry has index zero.
         let members_from = if start.members_are_old { Index::ZERO } else { base.index };
         let mut core = Self {
             config,
@@ -123,8 +125,8 @@ impl Core {
         core
     }
 
-    /// See [`crate::Raft::replace_commands`]. All fields are listed so that adding one forces a
-    /// review.
+    /// See [`crate::Raft::replace_commands`]. All fields are listed, so that a new field fails to
+    /// compile until it has been checked for payloads.
     pub(crate) fn replace_commands(&mut self, replace: &mut dyn FnMut(&Bytes) -> Bytes) {
         let Self {
             config: _,
@@ -167,7 +169,6 @@ impl Core {
         &self.last_configuration().1
     }
 
-    /// The entry index of the current configuration.
     pub(crate) fn members_index(&self) -> Index {
         self.last_configuration().0
     }
@@ -198,8 +199,8 @@ impl Core {
         self.repair_until.is_some()
     }
 
-    /// Blocks voting for an election timeout, because a leader has just sent a message, or may have
-    /// done so just before this server started.
+    /// Blocks voting for an election timeout, to protect the leader's read lease. Called for each
+    /// message from the leader, and at startup, in case such a message arrived just before a crash.
     pub(crate) fn bind_to_read_lease(&mut self) {
         if self.config.lease.is_some() {
             self.read_lease_bound_until = self.now + self.config.election_timeout;
@@ -211,7 +212,8 @@ impl Core {
         self.now < self.read_lease_bound_until
     }
 
-    /// The last committed configuration and all later ones, any of which may end up in effect.
+    /// The last committed configuration and all later ones. Any of them may become the current one,
+    /// because uncommitted entries can be truncated.
     pub(crate) fn open_configurations(&self) -> impl Iterator<Item = &Members> {
         let committed = self.configurations.partition_point(|(at, _)| *at <= self.commit);
         let open = &self.configurations[committed.saturating_sub(1)..];
@@ -232,7 +234,7 @@ impl Core {
             && self.log.contains(position)
     }
 
-    /// One to two election timeouts (Raft §5.2), to the nanosecond.
+    /// Draws a random wait of one to two election timeouts (Raft §5.2).
     pub(crate) fn draw_timeout(&mut self) -> Duration {
         let timeout = self.config.election_timeout;
         self.prng.duration(timeout, timeout * 2)
@@ -277,7 +279,8 @@ impl Core {
         self.completed_fetch = self.completed_fetch.max(id);
     }
 
-    /// Fetches count as well: a leader without writes still needs its disk for lagging followers.
+    /// Whether no write or fetch is outstanding. Fetches count because a leader without writes
+    /// still reads its disk to serve lagging followers.
     fn is_disk_idle(&self) -> bool {
         self.disk_progress.is_idle() && self.completed_fetch >= self.next_fetch
     }
@@ -316,7 +319,6 @@ impl Core {
         self.disk_progress.hard_state_changed(true);
     }
 
-    /// Casts this term's vote.
     pub(crate) fn set_vote(&mut self, candidate: MemberId) {
         if self.vote == Some(candidate) {
             return;
@@ -345,7 +347,6 @@ impl Core {
         }
     }
 
-    /// Reports that the current configuration has changed.
     fn report_members_changed(&mut self) {
         self.members_changed = true;
         self.event(Event::MembersChanged { index: self.members_index() });
@@ -456,9 +457,9 @@ impl Core {
         }
     }
 
-    /// Whether the log window is full of entries that wait for the local disk or state machine.
-    /// Entries that only wait for a quorum do not count: leaders limit them, and rejecting more
-    /// entries could keep them from being committed.
+    /// Whether the log window is full of entries that wait for the local disk or state machine. It
+    /// is never full if its entries only wait for a quorum: the leader already limits those, and
+    /// rejecting the entries that follow could prevent them from committing.
     pub(crate) fn window_is_full(&self) -> bool {
         let catching_up =
             self.applied < self.commit || self.disk_progress.durable() < self.log.last().index;
@@ -478,8 +479,8 @@ impl Core {
             let last = self.log.last().index;
             (last, self.disk_progress.issue(last)?)
         };
-        // Entries truncated in memory may still be in the journal, and must not count as committed
-        // after a crash.
+        // Cap the persisted commit index at the last written entry. Beyond it, the journal may
+        // still hold truncated entries, which must not count as committed after a crash.
         let commit = self.commit.min(last);
         let hard_state = HardState { term: self.term, vote: self.vote, commit };
         let entries = if due.first <= last {

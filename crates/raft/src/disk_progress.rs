@@ -1,8 +1,9 @@
-//! Tracks durable writes, and delays promises until their writes are durable.
+//! Tracks which writes are durable, and delays promises (votes and acknowledgements) until the
+//! state that they report is durable.
 //!
-//! A lost vote could be cast twice, and a lost acknowledged entry breaks the majority that
-//! committed it (Raft §5, figure 2: "updated on stable storage before responding"). Writes complete
-//! asynchronously, so such messages wait here.
+//! A lost vote could be cast twice, and losing an acknowledged entry could leave a committed entry
+//! on less than a majority (Raft §5, figure 2: "updated on stable storage before responding").
+//! Writes complete asynchronously, so such messages wait here.
 //!
 //! Invariants:
 //! - write ids only grow, and a completion covers all earlier writes;
@@ -28,7 +29,7 @@ pub(crate) struct DiskProgress {
     done: WriteId,
     outstanding: VecDeque<Outstanding>,
     durable: Index,
-    /// The first index that is in no write yet.
+    /// The first index that has not been included in a write yet.
     unwritten_from: Index,
     /// The truncation that the next write must perform first.
     truncate_from: Option<Index>,
@@ -42,19 +43,19 @@ pub(crate) struct DiskProgress {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 struct Outstanding {
     id: WriteId,
-    /// The last index that its completion confirms.
+    /// The last index that is durable once this write completes.
     last: Index,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 struct Promise {
     needs: WriteId,
-    /// The last index that it acknowledges; 0 for votes.
+    /// The last index that the message acknowledges, or 0 for a vote.
     last: Index,
     message: Message,
 }
 
-/// The required content of the next write.
+/// The id, truncation and first entry index from which the caller builds the next write.
 pub(crate) struct PendingWrite {
     pub(crate) id: WriteId,
     pub(crate) truncate_from: Option<Index>,
@@ -93,7 +94,6 @@ impl DiskProgress {
         self.durable
     }
 
-    /// Whether the current term and vote are durable.
     pub(crate) fn hard_state_is_durable(&self) -> bool {
         self.hard_write <= self.done
     }
@@ -169,8 +169,8 @@ impl DiskProgress {
         self.hard_write = self.issued.next();
     }
 
-    /// Drops promises for unwritten entries, because the journal is about to be replaced and they
-    /// will be written only if that fails.
+    /// Drops the acknowledgements of entries that are not in a write yet. A snapshot is about to
+    /// replace the journal, so those entries are written only if the installation fails.
     pub(crate) fn stop_at_written(&mut self) {
         let first = self.unwritten_from;
         self.held.retain(|promise| promise.last < first);

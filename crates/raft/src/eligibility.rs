@@ -1,8 +1,9 @@
 //! Rules beyond published Raft: which servers may campaign, and how a leader without applied state
 //! behaves.
 //!
-//! A server that lost data could break a promise, so it should not lead. But its log may be the
-//! only one that can win an election, and the cluster would then stay leaderless:
+//! A server that lost data may have lost entries that it acknowledged, so it should not lead. But
+//! its log may be the only one that can win an election, and the cluster would then stay
+//! leaderless:
 //!
 //! 1. The cluster has servers 1 and 2. Leader 2 appends an entry that 1 does not receive, restarts,
 //!    and finds its table corrupt. It has the log, but no state to serve. Server 1 cannot win with
@@ -31,11 +32,11 @@ use crate::{
 pub(crate) enum Eligibility {
     /// Standard Raft.
     Always,
-    /// The applied state is missing: occasionally, to replicate its log.
+    /// A server without applied state campaigns only occasionally, in order to replicate its log.
     Occasionally,
-    /// A learner: only after a candidate with a shorter log has requested its vote.
+    /// A learner campaigns only after a candidate with a shorter log has requested its vote.
     WhenAsked,
-    /// The server is not a voter, or could break a promise.
+    /// The server is not a voter, may have lost votes or entries, or is installing a snapshot.
     Never,
 }
 
@@ -44,8 +45,8 @@ impl Core {
         if self.awaits_admission || self.is_log_incomplete() || self.installing.is_some() {
             return Eligibility::Never;
         }
-        // A configuration without a log entry is the one that this server was started with. It
-        // lists a joining server as a learner regardless of its future role, and may be stale.
+        // Index zero means that the configuration came from startup, not from the log. Such a
+        // configuration may be stale, and always lists a joining server as a learner.
         let knows_members = self.members_index() > Index::ZERO;
         let is_learner = self.members().role(self.id()) == Some(MemberRole::Learner);
         match (self.may_vote(), self.is_state_missing()) {
@@ -59,8 +60,8 @@ impl Core {
     }
 
     /// Whether this server is a voter in the last committed configuration or a later one. A server
-    /// whose removal is uncommitted may have the only log that can win. It does not count itself,
-    /// but must lead until the removal is committed (Ongaro 2014, §4.2.2).
+    /// whose removal is uncommitted may have the only log that can win. It does not count itself
+    /// towards a quorum, but must lead until the removal is committed (Ongaro 2014, §4.2.2).
     fn may_vote(&self) -> bool {
         self.open_configurations().any(|members| members.is_voter(self.id()))
     }
@@ -78,8 +79,9 @@ impl Raft {
         }
     }
 
-    /// Transfers leadership as soon as a leader without applied state has committed its log. The
-    /// successor is random, because one that also lacks the state silently ignores the transfer.
+    /// Transfers leadership as soon as a leader without applied state has committed its log. A
+    /// successor that also lacks the state silently ignores the transfer, so the choice is random,
+    /// which lets a later attempt pick another server.
     pub(crate) fn hand_over_if_state_missing(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
         let due = self.core.is_state_missing() && leader.has_committed(&self.core);
@@ -92,8 +94,9 @@ impl Raft {
         }
     }
 
-    /// Whether a leader without applied state steps down at this heartbeat. It has no successor or
-    /// cannot commit, and another server might succeed.
+    /// Whether a leader without applied state steps down at this heartbeat. If it has not started a
+    /// transfer, it lacks a successor or cannot commit, so it steps down at a random time to let
+    /// another server try.
     pub(crate) fn decides_to_step_down(&mut self) -> bool {
         let Config { election_timeout, heartbeat_interval, .. } = self.core.config;
         let timeout = election_timeout * STEP_DOWN_TIMEOUTS;
@@ -106,6 +109,6 @@ impl Raft {
 /// servers usually go first.
 const CAMPAIGN_ONE_IN: u64 = 8;
 
-/// The average number of election timeouts for which a leader without applied state leads if it
-/// cannot transfer. This leaves time to commit the log and for a successor to return.
+/// The average number of election timeouts after which a leader without applied state steps down if
+/// it cannot transfer leadership. This leaves time to commit the log and for a successor to return.
 const STEP_DOWN_TIMEOUTS: u32 = 8;

@@ -29,10 +29,12 @@ pub(crate) struct Follower {
     timeout: Duration,
     /// The time at which this server campaigns.
     pub(crate) deadline: Instant,
-    /// Whether it has postponed its campaign for another candidate since the leader's last message.
+    /// Whether this server has postponed its campaign for another candidate since the leader's last
+    /// message.
     has_deferred: bool,
-    /// Whether a candidate with a shorter log has requested its vote while there is no leader. If
-    /// this is a learner, that candidate considers it a voter and may be unable to win.
+    /// Whether a candidate with a shorter log has requested this server's vote while there is no
+    /// leader. This allows a learner to campaign: the candidate counts it as a voter, and may be
+    /// unable to win without its vote.
     pub(crate) is_ahead: bool,
     /// Highest index seen to match this leader's log, durable or not.
     pub(crate) received: Index,
@@ -86,7 +88,6 @@ impl Raft {
         }
     }
 
-    /// Restarts the election timeout.
     pub(crate) fn restart_timer(&mut self) {
         let timeout = self.core.draw_timeout();
         if let Role::Follower(follower) = &mut self.role {
@@ -111,9 +112,9 @@ impl Raft {
         }
     }
 
-    /// Handles an external hint that the leader is dead. A server with a live leader ignores it.
-    /// One that has missed heartbeats campaigns early, but hints cause at most one vote request per
-    /// voter and election timeout.
+    /// Handles an external hint that the leader is dead. A server with a live leader ignores it. A
+    /// server that has missed heartbeats campaigns early. Further hints are then ignored for an
+    /// election timeout, which limits the vote requests that hints can cause.
     pub(crate) fn on_leader_suspected(&mut self) {
         if self.core.is_failing_over() || self.has_leader_other_than(self.core.id()) {
             return;
@@ -131,7 +132,7 @@ impl Raft {
         }
     }
 
-    /// Forgets closed connections to peers that are no longer relevant.
+    /// Removes peers from `down` that are neither members nor the leader.
     pub(crate) fn prune_down_peers(&mut self) {
         let mut down = std::mem::take(&mut self.core.down);
         down.retain(|peer| self.knows(*peer));
@@ -139,9 +140,9 @@ impl Raft {
     }
 
     /// Whether this server is the leader or has a live one, and therefore rejects `candidate`
-    /// (Ongaro 2014, §6.2, §9.6). Only a local observation ends this: a closed connection, missed
-    /// heartbeats, or a vote request from the leader. Nothing ends it while the leader may hold a
-    /// read lease.
+    /// (Ongaro 2014, §6.2, §9.6). A leader counts as live until its connection closes, its
+    /// heartbeats stop, or it requests a vote itself. While it may hold a read lease, it always
+    /// counts as live.
     pub(crate) fn has_leader_other_than(&self, candidate: MemberId) -> bool {
         match &self.role {
             _ if self.core.is_bound_by_read_lease() => true,
@@ -200,7 +201,8 @@ impl Raft {
         let contradicts = std::iter::once(prev).chain(positions).any(|position| {
             let differs = match core.log.term_at(position.index) {
                 Some(term) => term != position.term,
-                // Terms never decrease along a log.
+                // The local term is unknown, but a committed entry cannot have a later term than
+                // the entry at the commit index.
                 None => committed.is_some_and(|term| term < position.term),
             };
             position.index <= core.commit && differs
@@ -269,10 +271,11 @@ impl Raft {
         self.core.advance_commit(commit);
     }
 
-    /// Responds immediately, since the response reports only what is already durable.
+    /// Responds to a heartbeat without waiting for the disk, since the response acknowledges only
+    /// entries that are already durable.
     ///
-    /// A server with a stalled disk does not respond. It cannot help to commit, and must not keep a
-    /// leader in office that depends on it.
+    /// A server with a stalled disk does not respond. It cannot help to commit, so it must not
+    /// count towards the leader's quorum check.
     pub(crate) fn answer_heartbeat(&mut self, from: MemberId, round: u64) {
         let core = &mut self.core;
         if core.disk_hangs() {
@@ -298,8 +301,8 @@ impl Raft {
         }
     }
 
-    /// Handles the announcement of a snapshot. If the log already covers it, acknowledges that
-    /// instead.
+    /// Handles the announcement of a snapshot. If the log already contains the snapshot's last
+    /// entry, acknowledges that entry, so that the leader resumes sending Appends.
     pub(crate) fn on_snapshot_notice(&mut self, from: MemberId, position: Position) {
         if self.core.installing.is_none() && self.core.log.contains(position) {
             self.answer_accepted(from, position, position.index);
@@ -339,7 +342,8 @@ impl Raft {
         if index.is_some_and(|index| index > INDEX_MAX) {
             return self.core.ignore(from, "ReadAnswer", IgnoreReason::Absurd);
         }
-        // A leader responds only after committing everything that was committed before its term.
+        // A valid read index is at least this server's commit index when it sent the request,
+        // because a leader responds only after committing an entry of its own term.
         let known = follower.reads.commit_when_asked(context);
         if index.is_some_and(|index| index < known) {
             return self.core.ignore(from, "ReadAnswer", IgnoreReason::ContradictsCommit);

@@ -41,12 +41,13 @@ pub(crate) struct Leader {
     pub(crate) read_lease: ReadLease,
     /// The first entry of this term.
     pub(crate) first_of_term: Index,
-    /// The end of the log at the second-to-last regular heartbeat. A peer that has it is up to
-    /// date.
+    /// The last log index at the second-to-last regular heartbeat. A peer whose match index has
+    /// reached it counts as up to date.
     pub(crate) up_to_date_from: Index,
     /// End of the log at the last regular heartbeat.
     up_to_date_from_next: Index,
-    /// Whether this leader has lost its vote and already attempted its one leadership transfer.
+    /// Whether this leader, which is no longer a voter, has made its single attempt to transfer
+    /// leadership.
     pub(crate) handover_tried: bool,
     /// Bytes of entries after the commit index.
     uncommitted_size_bytes: usize,
@@ -131,7 +132,8 @@ impl Leader {
         self.heartbeat_at.min(self.quorum_deadline(core))
     }
 
-    /// The highest value that a quorum has reached, with `own` as this server's value.
+    /// The highest value, such as a match index, that a quorum has reached. `own` is this server's
+    /// value, and `of` returns a follower's.
     fn reached<T: Copy + Default + Ord>(
         &self,
         core: &Core,
@@ -177,7 +179,6 @@ impl Leader {
         core.advance_commit(reached);
     }
 
-    /// Whether the next regular heartbeat is due.
     pub(crate) fn is_heartbeat_due(&self, core: &Core) -> bool {
         self.heartbeat_at <= core.now
     }
@@ -186,8 +187,8 @@ impl Leader {
     pub(crate) fn finish(&mut self, core: &mut Core) {
         let heartbeat_due = self.is_heartbeat_due(core);
         if heartbeat_due {
-            // Rounds for reads do not postpone this timer, because it also drives the periodic work
-            // below.
+            // Extra heartbeats for reads do not reset this timer, because it also drives the
+            // periodic work below.
             self.heartbeat_at = core.now + core.config.heartbeat_interval;
             self.retry_snapshots(core);
             self.up_to_date_from =
@@ -269,7 +270,8 @@ impl Leader {
         }
     }
 
-    /// Sends fetched entries, if they still follow the last entry sent to the follower.
+    /// Sends entries that were read from the journal, if they still follow the last entry sent to
+    /// the follower.
     pub(crate) fn on_fetched(&mut self, core: &mut Core, id: u64, entries: Option<Vec<Entry>>) {
         let asked = |progress: &Progress| match progress.state {
             State::Replicate { fetch, .. } => fetch == Some(id),
@@ -306,8 +308,8 @@ impl Leader {
         }
     }
 
-    /// After a failed snapshot, probes the released position again, since the follower may not need
-    /// a snapshot after all.
+    /// Retries failed snapshots. It first probes the follower at the start of the journal, since
+    /// the follower may no longer need a snapshot.
     fn retry_snapshots(&mut self, core: &mut Core) {
         let released = core.log.released();
         for progress in self.progress.values_mut() {

@@ -6,8 +6,8 @@
 //! Invariants:
 //! - the window is contiguous and ends at `last`;
 //! - terms never decrease along the log;
-//! - terms are known at `released` and from the first run up to `last`. In between they may be
-//!   unknown after a restart, and all entries there are applied.
+//! - terms are known at `released`, and from `runs[0]` up to `last`. After a restart, the terms
+//!   between `released` and `runs[0]` may be unknown, but those entries are all applied.
 //!
 //! The caller tracks commitment and durability, and decides what may be truncated or evicted.
 
@@ -22,7 +22,8 @@ use serde::{Deserialize, Serialize};
 pub(crate) struct Log {
     /// The position just before the journal's first entry.
     released: Position,
-    /// First position of each run of equal terms. Invariant: never empty, both parts increase.
+    /// First position of each run of equal terms. Invariant: never empty, and both term and index
+    /// increase.
     runs: VecDeque<Position>,
     last: Position,
     window: VecDeque<Entry>,
@@ -30,7 +31,8 @@ pub(crate) struct Log {
 }
 
 impl Log {
-    /// Builds the recovered log. `applied` lies within it, and `tail` is its validated end.
+    /// Builds the recovered log. `applied` lies within it, and `tail` holds its last entries,
+    /// already validated.
     pub(crate) fn new(released: Position, applied: Position, tail: Vec<Entry>) -> Self {
         let mut log = Self::at(applied);
         log.released = released;
@@ -149,8 +151,8 @@ impl Log {
         }
     }
 
-    /// The greatest index at or before `bound` whose term is at most `term`, as far as is known:
-    /// where terms are unknown, an upper bound.
+    /// The greatest index at or before `bound` whose term is at most `term`. If the terms in that
+    /// range are unknown, the result is an upper bound on that index.
     pub(crate) fn index_not_above(&self, bound: Index, term: Term) -> Index {
         let bound = bound.min(self.last.index);
         let mut end = self.last.index;
@@ -175,7 +177,8 @@ impl Log {
         (first.0..).map_while(|index| self.entry(Index(index)))
     }
 
-    /// Entries in memory from `first` to `last`, at most `size_bytes_max` but at least one.
+    /// Copies the in-memory entries from `first` to `last`, up to `size_bytes_max` bytes. The first
+    /// entry is included even if it is larger.
     pub(crate) fn slice(&self, first: Index, last: Index, size_bytes_max: usize) -> Vec<Entry> {
         assert!(self.window_first() <= first, "entries before the window must be fetched");
         let mut size_bytes = 0;
@@ -190,7 +193,7 @@ impl Log {
         entries
     }
 
-    /// Whether the entries in memory from `first` on are more than `size_bytes`.
+    /// Whether the total size of the in-memory entries from `first` on exceeds `size_bytes`.
     pub(crate) fn exceeds(&self, first: Index, size_bytes: usize) -> bool {
         let mut sum = 0;
         self.entries_from(first).any(|entry| {
@@ -240,15 +243,16 @@ impl Log {
         self.join_runs();
     }
 
-    /// Extends the first run back to `released` if their terms are equal, since terms never
-    /// decrease.
+    /// Extends the first run of equal terms back to `released` if that has the same term. Terms
+    /// never decrease, so all entries in between have that term too.
     fn join_runs(&mut self) {
         if self.released.term == self.runs[0].term {
             self.runs[0].index = self.released.index;
         }
     }
 
-    /// Drops entries from memory, oldest first, down to `size_bytes_max`, none after `floor`.
+    /// Evicts the oldest entries from memory until the window fits `size_bytes_max`. Entries after
+    /// `floor` are never evicted.
     pub(crate) fn evict(&mut self, size_bytes_max: usize, floor: Index) {
         while size_bytes_max < self.window_size_bytes
             && let Some(entry) = self.window.pop_front_if(|entry| entry.index <= floor)

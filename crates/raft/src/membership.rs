@@ -14,8 +14,9 @@
 //!   and stops;
 //! - a removed server may campaign until it knows that its removal is committed, because its log
 //!   may be the only one that can win;
-//! - so may a learner that a candidate with a shorter log counts as a voter. It does not count
-//!   itself, and transfers leadership after committing an entry of its term.
+//! - a learner may also campaign if a candidate with a shorter log counts it as a voter. It does
+//!   not count itself towards a quorum, and transfers leadership after committing an entry of its
+//!   term.
 //!
 //! Leaving a joint configuration manually is not supported.
 
@@ -115,8 +116,8 @@ impl Leader {
         })
     }
 
-    /// Handles a campaign by a non-member. A removed member has missed its removal, so it is sent
-    /// the log until it learns of it.
+    /// Handles a campaign by a non-member. If it is a removed member, it has missed its removal, so
+    /// the leader resumes replicating to it until it receives that entry.
     pub(crate) fn notify_removed(&mut self, core: &Core, id: MemberId) {
         let removed = self.progress.values().filter(|progress| progress.send_until.is_some());
         if core.members().has_removed(id) && removed.count() < limits::VOTERS_MAX {
@@ -139,7 +140,7 @@ impl Leader {
             self.append_members(core, &members);
             return;
         }
-        // Leave promotions to the successor.
+        // A leader that is about to step down leaves promotions to its successor.
         if self.is_dismissed(core) {
             return;
         }
@@ -155,15 +156,17 @@ impl Leader {
         }
     }
 
-    /// Stops tracking removed members that have the last configuration and its commit index.
+    /// Stops tracking removed members once they have the current configuration and have been
+    /// notified that it is committed.
     pub(crate) fn forget_notified_members(&mut self, core: &Core) {
         let index = core.members_index();
         self.progress
             .retain(|_, progress| progress.send_until.is_none() || progress.sent_commit < index);
     }
 
-    /// Whether this leader has committed both a configuration in which it does not vote and an
-    /// entry of its term. A learner's configuration is usually committed before it leads.
+    /// Whether this leader must step down because a committed configuration does not list it as a
+    /// voter. It first commits an entry of its own term, or a learner that won an election would
+    /// step down before it has replicated its log.
     pub(crate) fn is_dismissed(&self, core: &Core) -> bool {
         let has_no_vote =
             !core.members().is_voter(core.id()) && core.members_index() <= core.commit;
@@ -177,9 +180,9 @@ impl Raft {
         leader.change_members(&mut self.core, changes)
     }
 
-    /// Whether a message from this sender is processed. Leaders and candidates are accepted even if
-    /// they are not in the local configuration, which may be stale (Raft §6). Responses from
-    /// non-members are not, so they cannot depose a leader with a later term.
+    /// Whether a message from this sender is processed. Requests from leaders and candidates are
+    /// accepted even from outside the local configuration, which may be stale (Raft §6). A response
+    /// from a non-member is never accepted if it has a later term, so it cannot depose the leader.
     pub(crate) fn accepts_sender(&self, from: MemberId, body: &Body, is_later: bool) -> bool {
         if from == self.core.id() || from == MemberId::ZERO {
             return false;

@@ -56,18 +56,19 @@ pub enum Body {
         /// Whether the sender voted for the receiver in this term.
         granted: bool,
     },
-    /// Entries to append after `prev`; none when only the match is probed.
+    /// Entries to append after `prev`. A probe, which only checks that the logs match, may have
+    /// none.
     Append {
         /// The position that the receiver's log must contain.
         prev: Position,
         /// The leader's commit index.
         commit: Index,
-        /// Contiguous, the first follows `prev`.
+        /// Contiguous entries, starting directly after `prev`.
         entries: Vec<Entry>,
     },
     /// Answer to an [`Body::Append`].
     AppendAnswer {
-        /// Whether it matched.
+        /// Whether the follower accepted the entries.
         outcome: AppendOutcome,
     },
     /// Asserts leadership, and starts the round that linearizable reads wait for.
@@ -77,7 +78,8 @@ pub enum Body {
         /// The leader's commit index, capped at the receiver's match index.
         commit: Index,
     },
-    /// Response to a [`Body::Heartbeat`]. It reports only current facts, so it is not a promise.
+    /// Response to a [`Body::Heartbeat`]. It acknowledges only entries that are already durable, so
+    /// it is sent without waiting for the disk.
     HeartbeatAnswer {
         /// The round of the heartbeat.
         round: u64,
@@ -94,8 +96,8 @@ pub enum Body {
         /// As in a heartbeat.
         commit: Index,
     },
-    /// Requests a snapshot, because the sender lost its table and its log is incomplete at the
-    /// start. It still appends and votes. Sent with every heartbeat response.
+    /// Requests a snapshot, because the sender lost its table and has released the entries needed
+    /// to rebuild it. The sender still appends and votes. Sent with every heartbeat response.
     SnapshotWanted,
     /// A follower's request for a read index.
     ReadRequest {
@@ -130,8 +132,8 @@ pub enum AppendOutcome {
     Conflict {
         /// The `prev` of the Append.
         rejected: Position,
-        /// Greatest position before `rejected` whose term is not above that of `rejected`: no
-        /// match is possible between the two.
+        /// The sender's last position before `rejected` whose term is at most that of `rejected`.
+        /// The logs cannot match after it, so the leader can skip back to it.
         hint: Position,
         /// The sender's commit index: every leader's log matches up to there.
         commit: Index,
@@ -147,7 +149,7 @@ impl Message {
         self.body.encode(writer);
     }
 
-    /// Replaces the payloads of commands in it by others of the same length.
+    /// Replaces the command payloads in this message with others of the same length.
     pub fn replace_commands(&mut self, replace: &mut dyn FnMut(&Bytes) -> Bytes) {
         if let Body::Append { entries, .. } = &mut self.body {
             entries.iter_mut().for_each(|entry| entry.replace_command(replace));
@@ -157,7 +159,7 @@ impl Message {
     /// Reads one message.
     ///
     /// # Errors
-    /// Any [`DecodeError`], of damaged entries too.
+    /// Any [`DecodeError`], including a checksum mismatch in an entry.
     pub fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         Ok(Self {
             from: MemberId(reader.u64("message sender")?),

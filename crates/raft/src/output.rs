@@ -3,8 +3,8 @@
 //! They are plain data, so that a server or a simulator can execute them in its own way and report
 //! the results as inputs.
 //!
-//! Invariant: every message here may be sent before the same turn's write is durable. Promises
-//! appear only in a later turn.
+//! Invariant: every message here may be sent before the same turn's write is durable. Votes and
+//! acknowledgements that depend on the write appear in a later turn.
 
 use kvraft_base::{Entry, Index, MemberId, Position, Term, Ticket, Write};
 
@@ -61,8 +61,8 @@ pub struct SnapshotRequest {
     pub to: MemberId,
     /// The leader's term, for the notices that accompany the chunks.
     pub term: Term,
-    /// Whether the follower lacks only the applied state. Its match index then does not show when
-    /// the snapshot has arrived, so it repeats the request until then.
+    /// Whether the follower lacks only the applied state. The leader then cannot see from the match
+    /// index that the snapshot has arrived, so the follower repeats its request until it has.
     pub state_only: bool,
 }
 
@@ -97,7 +97,7 @@ pub enum Refusal {
         index: Index,
     },
     /// This leader has not yet committed an entry of its own term, and so does not know whether its
-    /// configuration will stay.
+    /// configuration is committed.
     #[error("the leader has not yet committed an entry in its term")]
     TermNotCommitted,
     /// The requested configuration is invalid.
@@ -250,8 +250,8 @@ pub enum Event {
         /// The peers that have not responded.
         silent: Vec<MemberId>,
     },
-    /// A peer is ignored because it belongs to another founding of the cluster, or has a different
-    /// data directory than before.
+    /// A peer is ignored because it belongs to a separately founded cluster with the same id, or
+    /// has a different data directory than before.
     StrangerMet {
         /// The peer.
         peer: MemberId,

@@ -29,14 +29,15 @@ pub(crate) struct Progress {
     pub(crate) sent: Position,
     /// The highest commit index sent to the follower.
     pub(crate) sent_commit: Index,
-    /// The time of its last response in this term.
+    /// The time of the follower's last response in this term.
     pub(crate) last_contact: Instant,
-    /// Highest heartbeat round that it answered.
+    /// The highest heartbeat round that the follower has acknowledged.
     pub(crate) answered_round: u64,
-    /// The heartbeat round in which `matched` last advanced. Responses to later rounds cannot
-    /// report less.
+    /// The heartbeat round in which `matched` last advanced. If a response to a later round reports
+    /// a lower index, the follower has restarted or lost entries.
     pub(crate) matched_round: u64,
-    /// For a removed member, the time until which the leader tries to notify it.
+    /// For a removed member, the time until which the leader keeps replicating to it, so that it
+    /// learns of its removal.
     pub(crate) send_until: Option<Instant>,
     pub(crate) state: State,
 }
@@ -113,9 +114,9 @@ impl Progress {
 
 /// A search for the end of the common prefix, in O(log n) round trips whatever the terms are.
 ///
-/// The follower's hint skips whole terms where that is possible. Where terms alternate it skips
-/// little, so successive conflicts step back by 1, 2, 4, … from the hint; once something matches,
-/// the gap is halved until it is small enough to be sent.
+/// The hint in a follower's rejection lets the leader skip whole terms. That gains little if the
+/// terms of the two logs interleave, so successive rejections step back by 1, 2, 4, … entries from
+/// the hint. After a match, a binary search narrows the gap until it is small enough to resend.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct Search {
     /// An index that is known to match.
@@ -123,7 +124,7 @@ pub(crate) struct Search {
     /// An index from which the logs are known to differ. Invariant: `low < high`.
     high: Index,
     conflict_count: u32,
-    /// A probe of this search has matched, so the end is bracketed.
+    /// Whether the divergence point has a known lower bound, so that binary search can start.
     bracketed: bool,
     /// The heartbeat round in which the pending probe was sent.
     waiting_since: Option<u64>,
@@ -146,7 +147,8 @@ impl Search {
         Self { low, high, conflict_count: 0, bracketed: false, waiting_since: None, lossy: false }
     }
 
-    /// Whether the probe at `index` should carry entries: when it probably, or surely, matches.
+    /// Whether the probe at `index` should carry entries. It does only if it is likely to match,
+    /// and no earlier probe was lost.
     pub(crate) fn should_carry_entries(&self, index: Index) -> bool {
         !self.lossy && (self.conflict_count == 0 || index <= self.low)
     }
@@ -178,9 +180,9 @@ impl Search {
         self.high
     }
 
-    /// Handles a rejection and returns the next index to probe. Nothing matches from after `bound`
-    /// up to `rejected`. Everything matches up to `matched`, and up to the follower's `commit`
-    /// unless it crashes, since that may not be durable yet.
+    /// Handles a rejection and returns the next index to probe. The logs differ at every index in
+    /// `bound + 1..=rejected`. They match up to `matched`. They also match up to the follower's
+    /// `commit`, but those entries may not be durable yet, so a crash can lose them.
     pub(crate) fn on_conflict(
         &mut self,
         rejected: Index,
@@ -230,14 +232,14 @@ impl Search {
 pub(crate) struct Inflight {
     appends: VecDeque<SentAppend>,
     size_bytes: usize,
-    /// While the follower catches up on the bulk connection: the last index that it received, and
-    /// when that last advanced.
+    /// Set while the follower catches up on the bulk connection. Holds the last index that the
+    /// follower received, and the time at which that index last advanced.
     catch_up: Option<(Index, Instant)>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 struct SentAppend {
-    /// Its last entry.
+    /// The index of the Append's last entry.
     last: Index,
     size_bytes: usize,
     /// The last heartbeat round when it was sent.
@@ -287,9 +289,9 @@ impl Inflight {
         }
     }
 
-    /// Whether the oldest Append is lost: it was sent before heartbeat `round`, but the response to
-    /// that round reports only `received`. A lost acknowledgement needs no detection, since
-    /// heartbeat responses also carry the durable index.
+    /// Whether the oldest Append is lost: it was sent before heartbeat `round`, but the follower's
+    /// response to that round reports a `received` index before its last entry. A lost
+    /// acknowledgement needs no detection, since heartbeat responses also carry the durable index.
     ///
     /// Heartbeats overtake the bulk connection, so during catch-up an Append counts as lost only
     /// after `timeout` without progress.

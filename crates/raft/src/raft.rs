@@ -51,8 +51,8 @@ impl Raft {
         Ok(Self { core, role: Role::Follower(follower) })
     }
 
-    /// Stops this server from voting and responding until [`Raft::admit`]. Its disk is empty, so it
-    /// may have lost earlier promises.
+    /// Stops this server from voting and responding until [`Raft::admit`]. Its disk is empty and
+    /// may have been wiped, in which case it has lost earlier votes and acknowledged entries.
     pub fn await_admission(&mut self) {
         assert!(self.core.term == Term::ZERO, "only a server without a term awaits admission");
         self.core.awaits_admission = true;
@@ -191,9 +191,9 @@ impl Raft {
         self.check();
     }
 
-    /// Advances the time. A leader is called at least once per heartbeat; after a longer gap, its
-    /// clock may have been paused with it. Such a gap, or a clock that goes back, invalidates its
-    /// read lease.
+    /// Advances the time, and invalidates a leader's read lease if the clock is unreliable. That is
+    /// the case if it went backwards, or if more than two heartbeat intervals have passed since the
+    /// last call: the process was then paused, and its clock may have stopped too.
     fn advance_clock(&mut self, now: Instant) {
         let pause = now.since(self.core.now);
         let jumps = now < self.core.now || self.core.config.heartbeat_interval * 2 < pause;
@@ -217,15 +217,16 @@ impl Raft {
         copy
     }
 
-    /// Recomputes the checksums in a copy with blank payloads, so that it can send those entries.
+    /// Recomputes the checksums that [`Raft::with_blank_payloads`] zeroed, so that the copy can
+    /// send those entries to followers.
     pub fn recompute_checksums(&mut self) {
         self.core.log.recompute_checksums(self.core.applied);
     }
 
-    /// Replaces the payloads of unapplied commands with others of the same length. A copy with
-    /// blank payloads then contains no original payload.
+    /// Replaces the payloads of unapplied commands with others of the same length. Together with
+    /// [`Raft::with_blank_payloads`], this removes all client data from a copy.
     pub fn replace_commands(&mut self, replace: &mut dyn FnMut(&Bytes) -> Bytes) {
-        // No role keeps an entry.
+        // Roles store no entries, so only `core` has payloads.
         let Self { core, role: _ } = self;
         core.replace_commands(replace);
     }
@@ -266,7 +267,7 @@ impl Raft {
         Status { peers, ..self.own_status() }
     }
 
-    /// The status without the followers of a leader: it allocates nothing.
+    /// Like [`Raft::status`], but leaves `peers` empty to avoid an allocation.
     #[must_use]
     pub fn own_status(&self) -> Status {
         let core = &self.core;
@@ -339,7 +340,6 @@ impl Raft {
         }
     }
 
-    /// The leader's state, if this server is the leader.
     pub(crate) fn as_leader(&self) -> Option<&Leader> {
         if let Role::Leader(leader) = &self.role { Some(leader) } else { None }
     }
@@ -400,9 +400,10 @@ impl Role {
     }
 }
 
-/// A higher term from a peer is corrupt: reaching it takes 100,000 years at a million elections a
-/// second. The limit keeps arithmetic on received terms from overflowing.
+/// The highest term accepted from a peer. A higher one must be corrupt, since reaching it takes
+/// 100,000 years at a million elections a second. The limit keeps arithmetic on received terms from
+/// overflowing.
 pub(crate) const TERM_MAX: Term = Term(1 << 62);
 
-/// A higher index from a peer is corrupt; see [`TERM_MAX`].
+/// The highest index accepted from a peer; see [`TERM_MAX`].
 pub(crate) const INDEX_MAX: Index = Index(1 << 62);

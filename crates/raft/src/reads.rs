@@ -8,8 +8,8 @@
 //!   exactly the rounds up to its own, even if it is duplicated or delayed;
 //! - a round starts only after an entry of the leader's own term is committed, since its commit
 //!   index may lag behind its predecessor's until then (§6.4);
-//! - a follower's contexts only grow, and a response serves only reads that arrived before its
-//!   context was created.
+//! - a follower's request ids (contexts) only grow, and a response serves only reads that arrived
+//!   before its request was sent.
 //!
 //! `read_lease` decides whether a round is needed at all.
 
@@ -28,9 +28,9 @@ pub(crate) enum Reader {
 /// Reads at a leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct LeaderReads {
-    /// Not yet part of a round.
+    /// Reads that are not yet assigned to a heartbeat round.
     waiting: Vec<Reader>,
-    /// Oldest first; numbers and indexes increase.
+    /// Unconfirmed heartbeat rounds, oldest first. Round numbers and read indexes increase.
     rounds: VecDeque<Round>,
     count: usize,
 }
@@ -119,12 +119,11 @@ impl ForwardedReads {
         self.waiting.push(ticket);
     }
 
-    /// When an unanswered request is repeated, under a new context.
+    /// The time at which an unanswered request is retried, with a new context.
     pub(crate) fn resend_at(&self, interval: std::time::Duration) -> Instant {
         if self.asked.is_empty() { Instant::NEVER } else { self.asked_at + interval }
     }
 
-    /// Whether a request is due.
     pub(crate) fn is_due(&self, now: Instant, interval: std::time::Duration) -> bool {
         let may_ask = !self.waiting.is_empty() && self.asked.len() < ROUND_COUNT_MAX;
         may_ask || self.resend_at(interval) <= now
@@ -140,7 +139,8 @@ impl ForwardedReads {
         }
     }
 
-    /// The local commit index at the newest request that a response to `context` serves.
+    /// The local commit index that was recorded with the newest pending request up to `context`. A
+    /// valid read index in the response is not below it.
     pub(crate) fn commit_when_asked(&self, context: u64) -> Index {
         if self.last_context < context {
             // The request came from an earlier process run.

@@ -36,7 +36,8 @@ impl Raft {
     /// Handles a message from a later term. Returns whether it must still be dispatched.
     fn follow_term(&mut self, from: MemberId, term: Term, body: &Body) -> bool {
         match body {
-            // Changes nothing at the receiver, or a partitioned server would depose leaders.
+            // A pre-vote must not raise the receiver's term, or a server that returns from a
+            // partition would depose the leader.
             Body::PreVoteRequest { .. } | Body::PreVoteAnswer { granted: true, .. } => {}
             Body::VoteRequest { transfer: false, .. } if self.has_leader_other_than(from) => {
                 self.core.ignore(from, body.name(), IgnoreReason::HasLeader);
@@ -62,8 +63,9 @@ impl Raft {
     /// Handles a message from an earlier term. Returns whether it must still be dispatched.
     fn answer_stale(&mut self, from: MemberId, body: &Body) -> bool {
         match body {
-            // Pre-votes use the campaign's term, not the sender's. A voter with an old term must be
-            // able to grant one, or a majority of such voters could never elect a leader.
+            // Pre-votes are checked against the campaign's term, not the sender's. A voter with an
+            // old term must be able to grant a pre-vote, or a majority of such voters could never
+            // elect a leader.
             Body::PreVoteRequest { .. } | Body::PreVoteAnswer { .. } => return true,
             // Any response carries the later term, which makes the sender step down.
             Body::VoteRequest { .. } => {

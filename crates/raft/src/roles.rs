@@ -58,7 +58,8 @@ impl Raft {
                 if self.core.eligibility() == Eligibility::Always {
                     return self.become_pre_candidate();
                 }
-                // Other servers decide again before each campaign, or wait for a vote request.
+                // A server that is not always eligible does not retry at once. It becomes a
+                // follower, and decides again at its next timeout.
                 self.become_follower(self.core.term, None);
                 self.restart_timer();
             }
@@ -66,7 +67,7 @@ impl Raft {
         }
     }
 
-    /// Follows `leader` in `term`, or waits there for one.
+    /// Becomes a follower in `term`. `leader` is `None` if the leader is unknown.
     pub(crate) fn become_follower(&mut self, term: Term, leader: Option<MemberId>) {
         let same = term == self.core.term && leader.is_some() && self.leader() == leader;
         assert!(!same, "already following this leader; a reset would lose the match index");
@@ -132,7 +133,6 @@ impl Raft {
         Campaign { votes: BTreeMap::new(), deadline: self.core.now + timeout }
     }
 
-    /// Becomes the leader of the current term.
     pub(crate) fn become_leader(&mut self) {
         assert!(matches!(self.role, Role::Candidate(_)), "only a candidate wins an election");
         assert!(self.core.vote == Some(self.core.id()), "a leader has voted for itself");

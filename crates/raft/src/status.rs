@@ -29,7 +29,7 @@ pub struct Status {
     pub applied: Index,
     /// The entry before its journal's first.
     pub released: Position,
-    /// Whether it has a log but not the state before it, and waits for a snapshot.
+    /// Whether the server has its log but has lost its applied state, and waits for a snapshot.
     pub state_missing: bool,
     /// Whether it has lost a part of its log and neither votes nor campaigns.
     pub log_incomplete: bool,
@@ -116,8 +116,8 @@ impl crate::Raft {
         self.core.commit.0 - self.core.applied.0
     }
 
-    /// Whether this server's term contains the first log entry, so no other leader has ever sent
-    /// entries.
+    /// Whether this server is the leader and appended the log's first entry in its current term, so
+    /// the log has no entries from an earlier leader.
     #[must_use]
     pub fn leads_from_the_beginning(&self) -> bool {
         self.as_leader().is_some_and(|leader| leader.first_of_term == Index::ZERO.next())
@@ -135,7 +135,7 @@ impl crate::Raft {
         self.role.name()
     }
 
-    /// Whether a leader is known; this server may be it.
+    /// Whether a leader is known, which may be this server.
     #[must_use]
     pub fn knows_leader(&self) -> bool {
         self.leader().is_some()

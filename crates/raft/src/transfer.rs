@@ -150,7 +150,7 @@ impl Raft {
         }
     }
 
-    /// Makes a leader that is no longer a voter transfer leadership once that is committed. It
+    /// Transfers leadership once the leader's own removal or demotion is committed. The leader
     /// steps down if there is no successor or the transfer has failed.
     pub(crate) fn stop_if_dismissed(&mut self) {
         let Role::Leader(leader) = &mut self.role else { return };
@@ -184,8 +184,8 @@ impl Raft {
         self.end_transfer(None);
         let leads = matches!(self.role, Role::Leader(_));
         if leads && (self.core.is_state_missing() || self.core.disk_hangs()) {
-            // Its log is usually on a majority by now, so a healthy server can win. If not, another
-            // server's attempt may do better.
+            // This leader cannot serve clients, so it steps down. A majority usually has its log by
+            // now, so a healthy server can win. If not, a later leader may manage the transfer.
             self.become_follower(self.core.term, None);
         }
     }

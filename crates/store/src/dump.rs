@@ -67,8 +67,8 @@ pub enum DumpItem {
         /// Description of the problem.
         detail: String,
     },
-    /// A segment that was released after the directory was listed. The server is running, and no
-    /// longer needs this segment or any earlier one.
+    /// A segment that a running server released during the dump. The server no longer needs this
+    /// segment or any earlier one.
     Released {
         /// Path of its file.
         path: String,

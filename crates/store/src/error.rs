@@ -145,7 +145,7 @@ impl OpenError {
         }
     }
 
-    /// Converts a failure to read a part of the journal that was just readable.
+    /// Converts the error from a journal read that fails after recovery has validated the journal.
     pub(crate) fn of_journal(damage: Damage) -> Self {
         match damage {
             Damage::Disk(error) => error.into(),

@@ -19,11 +19,9 @@ use crate::{
 pub const FORMAT_VERSION: u32 = 1;
 /// The minimum format version that a reader must support to read this build's files.
 pub(crate) const READER_VERSION_MIN: u32 = 1;
-/// Name of the identity file.
 pub(crate) const IDENTITY_PATH: &str = "identity";
-/// Temporary name of the identity file while it is being written.
 pub(crate) const IDENTITY_TEMP_PATH: &str = "identity.new";
-/// Reserved for several Raft groups in one directory.
+/// The Raft group id in file headers. Always 0; reserved for several groups per directory.
 pub(crate) const GROUP: u64 = 0;
 const IDENTITY_MAGIC: u64 = u64::from_le_bytes(*b"kvraftID");
 
@@ -42,8 +40,9 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// The initial configuration of the log, if it is certain. A founding member knows it and is a
-    /// voter in it. A member that joins later is a learner in the configuration that it received.
+    /// The cluster's initial configuration, or `None` if this member joined later. A founder is a
+    /// voter in `members`. A member that joined is a learner there, and its `members` is only the
+    /// configuration at the time it joined.
     #[must_use]
     pub fn founding_members(&self) -> Option<&Members> {
         Some(&self.members).filter(|members| members.is_voter(self.member))
@@ -83,8 +82,8 @@ pub fn format(disk: &dyn Disk, identity: &Identity) -> Result<(), OpenError> {
     Ok(write_identity(disk, identity)?)
 }
 
-/// Gives another identity to a directory that has stored no vote, entry or state. After a crash the
-/// directory has the old identity, the new one, or none and can be formatted.
+/// Replaces the identity of a directory that has stored no vote, entry or state. A crash leaves the
+/// old identity, the new one, or an unformatted directory.
 ///
 /// # Errors
 /// [`OpenError::InUse`] if the directory has been used, which leaves it unchanged; disk failures.
@@ -128,12 +127,10 @@ pub fn is_formatted(disk: &dyn Disk) -> Result<bool, DiskError> {
     Ok(found(disk.open(IDENTITY_PATH))?.is_some())
 }
 
-/// Replaces the identity file, durably.
 pub(crate) fn write_identity(disk: &dyn Disk, identity: &Identity) -> Result<(), DiskError> {
     small_file::replace(disk, IDENTITY_PATH, IDENTITY_TEMP_PATH, &encode(identity))
 }
 
-/// Encodes the identity file.
 pub(crate) fn encode(identity: &Identity) -> Bytes {
     let mut writer = Writer::new();
     writer.u64(IDENTITY_MAGIC).u32(FORMAT_VERSION).u32(READER_VERSION_MIN);
@@ -212,5 +209,6 @@ fn decode(reader: &mut Reader) -> Result<(u32, Option<Identity>), DecodeError> {
     Ok((needed, Some(Identity { cluster, member, members, directory })))
 }
 
-/// Limits how much of a foreign file is read. Far above the size needed for seven members.
+/// The maximum size to read, in case the file is corrupt or not ours. Far above the size needed for
+/// seven members.
 pub(crate) const IDENTITY_SIZE_BYTES_MAX: usize = 64 * 1024;

@@ -1,8 +1,9 @@
 //! The install marker: a small file that records the position of a snapshot being installed.
 //!
-//! The table is ahead of the journal between the rename of a received table and the journal reset.
-//! It is also ahead when the journal has lost its tail. Recovery must roll forward in the first
-//! case but not in the second, and only this marker distinguishes them.
+//! Recovery can find the table ahead of the journal for two reasons: a crash interrupted a snapshot
+//! install after the table was renamed but before the journal was reset, or the journal has lost
+//! its tail. Recovery must complete the install in the first case only, and this marker
+//! distinguishes the two.
 //!
 //! Layout: magic, term, index, CRC-32C of all preceding bytes.
 //!
@@ -15,9 +16,7 @@ use kvraft_base::{Disk, DiskError, Position, Writer};
 
 use crate::{OpenError, error::found, small_file};
 
-/// Name of the marker file.
 pub(crate) const MARKER_PATH: &str = "install";
-/// Temporary name of the marker while it is being written.
 pub(crate) const MARKER_TEMP_PATH: &str = "install.new";
 const MARKER_MAGIC: u64 = u64::from_le_bytes(*b"kvraftIN");
 const MARKER_BYTES: usize = 8 + 8 + 8 + 4;

@@ -29,9 +29,7 @@ use crate::{
     small_file,
 };
 
-/// Name of the marker file.
 pub(crate) const NEW_CLUSTER_PATH: &str = "refound";
-/// Temporary name of the marker while it is being written.
 pub(crate) const NEW_CLUSTER_TEMP_PATH: &str = "refound.new";
 const NEW_CLUSTER_MAGIC: u64 = u64::from_le_bytes(*b"kvraftRF");
 /// Combined size of the magic, segment number, length and checksum.

@@ -35,11 +35,12 @@ pub struct Options {
     pub segment_size_bytes: u64,
     /// Maximum size of the journal entries retained only for slightly lagging followers.
     pub retained_size_bytes: u64,
-    /// The disk is nearly full when less than this is free. A part of this amount is reserved in a
-    /// file, and is then released for operations that reclaim space. 0 disables the reserve.
+    /// The free space below which the disk counts as nearly full. A part of it is reserved in a
+    /// file, which is deleted when the disk fills up, so that operations that reclaim space can
+    /// still run. 0 disables the reserve.
     pub reserve_size_bytes: u64,
-    /// Approximate size limit for the table's rows, beyond which values are rejected. 0 is
-    /// unlimited.
+    /// Approximate size limit for the table's rows, beyond which writes of values are rejected. 0
+    /// is unlimited.
     pub quota_size_bytes: u64,
     /// Size of the table's page cache in bytes.
     pub cache_size_bytes: usize,
@@ -115,7 +116,8 @@ pub struct Recovered {
 /// A finding or an action of recovery.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Note {
-    /// The last batch was incomplete and unattested, so it was discarded.
+    /// The last batch was only partly written and is not known to have been durable, so it was
+    /// discarded.
     TornTail {
         /// The segment.
         path: String,
@@ -298,7 +300,6 @@ pub fn open(
     }
 }
 
-/// Recovers the journal and reconciles it with the table.
 fn recover(
     disk: &dyn Disk,
     options: &Options,
@@ -350,10 +351,11 @@ fn table_missing(error: kvraft_base::DiskError) -> OpenError {
     error.into()
 }
 
-/// Reconciles the journal with the table. Everything in the table was previously durable in the
-/// journal. If the journal lacks it, this completes an interrupted install or restarts a damaged
-/// journal. Otherwise the journal has lost its tail and possibly a vote, and recovery continues
-/// from the table only if the caller accepts that.
+/// Reconciles the journal with the table. The journal normally contains the table's applied
+/// position. If it does not, there are three cases. An interrupted snapshot install is completed. A
+/// journal that is damaged at that position is reset to it. In any other case the journal has lost
+/// its tail and possibly a vote, and recovery continues from the table only if the caller accepts
+/// that.
 fn reconcile(
     disk: &dyn Disk,
     journal: &mut Journal,
@@ -370,7 +372,8 @@ fn reconcile(
             notes.push(Note::StateMissing { applied, released });
             return Ok(clear_marker(disk)?);
         }
-        // Beginning after `released` would claim that everything before it is committed.
+        // The journal's start is damaged. Keeping its log would imply that all entries up to
+        // `released` are committed, which is unknown, so reset it to the table's position.
         reset_to_table(journal, table, identity)?;
         notes.push(Note::JournalCut { applied });
         return Ok(());
@@ -412,7 +415,8 @@ fn reset_to_table(
     let hard_state = hard_state_after(journal.hard_state(), applied);
     let members = certain_members(table, identity)?;
     if journal.has_lost_end() {
-        // On disk, the new log is created only with the new cluster.
+        // This journal is read-only, so reset it only in memory. `form_new_cluster` writes the new
+        // log to disk.
         journal.clear_log(applied, applied.index, hard_state, members);
         return Ok(());
     }
@@ -424,7 +428,7 @@ fn certain_members(table: &Table, identity: &Identity) -> Result<Option<Members>
     Ok(table.members()?.or_else(|| identity.founding_members().cloned()))
 }
 
-/// Adjusts the hard state to the table, whose position is committed and whose term has been seen.
+/// Raises the commit index and the term to at least those of the table's applied position.
 fn hard_state_after(kept: HardState, applied: Position) -> HardState {
     let commit = kept.commit.max(applied.index);
     if kept.term < applied.term {

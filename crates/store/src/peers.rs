@@ -14,9 +14,7 @@ use kvraft_base::{ClusterId, Disk, DiskError, MemberId, Reader, Writer};
 
 use crate::{error::found, small_file};
 
-/// Name of the file.
 const PEERS_PATH: &str = "peers";
-/// Temporary name of the file while it is being written.
 pub(crate) const PEERS_TEMP_PATH: &str = "peers.new";
 const PEERS_MAGIC: u64 = u64::from_le_bytes(*b"kvraftPE");
 const PEERS_VERSION: u32 = 1;
@@ -61,5 +59,6 @@ fn decode(bytes: &[u8], cluster: ClusterId) -> Option<Directories> {
     (0..count).map(|_| peer(&mut reader)).collect()
 }
 
-/// Limits how much of a foreign file is read. Far above the size needed for all members.
+/// The maximum size to read, in case the file is corrupt or not ours. Far above the size needed for
+/// all members.
 const PEERS_SIZE_BYTES_MAX: usize = 64 * 1024;

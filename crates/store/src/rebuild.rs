@@ -1,8 +1,7 @@
 //! Replaces a damaged table with an empty one, to be refilled from the journal or from a peer.
 //!
 //! Damage found while serving is immediately recorded in a marker file, because opening the table
-//! may not detect it again. For example, a lost row goes unnoticed once block 3 is not part of that
-//! commit.
+//! may not detect it again. For example, a lost row goes unnoticed once nothing refers to it.
 //!
 //! Invariants:
 //! - the journal and the hard state are not modified, so votes and acknowledgements remain valid;
@@ -22,7 +21,6 @@ use crate::{
 
 /// Name of the marker file, which contains a description of the damage.
 pub(crate) const REBUILD_PATH: &str = "table.rebuild";
-/// Path at which the damaged table is kept.
 pub(crate) const DAMAGED_TABLE_PATH: &str = "table.damaged";
 /// Limits how much of a marker is read, in case it is itself damaged.
 const TEXT_BYTES_MAX: u64 = 1024;

@@ -13,10 +13,9 @@ use kvraft_base::{Disk, DiskError, DiskFile};
 
 use crate::{error::found, rebuild::DAMAGED_TABLE_PATH};
 
-/// Name of the file.
 pub(crate) const RESERVE_PATH: &str = "reserve";
 
-/// The file's size is the nearly-full threshold divided by this number.
+/// The reserve file's size is `Options::reserve_size_bytes` divided by this number.
 const FILE_SIZE_DIVISOR: u64 = 4;
 
 /// Measures a server's free disk space and maintains its reserve file.
@@ -96,7 +95,7 @@ fn retry_when_full<T>(
         Err(error) if error.is_out_of_space() => {}
         done => return done,
     }
-    // Another lane may have removed it a moment ago.
+    // Retry even if the reserve file is gone: another lane may have just removed it.
     if found(disk.remove(RESERVE_PATH))?.is_some() {
         // Some file systems free the space only after this sync.
         disk.sync_dir("")?;

@@ -1,8 +1,8 @@
 //! Creates a data directory whose table is pre-populated with rows, for a restore.
 //!
 //! Invariant: the directory is valid only once its identity file exists, which is written last.
-//! [`crate::format`] and [`crate::open`] reject what a crash leaves before that. They detect it by
-//! an empty marker file, which exists from before the first row until after the identity is
+//! [`crate::format`] and [`crate::open`] reject a partly restored directory. They recognize it by
+//! an empty marker file, which is created before the first row and removed after the identity is
 //! written.
 
 use kvraft_base::{Disk, HardState, Position, TableOp};

@@ -11,7 +11,6 @@ use kvraft_base::{Damage, Entry, EntryKind, Members};
 
 use crate::{Identity, Journal, Table};
 
-/// Maximum number of journal bytes to read at a time.
 const READ_SIZE_BYTES: usize = 1024 * 1024;
 
 /// Whether the directory's member is certainly the only voter. If the journal contains no
@@ -33,7 +32,6 @@ pub(crate) fn is_sole_voter(identity: &Identity, journal: &Journal, table: Optio
     members.is_some_and(|members| members.is_quorum(|voter| voter == identity.member))
 }
 
-/// The newest configuration in the journal.
 fn last_config(journal: &Journal) -> Result<Option<Entry>, Damage> {
     let (mut prev, last) = (journal.released(), journal.last().index);
     let mut newest = None;

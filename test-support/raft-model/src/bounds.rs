@@ -11,19 +11,19 @@ use std::fmt;
 pub struct Bounds {
     /// Highest term that a server campaigns in.
     pub term_max: u64,
-    /// Client proposals over the whole run. The no-op of each leader comes in addition.
+    /// Client proposals over the whole run. The leaders' no-op entries are not counted.
     pub proposal_count_max: u8,
     /// Configuration changes, in which a leader removes one or two of the three servers.
     pub change_count_max: u8,
-    /// Crashes of one server.
+    /// The maximum number of crashes per server.
     pub crash_count_max: u8,
-    /// Crashes over the whole run.
+    /// The maximum number of crashes of all servers together.
     pub crash_total_max: u8,
     /// Whether each election is one atomic step, and elections without a winner are omitted.
     pub whole_elections: bool,
     /// Whether servers also crash when they have no pending write, and so lose only memory.
     pub idle_crashes: bool,
-    /// Heartbeats of one leader in its term. With 0, a leader sends only after proposals and
+    /// Heartbeats per leader and term. With 0, a leader sends messages only after proposals and
     /// responses.
     pub heartbeat_count_max: u8,
     /// Pending writes per server. A further write waits for the oldest one.
@@ -33,7 +33,7 @@ pub struct Bounds {
 }
 
 impl Bounds {
-    /// Every interleaving of two elections and their appends. The other bounds derive from these.
+    /// The base for all other bounds: every interleaving of two elections and their appends.
     const ELECTIONS: Self = Self {
         term_max: 2,
         proposal_count_max: 0,

@@ -25,9 +25,9 @@
 //! # Reductions and their soundness
 //!
 //! **Symmetry.** Each server calls itself 1 and its neighbours 2 and 3, so rotating the ring
-//! changes no server's state, and mirroring it swaps two names. The six images of a group behave
-//! the same up to names, because consensus compares ids only for equality, and no rule names a
-//! server. Only one of the six is explored.
+//! changes no server's state, and mirroring it swaps two names. The six rotations and reflections
+//! of a group behave the same apart from the names, because consensus compares ids only for
+//! equality, and no rule names a server. Only one of the six is explored.
 //!
 //! **The model grants all pre-votes**, without a request. At a voter, a pre-vote changes only
 //! timers and a flag that only learners use, and the model has no learners. So the model's
@@ -49,13 +49,13 @@
 //! make the server follow a leader again, which other messages also do.
 //!
 //! **Whole elections** ([`Bounds::whole_elections`]). A candidate only waits between its campaign
-//! and its victory, because any event that would make it act ends its candidacy. Between voting and
-//! persisting the vote, a voter does nothing that does not void the vote. The steps of both commute
-//! with those of the third server. So in every run, each successful election can be merged into one
-//! step. Elections without a winner only make servers reject more, and leave terms unused, which is
-//! harmless because terms are only compared. This argument relies on [`Rule::PromiseIsDurable`],
-//! which is checked in every step. Searches without this reduction explore every interleaving of
-//! elections, within smaller bounds.
+//! and its victory, because any event that would make it act ends its candidacy. Likewise, any step
+//! of a voter between voting and persisting the vote would cancel the vote. The steps of both
+//! commute with those of the third server. So in every run, each successful election can be merged
+//! into one step. Elections without a winner only make servers reject more, and leave terms unused,
+//! which is harmless because terms are only compared. This argument relies on
+//! [`Rule::PromiseIsDurable`], which is checked in every step. Searches without this reduction
+//! explore every interleaving of elections, within smaller bounds.
 //!
 //! **Crashes that lose only memory** ([`Bounds::idle_crashes`]) turn a server into a silent
 //! follower. Larger searches omit them.

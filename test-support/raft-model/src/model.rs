@@ -117,8 +117,8 @@ impl Group {
         }
     }
 
-    /// The terms in which a server may campaign. Terms are only compared, so unused ones are never
-    /// skipped.
+    /// The terms in which a server may campaign. They end one past the highest term seen: terms are
+    /// only compared, so skipping one adds no behaviour.
     fn next_terms(&self, state: &State, view: &View) -> RangeInclusive<u64> {
         view.term + 1..=self.bounds.term_max.min(state.term_seen + 1)
     }
@@ -247,7 +247,8 @@ impl Group {
                 state.servers[receiver].put(*message, record.digest);
             }
         }
-        // Any crash may have used up the crash budget of all servers.
+        // After a crash, filter every inbox: if that was the last allowed crash, more messages can
+        // have no effect.
         for at in (0..SERVER_COUNT).filter(|at| crashed || *at == place) {
             let view = &tables.node(state.servers[at].node).view;
             let may_crash = self.may_crash(state, view);

@@ -10,22 +10,19 @@ use kvraft_raft::{Body, Message};
 /// A table of new names, indexed by the old name.
 pub(crate) type Renaming = [u64; 4];
 
-/// The identity renaming.
 pub(crate) const AS_IS: Renaming = [0, 1, 2, 3];
 /// Swaps the right and left neighbours.
 pub(crate) const MIRRORED: Renaming = [0, 1, 3, 2];
-/// Translates to the right neighbour's names.
+/// Translates a server's names to those that its right neighbour uses.
 pub(crate) const TO_RIGHT: Renaming = [0, 3, 1, 2];
-/// Translates to the left neighbour's names.
+/// Translates a server's names to those that its left neighbour uses.
 pub(crate) const TO_LEFT: Renaming = [0, 2, 3, 1];
 
-/// Renames a server.
 pub(crate) fn member(id: MemberId, renaming: &Renaming) -> MemberId {
     let index = usize::try_from(id.0).expect("server ids are small");
     MemberId(renaming[index])
 }
 
-/// Renames all servers in a message.
 pub(crate) fn message(mut message: Message, renaming: &Renaming) -> Message {
     message.from = member(message.from, renaming);
     message.to = member(message.to, renaming);

@@ -104,7 +104,7 @@ impl Removed {
 pub(crate) struct Effect {
     /// The server afterwards.
     pub node: Node,
-    /// The sent messages, in the sender's names.
+    /// The sent messages, with server ids relative to the sender.
     pub messages: Vec<Message>,
     /// A rule that this server violated on its own.
     pub violated: Option<Rule>,
@@ -150,7 +150,7 @@ pub(crate) struct View {
     pub disk_log: Vec<EntryTag>,
     /// Its commit index.
     pub commit: Index,
-    /// The configuration in force, in the server's own names.
+    /// The current configuration, with ids relative to this server.
     pub members: Members,
     /// For a leader, the match index of each follower in the replicate state.
     pub matched: Vec<(MemberId, Index)>,
@@ -173,7 +173,6 @@ impl View {
 }
 
 impl Node {
-    /// Creates a server in its initial state.
     #[must_use]
     pub(crate) fn fresh(bounds: &Bounds) -> Self {
         let disk = Disk::default();
@@ -183,7 +182,6 @@ impl Node {
         Self { raft, disk, writes, crash_count: 0, heartbeat_count: 0, clock, last_contact: clock }
     }
 
-    /// Builds the view for the rules and the model.
     #[must_use]
     pub(crate) fn view(&self) -> View {
         let status = self.raft.status();
@@ -221,7 +219,7 @@ impl Node {
         *self.raft.members() == members.and_then(Result::ok).unwrap_or_else(all_members)
     }
 
-    /// Whether the two states are identical.
+    /// Whether the two states are identical, apart from the model's clocks.
     #[must_use]
     pub(crate) fn is_same(&self, other: &Self) -> bool {
         self.raft == other.raft
@@ -231,7 +229,6 @@ impl Node {
                 == (other.crash_count, other.heartbeat_count)
     }
 
-    /// Delivers a message.
     #[must_use]
     pub(crate) fn receive(&self, bounds: &Bounds, message: &Message) -> Effect {
         self.run(bounds, |turn| {
@@ -243,7 +240,6 @@ impl Node {
         })
     }
 
-    /// Applies a local event.
     #[must_use]
     pub(crate) fn apply_local(&self, bounds: &Bounds, local: Local) -> Effect {
         self.run(bounds, |turn| match local {
@@ -396,7 +392,7 @@ impl Turn<'_> {
     fn campaign(&mut self, term: Term) {
         let before = Term(term.0 - 1);
         if self.node.raft.status().term < before {
-            // Any response from the previous term would work.
+            // Raise the server's term to `before`. Any response with that term has this effect.
             let body = Body::PreVoteAnswer { campaign: before, granted: false };
             self.step(Input::Receive(Message { from: RIGHT, to: ME, term: before, body }));
         }
@@ -478,7 +474,7 @@ fn start(bounds: &Bounds, disk: &Disk, clock: Instant) -> Raft {
         .expect("a disk that lost only pending writes is a valid start state")
 }
 
-/// Heartbeats are 100 ms apart, and three may be missed.
+/// The time after which a follower no longer considers its leader live: three missed heartbeats.
 const LEADER_CONTACT_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The longest time for which a leader stays leader, or a follower waits, without receiving a

@@ -103,7 +103,7 @@ impl Server {
         let of = |digest: &Digest| if mirrored { digest.mirrored } else { digest.as_is };
         let mut digest = mix(of(&self.digest) ^ mix(of(&self.inbox_digest)));
         for (term, names) in &self.votes {
-            // Bits 1, 2 and 3 are the own name, the right and the left neighbour.
+            // Bits 1, 2 and 3 stand for this server and its right and left neighbours.
             let swapped = names & 0b0010 | (names & 0b0100) << 1 | (names & 0b1000) >> 1;
             let names = if mirrored { swapped } else { *names };
             digest = mix(digest ^ (*term << 8 | u64::from(names)));

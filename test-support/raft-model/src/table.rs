@@ -26,7 +26,7 @@ use crate::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(u32);
 
-/// The id of a message, in its receiver's names.
+/// The id of a cached message. The server ids in that message are relative to its receiver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MessageId(u32);
 
@@ -44,7 +44,7 @@ pub enum Event {
 pub struct Digest {
     /// The digest of the unchanged value.
     pub as_is: u64,
-    /// With the right and the left neighbour exchanged.
+    /// The digest with the right and left neighbours swapped.
     pub mirrored: u64,
 }
 
@@ -62,7 +62,7 @@ pub(crate) struct NodeRecord {
 /// A cached message.
 #[derive(Debug)]
 pub(crate) struct MessageRecord {
-    /// The message, in the receiver's names.
+    /// The message, with server ids relative to its receiver.
     pub message: Message,
     /// The message's digest.
     pub digest: Digest,
@@ -75,7 +75,7 @@ pub(crate) struct Transition {
     pub node: NodeId,
     /// The sent messages, each with `true` if it goes to the right neighbour.
     pub sent: Vec<(bool, MessageId)>,
-    /// The sent votes, as term and candidate, in the voter's names.
+    /// The sent votes, as term and candidate id, relative to the voter.
     pub votes: Vec<(u64, u64)>,
     /// A rule that the server violated.
     pub violated: Option<Rule>,
@@ -107,7 +107,6 @@ impl Table {
         (Self { bounds, tables: RwLock::new(tables) }, fresh)
     }
 
-    /// Locks the tables for reading.
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, Tables> {
         self.tables.read().expect("no step panics while it holds the lock")
     }
@@ -142,13 +141,11 @@ impl Table {
 }
 
 impl Tables {
-    /// Looks up a server state.
     #[must_use]
     pub(crate) fn node(&self, id: NodeId) -> &NodeRecord {
         &self.nodes[id.index()]
     }
 
-    /// Looks up a message.
     #[must_use]
     pub(crate) fn message(&self, id: MessageId) -> &MessageRecord {
         &self.messages[id.index()]
@@ -235,7 +232,8 @@ impl View {
     ///   that role twice, because responses are sent only after the requester has persisted the
     ///   term.
     /// - After voting for another candidate, the server rejects every vote request, unless a crash
-    ///   erases the vote. Whether a crash can do so is for the model to check.
+    ///   erases the vote. So the request is kept while a crash is possible, to check that the vote
+    ///   survives it.
     #[must_use]
     pub(crate) fn ignores(&self, message: &Message, may_crash: bool) -> bool {
         let term = message.term.0;
@@ -269,8 +267,9 @@ impl View {
     }
 }
 
-/// Whether the model must deliver this message. It grants pre-votes itself. Rejections and
-/// `TimeoutNow` change only timers and terms, which other steps can change at any time.
+/// Whether the model must deliver this message. Pre-votes are omitted, because the model grants
+/// them itself. Rejections and `TimeoutNow` change only timers and terms, which other steps can
+/// change at any time.
 fn must_be_delivered(message: &Message) -> bool {
     !matches!(
         message.body,
@@ -281,8 +280,8 @@ fn must_be_delivered(message: &Message) -> bool {
     )
 }
 
-/// Whether a vote request was rejected. It then only raises the term, which only makes the server
-/// reject more.
+/// Whether a vote request was rejected. The model omits such a step: it can only raise the server's
+/// term, which makes the server reject more messages.
 fn is_refused(message: &Message, effect: &Effect) -> bool {
     matches!(message.body, Body::VoteRequest { .. })
         && effect.node.view().vote != Some(message.from)

@@ -6,7 +6,8 @@
 //! Only the following are omitted or rewritten:
 //! - instants and durations, because timeouts are actions of the model;
 //! - the random state, which only determines durations, and the seed of the read contexts;
-//! - write ids are relative to the last completed write, because only their order to it matters;
+//! - write ids are relative to the last completed write, because their absolute values do not
+//!   affect behaviour;
 //! - checksums follow from the rest of an entry, and the greatest id ever used is always 3;
 //! - held promises are a set, because the network ignores the order and count of messages;
 //! - maps and sets are sorted by their renamed keys, so that mirrored states have the same text.

@@ -11,7 +11,7 @@ fn members(ids: &[u64]) -> Members {
     MembersDraft { voters, id_max: MemberId(9), ..MembersDraft::default() }.finish().unwrap()
 }
 
-/// Ids are never reused, so entries for former members would accumulate without bound.
+/// Member ids are never reused, so without pruning, former members would accumulate in `down`.
 #[test]
 fn closed_connections_of_non_members_are_forgotten() {
     let now = Instant::ZERO + Duration::from_secs(1);
@@ -54,7 +54,7 @@ fn read_index_below_the_known_commit_is_ignored() {
         _ => None,
     });
     let context = context.unwrap();
-    // This responds to an earlier process run, when less was committed.
+    // A response to a request from before a restart, when the commit index was lower.
     let out = receive(&mut raft, Body::ReadAnswer { context: context + 1, index: Some(Index(4)) });
     assert!(out.reads.is_empty() && out.events.is_empty(), "{:?}", out.events);
     let out = receive(&mut raft, Body::ReadAnswer { context, index: Some(Index(4)) });

@@ -65,7 +65,7 @@ fn failover_time(seed: u64, hinted: Option<MemberId>) -> Duration {
 }
 
 /// With hints about a silent leader, a server takes over within half an election timeout. Without
-/// them, it takes more than a full one.
+/// hints, it takes about a full election timeout or more.
 #[test]
 fn true_hints_speed_up_the_election() {
     for seed in 1..=20 {

@@ -14,7 +14,6 @@ use kvraft_raft::{AppendOutcome, Body, Message};
 
 use crate::scripts::{Args, Result, make_entries};
 
-/// The message that the arguments describe.
 pub(crate) fn message(args: &Args<'_>) -> Result<Message> {
     let kind = *args.positional().get(2).ok_or("missing message kind")?;
     Ok(Message {

@@ -21,7 +21,7 @@ use crate::{random::heal, reference::Reference, world::World};
 enum Step {
     /// Time moves to this server's deadline, which fires.
     Timeout(u8),
-    /// Time advances. Each server notices at its next turn.
+    /// Time advances without running any server.
     Pause(u16),
     /// The next messages arrive, in order.
     Deliver(u8),
@@ -78,7 +78,6 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// The initial setup of a run.
 #[derive(Clone, Debug)]
 struct Setup {
     servers: u64,

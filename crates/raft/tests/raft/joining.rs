@@ -1,4 +1,4 @@
-//! The configuration that a joining server is started with is not a configuration from the log.
+//! A joining server does not campaign based on its startup configuration, only on one from its log.
 
 use std::time::Duration;
 
@@ -37,8 +37,8 @@ fn role_after_pre_vote_request(kind: EntryKind, payload: Bytes) -> RoleName {
     raft.status().role
 }
 
-/// The startup configuration lists the server as a learner, whatever its future role, and never
-/// makes it campaign. The same configuration in its log does.
+/// The startup configuration always lists a joining server as a learner, so it must not trigger a
+/// campaign. The same configuration does trigger one when it comes from the log.
 #[test]
 fn learner_campaigns_only_with_a_configuration_from_its_log() {
     let in_log = role_after_pre_vote_request(EntryKind::Config, members().encode());

@@ -6,13 +6,11 @@ use kvraft_raft::{Change, Input, Membership};
 use crate::world::World;
 
 impl World {
-    /// Requests a leadership transfer.
     pub(crate) fn transfer(&mut self, id: MemberId, to: Option<MemberId>) {
         let ticket = Ticket(self.ticket());
         self.turn(id, vec![Input::Transfer { ticket, to }]);
     }
 
-    /// Requests a membership change.
     pub(crate) fn change(&mut self, id: MemberId, changes: Vec<Change>) {
         let ticket = Ticket(self.ticket());
         self.turn(id, vec![Input::ChangeMembers { ticket, changes }]);

@@ -82,7 +82,6 @@ impl RunConfig {
         }
     }
 
-    /// Executes the run and returns the resulting world.
     pub(crate) fn play(&self) -> World {
         self.play_with(|world, prng| step(world, self, prng))
     }

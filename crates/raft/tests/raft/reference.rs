@@ -27,7 +27,6 @@ pub(crate) struct Reference {
 }
 
 impl Reference {
-    /// Checks every server against the model.
     pub(crate) fn check(&mut self, world: &World) {
         for (id, node) in &world.nodes {
             let journal = node.journal();

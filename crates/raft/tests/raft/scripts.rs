@@ -91,7 +91,6 @@ struct Script {
 
 pub(crate) type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
-/// A command's positional and named arguments.
 pub(crate) struct Args<'a>(&'a [Argument]);
 
 impl<'a> Args<'a> {
@@ -200,7 +199,6 @@ impl Script {
         Ok(String::new())
     }
 
-    /// Commands that move the clock.
     fn pass_time(&mut self, name: &str, args: &Args<'_>) -> Result<String> {
         if let "run" | "pause" = name {
             let span: u64 = args.positional().first().ok_or("missing duration")?.parse()?;

@@ -21,7 +21,6 @@ use crate::{
     text::{compact, describe},
 };
 
-/// The server that [`World::start_with_leader`] elects.
 pub(crate) const LEADER: MemberId = MemberId(1);
 
 /// One server, with its disk and state machine.
@@ -70,7 +69,6 @@ pub(crate) struct PendingSnapshot {
     pub(crate) position: Position,
 }
 
-/// The servers, the network and the clock.
 pub(crate) struct World {
     pub(crate) nodes: BTreeMap<MemberId, Node>,
     pub(crate) members: Members,
@@ -222,8 +220,8 @@ impl World {
             attested: disk.attested,
         };
         node.applied = disk.table;
-        // Entries that a script marks as committed or applied before the first start count as
-        // committed.
+        // A script may prepare a disk with committed or applied entries. Add them to the history's
+        // commit index.
         let given = disk.hard_state.commit.min(disk.last().index).max(disk.table.index);
         let seed = seed.wrapping_mul(1000) + node.start_count;
         node.raft = Some(Raft::new(node.config.clone(), start, seed, now)?);
@@ -635,7 +633,8 @@ impl World {
             let entry = journal.entries.iter().find(|e| e.index == status.commit).unwrap();
             assert_eq!(entry.term, status.term, "only current-term entries commit by counting");
             let holds = |id| self.nodes[&id].disk.contains(entry.position());
-            // This commit may have allowed the leader to append the next configuration.
+            // Accept a quorum of the old or the new configuration, since this commit may have let
+            // the leader append the new one in the same turn.
             let agreed =
                 node.members.is_quorum(holds) || status.membership.members.is_quorum(holds);
             assert!(agreed, "committed entries must be durable on a majority");
@@ -644,7 +643,8 @@ impl World {
         self.check_digest(id, &status);
     }
 
-    /// Checks that the digest values that recordings compare match the server's state.
+    /// Checks that `Raft::digest_parts`, which recordings are compared by, matches the server's
+    /// status.
     fn check_digest(&self, id: MemberId, status: &Status) {
         let raft = self.nodes[&id].raft.as_ref().expect("a server with a status is running");
         let number = |id: Option<MemberId>| id.map_or(0, |id| id.0);
@@ -688,10 +688,10 @@ impl World {
     }
 }
 
-/// Far more consecutive turns than a server's own disk and state machine should ever cause.
+/// Detects a livelock: a server's disk and state machine should never cause this many consecutive
+/// turns.
 const TURNS_MAX: usize = 10_000;
 
-/// Checks that a message survives encoding and decoding.
 fn check_round_trip(message: &Message) {
     let mut writer = Writer::new();
     message.encode(&mut writer);

@@ -4,8 +4,8 @@
 //! by then the corresponding entries have usually been released. Without a configuration, a server
 //! that still has its log could not take part in elections. The journal therefore tracks it too.
 //!
-//! Invariant: `base` is either `None` or the configuration in effect after the last entry before
-//! the log. It is never a guess.
+//! Invariant: `base` is the configuration in effect just before the log's first entry, or `None` if
+//! that is not known for certain.
 
 use kvraft_base::{Entry, EntryKind, Index, Members};
 
@@ -18,7 +18,6 @@ pub(super) struct Configurations {
 }
 
 impl Configurations {
-    /// Creates the state for an empty log.
     pub(super) fn at(base: Option<Members>) -> Self {
         Self { base, changes: Vec::new() }
     }
@@ -48,7 +47,6 @@ impl Configurations {
         }
     }
 
-    /// Drops the configurations after `index`.
     pub(super) fn truncate(&mut self, index: Index) {
         self.changes.retain(|(at, _)| *at <= index);
     }

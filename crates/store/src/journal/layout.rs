@@ -22,28 +22,26 @@ use kvraft_base::{
 
 use crate::identity::{FORMAT_VERSION, GROUP, READER_VERSION_MIN};
 
-/// Directory of the segments.
 pub(crate) const DIR: &str = "journal";
 /// Alignment of batches in bytes: the disk's atomic write unit.
 pub(crate) const SECTOR: u64 = 512;
 pub(super) const SECTOR_BYTES: usize = 512;
 /// Space for the configuration in a segment header, excluding its length prefix.
 const MEMBERS_BYTES_MAX: usize = FILE_SIZE_OFFSET - 105 - 4;
-/// Offset of the file size field in a segment header.
 const FILE_SIZE_OFFSET: usize = SECTOR_BYTES - 4 - 4;
 pub(super) const BATCH_HEADER_BYTES: usize = 96;
 const SEGMENT_MAGIC: u64 = u64::from_le_bytes(*b"kvraftJ1");
 const BATCH_MAGIC: u32 = u32::from_le_bytes(*b"kvBA");
-/// Upper bound on sequences and indexes. No real journal reaches it, so a header that exceeds it is
-/// corrupt even if its checksum matches. Keeps arithmetic far from overflow.
+/// Upper bound on batch sequence numbers and log indexes. No real journal reaches it, so a header
+/// that exceeds it is corrupt even if its checksum matches. Keeps arithmetic far from overflow.
 const NUMBER_MAX: u64 = 1 << 63;
 
 /// How a segment relates to those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SegmentKind {
-    /// The log continues after `prev`. Entries beyond `prev` in earlier segments are void.
+    /// The log continues after `prev`. Recovery ignores entries beyond `prev` in earlier segments.
     Continue,
-    /// The log restarts after `prev`. Earlier segments are void.
+    /// The log restarts after `prev`. Recovery ignores all earlier segments.
     Reset,
 }
 
@@ -57,7 +55,8 @@ pub(crate) struct SegmentHeader {
     pub(crate) kind: SegmentKind,
     /// The log's last position when the segment was created.
     pub(crate) prev: Position,
-    /// Sequence of the log's last batch so far. Later batches in earlier segments are void.
+    /// The sequence number of the last valid batch before this segment. Recovery ignores batches
+    /// with higher numbers in earlier segments.
     pub(crate) sequence: u64,
     /// The index up to which the local log was durable.
     pub(crate) attested: Index,
@@ -137,7 +136,8 @@ impl SegmentHeader {
         // Older builds did not write this field, so it reads as empty. An unreadable configuration
         // counts as unknown.
         let members = reader.bytes("members").unwrap_or_default();
-        // Older builds wrote zeroes here, or the tail of a large configuration.
+        // Older builds had no file size field: its bytes are zero, or part of a large
+        // configuration. The size is unknown (0) in both cases.
         let room = MEMBERS_BYTES_MAX.checked_sub(members.len());
         let size = room.and_then(|room| reader.take("room", room).ok().map(|_| reader.u32("size")));
         let file_size = size.map_or(0, |size| u64::from(size.unwrap_or(0)) * SECTOR);
@@ -178,17 +178,17 @@ fn encode_members(members: &Members) -> Bytes {
 pub(crate) struct BatchHeader {
     pub(crate) body_size: u32,
     pub(crate) body_sum: u32,
-    /// Increases by one with each batch.
+    /// The batch's sequence number, which increases by one with each batch.
     pub(crate) sequence: u64,
-    /// All batches up to this sequence were durable before this batch was written.
+    /// All batches up to this sequence number were durable before this batch was written.
     pub(crate) synced: u64,
-    /// The index up to which the log was once durable, after this batch's truncation and before its
-    /// entries.
+    /// The index up to which the log was once durable. It reflects this batch's truncation, but not
+    /// its entries.
     pub(crate) attested: Index,
     pub(crate) hard_state: HardState,
     /// The value of [`kvraft_base::Write::truncate_from`]. Informational; `prev` is authoritative.
     pub(crate) truncate_from: Option<Index>,
-    /// The position that precedes the entries. The earlier log beyond it is void.
+    /// The position that precedes the entries. Previously written entries beyond it are discarded.
     pub(crate) prev: Position,
     pub(crate) entry_count: u32,
     /// The durable size of the file when this batch was written, or 0 if unknown.
@@ -345,7 +345,6 @@ fn place(segment: u64, offset: u64) -> u64 {
     segment.rotate_left(40) ^ offset
 }
 
-/// Path of a segment.
 pub(crate) fn segment_path(segment: u64) -> String {
     format!("{DIR}/{segment:016x}.seg")
 }
@@ -365,7 +364,6 @@ pub(super) fn new_cluster_segment_path(segment: u64) -> String {
     format!("{DIR}/{segment:016x}.refound")
 }
 
-/// Parses the segment number from a file name.
 pub(crate) fn segment_of_name(name: &str) -> Option<u64> {
     let digits = name.strip_suffix(".seg").filter(|digits| digits.len() == 16)?;
     u64::from_str_radix(digits, 16).ok()

@@ -1,14 +1,15 @@
 //! The journal: the log and the hard state, in a sequence of checksummed segments.
 //!
 //! Each [`Write`] becomes one batch, which is written immediately. One sync per turn makes all
-//! batches so far durable. Each batch records the hard state, the preceding position, and what was
-//! durable before it was written. Recovery uses this to distinguish a torn tail, which was never
-//! acknowledged, from damage to acknowledged data.
+//! batches so far durable. Each batch records the hard state and the preceding position. It also
+//! *attests* the earlier data: it records which batches and entries were already durable when it
+//! was written. Recovery uses this to distinguish a torn tail, which was never acknowledged, from
+//! damage to acknowledged data.
 //!
 //! Invariants:
 //! - a segment is synced before a later one exists, and appears atomically, by rename;
 //! - batches are sector-aligned, so writing one never touches the bytes of another;
-//! - a file is never shorter than at its last sync, and records that size, so a shorter file has
+//! - a segment records its size as of its last sync and never shrinks, so a shorter file must have
 //!   been truncated externally;
 //! - the journal never appends over unrecognized data: recovery starts a new segment instead, whose
 //!   header states how much of the earlier segments belongs to the log;
@@ -63,7 +64,7 @@ pub struct Journal {
     cluster: ClusterId,
     member: MemberId,
     segment_size: u64,
-    /// Maximum number of bytes retained only for followers.
+    /// Maximum size of the old entries that are retained only for lagging followers.
     retained_size: u64,
     /// The segments in order. The last one is active.
     segments: Vec<Segment>,
@@ -72,23 +73,24 @@ pub struct Journal {
     /// Released segment files kept for reuse.
     spares: Vec<String>,
     hard_state: HardState,
-    /// Sequence of the last batch.
+    /// The sequence number of the last batch.
     sequence: u64,
-    /// Batches up to this one are durable. Invariant: `synced <= sequence`.
+    /// The sequence number of the last durable batch. Invariant: `synced <= sequence`.
     synced: u64,
     released: Position,
-    /// False if the log before `released` was damaged, and so may never have been released.
+    /// Whether the entries up to `released` were released normally. False if they were lost to
+    /// damage, in which case they may be uncommitted.
     is_base_released: bool,
     last: Position,
-    /// The index up to which the log was once durable, according to segment and batch headers.
-    /// Exceeds `last` until damage is repaired.
+    /// The index up to which the log was once durable, according to segment and batch headers. It
+    /// exceeds `last` if entries were lost to damage, until peers have restored them.
     attested: Index,
     configurations: Configurations,
     /// Offset of the next batch in the last segment.
     end: u64,
-    /// Size of the last segment's file.
+    /// Size of the last segment's file, including preallocated zeroes.
     filled: u64,
-    /// The durable part of `filled`.
+    /// The value of `filled` at the last sync.
     durable_file_size: u64,
     /// Buffer for the last batch and its trailing zeroes. Reused for the next batch.
     batch: Writer,
@@ -104,9 +106,11 @@ pub struct Journal {
 struct Segment {
     number: u64,
     file: Box<dyn DiskFile>,
-    /// The log position before the segment, or `None` if its header is invalid or void.
+    /// The log position before the segment, or `None` if its header is damaged or recovery ignored
+    /// the segment.
     prev: Option<Position>,
-    /// The lowest `prev` index in the segment. Entries beyond it in earlier segments are void.
+    /// The lowest `prev` index in the segment. This segment has replaced all entries beyond it in
+    /// earlier segments.
     floor: Index,
 }
 
@@ -163,8 +167,9 @@ impl Journal {
         self.hard_state
     }
 
-    /// The index up to which the local log was once durable. Exceeds [`Journal::last`] until peers
-    /// have repaired any damage. A truncation can lower it only once the log has reached it again.
+    /// The index up to which the local log was once durable. After damage, it exceeds
+    /// [`Journal::last`] until peers have restored the lost entries. A truncation cannot lower it
+    /// during that time.
     #[must_use]
     pub fn attested(&self) -> Index {
         // Committed entries were durable here or on a peer. The log must contain them either way.
@@ -183,8 +188,8 @@ impl Journal {
         self.last.index < self.attested()
     }
 
-    /// Whether entries at or after `index` are known to be missing. If so, later batches have
-    /// supplied the hard state.
+    /// Whether the log has lost attested entries that reach at least up to `index`. The hard state
+    /// is then still intact, because it was read from the later batches that attest them.
     pub(crate) fn is_missing_from(&self, index: Index) -> bool {
         self.last.index < self.attested && index <= self.attested
     }
@@ -220,8 +225,9 @@ impl Journal {
             self.rotate()?;
         }
         let prev = self.prev_position(write)?;
-        // A leader only truncates uncommitted entries. But while part of the log is missing, the
-        // truncated entries may be ones that the missing part had already replaced.
+        // A truncation normally lowers the attested index, since it removes only uncommitted
+        // entries. An incomplete log is the exception: its lost part may have replaced the
+        // truncated entries with committed ones, which must still be restored.
         let truncates = prev.index < self.last.index && !self.is_incomplete();
         let attested = if truncates { self.attested.min(prev.index) } else { self.attested };
         let entry_count = u32::try_from(write.entries.len()).expect("a batch has few entries");
@@ -415,10 +421,10 @@ impl Journal {
         self.runs.clear();
     }
 
-    /// The attested index after a reset to `position`. If the old log had a conflicting entry
-    /// there, nothing after it was ever committed (Raft §5.3, log matching). Otherwise later
-    /// entries may have been acknowledged and counted, and the server must not vote until it has
-    /// them again.
+    /// The attested index after a reset to `position`. If the old log had a different term at that
+    /// index, none of its later entries was ever committed (Raft §5.3, log matching), so they need
+    /// not be restored. Otherwise a leader may have counted them towards a commit, and the server
+    /// must not vote until it has them again.
     fn attested_after_reset(&self, position: Position) -> Index {
         let held = self.released.index < position.index && position.index <= self.last.index;
         let conflicts = held
@@ -427,7 +433,8 @@ impl Journal {
         if conflicts {
             return position.index;
         }
-        // If the whole log is discarded, its last entry was durable, whether attested or not.
+        // A reset to before the log's start discards every entry. They were all durable, even if no
+        // batch attests them yet, so they must be restored.
         let discarded =
             if position.index < self.released.index { self.last.index } else { Index::ZERO };
         self.attested.max(position.index).max(discarded)

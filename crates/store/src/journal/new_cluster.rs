@@ -1,7 +1,7 @@
 //! Stages a single segment that holds the complete log of a new cluster.
 //!
 //! A single segment is activated by one rename, so the journal is either the old one or the new
-//! one. The segment is a reset, so the old cluster's earlier segments become void.
+//! one. Its kind is `Reset`, so recovery ignores the old cluster's segments.
 //!
 //! Invariant: the last batch attests all earlier ones, so damage to any entry is detected as damage
 //! and never truncated as a torn tail.
@@ -36,7 +36,8 @@ impl Journal {
     /// segment is durable, but has no effect until [`publish_new_cluster_segment`] is called.
     pub(crate) fn write_new_cluster_segment(&self, log: NewLog<'_>) -> Result<u64, DiskError> {
         let last = self.segments.last().map_or(0, |last| last.number);
-        // Segments later than the remaining ones may have existed.
+        // The newest segments may have been lost. Consult `newest` so that their numbers are not
+        // reused.
         let segment = last.max(newest::read(&*self.disk)?) + 1;
         let header = SegmentHeader {
             cluster: log.cluster,
@@ -47,7 +48,8 @@ impl Journal {
             sequence: self.sequence,
             attested: log.prev.index,
             hard_state: log.hard_state,
-            // The only configuration that applies is in the log's last entry.
+            // The new cluster's configuration is in the log's last entry, and the old one does not
+            // apply.
             members: None,
             file_size: 0,
         };

@@ -1,12 +1,12 @@
 //! Journal recovery: determines which bytes form the log, and how far the log once reached.
 //!
-//! Segments are replayed in order. A batch is accepted if its checksums match, its sequence is the
-//! next one, and the log ends at its `prev`. If a check fails, either nothing later was durable (a
-//! torn tail, which is truncated) or later data attests the missing part (damage). On damage, the
-//! log is *stopped* at that point, while later batches still supply the hard state and the attested
-//! index. A later batch whose `prev` is in the stopped log resumes it. If the log remains stopped,
-//! recovery drops the suffix that the missing part may have truncated. Otherwise an entry that was
-//! replaced long ago could be mistaken for a committed one.
+//! Segments are replayed in order. A batch is accepted if its checksums match, its sequence number
+//! is the next one, and the log ends at its `prev`. If a check fails, either nothing later was
+//! durable (a torn tail, which is truncated) or later data attests the missing part (damage). On
+//! damage, the log is *stopped*: it takes no entries from later batches, which still supply the
+//! hard state and the attested index. It resumes at a batch whose `prev` it contains. If the log
+//! remains stopped, recovery drops the suffix that the missing part may have truncated. Otherwise
+//! an entry that was replaced long ago could be mistaken for a committed one.
 //!
 //! Damage to entries that the table covers is harmless: the log then begins after the damage. The
 //! caller verifies that this is the right log by checking that it reaches the table's position.
@@ -72,7 +72,7 @@ pub(crate) fn recover(
     rewrite_unattested(&journal, replay.unattested)?;
     journal.segments.last().map_or(Ok(()), |active| active.file.sync())?;
     journal.has_lost_end = notes.iter().any(|note| matches!(note, Note::EndLost { .. }));
-    // A new segment would be intact, and would hide the loss from the next start.
+    // Do not add a segment after a lost tail: the journal would look intact at the next start.
     if replay.needs_segment && !journal.has_lost_end {
         journal.continue_in_new_segment()?;
     }
@@ -129,8 +129,8 @@ pub(crate) fn accept_loss(
     }
 }
 
-/// Rewrites the batches from `offset` on, unchanged. These are the ones that no later batch
-/// attests.
+/// Forces the batches from `offset` on to disk by writing them again, unchanged. No later batch
+/// attests them, so they may not be durable.
 ///
 /// A failed sync in an earlier process may have marked their pages clean in the page cache. Reads
 /// then return them although they are not on disk, and another sync would do nothing. Rewriting
@@ -164,12 +164,12 @@ pub(crate) fn list_segments(disk: &dyn Disk) -> Result<Vec<u64>, DiskError> {
     Ok(numbers)
 }
 
-/// The replay plan for one segment.
 pub(super) struct SegmentPlan {
     pub(super) number: u64,
-    /// Whether the whole segment is ignored.
+    /// Whether the whole segment is ignored, because a later segment's header excludes it.
     void: bool,
-    /// Batches above this sequence are ignored, because a later segment's header voids them.
+    /// The highest valid batch sequence number, according to the headers of later segments. Batches
+    /// above it are ignored.
     bound: u64,
 }
 

@@ -70,9 +70,9 @@ impl Journal {
         Ok(chosen.filter(|_| self.retained_size < behind))
     }
 
-    /// Segment boundaries at or before `upto` at which the log may begin, newest first. Excludes a
-    /// boundary below which a later segment truncated the log. Also excludes any boundary before
-    /// the current start, which may be in the middle of a damaged segment.
+    /// The segment boundaries at or before `upto` at which the log could begin, newest first. A
+    /// boundary is excluded if a later batch truncated the log to before it. It is also excluded if
+    /// it precedes the log's current start, which can lie in the middle of a damaged segment.
     fn boundaries(&self, upto: Index) -> impl Iterator<Item = (usize, Position)> {
         let mut floor = Index(u64::MAX);
         self.segments.iter().enumerate().skip(1).rev().filter_map(move |(at, segment)| {
@@ -143,7 +143,6 @@ impl Journal {
         self.disk.sync_dir(DIR)
     }
 
-    /// The current size limit of the active segment.
     pub(super) fn segment_size_limit(&self) -> u64 {
         let most = if self.is_scarce { LOW_SPACE_SEGMENT_BYTES } else { u64::MAX };
         self.segment_size.min(most)
@@ -157,7 +156,6 @@ impl Journal {
     }
 }
 
-/// Size of a segment while the disk is nearly full.
 const LOW_SPACE_SEGMENT_BYTES: u64 = 4 * 1024 * 1024;
 /// Maximum number of released segments kept for reuse. Only one segment is started at a time.
 const SPARES_MAX: usize = 1;

@@ -20,8 +20,8 @@ struct LogStop {
     detail: String,
     /// The commit index known before the first missing batch.
     commit: Index,
-    /// The index up to which the log is unaffected by the missing batches. They may have truncated
-    /// later entries, and others may have been committed in their place.
+    /// The last index that the missing batches cannot have changed. They may have replaced any
+    /// later entry with a different, committed one.
     trusted: Index,
 }
 
@@ -31,8 +31,8 @@ pub(super) struct JournalReplay {
     /// The table covers all entries up to this index.
     covered: Index,
     begun: bool,
-    /// Whether the entries before the log were released, assuming that absent segments were removed
-    /// on purpose. False if an earlier segment exists but its start is unreadable.
+    /// Whether the entries before the log were released normally. Absent segments are assumed to
+    /// have been released. False if an earlier segment exists but its start is unreadable.
     is_base_released: bool,
     released: Position,
     /// Terms of the entries after `released`.
@@ -43,9 +43,9 @@ pub(super) struct JournalReplay {
     segments: Vec<(u64, Option<Position>, Index)>,
     hard_state: HardState,
     attested: Index,
-    /// Sequence of the last batch that is part of the log.
+    /// The sequence number of the last batch that is part of the log.
     sequence: u64,
-    /// Sequence of the last batch whose hard state was applied.
+    /// The sequence number of the last batch whose hard state was applied.
     seen: u64,
     /// The log's last index after the last batch seen, even if some entries are missing.
     logical_last: Index,
@@ -151,8 +151,8 @@ impl JournalReplay {
 
     fn apply_batches(&mut self, found: Scan, bound: u64, newest: bool) {
         let Scan { segment, path, parts, .. } = found;
-        // The last sequence that any batch, even after a gap, attests as durable. In an older
-        // segment, every batch was durable.
+        // The highest sequence number that any batch, even after a gap, attests as durable. In an
+        // older segment, every batch was durable.
         let synced = if newest { last_synced(&parts) } else { u64::MAX };
         let mut anomaly: Option<(u64, String)> = None;
         let mut is_torn = false;
@@ -236,9 +236,10 @@ impl JournalReplay {
         self.end = offset + header.padded_size();
     }
 
-    /// Truncates the log to `prev` if it contains that position, which also resumes a stopped log.
-    /// Otherwise, if the table covers `prev`, the log restarts there. Failing both, stops the log,
-    /// drops the entries known to be obsolete, and returns `false`.
+    /// Prepares the log for entries that follow `prev`, and returns whether they can be appended.
+    /// If the log contains `prev`, it is truncated there, and resumes if it was stopped. If only
+    /// the table covers `prev`, the log restarts there. Otherwise the log is stopped, and entries
+    /// known to be obsolete are dropped.
     fn follow(&mut self, path: &str, offset: u64, prev: Position) -> bool {
         let last = self.last();
         let has = |log: &Self| prev.index <= last.index && log.term_at(prev.index) == prev.term;
@@ -247,12 +248,16 @@ impl JournalReplay {
             return true;
         }
         if last.index < prev.index {
-            self.stop_log(path, offset, format!("follows {prev}, but the log ends at {last}"));
+            self.stop_log(
+                path,
+                offset,
+                format!("the preceding entry should be {prev}, but the log ends at {last}"),
+            );
             self.trust_term(prev.term);
             return false;
         }
         if self.term_at(prev.index) != prev.term {
-            self.stop_log(path, offset, format!("follows {prev}, which is not in the log"));
+            self.stop_log(path, offset, format!("the preceding entry {prev} is not in the log"));
             self.truncate(prev.index.prev().max(self.released.index));
             self.trust_term(prev.term);
             return false;
@@ -263,8 +268,8 @@ impl JournalReplay {
     }
 
     /// Restarts the log after `prev`. The earlier entries are not needed: either the table covers
-    /// them, or the process died while releasing them and the remainder began above a later
-    /// truncation.
+    /// them, or a crash interrupted their release, and the remaining segments begin after a point
+    /// to which a later batch truncated the log.
     fn rebase(&mut self, prev: Position) {
         self.released = prev;
         self.terms.clear();
@@ -308,9 +313,9 @@ impl JournalReplay {
         stop.trusted = stop.trusted.min(commit).max(stop.commit);
     }
 
-    /// Extends the trusted prefix, given that the log continued after an entry of `term` beyond the
-    /// stopped log's end. A leader only appends within its term, so everything that it had appended
-    /// earlier is still valid (Raft §5.3).
+    /// Marks a stopped log as trusted up to its last entry of `term`. The caller has found a batch
+    /// after the gap that follows an entry of that term. A leader never overwrites its own entries,
+    /// so the missing batches cannot have replaced the earlier entries of `term` (Raft §5.3).
     fn trust_term(&mut self, term: Term) {
         let after = self.terms.iter().rev().take_while(|other| term < **other).count();
         let index = Index(self.released.index.0 + (self.terms.len() - after) as u64);
@@ -338,7 +343,6 @@ impl JournalReplay {
         }
     }
 
-    /// Opens the journal for appending at its end.
     pub(super) fn open_journal(
         &mut self,
         disk: &dyn Disk,
@@ -385,7 +389,7 @@ impl JournalReplay {
     }
 }
 
-/// The highest sequence that the batches in `parts` attest as durable.
+/// The highest sequence number that the batches in `parts` attest as durable.
 fn last_synced(parts: &[Part]) -> u64 {
     parts.iter().filter_map(Part::header).map(|header| header.synced).max().unwrap_or(0)
 }

@@ -81,5 +81,5 @@ fn scan_parts(segment: u64, bytes: &Bytes) -> Vec<Part> {
     parts
 }
 
-/// An unwritten sector. No batch begins with one.
+/// The contents of an unwritten sector. A batch never begins with such a sector.
 const ZEROES: [u8; SECTOR_BYTES] = [0; SECTOR_BYTES];

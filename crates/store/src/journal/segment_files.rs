@@ -10,7 +10,6 @@ use super::{
 };
 use crate::{Identity, OpenError};
 
-/// Creates the first segment of a new data directory.
 pub(crate) fn create_first(
     disk: &dyn Disk,
     identity: &Identity,

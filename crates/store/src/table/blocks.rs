@@ -15,22 +15,22 @@
 //! checksum. The header is a single 512-byte sector, which every disk writes atomically, so it
 //! changes together with its checksum and the seal.
 //!
-//! Lost writes are detected. The header's seal covers every checksum, so a block and its checksum
-//! cannot both be from an earlier commit. If a header write is lost, the previous header is read
-//! and is accepted as long as everything that it covers is intact. The table is then at an earlier
-//! state, which its position shows. If that data has since been overwritten, the seal does not
-//! match.
+//! Lost writes are detected. The header holds a *seal*, a digest over all block checksums, so a
+//! block and its checksum cannot both be from an earlier commit. If a header write is lost, the
+//! previous header is read and is accepted as long as everything that it covers is intact. The
+//! table is then at an earlier state, which its position shows. If that data has since been
+//! overwritten, the seal does not match.
 //!
 //! The header also records the logical length that was durable when it was written, which covers
-//! everything that it references. A truncated file is thus detected on open, before redb reads the
-//! missing part. The recorded length is lowered before the file is shrunk.
+//! everything that it references. An externally truncated file is thus detected on open, before
+//! redb reads the missing part. The recorded length is lowered before the file is shrunk.
 //!
-//! Data that an earlier process wrote but failed to sync may exist only in the page cache until it
-//! is rewritten. Blocks and checksum copies are reachable only through the header, which references
-//! only data that was synced before it was written. The header itself may be such an unsynced
-//! sector, so it is rewritten and synced before overwriting anything that only this header frees.
-//! This module does so for checksums. redb does so for blocks, because it writes and syncs its
-//! header whenever it opens a file.
+//! After a failed sync in an earlier process, data may exist only in the page cache until it is
+//! rewritten. Blocks and checksums are not affected, because a header references only data that was
+//! synced before it. The header itself can be affected, and the disk then still holds the previous
+//! one. So the header is rewritten and synced before anything that the previous header references
+//! is overwritten. This module does that before it writes checksums. redb does it for blocks,
+//! because it writes and syncs its header whenever it opens a file.
 //!
 //! Invariants:
 //! - checksum 0 means "never written", and such a block must be all zeroes;
@@ -39,9 +39,9 @@
 //!   written, so its seal covers them;
 //! - after the first failure, every operation returns that failure and performs no IO.
 //!
-//! The two mutexes exist because redb's trait takes `&self`. They are the only ones below `server`.
-//! No write or sync happens under the mutex that readers need, because readers must send
-//! heartbeats.
+//! The two mutexes exist because redb's trait takes `&self`. They are the only mutexes in the
+//! crates below `server`. No write or sync happens under the mutex that readers need, because reads
+//! run on the thread that sends heartbeats.
 
 #[cfg(test)]
 mod tests;
@@ -68,7 +68,6 @@ const HEADER_LEN: Range<usize> = HEADER_BYTES_MAX..HEADER_BYTES_MAX + 8;
 /// Location of the seal.
 const HEADER_NUMBER: Range<usize> = HEADER_LEN.end..HEADER_LEN.end + 8;
 const HEADER_TOTAL: Range<usize> = HEADER_NUMBER.end..HEADER_NUMBER.end + 8;
-/// Location of the magic and the format version.
 const HEADER_MAGIC_AT: Range<usize> = HEADER_TOTAL.end..HEADER_TOTAL.end + 4;
 const HEADER_FORMAT: Range<usize> = HEADER_MAGIC_AT.end..HEADER_MAGIC_AT.end + 4;
 const HEADER_MAGIC: [u8; 4] = *b"kvTB";
@@ -110,8 +109,8 @@ struct State {
 impl Blocks {
     /// Wraps an open file.
     pub(super) fn open(file: Box<dyn DiskFile>, path: &str) -> Result<Self, TableError> {
-        // A crash may have interrupted an extension of the file. All synced data is below this
-        // length, and the rest is unreferenced.
+        // Round the size down, in case a crash interrupted an extension of the file. The ignored
+        // bytes were never synced or referenced.
         let len = logical_len(file.size().map_err(Damage::from)?);
         let state = State {
             len,
@@ -170,7 +169,6 @@ impl Blocks {
         self.lock().sums.size_bytes()
     }
 
-    /// Whether the file is empty.
     pub(super) fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -189,7 +187,6 @@ impl Blocks {
         self.lock().is_replaced
     }
 
-    /// Name of the file.
     pub(super) fn path(&self) -> &str {
         &self.path
     }
@@ -367,8 +364,8 @@ impl Blocks {
         drop(state);
         if is_unwritten {
             if !is_sealed {
-                // Make the header durable first: the copies that it no longer covers are about to
-                // be overwritten.
+                // Make the newest header durable first, because the writes below overwrite checksum
+                // copies that the previous header references.
                 self.write_sector()?;
                 self.sync_file()?;
             }
@@ -400,7 +397,6 @@ impl State {
         self.header
     }
 
-    /// Records a successful sync of the file.
     fn on_synced(&mut self) {
         self.sums.on_synced();
         self.seal_durable = self.seal_written.take().or(self.seal_durable);

@@ -10,8 +10,9 @@ use super::{
     space::{PAGE_BYTES, RowSpace},
 };
 
-/// Below this size, new rows are inserted one by one. A cursor may leave its last two pages half
-/// full, so with small checkpoints every page of the table would be half full.
+/// The minimum size of new rows for a bulk append with a cursor. Fewer rows are inserted one by
+/// one: each bulk append may leave two pages half full, so many small ones would waste half of the
+/// table.
 const APPEND_SIZE_BYTES_MIN: usize = 64 << 10;
 
 /// Applies `ops` and updates the estimate of the space that the rows use.
@@ -66,7 +67,8 @@ fn append<'a>(
     Ok(end.close()?)
 }
 
-/// Key and value of a put that is smaller than a page. A cursor would copy a larger one twice.
+/// Returns the key and value if `op` is a put whose value is smaller than a page. Larger values are
+/// not bulk-appended, because the cursor would copy them twice.
 fn small_row(op: &TableOp) -> Option<(&[u8], &[u8])> {
     match op {
         TableOp::Put { key, value, .. } if (value.len() as u64) < PAGE_BYTES => Some((key, value)),

@@ -1,10 +1,10 @@
 //! The table: the state as of the last checkpoint, stored in a redb database.
 //!
 //! redb offers copy-on-write views for snapshots and backups, has no background threads, and has a
-//! storage trait. Each commit is durable and two-phase. Otherwise a single corrupt byte could make
-//! redb silently reopen at an older commit. Commits of a large table also record the free pages, so
-//! that a restart after a crash need not scan it. For a small table, the scan is cheaper than these
-//! records.
+//! storage trait. Each commit is durable and two-phase, because with one-phase commits a single
+//! corrupt byte could make redb silently reopen at an older commit. Commits of a large table also
+//! record the free pages, so that a restart after a crash need not scan it. For a small table, the
+//! scan is cheaper than these records.
 //!
 //! Invariants:
 //! - a file becomes the table only by rename, once it is complete and synced, so creation and
@@ -47,9 +47,7 @@ pub use self::{
 };
 use crate::{Options, TableError, error::found, rebuild::mark_damaged};
 
-/// Name of the table's file.
 pub(crate) const TABLE_PATH: &str = "table";
-/// Temporary name of the table while it is being written.
 pub(crate) const TABLE_TEMP_PATH: &str = "table.new";
 
 type Definition = TableDefinition<'static, &'static [u8], &'static [u8]>;
@@ -171,8 +169,9 @@ impl Store {
 }
 
 impl Drop for Store {
-    /// On drop, redb prepares a whole commit before it notices that the disk is gone. An integrity
-    /// check fails immediately instead, and redb then skips the commit.
+    /// Skips redb's final commit if the simulated disk is gone. redb would prepare the whole commit
+    /// before noticing. An integrity check fails immediately, and redb does not commit after that
+    /// failure.
     fn drop(&mut self) {
         if self.blocks.is_severed() {
             drop(self.database.check_integrity());
@@ -203,7 +202,6 @@ pub(crate) fn is_used(disk: &dyn Disk) -> Result<bool, TableError> {
     Ok(store.applied()? != Position::ZERO)
 }
 
-/// Creates an empty table.
 pub(crate) fn create(disk: &dyn Disk) -> Result<(), TableError> {
     close_temp(disk, create_temp(disk)?)?;
     publish_temp(disk)
@@ -220,7 +218,6 @@ pub(crate) fn create_over(disk: &dyn Disk, aside: &str) -> Result<(), TableError
     publish_temp(disk)
 }
 
-/// Creates an empty database under the temporary name.
 fn create_temp(disk: &dyn Disk) -> Result<Store, TableError> {
     let store = Store::open(disk, TABLE_TEMP_PATH, &TEMP_OPTIONS, true)?;
     store.write(|transaction| {
@@ -240,7 +237,6 @@ fn begin_temp(disk: &dyn Disk) -> Result<Store, TableError> {
     create_temp(disk).inspect_err(|_| drop(remove_temp(disk)))
 }
 
-/// Removes the temporary file, if it exists.
 fn remove_temp(disk: &dyn Disk) -> Result<(), TableError> {
     found(disk.remove(TABLE_TEMP_PATH))?;
     Ok(())
@@ -473,12 +469,12 @@ impl Records for TableReader {
     }
 }
 
-/// Cost of removing a row, in addition to its size.
+/// The bytes that each removed row counts against the limit of `Table::remove`, on top of its size.
 const ROW_OVERHEAD_BYTES: usize = 64;
 
 /// Options for creating, copying or importing a table. The cache is twice the size of one import
-/// transaction. A temporary file is never repaired, and closing it records the data for quick
-/// repair.
+/// transaction. Quick repair is off, because a temporary file is discarded after a crash, and
+/// closing it records the free pages anyway.
 const TEMP_OPTIONS: Options = Options {
     retained_size_bytes: 0,
     reserve_size_bytes: 0,

@@ -7,7 +7,7 @@
 //! already copied, so no catch-up phase is needed.
 //!
 //! Invariants:
-//! - the copy equals the table before its cursor, and has no rows beyond it;
+//! - the copy has exactly the table's rows that sort before its cursor;
 //! - the row with the applied position is in the last table to be copied;
 //! - the copy replaces the table by one rename, once it is complete and synced. Until then every
 //!   commit is durable in the table, and a crash leaves a file that recovery removes. At the rename
@@ -59,7 +59,8 @@ impl Rewrite {
         })
     }
 
-    /// Applies ops that were committed to the table to the range already copied.
+    /// Keeps the copy up to date after `ops` were committed to the table, by applying those that
+    /// affect rows already copied.
     ///
     /// # Errors
     /// [`TableError`], after which the copy is unusable.
@@ -171,6 +172,6 @@ fn place(op: &TableOp) -> (usize, &[u8]) {
     (place.expect("ORDER holds every table"), key)
 }
 
-/// The copy order. The table with the applied position is last, so an incomplete copy has none.
+/// The copy order. `Meta` is last, so that an incomplete copy has no applied position.
 const ORDER: [TableId; TableId::ALL.len()] =
     [TableId::Records, TableId::Sessions, TableId::Leases, TableId::Auth, TableId::Meta];

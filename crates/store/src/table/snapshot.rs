@@ -141,7 +141,6 @@ pub struct Import {
     rows_sum: u32,
 }
 
-/// A decoded chunk.
 struct Chunk {
     number: u32,
     last: bool,

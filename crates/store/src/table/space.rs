@@ -4,8 +4,8 @@
 //! it requires knowing how much space that would reclaim, which redb can report only by reading
 //! every row.
 //!
-//! The space in use is an estimate that is stored with every commit. It assumes that each row was
-//! inserted in order, among rows of the same size.
+//! The space in use is an estimate that is stored with every commit. It assumes full pages, as if
+//! rows were inserted in key order and shared each page with rows of the same size.
 //!
 //! Invariant: the estimate is stored with the applied position at which it was taken. Earlier
 //! builds do not update it, so the rows are recounted if the position differs.
@@ -93,9 +93,9 @@ fn recorded(store: &Store) -> Result<Option<(Position, RowSpace)>, redb::Error> 
     Ok(read.ok().map(|(at, bytes)| (at, RowSpace(bytes))))
 }
 
-/// Estimated space for a row of `size` bytes. An oversized page is a power-of-two multiple of the
-/// page size, and holds one row. When rows are inserted in order, as records and copied rows are,
-/// each page is filled before the next.
+/// Estimated space for a row of `size` bytes. A row that exceeds a page gets its own allocation,
+/// rounded up to a power-of-two number of pages. When rows are inserted in order, as records and
+/// copied rows are, each page is filled before the next.
 fn row_space(size: usize) -> u64 {
     let size = (size + ROW_OVERHEAD_BYTES) as u64;
     match (PAGE_BYTES - PAGE_OVERHEAD_BYTES) / size {
@@ -106,7 +106,8 @@ fn row_space(size: usize) -> u64 {
 
 /// A redb table that is local to this file. It is not part of the state or of any snapshot.
 const SPACE: Definition = TableDefinition::new("space");
-/// The key is not "rows", where earlier builds stored an estimate that is up to twice as high.
+/// The key of the estimate. Earlier builds stored an estimate up to twice as high under "rows", so
+/// that key is not reused.
 const ESTIMATE_KEY: &[u8] = b"need";
 /// Size of a redb page.
 pub(super) const PAGE_BYTES: u64 = super::sums::BLOCK_SIZE;

@@ -1,9 +1,9 @@
 //! Block checksums of a table: their location in the file, and which copies are current.
 //!
-//! A block still matches its checksum if the writes of both were lost, or if another commit has
-//! reused the block with a new checksum. The *seal* in the header distinguishes these from the
-//! current commit's blocks. It records the write number of the newest current checksum sectors, and
-//! the sum of the digests of all current ones.
+//! A matching checksum does not prove that a block belongs to the current commit: the writes of
+//! both may have been lost, or another commit may have reused the block with a new checksum. The
+//! *seal* in the header detects both cases. It records the write number of the newest current
+//! checksum sectors, and the sum of the digests of all current ones.
 //!
 //! Each checksum sector has two copies, and each copy records its write number. The current copy is
 //! the newest one whose number does not exceed the seal's. An update goes to the other copy, with a
@@ -21,13 +21,13 @@ use kvraft_base::{DiskError, DiskFile, checksum_seeded};
 
 /// Size of a block in bytes: redb's page.
 pub(super) const BLOCK_SIZE: u64 = 4096;
-/// Blocks that two pages of checksums cover, one copy in each.
+/// Blocks per group: as many as one page of checksums covers. Each group stores that page twice.
 pub(super) const GROUP_BLOCKS: u64 = (PAGE_SECTORS * SECTOR_SUMS) as u64;
 pub(super) const SECTOR_BYTES: usize = 512;
 const PAGE_SECTORS: usize = 8;
 const COPY_COUNT: usize = 2;
-/// Checksums per sector, which ends with its write number. Unit tests use few, so that small tables
-/// have many groups.
+/// The number of checksums in a sector, whose last 8 bytes hold its write number. Unit tests use a
+/// small value, so that small tables have many groups.
 const SECTOR_SUMS: usize = if cfg!(test) { 3 } else { (SECTOR_BYTES - 8) / 4 };
 
 /// The header's summary of the checksums.
@@ -78,7 +78,6 @@ pub(super) struct Sums {
 }
 
 impl Sums {
-    /// Creates the checksums of an empty table.
     pub(super) fn empty() -> Self {
         let (sectors, changed, seal) = (Vec::new(), BTreeSet::new(), Seal::default());
         Self { sectors, changed, written_count: 0, seal, number: 1, is_synced: true }
@@ -125,8 +124,9 @@ impl Sums {
                 sector.digest = digest(index, copies[copy].bytes);
             }
         }
-        // Rewrite a copy that a crash left above the seal, so that a later seal cannot make it
-        // current. Also rewrite sectors beyond the sealed length, which are not covered yet.
+        // An interrupted commit may have left a copy with a higher write number than the seal's.
+        // Overwrite it, or a later seal would make it current. Also rewrite sectors beyond the
+        // sealed length, which are not covered yet.
         let is_open = copies.iter().any(|copy| self.seal.number < copy.number);
         if is_open || (found.is_some() && limit == u64::MAX) {
             sector.change = Change::Unwritten;
@@ -172,8 +172,8 @@ impl Sums {
     }
 
     /// Grows to `blocks` blocks. The checksums of new groups are written even if they are zero,
-    /// because a crash may bring back stale sectors from before a truncation, and those must not be
-    /// the newest.
+    /// because a crash may undo an earlier truncation, and the stale sectors that reappear must not
+    /// be taken as current.
     pub(super) fn grow(&mut self, blocks: u64) {
         let (sectors, _) = place(blocks.next_multiple_of(GROUP_BLOCKS));
         self.changed.extend(self.sectors.len()..sectors);

@@ -135,8 +135,8 @@ fn a_damaged_log_is_repaired_by_appending() {
     assert_eq!(at.recovered.notes, []);
 }
 
-/// The missing batch may have replaced the tail of a damaged log, so that tail is dropped. The
-/// attested index stays until all missing entries are restored.
+/// A damaged batch may have replaced the entries before it, so recovery drops the uncommitted ones.
+/// The attested index does not decrease until all missing entries are restored.
 #[test]
 fn possibly_replaced_entries_are_dropped() {
     let (disk, log, _) = small_journal();
@@ -187,7 +187,8 @@ fn truncating_an_incomplete_log_keeps_the_attested_index() {
     assert_eq!((at.recovered.last.index, at.recovered.attested), (Index(2), Index(4)));
 }
 
-/// The vote is recovered from the next segment's header.
+/// If the last batch of a segment holds a vote and is damaged, the vote is recovered from the next
+/// segment's header.
 #[test]
 fn damaged_vote_between_segments_is_reported() {
     let disk = formatted();
@@ -236,7 +237,6 @@ fn recorded_commit_index_raises_the_attested_index() {
     assert_eq!(at.recovered.attested, Index(2));
 }
 
-/// Each flip either causes an error or has no effect.
 #[test]
 fn flipped_table_bytes_never_yield_wrong_rows() {
     let disk = formatted();

@@ -24,7 +24,6 @@ pub(crate) fn losses(at: u64, torn_count: u64) -> impl Iterator<Item = Loss> {
 }
 
 pub(crate) trait DiskExt {
-    /// Returns a copy of the disk after a power loss.
     fn after_crash(&self, loss: Loss) -> SimDisk;
 
     /// Returns a copy of the disk after a process restart: nothing is lost, and nothing is synced.

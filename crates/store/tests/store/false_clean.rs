@@ -1,5 +1,5 @@
-//! Tests recovery after a failed sync has marked unwritten pages clean, which the next process
-//! still reads.
+//! Tests recovery after a failed sync has marked unwritten pages clean. The next process reads
+//! those pages from the page cache, although they are not on disk.
 //!
 //! That process reports the recovered data as durable, so recovery must put it on disk, whatever
 //! the page cache claims.

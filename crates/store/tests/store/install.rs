@@ -186,7 +186,7 @@ fn damage_below_the_table_does_not_reset_the_journal() {
     assert!(whole > 0 && refused > 0, "{whole} whole, {refused} refused");
 }
 
-/// The journal is damaged at the table's position, so it restarts there.
+/// A journal that is damaged at the table's position restarts there, but keeps its attested index.
 #[test]
 fn restarted_journal_still_attests_later_entries() {
     let (disk, log) = checkpointed();
@@ -214,8 +214,8 @@ fn restarted_journal_still_attests_later_entries() {
     }
 }
 
-/// A leader may send arbitrary data. A snapshot that was corrupted before it was checksummed is
-/// either rejected or accepted as a different snapshot.
+/// A chunk with arbitrary contents but a valid checksum is either rejected or accepted as a
+/// different snapshot. It never causes a panic.
 #[test]
 fn mutated_chunks_are_rejected_or_accepted_without_panic() {
     let disk = formatted();

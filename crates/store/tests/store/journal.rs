@@ -115,7 +115,7 @@ fn truncated_segment_is_rejected() {
     }
 }
 
-/// The newest segment is missing, and the earlier ones look complete.
+/// The loss of the newest segment is detected, although the earlier ones look complete.
 #[test]
 fn a_journal_without_its_newest_segment_is_refused() {
     let disk = formatted();
@@ -160,8 +160,8 @@ fn released_segment_files_are_reused() {
     assert_eq!(at.recovered.tail.len() as u64, last - 12);
 }
 
-/// The log cannot begin at a boundary below which a later segment truncated, so release keeps both
-/// segments.
+/// If a segment truncates entries of the previous one, the log cannot begin between the two, so
+/// both are kept.
 #[test]
 fn release_respects_truncation_across_segments() {
     let disk = formatted();
@@ -286,8 +286,9 @@ fn discarded_batches_never_reappear() {
     assert_eq!(third.recovered.notes, []);
 }
 
-/// Optional entries are limited in bytes, however few entries that allows, and required entries are
-/// always kept. A nearly full disk keeps no optional entries and no spare file.
+/// Entries kept only for lagging followers (optional entries) are limited by size, not by count.
+/// Required entries are always kept. A nearly full disk keeps no optional entries and no spare
+/// file.
 #[test]
 fn optional_entries_are_limited_in_bytes() {
     let disk = formatted();

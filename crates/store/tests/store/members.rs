@@ -13,7 +13,6 @@ use crate::{
     },
 };
 
-/// A model of the expected log and its configurations.
 struct Model {
     term: u64,
     base: Members,

@@ -124,8 +124,8 @@ fn without(whole: &SimDisk, lose: impl Fn(&SimDisk, &[String])) -> SimDisk {
     disk
 }
 
-/// An idle server's table holds everything. After any loss in its journal, a normal start fails,
-/// but a caller that accepts the loss can continue from the table.
+/// The table contains every entry, as on an idle server. After any loss in its journal, a normal
+/// start fails, but a caller that accepts the loss can continue from the table.
 #[test]
 fn table_can_be_recovered_without_its_journal() {
     let whole = used();

@@ -103,8 +103,8 @@ fn damage_detected_at_runtime_is_persisted() {
     assert_eq!(at.recovered.notes, []);
 }
 
-/// The new empty table may be damaged too, before its first checkpoint. It must not be reused
-/// repeatedly as if an earlier attempt had left it.
+/// The new empty table may be damaged too, before its first checkpoint. A rebuild must recreate it,
+/// instead of mistaking it for the valid result of an earlier attempt.
 #[test]
 fn damaged_empty_table_is_recreated() {
     let (disk, log) = used(&[1, 2, 3], 0);
@@ -172,8 +172,8 @@ fn rebuild_with_released_entries_waits_for_a_snapshot() {
         assert!(at.recovered.notes.contains(&state_missing), "{:?}", at.recovered.notes);
     }
 
-    // A server that started alone may have peers by now. One that cannot determine this also opens
-    // without its state.
+    // A server that started alone may have peers by now. If it has peers, or cannot rule them out,
+    // it opens without its state and waits for a snapshot.
     for later in [Some(&[1, 2, 3][..]), None] {
         let (disk, _) = used_by(&[1], later, 15);
         corrupt_and_rebuild(&disk);

@@ -49,7 +49,6 @@ pub(crate) fn position(term: u64, index: u64) -> Position {
     Position::new(Term(term), Index(index))
 }
 
-/// The key of the row for the entry at `index`.
 pub(crate) fn key(index: u64) -> Bytes {
     Bytes::copy_from_slice(&index.to_be_bytes())
 }
@@ -83,7 +82,6 @@ pub(crate) fn append_synced(
     at.journal.sync().unwrap();
 }
 
-/// Appends and syncs each batch in turn.
 pub(crate) fn append_all(
     at: &mut Opened,
     state: HardState,
@@ -132,10 +130,8 @@ pub(crate) fn applied_row(applied: Position) -> TableOp {
     TableOp::Put { table: TableId::Meta, key, value: value.finish() }
 }
 
-/// Keys and values.
 pub(crate) type Rows = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// All rows of a table.
 pub(crate) fn rows(records: &dyn Records) -> Rows {
     let mut rows = Vec::new();
     let visit = &mut |key: &[u8], value: &[u8]| {
@@ -310,7 +306,6 @@ fn checkpoint_log(at: &mut Opened, model: &mut Model) -> Result<Index, Failed> {
     Ok(checkpoint.applied.index)
 }
 
-/// The position of the workload's snapshot.
 pub(crate) const SNAPSHOT: Position = Position { term: Term(9), index: Index(1000) };
 
 fn install(
