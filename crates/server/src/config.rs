@@ -87,9 +87,9 @@ pub struct ServerConfig {
     /// The host names accepted in plaintext HTTP requests, other than gRPC. If empty, all are
     /// accepted.
     pub host_whitelist: Vec<String>,
-    /// The main address for peers. May be [`LISTEN_OFF`].
+    /// The main listen address for peers. May be [`LISTEN_OFF`].
     pub listen_peer: SocketAddr,
-    /// Further addresses for peers.
+    /// Additional listen addresses for peers.
     pub listen_peer_also: Vec<SocketAddr>,
     /// Unix sockets for peers.
     pub listen_peer_unix: Vec<UnixUrl>,
@@ -138,9 +138,9 @@ pub struct ServerConfig {
     pub flight_recorder: u64,
     /// Resource limits.
     pub limits: Limits,
-    /// The cluster's servers. A new data directory takes them as its membership, which must include
-    /// this server. Afterwards they only supply addresses that the cluster lacks or that have
-    /// changed.
+    /// The cluster's servers. For a new data directory, this is the initial membership and must
+    /// include this server. Afterwards the list only supplies addresses that the stored membership
+    /// lacks or that have changed.
     pub members: Vec<MemberConfig>,
     /// For a server that joins a running cluster: the initial membership, which replaces `members`.
     /// Ignored if the data directory exists.
@@ -263,9 +263,9 @@ pub enum ConfigError {
          be nonzero and at most a third of the timeout, and the timeout at most an hour"
     )]
     Timing {
-        /// The interval.
+        /// The heartbeat interval.
         heartbeat: Duration,
-        /// The timeout.
+        /// The election timeout.
         election: Duration,
     },
     /// The failover jitter exceeds the election timeout, which it is meant to shorten.
@@ -276,7 +276,7 @@ pub enum ConfigError {
     Jitter {
         /// The jitter.
         jitter: Duration,
-        /// The timeout.
+        /// The election timeout.
         election: Duration,
     },
     /// A limit is out of range.
@@ -295,9 +295,9 @@ pub enum ConfigError {
          is shorter than two heartbeats; lower it, or set lease-reads = false"
     )]
     Lease {
-        /// The bound, in parts per million.
+        /// The configured `clock-drift-max`, in parts per million.
         drift_ppm_max: u32,
-        /// The timeout.
+        /// The election timeout.
         election: Duration,
     },
     /// The request timeout is zero.
@@ -432,7 +432,7 @@ impl ServerConfig {
             draft.id_max = draft.id_max.max(member.id);
             draft.infos.insert(member.id, member.info());
         }
-        // Members of a larger cluster must announce the default through the log: see `announce`.
+        // A lone member stores its default client address now. Others replicate it: see `announce`.
         if let [own] = &self.members[..]
             && let Some(info) = draft.infos.get_mut(&own.id)
             && info.client_addresses.is_empty()

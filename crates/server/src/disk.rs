@@ -42,7 +42,8 @@ const NON_STORE_NAMES: [&str; 4] = [LOCK_FILE, GUARD_FILE, HIDDEN_DIRECTORY, FLI
 
 /// The largest write in one system call. Linux sizes its page cache folios by the write that
 /// creates them, and each later write or sync walks all blocks of its folio. Without this limit,
-/// the journal's small batches would pay for the megabyte of zeroes written ahead of them.
+/// preallocating a megabyte of zeroes would create huge folios, which slow down the journal's small
+/// writes.
 const WRITE_SIZE_BYTES_MAX: usize = 64 << 10;
 
 /// A directory of the real file system. Clones share the lock.
@@ -87,7 +88,7 @@ impl RealDisk {
         &self.root.path
     }
 
-    /// The full path of one of the store's names.
+    /// Resolves a path that is relative to the data directory.
     pub(crate) fn full(&self, path: &str) -> PathBuf {
         let relative = Path::new(path);
         assert!(
@@ -206,7 +207,6 @@ pub fn create_file(path: &Path) -> Result<Box<dyn DiskFile>, DiskError> {
     Ok(Box::new(RealFile::create(path.to_path_buf())?))
 }
 
-/// An open file and its path.
 #[derive(Debug)]
 pub(crate) struct RealFile {
     file: File,
@@ -288,7 +288,6 @@ impl DiskFile for RealFile {
     }
 }
 
-/// Converts an OS error to a `DiskError`.
 pub(crate) fn failure(operation: &'static str, path: &Path, error: &io::Error) -> DiskError {
     let kind = match error.kind() {
         io::ErrorKind::NotFound => DiskErrorKind::NotFound,
@@ -301,7 +300,6 @@ pub(crate) fn failure(operation: &'static str, path: &Path, error: &io::Error) -
     DiskError { kind, operation, path: path.display().to_string(), detail: error.to_string() }
 }
 
-/// Renames within the file system.
 pub(crate) fn rename(source: &Path, target: &Path) -> Result<(), DiskError> {
     fs::rename(source, target).map_err(|error| {
         let mut failed = failure("rename", source, &error);
@@ -310,7 +308,7 @@ pub(crate) fn rename(source: &Path, target: &Path) -> Result<(), DiskError> {
     })
 }
 
-/// Makes the names in a directory durable.
+/// Syncs a directory, which makes its entries durable.
 pub(crate) fn sync_directory(directory: &Path) -> Result<(), DiskError> {
     let synced = File::open(directory).and_then(|handle| handle.sync_all());
     synced.map_err(|error| failure("sync directory", directory, &error))
@@ -338,8 +336,8 @@ fn parent_of(path: &Path) -> &Path {
     }
 }
 
-/// When running as root, gives `path` to the owner of its parent directory. A service that runs as
-/// its own user must still be able to open its data after `sudo kvraft recover`.
+/// When running as root, changes the owner of `path` to that of its parent directory. A service
+/// that runs as its own user must still be able to open its data after `sudo kvraft recover`.
 pub(crate) fn give_to_owner(path: &Path) {
     if !rustix::process::geteuid().is_root() {
         return;

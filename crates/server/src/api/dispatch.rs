@@ -48,7 +48,7 @@ use crate::{
 #[derive(Clone)]
 pub(super) struct Dispatcher {
     routes: Routes,
-    /// Health checks use it directly, so that they are not counted as calls.
+    /// Health checks call the service directly, so that they do not appear in call metrics.
     pub(super) service: Service,
     pub(super) client: ClientIdentity,
 }
@@ -70,7 +70,7 @@ enum Payload {
 }
 
 impl Dispatcher {
-    /// `routes` leads to all services, most of which `service` implements.
+    /// `routes` is tonic's router for all gRPC services. `service` implements most of them.
     pub(super) fn new(routes: Routes, service: Service) -> Self {
         Self { routes: routes.prepare(), service, client: ClientIdentity::default() }
     }
@@ -90,7 +90,7 @@ impl Dispatcher {
     /// Serves a call, and converts its result to an HTTP response.
     pub(super) async fn call(&self, request: Request<Body>) -> Response<Body> {
         match self.dispatch(request).await {
-            // The transports reserve memory for the frames of a body themselves.
+            // Drop the reservation: the transport reserves memory for each frame of a body.
             Ok(Reply::Message { head, encoded, reservation: _ }) => {
                 let frames = [Frame::data(encoded), Frame::trailers(message::ok_trailers())];
                 let frames = stream::iter(frames.map(Ok::<_, Infallible>));
@@ -109,7 +109,7 @@ impl Dispatcher {
         let (path, headers) = (request.uri().path(), request.headers());
         let call = Call::begin(&self.state().edge.metrics, path, headers);
         let (leader, timeout) = (self.check_leader(path, headers), timeout_of(headers));
-        // Pinned here, because each future that took it by value would store it again.
+        // Pinned here to keep this future small: a wrapper that owned it would hold a second copy.
         let serving = pin!(self.serve(request, call.has_one_request()));
         let reply = match (leader, timeout) {
             (Err(status), _) => Err(status),
@@ -125,8 +125,8 @@ impl Dispatcher {
         reply
     }
 
-    /// Enforces `hasleader`. Streams that handle leader loss themselves wait for the next leader
-    /// instead, because clients give up permanently if such a stream is rejected.
+    /// Rejects a call that sets `hasleader` if no leader is known. Streams with their own handling
+    /// of leader loss are exempt, because clients never reopen such a stream after a rejection.
     fn check_leader(&self, path: &str, headers: &HeaderMap) -> Result<(), Status> {
         let is_required = needs_leader(headers) && !ends_without_leader(path);
         if is_required && !self.state().edge.status_cache.has_leader() {

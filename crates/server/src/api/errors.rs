@@ -40,7 +40,7 @@ pub(crate) fn refused(refused: RequestError) -> Status {
     };
     let status = Status::new(code, refused.to_string());
     match code {
-        // In etcd, this code leaves open whether a put was applied.
+        // In etcd, a put that fails with this code may have been applied. Here it never is.
         Code::ResourceExhausted => with_certainty(status, Certainty::Failed),
         _ => status,
     }
@@ -114,7 +114,7 @@ pub(crate) fn not_yet(refusal: Refusal) -> Status {
     with_certainty(Status::unavailable(format!("kvraft: {refusal}")), Certainty::Failed)
 }
 
-/// The disk has no room for a second table beside the first.
+/// The disk lacks the free space for the second copy of the table that defragmentation writes.
 pub(crate) fn no_room_to_defragment(error: &DiskError) -> Status {
     Status::resource_exhausted(format!(
         "kvraft: not enough disk space to defragment; the table is unchanged: {error}; free some \
@@ -131,8 +131,8 @@ pub(crate) fn backup_failed(error: &BackupError) -> Status {
     }
 }
 
-/// There is no leader, and the client has not set `hasleader`. The message differs from etcd's "no
-/// leader", which makes etcd's clients cancel their watches permanently.
+/// There is no leader, and the client has not set `hasleader`. The message avoids etcd's "no
+/// leader" text, because that text makes etcd's clients cancel their watches permanently.
 pub(crate) fn leader_unknown() -> Status {
     with_certainty(Status::unavailable("kvraft: no leader is currently known"), Certainty::Failed)
 }
@@ -144,14 +144,14 @@ pub(crate) fn use_another_server() -> Status {
     with_certainty(Status::unavailable("there is no connection available"), Certainty::Failed)
 }
 
-/// Ends a stream or a wait at a stalled server. Clients reconnect to another one after this code.
+/// Ends a stream or waiting call on a stalled server. The code makes clients try another server.
 pub(crate) fn stalled(cause: Stall) -> Status {
     let text = format!("kvraft: this server is stalled: {cause}; use another endpoint");
     with_certainty(Status::unavailable(text), Certainty::Unknown)
 }
 
-/// Login is temporarily unavailable. The message differs from etcd's, because the Go client cancels
-/// its watches permanently if a login fails with one of those.
+/// Rewords a transient login error, because etcd's Go client cancels its watches permanently if a
+/// login fails with one of etcd's own messages.
 pub(crate) fn login_unavailable(status: Status) -> Status {
     match status.code() {
         Code::Unavailable | Code::ResourceExhausted => Status::unavailable(format!(
@@ -198,7 +198,6 @@ pub(crate) fn cannot_sign() -> Status {
     Status::unknown("auth: token signing attempted with verify-only key")
 }
 
-/// The user lacks permission.
 pub(crate) fn permission_denied() -> Status {
     refused(RequestError::PermissionDenied)
 }

@@ -1,11 +1,11 @@
 //! gRPC message framing, and receiving requests within the request memory limit.
 //!
-//! The gRPC library would buffer data for as long as the client sends it, and decodes a message
-//! while the client may still withhold the end of the request.
+//! The gRPC library cannot enforce the limit: it buffers data for as long as the client sends, and
+//! it decodes a message even if the client then withholds the end of the request.
 //!
 //! Invariants:
-//! - a single message is decoded only when the whole request has arrived, and is charged until the
-//!   response ends;
+//! - the message of a unary request is decoded only when the whole request has arrived, and is
+//!   charged against the limit until the response ends;
 //! - a stream is charged for its largest fragmented message, because the library's buffer does not
 //!   shrink.
 
@@ -54,7 +54,6 @@ pub(crate) fn put_prefix(size: usize, bytes: &mut impl BufMut) -> Result<(), Sta
     Ok(())
 }
 
-/// Builds a gRPC response.
 pub(crate) fn grpc_response<B>(mut metadata: HeaderMap, body: B) -> Response<B> {
     metadata.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     let mut response = Response::new(body);
@@ -62,14 +61,13 @@ pub(crate) fn grpc_response<B>(mut metadata: HeaderMap, body: B) -> Response<B> 
     response
 }
 
-/// The trailers of a successful call.
 pub(crate) fn ok_trailers() -> HeaderMap {
     let mut trailers = HeaderMap::with_capacity(1);
     trailers.insert(&GRPC_STATUS, HeaderValue::from_static("0"));
     trailers
 }
 
-/// Drops any further messages, and rejects an incomplete one after the first, as tonic would.
+/// Returns the first message of `body`. Like tonic, ignores later ones unless one is incomplete.
 pub(crate) fn first_message(mut body: Bytes) -> Result<Bytes, Status> {
     let size = PREFIX_SIZE.saturating_add(body.first_chunk().map_or(0, declared_size));
     let mut rest = MessageCounter::default();
@@ -109,8 +107,8 @@ pub(crate) fn reserve(
 
 /// Reads a body to its end.
 ///
-/// `is_admitted_soon`: the driver will charge this request when it admits it, so a body of one
-/// frame is neither charged nor copied here.
+/// Set `is_admitted_soon` if the driver will charge the request's memory on admission. A
+/// single-frame body is then neither charged nor copied here.
 pub(crate) async fn receive(
     memory: &RequestMemory,
     mut body: impl HttpBody<Data = Bytes, Error = Status> + Unpin,

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Smaller responses use no more than the open call does anyway.
+/// Responses up to this size are not charged: an open call already uses as much memory.
 const SMALL_SIZE_BYTES: usize = 4 << 10;
 
 /// The budget. Cheap to clone.
@@ -72,7 +72,7 @@ impl ResponseBudget {
         }
     }
 
-    /// Reserves memory for a response that is built in one piece. `None`: the budget is exhausted.
+    /// Reserves memory for a non-streamed response. Returns `None` if the budget is exhausted.
     pub(crate) fn try_reserve(&self, size_bytes: usize) -> Option<Reservation> {
         if size_bytes <= SMALL_SIZE_BYTES {
             return Some(Reservation::default());
@@ -81,7 +81,7 @@ impl ResponseBudget {
         Some(Reservation::new(Arc::clone(&self.all).try_acquire_many_owned(size).ok()?, None))
     }
 
-    /// Charges bytes that already exist until they are dropped. `None`: the budget is exhausted.
+    /// Charges `bytes` to the budget until they are dropped. Returns `None` if it is exhausted.
     pub(crate) fn keep(&self, bytes: Bytes) -> Option<Bytes> {
         Some(self.try_reserve(bytes.len())?.attach(bytes))
     }
@@ -108,7 +108,7 @@ impl ResponseBudget {
         reservation.0.as_ref().is_some_and(|permits| permits.all.num_permits() >= cost)
     }
 
-    /// A response that needs more than the whole share takes all of it, and so is sent alone.
+    /// The size to reserve, capped at the streamed share. A larger response is thus sent alone.
     fn streamed_cost(&self, size_bytes: usize) -> u32 {
         u32::try_from(size_bytes).unwrap_or(u32::MAX).min(self.streamed_size_max)
     }
@@ -139,7 +139,7 @@ mod tests {
         let first = budget.try_reserve_streamed(50_000).unwrap();
         let mut oversized = Box::pin(budget.reserve_streamed(1 << 40));
         assert!(oversized.as_mut().now_or_never().is_none());
-        assert!(budget.try_reserve_streamed(10_000).is_none(), "it must not overtake the queue");
+        assert!(budget.try_reserve_streamed(10_000).is_none(), "must not overtake a waiter");
         assert!(budget.try_reserve(50_000).is_some());
         assert!(budget.covers(&first, 50_000) && !budget.covers(&first, 50_001));
         drop(first);

@@ -32,7 +32,7 @@ pub fn parse_listen_address(text: &str) -> Result<SocketAddr, AddressError> {
         let keys = "listen-client-unix, listen-peer-unix or listen-metrics-unix";
         return Err(failed(format!("list a Unix socket in the setting {keys}")));
     }
-    // The certificates decide whether TLS is used.
+    // The scheme is ignored, because TLS is used whenever a certificate is configured.
     let address = strip_http_scheme(text.trim()).trim_end_matches('/');
     if let Ok(address) = address.parse() {
         return Ok(address);

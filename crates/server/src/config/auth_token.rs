@@ -100,7 +100,6 @@ impl fmt::Display for AuthToken {
 }
 
 impl AuthToken {
-    /// The paths of the key files.
     pub(super) fn files(&mut self) -> impl Iterator<Item = &mut PathBuf> {
         let files = match self {
             Self::Simple => [None, None],

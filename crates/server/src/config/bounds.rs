@@ -40,7 +40,7 @@ pub struct Limits {
     /// A checkpoint is taken when this much has changed since the last one.
     #[serde(with = "units::size")]
     pub checkpoint_size: u64,
-    /// A smaller checkpoint is taken after this long.
+    /// A checkpoint is also taken after this long, even if less than `checkpoint_size` has changed.
     #[serde(with = "units::time")]
     pub checkpoint_interval: Duration,
     /// Maximum size of changes that are not checkpointed. Above it, applying pauses until the table
@@ -63,7 +63,7 @@ pub struct Limits {
     /// Maximum size of entries passed to the state machine but not yet applied.
     #[serde(with = "units::size")]
     pub applying_size: u64,
-    /// Recent log kept in memory.
+    /// Maximum size of the recent log entries that are kept in memory.
     #[serde(with = "units::size")]
     pub log_window_size: u64,
     /// Maximum size of the entries in one Append. A single entry is always allowed.
@@ -81,11 +81,12 @@ pub struct Limits {
     /// The interval of progress notifications for idle watchers that request them.
     #[serde(with = "units::time")]
     pub watch_progress_notify_interval: Duration,
-    /// Size of a write request, up to 32 MiB. The cluster uses the highest value of all members.
+    /// Maximum size of a write request, up to 32 MiB. The cluster uses the highest value of all
+    /// members.
     #[serde(with = "units::size")]
     pub max_request_bytes: u64,
-    /// Operations in one branch of a transaction, up to 65,536. The cluster uses the highest value
-    /// of all members.
+    /// Maximum operations in one branch of a transaction, up to 65,536. The cluster uses the
+    /// highest value of all members.
     pub max_txn_ops: u64,
 }
 
@@ -178,7 +179,7 @@ impl Limits {
         Ok(())
     }
 
-    /// Returns the store options.
+    /// Returns the store's options.
     #[must_use]
     pub fn store(&self) -> Options {
         Options {
@@ -195,8 +196,8 @@ impl Limits {
     #[must_use]
     pub fn node(&self) -> NodeOptions {
         NodeOptions {
-            // A cancelled request frees its slot at the edge immediately, but in the lane only when
-            // it completes. The lane's limit must not be reached first.
+            // Four times the edge's limit, so that the edge's is reached first. A cancelled request
+            // frees its edge slot at once, but keeps its slot in the lane until it completes.
             waiting_count_max: request_count_max(self.waiting_size_max()).saturating_mul(4),
             unapplied_count_max: self.unapplied_entries,
             retain_count: self.retained_entries,
@@ -233,7 +234,6 @@ impl Limits {
         size(self.unread_size)
     }
 
-    /// Copies the Raft limits into `raft`.
     pub(super) fn set_raft(&self, raft: &mut kvraft_raft::Config) {
         raft.append_size_bytes_max = size(self.append_size);
         raft.inflight_count_max = size(self.inflight_appends);
@@ -261,13 +261,13 @@ fn size(number: u64) -> usize {
 /// The overhead of a pending request: its task, stream and map entries.
 pub(crate) const REQUEST_OVERHEAD_BYTES: usize = 2048;
 
-/// The reserve for urgent requests.
+/// Additional memory that only urgent requests, such as keep-alives, may use.
 pub(crate) const URGENT_SIZE_BYTES_MAX: usize = 4 << 20;
 
-/// Room for 32,768 small requests, or 40 of maximum size.
+/// Enough for 32,768 small requests, or 40 of maximum size.
 const WAITING_SIZE_DEFAULT: u64 = 64 << 20;
 
-/// Room for four responses of maximum size.
+/// Enough for four responses of maximum size.
 const UNREAD_SIZE_DEFAULT: u64 = 1 << 30;
 
 /// As in etcd.
@@ -279,5 +279,5 @@ const SNAPSHOT_RATE_MIN: u64 = 64 * 1024;
 /// The journal's minimum.
 const SEGMENT_SIZE_MIN: u64 = 4 * 1024;
 
-/// A segment is read in full at startup. The checksums would support a thousand times this size.
+/// Limited because startup reads a whole segment. The checksums would allow 1,000 times more.
 const SEGMENT_SIZE_MAX: u64 = 1 << 30;

@@ -87,7 +87,7 @@ pub struct ConfigFile {
     /// The main listen address for peers.
     #[serde(with = "address_or_off")]
     pub listen_peer: SocketAddr,
-    /// Further addresses for peers.
+    /// Additional listen addresses for peers.
     #[serde(default, skip_serializing_if = "Vec::is_empty", deserialize_with = "listen_addresses")]
     pub listen_peer_also: Vec<SocketAddr>,
     /// Unix sockets for peers.
@@ -293,7 +293,7 @@ impl ConfigFile {
         toml::to_string(self).expect("ids are below 2^63 and paths are UTF-8: both are checked")
     }
 
-    /// Sets one key, written as in `limits.retained-entries=1000`: text needs no quotes.
+    /// Applies an override such as `limits.retained-entries=1000`. String values need no quotes.
     ///
     /// # Errors
     /// [`ConfigError::Set`], which names key and value.
@@ -472,7 +472,7 @@ pub(super) fn hint(message: &str) -> String {
     else {
         return String::new();
     };
-    // A prefix of a key counts as one wrong letter.
+    // If the unknown key is a prefix of a known one, their edit distance counts as 1.
     let distance = |key: &str| if key.starts_with(unknown) { 1 } else { levenshtein(unknown, key) };
     let near = known.iter().map(|key| (distance(key), key)).min();
     match near {
@@ -483,7 +483,7 @@ pub(super) fn hint(message: &str) -> String {
     }
 }
 
-/// Ids are plain numbers. TOML's are signed, so they are below 2^63.
+/// Deserializes an id. It must be positive, and is below 2^63 because TOML integers are signed.
 fn id<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
     let id = i64::deserialize(from)?;
     let id = u64::try_from(id).ok().filter(|id| *id != 0);

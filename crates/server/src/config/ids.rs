@@ -5,10 +5,10 @@
 //! a salt: a hash of the initial members' addresses.
 //!
 //! Invariants:
-//! - ids that the settings state are never changed;
+//! - explicitly configured ids are never changed;
 //! - the lower bits do not depend on the salt. The salt can therefore be recovered from a data
 //!   directory after the addresses have changed, and a wrong token is still detected;
-//! - clusters that older builds have founded have the salt 0.
+//! - clusters created by older builds have the salt 0.
 
 use kvraft_base::mix;
 use kvraft_store::Identity;
@@ -30,7 +30,7 @@ impl IdSalt {
         ((one ^ other) & !SALT_MASK == 0).then_some(Self(one ^ other))
     }
 
-    /// The salt of a new cluster with these settings. This is a format: founders must agree on it.
+    /// Computes a new cluster's salt. The result must be stable, as all founders must agree on it.
     #[must_use]
     pub fn of_new_cluster(file: &ConfigFile) -> Self {
         if let Some(stated) = file.cluster {
@@ -40,7 +40,7 @@ impl IdSalt {
         let mut local_count = 0;
         for member in &file.members {
             let id = member.id.unwrap_or_else(|| unsalted_id(file, &member.name));
-            // Stating a derived id for this server selects the ids of older builds.
+            // If `member` is set to an unsalted derived id, use no salt, as older builds did.
             if member.id.is_none() && file.member == Some(id) {
                 return Self::default();
             }
@@ -48,7 +48,8 @@ impl IdSalt {
             local_count += usize::from(addresses.iter().all(|it| is_of_this_machine(it)));
             entries.extend(addresses.iter().map(|address| format!("{id}={address}")));
         }
-        // Each founder then lists itself under a local address, so the founders' lists differ.
+        // A mix of local and remote addresses means that each founder lists itself under a local
+        // address. The founders' lists would then yield different salts, so use none.
         if local_count > 0 && local_count < file.members.len() {
             return Self::default();
         }
@@ -59,8 +60,8 @@ impl IdSalt {
     /// Returns the salt with which these settings yield the ids of a data directory, or else 0.
     #[must_use]
     pub fn of_directory(file: &ConfigFile, identity: &Identity) -> Self {
-        // A restored or recovered cluster has an unrelated cluster id, and an added member has an
-        // unrelated member id.
+        // Try both ids, because either may not be derived: the cluster id after a restore or
+        // recovery, and the member id of a member that was added later.
         let names = file.members.iter().map(|member| &member.name).chain(&file.name);
         let mut by_member = names
             .filter(|_| file.cluster_token.is_some())
@@ -88,12 +89,12 @@ impl IdSalt {
     }
 }
 
-/// The id that `token` and `name` yield in Unicode's form NFC.
+/// Derives an id from `token` and `name` after normalizing both to Unicode NFC.
 pub(crate) fn normalized_id(token: &str, name: &str) -> u64 {
     derived_id(&token.nfc().collect::<String>(), &name.nfc().collect::<String>())
 }
 
-/// The cluster id that follows from the token alone.
+/// The cluster id derived from the token, without a salt.
 pub(crate) fn unsalted_cluster_id(file: &ConfigFile) -> u64 {
     file.cluster_token.as_ref().map_or(DEFAULT_CLUSTER, |token| normalized_id(token, ""))
 }
@@ -102,7 +103,7 @@ fn unsalted_id(file: &ConfigFile, name: &str) -> u64 {
     normalized_id(file.cluster_token.as_deref().unwrap_or_default(), name)
 }
 
-/// Gives the usual names of the local machine one spelling.
+/// Rewrites `localhost` and wildcard hosts as `127.0.0.1`, so that all yield the same salt.
 fn canonical_address(address: &str) -> String {
     match address.trim().rsplit_once(':') {
         Some(("localhost" | "0.0.0.0" | "[::]", port)) => format!("127.0.0.1:{port}"),

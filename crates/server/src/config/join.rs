@@ -62,7 +62,8 @@ impl JoinInfo {
             return Err(ConfigError::Join(MembersError::NoVoters));
         }
         draft.voters_outgoing.clear();
-        // Even a future voter needs a learner slot. The log supplies any learners dropped here.
+        // This server starts as a learner, so free a slot for it. The log restores dropped
+        // learners.
         draft.learners.remove(&id);
         while draft.learners.len() >= limits::LEARNERS_MAX {
             draft.learners.pop_first();

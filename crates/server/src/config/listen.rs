@@ -10,7 +10,6 @@ use super::{ConfigError, MemberConfig, ServerConfig, UnixUrl, is_of_this_machine
 /// spells it `off`. It is the broadcast address, which cannot receive TCP connections.
 pub const LISTEN_OFF: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::BROADCAST), 0);
 
-/// An address to bind.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ListenAddress {
     Tcp(SocketAddr),
@@ -30,7 +29,7 @@ impl ListenAddress {
         }
     }
 
-    /// Whether this is a wildcard that cannot be bound beside `other`, because it includes it.
+    /// Whether this is a wildcard address that covers `other`, so that both cannot be bound.
     fn includes(&self, other: &Self) -> bool {
         let (Self::Tcp(wildcard), Self::Tcp(other)) = (self, other) else { return false };
         wildcard.ip().is_unspecified()
@@ -51,14 +50,12 @@ pub(crate) enum TlsMode {
 }
 
 impl ServerConfig {
-    /// The sockets for clients.
     pub(crate) fn client_listeners(&self) -> Vec<(ListenAddress, TlsMode)> {
         let main = [self.listen_client].into_iter().chain(self.listen_client_also.clone());
         let plain = self.listen_client_plain.iter().map(|address| (*address, false));
         listeners(main.map(|address| (address, true)).chain(plain), &self.listen_client_unix)
     }
 
-    /// The sockets for metrics and health checks.
     pub(crate) fn metrics_listeners(&self) -> Vec<(ListenAddress, TlsMode)> {
         let main = self.listen_metrics.iter().chain(&self.listen_metrics_also);
         let main = main.map(|address| (*address, self.listen_metrics_tls));
@@ -147,7 +144,7 @@ impl ServerConfig {
         if self.own().is_none_or(|own| own.name.is_empty()) {
             info.name.clone_from(&self.name);
         }
-        // The list may still have the loopback address of a former cluster of one.
+        // Drop a loopback address left over from when this server was a single-member cluster.
         let listens_locally = !self.listen_peer_unix.is_empty()
             || self.tcp_peer_addresses().any(|address| is_of_this_machine(&address.to_string()));
         if !listens_locally {
@@ -194,7 +191,7 @@ fn listeners(
     merged
 }
 
-/// A main listen address for messages: the first Unix socket if TCP is off.
+/// Formats a main listen address for display. If TCP is off, shows the first Unix socket.
 #[must_use]
 pub fn describe_listen(address: SocketAddr, unix: &[UnixUrl]) -> String {
     let socket = unix.first().filter(|_| address == LISTEN_OFF);

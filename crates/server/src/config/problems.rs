@@ -31,7 +31,7 @@ pub(super) fn summary(text: &str) -> String {
     }
 }
 
-/// Parses a file that has only this key and the required ones.
+/// Returns the error for one key, found by parsing a file with only that key and the required ones.
 fn check(label: &str, key: &str, value: Value) -> Option<String> {
     let mut file = Table::from_iter(REQUIRED.map(|(key, value)| (key.to_owned(), value.into())));
     file.insert(key.to_owned(), value);

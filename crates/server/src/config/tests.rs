@@ -22,7 +22,7 @@ members = [
 ]
 "#;
 
-/// Writes a file and reads it as a server does.
+/// Writes `text` to a file and loads it as a server does.
 fn read(text: &str) -> Result<ServerConfig, ConfigError> {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("server.toml");
@@ -131,7 +131,7 @@ fn ids_are_derived_from_token_and_names() {
     assert!(tokenless.resolve().unwrap_err().to_string().contains("no cluster-token"));
 }
 
-/// The original result of `derived_id("prod", "b")`.
+/// The pinned value of `derived_id("prod", "b")`, which must never change.
 const PROD_B: u64 = 2_868_682_901_675_871_610;
 
 #[test]

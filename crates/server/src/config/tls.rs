@@ -87,7 +87,7 @@ pub(super) fn validate(client: &TlsSettings, peer: &TlsSettings) -> Result<(), C
         let why = "needs peer-trusted-ca-file: servers check each other's certificates";
         return Err(ConfigError::Tls { key: PEER.cert, why: why.to_owned() });
     }
-    // etcd ignores these settings beside peer-auto-tls, and then accepts any peer.
+    // With `peer-auto-tls`, etcd silently ignores these settings and accepts any peer. Reject them.
     let verifies_peers = peer.trusted_ca_file.is_some() || !peer.allowed_cn.is_empty();
     if peer.cert_file.is_none() && verifies_peers {
         let why = "generates certificates that no CA has signed: set peer-cert-file and \
@@ -127,7 +127,6 @@ fn check(keys: &Keys, settings: &TlsSettings) -> Result<(), ConfigError> {
 }
 
 impl ConfigFile {
-    /// The paths of all TLS files.
     pub(super) fn tls_files(&mut self) -> impl Iterator<Item = &mut PathBuf> {
         let files = [
             &mut self.cert_file,

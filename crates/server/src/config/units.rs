@@ -122,7 +122,7 @@ pub(super) mod size {
     }
 }
 
-/// Reads `off`, which is 0, or a size.
+/// Parses a size, or `off` as 0.
 ///
 /// # Errors
 /// [`UnitError::Size`].

@@ -6,7 +6,7 @@
 //! - a connection that sends invalid data or does not read is closed, without affecting the others.
 //!
 //! Limitations: clients and servers are not authenticated unless certificates are required, so the
-//! coordinator listens on loopback by default. A founding server trusts its initial member list as
+//! coordinator listens on loopback by default. A new server trusts the coordinator's member list as
 //! it would its own configuration.
 
 mod member;
@@ -62,8 +62,8 @@ pub struct CoordConfig {
     pub tracing_server: Option<String>,
     /// The coordinator's name in traces.
     pub tracing_identity: String,
-    /// For tests: the interval in milliseconds at which every server receives a leader failure
-    /// hint, whether or not it is true.
+    /// For tests: the interval in milliseconds at which every server receives a hint that the
+    /// leader has failed, even if it has not.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lie_interval_ms: Option<u64>,
 }
@@ -125,7 +125,6 @@ const LINES_MAX: usize = 64;
 /// Maximum number of queued inputs. Beyond this, connections wait.
 const INPUTS_MAX: usize = 1024;
 
-/// An input to the coordinator task.
 enum In {
     Opened(LinkId, mpsc::Sender<String>),
     /// A message and its tracing token.
@@ -215,7 +214,6 @@ impl CoordServer {
     }
 }
 
-/// The task that runs the coordinator.
 struct CoordTask {
     coordinator: Coordinator,
     links: BTreeMap<LinkId, mpsc::Sender<String>>,
@@ -272,7 +270,7 @@ impl CoordTask {
     fn execute(&mut self, output: Output) {
         match output {
             Output::Server(link, message) => {
-                // A server that has not joined does not trace yet.
+                // A server that has not joined is not tracing yet, so it gets no token.
                 let has_joined = !matches!(message, ToServer::Welcome(_) | ToServer::Refused(_));
                 self.send(link, self.attach_token(has_joined, &encode(&message)));
             }

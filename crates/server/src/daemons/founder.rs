@@ -2,12 +2,12 @@
 //!
 //! A server with an empty data directory derives its ids from its settings, but its cluster may
 //! already run with another [`IdSalt`], for example because an older build founded it. The server
-//! therefore asks the listed members until it has stored a vote or an entry.
+//! therefore queries the listed members for their ids until it has stored a vote or an entry.
 //!
 //! Invariants:
 //! - ids are taken only from a cluster that [lists](PeerIdentity::is_listed_by) this server;
-//! - a cluster that merely connects here is ignored, except by a lone founder, which has no
-//!   other way to learn that it has lost its disk;
+//! - an inbound connection from an unlisted cluster is ignored, unless this server is the only
+//!   listed member and so has no other way to detect that it has lost its disk;
 //! - a data directory changes its ids only while it is unused.
 
 use std::{path::Path, time::Duration};
@@ -42,7 +42,8 @@ pub struct Founder {
 }
 
 impl Founder {
-    /// `None` if the settings state a cluster id that does not follow from their token.
+    /// Returns `None` if the settings have an explicit cluster id that is not derived from the
+    /// token.
     #[must_use]
     pub fn new(file: &ConfigFile) -> Option<Self> {
         let (token, unsalted_cluster) = (file.cluster_token.clone(), unsalted_cluster_id(file));
@@ -81,8 +82,8 @@ impl Founder {
         Ok(())
     }
 
-    /// Keeps asking while `server` is unused. Returns the id of a cluster that lists it under other
-    /// ids, or `None` as soon as the server has an entry in its log.
+    /// Polls the listed members while `server` has no data. Returns the id of a cluster that lists
+    /// this server under different ids, or `None` as soon as the server's log has an entry.
     pub async fn find_cluster(&self, server: &Server, config: &ServerConfig) -> Option<ClusterId> {
         if !server.edge().status_cache.is_new_founder() {
             return None;
@@ -177,7 +178,6 @@ fn reformat(data_dir: &Path, identity: &Identity) -> Result<bool, StartError> {
     Ok(true)
 }
 
-/// A founder's search for its cluster.
 struct Search<'a> {
     founder: &'a Founder,
     config: &'a ServerConfig,
@@ -208,7 +208,7 @@ impl<'a> Search<'a> {
     fn own_identity(&self, salt: IdSalt) -> Option<PeerIdentity> {
         let salted = |id| self.founder.salt_member(&self.members, id, salt);
         let members = self.founder.salt_members(&self.members, salt)?;
-        // No peer can know this directory yet, and no directory has the number 0.
+        // No peer can know this directory's id yet, so use 0, which no real directory has.
         let (cluster, member) = (self.config.cluster, salted(self.config.member));
         let stored = Identity { cluster, member, members, directory: 0 };
         let mut own = PeerIdentity::new(&stored, &stored.members, true, (0, &Directories::new()));
@@ -224,7 +224,8 @@ impl<'a> Search<'a> {
     async fn query(&self, member: MemberId, address: &str, contact: Contact) -> Option<ClusterId> {
         let mut peer = try_describe(address, member, self.tls.as_ref()).await?;
         let salt = IdSalt::between(self.config.cluster.0, peer.cluster.0)?;
-        // Two empty servers must not swap their salts. Salt 0 wins, as older builds have no other.
+        // Two empty servers must not adopt each other's salt. So an empty peer wins only if its
+        // salt is 0, the only salt that older builds support.
         let has_priority =
             !peer.identity.is_empty || peer.cluster.0 == self.founder.unsalted_cluster;
         if salt == IdSalt::default() || !has_priority {

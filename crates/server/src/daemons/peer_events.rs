@@ -68,7 +68,7 @@ impl PeerEvents {
         edge: &Arc<ServerEdge>,
         identity: Identity,
     ) -> Self {
-        // The edge owns the transport, which owns this.
+        // A weak reference avoids a cycle: the edge owns the transport, which owns this listener.
         Self { driver: Arc::clone(driver), tokens, edge: Arc::downgrade(edge), identity }
     }
 
@@ -79,7 +79,7 @@ impl PeerEvents {
         {
             tracer.on_frame_received(peer, token, &payload);
         }
-        // A bulk frame that does not fit is offered again, so it is not rejected yet.
+        // If the queue is full, a bulk frame is retried, so only control frames get a rejection.
         let refusable = kind == ConnectionKind::Control && Frame::is_forward(&payload);
         let forward = refusable.then(|| payload.clone());
         let taken = self.driver.on_frame(peer, payload);

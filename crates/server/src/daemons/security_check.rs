@@ -1,4 +1,4 @@
-//! Finds security settings that have no effect, and own certificates that others would reject.
+//! Finds security settings that have no effect, and problems with this server's certificates.
 //!
 //! `--check-config` fails for a certificate problem. A starting server only logs it, as it may still
 //! be reachable under another name, and the files can be replaced without a restart.
@@ -20,7 +20,7 @@ const AUTH_TOKEN_TTL_DEFAULT: Duration = Duration::from_secs(300);
 /// The earliest warning before a certificate expires.
 const EXPIRY_NOTICE: Duration = Duration::from_hours(30 * 24);
 
-/// Logs all warnings, and returns the first problem with an own certificate.
+/// Logs all warnings, and returns the first problem with this server's certificates.
 pub(crate) fn check(config: &ServerConfig) -> Result<(), StartError> {
     let lists = [&config.client_tls, &config.peer_tls].map(revocation_warnings);
     for warning in ineffective_settings(config).iter().chain(lists.iter().flatten()) {
@@ -61,8 +61,8 @@ pub(crate) async fn monitor(config: ServerConfig) {
 fn certificate_errors(config: &ServerConfig) -> Vec<StartError> {
     let own = config.own_info();
     let (server, both) = (&[Purpose::Server][..], &[Purpose::Server, Purpose::Client][..]);
-    // Clients may trust another CA than the one that signs their own certificates, and the
-    // allow-list of a server need not name that server.
+    // Two findings are harmless: clients may verify this server with another CA than
+    // `trusted-ca-file`, and a server's common name need not be in its own allow-list.
     let mut errors = Vec::new();
     for (role, tls, purposes, addresses, harmless) in [
         ("clients", &config.client_tls, server, &own.client_addresses, Reason::UnknownCa),

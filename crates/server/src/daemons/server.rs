@@ -306,7 +306,7 @@ fn start_driver(
     let flight = start_flight(config, incarnation);
     let driver =
         Driver::start(replica, waiting, incarnation, flight, edge).map_err(StartError::Thread)?;
-    // The first turn reports the membership again, but may not run for a while.
+    // Publish the membership now, because the core's first turn may not run for a while.
     let first = status_cache.snapshot().raft.membership;
     status_cache.set_first_members(&first);
     Ok(Arc::new(driver))
@@ -315,7 +315,7 @@ fn start_driver(
 /// Starts the flight recorder. The server also runs if this fails.
 fn start_flight(config: &ServerConfig, incarnation: u64) -> Option<Flight> {
     let directory = config.data_dir.join(FLIGHT_DIRECTORY);
-    // Do this even if recording is disabled, because old recordings remain.
+    // Restrict access even if recording is disabled, because old recordings may remain.
     if let Err(error) = flight::make_private(&directory) {
         let directory = directory.display();
         tracing::warn!(
@@ -410,7 +410,7 @@ fn start_peers(
         config.heartbeat_interval,
     );
     peers.tls = tls;
-    // Somewhat longer than Raft keeps notifying a removed member.
+    // Stay connected to a removed member for somewhat longer than Raft keeps notifying it.
     peers.linger = peers.linger.max(config.election_timeout * 3);
     peers.lease = config.lease_reads.then_some(LeaseTerms {
         election_timeout: config.election_timeout,

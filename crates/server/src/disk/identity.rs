@@ -24,7 +24,7 @@ where
     Ok(None)
 }
 
-/// Ignores errors, because the server reports an unreadable directory when it starts.
+/// Like `read`, but ignores errors, because the server reports them when it starts.
 fn try_read(data_dir: &Path) -> Option<Identity> {
     read::<OpenError>(data_dir).ok().flatten()
 }

@@ -7,13 +7,13 @@ thread_local! {
     static HAS_MISSED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Whether a read of this thread has needed the disk since the last call.
+/// Whether a read on this thread has missed the page cache since the last call.
 pub(crate) fn take_miss() -> bool {
     HAS_MISSED.take()
 }
 
-/// Fills all of `buffer` if that needs no disk. Otherwise the caller reads in the usual way, which
-/// also reports errors.
+/// Tries to fill `buffer` from the page cache. If this returns false, the caller must do a blocking
+/// read, which also reports any error.
 #[cfg(target_os = "linux")]
 pub(super) fn try_read(file: &File, offset: u64, buffer: &mut [u8]) -> bool {
     use rustix::io::{Errno, ReadWriteFlags, preadv2};

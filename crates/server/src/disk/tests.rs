@@ -10,7 +10,6 @@ use kvraft_base::{Disk, DiskErrorKind};
 
 use super::{LOCK_FILE, RealDisk};
 
-/// Bytes and sizes come back as written, at their offsets.
 #[test]
 fn writes_are_read_back() {
     let dir = tempfile::tempdir().unwrap();
@@ -98,7 +97,6 @@ fn directory_lock_is_exclusive() {
     RealDisk::open(dir.path()).unwrap();
 }
 
-/// Inspection needs no lock and cannot change anything.
 #[test]
 fn inspection_is_read_only() {
     let dir = tempfile::tempdir().unwrap();

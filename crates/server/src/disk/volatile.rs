@@ -161,7 +161,7 @@ impl Disk for VolatileDisk {
     }
 }
 
-/// A file's content, and the real path of its synced part. It outlives its names.
+/// A file's content, and the real path of its synced part. It outlives removal while open.
 #[derive(Debug)]
 struct Node {
     content: Mutex<Content>,
@@ -347,7 +347,7 @@ impl Names {
         let location = self.real_path(&path);
         let mut source = node.location.lock().clone();
         if self.durable.values().any(|it| Arc::ptr_eq(it, node)) {
-            // It keeps its other name until the change that removes that one.
+            // The file has another durable name, which must survive until its removal is applied.
             let second = self.next_hidden_path();
             link(&source, &second)?;
             source = second;

@@ -31,7 +31,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Distinct rejection reasons that are logged within one interval.
 const REJECTION_REASONS_MAX: usize = 16;
 
-/// Accepts connections and survives errors.
+/// Accepts connections on several ports, and retries after errors.
 pub(crate) struct Listener {
     ports: Vec<Port>,
     /// The kind of peer that connects here, for the log.
@@ -44,7 +44,6 @@ impl Listener {
         Self { ports, role, throttle: LogThrottle::default() }
     }
 
-    /// The next connection.
     pub(crate) async fn accept(&mut self) -> (Socket, Remote) {
         loop {
             // A flood of connections on one port must not starve the others.
@@ -55,7 +54,7 @@ impl Listener {
             });
             match accepted.await {
                 Ok(accepted) => return accepted,
-                // The other side has already given up.
+                // The remote end closed the connection before it was accepted.
                 Err(error) if error.kind() == ErrorKind::ConnectionAborted => {}
                 Err(error) => {
                     if let Some(count) = self.throttle.add() {
@@ -70,12 +69,11 @@ impl Listener {
     }
 }
 
-/// Logs failed handshakes.
 #[derive(Debug)]
 pub(crate) struct RejectionLog {
     /// The kind of peer, for the log.
     role: &'static str,
-    /// By reason, so that a misconfigured probe cannot hide a rejected certificate.
+    /// One throttle per reason, so that a misconfigured probe cannot hide a rejected certificate.
     throttle: Mutex<BTreeMap<String, LogThrottle>>,
 }
 
@@ -121,7 +119,7 @@ pub(crate) struct LogThrottle {
 }
 
 impl LogThrottle {
-    /// Counts one more. Returns the count since the last warning if a new one is due.
+    /// Counts an occurrence. Returns the count since the last warning if a new one is due.
     pub(crate) fn add(&mut self) -> Option<u64> {
         self.count += 1;
         if self.is_suppressed() {

@@ -28,8 +28,8 @@ impl ServicePort {
         Ok(Self { address, listener, tls, rejections, connections: JoinSet::new() })
     }
 
-    /// Accepts connections until cancelled, and runs `handle` for each in its own task. Its last
-    /// argument is the connection's number, counted from 1.
+    /// Accepts connections until cancelled, and runs `handle` for each in its own task. The last
+    /// argument of `handle` is the connection's sequence number, starting at 1.
     pub(crate) async fn serve<F: Future<Output = ()> + Send>(
         &mut self,
         connections_max: usize,

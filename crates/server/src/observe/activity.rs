@@ -3,9 +3,9 @@
 //! Invariants:
 //! - memory is bounded: [`NAME_COUNT_MAX`] folders and clients, and [`CHANGES_SIZE_BYTES_MAX`] of
 //!   changes;
-//! - to keep the cost low, one in [`SAMPLE`] requests is counted, with that weight. Sampling is
-//!   pseudo-random, because every sixteenth request would come from the same client if clients
-//!   alternate.
+//! - to keep the cost low, one in [`SAMPLE`] requests is counted, with a weight of [`SAMPLE`].
+//!   Sampling is pseudo-random, because a fixed stride could always hit the same client if clients
+//!   take turns.
 //!
 //! Not covered: `RangeStream`, and requests from before the server started.
 
@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 pub(crate) use self::changes::Changed;
 use self::{changes::Changes, ranking::Ranking};
 
-/// Maximum number of folders, and of clients, tracked at a time.
+/// Maximum number of folders (key prefixes), and of clients, tracked at a time.
 const NAME_COUNT_MAX: usize = 256;
 /// Maximum length of a stored name. A key can be as large as a request.
 const NAME_SIZE_BYTES_MAX: usize = 256;
@@ -36,7 +36,6 @@ const PERIOD: Duration = Duration::from_secs(10);
 /// A shorter period has too few samples to report.
 const PERIOD_MIN: Duration = Duration::from_secs(1);
 
-/// Whether a request reads or writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Access {
     Read,

@@ -29,7 +29,8 @@ pub fn start_logs(format: LogFormat, filter: &str) -> Result<(), LogError> {
     let builder = tracing_subscriber::fmt()
         .with_env_filter(parse_filter(filter)?)
         .with_writer(stderr)
-        // These go to standard error directly, which can block or panic.
+        // The library would write its own errors directly to standard error, and could block or
+        // panic.
         .log_internal_errors(false);
     let started = match format {
         LogFormat::Json => builder.json().flatten_event(true).finish().try_init(),
@@ -72,7 +73,6 @@ fn describe_loss_in_json(dropped: Dropped) -> String {
     format!("{line}\n")
 }
 
-/// The current time in the log's format.
 fn now() -> String {
     let mut text = String::new();
     // Writing to a string does not fail.

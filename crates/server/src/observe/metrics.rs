@@ -62,7 +62,7 @@ pub(crate) struct Metrics {
     heartbeat_interval: Duration,
     /// The start time, since the Unix epoch.
     started_at: Duration,
-    /// Its file system's free space limits the table's size.
+    /// The data directory, whose free disk space limits the table's size.
     data_dir: PathBuf,
     /// The table's quota. 0 means unlimited.
     pub(crate) quota: u64,
@@ -166,12 +166,10 @@ impl Metrics {
         }
     }
 
-    /// Records the latency of a journal write and sync.
     pub(crate) fn on_journal_synced(&self, took: Duration) {
         self.journal_syncs.observe(took);
     }
 
-    /// Records the latency of a checkpoint.
     pub(crate) fn on_checkpoint(&self, took: Duration) {
         self.checkpoints.observe(took);
     }
@@ -217,7 +215,6 @@ pub(crate) fn id_labels<const N: usize>(labels: [(&'static str, MemberId); N]) -
     labels.map(|(name, id)| (name, format!("{:x}", id.0))).into()
 }
 
-/// The guard of a pending proposal.
 pub(crate) struct Proposal<'a> {
     metrics: &'a Metrics,
     is_done: bool,
@@ -246,8 +243,8 @@ pub(crate) struct WatchStreamCount {
 }
 
 impl WatchStreamCount {
-    /// Updates the count from a response. A rejected watcher's response is both created and
-    /// cancelled.
+    /// Updates the count from a response. For a rejected watcher, both `created` and `canceled` are
+    /// set.
     pub(crate) fn on_response(&mut self, created: bool, canceled: bool) {
         let change = i64::from(created) - i64::from(canceled);
         if change != 0 {

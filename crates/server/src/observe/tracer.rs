@@ -1,7 +1,7 @@
 //! Records this server's actions for the tracing server, if tracing is enabled.
 //!
-//! The lanes are unaware of tracing. The edge converts their normal outputs, peer frames and typed
-//! events, to actions, and attaches a token to outgoing frames.
+//! The lanes are unaware of tracing. The edge converts their normal outputs (peer frames and
+//! events) to trace actions, and attaches a tracing token to outgoing frames.
 //!
 //! Invariant: recording never blocks and leaves no gaps, as `kvraft-recorder` guarantees.
 //!
@@ -35,8 +35,7 @@ pub(crate) struct Tracer {
 /// State for detecting changes since the last record.
 #[derive(Default)]
 struct State {
-    /// The last token from each peer, for deduplication: a frame that does not fit is offered
-    /// again.
+    /// The last token from each peer, so that a frame retried after a full inbox is recorded once.
     last_tokens: BTreeMap<MemberId, Bytes>,
     /// The last recorded members, initially those at startup.
     first_members: Option<Vec<u64>>,
@@ -61,7 +60,6 @@ impl Tracer {
         Self::begin(identity, me, own_trace, &start)
     }
 
-    /// Creates the tracer of a coordinator.
     pub(crate) fn of_coordinator(identity: &str, own_trace: u64) -> Arc<Self> {
         Self::begin(identity, MemberId::ZERO, own_trace, &Action::CoordStart {})
     }
@@ -119,7 +117,6 @@ impl Tracer {
         });
     }
 
-    /// Records a Raft event.
     pub(crate) fn on_event(&self, event: &Event) {
         let actions = describe::event(self.me, event);
         if !actions.is_empty() {
@@ -183,7 +180,7 @@ pub(crate) fn unwrap(frame: Bytes) -> (Option<Bytes>, Bytes) {
     let Some(rest) = frame.strip_prefix(&[KIND_TRACED]) else { return (None, frame) };
     match rest.first_chunk().map(|size| 3 + usize::from(u16::from_le_bytes(*size))) {
         Some(end) if end <= frame.len() => (Some(frame.slice(3..end)), frame.slice(end..)),
-        // The decoder rejects an empty frame.
+        // The token is truncated. Return an empty frame, which the decoder rejects.
         _ => (None, Bytes::new()),
     }
 }

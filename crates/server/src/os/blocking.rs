@@ -1,5 +1,5 @@
-//! Runs blocking work on a runtime thread, while another thread takes over sockets and timers.
-//! Heartbeats are sent by the same threads and must not be delayed.
+//! Runs blocking work without stalling the async runtime, whose threads also send heartbeats. While
+//! one thread blocks, another takes over its sockets and timers.
 
 use std::{num::NonZero, panic::resume_unwind, sync::LazyLock, thread::available_parallelism};
 

@@ -30,7 +30,7 @@ pub(crate) fn clients_max(open_files_max: usize) -> usize {
     open_files_max - OWN_FILES_MAX.min(open_files_max / 2)
 }
 
-/// Maximum number of peer connections that have not sent a greeting.
+/// Maximum number of incoming peer connections that have not completed their handshake.
 pub(crate) fn peer_handshakes_max(open_files_max: usize) -> usize {
     PEER_HANDSHAKES_MAX.min(open_files_max / 8)
 }
@@ -42,7 +42,7 @@ const OWN_FILES_MAX: usize = 166;
 /// Maximum number of connections to the metrics addresses.
 pub(crate) const PROBES_MAX: usize = 16;
 
-/// Each member needs two. The limit keeps unidentified connections from exhausting memory.
+/// Keeps unidentified peer connections from exhausting memory. Each member opens two connections.
 const PEER_HANDSHAKES_MAX: usize = 64;
 
 #[cfg(test)]

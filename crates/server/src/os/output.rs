@@ -1,7 +1,7 @@
 //! Standard output and standard error that never block or fail.
 //!
-//! Why: logs may go to a full disk, to a collector that has exited, or to one that does not read.
-//! The server must keep serving, so a background thread does the writing.
+//! Logs may go to a full disk, or to a log collector that has exited or stopped reading. The server
+//! must keep serving, so a background thread does the writing.
 //!
 //! Invariants:
 //! - callers neither block nor see errors;
@@ -74,7 +74,7 @@ pub fn stderr() -> &'static Output {
     STDERR.get_or_init(|| Output::start("kvraft-stderr", duplicate(io::stderr())))
 }
 
-/// Call this before the process exits: waits until all lines are written, for a limited time.
+/// Waits until all lines are written, with a timeout. Call this before the process exits.
 pub fn flush_output() {
     [&STDOUT, &STDERR].into_iter().filter_map(OnceLock::get).for_each(Output::flush);
 }
@@ -103,7 +103,7 @@ impl Output {
         let shared = Arc::new(Shared { queue: Mutex::new(queue), changed: Condvar::new() });
         let writing = Arc::clone(&shared);
         let thread = std::thread::Builder::new().name(thread.to_owned());
-        // If this fails, so does starting the server, which needs more threads.
+        // Ignore an error: without threads, the server fails to start anyway.
         drop(thread.spawn(move || writing.write_all(to)));
         Self { shared }
     }
@@ -113,7 +113,7 @@ impl Output {
         self.shared.push(format!("{text}\n").as_bytes());
     }
 
-    /// Waits until all lines are written, for a limited time, and not at all if writing fails.
+    /// Waits until all lines are written, with a timeout. Returns at once if writes are failing.
     pub fn flush(&self) {
         let is_busy = |queue: &mut Queue| !queue.failing && queue.has_more();
         self.shared.changed.wait_while_for(&mut self.shared.queue.lock(), is_busy, FLUSH_TIME_MAX);
@@ -125,7 +125,7 @@ impl Output {
     }
 }
 
-/// Each call is kept or dropped as a whole.
+/// The bytes of one `write` call are either all buffered or all dropped.
 impl Write for &Output {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.shared.push(bytes);
@@ -141,7 +141,7 @@ impl Shared {
     fn push(&self, lines: &[u8]) {
         let mut queue = self.queue.lock();
         let size = queue.waiting.len() + queue.writing_size_bytes + lines.len();
-        // Drop everything until the message about it is out: one gap is better than many.
+        // After a drop, keep dropping until the loss is reported, so that the log has a single gap.
         if size > WAITING_SIZE_BYTES_MAX || queue.dropped != Dropped::default() {
             queue.dropped.line_count += 1;
             queue.dropped.size_bytes += lines.len() as u64;
@@ -180,7 +180,7 @@ impl Shared {
         self.changed.wait_while(&mut queue, |queue| !queue.has_more());
         let mut lines = std::mem::take(&mut queue.waiting);
         if lines.is_empty() {
-            // Everything before the gap is written.
+            // All lines before the dropped ones are written, so report the loss now.
             let dropped = std::mem::take(&mut queue.dropped);
             lines = (queue.describe)(dropped).into_bytes();
         }
@@ -206,7 +206,6 @@ impl Queue {
 }
 
 impl Dropped {
-    /// Formats a human-readable message.
     pub(crate) fn describe(self) -> String {
         let Self { line_count, size_bytes } = self;
         format!("dropped {line_count} lines ({size_bytes} bytes): could not write them in time")
@@ -255,7 +254,7 @@ mod tests {
         text
     }
 
-    /// Nothing is read until far more was written than fits.
+    /// The reader is blocked until the buffer has overflowed by far.
     #[test]
     fn dropped_lines_are_counted() {
         let (output, allow, read) = output();

@@ -1,4 +1,4 @@
-//! The incoming side: listens, checks greetings, reads frames.
+//! Incoming peer connections: accepts them, checks the greeting (`Hello`), and reads frames.
 
 use std::{io::ErrorKind, sync::Arc, time::Duration};
 
@@ -35,7 +35,7 @@ use crate::{
 
 type Socket = WebSocketStream<Stream>;
 
-/// Delay before a bulk frame is offered again to a full inbox.
+/// Delay before the delivery of a bulk frame to a full inbox is retried.
 const INBOX_RETRY_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The reason why an incoming connection was rejected or closed.
@@ -108,7 +108,7 @@ pub(super) async fn accept(net: Arc<Net>, ports: Vec<Port>) {
     while connections.join_next().await.is_some() {}
 }
 
-/// Whether a connection was closed at once, as a probe of the port does.
+/// Whether the connection was closed before the handshake, as a TCP health check does.
 fn is_port_probe(error: &tungstenite::Error) -> bool {
     match error {
         tungstenite::Error::Protocol(error) => *error == ProtocolError::HandshakeIncomplete,
@@ -125,7 +125,6 @@ struct Connection {
     incarnation: u64,
 }
 
-/// Performs the handshake and answers the greeting.
 async fn handshake(net: &Arc<Net>, stream: listener::Socket) -> Result<Connection, AcceptError> {
     let stream = match &net.config.tls {
         Some(tls) => tls.acceptor.accept(stream).await.map_err(AcceptError::Tls)?,
@@ -181,8 +180,8 @@ async fn handshake(net: &Arc<Net>, stream: listener::Socket) -> Result<Connectio
     let incarnation = net.config.incarnation;
     send_answer(&mut socket, &HelloResponse::Welcome { protocol, incarnation, features: FEATURES })
         .await?;
-    // Only accepted peers may send the largest frames. No buffered input is lost, because a peer
-    // sends nothing between its greeting and the response.
+    // Recreate the socket with a higher frame size limit, which only accepted peers get. No
+    // buffered input is lost, because a peer sends nothing between its greeting and the response.
     let config = Some(web_socket_config_for(MESSAGE_SIZE_BYTES_MAX));
     let role = tungstenite::protocol::Role::Server;
     let socket = WebSocketStream::from_raw_socket(socket.into_inner(), role, config).await;
@@ -247,7 +246,7 @@ fn check_terms(net: &Net, hello: &Hello) -> Result<(), String> {
 async fn serve(net: &Net, accepted: Connection) {
     let Connection { mut socket, peer, kind, incarnation } = accepted;
     let Some((connection, token)) = peer.incoming_up(kind, incarnation) else {
-        return; // The peer's next handshake receives the reason.
+        return; // A newer process has connected. The next handshake reports that.
     };
     tracing::debug!(peer = %hex(peer.id), lane = kind.name(), incarnation, "peer connected");
     let end = token.run_until_cancelled(read(net, &peer, kind, connection, &mut socket)).await;

@@ -1,8 +1,8 @@
 //! The outgoing side: maintains one connection to one peer, and writes the queue to it.
 //!
-//! If a peer reports a later process of the same member, this server retries for a while before it
-//! exits. If its clock was set back, that process may be its own previous run, whose connections
-//! are about to close.
+//! If a peer reports a newer process with this member id, this server retries for a while before it
+//! exits. After a clock rollback, that process may be this server's own previous run, whose
+//! connections are about to close.
 
 use std::{
     sync::{
@@ -36,7 +36,7 @@ use crate::{net::listener::connect, observe::logs::hex};
 pub(super) type Socket = WebSocketStream<Stream>;
 
 /// Bytes taken from the queue for one flush: large enough to amortise the system call, small enough
-/// that a ping is never far behind.
+/// not to delay a ping for long.
 const BATCH_SIZE_BYTES_MAX: usize = 512 * 1024;
 
 /// Minimum timeout for a stalled write, however short the silence timeout is.
@@ -154,9 +154,9 @@ async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
     }
 }
 
-/// The times since which a peer has claimed that this server must exit. A single claim may be
-/// stale: the peer may be behind, or may not have noticed a disconnect yet. An accepted greeting
-/// resets the claims.
+/// The times at which a peer first claimed that this server was superseded or removed, and so must
+/// exit. A single claim may be stale: the peer may be behind, or may not have noticed a disconnect
+/// yet. An accepted greeting resets the claims.
 #[derive(Default)]
 struct Claims {
     superseded: Option<Instant>,
@@ -164,8 +164,8 @@ struct Claims {
 }
 
 impl Claims {
-    /// Reports a claim that has persisted long enough. A failure at one address does not reset a
-    /// removal claim from another.
+    /// Records a claim, and emits an event once it has persisted long enough. Other errors do not
+    /// reset a removal claim, because they may come from another of the peer's addresses.
     fn record(&mut self, net: &Net, peer: &Peer, problem: &DialError) {
         match problem {
             DialError::Superseded { incarnation } => {
@@ -242,7 +242,7 @@ pub(super) async fn exchange_hello(
     hello: &Hello,
 ) -> Result<(Socket, HelloResponse), DialError> {
     let (stream, name) = connect(address).await.map_err(DialError::Connect)?;
-    // A path is not a valid host in a URL.
+    // A Unix socket's path is not a valid host in a URL.
     let host =
         if matches!(stream, crate::net::listener::Socket::Left(_)) { address } else { "localhost" };
     let stream = match tls {
@@ -263,7 +263,7 @@ pub(super) async fn exchange_hello(
     }
 }
 
-/// Writes the queue to the connection until that ends.
+/// Writes queued frames and pings until the connection fails, and returns the reason.
 async fn write_frames(
     net: &Net,
     peer: &Peer,
@@ -277,7 +277,7 @@ async fn write_frames(
     let moved = socket.get_ref().moved();
     // The time of the oldest unanswered ping, and the bytes written before it.
     let mut unanswered: Option<(Instant, u64)> = None;
-    // The number of bytes known to have arrived.
+    // The number of bytes that the peer is known to have received.
     let mut arrived = moved.load(Ordering::Relaxed);
     let mut number = 0;
     loop {
@@ -321,7 +321,7 @@ async fn write_frames(
     }
 }
 
-/// Runs a write for as long as it makes progress. This detects a peer that does not read.
+/// Runs a write, and fails it if it stops making progress. This detects a peer that does not read.
 async fn timed_write(
     timeout: Duration,
     moved: &AtomicU64,

@@ -1,8 +1,8 @@
 //! The peer wire format: the handshake (a greeting and its answer) and checksummed frames.
 //!
 //! Every WebSocket message is one binary frame: a CRC-32C, then the payload. The checksum is seeded
-//! with the frame's number on its connection, so a lost, repeated or reordered frame fails its
-//! checksum. Number 0 in each direction is the greeting and its answer.
+//! with the frame's sequence number on its connection, so a lost, repeated or reordered frame fails
+//! its checksum. The greeting and its answer have sequence number 0.
 //!
 //! ```text
 //! frame    u32 crc32c(number, payload) | payload
@@ -57,7 +57,7 @@ const MAGIC: u32 = u32::from_le_bytes(*b"kvrp");
 /// The size of the checksum before each payload.
 const SEAL_SIZE: usize = 4;
 
-/// Greatest WebSocket message: the greatest payload and its checksum.
+/// Maximum size of a WebSocket message: the largest payload plus its checksum.
 pub(super) const MESSAGE_SIZE_BYTES_MAX: usize = FRAME_SIZE_BYTES_CEILING + SEAL_SIZE;
 
 /// The greeting: the first frame of a connection, which identifies the dialer and its target.
@@ -103,7 +103,6 @@ impl LeaseTerms {
     }
 }
 
-/// An error in decoding a greeting.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum HelloError {
     #[error(
@@ -116,7 +115,7 @@ pub(super) enum HelloError {
 }
 
 impl Hello {
-    /// A greeting that replaces no connection: the lowest incarnation, on the bulk connection.
+    /// Creates a greeting that cannot displace an existing connection, as its incarnation is 0.
     pub(super) fn new(cluster: ClusterId, from: MemberId, to: MemberId) -> Self {
         Self {
             protocol_min: PROTOCOL_MIN,
@@ -168,7 +167,8 @@ impl Hello {
         }
         let (min, max) = (reader.u32("protocol min")?, reader.u32("protocol max")?);
         if max < PROTOCOL_MIN || min > PROTOCOL_MAX {
-            // The rest may have a different layout.
+            // Stop here, because an unsupported version may encode the remaining fields
+            // differently.
             return Err(HelloError::Version { min, max });
         }
         Ok(Self {

@@ -13,14 +13,14 @@ use super::{
     probe::{ask, members_request},
 };
 
-/// The answer of a server that was asked for its members.
+/// The cluster id and identity from a server's response to a member list request.
 pub(crate) struct Description {
     pub(crate) cluster: ClusterId,
     pub(crate) identity: PeerIdentity,
 }
 
-/// Asks the server at `address`, which is expected to be `member`, to describe itself. `None`: its
-/// build does not even list its members.
+/// Fetches the identity of the server at `address`, which is expected to be `member`. Returns
+/// `None` if its build is too old to serve a member list.
 async fn describe(
     address: &str,
     member: MemberId,
@@ -36,7 +36,7 @@ async fn describe(
     Ok(Some(Description { cluster, identity }))
 }
 
-/// As [`describe`], for callers that treat every failure as no answer.
+/// Like [`describe`], but with a timeout, and returns `None` on any failure.
 pub(crate) async fn try_describe(
     address: &str,
     member: MemberId,
@@ -65,8 +65,8 @@ fn rejection(mismatch: Mismatch) -> String {
     format!("the peer belongs to another cluster with the same ids: {mismatch}")
 }
 
-/// Checks the server at `address` before this server introduces itself there. An older build in
-/// another cluster would mistake this server for its own member.
+/// Checks the identity of the server at `address` before sending it a greeting. An older build in
+/// another cluster with the same ids would otherwise accept this server as its own member.
 pub(super) async fn check_callee(
     net: &Net,
     member: MemberId,
@@ -140,8 +140,8 @@ async fn check_caller(net: &Net, hello: &Hello) -> Verdict {
     Verdict::Unverified
 }
 
-/// Fetches the caller's member list from the addresses that the caller names. Those that this
-/// server knows are the fallback, since they may lead to the real member instead.
+/// Checks a caller whose build sends no identity, by fetching its member list. The addresses in its
+/// greeting are tried first, since the `known` ones may lead to the real member with that id.
 async fn check_older_caller(
     net: &Net,
     hello: &Hello,

@@ -25,7 +25,6 @@ use crate::observe::metrics::Histogram;
 /// One peer, shared by the tasks of its connections.
 pub(super) struct Peer {
     pub(super) id: MemberId,
-    /// The peer's membership status.
     pub(super) status: watch::Sender<PeerStatus>,
     addresses: Mutex<Addresses>,
     /// Changes when the addresses change, so that dialers retry.
@@ -39,7 +38,7 @@ pub(super) struct Peer {
     pub(super) aborted: Notify,
     /// Notified when the peer connects, to trigger an immediate dial.
     pub(super) redial: Notify,
-    /// Locked last, and only briefly.
+    /// Traffic counters. This lock is last in the lock order, and is held only briefly.
     pub(super) counts: Mutex<PeerCounts>,
     /// Ping round-trip times on the control connection.
     pub(super) round_trips: Histogram,
@@ -61,7 +60,7 @@ pub(super) enum PeerStatus {
     Member,
     /// Connected, but not in the configuration.
     Guest {
-        /// The time of the next check.
+        /// The time at which the guest is dropped, unless it is still connected.
         until: time::Instant,
     },
     /// Removed from the configuration, but still receiving its last messages.
@@ -181,7 +180,6 @@ impl Peer {
         self.state.lock().incoming.iter().flatten().for_each(|(_, token)| token.cancel());
     }
 
-    /// Records that an outgoing connection is up.
     pub(super) fn outgoing_up(&self, kind: ConnectionKind) {
         self.counts.lock().connects += 1;
         self.queue(kind).open();
@@ -192,7 +190,6 @@ impl Peer {
         }
     }
 
-    /// Records that an outgoing connection is down.
     pub(super) fn outgoing_down(&self, kind: ConnectionKind) {
         let dropped = self.queue(kind).close();
         self.counts.lock().frames_dropped += dropped;
@@ -233,7 +230,7 @@ impl Peer {
         let replaced = previous.inspect(|(_, token)| token.cancel()).is_some();
         if kind == ConnectionKind::Control {
             if replaced {
-                // The peer would not dial again if the older one still worked.
+                // The peer has redialled, so its previous connection must have failed.
                 self.report(&mut state, false);
             }
             let outgoing = state.outgoing;
@@ -244,7 +241,6 @@ impl Peer {
         Some(connection)
     }
 
-    /// Records that an incoming connection has closed.
     pub(super) fn incoming_down(&self, kind: ConnectionKind, number: u64) {
         let mut state = self.state.lock();
         if !state.is_current(kind, number) {
@@ -286,7 +282,7 @@ impl Peer {
         taken
     }
 
-    /// Reports each change once, with the state locked so that reports stay in order.
+    /// Emits an event if the connection state changed. Holding the lock keeps events in order.
     fn report(&self, state: &mut State, connected: bool) {
         if state.connected == connected {
             return;

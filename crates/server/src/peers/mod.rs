@@ -79,8 +79,8 @@ pub struct PeerConfig {
     pub peers: Peers,
     /// Time between pings on a control connection. Bulk connections are pinged a tenth as often.
     pub ping_interval: Duration,
-    /// The silence after which a control connection is considered dead. Bulk connections get ten
-    /// times as long, because a ping waits behind the preceding frame.
+    /// The time without a response after which a control connection is considered dead. Bulk
+    /// connections get ten times as long, because a ping waits behind the preceding frame.
     pub silence_max: Duration,
     /// How long a removed peer keeps its connections. Also how long a peer must keep claiming that
     /// this server was removed before the claim is accepted, unless this server is new.
@@ -156,7 +156,6 @@ impl PeerConfig {
         }
     }
 
-    /// The silence timeout of a connection.
     fn silence_timeout(&self, kind: ConnectionKind) -> Duration {
         match kind {
             ConnectionKind::Control => self.silence_max,
@@ -164,8 +163,8 @@ impl PeerConfig {
         }
     }
 
-    /// The timeout of a ping that was queued behind `bytes` bytes. The kernel buffers more than a
-    /// slow link can transmit quickly.
+    /// The timeout of a ping that was queued behind `bytes` bytes. It grows with `bytes`, because a
+    /// slow link needs time to drain the kernel's send buffer.
     fn ping_timeout(&self, kind: ConnectionKind, bytes: u64) -> Duration {
         let transmission = Duration::from_millis(bytes / LINK_RATE_MIN);
         self.silence_timeout(kind).max(transmission.min(self.silence_timeout(ConnectionKind::Bulk)))
@@ -273,9 +272,8 @@ pub struct PeerCounts {
     pub bulk_bytes_waiting: u64,
 }
 
-/// The receiver of peer events.
 pub(crate) trait PeerListener: Send + Sync + 'static {
-    /// As `events` in [`PeerNet::start`].
+    /// Handles an event, under the same rules as `events` in [`PeerNet::start`].
     fn on_event(&self, event: PeerEvent) -> bool;
 
     /// Called after frames are delivered. Unlike `on_event`, it holds none of this module's locks.
@@ -355,7 +353,7 @@ impl PeerNet {
     /// runtime.
     ///
     /// `events` is called from the connections' tasks, sometimes with a lock held, so it must not
-    /// block. For a frame, it returns false if there is no room.
+    /// block. For a frame, it returns false if the receiver's queue is full.
     ///
     /// # Errors
     /// [`PeerError`] if the address cannot be bound.
@@ -474,12 +472,12 @@ impl PeerNet {
     /// Counters by peer.
     #[must_use]
     pub fn counts(&self) -> BTreeMap<MemberId, PeerCounts> {
-        // Release the roster lock first, because a holder of a peer's state lock may take it.
+        // Release the roster lock before locking peers: the lock order is peer state, then roster.
         let peers = self.net.roster.read().peers.clone();
         peers.iter().map(|(id, peer)| (*id, peer.snapshot())).collect()
     }
 
-    /// Id and addresses of the last caller that was refused because of its cluster id, once.
+    /// Removes and returns the id and addresses of the last caller rejected for its cluster id.
     pub(crate) fn take_rejected_caller(&self) -> Option<(MemberId, Vec<String>)> {
         self.net.rejected_caller.lock().take()
     }
@@ -543,7 +541,7 @@ fn web_socket_config() -> WebSocketConfig {
 /// Rejects larger messages before they are read.
 fn web_socket_config_for(size_bytes_max: usize) -> WebSocketConfig {
     WebSocketConfig::default()
-        // The library clears the whole buffer before each read.
+        // Keep the buffer small, because the library zeroes all of it before each read.
         .read_buffer_size(READ_BUFFER_SIZE_BYTES)
         .max_message_size(Some(size_bytes_max))
         .max_frame_size(Some(size_bytes_max))

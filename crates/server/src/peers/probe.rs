@@ -1,9 +1,9 @@
 //! Queries a server's peer port without becoming its peer: whether it is alive, and what its member
 //! list is.
 //!
-//! Abandoning a cluster requires that none of its members is alive, and founding one requires that
-//! it does not exist yet. A joining server may know only peer addresses. The peer port needs no
-//! user login.
+//! Used to check that no member is alive before a cluster is abandoned, that a cluster does not
+//! exist before it is founded, and to join through peer addresses. The peer port needs no user
+//! login.
 //!
 //! Invariant: the greeting uses the lowest incarnation and the bulk connection, so it replaces no
 //! connection and is invisible to Raft.
@@ -44,7 +44,7 @@ pub async fn probe_peer(
             | HelloResponse::Removed { .. }
             | HelloResponse::OtherTerms { .. },
         )) => true,
-        // Mistaking a stranger for a member is safer than abandoning a live cluster.
+        // A TLS server cannot be identified. Counting it is safer than abandoning a live cluster.
         Ok(Err(DialError::NeedsTls)) => true,
         Ok(Ok(HelloResponse::Refused { .. } | HelloResponse::Members(..)) | Err(_)) | Err(_) => {
             false
@@ -70,8 +70,8 @@ pub async fn ask_members(address: &str, tls: &TlsSettings) -> Result<Option<Intr
 }
 
 /// Handles a greeting for another member at this server's address, which may mean that this server
-/// was replaced. If this server is about to found the cluster, it asks the sender for the member
-/// list.
+/// was replaced. A founder with an empty log then checks the sender's member list for its own
+/// removal.
 pub(super) async fn ask_if_replaced(net: &Net, greeting: &Hello) {
     let config = &net.config;
     if greeting.cluster != config.cluster || !net.events.is_new_founder() {
@@ -98,7 +98,7 @@ pub(super) fn members_request() -> Hello {
     Hello::new(ClusterId(0), MemberId::ZERO, MemberId::ZERO)
 }
 
-/// The answer to a greeting.
+/// Sends a greeting, closes the connection, and returns the response.
 pub(super) async fn ask(
     address: &str,
     tls: Option<&PeerTls>,

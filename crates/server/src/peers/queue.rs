@@ -3,7 +3,7 @@
 //! Invariants:
 //! - at most [`limits::PEER_QUEUE_SIZE_BYTES_MAX`] is queued, regardless of the peer, plus a
 //!   reserve for small frames, so that heartbeats are sent even when data has filled the queue;
-//! - a frame above the default size may exceed that bound by its own size;
+//! - a frame larger than the default frame size limit may exceed that bound by its own size;
 //! - nothing is queued without a connection: such frames are dropped and counted. Stale frames
 //!   would only delay new ones after a reconnect.
 
@@ -44,7 +44,7 @@ impl Queue {
         count
     }
 
-    /// Adds a frame, unless there is no connection or no room.
+    /// Adds a frame, unless there is no connection or the queue is full.
     pub(super) fn push(&self, frame: Bytes) -> Result<(), SendError> {
         let mut state = self.state.lock();
         if !state.open {
@@ -66,8 +66,7 @@ impl Queue {
         Ok(())
     }
 
-    /// Takes frames in order: at least one if there is any, and no more than fit in
-    /// `size_bytes_max` after that.
+    /// Dequeues up to `size_bytes_max` of frames. The first frame is taken even if it is larger.
     pub(super) fn take(&self, size_bytes_max: usize) -> Vec<Bytes> {
         let mut state = self.state.lock();
         let mut taken = Vec::new();

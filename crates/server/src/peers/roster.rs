@@ -8,8 +8,8 @@
 //! - a removed member keeps its connections for [`PeerConfig::linger`]. After that, every greeting
 //!   gets only the answer that it was removed;
 //! - a peer is removed, or notified of its removal, only on the basis of a committed, non-joint
-//!   configuration. Such a configuration is never undone, and its used ids are never reused. Any
-//!   other could cut off the legitimate leader, whose log lacks the change;
+//!   configuration. Such a configuration is never undone, and its used ids are never reused. Acting
+//!   on any other configuration could cut off a legitimate leader whose log lacks the change;
 //! - a guest is a server of this cluster that is not known to be removed. It is trusted no more
 //!   than any peer. The number of guests is bounded, and a disconnected guest is forgotten.
 //!
@@ -53,7 +53,7 @@ pub struct Introduction {
     pub list: MemberListResponse,
 }
 
-/// The list contains no floating-point numbers.
+/// `Eq` holds because the list contains no floating-point numbers.
 impl Eq for Introduction {}
 
 /// The peer set, as seen by the connections' tasks.
@@ -90,7 +90,7 @@ impl Net {
         let Peers { mut addresses, id_max, settled, introduction } = peers;
         let mut roster = self.roster.write();
         roster.own = addresses.remove(&self.config.me).unwrap_or_default();
-        // A greeting cannot hold more.
+        // A greeting cannot hold more addresses.
         roster.own.truncate(limits::MEMBER_ADDRESSES_MAX);
         roster.introduction = introduction;
         roster.id_max = id_max;
@@ -137,7 +137,7 @@ impl Net {
         peer
     }
 
-    /// Decides on a greeting that is addressed to this server.
+    /// Decides whether to admit the sender of a greeting, and adds an unknown one as a guest.
     pub(super) fn admit(self: &Arc<Self>, hello: &Hello) -> Admission {
         let id = hello.from;
         if id == self.config.me {
@@ -174,17 +174,15 @@ impl Net {
         Admission::Welcome(self.add_peer(&mut roster, id, candidates, status))
     }
 
-    /// Whether [`Self::admit`] answers this member with its removal.
+    /// Whether [`Self::admit`] would reject this member as removed.
     pub(super) fn is_removed(&self, id: MemberId) -> bool {
         let roster = self.roster.read();
         !roster.peers.contains_key(&id) && roster.settled.is_some() && id <= roster.id_max
     }
 
-    /// Removes a peer if its deadline has passed.
     fn remove_if_expired(&self, peer: &Peer) {
         let now = Instant::now();
-        // Read this before locking the roster, because a holder of a peer's state lock may take the
-        // roster lock.
+        // Read this before locking the roster: the lock order is peer state, then roster.
         let has_incoming = peer.has_incoming();
         let mut roster = self.roster.write();
         let mut is_expired = false;
@@ -207,7 +205,6 @@ impl Net {
     }
 }
 
-/// Removes a peer when its deadline passes.
 async fn remove_when_expired(net: Arc<Net>, peer: Arc<Peer>) {
     while peer.closed.run_until_cancelled(peer.expired()).await.is_some() {
         net.remove_if_expired(&peer);

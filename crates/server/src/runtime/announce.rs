@@ -1,4 +1,4 @@
-//! Submits the changes that [`Announcer`] decides on.
+//! Publishes this member's name and addresses to the cluster, as [`Announcer`] decides.
 //!
 //! A member that would have no client address gets a default, because etcd's clients replace their
 //! endpoints with the advertised ones.

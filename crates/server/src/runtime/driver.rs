@@ -136,7 +136,7 @@ struct Waiter {
 
 impl Waiter {
     fn answer((waiter, reply): (Self, Reply)) {
-        // A dropped receiver cancels its own ticket.
+        // An error means that the client has already cancelled the request.
         drop(waiter.reply.send(reply));
     }
 }
@@ -194,7 +194,7 @@ impl Drop for Pending<'_> {
 }
 
 impl Driver {
-    /// Starts the replica's threads, and a task on the current runtime.
+    /// Starts the replica's threads, and its tasks on the current runtime.
     ///
     /// `waiting_size_max` limits the memory of pending requests, in bytes.
     pub(crate) fn start(
@@ -283,13 +283,12 @@ impl Driver {
         tokio::time::sleep(at.since(self.now())).await;
     }
 
-    /// The memory budget for requests.
     pub(crate) fn request_memory(&self) -> &RequestMemory {
         &self.request_memory
     }
 
-    /// Admits a request of approximately `size_bytes`. `make` receives the ticket, because commands
-    /// contain it.
+    /// Submits a request of approximately `size_bytes`. `make` builds it from its ticket, because
+    /// commands contain their ticket.
     pub(crate) fn request(
         &self,
         size_bytes: usize,
@@ -298,7 +297,6 @@ impl Driver {
         self.request_of(Urgency::Ordinary, size_bytes, make)
     }
 
-    /// Admits a request with the given urgency.
     pub(crate) fn request_of(
         &self,
         urgency: Urgency,
@@ -330,7 +328,6 @@ impl Driver {
         Some(pending.reply().await?.outcome)
     }
 
-    /// Opens a watch stream.
     pub(crate) fn watch(&self) -> WatchStream {
         self.watchers.open()
     }

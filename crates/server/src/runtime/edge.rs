@@ -34,14 +34,13 @@ pub(crate) struct ServerEdge {
     /// Frames sent in between are dropped, as any frame may be.
     pub(crate) peers: OnceLock<PeerNet>,
     pub(crate) on_fatal: FatalHandler,
-    /// The tracer, if tracing is enabled.
     pub(crate) tracer: Option<Arc<Tracer>>,
     pub(crate) metrics: Arc<Metrics>,
     me: MemberId,
     cluster: ClusterId,
     /// The configured peer addresses of all members, including this one.
     configured: BTreeMap<MemberId, Vec<String>>,
-    /// The same by name, because the id of a member that joined later is not derived from its name.
+    /// The configured peer addresses by name, for members that joined later and have other ids.
     configured_names: BTreeMap<String, Vec<String>>,
     /// The members last logged as out of space.
     out_of_space: Mutex<Vec<MemberId>>,
@@ -154,9 +153,9 @@ impl ServerEdge {
         }
     }
 
-    /// Handles a peer's claim that the configuration at `index` excludes this server. The peer may
-    /// belong to another cluster that has the same name and was given one of this cluster's
-    /// addresses.
+    /// Handles a peer's claim that the configuration at `index` excludes this server. The claim may
+    /// be false: the peer may belong to another cluster with the same name that was given one of
+    /// this cluster's addresses.
     pub(crate) fn on_removal_claim(&self, peer: MemberId, index: Index) {
         let leader_known = self.status_cache.snapshot().raft.leader.is_some();
         if leader_known || is_member(self.status_cache.members().borrow().settled(), self.me, index)
@@ -220,7 +219,6 @@ impl ServerEdge {
         })
     }
 
-    /// Logs and traces an event.
     pub(crate) fn on_event(&self, event: &Event) {
         log_event(event);
         if let Some(tracer) = &self.tracer {

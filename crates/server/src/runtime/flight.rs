@@ -45,8 +45,8 @@ const BUFFER_SIZE_BYTES_MAX: usize = 8 << 20;
 /// Maximum capacity that a reused buffer retains.
 const SPARE_SIZE_BYTES_MAX: usize = 1 << 20;
 
-/// The writer's batching delay, which is also the amount that a killed process loses. A quarter of
-/// this delay would double the cost.
+/// The writer's batching delay. A killed process loses the turns of this period, but a quarter of
+/// the delay would double the cost of recording.
 const BATCH_DELAY: Duration = Duration::from_millis(40);
 
 /// Maximum write delay while there are only heartbeats.
@@ -56,10 +56,9 @@ const QUIET_TIME_MAX: Duration = Duration::from_secs(1);
 const FLUSH_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Pause after a state image that did not fit, usually because of large requests in progress. It
-/// doubles while the next images do not fit either, since each costs a copy of the state.
+/// doubles with each further failure, since each attempt copies the state.
 const IMAGE_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// The flight recorder's settings.
 pub(crate) struct FlightConfig {
     pub(crate) directory: PathBuf,
     /// The ring's size limit, in bytes.
@@ -125,7 +124,7 @@ pub(crate) struct Flight {
     machine_image_size_bytes_max: u64,
     /// Set while turns are being recorded.
     turns: Option<TurnWriter>,
-    /// The relation of the next segment to the previous one.
+    /// How the next segment follows the previous one: as the first, directly, or after a gap.
     next: Follows,
     /// No segment begins before this time.
     retry_at: kvraft_base::Instant,
@@ -137,7 +136,6 @@ pub(crate) struct Flight {
 }
 
 impl Flight {
-    /// Starts the writer.
     pub(crate) fn start(config: FlightConfig) -> std::io::Result<Self> {
         let sink = Arc::new(Sink::default());
         let machine_image_size_bytes_max = config.size_bytes / 16;
@@ -281,7 +279,7 @@ impl Flight {
         }
     }
 
-    /// Records that the lanes have stopped, and waits until that is written, by dropping `self`.
+    /// Records that the lanes have stopped. Dropping `self` then waits for the writer to finish.
     pub(crate) fn finish(mut self) {
         if self.turns.take().is_some() {
             self.sink.push(Item::Cut(Cut::Stopped));
@@ -440,7 +438,7 @@ fn write(sink: &Sink, mut ring: Ring) {
 mod tests {
     use super::*;
 
-    /// A follower only forwards client writes, and these pile up when its leader hangs.
+    /// Turns that only forward client writes are not urgent, but pile up when the leader hangs.
     #[test]
     fn large_backlog_wakes_the_writer() {
         let sink = Sink::default();

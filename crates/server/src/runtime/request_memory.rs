@@ -21,27 +21,27 @@ use crate::config::{REQUEST_OVERHEAD_BYTES, URGENT_SIZE_BYTES_MAX};
 /// The baseline memory of an open call. Smaller requests are not charged while they are received.
 const SMALL_SIZE_BYTES: usize = 4 << 10;
 
-/// Larger writes are admitted in FIFO order. They do not fit into one HTTP/2 frame, so they are
-/// charged as arriving while they wait.
+/// Larger writes are admitted in FIFO order. They span several HTTP/2 frames, so they are charged
+/// to the `arriving` budget while they wait.
 const SMALL_WRITE_SIZE_BYTES: usize = 16 << 10;
 
-/// The budget for admitted large writes. By default, a leader has room for this amount from three
-/// servers, and a connection to it for twice this amount.
+/// The budget for admitted large writes. By default, a leader can accept this amount from each of
+/// three servers, and the send queue to the leader holds twice this amount.
 const LARGE_WRITES_SIZE_BYTES_MAX: usize = 8 << 20;
 
 /// A message is decoded up to this much above the request limit, so that a request that is slightly
 /// too large gets etcd's error text.
 const MESSAGE_MARGIN_BYTES: usize = 512 * 1024;
 
-/// Greatest message that is decoded under any limits.
+/// Maximum size of a decoded message under the highest possible request limit.
 pub(crate) const MESSAGE_SIZE_BYTES_CEILING: usize =
     limits::REQUEST_SIZE_BYTES_CEILING + MESSAGE_MARGIN_BYTES;
 
-/// Arriving requests get this many bytes for each byte by which the request limit is raised: enough
-/// for eight of the largest over gRPC, or for two through the gateway.
+/// The `arriving` budget grows by this multiple of any increase in the request limit: enough for
+/// eight maximum-size requests over gRPC, or for two through the gateway.
 const ARRIVING_GROWTH_FACTOR: usize = 8;
 
-/// Memory of a comparison and two operations while the gateway parses them.
+/// Gateway parsing memory per unit of `max-txn-ops`: one comparison and two operations.
 const TXN_OP_SIZE_BYTES: usize = 16 << 10;
 
 /// The memory budget for client requests. Cheap to clone.
@@ -56,7 +56,7 @@ pub(crate) struct RequestMemory {
     arriving: Arc<Semaphore>,
     /// The remaining budget for large writes, in bytes.
     large_writes: Arc<Semaphore>,
-    /// Greatest message that is decoded.
+    /// The current size limit for decoding a message.
     message_size_bytes_max: Arc<AtomicUsize>,
 }
 
@@ -94,7 +94,7 @@ impl RequestMemory {
         }
     }
 
-    /// Returns the size of the greatest message that is decoded.
+    /// Returns the current size limit for decoding a message.
     pub(crate) fn message_size_bytes_max(&self) -> usize {
         self.message_size_bytes_max.load(Ordering::Relaxed)
     }
@@ -196,7 +196,7 @@ mod tests {
         assert!(first.is_some());
         let mut second = Box::pin(memory.turn(half, until));
         assert!(second.as_mut().now_or_never().is_none());
-        assert!(begins(half / 2).is_none(), "it must not overtake the queue");
+        assert!(begins(half / 2).is_none(), "must not overtake a waiter");
         assert!(begins(SMALL_WRITE_SIZE_BYTES).is_some());
         drop(first);
         assert!(second.now_or_never().is_some());

@@ -39,9 +39,8 @@ pub(crate) struct StatusCache {
     members: watch::Sender<KnownMembers>,
     /// Whether this server was removed from the cluster, and so cannot serve requests.
     removed: AtomicBool,
-    /// The table's space usage.
     space: Mutex<Space>,
-    /// The founding id and the directories of the peers that were met.
+    /// The founding id, and the directory ids of the peers that this server has contacted.
     lineage: Mutex<(u64, Directories)>,
 }
 
@@ -89,12 +88,10 @@ impl KnownMembers {
 const MEMBERS_ARE_KNOWN: &str = "the membership is published before serving starts";
 
 impl StatusCache {
-    /// Stores the table's space usage.
     pub(crate) fn set_space(&self, space: Space) {
         *self.space.lock() = space;
     }
 
-    /// The table's space usage.
     pub(crate) fn space(&self) -> Space {
         *self.space.lock()
     }
@@ -111,7 +108,6 @@ impl StatusCache {
         self.lineage.lock().clone()
     }
 
-    /// Replaces the published status.
     pub(crate) fn publish(&self, snapshot: ServerStatus) {
         self.term.store(snapshot.raft.term.0, Ordering::Relaxed);
         self.request_size_bytes_max.store(snapshot.limits.size_bytes_max, Ordering::Release);
@@ -161,7 +157,8 @@ impl StatusCache {
         self.condition.borrow().stall
     }
 
-    /// Returns as soon as this server steps aside for a cause that `is_relevant` accepts.
+    /// Waits until this server sends its clients elsewhere due to a stall that `is_relevant`
+    /// accepts.
     pub(crate) async fn stepping_aside(&self, is_relevant: impl Fn(Stall) -> bool) -> Stall {
         let cause =
             |it: &Condition| it.stall.filter(|stall| it.is_stepping_aside && is_relevant(*stall));
@@ -187,7 +184,6 @@ impl StatusCache {
         AuthStatus { enabled: auth & 1 == 1, revision: auth >> 1 }
     }
 
-    /// Returns the request limits of the cluster.
     pub(crate) fn request_limits(&self) -> RequestLimits {
         RequestLimits {
             size_bytes_max: self.request_size_bytes_max.load(Ordering::Acquire),

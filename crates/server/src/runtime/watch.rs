@@ -1,8 +1,8 @@
 //! Runs the watchers of this server: a task that receives changes and sends them to streams.
 //!
-//! Invariant: [`WatchHub`] bounds the queued responses. A large response counts until its last
-//! chunk has been copied out, and stays in the stream's [`Queue`] until then, so an eviction frees
-//! it.
+//! Invariant: [`WatchHub`] bounds the queued responses. A large response counts against that bound
+//! until its last chunk has been copied out. It stays in the stream's [`Queue`] until then, so that
+//! evicting the stream frees it.
 
 #[cfg(test)]
 mod tests;
@@ -31,7 +31,7 @@ use crate::{
 
 /// Maximum inputs per turn.
 const TURN_INPUT_COUNT_MAX: usize = 4096;
-/// Consumed bytes are reported once they reach this amount, a fraction of the queue limit.
+/// A stream reports its sent bytes to the hub in batches of this size, well below its queue limit.
 const TAKEN_SIZE_BYTES: usize = 64 << 10;
 /// A response for many watchers is sent in parts of this size, so that the client's requests are
 /// handled in between.

@@ -1,7 +1,6 @@
 //! The sender of the request that the current task serves.
 //!
-//! It is a task-local, not an argument, because every service needs it and a new method cannot
-//! forget it.
+//! The caller is a task-local, not an argument, so that no service method can forget to pass it on.
 //!
 //! Invariant: work without an explicit caller is anonymous.
 
@@ -43,7 +42,6 @@ pub(crate) enum Caller {
     Certificate(Arc<str>),
 }
 
-/// The identity of a client connection.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ClientIdentity {
     address: Arc<str>,
@@ -90,7 +88,6 @@ impl Caller {
         client.certificate.get().cloned().map_or(Self::Anonymous, Self::Certificate)
     }
 
-    /// Returns the caller of the current task.
     pub(crate) fn current() -> Self {
         CALLER.try_with(Clone::clone).unwrap_or_default()
     }
@@ -117,7 +114,7 @@ impl Caller {
     }
 }
 
-/// etcd's clients send `token`, and its gateway `authorization`.
+/// Reads the token from the `token` header (etcd's clients) or `authorization` (its gateway).
 fn token(headers: &HeaderMap) -> Option<Bytes> {
     let value = headers.get(&TOKEN).or_else(|| headers.get(header::AUTHORIZATION))?.as_bytes();
     Some(Bytes::copy_from_slice(value.strip_prefix(b"Bearer ").unwrap_or(value)))

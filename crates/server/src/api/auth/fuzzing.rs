@@ -1,8 +1,7 @@
 //! Parses arbitrary bytes as a token or as a peer's token usage frame. Used by tests and by the
 //! `tokens` target in `fuzz/`.
 //!
-//! Some inputs are signed here, because a fuzzer cannot guess a signature and would never get past
-//! the check.
+//! Some inputs are signed here, because a fuzzer would otherwise never pass the signature check.
 
 use std::time::Duration;
 
@@ -41,7 +40,7 @@ fn signature(bytes: &[u8]) -> hmac::Tag {
     hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, KEY), bytes)
 }
 
-/// The first line is the header, and the rest are the claims.
+/// Builds a signed JWT. The first line of `text` is its header, and the rest are its claims.
 fn signed_jwt(text: &[u8]) -> String {
     let parts = text.splitn(2, |byte| *byte == b'\n').map(|part| URL_SAFE_NO_PAD.encode(part));
     let signed = Vec::from_iter(parts).join(".");

@@ -22,7 +22,7 @@ use tokio::{sync::Notify, time::timeout};
 
 use crate::peers::{ConnectionKind, PeerNet};
 
-/// Maximum number of tracked tokens. Further tokens are learned later.
+/// Maximum number of tracked tokens. Further tokens are ignored until some of these expire.
 const COUNT_MAX: usize = 100_000;
 
 /// Maximum tokens per frame, so that a frame does not delay heartbeats for long.
@@ -96,7 +96,7 @@ impl PeerTokenUsage {
         self.peer_connected.notify_one();
     }
 
-    /// Waits until the next broadcast is due, which also makes up for lost frames.
+    /// Waits until the next broadcast is due. Broadcasts repeat, so a lost frame does no harm.
     pub(super) async fn due(&self) {
         let interval = (self.time_to_live / 4).max(INTERVAL_MIN);
         // A timeout and a notification are equivalent here.

@@ -35,8 +35,8 @@ struct Claims {
     nbf: Option<u64>,
 }
 
-/// Accepts fractional numbers (RFC 7519 §2). Rejects other values, because the library ignores
-/// times that it cannot parse.
+/// Parses a numeric claim, which may be fractional (RFC 7519 §2). Non-numeric values must be
+/// rejected here, because the JWT library ignores times that it cannot parse.
 fn number<'de, D: Deserializer<'de>, T: From<u64>>(from: D) -> Result<T, D::Error> {
     let number = serde_json::Number::deserialize(from)?;
     let whole = number.as_f64().and_then(|number| Duration::try_from_secs_f64(number).ok());
@@ -45,7 +45,7 @@ fn number<'de, D: Deserializer<'de>, T: From<u64>>(from: D) -> Result<T, D::Erro
 }
 
 impl Jwt {
-    /// Reads the keys. The error names the file.
+    /// Loads the configured key files. An error message includes the file's path.
     pub(crate) fn new(settings: &JwtSettings) -> Result<Self, String> {
         let algorithm = settings.sign_method.parse::<Algorithm>();
         let algorithm = algorithm.map_err(|error| error.to_string())?;
@@ -111,8 +111,8 @@ impl Jwt {
         Some(Requester { user: Bytes::from(claims.username), auth_revision: claims.revision })
     }
 
-    /// Returns the user name without verification. Only for a token that was verified when its
-    /// request was served.
+    /// Returns the user name without verifying the token. Use it only for a token that has already
+    /// been verified.
     pub(crate) fn user(token: &[u8]) -> Option<Bytes> {
         let claims = URL_SAFE_NO_PAD.decode(token.split(|byte| *byte == b'.').nth(1)?).ok()?;
         let claims: Claims = serde_json::from_slice(&claims).ok()?;
@@ -177,7 +177,7 @@ mod tests {
             });
             let old = jwt.issue("alice", 7, now_ms - 61_000).unwrap();
             assert_eq!(jwt.read(old.as_bytes()), None);
-            // A request may be recorded after its token has expired.
+            // Activity tracking may need the user name after the token has expired.
             assert_eq!(Jwt::user(old.as_bytes()), Some("alice".into()));
         }
         let verifying_key = Jwt::new(&JwtSettings { private_key: None, ..all[1].clone() }).unwrap();

@@ -13,7 +13,7 @@ use ring::{
 };
 use rustls_pki_types::{PrivateKeyDer, pem::PemObject as _};
 
-/// Whether the algorithm is symmetric.
+/// Whether the algorithm uses a shared secret instead of a key pair.
 pub(super) fn is_secret(algorithm: Algorithm) -> bool {
     matches!(algorithm, Algorithm::HS256 | Algorithm::HS384 | Algorithm::HS512)
 }
@@ -67,7 +67,7 @@ pub(super) fn private(
     }
 }
 
-/// Parses a verification key.
+/// Parses a public key in PEM format.
 pub(super) fn public(algorithm: Algorithm, file: &[u8]) -> Result<DecodingKey, String> {
     let key = match algorithm {
         Algorithm::ES256 | Algorithm::ES384 => DecodingKey::from_ec_pem(file),

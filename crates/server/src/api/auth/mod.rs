@@ -45,7 +45,7 @@ pub(crate) enum Tokens {
 }
 
 impl Tokens {
-    /// Reads the keys, if there are any. The error names the file.
+    /// Creates the provider and loads its key files, if any. Errors include the file's path.
     pub(crate) fn new(config: &ServerConfig) -> Result<Self, String> {
         Ok(match &config.auth_token {
             AuthToken::Simple => Self::Simple(SimpleTokens::new(config.auth_token_ttl)),
@@ -53,14 +53,14 @@ impl Tokens {
         })
     }
 
-    /// Handles a new peer connection.
+    /// Triggers a broadcast of token usage when a peer connects.
     pub(crate) fn on_peer(&self) {
         if let Self::Simple(tokens) = self {
             tokens.peer_usage.on_peer();
         }
     }
 
-    /// Consumes a peer frame if it is about tokens, and returns whether it was.
+    /// Handles a token usage frame from a peer. Returns false for any other kind of frame.
     pub(crate) fn on_frame(&self, frame: &Bytes) -> bool {
         matches!(self, Self::Simple(tokens) if tokens.peer_usage.on_frame(frame))
     }
@@ -103,7 +103,6 @@ pub(crate) struct Passwords {
     running: Arc<Semaphore>,
 }
 
-/// The reason why hashing failed.
 #[derive(Debug)]
 pub(crate) enum HashError {
     /// The hashing queue is full.
@@ -123,7 +122,7 @@ impl Passwords {
 
     /// Hashes a new password.
     pub(crate) async fn hash(&self, password: String) -> Result<Bytes, HashError> {
-        // The library's own check also rejects the maximum length, which etcd accepts.
+        // Checked here, because the library's check would reject 72 bytes, which etcd accepts.
         if password.len() > PASSWORD_SIZE_BYTES_MAX {
             return Err(HashError::TooLong);
         }
@@ -151,7 +150,7 @@ impl Passwords {
         let queued = Arc::clone(&self.waiting).try_acquire_owned().map_err(|_| HashError::Busy)?;
         let running =
             Arc::clone(&self.running).acquire_owned().await.map_err(|_| HashError::Busy)?;
-        // The work continues if the caller is cancelled, so it owns the permits.
+        // The closure owns the permits, because it keeps running if the caller is cancelled.
         let work = move || {
             let done = work();
             drop((queued, running));
@@ -181,8 +180,8 @@ mod tests {
         assert!(matches!(passwords.hash(longest + "p").await, Err(HashError::TooLong)));
     }
 
-    /// The runtime is single-threaded, so a hash that ran on it would block the test from releasing
-    /// it.
+    /// Each fake hash blocks until the test releases it. The runtime is single-threaded, so the
+    /// test would hang if a hash ran on the runtime's thread.
     #[tokio::test]
     async fn login_burst_is_bounded_and_blocks_no_other_task() {
         let passwords = Passwords::new(4);
@@ -192,7 +191,7 @@ mod tests {
             let released = Arc::clone(&released);
             passwords.run(move || released.lock().recv_timeout(Duration::from_secs(60)))
         };
-        // Unconstrained, or the runtime would stop polling them before each has its queue slot.
+        // Without `unconstrained`, tokio's task budget would run out before all logins are queued.
         let mut burst: Vec<_> =
             (0..WAITING_COUNT_MAX).map(|_| Box::pin(unconstrained(login()))).collect();
         for login in &mut burst {

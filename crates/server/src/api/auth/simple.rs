@@ -53,7 +53,6 @@ impl SimpleToken {
     }
 }
 
-/// A verified token.
 #[derive(Debug)]
 struct VerifiedToken {
     id: TokenId,
@@ -155,7 +154,7 @@ impl SimpleTokens {
         let identity = Requester { user: token.user.clone(), auth_revision: login.status.revision };
         if known.len() >= KNOWN_COUNT_MAX {
             known.retain(|_, it| it.used.elapsed() < self.time_to_live);
-            // Otherwise every new token could cause a full scan.
+            // Clear the cache if few tokens expired, or every new token could cause a full scan.
             if known.len() > KNOWN_COUNT_MAX / 2 {
                 known.clear();
             }

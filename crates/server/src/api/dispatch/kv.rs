@@ -1,4 +1,5 @@
-//! Decodes and encodes the most frequent `KV` methods. tonic's layers would cost more than a put.
+//! Fast path for the most frequent `KV` methods. It bypasses tonic, whose overhead exceeds the cost
+//! of a put.
 
 use bytes::Bytes;
 use kvraft_proto::etcdserverpb::{self as pb, kv_server::Kv as _};

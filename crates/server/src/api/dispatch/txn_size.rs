@@ -1,6 +1,6 @@
 //! Estimates the decoded size of a transaction before decoding it.
 //!
-//! An operation of two bytes on the wire can take a hundred in memory.
+//! An operation of two bytes on the wire can take a hundred bytes in memory.
 
 use kvraft_proto::etcdserverpb as pb;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};

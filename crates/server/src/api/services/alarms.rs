@@ -1,8 +1,8 @@
 //! `Maintenance.Alarm`.
 //!
-//! An alarm raised through the API is replicated and lasts until it is disarmed. The `NOSPACE` alarm
-//! of a full disk ends with its cause; disarming it succeeds without effect, because scripts written
-//! for etcd do that after they have freed space.
+//! An alarm raised through the API is replicated and lasts until it is disarmed. A `NOSPACE` alarm
+//! caused by a full disk clears itself once space is free. Disarming it is a successful no-op,
+//! because scripts written for etcd disarm it after freeing space.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use tonic::Status;
 
 use super::{Service, expect_reply};
 
-/// Longest wait for a linearizable list. Operators also list alarms when there is no quorum.
+/// Timeout after which alarms are listed from local state, so that listing works without a quorum.
 const LIST_WAIT_MAX: Duration = Duration::from_secs(1);
 
 impl Service {
@@ -58,7 +58,7 @@ impl Service {
         alarms.filter(|alarm| kind.is_none_or(|kind| alarm.kind == kind)).collect()
     }
 
-    /// Returns whether the alarm was raised.
+    /// Disarms the alarm, and returns whether it had been active.
     async fn disarm(&self, alarm: Alarm) -> Result<bool, Status> {
         self.barrier().await?;
         let status = self.published();

@@ -25,7 +25,7 @@ type Header = Option<pb::ResponseHeader>;
 const TOKEN_KEY_SIZE_BYTES: usize = 32;
 
 impl Service {
-    /// Changes users or roles.
+    /// Proposes a change to users or roles, and waits until it is applied.
     async fn change_auth(&self, request: AuthRequest) -> Result<Header, Status> {
         self.wait_for_version(VERSION_AUTH).await?;
         let response = self.propose(Request::Auth(request), 0, None).await?;

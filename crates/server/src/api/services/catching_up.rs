@@ -18,7 +18,7 @@ impl Service {
         self.0.catching_up.subscribe()
     }
 
-    /// Waits until this server is up to date, and logs if that is slow.
+    /// Waits until this server is up to date. Logs if requests get rejected in the meantime.
     pub(crate) async fn catch_up(self) {
         let up_to_date = async {
             while self.caught_up().await.is_err() {
@@ -57,14 +57,14 @@ impl Service {
 
     /// Whether a call has to wait until this server is [`ready`](Self::ready).
     pub(crate) fn needs_state(&self, path: &str) -> bool {
-        // The leader serves keep-alives. This server only checks permissions.
+        // The leader serves keep-alives, so they need local state only for permission checks.
         let is_leader_call =
             path == "/etcdserverpb.Lease/LeaseKeepAlive" && !self.auth_status().enabled;
         !is_leader_call && !STATUS_SERVICES.iter().any(|service| path.starts_with(service))
     }
 
-    /// Delays a request of about this size until this server has caught up with the leader.
-    /// Rejects it if that takes too long, or if the core is blocked and so cannot reject it.
+    /// Delays a request until this server has caught up with the leader. Rejects it if that takes
+    /// too long or the core is blocked. A waiting request reserves `size_bytes` of memory.
     pub(crate) async fn ready(&self, size_bytes: usize) -> Result<(), Status> {
         if self.status_cache().stall() == Some(Stall::Core) {
             return Err(errors::use_another_server());

@@ -123,8 +123,8 @@ impl Service {
         self.view(&membership.members).list()
     }
 
-    /// A server that catches up can get several configurations at once, and Raft reports only the
-    /// newest. Until that one is committed, the status cache's committed one may be out of date.
+    /// Waits until the newest known configuration is committed. Until then, the cached committed
+    /// configuration may be stale, because Raft reports only the newest of a batch of them.
     async fn wait_for_committed_members(&self) -> Result<(), Status> {
         let mut known = self.status_cache().members();
         let newest = known.borrow().in_force().index;
@@ -195,8 +195,9 @@ impl Service {
 
     /// Resolves a change with an unknown outcome by watching the configuration.
     ///
-    /// Entries that the lost leader replicated are committed before a later leader serves a read. The
-    /// outcome of a change that is not visible by then stays unknown, so waiting longer is useless.
+    /// A new leader commits its predecessor's entries before it serves a read. If the change is
+    /// still not visible after a linearizable read, waiting longer is useless, and the outcome
+    /// stays unknown.
     async fn resolve_unknown_outcome(
         &self,
         change: &Change,

@@ -81,7 +81,7 @@ fn compare(compare: pb::Compare) -> Result<kv::Compare, RequestError> {
     })
 }
 
-/// The target number takes precedence. A union of another kind counts as absent, which means zero.
+/// `number` selects the field to compare. If `union` holds a different field, the operand is zero.
 fn compare_target(
     number: i32,
     union: Option<TargetUnion>,

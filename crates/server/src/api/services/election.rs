@@ -102,7 +102,7 @@ struct Observer {
     prefix: Bytes,
     /// A watch on the current leader's key.
     leader: Option<WatchStream>,
-    /// The auth status under which that key was read.
+    /// The auth status at the time when the leader's key was read.
     auth: AuthStatus,
     updates: VecDeque<(Revision, KeyValue)>,
 }

@@ -1,8 +1,9 @@
-//! Unary responses whose pairs are read from the state machine while the response is sent.
+//! Large unary responses, whose key-value pairs are deferred: read from the state machine while the
+//! response is sent.
 //!
 //! The encoded size of every deferred pair is known, so gRPC's length prefix can be sent first. A
-//! handler returns such a response as an extension of its ordinary one, and the dispatcher sends it
-//! instead of that message.
+//! handler attaches a large response to its ordinary response as an extension, and the dispatcher
+//! sends it in place of the ordinary message.
 //!
 //! Invariants:
 //! - the bytes are those that encoding the whole message would produce;
@@ -37,10 +38,10 @@ use crate::{
     runtime::request_memory::Urgency,
 };
 
-/// Size of the pairs that are read at a time, unless a single pair is larger.
+/// Total size of the pairs in one read, unless a single pair is larger.
 const BATCH_SIZE_BYTES: usize = 512 << 10;
 
-/// Batches in memory at once: the tail of one and all of the next in the transport, and a new one.
+/// Maximum batches in memory: one partly sent, one queued in the transport, and one being read.
 const BATCH_COUNT: usize = 3;
 
 /// Memory for joining small pairs into frames, and for converting them to JSON.
@@ -183,7 +184,7 @@ impl LargeResponse {
         Ok(Self { service, segments, reservation, ready: VecDeque::new(), joined })
     }
 
-    /// Becomes the body of `head`.
+    /// Builds an HTTP response from `head`, with this response streamed as its body.
     pub(crate) fn into_http<T>(self, mut head: http::Response<T>) -> http::Response<Body> {
         head.extensions_mut().insert(self.reservation.clone());
         let frames = stream::unfold(Some(self), |large| async {
@@ -259,7 +260,7 @@ impl Service {
             drop(layout);
             let waiting = self.0.driver.request_memory().hold(query.size_bytes());
             let _waiting = waiting.ok_or_else(|| errors::failed(Failure::Busy))?;
-            // The range may grow in the meantime.
+            // Reserve an extra eighth, because the range may grow before the query is repeated.
             reserved = Some(self.wait_for_memory(size + size / 8, until).await?);
             answer = self.read_keys(query.clone(), linearizable).await?;
         }
@@ -362,7 +363,7 @@ impl Service {
                 }
                 Err(status) => status.message().to_owned(),
             };
-            // Never the original status: that could claim that an applied write has failed.
+            // The original status is not returned, as it could report an applied write as failed.
             return Err(Status::unavailable(format!("kvraft: the response was aborted: {cause}")));
         }
     }

@@ -124,7 +124,7 @@ impl Service {
         }
     }
 
-    /// Waits for the cluster to reach `version`, which a new or upgrading cluster does shortly.
+    /// Waits until the cluster version reaches `version`. New or upgrading clusters lag briefly.
     pub(super) async fn wait_for_version(&self, version: u32) -> Result<(), Status> {
         let until = Instant::now() + self.0.request_timeout;
         if self.published().cluster_version < version {
@@ -194,7 +194,7 @@ mod tests {
 
     use super::*;
 
-    /// A client that receives no keep-alive responses gives up all its leases.
+    /// If one slow keep-alive blocked the stream, the client would give up all its leases.
     #[test]
     fn slow_keep_alive_does_not_delay_others() {
         let respond =

@@ -3,8 +3,8 @@
 //! The layout matches etcd's client libraries, so both can share a queue: each lease has the key
 //! `prefix/lease`, and the key that was created first wins.
 //!
-//! Invariant: a key is deleted only by its holder, by the end of its lease, or by the last call
-//! that waited with it, provided that no call reported it as the winner.
+//! Invariant: a key is deleted only by its holder, by the end of its lease, or by the cleanup of
+//! the last call that waited on it. Cleanup never deletes a key that a call reported as the winner.
 
 use std::time::Duration;
 
@@ -48,8 +48,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// An entry in a queue: a key with a lease. All calls with the same name and lease share it.
 ///
-/// Each call writes the key when it starts, so the last writer is the latest call, and an earlier
-/// call's cleanup does not delete the key.
+/// Each call writes the key when it starts. Cleanup deletes the key only if the call is still its
+/// last writer, so an earlier call cannot delete a later call's key.
 pub(super) struct QueueEntry<S: Store> {
     store: S,
     prefix: Bytes,
@@ -122,8 +122,8 @@ impl<S: Store> QueueEntry<S> {
         match found.filter(|found| found.create_revision == *created) {
             None => Ok(None),
             Some(found) if found.mod_revision == self.written => Ok(Some(revision)),
-            // A later call with this lease is also waiting. Rewrite the key so that it cannot
-            // delete it.
+            // A later call with this lease is also waiting. Become the key's last writer, so that
+            // the later call's cleanup cannot delete the key.
             Some(_) => rewrite(store, key, *created, self.lease, None).await,
         }
     }
@@ -267,7 +267,7 @@ pub(super) fn first_of(prefix: &Bytes) -> RangeRequest {
     }
 }
 
-/// A prefix ends with a slash, and so has a successor of the same length.
+/// Returns the exclusive end of the prefix's range, by replacing its final `/` with the next byte.
 pub(super) fn prefix_end(prefix: &Bytes) -> Bytes {
     let (_, start) = prefix.split_last().expect("a prefix ends with a slash");
     Bytes::from([start, b"0"].concat())
@@ -281,8 +281,8 @@ fn compare(key: &Bytes, target: CompareTarget) -> Compare {
     Compare { key: key.clone(), target, ..Compare::default() }
 }
 
-/// etcd implements this call through its own client, which drops the codes of rejections. This does
-/// the same.
+/// Replaces the code of a rejection with `Unknown`, as etcd's lock and election services do: they
+/// call etcd through a client that drops the code.
 fn without_rejection_code(status: &Status) -> Status {
     match status.code() {
         Code::NotFound | Code::InvalidArgument | Code::PermissionDenied | Code::Unauthenticated => {

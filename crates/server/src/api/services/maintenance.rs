@@ -92,8 +92,8 @@ impl Maintenance for Service {
         self.serve_alarm(request.into_inner()).await.map(tonic::Response::new)
     }
 
-    /// Responds when this server's table has been rewritten, without a timeout. Only the caller
-    /// waits for it.
+    /// Responds once this server's table has been rewritten. There is no timeout, and other
+    /// requests are not blocked.
     async fn defragment(
         &self,
         _: GrpcRequest<pb::DefragmentRequest>,

@@ -16,9 +16,8 @@ pub(crate) fn needs_leader(headers: &HeaderMap) -> bool {
     headers.get(&HAS_LEADER).is_some_and(|value| value == "true")
 }
 
-/// Returns the client's timeout plus a margin, as etcd's response also comes slightly later.
-/// Clients distinguish their own timeout from a server error, after which some retry a request that
-/// may have taken effect.
+/// Returns the client's timeout plus a margin, so that the client times out first, as with etcd.
+/// After a server error, some clients would retry a request that may have taken effect.
 pub(crate) fn timeout_of(headers: &HeaderMap) -> Option<Duration> {
     let text = headers.get(&GRPC_TIMEOUT)?.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;

@@ -102,17 +102,16 @@ pub(crate) struct ServiceState {
     pub(crate) request_timeout: Duration,
     pub(crate) election_timeout: Duration,
     pub(crate) catching_up: tokio::sync::watch::Sender<CatchingUp>,
-    /// Whether serializable reads are served: this server has caught up once, or has had no leader
-    /// for a while.
+    /// Whether serializable reads are served. Set once this server has caught up, or has had no
+    /// leader for a while.
     pub(crate) serves_local_reads: tokio::sync::watch::Sender<bool>,
-    /// Streams end when the server stops.
+    /// Cancelled at shutdown, which ends all streams.
     pub(crate) stopping: CancellationToken,
     /// The members in this server's configuration, as a fallback for the cluster's information.
     pub(crate) members: Vec<MemberConfig>,
-    /// The URL schemes of members.
     pub(crate) schemes: Schemes,
     pub(crate) response_budget: ResponseBudget,
-    /// Locked while a file is written.
+    /// Locked while a snapshot file is written.
     pub(crate) snapshot_files: Arc<Mutex<SnapshotFiles>>,
     pub(crate) passwords: Passwords,
     pub(crate) tokens: Arc<Tokens>,
@@ -141,7 +140,7 @@ const QUICK_KEY_COUNT_MAX: i64 = 1000;
 /// All services, ready to be served.
 pub(crate) fn routes(service: &Service) -> Routes {
     let service = Arc::new(service.clone());
-    // The current limit is enforced earlier, while a request arrives.
+    // tonic gets only the hard ceiling. The configured limit is enforced while a request arrives.
     let (limit, gzip) = (MESSAGE_SIZE_BYTES_CEILING, CompressionEncoding::Gzip);
     macro_rules! serve {
         ($server:ident) => {
@@ -166,8 +165,8 @@ pub(crate) fn routes(service: &Service) -> Routes {
     routes.into_axum_router().fallback(reject).into()
 }
 
-/// Names the service, because tonic's bare "unimplemented" is easily mistaken for a network or
-/// client fault.
+/// Builds an error that names the unknown service, because tonic's bare "unimplemented" is easily
+/// mistaken for a network or client fault.
 fn unknown_service(path: &str) -> Status {
     let (service, method) = path.trim_start_matches('/').split_once('/').unwrap_or((path, ""));
     let name = service.rsplit('.').next().unwrap_or(service);
@@ -212,7 +211,6 @@ impl Service {
         })
     }
 
-    /// The header with this server's current revision.
     fn current_header(&self) -> Option<pb::ResponseHeader> {
         self.header(Revision(self.published().revision))
     }
@@ -367,7 +365,7 @@ impl Service {
         self.read_state(true).await
     }
 
-    /// Reads keys. Serializable reads wait until they are enabled.
+    /// Reads keys. A serializable read first waits for `open_local_reads`.
     fn read_keys(
         &self,
         query: Query,

@@ -1,7 +1,8 @@
 //! Authentication and authorization for all services.
 //!
 //! The state machine decides on permissions. Requests that reach it carry the caller's identity.
-//! For the others, such as membership changes, it is queried here first.
+//! For other requests, such as membership changes, this module first queries the state machine for
+//! permission.
 
 use std::time::Duration;
 
@@ -131,8 +132,8 @@ impl Service {
     /// Reads a user's credentials. The read is linearizable, because the user may just have been
     /// added through another server.
     ///
-    /// Without a quorum, the local state is used, as for all permissions. Otherwise this server's
-    /// data could not be backed up.
+    /// Without a quorum, the local state is used, as for all permissions. Otherwise an operator
+    /// could not log in to back up this server.
     pub(super) async fn login(&self, name: Bytes, urgency: Urgency) -> Result<Login, Status> {
         self.check_member()?;
         let query = Box::new(Query::Auth(AuthQuery::Login { name }));
@@ -151,7 +152,7 @@ impl Service {
     where
         F: Future<Output = Result<T, Status>>,
     {
-        // A server that has just joined has no state.
+        // A server that has just joined has no local state to fall back on.
         let has_state = self.published().raft.applied.0 > 0;
         tokio::select! {
             biased;

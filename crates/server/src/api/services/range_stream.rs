@@ -118,7 +118,8 @@ impl Parts {
         Ok((pb::RangeStreamResponse { range_response: Some(response) }, is_last))
     }
 
-    /// Starts the next part after the last key, with a limit that aims at the target size.
+    /// Starts the next part after the last key, with a key limit that yields about
+    /// [`PART_SIZE_BYTES`].
     fn advance_past(&mut self, found: &RangeResponse) {
         let last = found.kvs.last().expect("a part that has a successor is not empty");
         self.range.key = Bytes::from([last.key.as_ref(), b"\0"].concat());

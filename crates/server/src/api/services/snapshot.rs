@@ -34,7 +34,7 @@ use crate::runtime::driver::TableRequest;
 
 /// As in etcd.
 const PART_SIZE_BYTES: usize = 32 * 1024;
-/// Bytes that are read from the file at a time.
+/// Size of one read from the file.
 const BLOCK_SIZE_BYTES: u64 = 8 * PART_SIZE_BYTES as u64;
 
 /// Resolves when the file is complete. Dropping it cancels the writing.
@@ -46,7 +46,7 @@ impl Service {
         self.read_state(false).await?;
         self.local_reads_open().await?;
         let applied = self.published().raft.applied;
-        // Unless the client has to queue, an error is returned before the response headers.
+        // Start now if no queuing is needed, so that errors precede the response headers.
         let pending = match Arc::clone(&self.0.snapshot_files).try_lock_owned() {
             Ok(files) if files.has_room() => Some(self.begin_snapshot(files, applied).await?),
             Ok(_) | Err(_) => None,
@@ -88,7 +88,7 @@ impl Service {
         self.begin_snapshot(files, applied).await
     }
 
-    /// Shares a file that has the entries up to `applied`, or starts to write a new one.
+    /// Reuses a snapshot file that covers the log up to `applied`, or starts to write a new one.
     async fn begin_snapshot(
         &self,
         mut files: OwnedMutexGuard<SnapshotFiles>,
@@ -99,7 +99,7 @@ impl Service {
             drop(client.send(Ok(file)));
             return Ok(pending);
         }
-        // The newest state, so that all clients in the queue can share the file.
+        // Write the newest state, so that all queued clients can share the file.
         let raft = self.published().raft;
         self.table_request(TableRequest::Checkpointed(raft.applied)).await?;
         let source = self.0.driver.begin_backup().await.ok_or_else(stopped)?;
@@ -115,7 +115,8 @@ impl Service {
             let BackupSource { view, file } = source;
             let mut is_wanted = |_| !client.is_closed() && !stopping.is_cancelled();
             let written = write_backup(&view, &members, &*file, &mut is_wanted);
-            // Before the stream can end, so that a stopping server has released its table by then.
+            // Release the table before the stream can end, so that it is free once shutdown has
+            // drained the streams.
             drop(view);
             let file = match written.and_then(|_| Ok(file.size()?)) {
                 Ok(size_bytes) => {

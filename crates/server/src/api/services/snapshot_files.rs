@@ -21,7 +21,7 @@ use tonic::Status;
 
 use super::errors;
 
-/// With two, a single slow client neither delays other backups nor is cut off by them.
+/// Two files ensure that a single slow client neither delays other backups nor is cut off by them.
 const FILE_COUNT_MAX: usize = 2;
 
 /// A file is slow if its clients together read less than 1 MiB/s during 50 polls, which is 5 s.
@@ -34,7 +34,7 @@ pub(super) struct SnapshotFile {
     /// `None` after eviction.
     file: Mutex<Option<Arc<dyn DiskFile>>>,
     pub(super) size_bytes: u64,
-    /// It contains at least the entries up to here.
+    /// The snapshot covers the log at least up to this index.
     applied: Index,
     /// Bytes that clients have read since the last measurement.
     progress_bytes: AtomicU64,

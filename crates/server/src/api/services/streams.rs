@@ -15,8 +15,8 @@ use super::{
     needs_leader, timeout_of,
 };
 
-/// The number of election timeouts without a leader that end a stream that requires one, as in
-/// etcd.
+/// As in etcd, a stream that sets `hasleader` ends after this many election timeouts without a
+/// leader.
 pub(super) const LEADERLESS_TIMEOUTS: u32 = 3;
 
 /// Converts an error from reading a client's stream. As in etcd, a disconnect counts as a
@@ -38,7 +38,6 @@ pub(crate) fn ends_without_leader(path: &str) -> bool {
     )
 }
 
-/// The end conditions of one stream.
 pub(super) struct EndConditions {
     service: Service,
     leader_known: watch::Receiver<bool>,
@@ -51,7 +50,6 @@ pub(super) struct EndConditions {
 }
 
 impl Service {
-    /// Builds the end conditions from a stream's metadata.
     pub(super) fn end_conditions(&self, metadata: &MetadataMap) -> EndConditions {
         let leaderless_time_max = self.0.election_timeout * LEADERLESS_TIMEOUTS;
         let headers = metadata.as_ref();
@@ -80,8 +78,8 @@ impl Service {
 }
 
 impl EndConditions {
-    /// Counts from the loss of the leader instead of from now, so that a keep-alive client has time
-    /// to try another server.
+    /// Measures the leaderless time from the loss of the leader, not from now, so that a keep-alive
+    /// client has time to try another server.
     pub(super) fn since_loss(self) -> Self {
         let lost_at = self.service.status_cache().leaderless_since();
         Self { lost_at, ..self }

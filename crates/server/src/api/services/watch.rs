@@ -211,18 +211,17 @@ impl Client {
         Ok(self.message_of(response))
     }
 
-    /// Handles one request.
     async fn handle(&mut self, request: pb::WatchRequest) -> Result<(), Status> {
         self.service.0.edge.metrics.calls.on_stream_request("/etcdserverpb.Watch/Watch");
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
                 let mut request = watch_request(create);
-                // Wait to catch up: stale permissions could reject a watcher permanently, and
-                // clients treat this server's revision as already seen.
+                // Wait until this server has caught up. Stale permissions could reject the watcher
+                // permanently, and the client treats the revision in the response as already seen.
                 self.service.ready(0).await?;
                 self.permissions.admit(&self.service, &mut request).await?;
                 if request.start_revision == 0 {
-                    // "From now on" must not start at a stale revision.
+                    // A watch without a start revision must not start at a stale one.
                     self.service.caught_up().await?;
                 }
                 self.watch.create(request, self.service.published().revision);
@@ -236,7 +235,7 @@ impl Client {
         Ok(())
     }
 
-    /// Converts a response, or returns `None` if the client may not see it.
+    /// Converts a response to protobuf. Returns `None` if the client may not see it.
     fn message_of(&mut self, mut response: WatchResponse) -> Option<WatchMessage> {
         let cancel_reason = self.permissions.on_response(&mut response)?;
         self.count.on_response(response.created, response.canceled);

@@ -73,7 +73,7 @@ impl WatchFrames {
         Ok(())
     }
 
-    /// The next frame; `None` when everything is taken.
+    /// Removes and returns the next frame, if any.
     pub(super) fn take(&mut self) -> Result<Option<Bytes>, StreamEnd> {
         if let Some(frame) = self.ready.pop_front() {
             return Ok(Some(frame));

@@ -21,7 +21,7 @@ type Span = (Bytes, Bytes);
 /// A requested watcher: its key range, or the reason for its rejection.
 type RequestedWatcher = Result<Span, String>;
 
-/// An invalid start revision, which makes the creation fail.
+/// An invalid start revision. A denied request gets it, so that creating its watcher fails.
 const NEVER: i64 = -1;
 
 pub(super) struct WatchPermissions {
@@ -48,8 +48,8 @@ impl WatchPermissions {
         }
     }
 
-    /// Checks a requested watcher, and fails if the check is not possible now. A rejection is
-    /// queued behind all earlier responses, because clients rely on that order.
+    /// Checks the permission for a new watcher. Returns an error only if the check is unavailable.
+    /// A rejection is queued behind all earlier responses, because clients rely on that order.
     pub(super) async fn admit(
         &mut self,
         service: &Service,
@@ -85,8 +85,8 @@ impl WatchPermissions {
         let client = service.identity(Urgency::Urgent).await?;
         let mut by = client.clone();
         if !self.client.user.is_empty() {
-            // The client cannot replace a stream's token, so later changes to users and roles do
-            // not outdate it. The user's current permissions apply.
+            // The client cannot replace a stream's token, so later changes to users and roles must
+            // not invalidate it. The user's current permissions apply.
             by.auth_revision = u64::MAX;
         }
         if service.watchable(by, vec![span.clone()]).await? != [true] {
@@ -113,7 +113,7 @@ impl WatchPermissions {
             return Err(errors::auth_enabled_since_open());
         }
         if self.creating.is_empty() {
-            // Otherwise the watchers being created are checked with the next response.
+            // While watchers are being created, keep the old status, so that they get checked too.
             self.status = status;
         }
         let (ids, spans): (Vec<_>, Vec<_>) =
@@ -138,8 +138,8 @@ impl WatchPermissions {
     /// Updates the watcher's state from a response, and removes denied watchers from its
     /// recipients.
     ///
-    /// Returns the cancel reason to send, which reports a missing permission if that ended the
-    /// watcher. Returns `None` if the client must not see the response.
+    /// Returns the cancel reason to send, which is "permission denied" for a watcher that lost its
+    /// permission. Returns `None` if the client must not see the response.
     pub(super) fn on_response(&mut self, response: &mut WatchResponse) -> Option<String> {
         let id = response.watch_id;
         if response.created {

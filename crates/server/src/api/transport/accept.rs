@@ -26,8 +26,8 @@ use crate::{
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
 const KEEP_ALIVE_RETRIES: u32 = 3;
 
-/// Needed because a suspended client's kernel still answers keepalive probes, while its responses
-/// occupy memory that all clients share.
+/// Disconnects a client that stops reading, since its responses occupy shared memory. TCP keepalive
+/// cannot detect a suspended client, whose kernel still answers the probes.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// How long a new connection may stay silent, as in gRPC for Go.
@@ -36,7 +36,6 @@ const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The first byte of every TLS connection: the record type `handshake` (RFC 8446 §5.1).
 const TLS_HANDSHAKE: u8 = 22;
 
-/// An accepted client connection.
 pub(crate) struct Connection {
     pub(super) stream: AuthorityRewriter<Stream>,
     /// The client's identity, which the TLS handshake completes.
@@ -129,7 +128,7 @@ impl ClientGate {
     }
 }
 
-/// The handshake runs on the connection's first read, which happens in the connection's own task.
+/// Defers the TLS handshake to the first read, so that it runs in the connection's own task.
 fn handshake(
     gate: Option<Arc<ClientGate>>,
     mode: TlsMode,
@@ -139,7 +138,7 @@ fn handshake(
 ) -> Stream {
     let Some(gate) = gate else { return Stream::open(stream) };
     Stream::opening(async move {
-        // Reads that are larger than the buffer bypass it.
+        // A one-byte buffer allows peeking at the first byte. Larger reads bypass it.
         let mut stream = BufReader::with_capacity(1, stream);
         if mode == TlsMode::Optional && stream.fill_buf().await? != [TLS_HANDSHAKE] {
             return Ok(Stream::open(stream));

@@ -153,7 +153,6 @@ impl<S: AsyncRead + Unpin> AsyncRead for AuthorityRewriter<S> {
     }
 }
 
-/// Whether scanning continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Next {
     More,
@@ -172,7 +171,6 @@ struct Scan {
 }
 
 impl Scan {
-    /// Scans the buffered input.
     fn advance(&mut self, buffer: &mut [u8]) -> Next {
         if !self.preface_seen {
             let size = buffer.len().min(PREFACE.len());

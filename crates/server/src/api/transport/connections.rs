@@ -121,7 +121,7 @@ async fn serve_http1<F: Future<Output = Response<Body>>>(
     let gate = EofGate::default();
     let connection = gate.wrap(connection);
     let service = service_fn(move |request: Request<Incoming>| {
-        // Only gateway calls use POST. Every other request is answered within a bounded time.
+        // Allow a half-close except for gateway calls (POST), which may run indefinitely.
         let guard = (request.method() != Method::POST).then(|| gate.hold());
         let response = handle(request.map(Body::new));
         async move {
@@ -138,7 +138,7 @@ async fn serve_http1<F: Future<Output = Response<Body>>>(
     serving.await
 }
 
-/// As in etcd. It also applies to an idle connection, which is waiting for headers.
+/// Timeout for reading request headers, as in etcd. It also acts as the idle timeout.
 const HEADER_TIME_MAX: Duration = Duration::from_secs(5 * 60);
 
 fn http1_settings(timer: impl Timer + Send + Sync + 'static) -> http1::Builder {

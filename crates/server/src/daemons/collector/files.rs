@@ -12,7 +12,7 @@ use tokio::{sync::mpsc, time::MissedTickBehavior};
 
 use super::{CollectorError, nodes::Batch};
 
-/// Half of the guaranteed maximum delay.
+/// Half of the one second within which records are guaranteed to reach the files.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// One output file. Its errors name the path.

@@ -24,11 +24,11 @@ pub(super) struct Nodes {
 struct Node {
     /// The clock of the node's last record.
     clock: VectorClock,
-    /// The number of its latest connection, the only one that may send records.
+    /// The id of the node's latest connection, the only one that may send records.
     session: u64,
     /// The number of its connections that are open, or that were closed by server shutdown.
     connection_count: usize,
-    /// Its highest record number seen in another node's clock.
+    /// The node's highest sequence number that appears in another node's vector clock.
     known_by_others: u64,
     /// The remaining budget for placeholder records on this connection, in bytes.
     budget: u64,
@@ -38,14 +38,15 @@ struct Node {
 const FILLED_MAX: u64 = 100_000;
 
 /// Approximate memory budget for placeholders per connection: enough for `FILLED_MAX` records whose
-/// clocks have 32 nodes. Without it, a node could cause unbounded allocation by skipping numbers.
+/// clocks have 32 nodes. Without it, a node could cause unbounded allocation by skipping sequence
+/// numbers.
 const FILLED_SIZE_BYTES_MAX: u64 = 128 << 20;
 /// Estimated size of a record, and of each entry in its clock.
 const RECORD_SIZE_BYTES: u64 = 256;
 const COUNT_SIZE_BYTES: u64 = 24;
 
 impl Nodes {
-    /// Registers a connection. Returns its number and the clock from which the node resumes.
+    /// Registers a connection. Returns its id and the clock from which the node resumes.
     pub(super) fn register(&mut self, identity: &str) -> io::Result<(u64, VectorClock)> {
         if self.nodes.len() >= CLOCK_NODES_MAX && !self.nodes.contains_key(identity) {
             return Err(invalid_data("too many distinct nodes"));
@@ -72,9 +73,9 @@ impl Nodes {
         }
     }
 
-    /// Returns placeholders for the last records of killed nodes that did not reconnect, as far as
-    /// other nodes reference them. ShiViz rejects a file without them. A connected node keeps its
-    /// records for the next tracing server.
+    /// Returns placeholders for records that other nodes reference, but that a killed node never
+    /// sent. ShiViz rejects a file without them. Connected nodes get none, because they keep their
+    /// unsent records for the next tracing server.
     pub(super) fn final_placeholders(&mut self) -> Batch {
         let mut batch = Vec::new();
         for (identity, node) in &mut self.nodes {
@@ -87,7 +88,7 @@ impl Nodes {
     }
 
     /// Accepts records from a node. Returns the new ones, with placeholders for lost records, and
-    /// the highest accepted number.
+    /// the highest accepted sequence number.
     pub(super) fn append(
         &mut self,
         identity: &str,
@@ -121,7 +122,6 @@ impl Nodes {
         Ok((batch, own))
     }
 
-    /// Updates `known_by_others` from the clocks of these records.
     fn update_known_by_others(&mut self, batch: &[Record]) {
         for (identity, count) in batch.iter().flat_map(|record| record.clock.iter()) {
             if let Some(node) = self.nodes.get_mut(identity) {
@@ -153,7 +153,7 @@ impl Node {
 mod tests {
     use super::*;
 
-    /// A node that repeatedly skips numbers cannot make the server store much more than it sends.
+    /// Skipping sequence numbers cannot make the server store much more than the node sends.
     #[test]
     fn placeholders_are_bounded() {
         let others = (1..CLOCK_NODES_MAX).map(|n| (format!("n{n}").into(), 1));
@@ -170,7 +170,7 @@ mod tests {
         assert_eq!((batch.len(), own), (200 + 5 * 999, 199_001));
     }
 
-    /// Other nodes reference a killed node's lost records. A connected node may still send them.
+    /// Missing records get placeholders only once their node has disconnected and cannot send them.
     #[test]
     fn last_records_of_a_killed_node_get_placeholders() {
         let mut nodes = Nodes::default();

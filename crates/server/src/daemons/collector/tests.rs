@@ -28,7 +28,7 @@ impl Fixture {
     async fn start() -> (Self, Collector) {
         let directory = tempfile::tempdir().unwrap();
         let config = CollectorConfig {
-            // Let the OS choose a port. It is not needed again afterwards.
+            // Any free port will do, because the collector is never restarted.
             listen: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
             output_file: directory.path().join("trace_output.log"),
             shiviz_output_file: directory.path().join("shiviz_output.log"),
@@ -42,7 +42,6 @@ impl Fixture {
     }
 }
 
-/// A node's connection to the tracing server.
 struct Link {
     reader: Reader<OwnedReadHalf>,
     writer: Writer<OwnedWriteHalf>,
@@ -175,7 +174,6 @@ async fn replaced_process_stops_tracing() {
     collector.stop().await.unwrap();
 }
 
-/// Records reach the files promptly while the server is running.
 #[tokio::test]
 async fn files_are_flushed_while_running() {
     let (fixture, collector) = Fixture::start().await;

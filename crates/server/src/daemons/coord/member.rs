@@ -40,7 +40,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time that a traced server waits for its first token before it joins.
 const TOKEN_WAIT_MAX: Duration = Duration::from_millis(500);
 
-/// Minimum interval between hints that are acted on.
+/// Leader failure hints are ignored for this long after one has been handled.
 const HINT_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The coordinator's response to a server without data.
@@ -48,8 +48,8 @@ const HINT_INTERVAL: Duration = Duration::from_millis(10);
 pub struct Joined {
     /// This server's id.
     pub member: MemberId,
-    /// Derived from the coordinator's token and all members, so a different member list means a
-    /// different cluster.
+    /// The cluster id. It is derived from the coordinator's token and all members, so a different
+    /// member list means a different cluster.
     pub cluster: ClusterId,
     /// All members.
     pub members: Vec<MemberConfig>,
@@ -81,7 +81,7 @@ pub async fn join_coordinator(
 }
 
 /// Joins a coordinator, using `tls` if `address` starts with `https://`. Requests the id `member`,
-/// but receives another if an earlier server has requested it.
+/// but is assigned another id if that one is already taken.
 ///
 /// # Errors
 /// As [`join_coordinator`].
@@ -129,7 +129,6 @@ async fn try_join(
     }
 }
 
-/// Validates and converts the membership in a welcome message.
 fn joined(membership: Membership) -> Result<Joined, CoordError> {
     let Membership { member, token, members } = membership;
     let mut all = token;
@@ -195,7 +194,7 @@ impl CoordinatorLink {
 
     /// Sends reports and receives hints until cancelled.
     pub(crate) async fn run(self) {
-        // A join with a token gives a more complete trace, but the tracing server may be absent.
+        // Wait for the tracing server so that the join is traced, but only briefly: it may be down.
         if let Some(tracer) = &self.tracer.0 {
             tokio::time::timeout(TOKEN_WAIT_MAX, tracer.outbox.gives_tokens()).await.ok();
         }
@@ -256,13 +255,13 @@ impl CoordinatorLink {
             let became_leader = !std::mem::replace(&mut is_leading, report.leads) && report.leads;
             if is_requested {
                 let LogEnd { term, index: log_idx } = report.last;
-                // The token is created after the action is recorded.
+                // The action's token is empty, because the real one is created after recording.
                 let token = Some(String::new());
                 let action = Action::ServerLogState { server_id, term, log_idx, token };
                 let token = self.record_with_token(&action);
                 send(&mut writer, token, &ToCoordinator::LogState(report)).await?;
             } else {
-                // The token orders the coordinator's reaction to a new leader after `BecameLeader`.
+                // With a token, the trace shows the coordinator's reaction after `BecameLeader`.
                 let token = if became_leader { self.tracer.token() } else { None };
                 send(&mut writer, token, &ToCoordinator::Report(report)).await?;
             }

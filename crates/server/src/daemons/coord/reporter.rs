@@ -31,7 +31,6 @@ impl OptionalTracer {
     }
 }
 
-/// Formats an event for the console.
 pub(super) fn console_line(event: &Event) -> Option<String> {
     Some(match event {
         Event::ServerWaiting(id) | Event::ServerJoining(id) => {

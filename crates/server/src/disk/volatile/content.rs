@@ -93,7 +93,7 @@ impl Content {
         Ok(())
     }
 
-    /// Makes the real file equal to this one.
+    /// Writes the dirty blocks and the size to the real file, and syncs it.
     pub(super) fn sync(&mut self) -> Result<(), DiskError> {
         let file = self.file();
         if file.size()? != self.valid {

@@ -62,7 +62,6 @@ impl Port {
         }
     }
 
-    /// Binds all addresses for peers.
     pub(crate) fn bind_peers(config: &ServerConfig) -> Result<Vec<Self>, BindError> {
         config.peer_listeners().iter().map(|(address, _)| Self::bind("peers", address)).collect()
     }

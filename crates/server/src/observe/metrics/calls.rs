@@ -52,7 +52,6 @@ const SERVER_STREAM: &str = "server_stream";
 /// Services that are not in the `.proto` files.
 const HEALTH: [(&str, &str); 2] = [("Check", UNARY), ("Watch", SERVER_STREAM)];
 
-/// The call metrics of one server.
 pub(crate) struct Calls {
     methods: Vec<Method>,
     pub(super) versions: ClientVersions,

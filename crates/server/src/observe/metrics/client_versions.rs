@@ -17,7 +17,7 @@ const UNKNOWN: &str = "unknown";
 const VERSION_COUNT_MAX: usize = 16;
 const VERSION_SIZE_BYTES_MAX: usize = 16;
 
-/// The streaming calls, then the unary calls, of one client version.
+/// The call counts of one client version: streaming at index 0, unary at index 1.
 type Counts = [Counter; 2];
 
 /// The per-version call counts of one server.

@@ -8,7 +8,7 @@ const PREFIX_SIZE: usize = 5;
 pub(crate) struct MessageCounter {
     prefix: [u8; PREFIX_SIZE],
     prefix_len: usize,
-    /// Bytes of the current message that have not passed yet.
+    /// Bytes of the current message that have not been seen yet.
     remaining: usize,
 }
 

@@ -6,7 +6,7 @@ use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 
 use super::{Histogram, Registry};
 
-/// etcd counts a read index as slow when it retries the request, after this long.
+/// A linearizable read counts as slow after this long, the time at which etcd retries it.
 const SLOW_READ_DURATION: Duration = Duration::from_millis(500);
 
 pub(crate) struct Operations {
@@ -71,7 +71,7 @@ impl Operations {
         self.renewed_leases.inc();
     }
 
-    /// The table has removed all records of one or more compactions.
+    /// Records that the table has finished removing the revisions of one or more compactions.
     pub(crate) fn on_compacted(&self, record_count: usize, took: Duration) {
         self.compacted_records.inc_by(record_count as u64);
         self.compactions.observe(took);
@@ -90,7 +90,7 @@ impl Operations {
     }
 }
 
-/// Counts a linearizable read when it is dropped, so that reads whose client gave up count too.
+/// A guard that records a linearizable read on drop, so that cancelled reads are counted too.
 pub(crate) struct ReadTimer<'a> {
     operations: &'a Operations,
     began: Instant,

@@ -43,7 +43,7 @@ impl Transfers {
 #[derive(Default)]
 struct Peer {
     sent: Transfers,
-    /// The last entry in the snapshot that is being sent, once the peer has taken a chunk.
+    /// The last entry in the snapshot that is being sent, once the peer has accepted a chunk.
     sent_index: Option<Index>,
     received: Transfers,
     disconnects: u64,
@@ -105,7 +105,7 @@ impl PeerMetrics {
             LaneOutput::Table(TableIn::Import { from, .. }) => {
                 let mut state = self.0.lock();
                 if state.peer(*from).received.began.is_none() {
-                    // It replaces a transfer from an earlier leader, if there is one.
+                    // The new transfer replaces any from an earlier leader, which counts as failed.
                     state.end_import(None);
                     state.peer(*from).received.began = Some(now);
                 }

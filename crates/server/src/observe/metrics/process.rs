@@ -42,13 +42,13 @@ fn open_files() -> Option<u64> {
 
 fn processor_time() -> Option<f64> {
     let stat = fs::read_to_string("/proc/self/stat").ok()?;
-    // The process name before it may contain any character.
+    // Skip to the last `)`, because the process name before it may contain any character.
     let (_, fields) = stat.rsplit_once(')')?;
     let ticks = fields.split_ascii_whitespace().skip(11).take(2).map(str::parse::<f64>);
     Some(ticks.sum::<Result<f64, _>>().ok()? / TICKS_PER_SECOND)
 }
 
-/// A size that `/proc/self/status` gives in kB.
+/// Parses a size in kB from `/proc/self/status`, and returns it in bytes.
 fn size_of(status: &str, key: &str) -> Option<u64> {
     let line = status.lines().find_map(|line| line.strip_prefix(key))?;
     let size: u64 = line.split_ascii_whitespace().next()?.parse().ok()?;

@@ -80,7 +80,7 @@ impl Registry {
     }
 }
 
-/// Unlike the library's `Family`, this needs no lock, and lists a metric that has no series.
+/// A fixed list of series. Unlike the library's `Family`, it has no lock and is listed when empty.
 #[derive(Debug)]
 struct FixedFamily<M>(Vec<(Labels, M)>);
 

@@ -63,7 +63,7 @@ pub(crate) struct ApplyStep {
 pub(crate) struct TurnObserver {
     metrics: Arc<Metrics>,
     applied: Index,
-    /// Leases that clients had revoked by the previous turn.
+    /// The total number of leases revoked by clients, as of the previous turn.
     revoked_leases: u64,
     /// Time spent on the entry that is partly applied.
     apply_time: Duration,
@@ -86,7 +86,8 @@ impl TurnObserver {
     }
 
     pub(crate) fn on_begin(&mut self, now: Instant, inputs: &[NodeIn]) {
-        // A leader takes a turn for every heartbeat, so a longer gap means that one was late.
+        // A leader runs a turn for every heartbeat, so a gap of two intervals means a late
+        // heartbeat.
         let (last, followers) = self.last_turn;
         if now.since(last) > self.metrics.heartbeat_interval * 2 {
             self.metrics.turns.late_heartbeats.inc_by(followers as u64);

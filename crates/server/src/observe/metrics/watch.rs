@@ -61,7 +61,7 @@ impl Drop for PendingEvents {
     }
 }
 
-/// Each event is one length-delimited protobuf field.
+/// Counts encoded events, each of which is one length-delimited protobuf field.
 fn event_count(mut events: &[u8]) -> u64 {
     let mut count = 0;
     while decode_key(&mut events).is_ok()

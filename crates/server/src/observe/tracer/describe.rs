@@ -18,8 +18,8 @@ use kvraft_trace::{
 
 /// The match position for each peer, in one direction, according to the responses in the trace.
 ///
-/// Leaders count heartbeat responses like Append responses, so without them the trace would not
-/// show why an entry is committed. A heartbeat response is recorded if it advances the position.
+/// A heartbeat response is recorded if it advances this position. Leaders can commit on such a
+/// response, so without it the trace would not show why an entry is committed.
 #[derive(Debug, Default)]
 pub(super) struct Matched(BTreeMap<MemberId, (Term, Index)>);
 
@@ -33,7 +33,8 @@ impl Matched {
         has_advanced
     }
 
-    /// Resets a peer's position, because the last response did not reach its trace.
+    /// Resets a peer's position after a response was sent without a token, so that the next one is
+    /// recorded.
     pub(super) fn forget(&mut self, peer: MemberId) {
         self.0.remove(&peer);
     }
@@ -49,7 +50,7 @@ pub(super) fn sent(
     let forward = Action::ForwardSent { server_id: me.0, to: to.0 };
     frame_actions(frame, forward, |message| {
         Some(match &message.body {
-            // Recorded before the token exists.
+            // The token is empty, because the real one is created after recording.
             Body::Append { .. } => {
                 Action::AppendEntriesRequestSent(append_request(message, Some(String::new()))?)
             }
@@ -185,7 +186,6 @@ fn vote_response(message: &Message) -> Option<VoteResponse> {
     Some(VoteResponse { term: term.0, voter_id: message.from.0, granted, pre_vote })
 }
 
-/// Describes a log entry.
 fn entry(entry: &LogEntry) -> Entry {
     let command = match entry.kind {
         EntryKind::Noop => Command::default(),
@@ -283,7 +283,7 @@ impl TracedPut {
 /// The trace fields of a client's single-key get.
 #[derive(Clone, Debug)]
 pub(crate) struct TracedGet {
-    /// Set only if the client numbers its gets.
+    /// Set only if the client sends session metadata with its gets.
     info: ClientInfo,
     key: String,
 }

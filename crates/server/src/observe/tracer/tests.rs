@@ -1,4 +1,4 @@
-//! Full buffers, clocks that are not known yet, and frames with tokens.
+//! Tests of tracing tokens on frames, of full buffers, and of recording before the clock is known.
 
 use kvraft_base::{Entry, EntryKind, Index, Position, Term};
 use kvraft_kv::{Command, Origin, PutRequest, Request};
@@ -109,7 +109,6 @@ fn full_buffer_leaves_no_gap() {
     assert!(state.waiting_size_bytes() < BUFFER_SIZE_BYTES_MAX / 2);
 }
 
-/// Heartbeats are not recorded, and are sent unchanged.
 #[test]
 fn heartbeats_are_not_traced() {
     let tracer = started_tracer();
@@ -149,7 +148,6 @@ fn the_largest_append_fits_into_a_frame() {
     assert!(state.waiting().all(|it| it.to_json().len() < wire::PAYLOAD_SIZE_BYTES_MAX / 2));
 }
 
-/// A malformed token from a peer causes no panic.
 #[test]
 fn invalid_tokens_are_ignored() {
     let tracer = tracer();

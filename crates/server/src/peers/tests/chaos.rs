@@ -100,8 +100,8 @@ fn last(seen: &Observed) -> [u64; 2] {
     [0, 1].map(|kind: usize| seen.last[kind].load(Ordering::Relaxed))
 }
 
-/// Connections are cut in the middle of frames, from one side, the other, or by a server itself.
-/// Every time all four streams flow again, and no frame is ever damaged or out of order.
+/// Connections are cut mid-frame, by either proxy or by a server. After each cut, all four
+/// connections deliver frames again, and no frame is ever damaged or out of order.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn traffic_survives_hundreds_of_reconnects() {
     let ((a, a_at), (b, b_at)) = (listener(), listener());

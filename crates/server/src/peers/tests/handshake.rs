@@ -53,7 +53,6 @@ pub(super) async fn assert_closed(socket: &mut Socket) {
     tokio::time::timeout(TEST_TIME_MAX, ended).await.expect("the connection must be closed");
 }
 
-/// Each invalid greeting is answered with the reason, and the connection is closed.
 #[tokio::test]
 async fn invalid_handshakes_are_rejected_with_a_reason() {
     let ((a, at), (_b, b_at)) = (listener(), listener());

@@ -24,7 +24,7 @@ async fn newer_incarnation_supersedes_older() {
         backoff_max: Duration::from_millis(50),
         ..config(B, &[(A, a_at)])
     };
-    // A short timeout, so that it soon treats the rejection as permanent.
+    // A short timeout, so that the earlier process soon treats the rejection as permanent.
     let impatient = PeerConfig { silence_max: Duration::from_millis(100), ..process(7) };
     let mut earlier = start(b, impatient);
     a.connected(B).await;
@@ -32,8 +32,8 @@ async fn newer_incarnation_supersedes_older() {
     let later = start(other, process(8));
     earlier.wait_for(&PeerEvent::Superseded { peer: A, incarnation: 8 }).await;
     until(async || later.net.counts()[&A].connects >= 2).await;
-    // If the two kept replacing each other, the counts would grow. Rejected attempts are not
-    // counted, so the pause spans several backoff periods instead.
+    // If the two kept replacing each other, the counts would grow. There is no counter of rejected
+    // attempts to wait for, so sleep for several backoff periods instead.
     let connects = earlier.net.counts()[&A].connects;
     tokio::time::sleep(Duration::from_millis(300)).await;
     assert_eq!(later.net.counts()[&A].connects, 2);

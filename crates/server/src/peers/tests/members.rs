@@ -109,8 +109,8 @@ impl PeerListener for Founder {
     }
 }
 
-/// A server without data accepts a removal claim immediately. If it knows no peers, it asks the
-/// server that dials its replacement.
+/// A server without data accepts a removal claim immediately. If it knows no peers, it learns of
+/// its removal from a server that dials its address to reach its replacement.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_founder_is_notified_immediately() {
     for is_replaced in [false, true] {
@@ -142,15 +142,15 @@ async fn stale_removal_claim_is_ignored() {
     let patient =
         PeerConfig { linger: TEST_TIME_MAX, ..impatient(config(B, &[(A, a_at), (B, b_at)])) };
     let mut b = start(b, patient);
-    // Lets B receive the removal claim, which emits no event while B lingers.
+    // Let B receive the removal claim. B emits no event for it until its long `linger` has passed.
     tokio::time::sleep(LINGER).await;
     a.net.set_peers(peers_at(&[(A, a_at), (B, b_at)]));
     a.connected(B).await;
     assert_eq!(b.event().await, PeerEvent::Connected { peer: A });
 }
 
-/// A protocol 1 dialer learns of its removal as text. A configuration that may be undone causes no
-/// removal answer.
+/// A protocol 1 dialer learns of its removal from a generic rejection's text. An uncommitted
+/// removal is never reported.
 #[tokio::test]
 async fn only_committed_removal_is_reported_in_the_dialers_protocol() {
     let (a, at) = listener();
@@ -174,7 +174,6 @@ async fn only_committed_removal_is_reported_in_the_dialers_protocol() {
     assert!(matches!(answer, Some(HelloResponse::Welcome { .. })), "{answer:?}");
 }
 
-/// An uncommitted removal leaves the connections open indefinitely.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn uncommitted_removal_keeps_connections_open() {
     let ((a, a_at), (b, b_at)) = (listener(), listener());

@@ -5,7 +5,7 @@ use kvraft_replica::Stall;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Condition {
     pub(crate) stall: Option<Stall>,
-    /// Clients are sent to other servers. Implies a stall.
+    /// Whether this server directs its clients to other servers. Implies a stall.
     pub(crate) is_stepping_aside: bool,
     pub(crate) is_disk_low: bool,
 }

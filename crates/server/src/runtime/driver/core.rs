@@ -52,12 +52,11 @@ pub(super) struct Core {
     pub(super) watch: UnboundedSender<watch::Message>,
     pub(super) peer_frames_size: Arc<AtomicUsize>,
     pub(super) edge: Arc<ServerEdge>,
-    /// The flight recorder, if enabled.
     pub(super) flight: Option<Flight>,
     pub(super) clock: Clock,
     /// The auth status last published to the edge.
     pub(super) auth: Option<AuthStatus>,
-    /// Dropping it ends the watchdog.
+    /// Dropping this sender stops the watchdog thread.
     pub(super) _alive: Sender<()>,
     pub(super) limits: LimitsObserver,
     pub(super) turns: TurnObserver,
@@ -80,7 +79,7 @@ impl Core {
         // Dropping the waiters signals to pending requests that the server has stopped.
     }
 
-    /// Takes all queued inputs, once the previous batch is processed.
+    /// Takes all of `inputs`, unless some of the previous batch are still unprocessed.
     pub(super) fn take(&mut self, inputs: &mut VecDeque<CoreIn>) {
         if self.arrived.is_empty() {
             self.arrived.shrink_to(TURN_INPUT_COUNT_MAX);

@@ -59,7 +59,7 @@ impl TableRequest {
         }
     }
 
-    /// Whether it waits for rows to be removed or copied.
+    /// Whether the request waits for background work: compaction or defragmentation.
     fn needs_upkeep(self) -> bool {
         matches!(self, Self::Compacted(_) | Self::Defragmented)
     }
@@ -112,7 +112,7 @@ pub(super) fn run_table(mut lane: TableLane, inputs: &Receiver<TableMsg>, host: 
     // When the next slice of upkeep is due, if there is one.
     let mut slice_due: Option<StdInstant> = None;
     loop {
-        // Once a slice is due, at most one message goes before it, so a flood cannot starve it.
+        // At most one message is handled before a due upkeep slice, so messages cannot starve it.
         let message = match slice_due {
             None if lane.has_compacted_records() => inputs.recv_timeout(PIN_POLL_INTERVAL),
             None => inputs.recv().map_err(RecvTimeoutError::from),
@@ -127,7 +127,7 @@ pub(super) fn run_table(mut lane: TableLane, inputs: &Receiver<TableMsg>, host: 
                 );
                 waiting.push((request, waiter));
             }
-            // A disconnected client no longer needs the backup.
+            // An error means that the client has disconnected, so the backup is dropped.
             Ok(TableMsg::Backup(waiter)) => drop(waiter.send(lane.begin_backup())),
             Err(RecvTimeoutError::Timeout) => {}
             Ok(TableMsg::Stop) | Err(RecvTimeoutError::Disconnected) => return,
@@ -163,7 +163,7 @@ pub(super) fn run_table(mut lane: TableLane, inputs: &Receiver<TableMsg>, host: 
             let rest = pace.next_slice(&mut lane, clock.instant(), took, counts, is_needed);
             slice_due = Some(StdInstant::now() + rest.unwrap_or_default());
         }
-        // One checkpoint may hold only a part of what is not checkpointed yet.
+        // A checkpoint may cover only some of the pending changes, so check again after each one.
         let may_need = is_request || before < lane.checkpointed();
         if may_need && waiting.iter().any(|(request, _)| request.needs_checkpoint(&lane)) {
             host.core.send(CoreIn::Lane(LaneIn::Machine(MachineIn::Checkpoint)));
@@ -182,7 +182,7 @@ fn complete_requests(waiting: &mut Vec<(TableRequest, TableWaiter)>, lane: &Tabl
     }
 }
 
-/// The host of the journal and the table, which address neither peers nor clients.
+/// The [`Host`] of the journal and table lanes, which send nothing to peers or clients.
 #[derive(Clone)]
 pub(super) struct DiskLaneHost {
     pub(super) core: Arc<CoreInbox>,

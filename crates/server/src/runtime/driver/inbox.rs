@@ -20,7 +20,7 @@ use super::{Clock, Condvar, Core, CoreIn, Mutex, MutexGuard};
 /// Maximum sleep time. Bounds the delay in noticing a stop.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 
-/// How long concurrent clients are expected after they were last seen.
+/// Turns stay on the core thread for this long after several clients were last waiting at once.
 const CONCURRENCY_WINDOW: Duration = Duration::from_millis(10);
 
 /// Maximum number of turns that a thread other than the core thread runs before it returns.
@@ -61,7 +61,7 @@ impl CoreInbox {
         self.wake(state);
     }
 
-    /// Queues an input for the next [`CoreInbox::step`], which must follow.
+    /// Queues an input without waking the core. The caller must then call [`CoreInbox::step`].
     pub(super) fn put(&self, input: CoreIn) {
         self.state.lock().put(input);
     }
@@ -72,16 +72,15 @@ impl CoreInbox {
         self.step_if_idle(self.state.lock());
     }
 
-    /// Combines `put` and `step`.
     pub(super) fn put_and_step(&self, input: CoreIn) {
         let mut state = self.state.lock();
         state.put(input);
         self.step_if_idle(state);
     }
 
-    /// Like [`CoreInbox::put_and_step`], for an input that may block in a table read. The caller's
-    /// task serves a connection and must stay able to end its streams, so another task makes the
-    /// turn. The runtime normally runs that task next on the same thread.
+    /// Like [`CoreInbox::put_and_step`], for an input that may block in a table read. Another task
+    /// runs the turn, because the caller's task serves a connection and must stay able to end its
+    /// streams. The runtime normally runs that task next on the same thread.
     pub(super) fn put_read(&self, input: CoreIn) {
         let mut state = self.state.lock();
         state.put(input);
@@ -92,7 +91,7 @@ impl CoreInbox {
         self.has_read.notify_one();
     }
 
-    /// The task that makes the turns for [`CoreInbox::put_read`].
+    /// The task that runs the turns for [`CoreInbox::put_read`].
     pub(super) async fn step_for_readers(self: Arc<Self>) {
         loop {
             self.has_read.notified().await;

@@ -37,8 +37,8 @@ impl Clock {
 struct Mutex<T>(loom::sync::Mutex<T>);
 struct MutexGuard<'a, T>(Option<loom::sync::MutexGuard<'a, T>>, &'a Mutex<T>);
 
-/// Holds its only waiter. Loom's own `Condvar` keeps the guard while it waits, and dropping that
-/// guard after a deadlock aborts the process.
+/// A condition variable for a single waiter. Loom's own `Condvar` is not used, because it keeps the
+/// guard while it waits, and dropping that guard after a deadlock aborts the process.
 struct Condvar(Mutex<Option<loom::thread::Thread>>);
 
 impl<T> Mutex<T> {

@@ -10,7 +10,7 @@ pub(super) struct LimitsObserver {
     memory: RequestMemory,
     configured: RequestLimits,
     current: RequestLimits,
-    /// The limits that `memory` is sized for. It never shrinks, since it may be in use.
+    /// The limits that `memory` is sized for. The budget never shrinks, since it may be in use.
     highest: RequestLimits,
     alarms: Vec<Alarm>,
 }
@@ -39,8 +39,9 @@ impl LimitsObserver {
         }
     }
 
-    /// Returns the limits that this member enforces. Until the state can hold limits, a configured
-    /// one below the default applies locally, so that a new cluster has it from the first request.
+    /// Returns the limits that this member enforces. Until the cluster version supports replicated
+    /// limits, a configured limit below the default applies locally, so that a new cluster enforces
+    /// it from the first request.
     pub(super) fn enforced(&self, kv: &Kv) -> RequestLimits {
         let Self { current, configured, .. } = *self;
         if kv.cluster_version() >= VERSION_LIMITS {
@@ -52,7 +53,8 @@ impl LimitsObserver {
         }
     }
 
-    /// Includes the configured limits, because requests wait for them to be committed.
+    /// Sizes the memory for the higher of the current and the configured limits, because a request
+    /// may be waiting for the configured limits to be committed.
     fn resize_memory(&mut self) {
         let accepted = self.current.max_each(self.configured);
         let highest = self.highest.max_each(accepted);

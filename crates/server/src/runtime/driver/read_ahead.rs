@@ -27,7 +27,7 @@ impl ReadAhead for ParallelReads {
     }
 
     fn fetch(&mut self, table: &TableView, mut keys: Vec<Bytes>) -> Result<(), Damage> {
-        // Neighbours share a page, so they go to the same thread.
+        // Sort, so that adjacent keys, which share a page, go to the same thread.
         keys.sort_unstable();
         keys.dedup();
         let keys_per_thread = keys.len().div_ceil(THREAD_COUNT_MAX).max(RECORDS_PER_THREAD_MIN);

@@ -31,7 +31,7 @@ fn run(status_cache: &StatusCache, timeout: Duration, core_alive: &Receiver<()>)
     let (mut last_count, mut silence) = (status_cache.publish_count(), Duration::ZERO);
     while core_alive.recv_timeout(SAMPLE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
         let count = status_cache.publish_count();
-        // Samples are counted instead of time, so that a paused process is not a blocked core.
+        // Count samples, not elapsed time, so that a paused process is not mistaken for a stall.
         silence = if count == last_count { silence + SAMPLE_INTERVAL } else { Duration::ZERO };
         last_count = count;
         if silence >= timeout {

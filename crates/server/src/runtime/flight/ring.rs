@@ -21,7 +21,6 @@ use crate::disk::give_to_owner;
 /// The number of full segments that fit in the ring.
 const SEGMENT_COUNT: u64 = 4;
 
-/// The file name extension.
 const FILE_EXTENSION: &str = "flight";
 
 pub(super) struct Ring {
@@ -30,7 +29,7 @@ pub(super) struct Ring {
     kept: VecDeque<(u64, u64)>,
     file: Option<File>,
     number: u64,
-    /// The size of the current file, and of its part before the first turn.
+    /// The size of the current file. `head_bytes` is the size of its header and state image.
     size_bytes: u64,
     head_bytes: u64,
 }
@@ -208,7 +207,6 @@ mod tests {
         Ring::open(config).unwrap()
     }
 
-    /// Neither new nor existing files are readable by other users.
     #[test]
     fn recordings_are_private() {
         let parent = tempfile::tempdir().unwrap();

@@ -2,8 +2,8 @@
 //! retry with the same lease, call twice at once, and abandon calls. Two clients never hold the
 //! lock at the same time.
 //!
-//! The state machine is the real one. Everything runs on one thread, and seeded numbers of yields
-//! simulate time.
+//! The state machine is the real one. Everything runs on one thread, and a delay is simulated by a
+//! seeded random number of yields.
 
 use std::{sync::Arc, time::Duration};
 
@@ -236,8 +236,8 @@ async fn cancelled_waiter_does_not_block_the_queue() {
     }
 }
 
-/// Proclaiming without a lease keeps the existing one. Otherwise no other candidate would ever be
-/// elected.
+/// Proclaiming without a lease keeps the key's lease. Otherwise the key would never expire, and no
+/// other candidate could be elected.
 #[tokio::test]
 async fn queue_entry_keeps_its_lease() {
     let cluster = Cluster::new(1);

@@ -1,8 +1,8 @@
 //! Lets a probe close its side of the connection before it has read the response.
 //!
-//! Shell probes such as `printf 'GET /health HTTP/1.0\r\n\r\n' | nc -N` do this, and hyper takes it
-//! for a client that has left. hyper's own `half_close` setting applies to all requests, so it
-//! would keep the watches and lock requests of departed clients alive.
+//! Shell probes such as `printf 'GET /health HTTP/1.0\r\n\r\n' | nc -N` do this, and hyper treats
+//! it as a disconnect. hyper's own `half_close` setting applies to all requests, so it would keep
+//! the watches and lock requests of departed clients alive.
 
 use std::{
     io,

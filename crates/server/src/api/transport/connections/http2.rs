@@ -1,8 +1,8 @@
 //! Serves one HTTP/2 client connection.
 //!
-//! hyper spawns a task per request, and passes it through a dozen layers that cost more than a put.
-//! Here the connection's own task dispatches the most frequent methods, so all responses of one turn
-//! share one write. Other requests get a task each; see [`streamed`].
+//! hyper is not used, because its task and layers for each request cost more than a put. Here the
+//! connection's own task dispatches the most frequent methods, so all responses of one turn share
+//! one write. Other requests get a task each; see [`streamed`].
 
 use std::{future::poll_fn, task::Poll, time::Duration};
 
@@ -43,12 +43,12 @@ const WINDOW_SIZE_BYTES: u32 = 1 << 20;
 /// stream does not block the others.
 const CONNECTION_WINDOW_SIZE_BYTES: u32 = 16 << 20;
 
-/// The budget for the overhead of unread small frames. Without a leader, the keep-alives of
-/// thousands of leases, each 8 bytes or more, fill their stream's window.
+/// Memory limit for the overhead of unread small frames. It is large because, without a leader,
+/// thousands of keep-alives of as little as 8 bytes fill their stream's window.
 const SMALL_FRAMES_SIZE_BYTES: usize = 32 << 20;
 
-/// Pings detect a client that is suspended or gone. TCP does not, once the client's window is used
-/// up, and data waiting for the window holds memory or disk space.
+/// Pings detect a client that is suspended or gone, whose unsent responses hold memory or disk
+/// space. TCP cannot detect this once the flow control window is full, as nothing is sent.
 const PING_INTERVAL: Duration = Duration::from_secs(60);
 const PING_TIME_MAX: Duration = Duration::from_secs(60);
 

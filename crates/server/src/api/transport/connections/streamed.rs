@@ -27,12 +27,11 @@ use crate::api::{
     transport::Endpoint,
 };
 
-/// A response with reserved memory is reset if its client takes longer than this for one piece.
-/// Other responses may be queuing for that memory.
+/// A response that holds reserved memory is reset if its client takes longer than this to read one
+/// piece, because other responses may be waiting for that memory.
 const STALL_TIME_MAX: Duration = Duration::from_secs(120);
 const PIECE_SIZE_BYTES: usize = 256 << 10;
 
-/// The body of a request.
 pub(super) struct RequestBody {
     stream: RecvStream,
     has_all_data: bool,
@@ -93,7 +92,7 @@ pub(super) async fn serve(
     drop(send(response, respond, is_head, budget).await);
 }
 
-/// Sends a response. Charges its frames to `budget`, unless it has reserved their memory.
+/// Sends a response. Charges its frames to `budget`, unless the response carries a reservation.
 pub(super) async fn send(
     response: Response<Body>,
     mut respond: SendResponse<Bytes>,
@@ -151,7 +150,7 @@ async fn send_or_reset(stream: &mut SendStream<Bytes>, mut data: Bytes) -> Resul
     while !data.is_empty() {
         let piece = data.split_to(data.len().min(PIECE_SIZE_BYTES));
         let Ok(sent) = timeout(STALL_TIME_MAX, send_data(stream, piece)).await else {
-            // Not CANCEL, after which etcd's Go client would repeat even a write.
+            // Not `CANCEL`, which would make etcd's Go client retry even a write.
             stream.send_reset(Reason::INTERNAL_ERROR);
             return Err(Reason::INTERNAL_ERROR.into());
         };

@@ -17,7 +17,6 @@ use std::{
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Maximum size of the buffer.
 const SIZE_BYTES_MAX: usize = 64 * 1024;
 
 thread_local! {
@@ -29,7 +28,6 @@ thread_local! {
 /// A connection with buffered writes. Only its own task takes the lock, which is never contended.
 pub(super) struct BufferedStream<S>(Arc<Mutex<WriteBuffer<S>>>);
 
-/// The handle that flushes the buffer.
 pub(super) struct Flusher<S>(Arc<Mutex<WriteBuffer<S>>>);
 
 struct WriteBuffer<S> {

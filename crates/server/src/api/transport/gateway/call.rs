@@ -123,7 +123,7 @@ fn chunked(first: Bytes, rest: Option<JsonResponses>) -> Response<Body> {
 
 fn error_line(status: &Status) -> Bytes {
     let (code, http) = (i32::from(status.code()), http_status(status.code()));
-    // The extra fields are those of the gateways before etcd 3.6.
+    // The extra fields are for clients of etcd's gateway before 3.6.
     let error = serde_json::json!({
         "code": code,
         "grpc_code": code,

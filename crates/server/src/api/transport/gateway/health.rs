@@ -22,7 +22,7 @@ pub(super) enum Check {
     SerializableRead,
     LinearizableRead,
     NonLearner,
-    /// Fails while a `CORRUPT` alarm is raised. A server that detects damage itself exits.
+    /// Fails while a `CORRUPT` alarm is raised. Damage that a server detects makes it exit instead.
     DataCorruption,
 }
 
@@ -111,8 +111,9 @@ pub(super) async fn probe(
     respond(StatusCode::OK, TEXT, if is_verbose { report + "ok\n" } else { "ok\n".to_owned() })
 }
 
-/// `/health`: an alarm, a stall, no leader, or a failed read. The serializable form serves as a
-/// liveness probe and ignores stalls, since a restart would interrupt a snapshot transfer.
+/// Serves `/health`, which fails on an alarm, a stall, no leader, or a failed read. With
+/// `serializable=true` it is a liveness probe and ignores stalls, since a restart would interrupt a
+/// snapshot transfer.
 pub(super) async fn health(dispatcher: &Dispatcher, query: &str) -> Response<Body> {
     let serializable = has_parameter(query, "serializable", "true");
     let snapshot = dispatcher.state().edge.status_cache.snapshot();

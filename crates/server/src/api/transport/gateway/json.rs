@@ -45,7 +45,7 @@ fn parse_message(
     kind: &MessageDescriptor,
     has_escapes: bool,
 ) -> Result<DynamicMessage, serde_json::Error> {
-    // A line break in a string is always escaped, so most requests skip the intermediate tree.
+    // Text without escapes has no line breaks to remove from its strings, so parse it directly.
     if !has_escapes {
         return DynamicMessage::deserialize_with_options(kind.clone(), json, &READING);
     }

@@ -6,7 +6,7 @@
 use prost_reflect::{Kind, MessageDescriptor};
 use serde_json::Value;
 
-/// Removes them from a message and from all messages within it. The JSON parser limits the depth.
+/// Recurses into nested messages. The JSON parser limits their depth.
 pub(super) fn remove_line_breaks(message: &mut Value, kind: &MessageDescriptor) {
     for (name, value) in message.as_object_mut().into_iter().flatten() {
         let field = kind.get_field_by_json_name(name).or_else(|| kind.get_field_by_name(name));

@@ -42,10 +42,8 @@ use crate::api::{
     services::{ETCD_CLUSTER_VERSION, ETCD_VERSION},
 };
 
-/// The gateway's settings.
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
-    /// Whether the JSON gateway is enabled.
     pub(crate) is_enabled: bool,
     /// The host names accepted without TLS. If empty, all are accepted. This prevents DNS rebinding
     /// attacks by web pages (CVE-2018-5702).
@@ -143,7 +141,7 @@ const JSON: &str = "application/json";
 const TEXT: &str = "text/plain; charset=utf-8";
 const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Clients split these versions at the dots and parse each part as a number.
+/// The body of `/version`. Clients parse each dot-separated part of a version as a number.
 fn version() -> String {
     let (server, cluster, storage) = (ETCD_VERSION, ETCD_CLUSTER_VERSION, STORAGE_VERSION);
     format!(r#"{{"etcdserver":"{server}","etcdcluster":"{cluster}","storage":"{storage}"}}"#)

@@ -7,7 +7,6 @@ use tonic::codegen::http::uri::PathAndQuery;
 
 use super::POOL;
 
-/// A method of a service.
 #[derive(Clone)]
 pub(super) struct Method {
     /// The gRPC path.

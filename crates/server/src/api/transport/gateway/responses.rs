@@ -97,13 +97,13 @@ impl JsonResponses {
         let Some(estimate) = whole else {
             return Ok(Some(self.reservation.clone().unwrap_or_default().attach(json.into())));
         };
-        // The estimate is too low for messages that consist of many tiny fields.
+        // Charge the actual size, because the estimate is too low for messages of many tiny fields.
         drop(estimate);
         json.shrink_to_fit();
         self.budget.keep(json.into()).ok_or_else(errors::budget_exhausted).map(Some)
     }
 
-    /// Reserves memory for sending a message as one chunk. `None`: it is sent in several.
+    /// Reserves memory to send a message as one chunk. Returns `None` if it must be split.
     fn reserve_whole(&self, size: usize) -> Result<Option<Reservation>, Status> {
         let reserve = || self.budget.try_reserve(estimated_size(size));
         if self.method.is_server_streaming() {
@@ -135,7 +135,7 @@ impl JsonResponses {
         if size_max > 0 && !self.fill().await? {
             return Err(Status::internal("kvraft: the response ended within a message"));
         }
-        // Taking all of it releases the frame, which an idle stream would otherwise keep.
+        // Unlike `split_to`, `take` releases the frame's buffer, so an idle stream holds no memory.
         let is_all = self.data.len() <= size_max;
         Ok(if is_all { std::mem::take(&mut self.data) } else { self.data.split_to(size_max) })
     }
@@ -155,7 +155,7 @@ impl JsonResponses {
     }
 }
 
-/// Base64 adds a third, and field names add some more.
+/// Estimates a message's size as JSON. Base64 adds a third, and field names add some more.
 fn estimated_size(message_size: usize) -> usize {
     message_size + message_size / 2 + 256
 }

@@ -1,7 +1,7 @@
 //! Converts a protobuf message to JSON piece by piece, without holding either in memory.
 //!
-//! Large nested messages are entered and large byte strings are encoded as they arrive. Every other
-//! field is converted whole by [`write_json`].
+//! Large nested messages and large byte strings are converted incrementally, as they arrive. Every
+//! other field is converted whole by [`write_json`].
 //!
 //! The input comes from this server's own encoders, which write the elements of a repeated field
 //! consecutively and use no maps.
@@ -20,7 +20,6 @@ const WHOLE_SIZE_BYTES_MAX: usize = 32 << 10;
 /// A field's key and length are at most this long.
 const HEAD_SIZE_BYTES_MAX: usize = 15;
 
-/// The conversion of one message.
 pub(super) struct Transcoder {
     /// Bytes that have arrived and are not converted yet.
     input: BytesMut,
@@ -161,7 +160,7 @@ impl Transcoder {
     }
 }
 
-/// Converts a message that consists of this field alone, and copies the value out of the result.
+/// Appends a scalar field as JSON, by converting a one-field message and extracting the value.
 fn write_scalar(
     message: &mut OpenMessage,
     field: &FieldDescriptor,
