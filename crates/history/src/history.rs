@@ -34,9 +34,9 @@ pub use text::HistoryError;
 /// Identifies one operation of one workload client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct OpName {
-    /// Number of the client.
+    /// The client's id.
     pub client: u64,
-    /// Number of its operation.
+    /// The operation's sequence number within that client.
     pub op: u64,
 }
 
@@ -96,17 +96,18 @@ pub enum Relation {
     Less,
 }
 
-/// The field of a key to compare, and the expected value. An absent key has zeroes and no value.
+/// The field of a key to compare, and the expected value. For an absent key, the version and
+/// revisions are 0 and there is no value.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Operand {
     /// The number of writes since the key was created.
     Version(i64),
-    /// The revision that created it.
+    /// The revision that created the key.
     Create(i64),
-    /// The revision that wrote it last.
+    /// The revision that last modified the key.
     Mod(i64),
-    /// Its value.
+    /// The key's value.
     Value(#[serde(with = "text::content")] Bytes),
 }
 
@@ -162,12 +163,12 @@ pub struct Shown {
     /// The key.
     #[serde(with = "text::content")]
     pub key: Bytes,
-    /// Its value.
+    /// The key's value.
     #[serde(with = "text::content")]
     pub value: Bytes,
-    /// The revision that created it.
+    /// The revision that created the key.
     pub create: i64,
-    /// The revision that wrote it last.
+    /// The revision that last modified the key.
     #[serde(rename = "mod")]
     pub modified: i64,
     /// The number of writes since the key was created.
@@ -213,7 +214,7 @@ pub enum Outcome {
     Ok(Seen),
     /// The operation did not and never will take effect. Contains the server's error message.
     Failed(String),
-    /// The outcome is unknown. Contains an error message from any source.
+    /// The outcome is unknown. Contains the error message of the server, transport or client.
     Unknown(String),
 }
 
@@ -238,7 +239,8 @@ pub enum HistoryEvent {
         /// The outcome.
         outcome: Outcome,
     },
-    /// The simulator observed where an operation took effect. Its client may not know.
+    /// The simulator observed the log position at which an operation took effect, whether or not
+    /// its client got a response.
     Placed {
         /// The time of the event.
         at: Instant,
@@ -278,7 +280,7 @@ pub struct Episode<'a> {
     pub called: u64,
     /// The index of the completion, and the outcome; `None` if the history ends first.
     pub completed: Option<(u64, &'a Outcome)>,
-    /// Where it took effect.
+    /// The position at which the operation took effect.
     pub place: Option<Place>,
 }
 
@@ -438,8 +440,8 @@ impl HistoryEvent {
 }
 
 impl Seen {
-    /// Creates a state-dependent rejection. The operation had no effect, but has a position in the
-    /// order.
+    /// Creates a rejection that depends on the store's state, such as a compacted revision. The
+    /// operation had no effect, but is still ordered like a read.
     #[must_use]
     pub fn refused(why: Answer) -> Self {
         Self { revision: 0, succeeded: false, answers: vec![why] }

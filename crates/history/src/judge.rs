@@ -2,10 +2,9 @@
 //! linearizability search that uses only client observations.
 //!
 //! The two have different weaknesses. The witness check takes one pass over any history, but trusts
-//! the recorded positions: a position that is wrong in the same way as a response hides a stale
-//! read. The search trusts nothing, but is exponential in the number of concurrent operations, so
-//! it has a budget and may be inconclusive. The checks in `answers` need neither positions nor a
-//! budget.
+//! the recorded positions: it misses a stale read if the read's recorded position is wrong too. The
+//! search trusts nothing, but is exponential in the number of concurrent operations, so it has a
+//! budget and may be inconclusive. The checks in `answers` need neither positions nor a budget.
 
 mod answers;
 
@@ -40,7 +39,8 @@ pub struct Judgement {
     pub operation_count: usize,
     /// The number of operations that a client or the simulator knows to have taken effect.
     pub known_count: usize,
-    /// Whether the history records the positions of all operations. A partial order proves nothing.
+    /// Whether the history records the positions of all operations. If any is missing, the witness
+    /// check is skipped.
     pub is_placed: bool,
     /// Violations found by the witness check; empty if there are none, or no positions.
     pub witness: Vec<String>,
@@ -215,8 +215,8 @@ mod tests {
         assert!(!judgement.is_placed && !judgement.is_violated(), "{judgement:?}");
     }
 
-    /// Two leaders that both accept writes assign conflicting revisions, although each key looks
-    /// correct.
+    /// Conflicting revisions, as assigned by two simultaneous leaders, are detected even if each
+    /// key's history is valid by itself.
     #[test]
     fn keys_share_one_revision() {
         let judged = |first: i64, second: i64| {
@@ -255,7 +255,6 @@ mod tests {
         assert_eq!(found, Searched::Violation(expected.to_owned()));
     }
 
-    /// A stale read may return an old value, but not one that was never written.
     #[test]
     fn stale_read_must_return_a_written_value() {
         let judged = |value: &str| {
@@ -278,7 +277,6 @@ mod tests {
         }
     }
 
-    /// An exhausted budget is inconclusive, not a pass.
     #[test]
     fn small_budget_is_unknown() {
         let shape = Shape { client_count: 6, event_count: 400, ..Shape::SMALL };

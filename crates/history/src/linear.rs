@@ -11,7 +11,7 @@
 //!   [`LinearVerdict::Unknown`], which is not a pass;
 //! - the result is a function of the arguments.
 //!
-//! See `witness` for the check that uses the servers' knowledge.
+//! See `witness` for the check that uses the order reported by the servers.
 
 #[cfg(test)]
 mod tests;
@@ -42,7 +42,6 @@ pub trait Model {
     }
 }
 
-/// The memory budget of a search.
 const SIZE_BYTES_MAX: usize = 1 << 30;
 
 /// Per-entry overhead of the set of visited states.
@@ -55,7 +54,7 @@ pub struct Call<Op> {
     pub op: Op,
     /// The invocation's position in the order of all calls and returns.
     pub called: u64,
-    /// When it returned; `None` if its outcome is unknown.
+    /// The return's position in the same order; `None` if the outcome is unknown.
     pub returned: Option<u64>,
 }
 
@@ -71,7 +70,7 @@ pub enum LinearVerdict {
     Violation {
         /// The longest valid partial order.
         longest: Vec<usize>,
-        /// The operation that returned before it could be appended to `longest`.
+        /// The operation that must come next in real time, but cannot extend `longest`.
         stuck: usize,
     },
     /// The budget ran out.
@@ -162,7 +161,8 @@ enum Boundary {
     End,
 }
 
-/// The ordered list of calls and returns, from which linearized operations are lifted.
+/// The ordered list of calls and returns, from which operations are unlinked (lifted) as they are
+/// linearized.
 struct EventList {
     events: Vec<Boundary>,
     next: Vec<usize>,
@@ -215,7 +215,7 @@ impl EventList {
         }
     }
 
-    /// Undoes the last lift not yet undone, which must have been of `call`.
+    /// Relinks `call`, which must be the most recently lifted operation.
     fn unlift(&mut self, call: usize) {
         if let Some(at) = self.return_at[call] {
             self.relink(at);
@@ -236,7 +236,6 @@ impl EventList {
     }
 }
 
-/// The state of a search.
 struct Search<'a, M: Model> {
     model: &'a M,
     calls: &'a [Call<M::Op>],
@@ -249,7 +248,7 @@ struct Search<'a, M: Model> {
     placed_bits: Vec<u64>,
     /// Returned operations not yet placed.
     returns_left: usize,
-    /// Every visited pair of placed operations and state.
+    /// Every pair of `placed_bits` and state visited so far, for memoization.
     tried: BTreeSet<(Vec<u64>, M::State)>,
     /// Memory used by the stored states.
     size_bytes: usize,

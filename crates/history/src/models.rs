@@ -232,7 +232,7 @@ pub struct KeyModel;
 /// State of [`KeyModel`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KeyState {
-    /// The value and the revision that wrote it, if a client has seen that.
+    /// The key's value, if it exists, and its mod revision, if any response has revealed it.
     entry: Option<(Bytes, Option<i64>)>,
     /// The highest store revision that an operation on this key has returned.
     floor: i64,

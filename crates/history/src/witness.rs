@@ -41,7 +41,7 @@ pub struct Witnessed<Op> {
     pub called: u64,
     /// The position of the return; `None` if the client never got a result.
     pub returned: Option<u64>,
-    /// Where it took effect.
+    /// The position at which the operation took effect.
     pub place: Place,
 }
 
@@ -69,9 +69,9 @@ pub enum WitnessViolation {
     /// Two operations were executed at the same position.
     #[error("operations {first} and {second} were executed at the same position")]
     SharedPlace {
-        /// One of them.
+        /// The first operation.
         first: usize,
-        /// The other.
+        /// The second operation.
         second: usize,
     },
 }

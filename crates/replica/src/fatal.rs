@@ -4,8 +4,8 @@ use kvraft_base::{Damage, DiskError, Index, MemberId, Position};
 use kvraft_kv::{StateError, Unsupported};
 use kvraft_store::{ImportError, TableError};
 
-/// The reason why this server must stop. It is never retried, because a disk cannot be trusted
-/// after an error.
+/// The reason why this server must stop. The failed operation is never retried, because a disk
+/// cannot be trusted after an error.
 #[derive(Debug, thiserror::Error)]
 pub enum Fatal {
     /// Reading or writing the journal failed.
@@ -30,7 +30,8 @@ pub enum Fatal {
     /// reused.
     #[error("this server was removed from the cluster by the change at {index}")]
     Removed {
-        /// The index of the configuration entry, or of the state that contained it at startup.
+        /// The index of the configuration entry, or the applied index if the removal was already in
+        /// the state at startup.
         index: Index,
     },
     /// This server has a new data directory and is configured as an initial member, but the cluster
@@ -87,8 +88,8 @@ pub enum Fatal {
         /// The last position in this server's log.
         last: Position,
     },
-    /// The leader's log lacks entries that are committed on this server, as did the logs of the
-    /// majority that elected it.
+    /// The leader's log lacks entries that are committed on this server. The majority that elected
+    /// this leader must therefore have lost those entries.
     #[error(
         "the log of the leader, member {leader:x}, lacks entries that were committed here, up \
          to index {commit}: another server was started on an older copy of its data, or its \

@@ -15,9 +15,8 @@
 //! - recording does not change a lane's behaviour;
 //! - a replay needs only the recording: opaque payloads are replaced with zeroes of the same length
 //!   ([`kvraft_base::blank`]), and rows read while applying are recorded as inputs;
-//! - malformed data yields an error with an offset. A state that only a forged file can contain may
-//!   fail a lane's assertion, as it would in the server. The caller of the replay catches that
-//!   panic.
+//! - malformed data yields an error with an offset. A forged file may decode to an impossible state
+//!   that fails one of a lane's assertions. The caller of the replay catches that panic.
 //!
 //! The disk lanes are not replayed. Their responses are recorded as inputs of the other lanes.
 

@@ -5,8 +5,8 @@
 //! A timeout alone is not enough: the forwarding server cannot see that a leader that is still
 //! connected has stepped down, so its client would wait needlessly.
 //!
-//! Invariant: an attempt gets at most one response from this module, and is reported as refused
-//! only if it was never appended.
+//! Invariant: this module sends at most one response per forwarding attempt. A request is reported
+//! as refused only if it was never appended.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -26,7 +26,6 @@ pub(crate) struct Remote {
     pub(crate) attempt: Attempt,
 }
 
-/// The kind of a forwarded request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Kind {
     Command,
@@ -105,8 +104,9 @@ impl Forwards {
         over.map(|(_, remote)| (remote.from, frame(remote))).collect()
     }
 
-    /// Removes the requests appended in earlier terms and returns their notifications, because
-    /// those entries may be overwritten. `term` is the term in which this server leads, if it does.
+    /// Removes the requests appended in earlier terms, whose entries may be overwritten, and
+    /// returns a `ForwardLost` frame for each. `term` is the current term, or `None` if this server
+    /// is not the leader.
     pub(crate) fn take_lost(&mut self, term: Option<Term>) -> Vec<(MemberId, Frame)> {
         let lost = self.appended.iter().take_while(|(position, _)| Some(position.term) != term);
         let count = lost.count();

@@ -24,21 +24,21 @@ pub(crate) use codec::{
 pub enum Frame {
     /// Consensus messages of one turn, in order.
     Raft(Vec<Message>),
-    /// A client's command, forwarded to the leader. Each attempt is sent once.
+    /// A client's command, forwarded to the leader. Never retransmitted.
     Forward {
         /// Identifies the attempt in the response.
         attempt: Attempt,
         /// An encoded command.
         command: Bytes,
     },
-    /// A client's membership change, forwarded to the leader. Each attempt is sent once.
+    /// A client's membership change, forwarded to the leader. Never retransmitted.
     ForwardChange {
         /// Identifies the attempt in the response.
         attempt: Attempt,
         /// The changes, applied atomically.
         changes: Vec<Change>,
     },
-    /// A client's lease request, forwarded to the leader. Each attempt is sent once.
+    /// A client's lease request, forwarded to the leader. Never retransmitted.
     ForwardLease {
         /// Identifies the attempt in the response.
         attempt: Attempt,
@@ -75,17 +75,18 @@ pub enum Frame {
         /// The versions that the sender supports.
         versions: Versions,
     },
-    /// The sender's identity and its record of the receiver. Earlier builds drop this frame.
+    /// A greeting: the sender's data directory id, and the id it has stored for the receiver.
+    /// Earlier builds drop this frame.
     DiskIdentity(DiskIdentity),
     /// The sender's disk space status. Repeated while the sender is short of space.
     Room {
-        /// The sender is a voter over its quota, or the quorum needs its nearly full disk. No
-        /// command that writes a value should enter the log.
+        /// Whether all members should reject commands that write values. Set if the sender is a
+        /// voter over its quota, or if its disk is nearly full and the quorum depends on it.
         refuses_growth: bool,
     },
     /// The sender's health, repeated while any member is degraded. Earlier builds drop it.
     Health(Health),
-    /// The request limits that the sender is configured with, for the leader.
+    /// A follower's report of its configured request limits to the leader.
     Limits(RequestLimits),
     /// A chunk of a snapshot.
     SnapshotChunk(SnapshotChunk),
@@ -95,7 +96,7 @@ pub enum Frame {
         /// The chunk number, or `u64::MAX` once the snapshot is complete.
         seq: u64,
     },
-    /// The receiver got a chunk of a snapshot whose start it lacks, because it restarted or
+    /// A follower received a snapshot chunk but lacks the snapshot's start, because it restarted or
     /// discarded the earlier chunks.
     SnapshotUnknown { position: Position },
 }
@@ -105,10 +106,10 @@ pub enum Frame {
 pub struct Attempt {
     /// The incarnation of the forwarding server. Responses to earlier incarnations are ignored.
     pub incarnation: u64,
-    /// That server's ticket.
+    /// The request's ticket on the forwarding server.
     pub ticket: Ticket,
-    /// Unique within an incarnation. A rejected request may be forwarded again, and a late response
-    /// to the first attempt does not apply to the second.
+    /// The attempt's sequence number within the incarnation. A rejected request may be forwarded
+    /// again, and this number keeps a late response from being matched to the newer attempt.
     pub number: u64,
 }
 
@@ -120,15 +121,15 @@ pub struct LeaseRequest {
     pub renew: bool,
 }
 
-/// The identity that servers exchange when they connect, used to detect replaced disks.
+/// The greeting that servers exchange when they connect, to detect replaced disks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskIdentity {
     /// The id of the sender's data directory.
     pub directory: u64,
-    /// The founding id, which distinguishes the sender's state from that of any other cluster. 0
-    /// until it has one.
+    /// The sender's founding id, which distinguishes clusters with equal cluster ids. It is 0 until
+    /// one has been assigned.
     pub founding: u64,
-    /// The sender has neither voted nor logged anything.
+    /// Whether the sender has never voted and has an empty log.
     pub is_new: bool,
     /// The id of the receiver's data directory as persisted by the sender, or 0 if there is none.
     pub knows: u64,
@@ -143,23 +144,23 @@ pub struct DiskIdentity {
 pub struct Round {
     /// The leader's incarnation.
     pub incarnation: u64,
-    /// Unique within an incarnation.
+    /// The round's sequence number within the incarnation.
     pub number: u64,
 }
 
 /// The reason why a forwarded request was not appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ForwardRefusal {
-    /// The receiver has too many pending requests.
+    /// The presumed leader has too many pending requests.
     Busy,
-    /// The receiver is not the leader.
+    /// The server that received the request is not the leader.
     NotLeader {
-        /// The leader known to the receiver, if any.
+        /// The leader known to that server, if any.
         leader: Option<MemberId>,
     },
     /// The request exceeds the size limit.
     TooLarge,
-    /// The receiver is missing part of its log and knows no leader.
+    /// The server that received the request is missing part of its log and knows no leader.
     LogIncomplete,
     /// The payload is not a valid command.
     Malformed,
@@ -185,14 +186,15 @@ pub struct SnapshotChunk {
     pub term: Term,
     /// The last entry that the snapshot includes.
     pub position: Position,
-    /// Number of this chunk, from 0.
+    /// The chunk's sequence number, starting at 0.
     pub seq: u64,
-    /// Checksummed by the store.
+    /// The chunk's contents, including a checksum added by the store.
     #[serde(with = "kvraft_base::blank::field")]
     pub bytes: Bytes,
 }
 
-/// Whether a member can take over from a degraded one. The values are those on the wire.
+/// A member's health, which determines whether it can take over from a degraded member. The
+/// discriminants are the wire encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Health {
     /// The member replicates and applies entries.
@@ -209,7 +211,7 @@ impl Health {
     pub(crate) const ALL: [Self; 4] =
         [Self::Healthy, Self::Leaderless, Self::DiskLow, Self::Stalled];
 
-    /// Whether the member has a fault of its own.
+    /// Whether the member itself is faulty, as opposed to healthy or merely without a leader.
     pub(crate) fn is_degraded(self) -> bool {
         matches!(self, Self::DiskLow | Self::Stalled)
     }

@@ -8,8 +8,7 @@ use crate::{
     lane_output::{JournalIn, LaneOutput, NodeIn, Now},
 };
 
-/// Persists the log. Like a peer, it responds asynchronously and in order: `Write` in, `Durable`
-/// out.
+/// Persists the log. It acknowledges `Write` inputs with `Durable`, asynchronously and in order.
 ///
 /// Invariant: `Durable(id)` is sent only after an fsync that covers every write up to `id`.
 #[derive(Debug)]
@@ -42,8 +41,9 @@ impl JournalLane {
         }
     }
 
-    /// The bytes available for new entries. Excludes the space, with page overhead, that logged
-    /// entries will need when they are checkpointed.
+    /// The free disk space available for new entries, in bytes. Twice the size of the entries not
+    /// yet checkpointed is subtracted, because the table will need space for them, plus page
+    /// overhead.
     pub(crate) fn room(&self) -> Option<u64> {
         let pending_size_bytes = self.journal.size_after(self.checkpointed);
         Some(self.room.measure()?.saturating_sub(pending_size_bytes.saturating_mul(2)))

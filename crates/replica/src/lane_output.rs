@@ -16,7 +16,7 @@ use crate::{
     frame::{LeaseRequest, SnapshotChunk},
 };
 
-/// Both clocks, read once per turn after the inbox is closed.
+/// The monotonic and wall-clock time, read once per turn after its inputs have been collected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Now {
     /// Monotonic: drives every timer.
@@ -40,7 +40,7 @@ impl ConnectionKind {
     /// All connection kinds.
     pub const ALL: [Self; 2] = [Self::Control, Self::Bulk];
 
-    /// Number on the wire, and index in arrays by kind.
+    /// The kind's wire encoding, which also indexes per-kind arrays.
     #[must_use]
     pub fn number(self) -> u8 {
         match self {
@@ -83,13 +83,14 @@ pub enum LaneOutput {
     Watch(ChangesResponse),
     /// To a client's watch stream.
     WatchResponse { stream: u64, response: WatchResponse },
-    /// This stalled watch stream must end and drop its queued responses.
+    /// The watch stream with this id has stalled. The host must close it and drop its queued
+    /// responses.
     WatchEvicted(u64),
     /// An event for logs and traces.
     Event(kvraft_raft::Event),
-    /// The effective configuration changed or is now known to be committed. First emitted in the
-    /// first turn. Configurations from before this server joined are skipped. Until it is a member,
-    /// the configuration that its disk was formatted with is reported.
+    /// The effective configuration changed or is now known to be committed. Also emitted in the
+    /// first turn. A joining server skips configurations that predate its addition, and reports the
+    /// initial configuration from its data directory instead.
     Members(Membership),
     /// This server must stop.
     Fatal(Fatal),
@@ -146,8 +147,8 @@ pub enum NodeIn {
         /// An encoded [`crate::Frame`].
         frame: Bytes,
     },
-    /// A frame that forwards a client's command was not sent and never will be. This must be
-    /// reported, because such frames are not retransmitted. Other frames may be dropped silently.
+    /// A frame that forwards a client's command was not sent and never will be. The host must
+    /// report this, because such frames are not retransmitted. It may drop other frames silently.
     Undelivered {
         to: MemberId,
         /// The encoded [`crate::Frame`].
@@ -174,22 +175,23 @@ pub enum NodeIn {
     Room(u64),
     /// Whether the table's rows exceed the quota. Sent on change.
     OverQuota(bool),
-    /// Whether the table's file can absorb the size of the disk reserve without growing. Sent on
+    /// Whether the free pages in the table's file add up to at least the disk reserve. Sent on
     /// change.
     TableRoom(bool),
     /// The journal is empty and starts after this position.
     ResetDone(Position),
-    /// The machine has applied up to here. Repeated after each slice of a large entry.
+    /// The machine has applied the entries up to `index`. It is also sent after each slice of a
+    /// large entry, to report progress.
     Applied {
         /// Last applied index.
         index: Index,
-        /// This server's tickets that received a reply.
+        /// The tickets of local client requests to which the machine has replied.
         answered: Vec<Ticket>,
     },
     /// The machine has loaded an installed snapshot.
     Reloaded {
         position: Position,
-        /// The configuration in it, if it is not the bootstrap one.
+        /// The snapshot's configuration, or `None` if it is still the initial one.
         members: Option<Members>,
     },
     /// The current state of leases that applied entries have changed. `None` marks a lease that has
@@ -227,10 +229,10 @@ pub enum NodeIn {
     ImportTaken {
         from: MemberId,
         position: Position,
-        /// Chunk number, from 0.
+        /// The chunk's sequence number, starting at 0.
         seq: u64,
     },
-    /// A chunk other than the first arrived for a snapshot that the table lane is not receiving.
+    /// The table lane received a snapshot chunk, but lacks that snapshot's first chunk.
     ImportUnknown { from: MemberId, position: Position },
     /// All chunks have arrived and were verified.
     ImportReady { from: MemberId, term: Term, position: Position },
@@ -299,7 +301,8 @@ pub enum MachineIn {
     /// Requests changes for watchers, to be sent as soon as there are any. Replaces the previous
     /// request for the same feed.
     Changes(ChangesRequest),
-    /// A checkpoint is durable. Sent again if the table has removed records since.
+    /// A checkpoint is durable. Repeated after the table removes compacted records, so that the
+    /// machine drops its old view and their space is freed.
     Checkpointed(Position),
     /// Starts the next checkpoint as soon as possible, because a caller is waiting for it.
     Checkpoint,
@@ -319,9 +322,9 @@ pub enum MachineIn {
 pub enum TableIn {
     /// Writes a checkpoint durably and acknowledges it.
     Commit(PendingCheckpoint),
-    /// Removes these records once the compaction that dropped them is in the table.
+    /// Removes these compacted records once their compaction has been checkpointed.
     Remove(CompactedRecords),
-    /// Opens a view and streams it to a follower.
+    /// Opens a consistent view of the table and streams it to a follower as a snapshot.
     Export {
         to: MemberId,
         /// Term of the sending leader.
@@ -329,7 +332,7 @@ pub enum TableIn {
     },
     /// The follower has acknowledged the chunks up to this number.
     ExportTaken { to: MemberId, position: Position, seq: u64 },
-    /// Retransmits the unacknowledged chunks, or the end if all were acknowledged.
+    /// Retransmits the unacknowledged chunks, or the last chunk if all were acknowledged.
     ExportResend { to: MemberId },
     /// The follower is gone or no longer needs the snapshot.
     ExportClose { to: MemberId },
@@ -338,8 +341,8 @@ pub enum TableIn {
     /// Replaces the table with the received snapshot.
     Install {
         position: Position,
-        /// Whether the journal contains that position and continues after it. Otherwise it is reset
-        /// next.
+        /// Whether the journal is kept because it contains the snapshot's position. Otherwise the
+        /// journal is reset after the install.
         keeps_log: bool,
     },
     /// Discards the received chunks, which will not be installed.
@@ -358,7 +361,8 @@ pub enum TableIn {
 pub struct Reply {
     pub ticket: Ticket,
     pub outcome: Outcome,
-    /// The request's log index, or the index at which it was read. Checkers use it as a witness.
+    /// The request's log index, or the index at which it was read. Checkers use it to order
+    /// operations.
     pub index: Index,
 }
 
@@ -373,8 +377,8 @@ pub enum Outcome {
     Failed(Failure),
     /// The request may or may not take effect.
     Unknown(Failure),
-    /// The configuration after the completed membership change or a later one, or the leader's
-    /// rejection. A rejected change has no effect.
+    /// The result of a membership change: the resulting configuration (or a newer one), or the
+    /// leader's rejection. A rejected change has no effect.
     Changed(Result<Membership, Refusal>),
     /// The lease's TTL and remaining time, or `None` if it does not exist or has expired.
     Lease(Option<LeaseTime>),
@@ -385,7 +389,7 @@ pub enum Outcome {
 /// The reason why a request got no response from the state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
-    /// No leader is known here.
+    /// This server knows no leader.
     #[error("no leader is known")]
     NoLeader,
     /// Leadership changed while the request was in flight.
@@ -400,8 +404,8 @@ pub enum Failure {
     /// The command may write a value, and this server or another member is short of space.
     #[error("a member has no room for more")]
     NoRoom,
-    /// This server lacks the state that precedes its log, and serves nothing locally until a peer
-    /// sends a snapshot.
+    /// This server has lost its table and cannot rebuild it from its log. It serves no local reads
+    /// until a peer sends a snapshot.
     #[error("this server has lost its state and is waiting for a snapshot")]
     StateMissing,
     /// This server is [stalled](crate::Stall), and another server leads.

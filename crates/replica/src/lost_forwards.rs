@@ -4,9 +4,10 @@
 //! get normal responses. Waiting is worthwhile because etcd's clients do not retry writes and treat
 //! an unknown outcome as an error.
 //!
-//! Invariant: a command waits only until the first entry of a later term, or until its deadline. An
-//! entry of an earlier term that does not precede that entry will never be committed. The command
-//! may still be in flight to a server that leads again, so its outcome remains unknown.
+//! Invariant: a command waits only until its deadline, or until the first entry of a later term is
+//! applied. After that, no entry of the earlier term can still be committed. The outcome is
+//! nevertheless reported as unknown, because the command may still be in flight to a server that
+//! becomes leader again.
 
 use std::collections::VecDeque;
 
@@ -18,7 +19,7 @@ use crate::pending::ForwardedTo;
 /// Forwarded commands whose outcome can only be learned from the log.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct LostForwards {
-    /// In chronological order.
+    /// The commands that are still waiting, oldest first.
     open: VecDeque<LostForward>,
     /// The term of the newest committed entry, and the first entry of that term.
     term: Term,
@@ -53,7 +54,8 @@ impl LostForwards {
         self.open.front().map_or(Instant::NEVER, |lost| lost.until)
     }
 
-    /// Removes the next command that is no longer worth waiting for.
+    /// Removes the oldest command if its deadline has passed or an entry of a later term has been
+    /// applied.
     pub(crate) fn take_finished(&mut self, now: Instant) -> Option<(Ticket, ForwardedTo)> {
         let is_over = |lost: &mut LostForward| {
             let is_overtaken = lost.to.term < self.term && self.began <= self.applied;

@@ -31,16 +31,17 @@ pub struct MachineOptions {
     /// The overlay size that triggers a checkpoint, and the maximum checkpoint size, in bytes. It
     /// is small because a large commit stalls the journal's fsync on the same disk.
     pub checkpoint_size_bytes: usize,
-    /// The time after which a smaller checkpoint is taken.
+    /// The time after which a checkpoint is taken even if the overlay is below that size.
     pub checkpoint_interval: Duration,
     /// The overlay size, in bytes, above which the machine stops applying until the table catches
-    /// up. While an oversized entry is being checkpointed, its excess over the checkpoint size does
-    /// not count.
+    /// up. If one large entry makes a checkpoint exceed `checkpoint_size_bytes`, the excess does
+    /// not count towards this limit.
     pub overlay_size_bytes_max: usize,
-    /// The per-turn work budget, in bytes, for queries and separately for applying. It amounts to a
-    /// few milliseconds, so that neither a huge range nor a huge deletion delays a heartbeat.
+    /// The work budget per turn, in bytes. Queries and applying entries each get this much. It
+    /// amounts to a few milliseconds, so that neither a huge range nor a huge deletion delays a
+    /// heartbeat.
     pub slice_size_bytes: usize,
-    /// The maximum number of entries applied per turn, for the same reason.
+    /// The maximum number of entries applied per turn, so that heartbeats are not delayed.
     pub apply_count_max: usize,
 }
 
@@ -62,8 +63,8 @@ const READING_TIME_MAX: Duration = Duration::from_millis(50);
 /// Once all queries together use more memory than this, large ones are read one at a time.
 const GATHERED_SIZE_BYTES_MAX: usize = 32 << 20;
 
-/// A turn may always read `1 / SLICE_PARTS` of a slice, because other work can also make turns
-/// long.
+/// The read budget never shrinks below `slice_size_bytes / SLICE_PARTS`, because reads may not be
+/// the cause of slow turns.
 const SLICE_PARTS: usize = 8;
 
 /// Applies committed entries in order to the key-value state.
@@ -89,7 +90,7 @@ pub struct MachineLane {
     /// Queries in progress, served round-robin one slice at a time.
     readings: VecDeque<(Ticket, ReadCursor)>,
     /// The per-turn read budget, in bytes. It shrinks while a slow disk makes turns long, because
-    /// heartbeats wait for them.
+    /// long turns delay heartbeats.
     reading_size_bytes: usize,
     /// The start of the last turn, if it left reads unfinished.
     reading_since: Option<Instant>,
@@ -167,8 +168,8 @@ impl MachineLane {
         self.table.reader().expect("only a replay has no table")
     }
 
-    /// The time of the next step without input. It is immediate while work remains from the last
-    /// turn.
+    /// The time at which the lane must be stepped even without input. It is due immediately while
+    /// work remains from the last turn.
     #[must_use]
     pub fn deadline(&self) -> Instant {
         if self.failed {
@@ -256,7 +257,8 @@ impl MachineLane {
     }
 
     fn on_checkpointed(&mut self, position: Position) {
-        // The space of removed rows is freed only when no view references them.
+        // Drop the old view, because the space of removed rows is freed only once no view
+        // references them.
         self.table.refresh();
         if self.pending_checkpoint_at != Some(position) {
             return; // The checkpoint belongs to a table that a snapshot has replaced.
@@ -394,8 +396,8 @@ impl MachineLane {
             size_bytes.clamp(size_bytes_max.div_ceil(SLICE_PARTS), size_bytes_max);
     }
 
-    /// Spends the turn's read budget, giving each query a share. When their buffered results exceed
-    /// the limit, only the first large query and the small ones proceed until it completes.
+    /// Spends the turn's read budget, giving each query a share. While the buffered results exceed
+    /// the memory limit, only small queries and the first large one proceed.
     fn continue_reads(&mut self, out: &mut Vec<LaneOutput>) -> Result<(), Damage> {
         let mut budget = WorkBudget::of_bytes(self.reading_size_bytes);
         let is_full = self.gathered_size_bytes() > GATHERED_SIZE_BYTES_MAX;
@@ -436,11 +438,12 @@ impl MachineLane {
         Ok(())
     }
 
-    /// Removes the first query that can proceed. Others may be waiting for a compaction.
+    /// Takes the first query that can proceed, skipping those that wait for a compaction.
     fn next_reading(&mut self, is_turn_of_small: bool) -> Option<(Ticket, ReadCursor)> {
         let mut ready =
             self.readings.iter().enumerate().filter(|(_, (_, reading))| self.kv.can_read(reading));
-        // Search only when necessary, because there may be thousands of large queries.
+        // Search for a small query only when necessary, because there may be thousands of large
+        // queries.
         let small = if is_turn_of_small {
             ready.clone().find(|(_, (_, reading))| reading.is_small())
         } else {

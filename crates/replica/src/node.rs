@@ -59,9 +59,9 @@ pub struct NodeOptions {
     /// The free space, in bytes, below which the disk is nearly full and commands that may write a
     /// value are rejected. 0 disables the check.
     pub reserve_size_bytes: u64,
-    /// The maximum time from a request's arrival that it may wait for a leader before it is
-    /// rejected. This is shorter than the client's timeout, because only this server knows that the
-    /// request had no effect.
+    /// The maximum time after its arrival that a request waits for a leader before it is rejected.
+    /// It is shorter than the client's timeout, so that the client learns that the request had no
+    /// effect.
     pub parked_time_max: Duration,
     /// The snapshot send rate for all followers combined, in bytes per second. At least 1.
     pub snapshot_rate: u64,
@@ -70,8 +70,9 @@ pub struct NodeOptions {
     /// The interval at which a leader that supports a newer cluster version queries the members'
     /// supported versions.
     pub version_interval: Duration,
-    /// Whether a sole founder also waits for peers that may have joined it earlier and know it with
-    /// another disk. This is pointless if no peer can reach it.
+    /// Whether a sole founder with an empty disk waits briefly before it starts a cluster. Members
+    /// that joined it earlier can then report that its disk was replaced. Waiting is pointless if
+    /// no peer can connect.
     pub lone_founder_waits: bool,
     /// The configured request limits. The cluster uses the highest of all members.
     pub request_limits: RequestLimits,
@@ -108,7 +109,7 @@ pub struct Node {
     incarnation: u64,
     raft: Raft,
     bootstrap: Members,
-    /// Empty between turns.
+    /// A reused buffer for Raft's output. Empty between turns.
     #[serde(skip)]
     output: Output,
     pending: PendingRequests,
@@ -118,8 +119,8 @@ pub struct Node {
     attempt_count: u64,
     /// The leader and term at the end of the last turn.
     led_by: (Option<MemberId>, Term),
-    /// Members, and the leader, whose connection is closed. No request is forwarded to them,
-    /// because it would be lost and its client would wait needlessly.
+    /// Known peers (members or the leader) whose connection is closed. No request is forwarded to
+    /// them, because it would be lost and its client would wait needlessly.
     unreachable: BTreeSet<MemberId>,
     parked_retry_at: Instant,
     membership_state: MembershipState,
@@ -221,7 +222,7 @@ impl Node {
         self.frames_refused
     }
 
-    /// The time of the next step without input.
+    /// The time at which the node must be stepped even without input.
     #[must_use]
     pub fn deadline(&self) -> Instant {
         let parked = if self.pending.has_parked() { self.parked_retry_at } else { Instant::NEVER };
@@ -284,7 +285,8 @@ impl Node {
             }
             NodeIn::Released(position) => {
                 self.on_disk_space_sampled(out);
-                // During an install the journal may already have been reset beyond raft's log.
+                // During a snapshot install, the journal may already have been reset to a position
+                // beyond Raft's log.
                 if self.installing.is_none() {
                     self.raft.step(instant, Input::Released { position });
                 }
@@ -374,7 +376,7 @@ impl Node {
             Frame::Raft(messages) => {
                 for message in messages {
                     if self.disk_space.drops(&message) {
-                        continue; // As if it had been lost.
+                        continue; // Treat the message as lost.
                     }
                     if message.from == from {
                         self.greetings.on_message(&message);
@@ -407,7 +409,8 @@ impl Node {
                 out.push(LaneOutput::Table(TableIn::ExportTaken { to: from, position, seq }));
             }
             Frame::SnapshotUnknown { position } => {
-                // A deposed leader would send the snapshot in the next leader's term.
+                // Restart only as the leader. A deposed leader would otherwise send the snapshot
+                // with the new leader's term.
                 if self.is_leading() && self.outgoing_snapshots.restart(from, position, now.instant)
                 {
                     let term = self.raft.hard_state().term;

@@ -18,7 +18,7 @@ use crate::{
     table_lane::{SNAPSHOT_CHUNK_BYTES, TableLane},
 };
 
-/// The configuration of everything below the edge.
+/// The configuration of Raft, the store and all lanes.
 #[derive(Clone, Debug)]
 pub struct OpenOptions {
     /// Consensus timeouts and windows, and this server's id.
@@ -33,7 +33,8 @@ pub struct OpenOptions {
     pub watch: WatchOptions,
     /// Bytes of rows per snapshot chunk. A chunk holds at least one row.
     pub snapshot_chunk_bytes: usize,
-    /// The cluster versions that this server supports. The simulator sets those of other builds.
+    /// The cluster versions that this server supports. The simulator overrides them to emulate
+    /// other builds.
     pub versions: Versions,
     /// The cluster that the data directory must belong to.
     pub cluster: ClusterId,
@@ -65,7 +66,8 @@ impl OpenOptions {
 /// The reason why a server's state could not be opened. No previously trusted data was modified.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplicaError {
-    /// The data directory is damaged, foreign, newer, or not readable.
+    /// The data directory is damaged or unreadable, belongs to another member, or has a newer
+    /// format.
     #[error(transparent)]
     Store(#[from] OpenError),
     /// The table's contents are inconsistent.
@@ -129,8 +131,8 @@ impl From<StateError> for ReplicaError {
     }
 }
 
-/// The five lanes of one server. Production moves them to their threads; the simulator and the
-/// tests step them in place.
+/// The five lanes of one server. Production runs them on several threads; the simulator and the
+/// tests step them directly.
 #[derive(Debug)]
 pub struct Replica {
     /// Runs consensus and tracks pending client requests.

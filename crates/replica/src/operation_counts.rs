@@ -21,7 +21,6 @@ pub struct OperationCounts {
 }
 
 impl OperationCounts {
-    /// Counts an applied command.
     pub(crate) fn add_response(&mut self, response: &Response) {
         match response {
             Response::Put(_) => self.puts += 1,
@@ -33,7 +32,6 @@ impl OperationCounts {
         }
     }
 
-    /// Counts an answered query.
     pub(crate) fn add_answer(&mut self, answer: &Answer) {
         match answer {
             Answer::Range(_) => self.ranges += 1,

@@ -19,8 +19,8 @@ struct Batch {
     messages: Vec<Message>,
 }
 
-/// Sends one frame per connection and turn, unless it would be too large. Catch-up entries use the
-/// bulk connection, so that they delay neither heartbeats nor new entries.
+/// Batches a turn's messages into one frame per connection, or several if one would be too large.
+/// Catch-up entries use the bulk connection, so that they delay neither heartbeats nor new entries.
 pub(crate) fn send_messages(messages: Vec<Message>, raft: &Raft, out: &mut Vec<LaneOutput>) {
     // With so few peers, a linear search is cheaper than a map.
     let mut batches: Vec<Batch> = Vec::new();

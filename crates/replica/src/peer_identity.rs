@@ -1,4 +1,4 @@
-//! Decides whether a peer with this cluster's ids really belongs to this cluster.
+//! Decides whether a peer with matching cluster and member ids really belongs to this cluster.
 //!
 //! Ids come from settings, so two clusters can share them, and a reused address can connect the
 //! two. Servers therefore exchange a [`PeerIdentity`] in the handshake. [`PeerIdentity::check`]
@@ -6,18 +6,19 @@
 //!
 //! 1. Different founding ids mean different clusters. Equal ones prove nothing, since two clusters
 //!    can be restored from one backup.
-//! 2. Servers that know some member by the same random directory number are in one cluster.
-//!    Otherwise, servers that both know the other's member by a different directory are not.
+//! 2. Servers that have recorded the same random directory id for any member are in one cluster.
+//!    Failing that, they are in different clusters if each has recorded another directory for the
+//!    other's member id.
 //! 3. Member lists with conflicting addresses mean different clusters.
-//! 4. Any other member must be the server that answers at that member's address, unless it has
-//!    moved and this server was added later.
+//! 4. Otherwise, a member that connects is verified by dialing its listed address, where the same
+//!    server must answer. An added member skips this for a peer that has moved to a new address.
 //!
 //! Invariant: a connection affects nothing before its verdict is [`Verdict::Accept`]. It delivers
 //! no frame, replaces no connection and changes no address.
 //!
-//! Limits: two servers pass rule 4 if their dials are misrouted to each other in both directions
-//! and their lists agree on all other members. Copied data directories pass rule 2. For a build that
-//! sends no identity, only rule 3 applies.
+//! Limits: servers of different clusters pass rule 4 if their dials are misrouted to each other in
+//! both directions and their lists agree on all other members. Copied data directories pass rule 2.
+//! For a build that sends no identity, only rule 3 applies.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,21 +32,21 @@ mod tests;
 /// Added members get consecutive ids, so they stay within this distance of the founders' ids.
 const ADDED_ID_COUNT_MAX: u64 = 1 << 20;
 
-/// A server's evidence of the cluster that it belongs to.
+/// The data that a server presents in the handshake to show which cluster it belongs to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerIdentity {
     /// The server's member id.
     pub member: MemberId,
     /// The founding id of its state, or 0 if it has none yet.
     pub founding: u64,
-    /// Whether it was in the initial member list, which `addresses` then includes.
+    /// Whether the server was in the initial member list. If so, `addresses` includes that list.
     pub is_founder: bool,
     /// Whether its log is empty.
     pub is_empty: bool,
     /// The current members.
     pub members: BTreeSet<MemberId>,
-    /// Directory numbers of this server and of the peers that it has met. Empty for a build that
-    /// sends no identity.
+    /// The directory ids of this server and of the peers that it has connected to. Empty for a
+    /// build that sends no identity.
     pub directories: Directories,
     /// Initial, current and configured peer addresses.
     pub addresses: BTreeMap<MemberId, BTreeSet<String>>,
@@ -75,14 +76,14 @@ pub enum Verdict {
 /// Evidence that two servers belong to different clusters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Mismatch {
-    /// The states were founded separately.
+    /// The founding ids differ, so the two clusters were created separately.
     #[error(
         "the founding ids differ. Either an address was reused, or a majority of the disks was \
          lost and the cluster was founded again. In the second case, stop the servers whose data \
          is not wanted and let them join with empty data directories"
     )]
     Founding,
-    /// Each server has already met the other's member, on a different directory.
+    /// Each server has recorded a different data directory for the other's member id.
     #[error("each server knows the other's member id by a different data directory")]
     Directories,
     /// The two servers have no address in common for this member.
@@ -139,7 +140,8 @@ impl PeerIdentity {
         if self.directories.iter().any(|(id, known)| peer.directories.get(id) == Some(known)) {
             return Verdict::Accept;
         }
-        // If only one side disagrees, a disk was replaced, and the node must find that out.
+        // Reject only if both sides have a conflicting record. A one-sided conflict means a
+        // replaced disk, which the node detects through greetings.
         if self.directories.contains_key(&peer.member)
             && peer.directories.contains_key(&self.member)
         {
@@ -157,8 +159,8 @@ impl PeerIdentity {
         if let Some(member) = self.find_majority_conflict(peer, contact) {
             return Verdict::Reject(Mismatch::Address(member));
         }
-        // An unknown caller matters only as a possible leader of a server that has fallen behind,
-        // or as the witness that a lone founder has lost its disk.
+        // An unverifiable non-member is accepted only if it may be needed: it may be the leader of
+        // a cluster that this server lags behind, or know that this sole founder has lost its disk.
         let is_needed = !peer.is_empty && (!self.is_empty || self.is_lone_founder());
         if needs_proof && !is_needed && !self.members.contains(&peer.member) {
             return Verdict::Unverified;
@@ -166,7 +168,8 @@ impl PeerIdentity {
         Verdict::Accept
     }
 
-    /// Decides about an unverified `caller`, given a server that answered at its member's address.
+    /// Verifies an inbound `caller`. `answer` is the identity of the server that responded when
+    /// this server dialed the caller's listed address.
     #[must_use]
     pub fn confirm(&self, caller: &Self, answer: &Self) -> Verdict {
         let directory = |server: &Self| server.directories.get(&server.member).copied();
@@ -177,8 +180,8 @@ impl PeerIdentity {
         }
     }
 
-    /// Whether this server, which has no data yet, is listed in the cluster of `peer` and may take
-    /// that cluster's ids. Any conflicting address prevents it.
+    /// Whether this server, which has no data yet, is a member of the cluster of `peer` and may
+    /// adopt that cluster's ids. Returns false if any address conflicts.
     #[must_use]
     pub fn is_listed_by(&self, peer: &Self, contact: Contact) -> bool {
         let is_proven = |id| contact == Contact::Dialed && id == peer.member;
@@ -208,14 +211,16 @@ impl PeerIdentity {
         self.is_founder && self.members.len() == 1
     }
 
-    /// Whether this identity was made from the member list of a build that sends none.
+    /// Whether this identity holds only a member list, because the peer runs an older build that
+    /// sends no identity.
     #[must_use]
     pub fn is_list_only(&self) -> bool {
         self.directories.is_empty()
     }
 
-    /// Founders of one cluster start with the same list, so one difference is decisive. The two
-    /// servers' own entries are exempt: a server may advertise another address than the listed one.
+    /// Founders of one cluster start with the same list, so any difference proves that the clusters
+    /// differ. The two servers' own entries are exempt: a server may advertise another address than
+    /// the listed one.
     fn compare_founders(&self, peer: &Self) -> Option<Mismatch> {
         if !self.is_founder {
             return None;
@@ -234,11 +239,12 @@ impl PeerIdentity {
         conflict.filter(|_| is_strict).map(|(id, _)| Mismatch::Address(id))
     }
 
-    /// A conflicting member, if at least half of the common members conflict. Lists of different
-    /// ages may disagree about a member that has moved.
+    /// Returns a member with conflicting addresses, if at least half of the members in both lists
+    /// conflict. Fewer conflicts are tolerated, because one list may predate a member's move.
     fn find_majority_conflict(&self, peer: &Self, contact: Contact) -> Option<MemberId> {
         let is_dialed = contact == Contact::Dialed;
-        // The peer verifies this server's address in turn, and all other entries agree.
+        // Between founders, `compare_founders` has checked the other members' addresses, and the
+        // peer verifies this server's address by dialing it.
         if is_dialed && self.is_founder && peer.is_founder && !peer.is_list_only() {
             return None;
         }

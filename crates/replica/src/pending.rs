@@ -94,7 +94,6 @@ enum Stage {
     Forwarded(ForwardedTo, OriginalRequest),
 }
 
-/// The pending client requests of one server.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct PendingRequests {
     /// Parked requests with their arrival times. Tickets increase, so the order is roughly that of
@@ -106,7 +105,7 @@ pub(crate) struct PendingRequests {
     appended: BTreeMap<(Index, Term), Ticket>,
     /// Linearizable reads that are waiting for a read index.
     reads: BTreeMap<Ticket, (Instant, Box<Query>)>,
-    /// Forwarded commands whose leader was lost.
+    /// Commands forwarded to a leader that has since been deposed or become unreachable.
     lost_forwards: LostForwards,
 }
 
@@ -115,7 +114,6 @@ pub(crate) fn reply(ticket: Ticket, outcome: Outcome, out: &mut Vec<LaneOutput>)
 }
 
 impl PendingRequests {
-    /// The number of pending requests.
     pub(crate) fn count(&self) -> usize {
         self.parked.len() + self.sent.len() + self.reads.len()
     }
@@ -149,7 +147,6 @@ impl PendingRequests {
         self.parked.insert(ticket, (arrived, request));
     }
 
-    /// Parks a leader-only request until a leader is known.
     pub(crate) fn park_for_leader(&mut self, ticket: Ticket, original: OriginalRequest) {
         self.park(ticket, original.arrived, ParkedRequest::LeaderRequest(original.request));
     }
@@ -311,9 +308,9 @@ impl PendingRequests {
     }
 
     /// Handles a change of leader or term. Earlier forwarded requests may be in a log that is about
-    /// to be overwritten. The log will reveal a command's outcome. No server will report the
-    /// outcome of any other request, or of an unfinished membership change that this server
-    /// appended.
+    /// to be overwritten. Commands keep waiting, because the log may reveal their outcome. Other
+    /// forwarded requests, and unfinished membership changes that this server appended, end as
+    /// unknown.
     pub(crate) fn on_leader_changed(
         &mut self,
         leader: Option<MemberId>,
@@ -325,7 +322,8 @@ impl PendingRequests {
         self.track_lost(until, is_past);
         self.abandon(out, |stage| match stage {
             Stage::Forwarded(to, original) => is_past(to) && !original.request.is_command(),
-            // Either this server's leadership of that term has ended, or nothing has changed.
+            // Abandon the change if this server no longer leads in the term in which it appended
+            // it.
             Stage::ChangeAppended(position) => position.term != term || leader.is_none(),
             Stage::Proposed(_) | Stage::Appended(_) => false,
         });
@@ -368,8 +366,8 @@ impl PendingRequests {
         }
     }
 
-    /// Handles a report that the leader which appended a request was deposed. The log will reveal a
-    /// command's outcome. The outcome of any other request is unknown.
+    /// Handles a report that the leader which appended a request was deposed. A command keeps
+    /// waiting, because the log may reveal its outcome. Any other request ends as unknown.
     pub(crate) fn on_forward_lost(
         &mut self,
         ticket: Ticket,

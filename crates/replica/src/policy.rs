@@ -1,6 +1,7 @@
-//! Decisions that a server makes around its lanes, as plain values with time as an input.
+//! Server policies outside the lanes, such as auto-compaction. They do no IO and take time as an
+//! input.
 //!
-//! The server and the simulator drive the same values. They act on the lanes only through ordinary
+//! The server and the simulator run the same policies. These act on the lanes only through ordinary
 //! inputs, so flight recordings and peers do not depend on them.
 
 mod announce;

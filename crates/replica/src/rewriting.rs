@@ -8,7 +8,7 @@
 //! - it never runs while a snapshot is being received, because both use the same temporary file
 //!   name;
 //! - it never runs before the machine has loaded the last snapshot's table, because the machine
-//!   would receive the newer table first and the older one last;
+//!   would otherwise receive the two tables in the wrong order;
 //! - if the disk has no space for a second table, the first stays unchanged and nothing else fails.
 
 use std::time::Duration;
@@ -26,8 +26,8 @@ pub(crate) struct RewriteScheduler {
     is_asked: bool,
     /// Whether the table was just written, by a rewrite or a snapshot, with no checkpoint since.
     is_fresh: bool,
-    /// The free bytes in the file right after the last rewrite. Another rewrite would not reclaim
-    /// them either.
+    /// The free bytes in the file right after the last rewrite. They do not count towards the next
+    /// rewrite, which could not reclaim them either.
     residue_bytes: u64,
     /// The reason why the last rewrite was abandoned.
     refusal: Option<DiskError>,
@@ -98,7 +98,6 @@ impl RewriteScheduler {
         self.unless_full(now, followed)
     }
 
-    /// Abandons the copy if `result` is a disk-full error.
     fn unless_full<T: Default>(
         &mut self,
         now: Instant,

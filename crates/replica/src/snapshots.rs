@@ -7,11 +7,11 @@
 //! snapshot after another.
 //!
 //! Invariants:
-//! - the journal after a snapshot, or after its recipient's later match index, is retained until
-//!   the recipient is up to date and replicating from memory, because entries in flight may be
-//!   lost;
+//! - entries after the snapshot's position, or after the recipient's match index once that is
+//!   higher, are retained until the recipient is up to date and replicating from memory, because
+//!   entries in flight may be lost;
 //! - a fully acknowledged transfer lasts as long as its recipient reports that it is installing.
-//!   Abandoning it would release the journal, and the next snapshot would end the same way;
+//!   Abandoning it would release the journal, so the follower would need snapshot after snapshot;
 //! - the journal is not retained for a follower that makes no progress ([`PIN_TIMEOUT`], and the
 //!   retry limit during the transfer), nor once it has grown by more than
 //!   [`PINNED_GROWTH_BYTES_BASE`] plus twice the snapshot's size since the transfer began. Another
@@ -31,7 +31,7 @@ mod pace;
 /// The time without an acknowledgement after which chunks are retransmitted.
 const RESEND_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A chunk with one large row gets another [`RESEND_INTERVAL`] for each multiple of this size.
+/// A large chunk's retransmission timeout grows by one [`RESEND_INTERVAL`] per this many bytes.
 const TRANSFER_BYTES_PER_INTERVAL: usize = 2 << 20;
 
 /// The number of unacknowledged retransmissions after which a transfer is abandoned. Raft requests
@@ -47,11 +47,11 @@ const RESEND_COUNT_MAX_STATE_ONLY: u32 = 10;
 /// journal pin. It may have failed permanently.
 const PIN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The journal may grow by this much, plus twice the snapshot's size, for one follower. It is one
-/// or two seconds of full disk throughput, so small snapshots succeed under any load.
+/// A follower loses its journal pin once the journal has grown by this much plus twice the
+/// snapshot's size. It is one or two seconds of full disk throughput, so small snapshots succeed
+/// under any load.
 const PINNED_GROWTH_BYTES_BASE: u64 = 256 << 20;
 
-/// One outgoing transfer.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct OutgoingSnapshot {
     /// Whether the follower already has the log, so that its match index does not prove that it has
@@ -105,7 +105,7 @@ impl OutgoingSnapshot {
         count_max < self.resend_count
     }
 
-    /// Whether `seq` is a repeated acknowledgement of the last chunk sent.
+    /// Whether `seq` is a duplicate acknowledgement of the last chunk sent.
     fn has_all(&self, seq: u64) -> bool {
         self.taken == Some(seq) && self.sent == Some(seq)
     }
@@ -137,13 +137,14 @@ impl OutgoingSnapshots {
         if self.by_peer.contains_key(&to) {
             return false;
         }
-        // Keep the pin of any earlier snapshot: this request may be stale and that snapshot
-        // sufficient, and the new transfer pins nothing until its view is open.
+        // Keep the journal pin of any earlier snapshot. This request may be stale, in which case
+        // the follower continues from that snapshot. The new transfer also pins nothing until its
+        // view is open.
         self.by_peer.insert(to, OutgoingSnapshot::new(state_only, now));
         true
     }
 
-    /// Rejects a transfer to an unreachable follower. Its view would be stale by the time the
+    /// Rejects a transfer to an unreachable follower. The snapshot would be stale by the time the
     /// follower returns, and would pin the table and the journal until then.
     pub(crate) fn refuse(&mut self, to: MemberId, now: Instant) {
         // Model it as a transfer whose last retry is overdue, so that all failures reach Raft
@@ -227,7 +228,6 @@ impl OutgoingSnapshots {
         }
     }
 
-    /// Accounts for bytes written to the journal.
     pub(crate) fn on_written(&mut self, size_bytes: u64) {
         let transfers = self.by_peer.values_mut().map(|transfer| &mut transfer.growth);
         for growth in transfers.chain(self.tails.values_mut().map(|tail| &mut tail.growth)) {
@@ -257,9 +257,9 @@ impl OutgoingSnapshots {
         });
     }
 
-    /// The recipients, each with the position that it must match to prove that it has the snapshot.
-    /// For a follower that already has the log, the position is returned only after it reports the
-    /// install.
+    /// Returns each recipient with its snapshot's position. A transfer is complete once the
+    /// recipient's match index reaches that position. For a follower that already has the log, the
+    /// position is returned only after it reports the install.
     pub(crate) fn peers(&self) -> Vec<(MemberId, Option<Position>)> {
         let position =
             |it: &OutgoingSnapshot| it.position.filter(|_| !it.state_only || it.is_installed);

@@ -33,7 +33,8 @@ pub const SNAPSHOT_CHUNK_BYTES: usize = 128 * 1024;
 /// - at most one snapshot is being received, and a newer one replaces it;
 /// - chunks are imported strictly in order, and at most one send window of early chunks is
 ///   buffered;
-/// - an early chunk is acknowledged with the last imported number, and a duplicate with its own;
+/// - an out-of-order chunk is acknowledged with the last imported sequence number, and a duplicate
+///   with its own sequence number;
 /// - a received table replaces the old one only on [`TableIn::Install`], durably, and only if
 ///   its content is a valid state.
 #[derive(Debug)]
@@ -48,7 +49,7 @@ pub struct TableLane {
     incoming: Option<Incoming>,
     /// Set if the last incoming snapshot did not fit on the disk.
     import_backoff: Option<ImportBackoff>,
-    /// The defect of the last rejected snapshot, until the owner takes it for the log.
+    /// Why the last invalid snapshot was rejected. Kept until the owner takes it for logging.
     rejection: Option<Damage>,
     removing: RemovalQueue,
     rewriting: RewriteScheduler,
@@ -79,7 +80,7 @@ fn is_over_quota(options: &Options, table: &Table) -> bool {
     0 < options.quota_size_bytes && options.quota_size_bytes < table.space().in_use_bytes
 }
 
-/// Whether the file can absorb the size of the reserve without growing.
+/// Whether the free pages in the table's file add up to at least the disk reserve.
 fn has_room(options: &Options, table: &Table) -> bool {
     0 < options.reserve_size_bytes && options.reserve_size_bytes <= table.space().free_bytes()
 }
@@ -121,8 +122,8 @@ impl TableLane {
         self.table.applied().index
     }
 
-    /// Whether the table includes all entries up to `upto`, and none of the records that their
-    /// compactions dropped.
+    /// Whether all entries up to `upto` are checkpointed, and all records that they compacted have
+    /// been removed from the table.
     #[must_use]
     pub fn is_compacted(&self, upto: Index) -> bool {
         upto <= self.checkpointed() && !self.removing.has_any(upto)
@@ -248,7 +249,7 @@ impl TableLane {
         out: &mut Vec<LaneOutput>,
     ) -> Result<(), Fatal> {
         let position = chunk.position;
-        // Send no response. The sender times out and retries later.
+        // Without disk space, drop the chunk silently. The sender times out and retries later.
         if !self.has_room_for_import() {
             return self.refuse_incoming(now);
         }
@@ -371,8 +372,8 @@ impl TableLane {
             "an older snapshot never replaces newer state"
         );
         let mut import = incoming.import;
-        // Loading validates every row, so it comes before anything is replaced. It runs on this
-        // lane because it takes long.
+        // Load the state before replacing anything, because loading validates every row. It is
+        // slow, so it runs on this lane.
         let kv = match load_state(&mut import, self.versions) {
             Ok(kv) => Box::new(kv),
             Err(error) => {
@@ -415,7 +416,7 @@ impl TableLane {
     }
 }
 
-/// The state in a complete snapshot, if it is consistent and of the announced position.
+/// Loads the state of a fully received snapshot, and checks that it is at the announced position.
 fn load_state(import: &mut Import, versions: Versions) -> Result<Kv, StateError> {
     let kv = Kv::load(import.rows()?, versions)?;
     if kv.applied() != import.position() {

@@ -76,12 +76,10 @@ impl TableReads {
         }
     }
 
-    /// Enables or disables recording.
     pub(crate) fn set_recording(&self, on: bool) {
         self.is_recording.set(on);
     }
 
-    /// Takes the recorded rows.
     pub(crate) fn take_recorded(&mut self) -> Vec<Row> {
         std::mem::take(self.recorded.get_mut())
     }
@@ -93,7 +91,6 @@ impl TableReads {
         }
     }
 
-    /// The number of supplied rows that a replay has not read.
     pub(crate) fn unread_count(&self) -> usize {
         match &self.source {
             Source::Table(..) => 0,

@@ -1,7 +1,8 @@
 //! The origin of a request to Raft.
 //!
 //! Raft treats a [`Ticket`] as an opaque number and returns it with the result. Only this module
-//! knows how an origin is encoded in it. Flight recordings contain the numbers, so they are fixed.
+//! knows how an origin is encoded in it. Flight recordings contain tickets, so the encoding must
+//! not change.
 
 use kvraft_base::Ticket;
 
@@ -16,11 +17,11 @@ pub(crate) enum Proposer {
     LeaseConfirmation(u64),
     /// A degraded leader that transfers its leadership.
     StepDown,
-    /// The leader, which changes the request limits.
+    /// The leader's own proposal to change the request limits.
     Limits,
-    /// The leader, which renews or expires leases.
+    /// The leader's own proposal to renew or expire leases.
     Leases,
-    /// The leader, which raises the cluster version.
+    /// The leader's own proposal to raise the cluster version.
     Version,
 }
 

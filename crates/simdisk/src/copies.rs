@@ -1,8 +1,9 @@
 //! Copies of a disk taken at critical moments, so that the simulator can test power loss without
 //! interrupting the run.
 //!
-//! A copy is taken after a file is created, renamed, removed or truncated, when the data that this
-//! depends on must already be durable, and before a file whose size has changed is synced.
+//! A copy is taken after a file is created, renamed, removed or truncated, since any data that the
+//! change relies on must be durable by then. One is also taken before syncing a file whose size has
+//! changed.
 
 use std::sync::{Arc, Mutex};
 
@@ -11,13 +12,12 @@ use super::{DiskState, SimDisk, lock};
 /// Numbers of copies, by trigger.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CopyCounts {
-    /// Name changes.
+    /// Copies taken after a file was created, renamed or removed.
     pub names: usize,
-    /// Truncations, and syncs of files whose size has changed.
+    /// Copies taken after a truncation, or before syncing a file whose size has changed.
     pub sizes: usize,
 }
 
-/// The copies taken so far, and their limit.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Copies {
     kept: Vec<DiskState>,

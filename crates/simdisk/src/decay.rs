@@ -1,9 +1,9 @@
 //! Silent and latent disk faults: bit flips, lost or misdirected writes, unreadable sectors and
 //! misdirected reads.
 //!
-//! These faults affect durable data and are injected between two processes: a running process reads
-//! from the page cache, so only a later read from the disk sees them. The simulator decides which
-//! fault is allowed when, so that other servers still have the data.
+//! These faults affect durable data. They are injected while the server is down, because a running
+//! process would read from the page cache and not see them. The simulator restricts them so that
+//! other servers always keep an intact copy of the data.
 //!
 //! Invariant: damage is tracked per sector, until the sector is fully overwritten or its file is
 //! gone.

@@ -38,8 +38,9 @@ pub(super) struct Image {
     damaged: BTreeSet<usize>,
     /// Unreadable sectors, until they are fully overwritten.
     unreadable: BTreeSet<usize>,
-    /// Durable content of sectors that a failed sync has marked clean. No sync writes them until
-    /// their page is dirtied again. No page is both here and in `undo`.
+    /// Durable content of "falsely clean" sectors, which a failed sync marked clean without writing
+    /// them. No sync writes them until their page is dirtied again. No page is both here and in
+    /// `undo`.
     falsely_clean: UndoRecords,
     /// `None` unless the disk models intermediate versions.
     versions: Option<Box<Versions>>,
@@ -84,14 +85,16 @@ impl Image {
             self.redirty(size, self.size());
             self.record_versions(size, self.size());
             self.record_undo(size, self.size().min(self.durable_size));
-            // Beyond both sizes the live content is zero again, as the durable one always was.
+            // Beyond both the new size and the durable size, live and durable content are both
+            // zero, so those sectors need no undo records.
             let clean = size.max(self.durable_size).div_ceil(SECTOR_SIZE_BYTES);
             self.undo.cut(clean);
             self.falsely_clean.cut(clean);
             let gone = size.div_ceil(SECTOR_SIZE_BYTES);
             let _cut = (self.damaged.split_off(&gone), self.unreadable.split_off(&gone));
         }
-        // The boundary sector keeps its prefix; its truncated part is in the undo record too.
+        // If the new size falls within a sector, the undo record preserves that sector's truncated
+        // part.
         self.live.resize(size);
     }
 
@@ -206,27 +209,22 @@ impl Image {
         }
     }
 
-    /// Whether any sector is corrupt.
     pub(super) fn has_damage(&self) -> bool {
         !self.damaged.is_empty()
     }
 
-    /// Makes the sector unreadable.
     pub(super) fn break_sector(&mut self, sector: usize) {
         self.unreadable.insert(sector);
     }
 
-    /// Whether any sector is unreadable.
     pub(super) fn has_broken_sectors(&self) -> bool {
         !self.unreadable.is_empty()
     }
 
-    /// Makes all sectors readable again.
     pub(super) fn mend_sectors(&mut self) {
         self.unreadable.clear();
     }
 
-    /// Whether all sectors in this byte range are readable.
     pub(super) fn is_readable(&self, offset: usize, size: usize) -> bool {
         let end = offset.saturating_add(size).div_ceil(SECTOR_SIZE_BYTES);
         self.unreadable.range(offset / SECTOR_SIZE_BYTES..end).next().is_none()
@@ -288,7 +286,6 @@ impl Image {
         }
     }
 
-    /// Reverts falsely clean sectors to their durable content.
     fn revert_falsely_clean(&mut self) {
         for record in self.falsely_clean.take(0, usize::MAX) {
             record.sectors().for_each(|sector| self.restore_sector(&record, sector, 0));

@@ -48,7 +48,7 @@ use image::Image;
 use names::{FileId, Names};
 pub use policy::{ContentLoss, CrashPolicy, NameLoss};
 
-/// The unit in which a power loss keeps or loses data.
+/// The sector size. A power loss keeps or loses data in these units.
 pub const SECTOR_SIZE_BYTES: usize = 512;
 
 /// A kind of disk operation during which power may be lost.
@@ -73,7 +73,7 @@ impl ChangePoint {
     pub const ALL: [Self; 6] =
         [Self::Write, Self::Sync, Self::SyncDir, Self::Create, Self::Rename, Self::Remove];
 
-    /// The name used in plans.
+    /// The name used in the simulator's fault plans.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -119,9 +119,10 @@ struct DiskState {
     /// Whether new files record their intermediate versions.
     keeps_versions: bool,
     names: Names,
-    /// Counts power cycles and process exits. Handles of another cycle are severed.
+    /// Incremented by each power loss and process exit. Handles from earlier cycles return
+    /// `Severed`.
     cycle: u64,
-    /// False from a crash point until the next cycle.
+    /// Cleared when a crash point is reached, and set again when the next cycle starts.
     powered: bool,
     /// Changes left until power is lost, including the interrupted one.
     crash_countdown: Option<u64>,
@@ -243,15 +244,15 @@ impl SimDisk {
         (state.crash_countdown, state.operation_countdown) = (None, None);
     }
 
-    /// A crash point was reached, and no crash has followed yet.
+    /// Whether a crash point has been reached and [`SimDisk::crash`] has not been called since.
     #[must_use]
     pub fn has_lost_power(&self) -> bool {
         !lock(&self.state).powered
     }
 
     /// Makes the `sync_count`-th sync from now fail, once. With `marks_clean`, the unwritten pages
-    /// are marked clean, as on most file systems: reads return them until power is lost and the
-    /// next process's sync succeeds, but they never reach the disk.
+    /// are marked clean, as on most file systems. They then never reach the disk, although reads
+    /// return them until power is lost and the next process's sync reports success.
     ///
     /// # Panics
     /// If `sync_count` is 0.
@@ -341,7 +342,7 @@ impl SimDisk {
     }
 
     /// Combines [`SimDisk::take_cost`] and [`SimDisk::has_lost_power`]. Every lane step needs both,
-    /// and locking costs more than the work itself.
+    /// and this takes the lock only once.
     pub fn end_step(&self) -> (Duration, bool) {
         let mut state = lock(&self.state);
         let cost_ns = std::mem::take(&mut state.cost_ns);
@@ -401,7 +402,6 @@ impl DiskState {
         self.files.get_mut(&id).expect("a named or open file is kept: see reap")
     }
 
-    /// Returns a file's content for modification.
     fn image_mut(&mut self, id: FileId) -> &mut Image {
         Arc::make_mut(&mut self.file(id).image)
     }

@@ -34,7 +34,6 @@ struct Namespace {
     dirs: BTreeSet<Arc<str>>,
 }
 
-/// All names of a disk.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Names {
     live: Namespace,
@@ -70,7 +69,8 @@ impl Change {
         }
     }
 
-    /// The directory whose sync makes this durable. A rename is durable with its target.
+    /// The directory whose sync makes this change durable. For a rename, it is the target's
+    /// directory.
     fn dir(&self) -> &str {
         match self {
             Self::Bind { path, .. } | Self::Unbind { path, .. } | Self::MakeDir { path } => {
@@ -145,12 +145,10 @@ impl Names {
         self.pending.is_empty() && other.pending.is_empty() && self.live == other.live
     }
 
-    /// The paths of all files.
     pub(super) fn paths(&self) -> impl Iterator<Item = &str> {
         self.live.files.keys().map(|path| &**path)
     }
 
-    /// Every file that has a name now.
     pub(super) fn live_files(&self) -> BTreeSet<FileId> {
         self.live.files.values().copied().collect()
     }

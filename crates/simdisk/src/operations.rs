@@ -14,7 +14,6 @@ use kvraft_base::{Disk, DiskError, DiskErrorKind, DiskFile, Prng};
 
 use super::{ChangePoint, DiskState, File, Image, SECTOR_SIZE_BYTES, SimDisk, lock, names::FileId};
 
-/// An open file of a simulated disk.
 struct SimFile {
     state: Arc<Mutex<DiskState>>,
     cycle: u64,

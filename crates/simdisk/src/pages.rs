@@ -27,7 +27,6 @@ pub(super) fn content_mut(place: &mut Option<Page>) -> &mut [u8; PAGE_SIZE_BYTES
     Arc::make_mut(place.get_or_insert_with(|| Arc::new(ZEROES)))
 }
 
-/// One file's bytes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Pages {
     places: Vec<Option<Page>>,
@@ -39,7 +38,7 @@ impl Pages {
         self.size
     }
 
-    /// The page that begins at `number` pages from the start.
+    /// The page with this index, or `None` if its slot is empty.
     pub(super) fn page(&self, number: usize) -> Option<&Page> {
         self.places.get(number)?.as_ref()
     }
@@ -96,7 +95,6 @@ impl Pages {
         Some(bytes)
     }
 
-    /// Writes `bytes`, growing the file if necessary.
     pub(super) fn write_at(&mut self, offset: usize, bytes: &[u8]) {
         self.resize(self.size.max(offset + bytes.len()));
         let mut rest = bytes;

@@ -4,8 +4,8 @@ use kvraft_base::Prng;
 
 use super::SECTOR_SIZE_BYTES;
 
-/// The effect of a power loss on unsynced sectors, sizes and names. Plain data, so a plan can store
-/// it.
+/// The effect of a power loss on unsynced sectors, sizes and names. It is plain data, so that the
+/// simulator's fault plans can store it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CrashPolicy {
     /// The effect on unsynced file content.
@@ -28,11 +28,11 @@ pub enum ContentLoss {
     Cut,
     /// Each sector is independently kept, lost or torn, with these weights.
     Each {
-        /// Weight of "kept whole".
+        /// The relative probability that a sector is kept.
         kept: u32,
-        /// Weight of "lost whole".
+        /// The relative probability that a sector is lost.
         lost: u32,
-        /// Weight of "a prefix of the new content, then the old one".
+        /// The relative probability that a sector is torn: new content followed by old content.
         torn: u32,
     },
 }
@@ -56,7 +56,7 @@ pub enum NameLoss {
 impl CrashPolicy {
     /// Everything unsynced is lost.
     pub const LOSE_ALL: Self = Self { content: ContentLoss::All, names: NameLoss::All };
-    /// Everything unsynced happens to be durable.
+    /// Everything unsynced survives.
     pub const KEEP_ALL: Self = Self { content: ContentLoss::None, names: NameLoss::None };
     /// Each sector and each name is treated independently, and is as likely kept as lost.
     pub const EACH: Self =
@@ -86,7 +86,7 @@ impl CrashPolicy {
         Self { content, names }
     }
 
-    /// The treatment of one file whose last unsynced sector is `last`.
+    /// Draws the crash's effect on one file, whose last unsynced sector is `last`.
     pub(super) fn for_file(self, prng: &mut Prng, last: Option<usize>) -> FilePlan {
         let cut = match (self.content, last) {
             (ContentLoss::Tail | ContentLoss::Cut, Some(last)) => {
@@ -98,7 +98,6 @@ impl CrashPolicy {
     }
 }
 
-/// The outcome of a crash for one sector.
 pub(super) enum SectorOutcome {
     Kept,
     Lost,
@@ -108,7 +107,7 @@ pub(super) enum SectorOutcome {
     },
 }
 
-/// The treatment of one file in one crash.
+/// The effect of one crash on one file.
 pub(super) struct FilePlan {
     content: ContentLoss,
     /// With [`ContentLoss::Tail`], the first sector that is not kept.
@@ -140,7 +139,8 @@ impl FilePlan {
         }
     }
 
-    /// The size that survives: one of the two, or one between them.
+    /// Draws the file's size after the crash: the durable size, the live size, or a value in
+    /// between.
     pub(super) fn size(&mut self, prng: &mut Prng, durable: usize, live: usize) -> usize {
         let (low, high) = (durable.min(live), durable.max(live));
         match self.content {

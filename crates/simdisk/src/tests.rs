@@ -119,7 +119,8 @@ fn misdirected_read_happens_once() {
     assert_eq!(content(&disk, "a").unwrap()[1024..], [0; 512]);
 }
 
-/// Replacing a file by rename gives the old one or the new one, both whole when synced.
+/// After a crash, a file that was replaced by a rename has either its complete old or its complete
+/// new content.
 #[test]
 fn rename_is_atomic() {
     let mut seen = BTreeMap::new();
@@ -186,7 +187,6 @@ fn directories_need_a_sync_of_their_parent() {
     assert_eq!(after.create("lost/x").unwrap_err().kind, DiskErrorKind::NotFound);
 }
 
-/// Handles from before a crash or a process exit cannot access the disk.
 #[test]
 fn old_handles_are_severed() {
     let disk = disk();
@@ -313,7 +313,6 @@ fn crash_point_counts_only_its_kind_of_change() {
     assert_eq!(content(&crash(&disk, CrashPolicy::LOSE_ALL), "a").unwrap(), b"one");
 }
 
-/// Temporary files and open unlinked files are reported.
 #[test]
 fn leftover_files_are_listed() {
     let disk = disk();
@@ -348,7 +347,6 @@ fn short_reads_are_errors() {
     assert!(file.write_at(u64::MAX, b"x").is_err());
 }
 
-/// One call in a generated program.
 #[derive(Clone, Debug)]
 enum Step {
     Write { file: usize, offset: usize, size: usize },
@@ -419,7 +417,6 @@ impl PlainDisk {
         self.since.entry(name.to_owned()).or_default().push(file);
     }
 
-    /// Does the same step on the disk and on the model.
     fn take(&mut self, disk: &SimDisk, step: &Step, stamp: u8) {
         let name = |file: usize| ["a", "b", "c"][file].to_owned();
         match *step {

@@ -12,7 +12,7 @@ use super::{
     pages::{PAGE_SIZE_BYTES, Page, content, content_mut},
 };
 
-/// Sectors of a page: one bit for each in a record.
+/// The number of sectors per page. An undo record has one bit for each.
 pub(super) const PAGE_SECTORS: usize = PAGE_SIZE_BYTES / SECTOR_SIZE_BYTES;
 
 const _: () = assert!(PAGE_SECTORS == u8::BITS as usize, "a byte has a bit for each sector");
@@ -21,7 +21,7 @@ const _: () = assert!(PAGE_SECTORS == u8::BITS as usize, "a byte has a bit for e
 #[derive(Clone, Debug)]
 pub(super) struct UndoRecord {
     pub(super) page: usize,
-    /// The sectors that have changed, the first in the lowest bit.
+    /// A bitmap of the changed sectors. The lowest bit is the page's first sector.
     pub(super) sectors: u8,
     pub(super) old: Option<Page>,
 }
@@ -34,32 +34,28 @@ impl UndoRecord {
         (0..PAGE_SECTORS).filter(is_set).map(move |bit| page * PAGE_SECTORS + bit)
     }
 
-    /// The previous content of one sector.
     pub(super) fn old_sector(&self, sector: usize) -> &[u8] {
         let start = sector % PAGE_SECTORS * SECTOR_SIZE_BYTES;
         &content(self.old.as_ref())[start..start + SECTOR_SIZE_BYTES]
     }
 
-    /// The previous content of one sector, mutably.
     pub(super) fn old_sector_mut(&mut self, sector: usize) -> &mut [u8] {
         let start = sector % PAGE_SECTORS * SECTOR_SIZE_BYTES;
         &mut content_mut(&mut self.old)[start..start + SECTOR_SIZE_BYTES]
     }
 
-    /// Zeroes the previous content of one sector.
     pub(super) fn clear_old(&mut self, sector: usize) {
         if self.old_sector(sector) != [0; SECTOR_SIZE_BYTES] {
             self.old_sector_mut(sector).fill(0);
         }
     }
 
-    /// Whether a sector of its page has changed.
+    /// Whether `sector`, which must be in this record's page, has changed.
     pub(super) fn has(&self, sector: usize) -> bool {
         self.sectors & (1 << (sector % PAGE_SECTORS)) != 0
     }
 }
 
-/// The records of one file.
 #[derive(Clone, Debug, Default)]
 pub(super) struct UndoRecords {
     records: Vec<UndoRecord>,
@@ -102,7 +98,7 @@ impl UndoRecords {
         record.has(sector).then(|| record.old_sector(sector))
     }
 
-    /// The record of the page of a sector.
+    /// The record of the page that contains `sector`.
     pub(super) fn record_mut(&mut self, sector: usize) -> Option<&mut UndoRecord> {
         let place = self.find(sector / PAGE_SECTORS).ok()?;
         self.records.get_mut(place)
@@ -126,7 +122,7 @@ impl UndoRecords {
         (new != 0).then_some((record, new))
     }
 
-    /// Drops all sectors from `from` on, where the file is zero.
+    /// Drops the records of sector `from` and all later ones. The file must read as zeroes there.
     pub(super) fn cut(&mut self, from: usize) {
         let (page, bit) = (from / PAGE_SECTORS, from % PAGE_SECTORS);
         if let Some(record) = self.record_mut(from) {

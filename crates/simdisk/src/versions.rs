@@ -23,7 +23,6 @@ impl Versions {
         self.pages.is_empty() && self.sizes.is_empty()
     }
 
-    /// Records the current content of a page.
     pub(super) fn add(&mut self, file: &Pages, page: usize) {
         self.pages.entry(page).or_default().push(file.page(page).cloned());
     }

@@ -12,7 +12,7 @@ use x509_parser::{
     certificate::X509Certificate, extensions::GeneralName, parse_x509_certificate, time::ASN1Time,
 };
 
-/// Limits text from an unauthenticated peer in the log.
+/// The maximum length of text from an unauthenticated peer that is quoted in the log.
 const QUOTED_CHARS_MAX: usize = 200;
 
 /// A certificate that both parsers accept. Parsing implies no trust.
@@ -56,7 +56,6 @@ impl Certificate {
         quote(&self.fields().issuer().to_string())
     }
 
-    /// The first and the last moment of validity.
     pub(crate) fn validity(&self) -> (OffsetDateTime, OffsetDateTime) {
         let fields = self.fields();
         let convert = |time: ASN1Time| time.to_datetime();
@@ -89,8 +88,8 @@ pub(crate) enum Host {
 }
 
 impl Host {
-    /// Matches as Go does. OpenSSL and webpki reject short wildcards such as `*.etcd`, which are
-    /// common for Kubernetes services.
+    /// Matches `host` by the rules of Go's `crypto/x509`. OpenSSL and webpki are not used because
+    /// they reject short wildcards such as `*.etcd`, which are common for Kubernetes services.
     pub(crate) fn matches(&self, host: &str) -> bool {
         match (self, host.parse::<IpAddr>()) {
             (Self::Address(own), Ok(address)) => own.to_canonical() == address.to_canonical(),

@@ -25,12 +25,12 @@ use crate::{
     signature::KeyType,
 };
 
-/// The same limit as in Go.
+/// The maximum number of candidate issuers that one search verifies, as in Go's `crypto/x509`.
 const CANDIDATES_MAX: usize = 100;
 
-/// OpenSSL's `X509_V_ERR_*` codes for choosing a wrong issuer or none: `UNABLE_TO_GET_ISSUER_CERT`,
-/// `CERT_SIGNATURE_FAILURE`, `DEPTH_ZERO_SELF_SIGNED_CERT`, `SELF_SIGNED_CERT_IN_CHAIN` and
-/// `UNABLE_TO_GET_ISSUER_CERT_LOCALLY`.
+/// OpenSSL's `X509_V_ERR_*` codes which mean that it picked the wrong issuer or found none:
+/// `UNABLE_TO_GET_ISSUER_CERT`, `CERT_SIGNATURE_FAILURE`, `DEPTH_ZERO_SELF_SIGNED_CERT`,
+/// `SELF_SIGNED_CERT_IN_CHAIN` and `UNABLE_TO_GET_ISSUER_CERT_LOCALLY`.
 const ISSUER_LOOKUP_ERRORS: [i32; 5] = [2, 7, 18, 19, 20];
 
 /// Returns a valid chain, from `leaf` to one of `trusted`.
@@ -56,7 +56,8 @@ pub(crate) fn find<'a>(
         });
         for (issuer, is_trusted) in issuers.take(budget) {
             budget -= 1;
-            // First, because the peer chooses this key and with it the cost of the signature check.
+            // Check the key before the signature, because a peer could send a key that is very
+            // expensive to verify with.
             if let Err(predicate) = KeyType::of_certificate(issuer) {
                 let rejection = Rejection::in_chain(Reason::Unsupported, leaf, issuer, &predicate);
                 first_rejection.get_or_insert(rejection);
@@ -88,9 +89,9 @@ pub(crate) fn find<'a>(
 fn validate(chain: &[&Certificate]) -> Result<(), Rejection> {
     let problem = match run_openssl(chain) {
         Ok(None) => return Ok(()),
-        // OpenSSL does not link a certificate to a CA that has the same subject, or that was renewed
-        // with another serial number or key identifier. Go does. All that OpenSSL would still have
-        // checked are name and policy constraints.
+        // Unlike Go, OpenSSL fails to find a CA that has the same subject as the certificate, or
+        // that was renewed with another serial number or key identifier. Accepting the chain is
+        // safe if it has no name or policy constraints, since only those remained to be checked.
         Ok(Some(error))
             if ISSUER_LOOKUP_ERRORS.contains(&error.as_raw())
                 && !chain.iter().any(|certificate| has_constraints(certificate)) =>

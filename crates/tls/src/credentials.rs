@@ -1,7 +1,7 @@
 //! The files of one side of a connection, and the rustls configuration for each handshake.
 //!
-//! The own certificate, the trusted CAs and the revocation lists are reloaded independently, so that
-//! a broken key file cannot block a revocation or the removal of a CA.
+//! This side's certificate, the trusted CAs and the revocation lists are reloaded independently, so
+//! that a broken key file cannot block a revocation or the removal of a CA.
 
 use std::sync::Arc;
 
@@ -90,7 +90,7 @@ impl Credentials {
         })
     }
 
-    /// Returns a verifier for the server at `host`, or else for a client.
+    /// Returns a verifier for the server at `host`, or for a client if `host` is `None`.
     pub(crate) fn verifier(&self, host: Option<&str>) -> Arc<Verifier> {
         let cas = self.cas.as_ref().map(Reloading::last_valid);
         let (allowed_cn, host) = (Arc::clone(&self.allowed_cn), host.map(str::to_owned));

@@ -27,7 +27,7 @@ pub(crate) fn parse_pem<T: PemObject>(path: &Path, bytes: &[u8]) -> Result<Vec<T
     sections.map_err(|_| TlsError::content(path, "a PEM section is truncated or malformed"))
 }
 
-/// Returns at least one certificate.
+/// Reads the certificates in a PEM file. Fails if there is none.
 pub(crate) fn read_certificates(path: &Path) -> Result<Vec<Certificate>, TlsError> {
     let sections = parse_pem::<CertificateDer<'_>>(path, &read(path)?)?;
     if sections.is_empty() {

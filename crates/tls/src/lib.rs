@@ -9,7 +9,7 @@
 //! - changed files apply to new connections within [`LOOK_INTERVAL`]. An unusable certificate, key
 //!   or CA file leaves the previous one in use. An unusable revocation list rejects all handshakes.
 //!
-//! As in etcd, an open connection stays open when its certificate is revoked or expires.
+//! As in etcd, an established connection stays open when its certificate is revoked or expires.
 
 mod certificate;
 mod chain;

@@ -1,5 +1,5 @@
-//! The rules of Go's `crypto/x509`, where they are stricter than OpenSSL's or OpenSSL's message
-//! would not help. etcd applies these rules, and kvraft must not accept what etcd rejects.
+//! Certificate checks from Go's `crypto/x509` that OpenSSL either lacks or reports with an
+//! unhelpful message. etcd applies these rules, and kvraft must not accept what etcd rejects.
 //!
 //! `conformance/certificates` compares the result with Go.
 
@@ -31,10 +31,12 @@ pub enum Purpose {
     Client,
 }
 
-/// A problem, and text that continues a sentence about the certificate, as in "expired on".
+/// A rejection reason, and the text that follows the certificate's name in the message, such as
+/// "expired on ...".
 type Violation = (Reason, String);
 
-/// Checks a certificate without its issuers. A trusted one needs no acceptable signature.
+/// Checks a certificate without its issuers. The signature algorithm is not checked if the
+/// certificate itself is trusted.
 pub(crate) fn check_leaf(
     leaf: &Certificate,
     is_trusted: bool,
@@ -76,7 +78,8 @@ fn check_certificate(
         Purpose::Server => (X509ExtendedKeyUsage::SSL_SERVER, "serverAuth"),
         Purpose::Client => (X509ExtendedKeyUsage::SSL_CLIENT, "clientAuth"),
     };
-    // OpenSSL reports an empty set if any extension is malformed, so that is rejected here too.
+    // OpenSSL reports no usages if any extension is malformed, so this also rejects such
+    // certificates.
     match certificate.x509.extended_key_usage() {
         Some(usage) if !usage.intersects(needed | X509ExtendedKeyUsage::ANYEKU) => {
             Err((Reason::Purpose, format!("lacks the extended key usage {name}")))
@@ -129,8 +132,8 @@ fn may_be_critical(extension: &X509Extension<'_>) -> bool {
             let subtrees = [&constraints.permitted_subtrees, &constraints.excluded_subtrees];
             subtrees.into_iter().flatten().flatten().all(|subtree| is_known(&subtree.base))
         }
-        // Under 2.5.29: key usage, basic constraints, CRL distribution points, policies, policy
-        // mappings, policy constraints, extended key usage and inhibit any policy.
+        // The OIDs 2.5.29.x of key usage, basic constraints, CRL distribution points, policies,
+        // policy mappings, policy constraints, extended key usage and inhibit any policy.
         _ => matches!(extension.oid.as_bytes(), [0x55, 29, 15 | 19 | 31 | 32 | 33 | 36 | 37 | 54]),
     }
 }
@@ -176,7 +179,8 @@ fn check_authority(
 ) -> Result<(), Violation> {
     let violation = |predicate: &str| Err((Reason::Constraint, predicate.to_owned()));
     let fields = issuer.fields();
-    // Version 1 has no extensions, so only the trusted CA file can declare it a CA.
+    // An X.509 v1 certificate has no extensions, so it counts as a CA only if it is in the trusted
+    // CA file.
     if !(fields.is_ca() || is_trusted && fields.version() == X509Version::V1) {
         return violation("lacks basicConstraints=CA:TRUE");
     }

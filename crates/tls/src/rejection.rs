@@ -1,4 +1,4 @@
-//! Why a handshake failed, in words that name the subject, the cause and the fix.
+//! Error messages for failed handshakes, which name the certificate, the cause and the fix.
 //!
 //! A message does not depend on the current time, so that the log can suppress repetitions.
 
@@ -37,7 +37,7 @@ pub enum Reason {
 impl Reason {
     fn fix(self) -> &'static str {
         match self {
-            Self::Unsupported => "reissue it without that",
+            Self::Unsupported => "reissue it without the unsupported feature",
             Self::Expired => "renew it (no restart is needed), or correct the clock",
             Self::UnknownCa => {
                 "add its CA to the trusted CA file (trusted-ca-file, peer-trusted-ca-file or \
@@ -77,7 +77,7 @@ pub struct Rejection {
 }
 
 impl Rejection {
-    /// `predicate` continues a sentence about `certificate`, as in "is revoked".
+    /// `predicate` follows the certificate's name in the message, for example "is revoked".
     pub(crate) fn new(reason: Reason, certificate: &Certificate, predicate: &str) -> Self {
         let description = format!("certificate {} {predicate}", certificate.quoted_subject());
         Self { reason, description }

@@ -35,7 +35,8 @@ struct State<T> {
     is_failure_logged: bool,
 }
 
-/// Changes whenever a file is written or replaced. Unlike mtime, ctime cannot be set back.
+/// File metadata that changes whenever the file is written or replaced. It uses ctime, which unlike
+/// mtime cannot be set back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Version {
     inode: u64,
@@ -50,7 +51,7 @@ impl<T> Reloading<T> {
         load: impl Fn() -> Result<T, TlsError> + Send + Sync + 'static,
     ) -> Result<Self, TlsError> {
         let files: Vec<_> = files.iter().copied().flatten().cloned().collect();
-        // Before loading, so that the next check sees a concurrent change.
+        // Read the versions before loading, so that the next check detects a concurrent change.
         let versions = versions(&files);
         let (value, checked_at) = (Arc::new(load()?), Instant::now());
         let state = State { value, checked_at, versions, failure: None, is_failure_logged: false };
@@ -71,7 +72,7 @@ impl<T> Reloading<T> {
     fn refresh(&self) -> MutexGuard<'_, State<T>> {
         let mut state = self.state.lock();
         let is_due = state.checked_at.elapsed() >= LOOK_INTERVAL;
-        // After a failure, the repair takes effect at once.
+        // After a failure, check on every call, so that a repair takes effect immediately.
         if !is_due && state.failure.is_none() {
             return state;
         }
@@ -95,7 +96,8 @@ impl<T> Reloading<T> {
                 (state.value, state.failure) = (Arc::new(value), None);
             }
             Err(error) => {
-                // Only the second failure is logged: a certificate and its key are replaced in turn.
+                // Log only if the same files fail twice. One failure is normal while a certificate
+                // and its key are replaced one after the other.
                 if !has_changed && !state.is_failure_logged {
                     tracing::warn!(%error, "cannot reload TLS files; {}", self.consequence);
                 }

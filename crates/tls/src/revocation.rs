@@ -5,7 +5,7 @@
 //! both name and key, does not apply, because serial numbers are unique only per CA.
 //!
 //! Invariants:
-//! - every list in the file counts, also an expired one;
+//! - every list in the file is enforced, even if it has expired;
 //! - a file with any part that cannot be read is an error.
 
 use std::{cmp::Ordering, collections::HashSet, path::Path};
@@ -40,7 +40,8 @@ impl RevocationLists {
     pub(crate) fn read(settings: &TlsSettings) -> Result<Self, TlsError> {
         let Some(path) = &settings.crl_file else { return Ok(Self::default()) };
         let ca_file = settings.trusted_ca_file.as_ref().ok_or(TlsError::NoCa)?;
-        // A damaged certificate file must not block a revocation. Fewer CAs only widen its effect.
+        // A damaged certificate file must not block a revocation. Skipping its CAs is safe, because
+        // a list with no known signer applies to all CAs.
         let cas = [Some(ca_file), settings.cert_file.as_ref()].into_iter().flatten();
         let cas: Vec<_> =
             cas.flat_map(|file| read_certificates(file).unwrap_or_default()).collect();
@@ -54,7 +55,8 @@ impl RevocationLists {
         presented: &[Certificate],
         chain: &[&Certificate],
     ) -> Result<(), Rejection> {
-        // A root's own serial number is not assigned from the sequence that its lists refer to.
+        // Skip self-signed roots, whose serial number may coincide with that of a certificate they
+        // issued and revoked.
         let issued = chain.iter().copied().filter(|ca| ca.subject != ca.issuer);
         for certificate in presented.iter().chain(issued) {
             if self.0.iter().any(|list| list.revokes(certificate, chain)) {
@@ -109,7 +111,8 @@ impl List {
         let mut list = Self { crl, serials, signers: Vec::new(), is_indirect };
         list.signers = cas.iter().filter(|ca| list.is_signed_by(ca)).cloned().collect();
         match cas.iter().find(|ca| list.has_issuer(ca.x509.subject_name())) {
-            // Damage may have changed a serial number.
+            // Reject a list with a bad signature, because corruption may have changed a serial
+            // number.
             Some(ca) if list.signers.is_empty() => Err(TlsError::content(
                 path,
                 format!(
@@ -129,13 +132,15 @@ impl List {
         if self.is_indirect || self.has_issuer(certificate.x509.issuer_name()) {
             return true;
         }
-        // Only CAs of the chain count: the peer could choose the leaf's key to fit the signature.
+        // Skip the leaf as a possible signer, because the peer could craft its key to match the
+        // list's signature.
         let in_chain = chain.iter().skip(1).copied().filter(|ca| self.is_signed_by(ca));
         let signers: Vec<_> = self.signers.iter().chain(in_chain).collect();
         signers.is_empty() || signers.iter().any(|ca| certificate.is_signed_by(ca))
     }
 
-    /// Ignores string types, case and extra spaces (RFC 5280 §7.1).
+    /// Whether the list's issuer is `name`, ignoring string types, case and extra spaces (RFC 5280
+    /// §7.1).
     fn has_issuer(&self, name: &X509NameRef) -> bool {
         self.crl.issuer_name().try_cmp(name).ok().is_none_or(Ordering::is_eq)
     }
@@ -145,18 +150,20 @@ impl List {
     }
 }
 
-/// The magnitude, which is what etcd compares.
+/// The absolute value of a serial number, because etcd ignores the sign.
 fn serial(number: &Asn1IntegerRef) -> Option<Vec<u8>> {
     Some(number.to_bn().ok()?.to_vec())
 }
 
 /// Parses one or more lists, either all in PEM or all in DER.
 fn parse(path: &Path, bytes: &[u8]) -> Result<Vec<X509Crl>, TlsError> {
-    // A signature in DER starts with a zero byte, and text has none.
+    // Detect the format: a DER list always contains a zero byte (in its signature), and PEM text
+    // never does.
     let der = if bytes.contains(&0) { bytes.to_vec() } else { decode_pem(path, bytes)? };
     let (mut lists, mut rest) = (Vec::new(), &der[..]);
     while lists.is_empty() || !rest.trim_ascii().is_empty() {
-        // OpenSSL ignores whatever follows a list.
+        // OpenSSL parses one list and ignores the rest, so re-encode it to find where the next one
+        // starts.
         let crl = X509Crl::from_der(rest).map_err(|_| malformed(path))?;
         let encoded = crl.to_der().map_err(|_| malformed(path))?;
         rest = rest.strip_prefix(&encoded[..]).ok_or_else(|| malformed(path))?;
@@ -168,7 +175,8 @@ fn parse(path: &Path, bytes: &[u8]) -> Result<Vec<X509Crl>, TlsError> {
 fn decode_pem(path: &Path, bytes: &[u8]) -> Result<Vec<u8>, TlsError> {
     const MARKER_END: &[u8] = b"CRL---";
     let sections = parse_pem::<CertificateRevocationListDer<'_>>(path, bytes)?;
-    // The PEM reader skips a section that is indented, mislabelled or not on a new line.
+    // Count the markers, because the PEM reader silently skips a section that is indented,
+    // mislabelled or not on a new line.
     let marker_count = bytes.windows(MARKER_END.len()).filter(|it| *it == MARKER_END).count();
     if marker_count != 2 * sections.len() {
         let why = "each revocation list must start with a line -----BEGIN X509 CRL-----";

@@ -14,8 +14,8 @@ use crate::{
     verifier::{check_common_name, check_host},
 };
 
-/// Lists the reasons for which a peer with the same settings would reject the own certificate, when
-/// it is presented for `purposes` at `addresses` (each a `host:port`).
+/// Lists the reasons why a peer with the same settings would reject this side's certificate when it
+/// is presented for `purposes` at `addresses` (each a `host:port`).
 ///
 /// # Errors
 /// A file cannot be used.
@@ -41,7 +41,8 @@ pub fn own_certificate_problems(
     Ok(results.filter_map(Result::err).collect())
 }
 
-/// Describes what is suspicious about the revocation lists.
+/// Returns warnings about revocation lists that are expired, unreadable or not signed by a
+/// configured CA.
 #[must_use]
 pub fn revocation_warnings(settings: &TlsSettings) -> Vec<String> {
     let Some(path) = &settings.crl_file else { return Vec::new() };
@@ -53,8 +54,8 @@ pub fn revocation_warnings(settings: &TlsSettings) -> Vec<String> {
     }
 }
 
-/// Whether a certificate expires within `notice` and has at most a tenth of its lifetime left.
-/// Before that, automation may be about to renew a short-lived certificate.
+/// Whether a certificate expires within `notice` and has at most a tenth of its lifetime left. The
+/// second condition avoids warnings about short-lived certificates that are renewed automatically.
 pub(crate) fn expires_soon(
     (begin, end): (OffsetDateTime, OffsetDateTime),
     now: OffsetDateTime,

@@ -86,7 +86,7 @@ pub enum TlsError {
     /// The TLS version is unknown or insecure.
     #[error("{0:?} is not supported: use TLS1.2 or TLS1.3")]
     Version(String),
-    /// Versions and cipher suites exclude each other.
+    /// No version in the configured range has an enabled cipher suite.
     #[error("no version of TLS satisfies both the version range and the cipher suites")]
     NoVersion,
     /// An error of the TLS library.

@@ -19,11 +19,10 @@ use crate::{TlsVersion, certificate::Certificate};
 
 const RSA_BITS_MIN: u32 = 2048;
 
-/// The limits of Go. They bound the cost of verifying a signature.
+/// Upper limits for RSA keys, as in Go. They bound the cost of verifying a signature.
 const RSA_BITS_MAX: u32 = 8192;
 const RSA_EXPONENT_BITS_MAX: i32 = 31;
 
-/// A supported type of key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum KeyType {
     Rsa,
@@ -32,7 +31,8 @@ pub(crate) enum KeyType {
 }
 
 impl KeyType {
-    /// The error text continues a sentence whose subject is the certificate.
+    /// Returns the certificate's key type. The error text is worded to follow the certificate's
+    /// name in a message.
     pub(crate) fn of_certificate(certificate: &Certificate) -> Result<Self, String> {
         let key = certificate.x509.public_key().map_err(|_| unsupported_key())?;
         Self::of(&key)
@@ -140,7 +140,6 @@ pub(crate) fn is_valid(
     verify() == Some(true)
 }
 
-/// The private key of this side.
 #[derive(Debug)]
 pub(crate) struct PrivateKey {
     pub(crate) key: PKey<Private>,

@@ -46,7 +46,8 @@ impl Stream {
         Self { state, moved: Arc::default() }
     }
 
-    /// The number of bytes read and written, which shows progress during a large message.
+    /// A shared counter of the bytes read and written, which lets the caller observe progress
+    /// during a large message.
     pub fn moved(&self) -> Arc<AtomicU64> {
         Arc::clone(&self.moved)
     }

@@ -28,7 +28,7 @@ use crate::{
 
 pub(crate) struct TrustedCas {
     certificates: Vec<Certificate>,
-    /// Sent to clients, which choose their certificate by them.
+    /// The CAs' names, which are sent to clients so that they can choose a matching certificate.
     subjects: Vec<DistinguishedName>,
 }
 

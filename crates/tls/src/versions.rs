@@ -10,7 +10,7 @@ use tokio_rustls::rustls::{
 
 use crate::{TlsError, TlsSettings};
 
-/// A version of TLS that is safe.
+/// A supported TLS version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TlsVersion {
     /// `TLS1.2`
@@ -57,7 +57,8 @@ impl TlsParameters {
                 known: all.iter().map(name).collect::<Vec<_>>().join(", "),
             })?);
         }
-        // As in etcd, where the TLS 1.3 suites are not configurable.
+        // If no TLS 1.3 suite is named, enable all of them. This matches etcd, where they are not
+        // configurable.
         let lacks_13 = !named.iter().any(|suite| suite.tls13().is_some());
         let is_in = |suite: &SupportedCipherSuite| {
             named.is_empty() || named.contains(suite) || (lacks_13 && suite.tls13().is_some())
@@ -77,12 +78,13 @@ impl TlsParameters {
     }
 }
 
-/// etcd's name has no version in it.
+/// The suite's name in etcd, which uses the prefix `TLS_` where rustls uses `TLS13_`.
 fn name(suite: &SupportedCipherSuite) -> String {
     format!("{:?}", suite.suite()).replace("TLS13_", "TLS_")
 }
 
-/// Go has short names for some.
+/// Whether `wanted` names this suite. Go also accepts the ChaCha20 suites without the `_SHA256`
+/// suffix.
 fn has_name(suite: &SupportedCipherSuite, wanted: &str) -> bool {
     let name = name(suite);
     name == wanted || (wanted.ends_with("POLY1305") && name == format!("{wanted}_SHA256"))
@@ -90,8 +92,8 @@ fn has_name(suite: &SupportedCipherSuite, wanted: &str) -> bool {
 
 #[expect(
     deprecated,
-    reason = "it lacks key exchange that withstands quantum computers; those that have it need \
-              minutes to be built, and cmake on some systems"
+    reason = "ring lacks post-quantum key exchange, but the providers that have it take minutes to \
+              build and need cmake on some systems"
 )]
 fn provider() -> CryptoProvider {
     ring::default_provider()
@@ -101,7 +103,7 @@ fn provider() -> CryptoProvider {
 mod tests {
     use super::*;
 
-    /// Versions, and the number of cipher suites.
+    /// Returns the numbers of enabled versions and cipher suites.
     fn enabled(suites: &[&str], min: &str, max: &str) -> Result<(usize, usize), TlsError> {
         let settings = TlsSettings {
             cipher_suites: suites.iter().map(|name| (*name).to_owned()).collect(),

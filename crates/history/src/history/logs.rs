@@ -19,16 +19,17 @@ impl History {
         Self::from_logs_within(text, Duration::ZERO)
     }
 
-    /// Parses logs of clients whose clocks differ by up to `clock_error`. Operations closer than
-    /// that may have overlapped.
+    /// Parses logs of clients whose clocks differ by up to `clock_error`. Operations separated by
+    /// less than that are treated as concurrent.
     ///
     /// # Errors
     /// See [`History::from_logs`].
     pub fn from_logs_within(text: &str, clock_error: Duration) -> Result<Self, HistoryError> {
         let (numbers, events): (Vec<usize>, _) = super::text::events(text)?.into_iter().unzip();
         let history = Self { events };
-        // A writer that knows all positions has one clock and logged events in order. Other clocks
-        // are coarse, so operations that share a timestamp may have overlapped.
+        // A history with all positions comes from a single source, such as the simulator, so events
+        // with equal timestamps are already in order. In other histories, such operations may have
+        // overlapped.
         let is_exact = history.has_places() && history.unplaced().is_none();
         let mut lines: Vec<_> = numbers.into_iter().zip(history.events).collect();
         lines.sort_by_key(|(_, event)| {
@@ -45,7 +46,6 @@ impl History {
     }
 }
 
-/// The ids of invoked and of completed operations.
 #[derive(Default)]
 struct Names {
     invoked: BTreeSet<OpName>,
@@ -80,7 +80,7 @@ impl Names {
 }
 
 impl Seen {
-    /// Only rejections may lack a revision.
+    /// Whether the revision is valid. Only rejections may lack one.
     fn has_revision(&self) -> bool {
         self.revision > 0 || matches!(self.answers[..], [Answer::TooOld | Answer::TooNew])
     }

@@ -10,7 +10,6 @@ use crate::{
     witness::{Place, Role},
 };
 
-/// The bug planted in the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Bug {
     /// No bug.

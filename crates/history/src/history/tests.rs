@@ -30,7 +30,7 @@ fn seen(revision: i64, answers: Vec<Answer>) -> Outcome {
     Outcome::Ok(Seen { revision, succeeded: true, answers })
 }
 
-/// The text is an interface: other programs read it.
+/// The JSON format must stay stable, because other programs read it.
 #[test]
 fn history_prints_as_documented() {
     let mut history = History::new();
@@ -188,7 +188,6 @@ fn each_check_gets_only_relevant_operations() {
     assert_eq!(history.dishonest(), [name(1, 1)], "acknowledged but nowhere executed");
 }
 
-/// "Failed" must mean that it never takes effect.
 #[test]
 fn executed_operation_reported_as_failed_is_detected() {
     let caught = (0..50).filter(|seed| {

@@ -50,7 +50,7 @@ pub(super) fn events(text: &str) -> Result<Vec<(usize, HistoryEvent)>, HistoryEr
     let event = |(line_number, line)| {
         let line: Result<Line, _> = serde_json::from_str(line);
         line.map(|line| (line_number, line.into())).map_err(|error| {
-            // Each line is parsed by itself.
+            // Lines are parsed separately, so serde's line number is always 1. Remove it.
             let reason = error.to_string().replace(" at line 1 column ", ", column ");
             HistoryError { line_number, reason }
         })
@@ -216,7 +216,7 @@ pub(super) mod content {
     }
 }
 
-/// The end of a range, which may be missing.
+/// Serializes the optional end of a range.
 pub(super) mod end {
     use bytes::Bytes;
     use serde::{Deserializer, Serializer};

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{Action, Answer, Condition, Operand, Operation, Relation, Seen};
 
-/// The prefix of a serializable read.
+/// The prefix that marks a serializable read in descriptions.
 pub const STALE: &str = "stale ";
 
 /// Describes an operation in one line.

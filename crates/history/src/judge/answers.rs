@@ -1,7 +1,8 @@
 //! Consistency checks on responses that need no search: one pass over a history of any length.
 //!
 //! They cover two gaps. The search checks each key separately where it can, so it misses two
-//! leaders that assign conflicting revisions. It also omits stale reads, which fit into no order.
+//! leaders that assign conflicting revisions. It also omits serializable reads, which may be stale
+//! and so need not fit the order.
 
 use std::collections::BTreeMap;
 
@@ -68,8 +69,8 @@ fn response_of(call: &Call<StoreOp>) -> Option<Response<'_>> {
     Some(Response { call, revision: seen.revision, has_written })
 }
 
-/// Checks that stale reads return only values that had already been written, even if since
-/// overwritten.
+/// Checks that serializable reads return only values that had already been written. Overwritten
+/// values are allowed.
 ///
 /// # Errors
 /// A description of the first read that violates this.

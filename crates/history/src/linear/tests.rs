@@ -11,7 +11,7 @@ use crate::{
     models::{KeyModel, StoreModel},
 };
 
-/// A register: the smallest object that can be stale.
+/// A register, the simplest object on which a read can be stale.
 struct Register;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,7 +58,7 @@ fn is_linearizable(calls: &[Call<RegisterOp>]) -> bool {
     }
 }
 
-/// A read that misses a write which had returned is stale; one that overlaps it is not.
+/// A read must observe a write that completed before it began, but may miss a concurrent one.
 #[test]
 fn stale_read_is_rejected() {
     use RegisterOp::{Read, Write};
@@ -73,7 +73,7 @@ fn stale_read_is_rejected() {
     );
 }
 
-/// Two swaps from one value cannot both succeed.
+/// Two compare-and-swaps that expect the same value cannot both succeed.
 #[test]
 fn lost_update_is_rejected() {
     use RegisterOp::Swap;
@@ -208,7 +208,6 @@ fn correct_histories_are_accepted() {
     assert!(!matches!(verdict, LinearVerdict::Violation { .. }), "{verdict:?}");
 }
 
-/// Each planted bug is detected in most short histories.
 #[test]
 fn buggy_histories_are_rejected() {
     for bug in [Bug::StaleRead, Bug::LostUpdate, Bug::FalseFailure] {
@@ -223,7 +222,6 @@ fn key_of(op: &StoreOp) -> bytes::Bytes {
     KeyModel::key_of(&op.operation).cloned().unwrap_or_default()
 }
 
-/// A per-key search handles longer histories and reports the violating key.
 #[test]
 fn per_key_search_reports_the_violating_key() {
     let shape = Shape { client_count: 6, event_count: 900, is_rich: false, ..Shape::SMALL };

@@ -54,7 +54,7 @@ fn correct_order_is_accepted() {
     assert_eq!(check_witness(&Counter, &all), Ok(2));
 }
 
-/// A read served from before a write that had returned when the read was called.
+/// The read is ordered before a write that had already returned when the read began.
 #[test]
 fn stale_read_is_rejected() {
     let all = [add(1, [0, 1], 1), look(0, [2, 3], 0)];
@@ -71,7 +71,6 @@ fn lost_update_is_rejected() {
     assert_eq!(check_witness(&Counter, &all), Err(WitnessViolation::WrongResult { operation: 1 }));
 }
 
-/// Two operations cannot be executed at the same log index.
 #[test]
 fn shared_position_is_rejected() {
     let all = [add(1, [0, 1], 1), add(1, [2, 3], 2), look(1, [4, 5], 2), look(1, [4, 5], 2)];
@@ -81,7 +80,8 @@ fn shared_position_is_rejected() {
     );
 }
 
-/// An operation whose client gave up still counts where it took effect, at any later time.
+/// A write without a response takes effect at its recorded position, which may be any time after
+/// its call.
 #[test]
 fn write_without_response_takes_effect_at_its_position() {
     let unseen = |called| Witnessed {

@@ -36,7 +36,6 @@ impl Digest {
     }
 }
 
-/// The digest of the node's state and outputs after a turn.
 pub(super) fn of_node(node: &Node, outputs: &[LaneOutput]) -> u32 {
     let mut digest = Digest(1);
     digest.add_all(&node.raft().digest_parts());
@@ -118,7 +117,8 @@ fn add_output(digest: &mut Digest, output: &LaneOutput) {
         }
         LaneOutput::Fatal(_) => digest.add(14),
         LaneOutput::Journal(JournalIn::Remember(met)) => digest.add_all(&[15, met.len() as u64]),
-        // These go to the other lane, whose inputs are recorded, to watchers, or to the operator.
+        // Not hashed: outputs for the node are recorded as its inputs, and the others affect only
+        // watchers and logs.
         LaneOutput::Node(_)
         | LaneOutput::Watch(_)
         | LaneOutput::WatchResponse { .. }

@@ -15,7 +15,8 @@ use crate::{
     lane_output::{ClientRequest, MachineIn, NodeIn, NotSent},
 };
 
-/// Appends a node input. Returns false if the input carries state that is not in the recording.
+/// Appends a node input. Returns false, and writes nothing, if the input carries a snapshot's
+/// state, which is never recorded.
 pub(super) fn encode_node(input: &NodeIn, writer: &mut Writer) -> bool {
     match input {
         NodeIn::Client { ticket, request } => encode_request(*ticket, request, writer),
@@ -112,9 +113,9 @@ fn encode_frame(from: MemberId, frame: &Bytes, writer: &mut Writer) {
     }
 }
 
-/// Encodes an entry fetched from the journal for a follower. Commands are opaque here, but Raft
-/// verifies their checksums. Decoding therefore recomputes the checksum over the placeholder, and
-/// invalidates it if the original entry was corrupt.
+/// Encodes an entry fetched from the journal for a follower. Only a command's length is recorded,
+/// but Raft verifies checksums during a replay. Decoding therefore computes a checksum for the
+/// zeroed payload, and makes it wrong if the original entry was corrupt.
 fn encode_fetched(entry: &Entry, writer: &mut Writer) {
     writer.u64(entry.term.0).u64(entry.index.0).u8(entry.kind.to_u8()).bool(entry.is_intact());
     if entry.kind == EntryKind::Command {
@@ -144,7 +145,6 @@ fn decode_fetched(reader: &mut Reader) -> Result<Entry, DecodeError> {
     Ok(entry)
 }
 
-/// Decodes a node input.
 pub(super) fn decode_node(reader: &mut Reader) -> Result<NodeIn, DecodeError> {
     let id = |reader: &mut Reader| reader.u64("member").map(MemberId);
     Ok(match reader.u8("input")? {
@@ -282,8 +282,8 @@ fn chunk_size(size: u32) -> Result<usize, DecodeError> {
     }
 }
 
-/// Appends a machine input that does not come from the node. Returns false if the input carries
-/// state that is not in the recording.
+/// Appends a machine input that does not come from the node. Returns false, and writes nothing, if
+/// the input carries a snapshot's state, which is never recorded.
 pub(super) fn encode_machine(input: &MachineIn, writer: &mut Writer) -> bool {
     match input {
         MachineIn::Checkpointed(position) => position.encode(writer.u8(1)),

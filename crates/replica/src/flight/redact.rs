@@ -4,8 +4,9 @@
 //! Roles, terms, indexes, messages and times are unchanged. Consensus depends only on a payload's
 //! length, so replaying the copy yields the recorded digests.
 //!
-//! The machine's state, rows and hashes are omitted. The machine compares values, and its state
-//! holds a checksum of each row, from which a short value could be guessed.
+//! The machine's state, rows and hashes are omitted. The machine cannot be replayed without the
+//! real values, and its state holds a checksum of each row, from which a short value could be
+//! guessed.
 //!
 //! Invariant: every type is destructured exhaustively, so a new field or input cannot be
 //! overlooked.
@@ -124,8 +125,8 @@ fn redact_request(request: ClientRequest, redaction: Redaction) -> ClientRequest
     }
 }
 
-/// Redacts a frame. Undecodable bytes could contain anything, so they are overwritten and stay
-/// undecodable.
+/// Redacts a frame. An undecodable frame could contain client data, so it is replaced with filler
+/// that is also undecodable.
 fn redact_frame(bytes: &Bytes, redaction: Redaction) -> Bytes {
     let Ok(frame) = Frame::decode(bytes.clone()) else {
         return without_content(bytes);

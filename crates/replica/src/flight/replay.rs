@@ -16,13 +16,13 @@ use crate::{
 pub enum Difference {
     /// The node's digest after a turn: the recorded one, then the replay's.
     Node(u32, u32),
-    /// The machine's digest after a turn.
+    /// The machine's digest after a turn: the recorded one, then the replay's.
     Machine(u32, u32),
-    /// The hash of the machine's whole state.
+    /// The hash of the machine's whole state: the recorded one, then the replay's.
     State(u64, u64),
     /// The number of recorded table rows that the replay did not read.
     Unread(usize),
-    /// The whole state at a segment boundary.
+    /// The replayed state at the end of a segment differs from the next segment's image.
     Border,
 }
 
@@ -30,12 +30,22 @@ impl fmt::Display for Difference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Node(was, is) => {
-                write!(f, "the node's digest was {was:08x} and is {is:08x}")
+                write!(
+                    f,
+                    "the node's digest is {was:08x} in the recording, but {is:08x} in the replay"
+                )
             }
             Self::Machine(was, is) => {
-                write!(f, "the machine's digest was {was:08x} and is {is:08x}")
+                write!(
+                    f,
+                    "the machine's digest is {was:08x} in the recording, but {is:08x} in the \
+                     replay"
+                )
             }
-            Self::State(was, is) => write!(f, "the state's hash was {was:016x} and is {is:016x}"),
+            Self::State(was, is) => write!(
+                f,
+                "the state's hash is {was:016x} in the recording, but {is:016x} in the replay"
+            ),
             Self::Unread(count) => write!(f, "the replay did not read {count} recorded rows"),
             Self::Border => write!(f, "the state differs from the next segment's image"),
         }

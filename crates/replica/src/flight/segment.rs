@@ -5,7 +5,7 @@
 //! ```text
 //! magic "kvraftfr" | u32 format version | u32 size | header | u32 checksum
 //! block: u32 size | u32 checksum | u8 kind | content
-//!   1 image    2 records: turns and their ends, back to back    3 end: u8 reason
+//!   1 image    2 records: the inputs and result of each turn    3 end: u8 reason
 //! ```
 //!
 //! Invariant: nothing after the first invalid block is read.
@@ -265,8 +265,8 @@ pub struct Steps {
 }
 
 impl Steps {
-    /// Advances to the next block with data, and returns true if there is none. A turn's end may be
-    /// in the block after the turn.
+    /// Advances to the next block with unread data, and returns true if there is none. A turn's
+    /// inputs and its result may be in different blocks.
     fn fill(&mut self) -> bool {
         while self.reader.remaining() == 0 {
             let Some((offset, block)) = self.blocks.next() else {
@@ -351,10 +351,10 @@ fn decode_header(inner: Bytes) -> Result<Header, DecodeError> {
 fn read_block(file: &Bytes, offset: usize) -> Result<Bytes, SegmentError> {
     let torn = |what: &str| SegmentError::new(offset, what);
     let mut reader = Reader::new(file.slice(offset.min(file.len())..));
-    let size = reader.u32("size of a block").map_err(|_| torn("the file ends in a block"))?;
-    let found = reader.u32("checksum of a block").map_err(|_| torn("the file ends in a block"))?;
-    let size = usize::try_from(size).map_err(|_| torn("a block larger than memory"))?;
-    let block = reader.take("block", size).map_err(|_| torn("the file ends in a block"))?;
+    let size = reader.u32("size of a block").map_err(|_| torn("a block is truncated"))?;
+    let found = reader.u32("checksum of a block").map_err(|_| torn("a block is truncated"))?;
+    let size = usize::try_from(size).map_err(|_| torn("a block is too large to load"))?;
+    let block = reader.take("block", size).map_err(|_| torn("a block is truncated"))?;
     if found != checksum_seeded(offset as u64, &block) {
         return Err(torn("the checksum of a block does not match"));
     }

@@ -26,11 +26,11 @@ const KIND_END: u8 = 2;
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Image {
     pub(super) node: Node,
-    /// Omitted if it is too large.
+    /// `None` if the machine's state is too large or was redacted.
     pub(super) machine: Option<MachineImage>,
 }
 
-/// The bytes are not an image of this version.
+/// The bytes are not a valid [`Image`] for this software version.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the state cannot be read: {0}")]
 pub struct ImageError(String);
@@ -97,7 +97,7 @@ pub struct End {
     pub machine: u32,
     /// Hash of the machine's whole state, recorded periodically.
     pub state_hash: Option<u64>,
-    /// Rows read from the table while applying.
+    /// Rows read from the table while applying entries.
     pub(super) rows: Vec<Row>,
 }
 
@@ -111,7 +111,7 @@ pub struct TurnWriter {
     node_digest: u32,
     now: Instant,
     hashed_at: Instant,
-    /// Last index that was hashed.
+    /// The applied index at the last hash of the whole state.
     hashed: u64,
 }
 
@@ -140,7 +140,7 @@ impl TurnWriter {
     }
 
     /// Records the start of a turn. Returns false and writes nothing if the turn installs a
-    /// snapshot, because the state then no longer follows from the recording.
+    /// snapshot, because the snapshot's state is not recorded and the turn could not be replayed.
     #[must_use]
     pub fn turn(&mut self, now: Now, node: &[NodeIn], machine: &[MachineIn]) -> bool {
         let is_foreign = node.iter().any(|input| matches!(input, NodeIn::Installed { .. }))
@@ -188,7 +188,6 @@ pub(super) fn encode_turn(now: Now, node: &[NodeIn], machine: &[MachineIn], writ
     }
 }
 
-/// Appends the result of a turn.
 pub(super) fn encode_end(end: &End, writer: &mut Writer) {
     let End { node, machine, state_hash, rows } = end;
     writer.u8(KIND_END).u32(*node).u32(*machine).bool(state_hash.is_some());
@@ -208,7 +207,6 @@ fn encode_rows(rows: &[Row], writer: &mut Writer) {
     }
 }
 
-/// Decodes the turn at the reader's position.
 pub(super) fn decode_turn(reader: &mut Reader) -> Result<Turn, DecodeError> {
     expect_kind(reader, KIND_TURN)?;
     let instant = Instant(reader.u64("instant")?);
@@ -222,8 +220,8 @@ pub(super) fn decode_turn(reader: &mut Reader) -> Result<Turn, DecodeError> {
 /// meanwhile.
 const FRAMES_SIZE_BYTES_MAX: usize = 2 * limits::PEER_INBOX_SIZE_BYTES_MAX;
 
-/// Decodes the node's inputs. Omitted snapshot chunks are expanded to their original size in
-/// memory.
+/// Decodes the node's inputs. Snapshot chunks are recorded as a length and decoded as zeroes, so
+/// their total size is limited to bound memory use.
 fn decode_inputs(reader: &mut Reader) -> Result<Vec<NodeIn>, DecodeError> {
     let mut frames_size_bytes = 0;
     decode_list(reader, 1, |reader| {
@@ -239,7 +237,6 @@ fn decode_inputs(reader: &mut Reader) -> Result<Vec<NodeIn>, DecodeError> {
     })
 }
 
-/// Decodes the end of a turn at the reader's position.
 pub(super) fn decode_end(reader: &mut Reader) -> Result<End, DecodeError> {
     expect_kind(reader, KIND_END)?;
     let (node, machine) = (reader.u32("digest")?, reader.u32("digest")?);

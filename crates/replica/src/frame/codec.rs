@@ -100,7 +100,7 @@ impl Frame {
                 Self::Raft(messages) => messages.iter().map(message_size_bytes_max).sum(),
                 Self::Forward { command, .. } => command.len(),
                 Self::SnapshotChunk(chunk) => chunk.bytes.len(),
-                // Rare, and of a few kilobytes at most.
+                // Other frames are rare and a few kilobytes at most.
                 _ => 0,
             }
     }
@@ -187,8 +187,8 @@ impl Frame {
         matches!(encoded.first(), Some(&(KIND_FORWARD | KIND_FORWARD_CHANGE | KIND_FORWARD_LEASE)))
     }
 
-    /// The prefix of an encoded frame before its first possible payload. It is unaffected when
-    /// payloads are omitted or redacted.
+    /// The leading bytes of an encoded frame that never contain client data. Digests hash only
+    /// these, so they stay valid when payloads are omitted or redacted.
     #[must_use]
     pub fn head(encoded: &[u8]) -> &[u8] {
         let is_raft = encoded.first() == Some(&KIND_RAFT);
@@ -226,11 +226,12 @@ impl Frame {
     }
 }
 
-/// Kind, count; sender, receiver, term, kind, previous position, commit and count of an Append.
+/// The size of a Raft frame up to its first entry: frame kind and message count, then an Append's
+/// sender, receiver, term, kind, previous position, commit index and entry count.
 const RAFT_HEAD_BYTES: usize = 1 + 4 + 8 + 8 + 8 + 1 + 16 + 8 + 4;
-/// Kind, attempt and length of a forwarded command.
+/// The size of a forwarded command's header: frame kind, attempt and payload length.
 const OTHER_HEAD_BYTES: usize = 1 + 24 + 4;
-/// Kind, term, position, number and length.
+/// The size of a snapshot chunk's header: frame kind, term, position, sequence number and length.
 pub(crate) const CHUNK_HEAD_BYTES: usize = 1 + 8 + 16 + 8 + 4;
 
 impl Attempt {
@@ -296,7 +297,6 @@ pub(crate) fn decode_changes(reader: &mut Reader) -> Result<Vec<Change>, DecodeE
     (0..count).map(|_| Change::decode(reader)).collect()
 }
 
-/// The encoded size of a membership change request.
 pub(crate) fn changes_size_bytes(changes: &[Change]) -> usize {
     let mut writer = Writer::new();
     encode_changes(&mut writer, changes);

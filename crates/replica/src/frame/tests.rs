@@ -38,7 +38,6 @@ fn messages() -> Vec<Message> {
     bodies.into_iter().map(message).collect()
 }
 
-/// One of each kind.
 fn refusals() -> impl Iterator<Item = ForwardRefusal> {
     let (id, id_max) = (MemberId(1), MemberId(2));
     let impossible = [

@@ -24,15 +24,14 @@ pub(crate) struct MachineImage {
     failed: bool,
 }
 
-/// Approximate sizes in an image of a key, a change, a session and a session result. The results'
-/// bytes are in the overlay or the table.
+/// The approximate encoded size of one key, change, session and session result in an image. The
+/// contents of results are excluded, because they are in the overlay or the table.
 const KEY_SIZE_BYTES: u64 = 64;
 const CHANGE_SIZE_BYTES: u64 = 24;
 const SESSION_SIZE_BYTES: u64 = 64;
 const RESULT_SIZE_BYTES: u64 = 16;
 
 impl MachineLane {
-    /// The estimated size of an image, in bytes.
     pub(crate) fn image_size_bytes(&self) -> u64 {
         let stats = self.kv.stats();
         let backlog: usize = self.backlog.iter().map(Entry::size_bytes).sum();
@@ -43,7 +42,6 @@ impl MachineLane {
             + (stats.overlay_size_bytes + backlog) as u64
     }
 
-    /// Captures the current state.
     pub(crate) fn image(&self) -> MachineImage {
         MachineImage {
             me: self.me,
@@ -100,7 +98,6 @@ impl MachineLane {
         self.table.replay(rows);
     }
 
-    /// The number of recorded rows that the replay has not read.
     pub(crate) fn unread_count(&self) -> usize {
         self.table.unread_count()
     }

@@ -1,7 +1,8 @@
 //! A hook that prefetches the records that this turn will read.
 //!
 //! The state machine reads one record at a time, but a disk serves many reads in parallel. This
-//! crate has no threads, so the server supplies the prefetcher. No answer depends on it.
+//! crate has no threads, so the server supplies the prefetcher. Prefetching affects only latency,
+//! never results.
 
 use std::fmt;
 
@@ -14,10 +15,11 @@ use super::MachineLane;
 
 /// Brings records into the table's cache.
 pub trait ReadAhead: fmt::Debug + Send {
-    /// Whether a read has needed the disk since the last call. Called once per turn that reads.
+    /// Whether a read has needed the disk since the last call. Called once in each turn that serves
+    /// queries.
     fn is_wanted(&mut self) -> bool;
 
-    /// Reads these rows of the records table. It gets the machine's own view, since opening another
+    /// Reads the records with these keys. `table` is the machine's own view, since opening another
     /// one may have to wait for the writer's sync.
     ///
     /// # Errors

@@ -3,7 +3,8 @@
 //! Invariants:
 //! - a request is reported as failed only if it is in no log and cannot reach one;
 //! - a request is forwarded again only after its last attempt was rejected or never sent;
-//! - when the leader changes or is lost, all requests that depended on it are notified immediately.
+//! - when the leader changes or is lost, all requests that depended on it are handled in the same
+//!   turn.
 
 use std::{sync::Arc, time::Duration};
 
@@ -27,8 +28,8 @@ use crate::{
 /// The retry interval for parked requests while no leader is known.
 const PARKED_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The retry delay after the presumed leader rejects a request. That server has newer information,
-/// which will reach this one soon.
+/// The retry delay after the presumed leader rejects a request. It gives this server time to learn
+/// of the new leader.
 const REFUSED_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Node {
@@ -118,8 +119,9 @@ impl Node {
                 return;
             }
             LeaderRequest::Command(command) => {
-                // Restamp the command: it may have been parked, and must carry the time of the
-                // leader that appends it. Commands from the local edge are always well-formed.
+                // Update the command's timestamp: it may have been parked, and must carry the time
+                // at which the leader appends it. Commands from the local edge are always
+                // well-formed.
                 let stamped = self.is_leading().then(|| kvraft_kv::set_time(command, now.wall_ms));
                 let payload = stamped.and_then(Result::ok).unwrap_or_else(|| command.clone());
                 Input::Propose { ticket, kind: EntryKind::Command, payload }
@@ -132,7 +134,8 @@ impl Node {
         self.raft.step(now.instant, input);
     }
 
-    /// Whether a request would time out here while another server, the leader, can serve it.
+    /// Whether to reject requests because this server is stalled and another server is the leader.
+    /// They would only time out here.
     fn rejects_as_stalled(&self) -> bool {
         let is_stalled = self.raft.disk_hangs() || self.is_stepping_aside();
         is_stalled && self.raft.knows_leader() && !self.is_leading()
@@ -187,7 +190,8 @@ impl Node {
         self.attempt_count += 1;
         let number = self.attempt_count;
         let attempt = Attempt { incarnation: self.incarnation, ticket, number };
-        // An oversized command would delay the responses to heartbeats.
+        // An oversized command uses the bulk connection, so that it does not delay heartbeat
+        // responses.
         let is_oversized = original.request.size_bytes() > limits::ENTRY_SIZE_BYTES_MAX;
         let kind = if is_oversized { ConnectionKind::Bulk } else { ConnectionKind::Control };
         let frame = match original.request.clone() {
@@ -229,7 +233,7 @@ impl Node {
         now + self.raft.election_timeout() * 2
     }
 
-    /// Notifies all requests that depended on the previous leader.
+    /// Handles all pending requests that depended on the previous leader.
     pub(super) fn on_leader_changed(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
         let (leader, term) = self.led_by;
         let until = self.next_leader_by(now);
@@ -289,14 +293,14 @@ impl Node {
         command: &Bytes,
         out: &mut Vec<LaneOutput>,
     ) {
-        // A server that is not the leader has a better reason to reject the command. Use `Busy` for
-        // low disk space too: a peer that is unaware of it may run a build that cannot decode
-        // another reason.
+        // Only the leader responds `Busy`; on any other server, Raft gives a more useful reason
+        // below. `Busy` also covers low disk space, because the peer may run an older build that
+        // cannot decode another reason.
         if self.is_leading() && (self.is_overloaded() || self.lacks_room_for(command)) {
             return refuse_forward(remote, ForwardRefusal::Busy, out);
         }
-        // The follower has checked the size against limits that this member may not have applied
-        // yet. Raft enforces the ceiling.
+        // The configured size limit is not checked here: the follower has done so, possibly with
+        // newer limits than this member has applied. Raft enforces the hard ceiling.
         let is_oversized = command.len() > limits::ENTRY_SIZE_BYTES_MAX;
         if is_oversized && !self.limit_reports.is_supported {
             return refuse_forward(remote, ForwardRefusal::Busy, out);
@@ -309,7 +313,6 @@ impl Node {
         self.raft.step(now.instant, Input::Propose { ticket, kind, payload });
     }
 
-    /// Proposes a forwarded membership change.
     pub(super) fn on_forward_change(&mut self, now: Now, remote: Remote, changes: Vec<Change>) {
         let ticket = self.forwards.on_propose(Kind::Change, remote);
         self.raft.step(now.instant, Input::ChangeMembers { ticket, changes });
@@ -327,7 +330,7 @@ impl Node {
     ) {
         let ticket = attempt.ticket;
         let Some(original) = self.pending.take_forwarded(ticket, from, attempt.number) else {
-            return; // Cancelled or given up in the meantime.
+            return; // Cancelled or abandoned in the meantime.
         };
         let outcome = match (reason, &original.request) {
             (
@@ -375,7 +378,7 @@ impl Node {
     ) {
         let Some(original) = self.pending.take_forwarded(attempt.ticket, from, attempt.number)
         else {
-            return; // Cancelled or given up in the meantime.
+            return; // Cancelled or abandoned in the meantime.
         };
         let outcome = match original.request {
             LeaderRequest::Members(_) => Outcome::Changed(Ok(membership)),

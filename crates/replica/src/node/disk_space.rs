@@ -2,18 +2,21 @@
 //!
 //! A disk is low when less than the reserve is free, unless the table's file has enough free pages.
 //!
-//! - If the quorum does not need the member, it falls behind alone. It gives up leadership, and at
-//!   half of the reserve it drops Appends that write values until there is space again.
+//! - If the quorum does not need the member, only that member is affected. It gives up leadership,
+//!   and once less than half of the reserve is free it drops Appends that write values until there
+//!   is space again.
 //! - If the quorum needs the member, it asks all members to reject commands that write values, and
 //!   uses its reserve for deletions, compactions and membership changes.
-//! - A voter over its quota makes the same request. Falling behind would keep the deletions from it.
+//! - A voter over its quota also asks all members to reject such commands. It must keep
+//!   replicating, or it would never receive the deletions that free its space.
 //! - With almost no space left, a follower drops all entries, since a leader that runs an older
-//!   build ignores the request.
+//!   build does not stop writes.
 //!
 //! Invariants:
 //! - a command is rejected before it is proposed, never when it is applied;
-//! - a request is repeated only after the disk was measured, and expires after [`REPORT_TIME_TO_LIVE`],
-//!   so neither a dead member nor a hung disk blocks writes.
+//! - a member renews its request to reject writes only after it has measured its disk, and the
+//!   request expires after [`REPORT_TIME_TO_LIVE`], so neither a dead member nor a hung disk blocks
+//!   writes.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -49,7 +52,7 @@ pub(super) struct DiskSpace {
     is_scarce: bool,
     /// The table's rows exceed the quota.
     pub(super) is_over_quota: bool,
-    /// The table's file can absorb the size of the reserve without growing.
+    /// The free pages in the table's file add up to at least the reserve.
     pub(super) has_table_room: bool,
     /// Whether a deletion or compaction was committed since the disk became nearly full.
     is_relieved: bool,
@@ -74,8 +77,8 @@ impl DiskSpace {
     }
 
     /// Records a sample of the free space. To avoid flapping, a nearly full disk needs 1.5 times
-    /// the reserve to recover. After a deletion or compaction the reserve is enough, because the
-    /// user can do no more.
+    /// the reserve to recover. After a deletion or compaction the plain reserve is enough, because
+    /// the user has no other way to free space.
     pub(super) fn on_measured(&mut self, left: u64) {
         self.left = left;
         let extra = if self.is_scarce && !self.is_relieved { self.reserve / 2 } else { 0 };
@@ -106,7 +109,8 @@ impl DiskSpace {
         self.is_paused || self.has_dropped_entries
     }
 
-    /// Free pages in the table make up for a scarce disk, as long as the journal has space.
+    /// Whether space is too low to accept values. A nearly full disk is tolerated while the table
+    /// has enough free pages and half of the reserve is left for the journal.
     fn is_low(&self) -> bool {
         self.is_scarce && (!self.has_table_room || self.is_half_spent())
     }
@@ -141,7 +145,7 @@ impl Node {
     /// Whether the whole cluster must reject values because of this server.
     fn refuses_growth(&self) -> bool {
         let disk = &self.disk_space;
-        // A leader cannot fall behind, so it is needed until its transfer has succeeded.
+        // A leader cannot drop entries, so it counts as needed until it has transferred leadership.
         let is_needed =
             || self.is_needed_for_quorum() || (self.is_leading() && disk.is_half_spent());
         (disk.is_over_quota && self.raft.members().is_voter(self.me))
@@ -184,7 +188,7 @@ impl Node {
     }
 
     pub(super) fn on_peer_room(&mut self, now: Instant, from: MemberId, refuses_growth: bool) {
-        // Learners are ignored; one that runs an older build still sends this request.
+        // Only voters may block writes. A learner that runs an older build still sends this report.
         if refuses_growth && self.raft.members().is_voter(from) {
             self.disk_space.peers.insert(from, now + REPORT_TIME_TO_LIVE);
         } else {

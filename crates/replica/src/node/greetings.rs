@@ -8,11 +8,11 @@
 //! Each directory gets a random id when it is created. Servers exchange these ids in a greeting
 //! when they connect, persist the peer's id, and respond with the id they have on record. A founder
 //! with an empty disk neither votes nor responds to its peers until either:
-//! - enough peers have recorded its directory, with no earlier record, that one of them would know
-//!   of a previous directory. A majority, including the server itself, records a directory before
-//!   its first vote; or
-//! - a majority, including itself, is new, every peer that responded is new, and the others have
-//!   had time to respond. The cluster is then being founded.
+//! - enough peers have recorded its directory as the first one they know for this member. A
+//!   majority, including the server itself, records each directory before its first vote, so one of
+//!   these peers would know of an earlier directory; or
+//! - the server and the responding peers form a majority, all of them are new, and the remaining
+//!   peers have had time to respond. The cluster is then being founded.
 //!
 //! If a majority of the disks is lost at once, the second rule founds the cluster a second time.
 //! The new state has a different founding id, and servers with different founding ids ignore each
@@ -20,13 +20,13 @@
 //!
 //! Invariants:
 //! - a greeting reports only durable state;
-//! - only greetings are accepted from a peer with a different founding id, or with a directory
-//!   other than the recorded one.
+//! - if a peer's founding id differs, or its directory is not the recorded one, all its frames
+//!   except greetings are ignored.
 //!
-//! There is no protection if a server that joins later is started without `--join` in an empty
-//! directory before any peer has recorded it. A sole founder that is started on an empty disk has
-//! no peer to ask. It waits two election timeouts for a peer that knows it, and otherwise founds
-//! another cluster.
+//! Limitations: nothing detects an added member that is started in an empty directory without
+//! `--join`, if no peer has recorded its directory yet. A sole founder that is started on an empty
+//! disk has no peer to ask. It waits two election timeouts for a peer that knows it, and otherwise
+//! founds another cluster.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -79,8 +79,7 @@ struct AdmissionAnswers {
     /// founded.
     since: Instant,
     remind_at: Instant,
-    /// The peers that have recorded this server's directory and no other, and whether each is new
-    /// itself.
+    /// The peers that know this server by its current directory, and whether each of them is new.
     answers: BTreeMap<MemberId, bool>,
 }
 
@@ -99,7 +98,7 @@ impl Greetings {
 
     /// Whether this server has ever been in contact with `peer`, according to the greetings.
     pub(super) fn has_met(&self, peer: MemberId) -> bool {
-        // With greetings disabled, this is unknown.
+        // With greetings disabled, contact is not tracked, so assume that there was some.
         self.directory == 0 || self.connected.contains_key(&peer) || self.noted.contains_key(&peer)
     }
 
@@ -162,7 +161,7 @@ impl Node {
         };
     }
 
-    /// The founding id of the state and the directories of the peers that were met, for
+    /// This server's founding id and the directory ids that it has recorded for its peers, for
     /// [`PeerIdentity::new`](crate::PeerIdentity::new).
     #[must_use]
     pub fn lineage(&self) -> (u64, &Directories) {
@@ -255,7 +254,8 @@ impl Node {
         let is_other_state = greeting.founding != 0
             && self.greetings.founding != 0
             && greeting.founding != self.greetings.founding;
-        // A backup was restored again on a server that has lost its disk since the first restore.
+        // A disk that was replaced and then restored from the cluster's backup is not empty, but
+        // has no record of any peer.
         let is_restored = self.greetings.met.is_empty() && !is_other_state;
         if knows_another && (self.greetings.admission.is_some() || is_restored) {
             let fatal = Fatal::DiskReplaced { member: self.me, peer: from };
@@ -292,15 +292,17 @@ impl Node {
             admission.answers.insert(from, greeting.is_new);
             self.decide_admission(now, out);
         } else if !greeting.is_new {
-            // A cluster already exists, so none may be founded here. This peer may never send a
-            // fuller response, because it does not record the directory of a removed server.
+            // The peer has state, so a cluster already exists and this server must not found
+            // another. The peer may never acknowledge this directory, because it does not record
+            // those of removed servers.
             admission.since = Instant::NEVER;
         }
     }
 
-    /// Stops the server if a leader's log contradicts locally committed entries. A majority elects
-    /// such a leader only if its disks have lost entries. A peer that has not sent a greeting is
-    /// exempt: it may belong to another cluster founded with the same ids, and is then ignored.
+    /// Stops the server if a leader's log contradicts locally committed entries. Such a leader can
+    /// be elected only if its voters' disks have lost entries. A leader that has not sent a
+    /// greeting does not stop the server, because it may belong to another cluster with the same
+    /// ids.
     pub(super) fn end_if_contradicted(&mut self, events: &[Event], out: &mut Vec<LaneOutput>) {
         let by = |event: &Event| match event {
             Event::Ignored { from, reason: IgnoreReason::ContradictsCommit, .. } => Some(*from),

@@ -1,7 +1,9 @@
-//! Decides whether a server that is stalled or short of disk space steps aside.
+//! Decides whether a server that is stalled or short of disk space steps aside, by giving up
+//! leadership and rejecting client requests.
 //!
-//! That depends on the other members. While any member is degraded, every member that knows of it
-//! broadcasts its own [`Health`] once a second. A healthy cluster sends nothing.
+//! The decision depends on the health of the other members. While any member is degraded, every
+//! member that knows of it broadcasts its own [`Health`] once a second. A healthy cluster sends
+//! nothing.
 //!
 //! Invariants:
 //! - leadership moves only to a voter that has recently reported itself healthy, so a fault that
@@ -28,10 +30,11 @@ use crate::{
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Three reports in a row may be lost.
+/// The lifetime of a peer's report. It tolerates three lost reports in a row.
 const REPORT_TIME_TO_LIVE: Duration = Duration::from_secs(4);
 
-/// An ordinary election does not make a member [`Health::Leaderless`].
+/// The time without a leader until a member is [`Health::Leaderless`]. It outlasts an ordinary
+/// election.
 const LEADERLESS_TIMEOUT_UNITS: u32 = 3;
 
 /// A failing transfer blocks proposals for one election timeout, so retries are spaced out.
@@ -44,7 +47,7 @@ pub(super) struct ClusterHealth {
     /// The last broadcast, and when to repeat it; `None` while no member is degraded.
     reported: Option<(Health, Instant)>,
     degraded_since: Option<Instant>,
-    /// This server has been degraded for so long that every live peer has reported.
+    /// Whether this server has been degraded long enough for every live peer to have reported.
     are_reports_complete: bool,
     leaderless_since: Option<Instant>,
     /// The target of the last transfer, and the earliest time for another attempt.
@@ -69,7 +72,8 @@ impl Node {
         match self.stall() {
             None => false,
             Some(_) if self.is_leading() => false,
-            // This server still applies entries, so it serves if no other voter is better off.
+            // This server still applies entries, so it keeps serving unless another voter is
+            // healthy.
             Some(Stall::Table) => self.healthy_voters().next().is_some(),
             Some(_) => true,
         }

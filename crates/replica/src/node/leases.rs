@@ -12,7 +12,7 @@
 //! - only a leader that has applied an entry of its own term runs timers: a majority has confirmed
 //!   it, and an earlier leader can no longer expire a lease;
 //! - a keep-alive is answered only after a majority confirms that this server still leads. The next
-//!   leader starts later, and so grants at least the promised time;
+//!   leader starts its timers later, so the lease lasts at least as long as promised;
 //! - a lease is extended by twice the bound on clock drift.
 //!
 //! A leader that is unaware of being deposed therefore neither expires leases nor answers
@@ -47,7 +47,8 @@ const ENDED_COUNT_MAX: usize = 1000;
 const LEFT_COUNT_MAX: usize = 4000;
 /// The delay before a rejected proposal is retried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// The response to peers while this server runs no timers. They discover the leader themselves.
+/// The rejection sent to peers while this server runs no timers. It needs no leader hint, because
+/// peers learn the leader through Raft.
 const NOT_LEADING: ForwardRefusal = ForwardRefusal::NotLeader { leader: None };
 
 /// The origin of a lease request.
@@ -59,14 +60,13 @@ enum Requester {
 
 type PendingRequest = (Requester, LeaseRequest);
 
-/// The timer state of one lease.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct LeaseTimer {
     /// The TTL and remaining time according to the log.
     time: LeaseTime,
     /// The expiry time. This and the following fields are valid only on the leader.
     deadline: Instant,
-    /// When the lease next needs action.
+    /// When the leader must next log the lease's remaining time, or expire it.
     due: Instant,
     /// Whether a logged or proposed entry records less than the full TTL.
     is_shortened: bool,
@@ -74,7 +74,6 @@ struct LeaseTimer {
     is_ending: bool,
 }
 
-/// The lease timers and pending lease requests.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct LeaseTimers {
     drift_ppm_max: u32,
@@ -84,9 +83,9 @@ pub(super) struct LeaseTimers {
     due: BTreeSet<(Instant, LeaseId)>,
     /// Requests received in this turn.
     requests: Vec<PendingRequest>,
-    /// Waiting for a majority to confirm this leader.
+    /// Requests waiting for a majority to confirm that this server still leads.
     confirming: BTreeMap<Ticket, Vec<PendingRequest>>,
-    /// Confirmed, and waiting for the machine to apply the read index.
+    /// Confirmed requests, waiting for the machine to apply their read index.
     confirmed: BTreeMap<(Index, Ticket), Vec<PendingRequest>>,
     /// Keep-alives waiting for the log to restore the full TTL.
     renewing: BTreeMap<LeaseId, Vec<Requester>>,
@@ -118,7 +117,8 @@ impl LeaseTimers {
         !self.proposed.is_empty() || self.last_entry.is_some()
     }
 
-    /// The local duration after which `left_ms` has elapsed on every other clock.
+    /// Adds the drift allowance to `left_ms`, so that at least `left_ms` elapses on every other
+    /// clock during the returned duration.
     fn span(&self, left_ms: u64) -> Duration {
         let drift_ms = u128::from(left_ms) * 2 * u128::from(self.drift_ppm_max) / 1_000_000;
         Duration::from_millis(left_ms.saturating_add(u64::try_from(drift_ms).unwrap_or(u64::MAX)))
@@ -291,7 +291,6 @@ impl Node {
         }
     }
 
-    /// Whether this server runs the lease timers.
     pub(super) fn runs_lease_timers(&self) -> bool {
         self.lease_timers.term.is_some()
     }
@@ -403,9 +402,9 @@ impl Node {
                 self.answer_leases(now.instant, requests, out)
             }
             Some(at) => {
-                // Answer keep-alives now, because waiting behind a long entry would make them too
-                // late. Those for a missing or expiring lease must wait: an unapplied entry may
-                // grant it again.
+                // Answer keep-alives without waiting for the read index, since the lease could
+                // expire while a large entry is applied. Keep-alives for a missing or expiring
+                // lease must wait, because an unapplied entry may grant the lease again.
                 let is_ready = |(_, ask): &PendingRequest| {
                     let timer = self.lease_timers.timers.get(&ask.lease);
                     ask.renew && timer.is_some_and(|timer| !timer.is_ending)

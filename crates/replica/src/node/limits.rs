@@ -1,7 +1,7 @@
 //! Keeps the replicated request limits equal to the highest ones that any member is configured with.
 //!
-//! The highest value wins because a request that one etcd member accepts is replicated to all of
-//! them. So the first member that restarts with a higher limit raises it for the cluster, and a
+//! The highest value wins to match etcd, where a request that any one member accepts is replicated
+//! to all. So the first member that restarts with a higher limit raises it for the cluster, and a
 //! member that joins without the setting does not lower it.
 //!
 //! Followers report their configuration to the leader periodically. A member that has not reported
@@ -33,7 +33,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// This member's view of the request limits.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct LimitReports {
-    /// The applied state has [`VERSION_LIMITS`].
+    /// Whether the cluster version is at least [`VERSION_LIMITS`].
     pub(super) is_supported: bool,
     /// The limits in the applied state.
     current: RequestLimits,
@@ -69,7 +69,7 @@ impl Node {
         self.limit_reports.current = limits;
     }
 
-    /// Returns the size of the greatest command that this member may propose or forward.
+    /// Returns the size of the largest command that this member may propose or forward.
     pub(super) fn entry_size_bytes_max(&self) -> usize {
         self.limit_reports.current.entry_size_bytes_max()
     }

@@ -20,8 +20,8 @@ use crate::{
     pending::reply,
 };
 
-/// The delay between learning of its removal and stopping, which lets a server's last replies and
-/// peer messages be delivered.
+/// How long a server keeps running after it learns of its removal, so that its last replies and
+/// peer messages are delivered.
 const REMOVED_LINGER: Duration = Duration::from_secs(1);
 
 /// Pending leadership transfers and this server's own removal.
@@ -38,7 +38,6 @@ pub(super) struct MembershipState {
 }
 
 impl MembershipState {
-    /// The number of pending requests.
     pub(super) fn count(&self) -> usize {
         self.transfers.len()
     }
@@ -63,8 +62,8 @@ impl MembershipState {
         self.transfers.remove(&ticket)
     }
 
-    /// When a removed server should stop. A leader first transfers leadership, and the end of the
-    /// transfer triggers its next step.
+    /// When a removed server should stop. A leader has no deadline, because it must first transfer
+    /// leadership. The end of the transfer causes a turn anyway.
     pub(super) fn removal_deadline(&self, leads: bool) -> Instant {
         match self.removed {
             Some((_, at)) if !leads && !self.stopping => at,
@@ -111,10 +110,9 @@ impl Node {
         self.tell_members(membership, out);
     }
 
-    /// Publishes a configuration to the transport. A joining server receives log entries from
-    /// before it was a member. The configuration that its disk was formatted with is newer than
-    /// those and stays in effect, so that the server does not lose contact with the leader while
-    /// catching up.
+    /// Publishes a configuration to the transport. While a joining server catches up, it receives
+    /// configurations that predate its addition. These are skipped in favour of the newer one in
+    /// its data directory, so that it does not lose contact with the leader.
     fn tell_members(&mut self, membership: Membership, out: &mut Vec<LaneOutput>) {
         let first = !std::mem::replace(&mut self.membership_state.is_reported, true);
         let members = &membership.members;
@@ -141,8 +139,8 @@ impl Node {
     }
 }
 
-/// Whether `me` has been removed permanently. Ids are never reused, so a configuration from before
-/// this server was added, which it encounters while catching up, has a lower `id_max`.
+/// Whether `me` has been removed permanently. A configuration that predates this server's addition
+/// also lacks it, but is recognized by `id_max < me`, because ids are never reused.
 fn is_removed(me: MemberId, membership: &Membership) -> bool {
     let members = &membership.members;
     !membership.is_pending() && !members.contains(me) && me <= members.id_max()

@@ -64,9 +64,9 @@ impl Node {
         }
     }
 
-    /// Releases the journal pins of snapshot recipients that are no longer followers, or that are
-    /// both up to date and replicating from memory. Neither condition suffices alone: entries sent
-    /// from memory may be lost in transit, and being up to date refers to a slightly older log.
+    /// Stops retaining the journal for a snapshot recipient once it is no longer a follower, or is
+    /// both up to date and replicating from memory. Both are required: entries sent from memory may
+    /// be lost in transit, and an up-to-date follower may still lack the newest entries.
     pub(super) fn release_snapshot_pins(&mut self, now: Instant) {
         if !self.outgoing_snapshots.has_tails() {
             return;

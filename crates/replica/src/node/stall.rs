@@ -1,4 +1,5 @@
-//! Detects a stage of this server that has work and does not finish it.
+//! Detects when a stage of this server, such as the journal or the table, has pending work but
+//! makes no progress.
 //!
 //! A stalled server can still exchange heartbeats, so Raft alone neither replaces it nor moves its
 //! clients. [`super::health`] decides what the server does about a stall.
@@ -23,7 +24,7 @@ pub enum Stall {
     /// A write or sync of the journal does not return.
     #[error("a journal write is not completing")]
     Journal,
-    /// The table finishes no request. Entries are still applied in memory.
+    /// A write or read of the table does not return. Entries are still applied in memory.
     #[error("a table write or read is not completing")]
     Table,
     /// Applying has stopped because the overlay is full.
@@ -51,22 +52,24 @@ impl Stall {
     }
 }
 
-/// A short election timeout suits a fast network, but does not make the disk any faster.
+/// The unit of all stall timeouts: the election timeout, but at least one second. A short election
+/// timeout suits a fast network, but does not make the disk any faster.
 pub(super) fn timeout_unit(election_timeout: Duration) -> Duration {
     election_timeout.max(Duration::from_secs(1))
 }
 
-/// In addition to the two election timeouts after which Raft reports a hung journal.
+/// This timeout starts once Raft reports a hung journal, which takes two election timeouts.
 const JOURNAL_TIMEOUT_UNITS: u32 = 1;
 const CORE_TIMEOUT_UNITS: u32 = 3;
-/// Under heavy load, applying regularly waits for one checkpoint.
+/// Long enough for one checkpoint, because under heavy load applying often waits for one.
 const APPLY_TIMEOUT_UNITS: u32 = 5;
 const TABLE_TIMEOUT_UNITS: u32 = 10;
 
-/// A checkpoint gets one more second per this many bytes, since one entry can change any amount.
+/// A checkpoint's timeout grows by one second per this many bytes, since one entry can change any
+/// amount of data.
 const TABLE_BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 
-/// A running node has a turn at least this often.
+/// A running node has a turn at least this often. A longer gap means that the process was paused.
 const TURN_GAP_MAX: Duration = Duration::from_secs(1);
 
 /// The time that a stage has had work without making progress; `None` while it has no work.

@@ -6,19 +6,19 @@
 //! round, since frames may be lost. Responses from an earlier round, or from a connection that has
 //! since closed, are discarded: the sender may now run an older build.
 //!
-//! A new cluster does not wait for founding members that were never started: if only this leader
-//! has ever sent entries, and it was never connected to a founder, that founder has no state of any
-//! version. It is left out when a round ends without its response. If it later starts with an older
-//! build, it exits and names the version that it needs. A member that was added later always counts:
-//! it is about to start, possibly with an older build.
+//! A new cluster does not wait for founding members that were never started. If the cluster has had
+//! only one leader, and that leader was never connected to a founder, then the founder has no
+//! state. Such a founder is left out if a round ends without its response. If it later starts with
+//! an older build, it exits and names the version that it needs. A member that was added later
+//! always counts: it is about to start, possibly with an older build.
 //!
 //! Invariants:
 //! - only a leader proposes a version, and only one that it supports and that all members, except
 //!   the absent founders above, have reported in this round;
 //! - nothing is sent once the cluster has the leader's newest version.
 //!
-//! Limitation: a member can be downgraded between its response and the entry. It then exits when it
-//! applies the entry, and needs a build that supports the version.
+//! Limitation: a member can be downgraded after it responds but before the version is raised. It
+//! then exits when it applies the new version, and needs a build that supports the version.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,7 +40,6 @@ use crate::{
 /// The number of times per round that unresponsive members are queried.
 const POLLS_PER_ROUND: u32 = 10;
 
-/// The state of the leader's version queries.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct VersionRounds {
     /// The versions that this server supports.
@@ -53,7 +52,7 @@ pub(super) struct VersionRounds {
     term: Option<Term>,
     /// The number of rounds in this incarnation.
     round: u64,
-    /// The queries remaining in this round.
+    /// The number of polls remaining in this round.
     polls_left: u32,
     /// The time of the next query or round.
     poll_at: Instant,
@@ -156,8 +155,9 @@ impl Node {
         }
     }
 
-    /// Whether this process has had no contact with a founding member. The first leader of a
-    /// cluster has no earlier process that could have sent it entries.
+    /// Whether `member` is a founder with which this process has had no contact. Meaningful only
+    /// for the cluster's first leader, since an earlier leader could have sent entries to the
+    /// founder.
     fn is_absent_founder(&self, member: MemberId) -> bool {
         let is_known = member == self.me
             || self.version_rounds.reported.contains_key(&member)
@@ -194,7 +194,6 @@ impl Node {
         send(from, ConnectionKind::Control, &Frame::Versions { round, versions }, out);
     }
 
-    /// Records a member's supported versions.
     pub(super) fn on_versions(&mut self, from: MemberId, round: Round, versions: Versions) {
         let it = &mut self.version_rounds;
         if round == (Round { incarnation: self.incarnation, number: it.round }) {

@@ -11,11 +11,11 @@ use kvraft_base::{DecodeError, MemberId, Reader, Writer};
 
 use super::PeerIdentity;
 
-/// Far above the length of any real list. Bounds the memory that decoding takes.
+/// The maximum length of a decoded list, which bounds memory use. Real lists are far shorter.
 const LIST_LENGTH_MAX: usize = 256;
 
 impl PeerIdentity {
-    /// Appends the encoding.
+    /// Appends the encoded identity to `writer`.
     pub fn encode(&self, writer: &mut Writer) {
         writer.u64(self.member.0).u64(self.founding).bool(self.is_founder).bool(self.is_empty);
         writer.count(self.members.len());
@@ -35,7 +35,7 @@ impl PeerIdentity {
         }
     }
 
-    /// Reads an encoding.
+    /// Decodes an identity.
     ///
     /// # Errors
     /// Any [`DecodeError`].

@@ -2,7 +2,7 @@ use kvraft_base::{MemberId, Reader, Writer};
 
 use super::{Contact, Mismatch, PeerIdentity, Verdict};
 
-/// An empty founder. Member `n` has the address given by the `n`th letter of `list`.
+/// A founder with an empty log. Member `n` has the address given by the `n`th letter of `list`.
 fn founder(member: u64, directory: u64, list: &str) -> PeerIdentity {
     let member = MemberId(member);
     let mut identity = PeerIdentity {

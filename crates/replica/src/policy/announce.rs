@@ -8,10 +8,10 @@
 //!   they are missing or unreachable from other machines, as in a cluster of one that started on
 //!   loopback. Otherwise the operator decides on them;
 //! - an update holds only the fields that differ, because the server's view of the others may be
-//!   stale. The exception is a cluster in which client addresses are missing: each founder may list
-//!   only its own, so each publishes them once.
+//!   stale. As an exception, if any member's client addresses are missing, each server publishes
+//!   its own once, because every founder may have started with only its own.
 //!
-//! Without a name or an address in the configuration, the cluster keeps the last one.
+//! If the server's configuration omits its name or an address, the last published one is kept.
 
 use std::time::Duration;
 
@@ -37,8 +37,8 @@ impl Announcer {
         Self { me, is_local, has_announced: false, retry_at: Instant::ZERO }
     }
 
-    /// The change to submit once a leader is known, and the earliest time for that. `members` is
-    /// the configuration in force.
+    /// Returns the announcement to submit once a leader is known, if one is needed, and the
+    /// earliest time to submit it. `members` is the configuration in force.
     #[must_use]
     pub fn next(&self, members: &Members, own: &MemberInfo) -> Option<(Change, Instant)> {
         let info = update_to_announce(self, members, own)?;

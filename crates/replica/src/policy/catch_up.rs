@@ -14,10 +14,11 @@ use kvraft_base::Instant;
 /// A server's catch-up progress since it started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum CatchingUp {
-    /// No leader has been known yet.
+    /// The server has not learned of any leader yet.
     #[default]
     Begun,
-    /// A leader has been known. Requests wait until this time, and are rejected from then on.
+    /// The server has learned of a leader. Requests wait until this time, and are rejected from
+    /// then on.
     Until(Instant),
     /// A linearizable read has succeeded, so the server has been up to date at least once.
     Done,
@@ -41,7 +42,8 @@ impl CatchingUp {
     /// Records that a leader is known.
     pub fn on_leader_known(&mut self, now: Instant, request_timeout: Duration) {
         if *self == Self::Begun {
-            // A rejected client then has half of its timeout left for another server.
+            // Wait for only half of the timeout, so that a rejected client has time to try another
+            // server.
             *self = Self::Until(now + request_timeout / 2);
         }
     }

@@ -80,7 +80,8 @@ impl Compactor {
 mod tests {
     use super::*;
 
-    /// Steps at each deadline with these revisions, from revision 1. Leads from step `leads_from`.
+    /// Steps a compactor once per revision and returns its targets. It starts at revision 1, and is
+    /// the leader from step `leads_from` on.
     fn targets(retention: Retention, leads_from: usize, revisions: &[i64]) -> Vec<Option<i64>> {
         let mut it = Compactor::new(retention, retention.interval(), Instant::ZERO, Revision(1));
         assert_eq!(it.step(Instant(1), true, Revision(1_000), Revision(0)), None, "not due");

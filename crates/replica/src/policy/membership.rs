@@ -4,8 +4,9 @@
 //! server that the quorum depends on. Like etcd's, they use the local server's current view, and
 //! guarantee nothing about later states.
 //!
-//! A voter is added as a learner with automatic promotion. If it counted immediately, it would be
-//! an unresponsive voter until it starts, and indistinguishable from one that lost its disk.
+//! A voter is added as a learner with automatic promotion. If it counted towards the quorum
+//! immediately, it would be an unresponsive voter until it starts, and indistinguishable from one
+//! that lost its disk.
 
 #[cfg(test)]
 mod tests;
@@ -18,7 +19,8 @@ use kvraft_raft::{Change, ChangeError, InfoUpdate, Refusal, TransferError};
 /// Delay between attempts, unless the membership changes first.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Longer than one round of version requests, after which absent founders are left out.
+/// The maximum wait for a new cluster to raise its version. It exceeds one polling round, after
+/// which the leader stops waiting for absent founders.
 const FIRST_VERSION_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// A membership request of etcd's API.
@@ -54,7 +56,8 @@ pub enum MemberRejection {
 }
 
 impl MemberRejection {
-    /// Whether a retry may succeed. `is_committed` refers to the configuration that was checked.
+    /// Whether a retry may succeed. `is_committed` is whether the configuration that the request
+    /// was checked against is committed.
     #[must_use]
     pub fn is_transient(self, is_committed: bool) -> bool {
         let Self::Leader(refusal) = self else { return !is_committed };
@@ -103,9 +106,10 @@ impl MemberView<'_> {
         }
     }
 
-    /// Checks that the connected voters would be a majority with one more voter: all of three, or
-    /// four of five. A single voter always suffices. For a new voter, enough voters must also have
-    /// started, unless it is the cluster's second.
+    /// Plans the addition of a member. Unless there is only one voter, the connected voters must be
+    /// a majority even after one more is added: all of three, or four of five. To add a voter, the
+    /// voters that have ever started must also be such a majority, unless it is the cluster's
+    /// second.
     fn add(
         &self,
         peer_addresses: Vec<String>,

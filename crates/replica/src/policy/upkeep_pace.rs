@@ -1,7 +1,7 @@
-//! Slows the table's upkeep while clients are active.
+//! Throttles the table's background work (upkeep) while clients are active.
 //!
 //! Removing compacted revisions and rewriting the table compete with requests for CPU and for the
-//! disk. At full speed, they multiply the 99th percentile of puts.
+//! disk. At full speed, they raise the p99 latency of puts several times over.
 
 use std::time::Duration;
 
@@ -11,24 +11,24 @@ use crate::{OperationCounts, TableLane};
 
 /// Clients count as active for this long after an operation.
 const ACTIVE_FOR: Duration = Duration::from_secs(1);
-/// A rest is this many times as long as the slice before it.
+/// The pause after a slice of upkeep is this many times as long as the slice.
 const REST_FACTOR: u32 = 9;
-/// A slow disk must not stretch the upkeep without limit.
+/// The maximum pause, so that upkeep still progresses on a slow disk.
 const REST_MAX: Duration = Duration::from_millis(100);
 
-/// Decides on the size of upkeep slices, and on the rests between them.
+/// Decides on the size of upkeep slices, and on the pauses between them.
 #[derive(Debug, Default)]
 pub struct UpkeepPace {
     counts: OperationCounts,
-    /// When the counts were last seen to change. They are read only during upkeep, so its first
-    /// second is slow even if the last operation is older.
+    /// When the counts were last seen to change. They are sampled only during upkeep, so upkeep may
+    /// be throttled for its first second even if clients are already idle.
     active_at: Option<Instant>,
 }
 
 impl UpkeepPace {
-    /// Sets the size of the lane's next slice, and returns the delay before it. The last step of
-    /// the lane lasted `took`. `is_needed` means that a client waits for the upkeep, or that a
-    /// member is short of space.
+    /// Sets the size of the lane's next slice, and returns the delay before it. `took` is the
+    /// duration of the lane's last step. `is_needed` means that a client waits for the upkeep, or
+    /// that a member is short of space.
     pub fn next_slice(
         &mut self,
         lane: &mut TableLane,
@@ -42,7 +42,7 @@ impl UpkeepPace {
         rest
     }
 
-    /// How long to rest after a slice that lasted `took`; `None` means full speed.
+    /// How long to pause after a slice of duration `took`; `None` means full speed.
     fn rest(
         &mut self,
         now: Instant,

@@ -16,7 +16,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::frame::SnapshotChunk;
 
-/// The maximum delay that a late turn may make up for. Timers are less late than this.
+/// The maximum idle time that is credited towards the next burst, so that a late timer costs no
+/// throughput. Timers are normally late by less than this.
 const CATCH_UP_TIME_MAX: Duration = Duration::from_millis(10);
 
 /// A rate-limited queue of snapshot chunks.
@@ -34,7 +35,6 @@ impl Pace {
         Self { rate: rate.max(1), free_at: Instant::ZERO, waiting: VecDeque::new() }
     }
 
-    /// Returns a copy with the chunks' contents zeroed.
     pub(crate) fn with_blank_payloads(&self) -> Self {
         let mut copy = self.clone();
         for (_, chunk) in &mut copy.waiting {

@@ -99,7 +99,6 @@ fn pin_follows_the_match_index() {
     assert!(transfers.peers().is_empty() && !transfers.has_tails());
 }
 
-/// A failed transfer releases its pin.
 #[test]
 fn failed_transfer_releases_its_pin() {
     let mut transfers = opened(Instant(1));
@@ -108,7 +107,8 @@ fn failed_transfer_releases_its_pin() {
 }
 
 /// A follower that lacks only its state accepts no more entries than fit in memory until it has the
-/// state. The rest must still be in the journal then, or the next snapshot would end the same way.
+/// state. The leader must retain the later entries, or the follower would need snapshot after
+/// snapshot.
 #[test]
 fn state_only_transfer_pins_the_journal() {
     let mut transfers = OutgoingSnapshots::default();
@@ -140,7 +140,6 @@ fn first_pin_survives_a_second_transfer() {
     assert_eq!(transfers.pin(), None);
 }
 
-/// A follower that makes no progress pins the journal only for a limited time.
 #[test]
 fn pin_expires_without_progress() {
     let mut transfers = opened(Instant(1));
@@ -176,7 +175,6 @@ fn pin_is_released_after_excessive_growth() {
     }
 }
 
-/// Chunks that are still queued locally are not retransmitted.
 #[test]
 fn queued_chunks_are_not_retransmitted() {
     let mut transfers = opened(Instant(1));

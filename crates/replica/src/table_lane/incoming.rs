@@ -8,7 +8,6 @@ use kvraft_store::{Import, ImportError};
 
 use super::outgoing::CHUNKS_IN_FLIGHT_MAX;
 
-/// A snapshot being received.
 #[derive(Debug)]
 pub(super) struct Incoming {
     pub(super) from: MemberId,
@@ -25,8 +24,8 @@ pub(super) struct Incoming {
 }
 
 impl Incoming {
-    /// Imports a chunk and its buffered successors if it is the next one, or buffers it if it is
-    /// early. Returns the number to acknowledge.
+    /// Buffers a chunk, then imports all chunks that are now in sequence. Returns the sequence
+    /// number to acknowledge.
     pub(super) fn take(&mut self, seq: u64, bytes: Bytes) -> Result<Option<u64>, ImportError> {
         if seq < self.next_seq {
             // Acknowledge a duplicate with its own number. Repeating the newest number would signal
@@ -72,9 +71,8 @@ impl ImportBackoff {
     }
 }
 
-/// The gain in free space that ends the backoff early. It exceeds what the server itself frees on a
-/// full disk.
+/// The gain in free space that ends the backoff early. It is more than the server can free by
+/// itself, so its own cleanup does not end the backoff.
 const GAIN_BYTES_MIN: u64 = 256 << 20;
 
-/// The maximum duration of the backoff.
 const BACKOFF_TIME_MAX: Duration = Duration::from_secs(300);

@@ -16,8 +16,8 @@ use crate::{
 /// flowing while the first acknowledgement is in transit.
 pub(super) const CHUNKS_IN_FLIGHT_MAX: usize = 4;
 
-/// No further chunk is read while this much is in flight. Only rows above the default request limit
-/// reach it, and four of those would overflow the connection's queue.
+/// No further chunk is read while this much is in flight. This matters only for rows above the
+/// default request size limit, four of which would overflow the connection's queue.
 const IN_FLIGHT_SIZE_BYTES_MAX: usize = 8 << 20;
 
 /// A snapshot being sent to a follower. Its view of the table never changes.
@@ -32,8 +32,8 @@ pub(super) struct Outgoing {
     /// after acknowledging them, or whose report of the install was lost.
     last: Option<SnapshotChunk>,
     next_seq: u64,
-    /// The last chunk retransmitted because of a gap. This happens once per chunk, because
-    /// acknowledgements may be duplicated too.
+    /// The last chunk retransmitted because of a gap. Each chunk is retransmitted this way at most
+    /// once, because acknowledgements may be duplicated too.
     repeated: Option<u64>,
     exhausted: bool,
 }

@@ -31,8 +31,8 @@ impl TableLane {
         self.is_gentle = is_gentle;
     }
 
-    /// Whether compacted records remain in the table. While a response pins them, the lane does not
-    /// schedule itself, so the caller must step it periodically.
+    /// Whether compacted records remain in the table. While a response in progress still needs
+    /// them, the lane does not schedule itself, so the caller must step it periodically.
     #[must_use]
     pub fn has_compacted_records(&self) -> bool {
         self.removing.has_any(self.checkpointed())
@@ -51,7 +51,6 @@ impl TableLane {
             && self.rewriting.is_wanted(now, self.table.space(), &self.options)
     }
 
-    /// Runs one slice of upkeep.
     pub(super) fn run_slice(&mut self, now: Now, out: &mut Vec<LaneOutput>) -> Result<(), Fatal> {
         self.is_upkeep_queued = false;
         let size_bytes = self.chunk_size_bytes * if self.is_gentle { 1 } else { SLICE_CHUNKS };
@@ -64,7 +63,6 @@ impl TableLane {
         }
     }
 
-    /// Removes one slice of compacted records.
     fn remove(
         &mut self,
         now: Now,

@@ -54,7 +54,7 @@ fn step(lane: &mut TableLane, input: TableIn) -> Vec<NodeIn> {
     outputs.into_iter().filter_map(node).collect()
 }
 
-/// The first parts of a snapshot of a megabyte that contains the log up to `index`.
+/// The first chunks of a 1 MB snapshot that contains the log up to `index`.
 fn parts(from: MemberId, index: u64) -> Vec<SnapshotChunk> {
     export(&mut lane(from), from, index)
 }
@@ -91,7 +91,7 @@ fn export(lane: &mut TableLane, from: MemberId, index: u64) -> Vec<SnapshotChunk
     chunks(step(lane, TableIn::Export { to: C, term: Term(from.0) }))
 }
 
-/// All chunks of such a snapshot, which is more than may be in flight.
+/// All chunks of the snapshot from [`parts`]. They exceed the send window, so each is acknowledged.
 fn all_parts(from: MemberId, index: u64) -> Vec<SnapshotChunk> {
     let mut sender = lane(from);
     let mut parts = export(&mut sender, from, index);
@@ -128,7 +128,6 @@ fn is_taken(emitted: &[NodeIn], number: u64) -> bool {
     matches!(emitted, [NodeIn::ImportTaken { seq, .. }] if *seq == number)
 }
 
-/// A restarted receiver immediately reports that it lacks the beginning of the incoming snapshot.
 #[test]
 fn restarted_receiver_reports_an_unknown_snapshot() {
     let parts = parts(A, 9);
@@ -162,7 +161,7 @@ fn dropped_import_starts_over() {
 }
 
 /// A follower that received all chunks may have lost them, or its last message may have been lost.
-/// The last chunk is resent so that it reports which.
+/// The last chunk is resent to prompt a response in either case.
 #[test]
 fn last_chunk_is_resent_after_all_are_acknowledged() {
     let mut sender = lane(A);
@@ -223,7 +222,7 @@ fn a_chunk_far_ahead_is_not_kept() {
     }
 }
 
-/// A corrupt early chunk is detected when its turn comes, and the import starts over.
+/// A corrupt out-of-order chunk is detected when it is imported, and the import starts over.
 #[test]
 fn corrupt_early_chunk_discards_the_import() {
     let parts = parts(A, 9);
@@ -365,7 +364,6 @@ fn table_is_defragmented_during_an_export() {
     assert_eq!(opened.applied(), position(11));
 }
 
-/// Gentle upkeep reaches the same result in more slices.
 #[test]
 fn gentle_upkeep_removes_the_same_in_more_slices() {
     let remove = |is_gentle| {
@@ -382,7 +380,7 @@ fn gentle_upkeep_removes_the_same_in_more_slices() {
     assert!(full_count + 4 <= gentle_count, "{full_count} and {gentle_count} commits");
 }
 
-/// Otherwise regular compactions could starve defragmentation.
+/// If upkeep stayed throttled, regular compactions could starve defragmentation.
 #[test]
 fn upkeep_that_fell_behind_is_urgent_until_it_has_caught_up() {
     let mut lane = lane(A);

@@ -1,4 +1,5 @@
-//! A revocation list either takes effect or causes an error.
+//! Tests that a revocation list is never silently ignored: it either takes effect or causes an
+//! error.
 
 use rcgen::{
     CertificateRevocationList, CertificateRevocationListParams, Issuer, KeyIdMethod,
@@ -89,7 +90,7 @@ fn partly_unreadable_or_forged_list_is_an_error() {
     }
 }
 
-/// All three certificates have the serial number 7.
+/// Three certificates from different CAs share the serial number 7.
 #[tokio::test]
 async fn list_applies_to_the_certificates_of_its_ca() {
     let pki = Pki::new();

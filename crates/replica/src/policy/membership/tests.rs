@@ -1,4 +1,4 @@
-//! etcd's checks, case by case.
+//! Tests that membership checks match etcd's.
 
 use kvraft_base::{MemberId, MemberInfo, MembersDraft};
 use kvraft_raft::{Refusal, TransferError};

@@ -231,7 +231,8 @@ impl World {
         Some(opened)
     }
 
-    /// Opens the journal. If that fails, also tries the salvage mode that accepts a lost end.
+    /// Opens the journal. If that fails, also tries the salvage mode, which tolerates losing the
+    /// last entries.
     fn start(&self) -> Option<Opened> {
         let opened = self.open(false);
         if opened.is_none() {
@@ -271,7 +272,6 @@ fn place(index: Index) -> usize {
     usize::try_from(index.0).expect("the log is in memory")
 }
 
-/// Reads all entries of the journal.
 fn entries(follower: &Opened) -> Vec<Entry> {
     let (released, last) = (follower.journal.released(), follower.journal.last());
     if released.index == last.index {
@@ -313,7 +313,7 @@ fn seal(bytes: &mut [u8], segment: u64, begin: usize) -> Option<()> {
     Some(())
 }
 
-/// An entry is its term, index, kind, checksum, size and payload.
+/// Recomputes entry checksums. The layout is term, index, kind, checksum, size and payload.
 fn seal_entries(mut body: &mut [u8]) -> Option<()> {
     loop {
         let size = Entry::OVERHEAD_BYTES + size_at(body, 21)?;

@@ -1,4 +1,4 @@
-//! Seed inputs that exercise deep paths of the readers.
+//! Seed inputs that reach deep into journal recovery and snapshot import.
 
 use bytes::Bytes;
 use kvraft_base::{
@@ -32,7 +32,7 @@ pub(crate) fn journals() -> [Vec<u8>; 3] {
     [&crashed[..], &damaged, &forged].map(|steps| [&written[..], steps].concat().concat())
 }
 
-/// A snapshot with rows of every kind: in one chunk, and in several that come out of order.
+/// A snapshot with rows of every kind: in one chunk, and in several that arrive out of order.
 pub(crate) fn snapshots() -> [Vec<u8>; 2] {
     let rows = rows();
     let (first, second) = rows.split_at(rows.len() / 2);
@@ -117,7 +117,7 @@ fn commands() -> [Command; COMMAND_COUNT] {
     ]
 }
 
-/// The steps that make the rows of a state. A later row of a key replaces an earlier one.
+/// The `ROW` steps that build a sample state. A later row of a key replaces an earlier one.
 fn rows() -> Vec<Vec<u8>> {
     let disk = SimDisk::new("disk", DiskCosts::FREE);
     let (cluster, member) = (ClusterId(1), MemberId(1));

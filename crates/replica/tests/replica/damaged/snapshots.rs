@@ -1,10 +1,10 @@
 //! Builds, sends, installs and serves a snapshot as the fuzz input directs.
 //!
-//! The input is a list of steps: a kind, and then numbers of one byte, and texts that begin with
-//! their size in one byte. Chunks get checksums and totals that are right.
+//! The input is a list of steps. Each is a kind followed by its arguments: one-byte numbers, and
+//! byte strings with a one-byte length prefix. Chunks get valid checksums and totals.
 //!
 //! Invariants:
-//! - a snapshot that is not installed leaves the table as it was, and ends the server only if its
+//! - a snapshot that is not installed leaves the table as it was, and stops the server only if its
 //!   cluster version is unknown;
 //! - an installed state serves queries and commands, and a restart loads the same state.
 
@@ -20,9 +20,10 @@ use kvraft_replica::{
 use kvraft_simdisk::{DiskCosts, SimDisk};
 use kvraft_store::{Identity, Options, TableReader, format, open};
 
-/// A row for the next chunk: table, key, value.
+/// Adds a row to the next chunk. Arguments: table, key, value.
 pub(crate) const ROW: u8 = 0;
-/// The rows become a chunk: whether it is the last, and the configuration if it is the first.
+/// Builds a chunk from the added rows. Arguments: whether it is the last chunk, and the
+/// configuration (used only in the first).
 pub(crate) const CHUNK: u8 = 1;
 /// Delivers a chunk. Arguments: which chunk, and bits that perturb its sender, term, position and
 /// number.

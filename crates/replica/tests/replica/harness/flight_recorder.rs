@@ -21,13 +21,11 @@ use super::CLUSTER;
 
 const SOFTWARE: &str = "test";
 
-/// Turns per segment.
 const SEGMENT_TURNS: u64 = 400;
 
 /// The whole state is hashed once per interval in which an entry was applied.
 const HASH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Turns per block.
 const BLOCK_TURNS: u64 = 50;
 
 /// Records one server process.
@@ -70,7 +68,6 @@ impl FlightRecorder {
         self.is_cut_due = true;
     }
 
-    /// Records the inputs of a turn.
     pub(crate) fn begin(&mut self, now: Now, replica: &mut Replica) {
         let is_full = !self.is_manual && self.turns == SEGMENT_TURNS;
         if std::mem::take(&mut self.is_cut_due) || is_full || self.written.is_none() {
@@ -126,14 +123,12 @@ impl FlightRecorder {
         self.files.last_mut().expect("a segment has begun").1 = std::mem::take(&mut self.file);
     }
 
-    /// Records the result of the node's step.
     pub(crate) fn node_done(&mut self, replica: &Replica, outputs: &[LaneOutput]) {
         if let Some(written) = &mut self.written {
             written.node_done(&replica.node, outputs);
         }
     }
 
-    /// Records the end of the turn.
     pub(crate) fn end(&mut self, now: Now, replica: &mut Replica, outputs: &[LaneOutput]) {
         if let Some(written) = &mut self.written {
             written.end(&mut replica.machine, outputs);
@@ -148,7 +143,6 @@ impl FlightRecorder {
         }
     }
 
-    /// Ends the recording and returns its files.
     pub(crate) fn finish(mut self) -> Vec<Vec<u8>> {
         self.end_segment(Cut::Stopped);
         self.files.into_iter().map(|(_, file)| file).collect()
@@ -191,7 +185,6 @@ pub(crate) fn header() -> Header {
     }
 }
 
-/// A segment file with these blocks.
 pub(crate) fn file_of(header: &Header, blocks: &[&[u8]]) -> Vec<u8> {
     let mut file = header_bytes(header).to_vec();
     blocks.iter().for_each(|block| append_block(&mut file, block));

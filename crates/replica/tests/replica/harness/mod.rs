@@ -32,23 +32,19 @@ pub(crate) const CLUSTER: ClusterId = ClusterId(1);
 /// Also the election timeout.
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
 
-/// The members A, B and C.
 pub(crate) fn founders() -> Members {
     Members::new([A, B, C]).expect("three members are a cluster")
 }
 
-/// The input that delivers a peer's frame.
 pub(crate) fn frame_from(from: MemberId, frame: &Frame) -> NodeIn {
     NodeIn::Frame { from, frame: frame.encode() }
 }
 
-/// The input that proposes a client's command.
 pub(crate) fn proposal(origin: Origin, request: Request) -> NodeIn {
     let request = ClientRequest::Propose(Command::new(origin, 0, request).encode());
     NodeIn::Client { ticket: origin.ticket, request }
 }
 
-/// A frame sent between servers.
 pub(crate) struct Sent {
     pub(crate) from: MemberId,
     pub(crate) to: MemberId,
@@ -69,11 +65,10 @@ pub(crate) trait Servers: Default {
     /// Passes an input to a lane of a server, which may have stopped.
     fn deliver(&mut self, id: MemberId, input: LaneIn);
     fn on_fatal(&mut self, id: MemberId, fatal: Fatal);
-    /// Passes a client's request to a server.
     fn submit(group: &mut Group<Self>, id: MemberId, input: NodeIn);
 }
 
-/// Servers and their network. It dereferences to the servers.
+/// A set of servers and their network. Dereferences to the servers.
 pub(crate) struct Group<S> {
     servers: S,
     pub(crate) now: Instant,
@@ -81,7 +76,7 @@ pub(crate) struct Group<S> {
     pub(crate) pass: Box<dyn Fn(&Sent) -> bool>,
     /// Frames that pass and match this filter wait for [`NodeGroup::release`].
     pub(crate) hold: Box<dyn Fn(&Sent) -> bool>,
-    /// The error with which every transport rejects all frames.
+    /// If set, every send fails with this error.
     pub(crate) send_error: Option<NotSent>,
     /// The server whose inbox is full. Its transport drops frames and refuses forwarded requests.
     pub(crate) full: Option<MemberId>,
@@ -149,12 +144,10 @@ impl<S: Servers> Group<S> {
         self.pass = Box::new(move |sent| sent.from != id && sent.to != id);
     }
 
-    /// Stops losing frames.
     pub(crate) fn heal(&mut self) {
         self.pass = Box::new(|_| true);
     }
 
-    /// Submits a client request to this server.
     pub(crate) fn request(&mut self, id: MemberId, request: ClientRequest) -> Ticket {
         let ticket = self.last_ticket.next();
         self.last_ticket = ticket;
@@ -162,7 +155,6 @@ impl<S: Servers> Group<S> {
         ticket
     }
 
-    /// Submits a command to this server.
     pub(crate) fn propose(&mut self, id: MemberId, request: Request) -> Ticket {
         let (incarnation, ticket) = (self.incarnation(id), self.last_ticket.next());
         let command = Command::new(Origin { member: id, incarnation, ticket }, 0, request);

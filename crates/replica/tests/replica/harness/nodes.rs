@@ -27,7 +27,7 @@ pub(crate) struct Nodes {
     pub(crate) hung: Vec<MemberId>,
     /// The last write that each hung disk has received.
     pub(crate) hung_writes: BTreeMap<MemberId, WriteId>,
-    /// Commands applied by the server that received them from the client.
+    /// The tickets of commands that were applied on the server to which the client sent them.
     done: Vec<Ticket>,
     /// Cancellations passed to the state machines.
     pub(crate) cancelled: Vec<(MemberId, Ticket)>,
@@ -35,18 +35,18 @@ pub(crate) struct Nodes {
     pub(crate) table: Vec<TableIn>,
     /// Every server's log, by server and index.
     pub(crate) written: BTreeMap<(MemberId, Index), Entry>,
-    /// Servers that exited for a reason other than removal. `Some` if the test expects that.
+    /// Servers that exited for a reason other than removal. While this is `None`, such an exit
+    /// panics.
     pub(crate) ended: Option<Vec<(MemberId, Fatal)>>,
     /// Servers that exited because they were removed, with the index of the removal.
     pub(crate) removed: Vec<(MemberId, Index)>,
-    /// The server of each journal write that persisted known peers.
+    /// One element per write of peers' directory ids: the server that made the write.
     pub(crate) noted: Vec<MemberId>,
     /// The TTL of each lease, in seconds.
     ttls: BTreeMap<LeaseId, i64>,
     options: NodeOptions,
 }
 
-/// A server's incarnation in these tests.
 pub(crate) fn incarnation(id: MemberId) -> u64 {
     id.0 * 100
 }
@@ -150,7 +150,6 @@ impl Nodes {
 }
 
 impl NodeGroup {
-    /// Three servers, of which A leads.
     pub(crate) fn led_by_a() -> Self {
         Self::led_by_a_with(NodeOptions::default(), |_| {})
     }
@@ -174,7 +173,7 @@ impl NodeGroup {
             group.insert_with(config, &founders(), versions(id));
         }
         while !group.leads(A) {
-            // The others receive A's campaign before their own election timeouts expire.
+            // Only A's timer is fired, so A wins the election before the others campaign.
             group.now = group.now.max(group.node(A).deadline());
             group.input_and_settle(A, Vec::new());
         }
@@ -239,7 +238,6 @@ impl NodeGroup {
         }
     }
 
-    /// Delivers the held frames in order.
     pub(crate) fn release(&mut self) {
         self.in_flight.append(&mut self.held);
         self.settle();
@@ -265,7 +263,6 @@ impl NodeGroup {
         self.now = end;
     }
 
-    /// Submits a put to this server.
     pub(crate) fn put(&mut self, id: MemberId) -> Ticket {
         self.propose(id, Self::put_of(Bytes::new()))
     }
@@ -287,7 +284,6 @@ impl NodeGroup {
         assert!(self.is_done(ticket), "{:?} at {id}", self.reply(ticket));
     }
 
-    /// Submits a membership change to this server.
     pub(crate) fn change(&mut self, id: MemberId, changes: Vec<Change>) -> Ticket {
         self.request(id, ClientRequest::ChangeMembers(changes))
     }

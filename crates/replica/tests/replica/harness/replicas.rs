@@ -1,5 +1,5 @@
-//! Whole replicas. Disk operations and frames take until the next turn. Each process is recorded,
-//! and replayed when it ends.
+//! Whole replicas. Disk operations complete, and frames arrive, in the next turn. Each process is
+//! recorded, and replayed when it ends.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -17,7 +17,6 @@ use super::{A, B, C, CLUSTER, Group, Member, Servers, flight_recorder::FlightRec
 
 pub(crate) type ReplicaGroup = Group<Replicas>;
 
-/// A new disk with the data directory of a member.
 pub(crate) fn formatted_disk(member: MemberId, members: Members, directory: u64) -> SimDisk {
     let disk = SimDisk::new("disk", DiskCosts::FREE);
     let identity = Identity { cluster: CLUSTER, member, members, directory };
@@ -34,7 +33,6 @@ pub(crate) fn small_options(id: MemberId, incarnation: u64, seed: u64) -> OpenOp
     options
 }
 
-/// A running replica and its recording.
 pub(crate) struct Process {
     pub(crate) replica: Replica,
     pub(crate) recorder: FlightRecorder,
@@ -59,7 +57,6 @@ impl Process {
     }
 }
 
-/// Processes and their disks.
 #[derive(Default)]
 pub(crate) struct Replicas {
     processes: BTreeMap<MemberId, Process>,
@@ -99,7 +96,7 @@ impl Servers for Replicas {
 }
 
 impl Replicas {
-    /// Ends a process without losing unsynced data.
+    /// Stops a process without losing unsynced data.
     pub(crate) fn stop(&mut self, id: MemberId) {
         self.disks[&id].sever();
         let process = self.processes.remove(&id).expect("the server is running");
@@ -119,19 +116,17 @@ impl Drop for Replicas {
 }
 
 impl ReplicaGroup {
-    /// Three servers, of which A leads.
     pub(crate) fn led_by_a() -> Self {
         Self::led_by_a_with(NodeOptions::default())
     }
 
-    /// Like `led_by_a`, with these options for all nodes.
     pub(crate) fn led_by_a_with(node_options: NodeOptions) -> Self {
         let mut group = Self::empty();
         group.node_options = node_options;
         for id in [A, B, C] {
             group.start_new(id, founders());
         }
-        // The others wait for a second at least.
+        // Fire A's election timer first. The others' timeouts are at least a second.
         while !group.leads(A) {
             group.now = group.now.max(group.node(A).deadline());
             group.turn_of(A);
@@ -146,7 +141,6 @@ impl ReplicaGroup {
         self.start(id);
     }
 
-    /// Starts a process from the server's disk.
     pub(crate) fn start(&mut self, id: MemberId) {
         let (disk, incarnation) = (self.disks[&id].reboot(), self.now.0);
         let mut options = small_options(id, incarnation, id.0);
@@ -197,7 +191,6 @@ impl ReplicaGroup {
         }
     }
 
-    /// Runs rounds until `by` has passed.
     pub(crate) fn advance(&mut self, by: Duration) {
         let end = self.now + by;
         while self.now < end {
@@ -205,7 +198,6 @@ impl ReplicaGroup {
         }
     }
 
-    /// Queues an input for the server's next turn.
     pub(crate) fn input(&mut self, id: MemberId, input: NodeIn) {
         self.processes
             .get_mut(&id)
@@ -237,7 +229,6 @@ impl ReplicaGroup {
         panic!("the change did not complete");
     }
 
-    /// The snapshot chunks sent to this server.
     pub(crate) fn chunks(&self, to: MemberId) -> Vec<&SnapshotChunk> {
         let chunks = self.sent.iter().filter_map(|sent| match &sent.frame {
             Frame::SnapshotChunk(chunk) if sent.to == to => Some(chunk),

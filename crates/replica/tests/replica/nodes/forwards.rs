@@ -13,7 +13,6 @@ use kvraft_replica::{
 
 use crate::harness::{A, B, C, NodeGroup as Group, SECOND, Sent, frame_from, incarnation};
 
-/// The attempts that B has forwarded.
 fn attempts(group: &Group) -> Vec<(MemberId, Attempt)> {
     let attempt = |sent: &Sent| match (sent.from, &sent.frame) {
         (B, Frame::Forward { attempt, .. }) => Some((sent.to, *attempt)),
@@ -22,7 +21,6 @@ fn attempts(group: &Group) -> Vec<(MemberId, Attempt)> {
     group.sent.iter().filter_map(attempt).collect()
 }
 
-/// Without faults, a command is forwarded once and applied once.
 #[test]
 fn follower_forwards_a_command_once() {
     let mut group = Group::led_by_a();
@@ -145,7 +143,6 @@ fn command_above_the_entry_limit_is_rejected() {
     }
 }
 
-/// A rejected command is retried after a delay, not on every turn.
 #[test]
 fn a_refused_command_is_not_repeated_at_once() {
     let mut group = Group::led_by_a();
@@ -174,7 +171,6 @@ fn a_cancelled_request_is_forgotten() {
     assert_eq!(group.cancelled, [(B, answered)], "the cancellation reaches the machine");
 }
 
-/// Responses to another incarnation or an earlier attempt are ignored.
 #[test]
 fn response_to_another_attempt_is_ignored() {
     let mut group = Group::led_by_a();
@@ -200,7 +196,8 @@ fn response_to_another_attempt_is_ignored() {
     assert_eq!(group.failure(ticket), Some(Failure::Busy));
 }
 
-/// A command that met a full or closed connection was never sent.
+/// A command that could not be sent fails as busy if the queue was full, and is retried if the
+/// connection was closed.
 #[test]
 fn an_undelivered_command_has_had_no_effect() {
     let mut group = Group::led_by_a();
@@ -233,7 +230,7 @@ fn a_parked_request_ends_as_failed() {
     assert_eq!(group.nodes[&B].waiting_count(), 0);
 }
 
-/// A leader that drops a forwarded frame for lack of space still responds.
+/// A leader that drops a forwarded request because its inbox is full still sends a rejection.
 #[test]
 fn only_dropped_forwards_get_a_refusal() {
     let attempt = Attempt { incarnation: 1, ticket: Ticket(2), number: 3 };

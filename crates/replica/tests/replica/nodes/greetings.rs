@@ -8,7 +8,7 @@ use kvraft_replica::{Fatal, Frame, NodeIn, NodeOptions};
 
 use crate::harness::{A, B, C, NodeGroup as Group, Sent, founders, frame_from};
 
-/// A, B and C know each other's data directories. A leads.
+/// A group in which A leads, and A, B and C know each other's data directories.
 fn met() -> Group {
     met_with(NodeOptions::default())
 }
@@ -33,7 +33,6 @@ fn connect(group: &mut Group, pairs: &[(MemberId, MemberId)]) {
     group.settle();
 }
 
-/// Starts a server with an empty disk.
 fn start_empty(group: &mut Group, id: MemberId, directory: u64) {
     group.start(id, &founders());
     group.introduce(id, directory, 0, true);
@@ -43,7 +42,6 @@ fn is_admitted(group: &Group, id: MemberId) -> bool {
     group.events.contains(&(id, Event::Admitted))
 }
 
-/// Three servers with empty disks are admitted as soon as all have responded.
 #[test]
 fn new_servers_are_admitted_once_all_respond() {
     let mut group = met();
@@ -57,7 +55,8 @@ fn new_servers_are_admitted_once_all_respond() {
     assert!([A, B, C].iter().all(|id| is_admitted(&group, *id)));
 }
 
-/// Two of three servers with empty disks are a majority, but they give the third time to object.
+/// Two of three servers with empty disks are a majority, but they wait in case the third reports an
+/// existing cluster.
 #[test]
 fn new_majority_is_admitted_after_a_delay() {
     let mut group = met();
@@ -112,7 +111,8 @@ fn sole_founder_waits_briefly_for_peers() {
     assert!(group.leads(A));
 }
 
-/// A peer that has never met B is not enough, because the absent peer may know it.
+/// A response from a peer with no record of B does not admit B, because the absent peer may know
+/// B's old disk.
 #[test]
 fn server_with_an_empty_disk_waits_for_absent_peers() {
     let mut group = met();
@@ -235,8 +235,8 @@ fn removed_servers_with_empty_disks_found_no_cluster() {
     assert!(!is_admitted(&group, B) && !is_admitted(&group, C));
 }
 
-/// Two clusters founded separately with the same ids do not mix, even if one has a leader in the
-/// other's terms.
+/// Servers of two clusters that were founded separately with the same ids ignore each other, even a
+/// leader with a valid term.
 #[test]
 fn peers_with_another_founding_id_are_ignored() {
     let mut group = met();

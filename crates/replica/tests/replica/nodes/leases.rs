@@ -93,7 +93,6 @@ fn each_expired_lease_gets_its_own_entry() {
     assert_eq!(ended.concat().len(), 101);
 }
 
-/// Timely keep-alives through any server add no log entries.
 #[test]
 fn keep_alives_cost_no_entry() {
     let mut group = group(10);
@@ -129,7 +128,8 @@ fn keep_alives_do_not_wait_for_long_entries() {
 fn regranted_lease_is_not_reported_missing() {
     let mut group = group(10);
     let until = group.now + SECOND * 12;
-    // Until then, the log records the remaining time.
+    // Keep applying until just before the expiry, so that the entries with the remaining time are
+    // applied.
     group.advance(SECOND * 19 / 2);
     group.lazy.push(A);
     end_of(&mut group, until);
@@ -156,7 +156,7 @@ fn leader_change_does_not_restart_the_ttl() {
     assert!(begin + SECOND * 60 <= end);
 }
 
-/// An acknowledged keep-alive holds under the next leader, because the remaining time in the log is
+/// The next leader honours an acknowledged keep-alive, because the remaining time in the log is
 /// reset.
 #[test]
 fn acknowledged_keep_alive_survives_a_leader_change() {

@@ -180,7 +180,7 @@ fn overwritten_change_is_reported_as_lost() {
     assert!(matches!(about[..], [Frame::ForwardLost { .. }]), "{about:?}");
 }
 
-/// The next leader leaves a joint configuration that the previous one could not.
+/// If the leader fails during a joint configuration, the next leader completes the transition.
 #[test]
 fn next_leader_leaves_the_joint_configuration() {
     let mut group = Group::led_by_a();
@@ -226,7 +226,6 @@ fn removed_leader_responds_and_transfers_leadership() {
     }
 }
 
-/// A server that is asked to remove itself responds before it exits.
 #[test]
 fn removed_follower_responds_before_it_exits() {
     let mut group = Group::led_by_a();
@@ -280,7 +279,6 @@ fn joiner_ignores_configurations_before_its_addition() {
     assert_eq!(group.status(f).role, RoleName::Follower);
 }
 
-/// A joiner stays passive until it receives the entry that adds it.
 #[test]
 fn joiner_is_passive_until_it_is_added() {
     let mut group = Group::led_by_a();
@@ -328,8 +326,8 @@ fn a_refused_change_waits_for_the_next_leader() {
     assert_eq!(changed(&group, ticket).unwrap().members.to_string(), "(1 2 3) learners (4)");
 }
 
-/// Responses for another incarnation or attempt, or from another server, are ignored. A peer cannot
-/// complete a command with a membership response.
+/// Responses for another incarnation or attempt, or from another server, are ignored. A
+/// `ChangeDone` response never makes a command succeed.
 #[test]
 fn mismatched_change_responses_are_ignored() {
     let mut group = Group::led_by_a();
@@ -356,7 +354,8 @@ fn mismatched_change_responses_are_ignored() {
     assert_eq!(changed(&group, change).unwrap().index, Index(9));
 }
 
-/// A change that met a full or closed connection was never sent.
+/// A change that could not be sent fails as busy if the queue was full, and is retried if the
+/// connection was closed.
 #[test]
 fn an_undelivered_change_has_had_no_effect() {
     let mut group = Group::led_by_a();
@@ -371,7 +370,6 @@ fn an_undelivered_change_has_had_no_effect() {
     changed(&group, tickets[1]).unwrap();
 }
 
-/// Closed connections are not tracked for former members or non-members.
 #[test]
 fn disconnects_of_non_members_are_not_tracked() {
     let mut group = Group::led_by_a();

@@ -9,7 +9,6 @@ use kvraft_replica::{Failure, Frame, NodeIn, Stall};
 
 use crate::harness::{A, B, C, NodeGroup as Group, SECOND};
 
-/// Reports a server's free disk space.
 fn measure(group: &mut Group, id: MemberId, left: u64) {
     group.input_and_settle(id, vec![NodeIn::Room(left)]);
 }
@@ -29,7 +28,7 @@ fn assert_delete_succeeds(group: &mut Group, id: MemberId) {
     assert!(group.is_done(ticket), "at {id}");
 }
 
-/// Below the default reserve of 64 MiB, and below half of it.
+/// `LOW` is below the default reserve of 64 MiB, and `VERY_LOW` is below half of it.
 const LOW: u64 = 40 << 20;
 const VERY_LOW: u64 = 20 << 20;
 
@@ -145,7 +144,6 @@ fn room_within_the_table_counts() {
     assert_eq!(put(&mut group, A), Err(Failure::NoRoom));
 }
 
-/// A full member that is permanently gone does not block writes.
 #[test]
 fn unreachable_full_member_does_not_block_writes() {
     let mut group = Group::led_by_a();

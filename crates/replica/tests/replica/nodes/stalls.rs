@@ -1,4 +1,4 @@
-//! A group in which a stage of one server, or of all, stops finishing its work.
+//! Tests a group's behaviour when one or all of its servers stall.
 
 use kvraft_base::{Index, MemberId, Position};
 use kvraft_raft::Event;
@@ -10,7 +10,6 @@ fn start_checkpoint(group: &mut Group, id: MemberId, size_bytes: u64) {
     group.input(id, vec![NodeIn::CheckpointStarted { index: Index(1), size_bytes }]);
 }
 
-/// Stops a stage, and gives it work.
 fn stall(group: &mut Group, id: MemberId, stall: Stall) {
     match stall {
         Stall::Journal => group.hung.push(id),

@@ -121,8 +121,8 @@ fn partial_snapshot_is_discarded_under_a_new_leader() {
     assert!(matches!(group.table.last(), Some(TableIn::ImportDrop)), "{:?}", group.table);
 }
 
-/// A late first chunk of an older snapshot does not replace a partially received newer one, whose
-/// start the leader assumes to be present.
+/// A late first chunk of an older snapshot does not replace a partially received newer one, because
+/// the leader would not resend the newer one's first chunk.
 #[test]
 fn a_late_chunk_does_not_replace_a_newer_snapshot() {
     let mut group = c_needs_a_snapshot();
@@ -145,8 +145,8 @@ fn a_late_chunk_does_not_replace_a_newer_snapshot() {
 }
 
 /// After a snapshot, the journal is retained while the following entries may still be lost in
-/// transit. This holds even if they are sent from memory, because the term of a released entry is
-/// unknown.
+/// transit. This holds even if they are sent from memory, because a retransmission needs the
+/// preceding entry's term, which is lost once that entry is released.
 #[test]
 fn journal_is_retained_until_entries_after_a_snapshot_arrive() {
     let mut group = c_needs_a_snapshot_from(1 << 20);

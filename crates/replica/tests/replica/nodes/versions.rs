@@ -31,7 +31,6 @@ fn raises(group: &Group) -> Vec<u32> {
         .collect()
 }
 
-/// If all members support the next version, it is raised once and polling stops.
 #[test]
 fn version_supported_by_all_is_raised_once() {
     let mut group = group(|_| NEW);
@@ -44,7 +43,6 @@ fn version_supported_by_all_is_raised_once() {
     assert!(!group.sent.iter().any(|sent| asks(&sent.frame)), "nothing is left to raise");
 }
 
-/// One member that does not support the version, or does not respond, blocks the raise.
 #[test]
 fn one_old_or_silent_member_blocks_the_raise() {
     let mut mixed = group(|id| if id == C { OLD } else { NEW });
@@ -102,7 +100,6 @@ fn founder_that_reports_an_old_build_counts_before_its_greeting() {
     assert_eq!(raises(&group), [0; 0]);
 }
 
-/// A member whose response was lost is polled again in the same round. The others are not.
 #[test]
 fn only_silent_members_are_polled_again() {
     let mut group = group(|_| NEW);
@@ -119,7 +116,6 @@ fn only_silent_members_are_polled_again() {
     assert_eq!(asked.collect::<Vec<_>>(), [(C, 1)]);
 }
 
-/// A learner counts as well.
 #[test]
 fn silent_learner_blocks_the_raise() {
     let mut group = group(|_| NEW);
@@ -129,7 +125,7 @@ fn silent_learner_blocks_the_raise() {
     assert_eq!(raises(&group), [0; 0], "the learner has not responded");
 }
 
-/// A leader with an older build that removes itself leads for a while as a non-member. Its own
+/// After it removes itself, a leader with an older build leads briefly as a non-member. Its own
 /// supported versions still count.
 #[test]
 fn removed_leader_raises_only_to_its_own_version() {

@@ -12,7 +12,7 @@ const DEFAULT: RequestLimits = RequestLimits::DEFAULT;
 const HIGH: RequestLimits =
     RequestLimits { size_bytes_max: REQUEST_SIZE_BYTES_CEILING, txn_ops_max: 10_000 };
 
-/// Above the default limit of a request, and of a frame.
+/// Larger than the default size limits of both a request and a frame.
 const LARGE_SIZE_BYTES: usize = 4 << 20;
 
 fn start_group() -> Group {

@@ -108,14 +108,14 @@ fn replay_reaches_the_recorded_state() {
     assert_eq!(outcome.notes, Vec::<String>::new());
 }
 
-/// The second segment can be run without the first.
 #[test]
 fn replay_starts_at_any_segment() {
     let outcome = replay_files(recorded().split_off(1));
     assert_eq!((outcome.divergence, outcome.turns), (None, 60));
 }
 
-/// A segment after a missing or torn file does not continue from the last complete one.
+/// After a missing or torn file, the replay reports a gap and restarts from the next segment's
+/// image.
 #[test]
 fn replay_continues_after_a_missing_or_torn_file() {
     let mut recorded = Recorded::new(member_of([ME]));
@@ -138,7 +138,6 @@ fn replay_continues_after_a_missing_or_torn_file() {
     }
 }
 
-/// A failed assertion in a lane is reported as a divergence, with its position.
 #[test]
 fn panic_is_reported_as_a_divergence() {
     let mut replica = member_of([ME]);
@@ -154,7 +153,6 @@ fn panic_is_reported_as_a_divergence() {
     assert!(divergence.what.contains("the journal resets only on request"), "{divergence:?}");
 }
 
-/// Different inputs give a different digest.
 #[test]
 fn a_turn_that_differs_is_found() {
     let segment = Segment::read(&recorded().remove(0).into()).unwrap();
@@ -202,7 +200,8 @@ fn damaged_blocks_are_refused_or_read() {
     written.node_done(&replica.node, &[]);
     written.end(&mut replica.machine, &[]);
     let samples = [segment.image_bytes(), written.bytes()];
-    // The placeholder for payloads is allocated once.
+    // Allocate the shared zeroed buffer now, so that it does not count towards the memory limit of
+    // decoding.
     drop(blank::zeroes(1 << 20));
     read_mutated(&samples, 3000, |bytes| {
         drop(Image::decode(bytes));
@@ -242,7 +241,6 @@ fn a_file_may_lack_its_end() {
     assert_eq!(segment.image_bytes(), segment.image().unwrap().encode());
 }
 
-/// Replay compares the content of messages to peers, not only their length.
 #[test]
 fn replay_compares_the_content_of_frames() {
     let peer = MemberId(2);
@@ -268,7 +266,7 @@ fn assert_size_is_known(replica: &mut Replica) {
     assert!(look(4 * size).has_machine() && !look(size / 8).has_machine(), "{size}");
 }
 
-/// Sessions that have done nothing.
+/// The state consists of many idle sessions.
 #[test]
 fn image_size_estimate_covers_sessions() {
     let mut recorded = Recorded::new(member_of([ME]));
@@ -300,7 +298,7 @@ fn image_size_estimate_covers_cached_results() {
     assert_size_is_known(&mut recorded.process.replica);
 }
 
-/// More is committed at once than is applied in a turn.
+/// More entries are committed at once than the machine applies in one turn.
 #[test]
 fn image_size_estimate_covers_unapplied_entries() {
     let mut recorded = Recorded::new(member_of([ME]));

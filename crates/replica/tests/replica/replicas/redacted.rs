@@ -144,7 +144,6 @@ fn redacted_copy_replays_from_any_segment() {
     assert_eq!((last.divergence, last.turns), (None, 60));
 }
 
-/// Redaction is idempotent.
 #[test]
 fn redaction_is_idempotent() {
     let copied = copies(&follower(), Redaction::KeysAndValues);

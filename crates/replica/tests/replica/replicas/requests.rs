@@ -39,7 +39,6 @@ fn put_forwarded_to_a_deposed_leader_is_unknown() {
     assert!(matches!(reply, Some(Outcome::Unknown(Failure::LeaderChanged))), "{reply:?}");
 }
 
-/// A forwarded put also ends as unknown when its server loses the connection to the leader.
 #[test]
 fn put_forwarded_before_a_disconnect_is_unknown() {
     let mut group = Group::led_by_a();
@@ -53,7 +52,6 @@ fn put_forwarded_before_a_disconnect_is_unknown() {
     assert!(matches!(reply, Some(Outcome::Unknown(_))), "{reply:?}");
 }
 
-/// A put that arrives while there is no leader waits, and is applied once one is elected.
 #[test]
 fn a_put_waits_for_a_leader() {
     let mut group = Group::led_by_a();

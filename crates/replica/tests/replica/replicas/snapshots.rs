@@ -8,7 +8,7 @@ use kvraft_replica::{Frame, NodeIn, NodeOptions};
 
 use crate::harness::{A, B, C, D, ReplicaGroup as Group, SECOND, Sent, frame_from};
 
-/// C is cut off while so much is written that its next entry leaves the journal.
+/// Isolates C and writes until the leader's journal no longer has C's next entry.
 fn c_falls_behind(group: &mut Group) {
     group.isolate(C);
     let last = group.status(C).last.index;
@@ -22,7 +22,7 @@ fn c_falls_behind(group: &mut Group) {
     group.sent.clear();
 }
 
-/// Puts without a pause, about a megabyte per second.
+/// Submits `count` puts back to back, at about a megabyte per second.
 fn load(group: &mut Group, count: usize) {
     for _ in 0..count {
         group.put(A, 100);
@@ -143,7 +143,7 @@ fn slow_install_causes_no_second_snapshot() {
     while group.now < until {
         group.put(A, 100);
         group.rounds(5);
-        // Often enough for heartbeats.
+        // Advance in steps short enough for heartbeats to be sent on time.
         group.now = group.now + Duration::from_millis(50);
     }
     load(&mut group, 100);
@@ -226,7 +226,6 @@ fn snapshots_are_paced() {
     assert!((7..=11).contains(&left), "{left}");
 }
 
-/// After a temporary disconnect, a transfer resumes with the unacknowledged chunks.
 #[test]
 fn transfer_resumes_after_a_reconnect() {
     let mut group = c_has_half_a_snapshot();

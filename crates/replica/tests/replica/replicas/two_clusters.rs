@@ -44,14 +44,17 @@ struct Process {
 struct World {
     prng: Prng,
     lists: Lists,
-    /// Whether the handshake compares identities. Without that, the checks below must fail.
+    /// Whether the handshake compares identities. The control run disables this and expects
+    /// violations.
     is_checked: bool,
-    /// A clock that stands still gives both clusters the same founding id, as one backup does.
+    /// A frozen clock gives both clusters the same founding id, as if they were restored from one
+    /// backup.
     is_wall_clock_frozen: bool,
     now: Instant,
     disks: BTreeMap<ServerId, SimDisk>,
     processes: BTreeMap<ServerId, Process>,
-    /// The server that a dial of a member reaches, where that is the other cluster's.
+    /// Misrouted dials: maps a dialer and the dialed member to the other cluster's server that
+    /// answers.
     misroutes: BTreeMap<(ServerId, MemberId), ServerId>,
     /// Open connections, by dialer and dialed member.
     links: BTreeMap<(ServerId, MemberId), ServerId>,
@@ -147,8 +150,8 @@ impl World {
         self.links.retain(|(from, _), _| *from != id);
     }
 
-    /// Misroutes in both directions at once are drawn only where the evidence can expose them: the
-    /// lists differ in every member, or every server has met all of its peers.
+    /// Picks random misroutes. Both directions are misrouted at once only if the identity check can
+    /// detect that: the lists differ in every member, or every server has met all of its peers.
     fn draw_misroutes(&mut self) {
         let has_met_all = |id| self.identity(id).is_some_and(|it| it.directories.len() == 3);
         let is_mutual = self.lists == Lists::Disjoint || servers().all(has_met_all);
@@ -250,7 +253,8 @@ impl World {
         host.violations.into_iter().next().map_or(Ok(()), Err)
     }
 
-    /// Once the routes are right, each cluster has a leader, and its servers have one state.
+    /// Checks that, with correct routes, each cluster has a leader and its servers reach the same
+    /// revision.
     fn check_convergence(&self) -> Result<(), String> {
         let revision = |id| self.processes[&id].replica.machine.kv().revision();
         for id in servers() {
@@ -282,7 +286,8 @@ impl Host for CheckingHost<'_> {
     fn send(&mut self, to: MemberId, _: ConnectionKind, frame: Bytes) -> Result<(), NotSent> {
         let (world, id) = (&mut *self.world, self.id);
         let Some(target) = world.links.get(&(id, to)) else { return Ok(()) };
-        // This covers votes and snapshots. The control run shows the damage instead.
+        // Any frame between the clusters is a violation, including votes and snapshots. The control
+        // run skips this check so that it reaches the resulting damage.
         if world.is_checked && target.0 != id.0 {
             self.violations.push(format!("{target:?} receives a frame from {id:?}"));
         }
