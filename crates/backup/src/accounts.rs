@@ -18,7 +18,7 @@ use super::{
 pub(super) const AUTH_ENABLED: &[u8] = b"authEnabled";
 pub(super) const AUTH_REVISION: &[u8] = b"authRevision";
 
-/// The name of the superuser and of its role. etcd keeps both while authentication is enabled.
+/// The name of the superuser and of its role. etcd requires both while authentication is on.
 const ROOT: &str = "root";
 
 /// Writes the three auth buckets, which are adjacent in name order.
@@ -116,7 +116,7 @@ fn read_role(name: &[u8], row: &[u8]) -> Result<(Bytes, Vec<Permission>), Decode
             rows.push(permission);
         }
     })?;
-    // etcd can hold several permissions for one range, and allows their union.
+    // etcd can store several permissions for one range and grants their union, so merge them.
     let mut kinds = BTreeMap::new();
     for row in rows {
         let Some(Permission { kind, key, range_end }) = read_permission(row)? else { continue };
@@ -129,7 +129,7 @@ fn read_role(name: &[u8], row: &[u8]) -> Result<(Bytes, Vec<Permission>), Decode
     Ok((Bytes::copy_from_slice(name), kinds.into_iter().map(permission).collect()))
 }
 
-/// Returns `None` for an unknown kind, which etcd stores and which allows nothing.
+/// Returns `None` for an unknown permission kind, which etcd stores but which grants no access.
 fn read_permission(row: &[u8]) -> Result<Option<Permission>, DecodeError> {
     let (mut kind, mut key, mut range_end) = (0, Bytes::new(), Bytes::new());
     fields(row, |number, field| match (number, field) {

@@ -41,7 +41,7 @@ pub struct Survey {
     pub attested: Index,
     /// Whether the end of the journal is lost, possibly including a vote and acknowledged entries.
     pub has_lost_end: bool,
-    /// Findings from recovery.
+    /// The problems that recovery found.
     pub notes: Vec<Note>,
 }
 
@@ -53,8 +53,8 @@ impl Survey {
         alone && self.members.is_voter(self.member)
     }
 
-    /// Whether the log still has everything that was attested, so that this server could take part
-    /// in an election.
+    /// Whether the log still has every entry that was once durable, so that this server could take
+    /// part in an election.
     #[must_use]
     pub fn is_whole(&self) -> bool {
         !self.has_lost_end && self.attested <= self.last.index

@@ -2,7 +2,6 @@
 
 use kvraft_base::DecodeError;
 
-/// The value of a field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Field<'a> {
     Number(u64),

@@ -108,7 +108,7 @@ impl<'f> EtcdFile<'f> {
         Ok(Metadata::new(read_accounts(self)?, leases))
     }
 
-    /// Whether kvraft wrote the file, which then had a checksum.
+    /// Whether kvraft wrote the file. Such a file is always written with a checksum.
     #[must_use]
     pub fn is_kvraft_backup(&self) -> bool {
         self.bolt.is_from_writer()
@@ -123,7 +123,7 @@ impl<'f> EtcdFile<'f> {
         Ok(version.is_some_and(|it| matches!(it[..], [b'3', b'.', b'0'..=b'5', b'.', ..])))
     }
 
-    /// The file's revision.
+    /// The newest revision in the file.
     ///
     /// # Errors
     /// [`BackupError`] if the file is damaged.
@@ -404,15 +404,16 @@ impl RestoreState {
 
     /// Adds users and roles, and returns a checksum over them.
     fn accounts(&mut self, accounts: &Accounts) -> Result<u32, BackupError> {
-        // A cluster that has never had an account has no rows.
+        // A cluster that has never had an account stores no auth rows, so write none.
         if accounts.users.is_empty() && accounts.roles.is_empty() && accounts.status.revision <= 1 {
             return Ok(0);
         }
         accounts.clone().rows().into_iter().try_fold(0, |sum, row| self.add(sum, row))
     }
 
-    /// Creates the leases that keys name and that are missing, and returns how many never expire.
-    /// etcd keeps a key whose lease is gone. A continuous backup may not have observed the lease.
+    /// Recreates missing leases that keys still reference, and returns how many of them never
+    /// expire. A lease can be missing because etcd keeps a key whose lease is gone, or because a
+    /// continuous backup never observed it.
     fn restore_leases(&mut self, changes: Option<&Chosen<'_>>) -> Result<usize, BackupError> {
         let lost: BTreeSet<LeaseId> =
             std::mem::take(&mut self.without_lease).into_values().collect();

@@ -46,8 +46,8 @@ pub fn export(
     file: &dyn DiskFile,
     progress: &mut Progress<'_>,
 ) -> Result<Exported, BackupError> {
-    // Persistent damage is still detected on read. After a transient read error the table may be
-    // intact.
+    // Accept a table that is marked as damaged, because the cause may have been a transient read
+    // error. Persistent damage is still detected on read.
     let options = Options { accepts_damaged_table: true, ..Options::default() };
     let opened = open(disk, &options)?;
     let table = opened.table.reader().view()?;

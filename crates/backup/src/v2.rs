@@ -22,7 +22,7 @@ const SNAP_SIZE_BYTES_MAX: u64 = 1 << 30;
 /// Returns the v2 keys in `.snap` files and log segments, both sorted by name.
 ///
 /// # Errors
-/// When the disk fails. Like etcd, it skips a damaged `.snap` file.
+/// When the disk fails. A damaged `.snap` file is skipped, as in etcd.
 pub fn v2_keys(
     snaps: &[Box<dyn DiskFile>],
     segments: &[Box<dyn DiskFile>],
@@ -57,7 +57,7 @@ fn decode_snap(bytes: &[u8]) -> Option<(u64, Value)> {
     Some((index, serde_json::from_slice(bytes_field(snapshot, 1)?).ok()?))
 }
 
-/// Recursive, as deep as the JSON parser allows.
+/// The recursion depth is bounded by the JSON parser's nesting limit.
 fn collect_keys(node: &Value, keys: &mut BTreeSet<String>) {
     match node["Children"].as_object() {
         Some(children) => children.values().for_each(|child| collect_keys(child, keys)),

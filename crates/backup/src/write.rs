@@ -77,8 +77,9 @@ fn copy(
     outcome
 }
 
-/// The field of a lease with its remaining seconds. etcd ignores it. etcd's own `RemainingTTL` is
-/// unusable: by default etcd never clears it, and every keep-alive then grants only that remainder.
+/// The protobuf field in which kvraft stores a lease's remaining seconds. etcd ignores it. etcd's
+/// own `RemainingTTL` is unusable: by default etcd never clears it, and every keep-alive then
+/// grants only that remainder.
 pub(super) const LEASE_REMAINING_FIELD: u64 = 1000;
 
 /// etcd's `leasepb.Lease`.

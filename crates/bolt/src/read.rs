@@ -15,7 +15,7 @@ use crate::{
     },
 };
 
-/// A tree of this depth would not fit on any disk.
+/// Maximum tree depth. A valid tree of this depth would not fit on any disk.
 const DEPTH_MAX: usize = 32;
 /// Maximum size of a branch page. Its elements are keys, which the format limits to 32 KiB.
 const BRANCH_SIZE_BYTES_MAX: u64 = 4 << 20;
@@ -268,7 +268,6 @@ impl Page {
         }
     }
 
-    /// An element of a leaf.
     fn element(&self, number: u16) -> Result<Element<'_>, BoltError> {
         let at = HEADER_SIZE + ELEMENT_SIZE * usize::from(number);
         let field = |place: usize| u32_at(&self.bytes, at + 4 * place);

@@ -11,13 +11,13 @@ use crate::layout::{
     FLAG_META, HEADER_SIZE, Header, Meta,
 };
 
-/// The page size of most machines. Other machines can read it too.
+/// The page size of most machines. Machines with another page size can still read the file.
 const PAGE_SIZE: usize = 4096;
 /// Amount of data to buffer before each write.
 const BUFFER_SIZE_BYTES: usize = 1 << 20;
 /// A bucket up to this size is stored inline in its parent leaf.
 const INLINE_SIZE_BYTES_MAX: usize = PAGE_SIZE / 4;
-/// bbolt panics when it deletes from a page that is its parent's only child.
+/// The minimum children per branch page. bbolt panics when it deletes from an only child.
 const CHILDREN_MIN: usize = 2;
 
 /// Writes a new bbolt file.
@@ -176,7 +176,6 @@ impl Tree {
         Ok(())
     }
 
-    /// Adds a child page to the branch at `level`.
     fn add_child(
         &mut self,
         pages: &mut Pages<'_>,

@@ -36,7 +36,7 @@ pub struct Settings {
 /// An input to the coordinator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
-    /// A message has come over a connection.
+    /// A message was received on a connection.
     Message(LinkId, ToCoordinator),
     /// A connection has ended.
     Closed(LinkId),
@@ -77,7 +77,7 @@ pub enum Event {
     ClusterView(Vec<u64>),
     /// The leader has changed.
     NewLeader(u64),
-    /// A server was asked for the end of its log, because the leader is dead.
+    /// A server was asked for the position of its last log entry, because the leader is dead.
     LogStateAsked(u64),
     /// The leader is dead; this server should campaign.
     Hinted {
@@ -112,7 +112,8 @@ const CLIENTS_MAX: usize = 4096;
 #[derive(Clone, Debug)]
 pub struct Coordinator {
     settings: Settings,
-    /// Servers without data that wait for the cluster to form, by requested or lowest free id.
+    /// Servers without data that wait for the cluster to form. The key is the id that the server
+    /// requested, or else the lowest free id.
     gathering: BTreeMap<u64, (LinkId, Hello)>,
     /// The cluster's servers, by id.
     servers: BTreeMap<u64, Server>,
@@ -124,12 +125,12 @@ pub struct Coordinator {
     is_view_stale: bool,
     /// Whether [`Event::AllServersJoined`] has been emitted.
     have_all_joined: bool,
-    /// The inquiry since the leader failed.
+    /// The request for log positions that was sent after the leader failed.
     inquiry: Option<Inquiry>,
     hinted_at: Option<Instant>,
 }
 
-/// A request to all live servers for the ends of their logs.
+/// A request to all live servers for the positions of their last log entries.
 #[derive(Clone, Debug)]
 struct Inquiry {
     /// The term and id of the failed leader.
@@ -141,9 +142,9 @@ struct Inquiry {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Cluster {
-    /// Formed by this coordinator. The servers derive its id.
+    /// Formed by this coordinator. Its id is not known yet, because the servers derive it.
     Gathered,
-    /// Identified by its servers.
+    /// The cluster id that a server with data has reported.
     Known(u64),
 }
 
@@ -155,7 +156,7 @@ struct Server {
     report: Report,
     last_contact: Instant,
     is_alive: bool,
-    /// Whether it has not reported since it connected.
+    /// Whether the server has yet to send a report on this connection.
     is_new: bool,
     /// Whether it has ever reported.
     has_joined: bool,
@@ -250,8 +251,8 @@ impl Coordinator {
         out.push(Output::Server(link, ToServer::Joined {}));
     }
 
-    /// Handles the join of a server without data. Once the cluster exists, it is rejected: it may
-    /// have lost its data after voting.
+    /// Handles the join of a server without data. Once the cluster exists, such a server is
+    /// rejected, because it may have lost its data after voting.
     fn on_first_join(&mut self, now: Instant, link: LinkId, hello: Hello, out: &mut Vec<Output>) {
         if self.cluster.is_some() {
             let count = self.settings.num_servers;
@@ -267,7 +268,7 @@ impl Coordinator {
         let id =
             hello.member.filter(|id| self.is_id_available(*id)).unwrap_or_else(|| self.free_id());
         if let Some(other) = self.gathering.insert(id, (link, hello)) {
-            // The displaced server did not request this id.
+            // The previous holder had not requested this id, so move it to a free one.
             self.gathering.insert(self.free_id(), other);
         }
         out.push(Output::Event(Event::ServerWaiting(id)));
@@ -338,7 +339,7 @@ impl Coordinator {
         }
     }
 
-    /// Records a server's response to the inquiry.
+    /// Records that a server has responded to the request for its last log position.
     fn on_log_state(&mut self, link: LinkId) {
         let Some(inquiry) = &mut self.inquiry else { return };
         let from = self.servers.iter().find(|(_, server)| server.link == Some(link));
@@ -364,8 +365,8 @@ impl Coordinator {
         }
     }
 
-    /// Subscribes a client to the leader. It is notified once a leader is known, at each leader
-    /// change, and when all servers have joined.
+    /// Subscribes a client to leader changes. The client is notified once a leader is known, at
+    /// each leader change, and when all servers have joined.
     fn on_client(&mut self, link: LinkId, client: String, out: &mut Vec<Output>) {
         if self.clients.len() >= CLIENTS_MAX && !self.clients.contains_key(&link) {
             let why = "the coordinator has reached its limit of clients";
@@ -397,14 +398,13 @@ impl Coordinator {
         self.gathering.retain(|_, (gathering, _)| *gathering != link);
         for server in self.servers.values_mut().filter(|server| server.link == Some(link)) {
             server.link = None;
-            // The server may reconnect immediately.
+            // Start the grace period now, because the server may reconnect immediately.
             server.last_contact = server.last_contact.max(now);
         }
     }
 }
 
 impl Server {
-    /// Creates a server that has not reported yet.
     fn new(link: LinkId, hello: Hello, now: Instant) -> Self {
         let (link, report) = (Some(link), Report::default());
         let (is_alive, is_new, has_joined, has_failed) = (false, true, false, false);
@@ -417,7 +417,7 @@ fn entry(id: u64, hello: &Hello) -> MemberEntry {
     MemberEntry { id, name, peer, client }
 }
 
-/// Ids are stored in files with signed integers.
+/// The highest member id. Ids are stored in files whose format has only signed integers.
 const ID_MAX: u64 = u64::MAX >> 1;
 
 /// The maximum number of tracked servers, including learners.

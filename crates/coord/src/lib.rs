@@ -4,9 +4,9 @@
 //! decisions.
 //!
 //! Invariants:
-//! - consensus depends on only one of its decisions: the initial members, which a new server uses
-//!   as if they were configured. The cluster id is derived from them, so a server with a different
-//!   list is in a different cluster;
+//! - consensus depends on only one decision of the coordinator: the initial member list, which a
+//!   new server uses as if it were configured. The cluster id is derived from that list, so a
+//!   server with a different list is in a different cluster;
 //! - an election hint is never binding: a server with a live leader ignores it, and voters with a
 //!   live leader reject the campaign;
 //! - no input from servers or clients causes a panic or unbounded growth.

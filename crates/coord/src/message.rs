@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 /// The maximum size of a line, including its newline.
 pub const LINE_SIZE_BYTES_MAX: usize = 64 << 10;
 
-/// From a server or a client.
+/// A message from a server or a client to the coordinator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ToCoordinator {
@@ -19,7 +19,7 @@ pub enum ToCoordinator {
     Report(Report),
     /// A server's answer to [`ToServer::GetLogState`].
     LogState(Report),
-    /// A client's only line. It subscribes to the current leader and all changes.
+    /// A client's only message. Requests the current leader and every later leader change.
     GetLeader {
         /// The client's name.
         client: String,
@@ -36,7 +36,7 @@ pub struct Hello {
     pub peer: String,
     /// `host:port` where clients reach it.
     pub client: String,
-    /// Its id if it has data, or else the id that it requests.
+    /// The server's member id if it has data, or else the id that it requests.
     pub member: Option<u64>,
     /// Its cluster's id, if it has data.
     pub cluster: Option<u64>,
@@ -51,18 +51,18 @@ pub struct Hello {
 pub struct Report {
     /// Its term.
     pub term: u64,
-    /// Whether it leads.
+    /// Whether the server is the leader.
     pub leads: bool,
-    /// Its leader.
+    /// The id of the leader that the server knows, if any.
     pub leader: Option<u64>,
-    /// End of its log.
+    /// The position of the server's last log entry.
     pub last: LogEnd,
     /// The voters according to its log; empty if unspecified.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub voters: Vec<u64>,
 }
 
-/// The last position of a log. The greatest one wins an election.
+/// The position of a log's last entry. A greater position means a more up-to-date log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct LogEnd {
@@ -72,7 +72,7 @@ pub struct LogEnd {
     pub index: u64,
 }
 
-/// To a server.
+/// A message from the coordinator to a server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ToServer {
@@ -82,7 +82,7 @@ pub enum ToServer {
     Joined {},
     /// The server is rejected, for this reason.
     Refused(String),
-    /// Requests the end of the server's log, because the leader is dead.
+    /// Requests the server's last log position, because the leader is dead.
     GetLogState {},
     /// A hint that the leader is dead. The server campaigns only if it has missed heartbeats, too.
     LeaderLost {
@@ -97,7 +97,7 @@ pub enum ToServer {
 pub struct Membership {
     /// The receiver's id.
     pub member: u64,
-    /// The cluster's random token. Its id is derived from the token and the members.
+    /// The cluster's random token. The cluster id is derived from the token and the members.
     pub token: String,
     /// All members, in order of id.
     pub members: Vec<MemberEntry>,
@@ -117,11 +117,11 @@ pub struct MemberEntry {
     pub client: String,
 }
 
-/// To a client.
+/// A message from the coordinator to a client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ToClient {
-    /// This server leads.
+    /// Announces the current leader.
     Leader(LeaderInfo),
     /// The client is rejected, for this reason.
     Refused(String),

@@ -18,7 +18,7 @@ use crate::{
 const ROW_KEY: &[u8] = b"alarms";
 const ENCODED_SIZE_BYTES: usize = 8 + 1;
 
-/// As in etcd, an alarm may name any member id, so the count needs a bound of its own.
+/// As in etcd, an alarm may name any member id, so the cluster size does not bound their number.
 pub(crate) const ALARM_COUNT_MAX: usize = 256;
 
 /// The kind of an alarm, with etcd's numbers.
@@ -66,7 +66,7 @@ impl Alarm {
     }
 }
 
-/// Formats it as etcd's status does.
+/// Formats the alarm as it appears in etcd's status response.
 impl fmt::Display for Alarm {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.member != MemberId::ZERO {
@@ -85,7 +85,7 @@ impl Alarms {
         self.0.iter().copied()
     }
 
-    /// Raises or disarms an alarm in the entry at `index`. Returns whether it was raised before.
+    /// Raises or disarms an alarm in the entry at `index`. Returns whether it was already raised.
     pub(crate) fn set(
         &mut self,
         index: Index,

@@ -94,7 +94,7 @@ pub fn lease_row(lease: LeaseId, time: LeaseTime) -> TableOp {
     TableOp::Put { table: TableId::Leases, key, value }
 }
 
-/// Reads the row of a lease.
+/// Decodes the row of a lease.
 ///
 /// # Errors
 /// [`DecodeError`].

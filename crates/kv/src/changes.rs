@@ -52,8 +52,8 @@ pub struct ChangesRequest {
     pub feed: Feed,
     /// The position of the first change.
     pub from: Cursor,
-    /// The keys whose previous value a watcher needs. It is not read for other keys, because a
-    /// large deletion could otherwise use unbounded memory.
+    /// The keys whose previous value a watcher needs. Previous values of other keys are not read,
+    /// because a large deletion could otherwise use unbounded memory.
     pub with_prev: Arc<SpanSet<Bytes>>,
 }
 
@@ -172,7 +172,8 @@ impl Kv {
     ) -> Result<KeyChange, Damage> {
         let fields = Fields::decode(&row).map_err(|error| undecodable("record", &error))?;
         let key = row.slice_ref(fields.key);
-        // The index lookup dominates the cost here, and few watchers request the previous value.
+        // Look up the history only if a watcher wants the previous value. Few do, and the index
+        // lookup dominates the cost here.
         let history = with_prev.contains(&key).then(|| self.index.history(&key)).flatten();
         let before = history.and_then(|history| history.at(rev.main - 1));
         let prev_kv = match before {

@@ -85,7 +85,7 @@ impl TxnRequest {
     /// Validates the transaction.
     ///
     /// # Errors
-    /// The error that etcd returns for empty keys, too many operations, keys written twice.
+    /// The error that etcd returns for an empty key, too many operations, or a key written twice.
     pub fn check_within(&self, ops_max: usize) -> Result<(), RequestError> {
         self.check_ops(ops_max)?;
         for branch in [&self.success, &self.failure] {
@@ -94,8 +94,8 @@ impl TxnRequest {
         Ok(())
     }
 
-    /// Checks the operations recursively. Each level lowers `ops_max` by at least one, which bounds
-    /// the depth.
+    /// Checks the operations recursively. Each nesting level lowers `ops_max` by at least one,
+    /// which bounds the depth.
     fn check_ops(&self, ops_max: usize) -> Result<(), RequestError> {
         let count = self.compare.len().max(self.success.len()).max(self.failure.len());
         if ops_max < count {

@@ -30,7 +30,7 @@ pub use kvraft_base::SessionOp;
 /// The size of an encoded put beyond its key and value, used to preallocate the buffer.
 const USUAL_OVERHEAD_BYTES: usize = 96;
 
-/// The pending request that waits for a command's outcome.
+/// Identifies the pending client request that waits for a command's outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Origin {
     /// The server that proposed the command, or 0 for none.

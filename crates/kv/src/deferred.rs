@@ -1,8 +1,9 @@
-//! Pairs of a large response, which are read only while the response is sent.
+//! Deferred pairs: the key-value pairs of a large response, which are read only while it is sent.
 //!
-//! An operation first selects its pairs from the index, as references to their records. If they are
-//! small, it reads them at once. Otherwise the response carries the references, and the server
-//! reads them batch by batch with [`Query::Pairs`](crate::Query::Pairs), at the client's pace.
+//! An operation first selects its pairs from the index, as references to their records. If the
+//! pairs are small, it reads them at once. Otherwise the response carries the references, and the
+//! server reads them batch by batch with [`Query::Pairs`](crate::Query::Pairs), at the client's
+//! pace.
 //!
 //! Invariants:
 //! - the pairs that one response holds inline encode to at most [`INLINE_SIZE_BYTES_MAX`];
@@ -30,8 +31,8 @@ use crate::{
     work_budget::WorkBudget,
 };
 
-/// Bound on the encoded pairs that one response holds inline. It equals the largest result that a
-/// session keeps, so a response with deferred pairs is never part of the replicated state.
+/// The maximum encoded size of the pairs that one response holds inline. It equals the largest
+/// result that a session keeps, so deferred pairs are never part of the replicated state.
 pub const INLINE_SIZE_BYTES_MAX: usize = RESULT_SIZE_BYTES_MAX;
 
 /// Bounds the table lookups for one batch.
@@ -112,7 +113,7 @@ impl PairRef {
     }
 }
 
-/// Adds the table keys of the first records that fit into the budget.
+/// Appends to `keys` the table keys of the first records that fit into the budget, for prefetching.
 pub(crate) fn upcoming_records<'a>(
     pairs: impl IntoIterator<Item = &'a PairRef>,
     budget: &mut WorkBudget,
@@ -145,9 +146,9 @@ pub struct DeferredPairs {
 /// Sizes of all pairs that an operation deferred, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DeferredSizes {
-    /// Their protobuf encoding as a repeated field with a one-byte tag.
+    /// The size of their protobuf encoding as a repeated field with a one-byte tag.
     pub encoded: usize,
-    /// The encoding of the largest pair.
+    /// The encoded size of the largest pair.
     pub largest: usize,
     /// The memory that the references use.
     pub memory: usize,
@@ -178,8 +179,8 @@ impl DeferredPairs {
         self.pairs.is_empty()
     }
 
-    /// Takes the next pairs: up to `size_bytes_max` of them, or a single larger one. The caller
-    /// must keep `self` until the batch has been read, because dropping it unpins the records.
+    /// Takes the next pairs, up to `size_bytes_max` bytes in total, or a single larger pair. The
+    /// caller must keep `self` until the batch is read, because dropping it unpins the records.
     pub fn next_batch(&mut self, size_bytes_max: usize) -> Option<PairBatch> {
         let mut size_bytes = 0_usize;
         let fitting = self.pairs.iter().take(BATCH_COUNT_MAX).take_while(|pair| {
@@ -261,7 +262,7 @@ pub(crate) struct PairLoader {
     pub(crate) pending: VecDeque<PairRef>,
     pub(crate) kvs: Vec<KeyValue>,
     pub(crate) deferred: Option<Box<DeferredPairs>>,
-    /// Approximate memory use once it is done.
+    /// Approximate memory use once all pairs are loaded.
     pub(crate) size_bytes: usize,
 }
 
@@ -271,7 +272,7 @@ impl PairLoader {
         pairs: VecDeque<PairRef>,
         allowance: &mut InlineAllowance,
     ) -> Self {
-        // Counted as a session encodes its results: a length, then the pair.
+        // Count each pair as it is encoded in a session's result: a length prefix, then the pair.
         let take =
             |left: usize, pair: &PairRef| left.checked_sub(size_of::<u32>() + pair.encoded_size());
         let Some(left) = pairs.iter().try_fold(allowance.0, take) else {

@@ -130,5 +130,5 @@ fn describe_value(value: &[u8]) -> String {
     format!("{}… {} bytes", Escaped(&value[..end]), value.len())
 }
 
-/// Most bytes of a value that are printed.
+/// The maximum number of bytes printed for a value.
 const VALUE_SIZE_BYTES_MAX: usize = 32;

@@ -100,8 +100,7 @@ impl HashCursor {
         view.overlay.scan_records(view.records, first, &mut |row_key, row| {
             budget.spend_record(row.len());
             match RevKey::decode(row_key).and_then(|rev| Ok((rev, Fields::decode(row)?))) {
-                // Rows ascend by revision, so the rest are newer and may keep growing during the
-                // scan.
+                // Stop here: all remaining rows are newer, and writes may keep adding more.
                 Ok((rev, _)) if rule.last(view) < rev.main => return ControlFlow::Break(()),
                 Ok((rev, fields)) => {
                     if rule.counts(view, rev, fields.key)

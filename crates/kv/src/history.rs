@@ -50,7 +50,6 @@ impl History {
         }
     }
 
-    /// The number of changes.
     pub(crate) fn count(&self) -> usize {
         self.older().len() + 1
     }
@@ -82,7 +81,8 @@ impl History {
         self.last.rev == rev || is_older()
     }
 
-    /// The generation of `change` if it is the newest change. It is unknown for older ones.
+    /// The generation of `change`, or `None` unless it is the newest change. Generations of older
+    /// changes are not stored.
     pub(crate) fn generation_of(&self, change: &IndexedChange) -> Option<Generation> {
         (self.last.rev == change.rev).then_some(self.newest)
     }
@@ -117,8 +117,7 @@ impl History {
             return false;
         }
         if !gone.is_empty() {
-            // Reallocate, because a vector keeps its capacity and the compaction may be meant to
-            // free memory.
+            // Reallocate to free the memory. Removing elements in place would keep the capacity.
             self.older = (!left.is_empty()).then(|| Box::new(left.to_vec()));
         }
         true
@@ -148,7 +147,6 @@ mod tests {
         (history.expect("at least one change"), totals)
     }
 
-    /// A compaction may be meant to free memory.
     #[test]
     fn compaction_frees_memory() {
         let (mut history, mut totals) = history_of((1..=1000).map(|main| change(main, false)));

@@ -76,7 +76,7 @@ impl Totals {
     }
 }
 
-/// The histories of all keys.
+/// The change histories of all keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Index {
     keys: KeyMap<History>,
@@ -114,7 +114,6 @@ impl Index {
         self.keys.get(key).filter(|history| history.is_live()).map(History::last)
     }
 
-    /// The history of a key.
     pub(crate) fn history(&self, key: &[u8]) -> Option<&History> {
         self.keys.get(key)
     }
@@ -202,20 +201,18 @@ impl Index {
         last
     }
 
-    /// Compacts the history of one key.
     pub(crate) fn compact_key(&mut self, key: &[u8], revision: i64, removed: &mut Vec<RevKey>) {
         let Self { keys, totals } = self;
         let bounds = (Bound::Included(key), Bound::Included(key));
         keys.retain(bounds, |history| history.compact(revision, totals, removed));
     }
 
-    /// The aggregate counters over all keys.
     pub(crate) fn totals(&self) -> Totals {
         self.totals
     }
 }
 
-/// The key at which the budget runs out, or `None` if it lasts to the end.
+/// The key at which the budget runs out, or `None` if the budget covers all keys.
 fn last_within_budget<'a>(
     histories: impl Iterator<Item = (&'a [u8], &'a History)>,
     budget: &mut WorkBudget,

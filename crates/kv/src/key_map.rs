@@ -30,8 +30,8 @@ pub(crate) struct KeyMap<V> {
 #[derive(Clone, Debug)]
 struct Block<V> {
     entries: Vec<Entry<V>>,
-    /// One hash byte per key, in entry order. Cache misses on the separately allocated keys
-    /// dominate a lookup, so it compares only the keys whose byte matches, usually one.
+    /// One hash byte per key, in entry order. A lookup compares only the keys whose byte matches,
+    /// usually one, because each comparison of a separately allocated key risks a cache miss.
     marks: [u8; BLOCK_COUNT_MAX],
 }
 
@@ -183,7 +183,7 @@ impl<V> Block<V> {
     fn insert(&mut self, at: usize, key: &[u8], value: V) {
         let len = self.entries.len();
         if len == self.entries.capacity() {
-            // Doubling would leave a quarter of all memory unused.
+            // Grow in small steps, because doubling would leave a quarter of the memory unused.
             self.entries.reserve_exact((len / 4).max(4).min(BLOCK_COUNT_MAX - len));
         }
         self.entries.insert(at, (key.into(), value));
@@ -353,7 +353,7 @@ mod tests {
         assert_eq!(map.blocks.len(), 10_000_usize.div_ceil(BLOCK_COUNT_MAX));
     }
 
-    /// The descending keys follow a block that is already full.
+    /// Inserts keys in descending order, all of which sort after an already full block.
     #[test]
     fn blocks_of_descending_keys_are_half_full() {
         let mut map = KeyMap::default();

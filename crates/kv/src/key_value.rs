@@ -196,7 +196,6 @@ pub(crate) fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Result<&'a [u8], DecodeErr
     }
 }
 
-/// Skips an unknown field.
 fn skip(bytes: &mut &[u8], number: u64, wire: u64) -> Result<(), DecodeError> {
     if number <= FIELD_LEASE {
         return Err(DecodeError::Unknown { what: "record field", value: number << 3 | wire });

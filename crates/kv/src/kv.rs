@@ -243,7 +243,8 @@ impl Kv {
         !self.removed.is_empty()
     }
 
-    /// Takes the compacted records. The table must remove them once it contains their compactions.
+    /// Takes the compacted records. The caller must delete them from the table once their
+    /// compaction has been checkpointed.
     #[must_use]
     pub fn take_removed(&mut self) -> Vec<CompactedRecords> {
         std::mem::take(&mut self.removed)
@@ -301,7 +302,7 @@ impl Kv {
             u64::from(members),
             index.digest,
             sessions.digest,
-            // Users, roles, limits and alarms change in one step, so they need no summary.
+            // These are never partially applied, so they need no copy in `Summary`.
             leases.digest ^ self.auth.digest() ^ self.limits.digest() ^ self.alarms.digest(),
         ];
         parts.into_iter().fold(0, |digest, part| mix(digest ^ part))

@@ -192,7 +192,6 @@ impl Leases {
         }
     }
 
-    /// Loads one row from the table.
     pub(crate) fn load(&mut self, key: &[u8], value: &[u8]) -> Result<(), DecodeError> {
         let (lease, time) = decode(Bytes::copy_from_slice(key), Bytes::copy_from_slice(value))?;
         self.insert(lease, time);
@@ -234,7 +233,6 @@ pub(crate) fn encode(LeaseTime { ttl_s, left_ms }: LeaseTime) -> Bytes {
     writer.finish()
 }
 
-/// Reads the row of a lease.
 pub(crate) fn decode(key: Bytes, value: Bytes) -> Result<(LeaseId, LeaseTime), DecodeError> {
     let mut reader = Reader::new(key);
     let id = reader.take("lease", size_of::<i64>())?;

@@ -16,9 +16,10 @@ const ROW_KEY: &[u8] = b"limits";
 /// etcd's `--max-request-bytes` and `--max-txn-ops`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct RequestLimits {
-    /// Size of a write request in protobuf; `1..=`[`limits::REQUEST_SIZE_BYTES_CEILING`].
+    /// The maximum protobuf size of a write request; `1..=`[`limits::REQUEST_SIZE_BYTES_CEILING`].
     pub size_bytes_max: usize,
-    /// Comparisons, or operations in one branch; `1..=`[`limits::TXN_OPS_CEILING`].
+    /// The maximum number of a transaction's comparisons, or of operations in one branch;
+    /// `1..=`[`limits::TXN_OPS_CEILING`].
     pub txn_ops_max: usize,
 }
 

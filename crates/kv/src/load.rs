@@ -148,7 +148,7 @@ impl IndexBuffer {
         for (key, change, generation) in changes.drain(..) {
             let key = &keys[key];
             let count = index.record(key, |_| (change, generation));
-            // Compact immediately, so that a long history is never held in memory.
+            // Drop compacted changes immediately, so that a long history is never held in memory.
             if change.rev.main <= *compacted && (count > 1 || change.rev.tombstone) {
                 index.compact_key(key, *compacted, removed);
             }

@@ -30,17 +30,17 @@ pub(crate) struct Meta {
     pub(crate) revision: i64,
     /// The revision of the last compaction, or -1 if there was none, as in etcd.
     pub(crate) compacted: i64,
-    /// The replicated clock, in milliseconds. It is monotonic. It started as milliseconds since
-    /// 1970, but nothing relies on that: sessions use only differences.
+    /// The replicated clock, in milliseconds. It is monotonic. Its initial value is in milliseconds
+    /// since 1970, but nothing relies on that: sessions use only differences.
     pub(crate) clock_ms: u64,
     /// The cluster version, which determines how entries are applied. Raised only once every member
     /// supports the next one.
     pub(crate) cluster_version: u32,
     /// The leader clock that last advanced `clock_ms`. Unset before [`VERSION_TERM_CLOCK`].
     pub(crate) leader_clock: LeaderClock,
-    /// Derived from the term and time of the entry that raised the cluster to [`VERSION_FOUNDING`],
-    /// and 0 before that. It differs if a cluster lost all disks and was founded again with the
-    /// same ids.
+    /// The founding id, derived from the term and time of the entry that raised the cluster to
+    /// [`VERSION_FOUNDING`], and 0 before that. It differs if a cluster lost all disks and was
+    /// founded again with the same ids.
     pub(crate) founding: u64,
 }
 
@@ -72,7 +72,7 @@ impl Meta {
             return;
         }
         let before = self.leader_clock;
-        // The wall clocks of different leaders are unrelated.
+        // Only time within one term counts, because different leaders' clocks are unrelated.
         let time_ms = if before.term == term { before.time_ms.max(time_ms) } else { time_ms };
         if before.term == term {
             self.clock_ms = self.clock_ms.saturating_add(time_ms - before.time_ms);
@@ -197,6 +197,6 @@ fn cluster_version(state: &Bytes) -> Result<u32, DecodeError> {
 /// The key of the row in [`TableId::Meta`] that holds the state's scalar values.
 pub const META_STATE: &[u8] = b"state";
 const VERSION_OFFSET: usize = 1 + 8 + 8 + 8;
-/// A higher revision indicates damage: a restore starts below half of the range, and no store
-/// counts through another quarter. The limit keeps later revisions far from overflow.
+/// A higher revision indicates damage: a restored store starts below `i64::MAX / 2`, and no store
+/// can add another `i64::MAX / 4` revisions. The limit keeps later revisions far from overflow.
 const REVISION_MAX: i64 = i64::MAX / 4 * 3;

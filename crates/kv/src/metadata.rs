@@ -71,7 +71,7 @@ pub struct MetadataUpdate {
     pub content: MetadataContent,
 }
 
-/// Metadata, relative to the caller's cursor if possible.
+/// The changes since the caller's cursor, or the whole metadata if those are unavailable.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum MetadataContent {
     /// Every change after the cursor, in log order.
@@ -199,7 +199,7 @@ impl MetadataEdit {
     }
 
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        // Rows are long-lived; a slice would keep the whole input in memory.
+        // Copy rows because they are long-lived: a slice would keep the whole input in memory.
         let copy = |bytes: Bytes| Bytes::copy_from_slice(&bytes);
         Ok(match reader.u8("metadata edit")? {
             1 => Self::Lease { id: decode_lease(reader)?, ttl_s: Some(reader.i64("ttl")?) },

@@ -65,7 +65,7 @@ struct Slot {
 /// Called with the key and the bytes of each record; breaks to stop.
 type VisitRecord<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
-/// The queue and its view.
+/// The queue of batches, and a view that holds the newest value of each changed row.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Overlay {
     batches: VecDeque<Arc<Batch>>,
@@ -236,7 +236,6 @@ impl Overlay {
     }
 }
 
-/// The memory overhead of a batch.
 const BATCH_OVERHEAD_BYTES: usize = 256;
 /// The memory overhead of an op, including its slot in the view.
 const OP_OVERHEAD_BYTES: usize = 160;

@@ -1,7 +1,7 @@
 //! The contents of a future checkpoint.
 //!
-//! One entry may delete millions of keys, so the applying lane passes its queued batches on
-//! unchanged, and the table lane converts them to rows.
+//! One entry may delete millions of keys, so building rows can be slow. The machine lane therefore
+//! hands over its queued batches unchanged, and the table lane converts them to rows.
 
 use std::{collections::BTreeMap, sync::Arc};
 

@@ -162,7 +162,7 @@ impl RangeCursor {
     }
 
     /// Returns the rank and the reference of a key's pair, unless a filter rejects it. Reads the
-    /// record only if the index cannot decide that.
+    /// record only if the index lacks the required fields.
     fn pick(
         &self,
         view: &View<'_>,
@@ -198,8 +198,8 @@ impl RangeCursor {
         Ok(Some((rank, pair)))
     }
 
-    /// Adds the table keys of the records that [`RangeCursor::advance`] reads next. Before the
-    /// pairs are selected, it adds them only if they follow from the order of keys.
+    /// Adds the table keys of the records that [`RangeCursor::advance`] reads next. While pairs are
+    /// still being selected, it adds keys only if the next reads are predictable from key order.
     pub(crate) fn upcoming_records(
         &self,
         index: &Index,
@@ -280,8 +280,8 @@ fn limit_of(request: &RangeRequest) -> Option<usize> {
 /// Target size of one message of a `RangeStream`. Clients accept 4 MiB by default.
 pub const PART_SIZE_BYTES: usize = 1536 << 10;
 
-/// Memory for keys that a `keys_only` range copies from the index. Further keys are read from their
-/// records while the response is sent, which is slower.
+/// The memory limit for keys that a `keys_only` range copies from the index. Further keys are read
+/// from their records while the response is sent, which is slower.
 const HEADS_SIZE_BYTES_MAX: usize = 64 << 20;
 
 /// The memory overhead of a pair.

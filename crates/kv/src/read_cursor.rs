@@ -258,7 +258,7 @@ impl Kv {
         let progress = reading.progress.take();
         let mut progress = match progress.filter(|it| it.outlives(self.meta.compacted)) {
             Some(progress) => progress,
-            // A query that a compaction has overtaken restarts and is authorized again.
+            // Start the query, or restart and authorize it again if its revision was compacted.
             None => {
                 reading.index = self.meta.applied.index;
                 self.auth.permit(&self.leases, &reading.by, Operation::Query(&reading.query))?;

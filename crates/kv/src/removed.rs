@@ -27,7 +27,7 @@ use crate::rev_key::RevKey;
 /// How long a slow client can delay the removal of compacted records.
 pub(crate) const PIN_TIME_MAX: Duration = Duration::from_secs(120);
 
-/// Keeps the records that later compactions remove in the table, until it is dropped.
+/// While a pin exists, records that later compactions drop are not deleted from the table.
 #[derive(Clone, Debug)]
 pub(crate) struct RecordPin {
     _count: Arc<()>,
@@ -61,7 +61,7 @@ impl Clone for PinSource {
 pub struct CompactedRecords {
     /// The applied position of the table that the state was loaded from.
     pub(crate) loaded: Position,
-    /// The index of the entry that the table must contain to include the compaction.
+    /// The records may be deleted once the entry at this index has been checkpointed.
     pub(crate) at: Index,
     /// Stored in chunks, because growing a single list would copy it.
     pub(crate) records: Vec<Vec<RevKey>>,
@@ -73,7 +73,7 @@ pub struct CompactedRecords {
 #[derive(Clone, Debug)]
 struct Compaction {
     at: Index,
-    /// A heap, since sorting millions takes seconds.
+    /// A heap, because sorting millions of records at once would take seconds.
     records: BinaryHeap<Reverse<RevKey>>,
     pins: Weak<()>,
     pins_expire: Instant,
@@ -129,7 +129,8 @@ impl RemovalQueue {
         self.compactions.is_empty()
     }
 
-    /// Whether compactions arrive faster than they are removed. Stays true until the queue is empty.
+    /// Whether compactions arrive faster than their records are removed. Stays true until the queue
+    /// is empty.
     #[must_use]
     pub fn is_behind(&self) -> bool {
         self.is_behind && !self.is_empty()
@@ -150,7 +151,8 @@ impl RemovalQueue {
         })
     }
 
-    /// The key of the next record to remove from a table with everything up to `checkpointed`.
+    /// Takes the key of the next record to delete, given that the table holds all entries up to
+    /// `checkpointed`.
     pub fn next_key(&mut self, now: Instant, checkpointed: Index) -> Option<Bytes> {
         if !self.is_due(now, checkpointed) {
             return None;

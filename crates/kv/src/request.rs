@@ -202,9 +202,9 @@ pub struct Compare {
 
 /// One operation of a transaction.
 ///
-/// Unlike in a plain range, a negative revision in a range is checked here and may be rejected as
-/// compacted. An empty operation cannot be represented. etcd rejects it with
-/// [`RequestError::KeyNotFound`], and the code that parses the request should do the same.
+/// A range with a negative revision may be rejected as compacted here, whereas outside a
+/// transaction it reads the newest revision. An empty operation cannot be represented. etcd rejects
+/// it with [`RequestError::KeyNotFound`], and the code that parses the request should do the same.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum RequestOp {
     /// Read.

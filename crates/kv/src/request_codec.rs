@@ -107,7 +107,7 @@ impl Query {
             Self::Leases => _ = writer.u8(6),
             Self::Metadata { after } => _ = writer.u8(21).u64(after.0),
             Self::RangePage(range) => range.encode(writer.u8(7)),
-            // A replay reads nothing, so the batch is omitted.
+            // Replaying a recording reads no records, so the batch is omitted.
             Self::Pairs(_) => _ = writer.u8(QUERY_PAIRS),
             Self::Auth(query) => query.encode(writer.u8(8)),
             Self::CheckAccess(action) => action.encode(writer.u8(9)),
@@ -334,8 +334,8 @@ fn choice<T: Copy>(all: &[T], what: &'static str, reader: &mut Reader) -> Result
     all.get(usize::from(number)).copied().ok_or_else(|| unknown(what, number))
 }
 
-/// Deepest nesting of transactions. The protobuf decoder rejects deeper requests, whatever the
-/// limit on operations is.
+/// The maximum nesting depth of transactions. The protobuf decoder rejects deeper requests,
+/// whatever the limit on operations is.
 const DEPTH_MAX: usize = limits::TXN_OPS_MAX;
 
 pub(crate) fn check_depth(depth: usize) -> Result<(), DecodeError> {

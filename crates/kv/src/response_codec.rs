@@ -1,6 +1,6 @@
 //! The encoding of results stored in sessions: fixed-width little-endian, in field order.
 //!
-//! Invariants: as in `request_codec`.
+//! Invariants: decoding is bounded in memory and in depth, and never panics.
 
 use bytes::Bytes;
 use kvraft_base::{ClientId, DecodeError, Reader, Revision, Writer};
@@ -27,7 +27,6 @@ pub(crate) fn encode_result(result: &Result<Response, RequestError>) -> Bytes {
     writer.finish()
 }
 
-/// Decodes a result.
 pub(crate) fn decode_result(bytes: Bytes) -> Result<Result<Response, RequestError>, DecodeError> {
     let mut reader = Reader::new(bytes);
     check_version(&mut reader, "result version", VERSION)?;

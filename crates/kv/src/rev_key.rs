@@ -33,7 +33,6 @@ impl RevKey {
         bytes.freeze()
     }
 
-    /// Appends the encoding.
     pub(crate) fn encode_to(self, bytes: &mut BytesMut) {
         bytes.put_i64(self.main);
         bytes.put_u8(b'_');

@@ -41,7 +41,6 @@ struct Tail {
 
 /// A piece of tombstones is closed when it has this size, in bytes.
 const PIECE_SIZE_BYTES: usize = 32 << 10;
-/// The memory overhead of a piece.
 const PIECE_OVERHEAD_BYTES: usize = 64;
 
 impl Rows {
@@ -51,7 +50,7 @@ impl Rows {
         let change = self.change(main, false, &row);
         self.size_bytes += row.len() + PIECE_OVERHEAD_BYTES;
         if self.pieces.is_empty() {
-            // Most entries write one record, but a vector's first allocation holds four.
+            // Most entries write one record, so avoid the default first allocation of four.
             self.pieces.reserve_exact(1);
         }
         self.pieces.push(Piece { first: change.rev.sub, bytes: row, ends: Vec::new() });
@@ -110,7 +109,6 @@ impl Rows {
         revs.skip_while(move |(rev, _)| rev.sub < first)
     }
 
-    /// The number of records.
     pub(crate) fn count(&self) -> usize {
         usize::try_from(self.count).expect("u32 fits in usize")
     }

@@ -7,8 +7,8 @@
 //! Invariants:
 //! - an unknown or expired session is rejected and never revived: its id is the index of the entry
 //!   that opened it, and indexes are never reused;
-//! - a result is dropped only when it is acknowledged or its session ends. When the window is full,
-//!   new operations are rejected without being executed;
+//! - a result is dropped only when it is acknowledged or its session ends. When a session's window
+//!   of unacknowledged results is full, new operations are rejected without being executed;
 //! - while authentication is enabled, only the user who opened a session can use it, because its
 //!   results contain data that this user may read;
 //! - sessions expire by the replicated clock, which only commands advance, so every member expires
@@ -60,7 +60,7 @@ const RESULT_OVERHEAD_BYTES: u64 = 64;
 /// The maximum number of expired sessions removed per entry, which bounds an entry's latency.
 const EXPIRE_COUNT_MAX: usize = 16;
 
-/// A result in the window. The bytes are in overlay or table.
+/// The size and checksum of an unacknowledged result. Its bytes are in the overlay or the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StoredResult {
     size_bytes: u32,
@@ -88,7 +88,7 @@ impl StoredResult {
 pub(crate) struct Totals {
     /// The number of sessions, including expired ones that have not been removed.
     pub(crate) session_count: usize,
-    /// The number of results in all windows.
+    /// The number of unacknowledged results in all sessions.
     pub(crate) result_count: usize,
     /// The total size of those results, in bytes.
     pub(crate) results_size_bytes: u64,
@@ -153,7 +153,7 @@ pub(crate) struct Sessions {
 }
 
 impl Sessions {
-    /// Opens the session of the entry at `index`, which is its id.
+    /// Opens a session. Its id is `index`, the index of the entry that opens it.
     pub(crate) fn open(
         &mut self,
         index: Index,
@@ -186,7 +186,6 @@ impl Sessions {
         Ok(client)
     }
 
-    /// Ends a session.
     pub(crate) fn close(
         &mut self,
         index: Index,
@@ -275,7 +274,7 @@ impl Sessions {
     ) {
         let SessionOp { client, op, .. } = done;
         let Some(session) = self.sessions.get_mut(&client) else { return };
-        // Pairs are deferred only if the result is too large to be kept.
+        // A response with deferred pairs is always too large to store.
         let is_huge = result.as_ref().is_ok_and(Response::has_deferred);
         let row = (!is_huge).then(|| encode_result(result));
         let row = row.filter(|row| row.len() <= RESULT_SIZE_BYTES_MAX);
@@ -333,7 +332,6 @@ impl Sessions {
         Ok(())
     }
 
-    /// The aggregate counters over all sessions.
     pub(crate) fn totals(&self) -> Totals {
         self.totals
     }

@@ -42,7 +42,7 @@ impl Rank {
         Some(rank)
     }
 
-    /// Approximate memory use, including the share of the tree.
+    /// Approximate memory use, including the B-tree's overhead per entry.
     fn memory_size(&self) -> usize {
         let value_size = match self {
             Self::Number(_) | Self::NumberDescending(_) => 0,

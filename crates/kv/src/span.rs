@@ -23,8 +23,8 @@ enum End<'a> {
 }
 
 impl<'a> Span<'a> {
-    /// Interprets the pair as etcd does: an empty end selects the single key, and `"\0"` is
-    /// unbounded.
+    /// Interprets `key` and `range_end` as etcd does: an empty end selects the single key, and
+    /// `"\0"` is unbounded.
     pub(crate) fn new(key: &'a [u8], range_end: &'a [u8]) -> Self {
         let end = match range_end {
             [] => End::Single,
@@ -34,7 +34,6 @@ impl<'a> Span<'a> {
         Self { first: key, end }
     }
 
-    /// The first key.
     pub(crate) fn first(&self) -> &'a [u8] {
         self.first
     }

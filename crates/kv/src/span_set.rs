@@ -12,7 +12,7 @@ pub struct SpanSet<K> {
     /// Maps each first key to its exclusive end, or `None` if unbounded. Invariant: the intervals
     /// are disjoint and not adjacent.
     intervals: BTreeMap<K, Option<K>>,
-    /// Single keys, which have no exclusive end that could be borrowed.
+    /// Single keys. They are stored separately because an exclusive end would need an allocation.
     keys: BTreeSet<K>,
 }
 
@@ -23,7 +23,7 @@ impl<K> Default for SpanSet<K> {
 }
 
 impl<K: Borrow<[u8]> + Ord + Clone> SpanSet<K> {
-    /// Adds a span by its bounds; `None` is an empty one.
+    /// Adds a span by its bounds. `None` denotes an empty span.
     pub(crate) fn insert(&mut self, bounds: Option<(Bound<K>, Bound<K>)>) {
         match bounds {
             Some((Bound::Included(first), Bound::Included(_))) => {

@@ -30,8 +30,8 @@ use crate::{
     work_budget::WorkBudget,
 };
 
-/// Streamed records use no memory, but a response must fit into a gRPC message of 2 GiB, which is
-/// eight times [`ANSWER_SIZE_BYTES_MAX`].
+/// Streamed records count toward [`ANSWER_SIZE_BYTES_MAX`] with an eighth of their size. They use
+/// no memory, but the response must fit into a 2 GiB gRPC message, eight times that limit.
 const STREAMED_WEIGHT_DIVISOR: usize = 8;
 
 impl TxnRequest {
@@ -164,7 +164,7 @@ impl StepChecker {
         range: &RangeRequest,
         budget: &mut WorkBudget,
     ) -> Result<bool, RequestError> {
-        // Earlier versions count all visited pairs, with their values.
+        // Before cluster version 6, all visited pairs and their values count toward the limit.
         let (kept_max, has_values) = match view.cluster_version {
             ..VERSION_TXN_CHECKS => (usize::MAX, true),
             VERSION_TXN_CHECKS.. => (range.kept_max(), range.needs_values()),

@@ -11,12 +11,11 @@
 //! | 3 | the state has a founding id, which distinguishes it from other clusters' states |
 //! | 4 | leases; earlier versions reject lease commands as undecodable |
 //! | 5 | users and roles; earlier versions reject their commands as undecodable |
-//! | 6 | transactions check leases before keys, and only returned pairs count toward the size limit
-//! |
+//! | 6 | transactions check leases before keys, and the size limit counts only returned pairs |
 //! | 7 | request limits and alarms are part of the state; entries may exceed the default size; writes may return more than 256 MiB |
 //!
 //! In version 1 a leader whose wall clock is ahead expires all sessions, and one whose clock is
-//! behind keeps them alive. From version 2 on the time between two leaders does not count, so that
+//! behind keeps them alive. From version 2 on, the time between two leaders does not count, so
 //! sessions live a little longer when the leader changes.
 //!
 //! Invariants: the version never decreases. A server that finds an unsupported version in its state

@@ -49,7 +49,6 @@ pub(crate) struct View<'a> {
     /// revision being created.
     pub(crate) revision: i64,
     pub(crate) compacted: i64,
-    /// The version whose rules apply.
     pub(crate) cluster_version: u32,
 }
 
@@ -70,7 +69,8 @@ impl View<'_> {
         Ok(row)
     }
 
-    /// The record of a change without its value, from memory; `None` if the key has changed since.
+    /// Builds a change's record, without its value, from memory. Returns `None` if the key has a
+    /// newer change.
     pub(crate) fn head(
         &self,
         key: &[u8],
@@ -123,7 +123,7 @@ impl RangeRequest {
         (ascends_by_key || self.sort_order == SortOrder::None) && !self.is_filtered()
     }
 
-    /// Whether the request has revision filters.
+    /// Whether the request filters by creation or modification revision.
     pub(crate) fn is_filtered(&self) -> bool {
         let filters = [
             self.min_mod_revision,

@@ -32,7 +32,7 @@ impl WorkBudget {
         self.take_share(SHARE_COUNT_MAX)
     }
 
-    /// Takes `1 / reader_count` of what is left, but at least a quarter.
+    /// Takes `1 / reader_count` of the remaining budget, but at least a quarter.
     #[must_use]
     pub fn take_share(&mut self, reader_count: usize) -> Self {
         let part = self.left.div_ceil(reader_count.clamp(1, SHARE_COUNT_MAX));
@@ -68,7 +68,7 @@ impl WorkBudget {
     }
 }
 
-/// More readers than this do not shrink a share further, so that each share stays useful.
+/// A budget is split into at most this many shares, so that each is large enough to be useful.
 const SHARE_COUNT_MAX: usize = 4;
 
 /// The cost, in bytes, of checking that a key has only one change.

@@ -1,13 +1,13 @@
 //! Classifies failed attempts.
 //!
-//! Invariant: an attempt counts as not executed only after an error that is known to precede the
-//! log. Any unrecognised error is [`Failure::Unknown`].
+//! Invariant: an attempt counts as not executed only after an error that servers return only before
+//! appending the request to the log. Any unrecognised error is [`Failure::Unknown`].
 
 /// The outcome of a failed attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Failure {
     /// Not executed, and a retry may succeed: the request was never sent (connection refused), or
-    /// the server rejected it before the log (no leader, too busy).
+    /// the server rejected it before appending it to the log (no leader, too busy).
     NotSent,
     /// The outcome is unknown: the connection broke, the request timed out, or the leader changed.
     Unknown,
@@ -22,8 +22,8 @@ pub enum Failure {
     ResultLost,
 }
 
-/// Transient rejections that precede the log, with the gRPC code Unavailable, ResourceExhausted,
-/// FailedPrecondition or Unknown.
+/// Transient errors that a server returns before it appends the request to the log. They have the
+/// gRPC code Unavailable, ResourceExhausted, FailedPrecondition or Unknown.
 const NOT_SENT: [&str; 6] = [
     "etcdserver: no leader",
     "etcdserver: not leader",
@@ -70,7 +70,7 @@ impl Failure {
             // InvalidArgument, NotFound, AlreadyExists, PermissionDenied, FailedPrecondition,
             // OutOfRange, Unimplemented, Unauthenticated: the request was understood and refused.
             3 | 5 | 6 | 7 | 9 | 11 | 12 | 16 => Self::Refused,
-            // No server would take a message of this size.
+            // The message is too large for any server, so a retry would fail too.
             8 if message.starts_with("grpc: received message larger than max") => Self::Refused,
             // The CORRUPT alarm is raised.
             15 if message == "etcdserver: corrupt cluster" => Self::Refused,

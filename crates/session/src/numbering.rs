@@ -1,16 +1,16 @@
-//! Numbers a session's mutations, so that servers can detect duplicates.
+//! Assigns sequence numbers to a session's mutations, so that servers can detect duplicates.
 
 use std::collections::BTreeSet;
 
 use kvraft_base::{ClientId, OpId, SessionOp};
 
-/// A session's counter and its pending numbers.
+/// Issues a session's sequence numbers and tracks those of pending operations.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Numbering {
     pub(crate) client: ClientId,
-    /// The highest issued number; 0 before the first.
+    /// The highest sequence number issued, or 0 if there is none yet.
     last: OpId,
-    /// The numbers of pending operations. Invariant: each is in `1..=last`.
+    /// The sequence numbers of pending operations. Invariant: each is in `1..=last`.
     pending: BTreeSet<OpId>,
 }
 
@@ -26,7 +26,7 @@ impl Numbering {
     }
 
     pub(crate) fn end(&mut self, op: OpId) {
-        assert!(op <= self.last, "only an issued number can end");
+        assert!(op <= self.last, "the ended operation's sequence number was never issued");
         self.pending.remove(&op);
     }
 
@@ -37,12 +37,11 @@ impl Numbering {
         SessionOp { client: self.client, op, acked }
     }
 
-    /// The highest issued number; 0 before the first.
+    /// The highest sequence number issued, or 0 if there is none yet.
     pub(crate) fn last(&self) -> OpId {
         self.last
     }
 
-    /// How many operations are in flight.
     pub(crate) fn pending_count(&self) -> usize {
         self.pending.len()
     }

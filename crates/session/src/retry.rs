@@ -8,8 +8,8 @@ use thiserror::Error;
 /// Exponential backoff with jitter.
 ///
 /// The n-th pause is drawn uniformly from the upper half of `min(pause_min * 2^n, pause_max)`. The
-/// fixed half relieves an overloaded server, and the random half spreads out clients that failed
-/// together.
+/// lower bound relieves an overloaded server, and the randomness spreads out the retries of clients
+/// that failed together.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct RetryPolicy {
     /// The upper bound of the first pause. Greater than zero.
@@ -34,13 +34,13 @@ impl Default for RetryPolicy {
 /// An invalid retry policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum RetryPolicyError {
-    /// A pause of zero would spin.
+    /// `pause_min` is zero, which would retry in a busy loop.
     #[error("the shortest pause must be greater than zero")]
     PauseMinZero,
-    /// The bounds are swapped.
+    /// `pause_max` is below `pause_min`.
     #[error("the longest pause must not be below the shortest")]
     PauseMaxBelowMin,
-    /// No attempt could ever succeed.
+    /// `attempt_timeout` is zero, so no attempt could succeed.
     #[error("the attempt timeout must be greater than zero")]
     AttemptTimeoutZero,
 }
@@ -63,7 +63,7 @@ impl RetryPolicy {
         Ok(())
     }
 
-    /// The pause after `count` earlier ones.
+    /// Draws the next pause, given that the operation has already paused `count` times.
     pub(crate) fn pause(&self, count: u32, prng: &mut Prng) -> Duration {
         let factor = 1_u32.checked_shl(count).unwrap_or(u32::MAX);
         let greatest = self.pause_min.saturating_mul(factor).min(self.pause_max);

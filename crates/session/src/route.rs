@@ -26,7 +26,7 @@ pub enum Mode {
 pub(crate) struct Route {
     mode: Mode,
     endpoint_count: usize,
-    /// Invariant: below `endpoint_count`, and the pinned one if there is one.
+    /// Invariant: `current < endpoint_count`. In pinned mode, it is the pinned server.
     current: EndpointId,
 }
 
@@ -36,7 +36,7 @@ impl Route {
             Mode::Pinned(endpoint) => endpoint,
             Mode::Roaming => EndpointId(0),
         };
-        assert!(current.0 < endpoint_count, "the route starts at a server of the list");
+        assert!(current.0 < endpoint_count, "the initial server is not in the endpoint list");
         Self { mode, endpoint_count, current }
     }
 
@@ -59,7 +59,7 @@ impl Route {
         }
     }
 
-    /// Moves on from `failed`, unless another operation already has.
+    /// Switches to the server after `failed`, unless another operation has already switched.
     pub(crate) fn leave(&mut self, failed: EndpointId) {
         if self.mode == Mode::Roaming && self.current == failed {
             self.current = EndpointId((failed.0 + 1) % self.endpoint_count);

@@ -17,7 +17,7 @@ use crate::{
 pub struct Config {
     /// How many servers the client knows. At least one.
     pub endpoint_count: usize,
-    /// How it chooses among them.
+    /// How the client chooses among the servers.
     pub mode: Mode,
     /// The retry policy.
     pub retry: RetryPolicy,
@@ -39,7 +39,7 @@ pub enum ConfigError {
         /// The number of servers.
         count: usize,
     },
-    /// No operation could ever succeed.
+    /// `operation_timeout` is zero, so no operation could succeed.
     #[error("the operation timeout must be greater than zero")]
     OperationTimeoutZero,
     /// The retry policy is invalid.
@@ -72,10 +72,10 @@ const DOUBLINGS_MAX: u32 = 10;
 pub enum Kind {
     /// Idempotent: a read, or opening a session (an unused one expires).
     Repeatable,
-    /// It changes the store.
+    /// A change to the store. It is safe to retry only with a sequence number from a session.
     Mutation,
-    /// A change that sessions do not cover. It has no number, and is not retried after an unknown
-    /// outcome.
+    /// A change that sessions do not cover. It has no sequence number, and is not retried after an
+    /// unknown outcome.
     Once,
 }
 
@@ -97,7 +97,7 @@ pub struct Operation {
 }
 
 impl Operation {
-    /// The session that it belongs to and its number there, if it has one.
+    /// The operation's session id and sequence number, if it is numbered.
     #[must_use]
     pub fn number(&self) -> Option<(ClientId, OpId)> {
         self.number
@@ -119,9 +119,9 @@ impl Operation {
 /// The parameters of one attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Attempt {
-    /// The server to send it to.
+    /// The server to send the request to.
     pub endpoint: EndpointId,
-    /// The time at which the attempt fails, as [`Failure::Unknown`] if it was sent.
+    /// The time at which the attempt times out. That is a [`Failure::Unknown`] if it was sent.
     pub deadline: Instant,
     /// The session metadata of a numbered operation.
     pub session_op: Option<SessionOp>,
@@ -132,7 +132,7 @@ pub struct Attempt {
 pub enum Ending {
     /// Not executed: no attempt reached the log in time.
     NotDone,
-    /// Refused by the server: not done, and never will be.
+    /// Rejected by the server. The operation was not executed and never will be.
     Refused,
     /// The operation may have taken effect, or still may. For a read, there was no response.
     Unknown,
@@ -152,7 +152,7 @@ pub enum Next {
     End(Ending),
 }
 
-/// A client's state: its preferred server and its operation numbers.
+/// A client's state: its preferred server and the sequence numbers of its operations.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Session {
     retry: RetryPolicy,
@@ -178,12 +178,12 @@ impl Session {
         })
     }
 
-    /// A server has opened a session: mutations begun from now on are numbered, from 1.
+    /// Starts using the newly opened session `client`. Later mutations get sequence numbers from 1.
     pub fn attach(&mut self, client: ClientId) {
         self.numbering = Some(Numbering::new(client));
     }
 
-    /// The session is gone: mutations begun from now on are not numbered.
+    /// Stops using the current session. Later mutations get no sequence number.
     pub fn detach(&mut self) {
         self.numbering = None;
     }
@@ -194,7 +194,7 @@ impl Session {
         self.numbering.as_ref().map(|numbering| numbering.client)
     }
 
-    /// The last issued number in the open session; 0 before the first.
+    /// The last sequence number issued in the open session, or 0 if there is none yet.
     #[must_use]
     pub fn last_op(&self) -> Option<OpId> {
         self.numbering.as_ref().map(Numbering::last)
@@ -206,7 +206,7 @@ impl Session {
         self.numbering.as_ref().map_or(0, Numbering::pending_count)
     }
 
-    /// The server that the next attempt will ask.
+    /// The server that the next attempt will use.
     #[must_use]
     pub fn preferred(&self) -> EndpointId {
         self.route.current()
@@ -217,8 +217,8 @@ impl Session {
         self.route.prefer(endpoint);
     }
 
-    /// A stream at `endpoint` has broken: the next attempt asks another server, unless one was
-    /// chosen meanwhile.
+    /// Switches to another server after a stream to `endpoint` has failed, unless the client has
+    /// already switched.
     pub fn avoid(&mut self, endpoint: EndpointId) {
         self.route.leave(endpoint);
     }
@@ -228,7 +228,7 @@ impl Session {
         self.begin_with(now, kind, kind == Kind::Mutation)
     }
 
-    /// Begins an operation that is numbered even if it is a read. It gets no number if no session
+    /// Begins an operation with a sequence number, even if it is a read. It gets none if no session
     /// is open or its kind is [`Kind::Once`].
     pub fn begin_numbered(&mut self, now: Instant, kind: Kind) -> Operation {
         self.begin_with(now, kind, kind != Kind::Once)
@@ -329,7 +329,7 @@ impl Session {
 
     fn retry(&mut self, now: Instant, operation: &Operation, endpoint: EndpointId) -> Next {
         self.route.leave(endpoint);
-        // The other servers are tried at once; a pause comes when all have failed in a row.
+        // Try the next server immediately, and pause only after all servers have failed in a row.
         let round_count = operation.failure_count / self.route.choice_count();
         let is_round_over = operation.failure_count.is_multiple_of(self.route.choice_count());
         let at = if is_round_over {

@@ -43,7 +43,7 @@ fn unnumbered_mutation_is_not_retried_after_unknown_outcome() {
     assert_eq!(session.preferred(), EndpointId(1), "the next operation uses another server");
 }
 
-/// A `Kind::Once` operation has no number even in a session, so an unknown outcome ends it.
+/// A `Kind::Once` operation has no sequence number even in a session, so it cannot be retried.
 #[test]
 fn once_operation_is_not_retried_after_unknown_outcome() {
     let mut session = with_session();
@@ -68,13 +68,13 @@ fn unnumbered_mutation_moves_on_when_it_was_not_sent() {
         assert_eq!(tried.endpoint, EndpointId(expected));
         let next = session.fail(START, &mut put, tried.endpoint, Failure::NotSent);
         let Next::Retry { at } = next else { panic!("{next:?}") };
-        assert_eq!(at == START, expected < 2, "only a whole failed round costs a pause");
+        assert_eq!(at == START, expected < 2, "pause only after all servers failed");
     }
     assert_eq!(attempt(&session, &put).endpoint, EndpointId(0));
     session.succeed(put);
 }
 
-/// The number lets the next server detect the duplicate.
+/// The sequence number lets the next server detect the duplicate.
 #[test]
 fn numbered_mutation_is_resent_under_the_same_number() {
     let mut session = with_session();
@@ -96,7 +96,7 @@ fn numbered_mutation_is_resent_under_the_same_number() {
     session.succeed(put);
 }
 
-/// The floor stays below the oldest operation in flight, in whatever order they end.
+/// `acked` stays below the oldest pending operation, in whatever order the operations end.
 #[test]
 fn acknowledged_floor_waits_for_the_oldest() {
     let mut session = with_session();
@@ -109,7 +109,7 @@ fn acknowledged_floor_waits_for_the_oldest() {
     assert_eq!(session.pending_count(), 0);
 }
 
-/// Reads take no number and are asked again for as long as there is time.
+/// Reads have no sequence number and are retried until their deadline.
 #[test]
 fn read_is_repeated_until_its_deadline() {
     let mut session = with_session();
@@ -194,7 +194,7 @@ fn lost_session_reports_whether_an_operation_may_have_executed() {
     session.succeed(again);
 }
 
-/// A pinned client waits for its server, with growing pauses, and takes no hints.
+/// A pinned client waits for its server, with growing pauses, and ignores leader hints.
 #[test]
 fn pinned_client_stays_with_its_server() {
     let mut session = Session::new(config(Mode::Pinned(EndpointId(2))), 1).unwrap();
@@ -228,7 +228,7 @@ fn roaming_client_takes_hints() {
     assert_eq!(session.preferred(), EndpointId(0));
 }
 
-/// Many operations failing at one server move the route once, not once each.
+/// When several operations fail at the same server, the client switches servers only once.
 #[test]
 fn concurrent_failures_leave_a_server_once() {
     let mut session = with_session();
@@ -283,7 +283,7 @@ fn reads_can_be_numbered() {
     session.succeed(once);
 }
 
-/// Only errors that are known to precede the log count as `NotSent`.
+/// Only errors that servers return before appending to the log count as `NotSent`.
 #[test]
 fn answers_are_classified() {
     let cases = [

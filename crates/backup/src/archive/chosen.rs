@@ -1,4 +1,5 @@
-//! Selects one state of a folder of backups: a base, the key changes after it, and the metadata.
+//! Selects the state to restore from an archive: a base (a full backup), the key changes after it,
+//! and the metadata.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,7 @@ use super::{
 };
 use crate::{AUTH, BackupError, RowSink, row_error};
 
-/// For a lease that has keys, and that ended before the backup could read its TTL.
+/// The TTL for restoring a lease that has keys, but ended before the backup could read its TTL.
 const UNKNOWN_LEASE_TTL_S: i64 = 60;
 
 /// A state to restore with [`with_changes`](super::super::EtcdFile::with_changes).
@@ -20,23 +21,23 @@ pub struct Chosen<'a> {
     archive: &'a Archive,
     pub(crate) base: Revision,
     revision: Revision,
-    /// The torn end of a legacy file.
+    /// The incomplete last frame of a legacy file, if any.
     broken: Option<Broken>,
     accuracy: Accuracy,
     pub(crate) accepts_approximate_auth: bool,
-    /// Accounts, and the TTL of each lease. `None`: those of the base apply.
+    /// Accounts, and the TTL of each lease. If `None`, they are read from the base.
     pub(crate) metadata: Option<(Accounts, BTreeMap<LeaseId, i64>)>,
     /// TTLs of leases that are restored only if a key is attached to them.
     other_ttls: BTreeMap<LeaseId, i64>,
 }
 
-/// How well the backup knows the metadata of a state. Keys are always exact.
+/// How accurate the users, roles and leases of a restored state are. Keys are always exact.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Accuracy {
     /// Users, roles and leases are exact.
     Exact,
     /// The backup did not observe the metadata changes between two revisions. A lease is restored
-    /// if it has keys or existed at both.
+    /// if it has keys or existed at both revisions.
     Gap {
         /// The last exact revision before the gap.
         from: Revision,
@@ -45,7 +46,7 @@ pub enum Accuracy {
         /// Whether users, roles or the authentication switch changed in between.
         has_auth_changed: bool,
     },
-    /// The changes are in the legacy format. Users, roles and leases without keys are those of the
+    /// The changes are in the legacy format. Users, roles and keyless leases are taken from the
     /// base.
     Legacy,
 }
@@ -55,7 +56,7 @@ pub enum Accuracy {
 pub struct ChosenAt<'a> {
     /// The state.
     pub chosen: Chosen<'a>,
-    /// The last mark up to the requested time.
+    /// The last time mark at or before the requested time.
     pub mark: Mark,
     /// Whether the backup ends before the requested time.
     pub is_after_end: bool,
@@ -70,14 +71,14 @@ struct ScanResult {
 }
 
 impl Archive {
-    /// Selects the last state with a revision, or the newest state.
+    /// Selects the last state at revision `wanted`, or the newest state if `wanted` is `None`.
     ///
     /// # Errors
-    /// [`ArchiveError`], also within [`BackupError`].
+    /// A [`BackupError`], usually one that wraps an [`ArchiveError`].
     pub fn choose(&self, wanted: Option<Revision>) -> Result<Chosen<'_>, BackupError> {
         let mut chosen = self.choose_keys(wanted)?;
         match self.timeline_at(chosen.revision, None)? {
-            // A base is exact even within a gap.
+            // A base holds its own exact metadata, even if its revision lies within a gap.
             Some(timeline) if chosen.revision > chosen.base || !is_within_gap(&timeline) => {
                 chosen.set_metadata(&timeline)?;
             }
@@ -90,7 +91,7 @@ impl Archive {
     /// Selects the last state that was observed up to a time, in milliseconds since 1970.
     ///
     /// # Errors
-    /// [`ArchiveError`], also within [`BackupError`].
+    /// A [`BackupError`], usually one that wraps an [`ArchiveError`].
     pub fn choose_at(&self, wall_ms: u64) -> Result<ChosenAt<'_>, BackupError> {
         let (mark, is_after_end) = self.find_mark(wall_ms)?;
         if is_after_end {
@@ -120,7 +121,7 @@ impl Archive {
         let later = self.bases.partition_point(|base| *base <= last);
         let too_early = ArchiveError::TooEarly { wanted: last, first };
         let base = self.bases[later.checked_sub(1).ok_or(too_early)?];
-        // An older state than the newest is restored only on request.
+        // Without changes files the base may be stale, so the caller must name its revision.
         if wanted.is_none() && self.logs.is_empty() {
             return Err(ArchiveError::NoChanges(base).into());
         }
@@ -176,7 +177,7 @@ impl Archive {
                     {
                         return Ok(ScanResult { beyond_gap: Some(revision), ..walked });
                     }
-                    // The end of the previous file held no revision.
+                    // No gap precedes this file, so earlier damage lost no revision.
                     Item::Begin(place) if place.revision == reached => walked.broken = None,
                     Item::LegacyLease { id, ttl_s } if ttl_s > 0 => drop(ttls.insert(id, ttl_s)),
                     _ => {}
@@ -191,7 +192,8 @@ impl Archive {
         Ok(walked)
     }
 
-    /// Replays metadata up to a version within a revision, or else to the end of that revision.
+    /// Replays the metadata up to `version` within `revision`, or to the end of `revision` if
+    /// `version` is `None`.
     fn timeline_at(
         &self,
         revision: Revision,
@@ -226,7 +228,7 @@ fn is_within_gap(timeline: &Timeline) -> bool {
     timeline.gap.as_ref().is_some_and(|gap| timeline.revision > gap.from)
 }
 
-/// Passes the changes of one revision on as rows of etcd's bucket.
+/// Passes the changes of one revision to `take`, as rows of etcd's `key` bucket.
 fn copy_rows(revision: Revision, rows: &[Row], take: &mut RowSink<'_>) -> Result<(), BackupError> {
     (0..)
         .zip(rows)
@@ -257,8 +259,8 @@ impl Chosen<'_> {
         Ok(())
     }
 
-    /// Allows a restore within a gap in which users or roles changed. It gets those from the end of
-    /// the gap, or from its start if only these have authentication on.
+    /// Allows a restore within a gap in which users or roles changed. The restore uses the accounts
+    /// from the end of the gap, unless authentication was enabled only at its start.
     pub fn accept_approximate_auth(&mut self) {
         self.accepts_approximate_auth = true;
     }
@@ -275,7 +277,7 @@ impl Chosen<'_> {
         self.revision
     }
 
-    /// How well users, roles and leases are known.
+    /// The accuracy of the restored users, roles and leases.
     #[must_use]
     pub fn accuracy(&self) -> Accuracy {
         self.accuracy
@@ -287,7 +289,7 @@ impl Chosen<'_> {
         self.broken.as_ref()
     }
 
-    /// The TTL of a lease that a key names and that the metadata lacks.
+    /// The TTL for a lease that is attached to a key but missing from the metadata.
     pub(crate) fn ttl_of_attached(&self, lease: LeaseId) -> i64 {
         self.other_ttls.get(&lease).copied().unwrap_or(UNKNOWN_LEASE_TTL_S)
     }

@@ -88,7 +88,7 @@ impl Frames {
         Self::read(&*disk.open(name)?, name, |_| Ok(u64::MAX))
     }
 
-    /// Reads the first frame only.
+    /// Reads only the first frame of a file.
     pub(super) fn first(disk: &dyn Disk, name: &str) -> Result<Option<Vec<Item>>, DiskError> {
         let file = disk.open(name)?;
         let end = |first: u64| {
@@ -102,13 +102,13 @@ impl Frames {
         Ok(Self::read(&*file, name, end)?.next())
     }
 
-    /// `end` maps the offset of the first frame to the number of bytes to read.
+    /// Reads a prefix of the file. `end` computes its length from the offset of the first frame.
     fn read(
         file: &dyn DiskFile,
         name: &str,
         end: impl FnOnce(u64) -> Result<u64, DiskError>,
     ) -> Result<Self, DiskError> {
-        // The header comes first, because a running backup may append meanwhile.
+        // Read the header first, because a running backup may append in the meantime.
         let header = Header::read(file)?;
         let first = header.map_or(0, |_| HEADER_SIZE_BYTES);
         let to_usize = |size| usize::try_from(size).unwrap_or(usize::MAX);
@@ -129,7 +129,8 @@ impl Frames {
     /// Reports why iteration ended early, if it did.
     pub(super) fn broken(&self) -> Option<Broken> {
         let size = self.bytes.len() as u64;
-        // Includes the current offset: a valid frame there has an unknown format.
+        // The search includes the current offset: a frame there with valid checksums failed to
+        // decode, which also counts as damage.
         let has_frames = (self.at..self.bytes.len()).any(|at| self.body(at).is_some());
         let kind = match self.header {
             _ if has_frames => BrokenKind::Damaged,

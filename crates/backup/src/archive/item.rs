@@ -6,7 +6,7 @@ use kvraft_kv::{Metadata, MetadataEdit};
 
 use super::{Mark, Place};
 
-/// Other formats are refused.
+/// The format version. Files with any other version are rejected.
 const FORMAT: u32 = 1;
 
 const BEGIN: u8 = 0;
@@ -68,7 +68,7 @@ pub(super) struct Gap {
 pub struct Row {
     /// Whether the key was deleted.
     pub is_tombstone: bool,
-    /// The encoded pair; of a deletion, only the key.
+    /// The encoded key-value pair. For a deletion, it holds only the key.
     pub bytes: Bytes,
 }
 
@@ -183,7 +183,7 @@ mod tests {
 
     use super::*;
 
-    /// Checksums do not protect against a file that was crafted.
+    /// A crafted file can have valid checksums, so the decoder must handle arbitrary bytes.
     #[test]
     fn mutated_items_do_not_panic() {
         let (revision, cursor) = (Revision(17), Index(30));

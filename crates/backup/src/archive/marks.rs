@@ -2,11 +2,11 @@
 
 use super::{Archive, ArchiveError, BrokenKind, Mark, frame::Frames, item::Item, log_name};
 
-/// A running backup writes a mark at least every second. After a longer interval than this, it was
-/// stopped or could reach no server.
+/// A running backup writes a mark at least every second. If two marks are further apart than this,
+/// the backup was stopped or could not reach any server.
 pub(super) const MARK_INTERVAL_MS_MAX: u64 = 3000;
 
-/// Why a time identifies no state.
+/// The reason why no state can be selected for a requested time.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TimeError {
     /// The folder has no readable changes file.
@@ -15,7 +15,7 @@ pub enum TimeError {
     /// The time precedes this mark, which is the first.
     #[error("the time is before the start of the backup")]
     BeforeStart(Mark),
-    /// The clock was set back, and passed the time after each of these marks.
+    /// The clock was set back, so the requested time occurred once after each of these marks.
     #[error("the clock passed the time more than once")]
     Ambiguous(Vec<Mark>),
     /// The state changed at an unknown time after `before`.
@@ -37,7 +37,8 @@ impl Archive {
         Ok(select(self.marks_around(wall_ms)?)?)
     }
 
-    /// Returns several pairs if the clock was set back and passed the time again.
+    /// Returns the marks just before and after `wall_ms`. There are several such pairs if the clock
+    /// was set back and that time occurred again.
     fn marks_around(&self, wall_ms: u64) -> Result<Vec<Around>, ArchiveError> {
         let is_after = |mark: &Mark| mark.wall_ms > wall_ms;
         let mut logs = Vec::new();
@@ -49,7 +50,7 @@ impl Archive {
         let mut found = Vec::new();
         for (place, (log, first)) in logs.iter().enumerate() {
             let next = logs.get(place + 1).map(|(_, first)| *first);
-            // Skips files in which the clock did not pass the time.
+            // Skip files whose time span does not include `wall_ms`.
             if let Some(next) = &next
                 && first.wall_ms <= next.wall_ms
                 && ((place > 0 && is_after(first)) || !is_after(next))
@@ -65,7 +66,7 @@ impl Archive {
             for item in frames.by_ref().flatten() {
                 is_resumed |= matches!(item, Item::Resumed);
                 let Some(mark) = mark_of(&item) else { continue };
-                // `select` recognises a stop only by its length.
+                // `select` detects only long outages of the backup, so reject short ones here.
                 if std::mem::take(&mut is_resumed)
                     && let Some(before) = before
                     && before.wall_ms < wall_ms
@@ -93,7 +94,7 @@ impl Archive {
 }
 
 fn select(mut candidates: Vec<Around>) -> Result<(Mark, bool), TimeError> {
-    // A clock that is set jumps over times. Where it ran normally, marks are close together.
+    // Prefer marks that are close together. Distant ones may result from a clock jump.
     let is_running = |[before, after]: &Around| {
         let interval = |before: Mark| after.map_or(0, |after| after.wall_ms - before.wall_ms);
         before.is_some_and(|before| interval(before) <= MARK_INTERVAL_MS_MAX)

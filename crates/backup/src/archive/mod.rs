@@ -56,8 +56,8 @@ pub struct Place {
     pub cluster: u64,
     /// The newest revision.
     pub revision: Revision,
-    /// The last change of that revision, used to detect a different cluster. `None` at the start of
-    /// the archive and after a gap.
+    /// The last key change of that revision, used to detect a different cluster. `None` at the
+    /// start of the archive and after a gap.
     pub newest: Option<Row>,
 }
 
@@ -141,7 +141,7 @@ pub enum ArchiveError {
         /// The last revision before the damage.
         reached: Revision,
     },
-    /// The folder has only bases, of which this is the newest.
+    /// The folder has bases but no changes files. Holds the revision of the newest base.
     #[error("the changes files are missing. To restore the newest base, use --revision {0}")]
     NoChanges(Revision),
     /// A mark refers to metadata in a file that is gone.
@@ -162,10 +162,10 @@ pub enum ArchiveError {
         /// The first exact revision after it.
         until: Revision,
     },
-    /// A base does not hold the revision in its name.
+    /// The revision of a base differs from the one in its file name.
     #[error("the base holds revision {0}, which differs from its name: was it renamed?")]
     WrongBase(Revision),
-    /// The cluster's history does not continue that of the folder.
+    /// The cluster's history is not a continuation of the archived history.
     #[error(
         "the folder has the backup of another cluster, or of this one before it was restored: \
          use another folder"
@@ -250,7 +250,7 @@ impl Archive {
     /// # Errors
     /// When the disk fails.
     pub fn remove_before(&mut self, base: Revision) -> Result<(), DiskError> {
-        // Remove bases first: orphaned change logs are removed by the next call.
+        // Remove bases first. If this call is interrupted, the next one removes the orphaned logs.
         while self.bases.first().is_some_and(|first| *first < base) {
             self.disk.remove(&base_name(self.bases.remove(0)))?;
         }

@@ -25,14 +25,14 @@ const IDLE_MARK_INTERVAL_MS: u64 = 1000;
 #[derive(Debug)]
 pub struct Batch(pub(super) Vec<Item>);
 
-/// Buffers what has arrived from the cluster until it can be written.
+/// Buffers key changes and metadata from the cluster until they can be written in log order.
 #[derive(Debug)]
 pub struct Sequencer {
     /// The state at the newest poll.
     polled: Timeline,
     last_mark: Mark,
     is_first_update: bool,
-    /// The newest revision in a batch.
+    /// The newest revision that has been returned in a batch.
     released: Revision,
     /// The rows of the revisions after `released`.
     changes: VecDeque<Vec<Row>>,
@@ -74,7 +74,7 @@ impl Sequencer {
         Revision(self.released.0.saturating_add_unsigned(self.changes.len() as u64))
     }
 
-    /// The newest revision in a batch.
+    /// The newest revision that has been returned in a batch.
     #[must_use]
     pub fn released(&self) -> Revision {
         self.released
@@ -167,7 +167,7 @@ impl Sequencer {
         self.pending.push_back((after, item));
     }
 
-    /// Removes everything that can be written now.
+    /// Takes all buffered items that are ready to be written.
     pub fn take_batch(&mut self) -> Option<Batch> {
         let mut items = Vec::new();
         loop {

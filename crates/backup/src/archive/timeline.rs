@@ -11,7 +11,7 @@ pub(super) struct Timeline {
     pub(super) revision: Revision,
     /// `None` in a legacy file. While a gap is open, the metadata at its start.
     pub(super) metadata: Option<Metadata>,
-    /// Counts the changes of `metadata`. A mark identifies a state by it.
+    /// Counts the changes of `metadata`. Marks use it to distinguish states with the same revision.
     pub(super) version: u64,
     /// The log index up to which metadata is recorded, including an open gap.
     pub(super) cursor: Index,

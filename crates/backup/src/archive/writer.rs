@@ -14,12 +14,12 @@ use super::{
 };
 use crate::{BackupError, EtcdFile};
 
-/// A new file starts when this much was appended to the current one.
+/// A new file is started once this many bytes have been appended to the current one.
 const FILE_SIZE_BYTES_MAX: u64 = 64 << 20;
 /// A new file has this name until its first frame is durable.
 const UNFINISHED: &str = "changes.part";
 
-/// The write end of a folder of backups.
+/// Appends batches of changes to a backup archive.
 #[derive(Debug)]
 pub struct ArchiveWriter {
     disk: Box<dyn Disk>,
@@ -70,7 +70,7 @@ impl LogFile {
         Ok(Self { file, after, start_bytes: size_bytes, size_bytes, is_legacy: false })
     }
 
-    /// The file must be durable up to its size.
+    /// Records `size_bytes` as the durable size. The caller must have synced the file.
     fn write_header(&self, has_successor: bool) -> Result<(), ArchiveError> {
         if !self.is_legacy {
             Header { durable_size_bytes: self.size_bytes, has_successor }.write(&*self.file)?;
@@ -80,8 +80,8 @@ impl LogFile {
 }
 
 impl ArchiveWriter {
-    /// Starts a new run of changes at the response to a poll from index 0. Either the folder has no
-    /// changes yet, or the cluster has compacted the revisions after them.
+    /// Starts a new sequence of changes from `update`, the response to a poll from index 0. Used
+    /// when the folder has no changes yet, or the cluster has compacted the next revisions.
     ///
     /// # Errors
     /// [`ArchiveError::OtherCluster`] when the folder is ahead of the cluster, and disk failures.
@@ -121,7 +121,7 @@ impl ArchiveWriter {
     /// # Errors
     /// [`ArchiveError::Damaged`], an unreadable base, and disk failures.
     pub fn resume(disk: &dyn Disk) -> Result<Option<Self>, BackupError> {
-        // A killed process may have left names that are not durable.
+        // A killed process may have left directory entries that are not durable yet.
         disk.sync_dir("")?;
         while let Some(after) = Archive::open(disk)?.logs.pop() {
             if let Some(mut writer) = Self::reopen(disk, after)? {
@@ -170,8 +170,8 @@ impl ArchiveWriter {
         Ok(Some(Self { disk, log, place, mark, timeline, file_size_bytes_max, repaired }))
     }
 
-    /// A legacy file has no metadata. The newest base is the best approximation, and the first poll
-    /// records everything since then as a gap.
+    /// Adds metadata to a legacy file, which has none. The newest base's metadata is the best
+    /// approximation, and the first poll records all later changes as a gap.
     fn upgrade(&mut self) -> Result<(), BackupError> {
         let metadata = match Archive::open(&*self.disk)?.bases.last() {
             Some(base) => EtcdFile::open(&*self.disk.open(&base_name(*base))?)?.metadata()?,
@@ -206,7 +206,7 @@ impl ArchiveWriter {
         self.repaired.as_ref()
     }
 
-    /// Creates the source of the next batches.
+    /// Creates a sequencer whose batches continue after the durable changes.
     #[must_use]
     pub fn sequencer(&self) -> Sequencer {
         Sequencer::new(&self.timeline, self.mark)
@@ -221,7 +221,7 @@ impl ArchiveWriter {
         self.log.file.write_at(self.log.size_bytes, &frame)?;
         self.log.file.sync()?;
         self.log.size_bytes += frame.len() as u64;
-        // The next sync covers the header; until then it is a valid lower bound.
+        // The next sync persists this header. Until then, the old one is a valid lower bound.
         self.log.write_header(false)?;
         for item in items {
             self.timeline.apply(&item);

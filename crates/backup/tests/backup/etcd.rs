@@ -83,7 +83,7 @@ fn export_and_restore_round_trip() {
     let again = restore_to(&second, &*file).expect("restored");
     assert_eq!(again, restored, "the cluster id is derived from the contents");
     assert_eq!(verify(&second, &again).expect("the copy matches").hash, ETCDS_HASH);
-    // Users and roles have etcd's bytes, too.
+    // Users and roles are also byte-identical to etcd's.
     let (mut ours, mut etcds) =
         (read_buckets(&*file, usize::MAX), read_buckets(&*sample(), usize::MAX));
     for buckets in [&mut ours, &mut etcds] {
@@ -177,7 +177,7 @@ fn export_includes_unapplied_log_entries() {
     assert_eq!((restored.revision, restored.record_count), (Revision(10), 9));
 }
 
-/// etcd keeps a key whose lease is gone. So does a restored server, whose keys need a lease.
+/// etcd keeps a key whose lease is gone. A restore keeps it too, and recreates the lease.
 #[test]
 fn key_with_a_missing_lease_is_kept() {
     let mut rows = BTreeMap::new();
@@ -196,7 +196,7 @@ fn key_with_a_missing_lease_is_kept() {
     verify(&disk, &restored).expect("it can be loaded");
 }
 
-/// An etcd that was killed has more in its log than in its database.
+/// After etcd is killed, its WAL can hold requests that are not in its database.
 #[test]
 fn requests_only_in_the_wal_are_detected() {
     let log = || vec![unpack(include_bytes!("../../../../testdata/etcd-3.7/log.wal.gz"))];
@@ -276,8 +276,8 @@ fn snapshot_with_a_bumped_revision_is_restored() {
     assert_eq!(run(&disk, &restored).machine.kv().revision(), Revision(2_000));
 }
 
-/// Different leases give a different cluster id, since the servers would serve different data. A
-/// lease without keys affects no revision.
+/// A lease without keys affects no revision, but must still change the cluster id, because the
+/// servers would serve different data.
 #[test]
 fn different_leases_give_a_different_cluster_id() {
     let mut buckets = small_sample();
@@ -377,7 +377,7 @@ fn checksum_is_verified_wherever_the_file_ends() {
     }
 }
 
-/// etcd would apply its field `RemainingTTL` to every later keep-alive.
+/// etcd's own `RemainingTTL` field is avoided, because it would cap every later keep-alive.
 #[test]
 fn remaining_lease_time_is_kept_but_hidden_from_etcd() {
     let mut buckets = small_sample();

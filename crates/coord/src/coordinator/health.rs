@@ -36,8 +36,8 @@ impl Coordinator {
         self.hint(now, out);
     }
 
-    /// The voters according to the live server with the longest log; other known servers are
-    /// learners or removed. Falls back to all servers if none reports its voters.
+    /// The voters that the live server with the most up-to-date log reports. Any other server is a
+    /// learner or was removed. If that report lists no voters, all servers count.
     fn voters(&self) -> Vec<u64> {
         let living = self.servers.values().filter(|server| server.is_alive);
         let newest = living.map(|server| &server.report).max_by_key(|report| report.last);
@@ -51,8 +51,8 @@ impl Coordinator {
         majority(voters.len()) <= voters.iter().filter(|id| view.contains(id)).count()
     }
 
-    /// After a leader failure, asks the live servers for their log ends, and sends hints to the
-    /// most up-to-date one until there is a new leader.
+    /// After a leader failure, asks the live servers for their last log positions, and sends hints
+    /// to the most up-to-date one until there is a new leader.
     fn hint(&mut self, now: Instant, out: &mut Vec<Output>) {
         let Some((term, failed)) = self.leader else { return };
         if self.servers.get(&failed).is_some_and(|server| server.is_alive) {
@@ -72,7 +72,7 @@ impl Coordinator {
         let best = candidates.max_by_key(|(id, _, report)| (report.last, std::cmp::Reverse(*id)));
         let Some((server, link, report)) = best else { return };
         if term < report.term && report.leader.is_some_and(|leader| leader != failed) {
-            // It already follows a new leader, which has not reported yet.
+            // The candidate already follows a new leader, which has not reported yet.
             return;
         }
         self.hinted_at = Some(now);
@@ -82,8 +82,9 @@ impl Coordinator {
         out.push(Output::Server(link, ToServer::LeaderLost { leader: failed }));
     }
 
-    /// Starts an inquiry if needed, and returns whether it is still pending. After a quarter of the
-    /// report interval, a server's last report is used instead of its response.
+    /// Asks the live servers for their last log positions, unless already done, and returns whether
+    /// responses are still awaited. After a quarter of the report interval, a server's last report
+    /// replaces its missing response.
     fn is_inquiring(&mut self, now: Instant, about: (u64, u64), out: &mut Vec<Output>) -> bool {
         if self.inquiry.as_ref().is_none_or(|inquiry| inquiry.about != about) {
             let mut awaited = BTreeSet::new();

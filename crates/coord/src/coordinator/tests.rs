@@ -159,7 +159,7 @@ fn failure_timeout_follows_the_servers_report_interval() {
     assert!(events(&harness.advance(INTERVAL)).contains(&&Event::ServerFailed(1)));
 }
 
-/// This includes a member that has lost its data.
+/// Both an unknown server and a member that has lost its data are rejected.
 #[test]
 fn empty_server_is_rejected_after_the_cluster_has_formed() {
     let mut harness = Harness::with_leader();
@@ -256,7 +256,7 @@ fn closed_connections_are_noticed_early() {
     assert_eq!(hints(&out), [LinkId(2)], "the inquiry times out; the lowest id wins a tie");
 }
 
-/// As when an operator stops the whole cluster.
+/// This happens when an operator stops the whole cluster.
 #[test]
 fn simultaneous_failure_of_all_servers_causes_no_hint() {
     let mut harness = Harness::with_leader();

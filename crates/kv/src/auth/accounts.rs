@@ -64,9 +64,9 @@ impl Accounts {
         }
     }
 
-    /// The accounts' rows for a new state. The state has no token key, because anyone with the same
-    /// accounts could compute a key derived from them. A random key is generated at the first
-    /// login.
+    /// The accounts' rows for a new state. They include no token signing key: a key derived from
+    /// the accounts could be computed by anyone who has a copy of them. A random key is generated
+    /// at the first login.
     #[must_use]
     pub fn rows(self) -> Vec<TableOp> {
         let status = self.status;
@@ -77,8 +77,8 @@ impl Accounts {
         });
         let roles = self.roles.into_iter().map(|(name, permissions)| {
             let mut role = Role::default();
-            // Older versions of etcd granted empty ranges. Merging such a range would hide the
-            // permissions of others.
+            // Skip empty ranges, which older versions of etcd could grant. Merging one would hide
+            // the role's other permissions.
             let holds_keys = |it: &Permission| Span::new(&it.key, &it.range_end).bounds().is_some();
             permissions.into_iter().filter(holds_keys).for_each(|it| role.grant(it));
             (rows::role_key(&name), role.encode())

@@ -193,7 +193,8 @@ impl Auth {
         self.users.get(name).cloned().ok_or(RequestError::UserNotFound)
     }
 
-    /// Protects root while authentication is enabled, so that it can always be disabled again.
+    /// Rejects removing root's privileges while authentication is enabled, so that authentication
+    /// can always be disabled again.
     fn check_root(&self, is_root: bool) -> Result<(), RequestError> {
         if self.status.enabled && is_root { Err(RequestError::InvalidAuthChange) } else { Ok(()) }
     }

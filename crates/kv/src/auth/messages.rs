@@ -93,7 +93,7 @@ impl Permission {
 /// A user's login credentials.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Password {
-    /// The password hash, computed by the edge. An empty hash matches no password.
+    /// The password hash, computed by the API layer. An empty hash matches no password.
     pub hash: Bytes,
     /// Whether the user can log in only with a certificate.
     pub none: bool,
@@ -358,11 +358,11 @@ pub(crate) type Spans = Vec<(Bytes, Bytes)>;
 /// An action that needs only a permission check, with no log entry or other query.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Action {
-    /// An action open to any client with a name, even one that is not a user's.
+    /// An action open to any client with a name, even if no user of that name exists.
     Any,
     /// An action restricted to `root`.
     Admin,
-    /// WatchHub ranges. The response reports for each range whether it is permitted.
+    /// Watching key ranges. The response reports for each range whether it is permitted.
     Watch(Spans),
     /// Keeping a lease alive, and with it all of its keys.
     KeepAlive {

@@ -7,7 +7,7 @@
 //! - nothing is denied while authentication is disabled;
 //! - as in etcd, every change increments the auth revision, so a server can detect that a client's
 //!   authentication may be stale;
-//! - passwords arrive as hashes and are verified at the edge;
+//! - passwords arrive as hashes and are verified by the API layer;
 //! - the total size of users and roles is bounded.
 //!
 //! See `rows` for the layout of [`TableId::Auth`].
@@ -67,14 +67,14 @@ pub(crate) struct Auth {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct User {
     password: Password,
-    /// The revision at which the user was added or last changed password. Older tokens are invalid.
+    /// The auth revision at which the password was last set. Older tokens are invalid.
     since: u64,
     roles: BTreeSet<Bytes>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Role {
-    /// By key and end of the range.
+    /// The permission kind for each range, keyed by its first key and its end.
     permissions: BTreeMap<(Bytes, Bytes), PermissionKind>,
     /// The merged ranges of `permissions`.
     readable: Ranges,

@@ -24,7 +24,6 @@ pub(crate) enum Operation<'a> {
     Query(&'a Query),
 }
 
-/// The kind of access to keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Access {
     Read,
@@ -95,7 +94,8 @@ impl AccessCheck<'_> {
                 self.span(Access::Read, &range.key, &range.range_end)
             }
             Query::Txn(txn) => self.txn(txn),
-            // Only the server sends this. The client's request was checked when it was executed.
+            // Only the server sends this query. The client request that selected these pairs was
+            // already authorized.
             Query::Pairs(_) => self.admin(),
             Query::HashKv { .. } | Query::Hash | Query::Metadata { .. } => self.admin(),
             Query::Lease { lease } => {
@@ -145,7 +145,8 @@ impl AccessCheck<'_> {
 
     fn put(&self, put: &PutRequest) -> Result<(), RequestError> {
         self.span(Access::Write, &put.key, &[])?;
-        // Otherwise a user who attaches a key could keep the lease's other keys alive.
+        // Require write access to all keys of the lease. Otherwise a user who attaches a key could
+        // keep the other keys alive.
         self.lease(Access::Write, put.lease)?;
         if put.prev_kv { self.span(Access::Read, &put.key, &[]) } else { Ok(()) }
     }
@@ -218,8 +219,8 @@ impl AccessCheck<'_> {
         self.keys(access, |from| self.leases.key_from(lease, from))
     }
 
-    /// Checks all keys that `next` yields, given a start key. The cost is proportional to the
-    /// number of ranges in the user's roles, not to the number of keys.
+    /// Checks access to a set of keys. `next` returns the set's first key at or after a given key.
+    /// The cost is proportional to the number of ranges in the user's roles, not of keys.
     fn keys<'k>(
         &self,
         access: Access,

@@ -46,8 +46,8 @@ impl Ranges {
     }
 }
 
-/// Whether several unions together cover all keys of `span`. An empty span counts as its first key,
-/// as in etcd.
+/// Whether the permitted ranges cover all keys of `span`. `reach` returns the end of the permitted
+/// range that contains a key. An empty span counts as its first key, as in etcd.
 pub(super) fn cover<'a>(reach: impl Fn(&[u8]) -> Option<End<'a>>, span: &Span<'_>) -> bool {
     let first = span.first();
     let wanted = match span.bounds() {

@@ -16,7 +16,6 @@ use kvraft_base::{DecodeError, Reader, Writer};
 use super::{AuthStatus, Password, Permission, Role, User};
 use crate::codec::{check_version, unknown};
 
-/// One row of the table.
 pub(super) enum Row {
     State { status: AuthStatus, token_key: Bytes },
     User(Bytes, User),

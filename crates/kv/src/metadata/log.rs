@@ -12,7 +12,7 @@ use kvraft_base::{Index, LeaseId, Revision, TableId, TableOp};
 use super::{Metadata, MetadataChange, MetadataContent, MetadataEdit, MetadataUpdate};
 use crate::{auth::Accounts, backup_rows::read_lease_row, kv::Kv};
 
-/// Holds about 40,000 lease changes.
+/// The size limit of the log, enough for about 40,000 lease changes.
 const SIZE_BYTES_MAX: usize = 4 << 20;
 
 #[derive(Clone, Debug, Default)]
@@ -56,7 +56,7 @@ fn edit_of(op: &TableOp) -> Option<MetadataEdit> {
     match op {
         TableOp::Put { table: TableId::Leases, key, value } => {
             let (id, time) = read_lease_row(key, value).expect("this build encoded the row");
-            // Checkpoints of the remaining time are frequent and change no metadata.
+            // Skip updates of the remaining time, which are frequent and are not metadata.
             time.is_full().then_some(MetadataEdit::Lease { id, ttl_s: Some(time.ttl_s) })
         }
         TableOp::Delete { table: TableId::Leases, key } => {

@@ -213,7 +213,7 @@ fn every_request_kind_is_authorized() {
     }
 }
 
-/// Reads and watchers are authorized by the same rules.
+/// Queries and watchers are authorized by the same rules as writes.
 #[test]
 fn every_query_kind_is_authorized() {
     let machine = &machine_with_users();
@@ -461,7 +461,7 @@ proptest! {
         for span in asked {
             let is_open = span.1 == "\0";
             let mut within = keys.iter().filter(|key| holds(&span, key)).peekable();
-            // Other keys exist beyond and between the three-letter keys.
+            // A range also covers keys after and between the three-letter keys, so check those.
             let has_end = !is_open || readable.iter().any(|((_, end), _)| end == "\0");
             let is_known = |key: &String| {
                 let beyond = [key.clone(), format!("{key}\0"), format!("{key}~")];

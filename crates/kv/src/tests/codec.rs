@@ -256,7 +256,7 @@ fn deeply_nested_transactions_are_rejected() {
     assert!(Command::decode(command(Request::Txn(txn)).encode()).is_err());
 }
 
-/// A nested transaction gets the share of the 128 operations that its parent leaves.
+/// A nested transaction's limit is 128 operations minus the number in its parent.
 #[test]
 fn nested_transactions_share_the_limit() {
     let put =

@@ -26,7 +26,7 @@ fn filled() -> (Machine, Vec<KeyValue>) {
     (machine, pairs)
 }
 
-/// Reads all batches, and checks the announced size.
+/// Reads all batches, and asserts that their encoded size equals the precomputed one.
 pub(super) fn read_all(
     machine: &Machine,
     pairs: &mut DeferredPairs,
@@ -114,7 +114,8 @@ fn an_expired_pin_fails_the_response_and_a_lost_record_is_damage() {
     assert_eq!(read_all(&machine, &mut listed), Err(RequestError::Compacted));
 }
 
-/// Whether a result is kept is replicated state, so deferring must not change it.
+/// Whether a session stores a result is part of the replicated state, so deferring pairs must not
+/// change that decision.
 #[test]
 fn a_session_keeps_every_result_that_fits() {
     let mut machine = Machine::default();

@@ -15,7 +15,6 @@ use crate::{
     SessionOp, TxnRequest, Versions, WorkBudget,
 };
 
-/// The tables, in memory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Memory(pub(super) BTreeMap<(TableId, Bytes), Bytes>);
 
@@ -151,7 +150,6 @@ impl Machine {
         self.kv.query(&self.memory, query).unwrap()
     }
 
-    /// The next checkpoint.
     pub(super) fn checkpoint(&self, size_bytes_max: usize) -> Option<Checkpoint> {
         self.kv.pending_checkpoint(size_bytes_max).map(|pending| pending.checkpoint())
     }

@@ -278,8 +278,8 @@ impl Model {
         result
     }
 
-    /// The rows that survive a compaction or, if `tombstones` is false, the rows that a hash
-    /// assumes to survive.
+    /// The rows that survive a compaction at `revision`. If `tombstones` is false, tombstones at
+    /// that revision are dropped too, as `HashKV` assumes.
     fn rows_after(&self, revision: i64, tombstones: bool) -> Vec<Row> {
         let is_last = |row: &Row| {
             let later = |other: &&Row| other.3 == row.3 && (row.0, row.1) < (other.0, other.1);
@@ -492,7 +492,6 @@ fn sign(value: i64, range: &RangeRequest) -> i64 {
     if range.sort_order == SortOrder::Descend { -value } else { value }
 }
 
-/// One step of a run.
 #[derive(Clone, Debug)]
 enum Step {
     Request { session: Option<SessionOp>, after_ms: u64, request: Request },

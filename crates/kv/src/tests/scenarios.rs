@@ -181,8 +181,8 @@ fn count_ignores_limit_and_filters() {
     "#]]);
 }
 
-/// A target other than the key sorts ascending even without a sort order, but the limit is then
-/// applied in key order first.
+/// Without a sort order, a sort target other than the key sorts ascending, but the limit is applied
+/// in key order before sorting.
 #[test]
 fn ranges_are_sorted_as_in_etcd() {
     check(expect![[r#"

@@ -137,7 +137,8 @@ fn compaction_restarts_a_query() {
     }
 }
 
-/// The memory for selecting pairs is bounded. Values count only if they decide the order.
+/// The memory for selecting pairs is limited. Values count toward the limit only if the range is
+/// sorted by value.
 #[test]
 fn a_huge_response_is_deferred_unless_it_is_sorted_by_value() {
     let mut machine = Machine::default();
@@ -226,7 +227,7 @@ fn upcoming_records_predict_the_next_slice() {
     let mut read_count = 0;
     for query in queries() {
         let Query::Range(range) = &query else { continue };
-        // These read records to select their pairs, which is not forecast exactly.
+        // These ranges read records while selecting pairs, which is not predicted exactly.
         if range.is_filtered() || range.sort_target == SortTarget::Value {
             continue;
         }

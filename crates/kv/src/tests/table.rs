@@ -57,7 +57,7 @@ fn compacted_records_are_masked() {
     assert_eq!(machine.query(&Query::HashKv { revision: Revision(0) }), hash);
 }
 
-/// A row that a later entry deleted stays masked when the entry that wrote it is checkpointed.
+/// A deleted row does not reappear when the earlier entry that wrote it is checkpointed.
 #[test]
 fn checkpointing_a_write_does_not_undo_a_later_delete() {
     let mut machine = filled();
@@ -138,8 +138,8 @@ fn empty_table_loads_as_a_new_store() {
     assert_eq!(kv.revision(), Revision(1));
 }
 
-/// A foreign state is either rejected or usable. A restored backup can contain rows with valid
-/// checksums that kvraft never wrote.
+/// A table with mutated rows either fails to load or can be served. A restored backup can contain
+/// rows with valid checksums that kvraft never wrote.
 #[test]
 fn corrupt_states_are_rejected_or_usable() {
     let mut machine = Machine::at_version(VERSION_AUTH);

@@ -119,8 +119,8 @@ fn raise_to_an_unknown_version_is_not_applied() {
     assert!(machine.kv.apply(&machine.memory, &raise(1, 1)).is_ok());
 }
 
-/// A table with an unsupported version is rejected with that version instead of as damage, whatever
-/// follows the row's common prefix.
+/// A table with an unsupported version is reported as unsupported, not as damaged, even if the rest
+/// of its `state` row has an unknown layout.
 #[test]
 fn table_with_an_unsupported_version_is_rejected() {
     let mut machine = Machine::at_version(2);

@@ -31,7 +31,7 @@ fn events_of(full: &mut Machine) -> Vec<Event> {
             ..RangeRequest::default()
         };
         let mut before = full.range(range);
-        // Revision 0 would be the newest.
+        // A read at revision 0 would return the newest pair instead of the previous one.
         let prev_kv = before.kvs.pop().filter(|_| rev.main > 1);
         Event { is_delete: rev.tombstone, kv, prev_kv }
     };
@@ -421,7 +421,8 @@ fn new_watcher_does_not_delay_changes_in_flight() {
     assert_eq!(Vec::from_iter(received), [(1, 2), (1, 3), (1, 5), (2, 4)]);
 }
 
-/// This includes watchers that are created while the revision is partially read.
+/// A revision that spans several pages reaches each watcher whole, even a watcher created while it
+/// is partially read.
 #[test]
 fn large_revision_is_delivered_whole() {
     const KEY_COUNT: usize = 40;

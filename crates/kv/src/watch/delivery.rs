@@ -6,8 +6,8 @@ use super::{WatchHub, WatchOut, WatchResponse, messages::WATCH_ID_SIZE_BYTES, st
 use crate::changes::{Feed, KeyChange};
 
 impl WatchHub {
-    /// Sends `changes`, the revisions `begin..end`, to the watchers of `feed`. A watcher for which
-    /// there is no memory falls behind, and later reads them from history.
+    /// Sends `changes`, the revisions `begin..end`, to the watchers of `feed`. If there is no
+    /// memory for a watcher's events, the watcher falls behind and later reads them from history.
     pub(super) fn deliver(
         &mut self,
         now: Instant,

@@ -27,7 +27,7 @@ pub(super) struct Events<'a> {
     whole: Option<Bytes>,
     /// The encoded size of all changes.
     pub(super) size_bytes: usize,
-    /// The charge for `whole`, once a large response uses it.
+    /// The id under which `whole` is counted in `LargeBuffers`, once a large response uses it.
     pub(super) buffer: Option<BufferId>,
 }
 
@@ -61,7 +61,7 @@ impl<'a> Events<'a> {
     /// Encodes the events from `revision` on, as one piece or as fragments.
     ///
     /// All large pieces are slices of one shared buffer. A small piece is never a slice of a large
-    /// buffer, since it would keep the buffer in memory without being charged for it.
+    /// buffer, because it would keep that buffer in memory without counting toward the limit.
     pub(super) fn pieces_from(
         &mut self,
         revision: i64,

@@ -1,8 +1,8 @@
 //! Scheduling of history reads for lagging watchers.
 //!
-//! A shared scan starts at the watcher that is furthest behind and picks up those it passes, which
-//! avoids rereading the history for each. Every other page serves the watcher that is least behind,
-//! which would otherwise wait for the scan to reach it.
+//! A shared scan starts at the watcher that is furthest behind and also serves each watcher whose
+//! revision it reaches, so history is not reread for each one. Pages alternate between this scan
+//! and the watcher that is least behind, which would otherwise wait for the scan.
 
 use super::WatcherId;
 

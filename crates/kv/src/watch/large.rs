@@ -1,11 +1,11 @@
 //! Memory accounting for large buffers of encoded events.
 //!
 //! A revision is sent whole, so one response can exceed every per-stream limit. Its buffer is
-//! charged once, however many streams share it, until the last of them has sent it. When the limit
-//! is reached, further large responses wait, and streams that have stopped reading are evicted to
-//! make room for them.
+//! charged to a memory limit once, however many streams share it, until the last of them has sent
+//! it. When the limit is reached, further large responses wait, and streams that have stopped
+//! reading are evicted to make room for them.
 //!
-//! One buffer is charged at most half of the limit, so a single slow reader never blocks the others.
+//! A buffer's charge is capped at half of the limit, so one slow reader never blocks the others.
 //!
 //! Invariant: `size_bytes < large_buffers_size_bytes_max + charge of the newest buffer`.
 
@@ -28,7 +28,7 @@ struct Buffer {
 /// A stream with large responses in its queue.
 #[derive(Clone, Debug)]
 struct Holder {
-    /// For each such response, the bytes to be sent until it is complete, and its buffer.
+    /// For each large response: the bytes left to send until it is complete, and its buffer.
     responses: VecDeque<(usize, BufferId)>,
     progressed_at: Instant,
 }
@@ -42,7 +42,7 @@ pub(super) struct LargeBuffers {
     holders: BTreeMap<u64, Holder>,
     /// Streams whose next response was postponed for lack of memory.
     blocked: BTreeSet<u64>,
-    /// No holder can be stalled before this time.
+    /// The earliest time at which a stream that holds a buffer can count as stalled.
     eviction_due: Instant,
 }
 
@@ -126,8 +126,8 @@ impl LargeBuffers {
         if self.blocked.is_empty() { Instant::NEVER } else { self.eviction_due }
     }
 
-    /// Unblocks streams if possible. Returns the stalled streams that must be closed for that,
-    /// longest stalled first.
+    /// Frees memory for blocked streams by evicting stalled ones. Returns the evicted streams,
+    /// which the caller must close, longest stalled first.
     pub(super) fn make_room(&mut self, now: Instant, options: &WatchOptions) -> Vec<u64> {
         let mut evicted = Vec::new();
         if self.deadline() <= now {

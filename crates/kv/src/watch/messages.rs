@@ -7,7 +7,6 @@ use kvraft_base::Revision;
 
 use crate::changes::{ChangesRequest, ChangesResponse};
 
-/// The memory overhead of a response.
 const RESPONSE_OVERHEAD_BYTES: usize = 128;
 pub(super) const WATCH_ID_SIZE_BYTES: usize = size_of::<i64>();
 
@@ -121,8 +120,9 @@ impl WatchResponse {
         RESPONSE_OVERHEAD_BYTES + self.events.len() + self.also.len() * WATCH_ID_SIZE_BYTES
     }
 
-    /// Splits off a response for at least one of the watchers in `also`, totalling about
-    /// `size_bytes` across them. Returns `None` if the whole response fits in that size.
+    /// Moves some watchers from `also` into a new response: at least one, and as many as fit into
+    /// about `size_bytes` with one copy of the events each. Returns `None` if the whole response
+    /// fits in that size.
     pub fn split_off(&mut self, size_bytes: usize) -> Option<Self> {
         let count = size_bytes / (RESPONSE_OVERHEAD_BYTES + self.events.len());
         let left_count = self.also.len().checked_sub(count.max(1))?;
@@ -140,10 +140,10 @@ pub struct WatchOptions {
     pub progress_interval: Duration,
     /// The size, in bytes, above which events are split for a watcher that accepts fragments.
     pub fragment_size_bytes: usize,
-    /// The queued bytes on one stream at which its watchers fall behind.
+    /// The limit on one stream's queued bytes. At the limit, its watchers fall behind.
     pub stream_size_bytes_max: usize,
-    /// The queued bytes on all streams at which watchers on streams with unread responses fall
-    /// behind.
+    /// The limit on the queued bytes of all streams. At the limit, watchers fall behind if their
+    /// stream has unread responses.
     pub streams_size_bytes_max: usize,
     /// Encoded events of at least this size need a large buffer.
     pub large_size_bytes: usize,
@@ -151,8 +151,9 @@ pub struct WatchOptions {
     pub large_buffers_size_bytes_max: usize,
     /// Time without progress after which a stream with a large buffer can be evicted.
     pub stall_timeout: Duration,
-    /// The batching delay per response sent for the previous batch. Notifying many streams costs
-    /// about the same for one change as for ten, and that work would delay writers.
+    /// The delay before the next batch of events, per response that the previous batch produced.
+    /// Notifying many streams costs about the same for one change as for ten, so batching leaves
+    /// CPU time for writers.
     pub batch_delay: Duration,
 }
 

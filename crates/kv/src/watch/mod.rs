@@ -8,8 +8,8 @@
 //! - a watcher receives every matching change exactly once, in order and in whole revisions;
 //! - a stream gets a progress notification for a revision only after all its watchers have received
 //!   their events up to that revision;
-//! - the queue of a stream that does not read is bounded, and delays only other streams' large
-//!   responses, until it is evicted.
+//! - if a client stops reading, its stream's queue stays bounded. Such a stream can delay only the
+//!   large responses of other streams, and only until it is evicted.
 
 mod delivery;
 mod encode;
@@ -71,7 +71,7 @@ pub struct WatchHub {
     progress_due: BTreeSet<(Instant, u64)>,
     waiting_size_bytes: usize,
     large: LargeBuffers,
-    /// Evicted streams that the edge has not closed yet.
+    /// Evicted streams for which [`WatchIn::Close`] has not arrived yet.
     evicted: BTreeSet<u64>,
 }
 
@@ -112,7 +112,7 @@ impl WatchHub {
         self.live.next.sub > 0 || self.catch_up.next.sub > 0
     }
 
-    /// The time of the next step without input.
+    /// The time at which the hub must be stepped even if no input arrives.
     #[must_use]
     pub fn deadline(&self) -> Instant {
         let is_batching = self.live.requested.is_none() && self.watcher_count > 0;
@@ -168,10 +168,10 @@ impl WatchHub {
     ) {
         self.open_stream(now, stream);
         if self.watcher_count == 0 {
-            // Without watchers, the live feed did not advance.
+            // The live feed does not advance without watchers, so restart it at the next revision.
             self.live = Source::at(revision + 1);
         }
-        // The live feed may be ahead of the revision that the edge saw.
+        // The live feed may have advanced since the request arrived.
         let revision = revision.max(self.live.first_unread() - 1);
         if request.key.is_empty() {
             request.key = Bytes::from_static(b"\0");
@@ -218,7 +218,7 @@ impl WatchHub {
         self.send(stream, WatchResponse { watch_id, ..created }, out);
     }
 
-    /// The first request of a stream opens it.
+    /// Registers a stream when its first request arrives.
     fn open_stream(&mut self, now: Instant, stream: u64) {
         if !self.streams.contains_key(&stream) {
             // Stagger the notifications of streams that open at the same time.
@@ -312,7 +312,7 @@ impl WatchHub {
             Ok(found) => found,
             Err(compacted) => return self.on_compacted(&wanted, compacted.0, out),
         };
-        // A full page ends within a revision.
+        // A page that exhausted its budget ends within a revision, so more changes may follow.
         let mut has_more = page.next.sub > 0;
         if let Some(revision) = self.interests.first_without_prev(&page.changes, &wanted.with_prev)
         {

@@ -5,7 +5,6 @@
 
 use bytes::Bytes;
 
-/// A watched range.
 #[derive(Clone, Debug)]
 struct Range {
     first: Bytes,

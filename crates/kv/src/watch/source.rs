@@ -11,7 +11,7 @@ use crate::changes::{ChangePage, Cursor, KeyChange};
 pub(super) struct Source {
     /// The next position to read. All earlier revisions have been delivered.
     pub(super) next: Cursor,
-    /// The buffered start of that revision.
+    /// The buffered changes of the partially read revision `next.revision`.
     part: Vec<KeyChange>,
     /// The position of the outstanding request.
     pub(super) requested: Option<Cursor>,
@@ -22,12 +22,11 @@ impl Source {
         Self { next: Cursor::at(revision), ..Self::default() }
     }
 
-    /// The first revision of which nothing has been read.
+    /// The first revision that is still completely unread.
     pub(super) fn first_unread(&self) -> i64 {
         self.next.revision + i64::from(self.next.sub > 0)
     }
 
-    /// Whether this revision is partially read.
     pub(super) fn is_partially_read(&self, revision: i64) -> bool {
         self.next.sub > 0 && self.next.revision == revision
     }

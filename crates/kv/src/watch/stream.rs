@@ -38,7 +38,8 @@ impl Stream {
         self.id_next - 1
     }
 
-    /// Whether more responses may be queued. `all_size_bytes` is the total queued for all streams.
+    /// Whether more responses may be queued. An empty queue always accepts one. `all_size_bytes` is
+    /// the total queued for all streams.
     pub(super) fn has_room(&self, all_size_bytes: usize, options: &WatchOptions) -> bool {
         let is_small = self.waiting_size_bytes < options.stream_size_bytes_max;
         let are_small = all_size_bytes < options.streams_size_bytes_max;
@@ -67,8 +68,8 @@ pub(super) struct Watcher {
     /// The start revision that the client requested, or 0 for none.
     pub(super) start_revision: i64,
     pub(super) state: State,
-    /// Whether the watcher skips the current page of history, because its stream was full or it
-    /// arrived while a revision that it needs was partially read.
+    /// Whether the watcher skips the current page of history, either because its stream was full,
+    /// or because a revision that it needs was already partially read when it was added.
     pub(super) skips_page: bool,
     pub(super) progress_notify: bool,
     /// Whether the watcher has received no events since the last progress check.

@@ -183,7 +183,7 @@ fn alone() -> Members {
     Members::new([MemberId(1)]).expect("one member")
 }
 
-/// The process of a continuous backup. Each step is a method, so tests choose the interleaving.
+/// A simulated continuous backup process. Each step is a method, so tests choose the interleaving.
 pub(crate) struct Backup {
     pub(crate) writer: ArchiveWriter,
     pub(crate) sequencer: Sequencer,

@@ -91,7 +91,7 @@ impl Run<'_> {
         let mut backup = self.backup.take().map_or_else(|| Backup::open(cluster, folder), Ok)?;
         match self.prng.below(100) {
             0..28 => backup.poll(cluster),
-            // A server that lacks the metadata log.
+            // Simulate a server without recent metadata changes, which sends the whole metadata.
             28..30 => {
                 let update = MetadataUpdate { index: Index::ZERO, ..cluster.poll(Index::ZERO) };
                 backup.sequencer.add_update(update, cluster.now_ms)?;
@@ -186,7 +186,7 @@ impl Run<'_> {
 
     fn check_random_time(&mut self) {
         let archive = Archive::open(&self.folder).expect("the disk works");
-        // Near a request, because uniform times would mostly fall into the long pauses.
+        // Pick a time near a request, because uniform times would mostly fall into the long pauses.
         let (request_ms, _) = self.prng.pick(&self.cluster.history).expect("it is not empty");
         let wall_ms = request_ms + self.prng.one_of(&[0, 5, 10, 30, 2500]);
         let ChosenAt { chosen, mark, is_after_end } = match archive.choose_at(wall_ms) {

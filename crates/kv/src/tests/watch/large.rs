@@ -11,7 +11,7 @@ use crate::{WatchIn, WatchOptions, WatchRequest, tests::harness::put};
 const VALUE_SIZE_BYTES: usize = 100_000;
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A store whose limit admits two large buffers.
+/// A store whose memory limit allows two large buffers.
 struct Store {
     fixture: Fixture,
     /// The size and events of each stream's unread responses.
@@ -76,7 +76,7 @@ impl Store {
     }
 }
 
-/// Streams 0 and 1 hold the memory, and streams 2 to 4 wait for it.
+/// A store in which streams 0 and 1 hold both large buffers, and streams 2 to 4 wait for memory.
 fn store_at_limit() -> Store {
     let mut store = Store::new();
     store.put("large", VALUE_SIZE_BYTES);
@@ -128,7 +128,7 @@ fn stalled_stream_is_evicted_only_while_others_wait() {
     let mut store = store_at_limit();
     assert_eq!(store.fixture.hub.deadline(), Instant::ZERO + STALL_TIMEOUT);
     store.advance(STALL_TIMEOUT / 2);
-    // Stream 0 is slow, but still sends.
+    // Stream 0 is slow but reports progress, so it must not be evicted.
     store.run(vec![WatchIn::Sent { stream: 0, size_bytes: 0 }]);
     store.advance(STALL_TIMEOUT / 2);
     assert_eq!(store.fixture.evicted, [1]);
