@@ -20,17 +20,19 @@ fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
     let mut descriptors = protox::compile(FILES, ["proto"])?;
     let out = PathBuf::from(env::var("OUT_DIR")?);
-    // A copy of the build directory may share its files with this one, and keeps them as they are.
+    // Delete old outputs instead of overwriting them, because they may be hard-linked into a copy
+    // of the build directory.
     for file in fs::read_dir(&out)? {
         fs::remove_file(file?.path())?;
     }
-    // A server that lacks a method answers "unimplemented", also one that was written before it.
+    // With default stubs, a service returns "unimplemented" for any method that it does not define,
+    // including methods added later.
     tonic_prost_build::configure()
         .bytes(".")
         .generate_default_stubs(true)
         .compile_fds(descriptors.clone())?;
     for file in &mut descriptors.file {
-        // Comments: they are in the generated code.
+        // Strip the comments from the embedded descriptors. Only the generated code needs them.
         file.source_code_info = None;
     }
     fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;

@@ -1,5 +1,6 @@
-//! Fuzzes restore with readable etcd databases of arbitrary rows, each a bucket number, a key and a
-//! value. Any restored data must be servable.
+//! Fuzzes restore with well-formed etcd database files that contain arbitrary rows. The input is a
+//! list of rows, each a bucket number, a key and a value. If the restore succeeds, its result must
+//! pass verification.
 
 #![no_main]
 

@@ -9,8 +9,8 @@ use kvraft_replica::flight::{
 };
 use libfuzzer_sys::fuzz_target;
 
-// Snapshot chunks are recorded by size only and allocated again when read, so only the fuzzer's own
-// memory limit can apply.
+// `read_bounded` is not used here: a recording stores only the size of a snapshot chunk, and
+// reading it allocates that size. Only the fuzzer's own memory limit applies.
 fuzz_target!(|data: &[u8]| read(data));
 
 fn read(bytes: &[u8]) {

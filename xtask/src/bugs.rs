@@ -1,7 +1,7 @@
 //! Plants bugs in a copy of the tree, one at a time, and requires the simulator to find each with
 //! the check that its patch names.
 //!
-//! Each search runs from several starting seeds drawn at run time, because a find from a
+//! Each search runs from several starting seeds drawn at run time, because finding a bug from a
 //! hand-picked seed proves little. The unpatched tree must pass on the same seeds. The search runs
 //! in `test-support/hunt`, a thin wrapper around the simulator that builds quickly.
 
@@ -45,7 +45,8 @@ pub(crate) struct BugOptions {
 }
 
 impl BugOptions {
-    /// All bugs from one starting seed. The time limit only stops an endless search.
+    /// Returns options that search for all bugs from one starting seed. The time limit is generous,
+    /// and only stops a search that would never end.
     pub(crate) fn nightly(from: u64) -> Self {
         Self { names: Vec::new(), runs: 1, seconds: 600, shrink: None, from: Some(from) }
     }
@@ -111,7 +112,7 @@ fn search_for(
         let shrink = options.shrink.filter(|_| shrunk.is_empty()).unwrap_or(0);
         let found = hunt(&binary, check, *start, seeds, options.seconds, shrink)?;
         println!("  from {start}: {}", found["detail"]);
-        // No check at all may fail in a run of the unpatched tree.
+        // Record the seeds to rerun on the unpatched tree, where every check must pass.
         let clean = if spans_runs { check } else { "any" };
         let most = searched.entry((clean.to_owned(), *start)).or_default();
         *most = found["seeds"].as_u64().context("'seeds' is missing")?.max(*most);
@@ -127,7 +128,7 @@ fn search_for(
             shrunk = format!("{operations} operations, {faults} faults");
         }
     }
-    ensure!(seconds.len() == starts.len(), "{check} failed from only {} seeds", seconds.len());
+    ensure!(seconds.len() == starts.len(), "{check} caught it from only {} starts", seconds.len());
     seconds.sort_by(f64::total_cmp);
     let (median, count) = (seconds[seconds.len() / 2], seconds.len());
     let others: Vec<_> = others.iter().map(|(name, count)| format!("{name} {count}")).collect();
@@ -178,7 +179,7 @@ pub(crate) fn show_bug(root: &Path, name: &str, should_open: bool) -> Result<()>
     println!("viewer page: {}", page.display());
     if should_open {
         let opener = if cfg!(target_os = "macos") { "open" } else { "xdg-open" };
-        // Ignore failure: without a display, the printed path has to do.
+        // Ignore failure, for example without a display. The page's path has been printed.
         drop(Command::new(opener).arg(&page).stderr(Stdio::null()).status());
     }
     Ok(())

@@ -8,7 +8,6 @@ use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, KeyUsagePurpose,
 };
 
-/// Paths of the PEM files.
 pub(crate) struct Certificate {
     /// The CA certificate that clients must trust.
     pub(crate) authority: PathBuf,

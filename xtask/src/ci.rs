@@ -43,11 +43,12 @@ pub(crate) fn ci(root: &Path) -> Result<()> {
         Step::new("conformance", || conformance(root, &ConformanceOptions::quick(kvraft.clone()))),
         Step::new("browser tests", || browser_tests(root, &kvraft, &["--grep-invert", "@speed"])),
     ]);
-    // Also after a failure: killing the background would orphan its builds and lose its findings.
+    // Wait even if a foreground step failed. Killing the background process would orphan its builds
+    // and lose its results.
     println!("\n── waiting for the checks in the background");
     let background = background.finish();
     foreground.and(background)?;
-    // These have time limits, so they must not starve in the background.
+    // These steps have time limits, so run them last, when nothing else competes for the CPU.
     run_steps(vec![
         Step::new("simulation", || {
             run(Command::new(&kvraft).args(["sim", "--seeds", "0..200", "--jobs", "2"]))
@@ -101,7 +102,7 @@ fn readme(root: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Rejects conflict markers, which in text files pass every other check.
+/// Rejects Git conflict markers, which no other check would detect in files that are not compiled.
 fn no_conflict_markers(root: &Path) -> Result<()> {
     let mut git = Command::new("git");
     git.args(["-c", "safe.directory=*", "grep", "-InE", "^(<{7}|>{7}) "]).current_dir(root);

@@ -29,7 +29,6 @@ const LOG_LINE_COUNT: usize = 12;
 /// Name and password of the root user when authentication is enabled.
 pub(crate) const USER: (&str, &str) = ("root", "secret");
 
-/// A server, running or not.
 pub(crate) struct Server {
     pub(crate) name: String,
     /// `host:port` for clients.
@@ -41,7 +40,6 @@ pub(crate) struct Server {
     running: Option<Guard>,
 }
 
-/// An entry of the member list.
 #[derive(Clone, Debug)]
 pub(crate) struct Member {
     /// In hexadecimal, as etcdctl takes it.
@@ -50,7 +48,6 @@ pub(crate) struct Member {
     pub(crate) is_learner: bool,
 }
 
-/// The status that a server reports.
 pub(crate) struct Status {
     pub(crate) leads: bool,
     /// Index of the last entry that it has applied.
@@ -219,7 +216,6 @@ impl Cluster {
         self.caught_up(at).map_err(|error| self.explain(error))
     }
 
-    /// Kills a server.
     pub(crate) fn kill(&mut self, at: usize) {
         self.servers[at].running = None;
     }
@@ -259,12 +255,10 @@ impl Cluster {
         Ok(())
     }
 
-    /// Returns a server's process id.
     pub(crate) fn pid(&self, at: usize) -> Result<u32> {
         Ok(self.servers[at].running.as_ref().context("the server is not running")?.pid())
     }
 
-    /// Returns the process ids of the running servers.
     pub(crate) fn pids(&self) -> Vec<u32> {
         self.servers.iter().filter_map(|server| Some(server.running.as_ref()?.pid())).collect()
     }
@@ -286,7 +280,6 @@ impl Cluster {
         command
     }
 
-    /// Runs `etcdctl`.
     pub(crate) fn etcdctl(&self, arguments: &[&str]) -> Result<String> {
         output(self.add_credentials(&mut etcdctl(&self.endpoints())).args(arguments))
     }
@@ -300,12 +293,10 @@ impl Cluster {
         )
     }
 
-    /// Runs `kvraft`.
     pub(crate) fn kvraft(&self, arguments: &[&str]) -> Result<String> {
         output(Command::new(&self.binary).args(arguments).args(["--endpoints", &self.endpoints()]))
     }
 
-    /// Queries a server's status.
     pub(crate) fn status(&self, at: usize) -> Result<Status> {
         let mut command = etcdctl(&self.servers[at].client);
         self.add_credentials(&mut command);
@@ -337,12 +328,10 @@ impl Cluster {
         })
     }
 
-    /// Returns the store's current revision.
     pub(crate) fn revision(&self) -> Result<u64> {
         self.ask(&["get", "missing"])?["header"]["revision"].as_u64().context("no revision")
     }
 
-    /// Lists the cluster's members.
     pub(crate) fn members(&self) -> Result<Vec<Member>> {
         let answer = self.ask(&["member", "list"])?;
         let member = |one: &Value| {
@@ -387,7 +376,6 @@ impl Cluster {
     }
 }
 
-/// The last lines of a log.
 pub(crate) fn log_tail(log: &Path) -> String {
     let text = std::fs::read(log).unwrap_or_default();
     let text = String::from_utf8_lossy(&text);
@@ -395,7 +383,6 @@ pub(crate) fn log_tail(log: &Path) -> String {
     lines[lines.len().saturating_sub(LOG_LINE_COUNT)..].join("\n")
 }
 
-/// Builds an `etcdctl` command for these endpoints.
 pub(crate) fn etcdctl(endpoints: &str) -> Command {
     etcdctl_at(Path::new("etcdctl"), endpoints)
 }

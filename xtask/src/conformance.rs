@@ -34,14 +34,16 @@ pub(crate) use go::Go;
 
 use self::etcdctl::Etcdctl;
 
-/// Longest pause between writes when a leader is killed, the start of `etcdctl` included.
+/// The longest allowed pause between writes when a leader is killed, including the startup time of
+/// `etcdctl`.
 const KILL_PAUSE_MAX: Duration = Duration::from_millis(500);
 
-/// Longest pause between writes while members change.
+/// The longest allowed pause between writes during membership changes.
 const CHANGE_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// Bytes written before a power loss: one full journal segment of 64 MiB, plus a margin so small
-/// that no later directory operation can have made the new segment's name durable.
+/// Bytes written before a power loss: one full journal segment of 64 MiB, plus a small margin. The
+/// power loss thus follows soon after a new segment is created, before an unrelated directory sync
+/// could hide a missing sync of its name.
 const SEGMENT_SIZE_BYTES: usize = (64 + 4) * 1024 * 1024;
 
 /// Timeout for writing `SEGMENT_SIZE_BYTES` on a slow machine.
@@ -77,7 +79,6 @@ impl ConformanceOptions {
     }
 }
 
-/// Runs the selected checks.
 pub(crate) fn conformance(root: &Path, options: &ConformanceOptions) -> Result<()> {
     need("etcdctl", "etcd-client")?;
     let go = Go::find(root)?;

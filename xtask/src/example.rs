@@ -10,7 +10,6 @@ use kvraft_trace::run::runs_of;
 use crate::planted::{Scratch, planted};
 use crate::run::json_output;
 
-/// The plan and its recording.
 const PLAN: &str = "crates/cli/src/testing/sim/example/two-leaders.plan";
 const RUN: &str = "crates/cli/src/testing/sim/example/two-leaders.run";
 

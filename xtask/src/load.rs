@@ -33,7 +33,6 @@ pub(crate) struct Write {
     at: Instant,
 }
 
-/// State shared by the writers.
 #[derive(Default)]
 pub(crate) struct Load {
     stop: AtomicBool,

@@ -11,10 +11,9 @@ use crate::bugs::{BugOptions, bugs};
 use crate::determinism::determinism;
 use crate::run::{Step, build_debug, cargo, run, run_steps};
 
-/// The number of new seeds to simulate.
 const SEED_COUNT: u64 = 2000;
 
-/// Runs every check. All seeds derive from `seed`, which defaults to the number of the day.
+/// Runs every check. All seeds derive from `seed`, which defaults to the number of days since 1970.
 pub(crate) fn nightly(root: &Path, seed: Option<u64>) -> Result<()> {
     let day = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs() / (24 * 60 * 60);
     let seed = seed.unwrap_or(day);

@@ -1,7 +1,8 @@
 //! Planted bugs: the patches in `bugs/*.patch`, their headers, and the copy of the tree that they
 //! are applied to. The tree itself is never modified.
 //!
-//! A clean simulator run is evidence only if the simulator is known to find bugs.
+//! Planted bugs show that the simulator can find bugs. Without that, a passing simulation would
+//! prove little.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -12,7 +13,6 @@ use anyhow::{Context, Result, ensure};
 
 use crate::run::{cargo, output, run, target_folder};
 
-/// One patch.
 #[derive(Clone, Debug)]
 pub(crate) struct Bug {
     pub(crate) name: String,
@@ -74,7 +74,8 @@ impl Scratch {
     pub(crate) fn restore(&self) -> Result<()> {
         let git = ["-c", "safe.directory=*", "ls-files", "-z"];
         let listing = output(Command::new("git").args(git).current_dir(&self.root))?;
-        // Start over if a file has left the tree, because its copy would still be compiled.
+        // Recreate the copy if a file was deleted from the tree, because the stale file would still
+        // be compiled.
         let files = self.folder.join("FILES");
         let copied = fs::read_to_string(&files).unwrap_or_default();
         let paths: BTreeSet<&str> = listing.split_terminator('\0').collect();
@@ -99,8 +100,8 @@ impl Scratch {
         self.restore()?;
         let mut command = Command::new("git");
         command.arg("apply").arg(&bug.patch).current_dir(&self.folder);
-        // The copy is inside the repository. Without the ceiling, git would resolve the paths
-        // there.
+        // The copy is inside the repository. `GIT_CEILING_DIRECTORIES` stops git from finding that
+        // repository and resolving the patch's paths against its root.
         output(command.env("GIT_CEILING_DIRECTORIES", &self.target)).map(drop)
     }
 

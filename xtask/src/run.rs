@@ -6,11 +6,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
-/// One step of a longer job.
 pub(crate) struct Step<'a> {
     /// The property that the step verifies.
     pub(crate) name: String,
-    /// The function that runs the step.
     pub(crate) work: Box<dyn FnOnce() -> Result<()> + 'a>,
 }
 
@@ -53,8 +51,8 @@ const PACKAGE_VARIABLES: [&str; 6] = [
 pub(crate) fn cargo(root: &Path) -> Command {
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.current_dir(root);
-    // `cargo run` sets these for xtask. The build script of `ring` watches them, so passing them
-    // on would rebuild most of the project after each `cargo` command that a person has typed.
+    // `cargo run` sets these for xtask. The build script of `ring` watches them, so passing them on
+    // would rebuild most of the project whenever xtask and manual `cargo` commands alternate.
     for name in PACKAGE_VARIABLES {
         command.env_remove(name);
     }
@@ -92,7 +90,6 @@ pub(crate) fn npm(folder: &Path, arguments: &str) -> Command {
     command
 }
 
-/// Formats `command` as a command line.
 pub(crate) fn line(command: &Command) -> String {
     let name =
         Path::new(command.get_program()).file_name().unwrap_or_else(|| command.get_program());
@@ -104,7 +101,6 @@ pub(crate) fn line(command: &Command) -> String {
     line
 }
 
-/// Returns cargo's target directory.
 pub(crate) fn target_folder(root: &Path) -> Result<PathBuf> {
     let metadata = cargo_metadata::MetadataCommand::new()
         .manifest_path(root.join("Cargo.toml"))

@@ -26,7 +26,7 @@ const WAIT_TIME_MAX: Duration = Duration::from_secs(60);
 const SERVER_COUNT: u16 = 3;
 const KEY_COUNT: usize = 20;
 
-/// The put around which the leader is killed.
+/// The number of the put after which the leader is killed.
 const KILL_AT: usize = 13;
 
 /// Runs the demo and writes its output to `target/seed-demo`.
@@ -42,7 +42,6 @@ pub(crate) fn seed_demo(root: &Path, binary: &Path) -> Result<()> {
     demo.print_files()
 }
 
-/// Tags that must appear in the trace.
 const TAGS: [&str; 9] = [
     "KvslibStart",
     "KvslibStop",

@@ -25,8 +25,8 @@ use crate::{
 /// The default idle lifetime of a session.
 const SESSION_TTL: Duration = Duration::from_secs(600);
 
-/// Bounds of the default connect timeout. The minimum suffices for a TLS handshake with a nearby
-/// server.
+/// Lower and upper bounds of the default connect timeout. The minimum suffices for a TLS handshake
+/// with a nearby server.
 const CONNECT_TIME_MIN: Duration = Duration::from_millis(250);
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(1);
 
@@ -137,8 +137,8 @@ impl Builder {
     /// `https://host:port`) instead of [`Builder::endpoints`].
     ///
     /// [`Builder::connect`] queries the coordinator and waits up to the request timeout for a
-    /// leader. The client then follows leader changes, and prefers each new leader that was among
-    /// the endpoints of that first response.
+    /// leader. The endpoints are fixed from then on. The client keeps receiving leader changes, and
+    /// sends its requests to a new leader if that leader is one of the endpoints.
     pub fn coordinator(mut self, address: impl Into<String>) -> Self {
         self.coordinator = Some(address.into());
         self
@@ -301,8 +301,8 @@ impl Builder {
             retry: self.retry,
             operation_timeout: self.request_timeout,
         };
-        // Only the jitter is random, and the standard library's hasher is a good enough seed for
-        // it.
+        // The seed is used only for retry jitter, so the standard library's hasher is random
+        // enough.
         let session = Session::new(config, RandomState::new().build_hasher().finish())?;
         let is_secure = |endpoint: &String| needs_tls(endpoint, self.tls.is_some());
         let tls = match self.endpoints.iter().any(is_secure) {

@@ -30,8 +30,8 @@ use crate::{
 const SESSION_LOST_COUNT_MAX: u32 = 3;
 
 /// The minimum timeout of an attempt, even if the operation's deadline or the retry policy allows
-/// less. A refused connection is reported within this time. Cancelling the attempt earlier would
-/// turn that definite failure into an unknown outcome.
+/// less. This is long enough to detect a refused connection, which proves that the request was not
+/// applied. An attempt that is cancelled earlier would have an unknown outcome instead.
 const ATTEMPT_TIME_MIN: Duration = Duration::from_millis(50);
 
 /// Builds a closure that calls a service method: `rpc!(AuthClient::new, user_add)`.
@@ -42,7 +42,6 @@ macro_rules! rpc {
 }
 pub(crate) use rpc;
 
-/// The error of a failed attempt.
 pub(crate) struct AttemptError {
     pub(crate) failure: Failure,
     pub(crate) endpoint: EndpointId,
@@ -50,22 +49,23 @@ pub(crate) struct AttemptError {
     pub(crate) cause: String,
 }
 
-/// An unfinished operation, with its sequence number if it needs one. Dropping it ends the
-/// operation in the session, even midway.
+/// An unfinished operation, with its sequence number if it needs one. Dropping it abandons the
+/// operation in the session, even if a request is in flight.
 pub(crate) struct PendingOperation {
     inner: Arc<Inner>,
     kind: Kind,
-    /// Whether it belongs to a session.
+    /// Whether the operation needs a session and a sequence number.
     is_numbered: bool,
-    /// Whether it is sent without a token.
+    /// Whether requests are sent without an auth token.
     is_anonymous: bool,
-    /// Whether it modifies state, even if it is idempotent.
+    /// Whether the operation modifies state. Also true for idempotent writes.
     is_write: bool,
     /// Whether an earlier attempt has an unknown outcome.
     is_in_doubt: bool,
     /// The trace context, if the operation is traced.
     context: Option<TraceContext>,
-    /// `None` until it has a session, if it needs one.
+    /// The session's state for this operation. `None` while a numbered operation waits for a
+    /// session.
     operation: Option<Operation>,
 }
 
@@ -78,8 +78,9 @@ impl Drop for PendingOperation {
 }
 
 impl Client {
-    /// Begins an operation. With exactly-once enabled, it gets a sequence number if it is a
-    /// mutation or `numbered` is set: immediately if a session is open, otherwise when it runs.
+    /// Begins an operation. With exactly-once enabled, a mutation or an operation with `numbered`
+    /// set gets a sequence number. If no session is open yet, the number is assigned when the
+    /// operation runs.
     pub(crate) fn begin(&self, kind: Kind, numbered: bool) -> PendingOperation {
         self.begin_traced(kind, numbered, None)
     }
@@ -130,8 +131,8 @@ impl Client {
         self.begin(kind, false).run(request, rpc).await
     }
 
-    /// Opens a session if exactly-once is enabled and none is open. The deadline is that of an
-    /// operation started at `began`, and includes waiting for other tasks that are opening one.
+    /// Opens a session if exactly-once is enabled and none is open. The request timeout counts from
+    /// `began`, and includes the time spent waiting for another task that is opening a session.
     pub(crate) async fn open_session(&self, began: kvraft_base::Instant) -> Result<(), Error> {
         let Some(ttl) = self.inner.session_ttl else { return Ok(()) };
         let deadline = self.inner.real(began + self.inner.request_timeout);
@@ -194,20 +195,18 @@ impl PendingOperation {
         }
     }
 
-    /// Sends the operation without an auth token.
     pub(crate) fn without_token(mut self) -> Self {
         self.is_anonymous = true;
         self
     }
 
-    /// Marks an idempotent operation as a write. A rejection after an attempt with an unknown
-    /// outcome then does not prove that this attempt failed.
+    /// Marks an idempotent operation as a write. If an attempt has an unknown outcome and the retry
+    /// is rejected, the error is then `Unknown`, because the first attempt may have been applied.
     pub(crate) fn mark_write(mut self) -> Self {
         self.is_write = true;
         self
     }
 
-    /// Executes the operation.
     pub(crate) async fn run<Q, R, F, Fut>(self, request: Q, rpc: F) -> Result<R, Error>
     where
         Q: Clone,
@@ -229,8 +228,7 @@ impl PendingOperation {
         F: Fn(Channel, Request<Q>) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
-        // The timeout starts now, not at numbering: the operation may have been queued in a
-        // pipeline.
+        // Start the timeout now, so that time spent queued in a pipeline does not count.
         let began = self.inner.now();
         for _ in 0..SESSION_LOST_COUNT_MAX {
             if self.operation.is_none() {
@@ -238,21 +236,24 @@ impl PendingOperation {
                 self.begin();
             }
             self.restart(began);
-            // A session that has already been closed again counts as lost.
+            // `operation` is still `None` if the session was closed right after it was opened. That
+            // counts as a lost session.
             if self.operation.is_some()
                 && let Some(outcome) = self.execute(&request, &rpc, read).await
             {
                 return outcome;
             }
             if !self.is_numbered {
-                // The request referred to a session, but did not run in one.
+                // The request names a missing session, as `close_session` can. Opening a new
+                // session would not help.
                 return Err(Error::SessionLost { count: 1 });
             }
         }
         Err(Error::SessionLost { count: SESSION_LOST_COUNT_MAX })
     }
 
-    /// Corrects the outcome of idempotent writes, which the session does not track.
+    /// Corrects the outcome of an idempotent write. The session treats it like a read, and does not
+    /// track whether an earlier attempt may have been applied.
     fn correct_ending(&self, ending: Ending) -> Ending {
         if self.kind != Kind::Repeatable || !self.is_write {
             return ending;
@@ -333,11 +334,11 @@ impl Inner {
         if let Some(token) = token {
             token.write(&mut request);
         }
-        // A stream needs its endpoint, because it can fail later.
+        // A watch reads this to know which server to avoid if its stream fails later.
         request.extensions_mut().insert(attempt.endpoint);
         if !operation.is_repeatable() {
-            // Otherwise a server without a leader would hold the request until it is too late to
-            // fail over.
+            // Ask a server without a leader to reject the request immediately. Otherwise it would
+            // hold the request until it is too late to fail over.
             request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
         }
         if let Some(session_op) = attempt.session_op {

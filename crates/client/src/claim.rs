@@ -5,7 +5,7 @@
 //! ours.
 //!
 //! Invariants:
-//! - a claim does not outlive its lease, and so outlives its holder only briefly;
+//! - a claim ends with its lease, so a crashed holder blocks the name for at most the lease's TTL;
 //! - claims on one name are mutually exclusive, even if they share a lease;
 //! - a claim is never reported as won after its lease was lost or its key was deleted.
 
@@ -33,7 +33,7 @@ use crate::{
 /// The delay before retrying when no server is available.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The claim keys that exist, or may exist, for one lease.
+/// The keys that are currently reserved by the claims of one lease.
 pub(crate) type Keys = Arc<watch::Sender<BTreeSet<Bytes>>>;
 
 /// An exclusive reservation of a key for one claim. All claims with the same name and lease use the
@@ -61,7 +61,7 @@ impl Drop for Reservation {
     }
 }
 
-/// A won or pending claim on a name. Dropping it deletes its key in the background.
+/// A claim that holds a name or is waiting for it. Dropping it deletes its key in the background.
 #[derive(Debug)]
 pub(crate) struct Claim {
     pub(crate) lease: Lease,
@@ -75,7 +75,7 @@ pub(crate) struct Claim {
 }
 
 impl Claim {
-    /// Claims `name` for as long as `lease` lives, and waits until it is won.
+    /// Creates a claim on `name` that ends with `lease`, and waits until the claim holds the name.
     pub(crate) async fn win(lease: &Lease, name: &[u8], value: Bytes) -> Result<Self, Error> {
         tokio::select! {
             biased;
@@ -88,7 +88,8 @@ impl Claim {
         let key_prefix = key_prefix(name);
         let key = Bytes::from([&key_prefix, format!("{:x}", lease.id()).as_bytes()].concat());
         let reserved = Reservation::new(Arc::clone(lease.keys()), key).await;
-        // Use a separate task, so that the claim is still dropped if the caller cancels meanwhile.
+        // Create the key in a separate task. If the caller cancels meanwhile, the task still
+        // finishes and drops the claim, which deletes the key.
         let creating = tokio::spawn(Self::create_key(lease.clone(), reserved, value));
         let Ok(created_claim) = creating.await else {
             // The task's runtime has shut down, which also ends the lease.
@@ -117,8 +118,8 @@ impl Claim {
             success: vec![RequestOp { request: Some(Op::RequestPut(put)) }],
             failure: vec![RequestOp { request: Some(Op::RequestRange(get)) }],
         };
-        // The transaction is idempotent, because the key exists on the second attempt. Retry until
-        // the outcome is known, because an orphaned key would hold the name.
+        // The transaction is idempotent: a retry finds the key and only reads it. Retry until the
+        // outcome is known, because an orphaned key would block the name.
         let response = loop {
             match lease.client().txn_as(Kind::Repeatable, request.clone()).await {
                 Err(Error::Unavailable { .. }) if !lease.is_lost() => {
@@ -163,7 +164,6 @@ impl Claim {
         Error::LeaseLost { id: self.lease.id() }
     }
 
-    /// Deletes the key.
     pub(crate) async fn release(mut self) -> Result<(), Error> {
         delete(&self.lease, self.holds()).await?;
         self.reserved = None;
@@ -191,7 +191,7 @@ impl Drop for Claim {
     }
 }
 
-/// Deletes the key of `holds` if the comparison succeeds.
+/// Deletes the key that the comparison `holds` refers to, if the comparison succeeds.
 async fn delete(lease: &Lease, holds: Compare) -> Result<(), Error> {
     let delete = DeleteRangeRequest { key: holds.key.clone(), ..DeleteRangeRequest::default() };
     let request = TxnRequest {

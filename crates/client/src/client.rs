@@ -52,8 +52,8 @@ pub(crate) struct Inner {
     pub(crate) session_ttl: Option<Duration>,
     /// Whether a new session may be opened after one is lost.
     pub(crate) reopens_session: bool,
-    /// Whether a session was ever opened. Locked while opening, so that concurrent callers open
-    /// only one.
+    /// Whether a session was ever opened. The lock is held while a session is being opened, so that
+    /// concurrent callers open only one.
     pub(crate) opening: tokio::sync::Mutex<bool>,
     /// The epoch of the session's clock.
     pub(crate) origin: Instant,
@@ -268,7 +268,8 @@ impl Client {
         self.inner.call_on(Kind::Repeatable, endpoint, TopRequest { limit }, rpc).await
     }
 
-    /// Returns the most recent writers of keys through the given server.
+    /// Returns the recent key changes that were made through the given server, and the clients that
+    /// made them.
     ///
     /// # Errors
     /// See [`Error`].
@@ -322,7 +323,7 @@ impl Client {
     }
 
     /// Polls for the leader every `interval`, makes it the preferred endpoint, and yields each
-    /// change. `known` is the initial leader to compare against.
+    /// change. `known` is the leader that the caller already knows, which is not yielded first.
     pub fn leader_changes(
         &self,
         known: Option<EndpointId>,
@@ -383,7 +384,8 @@ impl Client {
         };
         let closed = match client {
             Some(client) => match self.close_session(client).await {
-                // The session has expired, or the response to the first attempt was lost.
+                // The session is already gone: it expired, or an earlier attempt closed it but the
+                // response was lost.
                 Err(Error::SessionLost { .. }) => Ok(()),
                 closed => closed,
             },
@@ -396,7 +398,7 @@ impl Client {
     }
 
     /// Closes another client's session. That client's in-flight requests are rejected from then on.
-    /// If it uses [`Builder::only_session`], so are all its later writes.
+    /// If that client uses [`Builder::only_session`], all its later writes are rejected too.
     ///
     /// # Errors
     /// See [`Error`]. Returns [`Error::SessionLost`] if the session does not exist or belongs to
@@ -442,7 +444,6 @@ fn first_value(response: &RangeResponse) -> Option<&[u8]> {
     Some(response.kvs.first()?.value.as_ref())
 }
 
-/// Whether both branches of a transaction are read-only.
 pub(crate) fn is_read_only(request: &TxnRequest) -> bool {
     let mut ops = request.success.iter().chain(&request.failure);
     ops.all(|op| matches!(op.request, None | Some(Op::RequestRange(_))))

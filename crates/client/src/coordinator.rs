@@ -15,29 +15,28 @@ use crate::{
     tracer::Tracer,
 };
 
-/// The delay before reconnecting to the coordinator.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long to wait for running servers to register with a coordinator that has just started.
 /// Servers that register later are not among the endpoints.
 const GATHER_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// How long a tracing client waits for its first token before it queries the coordinator; see
-/// [`Tracer::gives_tokens`].
+/// How long a client with tracing enabled waits for its first trace token before it queries the
+/// coordinator; see [`Tracer::gives_tokens`].
 const TOKEN_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// A subscription to a coordinator's leader updates.
 #[derive(Debug)]
 pub struct LeaderWatch {
     reader: LineReader,
-    /// Kept open for as long as updates are wanted.
+    /// Never written to again, but kept so that the subscription's connection stays open.
     _writer: WriteHalf<Stream>,
     token: Option<String>,
 }
 
 impl LeaderWatch {
-    /// Subscribes to the coordinator at `address` (`host:port`) under the name `client`. A tracing
-    /// client passes a base64 token, and receives one with each response.
+    /// Subscribes to the coordinator at `address` (`host:port`) under the name `client`. A client
+    /// with tracing enabled passes a base64 trace token, and receives a token with each response.
     ///
     /// # Errors
     /// Fails if the coordinator is unreachable.
@@ -107,7 +106,6 @@ pub async fn ask_leader_over(
     LeaderWatch::open_over(tls, address, client, None).await?.news().await
 }
 
-/// A coordinator's address and TLS settings.
 #[derive(Debug)]
 pub(crate) struct CoordinatorAddress {
     pub(crate) address: String,
@@ -129,7 +127,7 @@ pub(crate) async fn query(
     waits_for_all: bool,
 ) -> io::Result<(LeaderInfo, LeaderWatch)> {
     if let Some(tracer) = tracer {
-        // The request also works without a token.
+        // Ignore a timeout, because the trace token is optional.
         let _in_time = tokio::time::timeout(TOKEN_WAIT_MAX, tracer.gives_tokens()).await;
         tracer.on_leader_request();
     }

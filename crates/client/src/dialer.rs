@@ -35,8 +35,9 @@ pub(crate) type LastFailure = Mutex<Option<(Instant, String)>>;
 
 /// Connects over TLS or in plain text.
 ///
-/// Failures are cached because tonic reports each one to a single queued request, and reconnects
-/// for the next. If every attempt took the full timeout, most requests would wait in vain.
+/// After a failed connection attempt, tonic fails only one queued request and connects again for
+/// the next. Failures are therefore cached briefly, so that the other queued requests fail
+/// immediately instead of each waiting for a full connect timeout.
 #[derive(Clone, Debug)]
 pub(crate) struct Dialer {
     tcp: HttpConnector,
@@ -67,7 +68,7 @@ impl Dialer {
         Self { socket, ..self }
     }
 
-    /// A weak reference that is alive as long as this dialer or one of its clones.
+    /// Returns a weak reference for checking whether this dialer or one of its clones still exists.
     pub(crate) fn liveness(&self) -> Weak<LastFailure> {
         Arc::downgrade(&self.last_failure)
     }
@@ -109,8 +110,8 @@ impl Dialer {
         (now < *until).then(|| io::Error::other(cause.clone()))
     }
 
-    /// Caches the failure for as long as the attempt took, because retrying a quick refusal is
-    /// cheap.
+    /// Caches the failure for as long as the attempt took, up to a limit. A quick failure is thus
+    /// retried soon, which is cheap.
     fn cache_failure(&self, began: Instant, error: &io::Error) {
         let until = Instant::now() + began.elapsed().min(FAILURE_CACHE_TIME_MAX);
         let failure = Some((until, root_cause(error).to_string()));
@@ -132,7 +133,6 @@ impl Service<Uri> for Dialer {
     }
 }
 
-/// The innermost cause of an error.
 pub(crate) fn root_cause<'a>(mut error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
     while let Some(cause) = error.source() {
         error = cause;

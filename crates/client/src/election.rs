@@ -103,7 +103,8 @@ impl Election {
         })
     }
 
-    /// Waits for a leader whose key was not written at the revision `known`.
+    /// Waits for a new leader or value, that is, until the modification revision of the leader's
+    /// key differs from `known`.
     async fn next_leader(&self, known: i64) -> Result<KeyValue, Error> {
         let key_prefix = key_prefix(&self.name);
         loop {

@@ -8,7 +8,6 @@ use tonic::Code;
 
 use crate::{client::Client, error::Error};
 
-/// The interval between status polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Client {

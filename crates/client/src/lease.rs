@@ -1,9 +1,9 @@
 //! Leases, whose keys are deleted unless a client keeps them alive.
 //!
 //! Invariants:
-//! - a [`Lease`] counts as lost no later than the servers may expire it: its TTL starts when the
-//!   last renewal was sent, not when the response arrived;
-//! - a lease without a holder is not renewed.
+//! - a [`Lease`] is reported as lost before the servers can expire it, because the client measures
+//!   the TTL from when the last renewal was sent, not from when the response arrived;
+//! - renewal stops when the last [`Lease`] handle is dropped.
 //!
 //! Limitations: there is no margin for clock drift or for clocks that stop during system suspend,
 //! and leases do not share a keep-alive stream.
@@ -51,8 +51,8 @@ impl Client {
         &self,
         request: LeaseGrantRequest,
     ) -> Result<LeaseGrantResponse, Error> {
-        // A retry at worst leaves an extra lease, which expires. With an explicit id, it would fail
-        // because the id is taken.
+        // If the server chooses the id, a retry at worst leaves an extra lease, which expires. With
+        // an explicit id, a retry could fail because the first attempt has taken the id.
         let kind = if request.id == 0 { Kind::Repeatable } else { Kind::Once };
         self.call(kind, request, rpc!(LeaseClient::new, lease_grant)).await
     }
@@ -148,7 +148,7 @@ impl Client {
         let granted = self.lease_grant(ttl).await?;
         let (id, ttl) = (granted.id, duration_of(granted.ttl));
         if ttl / 3 < sent_at.elapsed() {
-            // The grant was slow, so the remaining TTL is uncertain.
+            // The grant was slow and may have used up much of the TTL, so renew immediately.
             sent_at = Instant::now();
             self.lease_keep_alive(id).await?;
         }
@@ -185,14 +185,15 @@ pub struct Lease {
     client: Client,
     id: i64,
     ttl: Duration,
-    /// The earliest time at which a server may expire the lease. In the past once it is lost.
+    /// The earliest time at which a server may expire the lease. Once the lease is lost, this time
+    /// is in the past.
     until: Arc<watch::Sender<Instant>>,
-    /// Receives `until`. The lease has a holder as long as a receiver exists.
+    /// A receiver of `until`. When the last receiver is dropped, the renewal task revokes the
+    /// lease.
     lives_until: watch::Receiver<Instant>,
-    /// The runtime of the renewal task.
     runtime: Handle,
     renewal_task: AbortHandle,
-    /// The keys of its locks and elections.
+    /// The keys of the locks and elections that use this lease.
     keys: Keys,
 }
 
@@ -209,7 +210,8 @@ impl Lease {
         self.ttl
     }
 
-    /// Whether its keys may be gone: it was closed or revoked, or not renewed in time.
+    /// Whether the lease's keys may have been deleted, because the lease was closed or revoked, or
+    /// not renewed in time.
     #[must_use]
     pub fn is_lost(&self) -> bool {
         *self.lives_until.borrow() <= Instant::now()

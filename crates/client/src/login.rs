@@ -30,15 +30,14 @@ use crate::{
 /// etcd's metadata key for tokens.
 const METADATA_TOKEN: &str = "token";
 
-/// Server error messages for an outdated or missing token. The second occurs because etcd counts
-/// changes to users and roles, and some tokens contain that revision.
+/// Server error messages for an outdated or missing token. The second one means that users or roles
+/// have changed since the token was issued: some etcd tokens contain the auth store's revision.
 const TOKEN_ERRORS: [&str; 3] = [
     "etcdserver: invalid auth token",
     "etcdserver: revision of auth store is old",
     "etcdserver: user name is empty",
 ];
 
-/// A user's name and password.
 #[derive(Clone)]
 pub(crate) struct User {
     pub(crate) name: String,
@@ -71,7 +70,6 @@ impl Token {
 
 type SharedLogin = Shared<BoxFuture<'static, Result<Token, Error>>>;
 
-/// A user, and the newest token.
 pub(crate) struct Login {
     user: User,
     /// The latest login and its number. Locked only briefly.
@@ -89,7 +87,6 @@ impl Login {
         Self { user, newest: Mutex::default() }
     }
 
-    /// The newest token, if there is one.
     fn cached(&self) -> Option<Token> {
         let newest = self.newest.lock();
         newest.1.as_ref()?.peek()?.clone().ok()
@@ -142,7 +139,7 @@ async fn log_in(client: Client, user: User, number: u64) -> Result<Token, Error>
 }
 
 impl Client {
-    /// Whether this error message makes the next call log in again.
+    /// Whether `message` is a token error that this client can fix by logging in again.
     pub(crate) fn logs_in_after(&self, message: &str) -> bool {
         self.inner.login.is_some() && TOKEN_ERRORS.contains(&message)
     }
@@ -184,8 +181,8 @@ impl<'a> AuthToken<'a> {
         Self { inner, login, token: None, rejected: 0, is_refreshed: false }
     }
 
-    /// Returns the cached token without logging in. A request to a specific server must not wait
-    /// for other servers.
+    /// Returns the cached token without logging in. Used for requests to a specific server, which
+    /// must not wait for a login that involves other servers.
     pub(crate) fn cached(&mut self) -> Option<&Token> {
         self.token = self.login.and_then(Login::cached);
         self.token.as_ref()
@@ -213,7 +210,8 @@ impl<'a> AuthToken<'a> {
     /// one. If so, discards the token.
     pub(crate) fn should_refresh(&mut self, message: &str) -> bool {
         let sent = self.token.as_ref().map_or(0, |token| token.number);
-        // Without a token, the server authenticates the client as the user in its certificate.
+        // "Permission denied" can also mean that a token is needed: without one, the server
+        // authenticates the client as the user in its certificate.
         let has_token = self.token.as_ref().is_some_and(|token| token.value.is_some());
         let is_unknown = !has_token && message == "etcdserver: permission denied";
         let wants_token = TOKEN_ERRORS.contains(&message) || is_unknown;

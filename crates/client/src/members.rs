@@ -22,8 +22,8 @@ use crate::{call::rpc, client::Client, error::Error};
 /// The initial role of a new member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum NewMember {
-    /// Votes immediately, and counts as a failed member until it has caught up. A single existing
-    /// voter would lose its quorum, so in that case kvraft servers treat this as
+    /// Counts toward the quorum immediately, but cannot contribute to it until it has caught up. A
+    /// cluster with a single voter would lose its quorum, so such a kvraft cluster treats this as
     /// [`NewMember::LearnerToPromote`].
     Voter,
     /// Replicates the log, but does not vote.

@@ -7,8 +7,8 @@
 //! - operations are numbered consecutively from 1, and keep their number across retries;
 //! - `in-flight operations + unread results <= capacity`; starting another operation waits;
 //! - every started operation yields exactly one result, unless the pipeline is dropped;
-//! - operations on the same key take effect in the order in which they were started. A range counts
-//!   as all keys.
+//! - operations on the same key take effect in the order in which they were started. A range
+//!   operation is ordered with respect to all other operations.
 //!
 //! Limitation: operations on different keys are unordered. To order them, wait for the first
 //! result.

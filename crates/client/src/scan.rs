@@ -18,11 +18,12 @@ use crate::{
 /// values of the maximum size.
 const RECORD_COUNT_MIN: i64 = 64;
 
-/// The record limit of a streamed page. For each page, the server counts all remaining keys.
+/// The record limit of a streamed page. Large, because every page makes the server count all
+/// remaining keys.
 const STREAM_RECORD_COUNT_MAX: i64 = 10_000;
 
-/// The record limit of a page in a single response. Servers do not truncate it if the records are
-/// large.
+/// The record limit of a page that is not streamed. Lower, because the server sends the whole page
+/// in one response, however large the records are.
 const UNARY_RECORD_COUNT_MAX: i64 = 1_000;
 
 /// The size limit of a single response. If it is exceeded, the scan requests fewer records.
@@ -78,9 +79,7 @@ impl Client {
 /// The unread remainder of a range.
 struct Cursor {
     client: Client,
-    /// The request for the next page.
     request: RangeRequest,
-    /// The target size of a page.
     page_size_bytes: usize,
     /// Whether the servers are assumed to support streamed ranges.
     can_stream: bool,
@@ -94,7 +93,8 @@ impl Cursor {
         // The smallest key after the last one.
         self.request.key = [last.key.as_ref(), b"\0"].concat().into();
         if self.request.revision == 0 {
-            // Later headers report a newer revision, regardless of the requested one.
+            // Pin the scan to the first page's revision. The headers of later pages report the
+            // store's current revision, not the requested one.
             self.request.revision = page.header.map_or(0, |header| header.revision);
         }
         let fitting = page.kvs.len() * self.page_size_bytes / size_of(&page.kvs);

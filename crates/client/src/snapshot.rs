@@ -29,7 +29,7 @@ impl Client {
         Ok(Snapshot { parts, endpoint: self.inner.server(endpoint).name.clone() })
     }
 
-    /// Reads the changes of users, roles and leases after a log index, for a continuous backup.
+    /// Reads the changes to users, roles and leases after a log index, for a continuous backup.
     ///
     /// # Errors
     /// See [`Error`]. etcd refuses it as unimplemented.

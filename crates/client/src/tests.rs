@@ -45,13 +45,10 @@ pub(crate) fn serve(router: Router) -> String {
 /// The server's scripted response to one request.
 #[derive(Clone, Debug)]
 enum Reply {
-    /// Succeeds.
     Success,
-    /// Returns this error.
     Fail(Code, &'static str),
     /// Returns this error, with metadata that states whether the put was applied.
     FailWithOutcome(Code, &'static str, &'static str),
-    /// Never responds.
     Hang,
 }
 
@@ -85,7 +82,6 @@ impl Fake {
         Self(Arc::new(Mutex::new(script)))
     }
 
-    /// Starts the server and returns its address.
     fn start(&self) -> String {
         self.start_until(std::future::pending())
     }
@@ -104,7 +100,6 @@ impl Fake {
         self.0.lock().puts.clone()
     }
 
-    /// Waits for the first request.
     async fn wait_for_request(&self) {
         kvraft_wait::until(async || !self.puts().is_empty()).await;
     }
@@ -261,8 +256,8 @@ async fn fails_over_from_stopping_server() {
     }
 }
 
-/// An unresponsive host costs all queued requests one shared connection attempt, and causes no
-/// unknown outcome.
+/// All requests queued for an unresponsive host fail over after one shared connection attempt, and
+/// none has an unknown outcome.
 #[tokio::test]
 async fn fails_over_from_unresponsive_host() {
     // The kernel accepts connections, but the server never responds.
@@ -311,8 +306,8 @@ async fn outcome_metadata_overrides_message() {
     assert!(matches!(error, Error::Unknown { .. }), "{error}");
 }
 
-/// etcd returns the same error for a put that it rejects at the quota and for the last one that it
-/// applies. The failure is definite only if the outcome metadata confirms it.
+/// etcd returns the same error for the put that exceeds the quota, which it applies, and for later
+/// puts, which it rejects. The failure is definite only if the outcome metadata confirms it.
 #[tokio::test]
 async fn put_over_quota_has_unknown_outcome() {
     const FULL: &str = "etcdserver: mvcc: database space exceeded";
@@ -409,7 +404,8 @@ async fn expired_session_is_closed() {
 async fn request_timeout_covers_opening_session() {
     let builder = Client::builder().endpoints([closed_port()]).retry(retry()).exactly_once();
     let client = builder.request_timeout(Duration::from_millis(500)).build().unwrap();
-    // Sequential timeouts would take twice the limit below.
+    // If each put started its timeout only after the previous one failed, the puts would take 120
+    // s, twice the limit below.
     let puts = join_all((0..240).map(|_| client.put("k", "v")));
     for put in tokio::time::timeout(Duration::from_secs(60), puts).await.unwrap() {
         assert!(matches!(put, Err(Error::Unavailable { .. })), "{put:?}");
@@ -424,7 +420,7 @@ async fn outcome_stays_unknown_after_session_expires() {
     assert!(matches!(error, Error::Unknown { .. }), "{error}");
 }
 
-/// A cancelled put does not block the acknowledged sequence number forever.
+/// Later puts acknowledge the sequence number of a cancelled put, although it never got a response.
 #[tokio::test]
 async fn cancelled_put_releases_its_number() {
     let fake = Fake::with([Reply::Hang]);
@@ -459,7 +455,8 @@ async fn error_identifies_port_without_grpc() {
     assert!(error.contains("does not speak gRPC in plain text. Check the port"), "{error}");
 }
 
-/// Explicit durations are kept in any call order, and the defaults adapt to them.
+/// Explicit durations are kept regardless of the order of builder calls, and the default connect
+/// timeout depends on the request timeout.
 #[test]
 fn default_timeouts_adapt_to_explicit_ones() {
     let [short, second, hour] = [100, 1_000, 3_600_000].map(Duration::from_millis);

@@ -23,7 +23,6 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tonic::metadata::MetadataMap;
 
-/// A client's tracer.
 #[derive(Debug)]
 pub(crate) struct Tracer {
     /// The client's name in traces.
@@ -34,7 +33,6 @@ pub(crate) struct Tracer {
     sender: Mutex<Option<Sender>>,
 }
 
-/// The trace context of an operation.
 #[derive(Clone, Debug)]
 pub(crate) struct TraceContext {
     key: String,
@@ -98,14 +96,15 @@ impl Tracer {
         });
     }
 
-    /// Adds a token to an outgoing request, if the clock is known.
+    /// Adds a trace token to an outgoing request, once the tracing server has reported this
+    /// client's vector clock.
     pub(crate) fn on_sent(&self, context: &TraceContext, metadata: &mut MetadataMap) {
         if let Some(token) = self.outbox.token(context.trace).and_then(|token| token.parse().ok()) {
             metadata.insert(METADATA_TRACE, token);
         }
     }
 
-    /// Receives a response's token, which is present if the server traces.
+    /// Records the receipt of a response's trace token. Only servers with tracing enabled send one.
     pub(crate) fn on_response(&self, metadata: &MetadataMap) {
         self.take_token(metadata.get(METADATA_TRACE).and_then(|value| value.to_str().ok()));
     }
@@ -115,7 +114,8 @@ impl Tracer {
         self.outbox.gives_tokens().await;
     }
 
-    /// Generates a base64 token for an outgoing message, if the clock is known.
+    /// Generates a base64 trace token for an outgoing message, or returns `None` until the tracing
+    /// server has reported this client's vector clock.
     pub(crate) fn token(&self) -> Option<String> {
         self.outbox.token(self.trace)
     }
@@ -142,18 +142,15 @@ impl Tracer {
         self.outbox.record(context.trace, &action);
     }
 
-    /// Records a leader query.
     pub(crate) fn on_leader_request(&self) {
         self.record(&Action::LeaderReq { client_id: self.identity.clone() });
     }
 
-    /// Records the response to a leader query.
     pub(crate) fn on_leader_response(&self, server_id: u64) {
         let client_id = self.identity.clone();
         self.record(&Action::LeaderResRecvd { client_id, server_id });
     }
 
-    /// Records a leader change.
     pub(crate) fn on_leader_changed(&self, server_id: u64) {
         let client_id = self.identity.clone();
         self.record(&Action::LeaderNodeUpdateRecvd { client_id, server_id });

@@ -39,7 +39,8 @@ pub(crate) struct Server {
 struct RuntimeChannel {
     runtime: runtime::Id,
     channel: Channel,
-    /// Dead once the runtime has shut down, after which its id may be reused.
+    /// Has no strong references once the runtime has shut down. The id alone is not enough, because
+    /// a later runtime may reuse it.
     liveness: Weak<LastFailure>,
 }
 
@@ -133,8 +134,9 @@ pub(crate) fn classify(status: &Status) -> Failure {
         let failure = Failure::of_answer(code, status.message());
         // A kvraft server's outcome metadata is more precise than the code and message.
         return match status.metadata().get(METADATA_OUTCOME).map(MetadataValue::as_bytes) {
-            // The server is out of space, so an immediate retry would fail too. It returns this
-            // error before checking whether an earlier attempt was applied.
+            // The server is out of space, so an immediate retry would fail too. `Denied` leaves the
+            // outcome of earlier attempts open, because the server returns this error before it
+            // checks for duplicates.
             Some(b"failed") if failure == Failure::Unknown && code == RESOURCE_EXHAUSTED => {
                 Failure::Denied
             }

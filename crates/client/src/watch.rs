@@ -197,7 +197,6 @@ impl WatchBuilder {
     }
 }
 
-/// A stream to one server.
 struct OpenStream {
     endpoint: EndpointId,
     responses: Streaming<WatchResponse>,
@@ -229,8 +228,8 @@ impl WatchCursor {
                 self.resume().await?;
                 continue;
             };
-            // Request progress only when idle, because some etcd versions respond ahead of events
-            // that a slow caller has not read yet.
+            // Request progress only when the stream is idle. Some etcd versions send the progress
+            // response before older events that are still queued for a slow reader.
             let response = tokio::time::timeout(self.progress_interval, live.responses.message());
             let Ok(response) = response.await else {
                 // If the channel is full, a request is already pending.
@@ -251,7 +250,8 @@ impl WatchCursor {
         }
     }
 
-    /// Whether a new stream would fail in the same way. A token error does not count.
+    /// Whether the error is permanent, so that a new stream would fail too. A token error is not,
+    /// because the client can log in again.
     fn is_refused(&self, status: &Status) -> bool {
         let is_refused = matches!(classify(status), Failure::Refused | Failure::Denied);
         is_refused && !self.client.logs_in_after(status.message())
@@ -306,14 +306,15 @@ impl WatchCursor {
             return Err(cancel_error);
         }
         if response.canceled {
-            // The client did not cause this cancellation.
+            // The server cancelled the watch without giving a reason, so resume on another server.
             self.fail_over();
             return Ok(None);
         }
         let is_progress = response.events.is_empty();
         if is_progress && response.watch_id == WATCH_ID_OF_ALL {
-            // etcd before 3.4.25 and 3.5.8 sends this response ahead of pending events. Those
-            // events have arrived by the next progress response.
+            // etcd before 3.4.25 and 3.5.8 can send a progress response before the events that it
+            // covers. So trust only the previous progress response, whose events have arrived by
+            // now.
             let last_progress = std::mem::replace(&mut self.last_progress, revision(&response));
             self.mark_seen(last_progress);
             return Ok(None);
@@ -323,8 +324,8 @@ impl WatchCursor {
         response.events.retain(|event| seen < changed_at(event));
         let newest = match response.events.last() {
             Some(event) => changed_at(event),
-            // Use the header's revision only without events. Otherwise, more events may follow up
-            // to it.
+            // Use the header's revision only for a progress response. In a response with events,
+            // the header can be ahead of events that have not been sent yet.
             None if is_progress => revision(&response),
             None => return Ok(None),
         };

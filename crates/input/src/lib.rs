@@ -116,7 +116,8 @@ impl Limit {
         bytes.try_reserve_exact(usize::try_from(size_hint).unwrap_or(usize::MAX))?;
         let mut input = input.take(self.size_bytes_max());
         input.read_to_end(&mut bytes)?;
-        // A buffer that is full at the limit would double in size for one more byte.
+        // Check for excess input without storing it, because one more byte would double the full
+        // buffer's allocation.
         if input.limit() == 0 {
             let excess = io::copy(&mut input.into_inner().take(1), &mut io::sink())?;
             self.check(self.size_bytes_max() + excess)?;

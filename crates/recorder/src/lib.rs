@@ -11,8 +11,8 @@
 //!   buffer leaves no gap in the trace;
 //! - a record stays buffered until the tracing server acknowledges it, and is resent after a
 //!   reconnect, so a running node loses only the records that did not fit;
-//! - no token is issued until the tracing server has reported this node's clock, so no other node
-//!   can learn a record number that later changes.
+//! - no token is issued until the tracing server has reported this node's clock, because earlier
+//!   records are renumbered at that point, and other nodes must not see the old numbers.
 //!
 //! Records that are still buffered when the process is killed are lost.
 

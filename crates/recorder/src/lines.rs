@@ -16,7 +16,6 @@ use tokio::{
 
 use crate::wire::invalid_data;
 
-/// Timeout for establishing a connection.
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Interval between TCP keepalive probes. Linux drops the connection after nine unanswered probes.

@@ -79,7 +79,7 @@ impl Outbox {
         self.with(|buffer| buffer.record(trace, action));
     }
 
-    /// As [`Buffer::token`], in base64.
+    /// Like [`Buffer::token`], but returns the token in base64.
     pub fn token(&self, trace: u64) -> Option<String> {
         Some(self.with(|buffer| buffer.token(trace))?.to_base64())
     }
@@ -153,8 +153,8 @@ impl Buffer {
         self.lost_count
     }
 
-    /// Adopts `clock`, up to which the tracing server has this node's records. Records that this
-    /// incarnation created before the clock was known are renumbered to follow it.
+    /// Resumes from `clock`, the vector clock of this node's last record on the tracing server.
+    /// Records that this process has already created are renumbered to come after that record.
     pub fn start(&mut self, clock: &VectorClock) {
         if self.is_started {
             return;

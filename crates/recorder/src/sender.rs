@@ -19,7 +19,6 @@ use crate::{
     wire::{Frame, PAYLOAD_SIZE_BYTES_MAX, REPLACED, Reader, Writer},
 };
 
-/// Delay before reconnecting.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Timeout for connecting and completing the handshake.

@@ -1,8 +1,8 @@
 //! The tracing server's wire protocol: frames over TCP.
 //!
-//! A frame consists of a `u32` payload size, a `u32` payload checksum, and the payload.
-//! Integers are little-endian. The checksum is seeded with the frame's number in its
-//! direction, counted from 0. A payload is a type byte followed by text.
+//! A frame consists of a `u32` payload size, a `u32` payload checksum, and the payload. Integers
+//! are little-endian. The checksum is seeded with the frame's sequence number, which starts at 0 in
+//! each direction. A payload is a type byte followed by text.
 //!
 //! Received data is bounded in size, and is used only after its checksum is verified.
 
@@ -24,11 +24,12 @@ pub const REPLACED: &str = "another process has come under this name";
 pub enum Frame {
     /// A node's handshake, with its name.
     Hello(String),
-    /// Lines as in `trace_output.log`.
+    /// A batch of records, one per line, in the format of `trace_output.log`.
     Records(String),
     /// The node is stopping and has sent all its records.
     Bye,
-    /// The handshake response: the clock up to which the tracing server has the node's records.
+    /// The handshake response: the vector clock from which the node resumes, which covers all its
+    /// records on the tracing server.
     Welcome(VectorClock),
     /// The tracing server acknowledges all records up to this number.
     Taken(u64),

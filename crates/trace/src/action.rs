@@ -1,12 +1,13 @@
-//! Recorded actions: those of KVRaft (Go), under their original names, and our own.
+//! The actions that trace records describe: those of KVRaft (Go), under their original names, and
+//! those added by this implementation.
 //!
 //! An action's name is its variant name, and its body is a JSON object of the variant's fields in
-//! declaration order, which keeps it compatible with readers of older traces. New fields come last
+//! declaration order. Tools written for KVRaft (Go) traces can thus read ours. New fields come last
 //! and are omitted if unknown, so older bodies still parse.
 //!
-//! Preserved quirks: `Token` is `""` in a sent request (which is recorded before its token exists),
-//! `null` in a sent response, and base64 elsewhere. A cluster view is base64, with one byte per
-//! server.
+//! These quirks of KVRaft (Go) are preserved: `Token` is `""` in a sent request (which is recorded
+//! before its token exists), `null` in a sent response, and base64 elsewhere. A cluster view is
+//! base64, with one byte per server.
 
 use serde::{Deserialize, Serialize};
 
@@ -113,9 +114,9 @@ pub enum Action {
     },
     /// A server was notified of a leader's failure.
     ServerFailRecvd { failed_server_id: u64 },
-    /// A server has handled that failure.
+    /// A server has finished handling a leader's failure.
     ServerFailHandled { failed_server_id: u64 },
-    /// A new leader's first entry.
+    /// A new leader appends its initial no-op entry.
     NoOpRequest {},
     /// A server received a client's put.
     PutRecvd { client_id: String, op_id: u64, key: String, value: String },
@@ -142,7 +143,7 @@ pub enum Action {
     AppendEntriesResponseRecvd(AppendResponse),
     /// A leader repairs a follower's log.
     ForceFollowerLog { server_index: u64, next_index: u64, match_index: u64 },
-    /// The end of a server's log.
+    /// A server reports the term and index of its last log entry.
     ServerLogState { server_id: u64, term: u64, log_idx: u64, token: Option<String> },
 
     // Actions added by this implementation.
@@ -170,7 +171,7 @@ pub enum Action {
     ForwardRecvd { server_id: u64, from: u64 },
     /// A server's commit index advanced.
     CommitAdvanced { server_id: u64, index: u64 },
-    /// The end of a server's log was overwritten.
+    /// A server's log was truncated, starting at `first_index`.
     LogTruncated { server_id: u64, first_index: u64 },
     /// A new membership configuration took effect.
     MembersChanged { server_id: u64, index: u64, members: Vec<u64> },
@@ -238,7 +239,7 @@ pub struct Command {
 pub struct ClientInfo {
     /// The client id; empty if there is no client.
     pub client_id: String,
-    /// The operation's number.
+    /// The operation's sequence number.
     pub op_id: u64,
 }
 
@@ -248,7 +249,7 @@ pub struct ClientInfo {
 pub struct AppendResponse {
     /// The follower's term.
     pub term: u64,
-    /// Whether its log matches.
+    /// Whether the follower's log matches the request's previous entry.
     pub success: bool,
     /// The trace token; see the module documentation.
     #[serde(default)]

@@ -1,8 +1,8 @@
 //! Vector clocks (Mattern 1989).
 //!
 //! Each node numbers its own records from 1, and also tracks the highest count that it has seen
-//! from every other node. An event happened before another if and only if the other's clock has
-//! reached it.
+//! from every other node. Record `a` of node `n` happened before another record `b` if and only if
+//! `a.clock[n] <= b.clock[n]`.
 //!
 //! Invariant: components are sorted by name, names are unique, and no component is 0.
 
@@ -91,7 +91,7 @@ impl FromIterator<(Identity, u64)> for VectorClock {
     }
 }
 
-/// As in ShiViz logs: `{"a":1, "b":2}`.
+/// Formats the clock as in ShiViz logs: `{"a":1, "b":2}`.
 impl fmt::Display for VectorClock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("{")?;
@@ -122,7 +122,7 @@ impl<'de> de::Visitor<'de> for ClockVisitor {
     type Value = VectorClock;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a vector clock: an object of counts by name")
+        f.write_str("a vector clock: an object that maps node names to counts")
     }
 
     fn visit_map<A: de::MapAccess<'de>>(self, mut map: A) -> Result<VectorClock, A::Error> {
@@ -153,8 +153,8 @@ pub(crate) fn from_components(
     Ok(VectorClock(components))
 }
 
-/// The maximum number of nodes in a clock. More could not be viewed, and the limit bounds the cost
-/// of hostile input.
+/// The maximum number of nodes in a clock. The viewer could not display more, and the limit bounds
+/// the cost of hostile input.
 pub const CLOCK_NODES_MAX: usize = 1024;
 
 /// The maximum size of a node's name.

@@ -1,9 +1,9 @@
 //! Conversion between traces and recorded runs.
 //!
-//! A trace has clocks and actions; a run has causes, states and operations. When converting a
-//! trace, causes are derived from tokens, or from clock growth if there are no tokens. States are
-//! derived from the actions, so for other programs a run shows only what they recorded. When
-//! converting a run, clocks are derived from causes.
+//! A trace has vector clocks and actions, whereas a run has causes, server states and client
+//! operations. From trace to run, causes are derived from tokens or, without tokens, from increases
+//! in the clocks. States are derived from the actions, so the run of another program shows only the
+//! state that it recorded. From run to trace, clocks are derived from causes.
 
 mod from_log;
 mod named;

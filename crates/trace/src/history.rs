@@ -1,8 +1,9 @@
 //! The happens-before relation over the records of a trace.
 //!
-//! Clock components are converted to ranks: a host's component `c` becomes the number of that
-//! host's records whose own count is at most `c`. So a log that has gaps or starts in the middle
-//! can still be ordered. The verifier checks whether the clocks are correct.
+//! A record's own count is its host's component of its vector clock. Its rank is its 1-based
+//! position among that host's records in the log. Clocks are converted to ranks: a component `c`
+//! becomes the number of that host's records whose own count is at most `c`. This allows ordering a
+//! log that has gaps or starts in the middle. The module `verify` checks the clocks themselves.
 
 use std::collections::{BTreeMap, BinaryHeap};
 
@@ -25,7 +26,7 @@ pub struct History<'a> {
     places: Vec<(Host, u64)>,
     /// The indexes of each host's records, in log order.
     by_host: Vec<Vec<u32>>,
-    /// The own counts of each host's placeholders for lost records, in log order.
+    /// For each host, the own clock components of its `RecordsLost` placeholders, in log order.
     lost: Vec<Vec<u64>>,
     /// Each record's clock as ranks by host, without zeros.
     known: Vec<Vec<(Host, u64)>>,
@@ -122,7 +123,7 @@ impl<'a> History<'a> {
         &self.known[record as usize]
     }
 
-    /// The number of a host, or `None` if it has no records.
+    /// The index of a host, or `None` if it has no records.
     #[must_use]
     pub fn host(&self, identity: &str) -> Option<Host> {
         self.numbers.get(identity).copied()
@@ -154,7 +155,7 @@ impl<'a> History<'a> {
         one != other && rank <= self.known(other, host)
     }
 
-    /// The first record whose own count is not greater than that of its host's previous record.
+    /// Returns the first record at which a host's own clock component fails to increase.
     #[must_use]
     pub fn out_of_order(&self) -> Option<u32> {
         self.out_of_order
@@ -186,8 +187,8 @@ impl<'a> History<'a> {
     }
 }
 
-/// A topological sort. Each host's next record waits for one predecessor that has not been output
-/// yet.
+/// The state of a topological sort. Each host's next record is either ready, or blocked on a
+/// predecessor that has not been output yet.
 struct Order<'h, 'a> {
     history: &'h History<'a>,
     /// The number of records output so far, by host.

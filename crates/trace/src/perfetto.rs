@@ -1,8 +1,8 @@
 //! Exports a run for the Perfetto viewer (ui.perfetto.dev) and Chrome's `about:tracing`.
 //!
-//! Nodes are shown as threads of one process. Events are slices of one microsecond, because arrows
-//! need a slice at both ends. Leadership periods are slices between elections. Operations and bands
-//! are asynchronous slices, which may overlap.
+//! Nodes are shown as threads of one process. Each event is drawn as a slice of one microsecond,
+//! because Perfetto can attach message arrows only to slices. Leadership periods are slices between
+//! elections. Client operations and fault intervals are asynchronous slices, which may overlap.
 //!
 //! Times are in microseconds. A run with logical time gets ten microseconds per step.
 

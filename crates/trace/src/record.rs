@@ -114,7 +114,8 @@ impl Record {
 /// The number of distinct [`crate::history::Host`] values.
 const HOST_COUNT_MAX: usize = 1 << 16;
 
-/// Replaces the line breaks of pretty-printed JSON with spaces. JSON strings cannot contain any.
+/// Replaces the line breaks of pretty-printed JSON with spaces. This is safe because JSON strings
+/// cannot contain unescaped line breaks.
 pub(crate) fn one_line(body: &str) -> Box<str> {
     match body.contains(['\n', '\r']) {
         true => body.replace(['\n', '\r'], " ").into(),

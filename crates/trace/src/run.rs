@@ -309,7 +309,8 @@ pub enum Outcome {
 pub struct Point {
     /// The time.
     pub at: u64,
-    /// The log index at which it was executed, or whose resulting state it read.
+    /// The log index at which it was executed, or, for a read, the index of the last entry that it
+    /// observed.
     pub index: u64,
 }
 

@@ -16,7 +16,7 @@ use crate::{
 /// The first line of a log whose records start with the host, as in KVRaft (Go) and here.
 pub const HEADER: &str = r"(?<host>\S*) (?<clock>{.*})\n(?<event>.*)";
 
-/// ShiViz's own default: the event first.
+/// The first line of a log whose records start with the event, which is ShiViz's default.
 const HEADER_EVENT_FIRST: &str = r"(?<event>.*)\n(?<host>\S*) (?<clock>{.*})";
 
 /// The maximum number of events per window. ShiViz needs half a second for this many, and minutes
@@ -67,10 +67,10 @@ pub(crate) fn checked_order(history: &History<'_>) -> Result<Vec<u32>, WindowErr
 /// The reason why a log cannot be exported to ShiViz.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WindowError {
-    /// A node's own count does not increase from record to record.
+    /// A node's own clock component does not increase from record to record.
     #[error(
-        "line {line}: this node's own clock does not increase; run `kvraft trace verify` for \
-         details"
+        "line {line}: this node's own clock component did not increase since its previous \
+         record; run `kvraft trace verify` for details"
     )]
     Clocks {
         /// The record's line.
@@ -78,13 +78,14 @@ pub enum WindowError {
     },
     /// Two records happened before each other.
     #[error(
-        "line {line}: this record happened before itself; run `kvraft trace verify` for details"
+        "line {line}: the vector clocks form a cycle, so this record would precede itself; \
+         run `kvraft trace verify` for details"
     )]
     Cycle {
         /// The record's line.
         line: u64,
     },
-    /// Two names collide after replacing spaces, at which ShiViz would end a name.
+    /// Two names are equal after their spaces are replaced. ShiViz does not allow spaces in names.
     #[error("two nodes are named {0:?} after replacing the spaces in their names")]
     Names(String),
 }

@@ -30,7 +30,7 @@ pub struct Token {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     /// The input is truncated.
-    #[error("the token is truncated in {0}")]
+    #[error("the token is truncated: cannot read {0}")]
     Short(&'static str),
     /// A value has an unexpected MessagePack type.
     #[error("{what}: unexpected MessagePack type {byte:#04x}")]
@@ -50,10 +50,10 @@ pub enum TokenError {
     #[error("the clock has {0} nodes; the limit is {CLOCK_NODES_MAX}")]
     Nodes(usize),
     /// The input has trailing bytes.
-    #[error("{0} bytes after the end")]
+    #[error("the token has {0} trailing bytes")]
     Trailing(usize),
     /// The text is not base64.
-    #[error("not base64")]
+    #[error("the token is not valid base64")]
     Base64,
 }
 
@@ -96,7 +96,7 @@ impl Token {
         }
         let mut components = Vec::new();
         for _ in 0..count {
-            components.push((input.text("a node's name")?, input.number("a count")?));
+            components.push((input.text("a node's name")?, input.number("a clock component")?));
         }
         if !input.0.is_empty() {
             return Err(TokenError::Trailing(input.0.len()));
@@ -161,7 +161,6 @@ impl<'a> Input<'a> {
         Ok(self.take(1, what)?[0])
     }
 
-    /// Reads a big-endian number of `size` bytes.
     fn big_endian(&mut self, size: usize, what: &'static str) -> Result<u64, TokenError> {
         Ok(self.take(size, what)?.iter().fold(0, |number, byte| number << 8 | u64::from(*byte)))
     }

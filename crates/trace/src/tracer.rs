@@ -3,7 +3,7 @@
 //! Invariants:
 //! - every record increments the node's own component, so its records are numbered 1, 2, 3 …
 //!   without gaps, across all traces;
-//! - a token's clock equals that of the record of its generation.
+//! - a token carries the same clock as its `GenerateTokenTrace` record.
 
 use std::sync::Arc;
 
@@ -74,8 +74,8 @@ impl Tracer {
         self.stamp(token.trace_id, &action)
     }
 
-    /// Merges `clock` without creating a record. The node's own component is kept, because another
-    /// node's value for it is from an earlier incarnation, or wrong.
+    /// Merges `clock` without creating a record. This node's own component is never raised: a
+    /// higher value in `clock` is either wrong or from before a restart.
     pub fn merge(&mut self, clock: &VectorClock) {
         let own = self.clock.get(&self.identity);
         self.clock.merge(clock);

@@ -30,12 +30,12 @@ pub enum Fault {
     NotInOwn { host: String },
     /// Records of a node are missing.
     #[error(
-        "hole: {host} counts {found} where {expected} comes next; {} missing",
+        "hole: the clock of {host} is {found}, but {expected} was expected; {} missing",
         records(found - expected)
     )]
     Hole { host: String, expected: u64, found: u64 },
-    /// A node's own count does not increase.
-    #[error("clock decreased: {host} counts {found} after {before}")]
+    /// A node's own clock component does not increase.
+    #[error("clock did not increase: the own count of {host} went from {before} to {found}")]
     StepBack { host: String, before: u64, found: u64 },
     /// A node's component for another node decreased.
     #[error("clock decreased: the count of {of} at {host} went from {before} to {found}")]
@@ -47,7 +47,10 @@ pub enum Fault {
     #[error("the clock of {host} includes record {found} of {of}, whose last record is {last}")]
     AheadOfEvents { host: String, of: String, found: u64, last: u64 },
     /// The clock includes a record, but not that record's causal past.
-    #[error("the clock of {host} includes record {count} of {of}, but not its causes on {lacks}")]
+    #[error(
+        "the clock of {host} includes record {count} of {of}, but not all records of {lacks} \
+         that precede it"
+    )]
     NotTransitive { host: String, of: String, count: u64, lacks: String },
     /// The record happened before itself.
     #[error("cycle: this record of {host} happened before itself")]

@@ -6,7 +6,8 @@
 //!
 //! Invariants:
 //! - only the named check counts; other failures are reported separately;
-//! - it exits at its deadline regardless of the bug, as long as the lanes return.
+//! - the program exits at its deadline, unless the bug makes a server's `step` function loop
+//!   forever.
 
 use std::{
     path::{Path, PathBuf},
@@ -151,7 +152,8 @@ fn main() -> ExitCode {
 
 /// Runs the search or replay, and returns the result as JSON.
 fn hunt(arguments: &Arguments) -> Result<Value, String> {
-    // A panic inside a run is a finding, and counted as such.
+    // Silence panic messages. The simulator catches a panic inside a run and reports it as a
+    // failure.
     std::panic::set_hook(Box::new(|_| {}));
     if let (Some(plan), Some(folder)) = (&arguments.plan, &arguments.out) {
         return replay(plan, folder);
@@ -215,7 +217,6 @@ fn replay(plan: &Path, folder: &Path) -> Result<Value, String> {
     Ok(json!({ "check": check }))
 }
 
-/// Shrinks a failing run, unless shrinking is disabled.
 fn shrink(arguments: &Arguments, report: &Report) -> Option<Minimized> {
     if arguments.shrink_seconds == 0 {
         return None;

@@ -18,10 +18,10 @@ use std::{
 
 use parking_lot::Mutex;
 
-/// The first port of the first block.
 const FIRST: u16 = 10_000;
 
-/// The number of ports in a block. The first one marks the claim, and is never allocated.
+/// The number of ports in a block. The process listens on the first port to reserve the block, so
+/// that port is never allocated.
 const BLOCK_SIZE: u16 = 50;
 
 /// The number of blocks that fit below port 32,000.

@@ -14,11 +14,12 @@ use crate::run::output;
 /// Enough clients to sustain the rate while responses are delayed.
 const CLIENT_COUNT: u32 = 256;
 
-/// About as long as a compaction: a shorter baseline would miss the machine's rare stalls.
+/// The duration of the baseline measurement. It is about as long as a compaction, so that both
+/// measurements are equally likely to include the machine's rare stalls.
 const BASELINE_SECONDS: u64 = 30;
 
-/// A compaction counts as finished when the tables do not shrink for this long. It must exceed the
-/// 2 s for which the removal may wait for a checkpoint.
+/// A compaction counts as finished when the tables do not shrink for this long. It must exceed 2 s,
+/// the time that a compaction may wait for a checkpoint before it removes records.
 const POLL_INTERVAL: Duration = Duration::from_secs(4);
 
 /// The maximum factor by which p99 latency may grow.

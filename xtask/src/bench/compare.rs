@@ -59,7 +59,6 @@ struct System {
     authority: Option<PathBuf>,
 }
 
-/// Columns of the tables.
 const COLUMNS: &str = "operations/s | p50 ms | p99 ms | CPU µs/operation | RSS MiB";
 
 /// Measures the systems and prints markdown on stdout; progress goes to stderr.
@@ -81,7 +80,8 @@ pub(crate) fn bench_etcd(root: &Path, options: &BenchOptions) -> Result<()> {
         pids: cluster.pids(),
         authority: cluster.certificate.as_ref().map(|files| files.authority.clone()),
     };
-    // No-op servers do not support TLS, and bound only our own load generator.
+    // Skip the no-op servers with TLS, which they do not support, and with the Go client, because
+    // they show the upper bound only for our own load generator.
     let no_op = (!tls && !go_client).then(|| start_no_op(&program)).transpose()?;
     let (_no_op, no_op) = no_op.unzip();
     let systems: Vec<System> = servers.iter().map(system).chain(no_op).collect();
@@ -95,7 +95,7 @@ pub(crate) fn bench_etcd(root: &Path, options: &BenchOptions) -> Result<()> {
     for clients in &options.clients {
         etcd_peak = etcd_peak.max(rounds(&program, &systems, options, *clients, None)?[0][0]);
     }
-    // The Go client has no fixed rate.
+    // The Go load generator cannot run at a fixed rate.
     if *go_client {
         return Ok(());
     }
@@ -104,7 +104,6 @@ pub(crate) fn bench_etcd(root: &Path, options: &BenchOptions) -> Result<()> {
     rounds(&program, &systems, options, RATE_CLIENT_COUNT, Some(rate)).map(drop)
 }
 
-/// Starts three no-op servers.
 fn start_no_op(kvraft: &Path) -> Result<(Vec<Guard>, System)> {
     let first = free_ports(3)?;
     let addresses = [first, first + 1, first + 2].map(|port| format!("127.0.0.1:{port}"));
@@ -147,7 +146,6 @@ fn rounds(
     Ok(medians)
 }
 
-/// One run of the load generator.
 fn measure(system: &System, load: &mut Command) -> Result<[f64; 5]> {
     let before = Usage::of(&system.pids)?;
     let reading = Reading::parse(&output(load)?)?;

@@ -28,7 +28,6 @@ pub(super) struct SetupOptions {
     data_dir: Option<PathBuf>,
 }
 
-/// The kvraft and etcd binaries.
 pub(super) struct Setup {
     pub(super) kvraft: PathBuf,
     /// By default, the etcd release pinned in `conformance/go.mod`.

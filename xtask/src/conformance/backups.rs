@@ -53,7 +53,7 @@ impl Tools {
     }
 
     fn to_etcd_and_back(&self, file: &Path, etcd: &Path, again: &Path, hash: &str) -> Result<()> {
-        // Checks every page.
+        // `snapshot status` validates every page of the file.
         output(Command::new(&self.etcdutl).args(["snapshot", "status"]).arg(file))?;
         let mut restore = Command::new(&self.etcdutl);
         output(restore.args(["snapshot", "restore"]).arg(file).arg("--data-dir").arg(etcd))?;
@@ -100,7 +100,7 @@ fn serve<T>(
     Ok(done)
 }
 
-/// Puts, a lease, deletions and a compaction.
+/// Writes test data: puts, a lease, deletions and a compaction.
 fn fill(endpoints: &str) -> Result<()> {
     let run = |arguments: &[&str]| output(etcdctl(endpoints).args(arguments));
     for number in 0..20 {

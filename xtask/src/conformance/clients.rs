@@ -23,7 +23,7 @@ pub(crate) enum Access {
     PasswordAndTls,
 }
 
-/// The typical initial setup and the recommended one.
+/// The two usual configurations: no security, and passwords with TLS.
 pub(crate) const BOTH: &[Access] = &[Access::Open, Access::PasswordAndTls];
 
 /// Tests the Python clients. With `quick`, uses only servers without authentication.
@@ -59,7 +59,8 @@ pub(crate) fn python<'a>(root: &'a Path, servers: &'a [PathBuf], quick: bool) ->
 pub(crate) fn node<'a>(root: &'a Path, servers: &'a [PathBuf]) -> Step<'a> {
     Step::new("Node's client: etcd3", || {
         need("npm", "npm")?;
-        // Node resolves modules relative to the test files.
+        // Copy the tests into the target directory, because Node needs `node_modules` next to the
+        // test files.
         let tests = target_folder(root)?.join("conformance/node");
         fs::create_dir_all(&tests)?;
         for file in fs::read_dir(root.join("conformance/node"))? {

@@ -35,7 +35,6 @@ impl Etcdctl<'_> {
         Ok(Running { guard, printed })
     }
 
-    /// Grants a lease and returns its id.
     fn grant(&self, seconds: u32) -> Result<String> {
         let printed = self.run(&["lease", "grant", &seconds.to_string()])?;
         let id = printed.split(' ').nth(1).unwrap_or_default().to_owned();

@@ -19,7 +19,6 @@ use crate::run::{need, output};
 /// Timeout per test. Tests have their own timeouts, but a few can wait forever.
 const TIME_MAX: Duration = Duration::from_secs(5 * 60);
 
-/// Concurrent tests per CPU.
 const TESTS_PER_PROCESSOR: usize = 2;
 
 /// Arguments for new network and PID namespaces, whose processes all exit with the first one.
@@ -29,7 +28,8 @@ const UNSHARE_ARGS: [&str; 5] = ["--net", "--pid", "--fork", "--kill-child", "--
 /// directory, and the command that will run the test.
 type Prepare<'a> = dyn Fn(&Path, &Tests, &Path, &mut Command) -> Result<()> + Sync + 'a;
 
-/// Runs the tests against each server. Only failures with the last one, kvraft, are errors.
+/// Runs the tests against each server binary. Only failures with the last binary, which is kvraft,
+/// cause an error.
 pub(super) fn run_suites(
     go: &Go,
     name: &str,
@@ -70,7 +70,8 @@ pub(super) fn select_tests<'a, 'b>(
         for name in printed.lines().filter(is_test) {
             let matches_test = |line: &mut &str| line.split('/').next() == Some(name);
             let mut found: Vec<_> = excluded.extract_if(.., matches_test).collect();
-            // Shortest first: Go stops at a longer pattern that could still match.
+            // Put the least nested patterns first. Go stops at the first pattern that could match a
+            // subtest, and would ignore a later one that skips the parent.
             found.sort_by_key(|line| line.matches('/').count());
             if found.contains(&name) {
                 whole_count += 1;

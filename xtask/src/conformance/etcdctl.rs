@@ -8,7 +8,6 @@ use anyhow::{Context, Result, ensure};
 use crate::cluster::{Cluster, etcdctl_at};
 use crate::run::output;
 
-/// An `etcdctl` binary and its target cluster.
 pub(super) struct Etcdctl<'a> {
     pub(super) cluster: &'a mut Cluster,
     pub(super) program: &'a Path,

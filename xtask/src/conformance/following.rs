@@ -91,7 +91,6 @@ fn change(etcd: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A running `kvraft follow`.
 struct Follow {
     running: Guard,
     log: PathBuf,

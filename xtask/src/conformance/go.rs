@@ -27,14 +27,12 @@ pub(crate) struct Go {
     requirements: Option<PathBuf>,
 }
 
-/// A compiled test program.
 pub(crate) struct Tests {
     pub(crate) program: PathBuf,
     /// The working directory that the tests expect.
     pub(crate) folder: PathBuf,
 }
 
-/// Test results for one server.
 #[derive(Default)]
 pub(crate) struct Score {
     pub(crate) passed: usize,
@@ -146,7 +144,6 @@ impl Go {
         self.tool("etcd", "go.etcd.io/etcd/server/v3")
     }
 
-    /// Compiles the tests of a package.
     pub(crate) fn tests(&self, package: &str) -> Result<Tests> {
         self.tests_with(package, &[])
     }
@@ -160,7 +157,6 @@ impl Go {
         Ok(Tests { program, folder: folder.trim().into() })
     }
 
-    /// Returns the path of a test binary's log.
     pub(crate) fn log(&self, name: &str) -> PathBuf {
         self.programs.join(format!("{name}.log"))
     }

@@ -41,7 +41,6 @@ struct Node {
     folder: PathBuf,
     /// The uid and gid to run as, if not ours: PostgreSQL refuses to run as root.
     owner: Option<(u32, u32)>,
-    /// The Patroni executable.
     program: PathBuf,
     running: Option<Guard>,
 }
@@ -56,7 +55,8 @@ struct Writes {
 pub(crate) fn step<'a>(root: &'a Path, servers: &'a [PathBuf]) -> Step<'a> {
     Step::new("Patroni: the primary and the store's leader are killed", || {
         need("psql", "postgresql-client")?;
-        // Use Debian's Python, which other users can run regardless of where this user's Python is.
+        // Use Debian's Python, because Patroni may run as the `postgres` user, which may not have
+        // access to this user's Python.
         let patroni = install_python(root, "patroni", "/usr/bin/python3")?.join("patroni");
         on_each(servers, BOTH, |cluster| conform(cluster, &patroni))
     })
@@ -249,7 +249,6 @@ fn primary(cluster: &Cluster) -> Result<String> {
     Ok(name.trim().to_owned())
 }
 
-/// Returns the tail of each Patroni log.
 fn logs(nodes: &[Node]) -> String {
     let end =
         |node: &Node| format!("{}:\n{}", node.name, log_tail(&node.folder.join("patroni.log")));

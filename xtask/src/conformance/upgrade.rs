@@ -42,7 +42,8 @@ fn roll(cluster: &mut Cluster, older: &Path, newer: &Path) -> Result<()> {
                 load.wait_for_more(100)?;
                 cluster.restart_as(at, program)?;
                 println!("{} runs {}", cluster.servers[at].name, program.display());
-                // Test each build as the leader of the other.
+                // Make the restarted server the leader, so that each version leads followers of the
+                // other version.
                 cluster.kvraft(&["move-leader", &cluster.servers[at].name])?;
             }
         }

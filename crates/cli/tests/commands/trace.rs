@@ -86,7 +86,8 @@ fn errors_report_their_position() {
     fs::write(&file, log(3).replace("\"server1\":2}", "\"server1\":1}")).unwrap();
     let verified = trace(&["verify", file.to_str().unwrap()]);
     assert_eq!(verified.status.code(), Some(100));
-    assert!(stdout(&verified).contains("line 3: clock decreased: server1 counts 1 after 1"));
+    let problem = "line 3: clock did not increase: the own count of server1 went from 1 to 1";
+    assert!(stdout(&verified).contains(problem));
     let checked = trace(&["check", file.to_str().unwrap()]);
     assert_eq!(checked.status.code(), Some(1));
 

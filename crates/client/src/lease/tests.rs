@@ -66,7 +66,7 @@ impl Renewals {
 impl Lease for Fake {
     async fn lease_grant(&self, _: Request<LeaseGrantRequest>) -> RpcResult<LeaseGrantResponse> {
         if self.renewals == Renewals::SlowGrant {
-            // The latency under test.
+            // Delay the response for longer than the TTL.
             tokio::time::sleep(SECOND * 11 / 10).await;
         }
         let ttl = self.renewals.ttl_s();
@@ -206,7 +206,8 @@ async fn a_missing_lease_cannot_be_renewed() {
     assert!(matches!(error, Error::Refused { code: tonic::Code::NotFound, .. }), "{error}");
 }
 
-/// This must work outside a runtime too: the lease stays alive, so the lock would never be freed.
+/// Dropping a lock releases it even outside a runtime. Otherwise it would be held forever, because
+/// its lease is still being renewed.
 #[test]
 fn dropped_lock_is_released() {
     let runtime = Runtime::new().unwrap();

@@ -42,8 +42,8 @@ impl Auth for Fake {
             let text = "etcdserver: authentication failed, invalid user ID or password";
             return Err(Status::invalid_argument(text));
         }
-        // Simulated latency, so that concurrent calls overlap with the login. The mock cannot
-        // observe calls that wait inside the client.
+        // Delay the login, so that concurrent calls overlap with it. A sleep is needed because the
+        // mock cannot observe calls that wait inside the client.
         tokio::time::sleep(Duration::from_millis(100)).await;
         Ok(Response::new(AuthenticateResponse { token: number.to_string(), header: None }))
     }

@@ -20,7 +20,6 @@ impl Fake {
         Self(Arc::new(Mutex::new((Vec::new(), statuses.into_iter().collect()))))
     }
 
-    /// Starts the server and returns a client for it.
     fn client(&self) -> Client {
         let address = serve(
             Server::builder()

@@ -1,7 +1,7 @@
 //! The order of a pipeline's operations.
 //!
-//! Invariant: an operation waits for all earlier ones that name one of its keys or a range of keys,
-//! and one that names a range waits for all earlier ones.
+//! Invariant: an operation on single keys waits for all earlier operations on any of those keys,
+//! and for all earlier range operations. A range operation waits for all earlier operations.
 
 use std::{collections::HashMap, hash::BuildHasher as _};
 
@@ -64,7 +64,7 @@ impl Turn {
     }
 }
 
-/// The keys that a transaction names; `None` if it names a range.
+/// Returns the keys that a transaction accesses, or `None` if it accesses a range.
 pub(super) fn keys_of(request: &TxnRequest) -> Option<Vec<Bytes>> {
     let compared = request.compare.iter().map(|it| Some((&it.key, &it.range_end[..])));
     let ops = request.success.iter().chain(&request.failure).filter_map(|op| op.request.as_ref());

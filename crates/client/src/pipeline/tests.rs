@@ -25,10 +25,9 @@ struct Fake {
     permits: Arc<Semaphore>,
     /// The operation numbers, in arrival order.
     ops: Arc<Mutex<Vec<u64>>>,
-    /// The response to status requests.
     status: StatusResponse,
     parts: Streaming,
-    /// The kind of each range request. The revision advances after each.
+    /// The kind of each received range request. The store's revision increases with every request.
     ranges: Arc<Mutex<Vec<&'static str>>>,
 }
 
@@ -150,7 +149,8 @@ fn two() -> NonZeroUsize {
     NonZeroUsize::new(2).unwrap()
 }
 
-/// Bounds calls that must block, which emits no event. A slow machine cannot fail these checks.
+/// How long to wait before concluding that a call blocks. A slow machine cannot cause a false
+/// failure, because the call is expected to time out.
 const BRIEF: Duration = Duration::from_millis(50);
 
 /// Each result carries its operation's number. A missing key yields `None`.
@@ -199,7 +199,7 @@ async fn in_flight_operations_are_bounded() {
     assert_eq!(ops, [1, 3]);
 }
 
-/// A get waits for the put before it on the same key, and not for others.
+/// A get waits for an earlier put on the same key, but not for puts on other keys.
 #[tokio::test]
 async fn operations_on_one_key_keep_their_order() {
     let fake = Fake::new(0);

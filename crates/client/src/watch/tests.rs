@@ -63,7 +63,6 @@ impl Fake {
         serve(Server::builder().add_service(WatchServer::new(self.clone())))
     }
 
-    /// The requested start revisions.
     fn starts(&self) -> Vec<i64> {
         self.received.lock().iter().map(|request| request.start_revision).collect()
     }
@@ -125,7 +124,7 @@ fn events(revisions: &[i64]) -> Result<WatchResponse, Status> {
     Ok(WatchResponse { events: revisions.iter().map(event).collect(), ..progress(1_000) })
 }
 
-/// The revisions of the next events; none for progress.
+/// Returns the revisions of the events in the next response. Empty for a progress notification.
 async fn next(watch: &mut Watch) -> Vec<i64> {
     let response = watch.try_next().await.unwrap().unwrap();
     response.events.iter().map(|event| event.kv.as_ref().unwrap().mod_revision).collect()
@@ -154,7 +153,8 @@ async fn a_dropped_watch_ends_at_the_server() {
     tokio::time::timeout(Duration::from_secs(20), fake.ended.notified()).await.unwrap();
 }
 
-/// The stream is lost before the first event.
+/// If the stream is lost before the first event, the watch resumes from the revision at which it
+/// was created.
 #[tokio::test]
 async fn watch_from_now_keeps_its_start_revision() {
     let (fake, client) = Fake::client([vec![created(9)], vec![created(20), events(&[10])]]);
@@ -185,8 +185,8 @@ async fn progress_advances_resume_revision() {
     assert_eq!(next(&mut watch).await, [60]);
 }
 
-/// An idle watch requests progress and resumes from there. The latest response does not count yet,
-/// because old etcd versions send it ahead of pending events.
+/// An idle watch requests progress and resumes from there. It resumes after the second-to-last
+/// progress response, because old etcd versions may send the last one before pending events.
 #[tokio::test]
 async fn idle_watch_requests_progress() {
     let (fake, client) = Fake::client([vec![created(9)], vec![created(90), events(&[61])]]);

@@ -1,4 +1,4 @@
-//! Tests a server's record of recent changes by clients.
+//! Tests the activity API, which reports the keys that clients changed recently.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use kvraft_proto::{

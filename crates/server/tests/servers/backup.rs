@@ -93,7 +93,7 @@ async fn concurrent_snapshots_are_complete() {
     server.stop().await;
 }
 
-/// Counts the snapshot files in a directory, which are open but have no name.
+/// Counts the snapshot files in a directory, which are unlinked but still open.
 #[cfg(target_os = "linux")]
 fn snapshot_file_count(directory: &Path) -> usize {
     let name = directory.canonicalize().unwrap().join("data/backup.new (deleted)");
@@ -116,7 +116,7 @@ async fn stalled_clients_hold_at_most_two_snapshot_files() {
         tokio::time::timeout(TEST_TIME_MAX, parts.message()).await.unwrap().unwrap();
         parts
     };
-    // Clients that arrive at the same state share a file.
+    // Clients that request a snapshot of the same state share one file.
     let mut stalled = Vec::new();
     for number in 0..3 {
         put(&mut kv, number).await;

@@ -88,8 +88,8 @@ impl Cluster {
     }
 }
 
-/// A put on one follower is readable on the other. Puts continue after the leader stops. It
-/// restarts and catches up, and all hashes match.
+/// A put on one follower is readable on the other. Puts continue after the leader stops. The old
+/// leader restarts and catches up, and all hashes match.
 #[apply(bounded_test)]
 async fn cluster_survives_its_leader() {
     let mut cluster = Cluster::start().await;

@@ -34,7 +34,6 @@ fn coord_config(lie_interval_ms: Option<u64>) -> CoordConfig {
     }
 }
 
-/// Starts three servers concurrently.
 async fn start_all(directory: &Path, coord: &CoordConfig) -> Vec<Server> {
     join_all(["0", "1", "2"].map(|name| start(directory.join(name), coord))).await
 }

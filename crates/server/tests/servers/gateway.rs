@@ -27,7 +27,6 @@ async fn start() -> (Server, TempDir) {
     start_with(|_| {}).await
 }
 
-/// Starts a server with a modified configuration.
 async fn start_with(change: impl FnOnce(&mut ServerConfig)) -> (Server, TempDir) {
     let (server, _, directory) = start_single(change).await;
     until(async || fetch(&server, "GET /readyz", "").await.0 == 200).await;
@@ -154,7 +153,8 @@ async fn streams_end_at_the_client_timeout() {
     let (server, _directory) = start().await;
     for path in ["/v3/watch", "/v3/election/observe"] {
         let body = r#"{"create_request":{"key":"YQ=="}}"#;
-        // `X-Rest` absorbs the HTTP version that `send` appends.
+        // `send` appends the HTTP version to this text, so end it with a dummy header, `X-Rest`,
+        // which takes the version as its value.
         let method_path = format!("POST {path} HTTP/1.1\r\nGrpc-Timeout: 1S\r\nX-Rest:");
         let received = read_all(send(&server, &method_path, body).await).await;
         assert!(received.contains(r#""message":"context deadline exceeded""#), "{received}");
@@ -188,7 +188,7 @@ async fn probes_and_metrics_are_served() {
         let (actual, body) = fetch(&server, method_path, "").await;
         assert!(actual == status && body.contains(expected), "{method_path}: {actual} {body}");
     }
-    // An endpoint that ends with a slash.
+    // A client whose endpoint URL ends with a slash sends a double slash, and is redirected.
     let response = read_all(send(&server, "POST //v3/kv/range?a=//b", "").await).await;
     assert!(response.starts_with("HTTP/1.1 307 "), "{response}");
     assert!(response.contains("\r\nlocation: /v3/kv/range?a=//b\r\n"), "{response}");
@@ -220,7 +220,8 @@ async fn probes_and_metrics_are_served() {
     server.stop().await;
 }
 
-/// HAProxy sends OPTIONS by default, and `nc -N` closes its side right after the request.
+/// HAProxy sends OPTIONS by default, and `nc -N` half-closes the connection right after the
+/// request.
 #[apply(bounded_test)]
 async fn load_balancer_and_shell_probes_succeed_on_every_port() {
     let metrics = free_address();
@@ -241,7 +242,7 @@ async fn load_balancer_and_shell_probes_succeed_on_every_port() {
     }
     assert!(!ends_with_headers(metrics, "GET", "/health").await);
 
-    // A watcher that closes its side has left, and its stream ends.
+    // A watcher that half-closes its connection counts as disconnected, and its stream ends.
     let mut watch = send(&server, "POST /v3/watch", r#"{"create_request":{"key":"YQ=="}}"#).await;
     watch.read_u8().await.unwrap();
     watch.shutdown().await.unwrap();
@@ -286,7 +287,6 @@ async fn client_errors_do_not_count_as_server_failures() {
     server.stop().await;
 }
 
-/// Whether an HTTP/2 response has no body.
 async fn ends_with_headers(address: SocketAddr, method: &str, path: &str) -> bool {
     let socket = TcpStream::connect(address).await.unwrap();
     let (mut client, connection) = h2::client::handshake(socket).await.unwrap();
@@ -300,11 +300,12 @@ async fn ends_with_headers(address: SocketAddr, method: &str, path: &str) -> boo
     response.body().is_end_stream()
 }
 
-/// The memory is released when the client disconnects.
+/// An unread response counts against the `unread-size` limit until its client disconnects.
 #[apply(bounded_test)]
 async fn unread_responses_hold_their_memory() {
     let (server, _directory) = start_with(|config| config.limits.unread_size = 1 << 20).await;
-    // Much more than a client buffers before it reads.
+    // The value far exceeds the client's receive window, so most of the response stays on the
+    // server.
     let value = "A".repeat(800_000);
     call(&server, "/v3/kv/put", &json!({ "key": "YQ==", "value": value })).await;
     let socket = TcpStream::connect(server.local_addr()).await.unwrap();

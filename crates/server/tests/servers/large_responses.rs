@@ -1,4 +1,5 @@
-//! Responses that are streamed after their length prefix, on every transport.
+//! Tests large responses on every transport. The server sends their length first, and then streams
+//! the content.
 
 use std::{io::Write as _, time::Duration};
 
@@ -21,7 +22,7 @@ use tonic::{codegen::http::Request, transport::Channel};
 
 use super::{apply, bounded_test, channel, put_request, soon, start_single};
 
-/// Small and large values, more than all buffers between server and client hold.
+/// Sizes of the test values. Their sum exceeds all buffers between server and client.
 const VALUE_SIZES: [usize; 8] = [700_000, 10, 1_200_000, 0, 30_000, 700_001, 700_002, 500];
 
 struct Fixture {
@@ -34,7 +35,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// The budget admits one streamed response at a time.
+    /// Starts a server whose `unread-size` limit allows only one streamed response at a time.
     async fn start() -> Self {
         let (server, config, directory) = start_single(|it| it.limits.unread_size = 8 << 20).await;
         let channel = channel(&config);
@@ -74,7 +75,8 @@ impl Fixture {
         response.into_body()
     }
 
-    /// A compressed request is served by tonic, and a plain one by the connection itself.
+    /// Calls a KV method. `gzip` selects the server's code path: tonic serves compressed requests,
+    /// and the connection's task serves uncompressed ones inline.
     async fn call(&self, method: &str, message: &impl Message, gzip: bool) -> h2::RecvStream {
         let mut message = message.encode_to_vec();
         if gzip {
@@ -99,7 +101,8 @@ async fn read_body(body: &mut h2::RecvStream) -> Vec<u8> {
     bytes
 }
 
-/// Also checks the length prefix, the status, and that the encoding is the canonical one.
+/// Reads a gRPC response message. Checks its length prefix and status, and that its encoding is
+/// canonical.
 async fn read_message<T: Message + Default>(mut body: h2::RecvStream) -> T {
     let bytes = read_body(&mut body).await;
     assert_eq!(body.trailers().await.unwrap().unwrap()["grpc-status"], "0");
@@ -119,7 +122,7 @@ fn txn(operations: Vec<Op>) -> pb::TxnRequest {
     pb::TxnRequest { success, ..Default::default() }
 }
 
-/// The pairs of all operations, in order.
+/// Returns the key-value pairs in all responses of a transaction, in order.
 fn pairs_of(txn: pb::TxnResponse) -> Vec<KeyValue> {
     let pairs = txn.responses.into_iter().flat_map(|it| match it.response.unwrap() {
         Done::ResponseRange(range) => range.kvs,
@@ -185,7 +188,7 @@ async fn writes_stream_their_previous_pairs() {
         read_message(fixture.call("DeleteRange", &delete, true).await).await;
     assert!(done.deleted == 3 && done.prev_kvs == before);
 
-    // The election service reads its keys through the same state machine.
+    // The election service uses the same read path, so it must handle large values too.
     let grant = pb::LeaseGrantRequest { ttl: 3600, id: 7 };
     pb::lease_client::LeaseClient::new(fixture.channel.clone()).lease_grant(grant).await.unwrap();
     let mut election = ElectionClient::new(fixture.channel.clone());
@@ -209,7 +212,8 @@ async fn a_slow_client_gets_its_revision_after_a_compaction() {
     let mut compacting = tokio::spawn(async move { kv.compact(compaction).await });
     let old = pb::RangeRequest { revision: revision - 1, count_only: true, ..all() };
     soon(async || fixture.kv.range(old.clone()).await.err()).await;
-    // A blocked compaction emits no event. A slow machine can only make this check pass.
+    // The compaction must wait for the stalled response. Only a timeout can show that it is
+    // blocked, and a slow machine cannot cause a false failure.
     let early = tokio::time::timeout(Duration::from_millis(500), &mut compacting).await;
     assert!(early.is_err(), "the records were removed while a response needed them");
     assert!(read_message::<pb::RangeResponse>(stalled).await.kvs == fixture.pairs);
@@ -217,7 +221,7 @@ async fn a_slow_client_gets_its_revision_after_a_compaction() {
     fixture.server.stop().await;
 }
 
-/// The revision is too large for one chunk, and for the budget.
+/// The watchers receive a revision whose events exceed both one chunk and the `unread-size` limit.
 #[apply(bounded_test)]
 async fn stalled_json_watchers_do_not_exhaust_the_budget() {
     let mut fixture = Fixture::start().await;

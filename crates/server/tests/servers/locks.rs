@@ -113,8 +113,8 @@ async fn partitioned_server_does_not_release_a_held_lock() {
     stop_all(servers).await;
 }
 
-/// Calls with the same lease share one queue position. It lasts until the last call is cancelled,
-/// and while one holds the lock.
+/// Lock calls with the same lease share one key in the queue. The key is deleted when the most
+/// recent call is cancelled, unless the lease holds the lock.
 #[apply(bounded_test)]
 async fn cancelled_waiter_leaves_the_queue() {
     let (server, config, _directory) = start_single(|_| {}).await;

@@ -70,7 +70,6 @@ async fn run(config: &ServerConfig) -> Server {
     Server::start_with(config.clone(), on_fatal).await.unwrap()
 }
 
-/// Starts a single server with a modified configuration.
 async fn start_single(change: impl FnOnce(&mut ServerConfig)) -> (Server, ServerConfig, TempDir) {
     let directory = tempfile::tempdir().unwrap();
     let mut config = single_config(directory.path());

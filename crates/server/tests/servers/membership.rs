@@ -73,7 +73,6 @@ impl Fleet {
         fleet
     }
 
-    /// Starts an already configured server.
     async fn run(&mut self, id: u64) {
         let removed = Arc::clone(&self.removed);
         let on_fatal = Arc::new(move |fatal: &Fatal| match fatal {
@@ -170,7 +169,8 @@ impl Fleet {
                     assert!(members.iter().all(|member| member.id != id));
                     Some(())
                 }
-                // The previous member may have only just left, or not have published its name.
+                // Retry: the previous removal may have only just finished, or a new member may not
+                // have published its name yet.
                 Err(status) if TRANSIENT.contains(&status.message()) => None,
                 Err(status) => panic!("{status}"),
             }
@@ -359,7 +359,8 @@ async fn catching_up_server_rejects_clients() {
     fleet.leader().await;
     let id = fleet.admit(1, false).await;
     let config = fleet.configs.get_mut(&id).unwrap();
-    // Without queue space for a read, it cannot discover that it has caught up.
+    // Keep the server in its catching-up state: it needs a read to detect that it has caught up,
+    // and this limit leaves no queue space for one.
     config.limits.waiting_size = 1;
     config.request_timeout = Some(Duration::from_millis(200));
     fleet.run(id).await;
@@ -450,7 +451,8 @@ async fn server_with_stale_membership_is_contacted() {
     let mut fleet = Fleet::start(1).await;
     fleet.leader().await;
     let stale = fleet.join(1, false).await;
-    // Ensure that it has a membership that can become stale.
+    // Wait until the new server has the current member list, which will become stale while it is
+    // down.
     fleet.list(stale).await;
     fleet.halt(stale).await;
     let successor = fleet.join(1, true).await;
@@ -483,8 +485,8 @@ async fn stopping_leader_transfers_leadership() {
     let writer = Writer::start(others);
     writer.wait_for_keys(10).await;
     fleet.halt(leader).await;
-    // The old leader has received a message from its successor, which reports itself as leader a
-    // moment later. Count attempts, because a slow machine makes them longer, not fewer.
+    // The successor has already been elected, but may report that a moment later. Limit the number
+    // of polls instead of the time, so that a slow machine does not fail the test.
     let mut attempts = 0..50;
     let next = soon(async || {
         attempts.next().expect("the successor must be leader by now");
@@ -553,7 +555,8 @@ async fn membership_errors_and_updates_match_etcd() {
     let remove = MemberRemoveRequest { id: learner.id };
     assert_eq!(cluster.member_remove(remove).await.unwrap().into_inner().members.len(), 3);
 
-    // A new voter keeps its assigned id, because it remains a learner until it has started.
+    // A member that is added as a voter is reported as one in the response, but is listed as a
+    // learner until it has started.
     let peer_ur_ls = vec![format!("http://{address}")];
     let added = cluster.member_add(MemberAddRequest { peer_ur_ls, is_learner: false }).await;
     let voter = added.unwrap().into_inner().member.unwrap();

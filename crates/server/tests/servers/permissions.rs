@@ -30,7 +30,6 @@ use super::{
     range_request, run, soon, stop_all, until, watch_request, with_token,
 };
 
-/// Starts a cluster of `count` servers.
 async fn start(count: u64) -> (Vec<Server>, TempDir) {
     start_with(count, |_, _| {}).await
 }
@@ -92,7 +91,6 @@ async fn call_grpc(server: &Server, path: &'static str, body: &Value, token: &st
     }
 }
 
-/// Calls a method and asserts that it succeeds.
 async fn call_ok(server: &Server, path: &str, body: Value, token: &str) -> Value {
     let response = call(server, path, &body, token).await;
     assert_eq!(outcome(&response), "ok", "{path} {body}: {response}");
@@ -281,7 +279,8 @@ async fn password_change_invalidates_jwt() {
     let server = &servers[0];
     prepare(server).await;
     let stolen = login(server, "root").await;
-    // A client cannot replace a stream's token, so on a stream the token stands for its user.
+    // A client cannot replace the token of an open stream, so that token stays valid after role
+    // changes. Only the password change invalidates it.
     let (requests, mut responses) = watch(server, &stolen).await;
     let mut created = async || {
         requests.send(watch_request("a1", 0)).unwrap();
@@ -323,7 +322,7 @@ async fn outlive_a_token(is_jwt: bool) {
     prepare(&server).await;
     let mut leases = LeaseClient::new(connect(&server));
     let renewal = LeaseKeepAliveRequest { id: 78 };
-    // On a busy machine the token may expire before its first use. Then the next one is tried.
+    // On a busy machine the token may expire before its first use. In that case, log in again.
     let (token, creations, mut watching, renewals, mut renewed) = soon(async || {
         let token = login(&server, "u").await;
         let (creations, mut watching) = watch(&server, &token).await;
@@ -337,7 +336,8 @@ async fn outlive_a_token(is_jwt: bool) {
         is_created.then_some((token, creations, watching, renewals, renewed))
     })
     .await;
-    // Polling would extend a simple token, so each pause must outlast its time to live.
+    // Wait for the token to expire. Each use renews a simple token, so sleep for longer than its
+    // TTL between polls.
     let read = encoded(json!({ "key": "@a1" }));
     loop {
         tokio::time::sleep(time_to_live * 5 / 4).await;
@@ -390,7 +390,7 @@ async fn authentication_works_without_quorum() {
     let root = login(&servers[0], "root").await;
     call_ok(&servers[0], "maintenance/status", json!({}), &root).await;
     call_ok(&servers[0], "maintenance/snapshot", json!({}), &root).await;
-    // This server has not seen that token yet.
+    // The stopped server issued this token, and the remaining server has not seen it yet.
     let range = encoded(json!({ "key": "@a1", "serializable": true }));
     call_ok(&servers[0], "kv/range", range, &user).await;
     // As in etcd, the watch is created and receives events once there is a leader.

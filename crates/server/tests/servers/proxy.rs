@@ -11,7 +11,6 @@ use tokio::{
 
 use super::free_address;
 
-/// Whether the links are cut.
 pub(super) type Cut = watch::Sender<bool>;
 
 /// Routes peer traffic to a member through a proxy that can be cut.

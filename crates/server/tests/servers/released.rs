@@ -14,7 +14,8 @@ use kvraft_wait::soon;
 
 use super::{apply, bounded_test, put_request, run_all, stop_all};
 
-/// Revision 88, compacted at 50.
+/// The expected hash of the data in `47c66c8.tar.gz`, at revision 88 after a compaction at revision
+/// 50.
 const HASH_47C66C8: u32 = 1_061_995_563;
 
 #[apply(bounded_test)]
@@ -34,8 +35,8 @@ async fn format_1_opens_and_accepts_writes() {
 
         stop_all(servers).await;
         for config in &configs {
-            // The table must not need a rebuild, which would lose data if the log had been
-            // truncated.
+            // The old table must be readable. Rebuilding it from the log would hide an
+            // incompatibility here, and lose data where the log has been truncated.
             let damaged = config.data_dir.join("table.damaged");
             assert!(!damaged.exists(), "{}", damaged.display());
         }

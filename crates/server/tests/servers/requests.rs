@@ -63,8 +63,8 @@ async fn require_leader_and_deadlines_are_respected_without_leader() {
     let refused = kv.range(require_leader(range)).await.unwrap_err();
     assert_eq!((refused.code(), refused.message()), (Code::Unavailable, "etcdserver: no leader"));
 
-    // The liveness check passes, to avoid a restart. The KV service's check fails, to divert
-    // requests.
+    // The overall health check passes, so that the server is not restarted. The KV service's check
+    // fails, so that load balancers send requests elsewhere.
     let mut health = HealthClient::new(Endpoint::new(url).unwrap().connect().await.unwrap());
     for (service, expected) in
         [("", ServingStatus::Serving), ("etcdserverpb.KV", ServingStatus::NotServing)]
@@ -74,18 +74,21 @@ async fn require_leader_and_deadlines_are_respected_without_leader() {
         assert_eq!(status, expected as i32, "{service:?}");
     }
 
-    // Use a raw request, because the library's client would time out at the same moment.
+    // Send a raw request to see the server's response to the deadline. tonic's client would report
+    // its own timeout at the same moment.
     let message = b"\0\0\0\0\x06\x0a\x01k\x12\x01v";
     let fields = [("grpc-timeout", "100m")];
     let put = raw_request(1, "/etcdserverpb.KV/Put", "localhost", &fields, message);
     let response = raw_response(server.local_addr(), &put, 1).await;
     assert_eq!(response.kind, HEADERS);
-    // etcd's Go client retries a write if "deadline exceeded" arrives before its own deadline.
+    // The status must be `Unavailable`, because etcd's Go client retries a write if "deadline
+    // exceeded" arrives before its own deadline.
     assert!(response.payload.windows(UNAVAILABLE.len()).any(|it| it == UNAVAILABLE));
     server.stop().await;
 }
 
-/// A client that keeps a lease alive needs time to try another server.
+/// A server that has long been without a leader fails lease calls quickly, so that clients have
+/// time to try another server before their leases expire.
 #[apply(bounded_test)]
 async fn lease_calls_fail_fast_after_long_leader_loss() {
     let directory = tempfile::tempdir().unwrap();
@@ -95,14 +98,16 @@ async fn lease_calls_fail_fast_after_long_leader_loss() {
     let mut kv = KvClient::new(channel(&config));
     let mut leases = LeaseClient::new(channel(&config));
     keep_alive_until_refused(&mut leases).await;
-    // After a machine stall both may be ready, so poll the expected one first.
+    // The keep-alive stream must fail before the put times out. If the machine stalls, both futures
+    // may be ready, so poll the keep-alive first.
     tokio::select! {
         biased;
         () = keep_alive_until_refused(&mut leases) => {}
         _ = kv.put(put("v")) => panic!("the second stream waits as long as the first"),
     }
     let later_put = async {
-        // The test compares two timeouts: this put expires between one wait for a leader and two.
+        // This put serves as a timer: it times out later than a call that waits once for a leader,
+        // but earlier than one that waits twice.
         tokio::time::sleep(config.election_timeout).await;
         kv.put(put("v")).await
     };
@@ -123,7 +128,8 @@ async fn keep_alive_until_refused(leases: &mut LeaseClient<Channel>) {
     assert_eq!(responses.message().await.unwrap_err().code(), Code::Unavailable);
 }
 
-/// A leader may be elected soon, and rejected clients give up.
+/// A server without a leader still creates watches, because a leader may be elected soon and
+/// clients do not retry a rejected watch.
 #[apply(bounded_test)]
 async fn watch_is_created_after_long_leader_loss() {
     let (server, url, _directory) = start(2).await;
@@ -151,7 +157,8 @@ async fn leases_are_listed_without_a_leader() {
     server.stop().await;
 }
 
-/// etcd's client repeats the keep-alives of all leases every half second until they are answered.
+/// Keep-alives that pile up without a leader must not block the connection. etcd's client resends
+/// the keep-alives of all leases every half second until they are answered.
 #[apply(bounded_test)]
 async fn many_keep_alives_may_wait_for_a_leader() {
     let (server, _, _directory) = start(2).await;
@@ -222,7 +229,7 @@ async fn keep_alive_succeeds_while_request_queue_is_full() {
     server.stop().await;
 }
 
-/// After "too many requests", etcd's clients give up.
+/// Writes wait instead of failing with "too many requests", which etcd's clients do not retry.
 #[apply(bounded_test)]
 async fn writes_wait_under_backpressure() {
     let directory = tempfile::tempdir().unwrap();
@@ -240,8 +247,8 @@ async fn writes_wait_under_backpressure() {
     server.stop().await;
 }
 
-/// For key access, any user change invalidates a JSON Web Token. A running stream continues,
-/// because its client cannot supply a new token.
+/// After any change to users, a JSON Web Token is rejected for new key requests. A range stream
+/// that is already running continues, because its client cannot supply a new token.
 #[apply(bounded_test)]
 async fn a_long_range_outlives_its_token() {
     let directory = tempfile::tempdir().unwrap();
@@ -252,14 +259,15 @@ async fn a_long_range_outlives_its_token() {
     config.auth_token = auth_token.parse().unwrap();
     let server = run(&config).await;
     let url = format!("http://{}", server.local_addr());
-    // Much more than the server sends ahead.
+    // Store much more than the server sends before the client reads, so that the stream is still
+    // running when the token becomes invalid.
     let mut kv = KvClient::connect(url.clone()).await.unwrap();
     for number in 10..70 {
         kv.put(put_request(&format!("k{number}"), "v".repeat(300_000))).await.unwrap();
     }
     let all = RangeRequest { range_end: "l".into(), ..range_request("k") };
     let range = |token: &str| with_token(all.clone(), token);
-    // While authentication is off, any token will do.
+    // While authentication is off, any token is accepted.
     let mut parts = kv.range_stream(range("old")).await.unwrap().into_inner();
     while parts.message().await.unwrap().is_some() {}
     let token = log_in(url.clone()).await;
@@ -344,8 +352,8 @@ async fn compress_everything(channel: Channel) {
     assert!(responses.message().await.unwrap().unwrap().created);
 }
 
-/// A message is one put however it is fragmented, even with the end of stream in its own frame. A
-/// truncated message is not applied.
+/// A put is applied exactly once however its message is split into frames, even if the
+/// end-of-stream flag comes in a separate frame. A truncated message is not applied.
 async fn put_in_pieces(address: SocketAddr, kv: &mut KvClient<Channel>) {
     let message = b"\0\0\0\0\x08\x0a\x01p\x12\x03abc";
     let range = range_request("p");
@@ -424,7 +432,8 @@ async fn read_frame(connection: &mut TcpStream) -> Frame {
 async fn raw_response(address: SocketAddr, sent: &[u8], stream: u32) -> Frame {
     let mut connection = TcpStream::connect(address).await.unwrap();
     connection.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
-    // Wait for the server's settings and window, without which a client may send little.
+    // Wait for the server's settings and window update, because the initial flow-control window is
+    // too small for large requests.
     while read_frame(&mut connection).await.kind != WINDOW_UPDATE {}
     connection.write_all(&[b"\0\0\0\x04\x01\0\0\0\0", sent].concat()).await.unwrap();
     loop {

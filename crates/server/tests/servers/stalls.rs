@@ -1,4 +1,4 @@
-//! The streams, requests and probes of a stalled server.
+//! Tests how a stalled server handles streams, requests and health probes.
 
 use std::sync::{Arc, Mutex, mpsc};
 
@@ -36,7 +36,8 @@ async fn blocked_core_ends_all_streams_and_fails_readiness() {
     tokio::time::timeout(TEST_TIME_MAX, block_the_core()).await.unwrap();
 }
 
-/// The fatal-error handler runs on the core thread. This one blocks, and a removal triggers it.
+/// Blocks the core thread of a server by giving it a fatal-error handler that blocks. The handler
+/// runs on that thread when the server is removed from the cluster.
 async fn block_the_core() {
     let directory = tempfile::tempdir().unwrap();
     let configs = cluster_configs(directory.path(), 3);

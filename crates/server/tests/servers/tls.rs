@@ -113,7 +113,6 @@ async fn start_alone(directory: &TempDir, client_tls: TlsSettings) -> (Server, S
     (run(&config).await, config.listen_client)
 }
 
-/// Puts a key using these TLS settings.
 async fn put(url: &str, tls: &TlsSettings) {
     try_to_put(url, tls, TEST_TIME_MAX).await.unwrap();
 }
@@ -195,7 +194,8 @@ fn check_verifies_own_certificates() {
     let here = "127.0.0.1:1";
     for (client, peer, addresses, expected) in [
         (&good, &good, [here, here], None),
-        // Clients may trust another CA than their own.
+        // The certificate presented to clients need not be signed by the CA that verifies client
+        // certificates.
         (&foreign, &good, ["http://other:1", here], None),
         (&good, &foreign, [here, here], Some("unknown authority \"CN=other\"")),
         (&good, &revoked, [here, here], Some("is revoked")),
@@ -273,7 +273,8 @@ async fn certificates_are_renewed_while_the_server_runs() {
     put(&url, &earlier).await;
 
     fs::write(files.key_file.as_ref().unwrap(), "no key").unwrap();
-    // A failed reload is invisible to clients, but a handshake after `LOOK_INTERVAL` triggers one.
+    // The first handshake after `LOOK_INTERVAL` makes the server reload its files. The reload
+    // fails, which must not affect clients.
     for _ in 0..3 {
         tokio::time::sleep(LOOK_INTERVAL).await;
         put(&url, &earlier).await;
@@ -286,7 +287,8 @@ async fn certificates_are_renewed_while_the_server_runs() {
     copy(&renewed.key_file, &files.key_file);
     copy(&renewed.trusted_ca_file, &files.trusted_ca_file);
     put(&url, &later).await;
-    // The old CA's file now contains the new CA, so the client trusts the server.
+    // The old CA's file now contains the new CA, so the old client trusts the server. The server
+    // rejects that client's certificate.
     let error = refusal(&url, &earlier).await;
     assert!(error.contains("UnknownCA"), "{error}");
     server.stop().await;
@@ -300,7 +302,8 @@ async fn a_certificate_is_revoked_while_the_server_runs() {
     let (url, client) = (format!("https://{address}"), ours.issue("me", 2, YEAR_FAR));
     put(&url, &client).await;
     ours.revoke(2);
-    // Until the server has read the list, a put succeeds, or times out on a busy machine.
+    // Until the server has reloaded the revocation list, a put succeeds, or times out on a busy
+    // machine.
     let is_revoked = |error: Error| error.to_string().contains("CertificateRevoked");
     until(async || try_to_put(&url, &client, REFUSAL_TIME).await.is_err_and(is_revoked)).await;
     server.stop().await;

@@ -53,8 +53,8 @@ async fn append_uncommitted_removal(
     configs: &[ServerConfig],
     cut: &Cut,
 ) -> tokio::task::JoinHandle<Result<(), tonic::Status>> {
-    // The first server may remove the third only while it reaches the second. Taking over
-    // leadership from the second ensures that.
+    // Server 1 accepts the removal of server 3 only if it is in contact with server 2. A leadership
+    // transfer from 2 to 1 ensures that contact.
     make_leader(servers, configs, 1).await;
     make_leader(servers, configs, 0).await;
     cut.send_replace(true);
@@ -91,7 +91,8 @@ async fn overwritten_change_fails_before_its_timeout() {
 
         make_leader(&servers, &configs, 2).await;
         cut.send_replace(false);
-        // The test would time out long before the request.
+        // The request timeout exceeds the test's timeout, so this error must come from the
+        // overwritten entry.
         let error = removal.await.unwrap().unwrap_err();
         assert!(error.message().contains("previous leader failure"), "{error}");
         stop_all(servers.into_iter().flatten()).await;

@@ -76,7 +76,8 @@ fn kind_of(history: &History<'_>, host: Host) -> NodeKind {
     }
 }
 
-/// The simulator's tags for the end of a server process. Real servers cannot record their own end.
+/// The tags with which the simulator records that a server process died. Traces of real servers
+/// have no such records.
 const EXIT_TAGS: [&str; 3] = ["Crash", "Kill", "DiskFailed"];
 
 /// Turns records into events, in a causal order.
@@ -164,7 +165,9 @@ impl<'h, 'a> Converter<'h, 'a> {
         {
             return Some(*sent);
         }
-        // Among the newly known records, pick one that did not happen before any of the others.
+        // Without a matching token, consider the remote records that this clock covers but the
+        // host's previous clock did not. The cause is one that did not happen before any of the
+        // others.
         let (own, rank) = history.place(place);
         let number = |rank: u64| usize::try_from(rank - 1).expect("a rank fits in usize");
         let before = (rank != 1).then(|| history.of_host(own)[number(rank - 1)]);
@@ -177,7 +180,6 @@ impl<'h, 'a> Converter<'h, 'a> {
         news.iter().find(is_last).copied()
     }
 
-    /// Updates the run's client operations from an action.
     fn update_operations(&mut self, run: &mut Run, client: NodeId, at: u64, action: &Action) {
         match action {
             Action::Put { client_id, op_id, key, value } => {
@@ -280,8 +282,8 @@ impl<'h, 'a> Converter<'h, 'a> {
     }
 }
 
-/// Marks a server as down from its last record on, because a killed server cannot record its end.
-/// Skips `CreateTrace`, which a restarted server may record before its start.
+/// Marks a server as down from its last record on, because a killed server cannot record its own
+/// exit. Skips `CreateTrace`, which a restarted server may record before its start.
 fn mark_down_after_last(run: &mut Run, node: NodeId) {
     let is_own_record = |event: &&mut Event| event.node == node && event.kind != "CreateTrace";
     if let Some(last) = run.events.iter_mut().rfind(is_own_record) {
@@ -346,7 +348,6 @@ fn value_of(value: Json) -> Value {
     }
 }
 
-/// Truncates values that are too long to display.
 fn truncate(text: &str) -> Arc<str> {
     match text.char_indices().nth(VALUE_CHARS_MAX) {
         Some((end, _)) => format!("{}…", &text[..end]).into(),

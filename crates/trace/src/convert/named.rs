@@ -46,8 +46,8 @@ impl<'a> ActionMapper<'a> {
         }
     }
 
-    /// Applies all changes up to time `at`, because a message is sent in the same turn that creates
-    /// its entries.
+    /// Applies the log changes of all events up to and including time `at`. A message can carry
+    /// entries that a later event with the same timestamp appends.
     fn apply_changes(&mut self, at: u64) {
         let events = &self.run.events[self.taken..];
         for event in events.iter().take_while(|event| event.at <= at) {
@@ -88,7 +88,8 @@ impl<'a> ActionMapper<'a> {
         })
     }
 
-    /// `shown` holds the fields of a message that is sent or received at `event`.
+    /// Maps a send or receive event to its action. `shown` is the event that holds the message's
+    /// fields, usually the send event.
     fn message(&self, event: &Event, shown: &Event, token: Option<String>) -> Option<Action> {
         let is_sent = event.fate.is_some();
         let sender = self.id_of(shown.node)?;
@@ -236,7 +237,6 @@ fn tag_of(event: &Event, is_message: bool, is_sent: bool) -> String {
     }
 }
 
-/// Fields as a JSON object.
 fn body_of(event: &Event) -> String {
     let field = |field: &crate::run::Field| {
         let value = match &field.value {

@@ -7,7 +7,6 @@ use crate::{
     run::{Change, LogEntry, NodeId, Power, Role},
 };
 
-/// All servers of a trace.
 #[derive(Debug, Default)]
 pub(super) struct States {
     /// Nodes by their server id in actions.
@@ -153,8 +152,8 @@ impl Server {
         }
     }
 
-    /// Appends a request's entries if they match the log. This also holds for a leader, which sends
-    /// only entries that it has.
+    /// Appends a request's entries to this server's log, if its previous entry matches. Also used
+    /// for the sender, because a leader sends only entries from its own log.
     fn append(&mut self, request: &AppendRequest, changes: &mut Vec<Change>) {
         let prev = (request.prev_log_index, request.prev_log_term);
         let begins = self.log.is_empty();

@@ -97,8 +97,8 @@ fn broken_rules_become_violations() {
     assert_eq!(run.violations[0].check.as_ref(), "committed-once");
 }
 
-/// A killed leader records no end. It counts as down from its last record on, once another server
-/// leads or it restarts.
+/// A killed leader cannot record its exit. If it later restarts or another server becomes leader,
+/// it is shown as down from its last record on.
 #[test]
 fn killed_leader_is_shown_as_down() {
     let leads = |server_id, term| Action::BecameLeader { server_id, term: Some(term) };

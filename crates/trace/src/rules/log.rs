@@ -25,9 +25,10 @@ pub(super) const LOG_MATCHING: Rule = Rule {
                 let (first, command, prev) =
                     *known.entry(at).or_insert((place, &entry.command, before));
                 let differs = if *command != entry.command {
-                    Some("is not the same command everywhere")
+                    Some("has different commands in two AppendEntries requests")
                 } else {
-                    (prev != before).then_some("follows entries of different terms")
+                    (prev != before)
+                        .then_some("is in two logs that disagree on the previous entry's term")
                 };
                 if let Some(differs) = differs.filter(|_| reported.insert(at)) {
                     let what = format!("entry {} of term {} {differs}", entry.index, entry.term);
@@ -76,8 +77,9 @@ pub(super) const LEADER_COMPLETENESS: Rule = Rule {
     needs: &["AppendEntriesRequestSent"],
     unless: None,
     judge: |facts, findings| {
-        // Each term's known leader log and commit index, and where each entry was first seen
-        // committed.
+        // `logs` and `until` hold each term's leader log and commit index, as far as requests
+        // reveal them. `committed` maps an index to the entry's term, and to the term and record in
+        // which it was first committed.
         let mut logs = BTreeMap::<u64, BTreeMap<u64, u64>>::new();
         let mut until = BTreeMap::<u64, u64>::new();
         let mut committed = BTreeMap::<u64, (u64, u64, u32)>::new();
@@ -147,8 +149,8 @@ pub(super) const COMMIT_NEEDS_MAJORITY: Rule = Rule {
             let hold: BTreeSet<Host> = hold.collect();
             if hold.len() * 2 <= server_count {
                 let what = format!(
-                    "{} in term {} reports index {} as committed, but has acknowledgements \
-                     from {} of {} servers",
+                    "{} in term {} reports index {} as committed without a majority: it has \
+                     acknowledgements from {} of {} servers",
                     facts.name(place),
                     request.term,
                     request.leader_commit,
@@ -157,8 +159,9 @@ pub(super) const COMMIT_NEEDS_MAJORITY: Rule = Rule {
                 );
                 let missing = led.missing_responses(facts, place, request, &servers, &hold);
                 let may_hold = server_count < (hold.len() + untraced_count) * 2;
-                let doubt = (missing.is_empty() && may_hold)
-                    .then_some("servers without tracing may have acknowledged it");
+                let doubt = (missing.is_empty() && may_hold).then_some(
+                    "servers with tracing disabled may have sent the missing acknowledgements",
+                );
                 findings.push(Finding { missing, doubt, ..facts.finding(&[place], what) });
             }
         }
@@ -176,8 +179,8 @@ struct LeaderTerm {
 }
 
 impl LeaderTerm {
-    /// Returns the hosts whose missing records may contain the acknowledgements that a commit
-    /// lacks. Empty if they could not complete a majority.
+    /// For a commit without a recorded majority, returns the hosts whose lost records may contain
+    /// the missing acknowledgements. Empty if even those would not make a majority.
     fn missing_responses(
         &self,
         facts: &Facts<'_>,
@@ -187,7 +190,8 @@ impl LeaderTerm {
         hold: &BTreeSet<Host>,
     ) -> Vec<(String, u64)> {
         let leader = facts.host(place);
-        // No server had an entry of this term before its leader was elected.
+        // An entry of the leader's own term cannot be acknowledged before the election, so for such
+        // an entry, ignore records that were lost earlier.
         let is_own = self.log.get(&request.leader_commit) == Some(&request.term);
         let since = self.since.filter(|_| is_own);
         let missing = facts.missing(since, place, |who| match facts.history.host(who) {
@@ -213,8 +217,9 @@ fn elected(facts: &Facts<'_>) -> BTreeMap<u64, u32> {
     elected.collect()
 }
 
-/// The tracing servers, except those that started but never became members. Older traces do not
-/// record a request's receiver, so there these cannot be excluded.
+/// Returns the servers that have records, except those that never became cluster members.
+/// Non-members are recognized by never being sent entries, so they are not excluded in older
+/// traces, which omit a request's receiver.
 fn members(facts: &Facts<'_>, named: &BTreeSet<u64>) -> BTreeSet<Host> {
     let mut servers = facts.servers();
     if sent(facts).all(|(_, request)| request.to.is_none()) {
@@ -230,14 +235,15 @@ fn members(facts: &Facts<'_>, named: &BTreeSet<u64>) -> BTreeSet<Host> {
     servers
 }
 
-/// Every server that leads or is sent entries, whether or not it traces.
+/// Returns the ids of all senders and receivers of `AppendEntries` requests, including servers with
+/// tracing disabled.
 fn named(facts: &Facts<'_>) -> BTreeSet<u64> {
     sent(facts).flat_map(|(_, request)| [Some(request.leader_id), request.to]).flatten().collect()
 }
 
-/// Maps each host and the rank of each successful response to the highest index acknowledged so
-/// far. A sender also holds the entries that it sends: a leader that learned the commit index from
-/// its predecessor may not have seen any other acknowledgement.
+/// Returns the highest log index that each host had acknowledged at each point, keyed by the rank
+/// of the host's record. Sending entries counts as acknowledging them: a new leader may have
+/// learned the commit index from the old leader's request, without seeing any response.
 fn acknowledged(facts: &Facts<'_>) -> BTreeMap<u16, BTreeMap<u64, u64>> {
     let mut received = BTreeMap::<u16, u64>::new();
     let mut holds = BTreeMap::<u16, BTreeMap<u64, u64>>::new();

@@ -1,14 +1,15 @@
 //! Checks Raft's rules against the happens-before relation of a trace.
 //!
-//! Line order is not usable, because records of different nodes are collected in arbitrary order.
-//! Only messages order them.
+//! The rules cannot rely on line order, because records of different nodes are collected in
+//! arbitrary order. Only messages establish an order between nodes.
 //!
 //! Each rule is a short function over the facts of a trace. If a rule's actions do not occur in a
 //! trace, it is reported as not applicable, so traces of other programs in this format can be
 //! checked too.
 //!
-//! A killed process loses its last records, and the clocks of other nodes reveal the gap. If a rule
-//! depends on a record that may have been lost, its verdict is reported as unknown.
+//! A killed process loses its last records, and the vector clocks of other nodes reveal the gap. If
+//! such a lost record could explain an apparent violation, the rule's verdict is unknown rather
+//! than broken.
 //!
 //! Limitation: there are no rules for leases, watches or snapshots.
 
@@ -47,9 +48,10 @@ pub struct Finding {
     pub lines: Vec<u64>,
     /// A description of the violation.
     pub what: String,
-    /// The nodes whose missing records may satisfy the rule, and the number missing for each.
+    /// The nodes with lost records that could explain the apparent violation, each with its number
+    /// of lost records.
     pub missing: Vec<(String, u64)>,
-    /// Another possible explanation, which no trace would show.
+    /// A reason why this may not be a violation, based on events that are never traced.
     pub doubt: Option<&'static str>,
 }
 
@@ -73,10 +75,10 @@ pub enum Verdict {
 /// The reason why a trace cannot be checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum JudgeError {
-    /// A node's own count does not increase.
+    /// A node's own clock component does not increase.
     #[error(
-        "line {line}: the clocks of this trace cannot be ordered; run `kvraft trace verify` \
-         for details"
+        "line {line}: the vector clocks of this trace are inconsistent, so its records cannot \
+         be ordered; run `kvraft trace verify` for details"
     )]
     Clocks {
         /// A record's line.
@@ -171,7 +173,8 @@ impl<'a> Facts<'a> {
         Ok(Self { history, actions, order })
     }
 
-    /// Two clusters that trace under the same names would break most rules.
+    /// Rejects a trace with servers of several clusters. Their records share node names, and would
+    /// cause false violations of most rules.
     fn check_cluster(&self) -> Result<(), JudgeError> {
         let mut starts = self.each().filter_map(|(place, action)| match action {
             Action::ServerStart { cluster_id, .. } => Some((place, (*cluster_id)?)),
@@ -220,8 +223,8 @@ impl<'a> Facts<'a> {
         Finding { lines, what, missing: Vec::new(), doubt: None }
     }
 
-    /// Counts, per node, the missing records that are in the causal past of `until` but not of
-    /// `since`. Considers only nodes for which `may` returns true.
+    /// Counts, per node, the lost records that happened before `until` but not before `since`.
+    /// Considers only nodes for which `may` returns true.
     fn missing(
         &self,
         since: Option<u32>,
@@ -237,8 +240,8 @@ impl<'a> Facts<'a> {
         missing.filter(|(_, count)| *count != 0).collect()
     }
 
-    /// The hosts that perform server actions. Their start record may be lost, or older than the
-    /// trace.
+    /// Returns the hosts that recorded any server action. `ServerStart` alone is not enough,
+    /// because that record may be lost or predate the trace.
     fn servers(&self) -> BTreeSet<Host> {
         let is_servers = |action: &Action| {
             matches!(

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{Facts, Finding, Rule};
 use crate::action::Action;
 
-/// An operation by its client's name and number.
+/// Identifies an operation by its client id and sequence number.
 type Id = (String, u64);
 
 /// A client receives a result only after the operation is committed.
@@ -43,11 +43,12 @@ pub(super) const RESULT_AFTER_COMMIT: Rule = Rule {
             let commits = committed.get(id).map_or(&[][..], Vec::as_slice);
             if !commits.iter().any(|commit| facts.before(*commit, place)) {
                 let what = format!(
-                    "client {} received the result of its operation {op_id}, which no server \
-                     had committed before",
+                    "client {} received the result of its operation {op_id} although no \
+                     server had committed it yet",
                     id.0
                 );
-                // The commit cannot precede the request, and clients do not commit.
+                // The commit record may have been lost, but only by a server and only after the
+                // request.
                 let missing = facts.missing(Some(*request), place, |who| !clients.contains(who));
                 findings.push(Finding { missing, ..facts.finding(&[*request, place], what) });
             }
@@ -55,8 +56,8 @@ pub(super) const RESULT_AFTER_COMMIT: Rule = Rule {
     },
 };
 
-/// Client operations by host and number, each with its session id. A restarted client has a new
-/// session, and numbers from 1 again.
+/// Groups client requests by host and sequence number. A group can hold several requests, because a
+/// restarted client opens a new session and restarts its sequence numbers at 1.
 fn requests(facts: &Facts<'_>) -> BTreeMap<(u16, u64), Vec<(u32, Id)>> {
     let mut requests = BTreeMap::<_, Vec<_>>::new();
     for (place, action) in facts.each() {
@@ -79,7 +80,7 @@ pub(super) const COMMITTED_ONCE: Rule = Rule {
         let mut known = BTreeMap::<Id, (u32, Option<i64>)>::new();
         for (place, action) in facts.each() {
             let Action::PutCommitted { client_id, op_id, revision, .. } = action else { continue };
-            // Without a session, the operation has no identity.
+            // Without a session, retries cannot be told apart from separate puts.
             if client_id.is_empty() {
                 continue;
             }
@@ -102,7 +103,7 @@ pub(super) const READ_OF_A_PUT: Rule = Rule {
     judge: |facts, findings| {
         let mut puts = BTreeMap::<(&str, &str), Vec<u32>>::new();
         for (place, action) in facts.each() {
-            // Servers record the puts of clients that do not trace.
+            // Include the servers' records, which also cover puts by clients with tracing disabled.
             if let Action::Put { key, value, .. }
             | Action::PutRecvd { key, value, .. }
             | Action::PutCommitted { key, value, .. } = action
@@ -116,13 +117,15 @@ pub(super) const READ_OF_A_PUT: Rule = Rule {
             if value.is_empty() || puts.iter().any(|put| facts.before(*put, place)) {
                 continue;
             }
-            let what = format!("{value:?} is read from {key:?}, but no earlier put wrote it");
+            let what = format!(
+                "a get returned {value:?} for key {key:?}, but no earlier put wrote that value"
+            );
             let missing = facts.missing(None, place, |_| true);
             // A later put cannot be the source of the value.
             let is_known = puts.iter().any(|put| !facts.before(place, *put));
             let doubt = (missing.is_empty() && !is_known).then_some(
-                "it may be older than the trace, or come from a transaction or a server that does \
-                 not trace",
+                "the value may have been written before the trace began, by a transaction, or \
+                 through a server with tracing disabled",
             );
             findings.push(Finding { missing, doubt, ..facts.finding(&[place], what) });
         }

@@ -11,7 +11,6 @@ use crate::{
     tracer::Tracer,
 };
 
-/// A few tracing nodes and their records.
 struct Scenario {
     nodes: Vec<Tracer>,
     records: Vec<Record>,
@@ -204,26 +203,25 @@ fn decreasing_term_is_found() {
     scenario.at(2, &Action::AppendEntriesResponseSent(response.clone()));
     let response = AppendResponse { term: 4, ..response };
     scenario.at(2, &Action::AppendEntriesResponseSent(response));
-    scenario.assert_broken(terms::TERM_MONOTONIC, "server3 goes from term 5 back to 4");
+    scenario.assert_broken(terms::TERM_MONOTONIC, "term of server3 decreased from 5 to 4");
 }
 
 #[test]
 fn decreasing_commit_index_is_found() {
     let mut scenario = correct_trace();
     scenario.append(0, 2, &request(1, 1, (1, 1), &[]));
-    scenario.assert_broken(terms::COMMIT_MONOTONIC, "goes from commit index 1 back to 0");
+    scenario.assert_broken(terms::COMMIT_MONOTONIC, "decreased from 1 to 0");
 }
 
 #[test]
 fn entries_that_differ_are_found() {
     let mut scenario = correct_trace();
     scenario.append(0, 2, &request(1, 1, (0, 0), &[entry(1, 1, "another")]));
-    scenario.assert_broken(log::LOG_MATCHING, "entry 1 of term 1 is not the same command");
+    scenario.assert_broken(log::LOG_MATCHING, "entry 1 of term 1 has different commands");
     let mut scenario = correct_trace();
     scenario.append(0, 2, &request(3, 1, (1, 1), &[entry(2, 3, "x")]));
     scenario.append(0, 2, &request(3, 1, (1, 2), &[entry(2, 3, "x")]));
-    scenario
-        .assert_broken(log::LOG_MATCHING, "entry 2 of term 3 follows entries of different terms");
+    scenario.assert_broken(log::LOG_MATCHING, "entry 2 of term 3 is in two logs that disagree");
 }
 
 #[test]
@@ -302,15 +300,15 @@ fn read(op_id: u64, value: &str) -> Action {
     Action::GetResultRecvd { op_id, key, value, client_id: None }
 }
 
-/// A value without a put may be older than the trace, but a read cannot see a put outside its
-/// causal past.
+/// If no put wrote the value, the verdict is unknown, because the value may predate the trace. If a
+/// put wrote it but did not happen before the read, the rule is broken.
 #[test]
 fn read_of_an_unwritten_value_is_found() {
     let mut scenario = correct_trace();
     scenario.at(CLIENT, &read(3, "ghost"));
     scenario.assert_unknown(operations::READ_OF_A_PUT, &[]);
     scenario.at(OTHER_CLIENT, &put(1, "ghost"));
-    scenario.assert_broken(operations::READ_OF_A_PUT, "\"ghost\" is read from \"k\"");
+    scenario.assert_broken(operations::READ_OF_A_PUT, "\"ghost\" for key \"k\"");
     // A server received the put from a client that does not trace.
     let mut scenario = correct_trace();
     let (client_id, key, value) = (String::new(), "k".to_owned(), "other".to_owned());
@@ -320,7 +318,7 @@ fn read_of_an_unwritten_value_is_found() {
     assert_eq!(scenario.verdict(operations::READ_OF_A_PUT), Verdict::Held);
 }
 
-/// A restarted client has a new session, and numbers from 1 again.
+/// A restarted client opens a new session and restarts its sequence numbers at 1.
 #[test]
 fn restarted_client_may_reuse_operation_ids() {
     let mut scenario = correct_trace();
@@ -352,7 +350,7 @@ fn a_trace_of_two_clusters_is_not_judged() {
     assert_eq!(error, Some(JudgeError::Clusters { line }));
 }
 
-/// The third server responds, but does not trace.
+/// The third server has tracing disabled, so its acknowledgement would not appear in the trace.
 #[test]
 fn untraced_server_makes_the_majority_unknown() {
     let mut scenario = Scenario::new();
@@ -490,7 +488,7 @@ fn lost_leader_records_make_the_majority_unknown() {
     scenario.assert_unknown(log::COMMIT_NEEDS_MAJORITY, &[("server1", 2)]);
 }
 
-/// A server without any remaining records also acknowledged.
+/// The acknowledgement came from a server whose records were all lost.
 #[test]
 fn server_without_records_makes_the_majority_unknown() {
     let mut scenario = correct_trace();

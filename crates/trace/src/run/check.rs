@@ -26,7 +26,7 @@ pub enum RunError {
         place: &'static str,
     },
     /// A referenced event does not exist.
-    #[error("there is no event {}", .event.0)]
+    #[error("a violation refers to unknown event {}", .event.0)]
     UnknownEvent {
         /// The event's id.
         event: EventId,

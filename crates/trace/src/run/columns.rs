@@ -6,22 +6,20 @@
 
 use std::collections::BTreeMap;
 
-/// The maximum stored number; greater ones are clamped. JavaScript numbers are exact up to 2^53,
-/// and the zigzag-encoded delta of two such numbers stays below that.
+/// The maximum stored number; greater ones are clamped. The limit keeps every zigzag-encoded delta
+/// below 2^53, up to which JavaScript numbers are exact.
 pub(super) const NUMBER_MAX: u64 = (1 << 52) - 1;
 
-/// A column that is being written.
 #[derive(Debug, Default)]
 pub(super) struct Column {
     pub(super) bytes: Vec<u8>,
     /// The count of numbers written.
     pub(super) count: usize,
-    /// The previous number of each owner.
+    /// The last number written for each owner, usually a node. Deltas are computed per owner.
     before: BTreeMap<u16, u64>,
 }
 
 impl Column {
-    /// Writes one byte.
     pub(super) fn byte(&mut self, byte: u8) {
         self.bytes.push(byte);
         self.count += 1;
@@ -51,7 +49,6 @@ impl Column {
     }
 }
 
-/// A column that is being read.
 #[derive(Debug)]
 pub(super) struct ColumnReader<'a> {
     bytes: &'a [u8],
@@ -96,7 +93,6 @@ impl<'a> ColumnReader<'a> {
         Some(number)
     }
 
-    /// The next `count` bytes.
     pub(super) fn take(&mut self, count: usize) -> Option<&'a [u8]> {
         let (taken, rest) = self.bytes.split_at_checked(count)?;
         self.bytes = rest;

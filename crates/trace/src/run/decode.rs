@@ -23,13 +23,13 @@ pub enum RunDecodeError {
     #[error("the recorded run cannot be decompressed")]
     Compression,
     /// The magic bytes or the version do not match.
-    #[error("not a recorded run of this version")]
+    #[error("the input is not a recorded run, or has an unsupported format version")]
     Magic,
-    /// The header is invalid, or lacks the named part.
-    #[error("the header of the recorded run has no {0}")]
+    /// The header is invalid, for the given reason.
+    #[error("the header of the recorded run is invalid: {0}")]
     Header(&'static str),
     /// A column cannot be read.
-    #[error("column {0} of the recorded run cannot be read")]
+    #[error("column {0} of the recorded run is missing, truncated or corrupt")]
     Column(String),
     /// The decoded run violates an invariant.
     #[error("the recorded run is invalid: {0}")]
@@ -51,8 +51,9 @@ impl Run {
         let rest = bytes.strip_prefix(MAGIC).ok_or(RunDecodeError::Magic)?;
         let (size, rest) = rest.split_first_chunk::<4>().ok_or(RunDecodeError::Magic)?;
         let size = u32::from_le_bytes(*size) as usize;
-        let (header, rest) = rest.split_at_checked(size).ok_or(RunDecodeError::Header("end"))?;
-        let wrong = |_| RunDecodeError::Header("valid JSON for this version");
+        let (header, rest) =
+            rest.split_at_checked(size).ok_or(RunDecodeError::Header("it is truncated"))?;
+        let wrong = |_| RunDecodeError::Header("its JSON does not match this format version");
         let header: Header = serde_json::from_slice(header).map_err(wrong)?;
         let mut decoder = Decoder::new(&header, rest)?;
         let run = decoder.run(header)?;
@@ -77,7 +78,8 @@ impl<'a> Decoder<'a> {
             let (bytes, after) = rest.split_at_checked(*size).ok_or_else(|| bad_column(name))?;
             rest = after;
             columns.insert(name.clone(), ColumnReader::new(bytes));
-            // Each number takes at least one byte.
+            // Cap the untrusted count at the column's size, since each number takes at least one
+            // byte.
             counts.insert(name.clone(), *count.min(size));
         }
         let mut decoder =
@@ -283,13 +285,13 @@ fn bad_column(name: &str) -> RunDecodeError {
 }
 
 fn usize_of(number: u64) -> Decoded<usize> {
-    usize::try_from(number).map_err(|_| RunDecodeError::Header("size within range"))
+    usize::try_from(number).map_err(|_| RunDecodeError::Header("a size is out of range"))
 }
 
 /// Decodes an optional node: 0 is `None`, and `n + 1` is node `n`.
 fn optional(number: u64) -> Decoded<Option<NodeId>> {
     let Some(node) = number.checked_sub(1) else { return Ok(None) };
-    let wrong = |_| bad_column("of nodes");
+    let wrong = |_| bad_column("of node ids");
     u16::try_from(node).map(|node| Some(NodeId(node))).map_err(wrong)
 }
 

@@ -31,8 +31,8 @@ pub(super) const MAGIC: &[u8; 13] = b"kvraft-run 1\n";
 impl Run {
     /// Encodes the run for [`Run::decode`] and the viewer.
     ///
-    /// Deltas must be exact in a browser. So numbers of more than 52 bits are stored as text in
-    /// field values, and clamped to 52 bits elsewhere.
+    /// JavaScript cannot represent all 64-bit numbers exactly. Numbers of more than 52 bits are
+    /// therefore stored as text in field values, and clamped to 52 bits elsewhere.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         self.encode_with(Compression::best())

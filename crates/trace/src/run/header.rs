@@ -37,7 +37,6 @@ pub(super) struct ShapeField {
 #[derive(Serialize, Deserialize)]
 pub(super) struct ColumnSize {
     pub(super) name: String,
-    /// The column's size.
     pub(super) bytes: usize,
     /// The count of numbers in the column.
     pub(super) count: usize,

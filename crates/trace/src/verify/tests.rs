@@ -26,9 +26,12 @@ fn each_kind_of_problem_is_reported_with_its_line() {
     let (a1, b1, c1) = (r#"a {"a":1}"#, r#"b {"b":1}"#, r#"c {"c":1}"#);
     let (a2, a1_after_b1) = (r#"a {"a":2}"#, r#"a {"a":1,"b":1}"#);
     let a4 = r#"a {"a":4}"#;
-    reports(&[a1, a4], "line 5: hole: a counts 4 where 2 comes next; 2 records are missing");
-    reports(&[a2], "line 3: hole: a counts 2 where 1 comes next; 1 record is missing");
-    reports(&[a1, a1], "line 5: clock decreased: a counts 1 after 1");
+    reports(
+        &[a1, a4],
+        "line 5: hole: the clock of a is 4, but 2 was expected; 2 records are missing",
+    );
+    reports(&[a2], "line 3: hole: the clock of a is 2, but 1 was expected; 1 record is missing");
+    reports(&[a1, a1], "line 5: clock did not increase: the own count of a went from 1 to 1");
     let decreased = "line 7: clock decreased: the count of b at a went from 1 to 0";
     reports(&[b1, a1_after_b1, a2], decreased);
     assert_eq!(problems(&[r#"a {"b":1}"#])[0], "line 3: a is missing from its own clock");
@@ -37,6 +40,7 @@ fn each_kind_of_problem_is_reported_with_its_line() {
     reports(&[b1, r#"a {"a":1,"b":2}"#], ahead);
     let cycle = "line 3: cycle: this record of a happened before itself";
     reports(&[a1_after_b1, r#"b {"a":1,"b":1}"#], cycle);
-    let not_transitive = "line 7: the clock of a includes record 1 of b, but not its causes on c";
+    let not_transitive =
+        "line 7: the clock of a includes record 1 of b, but not all records of c that precede it";
     reports(&[c1, r#"b {"b":1,"c":1}"#, a1_after_b1], not_transitive);
 }

@@ -25,7 +25,7 @@ async fn sum(config: &ServerConfig, prefix: &str) -> u64 {
 }
 
 async fn wait_for(config: &ServerConfig, prefix: &str, is_expected: impl Fn(u64) -> bool) {
-    // Expires before the test's own timeout, so that the failure names the metric.
+    // Time out before the test does, so that the failure message names the metric.
     let reached = until(async || is_expected(sum(config, prefix).await));
     assert!(tokio::time::timeout(crate::TEST_TIME_MAX / 2, reached).await.is_ok(), "{prefix}");
 }
@@ -100,7 +100,7 @@ async fn lost_peers_snapshots_and_failed_reads_are_counted() {
     }
     let mut servers = run_all(&configs).await;
     let mut kv = KvClient::new(channel(&configs[0]));
-    // Every member has been connected and has data.
+    // Write through every member, so that all are connected and have data before one stops.
     for config in &configs {
         soon(async || KvClient::new(channel(config)).put(put(1)).await.ok()).await;
     }
