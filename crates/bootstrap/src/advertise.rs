@@ -4,7 +4,8 @@ use std::net::IpAddr;
 
 use kvraft_server::{LISTEN_OFF, MemberConfig, ServerConfig, UnixUrl};
 
-/// Whether `address` is local to each machine: localhost, loopback or unspecified.
+/// Whether other machines cannot reach `address`: it is localhost, a loopback or unspecified IP
+/// address, or a Unix socket.
 #[must_use]
 pub fn is_local_address(address: &str) -> bool {
     let is_unix = address.parse::<UnixUrl>().is_ok();
@@ -18,7 +19,8 @@ pub fn is_local_address(address: &str) -> bool {
 /// Writes the advertised addresses into this server's entry of the member list.
 pub(super) fn apply(config: &mut ServerConfig, peer: Option<String>, client: Option<String>) {
     let (me, listen) = (config.member, config.listen_client);
-    // The member list restores this server's own scheme.
+    // Strip the scheme if it matches this server's TLS setting. It is added back when members are
+    // listed.
     let own_scheme = if config.client_tls.is_server_secure() { "https://" } else { "http://" };
     let client = client.map(|urls| {
         let urls = urls.split(',').map(|url| url.strip_prefix(own_scheme).unwrap_or(url));

@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-/// Maximum search depth.
 const DEPTH_MAX: u32 = 2;
 
 /// Fails unless `folder` is a data directory. The error lists any data directories below it.
@@ -65,7 +64,7 @@ pub fn is_data_directory(folder: &Path) -> bool {
 mod tests {
     use super::*;
 
-    /// Without data directories below it, a later check gives a better error.
+    /// Such a folder is left to later checks, which give a more specific error.
     #[test]
     fn folder_without_data_directories_is_accepted() {
         let folder = tempfile::tempdir().unwrap();

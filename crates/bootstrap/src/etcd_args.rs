@@ -26,7 +26,7 @@ use self::{
 /// The client port assumed for a server of which only the peer address is known.
 const CLIENT_PORT: u16 = 2379;
 
-/// As in etcd.
+/// The minimum interval of watch progress notifications, as in etcd.
 const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// Flags of `kvraft server` that etcd does not have.
@@ -43,7 +43,7 @@ pub struct Translated {
     pub problems: Vec<String>,
 }
 
-/// A value and its source for messages: a flag, a variable, or a key of the file.
+/// A setting's value. `label` names the flag, variable or file key that set it, for messages.
 #[derive(Debug)]
 struct Given {
     value: String,
@@ -53,8 +53,8 @@ struct Given {
 /// The given settings, keyed by etcd flag name.
 type Settings = BTreeMap<String, Given>;
 
-/// Reads etcd's flags, over etcd's variables of the environment; or, as etcd does it, the
-/// configuration file alone, if one is named.
+/// Translates etcd's flags and environment variables. Flags take precedence. As in etcd, if a
+/// configuration file is given, only that file is used.
 ///
 /// # Errors
 /// If the command line or the file cannot be parsed.
@@ -181,8 +181,9 @@ impl Translation {
         self.record(result);
     }
 
-    /// Reports a setting with which etcd 3.7 and kvraft both start, but which would break existing
-    /// clients. It fails `--check-config` before the switch, and is a warning otherwise.
+    /// Reports a setting that does not prevent a start, in etcd 3.7 or in kvraft, but would break
+    /// existing clients. It is an error under `--check-config` while the server has no data yet, so
+    /// that it is noticed before the migration. Otherwise it is only a warning.
     fn fail_check(&mut self, text: String) {
         if self.identity.is_none() && self.out.flags.iter().any(|flag| flag == "--check-config") {
             self.out.problems.push(text);
@@ -281,8 +282,8 @@ impl Translation {
         Ok(members)
     }
 
-    /// Passes the peer addresses as a fallback for those in the membership. If all members have
-    /// moved, they can only find each other through these.
+    /// Passes the peer addresses from `--initial-cluster` to a server that already has data. If all
+    /// stored addresses are out of date, the members can only find each other through these.
     fn add_fallback_addresses(
         &mut self,
         identity: &Identity,
@@ -411,7 +412,8 @@ impl Translation {
         }))
     }
 
-    /// Rejects a request limit above its ceiling. A server that has data starts with the ceiling.
+    /// Rejects a request limit above `ceiling`. For a server that already has data, lowers the
+    /// limit to `ceiling` instead, so that the server can still start.
     fn request_limit(&mut self, Given { value, label }: &Given, ceiling: usize) -> Result<String> {
         if !value.parse::<usize>().is_ok_and(|limit| limit > ceiling) {
             return Ok(value.clone());
@@ -452,7 +454,8 @@ impl Translation {
                 Handling::UnsupportedWhenNew(why) if self.identity.is_some() => {
                     self.out.notes.push(format!("{label} has no effect: {why}"));
                 }
-                // etcd 3.7 rejects this flag, but ignores the variable and the key.
+                // etcd 3.7 rejects the v2 flags only on the command line. It ignores them in the
+                // environment and the configuration file, so kvraft also starts.
                 Handling::UnsupportedWhenNew(instead)
                     if name.contains("v2") && !label.starts_with("--") =>
                 {
@@ -481,7 +484,8 @@ fn grouped_members(given: &Given) -> Result<Vec<(String, String)>> {
     Ok(members)
 }
 
-/// Converts `ttl` from Go's syntax, and drops the options that etcd ignores.
+/// Translates `--auth-token`: converts its `ttl` from Go's duration syntax, and drops the options
+/// that etcd ignores.
 fn auth_token(Given { value, label }: &Given, notes: &mut Vec<String>) -> Result<String> {
     let mut options = value.split(',');
     let kind = options.next().unwrap_or_default();

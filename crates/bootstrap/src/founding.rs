@@ -1,4 +1,4 @@
-//! Chooses the ids of an initial member, and runs the server under them.
+//! Chooses the cluster and member ids of a founder (an initial member), and runs the server.
 
 use std::{future::pending, pin::pin};
 
@@ -7,7 +7,8 @@ use kvraft_store::Identity;
 
 use crate::{Bootstrap, Error, Flags, Origin, join};
 
-/// The salt of the ids that the settings leave out. `stored` is the data directory's identity.
+/// Returns the salt for deriving the ids that the settings omit. It comes from `stored`, the data
+/// directory's identity, or for a new cluster from the initial peer addresses.
 pub(super) fn salt(
     file: &ConfigFile,
     flags: &Flags,
@@ -18,7 +19,8 @@ pub(super) fn salt(
         (_, Some(stored)) => IdSalt::of_directory(file, stored),
         (Origin::Settings, None) => {
             let mut file = file.clone();
-            // A lone server is listed where it listens, often 0.0.0.0 on every machine.
+            // A single server is listed with its listen address, often 0.0.0.0 and thus the same on
+            // every machine. Use the advertised address, so that the ids differ.
             if let ([own], Some(advertised)) = (&mut file.members[..], &flags.advertise_peer) {
                 own.peer.clone_from(advertised);
             }
@@ -70,8 +72,9 @@ impl Running {
         &self.server
     }
 
-    /// Serves until `shutdown` completes, and then stops cleanly. A founder that discovers its
-    /// cluster under other ids restarts once with those, and fails if that restart fails.
+    /// Serves until `shutdown` completes, and then stops cleanly. If a founder discovers that its
+    /// cluster already runs with different ids, it adopts those ids and restarts once. Fails if
+    /// that restart fails.
     pub async fn run_until(self, shutdown: impl Future<Output = ()>) -> Result<(), Error> {
         let Self { mut server, mut config, founder } = self;
         let mut shutdown = pin!(shutdown);

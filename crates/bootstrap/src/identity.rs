@@ -50,8 +50,8 @@ pub(super) fn complete(file: &mut ConfigFile, flags: &Flags, identity: Option<&I
     }
 }
 
-/// Moves this server's advertised addresses from the file's placeholder id to the id that the
-/// cluster assigned.
+/// In this server's entry of the member list, replaces the placeholder id with the `id` that the
+/// cluster assigned, so that the entry's advertised addresses still apply.
 fn replace_placeholder_id(file: &mut ConfigFile, id: u64) {
     let Some(placeholder) =
         file.member.filter(|placeholder| *placeholder != id && !is_listed(file))
@@ -107,7 +107,8 @@ fn is_listed(file: &ConfigFile) -> bool {
     file.members.iter().any(|member| Some(&member.name) == file.name.as_ref())
 }
 
-/// Whether the list assigns this id to another server, which then owns the data directory.
+/// Whether the member list assigns `id` to a server with another name. A data directory with that
+/// id then belongs to the other server.
 fn is_id_of_other_member(file: &ConfigFile, id: u64) -> bool {
     let token = file.cluster_token.as_deref();
     let has_id = |other: &MemberEntry| match other.id {
@@ -118,8 +119,8 @@ fn is_id_of_other_member(file: &ConfigFile, id: u64) -> bool {
     others.any(has_id)
 }
 
-/// Sets this server's id in the list of founders. A replacement has a founder's name but a
-/// different id.
+/// Sets this server's id in the initial member list. A server that replaces a founder has the
+/// founder's name, but a different id than the list gives.
 fn set_own_id(file: &mut ConfigFile, id: u64) {
     let ConfigFile { name, members, .. } = file;
     members.retain(|member| Some(&member.name) == name.as_ref() || member.id != Some(id));
@@ -127,8 +128,8 @@ fn set_own_id(file: &mut ConfigFile, id: u64) {
     own.for_each(|own| own.id = Some(id));
 }
 
-/// Explains a configuration error. An unknown identity may be due to an unreadable or empty data
-/// directory.
+/// Adds context to a configuration error. If the server's identity could not be determined, points
+/// to an unreadable or empty data directory as the likely cause.
 pub(super) fn explain(
     error: ConfigError,
     config: Option<&Path>,

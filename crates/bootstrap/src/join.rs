@@ -6,9 +6,10 @@
 //!
 //! Invariants:
 //! - a member that may have voted never starts on an empty directory, since it would have forgotten
-//!   its vote (Raft §5.2). A named member has been started before, and is rejected. An unnamed one
-//!   may have started and lost its data before publishing its name: a voter is therefore replaced
-//!   by a new member, while a learner is reused, since no quorum counted it;
+//!   its vote (Raft §5.2). If the member at this address has a name, it has been started before,
+//!   and the join is rejected. A member without a name may still have started and lost its data
+//!   before publishing its name. An unnamed voter is therefore replaced by a new member. An unnamed
+//!   learner is reused, since no quorum counted it;
 //! - every attempt has a timeout, and reports what it is waiting for.
 
 mod cluster;
@@ -29,10 +30,8 @@ use tokio::net::TcpStream;
 use self::cluster::Cluster;
 use crate::is_local_address;
 
-/// Overall timeout for joining.
 const JOIN_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// Delay between attempts.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// This server's cluster and member ids, and the member list.
@@ -42,18 +41,17 @@ struct Membership {
     members: Vec<Member>,
 }
 
-/// The failure of a join attempt.
 enum Failure {
-    /// A transient error, worth retrying.
+    /// An error that a retry may resolve.
     Transient(anyhow::Error),
-    /// A permanent error.
+    /// An error that ends the join.
     Permanent(anyhow::Error),
 }
 
 /// TLS settings and credentials for the cluster's client API.
 #[derive(Clone, Default)]
 pub struct Login {
-    /// By default, these are derived from the server's own settings for clients.
+    /// The TLS settings. If `None`, they are derived from those of this server's client port.
     pub tls: Option<TlsSettings>,
     /// The name and password of a user who may add members, if authentication is enabled.
     pub user: Option<(String, String)>,
@@ -124,15 +122,15 @@ pub(super) async fn join(
     Ok(())
 }
 
-/// Derives client TLS settings from this server's own, since all servers normally share a CA. If
-/// clients need no certificates, the CA may only appear in the peer settings.
+/// Derives the TLS settings for connecting to other servers' client ports from this server's own,
+/// since all servers normally share a CA. If `own` names no CA, because clients need no
+/// certificates, the peer CA is used if it signed this server's certificate.
 fn as_client(own: &TlsSettings, peer: &TlsSettings) -> TlsSettings {
     let of_peers = peer.trusted_ca_file.clone().filter(|ca| own.is_signed_by(ca));
     let trusted_ca_file = own.trusted_ca_file.clone().or(of_peers);
     TlsSettings { skip_verify: own.self_signed, trusted_ca_file, ..own.clone() }
 }
 
-/// The server that is joining.
 struct Joiner {
     name: String,
     /// Its peer addresses, separated by commas.
@@ -179,7 +177,7 @@ async fn attempt(cluster: &Cluster, own: &Joiner) -> Result<Membership, Failure>
         // If the response is lost, the next attempt sees the outcome in the member list.
         client.member_remove(member).await.map_err(classify)?;
     }
-    // If the outcome is unknown, the next attempt likewise checks the list.
+    // If the response is lost, the next attempt finds the added member in the member list.
     let added = client.member_add(own.peer.split(','), own.kind).await.map_err(classify)?;
     let member = added.member.map_or(0, |member| member.id);
     membership(added.header, member, added.members)
@@ -197,7 +195,7 @@ async fn check_voters_reachable(members: &[Member], own: &Joiner) -> Result<()> 
             continue;
         }
         let Some(address) = addresses.first() else { continue };
-        // The voter may be on this machine.
+        // A local address is fine if the voter runs on this machine, so try to connect.
         if TcpStream::connect(address).await.is_err() {
             let (id, name) = (voter.id, &voter.name);
             bail!(

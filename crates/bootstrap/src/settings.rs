@@ -8,8 +8,9 @@ use kvraft_server::{ConfigError, ConfigFile, Founder, ServerConfig};
 
 use crate::{Error, Login, advertise, data_dir::refuse_folder_above, founding, identity};
 
-/// The origin of the settings, for a program with a command line. Ids from the data directory
-/// replace defaults and placeholders, but never a flag. The default means "as if from a file".
+/// Records which settings came from command-line flags. Ids from the data directory replace
+/// defaults and placeholders, but never a flag's value. `Flags::default()` treats all settings as
+/// coming from a configuration file.
 #[derive(Clone, Debug, Default)]
 pub struct Flags {
     /// Whether the flags were applied to the defaults of a single server, instead of a file.
@@ -26,7 +27,7 @@ pub struct Flags {
     pub has_coord: bool,
     /// Advertised peer addresses, separated by commas. They replace those in the member list.
     pub advertise_peer: Option<String>,
-    /// Advertised client addresses, likewise.
+    /// Advertised client addresses, separated by commas. They replace those in the member list.
     pub advertise_client: Option<String>,
     /// Whether the configuration is only printed, so that the member list may be missing.
     pub is_print_only: bool,
@@ -49,7 +50,7 @@ pub enum Origin {
 pub struct Bootstrap {
     pub(crate) config: ServerConfig,
     pub(crate) origin: Origin,
-    /// The settings as given. `config` lacks `join`, `join-peers` and `learner`.
+    /// The unresolved settings, kept because `config` lacks `join`, `join-peers` and `learner`.
     pub(crate) file: ConfigFile,
     pub(crate) founder: Option<Founder>,
     /// Credentials for joining a cluster.
@@ -72,7 +73,7 @@ impl Bootstrap {
         let origin = match &identity {
             Ok(None) if !file.join.is_empty() => Origin::Cluster,
             Ok(None) if identity::uses_coordinator(&file, flags) => {
-                // Without a file, an id that no flag has set is only a default.
+                // Request a specific id only if a flag or a file sets it, not if it is the default.
                 let wanted = flags.member.or_else(|| file.member.filter(|_| !flags.uses_defaults));
                 Origin::Coordinator(wanted.map(MemberId))
             }
@@ -116,8 +117,9 @@ impl Bootstrap {
         &self.origin
     }
 
-    /// Formats the configuration as TOML. Omits ids that the joined cluster will assign, and fails
-    /// if no name identifies the server instead.
+    /// Formats the configuration as TOML. For a server that will join a cluster, omits the ids that
+    /// the cluster assigns. Fails if such a server has no name, since nothing would then identify
+    /// it.
     pub fn to_toml(&self) -> Result<String, Error> {
         let mut file = ConfigFile::from(&self.config);
         if self.origin == Origin::Cluster {
@@ -176,8 +178,8 @@ pub(crate) fn is_identity_unknown(error: &ConfigError) -> bool {
     matches!(error, ConfigError::WhoAmI | ConfigError::NoSuchName { .. })
 }
 
-/// The error for a new server without `members`. It must not default to a cluster of one: the file
-/// of a member that has joined looks the same, and its volume may be missing.
+/// The error for a new server without `members`. Such a server must not default to a cluster of
+/// one: it could be a member that joined earlier, and whose data volume is not mounted.
 fn missing_members(file: &ConfigFile, path: Option<&Path>) -> Error {
     let path = path.map(|path| format!("{}: ", path.display())).unwrap_or_default();
     let (id, peer, data_dir) =

@@ -118,8 +118,9 @@ fn insert_etcd_command(mut words: Vec<OsString>) -> Vec<OsString> {
     words
 }
 
-/// Prints a usage error and exits. Parses again without the environment, because clap would show
-/// its values as required in the usage line. Help is printed as is, and lists the variables.
+/// Prints help or a usage error, and exits. For an error, parses the arguments again without
+/// environment variables, because clap's usage line would show the flags that they set as required.
+/// Help is printed unchanged, so that it lists the variables.
 fn exit_with(error: clap::Error, words: &[OsString]) -> ! {
     if !error.use_stderr() {
         error.exit();
@@ -158,7 +159,7 @@ fn without_environment(command: clap::Command) -> clap::Command {
     command.mut_args(|arg| arg.env(Resettable::Reset)).mut_subcommands(without_environment)
 }
 
-/// Moves common flags that precede a subcommand or nested subcommand after it.
+/// Reorders `words`, so that common flags such as `--endpoints` follow the last subcommand.
 fn arrange(program: &clap::Command, words: Vec<OsString>) -> Vec<OsString> {
     let flags = common_flags();
     let mut words = words.into_iter().peekable();

@@ -16,7 +16,8 @@ struct Terminal;
 
 impl Reporter for Terminal {
     fn info(&self, message: &str) -> anyhow::Result<()> {
-        // `println!` would exit on a closed pipe, and could leave etcd rejecting puts.
+        // Do not use `println!`, which exits on a closed pipe. `kvraft follow` would then skip its
+        // cleanup, and could leave etcd rejecting puts.
         print(format!("{message}\n").as_bytes())
     }
 

@@ -23,8 +23,8 @@ use clap::CommandFactory as _;
 
 use self::arguments::{Arguments, Command, CompletionArgs};
 
-/// With the system allocator, a put takes an eighth more instructions. Tests use a counting
-/// allocator.
+/// Uses mimalloc, because a put takes an eighth more instructions with the system allocator. Tests
+/// use a counting allocator.
 #[cfg(not(test))]
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

@@ -1,8 +1,8 @@
 //! Output formats, and handling of a closed standard output, as with `| head`.
 //!
 //! A closed pipe ends the command successfully. [`print()`] returns an error so that the caller can
-//! clean up, while the macros exit the process. They replace the standard macros throughout this
-//! program, because those panic.
+//! clean up, while the macros exit the process. The macros here shadow those of the standard
+//! library, which panic on a closed pipe.
 
 use std::{
     fmt::{self, Arguments, Formatter},

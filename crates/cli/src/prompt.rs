@@ -152,7 +152,7 @@ pub(crate) async fn run(args: ClientArgs, program: clap::Command) -> Result<()> 
     let builder = if args.no_session { builder } else { builder.exactly_once() };
     let builder = match args.tracing_server.or(settings.tracing_server) {
         Some(address) if !args.no_session => {
-            // The user must see it when tracing fails.
+            // Enable logging, so that the user sees warnings about tracing failures.
             kvraft_server::start_logs(LogFormat::Text, "warn")?;
             let name = args.tracing_identity.or(settings.tracing_identity);
             builder.trace_to(address, name.unwrap_or_else(|| TRACING_NAME.to_owned()))
@@ -190,7 +190,7 @@ pub(crate) async fn run(args: ClientArgs, program: clap::Command) -> Result<()> 
     if let Some(leader_watch) = leader_watch {
         leader_watch.abort();
     }
-    // A session that cannot be closed expires eventually.
+    // Ignore errors: a session that cannot be closed expires eventually.
     let timeout = Duration::from_secs(3);
     let _closed = tokio::time::timeout(timeout, prompt.client.close()).await;
     outcome?;
@@ -200,8 +200,8 @@ pub(crate) async fn run(args: ClientArgs, program: clap::Command) -> Result<()> 
     Ok(())
 }
 
-/// Builds the client. Without a coordinator it only waits if `waits_for_all`, since the prompt is
-/// useful even without a leader.
+/// Builds the client. Waits for the cluster only with a coordinator or `waits_for_all`, since the
+/// prompt is useful even without a leader.
 async fn connect(builder: Builder, has_coordinator: bool, waits_for_all: bool) -> Result<Client> {
     if has_coordinator {
         let builder = if waits_for_all { builder.wait_for_all() } else { builder };
@@ -357,7 +357,8 @@ impl Prompt {
                 Line::End => true,
                 Line::Text(line) => match sections.push(&line) {
                     Ok(is_over) => is_over,
-                    // The rest of the transaction is still read, or it would run as commands.
+                    // Keep reading, or the transaction's remaining lines would run as separate
+                    // commands.
                     Err(error) => {
                         if self.is_terminal {
                             eprintln!("error: {error:#}");
@@ -379,15 +380,15 @@ impl Prompt {
         }
     }
 
-    /// Asks whether to run a transaction without its rejected lines. A typed line may have been
-    /// corrected, but a pasted transaction would run without one of its conditions.
+    /// Asks whether to run a transaction without its rejected lines. A user who types may have
+    /// re-entered the line correctly, but a pasted transaction could lack a condition.
     async fn confirm_partial_txn(&mut self) -> Result<bool> {
         let question = "run it without the rejected lines? (yes/no) ";
         let Line::Text(line) = self.editor.read(question).await? else { return Ok(false) };
         match line.trim() {
             "yes" | "y" => return Ok(true),
             "no" | "n" => {}
-            // The next command of a paste.
+            // Any other input is the next pasted command, so put it back.
             _ => self.editor.unread(line),
         }
         Ok(false)

@@ -22,7 +22,7 @@ use crate::{
     wire::{Call, Pool, Wire},
 };
 
-/// TTL added to the benchmark's duration. Leases are normally revoked at the end.
+/// A lease's TTL is the benchmark's duration plus this margin. Leases are normally revoked sooner.
 const TTL_MARGIN_S: u64 = 120;
 
 /// Grants `count` leases, keeps them alive for the duration, and revokes them.
@@ -86,7 +86,8 @@ async fn renew(wire: &Wire, stream: Option<Call>, id: i64) -> Result<Call, Strin
     if response.ttl > 0 { Ok(stream) } else { Err("the lease has expired".to_owned()) }
 }
 
-/// Stops at the first error, so that an unresponsive server costs only one timeout.
+/// Revokes the leases. Stops at the first error, so that an unresponsive server costs only one
+/// timeout.
 async fn revoke(wire: Arc<Wire>, ids: Vec<i64>) -> Result<(), String> {
     for id in ids {
         wire.call::<()>("/etcdserverpb.Lease/LeaseRevoke", &LeaseRevokeRequest { id }).await?;

@@ -44,7 +44,7 @@ pub enum Workload {
     Put,
     /// Reads of random keys.
     Range,
-    /// This percentage of reads, and otherwise writes.
+    /// Reads and writes. Holds the percentage of reads.
     Mixed(u64),
     /// Writes of random keys, while watches receive their events.
     Watch {

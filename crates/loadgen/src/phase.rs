@@ -32,8 +32,8 @@ pub struct Progress {
 
 pub(crate) struct Phase {
     pub(crate) schedule: Arc<Schedule>,
-    /// One per connection. The histograms take a quarter of a megabyte, so one tally per client
-    /// would cause page faults that delay requests.
+    /// The results, one tally per connection. A tally takes a quarter of a megabyte, so one per
+    /// client would cause page faults that delay requests.
     pub(crate) tallies: Vec<Mutex<Tally>>,
 }
 
@@ -47,7 +47,7 @@ pub(crate) struct Tally {
 
 /// Creates an empty histogram of microseconds.
 pub(crate) fn latencies() -> Histogram<u64> {
-    // Three digits are exact enough for percentiles and cost 16 bits per bucket and power.
+    // Three significant digits are precise enough for percentiles.
     Histogram::new_with_bounds(1, LATENCY_US_MAX, 3).expect("the bounds and digits are valid")
 }
 
@@ -123,8 +123,8 @@ pub(crate) struct Schedule {
 }
 
 impl Schedule {
-    /// With a rate, starts a thread that releases requests until the schedule ends. tokio's timer
-    /// is too coarse: its 1 ms resolution is as long as a request.
+    /// Starts the schedule. With a `rate`, a dedicated thread releases each request when it is due.
+    /// tokio's timer is too coarse for this: a whole request takes about 1 ms, its resolution.
     pub(crate) fn start(start: Instant, duration: Duration, rate: Option<NonZeroU32>) -> Arc<Self> {
         let (due, taken_count, late_count) = (Semaphore::new(0), 0.into(), 0.into());
         let schedule = Arc::new(Self { start, duration, rate, due, taken_count, late_count });

@@ -166,7 +166,7 @@ impl Display for Report {
                  second, {error_count} errors ({clients} clients, {connections} connections)"
             )?;
             if let Some(rate) = self.rate {
-                writeln!(f, "offered: {rate} per second")?;
+                writeln!(f, "target rate: {rate} per second")?;
             }
             if let Some(late) = self.late.filter(|late| 100 * late > operations) {
                 writeln!(f, "{late} of {operations} waited for a free client: increase --clients")?;

@@ -19,7 +19,7 @@ use crate::{
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// A late client gets its request's due time, not the current time.
+/// If a client takes a request late, its latency still counts from when the request was due.
 #[tokio::test]
 async fn latency_is_measured_from_the_due_time() {
     let start = Instant::now();

@@ -43,13 +43,11 @@ pub(crate) struct Events {
     per_second: f64,
     /// Events of acknowledged writes that had not arrived by the final timeout.
     missing: u64,
-    /// Errors of failed streams.
     errors: Vec<String>,
     /// Time from a write's acknowledgement to the arrival of its event.
     latency_us: Latency,
 }
 
-/// The open watches.
 pub(crate) struct Watchers {
     watchers: NonZeroU32,
     tallies: Vec<Arc<Mutex<StreamTally>>>,
@@ -133,13 +131,12 @@ impl Display for Events {
             self.count, self.per_second, self.missing, self.watchers, self.streams
         )?;
         if self.count > 0 {
-            writeln!(f, "    after the write: {}", self.latency_us)?;
+            writeln!(f, "    latency after the write was acknowledged: {}", self.latency_us)?;
         }
-        self.errors.iter().try_for_each(|error| writeln!(f, "a stream has ended: {error}"))
+        self.errors.iter().try_for_each(|error| writeln!(f, "a watch stream failed: {error}"))
     }
 }
 
-/// A stream of watches.
 struct Stream {
     call: Call,
     decoder: WatchDecoder,
@@ -187,13 +184,13 @@ impl Stream {
 /// Acknowledgement times of recent writes, in a ring indexed by revision.
 pub(crate) struct AckTimes {
     start: Instant,
-    /// Each slot holds a time in µs in its low bits, and the ring's lap number above them. 0 means
-    /// unused.
+    /// Each slot holds a time in µs in its low bits, and in its high bits the lap number, which
+    /// counts how often the revisions have wrapped around the ring. 0 means unused.
     slots: Vec<AtomicU64>,
 }
 
 impl AckTimes {
-    /// Ring size. Exceeds the lag of any watcher whose latency is of interest.
+    /// Number of slots. Latencies are correct for watchers that lag by fewer revisions than this.
     const COUNT: u64 = 1 << 20;
     const TIME_BITS: u32 = 40;
 

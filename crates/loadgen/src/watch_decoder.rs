@@ -1,7 +1,8 @@
 //! A minimal streaming decoder for `WatchResponse`s.
 //!
-//! Watchers share the machine with the measured servers. To save CPU, messages are decoded in
-//! place, field by field. Values are skipped, as is everything after an event's revision.
+//! The load generator often shares a machine with the measured servers. To save CPU, messages are
+//! decoded in place, field by field. Values are skipped, as is everything after an event's
+//! revision.
 
 use prost::encoding::decode_varint;
 

@@ -1,8 +1,8 @@
 //! gRPC calls over raw HTTP/2.
 //!
-//! With the gRPC library, a request costs the load generator as much CPU as the server, and the two
-//! often share a machine. Here a connection's clients run in its IO task, so their requests are
-//! batched.
+//! With the gRPC library, a request would cost the load generator as much CPU as it costs the
+//! server, and the two often share a machine. This module is cheaper: all clients of a connection
+//! run in that connection's IO task, so their requests are written in batches.
 
 use std::{
     convert::Infallible,
@@ -39,7 +39,7 @@ use crate::Server;
 pub(crate) const PREFIX_SIZE: usize = 5;
 /// Delay after an error, to avoid flooding a dead server.
 pub(crate) const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(10);
-/// Responses are consumed immediately, so flow control is unnecessary.
+/// An HTTP/2 window large enough to disable flow control. Responses are consumed immediately.
 const WINDOW_SIZE_BYTES: u32 = 1 << 30;
 
 /// The future that drives a connection's IO.
@@ -98,7 +98,7 @@ impl Wire {
     /// Drives IO, and reconnects when the connection closes.
     async fn drive(&self, mut io: Io) -> Infallible {
         loop {
-            // The requests in flight report the error.
+            // Ignore the connection's error, because the requests in flight report it.
             drop(io.await);
             *self.requests.lock() = None;
             io = loop {
@@ -128,7 +128,7 @@ impl Wire {
         self.with_timeout(async {
             let mut call = self.start(path, framed(request), true).await?;
             let response = call.response().await?;
-            // The status follows the response.
+            // Read to the end of the stream, to check the gRPC status in the trailers.
             while call.next().await?.is_some() {}
             Ok(response)
         })
@@ -239,8 +239,8 @@ fn check_status(headers: &HeaderMap) -> Result<(), String> {
     }
 }
 
-/// Hides a stream's support for vectored writes. With them, the HTTP/2 library would write each
-/// 256-byte message separately.
+/// Hides a stream's support for vectored writes. With that support, the HTTP/2 library would write
+/// each 256-byte message separately instead of batching them.
 struct Unvectored(Stream);
 
 impl AsyncRead for Unvectored {

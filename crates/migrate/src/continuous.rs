@@ -3,7 +3,7 @@
 //! A watch delivers key changes, and a poll delivers metadata and the current revision. The
 //! [`Sequencer`] orders both; this file only moves data between it, the network and the disk.
 //!
-//! Reading continues during a sync, and everything that arrives meanwhile shares the next one.
+//! Changes are still received during an fsync, and are then written together in the next batch.
 
 mod bases;
 mod lag;
@@ -44,7 +44,7 @@ const TICK: Duration = Duration::from_secs(1);
 /// The retention and frequency of full backups, which are called bases.
 #[derive(Clone, Copy, Debug)]
 pub struct Policy {
-    /// Older data is deleted.
+    /// The retention period. Older data is deleted.
     pub keep: Duration,
     /// Maximum time between bases.
     pub base_every: Duration,
@@ -99,13 +99,14 @@ pub async fn run(
     }
 }
 
-/// Starts a new run of changes at the cluster's current state.
+/// Starts saving changes from the cluster's current revision, at first use or after a gap.
 async fn start(backup: &Backup, previous: Option<ArchiveWriter>) -> Result<ArchiveWriter> {
     let sample = Poller::new(backup, Index::ZERO, Metadata::default()).next().await?;
     Ok(ArchiveWriter::start(&backup.disk, previous, sample.cluster, sample.update, sample.wall_ms)?)
 }
 
-/// Saves changes until the next one has been compacted, then returns the writer.
+/// Saves changes continuously. Returns the writer if the cluster has compacted a revision that is
+/// not saved yet.
 async fn save_changes(
     backup: &Backup,
     connect: Connect<'_>,
@@ -160,7 +161,7 @@ async fn save_changes(
     }
 }
 
-/// Returns false if revisions before these events are missing.
+/// Passes watch events to the sequencer. Returns false if earlier revisions are missing.
 fn add_events(sequencer: &mut Sequencer, cluster: u64, response: WatchResponse) -> Result<bool> {
     let is_same_cluster = response.header.is_none_or(|header| header.cluster_id == cluster);
     ensure!(is_same_cluster, ArchiveError::OtherCluster);
@@ -189,7 +190,8 @@ async fn check_same_cluster(client: &Client, place: &Place) -> Result<()> {
     let saved = KeyValue::decode(row.bytes.clone()).context("decoding the newest change")?;
     let (key, revision) = (saved.key.clone(), place.revision.0);
     let found = match client.range(RangeRequest { key, revision, ..Default::default() }).await {
-        // The revision is compacted, so a new base follows and histories cannot mix.
+        // The revision is compacted and cannot be checked. That is safe: the backup continues from
+        // a new base, so two histories cannot mix.
         Err(Error::Refused { code: Code::OutOfRange, .. }) => return Ok(()),
         found => found?.kvs.pop().map(key_value),
     };

@@ -26,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 use self::{etcd::Etcd, follower::Follower, lock::Lock};
 use crate::Reporter;
 
-/// The request timeout that both clients need, long enough to outlast server outages.
+/// The request timeout to use for the source and target clients, long enough to outlast outages.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 /// Timeout for cleanup on exit.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -74,7 +74,7 @@ pub async fn run(
         return outcome;
     }
     let is_etcd_in_service = etcd.accept_puts().await;
-    // The servers may have been stopped by now.
+    // Limit the cleanup time, because the new cluster may have been stopped by now.
     let advice = match timeout(CLEANUP_TIMEOUT, clean_up(target, lock)).await.unwrap_or_default() {
         Some(ttl) if !is_etcd_in_service => format!(
             "Switch clients to the new cluster within {ttl:.0?}, when its first lease expires and \

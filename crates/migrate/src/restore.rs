@@ -55,7 +55,7 @@ pub fn run(
     options: &Options,
     reporter: &dyn Reporter,
 ) -> Result<RestoreReport> {
-    // Claimed before the source is read, which can take minutes.
+    // Lock and mark the data directory first, because reading the source can take minutes.
     let target = Target::claim(data_dir)?;
     let archive = point::open_archive(path)?;
     ensure!(
@@ -122,7 +122,8 @@ pub fn new_cluster(
     IdSalt::of_new_cluster(&file).apply(&mut file);
     let config = file.resolve()?;
     let directory = kvraft_server::random_u64() | 1;
-    // Two restores of one backup differ by their addresses, or at random if none are given.
+    // Give separate restores of one backup different cluster ids: salt the token with the id
+    // derived from the members' addresses, or with a random number if no members are given.
     let salt = if members.is_empty() { directory } else { config.cluster.0 };
     let (token, members) = (format!("{token} {salt}"), config.first_members()?);
     Ok(NewCluster { token, member: config.member, members, directory })

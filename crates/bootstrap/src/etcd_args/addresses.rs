@@ -15,7 +15,7 @@ const PEER_TLS: [&str; 2] = ["peer-cert-file", "peer-auto-tls"];
 impl Translation {
     pub(super) fn addresses(&mut self) {
         let has_https = self.listen_for_clients();
-        // A certificate without any https:// means TLS on all TCP addresses.
+        // With a certificate but no `https://` listen URL, kvraft uses TLS on all TCP addresses.
         let forces_tls = self.has_any(CLIENT_TLS) && !has_https;
         self.listen_for_metrics();
         self.listen_for_peers();
@@ -27,16 +27,16 @@ impl Translation {
         names.iter().any(|name| self.has(name))
     }
 
-    /// Removes a list of listen URLs, and returns it with the name that the user wrote. An invalid
-    /// list is recorded as a problem.
+    /// Takes and parses the setting `name`. Returns its listen URLs and its label for messages. An
+    /// invalid list is recorded as a problem.
     fn take_listen_urls(&mut self, name: &str, tls: [&str; 2]) -> Option<(Vec<Url>, String)> {
         let given = self.take(name)?;
         let parsed = parse_listen_urls(&given, tls, self.has_any(tls));
         Some((self.record(parsed)?, given.label))
     }
 
-    /// Every address serves both gRPC and HTTP, even where etcd separates them. Returns whether
-    /// any URL asks for TLS.
+    /// Translates the client listen URLs, and returns whether any of them asks for TLS. Every
+    /// address serves both gRPC and HTTP, even where etcd separates the two.
     fn listen_for_clients(&mut self) -> bool {
         let main = self.take_listen_urls("listen-client-urls", CLIENT_TLS);
         let has_main = main.is_some();
@@ -46,7 +46,8 @@ impl Translation {
         let has_https = all.iter().any(|url| url.has_tls);
         let mut also = tcp(&all, has_https);
         if self.has_any(CLIENT_TLS) && !has_https && !also.is_empty() {
-            // Earlier releases serve TLS here, so serving plain text would expose their clients.
+            // etcd serves plain text in this case, but earlier kvraft releases serve TLS. Keep TLS,
+            // so that an upgrade does not turn off encryption.
             self.fail_check(format!(
                 "{} has no https://, and there is a certificate: kvraft requires TLS there, and \
                  etcd does not. Write https://, or remove the certificate to serve plain text",
@@ -96,7 +97,8 @@ impl Translation {
         self.add_list("listen-peer-unix", &unix(&all));
     }
 
-    /// Moves the first of `addresses` into the main setting `key`.
+    /// Removes the first of `addresses` and sets `key` to it, or sets `key` to `off` if none
+    /// exists.
     fn listen(&mut self, key: &str, addresses: &mut Vec<String>) {
         if addresses.is_empty() {
             self.add("set", format!("{key}=off"));
@@ -105,11 +107,12 @@ impl Translation {
         }
     }
 
-    /// With `uses_own_scheme`, the server's TLS settings decide the scheme of TCP addresses.
+    /// Translates the advertised URLs in `name` to `flag`. With `uses_own_scheme`, TCP addresses
+    /// are passed without a scheme, so that the server's TLS settings decide it.
     fn advertise(&mut self, name: &str, flag: &str, uses_own_scheme: bool) {
         let Some(given) = self.take(name) else { return };
         let Some(mut all) = self.record(urls(&given)) else { return };
-        // The server advertises the port that it has bound instead.
+        // Drop URLs with port 0: the server advertises the port that it actually binds.
         all.retain(|url| url.is_unix || !url.address.ends_with(":0"));
         sort_by_preference(&mut all);
         if all.len() > MEMBER_ADDRESSES_MAX {
@@ -146,7 +149,7 @@ fn parse_listen_urls(given: &Given, [cert, auto]: [&str; 2], has_tls: bool) -> R
     Ok(all)
 }
 
-/// Tools that use only one address of a member take the first, so it should work from anywhere.
+/// Puts the most widely usable URL first, because some tools only use a member's first address.
 fn sort_by_preference(all: &mut [Url]) {
     all.sort_by_key(|url| (url.is_unix, !url.has_tls, is_local_address(&url.address)));
 }

@@ -1,8 +1,8 @@
-//! etcd's configuration file: its keys become flags.
+//! Reads etcd's configuration file, and converts its keys to the equivalent etcd flags.
 //!
-//! It is read as etcd reads it: names in any case, `yes` for `true`, and the last of two equal keys
-//! counts. A key that etcd ignores gets a warning, because it may be misspelt or misplaced: etcd
-//! ignores `cert-file` outside of its section, and then serves without TLS.
+//! As in etcd, keys are case-insensitive, `yes` means `true`, and the last duplicate key wins. A
+//! key that etcd ignores gets a warning, because it may be misspelt or misplaced: etcd ignores
+//! `cert-file` outside of its section, and then serves without TLS.
 
 use std::path::Path;
 
@@ -34,8 +34,8 @@ const SECURITY: &[(&str, &str, &str)] = &[
 const CLIENTS: &str = "client-transport-security";
 const PEERS: &str = "peer-transport-security";
 
-/// Fields of etcd's `Config` struct that its parser also fills. Ignoring them could disable a
-/// security check, such as `CRLFile`.
+/// Go field names of etcd's `Config` struct, which etcd also accepts as keys. They are rejected
+/// with a hint, because ignoring them could disable a security check such as `CRLFile`.
 const GO_FIELDS: &[(&str, &str)] = &[
     ("clienttlsinfo", "use 'client-transport-security' and 'client-crl-file'"),
     ("hostwhitelist", "use 'host-whitelist'"),
@@ -56,7 +56,8 @@ fn settings(mut file: impl std::io::Read, out: &mut Translated) -> Result<Settin
     let options = serde_saphyr::options! {
         duplicate_keys: DuplicateKeyPolicy::LastWins,
         leading_zero_numbers_as_strings: true,
-        // A server may be named `y`. Boolean flags accept `yes` later.
+        // Keep `y` and `yes` as strings, since `y` may be a server's name. `switch` converts them
+        // later for boolean flags.
         strict_booleans: true,
         with_snippet: false,
     };
@@ -126,7 +127,7 @@ fn section_of(key: &str) -> Option<String> {
     })
 }
 
-/// Names the key that was probably meant by an unknown key of a section.
+/// Suggests the intended key for an unknown key inside a section.
 fn hint_in_section(key: &str) -> Option<String> {
     match key {
         "ca-file" => Some("to verify certificates, use 'trusted-ca-file'".to_owned()),

@@ -53,8 +53,8 @@ const UNSUPPORTED: &[(&str, &str)] = &[
     ("proxy", "there is no proxy"),
 ];
 
-/// Flags that only a server without data rejects, and the fix. etcd, too, uses discovery only for
-/// a new data directory.
+/// Unsupported flags that are errors only while the server has no data, and their alternatives.
+/// etcd, too, uses discovery only for a new data directory.
 const UNSUPPORTED_WHEN_NEW: &[(&str, &str)] = &[
     ("discovery", NO_DISCOVERY),
     ("discovery-endpoints", NO_DISCOVERY),

@@ -40,8 +40,8 @@ fn flags_of_a_typical_cluster_are_translated() {
     assert!(variables.ends_with("no such settings: ETCD_VERSION"), "{variables}");
 }
 
-/// Bitnami's image enables authentication for this variable. A server with data keeps its own
-/// setting.
+/// Bitnami's etcd image enables authentication if this variable is set. kvraft does not, so a new
+/// server must reject it.
 #[test]
 fn root_password_variable_is_rejected() {
     for (variable, value) in
@@ -54,7 +54,7 @@ fn root_password_variable_is_rejected() {
     assert!(of("", &[("ETCD_ROOT_PASSWORD", "")]).unwrap().notes.is_empty());
 }
 
-/// The advice for a single etcd would split a multi-member cluster.
+/// Importing each member's directory, as advised for a single etcd, would split a larger cluster.
 #[test]
 fn import_advice_depends_on_the_member_count() {
     let folder = tempfile::tempdir().unwrap();
@@ -131,7 +131,7 @@ fn addresses_keep_their_schemes() {
     assert!(flags.contains("--advertise-client a:1"), "{flags}");
 }
 
-/// Guides list Go-only cipher suites alongside stronger ones.
+/// Guides for etcd list weak cipher suites, which kvraft lacks, alongside stronger ones.
 #[test]
 fn weak_cipher_suites_are_left_out() {
     let (good, weak) = ("TLS_AES_128_GCM_SHA256", "TLS_RSA_WITH_AES_128_GCM_SHA256");

@@ -80,7 +80,7 @@ const UNITS: [(&str, f64); 8] = [
     ("ns", 1e-9),
 ];
 
-/// A time as Go writes it, such as `1h30m` or `1.5h`.
+/// Parses a duration in Go's syntax, such as `1h30m` or `1.5h`.
 pub(super) fn duration(Given { value, label }: &Given) -> Result<Duration> {
     let invalid = || anyhow!("{label} must be a duration such as 8h or 1h30m, not '{value}'");
     let is_number = |letter: char| letter.is_ascii_digit() || letter == '.';

@@ -1,7 +1,8 @@
 //! Requests to the cluster that a server is joining.
 //!
-//! There are two paths, because `--join` gives client addresses, while etcd's flags give only peer
-//! addresses. A request to a peer address needs no user, and cannot reach a different cluster.
+//! The member list is fetched from either client or peer addresses, because `--join` gives the
+//! former, while etcd's flags give only the latter. A request to a peer address needs no login, and
+//! does not depend on a guessed client port, which another cluster might use.
 
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ const REQUEST_TIME_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(super) struct Cluster {
-    /// The client endpoints. Only a guess if `peers` is not empty.
+    /// The client endpoints. If `peers` is not empty, they are only guessed from its host names.
     pub(super) endpoints: Vec<String>,
     pub(super) login: Login,
     /// The peer addresses, if known.
@@ -44,8 +45,8 @@ impl Cluster {
         let list = client.member_list().await.map_err(classify)?;
         let peers = list.members.iter().flat_map(|member| &member.peer_ur_ls);
         let peers: Vec<_> = peers.map(|url| without_scheme(url).to_owned()).collect();
-        // Unresponsive peers do not matter yet, but an etcd must be detected: it would also add
-        // this server.
+        // Query the peer addresses only to detect an etcd cluster, which would accept this server
+        // as a member. Unresponsive peers do not matter yet.
         if let Err(error @ Failure::Permanent(_)) = self.list_of_peers(&peers).await {
             return Err(error);
         }
@@ -60,7 +61,7 @@ impl Cluster {
         for (peer, answer) in peers.iter().zip(answers) {
             match answer {
                 Ok(answer) => responses.push(answer),
-                // etcd does not serve this path.
+                // A 404 identifies etcd, which does not serve kvraft's peer protocol.
                 Err(why) if why.starts_with("HTTP error: 404") => {
                     return Err(Failure::Permanent(anyhow!(
                         "{peer} is an etcd server, and kvraft cannot join an etcd cluster: migrate \
@@ -127,7 +128,7 @@ mod tests {
 
     use super::*;
 
-    /// etcd lacks the handshake, and would add any server that asks.
+    /// etcd would accept the new member although the two cannot replicate to each other.
     #[tokio::test]
     async fn etcd_peer_is_rejected() {
         let etcd = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -6,8 +6,9 @@
 use kvraft_client::{diagnosis::without_scheme, proto::etcdserverpb::MemberListResponse};
 use kvraft_server::Introduction;
 
-/// The newest list of the cluster that matches `peers` best. `None` while a peer has not answered
-/// and each answer omits both this server and half of the peers. `own` is comma-separated.
+/// Finds the cluster whose members match `peers` best, and returns its newest member list. Returns
+/// `None` if some peers have not answered and even the best answer is doubtful: it lists neither
+/// this server nor most of `peers`. `own` holds this server's comma-separated addresses.
 pub(super) fn select(
     answers: Vec<Introduction>,
     peers: &[String],
@@ -18,7 +19,8 @@ pub(super) fn select(
     let cluster = |answer: &Introduction| answer.list.header.map(|header| header.cluster_id);
     let best = answers.iter().max_by_key(|answer| (overlap(answer), lists_own(answer)))?;
     let (best_overlap, best_cluster) = (overlap(best), cluster(best));
-    // Without any overlap, the peers are aliases such as a load balancer, and prove nothing.
+    // If no answer lists any of `peers`, those addresses are aliases, such as a load balancer. The
+    // mismatch then does not indicate a wrong cluster.
     let is_doubtful = best_overlap > 0 && best_overlap * 2 <= peers.len() && !lists_own(best);
     if is_doubtful && answers.len() < peers.len() {
         return None;

@@ -39,7 +39,6 @@ enum AuthCommand {
     Status(Common),
 }
 
-/// `kvraft auth`.
 pub(crate) async fn run(args: AuthArgs) -> Result<()> {
     match args.action {
         AuthCommand::Enable(Common { output, connection }) => {

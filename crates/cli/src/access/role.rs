@@ -49,7 +49,7 @@ enum RoleCommand {
     RevokePermission(RevokeArgs),
 }
 
-// The help text is on each subcommand that uses these arguments.
+// No doc comment: each subcommand that uses these arguments has its own help text.
 #[derive(clap::Args, Debug)]
 struct NameArgs {
     /// The role
@@ -96,7 +96,6 @@ enum Kind {
     Readwrite,
 }
 
-/// `kvraft role`.
 pub(crate) async fn run(args: RoleArgs) -> Result<()> {
     match args.action {
         RoleCommand::Add(NameArgs { role, common }) => {

@@ -127,7 +127,7 @@ struct PasswordInput {
     interactive: bool,
 }
 
-// The help text is on each subcommand that uses these arguments.
+// No doc comment: each subcommand that uses these arguments has its own help text.
 #[derive(clap::Args, Debug)]
 struct NameArgs {
     /// The user's name
@@ -146,7 +146,6 @@ struct RoleArgs {
     common: Common,
 }
 
-/// `kvraft user`.
 pub(crate) async fn run(args: UserArgs) -> Result<()> {
     match args.action {
         UserCommand::Add(args) => add(args).await,

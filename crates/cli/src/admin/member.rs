@@ -4,8 +4,8 @@
 //! - the output matches etcdctl's, with ids in hexadecimal;
 //! - a member is identified by its id, name or peer address, and ambiguous references are rejected;
 //! - all requests are compatible with a plain etcd server, which ignores the auto-promotion flag;
-//! - a new member does not vote before it has caught up. Until then it would count as a failed
-//!   voter, and the loss of its disk could not be detected.
+//! - a new member does not vote before it has caught up. If it were a voter from the start, it
+//!   would count as failed until then, and the loss of its disk could not be detected.
 
 mod find;
 mod render;
@@ -97,7 +97,7 @@ struct AddArgs {
     common: Common,
 }
 
-// The help text is on each subcommand that uses these arguments.
+// No doc comment: each subcommand that uses these arguments has its own help text.
 #[derive(clap::Args, Debug)]
 struct TargetArgs {
     /// The member's id in hexadecimal, name, or peer address
@@ -118,7 +118,6 @@ struct UpdateArgs {
     target: TargetArgs,
 }
 
-/// `kvraft member`.
 pub(crate) async fn run(args: MemberArgs) -> Result<()> {
     match args.action {
         MemberCommand::List(args) => list(args).await,
@@ -224,8 +223,8 @@ fn start_command(args: &AddArgs, members: &[Member]) -> Result<String> {
     Ok(format!("kvraft {}", words.join(" ")))
 }
 
-/// The endpoints for `--join`: those of this command, or the members' advertised ones if the former
-/// are only reachable locally.
+/// Returns the endpoints for `--join`. Uses the members' advertised client addresses if the new
+/// server could not reach this command's endpoints, or if a coordinator is used.
 fn endpoints_to_join(args: &AddArgs, members: &[Member]) -> Vec<String> {
     let given = args.common.connection.endpoints();
     let is_local = |address: &String| is_local_address(without_scheme(address));

@@ -31,7 +31,6 @@ pub(crate) struct MoveLeaderArgs {
     common: Common,
 }
 
-/// Runs the command.
 pub(crate) async fn run(args: MoveLeaderArgs) -> Result<()> {
     let connection = &args.common.connection;
     let list = async |client: &Client| client.member_list().await.context("listing the members");

@@ -39,7 +39,6 @@ pub(crate) struct StatusArgs {
     connection: Connection,
 }
 
-/// `kvraft status`.
 pub(crate) async fn run(args: StatusArgs) -> Result<()> {
     let client = args.connection.client()?;
     let is_for_all = args.cluster || args.output.write_out.is_none();
@@ -53,7 +52,7 @@ pub(crate) async fn show(
     for_programs: Option<WriteOut>,
     is_for_all: bool,
 ) -> Result<()> {
-    // The client has its own timeout, which the user can set.
+    // Set no timeout here: the client already applies `--command-timeout`.
     let time_max = Duration::MAX;
     let probes = if is_for_all || for_programs.is_none() {
         probe_all(client, connection, time_max).await
@@ -72,8 +71,7 @@ pub(crate) async fn show(
     }
     let endpoint_count = client.endpoints().count();
     let listed = probes.iter().take(endpoint_count);
-    // A rejection counts as healthy: health checks need no password, and a wrong one is not the
-    // server's fault.
+    // A server that rejects the request counts as healthy, so that health checks need no password.
     match listed.filter(|one| !one.is_running()).count() {
         0 => Ok(()),
         count => bail!("{count} of {endpoint_count} servers did not respond"),
@@ -132,7 +130,7 @@ fn row(one: &Probe) -> [String; 9] {
         false if one.id() == Some(status.leader) => "leader",
         false => "follower",
     };
-    // etcd reports only `version`.
+    // Prefer the kvraft version. An etcd server reports only `version`.
     let versions = [&status.kvraft_version, &status.version];
     let version = versions.into_iter().find(|version| !version.is_empty());
     [
@@ -179,7 +177,7 @@ mod tests {
         assert!(line("server ").contains("role"), "{text}");
         assert!(line("server-1").contains("follower"), "{text}");
         assert!(line("server-2").contains("leader"), "{text}");
-        assert!(line("server-2").contains(" 0.2 "), "which build it runs: {text}");
+        assert!(line("server-2").contains(" 0.2 "), "the kvraft version is shown: {text}");
         assert!(line("server-3").contains("Connection refused"), "{text}");
     }
 }

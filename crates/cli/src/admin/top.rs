@@ -72,11 +72,11 @@ pub(crate) struct TopArgs {
     connection: Connection,
 }
 
-/// `kvraft top`.
 pub(crate) async fn top(args: TopArgs) -> Result<()> {
     let client = all_members(&args.connection).await?;
     let is_live = !args.once && std::io::stdout().is_terminal();
-    // Fetch extra rows: an entry that is busy on two servers may top neither list.
+    // Fetch extra rows: an entry may rank high in the sum over all servers, but on none of them
+    // alone.
     let limit = args.rows.saturating_mul(4);
     loop {
         let responses = query_all(&client, |endpoint| client.top(endpoint, limit)).await?;
@@ -116,7 +116,6 @@ pub(crate) struct WhoArgs {
     connection: Connection,
 }
 
-/// `kvraft who`.
 pub(crate) async fn who(args: WhoArgs) -> Result<()> {
     let client = all_members(&args.connection).await?;
     let key = args.key.into_bytes();
@@ -161,7 +160,8 @@ async fn read_metadata(client: &Client, key: &Bytes) -> Result<RangeResponse, Er
 /// Returns a note if the key has changed since the newest recorded change.
 fn later_change(state: &RangeResponse, newest: &Change) -> Option<String> {
     let revision = state.header.as_ref().map_or(0, |header| header.revision);
-    // This server may not have applied that change yet.
+    // The server that answered the read has not applied the newest change yet, so its state is
+    // stale.
     if revision < newest.revision {
         return None;
     }
@@ -201,8 +201,8 @@ async fn all_members(connection: &Connection) -> Result<Client> {
     connection.client_of(&endpoints)
 }
 
-/// Sends a request to every server, and reports those that fail. Fails if none succeeds. A
-/// rejection is then reported only once.
+/// Sends a request to every server, and reports those that fail. Fails if none succeeds. If they
+/// rejected the request, the reason is reported once instead of per server.
 async fn query_all<T, F>(client: &Client, query: impl Fn(EndpointId) -> F) -> Result<Vec<T>>
 where
     F: Future<Output = Result<T, Error>>,

@@ -49,7 +49,7 @@ pub(crate) fn read_secure<T: DeserializeOwned + Default>(
     let directory = path.parent().unwrap_or_else(|| Path::new(""));
     let count = keys.len();
     let tls = ServiceTls::take(&mut keys, directory).with_context(|| invalid(path))?;
-    // Parse the text again if possible, so that errors have line numbers.
+    // If no TLS keys were removed, parse the original text, so that errors have line numbers.
     let settings = if keys.len() == count {
         parse(&text, path)?
     } else {

@@ -17,7 +17,7 @@ use crate::{
 /// The default endpoint.
 const LOCAL: &str = "127.0.0.1:2379";
 
-/// The default client name in traces. Other programs search for it.
+/// The default client name in traces. External programs that read traces expect this name.
 pub(crate) const TRACING_NAME: &str = "client1";
 
 /// Delay before a command warns that no server responds.
@@ -93,7 +93,6 @@ impl Connection {
         Self { endpoints, coord, dial_timeout, command_timeout, tls: self.tls, user }
     }
 
-    /// The endpoints to connect to.
     pub(crate) fn endpoints(&self) -> Vec<String> {
         if self.endpoints.is_empty() {
             warn_of_etcdctl_endpoints();
@@ -152,7 +151,7 @@ impl Connection {
     }
 
     /// Returns a builder for interactive use, whose timeout outlasts an election. With a
-    /// coordinator, the caller must connect the client, not just build it.
+    /// coordinator, the caller must use the builder's `connect`, not `build`.
     pub(crate) fn long_timeout_builder(&self) -> Result<Builder> {
         let builder =
             self.builder_with_timeouts(self.command_timeout.unwrap_or(Duration::from_secs(60)))?;
@@ -162,7 +161,6 @@ impl Connection {
         })
     }
 
-    /// Whether servers are discovered through a coordinator.
     pub(crate) fn has_coordinator(&self) -> bool {
         self.coord().is_some()
     }
@@ -172,7 +170,7 @@ impl Connection {
         let is_from = |variable, value: &str| std::env::var(variable).is_ok_and(|it| it == value);
         let names_servers =
             !self.endpoints.is_empty() && !is_from("KVRAFT_ENDPOINTS", &self.endpoints.join(","));
-        // Flags take precedence over the environment.
+        // An explicit `--endpoints` flag overrides a coordinator that only `KVRAFT_COORD` sets.
         (!names_servers || !is_from("KVRAFT_COORD", coord)).then_some(coord)
     }
 }
@@ -183,8 +181,8 @@ pub(crate) fn addresses(written: &[String]) -> Vec<String> {
     addresses.filter(|address| !address.is_empty()).map(ToOwned::to_owned).collect()
 }
 
-/// Warns an interactive user that `ETCDCTL_ENDPOINTS` is ignored. Using it could redirect a script
-/// that runs next to an etcd and currently writes to kvraft.
+/// Warns an interactive user that `ETCDCTL_ENDPOINTS` is ignored. If kvraft honoured that variable,
+/// a script that writes to kvraft today could end up writing to an etcd.
 fn warn_of_etcdctl_endpoints() {
     static ONCE: Once = Once::new();
     let others = std::env::var_os("ETCDCTL_ENDPOINTS").filter(|others| others != LOCAL);

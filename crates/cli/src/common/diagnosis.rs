@@ -1,8 +1,8 @@
 //! Queries the status of servers, and explains why a cluster is unavailable and how to fix it.
 //!
-//! A server without a leader queues requests beyond the command's timeout, since a leader may be
-//! elected at any moment. After a timeout, the client therefore requests each server's status,
-//! which needs no leader.
+//! A server without a leader queues requests, since a leader may be elected at any moment. The
+//! command then only sees a timeout. To find the cause, it requests each server's status, which
+//! needs no leader.
 
 use std::time::Duration;
 
@@ -16,7 +16,6 @@ use kvraft_client::{
 
 use crate::common::connection::Connection;
 
-/// Timeout for a status request.
 pub(crate) const STATUS_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// The result of a status request to one server.
@@ -80,8 +79,8 @@ impl Probe {
 
 const LOGIN_HINT: &str = "Log in with --user NAME or KVRAFT_USER.";
 
-/// Adds a diagnosis to an unavailability error, if the servers' status gives one, and a hint to an
-/// error about missing credentials.
+/// Adds advice to an error. If the cluster was unavailable and has no leader, describes the state
+/// of its servers. If credentials are missing, explains how to log in.
 pub(crate) async fn explain(
     error: anyhow::Error,
     client: &Client,
@@ -127,7 +126,8 @@ pub(crate) async fn probe_all(
     let members = members(client, &probes).await;
     for one in &mut probes {
         one.member = members.iter().find(|member| one.is(member)).cloned();
-        // Restarting such a server would not help.
+        // Point out an endpoint that is not a member, because restarting it would not restore a
+        // quorum.
         if let Err(failure) = &mut one.status
             && one.member.is_none()
             && !members.is_empty()
@@ -163,7 +163,6 @@ pub(crate) async fn probe_endpoints(client: &Client, time_max: Duration) -> Vec<
     join_all(client.endpoints().map(ask)).await
 }
 
-/// Strips the OS error number from `cause`.
 fn strip_os_error(cause: &str) -> &str {
     cause.split(" (os error").next().unwrap_or(cause)
 }

@@ -58,7 +58,6 @@ pub(crate) fn optional<T>(value: Option<T>, to_json: impl FnOnce(T) -> Json) -> 
     value.map_or(Json::Plain(Value::Null), to_json)
 }
 
-/// Converts a response header.
 pub(crate) fn header(header: Option<ResponseHeader>) -> Json {
     optional(header, |header| {
         object([

@@ -1,4 +1,4 @@
-//! Panics of long-running commands: reported without blocking on standard error.
+//! Panic hooks for long-running commands, which never block on standard error.
 
 use std::{
     backtrace::{Backtrace, BacktraceStatus},

@@ -42,7 +42,7 @@ impl Display for Received {
 impl Stop {
     /// Installs the handlers, so that the signals no longer terminate the process.
     pub(crate) fn listen() -> Self {
-        // If a handler cannot be installed, the default action also ends the process.
+        // Ignore errors: without a handler, the signal still ends the process.
         Self {
             interrupt: signal(SignalKind::interrupt()).ok(),
             terminate: signal(SignalKind::terminate()).ok(),
@@ -58,7 +58,6 @@ impl Stop {
         Self { hangup, ..self }
     }
 
-    /// Waits for the next signal.
     pub(crate) async fn recv(&mut self) -> Received {
         loop {
             let signal = tokio::select! {

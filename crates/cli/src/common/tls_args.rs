@@ -51,7 +51,6 @@ impl ClientTls {
         (settings != TlsSettings::default()).then_some(settings)
     }
 
-    /// Applies the TLS settings to a client builder.
     pub(crate) fn apply(&self, builder: Builder) -> Builder {
         match self.settings() {
             Some(settings) => builder.tls(settings),

@@ -57,7 +57,6 @@ impl ClientUser {
         if self.user.is_some() { self } else { Self { password: self.password, ..other } }
     }
 
-    /// Whether a user was given.
     pub(crate) fn is_given(&self) -> bool {
         self.user.is_some()
     }

@@ -4,8 +4,9 @@
 //! - the servers do not outlive this process, however it ends: they stop when the pipe to their
 //!   standard input closes;
 //! - a server that dies is not restarted, but reported along with the command to restart it;
-//! - a removed member is neither restarted nor suggested for restart. With authentication, this
-//!   process cannot see removals, and reports removal as a possible cause of an exit.
+//! - a removed member is neither restarted nor suggested for restart. With authentication enabled,
+//!   this process cannot read the member list, so it mentions removal as a possible cause when a
+//!   server exits.
 
 mod advice;
 mod child;

@@ -39,7 +39,7 @@ pub(crate) async fn run(args: EtcdArgs) -> Result<ExitCode> {
     let texts =
         environment.filter_map(|(k, v)| Some((k.into_string().ok()?, v.into_string().ok()?)));
     let translated = etcd_args::translate(args.flags, texts)?;
-    // Log parsers that expect JSON also read these lines.
+    // With JSON logs, print the notes as JSON too, so that they do not break log parsers.
     let is_json = translated.flags.windows(2).any(|pair| pair == ["--log-format", "json"]);
     for note in translated.notes {
         let line = serde_json::json!({"level": "WARN", "message": note});
@@ -48,7 +48,7 @@ pub(crate) async fn run(args: EtcdArgs) -> Result<ExitCode> {
     let mut problems = translated.problems;
     match parse(translated.flags) {
         Ok(args) if problems.is_empty() => return server::run(args).await,
-        // The remaining settings may have problems of their own.
+        // Also check the translated settings, so that all problems are reported together.
         Ok(args) => {
             let checked = server::resolve(&args).and_then(|server| Ok(server.check_files()?));
             problems.extend(checked.err().map(|error| format!("{error:#}")));
@@ -60,7 +60,8 @@ pub(crate) async fn run(args: EtcdArgs) -> Result<ExitCode> {
 
 fn parse(flags: Vec<String>) -> Result<ServerArgs> {
     ServerArgs::try_parse_from(["server".to_owned()].into_iter().chain(flags)).map_err(|error| {
-        // The other lines show the usage of `kvraft server`, and the user has typed etcd's flags.
+        // Keep only the first line. The rest shows the usage of `kvraft server`, which would
+        // confuse a user who typed etcd's flags.
         let text = error.to_string();
         let reason = text.lines().next().unwrap_or_default();
         anyhow!("{}", reason.trim_start_matches("error: "))

@@ -43,7 +43,6 @@ pub(crate) struct BackupArgs {
     connection: Connection,
 }
 
-/// Runs the command.
 pub(crate) async fn run(args: BackupArgs) -> Result<()> {
     let BackupArgs { file, keep, base_every, overwrite, connection, .. } = &args;
     if args.continuous {

@@ -41,7 +41,6 @@ fn advice(problem: DiskErrorKind) -> Option<&'static str> {
     }
 }
 
-/// Runs the command.
 pub(crate) fn run(args: &ExportArgs) -> Result<()> {
     let directory = &args.data_dir;
     refuse_other_folder(directory)?;

@@ -56,7 +56,6 @@ pub(crate) struct FollowArgs {
     connection: Connection,
 }
 
-/// Runs the command.
 pub(crate) async fn run(args: FollowArgs) -> Result<()> {
     let mut signals = Stop::listen().and_hangup();
     let stop = cancel_on(async move { signals.recv().await });

@@ -28,7 +28,6 @@ pub(crate) struct LogArgs {
     dir: PathBuf,
 }
 
-/// Runs the command.
 pub(crate) fn run(args: &LogArgs) -> Result<ExitCode> {
     refuse_folder_above(&args.dir)?;
     let disk = RealDisk::inspect(&args.dir)?;
@@ -41,8 +40,8 @@ pub(crate) fn run(args: &LogArgs) -> Result<ExitCode> {
 /// Prints journal items until a write fails.
 struct Printer<W> {
     out: W,
-    /// The last unreadable item. It is corruption if a batch is missing there, and otherwise stale
-    /// data in a recycled file, or a write in progress.
+    /// The first unreadable region since the last batch. It is corruption if a batch turns out to
+    /// be missing. Otherwise it is stale data in a recycled file, or a write in progress.
     unreadable: Option<String>,
     /// Sequence number of the last batch.
     batch_last: Option<u64>,
@@ -96,7 +95,7 @@ impl<W: Write> Printer<W> {
                 self.unreadable.get_or_insert(text);
             }
             DumpItem::Released { path } => {
-                // The sequence restarts here, which is not a gap.
+                // The running server has released this file, so its missing batches are not damage.
                 (self.unreadable, self.batch_last) = (None, None);
                 self.line(&format!("(the server has released {path} meanwhile)"));
             }
@@ -151,7 +150,8 @@ mod tests {
 
     use super::*;
 
-    /// Users compare last lines, so even an empty log after a snapshot must print its position.
+    /// Users compare servers by the last line, so a log that is empty after a snapshot must still
+    /// print its position.
     #[test]
     fn last_line_shows_the_end_of_an_empty_log() {
         let mut out = Vec::new();

@@ -2,9 +2,9 @@
 //!
 //! Invariants:
 //! - the directory's cluster changes only after its lock is held, the other servers were probed,
-//!   and the user or `--yes` has confirmed. Opening it performs the normal startup repairs:
-//!   truncating a torn write and completing an interrupted step. A journal with a lost tail is left
-//!   as is, and still prevents a start;
+//!   and the user or `--yes` has confirmed. Before that, opening the directory performs the normal
+//!   startup repairs: truncating a torn write and completing an interrupted step. A journal with a
+//!   lost tail is left as is, and still prevents a start;
 //! - recovery is rejected while a quorum responds, because the cluster can continue without it;
 //! - after any interruption, the directory is in either the old or the new state, and rerunning the
 //!   command completes the recovery.
@@ -69,7 +69,6 @@ pub(crate) struct RecoverArgs {
     tls: ClientTls,
 }
 
-/// Runs the command.
 pub(crate) async fn run(args: RecoverArgs) -> Result<ExitCode> {
     let directory = &args.data_dir;
     refuse_other_folder(directory)?;
@@ -106,7 +105,7 @@ pub(crate) async fn run(args: RecoverArgs) -> Result<ExitCode> {
 #[derive(Default)]
 struct Reachable {
     all: BTreeSet<MemberId>,
-    /// Members that lost their disk. They wait for the others and cannot vote without them.
+    /// Members that respond but have lost their data. They do not count towards a quorum.
     empty: BTreeSet<MemberId>,
     /// Members that did not report whether they have data.
     unknown: BTreeSet<MemberId>,

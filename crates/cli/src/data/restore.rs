@@ -74,7 +74,6 @@ pub(crate) struct RestoreArgs {
     skip_hash_check: bool,
 }
 
-/// Runs the command.
 pub(crate) fn run(args: RestoreArgs) -> Result<()> {
     let (name, token) = (args.name.as_deref(), &args.initial_cluster_token);
     let cluster = new_cluster(&args.data_dir, name, args.member, &args.initial_cluster, token)?;

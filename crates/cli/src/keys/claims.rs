@@ -15,10 +15,11 @@ use crate::{
     output::{Output, print},
 };
 
-/// After this wait, the current holder is reported.
+/// Time to wait for a lock or election before printing who currently holds it.
 const REPORT_DELAY: Duration = Duration::from_secs(1);
 
-/// Signals do not abort the release for this long, because systemd may send two at once.
+/// Minimum time allowed for revoking the lease before another signal can abort it. systemd may send
+/// two signals at once.
 const RELEASE_TIME_MIN: Duration = Duration::from_secs(1);
 
 /// Runs `work` with a new lease. Returns its result, and the result of revoking the lease.
@@ -28,7 +29,7 @@ pub(crate) async fn with_lease<T>(
     work: impl AsyncFnOnce(&Lease, &mut Stop) -> Result<T>,
 ) -> Result<(T, Result<()>)> {
     let lease = client.lease(Duration::from_secs(ttl_s.unsigned_abs())).await?;
-    // Install handlers only now, so that until here Ctrl-C exits even if no server responds.
+    // Install signal handlers only after the grant, so that Ctrl-C exits while no server responds.
     let mut stop = Stop::listen().and_hangup();
     let outcome = work(&lease, &mut stop).await;
     let abort = async {
@@ -52,7 +53,7 @@ pub(crate) async fn acquire<T>(
 ) -> Result<T> {
     let report_holder = async {
         tokio::time::sleep(REPORT_DELAY).await;
-        // A lock holder is found like an election leader: it has the oldest key.
+        // The election API also finds a lock's holder: in both cases, the oldest key wins.
         if let Ok(Some(first)) = client.election(name.to_vec()).leader().await
             && first.lease != lease.id()
         {

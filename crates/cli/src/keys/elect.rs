@@ -47,7 +47,6 @@ pub(crate) struct ElectArgs {
     common: Common,
 }
 
-/// `kvraft elect`.
 pub(crate) async fn run(args: ElectArgs) -> Result<()> {
     let Common { output, connection } = args.common;
     let name = args.name.clone().into_vec();
@@ -70,7 +69,7 @@ pub(crate) async fn run(args: ElectArgs) -> Result<()> {
 /// Prints each leader until a signal arrives.
 async fn listen(client: &Client, name: Vec<u8>, output: Output) -> Result<()> {
     let election = client.election(name);
-    // Unlike `observe`, this call fails if no server responds.
+    // Check connectivity first, because `observe` does not fail if no server responds.
     election.leader().await?;
     let print_all = async {
         let mut leaders = pin!(election.observe());

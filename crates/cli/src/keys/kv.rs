@@ -109,7 +109,6 @@ pub(crate) struct CompactArgs {
     common: Common,
 }
 
-/// `kvraft put`.
 pub(crate) async fn put(args: PutArgs) -> Result<()> {
     let mut options = args.options;
     if options.wants_value() {
@@ -119,18 +118,15 @@ pub(crate) async fn put(args: PutArgs) -> Result<()> {
     show(args.common, async |client| put_with(client, options).await).await
 }
 
-/// `kvraft get`.
 pub(crate) async fn get(args: GetArgs) -> Result<()> {
     show(args.common, async |client| get_with(client, args.options).await).await
 }
 
-/// `kvraft del`.
 pub(crate) async fn del(args: DelArgs) -> Result<()> {
     warn_of_range(&args.options).await;
     show(args.common, async |client| del_with(client, args.options).await).await
 }
 
-/// `kvraft txn`.
 pub(crate) async fn txn(args: TxnArgs) -> Result<()> {
     let mut sections = Sections::default();
     let is_prompting = args.interactive || std::io::stdin().is_terminal();
@@ -151,7 +147,8 @@ pub(crate) async fn txn(args: TxnArgs) -> Result<()> {
             println!("{}", sections.title());
         }
     }
-    // An early Ctrl-D aborts the transaction, but a script may omit the last lines.
+    // At a terminal, an early Ctrl-D aborts the transaction. Piped input may omit the last
+    // sections.
     if !is_complete && std::io::stdin().is_terminal() {
         bail!("the transaction is incomplete and was not run");
     }
@@ -159,7 +156,6 @@ pub(crate) async fn txn(args: TxnArgs) -> Result<()> {
     show(args.common, async |client| txn_with(client, request).await).await
 }
 
-/// `kvraft compact`.
 pub(crate) async fn compact(args: CompactArgs) -> Result<()> {
     show(args.common, async |client| compact_with(client, args.options).await).await
 }
@@ -170,12 +166,10 @@ async fn show(common: Common, command: impl AsyncFnOnce(&Client) -> Result<Reply
     print(&reply.render(common.output.write_out)?)
 }
 
-/// Writes a key.
 pub(crate) async fn put_with(client: &Client, options: PutOptions) -> Result<Reply> {
     Ok(Reply::Put(client.put_with(options.request()?).await?))
 }
 
-/// Reads a key or a range.
 pub(crate) async fn get_with(client: &Client, options: GetOptions) -> Result<Reply> {
     let show = options.show();
     Ok(Reply::Range(client.range(options.request()?).await?, show))
@@ -189,17 +183,14 @@ pub(crate) async fn warn_of_range(options: &DelOptions) {
     }
 }
 
-/// Deletes a key or a range.
 pub(crate) async fn del_with(client: &Client, options: DelOptions) -> Result<Reply> {
     Ok(Reply::Delete(client.delete_range(options.request()?).await?))
 }
 
-/// Runs a transaction.
 pub(crate) async fn txn_with(client: &Client, request: TxnRequest) -> Result<Reply> {
     Ok(Reply::Txn(client.txn(request).await?))
 }
 
-/// Compacts the history.
 pub(crate) async fn compact_with(client: &Client, options: CompactOptions) -> Result<Reply> {
     let response = client.compact(options.revision, options.physical).await?;
     Ok(Reply::Compact(response, options.revision))

@@ -57,7 +57,7 @@ struct GrantArgs {
     common: Common,
 }
 
-// The help text is on the subcommand that uses these arguments.
+// No doc comment: the subcommand that uses these arguments has its own help text.
 #[derive(clap::Args, Debug)]
 struct TargetArgs {
     /// The lease's id, in hexadecimal
@@ -92,7 +92,6 @@ struct KeepAliveArgs {
     target: TargetArgs,
 }
 
-/// `kvraft lease`.
 pub(crate) async fn run(args: LeaseArgs) -> Result<()> {
     let (reply, output) = match args.action {
         LeaseCommand::Grant(GrantArgs { ttl, common }) => {

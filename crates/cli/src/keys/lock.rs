@@ -25,7 +25,8 @@ use crate::{
     keys::claims::{acquire, hold_until_signal, with_lease},
 };
 
-/// The code that `timeout` and `env` use for their own failures. Other codes are the command's.
+/// Exit code when `kvraft lock` itself fails, as opposed to its command. `timeout` and `env` use
+/// the same code.
 const EXIT_FAILED: u8 = 125;
 
 /// Acquire a lock, and hold it while a command runs
@@ -66,7 +67,6 @@ pub(crate) struct LockArgs {
     common: Common,
 }
 
-/// `kvraft lock`.
 pub(crate) async fn run(args: LockArgs) -> Result<ExitCode> {
     let command = async |client: &Client| {
         let work = async |lease: &Lease, stop: &mut Stop| hold(client, lease, &args, stop).await;

@@ -36,7 +36,8 @@ use crate::{
 
 /// Interval between leader checks.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Consecutive checks without a leader that count as an outage. An election takes less time.
+/// Number of consecutive checks without a leader after which an outage is reported. A normal
+/// election ends sooner.
 const LEADERLESS_COUNT: u32 = 2;
 
 /// Maximum number of watches per invocation.
@@ -72,7 +73,6 @@ enum Line {
     Watch(WatchOptions),
 }
 
-/// `kvraft watch`.
 pub(crate) async fn run(args: WatchArgs) -> Result<()> {
     let client = args.common.connection.client()?;
     tokio::select! {

@@ -1,8 +1,8 @@
 //! Lines from a terminal, with history and completion, or from a script.
 //!
-//! Every line of a paste is returned separately. A terminal with bracketed paste delivers all lines as
-//! one input, which is split here. From other terminals, rustyline reads ahead, and keeps the rest
-//! only with its feature `buffer-redux`.
+//! Every line of a paste is returned separately. A terminal with bracketed paste delivers all lines
+//! as one input, which is split here. With other terminals, rustyline reads past the first line,
+//! and needs its `buffer-redux` feature to keep the remaining lines.
 
 use std::{
     collections::VecDeque,
@@ -19,7 +19,6 @@ use rustyline::{
     highlight::Highlighter, hint::Hinter, history::DefaultHistory, validate::Validator,
 };
 
-/// The result of reading a line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Line {
     /// A line without its terminator.
@@ -47,10 +46,9 @@ type LineEditor = rustyline::Editor<Completions, DefaultHistory>;
 pub(super) struct Printer(Arc<Mutex<Option<Box<dyn ExternalPrinter + Send>>>>);
 
 impl Printer {
-    /// Prints a whole line.
     pub(super) fn print(&self, line: String) {
         if let Some(printer) = &mut *self.0.lock() {
-            // The next read fails too if the terminal is closed.
+            // Ignore errors: if the terminal is closed, the next read reports it.
             let _gone = printer.print(line);
         }
     }
@@ -61,7 +59,7 @@ impl Editor {
         let printer = Printer::default();
         let mut editor = line_editor(DefaultHistory::new(), &printer)?;
         if let Some(path) = &history {
-            // The file does not exist on the first run.
+            // Ignore errors: the file does not exist on the first run.
             let _missing = editor.load_history(path);
         }
         Ok(Self { editor: Some(editor), history, pending: VecDeque::new(), printer })
@@ -71,15 +69,14 @@ impl Editor {
         self.printer.clone()
     }
 
-    /// Reads the next line.
     pub(super) async fn read(&mut self, prompt: &'static str) -> Result<Line> {
         if let Some(line) = self.pending.pop_front() {
-            // Shows which command the following output belongs to.
+            // Echo the pasted line, to show which command the following output belongs to.
             println!("{prompt}{line}");
             return Ok(Line::Text(line));
         }
         if !io::stdin().is_terminal() {
-            // rustyline would read a line of any length.
+            // Bypass rustyline for piped input, because it does not limit the length of a line.
             let read = || kvraft_input::Limit::REQUEST.read_line(io::stdin().lock());
             let line = tokio::task::spawn_blocking(read).await?.context("reading a line")?;
             return Ok(line.map_or(Line::End, Line::Text));
@@ -104,7 +101,7 @@ impl Editor {
         Ok(Line::Text(self.pending.pop_front().unwrap_or_default()))
     }
 
-    /// Makes a line the next one that is read.
+    /// Puts `line` back, so that the next read returns it.
     pub(super) fn unread(&mut self, line: String) {
         self.pending.push_front(line);
     }

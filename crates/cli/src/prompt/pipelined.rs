@@ -46,7 +46,7 @@ impl Pipelined {
     /// Waits until all results are printed.
     pub(super) async fn drain(&mut self) {
         let last = self.last.0;
-        // The printing task outlives the pipeline.
+        // Waiting cannot fail, because the printing task outlives the pipeline.
         drop(self.printed.wait_for(|(count, _)| last <= *count).await);
     }
 

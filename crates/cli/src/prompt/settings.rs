@@ -46,7 +46,6 @@ impl Settings {
         config_file::read(path)
     }
 
-    /// The connection settings from the file.
     pub(crate) fn connection(&self) -> Connection {
         let endpoints = self.endpoints.clone();
         let user = ClientUser::from_file(self.user.clone(), self.password_file.clone());

@@ -11,7 +11,7 @@ use kvraft_sim::{History, Searched, history::OpName, judge};
 
 use crate::common::{connection::parse_duration, exit_codes::EXIT_VIOLATION};
 
-/// The search was inconclusive within its budget.
+/// Exit code when the check is inconclusive, for example because the search hit its step limit.
 const EXIT_UNKNOWN: u8 = 3;
 
 /// Arguments of `kvraft check`.
@@ -43,14 +43,13 @@ pub(crate) struct CheckArgs {
     clock_error: Option<Duration>,
 }
 
-/// Runs the command.
 pub(crate) fn run(args: &CheckArgs) -> Result<ExitCode> {
     let name = args.history.display();
     let text =
         Limit::HISTORY.read_text(&args.history).with_context(|| format!("cannot read {name}"))?;
     let history = History::from_logs_within(&text, args.clock_error.unwrap_or_default())
         .with_context(|| format!("{name} is not a history"))?;
-    // A test that has recorded nothing must not pass.
+    // Reject an empty history, so that a test that recorded nothing does not pass.
     ensure!(history.operation_count() > 0, "{name} has no operations");
     let judgement = judge(&history, args.steps_max);
     println!(
@@ -63,29 +62,29 @@ pub(crate) fn run(args: &CheckArgs) -> Result<ExitCode> {
     }
     if judgement.is_placed {
         for violation in &judgement.witness {
-            println!("VIOLATION by the recorded order: {violation}");
+            println!("VIOLATION in the execution order recorded in the history: {violation}");
         }
         if judgement.witness.is_empty() {
-            println!("the recorded order is a valid linearization");
+            println!("the execution order recorded in the history is a valid linearization");
         }
     } else if history.has_places()
         && let Some(OpName { client, op }) = history.unplaced()
     {
         println!(
-            "the recorded order is not used: operation {op} of client {client} has no position \
-             in it"
+            "the execution order recorded in the history is incomplete and was not checked: \
+             it omits operation {op} of client {client}"
         );
     }
     match (&judgement.searched, &explained) {
-        // The explanation above covers this, without Rust debug output.
-        (Searched::Violation(_), Some(_)) => println!("search: not linearizable"),
-        (searched, _) => println!("search: {searched}"),
+        // The violation was already explained above, so omit the search's raw details.
+        (Searched::Violation(_), Some(_)) => println!("linearizability search: not linearizable"),
+        (searched, _) => println!("linearizability search: {searched}"),
     }
     let unchecked_count = if judgement.is_placed { 0 } else { judgement.unsearched_count };
     if unchecked_count > 0 {
         println!(
-            "{unchecked_count} historical reads and compactions were not checked: the history \
-             has no recorded order"
+            "{unchecked_count} historical reads and compactions were not checked: that \
+             requires a history that records the execution order of all operations"
         );
     }
     if judgement.is_violated() && !judgement.is_placed {
@@ -94,8 +93,8 @@ pub(crate) fn run(args: &CheckArgs) -> Result<ExitCode> {
             None => "all times come from one clock; otherwise see --clock-error".to_owned(),
         };
         println!(
-            "note: this assumes that the store was new at the start, all writes are in the file, \
-             and {clocks}"
+            "note: this verdict assumes that the store was new when the history began, all \
+             writes are in the file, and {clocks}"
         );
     }
     Ok(match judgement.searched {

@@ -15,7 +15,6 @@ pub(crate) struct NoopServerArgs {
     listen: SocketAddr,
 }
 
-/// Serves until it is interrupted.
 pub(crate) async fn run(args: NoopServerArgs) -> Result<ExitCode> {
     let listener = TcpListener::bind(args.listen)
         .await

@@ -1,4 +1,5 @@
-//! `kvraft replay`: re-executes flight recordings with the same code.
+//! `kvraft replay`: runs the inputs in servers' flight recordings through this build, and compares
+//! the results with the recorded ones.
 
 use std::{
     collections::BTreeSet,
@@ -22,9 +23,9 @@ use crate::{
     output::{OutputClosed, print},
 };
 
-/// A turn diverged from the recording.
+/// Exit code when a replayed turn differs from the recording.
 const EXIT_DIFFERS: u8 = 1;
-/// A recording is unreadable, or the arguments are invalid.
+/// Exit code when a recording is unreadable or the arguments are invalid.
 const EXIT_USAGE: u8 = 2;
 
 /// Replay the servers' flight recordings, and compare the results
@@ -77,7 +78,6 @@ enum Format {
     Text,
 }
 
-/// Runs the command.
 pub(crate) fn run(args: &ReplayArgs) -> ExitCode {
     match replay_all(args) {
         Ok(true) => ExitCode::SUCCESS,
@@ -104,7 +104,7 @@ fn replay_all(args: &ReplayArgs) -> Result<bool> {
         let redaction = if all { Redaction::KeysAndValues } else { Redaction::Values };
         servers = redact(folder, servers, redaction)?;
     }
-    // Silence the hook: assertion failures in lanes are caught and reported.
+    // Do not print panics: the replay catches failed assertions and reports them itself.
     std::panic::set_hook(Box::new(|_| {}));
     let (mut viewed, mut all_equal) = (Vec::new(), true);
     let keeps_turns = args.html.is_some() || args.to.is_some();
@@ -164,7 +164,7 @@ fn read(directory: &Path) -> Result<Vec<NamedSegment>> {
     for (_, path) in files {
         let name = path.display().to_string();
         let bytes = match kvraft_input::Limit::RECORDING.read_file(&path) {
-            // A running server has rotated the file out.
+            // A running server has deleted this old file since the directory was listed.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
             bytes => bytes.with_context(|| format!("cannot read {name}"))?,
         };
@@ -220,13 +220,14 @@ fn print_outcome(member: MemberId, outcome: &Outcome) {
     }
     let Outcome { turns, compared, borders, .. } = outcome;
     eprintln!(
-        "server {member:x}: {turns} turns, {compared} digests and {borders} full states compared"
+        "server {member:x}: replayed {turns} turns; compared {compared} digests and {borders} \
+         full states with the recording"
     );
     if let Some((applied, hash)) = outcome.state {
-        eprintln!("server {member:x}: at index {applied} its state is {hash:016x}");
+        eprintln!("server {member:x}: at index {applied} the state hash is {hash:016x}");
     }
     match &outcome.divergence {
-        None => eprintln!("server {member:x}: equal"),
+        None => eprintln!("server {member:x}: equal to the recording"),
         Some(found) => eprintln!(
             "server {member:x}: DIFFERS: {}, turn {}, in the block at offset {}: {}",
             found.file, found.turn, found.offset, found.what

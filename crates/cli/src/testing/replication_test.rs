@@ -33,7 +33,7 @@ pub(crate) struct ReplicationTestArgs {
     connection: Connection,
 }
 
-/// A key that is missing at first.
+/// The key that the test deletes at the start, to check reading a missing key.
 const MISSING: u32 = 1000;
 
 fn value_of(key: u32) -> String {
@@ -50,7 +50,7 @@ struct Test {
 pub(crate) async fn run(args: ReplicationTestArgs) -> Result<()> {
     let mut builder = args.connection.long_timeout_builder()?.exactly_once();
     if let Some(address) = args.tracing_server {
-        // The user must see it when tracing fails.
+        // Enable logging, so that the user sees warnings about tracing failures.
         kvraft_server::start_logs(LogFormat::Text, "warn")?;
         builder = builder.trace_to(address, args.tracing_identity);
     }
@@ -61,7 +61,7 @@ pub(crate) async fn run(args: ReplicationTestArgs) -> Result<()> {
     let mut test = Test { pipeline, results };
     let outcome = test.run().await;
     test.pipeline.stop().await;
-    // A session that cannot be closed expires eventually.
+    // Ignore errors: a session that cannot be closed expires eventually.
     drop(client.close().await);
     outcome
 }
@@ -103,7 +103,7 @@ impl Test {
         }
     }
 
-    /// A missing key reads as an empty string.
+    /// Checks that `key` has the value `expected`. A missing key counts as an empty string.
     async fn get(&mut self, key: u32, expected: &str) -> Result<()> {
         let op = self.pipeline.get(key.to_string()).await?;
         let Outcome::Get(found) = self.outcome(op).await? else {

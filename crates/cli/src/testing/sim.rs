@@ -27,16 +27,16 @@ use crate::{common::exit_codes::exit_code, testing::check::explain::explain};
 use plan_files::Origin;
 use threads::Threads;
 
-/// No rule was violated, but two runs of a seed differed.
+/// Exit code when no rule was violated, but two runs of the same seed differed.
 const EXIT_DIFFERS: u8 = 101;
 
-/// A sweep was interrupted before it found a violation.
+/// Exit code when a sweep was interrupted before it found a violation.
 const EXIT_INTERRUPTED: u8 = 130;
 
-/// A usage error, or a file that cannot be read or written.
+/// Exit code for a usage error, or a file that cannot be read or written.
 const EXIT_USAGE: u8 = 2;
 
-/// Events printed before a violation.
+/// Number of events leading up to a violation that are printed with it.
 const LAST_EVENT_COUNT: usize = 60;
 
 /// Arguments of `kvraft sim`.
@@ -88,7 +88,7 @@ pub(crate) struct SimArgs {
     /// The set of faults that a seed may choose from [default: everything]
     #[arg(long, value_parser = profiles())]
     profile: Option<String>,
-    // The help text is generated, to list all faults.
+    // There is no doc comment, because `faults_help` generates help that lists all faults.
     #[arg(
         long,
         value_name = "NAMES",
@@ -199,7 +199,8 @@ impl SimArgs {
         self.profile.as_deref().unwrap_or_else(|| Profile::default().name())
     }
 
-    /// Whether this is a `--ui` run with no plan, faults or size specified.
+    /// Whether to use the fault-free default scenario: `--ui` is given without `--plan`,
+    /// `--profile`, `--faults`, `--clients` or `--seconds`.
     fn is_calm(&self) -> bool {
         let is_drawn = self.profile.is_some() || self.faults.is_some();
         let is_sized = self.clients.is_some() || self.seconds.is_some();
@@ -223,9 +224,8 @@ impl SimArgs {
     }
 }
 
-/// Runs the command.
 pub(crate) fn main(args: &SimArgs) -> ExitCode {
-    // A panic inside a run is reported as a violation.
+    // Record panics instead of printing them, because they are reported as violations.
     panics::install_hook();
     match &args.seeds {
         Some(seeds) => sweep::sweep(args, seeds.clone()),
@@ -241,7 +241,8 @@ fn scenario_of(args: &SimArgs) -> Result<(Scenario, Origin), String> {
     let trace_line_count = if args.trace { usize::MAX } else { LAST_EVENT_COUNT };
     if let Some(path) = &args.plan {
         let mut scenario = plan_files::read(path)?;
-        // Without the page, the run itself reports this.
+        // Warn about faults that target a nonexistent server. Only `--ui` needs this here: a normal
+        // run prints the same notes when it ends.
         for fault in scenario.plan.faults().iter().filter(|_| args.ui) {
             if let Some(absent) = plan_files::absent_server(&scenario, &fault.fault) {
                 eprintln!("note: \"{fault}\" has no effect: {absent}");
@@ -349,10 +350,13 @@ fn shrink_one(args: &SimArgs, original: &Report, origin: &Origin) -> Result<Exit
         println!("{json}");
         return Ok(exit_code(true));
     }
-    println!("\n{} runs tried in {:.1?}; smallest failing run:\n", found.tried_count, found.took);
+    println!(
+        "\nshrinking tried {} runs in {:.1?}; smallest failing run:\n",
+        found.tried_count, found.took
+    );
     print!("{}", found.report.scenario);
     print_violation(&replay, &found.report, false);
-    println!("bundle:   {}", folder.display());
+    println!("files:    {}", folder.display());
     println!("page:     {}", shrinking::page_path(&folder).display());
     Ok(exit_code(true))
 }
@@ -381,8 +385,9 @@ fn print_lines(report: &Report) {
 fn print_summary(report: &Report, took: Duration) {
     let config = &report.scenario.config;
     println!(
-        "{} servers, {} clients, {} faults: {} operations ({} answered, {} failed, {} unknown), \
-         {} entries agreed on, {} leaders, {} events in {:.1} s of virtual time ({:.2} s)",
+        "{} servers, {} clients, {} faults: {} operations ({} answered, {} failed, {} \
+         unknown), {} entries committed, {} leaders, {} events in {:.1} s of virtual time \
+         ({:.2} s)",
         config.servers,
         report.scenario.plan.clients().len(),
         report.scenario.plan.faults().len(),
@@ -431,11 +436,12 @@ fn print_violation(replay: &str, report: &Report, with_events: bool) {
         return;
     };
     if !report.blamed.is_empty() {
-        // The last events would only show the idle time before the verdict.
-        println!("\nthe operations involved:");
+        // Print the offending operations instead of the last events, which would only show the idle
+        // cluster at the end of the run.
+        println!("\noperations involved in the violation:");
         print!("{}", report.history.of(&report.blamed).to_jsonl());
     } else if with_events && !report.last_events.is_empty() {
-        println!("\nthe last events:");
+        println!("\nlast events before the violation:");
         print_lines(report);
     }
     println!("\nVIOLATION {violation}");
@@ -443,13 +449,13 @@ fn print_violation(replay: &str, report: &Report, with_events: bool) {
         Check::NoPanic => panics::print(),
         Check::Linearizable | Check::LinearizableSearch | Check::ExactlyOnce => {
             if let Some(text) = explain(&report.history) {
-                println!("in short: {text}");
+                println!("summary:  {text}");
             }
         }
         _ => {}
     }
     println!("replay:   {replay}");
     if with_events {
-        println!("          --html run.html shows it as a page, --shrink looks for a smaller run");
+        println!("          add --html run.html to view the run, or --shrink to minimize it");
     }
 }

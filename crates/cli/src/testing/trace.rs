@@ -17,7 +17,6 @@ use kvraft_trace::{
 
 use crate::{common::exit_codes::exit_code, output::print};
 
-/// Maximum number of problems listed.
 const PROBLEMS_SHOWN_MAX: usize = 20;
 
 /// Arguments of `kvraft trace`.
@@ -109,7 +108,6 @@ struct VerifyArgs {
     all: bool,
 }
 
-/// Runs the command.
 pub(crate) fn run(args: &TraceArgs) -> Result<ExitCode> {
     match &args.command {
         Command::Convert(args) => convert(args),
@@ -166,7 +164,7 @@ fn write(path: Option<&Path>, text: &str) -> Result<()> {
     }
 }
 
-/// Writes one file per window. Several files get a number before the extension.
+/// Writes one file per ShiViz window. If there are several, they are numbered: `shiviz.1.log`.
 fn write_windows(path: Option<&Path>, windows: &[String]) -> Result<ExitCode> {
     let Some(path) = path.filter(|_| windows.len() != 1) else {
         if windows.len() > 1 {

@@ -101,7 +101,7 @@ fn etcd_data_directory_is_imported() {
     let import = ["import", text(&etcd), "--data-dir", text(&nodes[0].data)];
     // The WAL is missing.
     assert_fails(&run(&import), &["--skip-wal"]);
-    // The WAL is also looked up when only the database is named. Here it is unreadable.
+    // The import also reads the WAL if only the database file is given. Make the WAL unreadable.
     let database = etcd.join("member/snap/db");
     fs::create_dir_all(etcd.join("member/wal/0.wal")).unwrap();
     assert_fails(&load("import", &database, &nodes[0].data, &[]), &["0.wal"]);
@@ -144,7 +144,7 @@ fn restore_killed_while_reading_its_source_leaves_no_usable_directory() {
     let (source, data) = (nodes[0].data.with_extension("backups"), &nodes[0].data);
     fs::create_dir(&source).unwrap();
     fs::write(source.join(format!("base-{:020}.db", 1)), "").unwrap();
-    // Opening a pipe blocks the restore.
+    // Use a named pipe as the changes file, so that the restore blocks when it opens the file.
     let pipe = source.join(format!("changes-{:020}.log", 1));
     assert!(Command::new("mkfifo").arg(pipe).status().unwrap().success());
     let mut restore = Command::new(KVRAFT);

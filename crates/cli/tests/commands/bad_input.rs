@@ -163,7 +163,7 @@ fn unusable_directory_is_reported() {
     assert_rejected(&command(&below).output().unwrap(), &[name]);
     assert_rejected(&run(&["cluster", "--data-dir", name]), &[name]);
     assert_rejected(&run(&["log", name]), &[name]);
-    // Not even root can create a directory there.
+    // Not even root can create a directory in `/proc`.
     assert_rejected(&command(Path::new("/proc/kvraft")).output().unwrap(), &["/proc/kvraft"]);
     // Unrelated files are not mistaken for a cluster's data.
     let name = root.to_str().unwrap();
@@ -221,7 +221,7 @@ fn damaged_journal_is_reported() {
 
     // A single server has no peer to repair from, so it serves nothing rather than partial data.
     let server = Server::start(&data);
-    // It first waits for a leader before it reports its state.
+    // Retry, because the server waits for a leader before it reports the damage.
     let is_advised = (0..100).any(|_| {
         let get = server.run(&["get", "key-9", "--command-timeout", "1s"]);
         assert!(!get.status.success(), "{get:?}");

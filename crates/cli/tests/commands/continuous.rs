@@ -23,7 +23,6 @@ use crate::nodes::{
     KVRAFT, Node, Running, assert_fails, assert_succeeds, combined, found, nodes, run, text,
 };
 
-/// A running continuous backup.
 struct Backup {
     folder: PathBuf,
     running: Running,
@@ -45,7 +44,6 @@ impl Backup {
         Self { folder: folder.to_path_buf(), running: Running(command.spawn().unwrap()) }
     }
 
-    /// Waits until the archive satisfies a condition.
     fn wait(&mut self, server: &Node, until: impl Fn(&Archive) -> bool) {
         server.wait_for(|| {
             if self.running.0.try_wait().unwrap().is_some() {
@@ -175,7 +173,7 @@ async fn any_saved_revision_can_be_restored() {
 
     let gone = change(&client, &mut prng, 10, &mut states).await;
     client.compact(gone, false).await.unwrap();
-    // Block the path of the new base. Changes must be saved without waiting for it.
+    // Make saving the next base (full backup) fail. Changes must still be saved in the meantime.
     let in_the_way = folder.join("base.part");
     fs::create_dir(&in_the_way).unwrap();
     assert!(!Backup::start(&folder, server).running.0.wait().unwrap().success());
@@ -206,7 +204,7 @@ async fn any_saved_revision_can_be_restored() {
     backup.wait(server, |archive| archive.bases().len() == 1);
 }
 
-/// None of these changes moves the revision.
+/// Changes to authentication and leases do not increase the revision, but must still be backed up.
 #[tokio::test(flavor = "multi_thread")]
 async fn authentication_and_leases_are_restored_without_key_changes() {
     let mut nodes = nodes("continuous-metadata", 2);
@@ -223,7 +221,7 @@ async fn authentication_and_leases_are_restored_without_key_changes() {
     client.lease_revoke(1).await.unwrap();
     client.lease_grant_with(LeaseGrantRequest { id: 2, ttl: 5000 }).await.unwrap();
     client.auth().enable().await.unwrap();
-    // A later revision shows that these changes are saved.
+    // Write a key: once its revision is saved, the changes above are saved too.
     client.put("later", "1").await.unwrap();
     backup.wait_for_revision(server, 2);
     server.wait_for_text(", lag ", || backup.log());

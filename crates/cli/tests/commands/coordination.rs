@@ -180,7 +180,7 @@ fn next_waiter_acquires_lock_after_holder_is_killed() {
     assert!(!queue().contains(&held[0]));
 }
 
-/// Builds a script that runs for at most a minute and controls its own exit.
+/// Builds a script that runs `before`, prints `up`, and then idles for a minute.
 fn busy(before: &str) -> String {
     format!("{before}; echo up; for i in $(seq 600); do sleep 0.1; done")
 }
@@ -351,7 +351,7 @@ async fn a_lock_has_one_holder() {
         })
     });
     let waiting: Vec<_> = waiting.collect();
-    // Cancel at once, then after short delays. Also do so with the holder's lease.
+    // Cancel lock attempts after various delays, both with another lease and with the holder's.
     let impatient = client.lease(Duration::from_secs(60)).await.unwrap();
     for count in [1, 1, 5, 1, 5, 20] {
         for lease in [&impatient, &lease] {
@@ -377,7 +377,7 @@ async fn a_lock_has_one_holder() {
     assert!(revisions.len() == 4 && held < revisions[0]);
 }
 
-/// The leader's lease is revoked.
+/// An election leader whose lease is revoked can no longer change its value.
 #[tokio::test]
 async fn deposed_leader_cannot_proclaim() {
     let stores = stores("deposed", 1);

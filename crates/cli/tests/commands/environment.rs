@@ -67,7 +67,7 @@ async fn unread_log_does_not_stop_the_server() {
     command.args(["--log-level", "trace"]);
     let mut server = Server::start("environment-unread", command, Stdio::piped());
     let client = server.client().await;
-    // Each logs some 20 KiB.
+    // Overflow the log buffer: each put logs about 20 KiB.
     for number in 0..300 {
         client.put("k", number.to_string()).await.unwrap();
     }

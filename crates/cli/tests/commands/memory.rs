@@ -17,13 +17,14 @@ use crate::{
 /// The kernel refuses the server any writable memory beyond this, including its thread stacks.
 const DATA_LIMIT_MIB: usize = 384;
 
-/// The program itself, the caches, one copy of the data in the overlay, and `unread-size`.
+/// Limit on resident memory. It covers the program, the caches, one copy of the data in the
+/// overlay, and the unread responses that `limits.unread-size` allows.
 const RESIDENT_MIB_MAX: usize = 256;
 
 const VALUE_COUNT: usize = 24;
 const VALUE_SIZE_BYTES: usize = 1_000_000;
 
-/// Together, their responses are 1.4 GB.
+/// The responses to this many clients total 1.4 GB.
 const CLIENT_COUNT: usize = 60;
 
 /// All keys from `k` to `l`, as a `RangeRequest` or `DeleteRangeRequest`.
@@ -70,7 +71,7 @@ async fn large_responses_stay_within_the_memory_limit() {
     command.args(["-c", &capped, "sh", KVRAFT, "server"]);
     command.args(["--set", "limits.unread-size=64MiB", "--set", "limits.table-cache-size=8MiB"]);
 
-    // Otherwise the number of thread stacks depends on the machine.
+    // Fix the thread count, so that the memory for stacks does not depend on the machine.
     command.env("TOKIO_WORKER_THREADS", "2");
     let Server { running, clients } = Server::start("memory", command, Stdio::null());
 
@@ -81,7 +82,7 @@ async fn large_responses_stay_within_the_memory_limit() {
     }
     let mut waiting: FuturesUnordered<_> =
         (0..CLIENT_COUNT).map(|number| begin_response(&clients, number)).collect();
-    // Eight clients stall at any time. Each one that disconnects admits another.
+    // Keep eight responses unread. Dropping the oldest frees memory for the next response.
     let mut stalled = Vec::new();
     while let Some(body) = waiting.next().await {
         stalled.insert(0, body);

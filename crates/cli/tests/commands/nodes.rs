@@ -78,7 +78,6 @@ impl Node {
         })
     }
 
-    /// Retries a put until it succeeds.
     pub(crate) fn put(&self, key: &str, value: &str) {
         self.wait(&["put", key, value], |output| output == "OK\n");
     }

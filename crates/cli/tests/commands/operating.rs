@@ -144,7 +144,7 @@ fn who_reports_changes_from_all_servers() {
     let other = nodes[0].execute(&["who", "jobs"]);
     assert!(!other.status.success(), "this key was never changed");
 
-    // Only a sample of requests is recorded.
+    // `top` samples requests, so keep sending reads until one appears.
     nodes[1].wait(&["top", "--once"], |printed| {
         (0..20).for_each(|_| drop(nodes[1].execute(&["get", "jobs/8"])));
         printed.contains("jobs/") && printed.contains("127.0.0.1:")

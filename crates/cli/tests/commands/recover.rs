@@ -130,8 +130,8 @@ fn add_voter(endpoint: &str, peer: &str) {
     });
 }
 
-/// An added voter waits as a learner, so no quorum has counted it. Its server can therefore become
-/// that member, under the id that the caller received.
+/// A member added as a voter stays a learner until it starts, so no quorum has counted it. A new
+/// server can therefore safely start as that member, with the id that `member add` returned.
 #[test]
 fn a_voter_that_was_added_keeps_its_id() {
     let mut nodes = nodes("join", 3);

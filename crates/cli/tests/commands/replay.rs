@@ -17,7 +17,7 @@ use serde_json::Value;
 
 use crate::nodes::{KVRAFT, Node, found, nodes, run, text};
 
-/// The load fills more than one segment (a quarter of this size), but not the whole recorder.
+/// Sized so that the test's load fills more than one segment (4 MiB), but not the whole recorder.
 const RECORDER: [&str; 2] = ["--flight-recorder", "16MiB"];
 
 /// Markers in the values and keys that the test searches for.

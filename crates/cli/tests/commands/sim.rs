@@ -14,7 +14,7 @@ fn file(name: &str) -> PathBuf {
     folder(&format!("sim-{name}")).join(name)
 }
 
-/// The verdict comes first, and each event line names a seed that shows it.
+/// The verdict comes first, and each coverage line names an example seed.
 #[test]
 fn a_sweep_begins_with_its_verdict() {
     let text = stdout(&run(&["sim", "--seeds", "0..4", "--jobs", "1"]));
@@ -45,7 +45,7 @@ fn there_is_nothing_to_shrink_in_a_clean_run() {
     assert!(stdout(&output).ends_with("nothing to shrink: the run broke no rule\n"), "{output:?}");
 }
 
-/// A shrunk run's files show what was lost and explain their numbers.
+/// A shrunk run's files mark lost messages, and explain the units of the plan's settings.
 #[test]
 fn shrunk_run_writes_annotated_files() {
     let plan = file("loss.plan");

@@ -91,7 +91,6 @@ fn node(name: &str) -> Node {
     cluster(&format!("users-{name}"), 1).remove(0)
 }
 
-/// Runs a command that reads `input`.
 fn execute(node: &Node, arguments: &[&str], input: &str) -> Output {
     let mut command = Command::new(KVRAFT);
     command.args(arguments).env("KVRAFT_ENDPOINTS", &node.client);
@@ -152,7 +151,7 @@ fn passwords_are_read_and_not_shown() {
     assert!(error.contains("authentication failed") && !error.contains("wrong"), "{error}");
     assert_eq!(succeed(&node, &["--user", "root", "get", "first"], "first\n"), "first\n1\n");
 
-    // The new password comes first, as for etcdctl.
+    // As in etcdctl, standard input holds the new password first, then the login password.
     let changed = succeed(&node, &["--user", "root", "user", "passwd", "root"], "second\nfirst\n");
     assert_eq!(changed, "Password updated\n");
     let status = succeed(&node, &["--user", "root:second", "auth", "status", "-w", "json"], "");

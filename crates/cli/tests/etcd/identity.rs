@@ -64,7 +64,8 @@ impl Hosts {
         kvraft_store::format(&disk, &identity).unwrap();
     }
 
-    /// Starts m1 and m2 of a cluster with the ids of an older build. m3 has never started.
+    /// Starts m1 and m2 of a cluster with unsalted ids, as older builds derived them. m3 has never
+    /// started.
     fn start_old_cluster(&self) -> [Process; 2] {
         let old = [0, 1].map(|host| {
             self.format_unsalted(&format!("old{host}"), usize::from(host) + 1, &OLD);
@@ -89,7 +90,7 @@ impl Hosts {
 }
 
 const OLD: [u16; 3] = [0, 1, 2];
-/// Reuses the address of the old cluster's third member.
+/// The hosts of the new cluster. Its third member reuses the address of the old cluster's third.
 const NEW: [u16; 3] = [3, 4, 2];
 
 fn ids(data: &Path) -> (u64, u64) {
@@ -105,7 +106,8 @@ fn wait_for_log(process: &Process, text: &str) {
     process.wait_for(|| process.log().contains(text).then_some(()).ok_or_else(|| text.to_owned()));
 }
 
-/// The old cluster dials the new m3 before the new m1 and m2 are up.
+/// Asserts that both clusters stay separate, even if the old cluster connects to the new m3 before
+/// the new m1 and m2 are up.
 fn assert_reused_address_is_harmless(hosts: &Hosts, refusal: &str) {
     let old = hosts.start_old_cluster();
     let third = hosts.start("new2", 2, &NEW, "");

@@ -43,20 +43,18 @@ const SELECTED_LABELS: [&str; 4] = [
     "grpc_method=\"Range\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\",le=\"0.25\"",
 ];
 
-/// The name of a sample.
 fn name(sample: &str) -> &str {
     sample.split(['{', ' ']).next().unwrap()
 }
 
-/// Returns a sample's label names.
 fn labels(sample: &str) -> BTreeSet<&str> {
     let labels = sample.split_once('{').and_then(|(_, rest)| rest.split_once('}'));
     let pairs = labels.into_iter().flat_map(|(labels, _)| labels.split("\","));
     pairs.filter_map(|pair| Some(pair.split_once('=')?.0)).collect()
 }
 
-/// Returns the metrics of a server whose only peer never starts. Alerts must not depend on that
-/// peer.
+/// Returns the metrics of a server whose only peer never starts. The metrics that alerts use must
+/// exist even then.
 fn page(test: &str, more: &str) -> String {
     let folder = folder(test);
     let port = free_ports(3).unwrap();

@@ -23,14 +23,14 @@ macro_rules! variants {
     };
 }
 
-/// Methods and constants of types.
+/// Checks that these methods and associated constants exist.
 macro_rules! members {
     ($($type:ident: $($member:ident)+;)+) => {
         const _: fn() = || { $($(let _ = $type::$member;)+)+ };
     };
 }
 
-/// Functions and constants.
+/// Checks that these functions and constants exist.
 macro_rules! items {
     ($($item:ident)+) => {
         const _: fn() = || { $(let _ = $item;)+ };

@@ -1,4 +1,4 @@
-//! Saves new bases in the background, and deletes those that are no longer kept.
+//! Saves new bases (full backups) in the background, and deletes expired ones.
 
 use std::{
     fs,
@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 use super::{Backup, Policy, TICK, is_transient, poll::ACCOUNTS_FILE};
 use crate::snapshot;
 
-/// The pause after a failure, while an older base still covers the changes.
+/// Delay before retrying a failed base, if the changes can still be restored from an older one.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// Without a usable base, the backup exits after this many consecutive failures.
 const FAILURE_COUNT_MAX: u32 = 3;
@@ -36,7 +36,8 @@ pub(super) struct Base {
     revision: Revision,
     size_bytes: u64,
     saved: SystemTime,
-    /// The auth revision and switch. This pair only grows, because disabling raises the revision.
+    /// The auth revision, and whether authentication is enabled. A later state always compares
+    /// greater, because disabling authentication increases the revision.
     auth: (u64, bool),
 }
 
@@ -70,8 +71,8 @@ impl Base {
 
 /// Downloads a snapshot, and returns the server's name.
 ///
-/// A healthy server can take minutes to send the first byte, so a timeout would not work. The
-/// download fails when it makes no progress while another server leads.
+/// A healthy server can take minutes to send the first byte, so a timeout would not work. Instead,
+/// the download fails if it makes no progress and another server is the leader.
 pub(super) async fn download(backup: &Backup, file: &dyn DiskFile) -> Result<String> {
     let Backup { client, reporter, .. } = backup;
     let (endpoint, name) = snapshot::choose_server(client).await?;
@@ -98,9 +99,9 @@ pub(super) struct Bases {
     backup: Backup,
     policy: Policy,
     newest: Option<Base>,
-    /// No change after this revision is missing.
+    /// The revision after which all changes are saved without gaps.
     unbroken_after: Revision,
-    /// At most one task.
+    /// The task that is saving a base, if any.
     saving: JoinSet<Result<(Base, String)>>,
     not_before: Instant,
     failure_count: u32,
@@ -170,7 +171,8 @@ impl Bases {
         Ok(())
     }
 
-    /// Returns `None` at once if no base is being saved. Cancel safe.
+    /// Waits for the base that is being saved. Returns `None` at once if there is none. Cancel
+    /// safe.
     pub(super) async fn join_saving(&mut self) -> Option<Result<(Base, String)>> {
         Some(self.saving.join_next().await?.unwrap_or_else(|error| Err(error.into())))
     }
@@ -195,7 +197,8 @@ impl Bases {
         Ok(())
     }
 
-    /// Checks that another base fits, because a full disk would also stop the changes.
+    /// Whether another base fits on the disk. If it filled the disk, changes could not be saved
+    /// either.
     fn has_space(&mut self) -> Result<bool> {
         let needed = self.newest.as_ref().map_or(0, |base| base.size_bytes) + RESERVE_SIZE_BYTES;
         let has_space = self.backup.disk.free_bytes().unwrap_or(u64::MAX) >= needed;
@@ -215,7 +218,8 @@ impl Bases {
         Ok(has_space)
     }
 
-    /// Keeps the newest expired base, on which the oldest kept changes build.
+    /// Deletes expired files, except the newest expired base: restoring the oldest retained changes
+    /// requires it.
     fn remove_expired(&self) -> Result<()> {
         let mut archive = Archive::open(&self.backup.disk)?;
         let is_expired = |base: &&Revision| {

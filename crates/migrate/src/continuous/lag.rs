@@ -7,7 +7,7 @@ use kvraft_backup::archive::{ArchiveWriter, Mark};
 
 use super::{Backup, wall_ms};
 
-/// A greater lag is a warning.
+/// A lag above this limit is reported as a warning.
 const LAG_MAX: Duration = Duration::from_secs(2);
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 const STATUS_INTERVAL: Duration = Duration::from_secs(60);
@@ -16,7 +16,7 @@ pub(super) struct LagReport {
     durable: Mark,
     /// The time of the last line, and whether it was a warning.
     last_line: Option<(Instant, bool)>,
-    /// The first tick comes before anything can have been written.
+    /// Whether to skip the next report: at the first tick, nothing can have been written yet.
     is_first_tick: bool,
 }
 

@@ -17,19 +17,19 @@ use tonic::Code;
 use super::{Backup, TICK, bases::download, is_transient, wall_ms};
 use crate::read_header;
 
-/// Bounds the lag, and the precision of `restore --at`.
+/// The poll interval. It bounds the backup's lag and the precision of `restore --at`.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// Longer, because each such poll lists all leases.
+/// The poll interval without `kvraft.v1.Backup`. It is longer, because each poll lists all leases.
 const FALLBACK_INTERVAL: Duration = Duration::from_millis(500);
 const LEASE_LOOKUPS_IN_FLIGHT: usize = 128;
-/// A temporary snapshot: etcd's API has no other way to read password hashes.
+/// Temporary file for a snapshot, which is the only way to read password hashes through etcd's API.
 pub(super) const ACCOUNTS_FILE: &str = "accounts.part";
 
 /// The result of one poll.
 pub(super) struct Sample {
     pub(super) cluster: u64,
     pub(super) update: MetadataUpdate,
-    /// Taken after the response, so every change in the update precedes it.
+    /// The wall-clock time, read after the response, so every change in the update precedes it.
     pub(super) wall_ms: u64,
 }
 
@@ -99,11 +99,12 @@ impl Poller {
         Ok(Some(Sample { cluster, update, wall_ms: wall_ms() }))
     }
 
-    /// Returns `None` if the poll must be repeated.
+    /// Assembles the metadata from etcd's API. Returns `None` if the poll must be repeated.
     async fn poll_etcd_api(&mut self) -> Result<Option<(u64, MetadataUpdate)>> {
         let header = read_header(&self.backup.client).await?;
         let listed = self.backup.client.lease_list().await?;
-        // An auth status never recurs. If it still equals the known one, it held for the list too.
+        // Read the auth status after the leases. It never returns to an earlier value, so if it is
+        // unchanged now, it was also unchanged while the leases were listed.
         let status = self.backup.client.auth().status().await?;
         let status = AuthStatus { enabled: status.enabled, revision: status.auth_revision.max(1) };
         let accounts = self.known.accounts()?;

@@ -1,4 +1,4 @@
-//! The watch of all keys, which moves to another server when its own stops delivering.
+//! Watches all keys, and switches to another server if the current one stops delivering events.
 
 use anyhow::{Context as _, Result};
 use futures::{StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
@@ -9,8 +9,8 @@ use kvraft_client::{Client, Error, proto::etcdserverpb::WatchResponse};
 use super::{Connect, TICK};
 use crate::Reporter;
 
-/// Ticks without progress after which the watch moves. The number doubles with each consecutive
-/// move, so that a large revision can still arrive over a slow link.
+/// Ticks without progress after which the watch switches servers. The limit doubles with each
+/// consecutive switch, so that a large revision can still arrive over a slow link.
 const STALL_TICKS_MIN: u32 = 3;
 const STALL_TICKS_MAX: u32 = 384;
 
@@ -18,7 +18,7 @@ type Responses = BoxStream<'static, Result<WatchResponse, Error>>;
 
 pub(super) struct KeyWatch<'a> {
     connect: Connect<'a>,
-    /// Used only for the watch, so its preferred server is the one that is watched.
+    /// A client used only for this watch, so that `preferred` names the server being watched.
     client: Client,
     responses: Responses,
     stalled_ticks: u32,
@@ -39,7 +39,7 @@ impl<'a> KeyWatch<'a> {
         })
     }
 
-    /// Returns `None` when the next revision has been compacted. Cancel safe.
+    /// Returns the next response, or `None` if the next revision has been compacted. Cancel safe.
     pub(super) async fn next(&mut self) -> Result<Option<WatchResponse>> {
         let response = self.responses.next().await.context("the watch has ended")?;
         (self.stalled_ticks, self.stalled_ticks_max) = (0, STALL_TICKS_MIN);
@@ -49,7 +49,8 @@ impl<'a> KeyWatch<'a> {
         }
     }
 
-    /// Moves to the next server if this one withholds revisions. Called once per tick.
+    /// Switches to the next server if the watch has stalled while the cluster is ahead. Called once
+    /// per tick.
     pub(super) fn check_progress(&mut self, sequencer: &Sequencer, reporter: &dyn Reporter) {
         let is_waiting = sequencer.is_watch_behind() && sequencer.accepts_changes();
         self.stalled_ticks = if is_waiting { self.stalled_ticks + 1 } else { 0 };

@@ -1,8 +1,8 @@
 //! Pipelines changes to the new cluster, which applies them in order.
 //!
 //! Invariants:
-//! - a change is applied only after its predecessor: its transaction checks this, unless it is
-//!   already known;
+//! - a change is applied only after its predecessor: its transaction checks this with a comparison,
+//!   unless the predecessor is already acknowledged;
 //! - the client's session ensures that a change is applied once, and never after the session is
 //!   closed;
 //! - each change gets the same revision as in etcd, or the command fails.
@@ -29,7 +29,8 @@ pub(super) type Response = Result<TxnResponse, Error>;
 
 pub(super) struct Applier {
     target: Client,
-    /// Synchronize these only while idle, or a lease could be revoked too early.
+    /// The new cluster's leases. Synchronize them only while no change is in flight, or a lease
+    /// that a change needs could be revoked.
     pub(super) leases: Leases,
     /// The last revision applied by the new cluster.
     applied: i64,
@@ -111,7 +112,6 @@ impl Applier {
         Ok(())
     }
 
-    /// Handles the next response.
     pub(super) async fn on_response(&mut self, response: Response) -> Result<()> {
         let change = self.sent.front().context("received a response with no change in flight")?;
         let rejected = || {
@@ -140,8 +140,8 @@ impl Applier {
         self.send().await
     }
 
-    /// Resends all changes in flight. One overtook its predecessor, so neither it nor any later one
-    /// was applied.
+    /// Resends all changes in flight. Called when a change arrived before its predecessor and
+    /// failed its comparison, so that neither it nor any later change was applied.
     async fn resend(&mut self) -> Result<()> {
         while let Some(response) = self.responses.next().await {
             ensure!(!response?.succeeded, "the new cluster has skipped a change. {NEW_SNAPSHOT}");
@@ -169,7 +169,7 @@ impl Applier {
             merge_deletions(&change.operations, async |key, end| self.count(key, end).await);
         let operations = operations.await?;
         let smaller = Change { operations, revision: change.revision, checksum: change.checksum };
-        // The new cluster's request limit may have been raised, so the cluster decides.
+        // Send the request even if it is still too large: the new cluster may have a higher limit.
         Ok(smaller.request(None))
     }
 

@@ -17,8 +17,8 @@ use kvraft_client::proto::{
 };
 use prost::Message as _;
 
-/// Maximum operations per transaction level. Larger changes are nested: the servers allow four such
-/// levels, which hold a million operations.
+/// Maximum operations per transaction level. Larger changes use nested transactions. The servers
+/// allow four levels of this width, which hold a million operations.
 const WIDTH: usize = limits::TXN_OPS_MAX / 4;
 
 /// A put or a deletion.
@@ -40,7 +40,7 @@ pub(super) enum Operation {
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Change {
     pub(super) revision: i64,
-    /// Never empty.
+    /// The operations, in event order. Never empty.
     pub(super) operations: Vec<Operation>,
     /// Checksum of the complete events, including versions. Equal for identical changes.
     pub(super) checksum: u32,
@@ -111,9 +111,10 @@ impl Change {
         })
     }
 
-    /// Returns a comparison that holds only once this change is applied, or `None` if there is
-    /// none. `earlier` lists preceding changes that may be unapplied: the absence of a key that
-    /// they write proves nothing.
+    /// Returns a comparison that holds only once this change is applied, or `None` if no such
+    /// comparison exists. For a change with only deletions, it checks that a deleted key is absent.
+    /// That proves nothing if the key is created by one of `earlier`, the preceding changes that
+    /// may not be applied yet.
     pub(super) fn guard<'a>(&self, earlier: impl Iterator<Item = &'a Self>) -> Option<Compare> {
         let is_put = |operation: &&Operation| matches!(operation, Operation::Put { .. });
         let (key, target, union) = match self.operations.iter().find(is_put) {
@@ -209,7 +210,7 @@ mod tests {
         assert_eq!(changes[0].leases().collect::<Vec<_>>(), [3]);
     }
 
-    /// A lease or a range may have had thousands of keys.
+    /// One revision can delete thousands of keys, when a lease expires or a range is deleted.
     #[test]
     fn many_operations_become_nested_transactions() {
         for (count, levels) in [(1, 1), (WIDTH, 1), (WIDTH + 1, 2), (40_000, 4)] {

@@ -20,11 +20,11 @@ use crate::{Reporter, read_header};
 
 /// Timeout after which etcd counts as unresponsive.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The alarm's member id: "kvfollow". It is not a real member, so a later run recognizes the alarm.
+/// The member id under which the NOSPACE alarm is raised: "kvfollow" in ASCII. No real member has
+/// this id, so a later run can recognize the alarm as its own.
 const ALARM_OWNER: u64 = u64::from_be_bytes(*b"kvfollow");
 /// etcd versions that skip permission checks during an alarm.
 const UNGUARDED: [&str; 2] = ["3.4.", "3.5."];
-/// Timeout for disarming the alarm.
 const DISARM_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) struct Etcd<'a> {
@@ -127,7 +127,7 @@ impl<'a> Etcd<'a> {
     async fn has_authentication(&self) -> Result<bool> {
         match self.client.auth().status().await {
             Ok(status) => Ok(status.enabled),
-            // etcd 3.4 only reveals this on a login attempt.
+            // etcd 3.4 has no auth status request, so infer the status from a login attempt.
             Err(Error::Refused { code: Code::Unimplemented, .. }) => {
                 let error = self.client.auth().authenticate("", "").await.err();
                 let disabled = "etcdserver: authentication is not enabled";

@@ -39,14 +39,12 @@ pub(super) struct Follower<'a> {
     /// The latest known revision of etcd.
     newest: i64,
     failed_polls: u32,
-    /// The last progress line.
     last_progress: String,
-    /// Present from the start until the cutover, if one was requested.
+    /// Compares both clusters' changes. `None` after the cutover, or if none was requested.
     mirror: Option<Mirror>,
     is_cut_over: bool,
 }
 
-/// An event of the main loop.
 enum LoopInput {
     Response(Response),
     Change(Option<Change>),
@@ -112,7 +110,8 @@ impl<'a> Follower<'a> {
     async fn handle(&mut self, next: LoopInput) -> Result<bool> {
         match next {
             LoopInput::Response(response) => match self.applier.on_response(response).await {
-                // The change was not rejected, but got a different revision.
+                // The change got a different revision than in etcd, so clients are already writing
+                // to the new cluster.
                 Err(error) if self.is_cut_over && !error.is::<Error>() => {
                     return self.leave_to_clients();
                 }
@@ -124,7 +123,8 @@ impl<'a> Follower<'a> {
             LoopInput::Change(None) => bail!("a different cluster responds at etcd's addresses"),
             LoopInput::Change(Some(change)) => {
                 self.newest = self.newest.max(change.revision);
-                // Check once per burst of changes, or etcd could be stopped before all are copied.
+                // Check for other writers only while idle. A check per change would slow the copy,
+                // and etcd could be stopped before all changes are copied.
                 if self.is_cut_over && self.applier.is_idle() && !self.is_only_writer().await? {
                     return self.leave_to_clients();
                 }
@@ -140,7 +140,7 @@ impl<'a> Follower<'a> {
     /// Called when etcd has stopped after the cutover. Fails if its last deletions were not
     /// replicated.
     async fn check_complete(&mut self) -> Result<()> {
-        // The new servers may have been stopped.
+        // Limit the wait, because the new cluster may have been stopped.
         timeout(SYNC_TIMEOUT, self.applier.drain()).await.unwrap_or(Ok(()))?;
         let (applied, newest) = (self.applier.applied(), self.newest);
         ensure!(
@@ -181,7 +181,7 @@ impl<'a> Follower<'a> {
             if !self.is_cut_over {
                 self.applier.leases.sync().await?;
             }
-            // The mirror still needs its history.
+            // Do not compact before the cutover: the mirror still reads the new cluster's history.
             match self.mirror {
                 Some(_) => Ok(()),
                 None => sync_compaction(self.etcd, self.target, self.applier.applied()).await,
@@ -210,7 +210,7 @@ impl<'a> Follower<'a> {
     async fn try_cut_over(&mut self) -> Result<()> {
         let Some(mut mirror) = self.mirror.take() else { return Ok(()) };
         self.applier.drain().await?;
-        // Compare now, so that little remains while etcd rejects puts.
+        // Compare most changes in advance, to shorten the time during which etcd rejects puts.
         mirror.compare(self.applier.applied()).await?;
         self.mirror = Some(mirror);
         match timeout(CUTOVER_TIMEOUT, self.cut_over()).await {
@@ -237,7 +237,8 @@ impl<'a> Follower<'a> {
         }
         self.applier.leases.sync().await?;
         sync_compaction(self.etcd, self.target, revision).await?;
-        // Report first: if that fails, etcd must return to service.
+        // Report before recording the cutover: if the operator cannot be told, etcd must accept
+        // puts again.
         self.etcd.reporter.info(&format!(
             "The new cluster equals etcd at revision {revision}.\n\
              Stop etcd now, and leave this command running until it exits. Then switch clients to \

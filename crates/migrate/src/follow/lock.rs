@@ -33,11 +33,11 @@ use crate::Reporter;
 const LOCK: i64 = i64::from_be_bytes(*b"kvfollow");
 /// How long the next run waits if this one is killed.
 const LOCK_TTL_S: i64 = 10;
-/// Id prefix of marker leases, whose last five bytes hold a run's session id. Servers never assign
-/// negative lease ids.
+/// Id prefix of marker leases. Each run grants one, with its session id in the last five bytes, so
+/// that the next run can find and close that session. Servers never assign negative lease ids.
 const MARKER: i64 = i64::from_be_bytes([0xff, b'k', b'v', 0, 0, 0, 0, 0]);
 const SESSION_MAX: i64 = (1 << 40) - 1;
-/// Twice the idle timeout of a session.
+/// Twice the idle timeout of a session, so that a marker outlives its session.
 const MARKER_TTL_S: i64 = 1_200;
 
 /// Whether this is the lock or a marker, rather than one of etcd's leases.
@@ -109,7 +109,8 @@ impl Lock {
 
     async fn renew(&self) -> Result<(), Error> {
         touch(&self.target).await?;
-        // Another run may own the lock by now, but never this marker.
+        // Renew the marker first. Renewing `LOCK` would succeed even if another run had taken it
+        // over, but that run revokes this marker.
         self.target.lease_keep_alive(self.marker).await?;
         self.target.lease_keep_alive(LOCK).await.map(drop)
     }

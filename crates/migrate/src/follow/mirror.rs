@@ -1,7 +1,7 @@
 //! Verifies that both clusters made the same changes, by comparing their watch events.
 //!
-//! `HashKV` reads all data, and etcd would have to reject puts for that long. So it is only used
-//! initially, while etcd still serves, and later changes are compared here.
+//! `HashKV` reads all data, which takes too long for the cutover, when etcd rejects puts. It is
+//! therefore used only at the start, and later changes are compared here.
 
 use anyhow::{Context as _, Result, ensure};
 use kvraft_base::checksum_append;
@@ -20,7 +20,7 @@ pub(super) struct Mirror {
 }
 
 impl Mirror {
-    /// Both clusters must be equal at the revision `after`.
+    /// Starts comparing after the revision `after`, at which both clusters must be equal.
     pub(super) async fn open(target: &Client, after: i64) -> Result<Self> {
         let changes = Changes::open(target, after).await?;
         Ok(Self { changes, revision: after, target_checksum: 0, etcd_checksum: 0 })

@@ -18,7 +18,7 @@ pub(super) async fn merge_deletions(
     let is_put = |operation: &&Operation| matches!(operation, Operation::Put { .. });
     let puts: BTreeSet<&Bytes> = operations.iter().filter(is_put).map(Operation::key).collect();
     let mut done = Vec::new();
-    // A stack of unprocessed runs.
+    // A stack of runs: consecutive operations that might be merged into one range.
     let mut todo: Vec<&[Operation]> = operations.chunk_by(are_neighbours).collect();
     todo.reverse();
     while let Some(run) = todo.pop() {

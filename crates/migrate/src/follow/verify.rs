@@ -53,7 +53,8 @@ async fn common_hash(
 ) -> Result<Option<u32>> {
     etcd.reporter.info("Comparing all data. This blocks requests on one etcd server.")?;
     for attempt in 0..ATTEMPT_COUNT_MAX {
-        // For the compacted revision itself, etcd keeps the hash from before the compaction.
+        // If etcd has compacted exactly `revision`, it returns the hash from before that
+        // compaction. So in that case, make the first attempt without compacting.
         if compacted < revision || attempt > 0 {
             sync_compaction(etcd, target, revision).await?;
         }
@@ -98,7 +99,7 @@ pub(super) async fn sync_compaction(etcd: &Etcd<'_>, target: &Client, applied: i
 }
 
 /// Finds the compact revision in `known..=newest` by binary search. Returns 1 if there was no
-/// compaction. Only a hash request reports it directly, and that reads all data.
+/// compaction. A hash request would report it directly, but reads all data.
 async fn find_compact_revision(client: &Client, known: i64, newest: i64) -> Result<i64> {
     if known > 0 && is_available(client, known).await? {
         return Ok(known);

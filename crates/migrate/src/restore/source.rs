@@ -28,7 +28,7 @@ pub(super) struct Source {
     pub(super) file: Box<dyn DiskFile>,
     /// etcd's WAL directory, if this is a data directory or the database in one.
     wal: Option<PathBuf>,
-    /// Prevents etcd from starting on the database.
+    /// A shared file lock, which prevents etcd from starting on the database.
     _lock: File,
 }
 
@@ -70,7 +70,8 @@ impl Source {
         file: &EtcdFile<'_>,
         reporter: &dyn Reporter,
     ) -> Result<Option<&'static str>> {
-        // In a data directory, the log shows whether the database is complete.
+        // A database in an etcd data directory has no checksum. Its WAL shows whether it is
+        // complete.
         if self.wal.is_some() && !file.is_kvraft_backup() {
             return Ok(None);
         }

@@ -25,7 +25,8 @@ const LEFT_BEHIND: [&str; 6] =
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Origin {
     Missing,
-    /// It may be a link, a mount point or another user's, so it is never replaced.
+    /// An existing empty directory. It is never replaced, because it may be a link, a mount point
+    /// or another user's.
     Empty,
     Interrupted,
 }
@@ -66,7 +67,7 @@ impl<'a> Target<'a> {
     }
 
     fn undo(&self, origin: Origin) -> Result<()> {
-        // The restore removes the marker before the copy is verified.
+        // The marker is already gone if verification failed, so put it back before deleting data.
         if !self.path.join(RESTORE_MARKER_PATH).exists() {
             mark(self.path)?;
             drop(fs::remove_file(self.path.join("identity")));
@@ -153,7 +154,7 @@ mod tests {
         for path in [&link, &new] {
             let target = Target::claim(path).unwrap();
             assert!(kvraft_server::read_identity(path).is_err(), "servers refuse the directory");
-            // The state in which the verification of the copy fails.
+            // Simulate a failed verification: the data is in place, and the marker is gone.
             fs::create_dir(path.join("journal")).unwrap();
             fs::rename(path.join(RESTORE_MARKER_PATH), path.join("identity")).unwrap();
             drop(target);

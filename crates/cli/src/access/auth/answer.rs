@@ -60,7 +60,6 @@ pub(crate) fn role_text(role: &str, permissions: &[Permission]) -> Vec<u8> {
     text
 }
 
-/// Formats a role's permissions as JSON.
 pub(crate) fn permissions_json(permissions: &[Permission]) -> Json {
     list(permissions, |permission| {
         object([

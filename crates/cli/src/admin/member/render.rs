@@ -24,7 +24,7 @@ pub(crate) enum MemberReply {
     LeaderMoved { header: Option<ResponseHeader>, from: u64, to: u64 },
 }
 
-/// A caveat for the printed command, since clients cannot see the servers' settings.
+/// Printed below the start command, which may be incomplete: clients cannot read servers' settings.
 const SETTINGS_NOTE: &str = "\
 and with any settings in which the other servers differ from the defaults, especially
 heartbeat-interval, election-timeout and, with lease-reads, clock-drift-max

@@ -8,7 +8,6 @@ use super::{
 };
 use crate::common::{connection::quote, tables::table};
 
-/// Returns the complete instructions.
 pub(super) fn text(members: &[Member], pids: &[u32], directory: &ClusterDirectory) -> String {
     let row = |(member, pid): (&Member, &u32)| {
         [

@@ -43,7 +43,8 @@ pub(super) fn start(
         .arg("server")
         .arg("--config")
         .arg(config)
-        // Standard input closes when this process exits for any reason.
+        // The server's standard input closes however this process exits, so the server never
+        // outlives it.
         .arg("--stop-on-stdin-close")
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -83,7 +84,7 @@ async fn supervise(
                 match changed.map_or(Request::Kill, |()| *requests.borrow_and_update()) {
                     Request::Run => {}
                     Request::Stop => drop(stdin.take()),
-                    // The process may have exited already.
+                    // Ignore errors: the process may have exited already.
                     Request::Kill => drop(process.start_kill()),
                 }
             }

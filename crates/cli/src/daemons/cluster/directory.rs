@@ -21,22 +21,18 @@ use kvraft_bootstrap::new_cluster_id;
 use kvraft_store::Identity;
 use serde::{Deserialize, Serialize};
 
-/// Name prefix of temporary directories.
 const TEMPORARY_PREFIX: &str = "kvraft-cluster-";
-/// Default number of servers.
 pub(super) const SIZE_DEFAULT: u64 = 3;
 const MARKER_FILE: &str = "cluster.toml";
 const LOCK_FILE: &str = "cluster.lock";
 
-/// The contents of the marker file.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 struct Marker {
     /// Initial number of servers.
     size: u64,
-    /// The unique id of this cluster.
     cluster_id: u64,
-    /// Whether it is removed at a clean stop.
+    /// Whether the directory is removed at a clean stop.
     temporary: bool,
     /// Ids of removed members, which are not restarted.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
@@ -60,7 +56,7 @@ pub(crate) struct ClusterDirectory {
     _lock: File,
 }
 
-/// The contents of the directory of a server beyond the initial ones.
+/// The contents of `server-N`, for a number N above the initial cluster size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Added {
     Nothing,
@@ -70,7 +66,6 @@ pub(crate) enum Added {
     Foreign,
 }
 
-/// The files of one server.
 #[derive(Clone, Debug)]
 pub(crate) struct ServerFiles {
     pub(crate) config: PathBuf,
@@ -130,7 +125,6 @@ impl ClusterDirectory {
         self.marker.size
     }
 
-    /// Whether this member was removed.
     pub(crate) fn is_removed(&self, member: u64) -> bool {
         self.marker.removed.contains(&member)
     }
@@ -177,12 +171,12 @@ impl ClusterDirectory {
 /// Reads the identity in the data directory of server `number`, if any.
 fn identity(root: &Path, number: u64) -> Option<Identity> {
     let data = root.join(format!("server-{number}")).join("data");
-    // The server itself reports an unreadable identity.
+    // Ignore an unreadable identity: the server reports that error when it starts.
     kvraft_server::read_identity(&data).ok().flatten()
 }
 
-/// Marks the other servers as removed after `kvraft recover` has turned one into a new cluster. If
-/// started, they would form a second cluster.
+/// If `kvraft recover` has turned one server into a new cluster, marks all other servers as
+/// removed. Starting them would revive the old cluster next to the new one.
 fn remove_unrecovered(root: &Path, marker: &mut Marker) -> Result<()> {
     let left = (1..=marker.size).filter(|number| !marker.removed.contains(number));
     let of_others = left.filter_map(|number| {
@@ -236,7 +230,8 @@ fn is_served(root: &Path) -> bool {
 }
 
 fn is_locked(path: &Path) -> bool {
-    // A missing file is unlocked. One that cannot be opened is not ours, and counts as locked.
+    // A missing file is unlocked. A file that cannot be opened is another user's, and counts as
+    // locked.
     match File::open(path) {
         Ok(file) => file.try_lock_shared().is_err(),
         Err(error) => !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory),

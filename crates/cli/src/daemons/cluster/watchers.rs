@@ -24,8 +24,8 @@ use super::{Member, screen::Screen};
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Interval between membership polls. A removed server exits after one second, and the removal
-/// should be known by then.
+/// Interval between membership polls. A removed server exits after one second, and a poll must see
+/// the removal first, or the exit is reported as a failure.
 const MEMBERS_INTERVAL: Duration = Duration::from_millis(400);
 
 /// The monitoring tasks, which end when this is dropped.
@@ -103,8 +103,8 @@ async fn report_first_leader(client: Client, ready: Arc<AtomicBool>, screen: Scr
 async fn ready_text(client: &Client, endpoint: EndpointId) -> Option<String> {
     match client.status(endpoint).await.map(|status| status.leader) {
         Ok(leader) => (leader != 0).then(|| format!("ready: server-{leader} leads")),
-        // With authentication, status requires a user. The auth status does not, but needs a
-        // leader.
+        // With authentication enabled, a status request needs a login. Request the auth status
+        // instead, which needs no login and succeeds only if there is a leader.
         Err(Error::Refused { .. }) => {
             client.auth().status().await.is_ok().then(|| "ready".to_owned())
         }

@@ -121,7 +121,7 @@ fn mismatched_ids_are_rejected_with_the_settings_to_omit() {
     assert_restarts(&fixture.file("name = 'a'"));
 }
 
-/// The replacement joins and restarts with an id that is not in the list.
+/// A server that replaces a founder joins and restarts with an id that is not in the member list.
 #[test]
 fn replacement_reuses_the_name_and_settings_of_a_founder() {
     let fixture = Fixture::joined();

@@ -87,8 +87,8 @@ fn op_response(response: &Response, depth: usize) -> Json {
         Response::ResponseDeleteRange(response) => {
             ("response_delete_range", "ResponseDeleteRange", delete(response))
         }
-        // Commands send no nested transactions, and two names would double the output at each
-        // level.
+        // Use only one name here, because two would double the output at each nesting level. No
+        // command sends nested transactions anyway.
         Response::ResponseTxn(response) => {
             return Json::Object(vec![("response_txn", txn(response, depth + 1))]);
         }

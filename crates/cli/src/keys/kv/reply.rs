@@ -13,16 +13,13 @@ use kvraft_client::{
 use super::{json, options::Show, simple};
 use crate::output::WriteOut;
 
-/// One server's status response.
 #[derive(Clone, Debug)]
 pub(crate) struct MemberStatus {
     /// The endpoint as given by the user.
     pub(crate) endpoint: String,
-    /// The server's response.
     pub(crate) status: StatusResponse,
 }
 
-/// The response to a command.
 #[derive(Clone, Debug)]
 pub(crate) enum Reply {
     Put(PutResponse),

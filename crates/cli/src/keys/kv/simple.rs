@@ -47,7 +47,8 @@ pub(super) fn delete(out: &mut Vec<u8>, response: &DeleteRangeResponse) {
     }
 }
 
-/// Nested transactions are flattened, so that depth cannot exhaust the stack.
+/// Formats a transaction's response. Avoids recursion, so that deep nesting cannot overflow the
+/// stack.
 pub(super) fn txn(out: &mut Vec<u8>, response: &TxnResponse) {
     let verdict = |response: &TxnResponse| -> &[u8] {
         if response.succeeded { b"SUCCESS" } else { b"FAILURE" }

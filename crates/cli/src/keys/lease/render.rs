@@ -15,7 +15,6 @@ use crate::{
     output::{WriteOut, json_line},
 };
 
-/// The response to a lease command.
 #[derive(Clone, Debug)]
 pub(super) enum LeaseReply {
     Granted(LeaseGrantResponse),

@@ -29,7 +29,6 @@ use rustix::{
 };
 use tokio::process::Child;
 
-/// A running command.
 pub(super) struct Running {
     pub(super) child: Child,
     pid: Pid,
@@ -56,14 +55,14 @@ impl Running {
 
     /// Forwards a signal that this process received.
     pub(super) fn forward(&self, signal: Signal) {
-        // The terminal already sends the other signals to the command.
+        // In the foreground, the terminal has already sent SIGINT or SIGHUP to the command.
         if signal == Signal::TERM || self.leads_group || !is_in_foreground() {
             self.send(signal);
         }
     }
 
     pub(super) fn send(&self, signal: Signal) {
-        // The command may have just exited.
+        // Ignore errors: the command may have just exited.
         let _ = match self.leads_group {
             true => kill_process_group(self.pid, signal),
             false => kill_process(self.pid, signal),

@@ -1,8 +1,8 @@
 //! One-sentence explanations of non-linearizable histories: a read that missed an acknowledged
 //! write, or returned a value that was never written.
 //!
-//! Invariant: each explanation is a proof by itself. Most violations include such a read. The
-//! search handles the rest.
+//! Invariant: a read that is reported here proves on its own that the history is not linearizable.
+//! Most violations include such a read. Only the linearizability search finds the others.
 
 use bytes::Bytes;
 use kvraft_sim::{
@@ -17,7 +17,8 @@ struct Write<'a> {
     value: Option<&'a Bytes>,
     called: u64,
     returned: Option<u64>,
-    /// Whether this is a standalone operation, which took effect if it was acknowledged.
+    /// Whether the write is outside a transaction. Only then does an acknowledgement prove that it
+    /// took effect.
     is_single: bool,
 }
 
@@ -26,7 +27,7 @@ struct Write<'a> {
 pub(crate) fn explain(history: &History) -> Option<String> {
     let calls = history.calls();
     let writes: Vec<Write<'_>> = calls.iter().flat_map(writes_of).collect();
-    // A range deletion may affect any key.
+    // Give up if there is a range deletion: it could explain why any key is missing.
     let is_range_delete = |action: &Action| matches!(action, Action::Delete { end: Some(_), .. });
     if calls.iter().flat_map(|call| call.op.operation.actions()).any(is_range_delete) {
         return None;
@@ -45,8 +46,8 @@ fn contradiction(call: &Call<StoreOp>, writes: &[Write<'_>]) -> Option<String> {
     if seen.is_some() && !of_key().any(|write| wrote_seen_value(&write)) {
         return Some(format!("{read}, which no client had written"));
     }
-    // Every write that could explain the read finished before `newer` began, or began after the
-    // read.
+    // `newer` proves the read stale if it finished before the read began, and every write of the
+    // returned value either finished before `newer` began or began after the read returned.
     let hides = |newer: &&Write<'_>| {
         let is_hidden = |write: &Write<'_>| {
             let is_before = write.returned.is_some_and(|at| at < newer.called);

@@ -1,5 +1,5 @@
-//! The counters that the text report shows, grouped and with descriptions. `--json` has every
-//! counter.
+//! The coverage counters that a sweep's text report shows, grouped and with descriptions. The
+//! `--json` report includes all counters.
 
 /// The groups in report order, with the name and description of each counter. Faults have the same
 /// names as in plans.
@@ -7,12 +7,12 @@ pub(super) const GROUPS: [(&str, &[(&str, &str)]); 4] = [
     (
         "faults",
         &[
-            ("crash", "a server crashed: its power was lost"),
+            ("crash", "a server crashed in a power failure"),
             ("kill", "a server was killed"),
             ("pause", "a server was paused"),
             ("partition", "the network was partitioned"),
             ("server disconnected", "a server was disconnected from all others"),
-            ("link clogged", "a link was clogged"),
+            ("link clogged", "a network link held back all messages"),
             ("frame damaged", "a message was corrupted in transit"),
             ("clock drifted", "a clock drifted"),
             ("wall clock jumped", "a wall clock jumped"),
@@ -24,8 +24,8 @@ pub(super) const GROUPS: [(&str, &[(&str, &str)]); 4] = [
             ("leader elected", "a leader was elected"),
             ("quorum lost", "a leader lost its quorum and stepped down"),
             ("transfer done", "leadership was transferred"),
-            ("log truncated", "entries that were not committed were overwritten"),
-            ("snapshot installed", "a follower caught up by a snapshot"),
+            ("log truncated", "uncommitted log entries were overwritten"),
+            ("snapshot installed", "a follower caught up by installing a snapshot"),
             ("members changed", "members were added or removed"),
             ("server upgraded", "a server was upgraded"),
         ],
@@ -38,9 +38,9 @@ pub(super) const GROUPS: [(&str, &[(&str, &str)]); 4] = [
             ("stop after a disk failure", "a disk failed, and its server stopped"),
             ("crash inside a write", "power was lost in the middle of a write"),
             ("synced write lost", "a disk lost a synced write"),
-            ("journal rotted", "bits of a log flipped"),
+            ("journal rotted", "bits were flipped in a journal on disk"),
             ("damage healed", "a damaged disk was repaired from other servers"),
-            ("disk lost for ever", "a disk was lost with everything on it"),
+            ("disk lost for ever", "a disk was permanently lost"),
         ],
     ),
     (
@@ -48,15 +48,15 @@ pub(super) const GROUPS: [(&str, &[(&str, &str)]); 4] = [
         &[
             ("operation answered", "an operation was answered"),
             ("operation repeated", "an operation was retried"),
-            ("duplicate in the log", "a duplicate operation was applied once"),
+            ("duplicate in the log", "a duplicate operation in the log was deduplicated"),
             ("operation unknown", "an operation's outcome stayed unknown"),
             ("request refused as busy", "a busy server refused a request"),
             ("client crashed", "a client crashed"),
             ("client cut off from a server", "a client was cut off from a server"),
             ("session expired", "a session expired"),
             ("change heard by a watcher", "a watcher received a change"),
-            ("lock acquired", "a client took a lock"),
-            ("lease ended", "a lease ended"),
+            ("lock acquired", "a client acquired a lock"),
+            ("lease ended", "a lease expired"),
         ],
     ),
 ];
@@ -65,7 +65,7 @@ pub(super) const GROUPS: [(&str, &[(&str, &str)]); 4] = [
 mod tests {
     use kvraft_sim::Sometimes;
 
-    /// A renamed counter would silently disappear from the report.
+    /// Without this check, a renamed counter would silently disappear from the report.
     #[test]
     fn every_reported_counter_exists() {
         let counters = Sometimes::default().rows();

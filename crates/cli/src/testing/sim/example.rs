@@ -1,7 +1,7 @@
 //! `kvraft sim --example`: shows a bundled example failure.
 //!
-//! The failure needs a planted bug, so this program cannot produce it. `cargo xtask example`
-//! recorded it from the plan stored next to it.
+//! The failure only occurs in a build with a deliberately planted bug, so it is embedded as a
+//! recording. `cargo xtask example` creates the recording from `example/two-leaders.plan`.
 
 use std::{path::Path, process::ExitCode};
 
@@ -11,17 +11,15 @@ use super::plan_files;
 
 const RUN: &[u8] = include_bytes!("example/two-leaders.run");
 
-/// The default output path.
 const PAGE: &str = "two-leaders.html";
 
-/// Writes the page.
 pub(super) fn write(path: Option<&Path>) -> Result<ExitCode, String> {
     let path = path.unwrap_or_else(|| Path::new(PAGE));
     let run = Run::decode(RUN).map_err(|error| format!("the example cannot be read: {error}"))?;
     plan_files::write_page(path, &run)?;
     println!("Two servers lead in one term: each half of the cluster has a leader of its own.");
     println!("The cluster has a planted bug: it counts two of four servers as a majority.");
-    println!("written {}: open it with a browser", path.display());
+    println!("wrote {}: open it in a browser", path.display());
     Ok(ExitCode::SUCCESS)
 }
 
@@ -33,7 +31,7 @@ mod tests {
 
     use super::{RUN, Run};
 
-    /// The recording is embedded in every binary.
+    /// Size limit for the recording, because it is embedded in every binary.
     const SIZE_BYTES_MAX: usize = 64 * 1024;
 
     #[test]

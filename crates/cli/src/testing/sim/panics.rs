@@ -1,6 +1,6 @@
 //! Records panic locations. The simulator treats a panic as a violation, but only sees its message.
 //!
-//! A run stays on one thread, so a thread's last panic belongs to its last run that panicked.
+//! A run never changes threads, so the location of its panic can be kept in a thread-local.
 
 use std::{
     backtrace::{Backtrace, BacktraceStatus},

@@ -12,7 +12,7 @@ const NOTE_COUNT_MAX: usize = 20;
 /// The origin of a run, which determines how to reproduce it.
 #[derive(Clone, Debug)]
 pub(super) enum Origin {
-    /// Generated from a seed by this command.
+    /// Generated from a seed. Holds the command line that generates it again.
     Drawn(String),
     /// Read from this plan file.
     File(PathBuf),
@@ -28,7 +28,7 @@ impl Origin {
     }
 }
 
-/// Reads a scenario, and prints a note for each line that a later one overrides.
+/// Reads a scenario, and prints a note for each line that a later line overrides.
 ///
 /// # Errors
 /// The file cannot be read, is empty, or has a syntax error.
@@ -51,7 +51,7 @@ pub(super) fn read(path: &Path) -> Result<Scenario, String> {
     Ok(scenario)
 }
 
-/// Prints the notes of a run. A drawn plan can have hundreds, so `is_complete` asks for all.
+/// Prints the first notes of a run, or all if `is_complete`. A generated plan can have hundreds.
 pub(super) fn print_notes(notes: &[String], is_complete: bool) {
     let count = if is_complete { notes.len() } else { notes.len().min(NOTE_COUNT_MAX) };
     for note in &notes[..count] {
@@ -107,7 +107,8 @@ pub(super) fn write(path: &Path, scenario: &Scenario, origin: &Origin) -> Result
 /// # Errors
 /// Returns a message if nothing was recorded.
 pub(super) fn labelled(recorded: Option<Run>, origin: &Origin) -> Result<Run, String> {
-    let mut recorded = recorded.ok_or("the cluster could not be set up: nothing to show")?;
+    let mut recorded =
+        recorded.ok_or("the simulated cluster could not be set up, so no run was recorded")?;
     if let Origin::File(path) = origin {
         recorded.title = path.display().to_string();
     }
@@ -116,7 +117,6 @@ pub(super) fn labelled(recorded: Option<Run>, origin: &Origin) -> Result<Run, St
     Ok(recorded)
 }
 
-/// Writes an HTML page that shows a run.
 pub(super) fn write_page(path: &Path, recorded: &Run) -> Result<(), String> {
     write_text(path, &kvraft_trace::run::page(&[recorded]))
 }

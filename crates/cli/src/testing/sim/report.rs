@@ -66,7 +66,9 @@ impl Summary<'_> {
         match totals.verdict() {
             Verdict::Clean => println!("clean: no rule was broken in {seeds}"),
             Verdict::Nondeterministic => {
-                println!("NOT DETERMINISTIC: no rule was broken, but a second run differed");
+                println!(
+                    "NOT DETERMINISTIC: no rule was broken, but two runs of one seed differed"
+                );
             }
             Verdict::Violated => println!("BROKEN: {failed} of {seeds} broke a rule"),
         }
@@ -86,12 +88,12 @@ impl Summary<'_> {
             println!("  {check:<28} {}", self.replay(report.scenario.seed));
         }
         for (seed, text) in &totals.differing {
-            println!("  seed {seed}; the first event that differs:\n{text}");
+            println!("  seed {seed}; first event that differs between its runs:\n{text}");
         }
         if totals.failures.is_empty() {
             return;
         }
-        println!("\nfaults in their plans, and how many seeds with that fault broke a rule:");
+        println!("\nseeds that broke a rule, out of all seeds whose plan includes the fault:");
         for (fault, FaultTotals { seeds, violations, .. }) in &totals.faults {
             if *violations > 0 {
                 println!("  {fault:<28} {violations} of {seeds}");
@@ -112,21 +114,26 @@ impl Summary<'_> {
         }
         if searched > 0 {
             let decided = searched - search_unknown;
-            println!("{decided} histories were also searched for a linear order of operations");
+            println!("{decided} histories were also checked by a linearizability search");
         }
         if search_unknown > 0 {
             println!(
-                "{search_unknown} more are too long for that search; the other checks cover them"
+                "{search_unknown} histories exceeded the linearizability search's step limit; \
+                 all other checks still ran on them"
             );
         }
     }
 
-    /// Prints each kind of event with its number of seeds and a short example run.
+    /// Prints, for each kind of event, the number of seeds in which it occurred and an example
+    /// seed.
     fn print_coverage(&self) {
         let totals = self.totals;
         let command = replay_command(Choices { servers: Some(0), ..self.options.choices }, 0);
         let command = command.replacen("--seed 0 -n 0", "--seed SEED -n SERVERS", 1);
-        println!("\nto view the example run of a line: {command} --html run.html");
+        println!(
+            "\neach line below ends with an example seed; to view its run: {command} --html \
+             run.html"
+        );
         for (group, lines) in GROUPS {
             let covered =
                 |(name, text): &(&str, &'static str)| Some((*text, totals.coverage.get(*name)?));
@@ -142,7 +149,7 @@ impl Summary<'_> {
         }
         let uncovered = totals.uncovered();
         if !uncovered.is_empty() {
-            println!("\nnot covered: {}", uncovered.join(", "));
+            println!("\nevents that occurred in no seed: {}", uncovered.join(", "));
         }
     }
 
@@ -153,9 +160,9 @@ impl Summary<'_> {
             self.per_core_second(self.totals.operations),
         );
         let median = self.totals.median_speed().as_secs_f64();
-        println!("virtual time is {median:.0} times real time in the median seed");
+        println!("the median seed ran {median:.0} times as fast as real time");
         if let Some(bytes) = self.peak_bytes_per_job() {
-            println!("at most {} MB of memory for each job", bytes / 1_000_000);
+            println!("peak memory: {} MB per job", bytes / 1_000_000);
         }
     }
 

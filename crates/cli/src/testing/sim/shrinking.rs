@@ -1,4 +1,5 @@
-//! `kvraft sim --shrink`: finds the smallest run with the same failure, and writes it as a bundle.
+//! `kvraft sim --shrink`: finds the smallest run with the same failure, and writes its plan, events
+//! and history to a directory, called a bundle.
 
 use std::{
     fs,
@@ -15,7 +16,7 @@ use kvraft_trace::run::Run;
 
 use super::plan_files::{self, Origin};
 
-/// The result of a search.
+/// The result of shrinking a failing run.
 pub(super) struct Found {
     /// The report from rerunning the smallest run.
     pub(super) report: Report,
@@ -23,7 +24,6 @@ pub(super) struct Found {
     recorded: Option<Run>,
     /// Whether the run cannot be reduced further.
     pub(super) is_minimal: bool,
-    /// Number of runs tried.
     pub(super) tried_count: u64,
     pub(super) took: Duration,
 }
@@ -45,7 +45,8 @@ fn describe(smallest: &Scenario, original: usize) -> String {
     let Scenario { plan, config, .. } = smallest;
     let (operations, faults) = (plan.operation_count(), plan.faults().len());
     format!(
-        "{operations} operations and {faults} faults of {original}, {} clients, {} servers",
+        "{operations} operations and {faults} faults (originally {original} in total), {} \
+         clients, {} servers",
         plan.clients().len(),
         config.servers
     )
@@ -78,12 +79,10 @@ pub(super) fn write_bundle(
     plan_files::write_page(&page_path(folder), &recorded)
 }
 
-/// The path of a bundle's plan.
 pub(super) fn plan_path(folder: &Path) -> PathBuf {
     folder.join("run.plan")
 }
 
-/// The path of a bundle's HTML page.
 pub(super) fn page_path(folder: &Path) -> PathBuf {
     folder.join("run.html")
 }
@@ -92,7 +91,7 @@ fn about(folder: &Path, original: &Report, found: &Found, origin: &Origin) -> St
     let violation =
         found.report.violation.as_ref().map_or_else(|| "none".to_owned(), ToString::to_string);
     let shrunk = if found.is_minimal {
-        "minimal: no single step reduces it further"
+        "minimal: no further shrinking step keeps the violation"
     } else {
         "not minimal: the time limit was reached"
     };

@@ -33,10 +33,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// One in this many seeds runs twice, to check determinism.
 const REPEATED_ONE_IN: u64 = 20;
 
-/// After Ctrl-C, a seed that does not stop within this time is reported.
+/// After Ctrl-C, a seed that does not stop within this time is reported as stuck.
 const STOP_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// Part `index` of `count` of a sweep, numbered from 1.
+/// One of `count` equal parts of a sweep's seeds, selected by `--shard`. `index` starts at 1.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Shard {
     index: u64,
@@ -49,7 +49,7 @@ pub(super) fn parse_shard(text: &str) -> Result<Shard, String> {
     });
     match parts {
         Some(shard) if 1 <= shard.index && shard.index <= shard.count => Ok(shard),
-        Some(_) | None => Err("write I/N with I from 1 to N, as in 1/4".to_owned()),
+        Some(_) | None => Err("expected I/N with I from 1 to N, as in 1/4".to_owned()),
     }
 }
 
@@ -59,8 +59,8 @@ pub(super) fn parse_seeds(text: &str) -> Result<Range<u64>, String> {
     });
     match parts {
         Some(range) if range.start < range.end => Ok(range),
-        Some(_) => Err("the range is empty: write FIRST..END with FIRST below END".to_owned()),
-        None => Err("write FIRST..END, as in 0..1000".to_owned()),
+        Some(_) => Err("the range is empty: expected FIRST..END with FIRST below END".to_owned()),
+        None => Err("expected FIRST..END, as in 0..1000".to_owned()),
     }
 }
 
@@ -160,7 +160,7 @@ fn print_status(sweep: &Sweep<'_>, threads: &Threads) {
     );
     let uncovered = totals.uncovered();
     if !uncovered.is_empty() {
-        eprintln!("not covered yet: {}", uncovered.join(", "));
+        eprintln!("events that have occurred in no seed yet: {}", uncovered.join(", "));
     }
     for (seed, elapsed) in sweep.running_seeds() {
         eprintln!("seed {seed} has been running for {elapsed:.1?}");
@@ -191,16 +191,16 @@ fn print_shortest_failure(totals: &Totals, options: SweepOptions<'_>) {
     let choices = Choices { trace_line_count: LAST_EVENT_COUNT, ..options.choices };
     let (started, timeout) = (Instant::now(), options.timeout);
     let report = run_bounded(seed, choices, &|| started.elapsed() < timeout);
-    println!("\nseed {seed}, the shortest of those that failed:");
+    println!("\nseed {seed}, the failing seed with the fewest events:");
     if report.violation.is_none() {
         println!("the rerun was clean: the first run exceeded the timeout of {timeout:?}");
     }
     print_violation(&replay_command(choices, seed), &report, true);
 }
 
-/// Sets the flag at the first Ctrl-C. The second exits immediately.
+/// Sets `is_interrupted` at the first Ctrl-C. A second Ctrl-C exits the process immediately.
 fn handle_interrupts(is_interrupted: Arc<AtomicBool>) {
-    // Without a runtime, Ctrl-C keeps its default action.
+    // If the runtime cannot be created, Ctrl-C simply terminates the process.
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
         return;
     };
@@ -215,8 +215,8 @@ fn handle_interrupts(is_interrupted: Arc<AtomicBool>) {
     });
 }
 
-/// Requests the status for each input line `t`. The thread runs until the process exits, because a
-/// terminal read cannot be cancelled.
+/// Spawns a thread that requests a status report whenever the user enters `t`. The thread runs
+/// until the process exits, because a terminal read cannot be cancelled.
 fn read_status_requests(sender: Sender<Request>) {
     thread::spawn(move || {
         for line in std::io::stdin().lines().map_while(Result::ok) {

@@ -1,11 +1,12 @@
 //! `kvraft sim --ui`: serves a page that shows a live run and can inject faults.
 //!
-//! One thread owns the run, and connections send it requests. The page requests an update only
-//! after painting the last one, so a slow browser skips frames instead of lagging.
+//! One thread owns the simulation, and the connection handlers send requests to that thread. The
+//! page requests an update only after painting the previous one, so a slow browser skips frames
+//! instead of lagging.
 //!
 //! Invariants:
-//! - the server listens on loopback only and rejects other host names, so that foreign pages cannot
-//!   reach it;
+//! - the server listens on loopback only and rejects other host names, so that other websites
+//!   cannot reach it;
 //! - no input terminates the server: invalid requests get an error response.
 
 pub(super) mod calm;
@@ -33,7 +34,7 @@ use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 use self::session::{CommandResponse, Session};
 use crate::common::signals::interrupted;
 
-/// A command holds at most one line of a plan.
+/// Size limit for a command from the page, which contains at most one line of a plan.
 const COMMAND_SIZE_BYTES_MAX: usize = 64 * 1024;
 
 #[derive(Clone)]
@@ -63,7 +64,7 @@ pub(super) fn serve(
         let listener = TcpListener::bind(address).await;
         let listener = listener.map_err(|error| format!("cannot listen on {address}: {error}"))?;
         let port = listener.local_addr().map_err(|error| error.to_string())?.port();
-        println!("open http://127.0.0.1:{port}/ (Ctrl-C ends it)");
+        println!("open http://127.0.0.1:{port}/ (press Ctrl-C to stop)");
         let server = Server { session, port };
         let router = Router::new()
             .route("/", get(show_page))
@@ -78,8 +79,8 @@ pub(super) fn serve(
     })
 }
 
-/// Whether `Host` and `Origin` match this server. Rejects foreign pages, including by DNS
-/// rebinding.
+/// Whether `Host` and `Origin` match this server. This blocks requests from other websites, even if
+/// they use DNS rebinding.
 fn is_local_origin(headers: &HeaderMap, port: u16) -> bool {
     let names = [format!("127.0.0.1:{port}"), format!("localhost:{port}")];
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());

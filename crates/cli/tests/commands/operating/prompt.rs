@@ -73,7 +73,7 @@ fn ctrl_c_discards_the_rest_of_a_paste() {
     let mut node = nodes("interrupted-paste", 1).remove(0);
     node.start(&[]);
     let mut terminal = Terminal::open(&node);
-    // The first command cannot finish before the interrupt.
+    // Pause the server, so that the first command cannot finish before the interrupt.
     node.signal("STOP");
     terminal.send("get a\rdel config/db\r");
     terminal.wait_for("no response yet");

@@ -18,7 +18,7 @@ fn reopened_directory_keeps_its_marker_and_has_one_owner() {
     directory.remove(2).unwrap();
     drop(directory);
     let directory = ClusterDirectory::persistent(path, None).unwrap();
-    assert!(directory.is_removed(2) && !directory.is_removed(1), "it is known after a restart");
+    assert!(directory.is_removed(2) && !directory.is_removed(1), "a removal survives a restart");
     assert_eq!(directory.cluster_id(), id);
     assert!(directory.close().unwrap());
     assert!(path.exists());
@@ -42,7 +42,7 @@ fn only_unlocked_temporary_directories_are_abandoned() {
     let owner = lock(path).unwrap();
     let marker = Marker::new(1, true);
     write_marker(path, &marker).unwrap();
-    assert!(!is_abandoned(path), "its owner lives");
+    assert!(!is_abandoned(path), "the directory is still locked");
     drop(owner);
     assert!(is_abandoned(path));
     let server = File::create(path.join("server-1/data").join(kvraft_server::LOCK_FILE)).unwrap();
@@ -50,5 +50,5 @@ fn only_unlocked_temporary_directories_are_abandoned() {
     assert!(!is_abandoned(path), "a server still runs in it");
     drop(server);
     write_marker(path, &Marker { temporary: false, ..marker }).unwrap();
-    assert!(!is_abandoned(path), "its data is to be kept");
+    assert!(!is_abandoned(path), "the directory is not temporary");
 }

@@ -12,7 +12,7 @@ const CLIENT_COUNT: u64 = 3;
 /// Range of the pause between a client's operations, in milliseconds.
 const PAUSE_MS: (u64, u64) = (150, 450);
 
-/// Election times are realistic, and messages are slow enough to be visible.
+/// Plan settings with realistic election timeouts, and messages slow enough to see on the page.
 const SETTINGS: &str = "set first-phase 600.000s
 set election-timeout 1.000s
 set heartbeat 0.100s

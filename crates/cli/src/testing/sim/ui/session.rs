@@ -1,4 +1,4 @@
-//! The thread that owns a live run, and its commands.
+//! The thread that owns a live run and executes the page's commands.
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use crate::testing::sim::plan_files::absent_server;
 /// Interval at which a running simulation checks for commands.
 const TURN: Duration = Duration::from_millis(10);
 
-/// Maximum number of events between two such checks.
+/// Maximum number of events to simulate between two checks for commands.
 const TURN_EVENT_COUNT_MAX: u64 = 2_000;
 
 /// Minimum and maximum speed, in virtual seconds per second.
@@ -24,9 +24,7 @@ pub(super) struct Session {
     commands: Sender<Request>,
 }
 
-/// The response to a command.
 pub(super) struct CommandResponse {
-    /// The current status.
     pub(super) status: Value,
     /// The encoded run so far, if requested.
     pub(super) run: Option<Vec<u8>>,
@@ -49,7 +47,7 @@ impl Session {
     ) -> Result<Self, String> {
         let (commands, requests) = channel();
         let (ready, is_ready) = channel();
-        // The run never leaves the thread that created it.
+        // Create the simulation inside the new thread, so that it never moves between threads.
         std::thread::spawn(move || match Live::new(scenario) {
             Ok(live) => {
                 let _sent = ready.send(Ok(()));
@@ -98,7 +96,7 @@ impl Runner {
             match next {
                 Ok(Request::Command(text, answer)) => {
                     let result = self.execute(&text);
-                    // The page may be closed by now.
+                    // Ignore send errors: the page may have been closed.
                     let _sent = answer.send(self.answer(result));
                 }
                 Ok(Request::Page(answer)) => {
@@ -111,7 +109,8 @@ impl Runner {
         }
     }
 
-    /// Advances the run to match real time. If it is too far behind, the backlog is dropped.
+    /// Simulates up to the virtual time that is due at the current speed. If that takes too many
+    /// events, pacing restarts from the time reached, and the run does not try to catch up.
     fn advance(&mut self) {
         let Some((since, from)) = self.running else { return };
         let until = from + since.elapsed().mul_f64(self.speed);
@@ -187,7 +186,9 @@ impl Runner {
         let ending = self.live.ending().map(|ending| match ending {
             Ending::Clean => "the run is over, and no rule was broken".to_owned(),
             Ending::Broken(violation) => violation.to_string(),
-            Ending::Long => "the run has reached the maximum length for display".to_owned(),
+            Ending::Long => {
+                "the run has reached the maximum length that the page can show".to_owned()
+            }
         });
         let status = json!({
             "now": u64::try_from(self.live.now().as_nanos()).unwrap_or(u64::MAX),
