@@ -275,8 +275,8 @@ fn classify(error: Error) -> Failure {
     if is_transient { Failure::Transient(error.into()) } else { Failure::Permanent(error.into()) }
 }
 
-const TRANSIENT_REJECTIONS: [&str; 4] =
-    ["unhealthy cluster", "Peer URLs already exists", "not enough started members", "under way"];
+const TRANSIENT_REJECTIONS: [&str; 3] =
+    ["unhealthy cluster", "Peer URLs already exists", "not enough started members"];
 
 #[cfg(test)]
 mod tests {
