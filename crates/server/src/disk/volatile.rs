@@ -41,6 +41,10 @@ pub struct VolatileDisk {
     shared: Arc<Shared>,
 }
 
+// Part of the public API, but not derived automatically through `parking_lot`'s locks.
+impl std::panic::UnwindSafe for VolatileDisk {}
+impl std::panic::RefUnwindSafe for VolatileDisk {}
+
 #[derive(Debug)]
 struct Shared {
     real: RealDisk,

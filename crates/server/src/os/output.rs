@@ -37,6 +37,10 @@ pub struct Output {
     shared: Arc<Shared>,
 }
 
+// Part of the public API, but not derived automatically through `parking_lot`'s locks.
+impl std::panic::UnwindSafe for Output {}
+impl std::panic::RefUnwindSafe for Output {}
+
 /// Counts of the output that did not fit into the buffer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Dropped {
