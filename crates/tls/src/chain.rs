@@ -85,7 +85,8 @@ pub(crate) fn find<'a>(
     }))
 }
 
-/// Validates a chain whose signatures and profile have been checked.
+/// Validates a chain with OpenSSL, after its signatures and the rules in `profile` have been
+/// checked.
 fn validate(chain: &[&Certificate]) -> Result<(), Rejection> {
     let problem = match run_openssl(chain) {
         Ok(None) => return Ok(()),

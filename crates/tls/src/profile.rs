@@ -193,7 +193,8 @@ fn check_authority(
     let Ok(constraints) = fields.name_constraints() else {
         return violation("has malformed name constraints");
     };
-    // OpenSSL compares a wildcard literally, so `*.a` would pass although `b.a` is excluded.
+    // Check wildcards against excluded names here. OpenSSL compares them literally, so it would
+    // accept a certificate for `*.a` although `b.a` is excluded.
     let excluded = constraints.iter().flat_map(|it| it.value.excluded_subtrees.iter().flatten());
     for subtree in excluded {
         let GeneralName::DNSName(name) = subtree.base else { continue };

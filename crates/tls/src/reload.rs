@@ -28,7 +28,7 @@ pub(crate) struct Reloading<T> {
 struct State<T> {
     value: Arc<T>,
     checked_at: Instant,
-    /// The versions of the files at the last attempt to load them.
+    /// The files' metadata at the last attempt to load them, for detecting changes.
     versions: Vec<Option<Version>>,
     /// The error of the last attempt.
     failure: Option<String>,
@@ -51,7 +51,8 @@ impl<T> Reloading<T> {
         load: impl Fn() -> Result<T, TlsError> + Send + Sync + 'static,
     ) -> Result<Self, TlsError> {
         let files: Vec<_> = files.iter().copied().flatten().cloned().collect();
-        // Read the versions before loading, so that the next check detects a concurrent change.
+        // Read the files' metadata before loading them, so that the next check detects a change
+        // made during the load.
         let versions = versions(&files);
         let (value, checked_at) = (Arc::new(load()?), Instant::now());
         let state = State { value, checked_at, versions, failure: None, is_failure_logged: false };
@@ -63,7 +64,8 @@ impl<T> Reloading<T> {
         Arc::clone(&self.refresh().value)
     }
 
-    /// The value of the current files, or why they cannot be loaded.
+    /// Returns the value loaded from the files as they are now, or the error if they cannot be
+    /// loaded.
     pub(crate) fn current(&self) -> Result<Arc<T>, String> {
         let state = self.refresh();
         state.failure.clone().map_or_else(|| Ok(Arc::clone(&state.value)), Err)

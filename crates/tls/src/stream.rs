@@ -59,7 +59,8 @@ impl Stream {
     fn poll_open(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn Duplex>>> {
         while let State::Opening(opening) = &mut self.state {
             let opened = ready!(opening.as_mut().poll(context));
-            // A failed handshake must not be polled again.
+            // If the handshake failed, replace it with an empty stream, because its future must not
+            // be polled again.
             let (stream, outcome) = match opened {
                 Ok(stream) => (stream, Ok(())),
                 Err(error) => (Self::open(empty()), Err(error)),
@@ -83,7 +84,8 @@ impl AsyncRead for Stream {
         let before = to.filled().len();
         let polled = ready!(self.poll_open(context))?.poll_read(context, to);
         self.count(to.filled().len().saturating_sub(before));
-        // In TLS 1.3, the server's rejection of a certificate arrives after the handshake.
+        // Reword read errors too: in TLS 1.3, the server's rejection of a certificate arrives after
+        // the handshake.
         polled.map_err(explain)
     }
 }

@@ -109,7 +109,8 @@ impl Dispatcher {
         let (path, headers) = (request.uri().path(), request.headers());
         let call = Call::begin(&self.state().edge.metrics, path, headers);
         let (leader, timeout) = (self.check_leader(path, headers), timeout_of(headers));
-        // Pinned here to keep this future small: a wrapper that owned it would hold a second copy.
+        // Pin `serving` here and pass it by reference, to keep the future of `dispatch` small: a
+        // `timeout` that owned it would hold a second copy.
         let serving = pin!(self.serve(request, call.has_one_request()));
         let reply = match (leader, timeout) {
             (Err(status), _) => Err(status),
@@ -125,8 +126,9 @@ impl Dispatcher {
         reply
     }
 
-    /// Rejects a call that sets `hasleader` if no leader is known. Streams with their own handling
-    /// of leader loss are exempt, because clients never reopen such a stream after a rejection.
+    /// Rejects a call that sets `hasleader` if no leader is known. Streams that end by themselves
+    /// when there is no leader are exempt, because clients never reopen such a stream after a
+    /// rejection.
     fn check_leader(&self, path: &str, headers: &HeaderMap) -> Result<(), Status> {
         let is_required = needs_leader(headers) && !ends_without_leader(path);
         if is_required && !self.state().edge.status_cache.has_leader() {

@@ -40,7 +40,8 @@ pub(crate) fn refused(refused: RequestError) -> Status {
     };
     let status = Status::new(code, refused.to_string());
     match code {
-        // In etcd, a put that fails with this code may have been applied. Here it never is.
+        // Mark the request as not applied. The code alone is ambiguous, because in etcd a put that
+        // fails with it may have been applied.
         Code::ResourceExhausted => with_certainty(status, Certainty::Failed),
         _ => status,
     }

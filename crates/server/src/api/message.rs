@@ -95,7 +95,7 @@ pub(crate) fn headers_size(headers: &HeaderMap) -> usize {
     sizes.sum::<usize>() + headers.len() * HEADER_OVERHEAD_BYTES
 }
 
-/// Reserves memory for more of a request, or rejects the request.
+/// Reserves memory for the next `size_bytes` of an arriving request, or rejects the request.
 pub(crate) fn reserve(
     memory: &RequestMemory,
     size_bytes: usize,

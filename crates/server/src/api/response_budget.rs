@@ -108,7 +108,8 @@ impl ResponseBudget {
         reservation.0.as_ref().is_some_and(|permits| permits.all.num_permits() >= cost)
     }
 
-    /// The size to reserve, capped at the streamed share. A larger response is thus sent alone.
+    /// The size to reserve for a streamed response, capped at the part of the budget that streamed
+    /// responses may use. A response above the cap is thus the only one being streamed.
     fn streamed_cost(&self, size_bytes: usize) -> u32 {
         u32::try_from(size_bytes).unwrap_or(u32::MAX).min(self.streamed_size_max)
     }

@@ -50,8 +50,9 @@ pub(crate) async fn announce(
     }
 }
 
-/// Adds the default client address to `own` if none is configured. The default for a wildcard is
-/// a guess, so it replaces only an earlier guess and never an address that was once configured.
+/// Adds the default client address to `own` if none is configured. If the server listens on a
+/// wildcard address, the default is a guess. A guess replaces only an earlier guess, never an
+/// address that was once configured.
 fn with_client_address(
     own: &MemberInfo,
     known: Option<&MemberInfo>,

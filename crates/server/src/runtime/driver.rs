@@ -141,10 +141,11 @@ impl Waiter {
     }
 }
 
-/// The replies of one turn, with their waiters.
+/// The replies to one batch of inputs, with their waiters.
 type Replies = Vec<(Waiter, Reply)>;
 
-/// The edge's handle to the lanes. It is cheap to share and never blocks.
+/// The API's and the peer transport's handle to the running replica. It is cheap to share and never
+/// blocks.
 pub(crate) struct Driver {
     core: Arc<CoreInbox>,
     table: Sender<TableMsg>,
@@ -287,8 +288,8 @@ impl Driver {
         &self.request_memory
     }
 
-    /// Submits a request of approximately `size_bytes`. `make` builds it from its ticket, because
-    /// commands contain their ticket.
+    /// Submits a request of approximately `size_bytes`. `make` builds the request from its id
+    /// (`Ticket`), because commands contain that id.
     pub(crate) fn request(
         &self,
         size_bytes: usize,
@@ -337,7 +338,8 @@ impl Driver {
         &self,
         request: TableRequest,
     ) -> Option<Result<(), DiskError>> {
-        // Wait instead of rejecting, because the originating request may already have taken effect.
+        // Wait for memory instead of failing, because the client request that needs this table
+        // operation may already have taken effect.
         let _admission = self.request_memory.wait().await?;
         let (waiter, outcome) = oneshot::channel();
         drop(self.table.send(TableMsg::Request(request, waiter)));

@@ -30,8 +30,8 @@ pub type FatalHandler = Arc<dyn Fn(&Fatal) + Send + Sync>;
 /// The IO side of one server, shared by the lanes' threads and the API.
 pub(crate) struct ServerEdge {
     pub(crate) status_cache: Arc<StatusCache>,
-    /// Set once the transport is running. The transport needs the driver, which needs the edge.
-    /// Frames sent in between are dropped, as any frame may be.
+    /// The peer transport. It is set late, because it needs the driver, which needs this
+    /// `ServerEdge`. Frames sent before then are dropped, which Raft tolerates.
     pub(crate) peers: OnceLock<PeerNet>,
     pub(crate) on_fatal: FatalHandler,
     pub(crate) tracer: Option<Arc<Tracer>>,
@@ -40,7 +40,8 @@ pub(crate) struct ServerEdge {
     cluster: ClusterId,
     /// The configured peer addresses of all members, including this one.
     configured: BTreeMap<MemberId, Vec<String>>,
-    /// The configured peer addresses by name, for members that joined later and have other ids.
+    /// The configured peer addresses by member name. A member that joined later is found by name,
+    /// because its id differs from the configured one.
     configured_names: BTreeMap<String, Vec<String>>,
     /// The members last logged as out of space.
     out_of_space: Mutex<Vec<MemberId>>,
@@ -109,8 +110,8 @@ impl ServerEdge {
         }
     }
 
-    /// The data that identifies this server's cluster, for handshakes. `stored` is its directory's
-    /// identity.
+    /// The data that identifies this server's cluster, for handshakes. `stored` is the identity
+    /// stored in the data directory.
     pub(crate) fn peer_identity(&self, stored: &Identity) -> PeerIdentity {
         let known = self.status_cache.members().borrow().clone();
         let is_empty = self.status_cache.snapshot().raft.last == Position::ZERO;
@@ -211,7 +212,8 @@ impl ServerEdge {
             Some(tracer) => tracer.on_frame_sent(to, frame),
             None => frame,
         };
-        // The transport drops and counts frames that it cannot send. The lanes tolerate losses.
+        // The transport drops and counts frames that it cannot send. The replica tolerates lost
+        // frames.
         let peers = self.peers.get().ok_or(NotSent::Closed)?;
         peers.send(to, kind, frame).map_err(|error| match error {
             SendError::Closed | SendError::Stranger => NotSent::Closed,
@@ -270,8 +272,8 @@ fn add_new<'a>(known: &mut Vec<String>, more: impl IntoIterator<Item = &'a Strin
     }
 }
 
-/// Whether `me` is known to be a member at `index` or later. Ids are never reused, so it cannot
-/// have been removed earlier.
+/// Whether `me` is in a settled configuration at `index` or later. If so, it was not removed at or
+/// before `index`, because ids are never reused.
 fn is_member(settled: Option<&Membership>, me: MemberId, index: Index) -> bool {
     settled.is_some_and(|known| index <= known.index && known.members.contains(me))
 }

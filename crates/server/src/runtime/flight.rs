@@ -45,8 +45,8 @@ const BUFFER_SIZE_BYTES_MAX: usize = 8 << 20;
 /// Maximum capacity that a reused buffer retains.
 const SPARE_SIZE_BYTES_MAX: usize = 1 << 20;
 
-/// The writer's batching delay. A killed process loses the turns of this period, but a quarter of
-/// the delay would double the cost of recording.
+/// How long the writer collects records before it writes them. A killed process loses the records
+/// of this period. A delay a quarter as long would double the cost of recording.
 const BATCH_DELAY: Duration = Duration::from_millis(40);
 
 /// Maximum write delay while there are only heartbeats.
@@ -55,8 +55,9 @@ const QUIET_TIME_MAX: Duration = Duration::from_secs(1);
 /// Timeout for flushing the buffer before the process exits.
 const FLUSH_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Pause after a state image that did not fit, usually because of large requests in progress. It
-/// doubles with each further failure, since each attempt copies the state.
+/// How long recording pauses after a state image did not fit into the ring, usually because of
+/// large requests in progress. The pause doubles with each further failure, since each attempt
+/// copies the state.
 const IMAGE_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 pub(crate) struct FlightConfig {
@@ -83,7 +84,8 @@ struct State {
     size_bytes: usize,
     /// The allocation of an already written block, for reuse.
     spare: Vec<u8>,
-    /// The writer sleeps until an urgent item is pushed. When not idle, it polls soon on its own.
+    /// Whether the writer is asleep and must be woken for an urgent item. Otherwise it will soon
+    /// poll the buffer on its own.
     is_idle: bool,
     /// The buffer holds more than heartbeats.
     is_urgent: bool,
@@ -101,7 +103,8 @@ struct Sink {
     drained: Condvar,
     /// The current file is full.
     wants_image: AtomicBool,
-    /// The last state image did not fit into the ring, so the turns after it are discarded.
+    /// The last state image did not fit into the ring, so the inputs recorded after it are
+    /// discarded.
     has_skipped_image: AtomicBool,
     /// Recording has stopped after an error. Set while `state` is locked.
     has_failed: AtomicBool,
@@ -131,7 +134,8 @@ pub(crate) struct Flight {
     retry_delay: Duration,
     /// Recording is paused because the disk is nearly full.
     is_disk_scarce: bool,
-    /// The current turn did more than answer heartbeats.
+    /// Whether the current batch of inputs caused more than heartbeats, and so should be written
+    /// promptly.
     is_urgent: bool,
 }
 
@@ -160,7 +164,8 @@ impl Flight {
         })
     }
 
-    /// Records a turn's inputs before the turn runs, in case it fails.
+    /// Records a batch of inputs before the core processes it, so that the recording has it even if
+    /// processing fails.
     pub(crate) fn begin(
         &mut self,
         now: Now,
@@ -262,7 +267,7 @@ impl Flight {
         }
     }
 
-    /// Ends the segment. Turns are not recorded until a new segment starts.
+    /// Ends the current segment of the recording. Nothing is recorded until a new segment starts.
     fn pause(&mut self, machine: &mut MachineLane, cut: Option<Cut>) {
         if let Some(turns) = self.turns.take() {
             turns.stop(machine);
@@ -287,8 +292,8 @@ impl Flight {
     }
 }
 
-/// Whether the turn that produced `output` should be written promptly. Most turns of an idle server
-/// only send or answer heartbeats.
+/// Whether the inputs that produced `output` should be written to the recording promptly. Peer
+/// frames do not count, because an idle server mostly sends or answers heartbeats.
 fn is_urgent(output: &LaneOutput) -> bool {
     !matches!(output, LaneOutput::Peer { .. })
 }
@@ -297,7 +302,7 @@ impl Drop for Flight {
     fn drop(&mut self) {
         self.sink.state.lock().is_stopping = true;
         self.sink.filled.notify_one();
-        // A panic in the writer would have ended the process.
+        // The result of `join` can be ignored: a panic in the writer would have ended the process.
         drop(self.writer.take().map(JoinHandle::join));
     }
 }
@@ -328,7 +333,8 @@ impl Sink {
             return false;
         }
         state.size_bytes += bytes.len();
-        // This much data is more than heartbeats, and would soon fill the buffer.
+        // Also wake the writer once the buffer is an eighth full. Heartbeats alone do not produce
+        // that much, and the buffer would soon overflow.
         if is_urgent || BUFFER_SIZE_BYTES_MAX / 8 <= state.size_bytes {
             self.wake(&mut state);
         }
@@ -438,7 +444,8 @@ fn write(sink: &Sink, mut ring: Ring) {
 mod tests {
     use super::*;
 
-    /// Turns that only forward client writes are not urgent, but pile up when the leader hangs.
+    /// Records of forwarded client writes do not wake the writer on their own, but they pile up
+    /// when the leader hangs.
     #[test]
     fn large_backlog_wakes_the_writer() {
         let sink = Sink::default();

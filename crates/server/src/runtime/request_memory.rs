@@ -25,8 +25,9 @@ const SMALL_SIZE_BYTES: usize = 4 << 10;
 /// to the `arriving` budget while they wait.
 const SMALL_WRITE_SIZE_BYTES: usize = 16 << 10;
 
-/// The budget for admitted large writes. By default, a leader can accept this amount from each of
-/// three servers, and the send queue to the leader holds twice this amount.
+/// The limit on the total size of the large writes that this server has in progress. With default
+/// limits, a leader can accept this much from each of three servers, and the send queue to the
+/// leader holds twice as much.
 const LARGE_WRITES_SIZE_BYTES_MAX: usize = 8 << 20;
 
 /// A message is decoded up to this much above the request limit, so that a request that is slightly
@@ -41,7 +42,8 @@ pub(crate) const MESSAGE_SIZE_BYTES_CEILING: usize =
 /// eight maximum-size requests over gRPC, or for two through the gateway.
 const ARRIVING_GROWTH_FACTOR: usize = 8;
 
-/// Gateway parsing memory per unit of `max-txn-ops`: one comparison and two operations.
+/// The memory that the gateway needs to parse one comparison and two operations. Raising
+/// `max-txn-ops` by one lets a transaction hold that much more.
 const TXN_OP_SIZE_BYTES: usize = 16 << 10;
 
 /// The memory budget for client requests. Cheap to clone.
@@ -75,7 +77,7 @@ pub(crate) type AdmissionPermit = OwnedSemaphorePermit;
 /// The memory reservation for the received part of a request, released on drop.
 #[derive(Debug, Default)]
 pub(crate) struct MemoryPermit {
-    /// Received bytes that are still below the charging threshold.
+    /// Bytes received but not yet charged to the budget, because the request is still small.
     uncounted_size: usize,
     memory: Option<OwnedSemaphorePermit>,
 }
@@ -161,7 +163,7 @@ impl RequestMemory {
         Ok(turn.ok())
     }
 
-    /// Waits for the memory of a small request.
+    /// Waits until the budget has room for a small request, and reserves that memory.
     pub(crate) async fn wait(&self) -> Option<SemaphorePermit<'_>> {
         self.all.acquire_many(cost(0)).await.ok()
     }

@@ -1,4 +1,4 @@
-//! The status that the core thread publishes for the edge.
+//! The status that the core thread publishes for the server's IO layer.
 //!
 //! Invariant: any value read here may be stale. Decisions based on it must also be correct for a
 //! stale value.
@@ -21,9 +21,11 @@ pub(crate) struct StatusCache {
     snapshot: Mutex<Option<ServerStatus>>,
     /// Changes only while `snapshot` is locked.
     publish_count: AtomicU64,
-    /// A copy of the snapshot's condition, for tasks that wait for a change.
+    /// A copy of the stall and low-disk flags in `snapshot`, for tasks that wait for them to
+    /// change.
     condition: watch::Sender<Condition>,
-    /// Stored separately, because every response header needs it.
+    /// A copy of the Raft term that can be read without a lock, because every response header needs
+    /// it.
     term: AtomicU64,
     /// Whether authentication is enabled (the lowest bit), and the auth revision.
     auth: AtomicU64,
@@ -40,7 +42,8 @@ pub(crate) struct StatusCache {
     /// Whether this server was removed from the cluster, and so cannot serve requests.
     removed: AtomicBool,
     space: Mutex<Space>,
-    /// The founding id, and the directory ids of the peers that this server has contacted.
+    /// The id that the cluster got when it was founded, and the data directory ids of the peers
+    /// that this server has contacted.
     lineage: Mutex<(u64, Directories)>,
 }
 
@@ -77,7 +80,7 @@ impl KnownMembers {
         if membership.committed || self.committed.is_none() {
             self.committed = Some(membership.clone());
         }
-        // The initial configuration has not gone through consensus.
+        // Exclude the initial configuration (index 0), because it has not gone through consensus.
         if !membership.is_pending() && membership.index > Index::ZERO {
             self.settled = Some(membership.clone());
         }
@@ -138,7 +141,8 @@ impl StatusCache {
         if self.publish_count() != publish_count {
             return;
         }
-        // A blocked core sends no heartbeats, so any other voters have elected a new leader.
+        // Report a follower without a leader: a blocked core sends no heartbeats, so the other
+        // voters, if any, have elected a new leader.
         (status.raft.role, status.raft.leader) = (RoleName::Follower, None);
         status.condition.stall = Some(Stall::Core);
         status.condition.is_stepping_aside = true;
@@ -157,8 +161,8 @@ impl StatusCache {
         self.condition.borrow().stall
     }
 
-    /// Waits until this server sends its clients elsewhere due to a stall that `is_relevant`
-    /// accepts.
+    /// Waits until this server is stalled and sends its clients to other servers, and returns the
+    /// cause. Ignores stalls for which `is_relevant` returns false.
     pub(crate) async fn stepping_aside(&self, is_relevant: impl Fn(Stall) -> bool) -> Stall {
         let cause =
             |it: &Condition| it.stall.filter(|stall| it.is_stepping_aside && is_relevant(*stall));
@@ -177,8 +181,8 @@ impl StatusCache {
         self.auth.store(status.revision << 1 | u64::from(status.enabled), Ordering::Release);
     }
 
-    /// Whether authentication is enabled, and the auth revision. This server's responses and events
-    /// are never newer than this status.
+    /// Whether authentication is enabled, and the auth revision. A change to either is visible here
+    /// before this server sends any later response or event.
     pub(crate) fn auth_status(&self) -> AuthStatus {
         let auth = self.auth.load(Ordering::Acquire);
         AuthStatus { enabled: auth & 1 == 1, revision: auth >> 1 }

@@ -31,7 +31,8 @@ use crate::{
 
 /// Maximum inputs per turn.
 const TURN_INPUT_COUNT_MAX: usize = 4096;
-/// A stream reports its sent bytes to the hub in batches of this size, well below its queue limit.
+/// A stream reports its progress to `WatchHub` each time it has sent this many bytes. This is well
+/// below the stream's queue limit.
 const TAKEN_SIZE_BYTES: usize = 64 << 10;
 /// A response for many watchers is sent in parts of this size, so that the client's requests are
 /// handled in between.
@@ -96,7 +97,8 @@ impl WatchTask {
             {
                 streams.accept(message, &mut inputs);
             }
-            // Encoding a large revision must not delay the heartbeats on this thread.
+            // Run a large step as blocking work, so that encoding a large revision does not delay
+            // the heartbeats that share this runtime thread.
             let is_partial = self.hub.has_partial_revision();
             let size_bytes = inputs.iter().map(changes_size_bytes).sum();
             let step = || self.hub.step(now(), &mut inputs, &mut outputs);
@@ -118,7 +120,7 @@ impl<D: Fn(LaneIn)> Host for Streams<D> {
 
     fn on_watch_response(&mut self, stream: u64, response: WatchResponse) {
         let pending = self.counts.enqueue(&response);
-        // A missing stream has closed, and its watchers are about to be removed.
+        // If the stream is not in `open`, it has closed and its watchers are about to be removed.
         drop(self.open.get(&stream).map(|(sender, _)| sender.send((response, pending))));
     }
 
@@ -179,7 +181,7 @@ pub(crate) enum StreamEnd {
 /// The unsent responses of one stream.
 pub(crate) struct Queue {
     responses: UnboundedReceiver<Queued>,
-    /// The current response, until it has been returned for each of its watchers.
+    /// A response for several watchers that has been dequeued for only some of them so far.
     partial: Option<WatchResponse>,
     /// The unsent events of a large response.
     sending: Bytes,
@@ -226,9 +228,11 @@ pub(crate) struct WatchStream {
     id: u64,
     inbox: UnboundedSender<Message>,
     queue: SharedQueue,
-    /// The size of the dequeued responses that have not been reported to the task.
+    /// The size in bytes of the dequeued responses that have not yet been reported to the watch
+    /// task as sent.
     taken: usize,
-    /// Whether the last dequeued response is large, and is reported only after it has been sent.
+    /// Whether the last dequeued response is large. Its size is then reported to the watch task
+    /// only after it has been sent.
     is_large: bool,
 }
 

@@ -120,7 +120,8 @@ async fn stalled_clients_hold_at_most_two_snapshot_files() {
     let mut stalled = Vec::new();
     for number in 0..3 {
         put(&mut kv, number).await;
-        // The status that the server publishes can lag behind the response to the put.
+        // Put again, so that the server's published status includes the first put: it can lag
+        // behind a put's response.
         kv.put(put_request("c", "")).await.unwrap();
         stalled.extend(futures::future::join_all([begin(), begin(), begin()]).await);
         assert!((1..=2).contains(&snapshot_file_count(directory.path())));

@@ -250,8 +250,8 @@ async fn load_balancer_and_shell_probes_succeed_on_every_port() {
     server.stop().await;
 }
 
-/// Alerts track server failures. Client disconnects and writes rejected for lack of space must not
-/// count.
+/// Client disconnects and writes rejected for lack of space must not count as server failures in
+/// the metrics, because operators alert on those.
 #[apply(bounded_test)]
 async fn client_errors_do_not_count_as_server_failures() {
     let (server, _directory) = start_with(|config| config.limits.disk_reserve = 1 << 60).await;

@@ -19,7 +19,7 @@ use super::{
     put_request, range_request, run, start_single, stop_all, until,
 };
 
-/// Clients of the lock `name`, identified by their lease ids.
+/// The clients that compete for the lock called "name". Each is identified by its lease id.
 #[derive(Clone)]
 struct Clients(Channel);
 

@@ -331,7 +331,8 @@ async fn isolated_new_server_does_not_serve_an_empty_store() {
     KvClient::new(fleet.channel(1)).put(put_request("k0", "v0")).await.unwrap();
     let id = fleet.admit(1, false).await;
     fleet.halt(1).await;
-    // A server with data would respond long before the request timeout.
+    // With these timeouts, a server that had data would serve the read long before the request
+    // times out.
     let config = fleet.configs.get_mut(&id).unwrap();
     config.heartbeat_interval = Duration::from_millis(20);
     config.election_timeout = Duration::from_millis(100);
@@ -419,8 +420,8 @@ async fn removed_server_exits_after_restart() {
     fleet.stop().await;
 }
 
-/// Two of three founders are removed and restarted on empty disks with their usual settings. As a
-/// majority of the initial members, they could otherwise found a second cluster.
+/// Two of the three initial members are removed and restarted on empty disks with their usual
+/// settings. As a majority of the initial members, they could otherwise found a second cluster.
 #[apply(bounded_test)]
 async fn removed_founders_with_empty_disks_exit() {
     let mut fleet = Fleet::start(3).await;
@@ -431,7 +432,8 @@ async fn removed_founders_with_empty_disks_exit() {
         // Much longer than it takes to learn of the removal, even on a slow machine.
         config.election_timeout = Duration::from_secs(10);
     }
-    // Restart server 1, because it keeps contacting removed members for a short time.
+    // Restart server 1, so that it does not contact the removed members, as it otherwise would for
+    // a short time.
     fleet.halt(1).await;
     fleet.run(1).await;
     fleet.leader().await;

@@ -350,7 +350,7 @@ async fn outlive_a_token(is_jwt: bool) {
     assert!(rejection.canceled && rejection.cancel_reason.ends_with("invalid auth token"));
     renewals.send(renewal).unwrap();
     assert_eq!(renewed.message().await.unwrap_err().code(), Code::Unauthenticated);
-    // As in etcd, the existing watcher continues.
+    // As in etcd, the existing watcher keeps receiving events after its token has expired.
     soon(async || {
         let token = login(&server, "u").await;
         (outcome(&call(&server, "kv/put", &read, &token).await) == "ok").then_some(())

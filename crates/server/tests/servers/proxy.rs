@@ -35,7 +35,8 @@ async fn forward(listener: TcpListener, target: SocketAddr, cut: Cut) {
             let (mut from_target, mut to_target) = target.split();
             tokio::select! {
                 biased;
-                // Close the connection once the link heals, so that the peer reconnects.
+                // Stop forwarding when the link is cut. Close the connection once it heals, so that
+                // the peer reconnects.
                 () = until(&mut is_cut, true) => until(&mut is_cut, false).await,
                 _ = copy(&mut from_source, &mut to_target) => {}
                 _ = copy(&mut from_target, &mut to_source) => {}

@@ -146,7 +146,8 @@ async fn watch_is_created_after_long_leader_loss() {
 async fn leases_are_listed_without_a_leader() {
     let directory = tempfile::tempdir().unwrap();
     let mut configs = cluster_configs(directory.path(), 2);
-    // A request that waited for a leader would outlast the test.
+    // Set a timeout longer than the test's, so that the test fails if the request waits for a
+    // leader.
     configs[0].request_timeout = Some(TEST_TIME_MAX * 2);
     let (server, other) = (run(&configs[0]).await, run(&configs[1]).await);
     let mut leases = LeaseClient::new(channel(&configs[0]));
@@ -218,7 +219,7 @@ async fn keep_alive_succeeds_while_request_queue_is_full() {
     let mut response = [0; 12];
     connection.read_exact(&mut response).await.unwrap();
     assert_eq!(&response, b"HTTP/1.1 429");
-    // The restarted server has to look up the token's user.
+    // The keep-alive succeeds, although the restarted server must first look up the token's user.
     let requests = with_token(futures::stream::iter([LeaseKeepAliveRequest { id: 7 }]), &token);
     let responses = LeaseClient::new(channel).lease_keep_alive(requests).await;
     let response = responses.unwrap().into_inner().message().await.unwrap().unwrap();
@@ -334,7 +335,7 @@ async fn unusual_requests_are_served() {
     server.stop().await;
 }
 
-/// etcd's Go client compresses all calls or none.
+/// Calls several services with gzip, because etcd's Go client compresses either all calls or none.
 async fn compress_everything(channel: Channel) {
     let gzip = CompressionEncoding::Gzip;
     let mut leases = LeaseClient::new(channel.clone()).send_compressed(gzip);

@@ -67,7 +67,8 @@ async fn append_uncommitted_removal(
     removal
 }
 
-/// An overwritten change is reported as unknown immediately, not only at its timeout.
+/// When a new leader overwrites a membership change, the request fails at once with an unknown
+/// outcome, instead of timing out.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn overwritten_change_fails_before_its_timeout() {
     let test = async {

@@ -99,7 +99,7 @@ impl PeerTokenUsage {
     /// Waits until the next broadcast is due. Broadcasts repeat, so a lost frame does no harm.
     pub(super) async fn due(&self) {
         let interval = (self.time_to_live / 4).max(INTERVAL_MIN);
-        // A timeout and a notification are equivalent here.
+        // A broadcast is due both when the interval ends and when a peer connects.
         drop(timeout(interval, self.peer_connected.notified()).await);
     }
 }
@@ -133,7 +133,8 @@ fn decode(frame: Bytes) -> Result<Vec<Use>, DecodeError> {
         let mut token = [0; ID_SIZE_BYTES];
         token.copy_from_slice(&reader.take("token", ID_SIZE_BYTES)?);
         let ago = Duration::from_millis(reader.u64("time")?);
-        // A token last used before the clock's origin has expired.
+        // If the last use is too long ago to represent as an `Instant`, the token has expired, so
+        // skip it.
         uses.extend(now.checked_sub(ago).map(|used| (token, used)));
     }
     Ok(uses)

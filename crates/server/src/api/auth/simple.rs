@@ -30,7 +30,8 @@ use super::in_use::{PeerTokenUsage, TokenId};
 /// from the issue time again.
 const KNOWN_COUNT_MAX: usize = 100_000;
 
-/// Longer tokens are rejected without parsing. A user name can be as long as a request.
+/// Longer tokens are rejected without parsing. A token contains its user's name, which could
+/// otherwise be as long as a request.
 const TOKEN_SIZE_BYTES_MAX: usize = 4096;
 
 const VERSION: u8 = 1;
@@ -137,7 +138,7 @@ impl SimpleTokens {
         now_ms: u64,
     ) -> Option<Requester> {
         if login.token_key.is_empty() {
-            // Anyone can sign with an empty key.
+            // Reject all tokens while the signing key is empty, because anyone could forge one.
             return None;
         }
         let key = hmac::Key::new(hmac::HMAC_SHA256, &login.token_key);
@@ -154,7 +155,8 @@ impl SimpleTokens {
         let identity = Requester { user: token.user.clone(), auth_revision: login.status.revision };
         if known.len() >= KNOWN_COUNT_MAX {
             known.retain(|_, it| it.used.elapsed() < self.time_to_live);
-            // Clear the cache if few tokens expired, or every new token could cause a full scan.
+            // Clear the cache if only a few tokens expired. Otherwise every new token could cause a
+            // full scan.
             if known.len() > KNOWN_COUNT_MAX / 2 {
                 known.clear();
             }

@@ -19,14 +19,15 @@ impl Dispatcher {
         });
     }
 
-    /// Records changes as made by the current caller.
+    /// Records changed keys for `kvraft who`, and attributes them to the current caller.
     pub(super) fn record_changes(
         &self,
         header: Option<pb::ResponseHeader>,
         changes: impl IntoIterator<Item = Changed>,
     ) {
         let state = self.state();
-        // Without authentication, the claimed user is unverified.
+        // Record no user while authentication is disabled, because the name that the caller claims
+        // is then unverified.
         let is_verified = state.edge.status_cache.auth_status().enabled;
         let user = if is_verified { state.tokens.user(&Caller::current()) } else { Bytes::new() };
         let (revision, time_ms) = (header.unwrap_or_default().revision, crate::os::wall_ms());

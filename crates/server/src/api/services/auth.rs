@@ -101,7 +101,8 @@ impl Auth for Service {
             return Err(errors::auth_not_enabled());
         }
         if login.token_key.is_empty() {
-            // This is the first login since the cluster was restored from a backup.
+            // The token signing key is missing after a restore from a backup, so the first login
+            // creates one.
             let enable = AuthRequest::Enable { token_key: random_token_key()? };
             Self::as_server(self.change_auth(enable)).await?;
             login = read_login().await.map_err(errors::login_unavailable)?;
@@ -116,7 +117,8 @@ impl Auth for Service {
             return Err(errors::auth_failed());
         }
         let now_ms = crate::os::wall_ms();
-        // If the password has changed in the meantime, the token is invalid.
+        // If the password has changed since `login` was read, the token issued here is already
+        // invalid.
         let token = match &*self.0.tokens {
             Tokens::Simple(tokens) => tokens.create(name.as_bytes(), since, &login, now_ms),
             Tokens::Jwt(jwt) => {

@@ -61,8 +61,8 @@ impl Cluster for Service {
         }
         let (change, members) = self.change_members(request).await?;
         let view = self.view(&members);
-        // Report the requested role: a learner may already be promoted, and a voter may still be a
-        // learner.
+        // Report the requested role, not the current one: a requested learner may already be
+        // promoted, and a requested voter may still be a learner.
         let with_requested_role = |member| pb::Member { is_learner, ..member };
         let id = change.id();
         let list = view.list().into_iter();
@@ -124,7 +124,8 @@ impl Service {
     }
 
     /// Waits until the newest known configuration is committed. Until then, the cached committed
-    /// configuration may be stale, because Raft reports only the newest of a batch of them.
+    /// configuration may be stale, because Raft reports only the newest configuration in a batch of
+    /// entries.
     async fn wait_for_committed_members(&self) -> Result<(), Status> {
         let mut known = self.status_cache().members();
         let newest = known.borrow().in_force().index;
@@ -146,7 +147,8 @@ impl Service {
                 Err(rejection) => rejection,
                 Ok(change) => match self.submit_change(&change, deadline).await? {
                     Ok(membership) => {
-                        // The next member list from this server must show the change.
+                        // Wait until this server sees the change as committed, so that its next
+                        // member list shows it.
                         let seen = known.wait_for(|it| membership.index <= it.committed().index);
                         drop(tokio::time::timeout(self.0.election_timeout, seen).await);
                         return Ok((change, (*membership.members).clone()));
@@ -178,7 +180,8 @@ impl Service {
         deadline: Instant,
     ) -> Result<Result<Membership, Refusal>, Status> {
         self.check_member()?;
-        // A server that has just joined may have older auth state than the leader.
+        // Catch up before checking the permission, because a server that has just joined may have
+        // older users and roles than the leader.
         if self.published().raft.leader != Some(self.0.member) {
             self.barrier().await?;
         }
@@ -205,7 +208,7 @@ impl Service {
     ) -> Result<Membership, Status> {
         let mut known = self.status_cache().members();
         let mut reading = std::pin::pin!(self.barrier());
-        // Whether the read succeeded, once it has finished.
+        // Whether the linearizable read succeeded. `None` until it has finished.
         let mut read = None;
         loop {
             let membership = known.borrow_and_update().committed().clone();

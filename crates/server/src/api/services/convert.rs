@@ -81,7 +81,8 @@ fn compare(compare: pb::Compare) -> Result<kv::Compare, RequestError> {
     })
 }
 
-/// `number` selects the field to compare. If `union` holds a different field, the operand is zero.
+/// Converts a comparison's target. `number` is the protobuf enum value that selects the field. If
+/// `union` holds no operand for that field, the operand is zero or empty.
 fn compare_target(
     number: i32,
     union: Option<TargetUnion>,

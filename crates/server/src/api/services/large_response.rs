@@ -55,7 +55,7 @@ const QUEUE_TIME_MAX: Duration = Duration::from_secs(60);
 
 type Header = Option<pb::ResponseHeader>;
 
-/// An encoded message with gaps for its deferred pairs.
+/// An encoded message with gaps for the key-value pairs that are read only while it is sent.
 #[derive(Clone, Default)]
 struct Layout {
     segments: VecDeque<Segment>,
@@ -172,7 +172,7 @@ pub(crate) struct LargeResponse {
     reservation: Reservation,
     /// Frames that are sent before `joined` and the remaining segments.
     ready: VecDeque<Bytes>,
-    /// Small pieces, which are sent as one frame.
+    /// Small pieces of the encoded message, joined so that they are sent as one frame.
     joined: BytesMut,
 }
 
@@ -282,7 +282,8 @@ impl Service {
         let reservation = match budget.try_reserve_streamed(size) {
             Some(reservation) => reservation,
             None => {
-                // A write cannot be repeated, so its layout is charged while it waits.
+                // Unlike a read, a write cannot be repeated later. So its `Layout` stays in memory
+                // during the wait, and is charged to the budget.
                 let held = budget.try_reserve(2 * layout.memory_size());
                 let _held = held.ok_or_else(errors::budget_exhausted)?;
                 self.wait_for_memory(size, Instant::now() + QUEUE_TIME_MAX).await?
@@ -300,8 +301,8 @@ impl Service {
         }
     }
 
-    /// Moves about [`PART_SIZE_BYTES`] of a range's deferred pairs into `kvs`, and at least one.
-    /// Drops the others and sets `more`.
+    /// Reads about [`PART_SIZE_BYTES`] of a range's deferred (not yet loaded) key-value pairs into
+    /// `kvs`, and at least one pair. If any remain, drops them and sets `more`.
     pub(super) async fn load_range(&self, range: &mut RangeResponse) -> Result<(), Status> {
         if let Some(mut pairs) = range.deferred.take() {
             range.kvs = Box::pin(self.load_pairs(&mut pairs)).await?;

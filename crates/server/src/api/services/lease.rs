@@ -88,7 +88,8 @@ impl Lease for Service {
         &self,
         _: GrpcRequest<pb::LeaseLeasesRequest>,
     ) -> GrpcResult<pb::LeaseLeasesResponse> {
-        // In etcd, each server answers from its local state.
+        // Without a leader, fall back to the local state. etcd always answers this request from its
+        // local state.
         let ask = |linearizable| self.query(Query::Leases, linearizable);
         let answer = self.read_or_fall_back(ask).await?;
         expect_reply!(Answer::Leases { revision, leases } = answer);
@@ -128,7 +129,7 @@ impl Service {
     pub(super) async fn wait_for_version(&self, version: u32) -> Result<(), Status> {
         let until = Instant::now() + self.0.request_timeout;
         if self.published().cluster_version < version {
-            // The local state may have a stale cluster version.
+            // Catch up with the leader first, because the local cluster version may be stale.
             self.barrier().await?;
         }
         while self.published().cluster_version < version {
@@ -179,8 +180,8 @@ fn random_id() -> LeaseId {
     LeaseId((crate::os::random_u64() >> 1).max(1).cast_signed())
 }
 
-/// Yields responses as they complete, in any order. Each names its lease, and a slow one must not
-/// delay the others.
+/// Yields responses as they complete, in any order. The order does not matter, because each
+/// response names its lease, and a slow response must not delay the others.
 fn responses<T, A: Future>(
     requests: impl Stream<Item = T>,
     respond: impl FnMut(T) -> A,

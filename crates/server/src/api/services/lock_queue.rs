@@ -59,7 +59,7 @@ pub(super) struct QueueEntry<S: Store> {
     pub(super) created: Revision,
     /// The revision at which this call wrote the key.
     written: Revision,
-    /// Whether the key was first in the queue at that revision.
+    /// Whether the key was first in the queue at revision `written`.
     is_first: bool,
     /// Whether dropping this value removes the key from the queue.
     is_temporary: bool,
@@ -100,13 +100,15 @@ async fn enter<S: Store>(
     let written = done.revision;
     let created = put.prev_kv.as_ref().map_or(written, |kv| kv.create_revision);
     let is_first = first.kvs.first().is_some_and(|first| first.key == key);
-    // An existing key may belong to another call that is waiting or has won.
+    // Do not clean up a key that already existed: it may belong to another call that is waiting or
+    // has won.
     let is_temporary = put.prev_kv.is_none();
     Ok(QueueEntry { store, prefix, key, lease, created, written, is_first, is_temporary })
 }
 
 impl<S: Store> QueueEntry<S> {
-    /// Waits until the entry is first. Returns a revision at which its key still existed.
+    /// Waits until the entry is first in the queue. Returns a revision at which its key still
+    /// existed, or `None` if the key was deleted.
     async fn wait(&self) -> Result<Option<Revision>, Status> {
         let Self { store, key, created, .. } = self;
         loop {

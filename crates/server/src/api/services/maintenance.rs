@@ -113,7 +113,8 @@ impl Maintenance for Service {
         &self,
         request: GrpcRequest<pb::MoveLeaderRequest>,
     ) -> GrpcResult<pb::MoveLeaderResponse> {
-        // With target 0, the leader chooses its successor. etcd rejects that.
+        // With target 0, the leader chooses its successor. This is an extension: etcd rejects
+        // target 0.
         let to = Some(MemberId(request.into_inner().target_id)).filter(|to| *to != MemberId::ZERO);
         let raft = self.published().raft;
         if raft.leader != Some(self.0.member) {

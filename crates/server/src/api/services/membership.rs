@@ -10,11 +10,11 @@ use tonic::Status;
 use super::errors;
 use crate::config::{MemberConfig, UnixUrl};
 
-/// The members as this server describes them.
+/// The data from which this server builds member lists for its responses.
 pub(super) struct View<'a> {
     pub(super) members: &'a Members,
-    /// The members in this server's configuration, as a fallback where the cluster has no
-    /// information.
+    /// The members in this server's configuration. They supply the names and addresses that the
+    /// replicated membership lacks.
     pub(super) configured: &'a [MemberConfig],
     pub(super) schemes: Schemes,
 }

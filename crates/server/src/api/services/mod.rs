@@ -1,6 +1,6 @@
 //! The services of etcd's gRPC API and of kvraft's extensions, on top of the driver.
 //!
-//! The lanes deal only in requests, responses and rejections. Status codes, headers, metadata and
+//! The replica handles only requests, responses and rejections. Status codes, headers, metadata and
 //! timeouts are specific to this protocol.
 //!
 //! Invariants:
@@ -96,7 +96,7 @@ pub(crate) struct ServiceState {
     pub(crate) edge: Arc<ServerEdge>,
     pub(crate) cluster: ClusterId,
     pub(crate) member: MemberId,
-    /// Identifies this run of the server. Tickets are valid only within it.
+    /// Identifies this run of the server. Request ids (`Ticket`) are valid only within one run.
     pub(crate) incarnation: u64,
     /// The longest that a client waits.
     pub(crate) request_timeout: Duration,
@@ -107,7 +107,8 @@ pub(crate) struct ServiceState {
     pub(crate) serves_local_reads: tokio::sync::watch::Sender<bool>,
     /// Cancelled at shutdown, which ends all streams.
     pub(crate) stopping: CancellationToken,
-    /// The members in this server's configuration, as a fallback for the cluster's information.
+    /// The members in this server's configuration. They supply the names and addresses that the
+    /// replicated membership lacks.
     pub(crate) members: Vec<MemberConfig>,
     pub(crate) schemes: Schemes,
     pub(crate) response_budget: ResponseBudget,
@@ -186,7 +187,8 @@ impl Service {
 
     /// Waits until this server's table has completed `request`.
     async fn table_request(&self, request: TableRequest) -> Result<(), Status> {
-        // A server that only lags behind can still be backed up and defragmented.
+        // A full disk or a pending snapshot only makes this server lag behind, so it can still be
+        // backed up and defragmented.
         let blocks_table = |stall| !matches!(stall, Stall::DiskFull | Stall::Snapshot);
         let outcome = tokio::select! {
             outcome = self.0.driver.request_from_table(request) => outcome,
@@ -259,7 +261,8 @@ impl Service {
                 Ok(result)
             }
             Outcome::Failed(failure) => {
-                // Not counted as a failed proposal, because etcd rejects it before proposing.
+                // A write rejected for lack of space does not count as a failed proposal, because
+                // etcd rejects such a write before proposing it.
                 if failure == Failure::NoRoom {
                     proposal.done();
                 }
@@ -301,7 +304,8 @@ impl Service {
         self.query_as(None, Box::new(query), linearizable).await
     }
 
-    /// Queries this server's state machine as `known`, or else as the current caller.
+    /// Queries this server's state machine as the user `known`, or as the current caller if `known`
+    /// is `None`.
     async fn query_as(
         &self,
         known: Option<Requester>,
@@ -335,7 +339,8 @@ impl Service {
             return self.submit_query(urgency, query, linearizable, self.0.request_timeout).await;
         }
         if linearizable {
-            // Confirm leadership within the normal timeout. The local state is then recent enough.
+            // First do a minimal linearizable read, with the normal timeout. The local state is
+            // then recent enough to serve the long read.
             let quick = Box::new(cheapest_query());
             self.submit_query(urgency, quick, true, self.0.request_timeout).await?.ok();
         }
@@ -360,12 +365,12 @@ impl Service {
         }
     }
 
-    /// Waits until this server has applied everything that was acknowledged before.
+    /// Waits until this server has applied every write that was acknowledged before this call.
     async fn barrier(&self) -> Result<(), Status> {
         self.read_state(true).await
     }
 
-    /// Reads keys. A serializable read first waits for `open_local_reads`.
+    /// Reads keys. A serializable read first waits until `open_local_reads` has enabled such reads.
     fn read_keys(
         &self,
         query: Query,
@@ -434,7 +439,8 @@ impl Service {
     }
 }
 
-/// A minimal query, for checking whether and when a server responds.
+/// A query that does almost no work. It checks that a server can serve reads, or waits until it
+/// can.
 fn cheapest_query() -> Query {
     let key = Bytes::from_static(b"\0");
     Query::Range(RangeRequest { key, count_only: true, ..RangeRequest::default() })

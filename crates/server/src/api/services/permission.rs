@@ -113,8 +113,9 @@ impl Service {
         Ok(tokens.admit(text, &token, &login, crate::os::wall_ms()))
     }
 
-    /// Accepts a JSON Web Token with an old revision unless the password has changed since. The
-    /// revision matters only for access to keys, so `root` can make several changes with one token.
+    /// Accepts a JSON Web Token with an old auth revision, unless the user's password has changed
+    /// since. Only access to keys requires the current auth revision, so `root` can make several
+    /// changes to users and roles with one token.
     async fn check_age(
         &self,
         identity: Requester,
@@ -199,7 +200,8 @@ impl Service {
                 Err(RequestError::AuthRevisionOld) if attempt_count < ATTEMPT_COUNT_MAX => {
                     let now = self.identity(urgency).await?;
                     if now == by {
-                        // The token has a fixed revision, so a retry would not help.
+                        // Authenticating again gave the same auth revision, which is fixed in the
+                        // token, so a retry would not help.
                         return Err(errors::refused(RequestError::AuthRevisionOld));
                     }
                     by = now;

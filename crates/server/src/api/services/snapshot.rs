@@ -42,11 +42,13 @@ type PendingFile = oneshot::Receiver<Result<Arc<SnapshotFile>, Status>>;
 
 impl Service {
     pub(super) async fn stream_snapshot(&self) -> Result<BoxStream<pb::SnapshotResponse>, Status> {
-        // A server that has lost its state, or has none yet, would produce an empty backup.
+        // Check that this server has state. If it has lost its state, or has none yet, the backup
+        // would be empty.
         self.read_state(false).await?;
         self.local_reads_open().await?;
         let applied = self.published().raft.applied;
-        // Start now if no queuing is needed, so that errors precede the response headers.
+        // Start the snapshot now if it need not queue, so that an error fails the call before the
+        // response headers are sent.
         let pending = match Arc::clone(&self.0.snapshot_files).try_lock_owned() {
             Ok(files) if files.has_room() => Some(self.begin_snapshot(files, applied).await?),
             Ok(_) | Err(_) => None,
@@ -115,8 +117,8 @@ impl Service {
             let BackupSource { view, file } = source;
             let mut is_wanted = |_| !client.is_closed() && !stopping.is_cancelled();
             let written = write_backup(&view, &members, &*file, &mut is_wanted);
-            // Release the table before the stream can end, so that it is free once shutdown has
-            // drained the streams.
+            // Drop the table view before the response stream can end, so that nothing holds the
+            // table open once shutdown has drained the streams.
             drop(view);
             let file = match written.and_then(|_| Ok(file.size()?)) {
                 Ok(size_bytes) => {

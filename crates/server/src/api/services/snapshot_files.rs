@@ -73,7 +73,7 @@ impl Drop for SnapshotFile {
 pub(crate) struct SnapshotFiles(Vec<Weak<SnapshotFile>>);
 
 impl SnapshotFiles {
-    /// Returns a file that contains the entries up to `applied`.
+    /// Returns an existing snapshot file that covers the log at least up to `applied`.
     pub(super) fn find(&self, applied: Index) -> Option<Arc<SnapshotFile>> {
         self.in_use().find(|file| file.applied >= applied)
     }

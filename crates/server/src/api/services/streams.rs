@@ -71,7 +71,8 @@ impl Service {
     fn leaderless_status(&self) -> Status {
         match self.status_cache().has_had_leader() {
             true => errors::failed(kvraft_replica::Failure::NoLeader),
-            // A newly started etcd serves no requests until there is a leader.
+            // Avoid etcd's "no leader" error here. Clients never get it from a newly started etcd,
+            // which serves no requests until there is a leader.
             false => errors::leader_unknown(),
         }
     }
@@ -103,7 +104,8 @@ impl EndConditions {
     pub(super) async fn reached(&mut self) -> Status {
         let Self { service, leader_known, leaderless_time_max: time_max, lost_at, deadline } = self;
         tokio::select! {
-            // A stall takes priority, because etcd's clients do not retry after "no leader".
+            // Report a stall in preference to a lost leader, because etcd's clients do not retry
+            // after "no leader".
             biased;
             () = service.0.stopping.cancelled() => errors::stopped(Certainty::Unknown),
             status = service.stalled() => status,

@@ -153,7 +153,8 @@ struct Client {
     watch: WatchStream,
     permissions: WatchPermissions,
     count: WatchStreamCount,
-    /// A response that needs a permission check, because users or roles changed before it arrived.
+    /// A response that is held back for a permission check, because users or roles changed before
+    /// it arrived.
     unchecked: Option<WatchResponse>,
 }
 
@@ -217,11 +218,13 @@ impl Client {
             Some(RequestUnion::CreateRequest(create)) => {
                 let mut request = watch_request(create);
                 // Wait until this server has caught up. Stale permissions could reject the watcher
-                // permanently, and the client treats the revision in the response as already seen.
+                // permanently. The revision in the response must be current too, because the client
+                // treats it as already seen.
                 self.service.ready(0).await?;
                 self.permissions.admit(&self.service, &mut request).await?;
                 if request.start_revision == 0 {
-                    // A watch without a start revision must not start at a stale one.
+                    // A watch without a start revision starts at this server's current revision,
+                    // which must not be stale.
                     self.service.caught_up().await?;
                 }
                 self.watch.create(request, self.service.published().revision);

@@ -46,7 +46,8 @@ impl WatchFrames {
 
     pub(super) fn add(&mut self, (mut message, also, events): WatchMessage) -> Result<(), Status> {
         let is_shared = events.len() >= FRAME_SIZE_BYTES;
-        // `WatchStream` returns a large response separately for each of its watchers.
+        // A large response never has other watchers in `also`, because `WatchStream` returns it
+        // separately for each watcher.
         let is_large = events.len() >= WatchOptions::LARGE_SIZE_BYTES && also.is_empty();
         let copied_size = if is_shared { 0 } else { events.len() };
         self.written.reserve((1 + also.len()) * (HEAD_SIZE_BYTES + copied_size));

@@ -48,8 +48,9 @@ impl WatchPermissions {
         }
     }
 
-    /// Checks the permission for a new watcher. Returns an error only if the check is unavailable.
-    /// A rejection is queued behind all earlier responses, because clients rely on that order.
+    /// Checks the permission for a new watcher. Returns an error only if the check cannot be
+    /// performed now. A rejection is queued behind all earlier responses, because clients rely on
+    /// that order.
     pub(super) async fn admit(
         &mut self,
         service: &Service,
@@ -57,7 +58,8 @@ impl WatchPermissions {
     ) -> Result<(), Status> {
         let status = service.auth_status();
         if !status.enabled {
-            // Watchers created now must be recreated once authentication is enabled.
+            // Record that authentication is disabled, so that enabling it ends the stream and the
+            // client recreates its watchers.
             self.status = status;
             return Ok(());
         }
@@ -65,7 +67,8 @@ impl WatchPermissions {
             if request.key.is_empty() { Bytes::from_static(b"\0") } else { request.key.clone() };
         let span = (key, request.range_end.clone());
         if request.start_revision < 0 {
-            // The negative revision is rejected regardless of the user.
+            // Skip the permission check, because a negative start revision is rejected later for
+            // any user.
             self.creating.push_back(Ok(span));
             return Ok(());
         }
@@ -113,7 +116,8 @@ impl WatchPermissions {
             return Err(errors::auth_enabled_since_open());
         }
         if self.creating.is_empty() {
-            // While watchers are being created, keep the old status, so that they get checked too.
+            // Record the new auth status only if no watcher is being created. Otherwise the old
+            // status stays, which triggers another check that includes those watchers.
             self.status = status;
         }
         let (ids, spans): (Vec<_>, Vec<_>) =

@@ -117,7 +117,7 @@ pub(crate) fn clients(
 /// Accepts client connections with TLS.
 pub(crate) struct ClientGate {
     tls: Acceptor,
-    /// Whether a certificate's common name is the user.
+    /// Whether the common name in a client's certificate authenticates the user of that name.
     names_user: bool,
     rejections: RejectionLog,
 }

@@ -162,7 +162,8 @@ enum Next {
 /// The scanner's position in the client's input.
 #[derive(Debug, Default)]
 struct Scan {
-    /// The buffered bytes before this offset are final.
+    /// The buffered bytes before this offset will not be rewritten, and may be passed to the
+    /// reader.
     passed: usize,
     /// Remaining bytes of the current frame, which are skipped.
     skip: usize,

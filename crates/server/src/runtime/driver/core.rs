@@ -1,4 +1,5 @@
-//! The core: Node and Machine, stepped together in turns.
+//! The core: the Raft node and the state machine, which process each batch of inputs together. One
+//! such round is a turn.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -29,7 +30,7 @@ use crate::{
     runtime::{edge::ServerEdge, flight::Flight, watch},
 };
 
-/// Maximum inputs per turn, so that a flood cannot starve deadlines.
+/// Maximum inputs per call of `Core::turn`, so that a flood of inputs cannot delay timers for long.
 const TURN_INPUT_COUNT_MAX: usize = 4096;
 
 /// Node, Machine, and their output channels.
@@ -54,7 +55,7 @@ pub(super) struct Core {
     pub(super) edge: Arc<ServerEdge>,
     pub(super) flight: Option<Flight>,
     pub(super) clock: Clock,
-    /// The auth status last published to the edge.
+    /// The auth status last published to the status cache.
     pub(super) auth: Option<AuthStatus>,
     /// Dropping this sender stops the watchdog thread.
     pub(super) _alive: Sender<()>,
@@ -69,7 +70,7 @@ impl Core {
         self.publish();
     }
 
-    /// Stops the other lanes after their queued inputs.
+    /// Makes the journal and table threads stop once they have processed their queued inputs.
     pub(super) fn finish(mut self) {
         drop(self.journal.send(JournalMsg::Stop));
         drop(self.table.send(TableMsg::Stop));
@@ -92,7 +93,7 @@ impl Core {
         !(self.arrived.is_empty() && self.node_inbox.is_empty() && self.machine_inbox.is_empty())
     }
 
-    /// The time at which a turn is due without new input.
+    /// The time at which `turn` must be called even if no input arrives.
     pub(super) fn deadline(&self) -> Instant {
         self.node.deadline().min(self.machine.deadline())
     }
@@ -119,8 +120,9 @@ impl Core {
         }
     }
 
-    /// Steps both lanes once. Their messages to each other are processed in the next turn, with new
-    /// inputs and a fresh clock reading.
+    /// Runs one turn: steps the node and the state machine once each, with a batch of inputs. Their
+    /// messages to each other are processed in the next turn, with new inputs and a fresh clock
+    /// reading.
     pub(super) fn turn(&mut self) {
         let now = self.clock.now();
         for _ in 0..self.arrived.len().min(TURN_INPUT_COUNT_MAX) {
@@ -170,7 +172,8 @@ impl Core {
         self.outputs = outputs;
     }
 
-    /// Sends all replies of a turn to the edge in one batch.
+    /// Sends the pending replies to their waiters. Several replies go to the async runtime as one
+    /// batch.
     fn answer(&mut self) {
         if self.pending_replies.len() == 1 {
             self.pending_replies.drain(..).for_each(Waiter::answer);
@@ -216,7 +219,7 @@ impl Core {
 }
 
 impl Host for Core {
-    /// A closed channel means that the server is stopping.
+    /// Send errors are ignored, because a closed channel means that the server is stopping.
     fn deliver(&mut self, input: LaneIn) {
         match input {
             LaneIn::Node(input) => self.node_inbox.push(input),

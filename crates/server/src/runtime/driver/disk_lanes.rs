@@ -37,13 +37,13 @@ pub(super) enum TableMsg {
     Stop,
 }
 
-/// A table operation that the edge can wait for.
+/// A table operation that an API handler can wait for.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum TableRequest {
     /// Completes when everything up to this index is checkpointed.
     Checkpointed(Index),
-    /// Completes when everything up to this index is checkpointed, and the revisions compacted by
-    /// then are removed.
+    /// Completes when the log up to this index is checkpointed, and the revisions that it compacted
+    /// are removed from the table.
     Compacted(Index),
     /// Completes when the table has been rewritten.
     Defragmented,
@@ -64,7 +64,7 @@ impl TableRequest {
         matches!(self, Self::Compacted(_) | Self::Defragmented)
     }
 
-    /// Whether the machine must produce a checkpoint first.
+    /// Whether the state machine must produce a checkpoint before this request can complete.
     fn needs_checkpoint(self, lane: &TableLane) -> bool {
         match self {
             Self::Checkpointed(index) | Self::Compacted(index) => lane.checkpointed() < index,
@@ -109,10 +109,11 @@ pub(super) fn run_table(mut lane: TableLane, inputs: &Receiver<TableMsg>, host: 
     let (mut inbox, mut outputs, mut waiting) = (Vec::new(), Vec::new(), Vec::new());
     let mut quota_warning = QuotaWarning::new(edge.metrics.quota);
     let (mut pace, mut timer) = (UpkeepPace::default(), UpkeepTimer::default());
-    // When the next slice of upkeep is due, if there is one.
+    // When the next step of background work (compaction or defragmentation) is due, if any.
     let mut slice_due: Option<StdInstant> = None;
     loop {
-        // At most one message is handled before a due upkeep slice, so messages cannot starve it.
+        // Once a step of background work is due, at most one message is handled before it, so
+        // messages cannot starve it.
         let message = match slice_due {
             None if lane.has_compacted_records() => inputs.recv_timeout(PIN_POLL_INTERVAL),
             None => inputs.recv().map_err(RecvTimeoutError::from),
@@ -163,7 +164,8 @@ pub(super) fn run_table(mut lane: TableLane, inputs: &Receiver<TableMsg>, host: 
             let rest = pace.next_slice(&mut lane, clock.instant(), took, counts, is_needed);
             slice_due = Some(StdInstant::now() + rest.unwrap_or_default());
         }
-        // A checkpoint may cover only some of the pending changes, so check again after each one.
+        // A checkpoint may cover only some of the pending changes, so after each checkpoint, check
+        // whether a waiting request needs another.
         let may_need = is_request || before < lane.checkpointed();
         if may_need && waiting.iter().any(|(request, _)| request.needs_checkpoint(&lane)) {
             host.core.send(CoreIn::Lane(LaneIn::Machine(MachineIn::Checkpoint)));

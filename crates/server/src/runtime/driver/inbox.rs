@@ -20,10 +20,10 @@ use super::{Clock, Condvar, Core, CoreIn, Mutex, MutexGuard};
 /// Maximum sleep time. Bounds the delay in noticing a stop.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 
-/// Turns stay on the core thread for this long after several clients were last waiting at once.
+/// After several clients were waiting at once, only the core thread processes inputs for this long.
 const CONCURRENCY_WINDOW: Duration = Duration::from_millis(10);
 
-/// Maximum number of turns that a thread other than the core thread runs before it returns.
+/// Maximum number of consecutive `Core::turn` calls on a thread other than the core thread.
 const CALLER_TURN_COUNT_MAX: usize = 2;
 
 /// The core's inbox, which also holds the core while it is idle.
@@ -36,7 +36,7 @@ pub(super) struct CoreInbox {
 
 struct State {
     inputs: VecDeque<CoreIn>,
-    /// `None` while a thread steps it, and after the driver has stopped.
+    /// The idle core. `None` while a thread is running it, and after the driver has stopped.
     core: Option<Box<Core>>,
     /// The core thread's wake-up time, if it is sleeping.
     sleeps_until: Option<Instant>,
@@ -66,8 +66,9 @@ impl CoreInbox {
         self.state.lock().put(input);
     }
 
-    /// Runs the next turn on this thread if the core is idle, or else leaves it to the core thread.
-    /// The caller must not hold any lock that [`ServerEdge`](crate::runtime::edge::ServerEdge) needs.
+    /// Processes the queued inputs on this thread if the core is idle, or else leaves them to the
+    /// core thread. The caller must not hold any lock that
+    /// [`ServerEdge`](crate::runtime::edge::ServerEdge) needs.
     pub(super) fn step(&self) {
         self.step_if_idle(self.state.lock());
     }
@@ -78,9 +79,10 @@ impl CoreInbox {
         self.step_if_idle(state);
     }
 
-    /// Like [`CoreInbox::put_and_step`], for an input that may block in a table read. Another task
-    /// runs the turn, because the caller's task serves a connection and must stay able to end its
-    /// streams. The runtime normally runs that task next on the same thread.
+    /// Like [`CoreInbox::put_and_step`], for an input that may block in a table read. A separate
+    /// task processes the input, because the caller's task serves a connection and must stay able
+    /// to end that connection's streams. The runtime normally runs the separate task next, on the
+    /// same thread.
     pub(super) fn put_read(&self, input: CoreIn) {
         let mut state = self.state.lock();
         state.put(input);
@@ -91,7 +93,7 @@ impl CoreInbox {
         self.has_read.notify_one();
     }
 
-    /// The task that runs the turns for [`CoreInbox::put_read`].
+    /// The task that processes the inputs queued by [`CoreInbox::put_read`].
     pub(super) async fn step_for_readers(self: Arc<Self>) {
         loop {
             self.has_read.notified().await;
@@ -128,7 +130,7 @@ impl CoreInbox {
         }
     }
 
-    /// Runs up to `count_max` turns while there is work.
+    /// Calls `Core::turn` while there is work, at most `count_max` times.
     fn run_turns<'a>(
         &'a self,
         mut state: MutexGuard<'a, State>,
@@ -188,8 +190,8 @@ impl State {
         }
     }
 
-    /// The time at which the core thread next has work. If another thread is stepping the core,
-    /// that thread wakes it afterwards.
+    /// The time at which the core thread next has work. It is `Instant::NEVER` while another thread
+    /// is running the core, because that thread wakes the core thread afterwards.
     fn due(&self) -> Instant {
         match &self.core {
             None => Instant::NEVER,

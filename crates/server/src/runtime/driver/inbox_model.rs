@@ -85,9 +85,9 @@ impl Condvar {
 }
 
 enum CoreIn {
-    /// Takes more turns than a delivering thread runs.
+    /// An input that needs more calls of `Core::turn` than the thread that delivers it may make.
     Long,
-    /// Completes at a deadline, without counting as pending work.
+    /// An input that completes at a deadline. Until then, the core reports no pending work.
     Timer,
 }
 

@@ -5,7 +5,7 @@ use kvraft_kv::{Alarm, Kv, RequestLimits, VERSION_LIMITS};
 
 use crate::{observe::logs::hex, runtime::request_memory::RequestMemory};
 
-/// The limits and alarms after the previous turn.
+/// The request limits and alarms as last observed, for detecting changes.
 pub(super) struct LimitsObserver {
     memory: RequestMemory,
     configured: RequestLimits,
@@ -53,8 +53,9 @@ impl LimitsObserver {
         }
     }
 
-    /// Sizes the memory for the higher of the current and the configured limits, because a request
-    /// may be waiting for the configured limits to be committed.
+    /// Sizes the request memory budget for the cluster's current limits or this member's configured
+    /// limits, whichever are higher. A request that needs the configured limits may be waiting for
+    /// them to be committed.
     fn resize_memory(&mut self) {
         let accepted = self.current.max_each(self.configured);
         let highest = self.highest.max_each(accepted);

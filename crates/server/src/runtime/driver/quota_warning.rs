@@ -2,12 +2,12 @@
 
 /// The quota usage at which the warning is raised.
 const HIGH_PERCENT: u64 = 80;
-/// The usage below which it is cleared. The gap keeps a size near the threshold from flooding the
-/// log.
+/// The quota usage below which the warning is cleared. It is lower than `HIGH_PERCENT`, so that a
+/// table size near the threshold does not flood the log.
 const LOW_PERCENT: u64 = 70;
 
 pub(super) struct QuotaWarning {
-    /// In bytes; 0 if there is none.
+    /// The table's size limit in bytes, or 0 if there is no limit.
     quota: u64,
     is_raised: bool,
 }

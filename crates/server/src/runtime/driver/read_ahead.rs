@@ -1,7 +1,8 @@
-//! Prefetches one turn's records on several threads when reads miss the page cache.
+//! Prefetches the records that a batch of inputs needs, on several threads, when reads miss the
+//! page cache.
 //!
 //! There is no thread pool. Starting a thread costs less than a few disk reads, and no thread
-//! outlives the turn, so none keeps a closed or replaced table open.
+//! outlives its batch, so none keeps a closed or replaced table open.
 
 use std::{panic::resume_unwind, thread};
 
@@ -48,11 +49,13 @@ fn read_in_parallel(
     thread::scope(|scope| {
         let spawn = |share| {
             let builder = thread::Builder::new().name("kvraft-read".into());
-            // If no thread can be started, the machine reads that share on demand.
+            // If the thread cannot start, its keys are not prefetched, and the state machine reads
+            // them on demand.
             builder.spawn_scoped(scope, move || read(table, share)).ok()
         };
         let threads: Vec<_> = others.chunks(keys_per_thread).filter_map(spawn).collect();
-        // Misses are tracked per thread: this one must read too, or prefetching stops.
+        // The calling thread must read some keys too. Page cache misses are tracked per thread, and
+        // prefetching stops if this thread sees none.
         read(table, own)?;
         threads
             .into_iter()
@@ -107,7 +110,8 @@ mod tests {
         for key in &keys {
             assert_eq!(view.read(TableId::Records, key).unwrap().unwrap(), [7; 1_000][..]);
         }
-        // The greatest key is read by another thread, whose error must be returned.
+        // This key is not cached, so reading it fails. It sorts last, so a spawned thread reads it,
+        // and `fetch` must return that thread's error.
         keys.push(key(750));
         assert!(ParallelReads.fetch(&view, keys).is_err());
     }

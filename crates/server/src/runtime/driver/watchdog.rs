@@ -1,7 +1,7 @@
-//! Detects a core that does not return from a turn.
+//! Detects that the core (the Raft node and the state machine) is blocked in `Core::turn`.
 //!
-//! The core publishes its status at least once a second. The watchdog has its own thread, since a
-//! turn may also block a thread of the async runtime.
+//! The core publishes its status at least once a second. The watchdog has its own thread, since
+//! that call may also block a thread of the async runtime.
 
 use std::{
     io,

@@ -63,7 +63,8 @@ fn uncommitted_first_membership_removes_no_member() {
     assert_eq!(peers.addresses[&ME], ["127.0.0.1:1"]);
 }
 
-/// The id of a member that joined later differs from the id derived from its name.
+/// A configured member is matched by name, because a member that joined later does not have the id
+/// that the configuration derives from its name.
 #[test]
 fn configured_members_are_known_by_their_names() {
     let moved =
@@ -79,7 +80,8 @@ fn configured_members_are_known_by_their_names() {
     assert_eq!(addresses[&MemberId(3)], ["m3:1"]);
 }
 
-/// Only a configuration at least as new as the claimed removal refutes it.
+/// A peer's claim that this server was removed at some index is refuted only by a configuration at
+/// that index or later that contains this server.
 #[test]
 fn removal_claim_is_checked_against_the_settled_membership() {
     let with = membership(7, &[1, 2], true);

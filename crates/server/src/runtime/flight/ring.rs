@@ -53,15 +53,16 @@ impl Ring {
         self.config.size_bytes / SEGMENT_COUNT
     }
 
-    /// Whether a new segment should start. Even with a large state image, turns get at least half a
-    /// segment.
+    /// Whether a new segment should start. Even after a large state image, a file gets at least
+    /// half a segment's size of recorded inputs.
     pub(super) fn is_full(&self) -> bool {
         let turns = self.size_bytes - self.head_bytes;
         let full = self.segment_size_bytes();
         self.file.is_some() && full <= self.size_bytes && full / 2 <= turns
     }
 
-    /// Begins the next file. Returns false without a file if the image leaves no room for turns.
+    /// Begins the next file with a state image. If the image is so large that it leaves no room for
+    /// recorded inputs, creates no file and returns false.
     pub(super) fn begin(&mut self, image: &Image, follows: Follows) -> io::Result<bool> {
         self.close_file();
         let image = image_block(image);
@@ -109,7 +110,8 @@ impl Ring {
         self.shrink()
     }
 
-    /// Keeps the newest files that fit into a quarter of the ring, and the last one in any case.
+    /// Deletes the oldest files until the rest fit into a quarter of the ring. Always keeps the
+    /// newest file.
     pub(super) fn shrink(&mut self) -> io::Result<()> {
         let mut kept: u64 = self.kept.iter().map(|(_, size)| *size).sum();
         while self.segment_size_bytes() < kept && self.kept.len() > 1 {

@@ -39,7 +39,7 @@ async fn limits_of_one_member_apply_to_all_members() {
     for config in &configs {
         soon(async || kv(config).txn(puts(129)).await.ok()).await;
     }
-    // A follower without the setting forwards the requests.
+    // Send the requests through a follower whose own configuration does not raise the limits.
     let follower = &configs[if leader_of(&servers).await == 1 { 2 } else { 1 }];
     let large = put("large", REQUEST_SIZE_BYTES_CEILING - 20);
     let written = soon(async || kv(follower).put(large.clone()).await.ok()).await;

@@ -68,7 +68,8 @@ async fn url_authority_is_renamed_for_any_fragment_size() {
     for size in [1, 2, 7, 33, 64, 4096] {
         assert_eq!(passed(&sent, size).await, expected, "pieces of {size}");
     }
-    // A second block with the same authority is rewritten too, because header tables evict entries.
+    // A second header block with the same authority is rewritten too. A client sends the value
+    // again once its HPACK table has evicted it.
     let twice = [&sent[..], &CAPTURED[18..]].concat();
     let rewritten = passed(&twice, 64).await;
     assert_eq!(rewritten.windows(3).filter(|bytes| *bytes == [0x77, 0x90, 0x9d]).count(), 2);
@@ -134,7 +135,7 @@ async fn silent_connection_times_out() {
 async fn other_input_is_unchanged() {
     let name = [&[0x83, 0x41, 9], &b"localhost"[..]].concat();
     let url_elsewhere = [&[0x83, 0x44, 9], &b"http://ab"[..]].concat();
-    // A bracketed address, followed by the path, the method, or a non-indexed path.
+    // Builds a header block with an IPv6 `:authority`, followed by the pseudo-headers in `next`.
     let before = |next: &[u8]| [&[0x41, 8], &b"[::1]:80"[..], next].concat();
     let cut_short = [0x83, 0x41, 0xff, 0xff, 0xff, 0xff, 0xff];
     let cases = [

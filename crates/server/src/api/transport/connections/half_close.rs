@@ -23,7 +23,8 @@ struct HalfClosable<S> {
     gate: EofGate,
 }
 
-/// Creates the guards of one connection, which serves one request at a time.
+/// Creates the `EofGuard`s that hide the end of a connection's input. One flag is enough, because
+/// the connection serves one request at a time.
 #[derive(Clone, Default)]
 pub(super) struct EofGate(Arc<GateState>);
 
@@ -67,7 +68,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for HalfClosable<S> {
         let read = ready!(Pin::new(&mut self.stream).poll_read(context, to));
         let is_eof = match &read {
             Ok(()) => to.filled().len() == before,
-            // A TLS client that sends no `close_notify`.
+            // A TLS client that closes without `close_notify` causes this error instead of an empty
+            // read.
             Err(error) => error.kind() == io::ErrorKind::UnexpectedEof,
         };
         if is_eof {

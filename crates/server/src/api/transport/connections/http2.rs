@@ -1,8 +1,8 @@
 //! Serves one HTTP/2 client connection.
 //!
 //! hyper is not used, because its task and layers for each request cost more than a put. Here the
-//! connection's own task dispatches the most frequent methods, so all responses of one turn share
-//! one write. Other requests get a task each; see [`streamed`].
+//! connection's own task dispatches the most frequent methods, so all responses that are ready
+//! together share one write. Other requests get a task each; see [`streamed`].
 
 use std::{future::poll_fn, task::Poll, time::Duration};
 
@@ -43,8 +43,9 @@ const WINDOW_SIZE_BYTES: u32 = 1 << 20;
 /// stream does not block the others.
 const CONNECTION_WINDOW_SIZE_BYTES: u32 = 16 << 20;
 
-/// Memory limit for the overhead of unread small frames. It is large because, without a leader,
-/// thousands of keep-alives of as little as 8 bytes fill their stream's window.
+/// Memory limit for the per-frame overhead of small frames that are received but not yet read. It
+/// is large because keep-alives pile up without a leader, and thousands of them, as small as 8
+/// bytes each, fit into a stream's flow control window.
 const SMALL_FRAMES_SIZE_BYTES: usize = 32 << 20;
 
 /// Pings detect a client that is suspended or gone, whose unsent responses hold memory or disk
@@ -113,7 +114,8 @@ fn settings() -> Builder {
         .initial_connection_window_size(CONNECTION_WINDOW_SIZE_BYTES)
         .max_concurrent_streams(CLIENT_STREAMS_MAX)
         .max_header_list_size(METADATA_SIZE_BYTES_MAX)
-        // A proxy that exits cancels all of its requests at once.
+        // Allow every stream to be reset at once, because a proxy that exits cancels all of its
+        // requests.
         .max_pending_accept_reset_streams(CLIENT_STREAMS_MAX as usize)
         .max_local_error_reset_streams(None)
         .data_frame_budget(SMALL_FRAMES_SIZE_BYTES);
@@ -160,7 +162,8 @@ fn send(mut respond: SendResponse<Bytes>, reply: Result<Reply, Status>) -> Resul
             stream.send_data(reservation.attach(encoded), false)?;
             stream.send_trailers(ok_trailers())
         }
-        // A large response, which has reserved its memory, or tonic's error for a malformed request.
+        // No budget is passed: this is either a large response, which has already reserved its
+        // memory, or tonic's error for a malformed request.
         Ok(Reply::Http(response)) => {
             tokio::spawn(streamed::send(response, respond, false, None));
             Ok(())

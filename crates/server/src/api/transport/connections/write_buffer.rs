@@ -1,4 +1,5 @@
-//! Buffers a connection's writes, so that all responses of one turn need one system call.
+//! Buffers a connection's writes, so that all responses that are ready together need one system
+//! call.
 //!
 //! The HTTP/2 library writes each message of 256 bytes or more separately, and each write wakes the
 //! client.
@@ -124,7 +125,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for BufferedStream<S> {
         true
     }
 
-    /// Does nothing, because the library flushes after every message.
+    /// Does nothing, because the HTTP/2 library flushes after every message, which would defeat the
+    /// buffering.
     fn poll_flush(self: Pin<&mut Self>, _context: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }

@@ -47,9 +47,10 @@ impl Check {
             read(dispatcher, serializable).await.map_err(|status| status.message().to_owned())
         };
         match self {
-            // The missing state must come from a peer, so a restart would not help.
+            // A server that has lost its state counts as alive: only a peer can supply the state,
+            // so a restart would not help.
             Self::Alive if raft.state_missing => Ok(()),
-            // A restart would not reduce the load.
+            // An overloaded server counts as alive, because a restart would not reduce the load.
             Self::Alive => match dispatcher.service.read_state(false).await {
                 Err(status) if status.code() != Code::ResourceExhausted => {
                     Err(status.message().to_owned())

@@ -45,7 +45,8 @@ fn parse_message(
     kind: &MessageDescriptor,
     has_escapes: bool,
 ) -> Result<DynamicMessage, serde_json::Error> {
-    // Text without escapes has no line breaks to remove from its strings, so parse it directly.
+    // A JSON string can hold a line break only as an escape. Without escapes there is none to
+    // remove, so parse the text directly.
     if !has_escapes {
         return DynamicMessage::deserialize_with_options(kind.clone(), json, &READING);
     }

@@ -41,7 +41,7 @@ pub(super) struct JsonResponses {
     data: Bytes,
     method: MethodDescriptor,
     budget: ResponseBudget,
-    /// Set if the body has already reserved memory, including that for its conversion.
+    /// Set if memory is already reserved for the body and for converting it to JSON.
     reservation: Option<Reservation>,
     /// The message of which only a part has been returned.
     partial: Option<Transcoder>,
@@ -111,7 +111,8 @@ impl JsonResponses {
         } else if self.reservation.is_some() {
             Ok(None)
         } else {
-            // The whole message is in memory already, and a slow client would keep it there.
+            // Fail instead of splitting the message: it is already in memory whole, and a slow
+            // client would keep it there.
             reserve().ok_or_else(errors::budget_exhausted).map(Some)
         }
     }

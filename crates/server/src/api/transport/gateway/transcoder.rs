@@ -90,7 +90,8 @@ impl Transcoder {
         if is_truncated { Err(malformed()) } else { Ok(()) }
     }
 
-    /// Returns false when it needs more input, or the message is complete.
+    /// Converts the next part of the input. Returns false if more input is needed or the message is
+    /// complete.
     fn step(&mut self, json: &mut Vec<u8>) -> Result<bool, Status> {
         if let Some(end) = self.bytes_end {
             return Ok(self.encode_bytes(end, json));
@@ -143,7 +144,8 @@ impl Transcoder {
     fn encode_bytes(&mut self, end: usize, json: &mut Vec<u8>) -> bool {
         let left = end - self.position;
         let is_complete = self.input.len() >= left;
-        // Base64 pads anything but a multiple of three bytes.
+        // Until the last piece, encode a multiple of three bytes, so that base64 adds no padding in
+        // the middle.
         let size = if is_complete { left } else { self.input.len() / 3 * 3 };
         json.extend_from_slice(STANDARD.encode(&self.input[..size]).as_bytes());
         self.consume(size);

@@ -9,7 +9,8 @@ use crate::observe::metrics::Operations;
 
 #[derive(Default)]
 pub(super) struct UpkeepTimer {
-    /// Start, last entry and number of records of the compactions in progress.
+    /// For the compactions in progress: when the first one started, the log index of the last one,
+    /// and the total number of records to remove.
     compaction: Option<(Instant, Index, usize)>,
     defragmenting_since: Option<Instant>,
 }
