@@ -15,7 +15,8 @@ pub fn refuse_other_folder(folder: &Path) -> Result<()> {
     let identity = kvraft_server::read_identity(folder)
         .with_context(|| format!("data directory {}", folder.display()))?;
     let hint = if folder.join("journal").is_dir() {
-        ": the file 'identity' is missing. Start its server for instructions"
+        ": the file 'identity' is missing. Start the server on this directory to get \
+         instructions"
     } else {
         ""
     };
@@ -64,7 +65,8 @@ pub fn is_data_directory(folder: &Path) -> bool {
 mod tests {
     use super::*;
 
-    /// Such a folder is left to later checks, which give a more specific error.
+    /// A folder that contains no data directory passes this check. Later checks give a more
+    /// specific error.
     #[test]
     fn folder_without_data_directories_is_accepted() {
         let folder = tempfile::tempdir().unwrap();

@@ -123,7 +123,10 @@ fn read_flags(
     let mut arguments = arguments.into_iter().peekable();
     while let Some(argument) = arguments.next() {
         if ["gateway", "grpc-proxy"].contains(&argument.as_str()) {
-            bail!("kvraft has no {argument}: use etcd's, which also works in front of kvraft");
+            bail!(
+                "kvraft has no {argument} command: use the one in etcd, which also works with \
+                 kvraft servers"
+            );
         }
         if argument == "--" && arguments.peek().is_none() {
             break;
@@ -229,10 +232,11 @@ impl Translation {
         }
         let members: Vec<_> = members.iter().map(|(name, peer)| format!("{name}={peer}")).collect();
         bail!(
-            "{data_dir} holds the data of one member of an etcd cluster. Restart that cluster, \
-             save a snapshot with 'etcdctl snapshot save FILE', and stop them. Then run 'kvraft \
-             import FILE --data-dir NEW --name {} --initial-cluster {}' on every server, with the \
-             same FILE and its own --name, and start with --data-dir NEW",
+            "{data_dir} holds the data of one member of an etcd cluster. Restart that \
+             cluster, save a snapshot with 'etcdctl snapshot save FILE', and stop all its \
+             members. Then run 'kvraft import FILE --data-dir NEW --name {} --initial-cluster \
+             {}' on every server, with the same FILE and its own --name, and start with \
+             --data-dir NEW",
             self.name,
             members.join(",")
         )
@@ -275,15 +279,17 @@ impl Translation {
         Ok(())
     }
 
-    /// The members other than this server, under its current or its `earlier` name.
+    /// Returns the listed members except this server, which may be listed under its current name or
+    /// its `earlier` one.
     fn others(&self, given: &Given, earlier: &str) -> Result<Vec<(String, String)>> {
         let mut members = grouped_members(given)?;
         members.retain(|(name, _)| *name != self.name && name != earlier);
         Ok(members)
     }
 
-    /// Passes the peer addresses from `--initial-cluster` to a server that already has data. If all
-    /// stored addresses are out of date, the members can only find each other through these.
+    /// For a server that already has data, passes on the peer addresses from `--initial-cluster` as
+    /// a fallback. If all stored addresses are out of date, the members can only find each other
+    /// through these.
     fn add_fallback_addresses(
         &mut self,
         identity: &Identity,
@@ -349,13 +355,15 @@ impl Translation {
                 0 => return Ok(()),
                 count => {
                     self.out.notes.push(format!(
-                        "{label}: as in etcd, {value} means {count} revisions; to keep history for \
-                         that time, set 'auto-compaction-mode' to periodic"
+                        "{label}: as in etcd, {value} means {count} revisions; to keep \
+                         history for that time, set 'auto-compaction-mode' to 'periodic'"
                     ));
                     format!("{count} revisions")
                 }
             },
-            other => bail!("--auto-compaction-mode must be periodic or revision, not '{other}'"),
+            other => {
+                bail!("--auto-compaction-mode must be 'periodic' or 'revision', not '{other}'")
+            }
         };
         self.add("set", format!("auto-compaction={kept}"));
         Ok(())
@@ -396,11 +404,13 @@ impl Translation {
             "max-txn-ops" => self.request_limit(&given, TXN_OPS_CEILING)?,
             "auth-token-ttl" => format!("{value}s"),
             "bcrypt-cost" if value.parse::<u64>().is_ok_and(|cost| !(4..=31).contains(&cost)) => {
-                self.out.notes.push(format!("{label} is not from 4 to 31: using the default"));
+                self.out.notes.push(format!("{label} is not between 4 and 31: using the default"));
                 return Ok(None);
             }
             "metrics" if !["basic", "extensive"].contains(&value.as_str()) => {
-                self.out.notes.push(format!("{label} is not basic or extensive: using basic"));
+                self.out
+                    .notes
+                    .push(format!("{label} is not 'basic' or 'extensive': using 'basic'"));
                 return Ok(None);
             }
             "quota-backend-bytes" if value.starts_with('-') => "off".to_owned(),
@@ -420,7 +430,8 @@ impl Translation {
         }
         anyhow::ensure!(
             self.identity.is_some(),
-            "{label} can be at most {ceiling} in kvraft: lower it, unless a client needs more"
+            "{label} can be at most {ceiling} in kvraft: lower it, after checking that no \
+             client needs a higher limit"
         );
         self.out.notes.push(format!("{label} is lowered to its maximum, {ceiling}"));
         Ok(ceiling.to_string())

@@ -1,4 +1,4 @@
-//! Chooses the cluster and member ids of a founder (an initial member), and runs the server.
+//! Chooses the cluster id and member id of a new cluster's initial member, and runs the server.
 
 use std::{future::pending, pin::pin};
 
@@ -7,8 +7,9 @@ use kvraft_store::Identity;
 
 use crate::{Bootstrap, Error, Flags, Origin, join};
 
-/// Returns the salt for deriving the ids that the settings omit. It comes from `stored`, the data
-/// directory's identity, or for a new cluster from the initial peer addresses.
+/// Returns the salt that is mixed into derived cluster and member ids. An existing server recovers
+/// it from `stored`, the identity in its data directory. A new cluster computes it from the initial
+/// peer addresses.
 pub(super) fn salt(
     file: &ConfigFile,
     flags: &Flags,
@@ -19,8 +20,9 @@ pub(super) fn salt(
         (_, Some(stored)) => IdSalt::of_directory(file, stored),
         (Origin::Settings, None) => {
             let mut file = file.clone();
-            // A single server is listed with its listen address, often 0.0.0.0 and thus the same on
-            // every machine. Use the advertised address, so that the ids differ.
+            // A single-server member list holds the listen address, which is often 0.0.0.0 on every
+            // machine. Use the advertised address instead, so that separate clusters get different
+            // ids.
             if let ([own], Some(advertised)) = (&mut file.members[..], &flags.advertise_peer) {
                 own.peer.clone_from(advertised);
             }
@@ -58,7 +60,8 @@ impl Bootstrap {
     }
 }
 
-/// A started server. Call [`Running::run_until`] right away, so that a founder can find its cluster.
+/// A started server. Call [`Running::run_until`] right away: that is where an initial member checks
+/// whether its cluster already runs with different ids.
 pub struct Running {
     server: Server,
     config: ServerConfig,
@@ -72,9 +75,9 @@ impl Running {
         &self.server
     }
 
-    /// Serves until `shutdown` completes, and then stops cleanly. If a founder discovers that its
-    /// cluster already runs with different ids, it adopts those ids and restarts once. Fails if
-    /// that restart fails.
+    /// Serves until `shutdown` completes, and then stops cleanly. If this server is an initial
+    /// member and discovers that its cluster already runs with different ids, it adopts those ids
+    /// and restarts once. Fails if that restart fails.
     pub async fn run_until(self, shutdown: impl Future<Output = ()>) -> Result<(), Error> {
         let Self { mut server, mut config, founder } = self;
         let mut shutdown = pin!(shutdown);

@@ -43,7 +43,7 @@ pub(super) fn complete(file: &mut ConfigFile, flags: &Flags, identity: Option<&I
                 file.member.get_or_insert(id);
             }
             if is_joining || id != 1 {
-                // The default member list is for a single server.
+                // Discard the default member list: it only fits a standalone server with id 1.
                 file.members.clear();
             }
         }
@@ -76,7 +76,8 @@ fn take_cluster(file: &mut ConfigFile, flags: &Flags, identity: &Identity) {
     }
 }
 
-/// Fills in the ids that the cluster assigned to a joined server, which its file may omit.
+/// Copies the member and cluster ids from the data directory if the configuration omits them, as it
+/// may for a server that joined an existing cluster.
 fn take_missing_ids(file: &mut ConfigFile, identity: &Identity) {
     let id = identity.member.0;
     let has_joined = identity.founding_members().is_none();
@@ -119,8 +120,8 @@ fn is_id_of_other_member(file: &ConfigFile, id: u64) -> bool {
     others.any(has_id)
 }
 
-/// Sets this server's id in the initial member list. A server that replaces a founder has the
-/// founder's name, but a different id than the list gives.
+/// Sets this server's id in the initial member list. A server that replaces an initial member
+/// reuses its name, but has a different id than the listed one.
 fn set_own_id(file: &mut ConfigFile, id: u64) {
     let ConfigFile { name, members, .. } = file;
     members.retain(|member| Some(&member.name) == name.as_ref() || member.id != Some(id));

@@ -122,9 +122,10 @@ pub(super) async fn join(
     Ok(())
 }
 
-/// Derives the TLS settings for connecting to other servers' client ports from this server's own,
-/// since all servers normally share a CA. If `own` names no CA, because clients need no
-/// certificates, the peer CA is used if it signed this server's certificate.
+/// Returns TLS settings for connecting to other servers' client ports. They are based on `own`, the
+/// settings of this server's client port, since all servers normally share a CA. `own` has no CA if
+/// clients need no certificates. In that case, the peer CA is trusted, provided that it signed this
+/// server's certificate.
 fn as_client(own: &TlsSettings, peer: &TlsSettings) -> TlsSettings {
     let of_peers = peer.trusted_ca_file.clone().filter(|ca| own.is_signed_by(ca));
     let trusted_ca_file = own.trusted_ca_file.clone().or(of_peers);
@@ -183,8 +184,9 @@ async fn attempt(cluster: &Cluster, own: &Joiner) -> Result<Membership, Failure>
     membership(added.header, member, added.members)
 }
 
-/// Rejects a cluster in which a voter advertises only local addresses. This server would receive
-/// the log, but could never respond.
+/// Fails if a voter advertises only local peer addresses, such as 127.0.0.1, that this server
+/// cannot reach. After joining, this server could receive the log from that voter, but never
+/// respond.
 async fn check_voters_reachable(members: &[Member], own: &Joiner) -> Result<()> {
     if own.peer.split(',').all(is_local_address) {
         return Ok(());
@@ -219,7 +221,7 @@ fn membership(
     }
 }
 
-/// The unnamed member at this server's address.
+/// An existing member that has this server's peer address and has not published a name yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Found {
     Learner(u64),
@@ -265,7 +267,8 @@ fn classify(error: Error) -> Failure {
     }
     let is_transient = match &error {
         Error::Refused { code, message } => {
-            // A membership change is in progress, or the address was just added.
+            // These rejections are transient: another membership change is in progress, or this
+            // server's peer address was just added.
             *code != tonic::Code::Unimplemented
                 && TRANSIENT_REJECTIONS.iter().any(|text| message.contains(text))
         }

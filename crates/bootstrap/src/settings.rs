@@ -8,12 +8,13 @@ use kvraft_server::{ConfigError, ConfigFile, Founder, ServerConfig};
 
 use crate::{Error, Login, advertise, data_dir::refuse_folder_above, founding, identity};
 
-/// Records which settings came from command-line flags. Ids from the data directory replace
-/// defaults and placeholders, but never a flag's value. `Flags::default()` treats all settings as
-/// coming from a configuration file.
+/// Records which settings came from command-line flags. The member and cluster ids stored in the
+/// data directory override default and placeholder ids, but never an id set by a flag.
+/// `Flags::default()` treats all settings as coming from a configuration file.
 #[derive(Clone, Debug, Default)]
 pub struct Flags {
-    /// Whether the flags were applied to the defaults of a single server, instead of a file.
+    /// Whether there is no configuration file, so that the flags were applied to the single-server
+    /// defaults.
     pub uses_defaults: bool,
     /// The configuration file, for messages.
     pub config_path: Option<PathBuf>,
@@ -29,7 +30,8 @@ pub struct Flags {
     pub advertise_peer: Option<String>,
     /// Advertised client addresses, separated by commas. They replace those in the member list.
     pub advertise_client: Option<String>,
-    /// Whether the configuration is only printed, so that the member list may be missing.
+    /// Whether the configuration will only be printed, not run. A missing member list is then
+    /// allowed.
     pub is_print_only: bool,
 }
 
@@ -42,7 +44,7 @@ pub enum Origin {
     Settings,
     /// The running cluster that a new server joins.
     Cluster,
-    /// The coordinator of a new server, with the member id to request.
+    /// A coordinator assigns the new server's membership. Holds the member id to request, if any.
     Coordinator(Option<MemberId>),
 }
 

@@ -119,8 +119,8 @@ fn insert_etcd_command(mut words: Vec<OsString>) -> Vec<OsString> {
 }
 
 /// Prints help or a usage error, and exits. For an error, parses the arguments again without
-/// environment variables, because clap's usage line would show the flags that they set as required.
-/// Help is printed unchanged, so that it lists the variables.
+/// environment variables, because clap's usage line would otherwise list every flag set by a
+/// variable as required. Help is printed unchanged, so that it lists the variables.
 fn exit_with(error: clap::Error, words: &[OsString]) -> ! {
     if !error.use_stderr() {
         error.exit();
@@ -176,14 +176,15 @@ fn arrange(program: &clap::Command, words: Vec<OsString>) -> Vec<OsString> {
             moved.extend(words.next());
             moved.extend(words.next_if(|_| takes_next_word));
         } else {
-            // Make clap report this word as unknown, not the flags before it.
+            // Put an unknown subcommand ahead of the moved flags, so that clap's error names it and
+            // not one of the flags.
             let is_flag = word.as_encoded_bytes().starts_with(b"-");
             arranged.extend(words.next_if(|_| !is_flag));
             break;
         }
     }
-    // Without a subcommand, clap would report the flags as unknown instead of the missing
-    // subcommand.
+    // Drop the moved flags if there is no subcommand, so that clap reports the missing subcommand
+    // instead of unknown flags.
     if command.get_name() != program.get_name() || words.peek().is_some() {
         arranged.extend(moved);
     }

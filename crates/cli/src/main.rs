@@ -23,8 +23,8 @@ use clap::CommandFactory as _;
 
 use self::arguments::{Arguments, Command, CompletionArgs};
 
-/// Uses mimalloc, because a put takes an eighth more instructions with the system allocator. Tests
-/// use a counting allocator.
+/// Uses mimalloc, because a put executes about 12% more CPU instructions with the system allocator.
+/// Tests use a counting allocator.
 #[cfg(not(test))]
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

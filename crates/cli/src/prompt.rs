@@ -140,7 +140,8 @@ struct Prompt {
     pipelined: Option<Pipelined>,
 }
 
-/// Reads and executes lines until the end of input. `program` has the commands of `kvraft`.
+/// Reads and executes lines until the end of input. `program` is the clap definition of `kvraft`,
+/// used to recognize commands that only work in a shell.
 pub(crate) async fn run(args: ClientArgs, program: clap::Command) -> Result<()> {
     let is_terminal = std::io::stdin().is_terminal();
     let history = is_terminal
@@ -304,8 +305,8 @@ impl Prompt {
         Ok(true)
     }
 
-    /// Starts `command` if it can be pipelined. Otherwise drains the pipeline and returns the
-    /// command.
+    /// Starts `command` if it can be pipelined. Otherwise waits for all pipelined operations, and
+    /// returns the command for the caller to run.
     async fn start(&mut self, command: Command) -> Result<Option<Command>> {
         let Some(pipelined) = &mut self.pipelined else { return Ok(Some(command)) };
         match command {
@@ -357,8 +358,8 @@ impl Prompt {
                 Line::End => true,
                 Line::Text(line) => match sections.push(&line) {
                     Ok(is_over) => is_over,
-                    // Keep reading, or the transaction's remaining lines would run as separate
-                    // commands.
+                    // Keep reading after a parse error. Otherwise the transaction's remaining lines
+                    // would run as separate commands.
                     Err(error) => {
                         if self.is_terminal {
                             eprintln!("error: {error:#}");
@@ -380,8 +381,9 @@ impl Prompt {
         }
     }
 
-    /// Asks whether to run a transaction without its rejected lines. A user who types may have
-    /// re-entered the line correctly, but a pasted transaction could lack a condition.
+    /// Asks whether to run a transaction without the lines that failed to parse. A user may have
+    /// retyped such a line correctly, but a pasted transaction might now lack one of its
+    /// conditions.
     async fn confirm_partial_txn(&mut self) -> Result<bool> {
         let question = "run it without the rejected lines? (yes/no) ";
         let Line::Text(line) = self.editor.read(question).await? else { return Ok(false) };

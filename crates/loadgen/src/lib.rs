@@ -53,7 +53,7 @@ pub enum Workload {
         /// Number of streams that the watches share.
         streams: NonZeroU32,
     },
-    /// Grants of this many leases, followed by keep-alives.
+    /// Grants the given number of leases, and then sends keep-alives for them.
     Lease(NonZeroU32),
 }
 
@@ -76,6 +76,6 @@ pub struct Config {
     pub value_size: usize,
     /// Whether reads are serializable rather than linearizable.
     pub is_serializable: bool,
-    /// Seed for the value and the order of keys.
+    /// Random seed for the contents of the written value and for the order of keys.
     pub seed: u64,
 }

@@ -43,7 +43,8 @@ impl Benchmark {
         Arc::new(Self { config, servers, ack_times: AckTimes::new(), value: value.into() })
     }
 
-    /// Writes every key if the workload reads, and passes each batch's key count to `progress`.
+    /// If the workload includes reads, writes every key beforehand. Passes the number of keys in
+    /// each written batch to `progress`.
     pub async fn prepare(
         self: &Arc<Self>,
         progress: impl Fn(u64) + Clone + Send + 'static,
@@ -69,7 +70,7 @@ impl Benchmark {
             }
         });
         let written: Result<(), String> = writers.join_all().await.into_iter().flatten().collect();
-        written.map_err(anyhow::Error::msg).context("writing the keys to read")
+        written.map_err(anyhow::Error::msg).context("writing the keys that the benchmark will read")
     }
 
     /// Sends requests for the configured duration, or until `stop` is cancelled.

@@ -115,16 +115,18 @@ pub(crate) struct Schedule {
     start: Instant,
     duration: Duration,
     rate: Option<NonZeroU32>,
-    /// One permit for each request that is due and not yet taken. Closed when the schedule stops.
+    /// One permit for each request that is due but that no client has started yet. Closed when the
+    /// schedule stops.
     pub(crate) due: Semaphore,
     taken_count: AtomicU64,
-    /// Number of taken requests that were due before a client was free.
+    /// Number of requests that started late because all clients were busy when they were due.
     pub(crate) late_count: AtomicU64,
 }
 
 impl Schedule {
     /// Starts the schedule. With a `rate`, a dedicated thread releases each request when it is due.
-    /// tokio's timer is too coarse for this: a whole request takes about 1 ms, its resolution.
+    /// tokio's timer is too coarse for this: its resolution of 1 ms is about as long as a whole
+    /// request.
     pub(crate) fn start(start: Instant, duration: Duration, rate: Option<NonZeroU32>) -> Arc<Self> {
         let (due, taken_count, late_count) = (Semaphore::new(0), 0.into(), 0.into());
         let schedule = Arc::new(Self { start, duration, rate, due, taken_count, late_count });

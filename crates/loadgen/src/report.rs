@@ -36,7 +36,8 @@ pub struct Report {
     /// The requested rate, in requests per second.
     #[serde(skip_serializing_if = "Option::is_none")]
     rate: Option<NonZeroU32>,
-    /// Requests that were due before a client was free. Their latency includes the wait.
+    /// Number of requests that started late because all clients were busy. Their latency includes
+    /// the wait.
     #[serde(skip_serializing_if = "Option::is_none")]
     late: Option<u64>,
     clients: u32,

@@ -201,7 +201,8 @@ impl AckTimes {
     /// Returns a revision's slot and lap number.
     fn slot(&self, revision: i64) -> (&AtomicU64, u64) {
         let revision = revision.unsigned_abs();
-        let index = usize::try_from(revision % Self::COUNT).expect("the slots are in memory");
+        let index =
+            usize::try_from(revision % Self::COUNT).expect("the slot index fits in `usize`");
         (&self.slots[index], revision / Self::COUNT + 1)
     }
 
@@ -211,7 +212,8 @@ impl AckTimes {
     }
 
     /// Returns the microseconds from a revision's acknowledgement until `now_us`, or 0 if it is not
-    /// acknowledged yet. An overwritten slot yields the time of a later revision.
+    /// acknowledged yet. If a later revision has overwritten the slot, its acknowledgement time is
+    /// used instead.
     fn age_us(&self, revision: i64, now_us: u64) -> u64 {
         let (slot, lap) = self.slot(revision);
         let stored = slot.load(Ordering::Relaxed);

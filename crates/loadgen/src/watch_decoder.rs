@@ -18,7 +18,7 @@ pub(crate) struct WatchDecoder {
     pub(crate) revisions: Vec<i64>,
     /// Remaining bytes of the current message.
     message_size: usize,
-    /// The start of an incomplete field or prefix.
+    /// The bytes received so far of an incomplete protobuf field or gRPC length prefix.
     partial: Vec<u8>,
 }
 
@@ -52,7 +52,8 @@ impl WatchDecoder {
         self.message_size > 0
     }
 
-    /// Decodes all complete prefixes and fields, and returns the number of bytes consumed.
+    /// Decodes all complete gRPC length prefixes and protobuf fields in `bytes`, and returns the
+    /// number of bytes consumed.
     fn read_complete(&mut self, bytes: &[u8]) -> Option<usize> {
         let mut rest = bytes;
         loop {

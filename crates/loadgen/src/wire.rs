@@ -45,7 +45,7 @@ const WINDOW_SIZE_BYTES: u32 = 1 << 30;
 /// The future that drives a connection's IO.
 type Io = Connection<Unvectored, Bytes>;
 
-/// Open connections that have no clients yet.
+/// A set of established connections to which no benchmark clients are assigned yet.
 pub(crate) struct Pool(Vec<(Arc<Wire>, Io)>);
 
 impl Pool {
@@ -224,7 +224,8 @@ pub(crate) fn framed(message: &impl Message) -> Bytes {
     let mut bytes = BytesMut::with_capacity(PREFIX_SIZE + size);
     // Not compressed.
     bytes.put_u8(0);
-    // The HTTP/2 library rejects a message whose size does not fit.
+    // Saturating is harmless: a message too large for `u32` is rejected by the HTTP/2 library
+    // anyway.
     bytes.put_u32(u32::try_from(size).unwrap_or(u32::MAX));
     message.encode(&mut bytes).expect("the buffer grows as needed");
     bytes.freeze()

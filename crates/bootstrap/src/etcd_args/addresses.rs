@@ -49,8 +49,9 @@ impl Translation {
             // etcd serves plain text in this case, but earlier kvraft releases serve TLS. Keep TLS,
             // so that an upgrade does not turn off encryption.
             self.fail_check(format!(
-                "{} has no https://, and there is a certificate: kvraft requires TLS there, and \
-                 etcd does not. Write https://, or remove the certificate to serve plain text",
+                "{} has no https:// URL, but a certificate is configured: kvraft then \
+                 requires TLS on these addresses, unlike etcd. Use https://, or remove the \
+                 certificate to serve plain text",
                 names.join(", ")
             ));
         }

@@ -205,7 +205,8 @@ mod tests {
         }
     }
 
-    /// Covers arbitrary bytes and exponential alias expansion.
+    /// Covers randomly mutated files, and YAML aliases that expand exponentially ("billion
+    /// laughs").
     #[test]
     fn mutated_files_never_panic() {
         let text = "name: one\nelection-timeout: 1e3\nlog-outputs: &all [stderr, 'a b']\n\

@@ -36,7 +36,8 @@ const REDUNDANT_VALUES: &[(&str, &[&str])] = &[
     ("proxy", &["off"]),
 ];
 
-/// Switches that are always on in kvraft. All others are always off.
+/// etcd's boolean flags whose feature is always on in kvraft. Any other boolean flag without a
+/// translation is treated as always off.
 const ALWAYS_ON: &[&str] = &["pre-vote", "strict-reconfig-check"];
 
 /// Unsupported flags and their alternatives. Takes precedence over `IGNORED`. A `*` in a
@@ -44,8 +45,9 @@ const ALWAYS_ON: &[&str] = &["pre-vote", "strict-reconfig-check"];
 const UNSUPPORTED: &[(&str, &str)] = &[
     (
         "client-cert-allowed-*",
-        "without it, every certificate of 'trusted-ca-file' is accepted: use a separate CA for \
-         these clients, or enable authentication, with 'client-cert-auth' and a user for each",
+        "kvraft accepts every certificate signed by a CA in 'trusted-ca-file'. Use a separate \
+         CA for the allowed clients, or enable authentication with 'client-cert-auth' and one \
+         user per client",
     ),
     ("force-new-cluster", "use 'kvraft recover --force-new-cluster'"),
     ("peer-cert-allowed-hostname", "use 'peer-cert-allowed-cn'"),
@@ -116,15 +118,15 @@ const IGNORED: &[(&str, &str)] = &[
     ("logger", "there is one logger"),
     ("max-concurrent-streams", "the limit is 65536 streams per connection"),
     ("max-learners", "the limit is 8"),
-    ("max-snapshots", "old files are removed by size"),
-    ("max-wals", "old files are removed by size"),
+    ("max-snapshots", "kvraft removes old files based on size, not on their number"),
+    ("max-wals", "kvraft removes old files based on size, not on their number"),
     ("memory-mlock", "memory is not locked; turn the system's swap off instead"),
     ("peer-skip-client-san-verification", "a peer's source address is never verified"),
     ("pre-vote", "it is always on"),
     ("proxy-*", "there is no proxy"),
     ("raft-*-timeout", "peer connections have their own timeouts"),
     ("self-signed-cert-validity", "self-signed certificates are generated at every start"),
-    ("snapshot-*", "checkpoints are taken by size and time"),
+    ("snapshot-*", "kvraft takes checkpoints based on data size and elapsed time"),
     ("socket-reuse-*", "sockets use fixed options"),
     ("strict-reconfig-check", "it is always on"),
     ("unsafe-no-fsync", "every write is always synced"),

@@ -40,8 +40,8 @@ fn flags_of_a_typical_cluster_are_translated() {
     assert!(variables.ends_with("no such settings: ETCD_VERSION"), "{variables}");
 }
 
-/// Bitnami's etcd image enables authentication if this variable is set. kvraft does not, so a new
-/// server must reject it.
+/// Bitnami's etcd image enables authentication if `ETCD_ROOT_PASSWORD` is set. kvraft does not, so
+/// a new server must reject the variable instead of starting unprotected.
 #[test]
 fn root_password_variable_is_rejected() {
     for (variable, value) in
@@ -54,7 +54,8 @@ fn root_password_variable_is_rejected() {
     assert!(of("", &[("ETCD_ROOT_PASSWORD", "")]).unwrap().notes.is_empty());
 }
 
-/// Importing each member's directory, as advised for a single etcd, would split a larger cluster.
+/// A single etcd can be imported from its data directory. Several members need one shared snapshot,
+/// because importing each directory would create separate clusters.
 #[test]
 fn import_advice_depends_on_the_member_count() {
     let folder = tempfile::tempdir().unwrap();
@@ -125,13 +126,15 @@ fn addresses_keep_their_schemes() {
                     --set listen-metrics-also=[\"10.0.0.2:2\"] \
                     --set listen-metrics-plain=[\"127.0.0.1:2\"] --advertise-client http://a:1";
     assert!(flags.contains(expected), "{flags}");
-    // The server uses TLS here, regardless of the URLs.
+    // With `--auto-tls` and only `http://` listen URLs, kvraft still uses TLS, so the advertised
+    // `http://` scheme is dropped.
     let line = "--auto-tls --listen-client-urls http://a:1 --advertise-client-urls http://a:1";
     let flags = of(line, &[]).unwrap().flags.join(" ");
     assert!(flags.contains("--advertise-client a:1"), "{flags}");
 }
 
-/// Guides for etcd list weak cipher suites, which kvraft lacks, alongside stronger ones.
+/// Setup guides for etcd often list both strong and weak cipher suites. kvraft lacks the weak ones
+/// and drops them.
 #[test]
 fn weak_cipher_suites_are_left_out() {
     let (good, weak) = ("TLS_AES_128_GCM_SHA256", "TLS_RSA_WITH_AES_128_GCM_SHA256");
@@ -222,7 +225,7 @@ fn errors_name_the_unsupported_flag() {
         ("gateway start", "kvraft has no gateway"),
         ("--auto-compaction-retention 1day", "a duration such as 8h"),
         ("--auth-token jwt,ttl=soon", "--auth-token: ttl must be a duration such as 8h"),
-        ("--auto-compaction-mode=x --auto-compaction-retention 1", "periodic or revision"),
+        ("--auto-compaction-mode=x --auto-compaction-retention 1", "'periodic' or 'revision'"),
         ("--listen-peer-urls https://a:2380", "set 'peer-cert-file' or 'peer-auto-tls'"),
         ("--nonsense=1", "etcd has no flag --nonsense"),
         ("--config-file /none", "cannot read /none"),

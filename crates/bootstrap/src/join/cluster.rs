@@ -20,7 +20,8 @@ const REQUEST_TIME_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(super) struct Cluster {
-    /// The client endpoints. If `peers` is not empty, they are only guessed from its host names.
+    /// The cluster's client endpoints. If `peers` is not empty, the endpoints are guesses based on
+    /// the peers' host names.
     pub(super) endpoints: Vec<String>,
     pub(super) login: Login,
     /// The peer addresses, if known.
@@ -84,8 +85,8 @@ impl Cluster {
         }
     }
 
-    /// Returns a client for a server that is verified to be in the cluster of `list`. Another
-    /// cluster may use the default port on the same machines.
+    /// Returns a client for a server whose cluster id matches that of `list`. The check is needed
+    /// because a guessed endpoint uses the default port, where another cluster may be listening.
     pub(super) async fn client_of(&self, list: &MemberListResponse) -> Result<Client, Failure> {
         let id = |list: &MemberListResponse| list.header.as_ref().map(|header| header.cluster_id);
         let advertised = list.members.iter().flat_map(|member| &member.client_ur_ls);

@@ -1,7 +1,7 @@
 //! Selects the member list of the intended cluster from the answers of the given peers.
 //!
-//! A given address may have been reused by another cluster. That cluster's list then contains few of
-//! the other given addresses.
+//! One of the configured peer addresses may now belong to another cluster. That cluster is
+//! recognizable because its member list contains few of the other configured addresses.
 
 use kvraft_client::{diagnosis::without_scheme, proto::etcdserverpb::MemberListResponse};
 use kvraft_server::Introduction;
@@ -19,8 +19,8 @@ pub(super) fn select(
     let cluster = |answer: &Introduction| answer.list.header.map(|header| header.cluster_id);
     let best = answers.iter().max_by_key(|answer| (overlap(answer), lists_own(answer)))?;
     let (best_overlap, best_cluster) = (overlap(best), cluster(best));
-    // If no answer lists any of `peers`, those addresses are aliases, such as a load balancer. The
-    // mismatch then does not indicate a wrong cluster.
+    // If no member list contains any of `peers`, assume that those addresses are aliases, such as a
+    // load balancer, and not that the wrong cluster answered.
     let is_doubtful = best_overlap > 0 && best_overlap * 2 <= peers.len() && !lists_own(best);
     if is_doubtful && answers.len() < peers.len() {
         return None;

@@ -72,6 +72,8 @@ async fn enable(client: &Client) -> Result<AuthEnableResponse> {
         Err(Error::Refused { message, .. }) if message.ends_with("already exists") => {}
         outcome => drop(outcome.context("adding the role root")?),
     }
-    auth.user_grant_role("root", "root").await.context("granting the role root to root")?;
+    auth.user_grant_role("root", "root")
+        .await
+        .context("granting the role 'root' to the user 'root'")?;
     Ok(auth.enable().await?)
 }

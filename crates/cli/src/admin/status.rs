@@ -130,7 +130,7 @@ fn row(one: &Probe) -> [String; 9] {
         false if one.id() == Some(status.leader) => "leader",
         false => "follower",
     };
-    // Prefer the kvraft version. An etcd server reports only `version`.
+    // Prefer `kvraft_version`, and fall back to `version`, the only one that etcd servers report.
     let versions = [&status.kvraft_version, &status.version];
     let version = versions.into_iter().find(|version| !version.is_empty());
     [

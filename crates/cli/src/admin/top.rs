@@ -75,8 +75,8 @@ pub(crate) struct TopArgs {
 pub(crate) async fn top(args: TopArgs) -> Result<()> {
     let client = all_members(&args.connection).await?;
     let is_live = !args.once && std::io::stdout().is_terminal();
-    // Fetch extra rows: an entry may rank high in the sum over all servers, but on none of them
-    // alone.
+    // Fetch extra rows from each server: an entry may be among the top rows in the cluster-wide
+    // total without being among the top rows of any one server.
     let limit = args.rows.saturating_mul(4);
     loop {
         let responses = query_all(&client, |endpoint| client.top(endpoint, limit)).await?;
@@ -365,7 +365,8 @@ mod tests {
         assert_eq!(rates, [(&b"b/"[..], 100.0, 30.0), (&b"a/"[..], 0.0, 100.0)]);
     }
 
-    /// After an incident it matters which keys were deleted.
+    /// `kvraft who` shows the extent of a range deletion, so that operators can tell which keys it
+    /// removed.
     #[test]
     fn deleted_range_shows_its_end() {
         for (end, expected) in [

@@ -43,7 +43,7 @@ pub(crate) fn read_secure<T: DeserializeOwned + Default>(
     path: Option<&Path>,
 ) -> Result<(T, ServiceTls)> {
     let Some(path) = path else { return Ok(Default::default()) };
-    // A pipe can be read only once.
+    // Read the file once and reuse the text, because `path` may be a pipe.
     let text = read_text(path)?;
     let mut keys: toml::Table = parse(&text, path)?;
     let directory = path.parent().unwrap_or_else(|| Path::new(""));

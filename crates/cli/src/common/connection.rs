@@ -77,7 +77,8 @@ impl Connection {
         Self { endpoints, coord, dial_timeout, command_timeout, tls, user }
     }
 
-    /// Creates settings for a second cluster that a command accesses.
+    /// Creates connection settings for a command's second cluster, such as the source of `kvraft
+    /// follow`.
     pub(crate) fn secondary(endpoints: Vec<String>, tls: ClientTls, user: ClientUser) -> Self {
         Self { tls, ..Self::new(endpoints, None, None, None, user) }
     }

@@ -101,7 +101,8 @@ pub(crate) async fn explain(
         return error;
     }
     let description = describe(&probes);
-    // The description covers all servers, including the one in the error.
+    // If no server responds, drop the original error: the description already covers the server
+    // that it names. Keep it if the request's outcome is unknown.
     if !is_in_doubt && !probes.iter().any(Probe::is_running) {
         return anyhow!(description);
     }

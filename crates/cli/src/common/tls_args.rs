@@ -30,7 +30,7 @@ pub(crate) struct ClientTls {
 }
 
 impl ClientTls {
-    /// Creates settings for a second cluster, which has its own flags.
+    /// Creates TLS settings from explicit paths, for flags such as `kvraft follow --from-cacert`.
     pub(crate) fn from_files(
         tls_ca: Option<PathBuf>,
         tls_cert: Option<PathBuf>,

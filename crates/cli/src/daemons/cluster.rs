@@ -107,7 +107,7 @@ pub(crate) async fn run(args: ClusterArgs) -> Result<ExitCode> {
         Ok(true) if temporary => screen.print(&format!("removed {}", root.display())),
         Ok(true) => screen.print(&format!("data is kept in {}", root.display())),
         Ok(false) => {
-            let text = "a manually started server is still running in it";
+            let text = "a manually started server is still using the directory";
             screen.print(&format!("{} was not removed: {text}", root.display()));
         }
         Err(error) => screen.print(&format!("{error:#}")),
@@ -115,7 +115,8 @@ pub(crate) async fn run(args: ClusterArgs) -> Result<ExitCode> {
     outcome.map(|()| ExitCode::SUCCESS)
 }
 
-/// Returns the remaining members, after checking that their ports are currently free.
+/// Returns the initial members that have not been removed, after checking that their ports are
+/// free.
 fn members(directory: &ClusterDirectory, base: u16) -> Result<Vec<Member>> {
     let numbers = (1..=directory.size()).filter(|number| !directory.is_removed(*number));
     let member = |number| {
@@ -228,7 +229,7 @@ async fn watch_members(
             }
             Some(Ok(ended)) = running.join_next() => {
                 let member = members.iter().find(|member| member.number == ended.number);
-                let member = member.expect("only members' processes are awaited");
+                let member = member.expect("every awaited process belongs to a member");
                 if directory.is_removed(member.number) {
                     screen.print(&format!("server-{} exited", member.number));
                     continue;

@@ -268,9 +268,10 @@ fn default_settings(args: &ServerArgs) -> ConfigFile {
     file
 }
 
-/// Picks defaults for a server that only has a coordinator address: the first two free ports from
-/// etcd's up, and a data directory named after them, so that a restart finds its data. The returned
-/// listeners reserve the ports against other starting servers until this one binds them.
+/// Picks defaults for a server that only has a coordinator address: the first free pair of ports
+/// from 2379 up, and a data directory named after the client port, so that a restart finds its
+/// data. The returned listeners keep other starting servers from taking the ports until this one
+/// binds them.
 fn pick_free_ports(args: &mut ServerArgs) -> Result<Vec<TcpListener>> {
     let mut reserved = Vec::new();
     if args.coord.is_none() || args.config.is_some() || !args.join.is_empty() {

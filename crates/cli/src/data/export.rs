@@ -54,7 +54,8 @@ pub(crate) fn run(args: &ExportArgs) -> Result<()> {
     if done.uncommitted > 0 {
         let (first, last) = (done.last.index.0 - done.uncommitted + 1, done.last.index);
         println!(
-            "Log entries {first} to {last} may not have been committed. They are in the file."
+            "Log entries {first} to {last} may not have been committed, but are included in \
+             the exported file."
         );
     }
     let advice = "If another server is available, export its data instead.";
@@ -71,7 +72,7 @@ pub(crate) fn run(args: &ExportArgs) -> Result<()> {
 mod tests {
     use super::*;
 
-    /// `kvraft backup` only works with a running server.
+    /// A locked directory means that its server is running. Only then is `kvraft backup` suggested.
     #[test]
     fn advice_depends_on_the_disk_error() {
         assert!(advice(DiskErrorKind::Locked).unwrap().contains("kvraft backup"));

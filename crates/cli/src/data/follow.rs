@@ -60,7 +60,8 @@ pub(crate) async fn run(args: FollowArgs) -> Result<()> {
     let mut signals = Stop::listen().and_hangup();
     let stop = cancel_on(async move { signals.recv().await });
     let tls = ClientTls::from_files(args.from_cacert, args.from_cert, args.from_key);
-    // An import copies the users, so the same one is valid in both clusters by default.
+    // Without `--from-user`, log in to etcd as `--user`: the import copied etcd's users, so the
+    // same credentials work in both clusters.
     let user = args.from_user.map(|user| ClientUser::from_file(Some(user), None));
     let from =
         Connection::secondary(args.from, tls, user.unwrap_or_else(|| args.connection.user.clone()));
@@ -116,7 +117,7 @@ mod tests {
 
     use super::*;
 
-    /// Like etcd, the server here has no session service.
+    /// The test server stands in for etcd: like etcd, it lacks kvraft's session service.
     #[tokio::test]
     async fn etcd_as_the_destination_is_rejected_with_the_flag_to_change() {
         let incoming = TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap();

@@ -47,7 +47,8 @@ struct Printer<W> {
     batch_last: Option<u64>,
     /// The log position after the last batch.
     last: Position,
-    /// Whether the log starts after `last` and no entry was seen yet.
+    /// Whether no entry has been printed since the log's start or its last reset. `last` is then
+    /// the position just before the log's first entry.
     is_beginning: bool,
     damaged_count: u64,
     failed: Option<io::Error>,
@@ -95,14 +96,18 @@ impl<W: Write> Printer<W> {
                 self.unreadable.get_or_insert(text);
             }
             DumpItem::Released { path } => {
-                // The running server has released this file, so its missing batches are not damage.
+                // The running server removed this segment during the dump because it no longer
+                // needs it, so the missing batches are not damage.
                 (self.unreadable, self.batch_last) = (None, None);
-                self.line(&format!("(the server has released {path} meanwhile)"));
+                self.line(&format!(
+                    "(skipped {path}: the running server has released it as no longer needed)"
+                ));
             }
         }
     }
 
-    /// Reports the unreadable item as damage if there is a gap.
+    /// Clears the pending unreadable region. If `gap` is set, batches are missing before the file
+    /// `next`, which is reported as damage.
     fn end_part(&mut self, gap: bool, next: &str) {
         let unreadable = self.unreadable.take();
         if gap {
@@ -150,8 +155,8 @@ mod tests {
 
     use super::*;
 
-    /// Users compare servers by the last line, so a log that is empty after a snapshot must still
-    /// print its position.
+    /// Users compare servers' logs by the last line of this output, so a log that is empty after a
+    /// snapshot must still print its position.
     #[test]
     fn last_line_shows_the_end_of_an_empty_log() {
         let mut out = Vec::new();

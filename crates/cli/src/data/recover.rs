@@ -76,7 +76,8 @@ pub(crate) async fn run(args: RecoverArgs) -> Result<ExitCode> {
     let disk = RealDisk::open(directory)?;
     let options = Options::default();
     let found = survey(&disk, &options).with_context(named)?;
-    // A sole member that lost part of its log still needs recovery: it has no peer to repair it.
+    // Skip recovery for a sole member only if its log is intact. Otherwise it needs recovery,
+    // because it has no peer to repair the log from.
     if found.is_alone() && found.is_whole() {
         let text = format!("{} is already a single-member cluster.\n", directory.display());
         print(format!("{text}{}", next_steps(&found)).as_bytes())?;

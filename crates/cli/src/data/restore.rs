@@ -103,7 +103,10 @@ fn print_report(args: &RestoreArgs, new: &NewCluster, outcome: &RestoreReport) {
         println!("History begins at revision {}.", restored.compacted);
     }
     if let count @ 1.. = restored.lost_lease_count {
-        println!("Leases with keys but missing in the source: {count}; recreated without expiry.");
+        println!(
+            "Leases that keys refer to but the source lacks: {count}. They were recreated and \
+             never expire."
+        );
     }
     if let users @ 1.. = restored.user_count {
         let state = if restored.has_auth { "on" } else { "off" };

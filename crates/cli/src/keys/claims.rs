@@ -1,7 +1,7 @@
-//! Code shared by `kvraft lock` and `kvraft elect`, which acquire a name and hold it while they
-//! run.
+//! Code shared by `kvraft lock` and `kvraft elect`, which acquire a named lock or leadership and
+//! hold it while they run.
 //!
-//! Invariant: the name is released immediately on any exit except a kill.
+//! Invariant: the lock or leadership is released immediately on exit, unless the process is killed.
 
 use std::{convert::Infallible, future::pending, time::Duration};
 
@@ -29,7 +29,8 @@ pub(crate) async fn with_lease<T>(
     work: impl AsyncFnOnce(&Lease, &mut Stop) -> Result<T>,
 ) -> Result<(T, Result<()>)> {
     let lease = client.lease(Duration::from_secs(ttl_s.unsigned_abs())).await?;
-    // Install signal handlers only after the grant, so that Ctrl-C exits while no server responds.
+    // Install signal handlers only after the lease is granted, so that Ctrl-C still exits the
+    // process if no server responds to the grant.
     let mut stop = Stop::listen().and_hangup();
     let outcome = work(&lease, &mut stop).await;
     let abort = async {
@@ -68,7 +69,7 @@ pub(crate) async fn acquire<T>(
     }
 }
 
-/// Prints the acquired key and holds it until a signal arrives.
+/// Prints the key of the acquired lock or leadership, and holds it until a signal arrives.
 pub(crate) async fn hold_until_signal(
     client: &Client,
     lease: &Lease,

@@ -61,7 +61,7 @@ pub(crate) async fn run(args: ElectArgs) -> Result<()> {
             hold_until_signal(client, lease, leadership.key(), output, stop).await
         };
         let ((), closed) = with_lease(client, args.ttl, work).await?;
-        closed.context("resigning; another candidate is elected when the lease expires")
+        closed.context("cannot resign; another candidate will be elected when the lease expires")
     };
     connection.ask(lead).await
 }

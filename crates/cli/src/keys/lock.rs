@@ -71,9 +71,11 @@ pub(crate) async fn run(args: LockArgs) -> Result<ExitCode> {
     let command = async |client: &Client| {
         let work = async |lease: &Lease, stop: &mut Stop| hold(client, lease, &args, stop).await;
         let (code, closed) = with_lease(client, args.ttl, work).await?;
-        let closed = closed.context("releasing the lock; it is released when its lease expires");
+        let closed =
+            closed.context("cannot release the lock; it will be released when its lease expires");
         match closed {
-            // The command has run, so the caller needs its exit code.
+            // Only warn about the failed release, so that the exit code of the command is still
+            // returned.
             Err(error) if !args.command.is_empty() => {
                 kvraft_server::stderr().line(&format!("warning: {error:#}"));
             }

@@ -109,7 +109,8 @@ impl Editor {
     /// Discards the rest of a paste after Ctrl-C.
     pub(super) fn discard_pending(&mut self) -> Result<()> {
         self.pending.clear();
-        // rustyline's read-ahead buffer can be dropped only together with the editor.
+        // Recreate the editor, keeping its history: rustyline has no other way to discard its
+        // read-ahead buffer.
         let history = self.editor.take().map(|mut old| std::mem::take(old.history_mut()));
         self.editor = Some(line_editor(history.unwrap_or_default(), &self.printer)?);
         Ok(())
@@ -170,7 +171,8 @@ impl Completions {
                 of_command.map(|(_, options)| options.clone()).unwrap_or_default()
             }
         };
-        // Offer options only after a character is typed, because a key comes first.
+        // Do not suggest options for an empty word: after a command name, the user usually types a
+        // key.
         found.retain(|candidate| candidate.starts_with(word) && (start == 0 || !word.is_empty()));
         // Append a space, ready for the next word.
         found.iter_mut().for_each(|candidate| candidate.push(' '));

@@ -23,7 +23,7 @@ use crate::{
     output::{OutputClosed, print},
 };
 
-/// Exit code when a replayed turn differs from the recording.
+/// Exit code when a replayed step produces a different result than the recorded one.
 const EXIT_DIFFERS: u8 = 1;
 /// Exit code when a recording is unreadable or the arguments are invalid.
 const EXIT_USAGE: u8 = 2;

@@ -407,8 +407,8 @@ fn print_summary(report: &Report, took: Duration) {
 
 fn replay_command(choices: Choices, seed: u64) -> String {
     let mut command = format!("kvraft sim --seed {seed}");
-    // Always pass `-n`: a sweep derives the size from the seed, but a single run has a fixed
-    // default.
+    // Always pass `-n`: a sweep derives the cluster size from the seed, but a single run has a
+    // fixed default.
     let servers =
         choices.servers.unwrap_or_else(|| kvraft_sim::ClusterConfig::draw(seed, choices).servers);
     command.push_str(&format!(" -n {servers}"));

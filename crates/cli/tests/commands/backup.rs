@@ -101,7 +101,8 @@ fn etcd_data_directory_is_imported() {
     let import = ["import", text(&etcd), "--data-dir", text(&nodes[0].data)];
     // The WAL is missing.
     assert_fails(&run(&import), &["--skip-wal"]);
-    // The import also reads the WAL if only the database file is given. Make the WAL unreadable.
+    // Even if given only the database file, the import reads the WAL. To prove it, make the WAL
+    // unreadable and expect an error.
     let database = etcd.join("member/snap/db");
     fs::create_dir_all(etcd.join("member/wal/0.wal")).unwrap();
     assert_fails(&load("import", &database, &nodes[0].data, &[]), &["0.wal"]);

@@ -219,7 +219,8 @@ fn damaged_journal_is_reported() {
     assert!(printed.contains("DAMAGED") && printed.contains(file), "{printed}");
     assert!(printed.contains("Put(key-9,value)"), "later entries are printed: {printed}");
 
-    // A single server has no peer to repair from, so it serves nothing rather than partial data.
+    // A single server has no peer to repair its journal from, so it rejects requests instead of
+    // serving partial data.
     let server = Server::start(&data);
     // Retry, because the server waits for a leader before it reports the damage.
     let is_advised = (0..100).any(|_| {

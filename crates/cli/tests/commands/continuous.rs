@@ -70,7 +70,7 @@ impl Backup {
     }
 }
 
-/// Maps each revision to its keys and the hash of all records up to it.
+/// Maps each revision to the key-value pairs and the `HashKV` result at that revision.
 type States = BTreeMap<i64, (Vec<KeyValue>, u32)>;
 
 async fn state_at(client: &Client, revision: i64) -> (Vec<KeyValue>, u32) {
@@ -198,7 +198,8 @@ async fn any_saved_revision_can_be_restored() {
     assert_fails(&restore("--at", "2020-01-01T00:00:00Z"), &[begin]);
     assert_succeeds(&restore("--at", "2100-01-01T00:00:00Z"), &[&format!("revision {newest}, ")]);
 
-    // Expired backups are deleted immediately, because the disk may be full.
+    // A restarted backup deletes expired full backups right away, because a full disk may prevent
+    // it from saving a new one first.
     drop(backup);
     let mut backup = Backup::start_with(&folder, server, &["--keep", "1ms"]);
     backup.wait(server, |archive| archive.bases().len() == 1);

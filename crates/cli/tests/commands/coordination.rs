@@ -200,7 +200,7 @@ fn lock_forwards_signals_to_its_command() {
     }
 }
 
-/// The command must not keep running alongside the next holder.
+/// After the lock is lost, its command must stop, because another client may now hold the lock.
 #[test]
 fn losing_the_lock_terminates_the_command() {
     let store = store("lost");
@@ -232,14 +232,14 @@ fn a_command_under_a_lock_has_its_input_and_exit_code() {
     assert_eq!(code(&["lock", "l", "--endpoints", "127.0.0.1:1", "true"]), Some(125));
 }
 
-/// A holder releases the name on SIGHUP, as when an ssh connection drops.
+/// `lock` and `elect` release their key on SIGHUP, which they receive when an ssh connection drops.
 #[test]
 fn sighup_releases_lock_and_leadership() {
     let store = store("hangup");
     for arguments in [&["lock", "l", "--ttl", "600"][..], &["elect", "l", "me", "--ttl", "600"]] {
         let mut holder = store.follow(arguments);
         holder.next(1);
-        // Send both at once, as systemd does.
+        // Send SIGTERM and SIGHUP back to back, as systemd does.
         holder.signal("TERM");
         holder.signal("HUP");
         assert!(holder.running.0.wait().unwrap().success());
@@ -264,8 +264,8 @@ fn waiter_reports_the_current_holder() {
     }
 }
 
-/// Signals keep their default action while there is nothing to release. Uses SIGTERM, because a
-/// shell's background processes ignore SIGINT.
+/// Until a lease is granted there is nothing to release, so a signal terminates the process
+/// immediately. Uses SIGTERM, because a shell's background processes ignore SIGINT.
 #[test]
 fn signal_ends_wait_for_unresponsive_server() {
     let server = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -351,7 +351,8 @@ async fn a_lock_has_one_holder() {
         })
     });
     let waiting: Vec<_> = waiting.collect();
-    // Cancel lock attempts after various delays, both with another lease and with the holder's.
+    // Start lock attempts and cancel them after various delays. Try both a separate lease and the
+    // lock holder's own lease.
     let impatient = client.lease(Duration::from_secs(60)).await.unwrap();
     for count in [1, 1, 5, 1, 5, 20] {
         for lease in [&impatient, &lease] {
@@ -390,12 +391,13 @@ async fn deposed_leader_cannot_proclaim() {
     assert_eq!(election.leader().await.unwrap().unwrap().value, "b");
     client.lease_revoke(lease.id()).await.unwrap();
     let error = leadership.proclaim("c").await.unwrap_err();
-    // Either the lease or the key is reported missing.
+    // The error may report either the revoked lease or the deleted election key.
     assert!(matches!(error, Error::LeaseLost { .. } | Error::Refused { .. }), "{error}");
     assert_eq!(election.leader().await.unwrap(), None);
 }
 
-/// A single-session client cannot write after another client has closed its session.
+/// A client built with `only_session` can no longer write once its session is closed by another
+/// client.
 #[tokio::test]
 async fn closing_its_session_fences_a_client() {
     let stores = stores("session", 1);

@@ -17,14 +17,14 @@ use crate::{
 /// The kernel refuses the server any writable memory beyond this, including its thread stacks.
 const DATA_LIMIT_MIB: usize = 384;
 
-/// Limit on resident memory. It covers the program, the caches, one copy of the data in the
-/// overlay, and the unread responses that `limits.unread-size` allows.
+/// Limit on resident memory. It covers the program, the caches, one in-memory copy of the writes
+/// that are not yet checkpointed, and the unread responses that `limits.unread-size` allows.
 const RESIDENT_MIB_MAX: usize = 256;
 
 const VALUE_COUNT: usize = 24;
 const VALUE_SIZE_BYTES: usize = 1_000_000;
 
-/// The responses to this many clients total 1.4 GB.
+/// Number of concurrent clients. Their responses total 1.4 GB, far above the memory limit.
 const CLIENT_COUNT: usize = 60;
 
 /// All keys from `k` to `l`, as a `RangeRequest` or `DeleteRangeRequest`.

@@ -151,8 +151,8 @@ fn who_reports_changes_from_all_servers() {
     });
 }
 
-/// `who` uses the given endpoints, not the advertised addresses. A key that ended with its lease is
-/// not attributed to a client.
+/// `who` uses the given endpoints, not the advertised addresses. If a key was deleted because its
+/// lease ended, the deletion is not attributed to a client.
 #[test]
 fn who_uses_the_given_endpoints() {
     let mut nodes = nodes("who-endpoints", 1);

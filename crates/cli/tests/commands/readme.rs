@@ -1,6 +1,6 @@
 //! Checks that the README's commands exist and that its simulation sample matches the real output.
 //!
-//! New readers trust the sample, and it goes stale silently.
+//! Without this test, nothing would reveal that the sample is out of date.
 
 use std::path::Path;
 

@@ -57,7 +57,8 @@ fn single_survivor_recovers_the_cluster() {
     nodes[2].kill();
     fs::remove_dir_all(&nodes[1].data).unwrap();
     assert_fails(&recover(&nodes[0], &[]), &["the cluster was not changed"]);
-    // A server that returns without its disk responds, but does not count towards a quorum.
+    // Restart a server with an empty data directory. It responds, but must not count towards a
+    // quorum.
     let first = first_members(&nodes[..3]);
     nodes[1].start(&["--initial-cluster-token", "t", "--initial-cluster", &first, "--auto-tls"]);
     let refusal = |more: &[&str]| {
@@ -84,7 +85,8 @@ fn single_survivor_recovers_the_cluster() {
     nodes[0].start(&[&founding_flags[..], &["--cluster-id", "0x1267"]].concat());
     assert_eq!(count(&nodes[0]), before);
     assert_eq!(hash(&nodes[0], before.0), state);
-    // Its recordings from both clusters replay as one run, even together with an old server's.
+    // The recovered server's flight recording spans the old and the new cluster. It must still
+    // replay, even together with the recording of a server of the old cluster.
     success(&run(&["replay", text(&nodes[0].data), text(&nodes[2].data)]));
     grow_again(&mut nodes, before, state);
 }

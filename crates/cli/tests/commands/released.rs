@@ -28,7 +28,8 @@ const MEMBER_IDS: [u64; 3] =
     [1_539_128_472_313_231_952, 1_539_129_571_824_860_163, 1_539_130_671_336_488_374];
 const LEASE_ID: i64 = 0x1463_d57e_f1a9_edcb;
 
-/// The peer ports in the stored member list, which the servers still dial.
+/// The peer ports in the archived data directories. The servers still connect to these ports, so
+/// the test reserves them.
 const STORED_PEER_PORTS: [u16; 3] = [26_111, 26_121, 26_131];
 
 #[tokio::test(flavor = "multi_thread")]
@@ -119,7 +120,8 @@ async fn check_cluster(nodes: &[Node]) {
         let mut ids: Vec<_> = list.members.iter().map(|member| member.id).collect();
         ids.sort_unstable();
         assert_eq!(ids, MEMBER_IDS);
-        // A rebuilt table would hide that the stored one could not be read.
+        // Check that the server read the old table file. If it had rebuilt the table instead, the
+        // checks above would still pass.
         assert!(!node.data.join("table.damaged").exists());
     }
 }

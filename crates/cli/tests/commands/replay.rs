@@ -20,7 +20,8 @@ use crate::nodes::{KVRAFT, Node, found, nodes, run, text};
 /// Sized so that the test's load fills more than one segment (4 MiB), but not the whole recorder.
 const RECORDER: [&str; 2] = ["--flight-recorder", "16MiB"];
 
-/// Markers in the values and keys that the test searches for.
+/// Marker strings that the test writes into values (`SECRET`) and keys (`KEY`), and later searches
+/// for in the recordings.
 const SECRET: &str = "nobody-else-may-read-this";
 const KEY: &str = "not-everybody-may-read-this";
 
@@ -30,7 +31,7 @@ fn files(folder: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// Returns every turn that the server has recorded so far.
+/// Returns every step in the server's flight recording so far.
 fn steps(node: &Node) -> impl Iterator<Item = Step> {
     // Skip unreadable files: the newest may be incomplete, and the oldest may be deleted.
     let read = |path: PathBuf| Segment::read(&fs::read(path).ok()?.into()).ok();
@@ -38,7 +39,7 @@ fn steps(node: &Node) -> impl Iterator<Item = Step> {
     segments.flat_map(|segment| segment.steps().filter_map(Result::ok))
 }
 
-/// Waits until a recorded turn satisfies `predicate`.
+/// Waits until a step in the server's flight recording satisfies `predicate`.
 fn wait_recorded(node: &Node, what: &str, predicate: impl Fn(&Step) -> bool) {
     node.wait_for(|| match steps(node).any(|step| predicate(&step)) {
         true => Ok(()),
@@ -66,7 +67,8 @@ fn applied(node: &Node) -> u64 {
     status[0]["Status"]["raftAppliedIndex"].as_u64().unwrap()
 }
 
-/// Overwrites a key with `--prev-kv`, which reads the table, then compares and swaps it.
+/// Overwrites a key with `--prev-kv`, which reads the old value from the on-disk table. Then runs a
+/// compare-and-swap on the key.
 fn swap(node: &Node, key: &str, value: &str) {
     node.wait(&["put", key, &format!("{value}-2"), "--prev-kv"], |printed| printed.contains(value));
     let mut txn = Command::new(KVRAFT);
@@ -78,8 +80,8 @@ fn swap(node: &Node, key: &str, value: &str) {
     assert!(String::from_utf8_lossy(&printed).starts_with("SUCCESS"));
 }
 
-/// Puts through every server, kills and restarts one under load, and reads checkpointed values from
-/// the table. Then kills all servers.
+/// Writes a key through each server, kills and restarts one server under load, and reads
+/// checkpointed values back from the on-disk table. Then kills all servers.
 fn incident(nodes: &mut [Node]) {
     found(nodes, &RECORDER);
     let endpoints: Vec<_> = nodes.iter().map(|node| node.client.clone()).collect();

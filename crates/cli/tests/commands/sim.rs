@@ -45,7 +45,8 @@ fn there_is_nothing_to_shrink_in_a_clean_run() {
     assert!(stdout(&output).ends_with("nothing to shrink: the run broke no rule\n"), "{output:?}");
 }
 
-/// A shrunk run's files mark lost messages, and explain the units of the plan's settings.
+/// In the files that `--shrink` writes, the event list marks lost messages, and the plan has
+/// comments with the units of its settings.
 #[test]
 fn shrunk_run_writes_annotated_files() {
     let plan = file("loss.plan");
@@ -112,7 +113,7 @@ fn example_is_written_as_html() {
     assert!(fs::read_to_string(&page).unwrap().contains("Two leaders in one term"));
 }
 
-/// Users start their histories from the documented example.
+/// The example history in the simulation guide must pass, because users copy it as a template.
 #[test]
 fn the_documented_history_is_linearizable() {
     let history = file("documented.jsonl");

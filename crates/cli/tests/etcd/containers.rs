@@ -153,8 +153,8 @@ fn variables_alone_make_a_cluster() {
     assert_is_a_cluster(&run("variables", by_variables()));
 }
 
-/// All addresses have changed and there is no leader to distribute them, so the servers use their
-/// flags.
+/// Every server restarts at a new address. No leader exists to replicate the new addresses, so the
+/// servers must find each other through `--initial-cluster`.
 #[test]
 fn cluster_restarts_after_all_addresses_change() {
     let folder = folder("moved");

@@ -25,13 +25,14 @@ impl Hosts {
         format!("127.0.0.1:{}", self.first_port + 2 * host + 1)
     }
 
-    /// Members m1, m2, … on these hosts.
+    /// Returns the `--initial-cluster` value for members m1, m2, … on these hosts.
     fn list(&self, hosts: &[u16]) -> String {
         let entry = |(number, host): (u32, &u16)| format!("m{number}=http://{}", self.peer(*host));
         (1..).zip(hosts).map(entry).collect::<Vec<_>>().join(",")
     }
 
-    /// Starts the member that `hosts` places on `host`, with its data in `data`.
+    /// Starts the member on `host`, with the data directory `data`. `hosts` lists the hosts of m1,
+    /// m2, … in order.
     fn start(&self, data: &str, host: u16, hosts: &[u16], flags: &str) -> Process {
         let number = hosts.iter().position(|listed| *listed == host).unwrap() + 1;
         let (client, peer, list) = (self.client(host), self.peer(host), self.list(hosts));
@@ -43,7 +44,8 @@ impl Hosts {
         Launch::new(&line, &[]).start(&self.folder, data)
     }
 
-    /// Creates the data directory that an older build creates for this founder.
+    /// Creates the data directory of initial member `number` as older builds did, with ids derived
+    /// without a salt.
     fn format_unsalted(&self, data: &str, number: usize, hosts: &[u16]) {
         let members = (1..).zip(hosts).map(|(number, host): (u32, _)| {
             format!("{{ name = 'm{number}', peer = '{}' }}", self.peer(*host))
@@ -64,8 +66,8 @@ impl Hosts {
         kvraft_store::format(&disk, &identity).unwrap();
     }
 
-    /// Starts m1 and m2 of a cluster with unsalted ids, as older builds derived them. m3 has never
-    /// started.
+    /// Starts m1 and m2 of a three-member cluster whose ids are derived without a salt, as in older
+    /// builds. m3 is never started.
     fn start_old_cluster(&self) -> [Process; 2] {
         let old = [0, 1].map(|host| {
             self.format_unsalted(&format!("old{host}"), usize::from(host) + 1, &OLD);

@@ -36,6 +36,7 @@ fn a_member_that_was_added_starts_without_a_user() {
         if list.lines().any(is_voter) { Ok(()) } else { Err(list) }
     });
 
-    // `member` is a file, so an etcd started here by accident cannot create its data directory.
+    // kvraft creates a file named `member`. An etcd that is accidentally started on this data
+    // directory then cannot create its `member` subdirectory.
     assert!(fs::metadata(folder.join("1.etcd/member")).unwrap().is_file());
 }

@@ -43,7 +43,8 @@ impl Launch {
         }
     }
 
-    /// Replaces another machine's paths and addresses with this test's.
+    /// Replaces paths and addresses in the command and its environment with those of this test, as
+    /// listed in `places`.
     pub(crate) fn at(mut self, places: &[(String, String)]) -> Self {
         let values = self.variables.iter_mut().map(|(_, value)| value);
         for text in self.command.iter_mut().chain(values) {

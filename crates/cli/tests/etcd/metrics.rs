@@ -112,7 +112,8 @@ fn metrics_of_our_dashboard_exist() {
     let panels = dashboard["panels"].as_array().unwrap();
     for target in panels.iter().flat_map(|panel| panel["targets"].as_array().unwrap()) {
         let [query, legend] = ["expr", "legendFormat"].map(|key| target[key].as_str().unwrap());
-        // Prometheus adds `instance` and `job`. Some samples with `To` appear only with a leader.
+        // Accept these labels even if the server does not export them: Prometheus adds `instance`
+        // and `job`, and some samples with the label `To` exist only once there is a leader.
         let mut served = BTreeSet::from(["instance", "job", "To"]);
         for metric in metrics(query) {
             let announced = format!("# TYPE {} ", metric.trim_end_matches("_bucket"));

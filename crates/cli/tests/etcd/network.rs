@@ -60,8 +60,8 @@ fn ipv6_only_cluster_replicates_and_accepts_a_new_member() {
     wait_for_urls(&joined, &client(0), "m2", "clientURLs", &[client(2)]);
 }
 
-/// No server listens on a member's first advertised peer URL, and its first listen URL is not
-/// advertised.
+/// Each member's first advertised peer URL is unreachable, and its first peer listen URL is not
+/// advertised. Replication therefore works only if the second URLs are used.
 #[test]
 fn all_peer_urls_are_served_and_all_urls_are_advertised() {
     let (folder, port) = (folder("several"), free_ports(10).unwrap());

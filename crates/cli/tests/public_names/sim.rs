@@ -179,7 +179,8 @@ items! {
     digest SECTOR_SIZE_BYTES RATE_PPM DRIFT_PPM_MAX CLIENT_MAX PAUSE_MIN
 }
 
-/// Uses the generic types and functions, which need concrete type arguments.
+/// Compile-time check that the generic types and functions exist. They are listed separately
+/// because they need type arguments.
 fn _generic<M: Model<Op = u64>, T: Shrink>(model: &M, heap: &mut EventHeap<u64>, start: T) {
     fields! {
         Call<u64>: op called returned;

@@ -18,7 +18,8 @@ pub(crate) enum MemberReply {
     List { header: Option<ResponseHeader>, members: Vec<Member> },
     /// An added member, and the command that starts it.
     Added { header: Option<ResponseHeader>, member: Member, members: Vec<Member>, start: String },
-    /// Any other change. `what` is the phrase before "cluster", such as "removed from".
+    /// A membership change other than an addition. `what` is the phrase before "cluster", such as
+    /// "removed from".
     Changed { what: &'static str, id: u64, header: Option<ResponseHeader>, members: Vec<Member> },
     /// The old and the new leader.
     LeaderMoved { header: Option<ResponseHeader>, from: u64, to: u64 },

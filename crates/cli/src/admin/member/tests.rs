@@ -101,7 +101,7 @@ fn start_command_is_complete_for_addresses_and_host_names() {
         "kvraft server --join 10.0.0.10:2379,10.0.0.11:2379 --name 'it'\\''s' --data-dir 'it'\\''s' \
          --listen-client 10.0.0.4:7 --listen-peer 0.0.0.0:99 --advertise-peer d.example:99 --learner"
     );
-    // On the same machine, the new server can also reach the given endpoints.
+    // A new server on this machine can reach the `--endpoints` given here, so `--join` uses them.
     let args = add("d --peer 127.0.0.1:2386 --endpoints localhost:2379");
     let start = start_command(&args, &members()).unwrap();
     assert!(start.starts_with("kvraft server --join localhost:2379 "), "{start}");

@@ -52,7 +52,7 @@ fn more_servers(members: &[Member], endpoints: &str, directory: &ClusterDirector
         let name = format!("server-{number}");
         let title = match added {
             Added::Nothing => "add a server".to_owned(),
-            Added::Member => format!("start {name} again, which was added"),
+            Added::Member => format!("restart the added server {name}"),
             Added::Foreign => continue,
         };
         let data = directory.root().join(&name).join("data");

@@ -74,10 +74,11 @@ impl Watchers {
     }
 }
 
-/// Publishes the member ids whenever they change.
+/// Polls the member list, and sends the member ids to `sender` whenever they change.
 async fn follow_members(client: Client, sender: watch::Sender<BTreeSet<u64>>) {
     loop {
-        // Ignore errors: membership cannot change without a quorum.
+        // Ignore errors. If the request failed for lack of a quorum, the membership cannot change
+        // either.
         if let Ok(list) = client.member_list().await {
             let ids: BTreeSet<u64> = list.members.iter().map(|member| member.id).collect();
             sender.send_if_modified(|known| std::mem::replace(known, ids.clone()) != ids);

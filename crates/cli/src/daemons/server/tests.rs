@@ -13,16 +13,17 @@ fn resolve_line(line: &str) -> Result<Bootstrap> {
     resolve(&ServerArgs::parse_from(line.split_whitespace()))
 }
 
-/// A directory with settings, and the data of a member of cluster 77.
+/// A temporary directory with a configuration file and the data directory of a member of cluster
+/// 77.
 struct Fixture(tempfile::TempDir);
 
 impl Fixture {
-    /// Member 5, as a founder.
+    /// Member 5, as an initial member of the cluster.
     fn founder() -> Self {
         Self::new(MemberId(5), Members::new([MemberId(1), MemberId(5)]).unwrap())
     }
 
-    /// Member 5, which joined after the founding.
+    /// Member 5, added after the cluster was created.
     fn joined() -> Self {
         let (voters, learners) = ([MemberId(1)].into(), [(MemberId(5), false)].into());
         let draft = MembersDraft { voters, learners, id_max: MemberId(5), ..Default::default() };
@@ -62,7 +63,7 @@ fn assert_restarts(server: &Bootstrap) {
     assert!(server.check_data_dir().unwrap() && *server.origin() == Origin::Data);
 }
 
-/// The member list that the packages install.
+/// The member settings in the configuration file that kvraft's packages install.
 const PACKAGED: &str = "member = 1\nmembers = [{ id = 1, peer = '127.0.0.1:2380' }]";
 
 #[test]
@@ -121,7 +122,8 @@ fn mismatched_ids_are_rejected_with_the_settings_to_omit() {
     assert_restarts(&fixture.file("name = 'a'"));
 }
 
-/// A server that replaces a founder joins and restarts with an id that is not in the member list.
+/// A server that replaces an initial member can join and restart, although its id is not in the
+/// configured member list.
 #[test]
 fn replacement_reuses_the_name_and_settings_of_a_founder() {
     let fixture = Fixture::joined();

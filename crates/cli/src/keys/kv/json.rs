@@ -16,7 +16,7 @@ use crate::{
     output::json_line,
 };
 
-/// Nested transactions deeper than this are not printed. The server allows fewer.
+/// Nested transactions deeper than this are not printed. The server's own nesting limit is lower.
 const DEPTH_MAX: usize = 128;
 
 pub(super) fn render(reply: &Reply) -> Result<Vec<u8>> {
@@ -87,8 +87,8 @@ fn op_response(response: &Response, depth: usize) -> Json {
         Response::ResponseDeleteRange(response) => {
             ("response_delete_range", "ResponseDeleteRange", delete(response))
         }
-        // Use only one name here, because two would double the output at each nesting level. No
-        // command sends nested transactions anyway.
+        // Omit the older field name here: printing the response under both names would double the
+        // output at each nesting level. No command sends nested transactions anyway.
         Response::ResponseTxn(response) => {
             return Json::Object(vec![("response_txn", txn(response, depth + 1))]);
         }

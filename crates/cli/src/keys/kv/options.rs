@@ -172,7 +172,7 @@ pub(crate) enum Show {
 }
 
 impl PutOptions {
-    /// Whether the caller must supply the value with `set_value`.
+    /// Whether the put still lacks a value, which the caller must supply with `set_value`.
     pub(crate) fn wants_value(&self) -> bool {
         self.value.is_none() && !self.ignore_value
     }
@@ -246,8 +246,8 @@ impl GetOptions {
 }
 
 impl DelOptions {
-    /// Returns a warning for a likely mistake: two keys that may not be meant as a range, or an
-    /// empty prefix, perhaps from an empty variable.
+    /// Returns a warning if the deletion is likely a mistake: two arguments, which delete a whole
+    /// range and not just two keys, or an empty prefix, perhaps from an unset shell variable.
     pub(crate) fn warning(&self) -> Option<String> {
         let Span { key, range_end, prefix, from_key } = &self.span;
         let end = range_end.as_ref().filter(|end| !end.is_empty());

@@ -82,7 +82,8 @@ fn all_sections_and_comparisons_are_parsed() {
     assert_eq!(del.range_end, "l");
 }
 
-/// Two keys may not be meant as a range, and an empty prefix may come from an empty variable.
+/// A user who types `del a c` may mean two keys, not a range. An empty prefix may come from an
+/// unset shell variable.
 #[test]
 fn deleting_a_range_warns() {
     #[derive(clap::Parser)]
@@ -136,7 +137,7 @@ fn simple_output_matches_etcdctl() {
     assert_eq!(render(&compacted, WriteOut::Simple), "compacted revision 4\n");
 }
 
-/// JSON with Go's names, without empty fields, in base64.
+/// The JSON uses Go's field names, omits empty fields, and encodes keys and values in base64.
 #[test]
 fn json_output_matches_etcdctl() {
     let header = Some(ResponseHeader { cluster_id: 9, member_id: 8, revision: 3, raft_term: 2 });

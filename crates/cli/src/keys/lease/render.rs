@@ -21,7 +21,7 @@ pub(super) enum LeaseReply {
     /// Includes the requested id.
     Revoked(i64, LeaseRevokeResponse),
     KeptAlive(LeaseKeepAliveResponse),
-    /// The flag selects whether to print the keys.
+    /// The `bool` is true if the keys attached to the lease should be printed.
     TimeToLive(LeaseTimeToLiveResponse, bool),
     List(LeaseLeasesResponse),
 }

@@ -1,8 +1,8 @@
 //! Starts the command that runs under a lock, and forwards signals to it.
 //!
 //! Invariant: when not run from a terminal, a signal to `kvraft lock` reaches the command's whole
-//! process group. Otherwise it would end a script and release the lock while the script's children
-//! keep running.
+//! process group. If only the command got the signal, a script would exit and the lock would be
+//! released while the script's children kept running.
 //!
 //! At a terminal, the command stays in this process's group, so that it can read input, and Ctrl-C
 //! and Ctrl-Z reach both.
@@ -55,7 +55,8 @@ impl Running {
 
     /// Forwards a signal that this process received.
     pub(super) fn forward(&self, signal: Signal) {
-        // In the foreground, the terminal has already sent SIGINT or SIGHUP to the command.
+        // Do not forward SIGINT or SIGHUP to a command in the foreground process group: the
+        // terminal has already sent it the signal.
         if signal == Signal::TERM || self.leads_group || !is_in_foreground() {
             self.send(signal);
         }
@@ -70,8 +71,8 @@ impl Running {
     }
 }
 
-/// Whether this process is under a shell's job control: it leads a job, or is in the foreground
-/// with the script that started it.
+/// Whether this process is under a shell's job control: it has a terminal, and either leads its
+/// process group or is in the foreground group, such as that of the script that started it.
 fn is_job() -> bool {
     is_in_foreground() || getpgrp() == getpid() && File::open("/dev/tty").is_ok()
 }

@@ -46,8 +46,9 @@ fn contradiction(call: &Call<StoreOp>, writes: &[Write<'_>]) -> Option<String> {
     if seen.is_some() && !of_key().any(|write| wrote_seen_value(&write)) {
         return Some(format!("{read}, which no client had written"));
     }
-    // `newer` proves the read stale if it finished before the read began, and every write of the
-    // returned value either finished before `newer` began or began after the read returned.
+    // The write `newer` proves that the read is stale if `newer` finished before the read began,
+    // and every write of the returned value either finished before `newer` began or began after the
+    // read returned.
     let hides = |newer: &&Write<'_>| {
         let is_hidden = |write: &Write<'_>| {
             let is_before = write.returned.is_some_and(|at| at < newer.called);
@@ -123,7 +124,8 @@ mod tests {
         assert_eq!(explained(&read(&shown("7"))).as_deref(), Some(expected));
     }
 
-    /// A pending delete may have removed the key.
+    /// A read that finds no key is valid if a concurrent, unacknowledged delete may have removed
+    /// it.
     #[test]
     fn read_that_may_be_correct_is_not_reported() {
         let delete = r#"{"at":3,"client":3,"op":1,"invoke":{"delete":{"key":"a"}}}"#;

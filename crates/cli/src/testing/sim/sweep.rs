@@ -193,7 +193,10 @@ fn print_shortest_failure(totals: &Totals, options: SweepOptions<'_>) {
     let report = run_bounded(seed, choices, &|| started.elapsed() < timeout);
     println!("\nseed {seed}, the failing seed with the fewest events:");
     if report.violation.is_none() {
-        println!("the rerun was clean: the first run exceeded the timeout of {timeout:?}");
+        println!(
+            "the rerun found no violation; the first run failed because it exceeded the \
+             timeout of {timeout:?}"
+        );
     }
     print_violation(&replay_command(choices, seed), &report, true);
 }

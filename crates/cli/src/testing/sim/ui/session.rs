@@ -36,7 +36,8 @@ enum Request {
 }
 
 impl Session {
-    /// Creates a paused run. If `auto_start`, it starts with the first command.
+    /// Creates a paused simulation. If `auto_start` is set, it starts running when the page sends
+    /// its first command.
     ///
     /// # Errors
     /// Returns a message if the scenario cannot be run.
@@ -81,7 +82,7 @@ struct Runner {
     speed: f64,
     /// The real and virtual time at which the run was resumed. `None` while paused.
     running: Option<(Instant, Duration)>,
-    /// Whether the next command starts the run.
+    /// Whether the simulation starts running when the page sends its next command.
     auto_start: bool,
 }
 
@@ -109,8 +110,9 @@ impl Runner {
         }
     }
 
-    /// Simulates up to the virtual time that is due at the current speed. If that takes too many
-    /// events, pacing restarts from the time reached, and the run does not try to catch up.
+    /// Simulates up to the virtual time that is due at the current speed. Stops early after
+    /// `TURN_EVENT_COUNT_MAX` events. In that case, later pacing is measured from the time reached,
+    /// so the simulation does not try to catch up.
     fn advance(&mut self) {
         let Some((since, from)) = self.running else { return };
         let until = from + since.elapsed().mul_f64(self.speed);
@@ -126,7 +128,8 @@ impl Runner {
         self.running = Some((Instant::now(), self.live.now()));
     }
 
-    /// Executes a command. Returns true if the response should include the run.
+    /// Executes a command. Returns true if the response should include the recording of the run so
+    /// far.
     fn execute(&mut self, text: &str) -> Result<bool, String> {
         let command: Value = serde_json::from_str(text).map_err(|error| error.to_string())?;
         let time = || {
