@@ -1,7 +1,7 @@
 //! Blanked payloads: bytes that a recording replaces with zeroes and stores as a length.
 //!
-//! A lane's behaviour may depend on a payload's length but never on its contents, so a recording of
-//! the lane needs only the length.
+//! A recorded component may depend on a payload's length but never on its contents, so replaying
+//! the recording needs only the length.
 
 use std::sync::LazyLock;
 

@@ -42,7 +42,7 @@ pub enum DecodeError {
         value: u64,
     },
     /// Bytes were left over after the last field.
-    #[error("{count} bytes after the end")]
+    #[error("{count} unexpected bytes after the last field")]
     Trailing {
         /// The number of trailing bytes.
         count: usize,

@@ -58,7 +58,7 @@ impl DiskError {
 }
 
 /// A directory of files. Paths are relative, `/`-separated, and at most two levels deep. Handles
-/// are cheap to clone ([`Disk::handle`]) and may be used from different lanes.
+/// are cheap to clone ([`Disk::handle`]) and may be used from different threads.
 pub trait Disk: fmt::Debug + Send + Sync {
     /// Another handle on the same directory.
     fn handle(&self) -> Box<dyn Disk>;
@@ -99,7 +99,7 @@ pub trait Disk: fmt::Debug + Send + Sync {
     /// Any IO error.
     fn list(&self, dir: &str) -> Result<Vec<String>, DiskError>;
 
-    /// Makes the names in a directory ("" is the root) durable.
+    /// Makes file creations, renames and removals in a directory ("" is the root) durable.
     ///
     /// # Errors
     /// Any IO error, after which the process must exit.

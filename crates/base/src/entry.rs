@@ -197,8 +197,9 @@ pub struct HardState {
     pub commit: Index,
 }
 
-/// The state that consensus persists in one turn. The journal makes it durable and responds with
-/// its id. Writes are processed strictly in order of `id`.
+/// The hard state and log entries that consensus persists after one batch of inputs. The journal
+/// makes them durable and responds with the write's id. Writes are processed strictly in order of
+/// `id`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Write {
     /// The id that the journal reports once this write is durable. Strictly increasing.

@@ -21,8 +21,8 @@ pub const REQUEST_SIZE_BYTES_CEILING: usize = 32 << 20;
 /// Highest configurable number of operations in one branch of a transaction.
 pub const TXN_OPS_CEILING: usize = 65_536;
 
-/// The log's fixed-width encoding of a transaction is larger than protobuf. This bounds the extra
-/// bytes for one comparison, one success operation and one failure operation.
+/// A transaction is larger in the log's fixed-width encoding than in protobuf. This is the maximum
+/// difference in bytes for one comparison, one success operation and one failure operation.
 pub const TXN_OP_OVERHEAD_BYTES: usize = 160;
 
 /// Largest entry payload when all limits are configured to their ceilings.
@@ -52,8 +52,8 @@ const _: () = assert!(ENTRY_SIZE_BYTES_MAX < FRAME_SIZE_BYTES_MAX, "one entry mu
 /// the amount that consensus allows in flight to one follower.
 pub const PEER_QUEUE_SIZE_BYTES_MAX: usize = 16 << 20;
 
-/// Maximum bytes of frames from all peers that are queued for a server's core: a few Append
-/// windows.
+/// Maximum bytes of received frames, from all peers together, that wait for the server to process
+/// them. This is a few times the amount that a leader may have in flight to one follower.
 pub const PEER_INBOX_SIZE_BYTES_MAX: usize = 64 << 20;
 
 /// Memory overhead of a queued frame.

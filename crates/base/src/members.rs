@@ -260,13 +260,14 @@ impl Members {
         &self.learners
     }
 
-    /// Whether two sets of voters must agree (Raft §6).
+    /// Whether this is a joint configuration, in which both the old and the new voters must agree
+    /// (Raft §6).
     #[must_use]
     pub fn is_joint(&self) -> bool {
         !self.voters_outgoing.is_empty()
     }
 
-    /// Whether `id` has a vote, in either half.
+    /// Whether `id` is a voter. In a joint configuration, both old and new voters count.
     #[must_use]
     pub fn is_voter(&self, id: MemberId) -> bool {
         self.voters.binary_search(&id).is_ok() || self.voters_outgoing.binary_search(&id).is_ok()
@@ -306,7 +307,7 @@ impl Members {
         }
     }
 
-    /// The entry of `id` among the learners.
+    /// The learner with this `id`, if there is one.
     #[must_use]
     pub fn learner(&self, id: MemberId) -> Option<Learner> {
         let at = self.learners.binary_search_by_key(&id, |learner| learner.id).ok()?;

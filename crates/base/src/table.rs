@@ -12,7 +12,7 @@ use crate::{Position, disk::DiskError};
 pub enum TableId {
     /// 17-byte revision key → protobuf `KeyValue`, as in etcd's backend.
     Records = 0,
-    /// Client id → session with its window of results.
+    /// Client id → session, with the results of its recent operations for deduplicating retries.
     Sessions = 1,
     /// Single values: applied position, configuration, compaction, cluster version.
     Meta = 2,
@@ -81,7 +81,7 @@ pub struct Checkpoint {
 /// server must be rebuilt from a peer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Damage {
-    /// The index references a record that the table lacks, or data failed its checksum.
+    /// The key index references a record that the table lacks, or data failed its checksum.
     #[error("{what}: {detail}")]
     Lost {
         /// The affected file, table or record.

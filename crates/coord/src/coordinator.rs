@@ -79,7 +79,7 @@ pub enum Event {
     NewLeader(u64),
     /// A server was asked for the position of its last log entry, because the leader is dead.
     LogStateAsked(u64),
-    /// The leader is dead; this server should campaign.
+    /// The leader is dead, and `server` was sent a hint to start an election.
     Hinted {
         /// The suggested candidate.
         server: u64,
@@ -96,7 +96,7 @@ pub enum Event {
     Refused(String),
     /// A client has asked for the leader.
     LeaderAsked(String),
-    /// The leader was sent to a client.
+    /// A client was notified of the current leader.
     LeaderTold {
         /// The client.
         client: String,
@@ -125,7 +125,7 @@ pub struct Coordinator {
     is_view_stale: bool,
     /// Whether [`Event::AllServersJoined`] has been emitted.
     have_all_joined: bool,
-    /// The request for log positions that was sent after the leader failed.
+    /// The request for each server's last log position, sent after the leader failed.
     inquiry: Option<Inquiry>,
     hinted_at: Option<Instant>,
 }
@@ -142,7 +142,8 @@ struct Inquiry {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Cluster {
-    /// Formed by this coordinator. Its id is not known yet, because the servers derive it.
+    /// This coordinator formed the cluster. The servers derive the cluster id, and none has
+    /// reported it yet.
     Gathered,
     /// The cluster id that a server with data has reported.
     Known(u64),
@@ -160,7 +161,7 @@ struct Server {
     is_new: bool,
     /// Whether it has ever reported.
     has_joined: bool,
-    /// Whether it is considered dead and has not returned.
+    /// Whether the server was declared dead and has sent no report since.
     has_failed: bool,
 }
 
@@ -268,7 +269,8 @@ impl Coordinator {
         let id =
             hello.member.filter(|id| self.is_id_available(*id)).unwrap_or_else(|| self.free_id());
         if let Some(other) = self.gathering.insert(id, (link, hello)) {
-            // The previous holder had not requested this id, so move it to a free one.
+            // Another waiting server was given this id without requesting it. Give that server a
+            // free id instead.
             self.gathering.insert(self.free_id(), other);
         }
         out.push(Output::Event(Event::ServerWaiting(id)));
@@ -277,7 +279,7 @@ impl Coordinator {
         }
     }
 
-    /// Whether a requested id is valid and no earlier server has requested it.
+    /// Whether a requested member id is valid and no other waiting server has requested it.
     fn is_id_available(&self, id: u64) -> bool {
         let holder = self.gathering.get(&id);
         (1..=ID_MAX).contains(&id) && holder.is_none_or(|(_, other)| other.member != Some(id))
@@ -297,8 +299,8 @@ impl Coordinator {
             let (token, members) = (self.settings.token.clone(), members.clone());
             let welcome = Membership { member: id, token, members };
             out.push(Output::Server(link, ToServer::Welcome(welcome)));
-            // The server first creates its data directory, and counts as alive from its first
-            // report.
+            // The server must still create its data directory, so it counts as alive only once it
+            // sends its first report.
             self.servers.insert(id, Server::new(link, hello, now));
         }
     }

@@ -78,7 +78,7 @@ pub struct LogEnd {
 pub enum ToServer {
     /// All servers have connected, and form this cluster.
     Welcome(Membership),
-    /// A server with data is accepted, and should start reporting.
+    /// Accepts a server that already has a data directory. It should start sending status reports.
     Joined {},
     /// The server is rejected, for this reason.
     Refused(String),

@@ -27,7 +27,7 @@ pub struct Config {
     pub append_size_bytes_max: usize,
     /// The maximum number of unacknowledged Appends per follower.
     pub inflight_count_max: usize,
-    /// The maximum size of the entries in those Appends.
+    /// The maximum total size of the entries in unacknowledged Appends, per follower.
     pub inflight_bytes_max: usize,
     /// A follower catches up on the separate bulk connection if it lags by more than this many
     /// bytes, or needs entries that are no longer in memory. It switches back once the remaining
@@ -203,8 +203,9 @@ impl Start {
         self.validate_tail()
     }
 
-    /// Whether the newest configuration in the log is committed and has no other voter. The table's
-    /// configuration is not consulted, because the lost entries after it may have added voters.
+    /// Whether the newest configuration in the log is committed and `id` is its only voter. The
+    /// configuration in the applied state is not used, because later entries that are now lost may
+    /// have added voters.
     fn is_certainly_alone(&self, id: MemberId) -> bool {
         let newest = self.tail.iter().rfind(|entry| entry.kind == EntryKind::Config);
         let whole = self.attested <= self.last.index;
@@ -241,15 +242,17 @@ pub enum StartError {
     /// The configuration is out of bounds.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// The table is ahead of the journal, so entries that were applied could be overwritten.
-    #[error("the table holds entries up to {applied}, the journal only up to {last}")]
+    /// The applied state is ahead of the journal, so entries that were applied could be
+    /// overwritten.
+    #[error("the table has applied entries up to {applied}, but the journal ends at {last}")]
     AppliedPastLog {
         /// End of the table.
         applied: Position,
         /// End of the journal.
         last: Position,
     },
-    /// Entries between the table and the journal are lost, and no peer can send a snapshot.
+    /// The entries between the applied state and the start of the journal are lost, and no peer can
+    /// send a snapshot.
     #[error(
         "the journal starts after {released}, the table ends at {applied}, and no other member \
          has the state"
@@ -260,15 +263,16 @@ pub enum StartError {
         /// End of the table.
         applied: Position,
     },
-    /// The hard state is older than the log that was written with it.
-    #[error("the hard state is at term {term}, the log ends at {last}")]
+    /// The hard state's term is lower than the term of the last log entry.
+    #[error("the hard state's term {term} is lower than that of the last log entry {last}")]
     TermBehindLog {
         /// Term of the hard state.
         term: Term,
         /// End of the journal.
         last: Position,
     },
-    /// The tail does not connect the applied position with the last one.
+    /// The recovered entries ([`Start::tail`]) do not span from the applied position to the end of
+    /// the log.
     #[error(
         "the log's tail runs from {first} to {last} and does not connect the applied position \
          to the end of the log"
@@ -279,7 +283,7 @@ pub enum StartError {
         /// Its end.
         last: Position,
     },
-    /// An entry of the tail is damaged or out of order.
+    /// An entry in [`Start::tail`] is damaged or out of order.
     #[error("entry {at} is damaged or out of order")]
     BadEntry {
         /// The entry's position.

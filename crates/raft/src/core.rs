@@ -31,8 +31,8 @@ pub(crate) struct Core {
     pub(crate) vote: Option<MemberId>,
     pub(crate) log: Log,
     pub(crate) disk_progress: DiskProgress,
-    /// The time since which the disk has completed nothing, for stall detection. Reset by each
-    /// completion, and by the first request to an idle disk.
+    /// The start of the current wait for the disk, for stall detection. Reset when a write or fetch
+    /// completes, and by the first request to an idle disk.
     disk_silent_since: Instant,
     pub(crate) commit: Index,
     /// The last entry delivered to the state machine.
@@ -48,7 +48,8 @@ pub(crate) struct Core {
     configurations: Vec<(Index, Arc<Members>)>,
     /// Whether the configuration, or its commit status, has changed since it was last reported.
     members_changed: bool,
-    /// Whether this server has an empty disk, and its peers have not yet confirmed that it is new.
+    /// Whether this server has an empty disk, and its peers have not yet confirmed that it is a new
+    /// member, not one with a wiped disk.
     pub(crate) awaits_admission: bool,
     /// Set if recovery found that durable entries were lost. This server neither votes nor
     /// campaigns until its log is durable up to this index again.
@@ -65,10 +66,11 @@ pub(crate) struct Core {
     /// The pending leadership transfer. It is kept across role changes until a leader is known.
     pub(crate) transfer: Option<Transfer>,
     next_fetch: u64,
-    /// The latest fetch that the journal has completed. Equals `next_fetch` if none is outstanding.
+    /// The id of the last completed fetch (a read of old entries from the journal). Equals
+    /// `next_fetch` if none is outstanding.
     completed_fetch: u64,
     next_context: u64,
-    /// Empty between turns.
+    /// The effects of the current batch of inputs. `Raft::finish` empties it.
     #[serde(skip)]
     pub(crate) outbox: Output,
 }
@@ -83,8 +85,8 @@ impl Core {
         let repair = start.attested.max(start.hard_state.commit);
         let base = start.base();
         let commit = start.hard_state.commit.min(start.last.index).max(base.index);
-        // The entry index of an outdated configuration is unknown. Zero marks this case, since no
-        // entry has index zero.
+        // If the startup configuration may be outdated, the index of its log entry is unknown. Use
+        // zero for that, since no entry has index zero.
         let members_from = if start.members_are_old { Index::ZERO } else { base.index };
         let mut core = Self {
             config,
@@ -180,7 +182,7 @@ impl Core {
     }
 
     fn last_configuration(&self) -> &(Index, Arc<Members>) {
-        self.configurations.last().expect("the first configuration is never removed")
+        self.configurations.last().expect("the list of configurations is never empty")
     }
 
     /// Whether this server alone is a quorum.
@@ -240,7 +242,8 @@ impl Core {
         self.prng.duration(timeout, timeout * 2)
     }
 
-    /// Draws the wait after a failed election. It is short during a failover.
+    /// Draws a random delay before retrying a failed election. It is short while the leader is
+    /// presumed dead.
     pub(crate) fn draw_retry(&mut self) -> Duration {
         if !self.is_failing_over() {
             return self.draw_timeout();
@@ -249,7 +252,7 @@ impl Core {
         self.prng.duration(least, least * 4)
     }
 
-    /// Draws the time to wait for votes.
+    /// Draws a random timeout for a candidate that waits for votes.
     pub(crate) fn draw_campaign(&mut self) -> Duration {
         if !self.is_failing_over() {
             return self.draw_timeout();
@@ -290,7 +293,7 @@ impl Core {
         self.next_context
     }
 
-    /// Sends a message in this turn, without waiting for the disk.
+    /// Sends a message with the next output, without waiting for the disk.
     pub(crate) fn send(&mut self, to: MemberId, body: Body) {
         assert!(to != self.id(), "a server must not send a message to itself");
         self.outbox.messages.push(Message { from: self.id(), to, term: self.term, body });
@@ -299,7 +302,7 @@ impl Core {
     /// Sends a promise: a message that waits until term, vote and the log up to `last` are durable.
     pub(crate) fn promise(&mut self, to: MemberId, body: Body, last: Index) {
         assert!(to != self.id(), "a server must not send a message to itself");
-        assert!(last <= self.log.last().index, "a promise must not extend past the log");
+        assert!(last <= self.log.last().index, "a message acknowledges entries past the log's end");
         self.disk_progress.hold_back(Message { from: self.id(), to, term: self.term, body }, last);
     }
 
@@ -311,7 +314,8 @@ impl Core {
         self.event(Event::Ignored { from, message, reason });
     }
 
-    /// Enters a later term without a vote, and drops the pending promises of the earlier term.
+    /// Enters a later term without a vote, and drops the unsent votes and acknowledgements of the
+    /// earlier term.
     pub(crate) fn set_term(&mut self, term: Term) {
         assert!(self.term < term, "the term must increase");
         self.term = term;
@@ -422,7 +426,8 @@ impl Core {
         }
     }
 
-    /// Completes an installation that replaced only the table. Applying resumes after `position`.
+    /// Completes a snapshot installation that replaced only the applied state. Applying resumes
+    /// after `position`.
     pub(crate) fn install_keeping_log(&mut self, position: Position, members: Members) {
         assert!(self.keeps_log(position), "an unexpected snapshot is being installed");
         let before = self.members().clone();
@@ -431,7 +436,8 @@ impl Core {
         self.finish_install(position, &before);
     }
 
-    /// Completes an installation that replaced table and journal, as if restarting from `position`.
+    /// Completes a snapshot installation that replaced the applied state and the journal, as if
+    /// restarting from `position`.
     pub(crate) fn install_replacing_log(&mut self, position: Position, members: Members) {
         assert!(self.commit < position.index, "the snapshot must be past the commit index");
         self.log = Log::at(position);
@@ -457,9 +463,9 @@ impl Core {
         }
     }
 
-    /// Whether the log window is full of entries that wait for the local disk or state machine. It
-    /// is never full if its entries only wait for a quorum: the leader already limits those, and
-    /// rejecting the entries that follow could prevent them from committing.
+    /// Whether the log window is full of entries that wait for the local disk or state machine.
+    /// Entries that only wait for a quorum never make it full: the leader already limits their
+    /// size, and they may be unable to commit until later entries are accepted.
     pub(crate) fn window_is_full(&self) -> bool {
         let catching_up =
             self.applied < self.commit || self.disk_progress.durable() < self.log.last().index;
@@ -467,7 +473,7 @@ impl Core {
         catching_up && limit <= self.log.window_size_bytes()
     }
 
-    /// Returns this turn's single write, if one is due.
+    /// Returns the single journal write for the current batch of inputs, if one is due.
     pub(crate) fn issue_write(&mut self) -> Option<Write> {
         if self.is_disk_idle() {
             self.disk_silent_since = self.now;
@@ -517,15 +523,19 @@ impl Core {
         let last = self.log.last();
         self.disk_progress.check(last.index);
         assert!(self.applied <= self.delivered, "applied is past delivered");
-        assert!(self.delivered <= self.commit, "delivered is past the commit index");
-        assert!(self.delivered <= self.disk_progress.durable(), "delivered is past durable");
+        assert!(self.delivered <= self.commit, "an uncommitted entry was delivered to be applied");
+        assert!(
+            self.delivered <= self.disk_progress.durable(),
+            "an entry was delivered to be applied before it was durable"
+        );
         assert!(self.commit <= last.index, "the commit index is past the end of the log");
         assert!(last.term <= self.term, "an entry is from a future term");
         assert!(self.log.released().index <= self.applied, "released is past applied");
     }
 }
 
-/// Applied entries may fill `1 / APPLIED_DIVISOR` of the window, for slightly lagging followers.
+/// Applied entries may fill `1 / APPLIED_DIVISOR` of the in-memory log window, so that slightly
+/// lagging followers are served without disk reads.
 const APPLIED_DIVISOR: usize = 4;
 
 /// A disk has stalled if it completes no write for this many election timeouts.

@@ -31,7 +31,7 @@ pub(crate) struct DiskProgress {
     durable: Index,
     /// The first index that has not been included in a write yet.
     unwritten_from: Index,
-    /// The truncation that the next write must perform first.
+    /// The index from which the next write must truncate the journal before it appends.
     truncate_from: Option<Index>,
     /// Term or vote have changed since the last write.
     hard_changed: bool,
@@ -55,7 +55,7 @@ struct Promise {
     message: Message,
 }
 
-/// The id, truncation and first entry index from which the caller builds the next write.
+/// A description of the next write, to which the caller adds the hard state and the entries.
 pub(crate) struct PendingWrite {
     pub(crate) id: WriteId,
     pub(crate) truncate_from: Option<Index>,
@@ -98,7 +98,7 @@ impl DiskProgress {
         self.hard_write <= self.done
     }
 
-    /// Records a change of term or vote. A new term drops the promises of the old one.
+    /// Records a change of term or vote. A new term drops the delayed messages of the old one.
     pub(crate) fn hard_state_changed(&mut self, term_changed: bool) {
         self.hard_changed = true;
         self.hard_write = self.issued.next();
@@ -134,13 +134,15 @@ impl DiskProgress {
         covering.expect("a written entry that is not durable is in an outstanding write").id
     }
 
-    /// Removes and returns the promises whose writes are durable, in order.
+    /// Removes and returns, in order, the delayed votes and acknowledgements whose writes are now
+    /// durable.
     pub(crate) fn take_due_promises(&mut self) -> Vec<Message> {
         let done = self.done;
         self.held.extract_if(.., |promise| promise.needs <= done).map(|p| p.message).collect()
     }
 
-    /// Truncates the log at `first`. Returns the number of dropped promises.
+    /// Truncates the log at `first`. Returns the number of delayed acknowledgements that this
+    /// drops.
     pub(crate) fn truncate(&mut self, first: Index) -> usize {
         if first < self.unwritten_from {
             self.truncate_from = Some(self.truncate_from.map_or(first, |from| from.min(first)));
@@ -216,17 +218,23 @@ impl DiskProgress {
         }
         assert!(self.durable < self.unwritten_from, "an unwritten entry is marked durable");
         for promise in &self.held {
-            assert!(promise.needs <= self.issued.next(), "a promise waits beyond the next write");
+            assert!(
+                promise.needs <= self.issued.next(),
+                "a delayed message depends on a write later than the next one"
+            );
         }
     }
 
-    /// Asserts the invariants at the end of a turn. `last` is the end of the log.
+    /// Asserts the invariants after a batch of inputs. `last` is the end of the log.
     pub(crate) fn check(&self, last: Index) {
         assert!(self.durable <= last, "the durable index is past the end of the log");
         assert!(self.unwritten_from <= last.next(), "a write is past the end of the log");
         assert!(self.hard_write <= self.issued, "a changed term or vote was not written");
         if let Some(last_held) = self.held.last() {
-            assert!(last_held.needs <= self.issued, "a promise waits for an unissued write");
+            assert!(
+                last_held.needs <= self.issued,
+                "a delayed message depends on an unissued write"
+            );
         }
     }
 }

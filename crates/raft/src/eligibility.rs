@@ -79,9 +79,9 @@ impl Raft {
         }
     }
 
-    /// Transfers leadership as soon as a leader without applied state has committed its log. A
-    /// successor that also lacks the state silently ignores the transfer, so the choice is random,
-    /// which lets a later attempt pick another server.
+    /// Transfers leadership as soon as a leader without applied state has committed its log. The
+    /// successor is chosen at random, because one that also lacks its applied state silently
+    /// ignores the transfer, and a later attempt must be able to pick another.
     pub(crate) fn hand_over_if_state_missing(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
         let due = self.core.is_state_missing() && leader.has_committed(&self.core);
@@ -94,9 +94,9 @@ impl Raft {
         }
     }
 
-    /// Whether a leader without applied state steps down at this heartbeat. If it has not started a
-    /// transfer, it lacks a successor or cannot commit, so it steps down at a random time to let
-    /// another server try.
+    /// Whether a leader without applied state steps down at this heartbeat. If no leadership
+    /// transfer is pending, the leader either has no successor or cannot commit. It then steps down
+    /// at a random time to let another server try.
     pub(crate) fn decides_to_step_down(&mut self) -> bool {
         let Config { election_timeout, heartbeat_interval, .. } = self.core.config;
         let timeout = election_timeout * STEP_DOWN_TIMEOUTS;

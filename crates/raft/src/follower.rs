@@ -65,7 +65,7 @@ impl Follower {
         self.deadline.min(self.reads.resend_at(core.config.heartbeat_interval))
     }
 
-    /// Forwards this turn's reads to the leader, and resends those that have no response.
+    /// Forwards new reads to the leader, and resends those that have no response.
     pub(crate) fn forward_reads(&mut self, core: &mut Core) {
         let Some(leader) = self.leader else {
             assert!(self.reads.is_empty(), "reads are pending without a known leader");
@@ -80,8 +80,8 @@ impl Follower {
 }
 
 impl Raft {
-    /// Records that a candidate's log is shorter. This is ignored while a leader is known, since
-    /// the candidate may catch up from that leader.
+    /// Records that a candidate's log is shorter than this server's, which lets a learner campaign.
+    /// This is ignored while a leader is known, since the candidate may catch up from that leader.
     pub(crate) fn record_shorter_log(&mut self) {
         if let Role::Follower(follower) = &mut self.role {
             follower.is_ahead |= follower.leader.is_none();
@@ -234,8 +234,8 @@ impl Raft {
 
     fn answer_accepted(&mut self, from: MemberId, end: Position, commit: Index) {
         let core = &mut self.core;
-        // Committed entries match every leader's log, so a stale Append is acknowledged up to the
-        // commit index.
+        // If the Append ends before the commit index, acknowledge up to the commit index anyway:
+        // committed entries match every leader's log.
         let matched = match core.log.term_at(core.commit) {
             Some(term) if end.index < core.commit => Position::new(term, core.commit),
             Some(_) | None => end,

@@ -15,7 +15,7 @@ use crate::{Change, Message};
 pub enum Input {
     /// A message from a peer, with arbitrary content.
     Receive(Message),
-    /// A local proposal. Its result is returned in the same turn.
+    /// A local proposal. The next call of `Raft::finish` returns its log position or its rejection.
     Propose {
         /// Identifies the request in the result.
         ticket: Ticket,
@@ -39,7 +39,7 @@ pub enum Input {
         /// The last applied entry.
         index: Index,
     },
-    /// The journal no longer holds entries up to here.
+    /// The journal was compacted, and no longer holds the entries up to this position.
     Released {
         /// The entry before the journal's first.
         position: Position,
@@ -48,23 +48,24 @@ pub enum Input {
     Fetched {
         /// Identifies the fetch.
         id: u64,
-        /// At least one entry, or `None` if the entries are released or corrupt.
+        /// At least one entry, or `None` if the entries are compacted or corrupt.
         entries: Option<Vec<Entry>>,
     },
-    /// The store starts to replace table and journal with a snapshot that [`Raft`](crate::Raft)
-    /// expects. Nothing is appended until the installation ends.
+    /// The store starts to replace the applied state and the journal with a snapshot that
+    /// [`Raft`](crate::Raft) expects. Nothing is appended until the installation ends.
     SnapshotInstalling {
         /// The last entry in the snapshot.
         position: Position,
     },
-    /// The store has durably replaced table and journal; the log restarts there.
+    /// A snapshot has durably replaced the applied state and the journal. The log continues after
+    /// `position`.
     SnapshotInstalled {
         /// The last entry in the snapshot.
         position: Position,
         /// The configuration at that entry.
         members: Members,
     },
-    /// The installation was aborted. Table and journal are unchanged.
+    /// The snapshot installation was aborted. The applied state and the journal are unchanged.
     SnapshotAbandoned,
     /// The outcome of a snapshot that this server sent.
     SnapshotReport {
@@ -83,9 +84,9 @@ pub enum Input {
         /// The peer.
         peer: MemberId,
     },
-    /// A local request to change the membership. Its result is returned in the same turn, with the
-    /// proposals. The change is complete when a non-joint configuration at or after the returned
-    /// position is committed.
+    /// A local request to change the membership. The next call of `Raft::finish` returns its result
+    /// in `Output::proposed`. The change is complete when a non-joint configuration at or after the
+    /// returned position is committed.
     ChangeMembers {
         /// Identifies the request in the result.
         ticket: Ticket,

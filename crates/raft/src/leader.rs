@@ -1,6 +1,7 @@
 //! The leader role: proposals, replication, commitment, heartbeats and reads.
 //!
-//! Messages are sent at the end of a turn, so all of its proposals share one Append per follower.
+//! Messages are sent after a batch of inputs, so all proposals in the batch share one Append per
+//! follower.
 //!
 //! Invariants:
 //! - the leader's log only grows (Raft §5.3);
@@ -183,7 +184,7 @@ impl Leader {
         self.heartbeat_at <= core.now
     }
 
-    /// Sends everything that is due at the end of a turn.
+    /// Sends the messages that are due after a batch of inputs.
     pub(crate) fn finish(&mut self, core: &mut Core) {
         let heartbeat_due = self.is_heartbeat_due(core);
         if heartbeat_due {
@@ -308,8 +309,8 @@ impl Leader {
         }
     }
 
-    /// Retries failed snapshots. It first probes the follower at the start of the journal, since
-    /// the follower may no longer need a snapshot.
+    /// Retries failed snapshot transfers. A retry first probes the follower at the start of the
+    /// journal, since the follower may no longer need a snapshot.
     fn retry_snapshots(&mut self, core: &mut Core) {
         let released = core.log.released();
         for progress in self.progress.values_mut() {
@@ -396,7 +397,8 @@ impl Leader {
         progress.record_match(matched, round);
         match &mut progress.state {
             State::Probe(search) => {
-                // A response to an earlier Append is not the result of the current probe.
+                // Only a response to the current probe advances the search, not one to an earlier
+                // Append.
                 if progress.sent.index <= matched.index {
                     match search.on_match(matched.index) {
                         Next::Found => progress.become_replicating(progress.matched),
@@ -419,7 +421,7 @@ impl Leader {
         self.advance_commit(core);
     }
 
-    /// Records the confirmed round, and detects lost Appends.
+    /// Records the heartbeat round that a follower has acknowledged, and detects lost Appends.
     fn on_heartbeat_answer(
         &mut self,
         core: &mut Core,

@@ -1,8 +1,8 @@
 //! Consensus without IO: elections, replication, reads and snapshot decisions.
 //!
-//! A [`Raft`] is one server. It takes any number of [`Input`]s in a turn, and [`Raft::finish`]
-//! returns the turn's [`Output`]. It has no clock, thread, file or socket. The same inputs at the
-//! same times give the same outputs, so a run can be recorded, replayed and simulated.
+//! A [`Raft`] is one server. It takes a batch of any number of [`Input`]s, and [`Raft::finish`]
+//! then returns the batch's [`Output`]. It has no clock, thread, file or socket. The same inputs at
+//! the same times give the same outputs, so a run can be recorded, replayed and simulated.
 //!
 //! # Roles
 //!

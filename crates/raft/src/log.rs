@@ -243,8 +243,8 @@ impl Log {
         self.join_runs();
     }
 
-    /// Extends the first run of equal terms back to `released` if that has the same term. Terms
-    /// never decrease, so all entries in between have that term too.
+    /// Extends the first run (consecutive entries with one term) back to `released`, if both have
+    /// the same term. Terms never decrease, so all entries in between have that term too.
     fn join_runs(&mut self) {
         if self.released.term == self.runs[0].term {
             self.runs[0].index = self.released.index;

@@ -36,9 +36,10 @@ use crate::{
 /// A server's current configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Membership {
-    /// The index of its entry. After a restart or snapshot, the applied index at that time.
+    /// The index of the configuration's log entry. If it was loaded at a restart or from a
+    /// snapshot, the applied index at that time.
     pub index: Index,
-    /// The members. Shared, so that reading the status copies no names.
+    /// The members, in an `Arc` so that reading the status does not copy their names and addresses.
     pub members: Arc<Members>,
     /// Whether the entry is known to be committed. Otherwise it may still be truncated.
     pub committed: bool,
@@ -61,7 +62,8 @@ impl Leader {
     ) -> Result<Position, Refusal> {
         self.check_can_append(core)?;
         if core.is_state_missing() {
-            // This leader may lack names and addresses, and would erase them on the other servers.
+            // Without its applied state, this leader may lack the members' names and addresses. A
+            // configuration that it appends would erase them on the other servers.
             return Err(Refusal::Busy);
         }
         if !self.has_committed(core) {
@@ -78,7 +80,7 @@ impl Leader {
         let before = core.members().clone();
         let position = self.append(core, EntryKind::Config, members.encode());
         self.track_members(core, &before);
-        // The read lease was confirmed by a majority of the old configuration.
+        // The read lease no longer holds: only a majority of the old configuration confirmed it.
         self.read_lease.invalidate();
         position
     }
@@ -147,7 +149,8 @@ impl Leader {
         let ready = |id: &MemberId| self.is_up_to_date(core, *id);
         let promoted = core.members().learners().iter().filter(|learner| learner.promote);
         let promoted: Vec<MemberId> = promoted.map(|learner| learner.id).filter(ready).collect();
-        // One promotion at a time needs no joint configuration, and no client waits for it.
+        // Promote one learner at a time, which needs no joint configuration. No client is waiting
+        // for these promotions.
         if let Some(id) = promoted.first()
             && let Ok(members) = change(core.members(), &[Change::Promote { id: *id }], |_| true)
         {
@@ -165,8 +168,8 @@ impl Leader {
     }
 
     /// Whether this leader must step down because a committed configuration does not list it as a
-    /// voter. It first commits an entry of its own term, or a learner that won an election would
-    /// step down before it has replicated its log.
+    /// voter. This is false until it has committed an entry of its own term. Otherwise a learner
+    /// that won an election would step down before replicating its log.
     pub(crate) fn is_dismissed(&self, core: &Core) -> bool {
         let has_no_vote =
             !core.members().is_voter(core.id()) && core.members_index() <= core.commit;

@@ -71,9 +71,10 @@ pub enum Body {
         /// Whether the follower accepted the entries.
         outcome: AppendOutcome,
     },
-    /// Asserts leadership, and starts the round that linearizable reads wait for.
+    /// Asserts leadership. Linearizable reads wait until a majority has acknowledged a round of
+    /// heartbeats.
     Heartbeat {
-        /// The number of this broadcast. Together with the term, it is unique.
+        /// The number of this heartbeat round, unique within the term.
         round: u64,
         /// The leader's commit index, capped at the receiver's match index.
         commit: Index,
@@ -96,8 +97,9 @@ pub enum Body {
         /// As in a heartbeat.
         commit: Index,
     },
-    /// Requests a snapshot, because the sender lost its table and has released the entries needed
-    /// to rebuild it. The sender still appends and votes. Sent with every heartbeat response.
+    /// Requests a snapshot, because the sender lost its applied state and has compacted the entries
+    /// needed to rebuild it. The sender still appends and votes. Sent with every heartbeat
+    /// response.
     SnapshotWanted,
     /// A follower's request for a read index.
     ReadRequest {

@@ -1,29 +1,31 @@
-//! The outputs of a Raft turn.
+//! The outputs of a Raft server after a batch of inputs.
 //!
 //! They are plain data, so that a server or a simulator can execute them in its own way and report
 //! the results as inputs.
 //!
-//! Invariant: every message here may be sent before the same turn's write is durable. Votes and
-//! acknowledgements that depend on the write appear in a later turn.
+//! Invariant: every message here may be sent before the write in the same [`Output`] is durable.
+//! Votes and acknowledgements that depend on the write appear in a later output.
 
 use kvraft_base::{Entry, Index, MemberId, Position, Term, Ticket, Write};
 
 use crate::{ChangeError, Membership, TransferError, message::Message};
 
-/// The effects of a turn. [`Raft::finish`](crate::Raft::finish) appends to the lists and sets the
-/// write.
+/// The effects of a batch of inputs. [`Raft::finish`](crate::Raft::finish) appends to the lists and
+/// sets `write`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Output {
     /// Messages to send immediately, in parallel with the write.
     pub messages: Vec<Message>,
-    /// The write to persist, in order of ids. Report its completion with `Durable`.
+    /// The hard state and entries to persist. Writes must be persisted in the order of their ids.
+    /// Report completion with `Input::Durable`.
     pub write: Option<Write>,
     /// Entries to apply: each once, contiguous, committed and locally durable.
     pub committed: Vec<Entry>,
     /// The log position of each proposal and membership change, or its rejection. An entry with a
     /// position may still fail to commit.
     pub proposed: Vec<(Ticket, Result<Position, Refusal>)>,
-    /// The index that the state machine must have applied before each read is served.
+    /// For each read, its rejection or its read index: the index that the state machine must apply
+    /// before serving it.
     pub reads: Vec<(Ticket, Result<Index, Refusal>)>,
     /// The result of each leadership transfer.
     pub transfers: Vec<(Ticket, Result<MemberId, Refusal>)>,
@@ -31,7 +33,7 @@ pub struct Output {
     pub fetches: Vec<Fetch>,
     /// Followers that need a snapshot.
     pub snapshots: Vec<SnapshotRequest>,
-    /// The current configuration: in the first turn, and whenever it changes or is committed.
+    /// The current configuration. Set in the first output, and whenever it changes or is committed.
     pub members: Option<Membership>,
     /// Events for logs and traces.
     pub events: Vec<Event>,
@@ -50,19 +52,21 @@ pub struct Fetch {
     pub first: Index,
     /// Last wanted entry; fewer may be returned.
     pub last: Index,
-    /// Encoded size of the entries to return; one entry may exceed it.
+    /// The maximum total encoded size of the entries to return. A single entry may exceed it.
     pub size_bytes_max: usize,
 }
 
-/// A follower that is behind the journal, or has lost its table.
+/// A request to send a snapshot to a follower that needs compacted entries or has lost its applied
+/// state.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct SnapshotRequest {
     /// The follower.
     pub to: MemberId,
-    /// The leader's term, for the notices that accompany the chunks.
+    /// The leader's term, for the `SnapshotNotice` that accompanies each snapshot chunk.
     pub term: Term,
     /// Whether the follower lacks only the applied state. The leader then cannot see from the match
-    /// index that the snapshot has arrived, so the follower repeats its request until it has.
+    /// index that the snapshot has arrived, so the follower repeats its request until the snapshot
+    /// arrives.
     pub state_only: bool,
 }
 
@@ -167,10 +171,12 @@ pub enum Event {
     LogTruncated {
         /// The first removed index.
         first: Index,
-        /// The number of pending acknowledgements that were dropped.
+        /// The number of unsent acknowledgements that were dropped because their entries were
+        /// removed.
         promises_dropped: usize,
     },
-    /// A configuration took effect, or came back because a later one was truncated.
+    /// A new configuration took effect, or an earlier one did again because the later entry was
+    /// truncated.
     MembersChanged {
         /// Its entry.
         index: Index,
@@ -217,7 +223,7 @@ pub enum Event {
         /// The index of the next entry that it needs.
         next: Index,
     },
-    /// The log restarted after an installed snapshot.
+    /// A snapshot was installed, and the log continues after its last entry.
     SnapshotInstalled {
         /// The last entry in the snapshot.
         position: Position,
@@ -243,19 +249,21 @@ pub enum Event {
         /// The durable index.
         durable: Index,
     },
-    /// This server is confirmed to be new, and now participates.
+    /// Peers have confirmed that this server is new, not one with a wiped disk, so it now votes and
+    /// responds.
     Admitted,
-    /// This server's disk is empty, and too few peers have confirmed that it is new.
+    /// This server's disk is empty, and too few peers have confirmed that it is new, not one with a
+    /// wiped disk.
     AdmissionAwaited {
         /// The peers that have not responded.
         silent: Vec<MemberId>,
     },
-    /// A peer is ignored because it belongs to a separately founded cluster with the same id, or
-    /// has a different data directory than before.
+    /// A peer is ignored because it belongs to another cluster that was bootstrapped with the same
+    /// id, or has a different data directory than before.
     StrangerMet {
         /// The peer.
         peer: MemberId,
-        /// Whether its cluster was founded separately under the same ids.
+        /// Whether the peer belongs to another cluster that was bootstrapped with the same ids.
         is_other_state: bool,
     },
     /// A message was ignored.
@@ -274,7 +282,7 @@ pub enum Event {
 pub enum IgnoreReason {
     /// It is for another server.
     WrongReceiver,
-    /// This server is still waiting for admission.
+    /// This server's disk is empty, and its peers have not yet confirmed that it is a new member.
     NotAdmitted,
     /// The sender is not in the configuration.
     UnknownMember,
@@ -298,6 +306,6 @@ pub enum IgnoreReason {
     SecondLeader,
     /// A snapshot is being installed.
     Installing,
-    /// The log window is full until the disk and the state machine catch up.
+    /// The in-memory log is at its size limit, until more entries are persisted and applied.
     WindowFull,
 }

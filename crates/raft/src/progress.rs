@@ -128,14 +128,14 @@ pub(crate) struct Search {
     bracketed: bool,
     /// The heartbeat round in which the pending probe was sent.
     waiting_since: Option<u64>,
-    /// Whether a probe was lost. Later probes then carry no entries, to stay small.
+    /// Whether a probe message was lost. Later probes then carry no entries, to stay small.
     lossy: bool,
 }
 
-/// The next step of a search.
+/// The next step of the search for the point where a follower's log diverges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Next {
-    /// Probe here.
+    /// Probe whether the follower's log matches at this index.
     Probe(Index),
     /// The known match is close enough to the divergence point: replicate from there.
     Found,
@@ -190,7 +190,7 @@ impl Search {
         commit: Index,
         matched: Index,
     ) -> Index {
-        assert!(matched < rejected, "a matched index was rejected");
+        assert!(matched < rejected, "the follower rejected an index that is known to match");
         self.waiting_since = None;
         self.conflict_count += 1;
         self.high = self.high.min(rejected).min(bound.next()).max(matched.next());
@@ -201,7 +201,7 @@ impl Search {
         assert!(self.low < self.high, "the search range is empty");
         let step = 1u64.checked_shl(self.conflict_count - 1).unwrap_or(u64::MAX) - 1;
         let target = Index(self.high.prev().0.saturating_sub(step));
-        // Stepping back to or below the known match also brackets the divergence point.
+        // Switch to binary search if the next step back would reach `low`, which is known to match.
         self.bracketed |= target <= self.low;
         match self.bracketed {
             true if self.is_narrow() => self.low,
@@ -242,7 +242,7 @@ struct SentAppend {
     /// The index of the Append's last entry.
     last: Index,
     size_bytes: usize,
-    /// The last heartbeat round when it was sent.
+    /// The leader's latest heartbeat round at the time this Append was sent.
     round: u64,
 }
 
@@ -308,15 +308,18 @@ impl Inflight {
         if *seen < received {
             (*seen, *moved_at) = (received, now);
         }
-        // A follower reports no progress while one large Append is in transit.
+        // Scale the timeout with the Append's size, because the follower reports no progress while
+        // a large Append is in transit.
         let periods = 1 + oldest.size_bytes / TRANSFER_BYTES_PER_PERIOD;
         let timeout = timeout.saturating_mul(u32::try_from(periods).unwrap_or(u32::MAX));
         missing && timeout <= now.since(*moved_at)
     }
 }
 
-/// An Append gets one more election timeout to arrive for each multiple of this size.
+/// For every this many bytes in an Append, the leader waits one more election timeout before it
+/// considers the Append lost.
 const TRANSFER_BYTES_PER_PERIOD: usize = 4 << 20;
 
-/// A gap of at most this many entries is resent instead of searched further.
+/// Probing stops once the divergence point is narrowed to this many entries. They are resent
+/// instead.
 const GAP_COUNT_MAX: u64 = 64;

@@ -8,7 +8,7 @@
 //!   §6);
 //! - each voter counts once per half, and non-voters never count.
 //!
-//! These functions run in every turn, so they do not allocate.
+//! These functions run for every batch of inputs, so they do not allocate.
 
 use kvraft_base::{MemberId, Members, limits, majority};
 

@@ -58,7 +58,8 @@ impl Raft {
         self.core.awaits_admission = true;
     }
 
-    /// Lets this server participate, after its peers have confirmed that it is new.
+    /// Lets this server participate, after its peers have confirmed that it is a new member, not
+    /// one with a wiped disk.
     pub fn admit(&mut self) {
         self.core.awaits_admission = false;
         if let Role::Follower(follower) = &mut self.role
@@ -98,7 +99,7 @@ impl Raft {
         self.core.awaits_admission
     }
 
-    /// Handles one input. Its effects are returned at the end of the turn.
+    /// Handles one input. Its effects are returned by the next call of [`Raft::finish`].
     ///
     /// # Panics
     /// If an input other than a peer's message contradicts this server's state. Local components
@@ -155,8 +156,8 @@ impl Raft {
         }
     }
 
-    /// Ends the turn: fires expired deadlines, builds the Appends and the write, and moves all
-    /// effects to `out`.
+    /// Ends a batch of inputs: fires expired deadlines, builds the Appends and the write, and moves
+    /// all effects to `out`.
     ///
     /// # Panics
     /// If an invariant is violated, which is a bug.
@@ -171,7 +172,7 @@ impl Raft {
         self.stop_if_dismissed();
         self.hand_over_if_state_missing();
         self.hand_over_if_disk_hangs();
-        assert!(out.write.is_none(), "the caller must take the previous turn's write");
+        assert!(out.write.is_none(), "the caller must take the previous write first");
         out.write = self.core.issue_write();
         let promises = self.core.disk_progress.take_due_promises();
         self.core.outbox.messages.extend(promises);
@@ -209,7 +210,8 @@ impl Raft {
     /// commands. Consensus uses only their length.
     #[must_use]
     pub fn with_blank_payloads(&mut self) -> Self {
-        // The log is moved out so that the clone does not copy payloads that would be dropped.
+        // Move the log out before cloning, because the copy gets a log with zeroed payloads
+        // instead.
         let log = std::mem::replace(&mut self.core.log, Log::at(Position::ZERO));
         let mut copy = self.clone();
         copy.core.log = log.with_blank_payloads(self.core.applied);
@@ -323,8 +325,8 @@ impl Raft {
             && core.installing.is_none_or(|installing| installing == position)
     }
 
-    /// Whether installing the expected snapshot at `position` replaces only the table. Otherwise
-    /// the journal must be reset, too.
+    /// Whether installing the expected snapshot at `position` replaces only the applied state.
+    /// Otherwise the journal must be reset, too.
     #[must_use]
     pub fn keeps_log(&self, position: Position) -> bool {
         self.core.keeps_log(position)

@@ -40,7 +40,8 @@ impl LeaseReads {
     }
 }
 
-/// A leader's read lease. Without [`LeaseReads`], no round is recorded and it never holds.
+/// A leader's read lease. Without [`LeaseReads`], no heartbeat round is recorded and the lease is
+/// never valid.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct ReadLease {
     /// Rounds that are not confirmed yet, by number, and when each was sent. Oldest first.
@@ -87,5 +88,6 @@ impl ReadLease {
     }
 }
 
-/// The maximum number of tracked rounds. An older one would barely extend the read lease.
+/// The maximum number of unconfirmed heartbeat rounds that are tracked. Confirming an older round
+/// would barely extend the read lease.
 const ROUND_COUNT_MAX: usize = 64;

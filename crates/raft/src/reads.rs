@@ -52,7 +52,7 @@ impl LeaderReads {
         self.waiting.push(reader);
     }
 
-    /// Removes the waiting reads, to serve them without a round.
+    /// Removes the waiting reads, to serve them without a heartbeat round.
     pub(crate) fn take_waiting(&mut self) -> Vec<Reader> {
         self.count -= self.waiting.len();
         std::mem::take(&mut self.waiting)
@@ -97,8 +97,9 @@ impl LeaderReads {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct ForwardedReads {
     waiting: Vec<Ticket>,
-    /// Pending requests, oldest first: the context, the local commit index at that time, and the
-    /// reads. Contexts increase, and a later response also serves earlier requests.
+    /// Pending read index requests, oldest first: the request id (context), the local commit index
+    /// when it was sent, and its reads. Ids increase, and a later response also serves earlier
+    /// requests.
     asked: VecDeque<(u64, Index, Vec<Ticket>)>,
     asked_at: Instant,
     last_context: u64,
@@ -119,7 +120,7 @@ impl ForwardedReads {
         self.waiting.push(ticket);
     }
 
-    /// The time at which an unanswered request is retried, with a new context.
+    /// The time at which an unanswered request is retried, with a new request id.
     pub(crate) fn resend_at(&self, interval: std::time::Duration) -> Instant {
         if self.asked.is_empty() { Instant::NEVER } else { self.asked_at + interval }
     }
@@ -129,7 +130,8 @@ impl ForwardedReads {
         may_ask || self.resend_at(interval) <= now
     }
 
-    /// Assigns the waiting reads to a request with `context`. `commit` is the local commit index.
+    /// Assigns the waiting reads to a read index request with the id `context`. `commit` is the
+    /// local commit index.
     pub(crate) fn ask(&mut self, now: Instant, context: u64, commit: Index) {
         assert!(self.last_context < context, "read contexts must increase");
         self.last_context = context;
@@ -139,18 +141,18 @@ impl ForwardedReads {
         }
     }
 
-    /// The local commit index that was recorded with the newest pending request up to `context`. A
-    /// valid read index in the response is not below it.
+    /// This server's commit index when it sent the newest pending request with an id up to
+    /// `context`. A valid read index in the response is at least this high.
     pub(crate) fn commit_when_asked(&self, context: u64) -> Index {
         if self.last_context < context {
-            // The request came from an earlier process run.
+            // This id was not issued since startup, so the request predates a restart.
             return Index::ZERO;
         }
         let served = self.asked.iter().rev().find(|asked| asked.0 <= context);
         served.map_or(Index::ZERO, |asked| asked.1)
     }
 
-    /// Removes and returns the reads of all requests up to `context`.
+    /// Removes and returns the reads of all read index requests with an id up to `context`.
     pub(crate) fn answer(&mut self, context: u64) -> Vec<Ticket> {
         if self.last_context < context {
             return Vec::new();
@@ -173,7 +175,8 @@ impl ForwardedReads {
     }
 }
 
-/// The maximum number of rounds in flight. Later reads wait for a response or a regular heartbeat.
+/// The maximum number of heartbeat rounds or forwarded read index requests in flight. Later reads
+/// wait for a response or a regular heartbeat.
 const ROUND_COUNT_MAX: usize = 16;
 
 /// Reads that may wait at one server; further ones are refused as busy.

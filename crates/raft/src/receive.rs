@@ -67,7 +67,7 @@ impl Raft {
             // old term must be able to grant a pre-vote, or a majority of such voters could never
             // elect a leader.
             Body::PreVoteRequest { .. } | Body::PreVoteAnswer { .. } => return true,
-            // Any response carries the later term, which makes the sender step down.
+            // Respond to stale requests, so that the sender learns the later term and steps down.
             Body::VoteRequest { .. } => {
                 self.core.promise(from, Body::VoteAnswer { granted: false }, Index::ZERO);
             }

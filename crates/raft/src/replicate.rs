@@ -1,5 +1,5 @@
-//! Replication to one follower: probing for the match, pipelining entries, and requesting a
-//! snapshot if the journal has released them.
+//! Replication to one follower: probing for the last matching entry, pipelining entries, and
+//! requesting a snapshot if the needed entries are compacted.
 
 use kvraft_base::{Entry, Index, MemberId, Position, limits};
 
@@ -20,7 +20,7 @@ pub(crate) fn on_conflict(
 ) {
     let expected = match &progress.state {
         State::Probe(search) => search.is_waiting() && rejected == progress.sent,
-        // Appends overtook each other, or one was lost.
+        // A rejection during pipelining means that Appends were reordered or one was lost.
         State::Replicate { .. } => rejected.index <= progress.sent.index,
         State::Snapshot { .. } => false,
     };
@@ -39,7 +39,7 @@ pub(crate) fn on_conflict(
 }
 
 /// Moves the probe to `target`, or the nearest earlier index with a known term. Requests a snapshot
-/// if every possible match is before the journal's start.
+/// if the two logs can only match before the start of the journal.
 pub(crate) fn move_probe(core: &mut Core, peer: MemberId, progress: &mut Progress, target: Index) {
     let State::Probe(search) = &progress.state else { return };
     let released = core.log.released().index;
@@ -137,12 +137,13 @@ pub(crate) fn request_snapshot(core: &mut Core, peer: MemberId, progress: &mut P
     progress.state = State::Snapshot { retry_at: None };
     progress.sent = progress.matched;
     if progress.send_until.is_some() {
-        // A removed member is not worth a snapshot.
+        // Stop replicating to a removed member instead of sending it a snapshot.
         progress.send_until = Some(core.now);
         return;
     }
     if core.is_state_missing() {
-        // This leader has no snapshot, but its successor may.
+        // This leader has lost its applied state, so it cannot send a snapshot. The next leader may
+        // be able to.
         progress.state =
             State::Snapshot { retry_at: Some(core.now + core.config.election_timeout) };
         return;

@@ -58,8 +58,8 @@ impl Raft {
                 if self.core.eligibility() == Eligibility::Always {
                     return self.become_pre_candidate();
                 }
-                // A server that is not always eligible does not retry at once. It becomes a
-                // follower, and decides again at its next timeout.
+                // A server that may campaign only conditionally (see `Eligibility`) does not retry
+                // at once. It becomes a follower, and decides again at its next timeout.
                 self.become_follower(self.core.term, None);
                 self.restart_timer();
             }
@@ -79,7 +79,8 @@ impl Raft {
         if leader.is_none()
             && let Some(deadline) = self.election_deadline()
         {
-            // A new term without a leader does not postpone this server's own campaign.
+            // Keep the earlier election deadline: a new term without a leader must not postpone
+            // this server's own campaign.
             follower.deadline = follower.deadline.min(deadline.max(self.core.now));
         }
         self.transition(Role::Follower(follower));

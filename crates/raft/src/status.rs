@@ -74,7 +74,7 @@ pub struct PeerStatus {
 /// The replication state of a follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum PeerState {
-    /// Searching for the match, one Append at a time.
+    /// Searching for the last entry that both logs share, one Append at a time.
     Probe,
     /// Pipelining entries.
     Replicate,
@@ -89,8 +89,8 @@ impl crate::Raft {
         self.core.log.term_at(index)
     }
 
-    /// Whether Appends to this follower carry a backlog. They can use the bulk connection, since
-    /// they are never in flight together with new entries.
+    /// Whether this follower is catching up on old entries. Those Appends can use the separate bulk
+    /// connection, since they are never in flight together with new entries.
     #[must_use]
     pub fn is_catching_up(&self, peer: MemberId) -> bool {
         self.as_leader().is_some_and(|leader| leader.is_catching_up(peer))
@@ -103,8 +103,8 @@ impl crate::Raft {
         self.as_leader().is_some_and(|leader| leader.is_up_to_date(&self.core, peer))
     }
 
-    /// Whether this server has a log but not the applied state before it. It must not serve clients
-    /// until a snapshot arrives.
+    /// Whether this server still has its log but has lost the applied state that the log builds on.
+    /// It must not serve clients until a snapshot arrives.
     #[must_use]
     pub fn is_state_missing(&self) -> bool {
         self.core.is_state_missing()

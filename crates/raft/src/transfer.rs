@@ -43,13 +43,14 @@ pub enum TransferError {
     /// The successor must be another server.
     #[error("member {0:x} is already the leader")]
     AlreadyLeads(MemberId),
-    /// The successor must be a voter of the new configuration.
+    /// The successor must be a voter, and must remain one after any pending membership change.
     #[error("member {0:x} is not a voter, or is being removed or demoted")]
     NotAVoter(MemberId),
     /// The successor's connection is closed.
     #[error("member {0:x} cannot be reached")]
     Unreachable(MemberId),
-    /// The successor is being probed, or needs a snapshot.
+    /// The leader has not yet found where the successor's log matches its own, or the successor
+    /// needs a snapshot.
     #[error("member {0:x} is too far behind")]
     Behind(MemberId),
     /// There is no other voter that could lead.
@@ -185,7 +186,8 @@ impl Raft {
         let leads = matches!(self.role, Role::Leader(_));
         if leads && (self.core.is_state_missing() || self.core.disk_hangs()) {
             // This leader cannot serve clients, so it steps down. A majority usually has its log by
-            // now, so a healthy server can win. If not, a later leader may manage the transfer.
+            // now, so a healthy server can win the election. If not, a transfer may succeed in a
+            // later term.
             self.become_follower(self.core.term, None);
         }
     }

@@ -13,8 +13,8 @@ pub enum Failure {
     Unknown,
     /// The server rejected this operation, and would reject a retry.
     Refused,
-    /// The client is not authenticated or lacks the permission. This reveals nothing about earlier
-    /// attempts.
+    /// The client is not authenticated or lacks the permission. An earlier attempt of the same
+    /// operation may still have been executed.
     Denied,
     /// The server does not know the session: expired, closed, or never opened.
     SessionLost,

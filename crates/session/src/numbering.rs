@@ -33,7 +33,7 @@ impl Numbering {
     pub(crate) fn session_op(&self, op: OpId) -> SessionOp {
         assert!(self.pending.contains(&op), "an ended operation is never sent again");
         let acked = self.pending.first().map_or(self.last, |oldest| oldest.prev());
-        assert!(acked < op, "an operation is not acknowledged while it is in flight");
+        assert!(acked < op, "`acked` must be below every pending sequence number");
         SessionOp { client: self.client, op, acked }
     }
 

@@ -17,7 +17,8 @@ impl fmt::Display for EndpointId {
 pub enum Mode {
     /// Always use this server, and wait for it if it is down.
     Pinned(EndpointId),
-    /// Use the last working or hinted server, and move to the next one on failure.
+    /// Use the server that last worked or was suggested (such as the leader), and move to the next
+    /// one on failure.
     Roaming,
 }
 
@@ -52,7 +53,8 @@ impl Route {
         }
     }
 
-    /// Selects a hinted server, unless the client is pinned or the hint is out of range.
+    /// Switches to `endpoint`, unless the client is pinned to one server or `endpoint` is not in
+    /// the list.
     pub(crate) fn prefer(&mut self, endpoint: EndpointId) {
         if self.mode == Mode::Roaming && endpoint.0 < self.endpoint_count {
             self.current = endpoint;

@@ -70,19 +70,20 @@ const DOUBLINGS_MAX: u32 = 10;
 /// Whether an operation is safe to execute twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Kind {
-    /// Idempotent: a read, or opening a session (an unused one expires).
+    /// Safe to retry: a read, or opening a session. A duplicate session is harmless, because it is
+    /// never used and expires.
     Repeatable,
     /// A change to the store. It is safe to retry only with a sequence number from a session.
     Mutation,
-    /// A change that sessions do not cover. It has no sequence number, and is not retried after an
-    /// unknown outcome.
+    /// A change that servers do not deduplicate, even in a session. It has no sequence number, and
+    /// is not retried after an unknown outcome.
     Once,
 }
 
 /// A pending request. The caller must end it with [`Session::succeed`], [`Session::abandon`], or a
 /// [`Session::fail`] that returns [`Next::End`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-#[must_use = "an operation that is not ended keeps its number in flight"]
+#[must_use = "an operation's sequence number stays pending until the operation is ended"]
 pub struct Operation {
     kind: Kind,
     number: Option<(ClientId, OpId)>,
@@ -121,16 +122,17 @@ impl Operation {
 pub struct Attempt {
     /// The server to send the request to.
     pub endpoint: EndpointId,
-    /// The time at which the attempt times out. That is a [`Failure::Unknown`] if it was sent.
+    /// The time at which the attempt times out. If the request was sent, a timeout counts as
+    /// [`Failure::Unknown`].
     pub deadline: Instant,
-    /// The session metadata of a numbered operation.
+    /// The session id and sequence numbers to send, if the operation has a sequence number.
     pub session_op: Option<SessionOp>,
 }
 
-/// How an operation without a result ended.
+/// The final outcome of an operation that failed to get a result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Ending {
-    /// Not executed: no attempt reached the log in time.
+    /// Not executed: no attempt was appended to the Raft log before the operation timed out.
     NotDone,
     /// Rejected by the server. The operation was not executed and never will be.
     Refused,
@@ -200,7 +202,7 @@ impl Session {
         self.numbering.as_ref().map(Numbering::last)
     }
 
-    /// How many numbered mutations have not ended.
+    /// The number of pending operations that have a sequence number.
     #[must_use]
     pub fn pending_count(&self) -> usize {
         self.numbering.as_ref().map_or(0, Numbering::pending_count)
@@ -255,13 +257,14 @@ impl Session {
         operation.attempt_at = now;
     }
 
-    /// Returns the next attempt, or `None` if a numbered operation's session was replaced. The
-    /// caller then reports [`Failure::SessionLost`].
+    /// Returns the next attempt, or `None` if the operation's sequence number belongs to a session
+    /// that is no longer in use. The caller then reports [`Failure::SessionLost`].
     #[must_use]
     pub fn attempt(&self, now: Instant, operation: &Operation) -> Option<Attempt> {
         assert!(
             !operation.may_have_executed || operation.is_repeatable(),
-            "an unnumbered mutation is never retried after an unknown outcome"
+            "a mutation without a sequence number must not be retried after an unknown \
+             outcome"
         );
         let session_op = match operation.number {
             None => None,
@@ -308,8 +311,8 @@ impl Session {
                 self.route.leave(endpoint);
                 Next::End(Ending::Unknown)
             }
-            // For a numbered operation, a rejection is its final outcome, even after earlier
-            // attempts.
+            // If the operation has a sequence number, a rejection is its final outcome, even if an
+            // earlier attempt had an unknown outcome.
             Failure::Refused => Next::End(Ending::Refused),
             Failure::Denied if !operation.may_have_executed => Next::End(Ending::Refused),
             Failure::Denied | Failure::ResultLost => Next::End(Ending::Unknown),

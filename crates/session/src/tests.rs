@@ -74,7 +74,7 @@ fn unnumbered_mutation_moves_on_when_it_was_not_sent() {
     session.succeed(put);
 }
 
-/// The sequence number lets the next server detect the duplicate.
+/// A retry keeps its sequence number, so that the next server can detect the duplicate.
 #[test]
 fn numbered_mutation_is_resent_under_the_same_number() {
     let mut session = with_session();
@@ -148,7 +148,7 @@ fn attempt_timeout_doubles_after_each_timeout() {
     let mut session = with_session();
     let mut read = session.begin(START, Kind::Repeatable);
     let first = attempt(&session, &read);
-    // A broken connection is not a timeout.
+    // A broken connection does not count as a timeout, so the attempt timeout does not double.
     let next = session.fail(START, &mut read, first.endpoint, Failure::Unknown);
     assert_eq!(next, Next::Retry { at: START });
     let second = attempt(&session, &read);

@@ -94,7 +94,8 @@ impl Goal {
         self == Self::FailsAny || self == Self::Fails(check)
     }
 
-    /// Returns whether a finished sweep meets the goal, and a description of the evidence.
+    /// Returns whether the totals over all simulated seeds meet the goal, and a description of the
+    /// evidence.
     fn evaluate(self, totals: &Totals) -> (bool, String) {
         if let Self::Never(counter) = self {
             let row = totals.sometimes.rows().into_iter().find(|(name, _)| *name == counter);
@@ -208,7 +209,7 @@ fn hunt(arguments: &Arguments) -> Result<Value, String> {
     }))
 }
 
-/// Runs a plan, and writes its page.
+/// Simulates the run in the file `plan`, and writes its HTML report to `folder`.
 fn replay(plan: &Path, folder: &Path) -> Result<Value, String> {
     let wrong = |error: &dyn std::fmt::Display| format!("{}: {error}", plan.display());
     let text = std::fs::read_to_string(plan).map_err(|error| wrong(&error))?;
@@ -225,12 +226,13 @@ fn shrink(arguments: &Arguments, report: &Report) -> Option<Minimized> {
     minimize(report, &arguments.threads(arguments.shrink_seconds), |Scenario { plan, .. }, _| {
         let left = (plan.operation_count(), plan.faults().len());
         if arguments.progress && printed.replace(left) != Some(left) {
-            eprintln!("  {} operations and {} faults are left", left.0, left.1);
+            eprintln!("  shrunk to {} operations and {} faults", left.0, left.1);
         }
     })
 }
 
-/// Writes a run, and the page that shows it. Returns the check that it fails.
+/// Writes a simulator run to `folder` as `run.plan` and `run.html`. Returns the name of the check
+/// that the run violates, if any.
 fn write(folder: &Path, run: &Scenario) -> Result<Option<&'static str>, String> {
     let wrong = |error: std::io::Error| format!("cannot write into {}: {error}", folder.display());
     std::fs::create_dir_all(folder).map_err(wrong)?;

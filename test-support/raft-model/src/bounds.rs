@@ -133,7 +133,7 @@ impl Bounds {
         Ok(bounds)
     }
 
-    /// The searches for planted bugs, shallow ones first.
+    /// The model-checking runs that look for planted bugs, shallowest first.
     #[must_use]
     pub fn hunt() -> Vec<Search> {
         let crash = Self { crash_total_max: 1, ..Self::ELECTIONS };

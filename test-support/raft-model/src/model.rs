@@ -36,7 +36,7 @@ pub enum Action {
 /// The neighbours whose votes a candidate requests, in addition to its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Voters {
-    /// None, because the candidate is the only voter.
+    /// Neither neighbour, because the candidate is the only voter.
     None,
     /// The right neighbour.
     Right,
@@ -61,7 +61,7 @@ impl Voters {
     }
 }
 
-/// The group as a model for the checker.
+/// The three-server Raft group that the model checker explores.
 #[derive(Debug)]
 pub struct Group {
     bounds: Bounds,
@@ -117,8 +117,8 @@ impl Group {
         }
     }
 
-    /// The terms in which a server may campaign. They end one past the highest term seen: terms are
-    /// only compared, so skipping one adds no behaviour.
+    /// The terms in which a server may campaign, up to the highest term seen plus one. Terms are
+    /// only compared with each other, so skipping a term would add no behaviour.
     fn next_terms(&self, state: &State, view: &View) -> RangeInclusive<u64> {
         view.term + 1..=self.bounds.term_max.min(state.term_seen + 1)
     }
@@ -230,7 +230,7 @@ impl Group {
         state.violated = outcome.violated.or_else(|| check_rules(&tables, state, place, outcome));
     }
 
-    /// Adds sent messages to the inboxes, and drops those that can have no more effect.
+    /// Adds sent messages to the inboxes, and drops messages that can no longer have an effect.
     fn deliver(
         &self,
         tables: &Tables,
@@ -247,8 +247,8 @@ impl Group {
                 state.servers[receiver].put(*message, record.digest);
             }
         }
-        // After a crash, filter every inbox: if that was the last allowed crash, more messages can
-        // have no effect.
+        // After a crash, filter every inbox: once no further crash is allowed, some messages can no
+        // longer have an effect.
         for at in (0..SERVER_COUNT).filter(|at| crashed || *at == place) {
             let view = &tables.node(state.servers[at].node).view;
             let may_crash = self.may_crash(state, view);
@@ -361,8 +361,8 @@ fn neighbour(place: usize, right: bool) -> usize {
     (place + if right { 1 } else { SERVER_COUNT - 1 }) % SERVER_COUNT
 }
 
-/// Removes the vote requests of a former candidate. It no longer needs votes in that term, and
-/// granting one would only make the voter reject more.
+/// Removes a former candidate's vote requests from the network. It no longer needs votes in that
+/// term, and a voter that granted one would only reject more messages afterwards.
 fn withdraw_requests(tables: &Tables, state: &mut State, place: usize, view: &View) {
     let before = &tables.node(state.servers[place].node).view;
     let candidate = |view: &View| view.role == RoleName::Candidate;
@@ -436,8 +436,8 @@ fn check_commits(state: &mut State, views: &[&View], place: usize) -> Option<Rul
             let holder = if id == ME { place } else { neighbour(place, id == RIGHT) };
             views[holder].disk_log.get(at) == Some(tag)
         };
-        // Count by the committing leader's configuration. The leader used a different one only if
-        // it committed and replaced a configuration in the same step.
+        // Check the quorum against the leader's current configuration. The leader committed under a
+        // different one only if it also replaced the configuration in the same step.
         if view.role == RoleName::Leader && !view.members.is_quorum(holds) {
             return Some(Rule::CommittedIsDurable);
         }
@@ -468,7 +468,7 @@ fn check_logs(state: &State, views: &[&View], place: usize) -> Option<Rule> {
     None
 }
 
-/// Terms never decrease along a log, so the last common term decides what must be equal.
+/// Checks log matching: the logs must be equal up to the last index at which their terms are equal.
 fn logs_match(left: &[EntryTag], right: &[EntryTag]) -> bool {
     let both = || left.iter().zip(right);
     let last = both().rposition(|(left, right)| left.term == right.term);

@@ -7,15 +7,15 @@ use bytes::Bytes;
 use kvraft_base::{Entry, EntryKind, MemberId, Members, MembersDraft};
 use kvraft_raft::{Body, Message};
 
-/// A table of new names, indexed by the old name.
+/// A mapping of server ids: the new id, indexed by the old one.
 pub(crate) type Renaming = [u64; 4];
 
 pub(crate) const AS_IS: Renaming = [0, 1, 2, 3];
 /// Swaps the right and left neighbours.
 pub(crate) const MIRRORED: Renaming = [0, 1, 3, 2];
-/// Translates a server's names to those that its right neighbour uses.
+/// Translates server ids from one server's numbering to its right neighbour's.
 pub(crate) const TO_RIGHT: Renaming = [0, 3, 1, 2];
-/// Translates a server's names to those that its left neighbour uses.
+/// Translates server ids from one server's numbering to its left neighbour's.
 pub(crate) const TO_LEFT: Renaming = [0, 2, 3, 1];
 
 pub(crate) fn member(id: MemberId, renaming: &Renaming) -> MemberId {

@@ -24,9 +24,9 @@ use crate::{bounds::Bounds, rules::Rule};
 
 /// Every server's name for itself.
 pub(crate) const ME: MemberId = MemberId(1);
-/// Every server's name for the next one in the ring.
+/// The id by which every server refers to its right neighbour in the ring.
 pub(crate) const RIGHT: MemberId = MemberId(2);
-/// Every server's name for the previous one in the ring.
+/// The id by which every server refers to its left neighbour in the ring.
 pub(crate) const LEFT: MemberId = MemberId(3);
 
 /// One server.
@@ -37,7 +37,7 @@ pub(crate) struct Node {
     /// Submitted writes that are not yet durable, in order.
     writes: VecDeque<Write>,
     crash_count: u8,
-    /// Heartbeats in this term as its leader.
+    /// The number of heartbeats that the server has sent as leader of the current term.
     heartbeat_count: u8,
     clock: Instant,
     /// The latest time at which the server may have received a message from a leader.
@@ -71,7 +71,8 @@ pub enum Local {
     Remove(Removed),
 }
 
-/// The members to remove, relative to the leader.
+/// The members that a configuration change removes, identified by their position relative to the
+/// leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Removed {
     /// The leader itself.
@@ -106,7 +107,7 @@ pub(crate) struct Effect {
     pub node: Node,
     /// The sent messages, with server ids relative to the sender.
     pub messages: Vec<Message>,
-    /// A rule that this server violated on its own.
+    /// A violated safety rule that can be checked on this server alone.
     pub violated: Option<Rule>,
 }
 
@@ -116,8 +117,8 @@ pub struct EntryTag {
     /// Its term.
     pub term: u64,
     kind: EntryKind,
-    /// For a configuration, the numbers of voters and outgoing voters. Their names differ between
-    /// servers.
+    /// For a configuration, the numbers of voters and outgoing voters. Their ids are not compared,
+    /// because each server numbers the servers differently.
     counts: [usize; 2],
 }
 
@@ -131,7 +132,7 @@ impl EntryTag {
     }
 }
 
-/// The view of a server that the rules and the model use.
+/// A summary of a server's state, for checking the safety rules and choosing the model's actions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct View {
     /// Its role.
@@ -158,7 +159,7 @@ pub(crate) struct View {
     pub write_count: usize,
     /// Crashes so far.
     pub crash_count: u8,
-    /// Heartbeats in this term as its leader.
+    /// The number of heartbeats that the server has sent as leader of the current term.
     pub heartbeat_count: u8,
 }
 
@@ -319,14 +320,14 @@ impl Turn<'_> {
         );
     }
 
-    /// Ends the turn, and applies committed entries immediately. Applying affects only the memory
-    /// limits, which the model never approaches.
+    /// Calls `Raft::finish`, and applies committed entries immediately. Applying affects only the
+    /// memory limits, which the model never approaches.
     fn finish(&mut self) {
         loop {
             let mut out = Output::default();
             self.node.raft.finish(self.node.clock, &mut out);
             assert!(out.fetches.is_empty(), "the whole log is in memory");
-            assert!(out.snapshots.is_empty(), "no journal is ever released");
+            assert!(out.snapshots.is_empty(), "the model never compacts the log");
             self.node.writes.extend(out.write);
             for message in out.messages {
                 self.send(message);
@@ -392,7 +393,7 @@ impl Turn<'_> {
     fn campaign(&mut self, term: Term) {
         let before = Term(term.0 - 1);
         if self.node.raft.status().term < before {
-            // Raise the server's term to `before`. Any response with that term has this effect.
+            // Raise the server's term to `before` by delivering a rejected pre-vote in that term.
             let body = Body::PreVoteAnswer { campaign: before, granted: false };
             self.step(Input::Receive(Message { from: RIGHT, to: ME, term: before, body }));
         }
@@ -434,7 +435,8 @@ impl Disk {
             || self.entries.iter().any(|entry| entry.position() == position)
     }
 
-    /// Whether what the message promises would survive a crash of its sender.
+    /// Whether the term, vote or entries that `message` reports are on this disk, and so would
+    /// survive a crash of the sender.
     fn survives_crash(&self, message: &Message) -> bool {
         let HardState { term, vote, .. } = self.hard_state;
         let in_term = term == message.term;
@@ -477,8 +479,8 @@ fn start(bounds: &Bounds, disk: &Disk, clock: Instant) -> Raft {
 /// The time after which a follower no longer considers its leader live: three missed heartbeats.
 const LEADER_CONTACT_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// The longest time for which a leader stays leader, or a follower waits, without receiving a
-/// message.
+/// The longest time without a message before a leader steps down or a follower's election timeout
+/// fires.
 const QUORUM_LOST_AFTER: Duration = Duration::from_secs(2);
 
 const CLOCK_START: u64 = 1_000_000_000_000;

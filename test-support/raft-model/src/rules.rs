@@ -50,11 +50,13 @@ rules! {
     CommittedNeverChanges: "committed-never-changes",
     /// Committed entries are durable on a majority.
     CommittedIsDurable: "committed-is-durable",
-    /// The state that a message promises is durable on the sender before it is sent.
+    /// A vote or acknowledgement is sent only after the state that it reports is durable on the
+    /// sender.
     PromiseIsDurable: "promise-is-durable",
     /// A server applies only entries that are durable on its own disk.
     AppliedIsDurable: "applied-is-durable",
-    /// A leader commits by counting only entries of its own term (Raft §5.4.2).
+    /// A leader commits an entry by counting replicas only if the entry is of its own term (Raft
+    /// §5.4.2).
     CommitsOwnTerm: "commits-own-term",
     /// The last configuration in a server's log is in force there (Raft §6).
     MembersWhenAppended: "members-when-appended",

@@ -23,8 +23,8 @@ pub struct State {
     pub servers: [Server; SERVER_COUNT],
     /// Every entry that any server has known to be committed, from index 1.
     pub committed: Vec<Committed>,
-    /// The leaders of each term from 1, with one bit per server. Cleared once no server can win
-    /// that term any more.
+    /// For each term, starting at 1, a bitmask of the servers elected in it. A mask is cleared once
+    /// no server can win that term any more.
     pub leaders: Vec<u8>,
     /// The highest term that any server has been in.
     pub term_seen: u64,
@@ -49,8 +49,8 @@ pub struct Server {
     pub inbox: Vec<MessageId>,
     /// The sum of the digests of the messages in the inbox.
     pub inbox_digest: Digest,
-    /// The votes that the server has sent, as a term and one bit per candidate name. Terms before
-    /// its durable term are dropped.
+    /// The votes that the server has sent. Each is a term and a bitmask of candidates, indexed by
+    /// their ids relative to this server. Terms before its durable term are dropped.
     pub votes: Vec<(u64, u8)>,
 }
 
@@ -118,7 +118,8 @@ impl Server {
         self.inbox_digest = self.inbox_digest.plus(digest);
     }
 
-    /// Filters the inbox. `keep` returns whether to keep a message, and its digest.
+    /// Filters the inbox. For each message, `keep` returns whether to keep it and the message's
+    /// digest.
     pub fn retain(&mut self, mut keep: impl FnMut(MessageId) -> (bool, Digest)) {
         let total = &mut self.inbox_digest;
         self.inbox.retain(|message| {

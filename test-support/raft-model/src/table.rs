@@ -39,7 +39,7 @@ pub enum Event {
     Local(Local),
 }
 
-/// The digests of a value and of its mirror image.
+/// Two digests of a state or message: unchanged, and with the left and right neighbours swapped.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Digest {
     /// The digest of the unchanged value.
@@ -75,7 +75,8 @@ pub(crate) struct Transition {
     pub node: NodeId,
     /// The sent messages, each with `true` if it goes to the right neighbour.
     pub sent: Vec<(bool, MessageId)>,
-    /// The sent votes, as term and candidate id, relative to the voter.
+    /// The votes that the server sent, as (term, candidate id). The id is relative to the voting
+    /// server.
     pub votes: Vec<(u64, u64)>,
     /// A rule that the server violated.
     pub violated: Option<Rule>,
@@ -91,7 +92,7 @@ pub(crate) struct Tables {
     outcomes: HashMap<(NodeId, Event), Arc<Transition>>,
 }
 
-/// [`Tables`] that grow while they are used.
+/// A thread-safe cache of server states and transitions, which fills its [`Tables`] on demand.
 #[derive(Debug)]
 pub(crate) struct Table {
     bounds: Bounds,

@@ -47,7 +47,8 @@ impl Tree {
         tree
     }
 
-    /// The normal form: equal for states between which the model does not distinguish.
+    /// Renders the normal form: a text that is equal for states that the model treats as
+    /// equivalent.
     #[must_use]
     pub(crate) fn normal(&self, renaming: &Renaming, rename_payload: RenamePayload) -> String {
         let done = self.find("done").map_or(0, Self::number);
@@ -341,7 +342,8 @@ mod tests {
         assert_eq!(unquoted(&printed), bytes);
     }
 
-    /// Mirroring a state is the same as having reached the mirrored one.
+    /// Swapping the two neighbours' ids in a state gives the same normal form as the state in which
+    /// their roles are swapped.
     #[test]
     fn maps_and_held_promises_are_mirrored() {
         let left = "R { p: {MemberId(2): A, MemberId(3): B}, v: [MemberId(1), MemberId(3)], \

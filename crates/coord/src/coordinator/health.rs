@@ -15,8 +15,8 @@ impl Coordinator {
         let Settings { report_interval, lost_msgs_thresh, .. } = self.settings;
         let mut has_one_failed = false;
         for (id, server) in &mut self.servers {
-            // Servers report at their heartbeat interval, which may be longer than the configured
-            // one.
+            // A server reports at its own heartbeat interval, which may be longer than the
+            // coordinator's `report_interval`.
             let requested_interval = Duration::from_millis(server.hello.report_interval_ms);
             let timeout = report_interval.max(requested_interval).saturating_mul(lost_msgs_thresh);
             let wait = if server.link.is_some() { timeout } else { RECONNECT_GRACE.min(timeout) };
@@ -36,8 +36,8 @@ impl Coordinator {
         self.hint(now, out);
     }
 
-    /// The voters that the live server with the most up-to-date log reports. Any other server is a
-    /// learner or was removed. If that report lists no voters, all servers count.
+    /// The ids of the voters, as reported by the live server with the most up-to-date log. Any
+    /// other server is a learner or was removed. If that report lists no voters, all servers count.
     fn voters(&self) -> Vec<u64> {
         let living = self.servers.values().filter(|server| server.is_alive);
         let newest = living.map(|server| &server.report).max_by_key(|report| report.last);
@@ -72,7 +72,8 @@ impl Coordinator {
         let best = candidates.max_by_key(|(id, _, report)| (report.last, std::cmp::Reverse(*id)));
         let Some((server, link, report)) = best else { return };
         if term < report.term && report.leader.is_some_and(|leader| leader != failed) {
-            // The candidate already follows a new leader, which has not reported yet.
+            // No hint is needed: this server already follows a new leader, whose own report has not
+            // arrived yet.
             return;
         }
         self.hinted_at = Some(now);

@@ -29,7 +29,7 @@ impl Harness {
         Self { coordinator, now: Instant::ZERO, voters: Vec::new() }
     }
 
-    /// Three servers with the links 1, 2 and 3; server 1 leads in term 1.
+    /// Three servers on the connections 1, 2 and 3; server 1 leads in term 1.
     fn with_leader() -> Self {
         let mut harness = Self::new(3);
         (1..=3).for_each(|link| drop(harness.join(link, hello(link * 10))));
@@ -174,7 +174,8 @@ fn empty_server_is_rejected_after_the_cluster_has_formed() {
     }
 }
 
-/// Before the cluster forms, a disconnected server frees its slot, and a repeated join reuses one.
+/// Before the cluster forms, a disconnected server no longer counts towards the cluster size, and a
+/// server that joins twice counts once.
 #[test]
 fn slots_are_reusable_until_the_cluster_forms() {
     let mut harness = Harness::new(2);
@@ -256,7 +257,7 @@ fn closed_connections_are_noticed_early() {
     assert_eq!(hints(&out), [LinkId(2)], "the inquiry times out; the lowest id wins a tie");
 }
 
-/// This happens when an operator stops the whole cluster.
+/// All servers fail at once when an operator stops the whole cluster.
 #[test]
 fn simultaneous_failure_of_all_servers_causes_no_hint() {
     let mut harness = Harness::with_leader();

@@ -117,8 +117,8 @@ fn small_configurations_match_the_quorum_definition() {
     }
 }
 
-/// Any quorum of a joint configuration overlaps with any quorum of either half (Raft §6): two
-/// leaders of one term, or two entries at one index, cannot both have one.
+/// Any quorum of a joint configuration overlaps with any quorum of its old or its new voters (Raft
+/// §6). So two leaders of one term, or two entries at one index, cannot both gain a quorum.
 #[test]
 fn quorums_of_neighbouring_configurations_overlap() {
     for incoming in 1u32..32 {

@@ -76,7 +76,7 @@ impl Server {
         Self { raft, now: Instant::ZERO }
     }
 
-    /// Runs a turn in which the disk, state machine and journal respond immediately.
+    /// Feeds one input to the server. Its disk, state machine and journal respond immediately.
     fn turn(&mut self, input: Input) {
         let mut inputs = vec![input];
         while !inputs.is_empty() {

@@ -37,8 +37,9 @@ fn role_after_pre_vote_request(kind: EntryKind, payload: Bytes) -> RoleName {
     raft.status().role
 }
 
-/// The startup configuration always lists a joining server as a learner, so it must not trigger a
-/// campaign. The same configuration does trigger one when it comes from the log.
+/// A learner campaigns when a candidate with a shorter log requests its vote, but only if its
+/// configuration came from its log. The startup configuration always lists a joining server as a
+/// learner, so it must not trigger a campaign.
 #[test]
 fn learner_campaigns_only_with_a_configuration_from_its_log() {
     let in_log = role_after_pre_vote_request(EntryKind::Config, members().encode());

@@ -9,7 +9,7 @@ use proptest::prelude::*;
 
 use crate::{random::RunConfig, world::World};
 
-/// A permanent fault of a server outside the majority.
+/// A permanent fault of a server that is not part of the healthy majority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
     /// Can send but not receive.

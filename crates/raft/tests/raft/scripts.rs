@@ -24,7 +24,7 @@
 //! - `deliver [type=BODY] [from=ID] [to=ID] [skip=N] [count=N]`: delivers matching messages that
 //!   are currently in flight;
 //! - `drop …` discards them, and `repeat …` delivers them and keeps them in flight;
-//! - `together …`: delivers each server's messages in a single turn;
+//! - `together …`: delivers each server's messages as one batch;
 //! - `stabilize`: delivers all messages without advancing time;
 //! - `inject FROM TO term=T BODY …`: delivers a forged message; see `inject.rs`;
 //! - `ship`: sends pending snapshots; `ship start` and `ship end` do so in two steps;
@@ -36,7 +36,7 @@
 //! Requests and output:
 //! - `elect ID`: starts any stopped servers, lets this server campaign, and delivers all responses;
 //! - `suspect ID`: gives the server an external hint that its leader has failed;
-//! - `propose ID [VALUE …]`, `batch ID [VALUE …]` (in a single turn), `read ID`;
+//! - `propose ID [VALUE …]`, `batch ID [VALUE …]` (as one batch), `read ID`;
 //! - `change ID [voter|learner|auto|remove|promote|demote|update=ID …]`: requests all changes at
 //!   once. `auto` adds a learner that is promoted once it has caught up. Spare servers are created
 //!   with `cluster N spare=M`;

@@ -40,7 +40,7 @@ pub(crate) struct Node {
     pub(crate) start_count: u64,
     /// The clock's drift relative to the world's clock, in parts per million. Positive is faster.
     pub(crate) drift_ppm: i64,
-    /// The configuration at the end of the last turn. `traced_members` is the last one traced.
+    /// The configuration after the last batch of inputs. `traced_members` is the last one traced.
     pub(crate) members: Members,
     pub(crate) traced_members: String,
 }
@@ -220,8 +220,8 @@ impl World {
             attested: disk.attested,
         };
         node.applied = disk.table;
-        // A script may prepare a disk with committed or applied entries. Add them to the history's
-        // commit index.
+        // A script may prepare a disk with committed or applied entries. Count those as committed
+        // in the history that the invariants are checked against.
         let given = disk.hard_state.commit.min(disk.last().index).max(disk.table.index);
         let seed = seed.wrapping_mul(1000) + node.start_count;
         node.raft = Some(Raft::new(node.config.clone(), start, seed, now)?);
@@ -241,8 +241,8 @@ impl World {
         }
     }
 
-    /// Feeds inputs to a server, finishes the turn, and executes its outputs. Repeats as long as
-    /// its own disk and state machine produce new inputs.
+    /// Feeds a batch of inputs to a server, calls `Raft::finish`, and executes the outputs. Repeats
+    /// as long as its own disk and state machine produce new inputs.
     pub(crate) fn turn(&mut self, id: MemberId, mut inputs: Vec<Input>) {
         for _ in 0..TURNS_MAX {
             let now = self.clock(id);
@@ -325,8 +325,8 @@ impl World {
         for request in out.snapshots {
             let position = self.nodes[&id].disk.table;
             let (from, to, term) = (id, request.to, request.term);
-            // A state-only snapshot is requested with every heartbeat until it arrives, so skip
-            // duplicates.
+            // A follower that lost its applied state requests a snapshot with every heartbeat until
+            // one arrives, so skip duplicates.
             let waits =
                 |other: &PendingSnapshot| (other.from, other.to, other.term) == (from, to, term);
             if !request.state_only || !self.pending_snapshots.iter().any(waits) {
@@ -342,8 +342,8 @@ impl World {
             let leader = *self.history.leaders.entry(*term).or_insert(id);
             assert_eq!(leader, id, "election safety: one leader per term");
             let journal = self.nodes[&id].journal();
-            // A candidate with delayed votes may become leader after a later term has already
-            // committed.
+            // Check only entries that were committed in earlier terms: if its votes were delayed, a
+            // candidate may win after a later term has already committed entries.
             let is_earlier =
                 |(index, _): &(&Index, &Entry)| self.history.committed_by[index] < *term;
             for (index, entry) in self.history.committed.iter().filter(is_earlier) {
@@ -460,7 +460,7 @@ impl World {
         true
     }
 
-    /// Like `begin_install`, but first delivers a pending message in the same turn.
+    /// Like `begin_install`, but first delivers a pending message in the same batch of inputs.
     pub(crate) fn begin_install_after(&mut self, snapshot: &PendingSnapshot) -> bool {
         let found = self.network.iter().position(|message| message.to == snapshot.to);
         let now = self.clock(snapshot.to);
@@ -519,7 +519,7 @@ impl World {
         self.propose_batch(id, &[payload])
     }
 
-    /// Proposes all payloads in one turn, and returns the last ticket.
+    /// Proposes all payloads as one batch, and returns the last request id.
     pub(crate) fn propose_batch(&mut self, id: MemberId, payloads: &[&[u8]]) -> u64 {
         let mut inputs = Vec::new();
         for payload in payloads {
@@ -550,7 +550,7 @@ impl World {
         self.deliver_together(vec![message]);
     }
 
-    /// Delivers each server's messages in a single turn.
+    /// Delivers each server's messages as one batch.
     pub(crate) fn deliver_together(&mut self, messages: Vec<Message>) {
         let mut inputs: BTreeMap<MemberId, Vec<Input>> = BTreeMap::new();
         for message in messages {
@@ -634,7 +634,7 @@ impl World {
             assert_eq!(entry.term, status.term, "only current-term entries commit by counting");
             let holds = |id| self.nodes[&id].disk.contains(entry.position());
             // Accept a quorum of the old or the new configuration, since this commit may have let
-            // the leader append the new one in the same turn.
+            // the leader append the new one in the same batch of inputs.
             let agreed =
                 node.members.is_quorum(holds) || status.membership.members.is_quorum(holds);
             assert!(agreed, "committed entries must be durable on a majority");
@@ -643,8 +643,8 @@ impl World {
         self.check_digest(id, &status);
     }
 
-    /// Checks that `Raft::digest_parts`, which recordings are compared by, matches the server's
-    /// status.
+    /// Checks that `Raft::digest_parts` matches the server's status. Recordings are compared by
+    /// that digest.
     fn check_digest(&self, id: MemberId, status: &Status) {
         let raft = self.nodes[&id].raft.as_ref().expect("a server with a status is running");
         let number = |id: Option<MemberId>| id.map_or(0, |id| id.0);
@@ -688,8 +688,8 @@ impl World {
     }
 }
 
-/// Detects a livelock: a server's disk and state machine should never cause this many consecutive
-/// turns.
+/// Detects a livelock: a server's disk and state machine should never produce this many consecutive
+/// batches of inputs.
 const TURNS_MAX: usize = 10_000;
 
 fn check_round_trip(message: &Message) {
