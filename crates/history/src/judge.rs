@@ -42,7 +42,8 @@ pub struct Judgement {
     /// Whether the history records the positions of all operations. If any is missing, the witness
     /// check is skipped.
     pub is_placed: bool,
-    /// Violations found by the witness check; empty if there are none, or no positions.
+    /// Violations found by checking the order that the servers report (the witness check). Empty if
+    /// there are none, or if the history records no positions.
     pub witness: Vec<String>,
     /// The result of the search.
     pub searched: Searched,
@@ -68,7 +69,8 @@ impl fmt::Display for Searched {
     }
 }
 
-/// Checks a history from any source. The search tries at most `step_count_max` operations.
+/// Checks a history from any source. The linearizability search tries at most `step_count_max`
+/// operations.
 #[must_use]
 pub fn judge(history: &History, step_count_max: u64) -> Judgement {
     let is_placed = history.has_places() && history.unplaced().is_none();

@@ -54,7 +54,8 @@ pub struct Call<Op> {
     pub op: Op,
     /// The invocation's position in the order of all calls and returns.
     pub called: u64,
-    /// The return's position in the same order; `None` if the outcome is unknown.
+    /// The return's position in the order of all calls and returns; `None` if the outcome is
+    /// unknown.
     pub returned: Option<u64>,
 }
 
@@ -113,7 +114,7 @@ pub fn check_linear<M: Model>(
                 };
                 at = search.list.next[search.list.call_at[unplaced]];
             }
-            Boundary::End => unreachable!("an unplaced return precedes the end"),
+            Boundary::End => unreachable!("the search reaches a return before the end of the list"),
         }
     }
     LinearVerdict::Linearizable { order: search.placed.into_iter().map(|(call, _)| call).collect() }
@@ -240,9 +241,9 @@ struct Search<'a, M: Model> {
     model: &'a M,
     calls: &'a [Call<M::Op>],
     list: EventList,
-    /// State after the operations placed so far.
+    /// The model's state after the operations linearized so far.
     state: M::State,
-    /// Operations placed so far, each with the state before it.
+    /// Operations linearized (placed) so far, each with the model's state before it.
     placed: Vec<(usize, M::State)>,
     /// Bitmap of the placed operations.
     placed_bits: Vec<u64>,
@@ -274,7 +275,8 @@ impl<'a, M: Model> Search<'a, M> {
         }
     }
 
-    /// Places `call` next, if the model accepts it and the resulting configuration is new.
+    /// Linearizes `call` next, if the model accepts it and the resulting pair of linearized
+    /// operations and state has not been visited before.
     fn place(&mut self, call: usize) -> bool {
         let mut state = self.state.clone();
         if !self.model.apply(&mut state, &self.calls[call].op) {

@@ -45,7 +45,8 @@ impl Model for StoreModel {
         op.seen.as_ref().is_none_or(|seen| *seen == answered)
     }
 
-    /// A `BTreeMap` node holds up to 11 keys and is at least half full.
+    /// Estimates the memory use, given that a `BTreeMap` node holds up to 11 keys and is at least
+    /// half full.
     fn size_bytes(&self, state: &StoreState) -> usize {
         let node = 11 * (size_of::<Bytes>() + size_of::<Shown>());
         size_of::<StoreState>() + node * (1 + state.keys.len() / 8)
@@ -302,7 +303,8 @@ impl KeyState {
         let fits = match (&mut self.entry, &shown[..]) {
             (None, []) => true,
             (Some((value, modified)), [shown]) => {
-                // If the write's revision is unknown, it must exceed all revisions seen before.
+                // If the revision of the last write is unknown, the mod revision that this read
+                // returns must exceed all revisions seen before.
                 let can_be = self.floor < shown.modified && shown.modified <= seen.revision;
                 let is_known = *modified == Some(shown.modified);
                 let is_found = modified.is_none() && can_be;

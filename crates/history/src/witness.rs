@@ -39,7 +39,8 @@ pub struct Witnessed<Op> {
     pub op: Op,
     /// The invocation's position in the order of all calls and returns.
     pub called: u64,
-    /// The position of the return; `None` if the client never got a result.
+    /// The return's position in the order of all calls and returns; `None` if the client never got
+    /// a result.
     pub returned: Option<u64>,
     /// The position at which the operation took effect.
     pub place: Place,

@@ -22,7 +22,7 @@ pub(crate) use codec::{
 /// A message between two nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Frame {
-    /// Consensus messages of one turn, in order.
+    /// Raft messages from one call of `Node::step`, in order.
     Raft(Vec<Message>),
     /// A client's command, forwarded to the leader. Never retransmitted.
     Forward {
@@ -106,7 +106,7 @@ pub enum Frame {
 pub struct Attempt {
     /// The incarnation of the forwarding server. Responses to earlier incarnations are ignored.
     pub incarnation: u64,
-    /// The request's ticket on the forwarding server.
+    /// The request's id on the forwarding server.
     pub ticket: Ticket,
     /// The attempt's sequence number within the incarnation. A rejected request may be forwarded
     /// again, and this number keeps a late response from being matched to the newer attempt.

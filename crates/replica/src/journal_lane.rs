@@ -1,4 +1,4 @@
-//! The journal lane: performs one fsync per turn, then reports the last durable write.
+//! The journal lane: performs one fsync per batch of inputs, then reports the last durable write.
 
 use kvraft_base::{Entry, Index, WriteId};
 use kvraft_store::{Journal, SpaceMonitor};
@@ -54,7 +54,7 @@ impl JournalLane {
         out.extend(self.room().map(|left| LaneOutput::Node(NodeIn::Room(left))));
     }
 
-    /// Processes all pending inputs in one turn. Consecutive writes share one fsync.
+    /// Processes all inputs in `inbox` as one batch. Consecutive writes share one fsync.
     pub fn step(&mut self, _now: Now, inbox: &mut Vec<JournalIn>, out: &mut Vec<LaneOutput>) {
         let mut unsynced: Option<WriteId> = None;
         for input in inbox.drain(..) {

@@ -1,4 +1,4 @@
-//! All messages that the lanes exchange with each other and with the edge.
+//! All messages that the lanes exchange with each other and with the server's IO layer.
 
 use bytes::Bytes;
 use kvraft_base::{
@@ -16,7 +16,8 @@ use crate::{
     frame::{LeaseRequest, SnapshotChunk},
 };
 
-/// The monotonic and wall-clock time, read once per turn after its inputs have been collected.
+/// The monotonic and wall-clock time, read once per call of `step`, after the inputs have been
+/// collected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Now {
     /// Monotonic: drives every timer.
@@ -88,9 +89,9 @@ pub enum LaneOutput {
     WatchEvicted(u64),
     /// An event for logs and traces.
     Event(kvraft_raft::Event),
-    /// The effective configuration changed or is now known to be committed. Also emitted in the
-    /// first turn. A joining server skips configurations that predate its addition, and reports the
-    /// initial configuration from its data directory instead.
+    /// The effective configuration changed or is now known to be committed. Also emitted by the
+    /// first call of `Node::step`. A joining server skips configurations that predate its addition,
+    /// and reports the initial configuration from its data directory instead.
     Members(Membership),
     /// This server must stop.
     Fatal(Fatal),
@@ -109,7 +110,8 @@ impl From<WatchOut> for LaneOutput {
 /// A client's request.
 #[derive(Clone, Debug)]
 pub enum ClientRequest {
-    /// An encoded [`kvraft_kv::Command`] whose origin is this server and the ticket.
+    /// An encoded [`kvraft_kv::Command`] whose origin field holds this server's id and the request
+    /// id.
     Propose(Bytes),
     /// A read of the state.
     Query {
@@ -173,19 +175,19 @@ pub enum NodeIn {
     Released(Position),
     /// The bytes of disk space available for new entries.
     Room(u64),
-    /// Whether the table's rows exceed the quota. Sent on change.
+    /// Whether the table's rows exceed the storage quota. Sent when this changes.
     OverQuota(bool),
     /// Whether the free pages in the table's file add up to at least the disk reserve. Sent on
     /// change.
     TableRoom(bool),
     /// The journal is empty and starts after this position.
     ResetDone(Position),
-    /// The machine has applied the entries up to `index`. It is also sent after each slice of a
-    /// large entry, to report progress.
+    /// The machine has applied the entries up to `index`. It is also sent after each part of a
+    /// large entry is applied, to report progress.
     Applied {
         /// Last applied index.
         index: Index,
-        /// The tickets of local client requests to which the machine has replied.
+        /// The ids of local client requests to which the machine has replied.
         answered: Vec<Ticket>,
     },
     /// The machine has loaded an installed snapshot.
@@ -352,7 +354,8 @@ pub enum TableIn {
     /// Continues defragmenting or removing records. The lane sends this to itself, so that other
     /// inputs are handled in between.
     GoOn,
-    /// Closes a table that the machine no longer reads. Closing it in this lane delays no request.
+    /// Closes a table that `MachineLane` no longer reads. `TableLane` does this so that closing
+    /// delays no client request.
     Close(TableReader),
 }
 

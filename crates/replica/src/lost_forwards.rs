@@ -21,7 +21,7 @@ use crate::pending::ForwardedTo;
 pub(crate) struct LostForwards {
     /// The commands that are still waiting, oldest first.
     open: VecDeque<LostForward>,
-    /// The term of the newest committed entry, and the first entry of that term.
+    /// The term of the newest committed entry. `began` is the index of that term's first entry.
     term: Term,
     began: Index,
     applied: Index,

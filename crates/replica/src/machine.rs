@@ -28,20 +28,23 @@ pub use read_ahead::ReadAhead;
 /// Size limits and intervals of the state machine lane.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct MachineOptions {
-    /// The overlay size that triggers a checkpoint, and the maximum checkpoint size, in bytes. It
-    /// is small because a large commit stalls the journal's fsync on the same disk.
+    /// The size, in bytes, of the changes held in memory (the overlay) that triggers a checkpoint.
+    /// It is also the maximum checkpoint size. It is small because a large commit stalls the
+    /// journal's fsync on the same disk.
     pub checkpoint_size_bytes: usize,
-    /// The time after which a checkpoint is taken even if the overlay is below that size.
+    /// The time after which in-memory changes are checkpointed even if they are smaller than
+    /// `checkpoint_size_bytes`.
     pub checkpoint_interval: Duration,
-    /// The overlay size, in bytes, above which the machine stops applying until the table catches
-    /// up. If one large entry makes a checkpoint exceed `checkpoint_size_bytes`, the excess does
-    /// not count towards this limit.
+    /// The size, in bytes, of the changes held in memory (the overlay) above which no more entries
+    /// are applied until a checkpoint completes. If one large entry makes a checkpoint exceed
+    /// `checkpoint_size_bytes`, the excess does not count towards this limit.
     pub overlay_size_bytes_max: usize,
-    /// The work budget per turn, in bytes. Queries and applying entries each get this much. It
-    /// amounts to a few milliseconds, so that neither a huge range nor a huge deletion delays a
-    /// heartbeat.
+    /// The bytes that one call of `step` may process, counted separately for queries and for
+    /// applying entries. That takes a few milliseconds, so that neither a huge range nor a huge
+    /// deletion delays a heartbeat.
     pub slice_size_bytes: usize,
-    /// The maximum number of entries applied per turn, so that heartbeats are not delayed.
+    /// The maximum number of entries applied in one call of `step`, so that heartbeats are not
+    /// delayed.
     pub apply_count_max: usize,
 }
 
@@ -57,14 +60,15 @@ impl Default for MachineOptions {
     }
 }
 
-/// The target maximum duration of a turn that serves reads, because heartbeats wait for it.
+/// The target for the maximum duration of a call of `step` that serves reads. Longer calls would
+/// delay heartbeats.
 const READING_TIME_MAX: Duration = Duration::from_millis(50);
 
 /// Once all queries together use more memory than this, large ones are read one at a time.
 const GATHERED_SIZE_BYTES_MAX: usize = 32 << 20;
 
-/// The read budget never shrinks below `slice_size_bytes / SLICE_PARTS`, because reads may not be
-/// the cause of slow turns.
+/// The read budget never shrinks below `slice_size_bytes / SLICE_PARTS`, because a slow call of
+/// `step` may have another cause than reads.
 const SLICE_PARTS: usize = 8;
 
 /// Applies committed entries in order to the key-value state.
@@ -82,27 +86,29 @@ pub struct MachineLane {
     kv: Kv,
     table: TableReads,
     read_ahead: Option<Box<dyn ReadAhead>>,
-    /// Committed entries not yet applied, because the overlay is full or the turn's budget ran out.
-    /// The first may be partially applied.
+    /// Committed entries not yet applied, because too many changes await a checkpoint or the last
+    /// call of `step` used up its work budget. The first may be partially applied.
     backlog: VecDeque<Entry>,
     /// Queries waiting for their read index.
     queries: BTreeMap<(Index, Ticket), Box<Query>>,
-    /// Queries in progress, served round-robin one slice at a time.
+    /// Queries in progress. They are served round-robin, a limited number of bytes at a time.
     readings: VecDeque<(Ticket, ReadCursor)>,
-    /// The per-turn read budget, in bytes. It shrinks while a slow disk makes turns long, because
-    /// long turns delay heartbeats.
+    /// The bytes that queries may read in one call of `step`. The budget shrinks while a slow disk
+    /// makes these calls long, because long calls delay heartbeats.
     reading_size_bytes: usize,
-    /// The start of the last turn, if it left reads unfinished.
+    /// The start time of the last call of `step`, if it left queries unfinished.
     reading_since: Option<Instant>,
-    /// Pending requests for changes, one per watch feed.
+    /// Requests from `WatchHub` that are waiting for new key changes, one per watch feed.
     wanted: Vec<ChangesRequest>,
     /// The checkpoint that the table is writing.
     pending_checkpoint_at: Option<Position>,
-    /// The bytes by which that checkpoint exceeds the size limit because of a single large entry.
+    /// The bytes by which the checkpoint in progress exceeds `checkpoint_size_bytes` because of a
+    /// single large entry.
     checkpoint_excess_bytes: usize,
-    /// The last position that is in the table.
+    /// The position of the last log entry whose effects are in the table.
     checkpointed_upto: Position,
-    /// When the next periodic checkpoint is due. Set while the overlay has changes to checkpoint.
+    /// When the next periodic checkpoint is due. Set while there are in-memory changes to
+    /// checkpoint.
     checkpoint_due: Option<Instant>,
     failed: bool,
     /// Whether rows read from the table while applying are retained for a recording.
@@ -168,8 +174,8 @@ impl MachineLane {
         self.table.reader().expect("only a replay has no table")
     }
 
-    /// The time at which the lane must be stepped even without input. It is due immediately while
-    /// work remains from the last turn.
+    /// The time at which the lane must be stepped even without input. It is due immediately if the
+    /// last call of `step` left work unfinished.
     #[must_use]
     pub fn deadline(&self) -> Instant {
         if self.failed {
@@ -187,7 +193,7 @@ impl MachineLane {
         }
     }
 
-    /// Processes all pending inputs in one turn.
+    /// Processes all inputs in `inbox` as one batch.
     pub fn step(&mut self, now: Now, inbox: &mut Vec<MachineIn>, out: &mut Vec<LaneOutput>) {
         if self.failed {
             inbox.clear();
@@ -208,7 +214,7 @@ impl MachineLane {
         inbox: &mut Vec<MachineIn>,
         out: &mut Vec<LaneOutput>,
     ) -> Result<(), StateError> {
-        // Batch the turn's cancellations, so that any number of them costs one scan of the queues.
+        // Collect all cancellations first, so that the query queues are scanned only once.
         let mut cancelled = BTreeSet::new();
         for input in inbox.drain(..) {
             self.handle(input, &mut cancelled, out);
@@ -218,7 +224,8 @@ impl MachineLane {
             self.readings.retain(|(reading, _)| !cancelled.contains(reading));
         }
         self.apply_backlog(out)?;
-        // Removals must precede the checkpoint that contains their compaction.
+        // `TableLane` must receive the list of compacted records before the checkpoint that
+        // contains the compaction.
         let removed = self.kv.take_removed().into_iter();
         out.extend(removed.map(|removed| LaneOutput::Table(TableIn::Remove(removed))));
         self.begin_readings();
@@ -288,8 +295,8 @@ impl MachineLane {
         self.checkpointed_upto = position;
         self.checkpoint_due = None;
         self.backlog.clear();
-        // Partial query results are from the old state, so the queries restart with their next
-        // slice.
+        // Partial query results are from the old state, so each query starts over when it is next
+        // served.
         for (_, reading) in &mut self.readings {
             reading.restart();
         }
@@ -301,7 +308,8 @@ impl MachineLane {
     }
 
     fn can_apply(&self) -> bool {
-        // Checkpointing one huge entry must not block the following entries.
+        // Do not count the excess size of a checkpoint that holds one huge entry. Otherwise that
+        // checkpoint would block the following entries.
         let size_bytes = self.kv.overlay_size_bytes().saturating_sub(self.checkpoint_excess_bytes);
         let has_room = size_bytes < self.options.overlay_size_bytes_max;
         !self.backlog.is_empty() && (has_room || self.kv.is_applying())
@@ -341,7 +349,8 @@ impl MachineLane {
         if !leases.is_empty() {
             out.push(LaneOutput::Node(NodeIn::Leases { all: false, leases }));
         }
-        // Sent before the applied index, so that a leader never acts on outdated limits.
+        // Report new limits to `Node` before the applied index, so that a leader never acts on
+        // outdated limits.
         if limits != self.kv.limits() {
             out.push(LaneOutput::Node(NodeIn::Limits(self.kv.limits())));
         }
@@ -396,8 +405,9 @@ impl MachineLane {
             size_bytes.clamp(size_bytes_max.div_ceil(SLICE_PARTS), size_bytes_max);
     }
 
-    /// Spends the turn's read budget, giving each query a share. While the buffered results exceed
-    /// the memory limit, only small queries and the first large one proceed.
+    /// Continues the queries in progress, giving each a share of the read budget for this call of
+    /// `step`. While the buffered results exceed the memory limit, only small queries and the first
+    /// large one proceed.
     fn continue_reads(&mut self, out: &mut Vec<LaneOutput>) -> Result<(), Damage> {
         let mut budget = WorkBudget::of_bytes(self.reading_size_bytes);
         let is_full = self.gathered_size_bytes() > GATHERED_SIZE_BYTES_MAX;
@@ -438,7 +448,8 @@ impl MachineLane {
         Ok(())
     }
 
-    /// Takes the first query that can proceed, skipping those that wait for a compaction.
+    /// Takes the first query that can proceed, skipping those that wait for a compaction. If
+    /// `is_turn_of_small` is set, prefers a small query.
     fn next_reading(&mut self, is_turn_of_small: bool) -> Option<(Ticket, ReadCursor)> {
         let mut ready =
             self.readings.iter().enumerate().filter(|(_, (_, reading))| self.kv.can_read(reading));

@@ -70,9 +70,9 @@ pub struct NodeOptions {
     /// The interval at which a leader that supports a newer cluster version queries the members'
     /// supported versions.
     pub version_interval: Duration,
-    /// Whether a sole founder with an empty disk waits briefly before it starts a cluster. Members
-    /// that joined it earlier can then report that its disk was replaced. Waiting is pointless if
-    /// no peer can connect.
+    /// Whether a server that is the only initial member and has an empty disk waits briefly before
+    /// it starts a cluster. If it ran before, members that were added then can report that its disk
+    /// was replaced. Waiting is pointless if no peer can connect.
     pub lone_founder_waits: bool,
     /// The configured request limits. The cluster uses the highest of all members.
     pub request_limits: RequestLimits,
@@ -109,7 +109,7 @@ pub struct Node {
     incarnation: u64,
     raft: Raft,
     bootstrap: Members,
-    /// A reused buffer for Raft's output. Empty between turns.
+    /// A reused buffer for Raft's output. Empty between calls of `step`.
     #[serde(skip)]
     output: Output,
     pending: PendingRequests,
@@ -117,7 +117,7 @@ pub struct Node {
     forwards: Forwards,
     /// The total number of forwarding attempts by this server.
     attempt_count: u64,
-    /// The leader and term at the end of the last turn.
+    /// The leader and term at the end of the last call of `step`.
     led_by: (Option<MemberId>, Term),
     /// Known peers (members or the leader) whose connection is closed. No request is forwarded to
     /// them, because it would be lost and its client would wait needlessly.
@@ -134,7 +134,7 @@ pub struct Node {
     importing: Option<(Term, Position)>,
     /// The snapshot that is replacing this server's state right now.
     installing: Option<Position>,
-    /// The new table, between its install and the machine's reload.
+    /// The table and state of an installed snapshot, held until they are passed to `MachineLane`.
     #[serde(skip)]
     installed: Option<(TableReader, Box<Kv>)>,
     /// The positions of the newest checkpoint and the one before it.
@@ -235,7 +235,7 @@ impl Node {
         self.raft.deadline().min(parked).min(snapshots).min(removed).min(others).min(greetings)
     }
 
-    /// Processes all pending inputs in one turn. Messages are handled before timers.
+    /// Processes all inputs in `inbox` as one batch. Messages are handled before timers.
     pub fn step(&mut self, now: Now, inbox: &mut Vec<NodeIn>, out: &mut Vec<LaneOutput>) {
         for input in inbox.drain(..) {
             self.stalls.observe(&input);
@@ -432,7 +432,7 @@ impl Node {
     // Raft's output.
 
     fn emit(&mut self, now: Now, output: &mut Output, out: &mut Vec<LaneOutput>) {
-        // Emit the write first, so that nothing that depends on it can overtake it.
+        // Emit the journal write first, so that no output that depends on it can overtake it.
         if let Some(write) = output.write.take() {
             let size_bytes = write.entries.iter().map(Entry::size_bytes).sum::<usize>();
             self.outgoing_snapshots.on_written(size_bytes as u64);
@@ -547,7 +547,8 @@ impl Node {
         }
         self.release_snapshot_pins(now);
         let is_scarce = self.is_disk_scarce();
-        // When disk space is low, do not retain the entries after an outgoing snapshot.
+        // When disk space is low, do not retain log entries for followers that are catching up from
+        // a snapshot.
         let pin = self.outgoing_snapshots.pin().filter(|_| !is_scarce);
         let after = pin
             .map_or(self.checkpoint_previous.index, |pin| pin.min(self.checkpoint_previous.index));

@@ -275,6 +275,6 @@ const TABLE_ADVICE: &str =
     "and there are other voters, move it away: it is then rebuilt from a peer";
 const JOURNAL_ADVICE: &str = "bring this server back as a new member: 'kvraft member remove', then \
                               'kvraft server --join' with an empty data directory";
-/// An interrupted rebuild needs two attempts: one to finish it, and one for damage found
-/// afterwards.
+/// The maximum number of attempts to rebuild a damaged table at startup: one to finish an
+/// interrupted rebuild, and one for damage found afterwards.
 const REBUILD_COUNT_MAX: usize = 2;

@@ -12,15 +12,16 @@ pub(crate) fn send(to: MemberId, kind: ConnectionKind, frame: &Frame, out: &mut 
     out.push(LaneOutput::Peer { to, kind, frame: frame.encode() });
 }
 
-/// The messages of one turn for one connection.
+/// The messages from one call of `Node::step` for one connection.
 struct Batch {
     way: (MemberId, ConnectionKind),
     size_bytes: usize,
     messages: Vec<Message>,
 }
 
-/// Batches a turn's messages into one frame per connection, or several if one would be too large.
-/// Catch-up entries use the bulk connection, so that they delay neither heartbeats nor new entries.
+/// Batches the messages from one call of `Node::step` into one frame per connection, or several if
+/// one would be too large. Catch-up entries use the bulk connection, so that they delay neither
+/// heartbeats nor new entries.
 pub(crate) fn send_messages(messages: Vec<Message>, raft: &Raft, out: &mut Vec<LaneOutput>) {
     // With so few peers, a linear search is cheaper than a map.
     let mut batches: Vec<Batch> = Vec::new();

@@ -159,8 +159,9 @@ impl PeerIdentity {
         if let Some(member) = self.find_majority_conflict(peer, contact) {
             return Verdict::Reject(Mismatch::Address(member));
         }
-        // An unverifiable non-member is accepted only if it may be needed: it may be the leader of
-        // a cluster that this server lags behind, or know that this sole founder has lost its disk.
+        // A non-member that cannot be verified is accepted only if this server may need it. It may
+        // lead a newer configuration than this server knows. Or, if this server is the only initial
+        // member, it may know that this server has lost its disk.
         let is_needed = !peer.is_empty && (!self.is_empty || self.is_lone_founder());
         if needs_proof && !is_needed && !self.members.contains(&peer.member) {
             return Verdict::Unverified;
@@ -194,9 +195,9 @@ impl PeerIdentity {
         self.founding != 0 && peer.founding != 0 && self.founding != peer.founding
     }
 
-    /// Whether `peer` has a new address that the membership does not list yet. An added member knows
-    /// only the listed one, so it cannot dial back. Instead, `peer` must list this server and agree
-    /// on the addresses of all members.
+    /// Whether `peer` has a new address that the membership does not list yet. If this server was
+    /// added later, it knows only the listed address, so it cannot verify `peer` by dialing it.
+    /// Instead, `peer` must list this server and agree on the addresses of all members.
     fn is_moved_member(&self, peer: &Self) -> bool {
         let addresses = self.addresses.get(&peer.member).zip(peer.addresses.get(&peer.member));
         !self.is_founder
@@ -218,9 +219,9 @@ impl PeerIdentity {
         self.directories.is_empty()
     }
 
-    /// Founders of one cluster start with the same list, so any difference proves that the clusters
-    /// differ. The two servers' own entries are exempt: a server may advertise another address than
-    /// the listed one.
+    /// The initial members of one cluster start with the same member list, so any difference proves
+    /// that the clusters differ. The two servers' own entries are exempt: a server may advertise
+    /// another address than the listed one.
     fn compare_founders(&self, peer: &Self) -> Option<Mismatch> {
         if !self.is_founder {
             return None;
@@ -243,8 +244,8 @@ impl PeerIdentity {
     /// conflict. Fewer conflicts are tolerated, because one list may predate a member's move.
     fn find_majority_conflict(&self, peer: &Self, contact: Contact) -> Option<MemberId> {
         let is_dialed = contact == Contact::Dialed;
-        // Between founders, `compare_founders` has checked the other members' addresses, and the
-        // peer verifies this server's address by dialing it.
+        // If both servers are initial members, `compare_founders` has checked the other members'
+        // addresses, and the peer verifies this server's address by dialing it.
         if is_dialed && self.is_founder && peer.is_founder && !peer.is_list_only() {
             return None;
         }

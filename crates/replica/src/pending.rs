@@ -1,12 +1,12 @@
-//! Pending client requests: parked, forwarded, or appended to the log.
+//! Pending client requests: waiting for a leader (parked), forwarded, or appended to the log.
 //!
 //! Invariants:
-//! - every tracked ticket gets exactly one reply, from this module or from the machine;
+//! - every tracked request gets exactly one reply, from this module or from the machine;
 //! - a forwarded command is abandoned only when the log has determined its outcome or a timeout
 //!   expires;
 //! - a request is reported as failed only if it was never appended, or was overwritten by a
 //!   committed entry of another term;
-//! - all collections are bounded by the edge's admission limits.
+//! - all collections are bounded by the server's limits on concurrent requests.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -22,7 +22,7 @@ use crate::{
     lost_forwards::LostForwards,
 };
 
-/// The maximum number of parked requests retried per turn.
+/// The maximum number of requests waiting for a leader that one call of `Node::step` retries.
 const RETRY_COUNT_MAX: usize = 1000;
 
 /// A request that only the leader can handle.
@@ -64,7 +64,8 @@ pub(crate) enum ParkedRequest {
     Query(Box<Query>),
 }
 
-/// A request and its arrival time, retained in case it must be parked again.
+/// A request and its arrival time, retained in case it is rejected and must wait for another
+/// leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct OriginalRequest {
     pub(crate) request: LeaderRequest,
@@ -80,7 +81,7 @@ pub(crate) struct ForwardedTo {
     pub(crate) number: u64,
 }
 
-/// The progress of a request that is not parked.
+/// The progress of a request that was proposed locally or forwarded to the leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Stage {
     /// Proposed to the local Raft instance, and not yet accepted or rejected.
@@ -96,8 +97,8 @@ enum Stage {
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct PendingRequests {
-    /// Parked requests with their arrival times. Tickets increase, so the order is roughly that of
-    /// arrival.
+    /// Requests waiting for a leader, with their arrival times. Request ids increase, so the order
+    /// is roughly that of arrival.
     parked: BTreeMap<Ticket, (Instant, ParkedRequest)>,
     sent: BTreeMap<Ticket, Stage>,
     /// The `Appended` requests of `sent`, by position. The key includes the term because an index
@@ -142,7 +143,7 @@ impl PendingRequests {
         !self.parked.is_empty()
     }
 
-    /// Parks a request until a leader is known.
+    /// Queues a request until a leader is known.
     pub(crate) fn park(&mut self, ticket: Ticket, arrived: Instant, request: ParkedRequest) {
         self.parked.insert(ticket, (arrived, request));
     }
@@ -151,15 +152,16 @@ impl PendingRequests {
         self.park(ticket, original.arrived, ParkedRequest::LeaderRequest(original.request));
     }
 
-    /// Takes a batch of the oldest parked requests. Retrying all at once would overload the leader,
-    /// which would reject them.
+    /// Takes a batch of the oldest requests that are waiting for a leader. Retrying all at once
+    /// would overload the leader, which would reject them.
     pub(crate) fn take_parked(&mut self) -> BTreeMap<Ticket, (Instant, ParkedRequest)> {
         let rest = self.parked.keys().nth(RETRY_COUNT_MAX).copied();
         let rest = rest.map(|first| self.parked.split_off(&first)).unwrap_or_default();
         std::mem::replace(&mut self.parked, rest)
     }
 
-    /// Fails the parked requests that arrived at least `time_max` ago. They had no effect.
+    /// Fails the requests that are still waiting for a leader `time_max` after their arrival. They
+    /// had no effect.
     pub(crate) fn expire_parked(
         &mut self,
         now: Instant,
@@ -329,7 +331,8 @@ impl PendingRequests {
         });
     }
 
-    /// Waits until `until` for the log to reveal the outcome of the lost forwarded commands.
+    /// Marks the forwarded commands that match `is_lost` as lost. They wait until `until` for the
+    /// log to reveal their outcome.
     fn track_lost(&mut self, until: Instant, is_lost: impl Fn(&ForwardedTo) -> bool) {
         for (ticket, stage) in &self.sent {
             if let Stage::Forwarded(to, original) = stage

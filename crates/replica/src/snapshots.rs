@@ -43,13 +43,13 @@ const RESEND_COUNT_MAX: u32 = 60;
 /// state, it accepts only as many further entries as fit in memory.
 const RESEND_COUNT_MAX_STATE_ONLY: u32 = 10;
 
-/// The time without progress after which a follower that has installed its snapshot loses its
-/// journal pin. It may have failed permanently.
+/// The journal is no longer retained for a follower that has installed its snapshot and then makes
+/// no progress for this long, because it may have failed permanently.
 const PIN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A follower loses its journal pin once the journal has grown by this much plus twice the
-/// snapshot's size. It is one or two seconds of full disk throughput, so small snapshots succeed
-/// under any load.
+/// The journal is no longer retained for a follower once it has grown by this much plus twice the
+/// snapshot's size. This amount is one or two seconds of full disk throughput, so small snapshots
+/// succeed under any load.
 const PINNED_GROWTH_BYTES_BASE: u64 = 256 << 20;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -71,7 +71,8 @@ struct OutgoingSnapshot {
     growth: Growth,
 }
 
-/// The journal's growth since a transfer began, and the snapshot size that it is compared with.
+/// The journal's growth since a transfer began, and the snapshot's size. Together they determine
+/// when a new snapshot is cheaper than retaining the journal.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 struct Growth {
     journal_bytes: u64,
@@ -84,7 +85,7 @@ impl Growth {
     }
 }
 
-/// A follower that has its snapshot and still needs the journal.
+/// A follower that has received its snapshot and still needs the later entries from the journal.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Tail {
     /// The follower's match index.
@@ -137,9 +138,9 @@ impl OutgoingSnapshots {
         if self.by_peer.contains_key(&to) {
             return false;
         }
-        // Keep the journal pin of any earlier snapshot. This request may be stale, in which case
-        // the follower continues from that snapshot. The new transfer also pins nothing until its
-        // view is open.
+        // Keep retaining the journal for any earlier snapshot: if this request is stale, the
+        // follower continues from that snapshot. Also, the new transfer retains no entries until it
+        // has opened its view of the table.
         self.by_peer.insert(to, OutgoingSnapshot::new(state_only, now));
         true
     }
@@ -147,8 +148,8 @@ impl OutgoingSnapshots {
     /// Rejects a transfer to an unreachable follower. The snapshot would be stale by the time the
     /// follower returns, and would pin the table and the journal until then.
     pub(crate) fn refuse(&mut self, to: MemberId, now: Instant) {
-        // Model it as a transfer whose last retry is overdue, so that all failures reach Raft
-        // through one path.
+        // Represent the rejection as a transfer whose last retry is overdue, so that all failures
+        // reach Raft through one path.
         let refused = || OutgoingSnapshot {
             resend_at: now,
             resend_count: RESEND_COUNT_MAX,

@@ -39,7 +39,8 @@ pub const SNAPSHOT_CHUNK_BYTES: usize = 128 * 1024;
 ///   its content is a valid state.
 #[derive(Debug)]
 pub struct TableLane {
-    /// The disk without access to its reserve, which snapshots must not consume.
+    /// A handle to the disk that cannot use the reserved space, because snapshots must not consume
+    /// it.
     disk: Box<dyn Disk>,
     options: Options,
     chunk_size_bytes: usize,
@@ -166,7 +167,7 @@ impl TableLane {
         Ok(BackupSource { view: self.table.reader().view()?, file })
     }
 
-    /// Processes all pending inputs in one turn.
+    /// Processes all inputs in `inbox` as one batch.
     pub fn step(&mut self, now: Now, inbox: &mut Vec<TableIn>, out: &mut Vec<LaneOutput>) {
         for input in inbox.drain(..) {
             if self.failed {
@@ -214,8 +215,9 @@ impl TableLane {
         out: &mut Vec<LaneOutput>,
     ) -> Result<(), Fatal> {
         let applied = pending.applied();
-        // An older checkpoint belongs to a table that an install has replaced. It is not
-        // acknowledged, and the machine drops it when it reloads.
+        // Skip a checkpoint that is not newer than the table: it predates a snapshot that has
+        // replaced the table. It is not acknowledged, and `MachineLane` drops it when it loads the
+        // snapshot.
         if self.table.applied().index < applied.index {
             let checkpoint = pending.checkpoint();
             self.table.commit(&checkpoint)?;
@@ -326,15 +328,15 @@ impl TableLane {
         Ok(true)
     }
 
-    /// Whether an import may continue. A snapshot is as large as the table that it replaces, and
-    /// must not consume the reserve that this server needs for its log.
+    /// Whether an import may continue. A snapshot is as large as the table that it replaces, so it
+    /// could fill the disk. Half of the reserve must stay free for this server's log.
     fn has_room_for_import(&self) -> bool {
         let least = self.options.reserve_size_bytes / 2;
         least == 0 || self.disk.free_bytes().is_ok_and(|free| least <= free)
     }
 
     /// Abandons the import for lack of space. The sender is not notified, because it would restart
-    /// immediately.
+    /// the transfer immediately.
     fn refuse_incoming(&mut self, now: Instant) -> Result<(), Fatal> {
         if let Some(incoming) = &self.incoming {
             self.import_backoff = Some(ImportBackoff::new(now, incoming.free_bytes));

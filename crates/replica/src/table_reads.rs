@@ -12,7 +12,7 @@ use kvraft_store::{TableReader, TableView};
 /// The result of one table read.
 pub(crate) type Row = Option<Bytes>;
 
-/// Reads the table, and retains the results while recording.
+/// Reads rows from the table. While the flight recorder is on, it also retains the results.
 #[derive(Debug)]
 pub(crate) struct TableReads {
     source: Source,
@@ -22,8 +22,8 @@ pub(crate) struct TableReads {
 
 #[derive(Debug)]
 enum Source {
-    /// A view of the table, opened on the first read after a checkpoint. Newer changes are in the
-    /// overlay.
+    /// A view of the table, opened on the first read after a checkpoint. Newer changes are only in
+    /// memory.
     Table(TableReader, OnceCell<Box<TableView>>),
     /// The recorded rows, in order.
     Replay(RefCell<VecDeque<Row>>),
@@ -68,8 +68,8 @@ impl TableReads {
         }
     }
 
-    /// Drops the view after a checkpoint has left the overlay, so that the next read opens a newer
-    /// one.
+    /// Drops the view of the table, so that the next read opens a newer one. Needed once a
+    /// checkpoint has moved changes from memory to the table.
     pub(crate) fn refresh(&mut self) {
         if let Source::Table(_, view) = &mut self.source {
             *view = OnceCell::new();

@@ -27,9 +27,9 @@ impl History {
     pub fn from_logs_within(text: &str, clock_error: Duration) -> Result<Self, HistoryError> {
         let (numbers, events): (Vec<usize>, _) = super::text::events(text)?.into_iter().unzip();
         let history = Self { events };
-        // A history with all positions comes from a single source, such as the simulator, so events
-        // with equal timestamps are already in order. In other histories, such operations may have
-        // overlapped.
+        // A history that records every operation's position comes from a single source, such as the
+        // simulator, so events with equal timestamps are already in order. In other histories,
+        // operations with equal timestamps may have overlapped.
         let is_exact = history.has_places() && history.unplaced().is_none();
         let mut lines: Vec<_> = numbers.into_iter().zip(history.events).collect();
         lines.sort_by_key(|(_, event)| {

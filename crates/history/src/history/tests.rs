@@ -157,7 +157,8 @@ fn inconsistent_logs_are_rejected() {
     assert!(error.starts_with("line 2: invalid revision 0"), "{error}");
 }
 
-/// Each check gets only the operations that can violate it, with correct times.
+/// Each checker receives only the operations that can cause a violation, with the correct call and
+/// return times.
 #[test]
 fn each_check_gets_only_relevant_operations() {
     let mut history = History::new();

@@ -222,7 +222,7 @@ pub(super) mod end {
     use serde::{Deserializer, Serializer};
 
     pub(crate) fn serialize<S: Serializer>(end: &Option<Bytes>, to: S) -> Result<S::Ok, S::Error> {
-        let end = end.as_ref().expect("a missing end is not written");
+        let end = end.as_ref().expect("serde skips a range end that is `None`");
         super::content::serialize(end, to)
     }
 

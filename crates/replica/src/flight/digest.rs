@@ -1,4 +1,4 @@
-//! A short digest of a turn's results.
+//! A short digest of the results of one turn (one call of `step`), used to verify a replay.
 //!
 //! The whole state is too large to hash on every turn. Instead, the digest covers values that
 //! change with almost every action of a lane. In addition, the machine's whole state is hashed
@@ -32,7 +32,7 @@ impl Digest {
 
     fn finish(self) -> u32 {
         let folded = (self.0 >> 32) ^ (self.0 & u64::from(u32::MAX));
-        u32::try_from(folded).expect("two halves of 32 bits")
+        u32::try_from(folded).expect("the XOR of two 32-bit values fits in a u32")
     }
 }
 
@@ -47,12 +47,13 @@ pub(super) fn of_node(node: &Node, outputs: &[LaneOutput]) -> u32 {
     digest.finish()
 }
 
-/// The digest of the machine's state and its outputs for log entries after a turn.
+/// The digest of `MachineLane`'s state and outputs after a call of `step`. Replies to queries are
+/// excluded.
 pub(super) fn of_machine(machine: &MachineLane, outputs: &[LaneOutput]) -> u32 {
     let mut digest = Digest(2);
     digest.add_all(&machine.digest_parts());
     for output in outputs {
-        // Queries change no state and are not replayed.
+        // Skip replies to queries: queries change no state and are not replayed.
         if !matches!(output, LaneOutput::Reply(reply) if matches!(reply.outcome, Outcome::Answered(_)))
         {
             add_output(&mut digest, output);
@@ -101,7 +102,8 @@ fn add_output(digest: &mut Digest, output: &LaneOutput) {
         LaneOutput::Table(TableIn::Commit(pending)) => {
             digest.add_all(&[9, pending.applied().index.0, pending.change_count() as u64]);
         }
-        // A replay has no table to close, and no loaded table with rows to remove.
+        // Not hashed, because a replay cannot reproduce these outputs: it has no table to close or
+        // to remove rows from.
         LaneOutput::Table(TableIn::Close(_) | TableIn::Remove(_)) => {}
         LaneOutput::Table(_) => digest.add(10),
         LaneOutput::Peer { to, kind, frame } => {

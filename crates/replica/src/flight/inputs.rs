@@ -287,7 +287,7 @@ fn chunk_size(size: u32) -> Result<usize, DecodeError> {
 pub(super) fn encode_machine(input: &MachineIn, writer: &mut Writer) -> bool {
     match input {
         MachineIn::Checkpointed(position) => position.encode(writer.u8(1)),
-        // Queries, cancellations and table moves change no state.
+        // Queries, cancellations and switching to a rewritten table change no replayed state.
         MachineIn::Query { .. }
         | MachineIn::Cancel(_)
         | MachineIn::Changes(_)

@@ -1,4 +1,5 @@
-//! The records that are written while the lanes run and read during a replay.
+//! The records of a flight recording: a state image, and the inputs and results of each call of
+//! `step` (a turn).
 
 use bytes::Bytes;
 use kvraft_base::{DecodeError, Instant, Reader, Writer, limits};
@@ -111,7 +112,7 @@ pub struct TurnWriter {
     node_digest: u32,
     now: Instant,
     hashed_at: Instant,
-    /// The applied index at the last hash of the whole state.
+    /// The applied index when the machine's whole state was last hashed.
     hashed: u64,
 }
 

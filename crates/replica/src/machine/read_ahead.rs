@@ -1,4 +1,4 @@
-//! A hook that prefetches the records that this turn will read.
+//! A hook that prefetches the records that the current call of `MachineLane::step` will read.
 //!
 //! The state machine reads one record at a time, but a disk serves many reads in parallel. This
 //! crate has no threads, so the server supplies the prefetcher. Prefetching affects only latency,
@@ -15,8 +15,8 @@ use super::MachineLane;
 
 /// Brings records into the table's cache.
 pub trait ReadAhead: fmt::Debug + Send {
-    /// Whether a read has needed the disk since the last call. Called once in each turn that serves
-    /// queries.
+    /// Whether a read has needed the disk since the last call. Called once per `MachineLane::step`
+    /// that serves queries.
     fn is_wanted(&mut self) -> bool;
 
     /// Reads the records with these keys. `table` is the machine's own view, since opening another
@@ -33,7 +33,8 @@ impl MachineLane {
         self.read_ahead = Some(read_ahead);
     }
 
-    /// Prefetches roughly the records that this turn will read, and blocks until that is done.
+    /// Prefetches roughly the records that the current call of `step` will read, and blocks until
+    /// that is done.
     pub(super) fn read_ahead(&mut self) -> Result<(), Damage> {
         let Some(read_ahead) = &mut self.read_ahead else { return Ok(()) };
         if self.readings.is_empty() || !read_ahead.is_wanted() {

@@ -1,10 +1,11 @@
-//! Proposing, forwarding and parking of client requests, both local and forwarded by peers.
+//! Proposes client requests, forwards them to the leader, or queues (parks) them until there is
+//! one. Covers requests from local clients and those forwarded by peers.
 //!
 //! Invariants:
 //! - a request is reported as failed only if it is in no log and cannot reach one;
 //! - a request is forwarded again only after its last attempt was rejected or never sent;
 //! - when the leader changes or is lost, all requests that depended on it are handled in the same
-//!   turn.
+//!   call of `step`.
 
 use std::{sync::Arc, time::Duration};
 
@@ -25,7 +26,7 @@ use crate::{
     ticket::Proposer,
 };
 
-/// The retry interval for parked requests while no leader is known.
+/// The retry interval for requests that are waiting because no leader is known.
 const PARKED_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The retry delay after the presumed leader rejects a request. It gives this server time to learn
@@ -119,9 +120,9 @@ impl Node {
                 return;
             }
             LeaderRequest::Command(command) => {
-                // Update the command's timestamp: it may have been parked, and must carry the time
-                // at which the leader appends it. Commands from the local edge are always
-                // well-formed.
+                // The command must carry the time at which the leader appends it, and it may have
+                // waited for a leader, so update its timestamp. Commands from local clients are
+                // always well-formed.
                 let stamped = self.is_leading().then(|| kvraft_kv::set_time(command, now.wall_ms));
                 let payload = stamped.and_then(Result::ok).unwrap_or_else(|| command.clone());
                 Input::Propose { ticket, kind: EntryKind::Command, payload }
@@ -169,19 +170,19 @@ impl Node {
                 reply(ticket, Outcome::Changed(Err(refusal)), out);
             }
             Refusal::Unsupported | Refusal::Transfer(_) => {
-                unreachable!("a proposal is never rejected as a transfer")
+                unreachable!("Raft never rejects a proposal with `Unsupported` or `Transfer`")
             }
         }
     }
 
-    /// Forwards a request to the leader, or parks it until there is one.
+    /// Forwards a request to the leader, or queues it until there is one.
     fn forward_to_leader(
         &mut self,
         ticket: Ticket,
         original: OriginalRequest,
         out: &mut Vec<LaneOutput>,
     ) {
-        // Use the leader as of the end of the turn, because Raft's earlier hint may be stale.
+        // Use Raft's current leader, because the leader hint in its rejection may already be stale.
         let (leader, term) = (self.raft.leader(), self.raft.hard_state().term);
         let leader = leader.filter(|id| *id != self.me && !self.unreachable.contains(id));
         let Some(leader) = leader else {
@@ -382,7 +383,7 @@ impl Node {
         };
         let outcome = match original.request {
             LeaderRequest::Members(_) => Outcome::Changed(Ok(membership)),
-            // A leader never sends this response for a command.
+            // A leader sends `ChangeDone` only for membership changes.
             LeaderRequest::Command(_) | LeaderRequest::Lease(_) => {
                 Outcome::Unknown(Failure::LeaderChanged)
             }
@@ -426,7 +427,7 @@ pub(super) fn refusal_for_peer(refusal: Refusal) -> ForwardRefusal {
         Refusal::TermNotCommitted => ForwardRefusal::TermNotCommitted,
         Refusal::Change(error) => ForwardRefusal::Change(error),
         Refusal::Unsupported | Refusal::Transfer(_) => {
-            unreachable!("only commands and changes are passed on")
+            unreachable!("only commands and membership changes are forwarded")
         }
     }
 }

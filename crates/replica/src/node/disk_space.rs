@@ -56,14 +56,15 @@ pub(super) struct DiskSpace {
     pub(super) has_table_room: bool,
     /// Whether a deletion or compaction was committed since the disk became nearly full.
     is_relieved: bool,
-    /// The disk is low and the quorum does not need this follower, so it accepts no new values.
+    /// The disk is low and the quorum does not need this follower, so it drops entries that write
+    /// values.
     is_paused: bool,
-    /// Entries were dropped for lack of space, and the cause persists.
+    /// Whether this follower has dropped entries for lack of space, and still lacks space.
     has_dropped_entries: bool,
     /// The last value that was sent in [`Frame::Room`].
     reported_refusal: bool,
     sample_at: Instant,
-    /// Whether peers are notified after the next sample.
+    /// Whether to report a lack of space to the peers after the next sample of the free space.
     is_report_due: bool,
     /// Peers whose disk is nearly full, with the expiry time of their notification.
     peers: BTreeMap<MemberId, Instant>,
@@ -76,9 +77,9 @@ impl DiskSpace {
         Self { reserve, left: u64::MAX, ..Self::default() }
     }
 
-    /// Records a sample of the free space. To avoid flapping, a nearly full disk needs 1.5 times
-    /// the reserve to recover. After a deletion or compaction the plain reserve is enough, because
-    /// the user has no other way to free space.
+    /// Records a sample of the free space. To avoid flapping, a disk counts as nearly full until
+    /// 1.5 times the reserve is free. After a deletion or compaction it recovers once the reserve
+    /// itself is free, because the user has no other way to free space.
     pub(super) fn on_measured(&mut self, left: u64) {
         self.left = left;
         let extra = if self.is_scarce && !self.is_relieved { self.reserve / 2 } else { 0 };
@@ -109,8 +110,9 @@ impl DiskSpace {
         self.is_paused || self.has_dropped_entries
     }
 
-    /// Whether space is too low to accept values. A nearly full disk is tolerated while the table
-    /// has enough free pages and half of the reserve is left for the journal.
+    /// Whether space is too low to accept commands that write values. A nearly full disk is
+    /// tolerated while the table has enough free pages and half of the reserve is left for the
+    /// journal.
     fn is_low(&self) -> bool {
         self.is_scarce && (!self.has_table_room || self.is_half_spent())
     }
@@ -136,16 +138,18 @@ impl Node {
         self.disk_space.is_scarce
     }
 
-    /// Whether this server has too little space to keep accepting values.
+    /// Whether this server has too little space to accept commands that write values.
     #[must_use]
     pub fn is_disk_low(&self) -> bool {
         self.disk_space.is_low()
     }
 
-    /// Whether the whole cluster must reject values because of this server.
+    /// Whether the whole cluster must reject commands that write values, because this server is
+    /// short of space.
     fn refuses_growth(&self) -> bool {
         let disk = &self.disk_space;
-        // A leader cannot drop entries, so it counts as needed until it has transferred leadership.
+        // A leader cannot drop entries, so it counts as needed for the quorum until it has
+        // transferred leadership.
         let is_needed =
             || self.is_needed_for_quorum() || (self.is_leading() && disk.is_half_spent());
         (disk.is_over_quota && self.raft.members().is_voter(self.me))
@@ -160,7 +164,7 @@ impl Node {
         own.into_iter().chain(self.disk_space.peers.keys().copied()).collect()
     }
 
-    /// Sets the free space before the first turn.
+    /// Sets the free space before the first call of `step`.
     pub(crate) fn init_free_space(&mut self, left: u64) {
         self.disk_space.on_measured(left);
     }
@@ -171,7 +175,8 @@ impl Node {
         is_refused && Footprint::of(command) == Footprint::Grows
     }
 
-    /// Decides whether this server falls behind, or the cluster rejects values.
+    /// Decides how to handle low disk space: either this server drops new entries and falls behind,
+    /// or the whole cluster rejects commands that write values.
     pub(super) fn update_disk_policy(&mut self, out: &mut Vec<LaneOutput>) {
         let may_pause = self.is_disk_low() && !self.is_leading() && !self.is_needed_for_quorum();
         let disk = &mut self.disk_space;
@@ -182,13 +187,14 @@ impl Node {
         }
     }
 
-    /// Sets the table's status before the first turn.
+    /// Sets the table's status before the first call of `step`.
     pub(crate) fn init_table_status(&mut self, is_over_quota: bool, has_room: bool) {
         (self.disk_space.is_over_quota, self.disk_space.has_table_room) = (is_over_quota, has_room);
     }
 
     pub(super) fn on_peer_room(&mut self, now: Instant, from: MemberId, refuses_growth: bool) {
-        // Only voters may block writes. A learner that runs an older build still sends this report.
+        // Only voters may block writes. The check is needed because a learner that runs an older
+        // build also sets `refuses_growth`.
         if refuses_growth && self.raft.members().is_voter(from) {
             self.disk_space.peers.insert(from, now + REPORT_TIME_TO_LIVE);
         } else {

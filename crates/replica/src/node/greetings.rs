@@ -52,13 +52,13 @@ const REMINDER_INTERVAL: Duration = Duration::from_secs(10);
 /// The peers' known data directories, and this server's admission status.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Greetings {
-    /// This server's directory id. 0 disables greetings.
+    /// The id of this server's data directory. 0 disables the exchange of these ids (greetings).
     directory: u64,
-    /// The founding id of the local state.
+    /// The founding id in this server's state, which distinguishes clusters with equal cluster ids.
     founding: u64,
-    /// The peers' directory ids that are durable.
+    /// The ids of the peers' data directories that this server has persisted.
     met: Directories,
-    /// The peers' directory ids, including those not yet durable.
+    /// The ids of the peers' data directories, including those not yet persisted.
     noted: Directories,
     /// Connected peers, and whether each has sent a greeting since it connected.
     connected: BTreeMap<MemberId, bool>,
@@ -66,7 +66,7 @@ pub(super) struct Greetings {
     strangers: BTreeSet<MemberId>,
     /// The last entry that each peer has acknowledged as durable.
     confirmed: BTreeMap<MemberId, Position>,
-    /// Set while this server waits for admission.
+    /// Set while this server, which started with an empty disk, waits for its peers to admit it.
     admission: Option<AdmissionAnswers>,
     /// When to resend greetings to peers that have not responded.
     greet_at: Option<Instant>,
@@ -255,7 +255,7 @@ impl Node {
             && self.greetings.founding != 0
             && greeting.founding != self.greetings.founding;
         // A disk that was replaced and then restored from the cluster's backup is not empty, but
-        // has no record of any peer.
+        // has no record of any peer's data directory.
         let is_restored = self.greetings.met.is_empty() && !is_other_state;
         if knows_another && (self.greetings.admission.is_some() || is_restored) {
             let fatal = Fatal::DiskReplaced { member: self.me, peer: from };
@@ -275,7 +275,8 @@ impl Node {
         }
         self.greetings.strangers.remove(&from);
         let (last, confirmed) = (self.raft.last(), greeting.confirmed);
-        // Only a leader of a later term can have overwritten the acknowledged entries.
+        // The log may legitimately end before the acknowledged position only if a leader of a later
+        // term has overwritten those entries.
         let is_replaceable = confirmed.term < self.raft.hard_state().term;
         if last < confirmed && !is_replaceable && !self.raft.is_log_incomplete_or_replaced() {
             let member = self.me;
@@ -293,8 +294,8 @@ impl Node {
             self.decide_admission(now, out);
         } else if !greeting.is_new {
             // The peer has state, so a cluster already exists and this server must not found
-            // another. The peer may never acknowledge this directory, because it does not record
-            // those of removed servers.
+            // another. Do not wait for the peer to acknowledge this data directory: if this server
+            // was removed, it never will.
             admission.since = Instant::NEVER;
         }
     }
@@ -329,7 +330,7 @@ impl Node {
         out.push(LaneOutput::Journal(JournalIn::Remember(self.greetings.noted.clone())));
     }
 
-    /// Emits a fatal error once. The owner of the lanes then stops the server.
+    /// Emits a fatal error once, which stops the server.
     fn fail_greetings(&mut self, fatal: Fatal, out: &mut Vec<LaneOutput>) {
         (self.greetings.directory, self.greetings.greet_at) = (0, None);
         out.push(LaneOutput::Fatal(fatal));
@@ -357,8 +358,8 @@ impl Node {
         let voters = self.bootstrap.voters();
         let answers = &admission.answers;
         let answered = voters.iter().filter(|id| answers.contains_key(id)).count();
-        // With this many responses, at least one peer has recorded any earlier directory of this
-        // member.
+        // If this member had an earlier data directory, a majority recorded it. So require enough
+        // responses to include at least one peer from every majority.
         let majority = majority(voters.len());
         let is_known_enough = voters.len() - majority < answered;
         let is_founding = answers.values().all(|is_new| *is_new)

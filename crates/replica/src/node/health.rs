@@ -37,20 +37,22 @@ const REPORT_TIME_TO_LIVE: Duration = Duration::from_secs(4);
 /// election.
 const LEADERLESS_TIMEOUT_UNITS: u32 = 3;
 
-/// A failing transfer blocks proposals for one election timeout, so retries are spaced out.
+/// The delay between attempts to transfer leadership. A failing transfer blocks proposals for one
+/// election timeout, so attempts must not follow each other directly.
 const TRANSFER_RETRY_ELECTION_TIMEOUTS: u32 = 3;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct ClusterHealth {
     /// The latest report of each peer, and when it expires.
     peers: BTreeMap<MemberId, (Health, Instant)>,
-    /// The last broadcast, and when to repeat it; `None` while no member is degraded.
+    /// The health that this server last broadcast, and when to repeat it; `None` while no member is
+    /// degraded.
     reported: Option<(Health, Instant)>,
     degraded_since: Option<Instant>,
     /// Whether this server has been degraded long enough for every live peer to have reported.
     are_reports_complete: bool,
     leaderless_since: Option<Instant>,
-    /// The target of the last transfer, and the earliest time for another attempt.
+    /// The target of the last leadership transfer, and the earliest time for another attempt.
     last_transfer: Option<(MemberId, Instant)>,
 }
 
@@ -66,7 +68,7 @@ impl ClusterHealth {
 
 impl Node {
     /// Whether clients are better served elsewhere. The node then rejects writes and linearizable
-    /// reads, and the owner must end all streams.
+    /// reads, and the server must end all client streams.
     #[must_use]
     pub fn is_stepping_aside(&self) -> bool {
         match self.stall() {
@@ -108,7 +110,8 @@ impl Node {
         let own = self.update_own_health(now);
         self.report_health(now, own, out);
         let gives_up_leadership = match own {
-            // Raft itself replaces a leader with a hung journal, and does so earlier.
+            // A hung journal needs no transfer: Raft replaces such a leader before the stall is
+            // detected here.
             Health::Stalled => self.stall() != Some(Stall::Journal),
             Health::DiskLow => !self.is_needed_for_quorum(),
             Health::Healthy | Health::Leaderless => false,

@@ -81,7 +81,7 @@ pub(super) struct LeaseTimers {
     /// The term in which this leader runs the timers.
     term: Option<Term>,
     due: BTreeSet<(Instant, LeaseId)>,
-    /// Requests received in this turn.
+    /// Requests received in the current call of `step`.
     requests: Vec<PendingRequest>,
     /// Requests waiting for a majority to confirm that this server still leads.
     confirming: BTreeMap<Ticket, Vec<PendingRequest>>,
@@ -89,7 +89,7 @@ pub(super) struct LeaseTimers {
     confirmed: BTreeMap<(Index, Ticket), Vec<PendingRequest>>,
     /// Keep-alives waiting for the log to restore the full TTL.
     renewing: BTreeMap<LeaseId, Vec<Requester>>,
-    /// The leases of each proposed entry that is not yet known to be appended.
+    /// For each proposal that Raft has not yet accepted or rejected, the leases that it affects.
     proposed: VecDeque<Vec<LeaseId>>,
     /// The last appended lease entry, until it is applied. No new entry is proposed before then.
     last_entry: Option<Index>,
@@ -264,7 +264,8 @@ impl LeaseTimers {
         entries
     }
 
-    /// Handles the result of the oldest proposal. `at` is its index, or `None` if it was rejected.
+    /// Handles the result of the oldest pending lease proposal. `at` is its log index, or `None` if
+    /// it was rejected.
     pub(super) fn on_entry(&mut self, now: Instant, at: Option<Index>) {
         // The queue is empty if the timers were stopped in the meantime.
         let Some(leases) = self.proposed.pop_front() else { return };

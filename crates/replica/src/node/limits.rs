@@ -26,8 +26,8 @@ use crate::{
     ticket::Proposer,
 };
 
-/// Interval between reports, and between retries of a rejected proposal. It needs no deadline of
-/// its own, since heartbeats cause turns.
+/// The interval between a follower's reports of its limits, and between retries of a rejected
+/// proposal. No timer is needed, because every heartbeat causes a call of `Node::step`.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// This member's view of the request limits.
@@ -39,9 +39,10 @@ pub(super) struct LimitReports {
     current: RequestLimits,
     /// The leader and term to which the other fields refer.
     leader: Option<(MemberId, Term)>,
-    /// The configuration of each follower; empty unless this member leads.
+    /// The configured limits of each follower; empty unless this member leads.
     reported: BTreeMap<MemberId, RequestLimits>,
-    /// Entries up to this index may change the limits.
+    /// The index of the last entry that may change the limits. The leader proposes no new limits
+    /// until it has applied this entry.
     pending_until: Index,
     /// Earliest time of the next report or proposal.
     retry_at: Instant,
@@ -58,7 +59,7 @@ impl LimitReports {
 }
 
 impl Node {
-    /// Returns the request limits of this member's configuration.
+    /// Returns the request limits that this member is configured with.
     #[must_use]
     pub fn configured_limits(&self) -> RequestLimits {
         self.options.request_limits
@@ -81,7 +82,8 @@ impl Node {
         }
     }
 
-    /// `position` is `None` if raft rejected the proposal.
+    /// Handles the result of proposing new request limits. `position` is `None` if Raft rejected
+    /// the proposal.
     pub(super) fn on_limits_proposed(&mut self, position: Option<Position>) {
         if let Some(position) = position {
             self.limit_reports.pending_until = position.index;
@@ -89,7 +91,8 @@ impl Node {
         }
     }
 
-    /// Reports this member's configuration or, as the leader, proposes new limits.
+    /// On a follower, reports its configured request limits to the leader. On the leader, proposes
+    /// new limits if needed.
     pub(super) fn tick_limits(&mut self, now: Now, out: &mut Vec<LaneOutput>) {
         self.reset_limit_reports();
         let (configured, reports) = (self.configured_limits(), &self.limit_reports);
@@ -110,7 +113,7 @@ impl Node {
         self.propose_as_leader(now, Proposer::Limits, Request::SetLimits(limits));
     }
 
-    /// Forgets the reports to an earlier leader.
+    /// Discards the collected reports of request limits if the leader or term has changed.
     fn reset_limit_reports(&mut self) {
         let leader = self.raft.leader().map(|leader| (leader, self.raft.hard_state().term));
         if self.limit_reports.leader != leader {

@@ -27,13 +27,13 @@ const REMOVED_LINGER: Duration = Duration::from_secs(1);
 /// Pending leadership transfers and this server's own removal.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct MembershipState {
-    /// Requests waiting for a transfer to finish.
+    /// Requests waiting for a leadership transfer to finish.
     transfers: BTreeSet<Ticket>,
     /// The index of this server's removal, and the time at which it may stop.
     removed: Option<(Index, Instant)>,
     /// Whether the transport has received a configuration.
     is_reported: bool,
-    /// Whether the owner has been asked to stop the server.
+    /// Whether `Fatal::Removed` has been emitted to stop the server.
     stopping: bool,
 }
 
@@ -63,7 +63,7 @@ impl MembershipState {
     }
 
     /// When a removed server should stop. A leader has no deadline, because it must first transfer
-    /// leadership. The end of the transfer causes a turn anyway.
+    /// leadership. `Node::step` runs anyway when that transfer ends.
     pub(super) fn removal_deadline(&self, leads: bool) -> Instant {
         match self.removed {
             Some((_, at)) if !leads && !self.stopping => at,
@@ -128,7 +128,7 @@ impl Node {
         }
     }
 
-    /// Emits [`Fatal::Removed`] once. The owner of the lanes then stops the server.
+    /// Emits [`Fatal::Removed`] once, which stops the server.
     pub(super) fn stop_if_removed(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
         if self.membership_state.removal_deadline(self.is_leading()) <= now
             && let Some((index, _)) = self.membership_state.removed

@@ -118,8 +118,8 @@ impl Node {
     }
 
     /// Discards an import that will not be installed, because this server got the entries another
-    /// way or follows another leader. Chunks passed to the table lane earlier in this turn are
-    /// discarded too: they belong to this snapshot or to one that it superseded.
+    /// way or follows another leader. Chunks passed to `TableLane` earlier in this call of `step`
+    /// are discarded too: they belong to this snapshot or to one that it superseded.
     pub(super) fn drop_unwanted_import(&mut self, out: &mut Vec<LaneOutput>) {
         let Some((term, position)) = self.importing else { return };
         if self.installing.is_none() && !self.raft.wants_snapshot(term, position) {
@@ -158,7 +158,8 @@ impl Node {
     pub(super) fn on_reset_done(&mut self, position: Position, out: &mut Vec<LaneOutput>) {
         assert_eq!(self.installing, Some(position), "the journal resets only on request");
         let installed = self.installed.take();
-        let (reader, kv) = installed.expect("the table was installed before");
+        let (reader, kv) =
+            installed.expect("the snapshot's table is installed before the journal is reset");
         out.push(LaneOutput::Machine(MachineIn::Reload { reader, kv }));
     }
 

@@ -27,7 +27,7 @@ pub enum Stall {
     /// A write or read of the table does not return. Entries are still applied in memory.
     #[error("a table write or read is not completing")]
     Table,
-    /// Applying has stopped because the overlay is full.
+    /// No entries are applied because too many in-memory changes are waiting for a checkpoint.
     #[error("entries cannot be applied until the table finishes a checkpoint")]
     Checkpoint,
     /// Applying has stopped for another reason.
@@ -39,13 +39,13 @@ pub enum Stall {
     /// The server drops new entries to protect its disk reserve.
     #[error("the disk is nearly full, so replication to this server is paused")]
     DiskFull,
-    /// The thread that steps the node and the machine does not return from a turn.
+    /// The thread that runs `Node` and `MachineLane` is blocked in a call of `step`.
     #[error("the core thread is blocked, probably in a table read")]
     Core,
 }
 
 impl Stall {
-    /// How long a turn may take before the owner reports [`Stall::Core`].
+    /// How long a call of `step` may take before the server reports [`Stall::Core`].
     #[must_use]
     pub fn core_timeout(election_timeout: Duration) -> Duration {
         timeout_unit(election_timeout) * CORE_TIMEOUT_UNITS
@@ -58,10 +58,12 @@ pub(super) fn timeout_unit(election_timeout: Duration) -> Duration {
     election_timeout.max(Duration::from_secs(1))
 }
 
-/// This timeout starts once Raft reports a hung journal, which takes two election timeouts.
+/// The journal's stall timeout. It starts once Raft reports a hung journal, which takes two
+/// election timeouts.
 const JOURNAL_TIMEOUT_UNITS: u32 = 1;
 const CORE_TIMEOUT_UNITS: u32 = 3;
-/// Long enough for one checkpoint, because under heavy load applying often waits for one.
+/// The stall timeout for applying entries. It allows for one checkpoint, because under heavy load
+/// entries often wait for a checkpoint.
 const APPLY_TIMEOUT_UNITS: u32 = 5;
 const TABLE_TIMEOUT_UNITS: u32 = 10;
 
@@ -69,7 +71,8 @@ const TABLE_TIMEOUT_UNITS: u32 = 10;
 /// amount of data.
 const TABLE_BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 
-/// A running node has a turn at least this often. A longer gap means that the process was paused.
+/// In a running process, `Node::step` is called at least this often. A longer gap means that the
+/// process was paused.
 const TURN_GAP_MAX: Duration = Duration::from_secs(1);
 
 /// The time that a stage has had work without making progress; `None` while it has no work.
@@ -119,7 +122,7 @@ impl StallDetector {
 }
 
 impl Node {
-    /// The reason why this server makes no progress, as of the last turn.
+    /// The reason why this server makes no progress, as of the last call of `step`.
     #[must_use]
     pub fn stall(&self) -> Option<Stall> {
         self.stalls.stall
@@ -144,7 +147,8 @@ impl Node {
         let snapshot = stalls.snapshot.tick(needs_snapshot, elapsed, unit * APPLY_TIMEOUT_UNITS);
         let apply = stalls.apply.tick(can_apply, elapsed, unit * APPLY_TIMEOUT_UNITS);
         let table = stalls.table.tick(table_has_work, elapsed, table_timeout);
-        // A stalled stage also stops the later ones, so the first is the cause.
+        // A stalled stage also stops the stages after it, so report the first stalled one in this
+        // list.
         let causes = [
             (journal, Stall::Journal),
             (self.disk_space.is_falling_behind(), Stall::DiskFull),

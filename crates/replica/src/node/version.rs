@@ -50,7 +50,7 @@ pub(super) struct VersionRounds {
     current: u32,
     /// The term in which this server leads.
     term: Option<Term>,
-    /// The number of rounds in this incarnation.
+    /// The number of polling rounds since this process started.
     round: u64,
     /// The number of polls remaining in this round.
     polls_left: u32,
@@ -85,7 +85,8 @@ impl VersionRounds {
         }
     }
 
-    /// Discards the peer's response, because a different process may connect next.
+    /// Discards the versions that the peer reported, because it may reconnect with a different
+    /// build.
     pub(super) fn on_disconnected(&mut self, peer: MemberId) {
         self.reported.remove(&peer);
     }
@@ -130,8 +131,8 @@ impl Node {
         if self.version_rounds.term != term {
             let it = &mut self.version_rounds;
             it.end_round();
-            // Start soon, because clients of a new cluster may be waiting for features of the
-            // newest version.
+            // Poll the members soon, because clients of a new cluster may be waiting for features
+            // of the newest version.
             (it.term, it.poll_at) = (term, now.instant + it.interval / POLLS_PER_ROUND);
         }
         if !self.version_rounds.is_raising() {
@@ -140,8 +141,8 @@ impl Node {
         if self.version_rounds.poll_at <= now.instant {
             self.poll_members(now.instant, out);
         }
-        // A removed leader keeps leading until its removal is committed, but is no longer among the
-        // members.
+        // Add this server explicitly: a leader that removes itself is no longer a member, but leads
+        // until the removal is committed.
         let mut asked = self.raft.members().ids();
         asked.insert(self.me);
         if self.version_rounds.polls_left == 0 && self.raft.leads_from_the_beginning() {
@@ -155,9 +156,9 @@ impl Node {
         }
     }
 
-    /// Whether `member` is a founder with which this process has had no contact. Meaningful only
-    /// for the cluster's first leader, since an earlier leader could have sent entries to the
-    /// founder.
+    /// Whether `member` is an initial member with which this process has had no contact. Meaningful
+    /// only on the cluster's first leader, since an earlier leader could have sent entries to
+    /// `member`.
     fn is_absent_founder(&self, member: MemberId) -> bool {
         let is_known = member == self.me
             || self.version_rounds.reported.contains_key(&member)
@@ -166,8 +167,8 @@ impl Node {
         self.bootstrap.contains(member) && !is_known
     }
 
-    /// Queries the members that have not responded in this round, or starts a new round with all of
-    /// them.
+    /// Asks the members that have not responded in this round for their supported versions. If the
+    /// round is over, starts a new one and asks all members.
     fn poll_members(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
         let it = &mut self.version_rounds;
         if it.polls_left == 0 {

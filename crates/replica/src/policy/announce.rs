@@ -7,9 +7,9 @@
 //! - a server changes only its own name and client addresses. It sets its peer addresses only if
 //!   they are missing or unreachable from other machines, as in a cluster of one that started on
 //!   loopback. Otherwise the operator decides on them;
-//! - an update holds only the fields that differ, because the server's view of the others may be
-//!   stale. As an exception, if any member's client addresses are missing, each server publishes
-//!   its own once, because every founder may have started with only its own.
+//! - an update holds only the fields that differ, because the server's view of the other fields may
+//!   be stale. As an exception, if any member's client addresses are missing, each server publishes
+//!   its own once, because each initial member may know only its own client addresses.
 //!
 //! If the server's configuration omits its name or an address, the last published one is kept.
 
@@ -54,7 +54,8 @@ impl Announcer {
     }
 }
 
-/// Returns an update if the cluster's record of this server differs, or may differ on other servers.
+/// Returns an update if this server's entry in `members` differs from `own`, or if other servers
+/// may lack its client addresses.
 fn update_to_announce(it: &Announcer, members: &Members, own: &MemberInfo) -> Option<InfoUpdate> {
     let Announcer { me, is_local, has_announced, .. } = *it;
     if !members.contains(me) {

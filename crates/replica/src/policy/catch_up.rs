@@ -29,7 +29,7 @@ pub enum CatchingUp {
 pub enum Admission {
     /// The request is served.
     Serve,
-    /// The request is checked again at this time, or when the progress changes.
+    /// The request is checked again at this time, or when the server's catch-up state changes.
     Wait(Instant),
     /// The client should use another server.
     Reject,
@@ -48,7 +48,8 @@ impl CatchingUp {
         }
     }
 
-    /// Decides on a request. `follows` returns whether another server is the leader.
+    /// Decides whether to serve, delay or reject a request. `follows` returns whether another
+    /// server is the leader.
     pub fn admit(self, now: Instant, follows: impl FnOnce() -> bool) -> Admission {
         let until = match self {
             Self::Begun => Instant::NEVER,

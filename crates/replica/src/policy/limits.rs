@@ -30,8 +30,8 @@ pub fn check_limits(
     Some(match check(in_force.max_each(configured)) {
         Err(error) => LimitCheck::Reject(error),
         Ok(()) if !time_left.is_zero() => LimitCheck::Wait(Duration::from_millis(20)),
-        // There is a leader, so the limits cannot be raised: a member with an older release holds
-        // the cluster at a version with fixed limits.
+        // The limits were not raised although there is a leader. So a member with an older release
+        // must be holding the cluster at a version with fixed limits.
         Ok(()) if is_led => LimitCheck::Reject(error),
         Ok(()) => LimitCheck::TimedOut,
     })

@@ -19,8 +19,8 @@ use kvraft_raft::{Change, ChangeError, InfoUpdate, Refusal, TransferError};
 /// Delay between attempts, unless the membership changes first.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The maximum wait for a new cluster to raise its version. It exceeds one polling round, after
-/// which the leader stops waiting for absent founders.
+/// The maximum wait for a new cluster to raise its version. It exceeds one round of version
+/// polling, after which the leader ignores initial members that never connected.
 const FIRST_VERSION_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// A membership request of etcd's API.
@@ -106,10 +106,9 @@ impl MemberView<'_> {
         }
     }
 
-    /// Plans the addition of a member. Unless there is only one voter, the connected voters must be
-    /// a majority even after one more is added: all of three, or four of five. To add a voter, the
-    /// voters that have ever started must also be such a majority, unless it is the cluster's
-    /// second.
+    /// Plans the addition of a member. Unless there is only one voter, the connected voters must
+    /// remain a majority with one more voter: all of three, or four of five. When adding any voter
+    /// but the cluster's second, the same must hold for the voters that have ever started.
     fn add(
         &self,
         peer_addresses: Vec<String>,
@@ -188,8 +187,8 @@ pub fn retry_delay(time_left: Duration) -> Option<Duration> {
     (time_left > RETRY_INTERVAL).then_some(RETRY_INTERVAL)
 }
 
-/// Delays additions while a new cluster raises its version. A member that is added before that
-/// would hold the version at 1, without leases and users, until it starts.
+/// Delays adding a member while a new cluster raises its version. Otherwise the cluster would stay
+/// at version 1, which has no leases or users, until the added member starts.
 #[must_use]
 pub fn first_version_delay(cluster_version: u32, waited: Duration) -> Option<Duration> {
     (cluster_version <= 1 && waited < FIRST_VERSION_WAIT_MAX).then_some(RETRY_INTERVAL)

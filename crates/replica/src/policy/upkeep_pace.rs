@@ -11,24 +11,25 @@ use crate::{OperationCounts, TableLane};
 
 /// Clients count as active for this long after an operation.
 const ACTIVE_FOR: Duration = Duration::from_secs(1);
-/// The pause after a slice of upkeep is this many times as long as the slice.
+/// The pause after a step of background work is this many times as long as the step took.
 const REST_FACTOR: u32 = 9;
 /// The maximum pause, so that upkeep still progresses on a slow disk.
 const REST_MAX: Duration = Duration::from_millis(100);
 
-/// Decides on the size of upkeep slices, and on the pauses between them.
+/// Decides on the size of each step (slice) of the table's background work, and on the pauses
+/// between steps.
 #[derive(Debug, Default)]
 pub struct UpkeepPace {
     counts: OperationCounts,
-    /// When the counts were last seen to change. They are sampled only during upkeep, so upkeep may
-    /// be throttled for its first second even if clients are already idle.
+    /// When the counts of client operations were last seen to change. They are sampled only during
+    /// upkeep, so upkeep may be throttled for its first second even if clients are already idle.
     active_at: Option<Instant>,
 }
 
 impl UpkeepPace {
-    /// Sets the size of the lane's next slice, and returns the delay before it. `took` is the
-    /// duration of the lane's last step. `is_needed` means that a client waits for the upkeep, or
-    /// that a member is short of space.
+    /// Sets the size of the next step of background work, and returns the delay before it. `took`
+    /// is the duration of the last `TableLane::step`. `is_needed` means that a client waits for
+    /// that work, or that a member is short of space.
     pub fn next_slice(
         &mut self,
         lane: &mut TableLane,
@@ -42,7 +43,8 @@ impl UpkeepPace {
         rest
     }
 
-    /// How long to pause after a slice of duration `took`; `None` means full speed.
+    /// How long to pause after a step of background work that lasted `took`; `None` means full
+    /// speed.
     fn rest(
         &mut self,
         now: Instant,

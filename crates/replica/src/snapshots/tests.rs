@@ -120,8 +120,9 @@ fn state_only_transfer_pins_the_journal() {
     assert_eq!(transfers.pin(), Some(Index(9)));
 }
 
-/// A follower's repeated request may predate its snapshot, so the first pin is kept during the
-/// second transfer, and after it if that transfer fails.
+/// A follower's second request for a snapshot may have been sent before the first snapshot arrived.
+/// So the entries after the first snapshot are retained during the second transfer, and also
+/// afterwards if it fails.
 #[test]
 fn first_pin_survives_a_second_transfer() {
     let mut transfers = opened(Instant(1));

@@ -28,8 +28,9 @@ impl Incoming {
     /// number to acknowledge.
     pub(super) fn take(&mut self, seq: u64, bytes: Bytes) -> Result<Option<u64>, ImportError> {
         if seq < self.next_seq {
-            // Acknowledge a duplicate with its own number. Repeating the newest number would signal
-            // a gap and trigger another duplicate, in an endless loop.
+            // Acknowledge a duplicate chunk with its own sequence number. Repeating the newest
+            // acknowledgement would signal a gap, so the sender would retransmit another chunk, in
+            // an endless loop.
             return Ok(Some(seq));
         }
         if !self.complete && seq - self.next_seq < CHUNKS_IN_FLIGHT_MAX as u64 {
@@ -50,13 +51,15 @@ impl Incoming {
     }
 }
 
-/// The backoff after a snapshot did not fit. The next one would be just as large: it would fill the
-/// disk and be discarded, and the whole cluster would reject puts in the meantime.
+/// A pause in accepting snapshots after one did not fit on the disk. Without it, the next snapshot,
+/// which is just as large, would fill the disk and be discarded, and the whole cluster would reject
+/// puts in the meantime.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ImportBackoff {
     /// The free disk space when the import began.
     free_bytes: u64,
-    /// The end of the backoff. The snapshot may have shrunk by then.
+    /// The end of the backoff. A retry is then worthwhile, because the leader's snapshot may have
+    /// shrunk.
     until: Instant,
 }
 
@@ -71,8 +74,8 @@ impl ImportBackoff {
     }
 }
 
-/// The gain in free space that ends the backoff early. It is more than the server can free by
-/// itself, so its own cleanup does not end the backoff.
+/// The backoff ends early once free disk space has grown by this much. The amount exceeds what the
+/// server's own cleanup can free.
 const GAIN_BYTES_MIN: u64 = 256 << 20;
 
 const BACKOFF_TIME_MAX: Duration = Duration::from_secs(300);

@@ -16,8 +16,9 @@ use crate::{
 /// flowing while the first acknowledgement is in transit.
 pub(super) const CHUNKS_IN_FLIGHT_MAX: usize = 4;
 
-/// No further chunk is read while this much is in flight. This matters only for rows above the
-/// default request size limit, four of which would overflow the connection's queue.
+/// No further chunk is read while this much is in flight. This matters only for rows larger than
+/// the default request size limit: four chunks with such rows would overflow the connection's
+/// queue.
 const IN_FLIGHT_SIZE_BYTES_MAX: usize = 8 << 20;
 
 /// A snapshot being sent to a follower. Its view of the table never changes.
@@ -45,7 +46,7 @@ impl Outgoing {
     }
 
     /// On a duplicate acknowledgement of `taken`, returns the next chunk, which was lost or
-    /// reordered. A sole chunk in flight does not count as missed, because nothing can have
+    /// reordered. Returns `None` if only one chunk is in flight, because no later chunk can have
     /// overtaken it.
     fn missed(&mut self, taken: u64) -> Option<SnapshotChunk> {
         let first = self.in_flight.front().filter(|_| self.in_flight.len() > 1)?;

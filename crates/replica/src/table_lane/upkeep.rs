@@ -1,6 +1,7 @@
 //! Upkeep, the lane's background work: it removes compacted revisions and rewrites the table.
 //!
-//! Invariant: upkeep runs one slice at a time, so that it does not block checkpoints and snapshots.
+//! Invariant: upkeep runs in small steps (slices), so that it does not block checkpoints and
+//! snapshots.
 
 use kvraft_base::{Instant, TableId};
 use kvraft_store::ReservedDisk;
@@ -12,12 +13,13 @@ use crate::{
     rewriting::check_room,
 };
 
-/// The number of snapshot chunks in a full slice, which makes 4 MiB. A commit of that size delays
-/// the journal's sync on the same disk by some milliseconds.
+/// The size of one unthrottled step of background work, in snapshot chunks (4 MiB in total). A
+/// commit of that size delays the journal's sync on the same disk by some milliseconds.
 const SLICE_CHUNKS: usize = 32;
 
 impl TableLane {
-    /// Whether upkeep must not be throttled, because it has fallen behind or disk space is low.
+    /// Whether background work must run at full speed, because it has fallen behind or disk space
+    /// is low.
     #[must_use]
     pub fn is_upkeep_urgent(&self) -> bool {
         let is_copy_paused = self.rewriting.is_running() && !self.removing.is_empty();
@@ -26,19 +28,20 @@ impl TableLane {
         self.removing.is_behind() || is_copy_paused || is_disk_tight
     }
 
-    /// Sets the slice size to one snapshot chunk if `is_gentle`, and to the full size otherwise.
+    /// Sets how many bytes each step of background work processes: the size of one snapshot chunk
+    /// if `is_gentle`, and the full amount otherwise.
     pub fn set_gentle(&mut self, is_gentle: bool) {
         self.is_gentle = is_gentle;
     }
 
     /// Whether compacted records remain in the table. While a response in progress still needs
-    /// them, the lane does not schedule itself, so the caller must step it periodically.
+    /// them, `TableLane` schedules no removal, so the caller must call `step` periodically.
     #[must_use]
     pub fn has_compacted_records(&self) -> bool {
         self.removing.has_any(self.checkpointed())
     }
 
-    /// Whether a slice of upkeep can be done now.
+    /// Whether removing compacted records or rewriting the table can proceed now.
     pub(super) fn has_work(&self, now: Instant) -> bool {
         self.removing.is_due(now, self.checkpointed()) || self.can_rewrite(now)
     }
@@ -78,7 +81,7 @@ impl TableLane {
         Ok(self.rewriting.follow(now.instant, &ops)?)
     }
 
-    /// Copies one slice of the table, and switches to the copy when it is complete.
+    /// Copies about `size_bytes` of the table, and switches to the copy when it is complete.
     fn rewrite(
         &mut self,
         now: Now,
@@ -90,7 +93,8 @@ impl TableLane {
             let table = self.rewriting.install(&ReservedDisk::new(disk), options)?;
             self.table.set_replaced();
             self.table = table;
-            // The machine must receive this before any checkpoint in the new table is acknowledged.
+            // `MachineLane` must receive `Moved` before any checkpoint in the new table is
+            // acknowledged.
             out.push(LaneOutput::Machine(MachineIn::Moved(self.table.reader())));
             self.report_space(out);
         }

@@ -91,7 +91,8 @@ fn export(lane: &mut TableLane, from: MemberId, index: u64) -> Vec<SnapshotChunk
     chunks(step(lane, TableIn::Export { to: C, term: Term(from.0) }))
 }
 
-/// All chunks of the snapshot from [`parts`]. They exceed the send window, so each is acknowledged.
+/// All chunks of the snapshot from [`parts`]. There are more than fit in the send window, so each
+/// is acknowledged to get the next.
 fn all_parts(from: MemberId, index: u64) -> Vec<SnapshotChunk> {
     let mut sender = lane(from);
     let mut parts = export(&mut sender, from, index);

@@ -47,8 +47,8 @@ fn numbers_of_a_journal_do_not_overflow() {
     }
 }
 
-/// A state whose revision would overflow is rejected. One whose auth revision would overflow is
-/// served.
+/// A state whose revision would overflow is rejected. A state whose auth revision would overflow is
+/// installed and served.
 #[test]
 fn revisions_of_a_snapshot_do_not_overflow() {
     let with = |before: &[u8], offset: usize, number: [u8; 8]| {

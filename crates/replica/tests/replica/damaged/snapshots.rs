@@ -38,7 +38,7 @@ pub(crate) const COMMAND: u8 = 5;
 /// The position that the snapshot claims.
 pub(crate) const POSITION: Position = Position { term: Term(2), index: Index(100) };
 
-/// Limits deliveries, because each may create a new table, which is slow.
+/// The maximum number of chunk deliveries per input. Each may create a new table, which is slow.
 const ARRIVAL_COUNT_MAX: usize = 12;
 
 #[derive(Default)]

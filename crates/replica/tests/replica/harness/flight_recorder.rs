@@ -214,7 +214,7 @@ fn assert_differs(segment: &Segment) {
     let mut is_moved = false;
     for step in segment.steps() {
         let mut step = step.expect("a valid turn");
-        // A durable write always affects the state.
+        // Dropping a `Durable` input must cause a difference, because it always changes the state.
         is_moved |= step.turn.node.iter().any(|input| matches!(input, NodeIn::Durable(_)));
         step.turn.node.clear();
         if replay.play(step).difference.is_some() {

@@ -74,7 +74,7 @@ pub(crate) struct Group<S> {
     pub(crate) now: Instant,
     /// Frames that fail this filter are lost.
     pub(crate) pass: Box<dyn Fn(&Sent) -> bool>,
-    /// Frames that pass and match this filter wait for [`NodeGroup::release`].
+    /// Frames that `pass` accepts and that match this filter are held until [`NodeGroup::release`].
     pub(crate) hold: Box<dyn Fn(&Sent) -> bool>,
     /// If set, every send fails with this error.
     pub(crate) send_error: Option<NotSent>,

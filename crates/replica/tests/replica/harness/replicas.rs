@@ -1,5 +1,5 @@
-//! Whole replicas. Disk operations complete, and frames arrive, in the next turn. Each process is
-//! recorded, and replayed when it ends.
+//! A test group of whole replicas. Disk operations complete and frames arrive by the next step.
+//! Each process keeps a flight recording, which is replayed when the process ends.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -66,7 +66,7 @@ pub(crate) struct Replicas {
     pub(crate) slow: Option<(MemberId, Instant)>,
     /// The options of processes that start from now on.
     pub(crate) node_options: NodeOptions,
-    /// The cluster versions of processes that start from now on, unless they are this build's.
+    /// The cluster versions that processes started from now on support; `None` for this build's.
     pub(crate) versions: Option<Versions>,
 }
 

@@ -113,7 +113,8 @@ fn lost_bulk_is_sent_again() {
     assert_eq!(group.progress(C).0, group.status(A).last.index.0);
 }
 
-/// The messages of one turn to one peer share a frame, up to the frame size limit.
+/// The messages that one call of `step` sends to one peer share a frame, up to the frame size
+/// limit.
 #[test]
 fn oversized_batch_is_split_into_frames() {
     let mut group = Group::led_by_a();

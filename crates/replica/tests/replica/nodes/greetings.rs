@@ -89,8 +89,8 @@ fn server_with_a_replaced_disk_exits() {
     }
 }
 
-/// Members that joined later detect a sole founder's replaced disk. If none connects, the founder
-/// starts the cluster.
+/// If the only initial member's disk was replaced, members that joined later detect it. If none of
+/// them connects, that member starts a new cluster.
 #[test]
 fn sole_founder_waits_briefly_for_peers() {
     let options = NodeOptions { lone_founder_waits: true, ..NodeOptions::default() };
@@ -170,7 +170,8 @@ fn overwritten_log_is_not_mistaken_for_an_older_disk() {
 }
 
 /// The leader was started on an older copy of its disk. C, which has committed more, detects this
-/// from the leader's log. A peer that has not sent a greeting may belong to another cluster.
+/// from the leader's log. C exits only once the leader has sent a greeting, because until then the
+/// leader may belong to another cluster.
 #[test]
 fn follower_exits_if_it_committed_more_than_the_leader() {
     let mut group = met();
@@ -203,7 +204,8 @@ fn greetings_of_a_removed_server_are_not_persisted() {
     group.change_and_settle(A, vec![Change::Remove { id: C }]);
     group.advance(Duration::from_secs(3));
     start_empty(&mut group, C, 99);
-    // The others have forgotten C, as they do when they meet a peer after its removal.
+    // Make A and B forget C's data directory, as they would when they record a new peer after C's
+    // removal.
     group.introduce(A, A.0, 0, false);
     group.introduce(B, B.0, 0, false);
     group.noted.clear();
@@ -218,7 +220,7 @@ fn greetings_of_a_removed_server_are_not_persisted() {
 }
 
 /// B and C were removed and return with empty disks. They would be a majority of the initial
-/// members, but A's greeting shows that it is not new.
+/// members, but do not start a new cluster, because A's greeting shows that A already has data.
 #[test]
 fn removed_servers_with_empty_disks_found_no_cluster() {
     let mut group = met();

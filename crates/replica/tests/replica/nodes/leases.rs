@@ -128,8 +128,8 @@ fn keep_alives_do_not_wait_for_long_entries() {
 fn regranted_lease_is_not_reported_missing() {
     let mut group = group(10);
     let until = group.now + SECOND * 12;
-    // Keep applying until just before the expiry, so that the entries with the remaining time are
-    // applied.
+    // Let A apply entries until just before the expiry, so that it applies those that record the
+    // lease's remaining time. Then stop it from applying.
     group.advance(SECOND * 19 / 2);
     group.lazy.push(A);
     end_of(&mut group, until);

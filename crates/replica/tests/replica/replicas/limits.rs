@@ -60,7 +60,7 @@ fn one_member_raises_limits_and_only_all_members_lower_them() {
     restart(&mut group, C, HIGH);
     assert_limits(&mut group, &[A, B, C], HIGH);
 
-    // A new leader that has no report from C keeps the limits.
+    // A new leader that has not received C's configured limits does not lower the cluster's limits.
     group.stop(C);
     restart(&mut group, A, DEFAULT);
     settle(&mut group);

@@ -157,7 +157,8 @@ fn panic_is_reported_as_a_divergence() {
 fn a_turn_that_differs_is_found() {
     let segment = Segment::read(&recorded().remove(0).into()).unwrap();
     let mut replay = Replay::new(segment.image().unwrap());
-    // Stop at the first difference, since later inputs respond to requests that were never made.
+    // Stop at the first difference: later recorded inputs respond to requests that the diverged
+    // replay never made.
     let differed = segment.steps().any(|step| {
         let mut step = step.unwrap();
         step.turn.now.instant = Instant(step.turn.now.instant.0 / 2);
@@ -211,8 +212,8 @@ fn damaged_blocks_are_refused_or_read() {
     });
 }
 
-/// Only the size of a snapshot chunk is recorded, so without a limit a few bytes could request
-/// unbounded memory.
+/// A recording holds only the size of a snapshot chunk. Without a limit, a few forged bytes could
+/// make the decoder allocate unbounded memory.
 #[test]
 fn turn_with_more_frames_than_the_inbox_holds_is_rejected() {
     let bytes = Bytes::from(vec![0; 3 << 20]);
@@ -257,8 +258,7 @@ fn replay_compares_the_content_of_frames() {
     }
 }
 
-/// Checks that the estimated size of the machine in an image is between an eighth of and four times
-/// its real size.
+/// Checks the estimated size of the machine's state in an image: `real / 8 < estimate <= 4 * real`.
 fn assert_size_is_known(replica: &mut Replica) {
     let mut look =
         |max| Image::of(&mut replica.node, &replica.machine, max).expect("nothing is installed");
@@ -266,7 +266,7 @@ fn assert_size_is_known(replica: &mut Replica) {
     assert!(look(4 * size).has_machine() && !look(size / 8).has_machine(), "{size}");
 }
 
-/// The state consists of many idle sessions.
+/// The image size estimate holds for a state with many idle sessions.
 #[test]
 fn image_size_estimate_covers_sessions() {
     let mut recorded = Recorded::new(member_of([ME]));
@@ -280,7 +280,7 @@ fn image_size_estimate_covers_sessions() {
     assert_size_is_known(&mut recorded.process.replica);
 }
 
-/// A session has many unacknowledged results, which are in the table.
+/// The image size estimate holds for a session with many unacknowledged results in the table.
 #[test]
 fn image_size_estimate_covers_cached_results() {
     let mut recorded = Recorded::new(member_of([ME]));
@@ -298,7 +298,7 @@ fn image_size_estimate_covers_cached_results() {
     assert_size_is_known(&mut recorded.process.replica);
 }
 
-/// More entries are committed at once than the machine applies in one turn.
+/// The image size estimate holds while many committed entries are waiting to be applied.
 #[test]
 fn image_size_estimate_covers_unapplied_entries() {
     let mut recorded = Recorded::new(member_of([ME]));
@@ -319,8 +319,8 @@ fn image_size_estimate_covers_unapplied_entries() {
     assert!(behind > 3000, "{behind}");
 }
 
-/// A deletion too large for one turn continues in the next ones, and its recording replays to the
-/// same state.
+/// A deletion too large for one call of `step` continues in the next calls, and its recording
+/// replays to the same state.
 #[test]
 fn a_large_deletion_takes_several_turns() {
     let mut recorded = Recorded::new(member_of([ME]));

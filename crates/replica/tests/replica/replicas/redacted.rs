@@ -77,8 +77,9 @@ fn greeting(from: MemberId) -> NodeIn {
     NodeIn::Frame { from, frame: Frame::DiskIdentity(greeting).encode() }
 }
 
-/// Records every input that can carry a value, on a server that waits for a leader, learns of one,
-/// and has uncommitted entries when a new segment starts.
+/// Returns a follower's recording with every kind of input that can carry a client's value. The
+/// follower first waits for a leader, then learns of one, and has uncommitted entries when a new
+/// segment starts.
 fn follower() -> Vec<Vec<u8>> {
     let mut recorded = Recorded::new(member_of([ME, LEADER, MemberId(3)]));
     recorded.turn(vec![greeting(LEADER), greeting(MemberId(3))]);

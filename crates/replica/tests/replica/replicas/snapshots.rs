@@ -180,7 +180,8 @@ fn a_joiner_begins_with_a_snapshot() {
     assert_eq!(group.members(D), "(1 2 3 4)");
     assert_eq!(group.status(D).applied, group.status(A).commit);
     assert!(group.fatals.is_empty(), "{:?}", group.fatals);
-    // Until its own addition, its transport used the initial configuration from its disk.
+    // Until D received the entry that adds it, its transport used the initial configuration from
+    // its disk.
     let of_d = group.reported.iter().filter(|(id, _)| *id == D);
     let reported: Vec<&Members> = of_d.map(|(_, membership)| &*membership.members).collect();
     assert_eq!(reported.first(), Some(&&joining(&members, D)));
@@ -222,7 +223,8 @@ fn snapshots_are_paced() {
     let before = group.chunks(C).len();
     group.advance(Duration::from_millis(500));
     let left = group.chunks(C).len() - before;
-    // A megabyte in half a second, two or three values of 50 kB in a chunk.
+    // The rate allows one megabyte in half a second, and each chunk holds two or three 50 kB
+    // values.
     assert!((7..=11).contains(&left), "{left}");
 }
 

@@ -32,7 +32,7 @@ enum Lists {
     Disjoint,
     /// Both clusters list the same address for member 3.
     OneShared,
-    /// The same host names in two networks.
+    /// Both clusters list the same addresses, as with equal host names in two networks.
     Equal,
 }
 
