@@ -36,7 +36,8 @@ pub fn verify_checksum(
     if !is_zero(stored) && sha256(file, size, progress)? == stored {
         return Ok(Checksum::Verified);
     }
-    // etcd preallocates whole pages, which hold zeroes or the pages of an unfinished transaction.
+    // No checksum matches, so this may be a raw etcd database. Its data is followed by whole
+    // preallocated pages, which hold zeroes or an unfinished transaction.
     let is_page = stored.starts_with(&(size / page_size).to_le_bytes()) || !is_zero(padding);
     let may_be_raw = file_size.is_multiple_of(page_size) && !bolt.is_from_writer();
     if may_be_raw && (is_zero(stored) || is_page) {

@@ -67,12 +67,12 @@ pub enum RecoverError {
     /// The directory cannot be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// The state that precedes the log is missing.
+    /// Entries are missing between the table's applied position and the start of the journal.
     #[error(
         "the table ends at {applied}, but the journal begins after {released}: the entries in \
-         between are not in this directory; take another server's. If none is left, and there is \
-         a file table.damaged, copy the directory, rename that file to table in the copy, and try \
-         'kvraft export' there"
+         between are not in this directory; use another server's data directory. If none is \
+         left, and there is a file table.damaged, copy the directory, rename that file to \
+         table in the copy, and try 'kvraft export' there"
     )]
     StateMissing {
         /// The table's applied position.
@@ -97,7 +97,10 @@ pub enum RecoverError {
         error: MembersError,
     },
     /// The term or index is far higher than any real cluster reaches.
-    #[error("the log ends at {last} in term {term}, which exceeds Raft's limit")]
+    #[error(
+        "the term or log index exceeds Raft's limit: the log ends at {last}, and the term is \
+         {term}"
+    )]
     NoRoom {
         /// Newest term.
         term: Term,
@@ -168,7 +171,8 @@ pub(crate) fn survey_opened(opened: &Opened) -> Result<Survey, RecoverError> {
     })
 }
 
-/// Returns the new hard state and the log after the table, with the new configuration appended.
+/// Returns the new hard state, and the log entries after the table's applied position with the
+/// single-member configuration appended.
 fn single_member_log(
     opened: &Opened,
     found: &Survey,
@@ -181,7 +185,8 @@ fn single_member_log(
     let payload = single_member_config(found)?.encode();
     let mut entries = opened.recovered.tail.clone();
     entries.push(Entry::new(term, last.index.next(), EntryKind::Config, payload));
-    // Lost committed entries can no longer be fetched from any peer.
+    // Lower the commit index if committed entries were lost, because no peer is left to resend
+    // them.
     let commit = found.commit.min(last.index);
     Ok((HardState { term, vote: Some(found.member), commit }, entries))
 }

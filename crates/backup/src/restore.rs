@@ -70,7 +70,7 @@ impl<'f> EtcdFile<'f> {
             consistent_index: first(meta.get(CONSISTENT_INDEX)).unwrap_or(0),
             compacted: Revision(compacted.unwrap_or(-1)),
             has_auth: auth.get(AUTH_ENABLED).is_some_and(|row| row[..] == [1]),
-            // Cap the value from the file so that the revision can still grow.
+            // Cap the file's auth revision, so that later increments cannot overflow.
             auth_revision: first(auth.get(AUTH_REVISION)).unwrap_or(1).min(u64::MAX / 2),
             bolt,
             changes: None,
@@ -189,7 +189,7 @@ pub struct NewCluster {
     pub directory: u64,
 }
 
-/// Options that make a restore visible to clients.
+/// Options that keep clients from relying on revisions that they saw before the restore.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RestoreOptions {
     /// The amount added to the revision, so that no revision that clients have seen is reused. All
@@ -293,7 +293,8 @@ fn cluster_id(new: &NewCluster, values: StateHeader, sums: [u32; 3]) -> ClusterI
     for sum in sums {
         writer.u32(sum);
     }
-    // Builds that start at different cluster versions produce different tables.
+    // Include the build's cluster version, because builds with different versions restore different
+    // tables from the same file.
     writer.u32(Versions::OF_BUILD.newest).count(new.members.voters().len());
     for id in new.members.voters() {
         writer.u64(id.0);
@@ -302,7 +303,7 @@ fn cluster_id(new: &NewCluster, values: StateHeader, sums: [u32; 3]) -> ClusterI
     ClusterId((half(1) << 31 | half(2) >> 1) | 1)
 }
 
-/// The state of copying rows from the file into the table.
+/// The progress of copying rows from the backup file into the new table.
 struct RestoreState {
     filling: RestoreWriter,
     leases: BTreeSet<LeaseId>,

@@ -16,7 +16,8 @@ use super::{
 
 /// The prefix of client keys. Members are stored under `/0`.
 const KEYS: &str = "/1";
-/// etcd keeps the whole v2 store in memory, so real files are far smaller.
+/// The maximum number of bytes read from a `.snap` file. Real files are far smaller, because etcd
+/// keeps the whole v2 store in memory.
 const SNAP_SIZE_BYTES_MAX: u64 = 1 << 30;
 
 /// Returns the v2 keys in `.snap` files and log segments, both sorted by name.
@@ -57,7 +58,8 @@ fn decode_snap(bytes: &[u8]) -> Option<(u64, Value)> {
     Some((index, serde_json::from_slice(bytes_field(snapshot, 1)?).ok()?))
 }
 
-/// The recursion depth is bounded by the JSON parser's nesting limit.
+/// Adds the client keys below `node` to `keys`. The recursion depth is bounded by the JSON parser's
+/// nesting limit.
 fn collect_keys(node: &Value, keys: &mut BTreeSet<String>) {
     match node["Children"].as_object() {
         Some(children) => children.values().for_each(|child| collect_keys(child, keys)),

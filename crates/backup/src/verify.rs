@@ -20,8 +20,8 @@ pub fn verify(disk: &dyn Disk, restored: &Restored) -> Result<HashKvResponse, Ba
     let opened = kvraft_store::open(disk, &Options::default(), None)?;
     let reader = opened.table.reader();
     let kv = Kv::load(&reader, Versions::OF_BUILD)?;
-    // The state's own hash is unsuitable here, because the file may still contain compacted
-    // records.
+    // Checksum the table's rows directly. The state machine's hash skips compacted records, which
+    // the backup file may still contain.
     let mut found = checksum(KEY.as_bytes());
     reader.scan(TableId::Records, &[], None, &mut |key, row| {
         found = checksum_append(checksum_append(found, key), row);

@@ -115,8 +115,8 @@ impl<'f> Bolt<'f> {
         self.page_size
     }
 
-    /// Whether [`BoltWriter`](crate::BoltWriter) wrote the file and bbolt has not modified it.
-    /// bbolt uses the transaction ids 0 and 1 only for a file without buckets.
+    /// Whether [`BoltWriter`](crate::BoltWriter) wrote the file and bbolt has not modified it. Such
+    /// a file has transaction id 0 or 1, which bbolt itself uses only for a file without buckets.
     #[must_use]
     pub fn is_from_writer(&self) -> bool {
         self.transaction <= 1
@@ -217,7 +217,7 @@ impl<'f> Bolt<'f> {
         let mut bytes = self.file.read_vec(offset, to_size(self.page_size))?;
         let header = Header::decode(&bytes).ok_or_else(|| wrong("the page has no header"))?;
         if header.id != id {
-            return Err(wrong(&format!("its header has the page number {}", header.id)));
+            return Err(wrong(&format!("the page header has the wrong page number {}", header.id)));
         }
         let size_max = match header.flags {
             FLAG_BRANCH => BRANCH_SIZE_BYTES_MAX,

@@ -17,7 +17,8 @@ const PAGE_SIZE: usize = 4096;
 const BUFFER_SIZE_BYTES: usize = 1 << 20;
 /// A bucket up to this size is stored inline in its parent leaf.
 const INLINE_SIZE_BYTES_MAX: usize = PAGE_SIZE / 4;
-/// The minimum children per branch page. bbolt panics when it deletes from an only child.
+/// The minimum number of children per branch page. bbolt panics when it deletes a key from a page
+/// that has no sibling.
 const CHILDREN_MIN: usize = 2;
 
 /// Writes a new bbolt file.

@@ -18,7 +18,8 @@ use crate::{
 const ROW_KEY: &[u8] = b"alarms";
 const ENCODED_SIZE_BYTES: usize = 8 + 1;
 
-/// As in etcd, an alarm may name any member id, so the cluster size does not bound their number.
+/// The maximum number of raised alarms. As in etcd, an alarm may name any member id, so the cluster
+/// size does not bound their number.
 pub(crate) const ALARM_COUNT_MAX: usize = 256;
 
 /// The kind of an alarm, with etcd's numbers.
@@ -26,7 +27,7 @@ pub(crate) const ALARM_COUNT_MAX: usize = 256;
 pub enum AlarmKind {
     /// Rejects puts and new leases.
     NoSpace = 1,
-    /// Rejects all changes of keys and leases that clients request, and compaction.
+    /// Rejects compactions, and all client requests that change keys or leases.
     Corrupt = 2,
 }
 
@@ -47,7 +48,7 @@ impl AlarmKind {
 /// One alarm. It affects the whole cluster, whichever member it names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Alarm {
-    /// The member that it names, which need not exist.
+    /// The member that the alarm is raised for. It need not exist.
     pub member: MemberId,
     /// The kind.
     pub kind: AlarmKind,
@@ -142,7 +143,8 @@ impl Alarms {
         Ok(Self(alarms))
     }
 
-    /// Zero without alarms, so that states of earlier versions keep their hash.
+    /// The alarms' part of the state hash. It is 0 without alarms, so that states of earlier
+    /// cluster versions keep their hash.
     pub(crate) fn digest(&self) -> u64 {
         self.iter().fold(0, |digest, alarm| mix(mix(digest ^ alarm.member.0) ^ alarm.kind as u64))
     }

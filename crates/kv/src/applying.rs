@@ -1,4 +1,5 @@
-//! Applies log entries in order, each in as many slices as it needs.
+//! Applies log entries in order. A large entry is applied in slices: steps that each do a bounded
+//! amount of work.
 //!
 //! Slicing is necessary because the applying thread also sends heartbeats, and one entry may delete
 //! or compact millions of records.
@@ -47,7 +48,7 @@ pub enum Progress {
 pub(crate) struct EntryInProgress {
     position: Position,
     origin: Origin,
-    /// The session operation under which the result is stored.
+    /// The client session and operation id under which the result is stored for retries.
     session: Option<SessionOp>,
     duplicate: bool,
     work: Work,
@@ -229,7 +230,8 @@ impl Kv {
         Ok(EntryInProgress { position, origin, session, duplicate: false, work })
     }
 
-    /// Executes a small command immediately, or returns the sliced work of a large one.
+    /// Executes a small command immediately. For a large one, returns the work that remains to be
+    /// done incrementally.
     fn execute(
         &mut self,
         records: &dyn Records,
@@ -322,7 +324,7 @@ fn answer(result: Result<ResponseOp, RequestError>) -> Outcome {
         ResponseOp::DeleteRange(response) => Response::DeleteRange(response),
         ResponseOp::Txn(response) => Response::Txn(response),
         ResponseOp::Range(_) | ResponseOp::Put(_) => {
-            unreachable!("only deletes and transactions are sliced")
+            unreachable!("only deletes and transactions run incrementally")
         }
     })
 }

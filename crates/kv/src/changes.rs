@@ -41,7 +41,8 @@ pub enum Feed {
     /// Watchers that are up to date. They also receive changes that were compacted in the meantime,
     /// as long as those are still available.
     Live,
-    /// A watcher that is catching up. Compacted revisions are rejected.
+    /// A watcher that is catching up from history. Its requests for compacted revisions are
+    /// rejected.
     CatchUp,
 }
 

@@ -27,7 +27,8 @@ use crate::{
 };
 pub use kvraft_base::SessionOp;
 
-/// The size of an encoded put beyond its key and value, used to preallocate the buffer.
+/// The bytes that an encoded put needs in addition to its key and value, used to preallocate the
+/// buffer.
 const USUAL_OVERHEAD_BYTES: usize = 96;
 
 /// Identifies the pending client request that waits for a command's outcome.
@@ -35,9 +36,10 @@ const USUAL_OVERHEAD_BYTES: usize = 96;
 pub struct Origin {
     /// The server that proposed the command, or 0 for none.
     pub member: MemberId,
-    /// That server's incarnation. A ticket is meaningless after a restart.
+    /// The proposing server's incarnation, which is needed because request ids (`ticket`) are
+    /// meaningless after a restart.
     pub incarnation: u64,
-    /// The request's ticket on that server.
+    /// The request's id on the proposing server.
     pub ticket: Ticket,
 }
 

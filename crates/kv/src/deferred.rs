@@ -35,7 +35,7 @@ use crate::{
 /// result that a session keeps, so deferred pairs are never part of the replicated state.
 pub const INLINE_SIZE_BYTES_MAX: usize = RESULT_SIZE_BYTES_MAX;
 
-/// Bounds the table lookups for one batch.
+/// The maximum number of pairs in a `PairBatch`, which bounds its table lookups.
 const BATCH_COUNT_MAX: usize = 1024;
 
 /// A selected pair that has not been read.
@@ -208,7 +208,7 @@ impl Hash for DeferredPairs {
     }
 }
 
-/// Consecutive deferred pairs, which one query reads.
+/// Consecutive unread pairs of a large response, to be read by one `Query::Pairs`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct PairBatch {
     pub(crate) pairs: Vec<PairRef>,
@@ -226,7 +226,8 @@ impl PairBatch {
         for pair in &self.pairs[rows.len()..] {
             match pair.read_encoded(view, budget) {
                 Ok(row) => rows.push(row),
-                // The pin has expired, or a snapshot has replaced the table.
+                // A compaction has removed the record, which is not damage: the response's
+                // `RecordPin` has expired, or a snapshot has replaced the table.
                 Err(_) if view.compacted > self.compacted && is_removed(view, pair)? => {
                     return Err(RequestError::Compacted.into());
                 }
@@ -240,7 +241,8 @@ impl PairBatch {
     }
 }
 
-/// Whether a record is absent and old enough for a compaction to explain that.
+/// Whether a pair's record is missing and older than the compaction revision, so that a compaction
+/// may have removed it.
 fn is_removed(view: &View<'_>, pair: &PairRef) -> Result<bool, Damage> {
     let Some(IndexedChange { rev, .. }) = pair.change() else { return Ok(false) };
     Ok(rev.main < view.compacted && view.overlay.read_record(view.records, rev)?.is_none())

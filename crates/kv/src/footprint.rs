@@ -15,7 +15,7 @@ pub enum Footprint {
     Grows,
     /// The command deletes or compacts, and writes no value.
     Shrinks,
-    /// The command does neither, and takes negligible space.
+    /// The command neither writes a value nor frees space, and itself takes negligible space.
     Stays,
 }
 
@@ -46,8 +46,8 @@ impl Footprint {
         }
     }
 
-    /// Considers both branches, because the branch taken is known only when the transaction is
-    /// applied.
+    /// Classifies a transaction by both of its branches, because the branch taken is known only
+    /// when the transaction is applied.
     fn of_txn(txn: &TxnRequest) -> Self {
         let ops = txn.success.iter().chain(&txn.failure).map(|op| match op {
             RequestOp::Put(_) => Self::Grows,

@@ -37,7 +37,7 @@ enum Rule {
     /// etcd's `HashKV` up to this revision.
     Revision {
         revision: i64,
-        /// Whether a compaction at that revision would keep anything, once that is known.
+        /// Whether a compaction at `revision` would keep any record. `None` until that is known.
         keeps_any: Option<bool>,
     },
     /// All records that existed when the computation started.

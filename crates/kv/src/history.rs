@@ -19,7 +19,7 @@ pub(crate) struct History {
     /// The generation of the last change that was not a tombstone.
     newest: Generation,
     /// The older changes, oldest first. Most keys have none and need no allocation.
-    #[expect(clippy::box_collection, reason = "a vector would make each history larger")]
+    #[expect(clippy::box_collection, reason = "an unboxed `Vec` would make `History` larger")]
     older: Option<Box<Vec<IndexedChange>>>,
 }
 

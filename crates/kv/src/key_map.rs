@@ -76,7 +76,7 @@ impl<V> KeyMap<V> {
             return;
         }
         let (_, block) = (self.blocks.range_mut::<[u8], _>(upto(key)).next_back())
-            .expect("the block with the empty bound always exists");
+            .expect("the first block always exists");
         if let Some(at) = block.find(key) {
             let value = &mut block.entries[at].1;
             if let Some(other) = change(Some(&mut *value)) {
@@ -102,8 +102,9 @@ impl<V> KeyMap<V> {
         self.blocks.insert(upper.entries[0].0.clone(), upper);
     }
 
-    /// Inserts a key that sorts after a full block. Ascending keys leave full blocks behind, and
-    /// descending keys fill the next block from its front.
+    /// Inserts a key that sorts after all entries of a full block, without splitting that block.
+    /// The key goes to the front of the next block if that has room, or else into a new block. This
+    /// keeps blocks full for ascending and for descending keys.
     fn insert_after_full_block(&mut self, key: &[u8], value: V) {
         let next = self.blocks.range::<[u8], _>((Bound::Excluded(key), Bound::Unbounded)).next();
         let next = next.filter(|(_, block)| block.entries.len() < BLOCK_COUNT_MAX);
@@ -159,7 +160,7 @@ impl<V> KeyMap<V> {
         empty.for_each(drop);
     }
 
-    /// The bound of the block where a range begins.
+    /// The lower bound of the block in which a range starting at `first` begins.
     fn block_of(&self, first: Bound<&[u8]>) -> &[u8] {
         let (Bound::Included(key) | Bound::Excluded(key)) = first else { return &[] };
         let block = self.blocks.range::<[u8], _>(upto(key)).next_back();
@@ -301,7 +302,8 @@ mod tests {
         for (&(kind, one, other), number) in steps.iter().zip(0..) {
             let (key, end) = (one.min(other).to_be_bytes(), one.max(other).to_be_bytes());
             let bounds = (bound(kind, &key), bound(kind / 3, &end));
-            // A sorted map rejects bounds that exclude everything between them.
+            // Skip equal keys: `BTreeMap` panics on a range whose bounds are equal and both
+            // excluded.
             let is_range = key < end;
             match kind {
                 0..200 => {

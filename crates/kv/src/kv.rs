@@ -48,7 +48,7 @@ pub struct Kv {
     /// The applied position of the table that this state was loaded from.
     #[serde(skip)]
     pub(crate) loaded: Position,
-    /// Compacted records that have not been passed to the table lane yet.
+    /// Compacted records that have not been passed to `TableLane` for deletion yet.
     #[serde(skip)]
     pub(crate) removed: Vec<CompactedRecords>,
     #[serde(skip)]
@@ -101,7 +101,7 @@ pub struct Stats {
     pub session_count: usize,
     /// The number of results that sessions retain.
     pub result_count: usize,
-    /// The total size of these results, in overlay and table.
+    /// The total size of the results that sessions retain, whether checkpointed or not.
     pub results_size_bytes: u64,
     /// The number of leases.
     pub lease_count: usize,
@@ -210,13 +210,14 @@ impl Kv {
         self.alarms.iter()
     }
 
-    /// A lease's TTL and remaining time, or `None` if it does not exist. Call only between entries.
+    /// A lease's TTL and remaining time, or `None` if it does not exist. Do not call this while an
+    /// entry is partially applied.
     #[must_use]
     pub fn lease(&self, lease: LeaseId) -> Option<LeaseTime> {
         self.leases.time(lease)
     }
 
-    /// All leases, ordered by id. Call only between entries.
+    /// All leases, ordered by id. Do not call this while an entry is partially applied.
     pub fn leases(&self) -> impl Iterator<Item = (LeaseId, LeaseTime)> {
         self.leases.all()
     }
@@ -302,7 +303,8 @@ impl Kv {
             u64::from(members),
             index.digest,
             sessions.digest,
-            // These are never partially applied, so they need no copy in `Summary`.
+            // Auth, limits and alarms are never partially applied, so their digests need no copy in
+            // `Summary`.
             leases.digest ^ self.auth.digest() ^ self.limits.digest() ^ self.alarms.digest(),
         ];
         parts.into_iter().fold(0, |digest, part| mix(digest ^ part))

@@ -31,8 +31,8 @@ pub const LEASE_COUNT_MAX: usize = 1 << 20;
 pub struct LeaseTime {
     /// The granted TTL, in seconds. Each keep-alive restores it.
     pub ttl_s: i64,
-    /// The remaining time that the leader last logged, in milliseconds. There has been no
-    /// keep-alive since.
+    /// The remaining time that the leader last wrote to the Raft log, in milliseconds. The lease
+    /// has had no keep-alive since then.
     pub left_ms: u64,
 }
 

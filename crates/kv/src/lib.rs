@@ -11,7 +11,7 @@
 //!   input never panics;
 //! - records are encoded exactly as in etcd, so `HashKV` results are comparable with etcd's;
 //! - the cluster version in the state determines an entry's effect, never the build;
-//! - every entry and query can be executed in bounded slices;
+//! - every entry and query can be executed in slices (steps of bounded work);
 //! - only the key space grows without bound: the caller bounds the overlay, and constants in this
 //!   crate bound the sessions;
 //! - permissions are checked at apply time, against the state at that entry.

@@ -88,7 +88,8 @@ impl RequestLimits {
         decoded.map_err(|error| undecodable("request limits", &error))
     }
 
-    /// Zero for the defaults, so that states of earlier versions keep their hash.
+    /// The limits' part of the state hash. It is 0 for the default limits, so that states of
+    /// earlier cluster versions keep their hash.
     pub(crate) fn digest(self) -> u64 {
         if self == Self::DEFAULT {
             return 0;

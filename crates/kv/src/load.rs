@@ -157,7 +157,8 @@ impl IndexBuffer {
     }
 }
 
-/// Limits the buffer to 20 MiB of changes. Its keys may slightly exceed their own limit.
+/// `IndexBuffer` is flushed when it holds this many changes (20 MiB), or when its keys reach
+/// `BUFFER_SIZE_BYTES_MAX`, which the last key may exceed.
 const BUFFER_COUNT_MAX: usize = 1 << 18;
 const BUFFER_SIZE_BYTES_MAX: usize = 16 << 20;
 

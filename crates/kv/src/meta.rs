@@ -39,8 +39,8 @@ pub(crate) struct Meta {
     /// The leader clock that last advanced `clock_ms`. Unset before [`VERSION_TERM_CLOCK`].
     pub(crate) leader_clock: LeaderClock,
     /// The founding id, derived from the term and time of the entry that raised the cluster to
-    /// [`VERSION_FOUNDING`], and 0 before that. It differs if a cluster lost all disks and was
-    /// founded again with the same ids.
+    /// [`VERSION_FOUNDING`], and 0 before that. It distinguishes a cluster from one that was
+    /// bootstrapped again with the same ids after all disks were lost.
     pub(crate) founding: u64,
 }
 
@@ -135,7 +135,7 @@ impl Meta {
                 Ok(Some(meta.map_err(|error| undecodable("state", &error))?))
             }
             (Some(_), None) | (None, Some(_)) => {
-                Err(lost("state", "one of its two rows is missing").into())
+                Err(lost("state", "the applied position or the `state` row is missing").into())
             }
             (None, None) => Ok(None),
         }
@@ -197,6 +197,7 @@ fn cluster_version(state: &Bytes) -> Result<u32, DecodeError> {
 /// The key of the row in [`TableId::Meta`] that holds the state's scalar values.
 pub const META_STATE: &[u8] = b"state";
 const VERSION_OFFSET: usize = 1 + 8 + 8 + 8;
-/// A higher revision indicates damage: a restored store starts below `i64::MAX / 2`, and no store
-/// can add another `i64::MAX / 4` revisions. The limit keeps later revisions far from overflow.
+/// The highest valid revision. A higher one indicates damage: a restored store starts below
+/// `i64::MAX / 2`, and no store can add another `i64::MAX / 4` revisions. The limit keeps later
+/// revisions far from overflow.
 const REVISION_MAX: i64 = i64::MAX / 4 * 3;

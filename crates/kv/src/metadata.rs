@@ -76,7 +76,7 @@ pub struct MetadataUpdate {
 pub enum MetadataContent {
     /// Every change after the cursor, in log order.
     Changes(Vec<MetadataChange>),
-    /// The whole state, because the server does not retain all changes after the cursor.
+    /// All metadata, sent when the server no longer has every change after the caller's cursor.
     Full(Metadata),
 }
 

@@ -4,8 +4,8 @@
 //! - there is one batch per applied entry, in ascending order, so a checkpoint is a prefix of the
 //!   queue;
 //! - reads check the overlay before the table. A record is found in the batch of its revision,
-//!   because records never change. A session's row is found in the view, which holds the newest
-//!   value or deletion of every key that a queued batch touches;
+//!   because records never change. A session's row is found in the `view` map, which holds the
+//!   newest value or deletion of every key that a queued batch touches;
 //! - a compacted record may still be here or in the table, but readers go through the index, which
 //!   no longer references it.
 //!
@@ -65,12 +65,13 @@ struct Slot {
 /// Called with the key and the bytes of each record; breaks to stop.
 type VisitRecord<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
-/// The queue of batches, and a view that holds the newest value of each changed row.
+/// The changes that are not in the table yet: one batch per applied entry, and a map (`view`) from
+/// each changed row to its newest value.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Overlay {
     batches: VecDeque<Arc<Batch>>,
     view: BTreeMap<TableId, BTreeMap<Bytes, Slot>>,
-    /// The changes so far of the entry being applied.
+    /// The changes that the entry being applied has made so far.
     open: TableChanges,
     size_bytes: usize,
 }
@@ -185,7 +186,8 @@ impl Overlay {
                 flow = visit(&key, &row);
                 flow?;
             }
-            // A record that was just checkpointed may be in both.
+            // A record that was just checkpointed may be in both the queue and the table. Visit it
+            // only once.
             drop(queued.next_if(|(queued, _)| queued.as_ref() == key));
             flow = visit(key, value);
             flow
@@ -218,10 +220,11 @@ impl Overlay {
         })
     }
 
-    /// The index of the first batch at revision `main`, which wrote its records, or else of the
-    /// next later batch.
+    /// The index of the first batch whose revision is at least `main`. If the records of `main` are
+    /// queued, they are in that batch.
     fn batch_index(&self, main: i64) -> usize {
-        // An entry creates at most one revision, so this is a lower bound and usually exact.
+        // Each batch advances the revision by at most one, so `least` is a lower bound on the
+        // index. It is usually exact, which saves the binary search.
         let first = self.batches.front().map_or(main, |batch| batch.meta.revision);
         let least = usize::try_from(main.saturating_sub(first)).unwrap_or(0);
         match self.batches.get(least) {
@@ -237,5 +240,5 @@ impl Overlay {
 }
 
 const BATCH_OVERHEAD_BYTES: usize = 256;
-/// The memory overhead of an op, including its slot in the view.
+/// The memory overhead of a queued `TableOp`, including its entry in `Overlay::view`.
 const OP_OVERHEAD_BYTES: usize = 160;

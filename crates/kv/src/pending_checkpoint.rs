@@ -1,7 +1,7 @@
 //! The contents of a future checkpoint.
 //!
-//! One entry may delete millions of keys, so building rows can be slow. The machine lane therefore
-//! hands over its queued batches unchanged, and the table lane converts them to rows.
+//! One entry may delete millions of keys, so building rows can be slow. `MachineLane` therefore
+//! hands over its queued batches unchanged, and `TableLane` converts them to rows.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -82,7 +82,7 @@ impl PendingCheckpoint {
     }
 
     fn last(&self) -> &Batch {
-        self.batches.last().expect("there is at least one")
+        self.batches.last().expect("a checkpoint has at least one batch")
     }
 }
 

@@ -75,8 +75,8 @@ pub(crate) struct RangeCursor {
     /// The last key visited.
     after: Option<Box<[u8]>>,
     read_max: usize,
-    /// Whether this is one response of a stream. It then ends at `read_max` or at the size limit of
-    /// a response.
+    /// Whether this reads one page of a `RangeStream`. The page ends at `read_max` or at the size
+    /// limit of a response.
     is_part: bool,
     /// Whether pairs were left out.
     more: bool,
@@ -96,7 +96,7 @@ impl RangeCursor {
         Ok(Self { read_max: request.read_max(), ..Self::at(view.resolve(request.revision)?) })
     }
 
-    /// Starts one response of a stream, which may end before the range does.
+    /// Starts reading one page of a `RangeStream`. The page may end before the range does.
     pub(crate) fn begin_part(
         view: &View<'_>,
         request: &RangeRequest,

@@ -1,4 +1,5 @@
-//! Query execution in bounded slices, so that a huge query does not stall other work.
+//! Query execution in slices (steps of bounded work), so that a huge query does not stall other
+//! work.
 //!
 //! A slice ends when its [`WorkBudget`] is spent. The state may change between slices.
 //!
@@ -63,7 +64,7 @@ enum Current {
     /// The comparisons of a transaction, before its branch is known.
     Compare(CompareCursor),
     Range(RangeCursor),
-    /// The pairs of a batch that have been read.
+    /// The encoded pairs that a `Query::Pairs` has read so far.
     Pairs(Vec<Bytes>),
     Hash(HashCursor),
     /// All ranges are done.
@@ -190,13 +191,15 @@ impl Kv {
     #[must_use]
     pub fn can_read(&self, reading: &ReadCursor) -> bool {
         match *reading.query {
-            // The partially applied entry may be revoking leases.
+            // Wait while an entry is partially applied, because it may be revoking leases.
             Query::Lease { .. } | Query::Leases | Query::Metadata { .. } => {
                 return !self.is_applying();
             }
-            // Auth changes are applied in one step, and keep-alives must not wait long.
+            // Permission checks never wait: auth changes are never partially applied, and lease
+            // keep-alives, which need this check, must not be delayed.
             Query::CheckAccess(_) => return true,
-            // The records are pinned, and are not looked up in the index.
+            // A compaction cannot affect deferred pairs: their records are pinned, and are read
+            // without the index.
             Query::Pairs(_) => return true,
             _ => {}
         }
@@ -300,7 +303,7 @@ impl Kv {
                 }
                 Current::Pairs(rows) => {
                     let Query::Pairs(batch) = &*reading.query else {
-                        unreachable!("only batches read deferred pairs");
+                        unreachable!("only `Query::Pairs` reads deferred pairs");
                     };
                     if batch.advance(&view, rows, budget)? {
                         return Ok(Some(Answer::Pairs(std::mem::take(rows))));
@@ -386,7 +389,7 @@ impl Kv {
             | Query::CheckAccess(_) => {
                 unreachable!("this query needs no cursor")
             }
-            Query::OnBehalfOf { .. } => unreachable!("the cursor has unwrapped the query"),
+            Query::OnBehalfOf { .. } => unreachable!("`ReadCursor::new` unwraps `OnBehalfOf`"),
         };
         let (revision, compacted) = (self.meta.revision, self.meta.compacted);
         let (done, done_size_bytes, allowance) = (Vec::new(), 0, InlineAllowance::default());
@@ -402,7 +405,7 @@ fn current(view: &View<'_>, request: Option<&RangeRequest>) -> Result<Current, R
 }
 
 impl Progress {
-    /// Whether the unread data survives a compaction at `compacted`.
+    /// Whether the query can continue after a compaction at revision `compacted`.
     fn outlives(&self, compacted: i64) -> bool {
         match &self.current {
             Current::Range(range) => compacted <= range.at,

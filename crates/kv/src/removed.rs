@@ -33,8 +33,8 @@ pub(crate) struct RecordPin {
     _count: Arc<()>,
 }
 
-/// Issues the pins that the next compaction has to wait for. Compactions are carried out in order,
-/// so all later ones wait as well.
+/// Issues `RecordPin`s. The next compaction deletes no records while one of these pins exists.
+/// Compactions delete in order, so all later ones wait as well.
 #[derive(Debug, Default)]
 pub(crate) struct PinSource(Arc<()>);
 
@@ -63,7 +63,8 @@ pub struct CompactedRecords {
     pub(crate) loaded: Position,
     /// The records may be deleted once the entry at this index has been checkpointed.
     pub(crate) at: Index,
-    /// Stored in chunks, because growing a single list would copy it.
+    /// The keys of the dropped records. They are stored in chunks because growing a single `Vec`
+    /// would copy it.
     pub(crate) records: Vec<Vec<RevKey>>,
     /// Counts the responses that may still read these records.
     pub(crate) pins: Weak<()>,
@@ -73,7 +74,8 @@ pub struct CompactedRecords {
 #[derive(Clone, Debug)]
 struct Compaction {
     at: Index,
-    /// A heap, because sorting millions of records at once would take seconds.
+    /// The records to delete, oldest first. They are kept in a heap because sorting millions of
+    /// records at once would take seconds.
     records: BinaryHeap<Reverse<RevKey>>,
     pins: Weak<()>,
     pins_expire: Instant,
@@ -110,7 +112,8 @@ impl RemovalQueue {
         Self { loaded: applied, ..Self::default() }
     }
 
-    /// Queues a compaction's records, unless they belong to a replaced table.
+    /// Queues a compaction's records, unless a snapshot has since replaced the table that held
+    /// them.
     pub fn add(&mut self, now: Instant, removed: CompactedRecords) {
         if removed.loaded != self.loaded {
             return;

@@ -20,7 +20,7 @@ use crate::{
 /// The sort order of a range. The numbers match etcd's.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum SortOrder {
-    /// Natural order for keys, ascending for any other target.
+    /// No order was requested. The result is sorted in ascending order of the sort target.
     #[default]
     None,
     /// Smallest first.
@@ -93,8 +93,8 @@ pub struct RangeRequest {
     pub sort_order: SortOrder,
     /// The field to sort by.
     pub sort_target: SortTarget,
-    /// Whether a member may respond from its local state without contacting the leader. Only the
-    /// caller uses this. The state machine ignores it.
+    /// Whether a member may respond from its local state without contacting the leader. The server
+    /// acts on this flag, and the state machine ignores it.
     pub serializable: bool,
     /// Omit the values.
     pub keys_only: bool,
@@ -175,7 +175,7 @@ pub enum CompareTarget {
     Create(Revision),
     /// The revision of the last change.
     Mod(Revision),
-    /// The value; never holds for a missing key.
+    /// The value. A value comparison is always false for a missing key.
     Value(Bytes),
     /// The lease.
     Lease(LeaseId),
@@ -252,8 +252,8 @@ impl TxnRequest {
 pub struct CompactRequest {
     /// Everything older than this becomes unreadable.
     pub revision: Revision,
-    /// Whether the client waits until the records are removed from the disk. Only the caller uses
-    /// this.
+    /// Whether the client waits until the records are removed from the disk. The server acts on
+    /// this flag, and the state machine ignores it.
     pub physical: bool,
 }
 
@@ -344,7 +344,8 @@ impl Request {
 pub enum Query {
     /// Read keys.
     Range(RangeRequest),
-    /// Read keys and stop at the limit. The count covers only the keys visited.
+    /// Read one page of a `RangeStream`. The scan stops at the limit, so the response's `count`
+    /// covers only the keys visited.
     RangePage(RangeRequest),
     /// A transaction that only reads: see [`TxnRequest::is_readonly`].
     Txn(TxnRequest),
@@ -366,14 +367,14 @@ pub enum Query {
     Leases,
     /// Changes of users, roles and leases, for a continuous backup.
     Metadata {
-        /// The index of the previous update; 0 requests the whole state.
+        /// The log index returned by the previous metadata query. 0 requests all metadata.
         after: Index,
     },
     /// A query about users and roles.
     Auth(AuthQuery),
     /// A permission check. It changes nothing, and fails if the action is not permitted.
     CheckAccess(Action),
-    /// A query with a requester. A query without this wrapper is anonymous.
+    /// A query that runs as the given user. A query without this wrapper is anonymous.
     OnBehalfOf {
         /// The requester.
         by: Requester,

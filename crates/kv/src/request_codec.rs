@@ -107,7 +107,8 @@ impl Query {
             Self::Leases => _ = writer.u8(6),
             Self::Metadata { after } => _ = writer.u8(21).u64(after.0),
             Self::RangePage(range) => range.encode(writer.u8(7)),
-            // Replaying a recording reads no records, so the batch is omitted.
+            // Only the tag is encoded: a replayed recording never reads the table, so it does not
+            // need the list of pairs.
             Self::Pairs(_) => _ = writer.u8(QUERY_PAIRS),
             Self::Auth(query) => query.encode(writer.u8(8)),
             Self::CheckAccess(action) => action.encode(writer.u8(9)),

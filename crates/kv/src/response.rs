@@ -89,7 +89,7 @@ pub struct HashKvResponse {
     pub revision: Revision,
     /// CRC-32C.
     pub hash: u32,
-    /// The compaction that the hash assumes; -1 if there was none.
+    /// The compaction revision at the time of hashing, or -1 if nothing was compacted.
     pub compact_revision: Revision,
     /// The last revision included in the hash.
     pub hash_revision: Revision,

@@ -1,4 +1,4 @@
-//! Lease revocation: deletes the leases' keys at one revision, in as many slices as needed.
+//! Lease revocation: deletes the leases' keys at one revision, in steps of bounded work.
 
 use kvraft_base::{Index, LeaseId, Revision};
 

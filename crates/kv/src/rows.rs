@@ -18,7 +18,8 @@ pub(crate) struct Rows {
     count: u32,
     size_bytes: usize,
     pieces: Vec<Piece>,
-    /// Tombstones that are not in a piece yet. Empty between two entries.
+    /// The current run of tombstones, not yet moved to `pieces`. Empty unless an entry is being
+    /// applied.
     #[serde(skip)]
     tail: Tail,
 }
@@ -39,7 +40,7 @@ struct Tail {
     ends: Vec<u32>,
 }
 
-/// A piece of tombstones is closed when it has this size, in bytes.
+/// The size, in bytes, at which a run of tombstones ends and becomes a `Piece`.
 const PIECE_SIZE_BYTES: usize = 32 << 10;
 const PIECE_OVERHEAD_BYTES: usize = 64;
 
@@ -50,7 +51,8 @@ impl Rows {
         let change = self.change(main, false, &row);
         self.size_bytes += row.len() + PIECE_OVERHEAD_BYTES;
         if self.pieces.is_empty() {
-            // Most entries write one record, so avoid the default first allocation of four.
+            // Most entries write one record, but the first `push` to a `Vec` would allocate room
+            // for four.
             self.pieces.reserve_exact(1);
         }
         self.pieces.push(Piece { first: change.rev.sub, bytes: row, ends: Vec::new() });
@@ -64,7 +66,7 @@ impl Rows {
         encode_tombstone(key, &mut tail.writer);
         let change = self.change(main, true, &tail.writer.as_slice()[begin..]);
         let end = tail.writer.len();
-        tail.ends.push(u32::try_from(end).expect("a piece is below 4 GiB"));
+        tail.ends.push(u32::try_from(end).expect("a run of tombstones is below 4 GiB"));
         self.tail = tail;
         if end >= PIECE_SIZE_BYTES {
             self.close();
@@ -80,13 +82,13 @@ impl Rows {
         IndexedChange { rev, size_bytes, checksum: checksum(row) }
     }
 
-    /// Moves the pending tombstones into a piece.
+    /// Ends the current run of tombstones, and stores it as one `Piece`.
     pub(crate) fn close(&mut self) {
         if self.tail.ends.is_empty() {
             return;
         }
         let Tail { writer, ends } = std::mem::take(&mut self.tail);
-        let count = u32::try_from(ends.len()).expect("a piece has fewer records than bytes");
+        let count = u32::try_from(ends.len()).expect("a run has fewer than 2^32 tombstones");
         let ends_size = size_of::<u32>() * ends.len();
         self.size_bytes += writer.len() + ends_size + PIECE_OVERHEAD_BYTES;
         self.pieces.push(Piece { first: self.count - count, bytes: writer.finish(), ends });

@@ -60,7 +60,8 @@ const RESULT_OVERHEAD_BYTES: u64 = 64;
 /// The maximum number of expired sessions removed per entry, which bounds an entry's latency.
 const EXPIRE_COUNT_MAX: usize = 16;
 
-/// The size and checksum of an unacknowledged result. Its bytes are in the overlay or the table.
+/// The size and checksum of an unacknowledged result. Its bytes are in the table, or queued for it
+/// in the `Overlay`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StoredResult {
     size_bytes: u32,
@@ -90,7 +91,7 @@ pub(crate) struct Totals {
     pub(crate) session_count: usize,
     /// The number of unacknowledged results in all sessions.
     pub(crate) result_count: usize,
-    /// The total size of those results, in bytes.
+    /// The total size of all unacknowledged results, in bytes.
     pub(crate) results_size_bytes: u64,
     /// An order-independent digest of all sessions and results.
     pub(crate) digest: u64,

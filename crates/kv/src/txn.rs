@@ -1,7 +1,7 @@
 //! Execution of an entry's puts, deletes and transactions, all at one main revision.
 //!
-//! Deletes and transactions run in slices, in three stages: choose the branches, validate their
-//! operations, and execute the operations in order.
+//! Deletes and transactions run in slices (steps of bounded work). They have three stages: choose
+//! the branches, validate their operations, and execute the operations in order.
 //!
 //! Invariants:
 //! - all comparisons, including those of nested transactions, are evaluated before any change;
@@ -30,8 +30,9 @@ use crate::{
     work_budget::WorkBudget,
 };
 
-/// Streamed records count toward [`ANSWER_SIZE_BYTES_MAX`] with an eighth of their size. They use
-/// no memory, but the response must fit into a 2 GiB gRPC message, eight times that limit.
+/// Records that are read only while the response is sent count toward [`ANSWER_SIZE_BYTES_MAX`]
+/// with an eighth of their size. They use no memory, but the response must fit into a 2 GiB gRPC
+/// message, which is eight times that limit.
 const STREAMED_WEIGHT_DIVISOR: usize = 8;
 
 impl TxnRequest {
@@ -198,7 +199,7 @@ impl StepChecker {
     }
 }
 
-/// The pairs that were found for a step.
+/// The count and sizes of the pairs that one operation has visited.
 #[derive(Clone, Copy, Debug, Default)]
 struct PairsRead {
     count: usize,
@@ -214,7 +215,7 @@ impl PairsRead {
         self.largest_size_bytes = self.largest_size_bytes.max(size_bytes);
     }
 
-    /// An upper bound on the size of any `kept_max` of these pairs.
+    /// An upper bound on the total size of the pairs if at most `kept_max` of them are returned.
     fn size_bytes_max(self, kept_max: usize) -> usize {
         self.size_bytes.min(self.largest_size_bytes.saturating_mul(kept_max))
     }
@@ -236,7 +237,7 @@ struct DeleteProgress {
     response: DeleteRangeResponse,
     /// The deleted pairs, if the request asks for them.
     previous: VecDeque<PairRef>,
-    /// Set once the last key is deleted.
+    /// Loads the deleted pairs for the response. Set once the last key is deleted.
     loader: Option<PairLoader>,
 }
 
@@ -328,7 +329,8 @@ impl<'a> RevisionWriter<'a> {
         Self { kv, records, begin, count: 0 }
     }
 
-    /// The revision as the next operation sees it.
+    /// The revision that the next operation reads at: the starting revision, plus one if this entry
+    /// has changed anything.
     fn revision(&self) -> i64 {
         self.begin + i64::from(self.count > 0)
     }

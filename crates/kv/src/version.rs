@@ -92,7 +92,8 @@ pub(crate) const VERSION_FIRST: u32 = 1;
 /// The first version in which the replicated clock continues from the previous leader's value.
 pub(crate) const VERSION_TERM_CLOCK: u32 = 2;
 
-/// The first version with a founding id.
+/// The first version whose state has a founding id, which distinguishes it from the states of other
+/// clusters.
 pub(crate) const VERSION_FOUNDING: u32 = 3;
 
 /// The first version with leases.
@@ -101,7 +102,8 @@ pub const VERSION_LEASES: u32 = 4;
 /// The first version with users and roles.
 pub const VERSION_AUTH: u32 = 5;
 
-/// The first version that rejects transactions as etcd does.
+/// The first version in which transactions check leases before keys, as in etcd, and only returned
+/// pairs count toward the response size limit.
 pub(crate) const VERSION_TXN_CHECKS: u32 = 6;
 
 /// First version in which request limits can be changed and alarms can be raised.

@@ -27,7 +27,7 @@ pub(crate) enum ReadError {
 }
 
 impl ReadError {
-    /// Separates the two kinds: a rejection becomes a result, and damage an error.
+    /// Moves a rejected request into the inner `Result`, and storage damage into the outer one.
     pub(crate) fn split<T>(result: Result<T, Self>) -> Result<Result<T, RequestError>, Damage> {
         match result {
             Ok(value) => Ok(Ok(value)),
@@ -37,7 +37,7 @@ impl ReadError {
     }
 }
 
-/// The state as one reader sees it.
+/// A read-only view of the key-value state at one revision.
 #[derive(Clone, Copy)]
 pub(crate) struct View<'a> {
     pub(crate) index: &'a Index,
@@ -115,8 +115,8 @@ fn record_name(change: &IndexedChange) -> String {
 }
 
 impl RangeRequest {
-    /// Whether the pairs are returned in stored order, so that a limit can be applied while
-    /// reading.
+    /// Whether the limit applies to the unfiltered pairs in key order, so that the scan can stop
+    /// collecting at the limit.
     pub(crate) fn is_natural(&self) -> bool {
         let ascends_by_key =
             self.sort_target == SortTarget::Key && self.sort_order == SortOrder::Ascend;

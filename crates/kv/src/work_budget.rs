@@ -1,7 +1,7 @@
-//! Limits on the work that is read or applied in one turn.
+//! Limits on how much is read or applied in one call of `step`.
 //!
 //! The thread that applies entries and serves reads also sends heartbeats. Each large task
-//! therefore gets a budget, stops when it is spent, and continues in a later turn.
+//! therefore gets a budget, stops when it is spent, and continues in a later call.
 
 /// The remaining work allowance, in bytes. Visiting a key, reading a record and making a change
 /// each have a fixed cost.

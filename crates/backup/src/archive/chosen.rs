@@ -62,7 +62,7 @@ pub struct ChosenAt<'a> {
     pub is_after_end: bool,
 }
 
-/// How far the changes after a base reach.
+/// The last revision that the changes after a base (a full backup) reach, and why they end there.
 struct ScanResult {
     reached: Revision,
     broken: Option<Broken>,
@@ -78,7 +78,8 @@ impl Archive {
     pub fn choose(&self, wanted: Option<Revision>) -> Result<Chosen<'_>, BackupError> {
         let mut chosen = self.choose_keys(wanted)?;
         match self.timeline_at(chosen.revision, None)? {
-            // A base holds its own exact metadata, even if its revision lies within a gap.
+            // Use the replayed metadata, except at the revision of a base (a full backup) that lies
+            // within a metadata gap: the base's own metadata is exact.
             Some(timeline) if chosen.revision > chosen.base || !is_within_gap(&timeline) => {
                 chosen.set_metadata(&timeline)?;
             }
@@ -95,7 +96,7 @@ impl Archive {
     pub fn choose_at(&self, wall_ms: u64) -> Result<ChosenAt<'_>, BackupError> {
         let (mark, is_after_end) = self.find_mark(wall_ms)?;
         if is_after_end {
-            // Fails if the end of the backup is missing.
+            // This call also returns an error if the end of the backup is damaged or missing.
             let newest = self.choose(None)?;
             if mark.metadata_version.is_none() {
                 return Ok(ChosenAt { chosen: newest, mark, is_after_end });
@@ -177,7 +178,8 @@ impl Archive {
                     {
                         return Ok(ScanResult { beyond_gap: Some(revision), ..walked });
                     }
-                    // No gap precedes this file, so earlier damage lost no revision.
+                    // This file continues at the revision reached so far, so damage in an earlier
+                    // file lost no revision.
                     Item::Begin(place) if place.revision == reached => walked.broken = None,
                     Item::LegacyLease { id, ttl_s } if ttl_s > 0 => drop(ttls.insert(id, ttl_s)),
                     _ => {}
@@ -192,8 +194,8 @@ impl Archive {
         Ok(walked)
     }
 
-    /// Replays the metadata up to `version` within `revision`, or to the end of `revision` if
-    /// `version` is `None`.
+    /// Replays the metadata changes up to `revision`. Several metadata versions can share a
+    /// revision: `version` selects one, and `None` selects the last.
     fn timeline_at(
         &self,
         revision: Revision,
@@ -204,8 +206,8 @@ impl Archive {
             timeline.revision == revision && timeline.metadata.is_some() && is_version
         };
         let mut found = None;
-        // Starts in the file with the revision's key changes, which may precede a file named
-        // after that revision.
+        // Start in the file that holds the revision's key changes. The revision's metadata changes
+        // may continue in the next file, which is then named after it.
         let logs = &self.logs[self.first_log(Revision(revision.0.saturating_sub(1)))..];
         for log in logs.iter().take_while(|log| **log <= revision) {
             let mut timeline = Timeline::default();
@@ -248,7 +250,8 @@ impl Chosen<'_> {
             let (later_accounts, later_leases) = split(&timeline.after_gap())?;
             let has_auth_changed = accounts.status != later_accounts.status;
             self.accuracy = Accuracy::Gap { from: gap.from, until: gap.until, has_auth_changed };
-            // Fail closed: authentication is on if it was on at either end.
+            // Fail closed: restore with authentication enabled if it was enabled at either end of
+            // the gap.
             if later_accounts.status.enabled || !accounts.status.enabled {
                 accounts = later_accounts;
             }

@@ -41,8 +41,8 @@ impl Header {
         file.write_at(0, header.u32(sum).as_slice())
     }
 
-    /// Returns `None` for a legacy file and for a damaged header. In the latter case, the file has
-    /// no valid frame at offset 0 either.
+    /// Reads the header. Returns `None` for a legacy file, which has none, and for a damaged
+    /// header. Unlike a legacy file, a file with a damaged header has no valid frame at offset 0.
     fn read(file: &dyn DiskFile) -> Result<Option<Self>, DiskError> {
         if file.size()? < 21 {
             return Ok(None);
@@ -129,8 +129,8 @@ impl Frames {
     /// Reports why iteration ended early, if it did.
     pub(super) fn broken(&self) -> Option<Broken> {
         let size = self.bytes.len() as u64;
-        // The search includes the current offset: a frame there with valid checksums failed to
-        // decode, which also counts as damage.
+        // Any frame with valid checksums in the unread rest means damage, not a torn write. That
+        // includes one at the current offset, which must have failed to decode.
         let has_frames = (self.at..self.bytes.len()).any(|at| self.body(at).is_some());
         let kind = match self.header {
             _ if has_frames => BrokenKind::Damaged,

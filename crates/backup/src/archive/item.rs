@@ -25,7 +25,8 @@ pub(super) enum Item {
     /// The first item of a file.
     Begin(Place),
     Mark(Mark),
-    /// The backup was stopped between the previous mark and the next one, whose states differ.
+    /// The backup was not running between the previous time mark and the next one, and the cluster
+    /// changed in that time.
     Resumed,
     /// The granted TTL of a lease, or 0 if unknown. Only legacy files have these.
     LegacyLease {
@@ -43,7 +44,7 @@ pub(super) enum Item {
         cursor: Index,
         metadata: Metadata,
     },
-    /// The metadata edits of one log entry. Without edits, it only advances the cursor.
+    /// The metadata edits of one log entry. If `edits` is empty, the item only advances `cursor`.
     Edits {
         cursor: Index,
         edits: Vec<MetadataEdit>,

@@ -12,18 +12,19 @@ pub enum TimeError {
     /// The folder has no readable changes file.
     #[error("the backup records no times: its changes files are missing or damaged")]
     NoMarks,
-    /// The time precedes this mark, which is the first.
+    /// The requested time is before the backup's first time mark, which this variant holds.
     #[error("the time is before the start of the backup")]
     BeforeStart(Mark),
     /// The clock was set back, so the requested time occurred once after each of these marks.
-    #[error("the clock passed the time more than once")]
+    #[error("the requested time occurred more than once, because the clock was set back")]
     Ambiguous(Vec<Mark>),
-    /// The state changed at an unknown time after `before`.
+    /// The backup was not running at the requested time, and the cluster's state changed at an
+    /// unknown time after `before`.
     #[error("the backup was not running at that time")]
     NotRunning {
         /// The last mark before the time.
         before: Mark,
-        /// The first mark after it, if there is one.
+        /// The first mark after the requested time, if there is one.
         after: Option<Mark>,
     },
 }
@@ -66,7 +67,8 @@ impl Archive {
             for item in frames.by_ref().flatten() {
                 is_resumed |= matches!(item, Item::Resumed);
                 let Some(mark) = mark_of(&item) else { continue };
-                // `select` detects only long outages of the backup, so reject short ones here.
+                // Reject a time that falls within a short outage of the backup. `select` detects
+                // only long outages.
                 if std::mem::take(&mut is_resumed)
                     && let Some(before) = before
                     && before.wall_ms < wall_ms
@@ -94,7 +96,8 @@ impl Archive {
 }
 
 fn select(mut candidates: Vec<Around>) -> Result<(Mark, bool), TimeError> {
-    // Prefer marks that are close together. Distant ones may result from a clock jump.
+    // Prefer candidates whose two marks are close in time, which shows that the backup was running.
+    // A long interval may result from a clock jump.
     let is_running = |[before, after]: &Around| {
         let interval = |before: Mark| after.map_or(0, |after| after.wall_ms - before.wall_ms);
         before.is_some_and(|before| interval(before) <= MARK_INTERVAL_MS_MAX)
@@ -135,7 +138,8 @@ mod tests {
         (revision.0 > 0).then_some(Mark { revision, wall_ms, metadata_version: Some(0) })
     }
 
-    /// Each pair is a revision and a second; the wanted time is 500.5 s.
+    /// Returns the revision that `select` picks for the time 500.5 s. Each candidate is the two
+    /// marks around that time, given as `(revision, second)`.
     fn selected(pairs: &[[(i64, u64); 2]]) -> Result<i64, TimeError> {
         select(pairs.iter().map(|pair| pair.map(mark)).collect()).map(|(mark, _)| mark.revision.0)
     }

@@ -32,14 +32,15 @@ use frame::Frames;
 use item::Item;
 use kvraft_base::{Disk, DiskError, Revision};
 
-/// The state that the backup observed at a point in time.
+/// A time mark: the revision and metadata version that the backup observed at a wall-clock time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mark {
     /// The cluster's revision.
     pub revision: Revision,
     /// The time by the backup's clock, in milliseconds since 1970.
     pub wall_ms: u64,
-    /// Distinguishes states with the same revision. `None` in legacy files.
+    /// A counter of changes to users, roles and leases, which distinguishes cluster states with the
+    /// same revision. `None` in legacy files.
     pub metadata_version: Option<u64>,
 }
 
@@ -56,8 +57,8 @@ pub struct Place {
     pub cluster: u64,
     /// The newest revision.
     pub revision: Revision,
-    /// The last key change of that revision, used to detect a different cluster. `None` at the
-    /// start of the archive and after a gap.
+    /// The last key change of `revision`, used to detect a different cluster. `None` at the start
+    /// of the archive and after a gap.
     pub newest: Option<Row>,
 }
 
@@ -66,7 +67,7 @@ pub struct Place {
 pub struct Broken {
     /// The file's name.
     pub file: String,
-    /// The end of its last valid frame.
+    /// The byte offset at which the file's last valid frame ends.
     pub at: u64,
     /// The cause.
     pub kind: BrokenKind,
@@ -79,7 +80,7 @@ pub enum BrokenKind {
     Damaged,
     /// The file is shorter than it once was.
     Truncated,
-    /// A legacy file ends within a frame, which a crash can also cause.
+    /// A legacy file ends within a frame. It was either truncated or torn by a crash.
     TornOrTruncated,
     /// The file is complete, but the file after it is gone.
     SuccessorMissing,
@@ -101,7 +102,7 @@ impl fmt::Display for Broken {
 #[derive(Debug, thiserror::Error)]
 pub enum ArchiveError {
     /// There is no base.
-    #[error("the folder has no base: the backup has not finished its first one, or it was deleted")]
+    #[error("the folder has no base: the first full backup has not finished, or was deleted")]
     Empty,
     /// The revision is older than the first base.
     #[error("revision {wanted} is not in the backup, which begins with revision {first}")]
@@ -125,7 +126,7 @@ pub enum ArchiveError {
         base: Revision,
         /// The last revision that can be restored from that base.
         reached: Revision,
-        /// The unreadable data that ends the changes, if any.
+        /// The damaged or truncated file at which the changes end, if any.
         broken: Option<Broken>,
         /// The next base.
         next: Option<Revision>,
@@ -144,17 +145,18 @@ pub enum ArchiveError {
     /// The folder has bases but no changes files. Holds the revision of the newest base.
     #[error("the changes files are missing. To restore the newest base, use --revision {0}")]
     NoChanges(Revision),
-    /// A mark refers to metadata in a file that is gone.
+    /// The users, roles and leases at the requested time were in a changes file that is gone.
     #[error("users and leases at that time are not in the backup. Use --revision {0} instead")]
     NoMetadata(Revision),
     /// The requested time identifies no state.
     #[error(transparent)]
     Time(#[from] TimeError),
-    /// The revision lies in a gap in which users or roles changed.
+    /// Users or roles changed while the backup was not observing them, and the requested revision
+    /// lies in that gap.
     #[error(
         "users, roles or authentication changed between revisions {from} and {until}, and the \
-         backup did not observe when. Restore one of these two with --revision, or add \
-         --approximate-auth"
+         backup did not observe when. Restore one of these two revisions with --revision, or \
+         add --approximate-auth"
     )]
     UnknownAuth {
         /// The last exact revision before the gap.
@@ -241,7 +243,8 @@ impl Archive {
                 return Ok(*log);
             }
         }
-        // Earlier builds started the change log only after a base.
+        // No file starts a new sequence of changes. Earlier builds wrote such archives, and began
+        // recording changes only after a base, so there is no gap.
         Ok(Revision(0))
     }
 

@@ -16,12 +16,13 @@ use super::{
     timeline::Timeline,
 };
 
-/// Each of the two queues applies backpressure at this size. One revision may exceed it.
+/// The size at which the queue of key changes or the metadata queue applies backpressure. A single
+/// revision may exceed it.
 const QUEUE_SIZE_BYTES_MAX: usize = 32 << 20;
-/// An idle cluster gets one mark in this interval.
+/// The interval between time marks while the cluster does not change.
 const IDLE_MARK_INTERVAL_MS: u64 = 1000;
 
-/// Items for one write and one sync.
+/// Archive items that are appended to a changes file with one write and one sync.
 #[derive(Debug)]
 pub struct Batch(pub(super) Vec<Item>);
 
@@ -37,7 +38,8 @@ pub struct Sequencer {
     /// The rows of the revisions after `released`.
     changes: VecDeque<Vec<Row>>,
     changes_size_bytes: usize,
-    /// Metadata and marks, each with the revision that it follows.
+    /// Metadata changes and time marks that are not in a batch yet, each with the revision after
+    /// whose key changes it belongs.
     pending: VecDeque<(Revision, Item)>,
     pending_size_bytes: usize,
 }
@@ -86,13 +88,13 @@ impl Sequencer {
         self.received() < self.polled.revision
     }
 
-    /// Whether the caller may read from the watch.
+    /// Whether the queue of key changes has room, so that the caller may read more from the watch.
     #[must_use]
     pub fn accepts_changes(&self) -> bool {
         self.changes_size_bytes < QUEUE_SIZE_BYTES_MAX
     }
 
-    /// Whether the caller may poll.
+    /// Whether the metadata queue has room, so that the caller may poll for more metadata changes.
     #[must_use]
     pub fn accepts_updates(&self) -> bool {
         self.pending_size_bytes < QUEUE_SIZE_BYTES_MAX

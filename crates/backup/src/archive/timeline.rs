@@ -5,15 +5,17 @@ use kvraft_kv::{Metadata, MetadataEdit};
 
 use super::item::{Gap, Item};
 
-/// The state after a prefix of a changes file, except for the keys.
+/// The revision and metadata (users, roles and leases) that result from replaying a changes file up
+/// to some point.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Timeline {
     pub(super) revision: Revision,
-    /// `None` in a legacy file. While a gap is open, the metadata at its start.
+    /// The users, roles and leases, or `None` in a legacy file. Within a `Gap`, this is the
+    /// metadata at the start of the gap.
     pub(super) metadata: Option<Metadata>,
     /// Counts the changes of `metadata`. Marks use it to distinguish states with the same revision.
     pub(super) version: u64,
-    /// The log index up to which metadata is recorded, including an open gap.
+    /// The Raft log index up to which metadata changes are recorded, including those in `gap`.
     pub(super) cursor: Index,
     pub(super) gap: Option<Gap>,
 }
@@ -46,7 +48,7 @@ impl Timeline {
         }
     }
 
-    /// The state at the end of the open gap, or the current one if there is no gap.
+    /// Returns this timeline advanced to the end of its metadata gap, or unchanged if it has none.
     pub(super) fn after_gap(&self) -> Self {
         let mut after = self.clone();
         if let Some(gap) = after.gap.take() {
@@ -56,7 +58,8 @@ impl Timeline {
         after
     }
 
-    /// The items that reproduce this state at the start of a file.
+    /// The items to write at the start of a new changes file, so that replaying it reproduces this
+    /// timeline.
     pub(super) fn items(&self) -> impl Iterator<Item = Item> {
         let Self { metadata, version, cursor, gap, .. } = self.clone();
         let snapshot = metadata.map(|metadata| Item::Snapshot { version, cursor, metadata });

@@ -37,7 +37,7 @@ struct LogFile {
     file: Box<dyn DiskFile>,
     /// The revision in its name.
     after: Revision,
-    /// The end of its first frame, which holds the metadata snapshot.
+    /// The end offset of the file's first frame, which holds the metadata snapshot.
     start_bytes: u64,
     size_bytes: u64,
     is_legacy: bool,
@@ -136,7 +136,8 @@ impl ArchiveWriter {
         Ok(None)
     }
 
-    /// Returns `None` if the file ends within its first frame.
+    /// Reopens a changes file for appending. Returns `None` if the file ends within its first
+    /// frame.
     fn reopen(disk: &dyn Disk, after: Revision) -> Result<Option<Self>, ArchiveError> {
         let name = log_name(after);
         let mut frames = Frames::open(disk, &name)?;
@@ -170,8 +171,9 @@ impl ArchiveWriter {
         Ok(Some(Self { disk, log, place, mark, timeline, file_size_bytes_max, repaired }))
     }
 
-    /// Adds metadata to a legacy file, which has none. The newest base's metadata is the best
-    /// approximation, and the first poll records all later changes as a gap.
+    /// Adds users, roles and leases to a legacy changes file, which has none. They are copied from
+    /// the newest base (full backup) as the best approximation. The first poll then records all
+    /// later changes as a gap.
     fn upgrade(&mut self) -> Result<(), BackupError> {
         let metadata = match Archive::open(&*self.disk)?.bases.last() {
             Some(base) => EtcdFile::open(&*self.disk.open(&base_name(*base))?)?.metadata()?,
@@ -234,7 +236,7 @@ impl ArchiveWriter {
             }
         }
         let is_full = self.log.size_bytes - self.log.start_bytes >= self.file_size_bytes_max;
-        // Without a new revision, the next file would have the name of this one.
+        // Files are named by revision, so start a new file only once the revision has advanced.
         if (is_full || self.log.is_legacy) && self.place.revision > self.log.after {
             let next = LogFile::create(&*self.disk, &self.place, self.mark, &self.timeline)?;
             self.seal()?;
@@ -243,7 +245,7 @@ impl ArchiveWriter {
         Ok(frame.len() as u64)
     }
 
-    /// Records that a later file exists, so that a restore detects its loss.
+    /// Records that a later file exists, so that a restore notices if that file is missing.
     fn seal(&self) -> Result<(), ArchiveError> {
         self.log.write_header(true)?;
         Ok(self.log.file.sync()?)

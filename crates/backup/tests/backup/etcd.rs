@@ -146,7 +146,8 @@ fn restore_is_atomic_under_power_loss() {
             assert_eq!(hash.hash, ETCDS_HASH, "change {change}");
         } else {
             assert!(done.is_err(), "a completed operation must be durable");
-            // A server started here must not initialize an empty store.
+            // A server started on a partially restored directory must not initialize an empty
+            // store.
             let has_begun = disk.list("").expect("the disk works").contains(&"table.new".into());
             let NewCluster { member, members, directory, .. } = new_cluster();
             let empty = Identity { cluster: ClusterId(7), member, members, directory };
@@ -293,7 +294,7 @@ fn different_leases_give_a_different_cluster_id() {
     assert_ne!(cluster(&buckets), before);
 }
 
-/// A file in which one change is both a put and a deletion is rejected.
+/// A file with both a put and a tombstone at the same revision and sub-revision is rejected.
 #[test]
 fn duplicate_revision_is_rejected() {
     let mut buckets = small_sample();
@@ -377,7 +378,8 @@ fn checksum_is_verified_wherever_the_file_ends() {
     }
 }
 
-/// etcd's own `RemainingTTL` field is avoided, because it would cap every later keep-alive.
+/// An export does not store a lease's remaining time in etcd's `RemainingTTL` field, because etcd
+/// would then limit every later keep-alive to that time.
 #[test]
 fn remaining_lease_time_is_kept_but_hidden_from_etcd() {
     let mut buckets = small_sample();

@@ -122,7 +122,8 @@ fn survivor_with_lost_entries_still_leads() {
 #[test]
 fn truncated_journal_stays_unstartable_after_inspection() {
     let disk = survivor();
-    // Truncate within the only batch. If recovery missed the loss, it would discard that batch.
+    // Truncate the journal within its only batch. Recovery must report the loss instead of
+    // discarding that batch.
     let segment = disk.open("journal/0000000000000001.seg").expect("the item exists");
     segment.set_len(1024).expect("the disk works");
     let refused = || kvraft_store::open(&disk, &Options::default(), None).map(drop);

@@ -77,7 +77,7 @@ impl Permission {
     }
 
     pub(super) fn encode(&self, writer: &mut Writer) {
-        let kind = u8::try_from(self.kind.number()).expect("the number is at most 2");
+        let kind = u8::try_from(self.kind.number()).expect("a permission kind is at most 2");
         writer.u8(kind).bytes(&self.key).bytes(&self.range_end);
     }
 
@@ -358,7 +358,7 @@ pub(crate) type Spans = Vec<(Bytes, Bytes)>;
 /// An action that needs only a permission check, with no log entry or other query.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Action {
-    /// An action open to any client with a name, even if no user of that name exists.
+    /// An action open to any client that presents a user name, even if no such user exists.
     Any,
     /// An action restricted to `root`.
     Admin,

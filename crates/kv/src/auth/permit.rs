@@ -81,7 +81,8 @@ impl AccessCheck<'_> {
                 self.logged_in()?;
                 self.lease(Access::Write, *lease)
             }
-            // Only the leader proposes these. `set_time` rejects them from clients.
+            // These need no permission check, because only the leader proposes them. `set_time`
+            // rejects them if they come from a client.
             Request::TendLeases { .. } | Request::RaiseVersion { .. } | Request::SetLimits(_) => {
                 Ok(())
             }
@@ -120,7 +121,7 @@ impl AccessCheck<'_> {
                 self.logged_in()?;
                 self.lease(Access::Write, *lease)
             }
-            Query::OnBehalfOf { .. } => unreachable!("the cursor has unwrapped the query"),
+            Query::OnBehalfOf { .. } => unreachable!("`ReadCursor::new` unwraps `OnBehalfOf`"),
         }
     }
 

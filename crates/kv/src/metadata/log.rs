@@ -75,7 +75,8 @@ fn edit_of(op: &TableOp) -> Option<MetadataEdit> {
 }
 
 impl Kv {
-    /// Answers [`Query::Metadata`](crate::Query::Metadata). Only valid between two entries.
+    /// Answers [`Query::Metadata`](crate::Query::Metadata). Must not be called while an entry is
+    /// partially applied.
     pub(crate) fn metadata_update(&self, after: Index) -> MetadataUpdate {
         let index = self.meta.applied.index;
         let is_known = after > Index::ZERO && self.loaded.index <= after && after <= index;

@@ -1,5 +1,5 @@
-//! Entries that are too large for one slice. `harness` checks for every entry in every test that
-//! slicing does not affect the result.
+//! Entries that are too large to apply in one slice (a step of bounded work). For every entry in
+//! every test, `harness` also checks that slicing does not affect the result.
 
 use kvraft_base::{Entry, EntryKind, Index, LeaseId, Revision, Term};
 

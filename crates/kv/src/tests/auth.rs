@@ -461,7 +461,8 @@ proptest! {
         for span in asked {
             let is_open = span.1 == "\0";
             let mut within = keys.iter().filter(|key| holds(&span, key)).peekable();
-            // A range also covers keys after and between the three-letter keys, so check those.
+            // `all_keys` lists only short keys, but a range also covers the longer keys between and
+            // after them, so check some of those too.
             let has_end = !is_open || readable.iter().any(|((_, end), _)| end == "\0");
             let is_known = |key: &String| {
                 let beyond = [key.clone(), format!("{key}\0"), format!("{key}~")];

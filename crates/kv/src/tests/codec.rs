@@ -104,7 +104,8 @@ proptest! {
         let mut payload = command(request).encode().to_vec();
         let at = usize::from(at) % payload.len();
         payload[at] ^= 1_u8 << bit;
-        // An unsupported version stops the server, which the `versions` tests cover.
+        // Skip `RaiseVersion`: an unsupported version stops the server, which the `versions` tests
+        // cover.
         let is_raise = Command::decode(payload.clone().into())
             .is_ok_and(|command| matches!(command.request, Request::RaiseVersion { .. }));
         prop_assume!(!is_raise);

@@ -13,7 +13,7 @@ const HIGHEST: RequestLimits = RequestLimits {
     txn_ops_max: limits::TXN_OPS_CEILING,
 };
 
-/// A transaction whose operations grow the most from protobuf to the log.
+/// A transaction of the operations whose log encoding is largest relative to their protobuf size.
 fn reads(count: usize) -> TxnRequest {
     let range = RequestOp::Range(RangeRequest { key: "k".into(), ..RangeRequest::default() });
     let compare = vec![Compare { key: "k".into(), ..Compare::default() }; count];

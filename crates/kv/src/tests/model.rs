@@ -42,7 +42,7 @@ struct Model {
     version: u32,
     /// The time of the command being executed.
     time_ms: u64,
-    /// From version 2 on, the latest time stamped by the model's only leader.
+    /// The latest `time_ms` of any command since cluster version 2. The model has only one leader.
     leader_ms: Option<u64>,
     sessions: BTreeMap<ClientId, Session>,
     leases: BTreeMap<LeaseId, LeaseTime>,
@@ -345,7 +345,8 @@ impl Model {
         Ok(())
     }
 
-    /// `self` is the store before the outermost transaction.
+    /// Executes a transaction on `work`. Comparisons read `self`, the store as it was before the
+    /// outermost transaction.
     fn txn(&self, txn: &TxnRequest, work: &mut Work) -> TxnResponse {
         let (succeeded, ops) = self.branch(txn);
         let mut responses = Vec::new();
@@ -457,8 +458,8 @@ fn range_of(pairs: &Pairs, range: &RangeRequest, revision: i64) -> RangeResponse
     });
     let limit = usize::try_from(range.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
     let more = limit < kvs.len();
-    // Without a sort order, the limit is applied in key order, and one extra pair takes part in any
-    // later sort.
+    // Without a sort order or filter, only the first `limit + 1` pairs in key order are kept, and
+    // only those are sorted by the sort target.
     let filters = [
         range.min_mod_revision,
         range.max_mod_revision,

@@ -448,8 +448,8 @@ fn revision_survives_without_records() {
     "#]]);
 }
 
-/// A store that was never compacted reports -1, as etcd does. The hash at a past revision equals
-/// the hash computed at that time.
+/// A store that was never compacted reports compaction revision -1, as etcd does. The hash at a
+/// past revision equals the hash computed at that time.
 #[test]
 fn hash_at_a_past_revision_is_stable() {
     check(expect![[r#"

@@ -1,4 +1,5 @@
-//! Sliced queries return the same responses as unsliced ones, whatever happens between slices.
+//! A query that runs in slices (steps of bounded work) returns the same response as one that runs
+//! at once, whatever happens between the slices.
 
 use std::cell::RefCell;
 
@@ -60,7 +61,8 @@ fn queries() -> Vec<Query> {
     lines.iter().map(|line| parse_query(line)).chain([Query::Hash]).collect()
 }
 
-/// Runs a query in minimal slices, and calls `meanwhile` between them to change the state.
+/// Runs a query in the smallest possible steps, and calls `meanwhile` between them to change the
+/// state.
 fn read(
     machine: &mut Machine,
     query: &Query,
@@ -180,8 +182,8 @@ fn a_huge_response_is_deferred_unless_it_is_sorted_by_value() {
     assert!(machine.request(Request::DeleteRange(delete)).result.unwrap().has_deferred());
 }
 
-/// A page of a stream stays within the size that clients accept, however small the stream's first
-/// keys were.
+/// A page of a `RangeStream` stays within the message size that clients accept, even if its limit
+/// allows many large pairs.
 #[test]
 fn range_page_is_bounded_in_bytes() {
     let mut machine = Machine::default();
@@ -227,7 +229,8 @@ fn upcoming_records_predict_the_next_slice() {
     let mut read_count = 0;
     for query in queries() {
         let Query::Range(range) = &query else { continue };
-        // These ranges read records while selecting pairs, which is not predicted exactly.
+        // Skip ranges that read records while selecting pairs: `upcoming_records` cannot predict
+        // those reads exactly.
         if range.is_filtered() || range.sort_target == SortTarget::Value {
             continue;
         }
@@ -239,10 +242,11 @@ fn upcoming_records_predict_the_next_slice() {
             let table = RecordingTable(&machine.memory, RefCell::default());
             let answer = machine.kv.read_within(&table, &mut reading, &mut slice()).unwrap();
             let read = table.1.into_inner();
-            // The forecast ignores a pair's size in memory, so it may list one extra record.
+            // `upcoming_records` does not charge the budget for a pair's size in memory, so it may
+            // list one extra record.
             let is_right = upcoming.starts_with(&read) && upcoming.len() <= read.len() + 1;
             assert!(if is_forecast { is_right } else { upcoming.is_empty() }, "{query:?}");
-            // The first slice selects the pairs. From then on their order is known.
+            // The first `read_within` call selects the pairs, so all later reads can be predicted.
             is_forecast = true;
             read_count += read.len();
             is_done = answer.is_some();

@@ -150,7 +150,7 @@ fn corrupt_states_are_rejected_or_usable() {
     let request = AuthRequest::AddUser { name, password: Password::default() };
     machine.request_by(Requester::server(), None, Request::Auth(request));
     while machine.write_checkpoint(usize::MAX) {}
-    // Skip the applied position, which the store validates against the log.
+    // Do not mutate the row of the applied position: `kvraft_store` validates it against the log.
     let is_state = |place: &&(TableId, Bytes)| place.1 != META_APPLIED;
     let places: Vec<_> = machine.memory.0.keys().filter(is_state).cloned().collect();
     let mut served_count = 0;

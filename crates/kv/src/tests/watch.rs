@@ -395,7 +395,7 @@ fn slightly_lagging_watcher_does_not_wait_for_others() {
 fn lagging_watchers_share_one_history_scan() {
     let mut fixture = Fixture::with_history();
     for stream in 0..40 {
-        // The watchers that are furthest behind do not arrive first.
+        // Scatter the start revisions, so that the watchers are not created in revision order.
         fixture.watch_from(stream, i64::try_from(stream * 97 % 280 + 2).unwrap());
     }
     while let Some(responses) = fixture.serve_history() {
@@ -413,7 +413,8 @@ fn new_watcher_does_not_delay_changes_in_flight() {
     fixture.step([first]);
     ["one", "one", "two", "one"].into_iter().for_each(|key| fixture.put(key));
 
-    // This page lacks the second key's previous value.
+    // This page is read before the second watcher exists, so it lacks the previous value of that
+    // watcher's key.
     let page = fixture.read(1 << 20);
     let mut responses = fixture.step([second].into_iter().chain(page));
     responses.extend(fixture.serve(1 << 20));

@@ -20,6 +20,7 @@ impl WatchHub {
         for mut matched in self.interests.matched(changes) {
             let events = &mut matched.events;
             // The last stream that received all events, and the index of that response in `out`.
+            // Further watchers on that stream share the response.
             let mut shared = None;
             for &(id, watch_id) in matched.members {
                 let stream = streams.get_mut(&id).expect("a watcher has a stream");

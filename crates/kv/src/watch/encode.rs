@@ -58,10 +58,11 @@ impl<'a> Events<'a> {
         self.size_bytes - encoded_size(skipped, self.with_prev)
     }
 
-    /// Encodes the events from `revision` on, as one piece or as fragments.
+    /// Encodes the events from `revision` on, as one response payload or as several fragments.
     ///
-    /// All large pieces are slices of one shared buffer. A small piece is never a slice of a large
-    /// buffer, because it would keep that buffer in memory without counting toward the limit.
+    /// All large payloads are slices of one shared buffer. A small payload gets its own allocation:
+    /// as a slice it would keep the large buffer in memory without counting toward the limit on
+    /// large buffers.
     pub(super) fn pieces_from(
         &mut self,
         revision: i64,

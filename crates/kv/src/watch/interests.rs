@@ -39,7 +39,7 @@ struct Group {
     members: BTreeSet<WatcherId>,
 }
 
-/// The interests of all watchers, grouped by equality.
+/// An index of all watchers. Watchers with the same key range and filters form a group.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Interests {
     ids: BTreeMap<Interest, usize>,
@@ -52,7 +52,8 @@ pub(super) struct Interests {
     with_prev: Arc<SpanSet<Bytes>>,
     /// The number of groups that currently need previous values.
     with_prev_count: usize,
-    /// The number of such groups added or removed since `with_prev` was built.
+    /// The number of groups that need previous values and were added or removed since `with_prev`
+    /// was built.
     with_prev_change_count: usize,
 }
 
@@ -63,8 +64,8 @@ pub(super) struct Matched<'a> {
 }
 
 impl Interests {
-    /// Adds a watcher and returns the group's shared copy of its interest. The watcher's own copy
-    /// would keep its whole request in memory.
+    /// Adds a watcher and returns its group's `Interest`. The watcher should keep that copy,
+    /// because its own would keep its whole request in memory.
     pub(super) fn add(&mut self, interest: &Interest, watcher: WatcherId) -> Interest {
         let id = match self.ids.get(interest) {
             Some(id) => *id,

@@ -10,9 +10,10 @@ use super::WatcherId;
 #[derive(Clone, Debug, Default)]
 pub(super) struct LaggingWatchers {
     watchers: Vec<WatcherId>,
-    /// The next revision of the shared scan.
+    /// The next revision of the history scan that lagging watchers share.
     history_next: i64,
-    /// Whether the next page is for the watcher that is least behind.
+    /// Whether the page chosen last is for the watcher that is least behind. Such pages alternate
+    /// with those of the shared history scan.
     serves_nearest: bool,
     /// Whether the last page ended without completing a revision.
     is_mid_revision: bool,
@@ -51,8 +52,8 @@ impl LaggingWatchers {
         needed: impl Fn(&WatcherId) -> Option<i64>,
     ) -> Option<i64> {
         let is_needed = |revision| self.watchers.iter().any(|it| needed(it) == Some(revision));
-        // A revision that spans several pages would never complete if other pages were read in
-        // between.
+        // Finish a partially read revision first. It would never complete if pages for other
+        // watchers were read in between.
         if self.is_mid_revision && is_needed(read_upto) {
             return Some(read_upto);
         }

@@ -55,7 +55,8 @@ impl LargeBuffers {
         self.size_bytes < options.large_buffers_size_bytes_max
     }
 
-    /// Charges a new buffer. If the limit is reached, blocks `stream` and returns `None`.
+    /// Counts a new buffer toward the memory limit. If the limit is already reached, marks `stream`
+    /// as waiting for memory and returns `None`.
     pub(super) fn reserve(
         &mut self,
         stream: u64,
@@ -73,7 +74,8 @@ impl LargeBuffers {
         Some(BufferId(self.id_next))
     }
 
-    /// Keeps `buffer` charged until `stream` has sent the `queued_size_bytes` in its queue.
+    /// Counts `buffer` toward the memory limit until `stream` has sent the `queued_size_bytes`
+    /// bytes that are now in its queue.
     pub(super) fn hold(
         &mut self,
         now: Instant,
@@ -81,7 +83,7 @@ impl LargeBuffers {
         queued_size_bytes: usize,
         buffer: BufferId,
     ) {
-        self.buffers.get_mut(&buffer).expect("reserved in this turn").response_count += 1;
+        self.buffers.get_mut(&buffer).expect("the buffer was just reserved").response_count += 1;
         let new = || Holder { responses: VecDeque::new(), progressed_at: now };
         let holder = self.holders.entry(stream).or_insert_with(new);
         holder.responses.push_back((queued_size_bytes, buffer));
@@ -109,7 +111,8 @@ impl LargeBuffers {
     }
 
     fn release(&mut self, id: BufferId) {
-        let buffer = self.buffers.get_mut(&id).expect("a held buffer is charged");
+        let buffer =
+            self.buffers.get_mut(&id).expect("a buffer is tracked while a response uses it");
         buffer.response_count -= 1;
         if buffer.response_count == 0 {
             self.size_bytes -= buffer.size_bytes;

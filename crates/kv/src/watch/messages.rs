@@ -59,8 +59,8 @@ pub enum WatchIn {
         /// The server's revision when the request arrived.
         revision: Revision,
     },
-    /// Responses of this total [`WatchResponse::size_bytes`] have left the stream's queue. A size
-    /// of 0 reports progress within a large response.
+    /// Responses have left the stream's queue, and their [`WatchResponse::size_bytes`] add up to
+    /// `size_bytes`. A size of 0 means that the client is still reading a large response.
     Sent {
         /// The stream.
         stream: u64,
@@ -120,9 +120,9 @@ impl WatchResponse {
         RESPONSE_OVERHEAD_BYTES + self.events.len() + self.also.len() * WATCH_ID_SIZE_BYTES
     }
 
-    /// Moves some watchers from `also` into a new response: at least one, and as many as fit into
-    /// about `size_bytes` with one copy of the events each. Returns `None` if the whole response
-    /// fits in that size.
+    /// Moves some watchers from `also` into a new response. Counting one copy of the events per
+    /// watcher, it moves as many as fit into about `size_bytes`, but at least one. Returns `None`
+    /// if the whole response fits in that size.
     pub fn split_off(&mut self, size_bytes: usize) -> Option<Self> {
         let count = size_bytes / (RESPONSE_OVERHEAD_BYTES + self.events.len());
         let left_count = self.also.len().checked_sub(count.max(1))?;
@@ -145,19 +145,20 @@ pub struct WatchOptions {
     /// The limit on the queued bytes of all streams. At the limit, watchers fall behind if their
     /// stream has unread responses.
     pub streams_size_bytes_max: usize,
-    /// Encoded events of at least this size need a large buffer.
+    /// The size from which a buffer of encoded events counts as large, and so counts toward
+    /// `large_buffers_size_bytes_max`.
     pub large_size_bytes: usize,
     /// Total size of large buffers at which further large responses wait.
     pub large_buffers_size_bytes_max: usize,
-    /// Time without progress after which a stream with a large buffer can be evicted.
+    /// How long a client may leave a large response unread before its stream can be evicted.
     pub stall_timeout: Duration,
-    /// The delay before the next batch of events, per response that the previous batch produced.
-    /// Notifying many streams costs about the same for one change as for ten, so batching leaves
-    /// CPU time for writers.
+    /// The delay before the next batch of events is this duration times the number of responses in
+    /// the previous batch. Notifying many streams costs about the same for one change as for ten,
+    /// so batching leaves CPU time for writers.
     pub batch_delay: Duration,
 }
 
-/// Shorter batching delays save too little and are skipped.
+/// The minimum batching delay. A shorter delay would save too little CPU time, so it is skipped.
 const BATCH_DELAY_MIN: Duration = Duration::from_millis(3);
 const BATCH_DELAY_MAX: Duration = Duration::from_millis(10);
 /// The maximum batching delay after responses with many changes. Under such load, writers are

@@ -171,7 +171,8 @@ impl WatchHub {
             // The live feed does not advance without watchers, so restart it at the next revision.
             self.live = Source::at(revision + 1);
         }
-        // The live feed may have advanced since the request arrived.
+        // Up-to-date watchers may have received newer changes since the request arrived. If so,
+        // create this watcher at that newer revision.
         let revision = revision.max(self.live.first_unread() - 1);
         if request.key.is_empty() {
             request.key = Bytes::from_static(b"\0");
@@ -316,8 +317,8 @@ impl WatchHub {
         let mut has_more = page.next.sub > 0;
         if let Some(revision) = self.interests.first_without_prev(&page.changes, &wanted.with_prev)
         {
-            // A watcher that needs previous values was added after the request. Reread from this
-            // revision.
+            // A watcher that needs previous values was added after this page was requested, so the
+            // page lacks them. Reread from this revision.
             self.interests.rebuild_with_prev();
             page.changes.retain(|change| change.revision < revision);
             page.next = wanted.from.max(Cursor::at(revision));
@@ -396,7 +397,7 @@ impl WatchHub {
         });
     }
 
-    /// Requests the next changes for both feeds.
+    /// Requests the next changes from the state machine, for both up-to-date and lagging watchers.
     fn request_changes(&mut self, now: Instant, out: &mut Vec<WatchOut>) {
         if self.watcher_count == 0 {
             return;

@@ -1,4 +1,5 @@
-//! One of the two change feeds, which is read in pages and delivered in whole revisions.
+//! A change feed, for either up-to-date or lagging watchers. It is read in pages and delivered in
+//! whole revisions.
 //!
 //! Invariant: of a partially read revision, only the changes that matched a watcher at the time are
 //! buffered. A watcher added later must not receive that revision from this buffer.

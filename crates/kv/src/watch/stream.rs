@@ -105,7 +105,8 @@ impl Watcher {
     /// Whether the watcher has received everything up to `revision` and may be sent a progress
     /// notification for it.
     pub(super) fn is_synced(&self, revision: i64) -> bool {
-        // A watcher that has just caught up may be ahead of the live feed.
+        // A watcher that has just caught up may already have received events after `revision`. It
+        // must not be notified of that older revision.
         let has_no_more = matches!(self.state, State::Live { from } if from <= revision + 1);
         has_no_more && self.start_revision <= revision
     }

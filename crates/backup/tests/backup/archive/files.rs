@@ -183,8 +183,8 @@ fn renamed_base_is_refused() {
     }
 }
 
-/// The legacy file has a put with an ended lease, the deletion of that key, and a put with a live
-/// lease.
+/// The legacy file has a put whose lease is later revoked, the deletion of that key, and a put
+/// whose lease still exists.
 #[test]
 fn legacy_folder_is_restored_and_continued() {
     let (mut cluster, folder) = (Cluster::new(), SimDisk::default());

@@ -74,7 +74,7 @@ impl Run<'_> {
             100..103 => self.cluster.restart(),
             103..105 => self.cluster.now_ms += 5000,
             105..109 => self.folder.set_crash_point(self.prng.between(1, 12)),
-            // A kill, after which unsynced data is still in the page cache.
+            // Kill the backup process. Its unsynced data stays in the page cache.
             109..112 => self.backup = None,
             _ if self.backup.is_none() && self.prng.chance(3, 4) => {}
             _ => {
@@ -91,7 +91,8 @@ impl Run<'_> {
         let mut backup = self.backup.take().map_or_else(|| Backup::open(cluster, folder), Ok)?;
         match self.prng.below(100) {
             0..28 => backup.poll(cluster),
-            // Simulate a server without recent metadata changes, which sends the whole metadata.
+            // Simulate a server that no longer has the recent metadata changes, and therefore sends
+            // all metadata.
             28..30 => {
                 let update = MetadataUpdate { index: Index::ZERO, ..cluster.poll(Index::ZERO) };
                 backup.sequencer.add_update(update, cluster.now_ms)?;
@@ -272,7 +273,7 @@ fn draw_auth_request(prng: &mut Prng) -> AuthRequest {
     }
 }
 
-/// Whether the newest changes have a base.
+/// Whether the archive has a base (a full backup) after which the changes have no gap.
 fn has_usable_base(folder: &SimDisk) -> bool {
     let Ok(archive) = Archive::open(folder) else { return false };
     let unbroken_after = archive.unbroken_after().unwrap_or(Revision(i64::MAX));
