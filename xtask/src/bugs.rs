@@ -19,7 +19,7 @@ use crate::planted::{Bug, Scratch, planted};
 use crate::processes::Guard;
 use crate::run::{json_output, target_folder};
 
-/// The number of seeds within which a `happens:` event must occur at least once.
+/// A `happens:` check fails if its event occurs in none of this many seeds.
 const HAPPENS_SEED_COUNT: u64 = 100;
 
 /// Time limit for verifying the unpatched tree from one starting seed.
@@ -93,7 +93,8 @@ pub(crate) fn bugs(root: &Path, options: &BugOptions) -> Result<()> {
     Ok(())
 }
 
-/// Returns the bug's table row. Records the number of seeds searched, per check and starting seed.
+/// Plants `bug`, searches for it from each starting seed, and returns its row of the result table.
+/// Records in `searched` how many seeds were run, per check and starting seed.
 fn search_for(
     scratch: &Scratch,
     bug: &Bug,
@@ -128,7 +129,11 @@ fn search_for(
             shrunk = format!("{operations} operations, {faults} faults");
         }
     }
-    ensure!(seconds.len() == starts.len(), "{check} caught it from only {} starts", seconds.len());
+    ensure!(
+        seconds.len() == starts.len(),
+        "check '{check}' found the bug from only {} of the starting seeds",
+        seconds.len()
+    );
     seconds.sort_by(f64::total_cmp);
     let (median, count) = (seconds[seconds.len() / 2], seconds.len());
     let others: Vec<_> = others.iter().map(|(name, count)| format!("{name} {count}")).collect();

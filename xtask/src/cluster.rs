@@ -151,7 +151,7 @@ impl Cluster {
         })
     }
 
-    /// Starts the founders, for the first time or again, and waits until they serve.
+    /// Starts or restarts the initial members, and waits until they serve.
     pub(crate) fn start_all(&mut self) -> Result<()> {
         (0..FOUNDER_COUNT).try_for_each(|at| self.start_founder(at))?;
         let health = || self.etcdctl(&["endpoint", "health"]);
@@ -160,7 +160,7 @@ impl Cluster {
             .map_err(|error| self.explain(error))
     }
 
-    /// Starts a founder, for the first time or again.
+    /// Starts or restarts one of the initial members.
     pub(crate) fn start_founder(&mut self, at: usize) -> Result<()> {
         if self.is_imported {
             return self.spawn(at, &[]);
@@ -208,7 +208,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Restarts a founder with another binary, which the cluster uses from then on.
+    /// Restarts an initial member with another binary, which the cluster uses from then on.
     pub(crate) fn restart_as(&mut self, at: usize, binary: &Path) -> Result<()> {
         self.end_with(at, "TERM")?;
         binary.clone_into(&mut self.binary);

@@ -218,8 +218,8 @@ fn kill_leaders(binary: &Path, cluster: &mut Cluster) -> Result<()> {
     verify_writes(cluster, &written)
 }
 
-/// Grows from three servers to five, shrinks to three, and replaces the last founder. The leader is
-/// removed first.
+/// Grows from three servers to five, shrinks to three, and replaces the last of the initial
+/// members. The leader is removed first.
 fn grow_and_shrink(binary: &Path, cluster: &mut Cluster) -> Result<()> {
     let writers = [Writer::Kvraft, Writer::Kvraft, Writer::Etcdctl(10)];
     let written = Load::run(binary, cluster, &writers, |cluster, load| {

@@ -18,7 +18,7 @@ pub(crate) fn determinism(root: &Path) -> Result<()> {
     compare(&kvraft, &hunt, "--seeds 30 --seconds 600 --jobs 3")
 }
 
-/// Compares one thread with three in the same build.
+/// Checks that one build produces the same trace hash on one thread and on three.
 pub(crate) fn determinism_across_threads(kvraft: &Path) -> Result<()> {
     compare(kvraft, kvraft, "sim --seeds 0..30 --json --jobs 3")
 }

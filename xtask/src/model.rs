@@ -38,17 +38,21 @@ pub(crate) fn model_check_planted(root: &Path) -> Result<()> {
         scratch.plant(bug)?;
         let found = violated_rule(&scratch)?;
         ensure!(found == bug.rule, "{}: expected {:?}, got {found:?}", bug.name, bug.rule);
-        println!("{} is found by {found:?}", bug.name);
+        println!("bug {} violates rule {found:?}", bug.name);
     }
     Ok(())
 }
 
-/// Builds the copy, runs the search, and returns the first violated rule.
+/// Builds and runs the model checker in the copy of the tree, and returns the first violated rule.
 fn violated_rule(scratch: &Scratch) -> Result<Option<String>> {
     let mut command = Command::new(scratch.build("kvraft-raft-model", "raft-model")?);
-    let output = command.args(["--list", "hunt"]).output().context("starting the search")?;
+    let output = command.args(["--list", "hunt"]).output().context("starting the model checker")?;
     let report = String::from_utf8_lossy(&output.stdout);
     let code = output.status.code();
-    ensure!(matches!(code, Some(0 | VIOLATION)), "the search did not run: {}", output.status);
+    ensure!(
+        matches!(code, Some(0 | VIOLATION)),
+        "the model checker did not complete: {}",
+        output.status
+    );
     Ok(report.lines().find_map(|line| line.strip_prefix("FAIL ")).map(str::to_owned))
 }

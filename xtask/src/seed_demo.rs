@@ -22,7 +22,7 @@ use crate::run::{line, output, run, target_folder, wait_for};
 /// How long a step may take on a busy machine.
 const WAIT_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// The number of servers, and of operations of each kind.
+/// The number of servers, and the number of keys that the client puts and gets.
 const SERVER_COUNT: u16 = 3;
 const KEY_COUNT: usize = 20;
 

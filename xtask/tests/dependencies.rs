@@ -131,8 +131,8 @@ fn crate_paths_are_found_in_nested_use_trees() {
     assert_eq!(crate_paths(source), ["a", "b", "C", "d"]);
 }
 
-/// Importing through a re-export in the crate root also fails this test, because it hides which
-/// folder is used.
+/// Checks the module order in `LAYERS`. An import through a re-export in the crate root also fails
+/// this test, because it hides which folder is used.
 #[test]
 fn folders_depend_only_on_earlier_folders() {
     let mut wrong = Vec::new();

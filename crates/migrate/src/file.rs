@@ -77,7 +77,7 @@ pub(crate) fn open(path: &Path) -> Result<Box<dyn DiskFile>> {
 mod tests {
     use super::*;
 
-    /// The final rename could not replace a directory.
+    /// A destination that is a directory is rejected up front, because the final rename would fail.
     #[test]
     fn directory_is_rejected_before_writing() {
         let rejected = PartialFile::create(&std::env::temp_dir(), true).err();

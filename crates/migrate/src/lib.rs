@@ -19,13 +19,14 @@ use kvraft_client::{
 
 /// Receives messages for the operator.
 pub trait Reporter: Send + Sync {
-    /// Reports a result or an instruction. An error ends the operation.
+    /// Reports a result or an instruction. If reporting fails, the operation ends with that error.
     fn info(&self, message: &str) -> anyhow::Result<()>;
 
     /// Reports a problem that does not end the operation.
     fn warn(&self, message: &str);
 
-    /// Starts a step of `size_bytes`, which lasts until the returned callback is dropped.
+    /// Starts reporting progress for a step that processes `size_bytes`. The step ends when the
+    /// returned callback is dropped.
     fn step(&self, name: &'static str, size_bytes: u64) -> Progress;
 }
 

@@ -22,11 +22,11 @@ use crate::Reporter;
 /// The state to restore, and the checks to skip.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// For a continuous backup; by default its latest revision.
+    /// The point in a continuous backup to restore. `None` selects its latest revision.
     pub point: Option<RestorePoint>,
     /// Use the nearest known users and roles if the exact ones are unknown.
     pub approximate_auth: bool,
-    /// Changes to the restored revision and history.
+    /// Options that adjust the revision and the history of the restored data.
     pub revisions: RestoreOptions,
     /// Omit requests that are in etcd's WAL but not yet in its database.
     pub skip_wal: bool,

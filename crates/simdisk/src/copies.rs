@@ -26,12 +26,13 @@ pub(super) struct Copies {
 }
 
 impl SimDisk {
-    /// Takes a copy at each upcoming trigger, up to `limit` of each kind.
+    /// Starts copying the disk whenever a file's name or size changes (see [`CopyCounts`]), up to
+    /// `limit` copies of each kind.
     pub fn keep_copies(&self, limit: CopyCounts) {
         lock(&self.state).copies = Copies { limit, ..Copies::default() };
     }
 
-    /// Returns the copies in order, with their counts by trigger, and stops taking copies.
+    /// Returns the disk copies in order, with the count of each kind, and stops taking copies.
     pub fn take_copies(&self) -> (Vec<Self>, CopyCounts) {
         let copies = std::mem::take(&mut lock(&self.state).copies);
         (copies.kept.into_iter().map(Self::of).collect(), copies.made)

@@ -48,7 +48,7 @@ pub struct DiskStats {
     pub sync_count: u64,
     /// Sectors that syncs made durable.
     pub synced_sectors: u64,
-    /// Mutating operations, which count towards a crash point.
+    /// Mutating operations, as counted by `SimDisk::set_crash_point`.
     pub change_count: u64,
     /// Power losses.
     pub crash_count: u64,

@@ -59,7 +59,7 @@ impl SimDisk {
     /// # Panics
     /// If `read_count` is 0.
     pub fn arm_read_failure(&self, read_count: u64) {
-        assert!(read_count > 0, "the count starts at 1");
+        assert!(read_count > 0, "the operation count must be at least 1");
         lock(&self.state).read_failure = Some(read_count);
     }
 

@@ -150,7 +150,8 @@ impl Image {
         self.durable_size != self.size()
     }
 
-    /// Flips the bits of `mask` in the byte at `offset`, live and durable: bit rot.
+    /// Flips the bits of `mask` in the byte at `offset`, in both the live and the durable content,
+    /// to simulate bit rot.
     pub(super) fn damage(&mut self, offset: usize, mask: u8) -> bool {
         let mut byte = [0];
         if !self.live.read_at(offset, &mut byte) {
@@ -163,9 +164,9 @@ impl Image {
         true
     }
 
-    /// Copies sector `from` to sector `to`, live and durable, as a misdirected write would. If the
-    /// last sync wrote `from`, it reverts to its previous content. Returns false if nothing
-    /// changed.
+    /// Simulates a misdirected write: copies sector `from` over the live and durable content of
+    /// sector `to`. If the last sync wrote `from`, that sector reverts to its previous content.
+    /// Returns false if nothing changed.
     pub(super) fn misdirect(&mut self, from: usize, to: usize) -> bool {
         let mut bytes = [0; SECTOR_SIZE_BYTES];
         if !self.live.read_at(from * SECTOR_SIZE_BYTES, &mut bytes) {
@@ -199,8 +200,8 @@ impl Image {
         true
     }
 
-    /// Applies `change` to the durable content of a sector in its page's undo record, whether or
-    /// not the sector is dirty.
+    /// If the sector's page has an undo record, applies `change` to the sector's durable content in
+    /// that record, whether or not the sector is dirty.
     fn change_durable(&mut self, sector: usize, change: impl FnOnce(&mut [u8])) {
         let falsely_clean =
             self.falsely_clean.record_mut(sector).filter(|record| !record.has(sector));
@@ -292,7 +293,8 @@ impl Image {
         }
     }
 
-    /// Records the current content of the dirty pages that `from..end` touches, if enabled.
+    /// If intermediate versions are modelled, records the current content of the dirty pages in the
+    /// byte range `from..end`.
     fn record_versions(&mut self, from: usize, end: usize) {
         let Some(versions) = &mut self.versions else { return };
         let pages = from / PAGE_SIZE_BYTES..end.div_ceil(PAGE_SIZE_BYTES);
@@ -311,7 +313,8 @@ impl Image {
             let bits = u8::MAX >> (PAGE_SECTORS - (next - sector)) << (sector % PAGE_SECTORS);
             let added = self.undo.add(page, bits, self.live.page(page));
             if let Some((record, new)) = added.filter(|(record, _)| record.old.is_some()) {
-                // Durable content beyond the synced size is zero, whatever reads return there.
+                // Zero the undo content of sectors beyond the synced size: nothing is durable
+                // there, even if reads return data.
                 let beyond = durable_count.clamp(sector, next)..next;
                 let is_new = |sector: &usize| new & (1 << (sector % PAGE_SECTORS)) != 0;
                 beyond.filter(is_new).for_each(|sector| record.clear_old(sector));

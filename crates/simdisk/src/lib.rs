@@ -100,7 +100,7 @@ pub struct DiskTrouble {
 
 #[derive(Clone, Debug, Default)]
 struct File {
-    /// Shared with copies of the disk until it changes.
+    /// The file's content, shared copy-on-write with copies of the disk.
     image: Arc<Image>,
     /// Open handles in the current power cycle. An unlinked file lives as long as one is open.
     open_count: u64,
@@ -116,15 +116,15 @@ struct DiskState {
     label: Arc<str>,
     files: BTreeMap<FileId, File>,
     file_count: u64,
-    /// Whether new files record their intermediate versions.
+    /// Whether new files record every content and size that they have between two syncs.
     keeps_versions: bool,
     names: Names,
     /// Incremented by each power loss and process exit. Handles from earlier cycles return
     /// `Severed`.
     cycle: u64,
-    /// Cleared when a crash point is reached, and set again when the next cycle starts.
+    /// False from a scheduled power loss until the next power cycle starts.
     powered: bool,
-    /// Changes left until power is lost, including the interrupted one.
+    /// Mutating operations left until power is lost, including the interrupted one.
     crash_countdown: Option<u64>,
     /// Operations of any kind left until power is lost, including the failing one.
     operation_countdown: Option<u64>,
@@ -132,7 +132,7 @@ struct DiskState {
     sync_failure: Option<u64>,
     /// Whether the failing sync marks unwritten pages as clean.
     marks_clean: bool,
-    /// The kind of change that `crash_countdown` counts; `None` counts all.
+    /// The kind of mutating operation that `crash_countdown` counts; `None` counts all.
     crash_kind: Option<ChangePoint>,
     /// Writes left until one fails, including the failing one.
     write_failure: Option<u64>,
@@ -181,9 +181,9 @@ impl SimDisk {
         Self { state: Arc::new(Mutex::new(state)), cycle: 0 }
     }
 
-    /// Makes files created from now on record their versions between two syncs, which costs time
-    /// and memory. A crash with [`ContentLoss::Each`] may then leave each sector, and the size, at
-    /// any of those versions.
+    /// Makes files created from now on record every content and size that they have between two
+    /// syncs, which costs time and memory. A crash with [`ContentLoss::Each`] may then leave each
+    /// sector, and the size, at any of those intermediate versions.
     #[must_use]
     pub fn with_intermediate_versions(self) -> Self {
         lock(&self.state).keeps_versions = true;
@@ -215,7 +215,7 @@ impl SimDisk {
     /// # Panics
     /// If `change_count` is 0.
     pub fn set_crash_point(&self, change_count: u64) {
-        assert!(change_count > 0, "the count starts at 1");
+        assert!(change_count > 0, "the operation count must be at least 1");
         let mut state = lock(&self.state);
         (state.crash_countdown, state.crash_kind) = (Some(change_count), None);
     }
@@ -227,7 +227,7 @@ impl SimDisk {
     /// # Panics
     /// If `change_count` is 0.
     pub fn set_crash_point_at(&self, point: ChangePoint, change_count: u64) {
-        assert!(change_count > 0, "the count starts at 1");
+        assert!(change_count > 0, "the operation count must be at least 1");
         let mut state = lock(&self.state);
         (state.crash_countdown, state.crash_kind) = (Some(change_count), Some(point));
     }
@@ -238,13 +238,14 @@ impl SimDisk {
         lock(&self.state).operation_countdown = Some(operation_count.saturating_add(1));
     }
 
-    /// Cancels a crash point that has not been reached.
+    /// Cancels a scheduled power loss that has not happened yet.
     pub fn clear_crash_point(&self) {
         let mut state = lock(&self.state);
         (state.crash_countdown, state.operation_countdown) = (None, None);
     }
 
-    /// Whether a crash point has been reached and [`SimDisk::crash`] has not been called since.
+    /// Whether a scheduled power loss has happened and [`SimDisk::crash`] has not been called
+    /// since.
     #[must_use]
     pub fn has_lost_power(&self) -> bool {
         !lock(&self.state).powered
@@ -257,7 +258,7 @@ impl SimDisk {
     /// # Panics
     /// If `sync_count` is 0.
     pub fn arm_sync_failure(&self, sync_count: u64, marks_clean: bool) {
-        assert!(sync_count > 0, "the count starts at 1");
+        assert!(sync_count > 0, "the operation count must be at least 1");
         let mut state = lock(&self.state);
         (state.sync_failure, state.marks_clean) = (Some(sync_count), marks_clean);
     }
@@ -290,7 +291,7 @@ impl SimDisk {
     /// # Panics
     /// If `write_count` is 0.
     pub fn arm_write_failure(&self, write_count: u64) {
-        assert!(write_count > 0, "the count starts at 1");
+        assert!(write_count > 0, "the operation count must be at least 1");
         lock(&self.state).write_failure = Some(write_count);
     }
 
@@ -341,8 +342,8 @@ impl SimDisk {
         self.end_step().0
     }
 
-    /// Combines [`SimDisk::take_cost`] and [`SimDisk::has_lost_power`]. Every lane step needs both,
-    /// and this takes the lock only once.
+    /// Combines [`SimDisk::take_cost`] and [`SimDisk::has_lost_power`]. The simulator needs both
+    /// after every `step` call of a server, and this takes the lock only once.
     pub fn end_step(&self) -> (Duration, bool) {
         let mut state = lock(&self.state);
         let cost_ns = std::mem::take(&mut state.cost_ns);
@@ -399,7 +400,9 @@ impl DiskState {
     }
 
     fn file(&mut self, id: FileId) -> &mut File {
-        self.files.get_mut(&id).expect("a named or open file is kept: see reap")
+        self.files
+            .get_mut(&id)
+            .expect("`reap` never drops a file that has a name or an open handle")
     }
 
     fn image_mut(&mut self, id: FileId) -> &mut Image {

@@ -1,7 +1,7 @@
 //! The file operations of a simulated disk. Each one is checked, costs virtual time, and may fail.
 //!
 //! Invariants:
-//! - a handle of another cycle is rejected before any state is read or changed;
+//! - a handle from an earlier power cycle is rejected before any state is read or changed;
 //! - power is lost during an operation, never between two, and that operation returns the
 //!   power-loss error.
 
@@ -71,7 +71,7 @@ impl DiskState {
         if self.count_change(point) { Err(SEVERED) } else { Ok(()) }
     }
 
-    /// Counts a change and returns whether power is lost during it.
+    /// Counts a mutating operation and returns whether power is lost during it.
     fn count_change(&mut self, point: Option<ChangePoint>) -> bool {
         self.stats.change_count += 1;
         if self.crash_kind.is_some() && self.crash_kind != point {
@@ -94,7 +94,7 @@ impl DiskState {
         Ok(())
     }
 
-    /// Refuses growth of a file from `size` to `end` beyond the capacity.
+    /// Fails if growing a file from `size` to `end` bytes would exceed the disk's capacity.
     fn admit_growth(&mut self, size: usize, end: usize) -> Result<(), Failure> {
         let growth = end.saturating_sub(size) as u64;
         match self.capacity_bytes {

@@ -48,8 +48,8 @@ pub enum NameLoss {
     Tail,
     /// Each change is kept or lost independently; POSIX guarantees no more.
     Each,
-    /// Only the newest change is kept, although it may depend on a lost one. [`CrashPolicy::draw`]
-    /// never draws this.
+    /// Only the newest name change is kept, even if it depends on a lost one. [`CrashPolicy::draw`]
+    /// never selects this variant.
     AllButLast,
 }
 

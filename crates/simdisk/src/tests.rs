@@ -75,7 +75,8 @@ fn newest_name_change_can_survive_alone() {
     assert_eq!((content(&after, "mark"), content(&after, "old")), (None, None));
 }
 
-/// Each trigger takes at most the requested number of copies, in chronological order.
+/// Disk copies at name changes and at size changes each have their own limit, and are returned in
+/// chronological order.
 #[test]
 fn name_and_size_copies_have_separate_limits() {
     let disk = disk();
@@ -202,7 +203,7 @@ fn old_handles_are_severed() {
     assert_eq!(content(&disk.reboot(), "a").unwrap(), b"1");
 }
 
-/// A crash point cuts the power in the middle of the n-th change; reads are not counted.
+/// `set_crash_point(n)` cuts the power during the n-th mutating operation; reads are not counted.
 #[test]
 fn power_is_lost_in_the_nth_change() {
     let disk = disk();

@@ -27,7 +27,8 @@ impl Versions {
         self.pages.entry(page).or_default().push(file.page(page).cloned());
     }
 
-    /// Replaces the size and each sector with a recorded version, each with probability 1/2.
+    /// Reverts the file's size, and each sector, to a random earlier unsynced value, each with
+    /// probability 1/2.
     pub(super) fn revert_some(&self, file: &mut Pages, prng: &mut Prng) {
         if let Some(size) = prng.pick(&self.sizes).filter(|_| prng.chance(1, 2)) {
             file.resize(*size);

@@ -40,9 +40,9 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// The cluster's initial configuration, or `None` if this member joined later. A founder is a
-    /// voter in `members`. A member that joined is a learner there, and its `members` is only the
-    /// configuration at the time it joined.
+    /// The cluster's initial configuration, or `None` if this member joined later. An initial
+    /// member is listed as a voter in `members`. A member that joined later is listed as a learner,
+    /// and its `members` holds the configuration at the time it joined.
     #[must_use]
     pub fn founding_members(&self) -> Option<&Members> {
         Some(&self.members).filter(|members| members.is_voter(self.member))

@@ -142,7 +142,8 @@ pub enum Note {
         /// Description of the damage.
         detail: String,
     },
-    /// The log ends before its attested index. This server waits for repair from its peers.
+    /// The log has lost entries that were once durable. This server waits for its peers to
+    /// replicate them again.
     LogIncomplete {
         /// The log's last position.
         last: Position,
@@ -173,8 +174,9 @@ pub enum Note {
         /// rebuild the table.
         released: Position,
     },
-    /// The journal is damaged before the table's position, or in everything after it. It restarts
-    /// after the table, and the later entries must be recovered from peers.
+    /// The journal is damaged before the table's applied position, or all its entries after that
+    /// position are damaged. The log restarts at that position, and the later entries must be
+    /// recovered from peers.
     JournalCut {
         /// The table's applied position.
         applied: Position,

@@ -67,8 +67,8 @@ pub fn rebuild(
 ) -> Result<Vec<Note>, OpenError> {
     let identity = read_identity(disk)?;
     let mut notes = Vec::new();
-    // A partly damaged table may still provide the members, and the index up to which the journal
-    // may lack entries.
+    // A partly damaged table may still provide the members and its applied index. The journal does
+    // not need the entries up to that index.
     let (released, is_lost) = with_table(disk, options, |table| {
         let covered = table.map_or(Index::ZERO, |table| table.applied().index);
         let journal = journal::recover(disk, &identity, options, covered, &mut notes)?;
@@ -82,8 +82,9 @@ pub fn rebuild(
     }
     let begun = marked_damage(disk)?.is_some();
     if begun && is_empty(disk, options)? {
-        // Either an earlier attempt got this far, or this empty table is itself damaged. The cases
-        // are indistinguishable, so recreate it and keep the table that was moved aside.
+        // Either an interrupted rebuild created this empty table, or the empty table is itself
+        // damaged. The cases are indistinguishable, so recreate it without overwriting
+        // `table.damaged`.
         create(disk)?;
         remove_marker(disk)?;
         return Ok(notes);

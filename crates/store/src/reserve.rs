@@ -55,7 +55,7 @@ impl SpaceMonitor {
     /// Removes the damaged table that is kept only for inspection, to free space on a nearly full
     /// disk.
     pub fn remove_damaged_table(&self) {
-        // Ignore errors: the file usually does not exist, and otherwise it simply stays.
+        // Ignore errors: the file usually does not exist, and leaving it in place is harmless.
         drop(self.disk.remove(DAMAGED_TABLE_PATH));
     }
 
@@ -95,7 +95,8 @@ fn retry_when_full<T>(
         Err(error) if error.is_out_of_space() => {}
         done => return done,
     }
-    // Retry even if the reserve file is gone: another lane may have just removed it.
+    // Retry even if the reserve file is gone: another thread may have just removed it and freed
+    // space.
     if found(disk.remove(RESERVE_PATH))?.is_some() {
         // Some file systems free the space only after this sync.
         disk.sync_dir("")?;

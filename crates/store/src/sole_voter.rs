@@ -22,7 +22,8 @@ pub(crate) fn is_sole_voter(identity: &Identity, journal: &Journal, table: Optio
     let members = match last_config(journal) {
         Ok(Some(entry)) if journal.hard_state().commit < entry.index => return false,
         Ok(Some(entry)) => Members::decode(entry.payload).ok(),
-        // Use the table's configuration only if no later one can have been released.
+        // Use the table's configuration only if there is no gap between the table and the journal.
+        // Entries in a gap could have changed it.
         Ok(None) => table
             .filter(|table| journal.released().index <= table.applied().index)
             .and_then(|table| table.members().ok())

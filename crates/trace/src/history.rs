@@ -15,20 +15,22 @@ const LOST_RECORDS_TAG: &str = "RecordsLost";
 /// An index into [`History::hosts`].
 pub type Host = u16;
 
-/// The records of a log, by host and rank.
+/// An index of a trace's records by host and rank (the 1-based position among that host's records).
 #[derive(Debug)]
 pub struct History<'a> {
     log: &'a Log,
     hosts: Vec<&'a str>,
     /// The index of each host, by name.
     numbers: BTreeMap<&'a str, Host>,
-    /// The host and rank of each record. Ranks start at 1.
+    /// Each record's host and rank (its 1-based position among that host's records).
     places: Vec<(Host, u64)>,
     /// The indexes of each host's records, in log order.
     by_host: Vec<Vec<u32>>,
-    /// For each host, the own clock components of its `RecordsLost` placeholders, in log order.
+    /// For each host, its own clock component in each of its `RecordsLost` placeholders, in log
+    /// order.
     lost: Vec<Vec<u64>>,
-    /// Each record's clock as ranks by host, without zeros.
+    /// For each record, the number of each host's records in its causal past. Zero counts are
+    /// omitted.
     known: Vec<Vec<(Host, u64)>>,
     out_of_order: Option<u32>,
 }
@@ -36,7 +38,7 @@ pub struct History<'a> {
 /// A cycle in the happens-before relation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cycle {
-    /// The log position of one record in the cycle.
+    /// The index in the trace of one record in the cycle.
     pub place: u32,
 }
 
@@ -117,7 +119,7 @@ impl<'a> History<'a> {
         known.iter().find(|(it, _)| *it == host).map_or(0, |(_, rank)| *rank)
     }
 
-    /// The record's clock, as ranks by host.
+    /// The number of each host's records in this record's causal past. Zero counts are omitted.
     #[must_use]
     pub fn all_known(&self, record: u32) -> &[(Host, u64)] {
         &self.known[record as usize]
@@ -129,8 +131,9 @@ impl<'a> History<'a> {
         self.numbers.get(identity).copied()
     }
 
-    /// Counts a node's missing records with `after < own count <= until`. Placeholders for lost
-    /// records count as missing. The result is meaningless if the log is [`History::out_of_order`].
+    /// Counts a node's missing records whose own clock component `c` satisfies `after < c <=
+    /// until`. Placeholders for lost records count as missing. The result is meaningless if the log
+    /// is [`History::out_of_order`].
     #[must_use]
     pub fn missing_count(&self, identity: &str, after: u64, until: u64) -> u64 {
         let there = self.host(identity).map_or(0, |host| {
@@ -193,7 +196,7 @@ struct Order<'h, 'a> {
     history: &'h History<'a>,
     /// The number of records output so far, by host.
     taken: Vec<u64>,
-    /// The blocked records, by the host and rank that they wait for.
+    /// The blocked records, keyed by the host and rank of the predecessor that each waits for.
     waiting: Vec<BTreeMap<u64, Vec<u32>>>,
     ready: BinaryHeap<std::cmp::Reverse<u32>>,
 }

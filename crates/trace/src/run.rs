@@ -288,7 +288,7 @@ pub struct Operation {
     pub outcome: Outcome,
     /// A one-line summary of the response; empty if there was none.
     pub answer: Arc<str>,
-    /// The point at which it took effect, if known.
+    /// The time and log index at which the operation took effect, if known.
     pub point: Option<Point>,
 }
 
@@ -304,7 +304,7 @@ pub enum Outcome {
     Unknown,
 }
 
-/// Where an operation took effect, in time and in the log.
+/// The time and log index at which an operation took effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Point {
     /// The time.
@@ -319,7 +319,7 @@ pub struct Point {
 pub struct Violation {
     /// The time of detection.
     pub at: u64,
-    /// The event that revealed it; `None` if it was detected at the end of the run.
+    /// The event that revealed the violation; `None` if it was detected at the end of the run.
     pub event: Option<EventId>,
     /// The affected nodes; empty means all.
     pub nodes: Vec<NodeId>,

@@ -104,7 +104,7 @@ fn host_names(history: &History<'_>) -> Result<Vec<Identity>, WindowError> {
     Ok(names)
 }
 
-/// Writes one window, renumbering each host's clock from 1 by rank.
+/// Formats the records in `window` as a ShiViz log, renumbering each host's clock component from 1.
 fn write_window(history: &History<'_>, hosts: &[Identity], window: &[u32]) -> String {
     // The rank of each host's first event in this window.
     let mut first = BTreeMap::new();

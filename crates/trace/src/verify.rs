@@ -134,7 +134,7 @@ fn check_across_hosts(history: &History<'_>, problems: &mut Vec<Problem>) {
         let (own, rank) = history.place(place);
         for (host, known) in history.all_known(place).iter().filter(|(host, _)| *host != own) {
             let at = |rank: u64| usize::try_from(rank - 1).expect("a rank fits in usize");
-            // Check each dependency only where it first appears.
+            // Skip a dependency that the host's previous record already had: it was checked there.
             let earlier = rank.checked_sub(1).filter(|rank| *rank != 0);
             let earlier = earlier.map(|rank| history.of_host(own)[at(rank)]);
             if earlier.is_some_and(|earlier| *known <= history.known(earlier, *host)) {

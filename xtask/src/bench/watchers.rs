@@ -41,8 +41,8 @@ pub(crate) struct WatchersOptions {
 pub(crate) fn bench_watchers(root: &Path, options: &WatchersOptions) -> Result<()> {
     let setup = Setup::build(root, &options.setup)?;
     let systems = [setup.start_etcd()?, setup.start_kvraft()?];
-    // Measure memory first. After a load test, the watchers would reuse freed memory and appear
-    // cheaper.
+    // Measure memory first. After a load test, the watchers would reuse freed memory and appear to
+    // need less.
     for servers in &systems {
         let one = idle_memory(&setup, servers, 1)?;
         let many = idle_memory(&setup, servers, IDLE_WATCHER_COUNT)?;

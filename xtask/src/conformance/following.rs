@@ -55,7 +55,7 @@ fn replace(kvraft: &Path, folder: &Path, etcd: &mut Cluster, load: &Load) -> Res
     follow.wait("Stop etcd now")?;
     wait_for("equal hashes", WAIT_TIME_MAX, || {
         let hashes = [hash_of(&etcd.servers[0].client)?, hash_of(&new.servers[0].client)?];
-        ensure!(hashes[0] == hashes[1], "etcd and kvraft have {hashes:?}");
+        ensure!(hashes[0] == hashes[1], "the hashes of etcd and kvraft differ: {hashes:?}");
         Ok(())
     })?;
     etcd.kill_all()?;

@@ -89,7 +89,8 @@ impl Go {
         }
         output(edit.arg(&requirements))?;
         let go = Self { module: copy, programs: self.programs.clone(), requirements: None };
-        // Adds the checksums of the previously replaced modules.
+        // Run `go list -mod=mod` to add the modules whose `replace` directives were dropped to
+        // `go.sum`.
         let mut list = go.command("list");
         output(list.args(["-mod=mod", "-deps", "-test", "-tags=e2e"]).args(packages))?;
         Ok(go)

@@ -108,7 +108,10 @@ fn kill(cluster: &mut Cluster) -> Result<()> {
     cluster.caught_up(leader)?;
     let wanted = cluster.status(leader)?.applied + ENTRIES_BETWEEN_KILLS;
     wait_for("the load to resume", Duration::from_secs(120), || {
-        ensure!(cluster.status(leader)?.applied >= wanted, "entry {wanted} is not applied");
+        ensure!(
+            cluster.status(leader)?.applied >= wanted,
+            "the restarted server has not applied entry {wanted}"
+        );
         Ok(())
     })
 }

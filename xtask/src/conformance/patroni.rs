@@ -232,7 +232,8 @@ fn check_replication(sql: &impl Fn(&str) -> Result<String>) -> Result<()> {
     Ok(())
 }
 
-/// Fails until the store records a synchronous standby. Patroni promotes no other node.
+/// Fails unless the store records a synchronous standby, the only kind of node that Patroni
+/// promotes.
 fn has_successor(cluster: &Cluster) -> Result<()> {
     let key = "/service/conformance/sync";
     let text = cluster.etcdctl(&["get", "--print-value-only", key])?;

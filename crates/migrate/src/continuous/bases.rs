@@ -19,15 +19,17 @@ use tokio::task::JoinSet;
 use super::{Backup, Policy, TICK, is_transient, poll::ACCOUNTS_FILE};
 use crate::snapshot;
 
-/// Delay before retrying a failed base, if the changes can still be restored from an older one.
+/// Delay before retrying a failed full backup (base), if the changes can still be restored from an
+/// older one.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
-/// Without a usable base, the backup exits after this many consecutive failures.
+/// Without a usable full backup (base), the command exits after this many consecutive failures.
 const FAILURE_COUNT_MAX: u32 = 3;
 /// How often a download is checked for progress.
 const STALL_INTERVAL: Duration = Duration::from_secs(10);
-/// A new base is due when the changes reach the size of the last base, and at least this size.
+/// A new full backup (base) is due when the changes saved since the last one reach both that
+/// backup's size and this minimum.
 const CHANGES_SIZE_BYTES_MIN: u64 = 256 << 20;
-/// Disk space that a new base must leave for the changes.
+/// Disk space that a new full backup (base) must leave free for saving changes.
 const RESERVE_SIZE_BYTES: u64 = 64 << 20;
 const PARTIAL_FILE: &str = "base.part";
 
@@ -50,7 +52,7 @@ impl Base {
 
     /// Returns the new base, and the name of the server that sent it.
     async fn save(backup: Backup) -> Result<(Self, String)> {
-        // Removing the partial file frees disk space for the changes files.
+        // On failure, remove the partial file to free disk space for saving changes.
         Self::try_save(&backup).await.inspect_err(|_| drop(backup.disk.remove(PARTIAL_FILE)))
     }
 
@@ -101,17 +103,18 @@ pub(super) struct Bases {
     newest: Option<Base>,
     /// The revision after which all changes are saved without gaps.
     unbroken_after: Revision,
-    /// The task that is saving a base, if any.
+    /// The task that is saving a full backup, if any.
     saving: JoinSet<Result<(Base, String)>>,
     not_before: Instant,
     failure_count: u32,
-    /// The size of the changes since the newest base.
+    /// The size of the changes saved since the newest full backup.
     changes_size_bytes: u64,
     is_disk_full: bool,
 }
 
 impl Bases {
-    /// Also removes the temporary files of a killed backup.
+    /// Creates the scheduler of full backups, and removes temporary files left by a killed backup
+    /// process.
     pub(super) fn new(backup: Backup, policy: Policy) -> Self {
         drop((backup.disk.remove(PARTIAL_FILE), backup.disk.remove(ACCOUNTS_FILE)));
         Self {
@@ -144,7 +147,8 @@ impl Bases {
         self.changes_size_bytes += size_bytes;
     }
 
-    /// Whether the newest changes have no base to be applied to.
+    /// Whether the newest changes cannot be restored, because no full backup precedes them without
+    /// a gap.
     pub(super) fn is_missing(&self) -> bool {
         self.newest.as_ref().is_none_or(|base| base.revision < self.unbroken_after)
     }
@@ -154,7 +158,8 @@ impl Bases {
             return Ok(());
         }
         self.not_before = Instant::now() + TICK;
-        // A base can be restored on its own, so the newest one should have the current users.
+        // Save a new full backup (base) when users or roles change, because a base may be restored
+        // without the later changes.
         let auth = metadata.map(Metadata::auth_status).transpose()?;
         let is_outdated = |base: &Base| {
             auth.is_some_and(|auth| (auth.revision, auth.enabled) > base.auth)
@@ -197,8 +202,7 @@ impl Bases {
         Ok(())
     }
 
-    /// Whether another base fits on the disk. If it filled the disk, changes could not be saved
-    /// either.
+    /// Whether another full backup (base) fits on the disk and leaves room for saving changes.
     fn has_space(&mut self) -> Result<bool> {
         let needed = self.newest.as_ref().map_or(0, |base| base.size_bytes) + RESERVE_SIZE_BYTES;
         let has_space = self.backup.disk.free_bytes().unwrap_or(u64::MAX) >= needed;
@@ -218,8 +222,8 @@ impl Bases {
         Ok(has_space)
     }
 
-    /// Deletes expired files, except the newest expired base: restoring the oldest retained changes
-    /// requires it.
+    /// Deletes expired files, except the newest expired full backup: restoring the oldest retained
+    /// changes requires it.
     fn remove_expired(&self) -> Result<()> {
         let mut archive = Archive::open(&self.backup.disk)?;
         let is_expired = |base: &&Revision| {

@@ -1,4 +1,5 @@
-//! Reports the lag: the age of the newest state that is durable in the directory.
+//! Reports a continuous backup's lag: the age of the newest cluster state that it has durably
+//! saved.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +15,7 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(super) struct LagReport {
     durable: Mark,
-    /// The time of the last line, and whether it was a warning.
+    /// The time of the last lag report, and whether it was a warning.
     last_line: Option<(Instant, bool)>,
     /// Whether to skip the next report: at the first tick, nothing can have been written yet.
     is_first_tick: bool,

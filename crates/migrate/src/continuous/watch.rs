@@ -18,7 +18,8 @@ type Responses = BoxStream<'static, Result<WatchResponse, Error>>;
 
 pub(super) struct KeyWatch<'a> {
     connect: Connect<'a>,
-    /// A client used only for this watch, so that `preferred` names the server being watched.
+    /// A client used only for this watch, so that its preferred endpoint is always the server being
+    /// watched.
     client: Client,
     responses: Responses,
     stalled_ticks: u32,

@@ -19,7 +19,8 @@ use kvraft_client::{
 
 use super::{NEW_SNAPSHOT, changes::Change, leases::Leases, ranges::merge_deletions};
 
-/// Maximum changes in flight. More would not be faster, because the servers would reorder them.
+/// Maximum changes in flight. A higher limit would not be faster, because changes would arrive out
+/// of order and have to be resent.
 const COUNT_MAX: usize = 32;
 /// Limit on bytes in flight. One transaction may exceed it.
 const SIZE_BYTES_MAX: usize = 8 << 20;

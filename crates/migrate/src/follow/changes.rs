@@ -113,8 +113,8 @@ impl Change {
 
     /// Returns a comparison that holds only once this change is applied, or `None` if no such
     /// comparison exists. For a change with only deletions, it checks that a deleted key is absent.
-    /// That proves nothing if the key is created by one of `earlier`, the preceding changes that
-    /// may not be applied yet.
+    /// `earlier` holds the preceding changes that may not be applied yet. If one of them puts that
+    /// key, its absence proves nothing, so the result is `None`.
     pub(super) fn guard<'a>(&self, earlier: impl Iterator<Item = &'a Self>) -> Option<Compare> {
         let is_put = |operation: &&Operation| matches!(operation, Operation::Put { .. });
         let (key, target, union) = match self.operations.iter().find(is_put) {

@@ -142,7 +142,7 @@ impl<'a> Etcd<'a> {
         *self.puts.lock() = Puts::Replaced;
     }
 
-    /// Leaves the alarm to another run, and warns if it may still be active.
+    /// Gives up on disarming etcd's NOSPACE alarm, and warns if it may still be active.
     pub(super) fn abandon_alarm(&self) {
         if *self.puts.lock() == Puts::Rejected {
             self.reporter.warn(

@@ -18,9 +18,9 @@ use crate::read_header;
 
 /// Interval between polls of etcd.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Ticks between synchronizations of leases and compaction.
+/// Number of poll intervals between updates of the new cluster's leases and compact revision.
 const SYNC_TICKS: u64 = 5;
-/// Ticks between progress lines.
+/// Number of poll intervals between progress reports.
 const PROGRESS_TICKS: u64 = 10;
 /// Consecutive failed polls after which etcd is considered stopped.
 const FAILED_POLLS_MAX: u32 = 3;
@@ -152,7 +152,8 @@ impl<'a> Follower<'a> {
         self.etcd.reporter.info("etcd has stopped; following is complete.")
     }
 
-    /// Whether no other client has written to the new cluster. No change may be in flight.
+    /// Whether this command is the only client that has written to the new cluster. Call only while
+    /// no change is in flight.
     async fn is_only_writer(&self) -> Result<bool> {
         Ok(read_header(self.target).await?.revision == self.applier.applied())
     }
@@ -177,11 +178,13 @@ impl<'a> Follower<'a> {
         }
         self.applier.drain().await?;
         let sync = async {
-            // After the cutover, clients may have leases here that etcd never had.
+            // After the cutover, clients may have granted leases in the new cluster, which a sync
+            // with etcd could revoke.
             if !self.is_cut_over {
                 self.applier.leases.sync().await?;
             }
-            // Do not compact before the cutover: the mirror still reads the new cluster's history.
+            // Do not compact while a cutover is pending: `mirror` still reads the new cluster's
+            // history to compare it with etcd's.
             match self.mirror {
                 Some(_) => Ok(()),
                 None => sync_compaction(self.etcd, self.target, self.applier.applied()).await,
@@ -237,8 +240,8 @@ impl<'a> Follower<'a> {
         }
         self.applier.leases.sync().await?;
         sync_compaction(self.etcd, self.target, revision).await?;
-        // Report before recording the cutover: if the operator cannot be told, etcd must accept
-        // puts again.
+        // Report first: if printing these instructions fails, the cutover must stay incomplete, so
+        // that the cleanup lets etcd accept puts again.
         self.etcd.reporter.info(&format!(
             "The new cluster equals etcd at revision {revision}.\n\
              Stop etcd now, and leave this command running until it exits. Then switch clients to \

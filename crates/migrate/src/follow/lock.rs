@@ -31,16 +31,18 @@ use crate::Reporter;
 
 /// Id of the lease that serves as the lock: "kvfollow".
 const LOCK: i64 = i64::from_be_bytes(*b"kvfollow");
-/// How long the next run waits if this one is killed.
+/// TTL of the lock lease: how long the next `kvraft follow` waits if this one is killed.
 const LOCK_TTL_S: i64 = 10;
-/// Id prefix of marker leases. Each run grants one, with its session id in the last five bytes, so
-/// that the next run can find and close that session. Servers never assign negative lease ids.
+/// Id prefix of marker leases. Each `kvraft follow` process grants one, with its session id in the
+/// last five bytes, so that the next process can find and close that session. Servers never assign
+/// negative lease ids.
 const MARKER: i64 = i64::from_be_bytes([0xff, b'k', b'v', 0, 0, 0, 0, 0]);
 const SESSION_MAX: i64 = (1 << 40) - 1;
-/// Twice the idle timeout of a session, so that a marker outlives its session.
+/// TTL of a marker lease. It is twice a session's idle timeout, so that the lease outlives the
+/// session that it identifies.
 const MARKER_TTL_S: i64 = 1_200;
 
-/// Whether this is the lock or a marker, rather than one of etcd's leases.
+/// Whether `kvraft follow` granted this lease for its own locking, rather than copied it from etcd.
 pub(super) fn is_own(lease: i64) -> bool {
     lease == LOCK || session_of(lease).is_some()
 }
@@ -74,8 +76,8 @@ impl Lock {
             target: target.clone(),
             marker: MARKER | session.context("the session id is too large")?,
         };
-        // Grant the marker before fencing, so that at least one of two concurrent runs sees the
-        // other.
+        // Grant our marker lease before looking for other marker leases, so that at least one of
+        // two concurrent processes sees the other.
         grant(target, lock.marker, MARKER_TTL_S).await?;
         lock.fence_others().await.context("fencing an earlier kvraft follow")?;
         Ok(lock)
@@ -109,8 +111,8 @@ impl Lock {
 
     async fn renew(&self) -> Result<(), Error> {
         touch(&self.target).await?;
-        // Renew the marker first. Renewing `LOCK` would succeed even if another run had taken it
-        // over, but that run revokes this marker.
+        // Renew the marker lease first, to detect a lost lock. A process that takes over the lock
+        // revokes our marker, whereas renewing `LOCK` would still succeed.
         self.target.lease_keep_alive(self.marker).await?;
         self.target.lease_keep_alive(LOCK).await.map(drop)
     }
@@ -121,7 +123,7 @@ impl Lock {
         matches!(renewed, Ok(Err(Error::Refused { code: Code::NotFound, .. })))
     }
 
-    /// Releases the lock for the next run. The session must be closed.
+    /// Releases the lock for the next `kvraft follow`. The caller must have closed the session.
     pub(super) async fn release(self) {
         // If revoking fails, the leases expire.
         drop(self.target.lease_revoke(self.marker).await);

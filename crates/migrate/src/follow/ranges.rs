@@ -27,7 +27,7 @@ pub(super) async fn merge_deletions(
             continue;
         };
         let (key, range_end) = (first.key(), after(last.key()));
-        // A transaction may not write what it deletes.
+        // A transaction may not put a key within a range that it deletes.
         let has_put = puts.range::<&Bytes, _>(key..&range_end).next().is_some();
         if !has_put && count(key, &range_end).await? == run.len() {
             done.push(Operation::Delete { key: key.clone(), range_end });
@@ -39,7 +39,8 @@ pub(super) async fn merge_deletions(
     Ok(done)
 }
 
-/// Whether two operations can share a range, which is deleted in key order.
+/// Whether both operations are deletions in ascending key order, so that one range deletion might
+/// replace them.
 fn are_neighbours(one: &Operation, next: &Operation) -> bool {
     let are_deleted = matches!((one, next), (Operation::Delete { .. }, Operation::Delete { .. }));
     are_deleted && one.key() < next.key()

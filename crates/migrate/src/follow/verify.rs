@@ -18,7 +18,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of comparisons. A concurrent compaction in etcd forces a retry.
 const ATTEMPT_COUNT_MAX: u32 = 5;
 
-/// Compares all records up to the new cluster's latest revision, and returns that revision.
+/// Checks that etcd and the new cluster have the same data up to the new cluster's latest revision,
+/// and returns that revision.
 pub(super) async fn compare(etcd: &Etcd<'_>, target: &Client) -> Result<i64> {
     let ours = read_header(target).await?;
     ensure!(ours.cluster_id != etcd.cluster, "--from and --endpoints name the same cluster");
@@ -44,7 +45,8 @@ pub(super) async fn compare(etcd: &Etcd<'_>, target: &Client) -> Result<i64> {
 }
 
 /// Returns the hash of all records up to `revision` if both clusters agree on it. The hash depends
-/// on compaction, so the new cluster is compacted as far as etcd, at least to `compacted`.
+/// on compaction, so this also compacts the new cluster to match etcd, whose compact revision is at
+/// least `compacted`.
 async fn common_hash(
     etcd: &Etcd<'_>,
     target: &Client,
@@ -54,7 +56,7 @@ async fn common_hash(
     etcd.reporter.info("Comparing all data. This blocks requests on one etcd server.")?;
     for attempt in 0..ATTEMPT_COUNT_MAX {
         // If etcd has compacted exactly `revision`, it returns the hash from before that
-        // compaction. So in that case, make the first attempt without compacting.
+        // compaction. In that case, leave the new cluster uncompacted for the first attempt.
         if compacted < revision || attempt > 0 {
             sync_compaction(etcd, target, revision).await?;
         }
@@ -85,7 +87,7 @@ fn compact_revision(response: &HashKvResponse) -> i64 {
     response.compact_revision.max(1)
 }
 
-/// Compacts the new cluster as far as etcd, but not beyond `applied`.
+/// Compacts the new cluster up to etcd's compact revision, but not beyond `applied`.
 pub(super) async fn sync_compaction(etcd: &Etcd<'_>, target: &Client, applied: i64) -> Result<()> {
     let known = find_compact_revision(target, 0, applied).await?;
     let wanted = find_compact_revision(&etcd.client, known, applied).await?;

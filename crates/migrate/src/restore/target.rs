@@ -25,13 +25,14 @@ const LEFT_BEHIND: [&str; 6] =
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Origin {
     Missing,
-    /// An existing empty directory. It is never replaced, because it may be a link, a mount point
-    /// or another user's.
+    /// An existing empty directory. It is never replaced, because it may be a link or a mount
+    /// point, or belong to another user.
     Empty,
     Interrupted,
 }
 
-/// A locked and marked directory. Dropping it undoes the restore.
+/// A data directory that is locked and holds the restore marker file. Dropping it undoes the
+/// restore.
 pub(super) struct Target<'a> {
     path: &'a Path,
     pub(super) disk: RealDisk,

@@ -32,8 +32,9 @@ impl Configurations {
         self.changes.last().map_or_else(|| self.base(), |(_, members)| members.as_ref())
     }
 
-    /// Records that `members` is in effect at `index`, which must not precede the log. If there is
-    /// no configuration entry up to `index`, `members` is also the base configuration.
+    /// Records that `members` is in effect at `index`, which must not precede the log. If the log
+    /// has no configuration entry up to `index`, `members` must also have been in effect at the
+    /// log's start.
     pub(super) fn learn(&mut self, index: Index, members: &Members) {
         if self.base.is_none() && self.changes.first().is_none_or(|(at, _)| index < *at) {
             self.base = Some(members.clone());

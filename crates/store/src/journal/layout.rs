@@ -115,7 +115,7 @@ impl SegmentHeader {
         }
         let header = Self::decode_fields(&mut reader).map_err(damaged)?;
         if header.sequence.max(header.prev.index.0) > NUMBER_MAX {
-            return Err(HeaderFault::Damaged("header has a number out of range"));
+            return Err(HeaderFault::Damaged("header has a sequence number or index out of range"));
         }
         Ok(header)
     }

@@ -1,7 +1,7 @@
 //! The journal: the log and the hard state, in a sequence of checksummed segments.
 //!
-//! Each [`Write`] becomes one batch, which is written immediately. One sync per turn makes all
-//! batches so far durable. Each batch records the hard state and the preceding position. It also
+//! Each [`Write`] becomes one batch, which is written immediately. A single sync makes all batches
+//! written so far durable. Each batch records the hard state and the preceding position. It also
 //! *attests* the earlier data: it records which batches and entries were already durable when it
 //! was written. Recovery uses this to distinguish a torn tail, which was never acknowledged, from
 //! damage to acknowledged data.
@@ -94,7 +94,8 @@ pub struct Journal {
     durable_file_size: u64,
     /// Buffer for the last batch and its trailing zeroes. Reused for the next batch.
     batch: Writer,
-    /// Whether the disk is nearly full, in which case no optional data is retained.
+    /// Whether the disk is nearly full. If so, no entries are retained for lagging followers, and
+    /// no files for reuse.
     is_scarce: bool,
     /// Whether acknowledged entries at the tail, and a vote, may be lost.
     has_lost_end: bool,
@@ -109,12 +110,12 @@ struct Segment {
     /// The log position before the segment, or `None` if its header is damaged or recovery ignored
     /// the segment.
     prev: Option<Position>,
-    /// The lowest `prev` index in the segment. This segment has replaced all entries beyond it in
-    /// earlier segments.
+    /// The lowest `prev` index recorded in this segment. Entries above this index in earlier
+    /// segments are obsolete.
     floor: Index,
 }
 
-/// Entries `first..=last` of the log, in the batch at `offset`.
+/// The location on disk of the log entries `first..=last`: the batch at `offset` in `segment`.
 #[derive(Clone, Copy, Debug)]
 struct Run {
     first: Index,
@@ -135,8 +136,9 @@ impl Journal {
         self.released
     }
 
-    /// Whether everything up to [`Journal::released`] is certainly committed. Only committed
-    /// entries are released, but a journal with a damaged start begins at a later position.
+    /// Whether everything up to [`Journal::released`] is certainly committed. Normally it is,
+    /// because only committed entries are released. But if the journal's start was lost to damage,
+    /// the lost entries may be uncommitted.
     pub(crate) fn is_base_committed(&self) -> bool {
         self.is_base_released || self.released.index <= self.hard_state.commit
     }
@@ -172,7 +174,8 @@ impl Journal {
     /// during that time.
     #[must_use]
     pub fn attested(&self) -> Index {
-        // Committed entries were durable here or on a peer. The log must contain them either way.
+        // Include the commit index: the log must also regain committed entries that were durable
+        // only on a peer.
         self.attested.max(self.hard_state.commit)
     }
 
@@ -188,8 +191,9 @@ impl Journal {
         self.last.index < self.attested()
     }
 
-    /// Whether the log has lost attested entries that reach at least up to `index`. The hard state
-    /// is then still intact, because it was read from the later batches that attest them.
+    /// Whether the log has lost entries that later batches record as durable, and that durable
+    /// range reaches `index`. The hard state is then still intact, because it was read from those
+    /// later batches.
     pub(crate) fn is_missing_from(&self, index: Index) -> bool {
         self.last.index < self.attested && index <= self.attested
     }
@@ -225,12 +229,14 @@ impl Journal {
             self.rotate()?;
         }
         let prev = self.prev_position(write)?;
-        // A truncation normally lowers the attested index, since it removes only uncommitted
-        // entries. An incomplete log is the exception: its lost part may have replaced the
-        // truncated entries with committed ones, which must still be restored.
+        // `attested` is the index up to which the log was once durable. A truncation normally
+        // lowers it, since only uncommitted entries are removed. Keep it if part of the log is
+        // lost: that part may have held committed entries at those indexes, and they must still be
+        // restored.
         let truncates = prev.index < self.last.index && !self.is_incomplete();
         let attested = if truncates { self.attested.min(prev.index) } else { self.attested };
-        let entry_count = u32::try_from(write.entries.len()).expect("a batch has few entries");
+        let entry_count =
+            u32::try_from(write.entries.len()).expect("a batch has fewer than 2^32 entries");
         let mut header = BatchHeader {
             body_size: 0,
             body_sum: 0,
@@ -246,8 +252,9 @@ impl Journal {
         let active = self.segments.last_mut().expect("segments are never empty");
         encode_batch(active.number, self.end, &mut header, &write.entries, &mut self.batch);
         assert!(self.batch.len() as u64 == size, "the batch must have its computed size");
-        // Preallocate with zeroes in the same write. Later turns then do not change the file size,
-        // which makes their syncs cheaper, and the bytes after the last batch are known.
+        // Preallocate with zeroes in the same write. Later appends then do not change the file
+        // size, which makes their syncs cheaper, and the bytes after the last batch are known to be
+        // zero.
         if self.filled < self.end + size {
             let step = (self.end + size).next_multiple_of(FILL_BYTES).min(self.segment_size);
             self.filled = step.max(self.end + size);
@@ -421,10 +428,11 @@ impl Journal {
         self.runs.clear();
     }
 
-    /// The attested index after a reset to `position`. If the old log had a different term at that
-    /// index, none of its later entries was ever committed (Raft §5.3, log matching), so they need
-    /// not be restored. Otherwise a leader may have counted them towards a commit, and the server
-    /// must not vote until it has them again.
+    /// Returns the new [`Journal::attested`] index (how far the log must be restored) after a reset
+    /// to `position`. If the old log had a different term at `position.index`, none of its later
+    /// entries was ever committed (Raft §5.3, log matching), so they need not be restored.
+    /// Otherwise a leader may have counted them towards a commit, and the server must not vote
+    /// until it has them again.
     fn attested_after_reset(&self, position: Position) -> Index {
         let held = self.released.index < position.index && position.index <= self.last.index;
         let conflicts = held
@@ -434,7 +442,7 @@ impl Journal {
             return position.index;
         }
         // A reset to before the log's start discards every entry. They were all durable, even if no
-        // batch attests them yet, so they must be restored.
+        // batch header records that yet, so they must be restored.
         let discarded =
             if position.index < self.released.index { self.last.index } else { Index::ZERO };
         self.attested.max(position.index).max(discarded)
@@ -502,10 +510,11 @@ impl Journal {
         }
         let mut entries = self.read_run(run)?.into_iter();
         let entry = entries.find(|entry| entry.index == index);
-        Ok(entry.expect("a run's entries were checked").term)
+        Ok(entry.expect("`read_run` returns every entry of the run").term)
     }
 
-    /// Reads and verifies the live entries of a run.
+    /// Reads and verifies the batch that `run` points to. Returns its entries, except those
+    /// truncated since.
     fn read_run(&self, run: &Run) -> Result<Vec<Entry>, Damage> {
         let at = self.segments.partition_point(|segment| segment.number < run.segment);
         let segment = &self.segments[at];

@@ -3,8 +3,8 @@
 //! A single segment is activated by one rename, so the journal is either the old one or the new
 //! one. Its kind is `Reset`, so recovery ignores the old cluster's segments.
 //!
-//! Invariant: the last batch attests all earlier ones, so damage to any entry is detected as damage
-//! and never truncated as a torn tail.
+//! Invariant: the last batch records all earlier ones as durable, so damage to any entry is
+//! detected as damage and never truncated as a torn tail.
 
 use kvraft_base::{
     ClusterId, Disk, DiskError, Entry, HardState, Index, MemberId, Position, Writer,
@@ -36,8 +36,8 @@ impl Journal {
     /// segment is durable, but has no effect until [`publish_new_cluster_segment`] is called.
     pub(crate) fn write_new_cluster_segment(&self, log: NewLog<'_>) -> Result<u64, DiskError> {
         let last = self.segments.last().map_or(0, |last| last.number);
-        // The newest segments may have been lost. Consult `newest` so that their numbers are not
-        // reused.
+        // The newest segments may have been lost. Read the highest recorded segment number, so that
+        // their numbers are not reused.
         let segment = last.max(newest::read(&*self.disk)?) + 1;
         let header = SegmentHeader {
             cluster: log.cluster,
@@ -48,8 +48,8 @@ impl Journal {
             sequence: self.sequence,
             attested: log.prev.index,
             hard_state: log.hard_state,
-            // The new cluster's configuration is in the log's last entry, and the old one does not
-            // apply.
+            // Store no configuration in the header: the old cluster's no longer applies, and the
+            // new cluster's is in the log's last entry.
             members: None,
             file_size: 0,
         };
@@ -63,18 +63,20 @@ impl Journal {
                 body_size: 0,
                 body_sum: 0,
                 sequence: sequence + 1,
-                // The file is synced before its rename, so each batch attests the earlier ones.
+                // Each batch can record the earlier ones as durable, because the whole file is
+                // synced before it is renamed into place.
                 synced: sequence,
                 attested: prev.index,
                 hard_state: log.hard_state,
                 truncate_from: None,
                 prev,
-                entry_count: u32::try_from(entries.len()).expect("a batch has few entries"),
+                entry_count: u32::try_from(entries.len())
+                    .expect("a batch has fewer than 2^32 entries"),
                 file_size: 0,
             };
             encode_batch(segment, offset, &mut header, entries, &mut bytes);
             file.write_at(offset, bytes.as_slice())?;
-            // The final batch is empty, and exists only to attest the others.
+            // The final batch is empty, and exists only to record the others as durable.
             let Some(last) = entries.last() else { break };
             (prev, rest) = (last.position(), later);
             offset += bytes.len() as u64;
@@ -118,5 +120,5 @@ pub(crate) fn check_log(prev: Position, hard_state: HardState, entries: &[Entry]
     assert!(last.index > Index::ZERO, "a new cluster's log must contain its configuration");
 }
 
-/// Maximum size of the entries in one batch, like the limit on a server's turn.
+/// Maximum size of the entries in one batch, similar to the limit on a running server's writes.
 const BATCH_SIZE_BYTES_MAX: usize = 1024 * 1024;

@@ -130,7 +130,7 @@ pub(crate) fn accept_loss(
 }
 
 /// Forces the batches from `offset` on to disk by writing them again, unchanged. No later batch
-/// attests them, so they may not be durable.
+/// records them as durable, so they may not be on disk.
 ///
 /// A failed sync in an earlier process may have marked their pages clean in the page cache. Reads
 /// then return them although they are not on disk, and another sync would do nothing. Rewriting

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Journal, Segment, layout::DIR, segment_path, spare_path};
 
-/// Bounds on the required and optional parts of the log.
+/// The log entries that must be retained, and those that are only useful to lagging followers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RetentionBounds {
     /// Entries after this index are required, for this server's next start or by a follower that is
@@ -28,8 +28,9 @@ pub struct RetentionBounds {
 }
 
 impl Journal {
-    /// Releases unneeded entries, and the oldest optional entries that exceed the retention limit.
-    /// Returns the position after which the log now begins.
+    /// Releases entries that are no longer needed. Entries kept only for lagging followers are
+    /// released too, oldest first, if they exceed the retention limit. Returns the position after
+    /// which the log now begins.
     ///
     /// # Errors
     /// Disk errors, after which the journal rejects all further use.
@@ -51,8 +52,8 @@ impl Journal {
 
     /// Returns the number of oldest segments to release, and the position before the remaining log.
     fn releasable(&self, needs: RetentionBounds) -> Result<Option<(usize, Position)>, DiskError> {
-        // `behind` is the number of optional bytes retained if the journal begins with segment
-        // `first`.
+        // `behind` is the number of bytes kept only for lagging followers if the journal begins
+        // with segment `first`.
         let (mut first, mut behind) = self.location_after(needs.after);
         let mut chosen = None;
         for (count, prev) in self.boundaries(needs.after) {
@@ -157,5 +158,6 @@ impl Journal {
 }
 
 const LOW_SPACE_SEGMENT_BYTES: u64 = 4 * 1024 * 1024;
-/// Maximum number of released segments kept for reuse. Only one segment is started at a time.
+/// Maximum number of released segments kept for reuse. One is enough, because new segments are
+/// started one at a time.
 const SPARES_MAX: usize = 1;

@@ -13,7 +13,8 @@ use super::{
 };
 use crate::{Identity, Note, OpenError, Options};
 
-/// The reason why a log stops before its attested index.
+/// Damage that stops the replayed log: replay appends no entries until it finds a batch that
+/// continues the log.
 struct LogStop {
     path: String,
     offset: u64,
@@ -39,7 +40,7 @@ pub(super) struct JournalReplay {
     terms: Vec<Term>,
     configurations: Configurations,
     runs: VecDeque<Run>,
-    /// Number, preceding position and floor of each replayed segment.
+    /// The `number`, `prev` and `floor` fields of each replayed `Segment`.
     segments: Vec<(u64, Option<Position>, Index)>,
     hard_state: HardState,
     attested: Index,
@@ -47,13 +48,14 @@ pub(super) struct JournalReplay {
     sequence: u64,
     /// The sequence number of the last batch whose hard state was applied.
     seen: u64,
-    /// The log's last index after the last batch seen, even if some entries are missing.
+    /// The index at which the log would end if no entries were missing, according to the last batch
+    /// replayed.
     logical_last: Index,
-    /// The reason why the log stops before its attested index.
+    /// The damage that currently prevents replay from appending entries, if any.
     stop: Option<LogStop>,
     /// Offset of the log's end in the newest segment.
     end: u64,
-    /// Offset in the newest segment of the first batch that no later batch attests as durable.
+    /// Offset in the newest segment of the first batch that no later batch records as durable.
     pub(super) unattested: Option<u64>,
     pub(super) needs_segment: bool,
     pub(super) notes: Vec<Note>,
@@ -151,7 +153,7 @@ impl JournalReplay {
 
     fn apply_batches(&mut self, found: Scan, bound: u64, newest: bool) {
         let Scan { segment, path, parts, .. } = found;
-        // The highest sequence number that any batch, even after a gap, attests as durable. In an
+        // The highest sequence number that any batch, even after a gap, records as durable. In an
         // older segment, every batch was durable.
         let synced = if newest { last_synced(&parts) } else { u64::MAX };
         let mut anomaly: Option<(u64, String)> = None;
@@ -237,8 +239,8 @@ impl JournalReplay {
     }
 
     /// Prepares the log for entries that follow `prev`, and returns whether they can be appended.
-    /// If the log contains `prev`, it is truncated there, and resumes if it was stopped. If only
-    /// the table covers `prev`, the log restarts there. Otherwise the log is stopped, and entries
+    /// If the log contains `prev`, it is truncated there, and any `LogStop` is cleared. If only the
+    /// table covers `prev`, the log restarts there. Otherwise a `LogStop` is recorded, and entries
     /// known to be obsolete are dropped.
     fn follow(&mut self, path: &str, offset: u64, prev: Position) -> bool {
         let last = self.last();
@@ -267,9 +269,9 @@ impl JournalReplay {
         true
     }
 
-    /// Restarts the log after `prev`. The earlier entries are not needed: either the table covers
-    /// them, or a crash interrupted their release, and the remaining segments begin after a point
-    /// to which a later batch truncated the log.
+    /// Restarts the log after `prev`. The earlier entries are not needed, for one of two reasons.
+    /// Either the table covers them, or a crash interrupted their release. In the second case, a
+    /// later batch may truncate the log to a point before the first remaining segment.
     fn rebase(&mut self, prev: Position) {
         self.released = prev;
         self.terms.clear();
@@ -278,7 +280,7 @@ impl JournalReplay {
         self.resume_log();
     }
 
-    /// Resumes a stopped log and records the damage in a note.
+    /// Lets replay append entries again after damage, and reports that damage as a `Note`.
     fn resume_log(&mut self) {
         if let Some(LogStop { path, offset, detail, .. }) = self.stop.take() {
             self.notes.push(Note::Damaged { path, offset, detail });
@@ -293,7 +295,8 @@ impl JournalReplay {
     }
 
     fn truncate(&mut self, index: Index) {
-        let kept = usize::try_from(index.0 - self.released.index.0).expect("the log is in memory");
+        let kept = usize::try_from(index.0 - self.released.index.0)
+            .expect("the entry count fits in usize");
         self.terms.truncate(kept);
         self.configurations.truncate(index);
         truncate_runs(&mut self.runs, index);
@@ -313,9 +316,9 @@ impl JournalReplay {
         stop.trusted = stop.trusted.min(commit).max(stop.commit);
     }
 
-    /// Marks a stopped log as trusted up to its last entry of `term`. The caller has found a batch
-    /// after the gap that follows an entry of that term. A leader never overwrites its own entries,
-    /// so the missing batches cannot have replaced the earlier entries of `term` (Raft §5.3).
+    /// After a gap, keeps the log up to its last entry of `term`. Call this when a batch after the
+    /// gap has a `prev` of that term. A leader never overwrites its own entries, so the missing
+    /// batches cannot have replaced the earlier entries of `term` (Raft §5.3).
     fn trust_term(&mut self, term: Term) {
         let after = self.terms.iter().rev().take_while(|other| term < **other).count();
         let index = Index(self.released.index.0 + (self.terms.len() - after) as u64);
@@ -327,11 +330,13 @@ impl JournalReplay {
         }
     }
 
-    /// Drops the untrusted suffix of a stopped log and finalizes the attested index.
+    /// Ends the replay: drops the entries that missing batches may have replaced, and determines
+    /// how far the log was once durable.
     pub(super) fn finish(&mut self) {
         if let Some(LogStop { path, offset, detail, trusted, .. }) = self.stop.take() {
             self.truncate(trusted.clamp(self.released.index, self.last().index));
-            // The last batch seen may have been acknowledged as well.
+            // Count the last batch's entries as once durable too, because this server may have
+            // acknowledged them.
             self.attested = self.attested.max(self.logical_last);
             self.needs_segment = true;
             self.notes.push(Note::Damaged { path, offset, detail });
@@ -379,7 +384,8 @@ impl JournalReplay {
             configurations: std::mem::take(&mut self.configurations),
             end: self.end,
             filled,
-            // The file is synced before anything is appended.
+            // The whole size counts as durable, because the file is synced before anything is
+            // appended.
             durable_file_size: filled,
             batch: Writer::new(),
             is_scarce: false,
@@ -389,7 +395,7 @@ impl JournalReplay {
     }
 }
 
-/// The highest sequence number that the batches in `parts` attest as durable.
+/// The highest sequence number that the batches in `parts` record as durable.
 fn last_synced(parts: &[Part]) -> u64 {
     parts.iter().filter_map(Part::header).map(|header| header.synced).max().unwrap_or(0)
 }

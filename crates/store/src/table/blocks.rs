@@ -91,15 +91,15 @@ struct State {
     len: u64,
     /// Logical length as of the last sync, in bytes.
     len_synced: u64,
-    /// The minimum logical length that the header requires.
+    /// The logical length recorded in the header. A shorter file was truncated externally.
     len_required: u64,
     sums: Sums,
     /// The newest header.
     header: [u8; SECTOR_BYTES],
-    /// The seal of a header that was written but not yet synced.
+    /// The checksum summary in a header that was written but not yet synced.
     seal_written: Option<Seal>,
-    /// The seal of the durable header. `None` after opening an existing file, whose header may
-    /// exist only in the page cache.
+    /// The checksum summary in the durable header. `None` after opening an existing file, whose
+    /// header may exist only in the page cache.
     seal_durable: Option<Seal>,
     /// Whether another file has replaced this one at its path.
     is_replaced: bool,
@@ -273,8 +273,8 @@ impl Blocks {
         Ok(())
     }
 
-    /// Calls `run` for each run of blocks within one group, with the physical offset, the first
-    /// block, and the range in the caller's buffer.
+    /// Splits a range of blocks at group boundaries. Calls `run` for each part, with its physical
+    /// offset, its first block, and its range in the caller's buffer.
     fn for_each_run(
         &self,
         offset: u64,
@@ -403,7 +403,8 @@ impl State {
     }
 }
 
-/// redb's view of [`Blocks`]. It is shared so that failures can be queried afterwards.
+/// The redb storage backend. It shares [`Blocks`] with the table, which queries it for the cause of
+/// a redb error.
 #[derive(Debug)]
 pub(super) struct Backend(pub(super) std::sync::Arc<Blocks>);
 

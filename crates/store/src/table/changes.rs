@@ -48,8 +48,8 @@ pub(super) fn apply(
     Ok(())
 }
 
-/// Appends small rows as long as each sorts after the last one, as new records do. redb then builds
-/// whole pages instead of searching the tree for each row.
+/// Appends small rows from `ops` while each key sorts after the table's last key, which is the case
+/// for new records. redb then builds whole pages instead of searching the tree for each row.
 fn append<'a>(
     rows: &mut Table<'_, &'static [u8], &'static [u8]>,
     ops: &mut Peekable<impl Iterator<Item = &'a TableOp>>,

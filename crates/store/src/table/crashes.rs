@@ -38,14 +38,15 @@ struct FileState {
     pending: Vec<Change>,
     /// The sectors that the last sync overwrote.
     previous: Vec<Change>,
-    /// Number of changes until the crash, after which all changes fail.
+    /// Number of mutating operations until the crash, after which all of them fail.
     crashes_after: Option<u64>,
 }
 
 /// How a process ends.
 #[derive(Clone, Copy, Debug)]
 enum Crash {
-    /// Power loss. Any subset of the unsynced sectors survives, each as left by one of its writes.
+    /// Power loss. Each unsynced sector either keeps its old content or has the content of any one
+    /// of its unsynced writes.
     Power,
     /// The process is killed, and the machine keeps running.
     Kill,
@@ -67,7 +68,7 @@ fn apply(bytes: &mut Vec<u8>, change: &Change) {
         Change::Len(len) => bytes.resize(*len, 0),
         Change::Write(index, new) => {
             let start = index * SECTOR_BYTES;
-            // A write beyond a later truncation is lost.
+            // Drop the write if it lies beyond the end of the file.
             if let Some(old) = bytes.get_mut(start..start + SECTOR_BYTES) {
                 old.copy_from_slice(&**new);
             }

@@ -5,7 +5,7 @@ use kvraft_base::{Damage, Disk, Position, TableOp};
 use super::{Store, apply, begin_temp, close_temp, publish_temp, size_in_memory, space::RowSpace};
 use crate::TableError;
 
-/// A table that is being built under the temporary name.
+/// A new table that is built in a temporary file and then renamed into place.
 #[derive(Debug)]
 pub(crate) struct TableBuilder {
     pub(super) disk: Box<dyn Disk>,

@@ -169,9 +169,9 @@ impl Store {
 }
 
 impl Drop for Store {
-    /// Skips redb's final commit if the simulated disk is gone. redb would prepare the whole commit
-    /// before noticing. An integrity check fails immediately, and redb does not commit after that
-    /// failure.
+    /// Saves time if the simulated disk is gone: on drop, redb would prepare a whole final commit
+    /// before noticing. So run an integrity check, which fails immediately and makes redb skip that
+    /// commit.
     fn drop(&mut self) {
         if self.blocks.is_severed() {
             drop(self.database.check_integrity());
@@ -229,7 +229,7 @@ fn create_temp(disk: &dyn Disk) -> Result<Store, TableError> {
     Ok(store)
 }
 
-/// Creates a table under the temporary name. An existing file is removed instead of overwritten,
+/// Creates a table in the temporary file. An existing file is removed instead of overwritten,
 /// because an abandoned writer may still have it open. On failure the new file is removed too,
 /// because a full disk needs the space.
 fn begin_temp(disk: &dyn Disk) -> Result<Store, TableError> {
@@ -242,7 +242,7 @@ fn remove_temp(disk: &dyn Disk) -> Result<(), TableError> {
     Ok(())
 }
 
-/// Closes and syncs the database under the temporary name.
+/// Closes and syncs the temporary table file.
 fn close_temp(disk: &dyn Disk, store: Store) -> Result<(), TableError> {
     store.close()?;
     Ok(disk.open(TABLE_TEMP_PATH)?.sync()?)
@@ -367,7 +367,7 @@ impl Table {
         Ok(ops)
     }
 
-    /// Durably commits a change that results in the position `applied`.
+    /// Durably commits a change, after which the table's applied position is `applied`.
     fn write(
         &mut self,
         applied: Position,
@@ -403,7 +403,7 @@ impl Table {
         }
     }
 
-    /// Creates a reader for use by other lanes.
+    /// Creates a reader for use by other threads.
     #[must_use]
     pub fn reader(&self) -> TableReader {
         TableReader { store: Arc::clone(&self.store) }
@@ -429,7 +429,7 @@ fn records_its_position(checkpoint: &Checkpoint) -> bool {
     recorded == Some(&expected.finish())
 }
 
-/// Read access to the newest committed state; cheap to clone, usable from any lane.
+/// Read access to the newest committed state; cheap to clone, usable from any thread.
 ///
 /// It keeps the file open: drop all readers before the table is opened again.
 #[derive(Clone, Debug)]
@@ -469,7 +469,7 @@ impl Records for TableReader {
     }
 }
 
-/// The bytes that each removed row counts against the limit of `Table::remove`, on top of its size.
+/// Per-row overhead that `Table::remove` adds to each row's size when it applies its size limit.
 const ROW_OVERHEAD_BYTES: usize = 64;
 
 /// Options for creating, copying or importing a table. The cache is twice the size of one import

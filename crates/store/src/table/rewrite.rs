@@ -33,7 +33,7 @@ pub struct Rewrite {
     /// The first row not yet copied.
     next: Cursor,
     space: RowSpace,
-    /// Bytes committed to the table since the last slice.
+    /// Bytes committed to the table since the last call of `copy_slice`.
     committed_bytes: usize,
 }
 
@@ -71,7 +71,7 @@ impl Rewrite {
         self.write(&ops)
     }
 
-    /// Copies the next slice of about `size_bytes`, but at least one row. Returns `true` once the
+    /// Copies about `size_bytes` of further rows, but at least one row. Returns `true` once the
     /// copy is complete and durable. [`Rewrite::install`] must then be called before any further
     /// commit.
     ///
@@ -81,7 +81,8 @@ impl Rewrite {
     /// # Panics
     /// When the copy was already complete.
     pub fn copy_slice(&mut self, table: &Table, size_bytes: usize) -> Result<bool, TableError> {
-        // Copy more than was committed since the last slice, so that the rewrite terminates.
+        // Copy more bytes than were committed since the previous call, so that the rewrite outpaces
+        // new writes and terminates.
         let size = size_bytes.max(2 * std::mem::take(&mut self.committed_bytes));
         let (ops, next) = rows_from(&table.reader().view()?, self.next.clone(), size)?;
         self.write(&ops)?;

@@ -279,7 +279,8 @@ impl Import {
         let TableBuilder { disk, store, .. } = self.fill;
         let applied = store.applied().map_err(TableError::from)?;
         if applied != self.position {
-            let detail = format!("its rows are at {applied}, expected {}", self.position);
+            let detail =
+                format!("its rows have applied position {applied}, expected {}", self.position);
             return Err(ImportError::Incomplete { detail });
         }
         close_temp(&*disk, store)?;

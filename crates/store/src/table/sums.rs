@@ -33,19 +33,20 @@ const SECTOR_SUMS: usize = if cfg!(test) { 3 } else { (SECTOR_BYTES - 8) / 4 };
 /// The header's summary of the checksums.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Seal {
-    /// The highest write number of any current copy.
+    /// The highest write number among the current copies of all checksum sectors.
     pub(super) number: u64,
-    /// Sum of the digests of all current copies.
+    /// Sum of the digests of the current copies of all checksum sectors.
     pub(super) total: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Change {
-    /// The current copy is up to date.
+    /// The checksum sector's current copy on disk is up to date.
     Unchanged,
-    /// The update has not been written to the file.
+    /// The checksum sector has changed in memory only.
     Unwritten,
-    /// The update has been written to the other copy.
+    /// The changed checksum sector was written to the copy that is not current. No header covers it
+    /// yet.
     Written,
 }
 
@@ -54,9 +55,9 @@ struct Sector {
     sums: [u32; SECTOR_SUMS],
     /// Index of the current copy.
     copy: usize,
-    /// Digest of the current copy, or 0 if there has never been one.
+    /// Digest of this sector's current copy, or 0 if the sector was never written.
     digest: u64,
-    /// Digest of the data written to the other copy.
+    /// Digest of the pending update, which was written to the copy that is not current.
     next_digest: u64,
     change: Change,
 }
@@ -64,14 +65,14 @@ struct Sector {
 /// All checksums of a table.
 #[derive(Debug)]
 pub(super) struct Sums {
-    /// Ordered by group and by position within the group.
+    /// The checksum sectors, ordered by block group and by position within the group.
     sectors: Vec<Sector>,
-    /// Indexes of the sectors that have changed since the seal.
+    /// Indexes of the checksum sectors that have changed since the last call of `seal`.
     changed: BTreeSet<usize>,
     /// Number of blocks that have been written and therefore occupy disk space.
     written_count: u64,
     seal: Seal,
-    /// The write number for the next update.
+    /// The write number (a version counter) to store in the next checksum sectors written.
     number: u64,
     /// Whether all written sectors are durable.
     is_synced: bool,
@@ -111,7 +112,8 @@ impl Sums {
         Ok((total == seal.total && newest < u64::MAX).then_some(sums))
     }
 
-    /// Builds the next sector from its copies, ignoring any copy whose number exceeds `limit`.
+    /// Loads the next checksum sector from the newest of its on-disk copies whose write number is
+    /// at most `limit`.
     fn select_copy(&mut self, copies: [StoredCopy<'_>; COPY_COUNT], limit: u64) -> Sector {
         let index = self.sectors.len();
         let is_eligible = |copy: &usize| (1..=limit).contains(&copies[*copy].number);
@@ -171,9 +173,9 @@ impl Sums {
         BLOCK_SIZE * (1 + self.written_count + COPY_COUNT as u64 * groups)
     }
 
-    /// Grows to `blocks` blocks. The checksums of new groups are written even if they are zero,
-    /// because a crash may undo an earlier truncation, and the stale sectors that reappear must not
-    /// be taken as current.
+    /// Grows to `blocks` blocks. The checksums of new groups are written even if they are zero.
+    /// Otherwise a crash that undoes an earlier truncation could bring back stale checksum sectors,
+    /// which would look current.
     pub(super) fn grow(&mut self, blocks: u64) {
         let (sectors, _) = place(blocks.next_multiple_of(GROUP_BLOCKS));
         self.changed.extend(self.sectors.len()..sectors);
@@ -186,8 +188,8 @@ impl Sums {
         self.changed.iter().any(|index| self.sectors[*index].change == Change::Unwritten)
     }
 
-    /// Returns the unwritten sectors and their offsets, which the caller must write immediately. A
-    /// header with the current seal must already be durable.
+    /// Returns the unwritten checksum sectors and their file offsets, which the caller must write
+    /// immediately. A header with the current seal must already be durable.
     pub(super) fn take_unwritten(&mut self) -> Vec<(u64, [u8; SECTOR_BYTES])> {
         let mut unwritten = Vec::new();
         for index in &self.changed {
@@ -218,12 +220,13 @@ impl Sums {
         self.is_synced && !self.is_unwritten()
     }
 
-    /// The seal in the most recently written header.
+    /// The checksum summary (`Seal`) in the most recently written header.
     pub(super) fn sealed(&self) -> Seal {
         self.seal
     }
 
-    /// Advances the seal to cover all durable changes, for a header that is about to be written.
+    /// Updates the checksum summary (`Seal`) to cover all durable changes. Call this before writing
+    /// a header.
     ///
     /// # Panics
     /// When a change is not yet durable.

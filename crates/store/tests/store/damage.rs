@@ -13,8 +13,8 @@ use crate::{
     },
 };
 
-/// Builds a journal of five segments. The second turn truncates, and the last has no entries. Each
-/// turn commits all earlier entries that it does not truncate.
+/// Builds a journal of five segments. The second write truncates the log, and the last write has no
+/// entries. Each write commits all earlier entries that it does not truncate.
 fn small_journal() -> (SimDisk, Vec<Entry>, Vec<HardState>) {
     let disk = formatted();
     let mut at = opened(&disk);
@@ -44,7 +44,8 @@ fn log_of(at: &Opened) -> Vec<Entry> {
 }
 
 /// After a flipped byte in any segment, the log is either complete or reported as incomplete. Only
-/// the last batch, which is not attested yet, may be mistaken for a torn write.
+/// damage to the last batch, which no later batch records as durable, may be mistaken for a torn
+/// write.
 #[test]
 fn every_flipped_journal_byte_is_detected() {
     let (disk, log, states) = small_journal();
@@ -59,8 +60,8 @@ fn every_flipped_journal_byte_is_detected() {
             whole += 1;
             torn += u64::from(state != states[9]);
         } else {
-            // An entry that a lost batch replaced must not reappear: it is uncommitted, but the
-            // hard state marks its index as committed.
+            // An entry that a lost batch replaced must not reappear. It was never committed, but it
+            // would look committed, because the commit index is past it.
             assert!(log.starts_with(&found), "{context}: the log has unexpected entries");
             assert_eq!(at.recovered.hard_state, states[9], "{context}");
             assert_eq!(at.recovered.attested, Index(log.len() as u64), "{context}");
@@ -136,7 +137,7 @@ fn a_damaged_log_is_repaired_by_appending() {
 }
 
 /// A damaged batch may have replaced the entries before it, so recovery drops the uncommitted ones.
-/// The attested index does not decrease until all missing entries are restored.
+/// The journal remembers how far the log was once durable until all missing entries are restored.
 #[test]
 fn possibly_replaced_entries_are_dropped() {
     let (disk, log, _) = small_journal();
@@ -166,8 +167,8 @@ fn same_term_entries_before_a_missing_batch_are_kept() {
     assert_eq!(at.recovered.attested, Index(6));
 }
 
-/// While part of the log is missing, a truncation does not lower the attested index, because the
-/// missing part may already have replaced the truncated entries.
+/// While part of the log is missing, a truncation does not lower `attested` (how far the log was
+/// once durable). The missing part may have held committed entries at the truncated indexes.
 #[test]
 fn truncating_an_incomplete_log_keeps_the_attested_index() {
     let disk = formatted();

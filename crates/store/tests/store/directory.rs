@@ -124,7 +124,7 @@ fn with_a_gap(founders: &[u64], members: Option<&[u64]>, commit: u64) -> SimDisk
 }
 
 /// A gap between table and journal is an error only if no peer can have the state. This depends on
-/// the current voters, not on the founding members.
+/// the current voters, not on the initial members.
 #[test]
 fn a_gap_between_table_and_journal_is_refused() {
     for founders in [&[1][..], &[1, 2, 3]] {

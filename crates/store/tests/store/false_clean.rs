@@ -24,8 +24,8 @@ fn write(index: u64) -> Write {
     world::write(hard_state(index, 2, index - 1), None, vec![entry(index, index, 1)])
 }
 
-/// The recovered vote and entries are durable: with one unattested batch, with several, and with
-/// attested batches before them.
+/// The vote and entries recovered after a failed sync are durable. Covers one or several unsynced
+/// batches, with and without synced batches before them.
 #[test]
 fn recovered_journal_is_durable() {
     for (synced, unsynced) in [(0, 1), (0, 3), (3, 1), (3, 3)] {
@@ -72,6 +72,7 @@ fn recovered_checkpoint_is_durable() {
         assert_eq!(open(&disk).recovered.applied, found, "sync {sync_count}");
         found_positions.insert(found);
     }
-    // The second sync is the header's, which makes the checkpoint visible.
+    // The two cases recover different positions: only when the second sync fails has the header,
+    // which makes the checkpoint visible, been written.
     assert_eq!(found_positions.len(), 2);
 }

@@ -1,5 +1,5 @@
 //! An interrupted snapshot install is either completed or has no effect. A journal that has lost
-//! its tail is never mistaken for one.
+//! its tail is never mistaken for an interrupted install.
 
 use bytes::Bytes;
 use kvraft_base::{Entry, HardState, Index, Position, Prng, checksum_seeded};
@@ -21,7 +21,7 @@ fn voted() -> HardState {
     hard_state(9, 3, 10)
 }
 
-/// A log up to 20, a table up to 10, and a vote.
+/// Builds a directory with log entries 1 to 20, a table checkpointed at entry 10, and a vote.
 fn before_install() -> SimDisk {
     let disk = formatted();
     let mut at = opened(&disk);
@@ -59,7 +59,7 @@ fn check(disk: &SimDisk, context: &str) -> bool {
         assert_eq!(ends, expected, "{context}");
     }
     assert!(found.attested <= found.last.index, "{context}: log incomplete");
-    // A snapshot without a configuration implies the initial one.
+    // If a snapshot has no configuration, the cluster's initial configuration applies.
     assert_eq!(found.members_at_base, Some(identity().members), "{context}");
     assert!(!disk.paths().contains(&"install".into()), "{context}: the marker was not removed");
     installed
@@ -170,8 +170,8 @@ fn damage_below_the_table_does_not_reset_the_journal() {
     let (disk, log) = checkpointed();
     let end = log[19].position();
     let mut whole = 0;
-    // No later batch attests the last one, but the table shows that it was durable, so damage to it
-    // is rejected.
+    // Damage to the last batch looks like a torn write. But the table shows that the batch was
+    // durable, so `open` rejects the directory.
     let refused = open_with_flipped_bytes(&disk, 31, |_, at, context| {
         let notes = &at.recovered.notes;
         let is_reset = |note: &Note| {
@@ -186,7 +186,8 @@ fn damage_below_the_table_does_not_reset_the_journal() {
     assert!(whole > 0 && refused > 0, "{whole} whole, {refused} refused");
 }
 
-/// A journal that is damaged at the table's position restarts there, but keeps its attested index.
+/// A journal that is damaged at the table's position restarts there, but still records how far the
+/// log was once durable.
 #[test]
 fn restarted_journal_still_attests_later_entries() {
     let (disk, log) = checkpointed();

@@ -59,7 +59,8 @@ fn truncation_within_a_batch_survives_reopening() {
     assert_eq!(read, Some(second));
 }
 
-/// After a power loss, a growing file may end anywhere. A batch is valid only with its padding.
+/// A power loss during an append that extends the file may leave any file size. The batch is
+/// recovered only if it is complete, including its padding.
 #[test]
 fn a_growing_segment_may_end_anywhere() {
     let disk = formatted();
@@ -82,8 +83,8 @@ fn a_growing_segment_may_end_anywhere() {
     }
 }
 
-/// Only external truncation makes a file shorter than at its last sync, and term and vote may then
-/// be lost. A server that continues alone may accept that.
+/// A segment that is shorter than at its last sync was truncated externally, so term and vote may
+/// be lost. It is rejected unless the caller accepts the loss to continue without peers.
 #[test]
 fn truncated_segment_is_rejected() {
     let disk = formatted();
@@ -259,7 +260,7 @@ fn dump_skips_segments_released_concurrently() {
     })
     .unwrap();
     assert_eq!(last, position(1, 40));
-    // The first segment was read before it was released.
+    // Subtract 1 because the dump read the first segment before it was released.
     assert_eq!(released, listed - disk.segments().len() - 1);
     assert!(released > 0);
 }
@@ -302,8 +303,8 @@ fn optional_entries_are_limited_in_bytes() {
         let released = at.journal.trim(needs).unwrap();
         assert!(released.index <= needs.after, "{released} is needed after {index}");
         let size: usize = disk.segments().iter().map(|path| disk.contents(path).len()).sum();
-        // The limit covers the optional entries, four required ones, and the segment in which those
-        // begin.
+        // The bound allows for the entries kept for lagging followers, four required entries, and
+        // the segment in which the required ones begin.
         assert!(size <= (3 + 2 + 1) * 4096, "{size} bytes after {index}");
     }
     assert!(at.journal.released().index < Index(92), "some optional entries are retained");

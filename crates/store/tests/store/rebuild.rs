@@ -181,18 +181,19 @@ fn rebuild_with_released_entries_waits_for_a_snapshot() {
     }
 }
 
-/// If there is certainly no other voter, no peer can help, so nothing is modified. The founding
-/// members are irrelevant.
+/// If there is certainly no other voter, no peer can help, so the rebuild fails and modifies
+/// nothing. Only the current voters matter, not the initial members.
 #[test]
 fn sole_voter_cannot_rebuild_without_the_full_log() {
-    // Neither the journal nor the table, which can be opened, contains a configuration.
+    // The table can be opened, but neither it nor the journal contains a configuration.
     let (disk, log) = used(&[1], 15);
     let found = Damage::Lost { what: "revision 7".into(), detail: "not in the table".into() };
     for _ in 0..2 {
         let error = rebuild(&disk, &OPTIONS, &found).unwrap_err();
         assert!(matches!(error, OpenError::TableLost { .. }), "{error}");
         assert_eq!(opened(&disk).recovered.tail, log[20..]);
-        // Journal damage that the table covers makes no difference.
+        // Damage to journal entries that are already applied to the table does not change the
+        // result.
         disk.flip(&disk.segments()[0], 512 + 100, 1);
     }
 
@@ -242,8 +243,8 @@ fn rebuild_survives_power_loss() {
     }
 }
 
-/// A server without its state can atomically install a snapshot that its log covers, and keep the
-/// log.
+/// A server that lost its table can atomically install a snapshot whose position is within its log,
+/// and keep that log.
 #[test]
 fn a_snapshot_below_the_log_needs_no_reset() {
     let (source, log) = used(&[1, 2, 3], 0);

@@ -13,7 +13,7 @@ use crate::{
     },
 };
 
-/// Small enough that the rows need several slices.
+/// Small enough that copying the rows takes several calls of `copy_slice`.
 const SLICE_BYTES: usize = 1000;
 
 /// Builds a directory with `count` log entries, the first half of which is checkpointed.

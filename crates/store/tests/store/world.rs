@@ -154,12 +154,14 @@ pub(crate) struct LogState {
 /// The states that the directory may be in after a crash.
 #[derive(Clone, Debug)]
 pub(crate) struct Model {
-    /// Log states, from the last durable one to the last one started.
+    /// The possible log states, from the last durable one to the result of the most recently
+    /// started write.
     pub(crate) log_states: Vec<LogState>,
-    /// Table states over the same range, each as a position and rows.
+    /// The possible table states, from the last durable one on, each as an applied position and
+    /// rows.
     pub(crate) tables: Vec<(Position, Rows)>,
-    /// Tables from this position on came from a snapshot, and require the log that was reset for
-    /// it.
+    /// The position of the installed snapshot, if any. A table at or after it is valid only with
+    /// the log that the install reset.
     pub(crate) snapshot: Option<Position>,
 }
 

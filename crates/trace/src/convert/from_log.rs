@@ -165,9 +165,8 @@ impl<'h, 'a> Converter<'h, 'a> {
         {
             return Some(*sent);
         }
-        // Without a matching token, consider the remote records that this clock covers but the
-        // host's previous clock did not. The cause is one that did not happen before any of the
-        // others.
+        // Without a matching token, the candidates are the other hosts' records that this record's
+        // clock includes and the previous record's clock did not. Choose a causally latest one.
         let (own, rank) = history.place(place);
         let number = |rank: u64| usize::try_from(rank - 1).expect("a rank fits in usize");
         let before = (rank != 1).then(|| history.of_host(own)[number(rank - 1)]);
@@ -283,7 +282,8 @@ impl<'h, 'a> Converter<'h, 'a> {
 }
 
 /// Marks a server as down from its last record on, because a killed server cannot record its own
-/// exit. Skips `CreateTrace`, which a restarted server may record before its start.
+/// exit. Ignores `CreateTrace` records, because a restarted server may write one before it records
+/// its start.
 fn mark_down_after_last(run: &mut Run, node: NodeId) {
     let is_own_record = |event: &&mut Event| event.node == node && event.kind != "CreateTrace";
     if let Some(last) = run.events.iter_mut().rfind(is_own_record) {

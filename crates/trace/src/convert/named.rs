@@ -46,8 +46,8 @@ impl<'a> ActionMapper<'a> {
         }
     }
 
-    /// Applies the log changes of all events up to and including time `at`. A message can carry
-    /// entries that a later event with the same timestamp appends.
+    /// Applies the log changes of all events up to and including time `at`. Later events with the
+    /// same timestamp are included, because they may append the entries that a message carries.
     fn apply_changes(&mut self, at: u64) {
         let events = &self.run.events[self.taken..];
         for event in events.iter().take_while(|event| event.at <= at) {

@@ -58,7 +58,7 @@ struct Converter<'a> {
     tracers: Vec<Tracer>,
     /// The token of each sent message.
     tokens: BTreeMap<EventId, Token>,
-    /// The clocks of events that are causes, but not messages.
+    /// The clocks of events that cause another event without sending a message.
     clocks: BTreeMap<EventId, VectorClock>,
     records: Vec<Record>,
 }

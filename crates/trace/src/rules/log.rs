@@ -77,9 +77,9 @@ pub(super) const LEADER_COMPLETENESS: Rule = Rule {
     needs: &["AppendEntriesRequestSent"],
     unless: None,
     judge: |facts, findings| {
-        // `logs` and `until` hold each term's leader log and commit index, as far as requests
-        // reveal them. `committed` maps an index to the entry's term, and to the term and record in
-        // which it was first committed.
+        // `logs` maps a term to its leader's log and `until` to its commit index, as far as
+        // requests reveal them. `committed` maps an index to (entry's term, committing leader's
+        // term, first record that shows the commit).
         let mut logs = BTreeMap::<u64, BTreeMap<u64, u64>>::new();
         let mut until = BTreeMap::<u64, u64>::new();
         let mut committed = BTreeMap::<u64, (u64, u64, u32)>::new();
@@ -190,17 +190,18 @@ impl LeaderTerm {
         hold: &BTreeSet<Host>,
     ) -> Vec<(String, u64)> {
         let leader = facts.host(place);
-        // An entry of the leader's own term cannot be acknowledged before the election, so for such
-        // an entry, ignore records that were lost earlier.
+        // For an entry of the leader's own term, ignore records lost before the election: they
+        // cannot have acknowledged that entry.
         let is_own = self.log.get(&request.leader_commit) == Some(&request.term);
         let since = self.since.filter(|_| is_own);
         let missing = facts.missing(since, place, |who| match facts.history.host(who) {
             Some(host) => host == leader || (servers.contains(&host) && !hold.contains(&host)),
-            // A host without any records may have been a server.
+            // Include a host whose records are all lost, because it may have been a server.
             None => true,
         });
         let hosts = missing.iter().map(|(who, _)| facts.history.host(who));
-        // The leader's own lost records may include any acknowledgement.
+        // If the leader itself lost records, it may have received any of the missing
+        // acknowledgements in them.
         let has_lost = hosts.clone().any(|host| host == Some(leader));
         let unknown_hosts = hosts.clone().filter(Option::is_none).count();
         let is_enough = servers.len() + unknown_hosts < (hold.len() + hosts.count()) * 2;
@@ -241,8 +242,8 @@ fn named(facts: &Facts<'_>) -> BTreeSet<u64> {
     sent(facts).flat_map(|(_, request)| [Some(request.leader_id), request.to]).flatten().collect()
 }
 
-/// Returns the highest log index that each host had acknowledged at each point, keyed by the rank
-/// of the host's record. Sending entries counts as acknowledging them: a new leader may have
+/// For each host, maps the position of a record among that host's records to the highest log index
+/// acknowledged by then. Sending entries counts as acknowledging them: a new leader may have
 /// learned the commit index from the old leader's request, without seeing any response.
 fn acknowledged(facts: &Facts<'_>) -> BTreeMap<u16, BTreeMap<u64, u64>> {
     let mut received = BTreeMap::<u16, u64>::new();

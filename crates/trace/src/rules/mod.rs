@@ -51,7 +51,8 @@ pub struct Finding {
     /// The nodes with lost records that could explain the apparent violation, each with its number
     /// of lost records.
     pub missing: Vec<(String, u64)>,
-    /// A reason why this may not be a violation, based on events that are never traced.
+    /// An explanation of how events outside the trace could account for this finding, if they
+    /// could.
     pub doubt: Option<&'static str>,
 }
 
@@ -223,8 +224,8 @@ impl<'a> Facts<'a> {
         Finding { lines, what, missing: Vec::new(), doubt: None }
     }
 
-    /// Counts, per node, the lost records that happened before `until` but not before `since`.
-    /// Considers only nodes for which `may` returns true.
+    /// Counts, per node, the lost records in the causal past of record `until` but not of record
+    /// `since`. Considers only nodes for which `may` returns true.
     fn missing(
         &self,
         since: Option<u32>,

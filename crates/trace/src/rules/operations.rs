@@ -35,7 +35,8 @@ pub(super) const RESULT_AFTER_COMMIT: Rule = Rule {
                 continue;
             };
             let candidates = requests.get(&(facts.host(place), *op_id)).into_iter().flatten().rev();
-            // The older format has no client id in results, so match the latest request.
+            // In older traces, results have no client id. Such a result matches the latest
+            // preceding request.
             let is_answered = |(request, id): &&(u32, Id)| {
                 client_id.as_ref().is_none_or(|it| *it == id.0) && facts.before(*request, place)
             };
@@ -121,7 +122,7 @@ pub(super) const READ_OF_A_PUT: Rule = Rule {
                 "a get returned {value:?} for key {key:?}, but no earlier put wrote that value"
             );
             let missing = facts.missing(None, place, |_| true);
-            // A later put cannot be the source of the value.
+            // Ignore puts that happened after the get: they cannot have supplied its value.
             let is_known = puts.iter().any(|put| !facts.before(place, *put));
             let doubt = (missing.is_empty() && !is_known).then_some(
                 "the value may have been written before the trace began, by a transaction, or \

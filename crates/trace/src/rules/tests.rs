@@ -334,7 +334,8 @@ fn restarted_client_may_reuse_operation_ids() {
     );
 }
 
-/// Two correct clusters would violate the rules if checked together.
+/// A trace of two clusters is rejected, because checking them together would report false
+/// violations.
 #[test]
 fn a_trace_of_two_clusters_is_not_judged() {
     let judged = |clusters: [u64; 2]| {
@@ -367,7 +368,8 @@ fn untraced_server_makes_the_majority_unknown() {
     scenario.assert_unknown(log::COMMIT_NEEDS_MAJORITY, &[]);
 }
 
-/// The tracing server was restarted in the middle of a term.
+/// The trace starts in the middle of a term, as after a restart of the tracing server, so it lacks
+/// earlier responses.
 #[test]
 fn responses_before_the_trace_make_the_majority_unknown() {
     let mut scenario = Scenario::new();
@@ -422,7 +424,7 @@ fn lost_leader_records_make_the_commit_unknown() {
     scenario.at(0, &committed(3, "w"));
     scenario.pass(0, CLIENT);
     scenario.at(CLIENT, &put_result(3));
-    // The lost records are the commit and the response's token.
+    // The restart loses two records: the commit, and the generation of the response's token.
     scenario.restart(0, &clock);
     scenario.assert_unknown(operations::RESULT_AFTER_COMMIT, &[("server1", 2)]);
     scenario.lose("server1", clock.get("server1"));
@@ -473,7 +475,8 @@ fn records_lost_before_the_election_do_not_hide_a_violation() {
     scenario.assert_still_broken(log::COMMIT_NEEDS_MAJORITY);
 }
 
-/// A leader learned the commit index from its predecessor, and then lost those records.
+/// A leader learned the commit index from the previous leader, but the trace records that show this
+/// were lost.
 #[test]
 fn lost_leader_records_make_the_majority_unknown() {
     let mut scenario = Scenario::new();
@@ -518,7 +521,8 @@ fn lost_follower_records_make_the_majority_unknown() {
         scenario
     };
     scenario().assert_unknown(log::COMMIT_NEEDS_MAJORITY, &[("server2", 2)]);
-    // Even with that acknowledgement, there would be only two of four.
+    // With a fourth server, the lost acknowledgement would make only two of four, which is no
+    // majority.
     let mut scenario = scenario();
     scenario.at(CLIENT, &start(4, None));
     scenario.assert_still_broken(log::COMMIT_NEEDS_MAJORITY);
@@ -536,7 +540,8 @@ fn lost_client_records_make_a_read_unknown() {
     scenario.assert_unknown(operations::READ_OF_A_PUT, &[("client1", 2)]);
 }
 
-/// A killed server has lost the records of a put that is still on its disk.
+/// A killed server has lost the trace records of a put, but still has its value and serves it to a
+/// read.
 #[test]
 fn lost_server_records_make_a_read_unknown() {
     let mut scenario = correct_trace();

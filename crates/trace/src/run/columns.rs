@@ -39,7 +39,8 @@ impl Column {
         self.count += 1;
     }
 
-    /// Writes the delta from the previous number of `owner`, which is initially 0.
+    /// Writes `number` as a delta from the previous number of `owner` (usually a node). The first
+    /// delta is from 0.
     pub(super) fn delta(&mut self, owner: u16, number: u64) {
         let number = number.min(NUMBER_MAX);
         let before = self.before.insert(owner, number).unwrap_or(0);
@@ -80,7 +81,7 @@ impl<'a> ColumnReader<'a> {
         None
     }
 
-    /// Reads the next delta-encoded number of `owner`.
+    /// Reads a delta, and returns it added to the previous number of `owner` (usually a node).
     pub(super) fn delta(&mut self, owner: u16) -> Option<u64> {
         let zigzag = self.plain()?;
         let before = self.before.get(&owner).copied().unwrap_or(0);

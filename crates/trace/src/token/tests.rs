@@ -35,7 +35,7 @@ fn numbers_of_every_size_round_trip() {
     }
 }
 
-/// A clock of many nodes has a longer header.
+/// A clock with many nodes needs a longer MessagePack map header.
 #[test]
 fn clocks_of_many_nodes_round_trip() {
     let names = (0..300).map(|n| (Identity::from(format!("node-with-a-rather-long-name-{n}")), 7));

@@ -74,7 +74,8 @@ fn commit(table: &Backend, block: u8) {
     table.sync_data().unwrap();
 }
 
-/// Reads run on the thread that sends heartbeats, and a sync may take seconds.
+/// Reads must not wait for a write or sync: they run on the thread that sends heartbeats, and a
+/// sync may take seconds.
 #[test]
 fn reads_do_not_wait_for_the_disk() {
     let attached = Arc::new(OnceLock::<Weak<Blocks>>::new());
@@ -150,7 +151,8 @@ fn read(table: &Backend, block: u64) -> Result<u8, String> {
     read.map(|()| bytes[0]).map_err(|error| error.to_string())
 }
 
-/// A stale block matches its stale checksum, but not the seal.
+/// If the writes of a block and its checksum are both lost, the two still match. The header's
+/// digest of all checksums detects the loss.
 #[test]
 fn lost_write_of_block_and_checksum_is_detected() {
     let [_, second, third] = three_commits();
@@ -191,8 +193,8 @@ fn interrupted_commit_has_no_effect() {
     }
 }
 
-/// A header read on open may exist only in the page cache. It is made durable before the previous
-/// header's checksums are overwritten.
+/// A header read on open may exist only in the page cache. It must be synced before the checksums
+/// that the previous header refers to are overwritten.
 #[test]
 fn existing_header_is_synced_before_checksums_change() {
     let [_, _, third] = three_commits();
@@ -220,8 +222,8 @@ fn other_format_version_is_rejected() {
     assert!(text.contains("table: has format version 1, but this build supports 2"), "{text}");
 }
 
-/// The header does not require an unsynced length, because a crash may lose the extension but keep
-/// the header.
+/// The minimum length in the header excludes unsynced growth of the file, because a crash may lose
+/// that growth but keep the header.
 #[test]
 fn header_does_not_require_unsynced_growth() {
     let disk = SimDisk::default();
