@@ -46,7 +46,7 @@ pub struct Builder {
     session_ttl: Option<Duration>,
     has_only_session: bool,
     waits_for_all: bool,
-    /// Address of the tracing server, and the client's name there.
+    /// The address of the tracing server, and this client's name in the traces.
     tracing: Option<(String, String)>,
 }
 

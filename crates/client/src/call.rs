@@ -64,8 +64,8 @@ pub(crate) struct PendingOperation {
     is_in_doubt: bool,
     /// The trace context, if the operation is traced.
     context: Option<TraceContext>,
-    /// The session's state for this operation. `None` while a numbered operation waits for a
-    /// session.
+    /// The session's state for this operation. `None` while the operation needs a sequence number
+    /// but no session is open.
     operation: Option<Operation>,
 }
 
@@ -85,8 +85,8 @@ impl Client {
         self.begin_traced(kind, numbered, None)
     }
 
-    /// Begins an operation that is recorded if tracing is enabled. Recorded operations are
-    /// numbered.
+    /// Like [`Self::begin`], but traces the operation if tracing is enabled. A traced operation is
+    /// treated as if `numbered` were set.
     pub(crate) fn begin_traced(
         &self,
         kind: Kind,
@@ -244,8 +244,8 @@ impl PendingOperation {
                 return outcome;
             }
             if !self.is_numbered {
-                // The request names a missing session, as `close_session` can. Opening a new
-                // session would not help.
+                // The missing session is the one that the request itself refers to, as in
+                // `close_session`. Opening a new session would not help.
                 return Err(Error::SessionLost { count: 1 });
             }
         }
@@ -334,7 +334,8 @@ impl Inner {
         if let Some(token) = token {
             token.write(&mut request);
         }
-        // A watch reads this to know which server to avoid if its stream fails later.
+        // Attach the endpoint to the request, so that a watch can avoid this server if its stream
+        // fails later.
         request.extensions_mut().insert(attempt.endpoint);
         if !operation.is_repeatable() {
             // Ask a server without a leader to reject the request immediately. Otherwise it would

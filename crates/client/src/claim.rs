@@ -45,7 +45,7 @@ struct Reservation {
 }
 
 impl Reservation {
-    /// Waits until no other claim has reserved the key.
+    /// Reserves `key`, waiting while another claim of the same lease has reserved it.
     async fn new(keys: Keys, key: Bytes) -> Self {
         let mut changes = keys.subscribe();
         while !keys.send_if_modified(|keys| keys.insert(key.clone())) {
@@ -68,7 +68,8 @@ pub(crate) struct Claim {
     pub(crate) key: Bytes,
     /// The key's create revision.
     created: i64,
-    /// The revision at which the claim was found to be the oldest.
+    /// The store revision at which this claim's key was found to be the oldest, and so to hold the
+    /// name.
     pub(crate) revision: i64,
     /// `None` once the key is deleted.
     reserved: Option<Reservation>,
@@ -136,10 +137,12 @@ impl Claim {
         Ok(Self { lease, key, created, revision: 0, reserved: Some(reserved) })
     }
 
-    /// Waits until no older key is left.
+    /// Waits until all keys under `key_prefix` that were created before this claim's key are
+    /// deleted.
     async fn wait_for_older(&self, key_prefix: &Bytes) -> Result<(), Error> {
         let client = self.lease.client();
-        // Watch the newest of the older keys, so that each deletion wakes only one client.
+        // Watch only the key created just before this claim's key, so that each deletion wakes only
+        // one waiting client.
         let older = RangeRequest {
             max_create_revision: self.created - 1,
             sort_order: SortOrder::Descend.into(),
@@ -175,8 +178,8 @@ impl Drop for Claim {
     fn drop(&mut self) {
         let Some(reserved) = self.reserved.take() else { return };
         let (lease, holds) = (self.lease.clone(), self.holds());
-        // Use the runtime that renews the lease. If it has shut down, the key expires with the
-        // lease.
+        // Delete the key on the runtime that renews the lease. If that runtime has shut down,
+        // renewals have stopped too, so the key expires with the lease.
         let runtime = lease.runtime().clone();
         drop(runtime.spawn(async move {
             while !lease.is_lost() {

@@ -33,7 +33,8 @@ impl Client {
         for ((_, name), status) in endpoints.iter().zip(join_all(requests).await) {
             let status = match status {
                 Ok(status) => status,
-                // The user is missing, or the password is wrong.
+                // Authentication failed because of a missing user or a wrong password. Waiting does
+                // not help.
                 Err(error @ Error::Refused { code: Code::InvalidArgument, .. }) => {
                     return Err(error);
                 }

@@ -93,7 +93,8 @@ impl Login {
     }
 
     /// Returns the latest login, or starts a new one if that login failed or its token was
-    /// rejected. `rejected` is the number of the rejected token, or 0.
+    /// rejected. `rejected` is the sequence number of the login that issued the rejected token, or
+    /// 0.
     fn get_or_start(&self, client: &Client, rejected: u64) -> SharedLogin {
         let mut newest = self.newest.lock();
         if let (number, Some(pending)) = &*newest
@@ -169,7 +170,7 @@ pub(crate) struct AuthToken<'a> {
     /// `None` for a client without a user, and for a login itself.
     login: Option<&'a Login>,
     token: Option<Token>,
-    /// The number of the rejected token, or 0.
+    /// The sequence number of the login whose token a server rejected, or 0.
     rejected: u64,
     /// Whether the call has already refreshed its token.
     is_refreshed: bool,

@@ -66,7 +66,7 @@ pub struct Results(mpsc::Receiver<Completed>);
 /// A completed operation.
 #[derive(Clone, Debug)]
 pub struct Completed {
-    /// The number that was returned when the operation started.
+    /// The id that the [`Pipeline`] returned when the operation started.
     pub op: OpId,
     /// The operation's result.
     pub result: Result<Outcome, Error>,
@@ -225,7 +225,8 @@ impl Pipeline {
         while running.tasks.try_join_next().is_some() {}
         running.last = running.last.next();
         let op = running.last;
-        // Begin in call order, so that the session's numbers match the pipeline's.
+        // Call `begin` before spawning the task, so that the session assigns sequence numbers in
+        // the same order as the pipeline assigns operation ids.
         let execution = begin(self.client.clone());
         let mut turn = running.sequencer.take(keys.as_deref());
         running.tasks.spawn(async move {

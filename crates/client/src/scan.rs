@@ -86,7 +86,7 @@ struct Cursor {
 }
 
 impl Cursor {
-    /// Returns the next page and the remainder after it.
+    /// Returns the next page, and a cursor for the remaining pages if there are any.
     async fn read(mut self) -> Result<(Vec<KeyValue>, Option<Self>), Error> {
         let page = self.read_page().await?;
         let Some(last) = page.kvs.last().filter(|_| page.more) else { return Ok((page.kvs, None)) };

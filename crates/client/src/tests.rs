@@ -191,7 +191,8 @@ fn closed_port() -> String {
     "127.0.0.1:1".to_owned()
 }
 
-/// A put with an unknown outcome is retried with the same number, and later puts acknowledge it.
+/// A put with an unknown outcome is retried with the same sequence number. The next put reports
+/// that sequence number as completed.
 #[tokio::test]
 async fn unknown_outcome_is_retried_with_same_number() {
     let fake = Fake::with([LEADER_CHANGED]);
@@ -204,7 +205,7 @@ async fn unknown_outcome_is_retried_with_same_number() {
     assert_eq!(client.session(), None);
 }
 
-/// The client fails over after the attempt timeout, and keeps the operation's number.
+/// The client fails over after the attempt timeout, and keeps the operation's sequence number.
 #[tokio::test]
 async fn fails_over_from_unresponsive_server() {
     let (silent, good) = (Fake::with([Reply::Hang]), Fake::default());
@@ -289,7 +290,8 @@ fn client_outlives_its_runtime() {
     }
 }
 
-/// The outcome metadata overrides the error message, in both directions.
+/// The outcome metadata overrides the error message: it can turn an unknown outcome into a definite
+/// failure, and the reverse.
 #[tokio::test]
 async fn outcome_metadata_overrides_message() {
     let fake = Fake::with([Reply::FailWithOutcome(
@@ -449,7 +451,7 @@ async fn error_identifies_port_without_grpc() {
             drop(std::io::copy(&mut stream, &mut std::io::sink()));
         }
     });
-    // The client may retry until the timeout.
+    // Limit the request timeout, because the client may keep retrying until it expires.
     let client = builder(&[&address]).request_timeout(Duration::from_secs(5)).build().unwrap();
     let error = client.put("k", "v").await.unwrap_err().to_string();
     assert!(error.contains("does not speak gRPC in plain text. Check the port"), "{error}");

@@ -109,7 +109,8 @@ impl Tracer {
         self.take_token(metadata.get(METADATA_TRACE).and_then(|value| value.to_str().ok()));
     }
 
-    /// Waits until tokens can be generated, which requires the tracing server.
+    /// Waits until the tracing server has reported this client's vector clock, so that trace tokens
+    /// can be generated.
     pub(crate) async fn gives_tokens(&self) {
         self.outbox.gives_tokens().await;
     }

@@ -39,8 +39,8 @@ pub(crate) struct Server {
 struct RuntimeChannel {
     runtime: runtime::Id,
     channel: Channel,
-    /// Has no strong references once the runtime has shut down. The id alone is not enough, because
-    /// a later runtime may reuse it.
+    /// Detects that the runtime has shut down, which drops the last strong reference. Comparing
+    /// runtime ids is not enough, because a later runtime may reuse the id.
     liveness: Weak<LastFailure>,
 }
 
@@ -129,14 +129,14 @@ const RESOURCE_EXHAUSTED: u32 = Code::ResourceExhausted as u32;
 pub(crate) fn classify(status: &Status) -> Failure {
     let mut source = status.source();
     if source.is_none() {
-        // Only a response from the server has no local error source.
+        // A status without a source error came from the server, not from the local transport.
         let code = u32::try_from(i32::from(status.code())).expect("gRPC codes are not negative");
         let failure = Failure::of_answer(code, status.message());
         // A kvraft server's outcome metadata is more precise than the code and message.
         return match status.metadata().get(METADATA_OUTCOME).map(MetadataValue::as_bytes) {
-            // The server is out of space, so an immediate retry would fail too. `Denied` leaves the
-            // outcome of earlier attempts open, because the server returns this error before it
-            // checks for duplicates.
+            // The server is out of space, so an immediate retry would fail too. An earlier attempt
+            // may still have been applied, because the server returns this error before it checks
+            // for duplicates. `Denied` expresses both.
             Some(b"failed") if failure == Failure::Unknown && code == RESOURCE_EXHAUSTED => {
                 Failure::Denied
             }

@@ -200,8 +200,8 @@ impl WatchBuilder {
 struct OpenStream {
     endpoint: EndpointId,
     responses: Streaming<WatchResponse>,
-    /// Each message triggers a progress request. Dropping this ends the request stream and thus the
-    /// watch; dropping only `responses` does not.
+    /// Each message on this channel sends a progress request to the server. Dropping this sender
+    /// ends the request stream and thus the watch; dropping only `responses` does not.
     progress_requests: mpsc::Sender<()>,
 }
 
@@ -287,7 +287,8 @@ impl WatchCursor {
         if self.request.start_revision == 0 {
             self.request.start_revision = revision(&created) + 1;
         }
-        // Progress before the start revision is irrelevant to this watch.
+        // Count all revisions before the start revision as seen, so that an older progress response
+        // cannot move the resume revision before it.
         self.seen = self.seen.max(self.request.start_revision.saturating_sub(1));
         self.live = Some(live);
         Ok(())
@@ -300,7 +301,8 @@ impl WatchCursor {
         }
     }
 
-    /// Returns the part of a response that the caller has not seen yet.
+    /// Returns `response` without the events that the caller has already received, or `None` if
+    /// nothing in it is new.
     fn take(&mut self, mut response: WatchResponse) -> Result<Option<WatchResponse>, Error> {
         if let Some(cancel_error) = cancel_error(&response) {
             return Err(cancel_error);

@@ -46,7 +46,7 @@ pub async fn connect(address: &str, tls: &TlsSettings) -> io::Result<Stream> {
 pub struct Line<T> {
     /// The message.
     pub content: T,
-    /// The base64-encoded token, which is opaque here.
+    /// The base64-encoded trace token, which this module does not parse.
     pub token: Option<String>,
 }
 
@@ -94,7 +94,7 @@ impl LineReader {
     }
 }
 
-/// Prefixes `line` with the token, if there is one.
+/// Prefixes `line` with the trace token, if there is one.
 #[must_use]
 pub fn with_token(token: Option<String>, line: &str) -> String {
     match token {

@@ -24,8 +24,8 @@ pub struct Buffer {
     pub(crate) tracer: Tracer,
     /// Whether the tracing server has reported this node's clock.
     is_started: bool,
-    /// The highest record number from a previous incarnation that another node is known to have
-    /// seen.
+    /// The highest record number of this node's previous run that appears in a trace token from
+    /// another node.
     known_by_others: u64,
     pub(crate) waiting: VecDeque<Record>,
     waiting_size_bytes: usize,
@@ -61,7 +61,8 @@ impl Outbox {
         self.started.send_replace(true);
     }
 
-    /// Waits until tokens are issued, which requires a connection to the tracing server.
+    /// Waits until the tracing server has reported this node's vector clock, so that trace tokens
+    /// can be created.
     pub async fn gives_tokens(&self) {
         // The wait can fail only if the outbox is dropped.
         drop(self.started.subscribe().wait_for(|is_started| *is_started).await);
@@ -84,7 +85,7 @@ impl Outbox {
         Some(self.with(|buffer| buffer.token(trace))?.to_base64())
     }
 
-    /// Records the receipt of a base64 token. Ignores an invalid token.
+    /// Records the receipt of a base64 trace token. Ignores an invalid token.
     pub fn receive(&self, token: Option<&str>) {
         if let Some(Ok(token)) = token.map(Token::from_base64) {
             self.with(|buffer| buffer.receive(&token));
@@ -108,8 +109,8 @@ impl Buffer {
         self.put(|tracer| tracer.record(trace, action));
     }
 
-    /// Creates a token for a message. Returns `None` while the clock is unknown or the buffer is
-    /// full.
+    /// Creates a trace token for a message. Returns `None` until the tracing server has reported
+    /// this node's vector clock, and while the buffer is full.
     pub fn token(&mut self, trace: u64) -> Option<Token> {
         if !self.is_started {
             return None;
@@ -123,7 +124,7 @@ impl Buffer {
         made
     }
 
-    /// Records the receipt of a token with a message.
+    /// Records the receipt of a trace token that was attached to a message.
     pub fn receive(&mut self, token: &Token) {
         let own = token.clock.get(self.tracer.identity());
         if !self.is_started {

@@ -75,8 +75,8 @@ async fn send_records(
     let mut drops = DropLog { logged: 0, next: Instant::now() };
     if stop.run_until_cancelled(reconnect_loop(&outbox, &address, &tls, &mut drops)).await.is_some()
     {
-        // If two processes alternated under one name, their record numbers would collide and both
-        // would lose records.
+        // Do not reconnect: if two processes took turns using one identity, their record numbers
+        // would collide and both would lose records.
         tracing::warn!(%address, "tracing stopped: another process uses the same tracing identity");
         return;
     }
@@ -170,7 +170,7 @@ fn batch(buffer: &Buffer) -> (String, u64) {
     let (mut lines, mut own) = (String::new(), 0);
     for record in &buffer.waiting {
         let line = record.to_json();
-        assert!(line.len() < PAYLOAD_SIZE_BYTES_MAX / 2, "keys and values are truncated");
+        assert!(line.len() < PAYLOAD_SIZE_BYTES_MAX / 2, "a record must fit into half a frame");
         lines.push_str(&line);
         lines.push('\n');
         own = record.own();

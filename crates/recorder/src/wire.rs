@@ -97,7 +97,10 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
     /// IO errors of the connection.
     pub async fn write(&mut self, frame: &Frame) -> io::Result<()> {
         let payload = frame.encode();
-        assert!(payload.len() <= PAYLOAD_SIZE_BYTES_MAX, "batches are cut to fit");
+        assert!(
+            payload.len() <= PAYLOAD_SIZE_BYTES_MAX,
+            "a batch must fit within the payload limit"
+        );
         let size = u32::try_from(payload.len()).expect("a payload is at most 4 MiB");
         let checksum = checksum_seeded(self.count, &payload);
         self.count += 1;

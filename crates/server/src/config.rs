@@ -432,7 +432,8 @@ impl ServerConfig {
             draft.id_max = draft.id_max.max(member.id);
             draft.infos.insert(member.id, member.info());
         }
-        // A lone member stores its default client address now. Others replicate it: see `announce`.
+        // In a single-member cluster, put the default client address into the initial membership.
+        // In a larger cluster, each member publishes its address through the log: see `announce`.
         if let [own] = &self.members[..]
             && let Some(info) = draft.infos.get_mut(&own.id)
             && info.client_addresses.is_empty()
@@ -446,7 +447,7 @@ impl ServerConfig {
             MembersError::InfoTooLarge(_) => {
                 ConfigError::Members("names and addresses are limited to 261 bytes")
             }
-            _ => ConfigError::Members("1 to 7 are required, with unique, positive ids"),
+            _ => ConfigError::Members("1 to 7 members are required, with unique, positive ids"),
         })
     }
 
@@ -520,7 +521,8 @@ impl MemberConfig {
     }
 }
 
-/// Minimum ring size in bytes. A smaller ring cannot hold the state at the start of a segment.
+/// Minimum size of the flight recorder's ring buffer, in bytes. A smaller one cannot hold the
+/// server state that is written at the start of each recording segment.
 const FLIGHT_RECORDER_MIN: u64 = 1 << 20;
 
 /// Allowance for clock reading errors that are independent of drift.

@@ -6,8 +6,8 @@
 //! - at most one process has a data directory open for writing. An exclusive lock on the file
 //!   `LOCK` is held while any handle exists, and the OS releases it when the process dies;
 //! - every error includes the full path;
-//! - the edge's own files (`LOCK`, the guard, flight recordings, and the volatile disk's hidden
-//!   directory) are never listed, so the store sees only its own.
+//! - files that do not belong to the store (`LOCK`, the etcd guard file, flight recordings, and the
+//!   volatile disk's hidden directory) are never listed.
 //!
 //! There is no caching, direct IO or asynchronous IO.
 
@@ -351,7 +351,8 @@ pub(crate) fn give_to_owner(path: &Path) {
 fn lock_directory(directory: &Path) -> Result<File, DiskError> {
     let path = directory.join(LOCK_FILE);
     let mut options = OpenOptions::new();
-    // Do not truncate: the file must name the current holder until the lock is acquired.
+    // Do not truncate: until this process has the lock, the file must keep the current holder's
+    // process id.
     options.read(true).write(true).create(true).truncate(false).mode(0o600);
     let mut lock = options.open(&path).map_err(|error| failure("lock", &path, &error))?;
     give_to_owner(&path);

@@ -1,7 +1,7 @@
-//! The tokio edge: gRPC, peers, threads, disks, configuration, logs.
+//! The server's IO layer, built on tokio: gRPC, peers, threads, disks, configuration, logs.
 //!
 //! The crates below this one use no clocks, sockets, threads or files. This crate supplies them to
-//! a server's lanes. [`Server::start`] starts a server.
+//! a server's state machines, which are called lanes. [`Server::start`] starts a server.
 //!
 //! Invariants:
 //! - a lane's decisions depend only on its inputs;

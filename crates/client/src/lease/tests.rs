@@ -174,7 +174,8 @@ async fn dropping_last_clone_revokes_lease() {
     fake.revoked.subscribe().wait_for(|revoked| *revoked).await.unwrap();
 }
 
-/// The first attempt revokes the lease but times out, so the retry does not find it.
+/// A revoke succeeds if its first attempt revokes the lease but times out, and its retry then finds
+/// no lease.
 #[tokio::test]
 async fn revoke_succeeds_after_lost_response() {
     let (_fake, client) = Fake::client(Renewals::Ignored);
@@ -184,7 +185,7 @@ async fn revoke_succeeds_after_lost_response() {
 }
 
 /// A lease that the servers no longer know is lost immediately, and one that cannot be renewed is
-/// lost after its TTL. A rejected client retries only a few times.
+/// lost after its TTL. If renewals are denied, the client retries only a few times.
 #[tokio::test]
 async fn lease_reports_its_loss() {
     for renewals in [Renewals::Refused, Renewals::Ignored, Renewals::Denied] {
@@ -223,7 +224,7 @@ fn dropped_lock_is_released() {
     drop(lease);
 }
 
-/// The error lets the caller know that it needs a new lease.
+/// Locking with a revoked lease returns `LeaseLost`, so that the caller knows to get a new lease.
 #[tokio::test]
 async fn lock_with_revoked_lease_returns_lease_lost() {
     let (fake, client) = Fake::client(Renewals::Succeed);

@@ -19,7 +19,7 @@ struct Fake(Arc<Mutex<State>>);
 #[derive(Debug, Default)]
 struct State {
     login_count: u64,
-    /// The error message for rejected tokens. Without one, no token is rejected.
+    /// The error message for tokens below `first`, which are rejected.
     refusal: &'static str,
     /// The first valid token.
     first: u64,
@@ -134,7 +134,8 @@ async fn call_refreshes_token_only_once() {
     assert_eq!(fake.login_count(), 2);
 }
 
-/// Old etcd versions reject a watch with "permission denied" if they no longer know its token.
+/// After "permission denied", a watch logs in again once, because old etcd versions also return
+/// this error for an auth token that they no longer know.
 #[tokio::test]
 async fn denied_watch_logs_in_again_once() {
     let fake = Fake::default();

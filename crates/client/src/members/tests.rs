@@ -166,7 +166,8 @@ async fn rejection_differs_from_unknown_outcome() {
     assert!(matches!(error, Error::Unknown { .. }), "{error:?}");
 }
 
-/// An attempt that timed out may have activated or deactivated an alarm. Listing has no effect.
+/// An attempt that timed out may have activated or deactivated an alarm, so the outcome is unknown
+/// even if the retry is rejected. This does not apply to listing alarms, which changes nothing.
 #[tokio::test]
 async fn alarm_rejected_after_timeout_has_unknown_outcome() {
     for (action, is_certain) in

@@ -153,7 +153,7 @@ fn two() -> NonZeroUsize {
 /// failure, because the call is expected to time out.
 const BRIEF: Duration = Duration::from_millis(50);
 
-/// Each result carries its operation's number. A missing key yields `None`.
+/// Each result carries its operation's id. A missing key yields `None`.
 #[tokio::test]
 async fn results_arrive_on_channel() {
     let client = Fake::new(9).client();
@@ -193,7 +193,8 @@ async fn in_flight_operations_are_bounded() {
     fake.permits.add_permits(2);
     let rest: Vec<_> = (&mut results).take(2).map(|completed| completed.op.0).collect().await;
     assert_eq!(rest.iter().sum::<u64>(), 1 + 3);
-    // The session's numbers match the pipeline's, and also count reads.
+    // The puts' session sequence numbers equal their pipeline ids, because the get used up sequence
+    // number 2.
     let mut ops = fake.ops.lock().clone();
     ops.sort_unstable();
     assert_eq!(ops, [1, 3]);
@@ -245,7 +246,7 @@ async fn scan_reads_multiple_pages() {
     }
 }
 
-/// Servers reject an empty key, but an empty prefix is a valid way to scan all keys.
+/// A scan accepts an empty start key, although servers reject one, and begins at the first key.
 #[tokio::test]
 async fn a_scan_can_begin_at_the_first_key() {
     let client = Fake::new(0).client();

@@ -84,7 +84,8 @@ impl watch_server::Watch for Fake {
         self.received.lock().push(create);
         let script = self.scripts.lock().pop_front().unwrap();
         let responses = stream::iter(script.responses);
-        // The requests must stay open as long as the watch.
+        // Move the request stream into the response stream, so that it stays open as long as the
+        // watch.
         let ending = Ending(Arc::clone(&self.ended));
         let state = (requests, script.replies.into_iter(), ending);
         let rest =

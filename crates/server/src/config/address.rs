@@ -30,7 +30,7 @@ pub fn parse_listen_address(text: &str) -> Result<SocketAddr, AddressError> {
     let failed = |why: String| AddressError::new(text, why);
     if text.parse::<UnixUrl>().is_ok() {
         let keys = "listen-client-unix, listen-peer-unix or listen-metrics-unix";
-        return Err(failed(format!("list a Unix socket in the setting {keys}")));
+        return Err(failed(format!("a Unix socket belongs in the setting {keys}")));
     }
     // The scheme is ignored, because TLS is used whenever a certificate is configured.
     let address = strip_http_scheme(text.trim()).trim_end_matches('/');

@@ -77,7 +77,9 @@ impl FromStr for AuthToken {
         }
         let is_secret = jwt.sign_method.starts_with("HS");
         match (is_secret, &jwt.public_key, &jwt.private_key) {
-            (true, _, None) => Err(AuthTokenError("HS… needs priv-key, the secret".to_owned())),
+            (true, _, None) => {
+                Err(AuthTokenError("an HS sign-method needs priv-key, the secret".to_owned()))
+            }
             (false, None, None) => {
                 Err(AuthTokenError("one of pub-key and priv-key is needed".to_owned()))
             }

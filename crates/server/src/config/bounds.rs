@@ -192,12 +192,13 @@ impl Limits {
         }
     }
 
-    /// Returns the node lane's options.
+    /// Returns the options for `Node`.
     #[must_use]
     pub fn node(&self) -> NodeOptions {
         NodeOptions {
-            // Four times the edge's limit, so that the edge's is reached first. A cancelled request
-            // frees its edge slot at once, but keeps its slot in the lane until it completes.
+            // Four times the IO layer's request limit, so that the IO layer's limit is reached
+            // first. A cancelled request frees its slot there at once, but keeps its slot in the
+            // node until it completes.
             waiting_count_max: request_count_max(self.waiting_size_max()).saturating_mul(4),
             unapplied_count_max: self.unapplied_entries,
             retain_count: self.retained_entries,
@@ -211,7 +212,7 @@ impl Limits {
         }
     }
 
-    /// Returns the machine lane's options.
+    /// Returns the options for `MachineLane`.
     #[must_use]
     pub fn machine(&self) -> MachineOptions {
         MachineOptions {
@@ -222,7 +223,7 @@ impl Limits {
         }
     }
 
-    /// The memory limit for pending requests at the edge, in bytes.
+    /// The memory limit for pending client requests, in bytes.
     #[must_use]
     pub fn waiting_size_max(&self) -> usize {
         size(self.waiting_size)
@@ -253,7 +254,7 @@ fn limit(key: &'static str, number: u64, why: &'static str) -> ConfigError {
     ConfigError::Limit { key, number, why }
 }
 
-/// Saturates, since a limit beyond the address space is no limit.
+/// Converts a limit to `usize`. Saturates, since a limit beyond the address space is never reached.
 fn size(number: u64) -> usize {
     usize::try_from(number).unwrap_or(usize::MAX)
 }
@@ -264,20 +265,22 @@ pub(crate) const REQUEST_OVERHEAD_BYTES: usize = 2048;
 /// Additional memory that only urgent requests, such as keep-alives, may use.
 pub(crate) const URGENT_SIZE_BYTES_MAX: usize = 4 << 20;
 
-/// Enough for 32,768 small requests, or 40 of maximum size.
+/// The default memory for pending requests: enough for 32,768 small ones, or 40 of maximum size.
 const WAITING_SIZE_DEFAULT: u64 = 64 << 20;
 
-/// Enough for four responses of maximum size.
+/// The default memory for unread responses: enough for four of maximum size.
 const UNREAD_SIZE_DEFAULT: u64 = 1 << 30;
 
 /// As in etcd.
 const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// Two seconds per chunk. At a lower rate, a snapshot would hardly ever finish.
+/// The minimum `snapshot-rate` in bytes per second, which sends one chunk every two seconds. At a
+/// lower rate, a snapshot would hardly ever finish.
 const SNAPSHOT_RATE_MIN: u64 = 64 * 1024;
 
 /// The journal's minimum.
 const SEGMENT_SIZE_MIN: u64 = 4 * 1024;
 
-/// Limited because startup reads a whole segment. The checksums would allow 1,000 times more.
+/// The maximum journal segment size. It is limited because startup reads a whole segment; the
+/// journal's checksums would allow a size 1,000 times larger.
 const SEGMENT_SIZE_MAX: u64 = 1 << 30;

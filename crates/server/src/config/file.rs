@@ -423,7 +423,8 @@ fn own_id(
     let mut named = members.iter().filter(|member| member.name == name);
     let found = match (named.next(), id) {
         (Some(found), _) => found,
-        // The server was added or renamed after the list was written.
+        // The member list lacks this name: the server was added or renamed after the list was
+        // written.
         (None, Some(id)) => return Ok(MemberId(id)),
         (None, None) => return Err(ConfigError::NoSuchName { name: name.to_owned() }),
     };
@@ -514,8 +515,8 @@ fn default_flight_recorder() -> u64 {
     64 << 20
 }
 
-/// 100 times the typical difference between two machines' oscillators, and 20 times NTP's slew
-/// rate.
+/// 10,000 ppm: 100 times the typical rate difference between two machines' clocks, and 20 times
+/// NTP's slew rate.
 fn default_clock_drift() -> u32 {
     10_000
 }
@@ -525,7 +526,7 @@ fn default_token_ttl() -> Duration {
     Duration::from_secs(300)
 }
 
-/// As in etcd. A login takes about 50 ms.
+/// etcd's default cost, at which a login takes about 50 ms.
 fn default_bcrypt_cost() -> u32 {
     10
 }

@@ -30,7 +30,8 @@ impl IdSalt {
         ((one ^ other) & !SALT_MASK == 0).then_some(Self(one ^ other))
     }
 
-    /// Computes a new cluster's salt. The result must be stable, as all founders must agree on it.
+    /// Computes a new cluster's salt. The result must be stable, as all initial members must agree
+    /// on it.
     #[must_use]
     pub fn of_new_cluster(file: &ConfigFile) -> Self {
         if let Some(stated) = file.cluster {
@@ -40,7 +41,8 @@ impl IdSalt {
         let mut local_count = 0;
         for member in &file.members {
             let id = member.id.unwrap_or_else(|| unsalted_id(file, &member.name));
-            // If `member` is set to an unsalted derived id, use no salt, as older builds did.
+            // If the `member` setting equals this member's unsalted derived id, use no salt, as
+            // older builds did.
             if member.id.is_none() && file.member == Some(id) {
                 return Self::default();
             }
@@ -48,8 +50,9 @@ impl IdSalt {
             local_count += usize::from(addresses.iter().all(|it| is_of_this_machine(it)));
             entries.extend(addresses.iter().map(|address| format!("{id}={address}")));
         }
-        // A mix of local and remote addresses means that each founder lists itself under a local
-        // address. The founders' lists would then yield different salts, so use none.
+        // If the list mixes local addresses (loopback, wildcard or Unix) with remote ones, each
+        // initial member lists itself under a local address. Their lists differ and would yield
+        // different salts, so use no salt.
         if local_count > 0 && local_count < file.members.len() {
             return Self::default();
         }
@@ -57,11 +60,13 @@ impl IdSalt {
         Self(mix(derived_id(&entries.join(","), "")) & SALT_MASK)
     }
 
-    /// Returns the salt with which these settings yield the ids of a data directory, or else 0.
+    /// Recovers the salt from the ids stored in a data directory. Returns 0 if no salt turns the
+    /// ids derived from `file` into the stored ones.
     #[must_use]
     pub fn of_directory(file: &ConfigFile, identity: &Identity) -> Self {
-        // Try both ids, because either may not be derived: the cluster id after a restore or
-        // recovery, and the member id of a member that was added later.
+        // Try both the member id and the cluster id, because only a derived id reveals the salt.
+        // The cluster id is not derived after a restore or recovery, nor is the id of a member that
+        // was added later.
         let names = file.members.iter().map(|member| &member.name).chain(&file.name);
         let mut by_member = names
             .filter(|_| file.cluster_token.is_some())
@@ -146,7 +151,8 @@ mod tests {
         assert_eq!((a.cluster, a.members[1].id), (b.cluster, b.member));
         let other = found("a", &[("a", "a:1"), ("b", "c:1")]);
         assert!(other.cluster != a.cluster && other.member != a.member);
-        // Founders of different builds must compute the same id.
+        // The id is pinned, because initial members that run different builds must compute the same
+        // one.
         assert_eq!(a.cluster.0, 3_334_962_554_855_914_233);
     }
 

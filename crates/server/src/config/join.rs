@@ -15,15 +15,16 @@ use super::{ConfigError, strip_http_scheme};
 /// The cluster to join, as listed by one of its members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinInfo {
-    /// The newest committed configuration that is known. This server need not be in it.
+    /// The cluster's latest known committed membership. It need not include this server.
     pub members: Members,
 }
 
 impl JoinInfo {
     /// Converts a `MemberList` or `MemberAdd` response, whose peer addresses are URLs.
     ///
-    /// During a membership change, the list may have more voters than a configuration allows. Those
-    /// with the highest ids are kept. The choice is arbitrary, since the log supplies the rest.
+    /// During a membership change, the list may have more voters than a configuration allows. The
+    /// voters with the highest ids are kept. Any choice would do, since the server learns the full
+    /// membership from the replicated log.
     ///
     /// # Errors
     /// [`ConfigError::Join`] if the list is not a valid configuration.
@@ -62,8 +63,8 @@ impl JoinInfo {
             return Err(ConfigError::Join(MembersError::NoVoters));
         }
         draft.voters_outgoing.clear();
-        // This server starts as a learner, so free a slot for it. The log restores dropped
-        // learners.
+        // This server starts as a learner, so drop other learners if their number is at the limit.
+        // The server learns of them again from the replicated log.
         draft.learners.remove(&id);
         while draft.learners.len() >= limits::LEARNERS_MAX {
             draft.learners.pop_first();

@@ -17,7 +17,7 @@ pub(crate) enum ListenAddress {
 }
 
 impl ListenAddress {
-    /// Whether binding both would bind the same socket twice.
+    /// Whether `self` and `other` refer to the same socket.
     fn is_same(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Tcp(one), Self::Tcp(other)) => {
@@ -92,10 +92,10 @@ impl ServerConfig {
             Err(ConfigError::Set { given: key.into(), why: why.into(), hint: String::new() })
         };
         if self.client_listeners().is_empty() {
-            return invalid("listen-client", "off needs a socket in listen-client-unix");
+            return invalid("listen-client", "\"off\" needs a socket in listen-client-unix");
         }
         if self.peer_listeners().is_empty() {
-            return invalid("listen-peer", "off needs a socket in listen-peer-unix");
+            return invalid("listen-peer", "\"off\" needs a socket in listen-peer-unix");
         }
         for (key, urls, tls, why) in [
             ("listen-client-unix", &self.listen_client_unix, &self.client_tls, NEEDS_CERT),
@@ -110,12 +110,12 @@ impl ServerConfig {
             let (peers, clients) = (&info.peer_addresses, &info.client_addresses);
             if peers.is_empty() || peers.iter().any(|address| !address.contains(':')) {
                 return Err(ConfigError::Members(
-                    "each needs a peer address in the form host:port",
+                    "each member needs a peer address in the form host:port",
                 ));
             }
             if peers.len().max(clients.len()) > MEMBER_ADDRESSES_MAX {
                 return Err(ConfigError::Members(
-                    "each may have at most 8 peer and 8 client addresses",
+                    "each member may have at most 8 peer and 8 client addresses",
                 ));
             }
         }
@@ -144,7 +144,8 @@ impl ServerConfig {
         if self.own().is_none_or(|own| own.name.is_empty()) {
             info.name.clone_from(&self.name);
         }
-        // Drop a loopback address left over from when this server was a single-member cluster.
+        // Do not advertise a loopback peer address that this server no longer listens on. It may be
+        // left over from when this server was a single-member cluster.
         let listens_locally = !self.listen_peer_unix.is_empty()
             || self.tcp_peer_addresses().any(|address| is_of_this_machine(&address.to_string()));
         if !listens_locally {
@@ -165,8 +166,9 @@ impl ServerConfig {
 const NEEDS_CERT: &str = "unixs:// needs cert-file or auto-tls";
 const NEEDS_PEER_CERT: &str = "unixs:// needs peer-cert-file or peer-auto-tls";
 
-/// Merges duplicates, and drops addresses that a wildcard with the same TLS mode includes. Wildcards
-/// come last, because `0.0.0.0` would otherwise take the port of an IPv6 address listed beside it.
+/// Returns the addresses to bind. Merges duplicates, and drops addresses that are covered by a
+/// wildcard with the same TLS mode. Wildcards come last, because `0.0.0.0` also binds IPv6, and
+/// would otherwise take the port of a listed IPv6 address.
 fn listeners(
     tcp: impl Iterator<Item = (SocketAddr, bool)>,
     unix: &[UnixUrl],

@@ -191,7 +191,10 @@ fn errors_name_the_key() {
         (SMALLEST.replace("member = 2", ""), "member: neither this server's id"),
         (SMALLEST.replace("id = 1,", ""), "members: 127.0.0.1:3380 needs an id or a name"),
         (SMALLEST.replace("id = 1", "id = 2"), "members: ids must be unique"),
-        (SMALLEST.replace("127.0.0.1:3380", "nowhere"), "members: each needs a peer address"),
+        (
+            SMALLEST.replace("127.0.0.1:3380", "nowhere"),
+            "members: each member needs a peer address",
+        ),
         (SMALLEST.replace("127.0.0.1:2379\"\nl", "here\"\nl"), "listen-client"),
         (format!("log-format = \"xml\"\n{SMALLEST}"), "log-format"),
         (format!("election-timeout = 50\n{SMALLEST}"), "election-timeout = 50ms"),

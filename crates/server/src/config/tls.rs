@@ -1,4 +1,5 @@
-//! The TLS settings and their dependencies. Names and meanings match etcd's.
+//! The TLS settings, and checks of which settings require which others. Names and meanings match
+//! etcd's.
 
 use std::path::PathBuf;
 
@@ -87,7 +88,8 @@ pub(super) fn validate(client: &TlsSettings, peer: &TlsSettings) -> Result<(), C
         let why = "needs peer-trusted-ca-file: servers check each other's certificates";
         return Err(ConfigError::Tls { key: PEER.cert, why: why.to_owned() });
     }
-    // With `peer-auto-tls`, etcd silently ignores these settings and accepts any peer. Reject them.
+    // Reject a CA or allowed common names together with `peer-auto-tls`. etcd silently ignores them
+    // in that case, and accepts any peer.
     let verifies_peers = peer.trusted_ca_file.is_some() || !peer.allowed_cn.is_empty();
     if peer.cert_file.is_none() && verifies_peers {
         let why = "generates certificates that no CA has signed: set peer-cert-file and \

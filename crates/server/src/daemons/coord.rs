@@ -217,7 +217,8 @@ impl CoordServer {
 struct CoordTask {
     coordinator: Coordinator,
     links: BTreeMap<LinkId, mpsc::Sender<String>>,
-    /// Clients that have sent a tracing token. Only they receive one.
+    /// Clients that have sent a trace token. Only these clients get trace tokens in their
+    /// responses.
     tracing_clients: BTreeSet<LinkId>,
     tracer: OptionalTracer,
     print: fn(&str),
@@ -270,7 +271,8 @@ impl CoordTask {
     fn execute(&mut self, output: Output) {
         match output {
             Output::Server(link, message) => {
-                // A server that has not joined is not tracing yet, so it gets no token.
+                // `Welcome` and `Refused` go to servers that have not joined and are not tracing
+                // yet, so they carry no trace token.
                 let has_joined = !matches!(message, ToServer::Welcome(_) | ToServer::Refused(_));
                 self.send(link, self.attach_token(has_joined, &encode(&message)));
             }
@@ -297,7 +299,8 @@ impl CoordTask {
         }
     }
 
-    /// Sends every server a hint that the leader, server 1, is dead.
+    /// For tests: sends every server a false hint that the leader has failed. The hint always names
+    /// server 1.
     fn send_false_hints(&mut self) {
         let hint = encode(&ToServer::LeaderLost { leader: 1 });
         let links: Vec<LinkId> =

@@ -26,7 +26,8 @@ use crate::{
     runtime::start_error::StartError,
 };
 
-/// Maximum startup delay. Slower members are queried again while the server runs.
+/// How long startup waits for the listed members to report their ids. Members that respond more
+/// slowly are queried again while the server runs.
 const FIRST_ROUND_MAX: Duration = Duration::from_millis(500);
 
 /// Pause between two requests to one member.
@@ -42,8 +43,8 @@ pub struct Founder {
 }
 
 impl Founder {
-    /// Returns `None` if the settings have an explicit cluster id that is not derived from the
-    /// token.
+    /// Creates a `Founder` from the settings. Returns `None` if they have an explicit cluster id
+    /// that is not derived from the cluster token.
     #[must_use]
     pub fn new(file: &ConfigFile) -> Option<Self> {
         let (token, unsalted_cluster) = (file.cluster_token.clone(), unsalted_cluster_id(file));
@@ -95,7 +96,8 @@ impl Founder {
         if targets.is_empty() {
             targets.push(None);
         }
-        // One loop for each address, so that a silent one does not delay the others.
+        // Poll each address in its own loop, so that an unresponsive address does not delay the
+        // others.
         let loops = targets.into_iter().map(|target| {
             Box::pin(async move {
                 while server.edge().status_cache.is_new_founder() {
@@ -146,7 +148,8 @@ impl Founder {
         Ok(())
     }
 
-    /// Salts `id` if it is derived from the member's name.
+    /// Applies `salt` to `id` if that id is derived from the member's name. Returns other ids
+    /// unchanged.
     fn salt_member(&self, members: &Members, id: MemberId, salt: IdSalt) -> MemberId {
         let derived = self.token.as_ref().zip(members.info(id));
         let derived = derived.map(|(token, info)| normalized_id(token, &info.name));
@@ -173,7 +176,8 @@ fn reformat(data_dir: &Path, identity: &Identity) -> Result<bool, StartError> {
         Err(OpenError::InUse { .. }) => return Ok(false),
         result => result?,
     }
-    // Recordings under the previous ids would look like those of another server. There may be none.
+    // Delete any flight recordings: they carry the previous ids, and would look like those of
+    // another server.
     drop(std::fs::remove_dir_all(data_dir.join(FLIGHT_DIRECTORY)));
     Ok(true)
 }
@@ -204,11 +208,12 @@ impl<'a> Search<'a> {
         addresses.into_iter().flat_map(each).collect()
     }
 
-    /// This server's identity if its ids were changed by `salt`.
+    /// Returns the identity that this server would have after applying `salt` to its ids.
     fn own_identity(&self, salt: IdSalt) -> Option<PeerIdentity> {
         let salted = |id| self.founder.salt_member(&self.members, id, salt);
         let members = self.founder.salt_members(&self.members, salt)?;
-        // No peer can know this directory's id yet, so use 0, which no real directory has.
+        // No peer can know this data directory's id yet, so set `directory` to 0, which no real
+        // data directory has.
         let (cluster, member) = (self.config.cluster, salted(self.config.member));
         let stored = Identity { cluster, member, members, directory: 0 };
         let mut own = PeerIdentity::new(&stored, &stored.members, true, (0, &Directories::new()));
@@ -220,12 +225,13 @@ impl<'a> Search<'a> {
         Some(own)
     }
 
-    /// The cluster of the server at `address`, if it has other ids and lists this server.
+    /// Returns the cluster id of the server at `address`, if that cluster uses another salt and
+    /// lists this server as a member.
     async fn query(&self, member: MemberId, address: &str, contact: Contact) -> Option<ClusterId> {
         let mut peer = try_describe(address, member, self.tls.as_ref()).await?;
         let salt = IdSalt::between(self.config.cluster.0, peer.cluster.0)?;
-        // Two empty servers must not adopt each other's salt. So an empty peer wins only if its
-        // salt is 0, the only salt that older builds support.
+        // Two servers without data must not adopt each other's salt. So adopt the salt of a peer
+        // without data only if it is 0, the only salt that older builds support.
         let has_priority =
             !peer.identity.is_empty || peer.cluster.0 == self.founder.unsalted_cluster;
         if salt == IdSalt::default() || !has_priority {
@@ -238,7 +244,8 @@ impl<'a> Search<'a> {
         self.own_identity(salt)?.is_listed_by(&peer.identity, contact).then_some(peer.cluster)
     }
 
-    /// As [`Self::query`], for the last server that was refused because of its cluster id.
+    /// Calls [`Self::query`] on the last server whose connection was rejected for having another
+    /// cluster id.
     async fn query_rejected_caller(&self, server: &Server) -> Option<ClusterId> {
         let (member, addresses) = server.edge().peers.get()?.take_rejected_caller()?;
         let asks = addresses.iter().map(|address| self.query(member, address, Contact::Inbound));

@@ -79,7 +79,8 @@ impl PeerEvents {
         {
             tracer.on_frame_received(peer, token, &payload);
         }
-        // If the queue is full, a bulk frame is retried, so only control frames get a rejection.
+        // If the driver's inbox is full, a control frame is dropped, so reject the forwarded
+        // request in it. A bulk frame needs no rejection, because its delivery is retried.
         let refusable = kind == ConnectionKind::Control && Frame::is_forward(&payload);
         let forward = refusable.then(|| payload.clone());
         let taken = self.driver.on_frame(peer, payload);
@@ -87,7 +88,7 @@ impl PeerEvents {
             && let Some(answer) = forward.and_then(|it| Frame::answer_to_dropped(&it))
             && let Some(edge) = self.edge.upgrade()
         {
-            // If this frame is dropped too, the peer waits for its timeout.
+            // Best effort: if the rejection is dropped too, the peer's forwarded request times out.
             let _ = edge.send_to_peer(peer, ConnectionKind::Control, answer);
         }
         taken

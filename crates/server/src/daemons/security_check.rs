@@ -17,7 +17,7 @@ use crate::{
 
 const AUTH_TOKEN_TTL_DEFAULT: Duration = Duration::from_secs(300);
 
-/// The earliest warning before a certificate expires.
+/// How long before a certificate expires the warnings start.
 const EXPIRY_NOTICE: Duration = Duration::from_hours(30 * 24);
 
 /// Logs all warnings, and returns the first problem with this server's certificates.

@@ -1,4 +1,4 @@
-//! A running server: disk, lanes, peers and gRPC, started and stopped together.
+//! A running server: disk, replica, peers and gRPC, started and stopped together.
 //!
 //! Invariants:
 //! - if [`Server::start`] fails, it leaves no lock, port or thread behind;
@@ -81,7 +81,7 @@ impl Server {
     }
 
     /// Starts a server with a custom fatal error handler, for tests. The handler is called from a
-    /// lane's thread.
+    /// thread that runs the replica.
     ///
     /// # Errors
     /// [`StartError`].
@@ -97,7 +97,7 @@ impl Server {
         let incarnation = new_incarnation();
         let opening = config.clone();
         let replica = tokio::task::spawn_blocking(move || open(&opening, incarnation));
-        let replica = replica.await.expect("opening does not panic: damage is an error")?;
+        let replica = replica.await.expect("opening returns an error for corrupt data")?;
         for note in &replica.notes {
             tracing::warn!("recovery: {note}");
         }
@@ -173,7 +173,7 @@ impl Server {
     }
 
     /// Stops the server. Transfers leadership, stops accepting requests, briefly drains those in
-    /// flight, then stops the peer transport and the lanes.
+    /// flight, then stops the peer transport and the replica.
     pub async fn stop(mut self) {
         tracing::info!("stopping");
         self.transfer_leadership().await;
@@ -189,7 +189,7 @@ impl Server {
         }
         let driver = Arc::clone(&self.driver);
         let stopped = tokio::task::spawn_blocking(move || driver.stop()).await;
-        stopped.expect("stopping joins threads and does nothing else");
+        stopped.expect("stopping only joins threads, so it cannot panic");
         if let Some(traces) = self.traces {
             traces.stop().await;
         }
@@ -219,7 +219,7 @@ impl Server {
 /// removed server receives no more entries, so it would never learn their outcomes.
 async fn abandon_when_removed(driver: Arc<Driver>, status_cache: Arc<StatusCache>) {
     status_cache.removed().await;
-    // Entries before the removal are still applied.
+    // Leave time to apply the entries that precede the removal, so that their requests get results.
     tokio::time::sleep(REMOVED_GRACE).await;
     driver.abandon();
 }
@@ -270,8 +270,8 @@ fn open(config: &ServerConfig, incarnation: u64) -> Result<Replica, StartError> 
         raft: config.raft(),
         store: config.limits.store(),
         node: NodeOptions {
-            // A parked request has had no effect. It must fail before the request timeout, which
-            // could only report an unknown outcome.
+            // A request that waits for a leader has had no effect. Reject it before the request
+            // timeout, so that the client gets a definite failure instead of an unknown outcome.
             parked_time_max: config.request_time_max() * 7 / 8,
             clock_drift_ppm_max: config.clock_drift_max,
             lone_founder_waits: config.accepts_remote_peers(),
@@ -289,11 +289,12 @@ fn open(config: &ServerConfig, incarnation: u64) -> Result<Replica, StartError> 
         seed: random_u64(),
     };
     let wall_ms = wall_ms();
-    // The lanes' clock starts when the driver does.
+    // Pass `Instant::ZERO`, because the replica's monotonic clock starts only when the driver
+    // starts.
     Ok(kvraft_replica::open(disk.as_ref(), options, Now { instant: Instant::ZERO, wall_ms })?)
 }
 
-/// Starts the lanes, and returns once they have published their status.
+/// Starts the driver that runs the replica, and returns once the initial status is published.
 fn start_driver(
     replica: Replica,
     config: &ServerConfig,
@@ -306,7 +307,8 @@ fn start_driver(
     let flight = start_flight(config, incarnation);
     let driver =
         Driver::start(replica, waiting, incarnation, flight, edge).map_err(StartError::Thread)?;
-    // Publish the membership now, because the core's first turn may not run for a while.
+    // Publish the membership now, because the driver may not process its first batch of inputs for
+    // a while.
     let first = status_cache.snapshot().raft.membership;
     status_cache.set_first_members(&first);
     Ok(Arc::new(driver))
@@ -418,7 +420,7 @@ fn start_peers(
     });
     let net = PeerNet::start_with_ports(ports, peers, events)?;
     edge.peers.set(net).expect("the transport is started once");
-    // Apply any configuration that arrived before the transport was set.
+    // Apply any membership change that arrived before the peer transport existed.
     edge.update_peers();
     Ok(())
 }

@@ -10,14 +10,16 @@ use std::{
     path::Path,
 };
 
-/// etcd stores its data in a directory of this name, and exits if it is a file.
+/// The name of the guard file. etcd expects a directory of this name in its data directory, and
+/// exits if it finds a file instead.
 pub(crate) const GUARD_FILE: &str = "member";
 
 const TEXT: &[u8] =
     b"This is a kvraft data directory. This file prevents etcd from starting here\n\
 with an empty store.\n";
 
-/// Creates the guard file if it is missing. A failure is only logged.
+/// Creates the guard file, which keeps etcd from starting in `directory`, if it is missing. A
+/// failure is only logged.
 pub(crate) fn write_etcd_guard(directory: &Path) {
     let path = directory.join(GUARD_FILE);
     let made = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
@@ -27,7 +29,7 @@ pub(crate) fn write_etcd_guard(directory: &Path) {
             tracing::warn!(path = %path.display(), "etcd has run on this data directory; {fix}");
         }
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
-            tracing::warn!(path = %path.display(), %error, "cannot write the guard against etcd");
+            tracing::warn!(path = %path.display(), %error, "cannot write the guard file for etcd");
         }
         Ok(()) | Err(_) => {}
     }
@@ -40,7 +42,8 @@ mod tests {
     use super::*;
     use crate::disk::RealDisk;
 
-    /// The store does not see the file, and an existing etcd directory is preserved.
+    /// Directory listings omit the guard file, and an existing etcd `member` directory is
+    /// preserved.
     #[test]
     fn guard_file_occupies_etcds_directory_name() {
         let folder = tempfile::tempdir().unwrap();

@@ -3,7 +3,8 @@
 use std::{cell::Cell, fs::File};
 
 thread_local! {
-    /// Per thread, so that misses on the table's thread do not trigger read-ahead for clients.
+    /// Whether a read has missed the page cache. The flag is per thread, so that misses on the
+    /// table's thread do not trigger read-ahead for client requests.
     static HAS_MISSED: Cell<bool> = const { Cell::new(false) };
 }
 

@@ -28,8 +28,8 @@ fn writes_are_read_back() {
     assert_eq!(error.detail, "the file ends before offset 0 + 8 bytes");
 }
 
-/// Creating an existing file truncates it, a rename replaces, and listings are sorted and omit the
-/// edge's files.
+/// Creating an existing file truncates it, a rename replaces its target, and listings are sorted
+/// and omit files that do not belong to the store, such as `LOCK`.
 #[test]
 fn renames_and_removals_follow_posix() {
     let dir = tempfile::tempdir().unwrap();

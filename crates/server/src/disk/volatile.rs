@@ -41,7 +41,7 @@ pub struct VolatileDisk {
     shared: Arc<Shared>,
 }
 
-// Part of the public API, but not derived automatically through `parking_lot`'s locks.
+// Unwind safety is part of the public API, but `parking_lot`'s locks prevent the automatic impls.
 impl std::panic::UnwindSafe for VolatileDisk {}
 impl std::panic::RefUnwindSafe for VolatileDisk {}
 
@@ -165,7 +165,8 @@ impl Disk for VolatileDisk {
     }
 }
 
-/// A file's content, and the real path of its synced part. It outlives removal while open.
+/// A file's content, and the path of the real file that holds its synced bytes. Like an inode, it
+/// survives the file's removal while a handle is open.
 #[derive(Debug)]
 struct Node {
     content: Mutex<Content>,
@@ -176,7 +177,8 @@ impl Drop for Node {
     fn drop(&mut self) {
         let location = self.location.get_mut();
         if location.iter().any(|part| part == HIDDEN_DIRECTORY) {
-            // The file has no name any more. If removal fails, the next open removes it.
+            // The file is hidden and no longer used, so delete it. If that fails, it is deleted
+            // when the disk is next opened.
             fs::remove_file(location).ok();
         }
     }
@@ -230,7 +232,8 @@ impl Change {
     }
 }
 
-/// The visible names, the durable names, and the pending changes between them.
+/// The directory tree as callers see it, the tree that would survive a power loss, and the unsynced
+/// changes between them.
 #[derive(Debug)]
 struct Names {
     visible: BTreeMap<String, Arc<Node>>,
@@ -244,7 +247,7 @@ struct Names {
 }
 
 impl Names {
-    /// Loads the durable names that an earlier process left.
+    /// Loads the directory tree from the real disk, as an earlier process left it.
     fn read(real: &RealDisk, hidden_directory: PathBuf) -> Result<Self, DiskError> {
         let root = real.path().to_path_buf();
         let mut names = Self {
@@ -276,7 +279,8 @@ impl Names {
         self.durable.insert(path, node);
     }
 
-    /// Returns a new hidden path, which the next open removes.
+    /// Returns an unused path in the hidden directory, whose files are deleted when the disk is
+    /// next opened.
     fn next_hidden_path(&mut self) -> PathBuf {
         self.hidden_count += 1;
         self.hidden_directory.join(self.hidden_count.to_string())
@@ -284,7 +288,7 @@ impl Names {
 
     fn real_path(&self, path: &str) -> PathBuf {
         let location = self.locations.get(parent(path));
-        location.expect("names are made in visible directories only").join(last_name(path))
+        location.expect("the parent directory exists").join(last_name(path))
     }
 
     /// Applies a directory's pending changes in order, and makes them durable.
@@ -303,10 +307,11 @@ impl Names {
         Ok(())
     }
 
-    /// The directory and those from which files were renamed into it.
+    /// Returns the directories to sync together: `dir`, and the source directories of pending
+    /// renames into it.
     fn published_together(&self, dir: &str) -> BTreeSet<String> {
         let mut dirs = BTreeSet::from([dir.to_owned()]);
-        // Iterate backwards to follow chains of renames, and only once so that it terminates.
+        // A single pass from the newest change to the oldest follows chains of renames.
         for change in self.pending.iter().rev() {
             if let Change::Rename { source, target, .. } = change
                 && dirs.contains(parent(target))
@@ -351,7 +356,8 @@ impl Names {
         let location = self.real_path(&path);
         let mut source = node.location.lock().clone();
         if self.durable.values().any(|it| Arc::ptr_eq(it, node)) {
-            // The file has another durable name, which must survive until its removal is applied.
+            // The file has another durable name, which must survive until its removal is synced. So
+            // rename a new hard link instead of the file itself.
             let second = self.next_hidden_path();
             link(&source, &second)?;
             source = second;

@@ -9,7 +9,8 @@ use std::{
 
 use tokio::time::{Instant, sleep};
 
-/// Restarts at this interval stay below the start limit of `kvraft.service`.
+/// How long to wait for a listen address to appear. A server that fails and restarts at this
+/// interval stays below the systemd start limit of `kvraft.service`.
 const ADDRESS_WAIT_MAX: Duration = Duration::from_secs(60);
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -17,7 +18,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Waits until this machine has all of these addresses, or until the timeout.
 pub(crate) async fn wait_for(addresses: impl IntoIterator<Item = IpAddr>) {
     let end = Instant::now() + ADDRESS_WAIT_MAX;
-    // A wildcard needs no address, and falls back to IPv4 on a host without IPv6.
+    // Do not wait for wildcard addresses: they can always be bound, using IPv4 on a host without
+    // IPv6.
     for address in addresses.into_iter().filter(|address| !address.is_unspecified()) {
         if is_missing(address) {
             tracing::warn!(%address, "listen address is not assigned to this host; waiting 60 s");

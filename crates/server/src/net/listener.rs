@@ -28,7 +28,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Minimum time between two warnings about the same problem.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Distinct rejection reasons that are logged within one interval.
+/// Maximum number of distinct rejection reasons that are logged within one `LOG_INTERVAL`.
 const REJECTION_REASONS_MAX: usize = 16;
 
 /// Accepts connections on several ports, and retries after errors.
@@ -73,7 +73,8 @@ impl Listener {
 pub(crate) struct RejectionLog {
     /// The kind of peer, for the log.
     role: &'static str,
-    /// One throttle per reason, so that a misconfigured probe cannot hide a rejected certificate.
+    /// One throttle per rejection reason, so that frequent warnings about a misconfigured health
+    /// check cannot suppress one about a rejected certificate.
     throttle: Mutex<BTreeMap<String, LogThrottle>>,
 }
 

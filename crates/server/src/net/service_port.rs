@@ -18,7 +18,7 @@ pub(crate) struct ServicePort {
 }
 
 impl ServicePort {
-    /// `role` is the kind of program that connects, for the log.
+    /// Binds the port. `role` names the kind of program that connects to it, for log messages.
     pub(crate) fn bind(role: &'static str, at: SocketAddr, tls: &TlsSettings) -> io::Result<Self> {
         let tls = (*tls != TlsSettings::default()).then(|| Acceptor::new(tls, &[]));
         let tls = tls.transpose().map_err(io::Error::other)?.map(Arc::new);

@@ -33,7 +33,7 @@ const SAMPLE: u64 = 16;
 const CHANGES_SIZE_BYTES_MAX: usize = 4 << 20;
 /// Length of a counting period.
 const PERIOD: Duration = Duration::from_secs(10);
-/// A shorter period has too few samples to report.
+/// Minimum length of a counting period that is reported. A shorter one has too few samples.
 const PERIOD_MIN: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,7 +52,7 @@ pub(crate) struct Activity {
 struct Counted {
     began: Instant,
     now: Load,
-    /// The length and load of the previous period.
+    /// The duration and the request counts of the previous counting period.
     last: (Duration, Load),
 }
 

@@ -147,8 +147,9 @@ impl Metrics {
         crate::disk::free_bytes(&self.data_dir).unwrap_or(0)
     }
 
-    /// The maximum size of the table's file, which etcd's alerts compare with its current size. The
-    /// quota covers only bytes in use, and free pages are reused before the file grows.
+    /// The size limit of the database file, which etcd's alerts compare with the current file size.
+    /// Free pages are added to the quota, because it covers only bytes in use and free pages are
+    /// reused before the file grows.
     pub(crate) fn size_bytes_max(&self, space: Space) -> u64 {
         match self.quota {
             0 => space.size_bytes.saturating_add(self.free_size_bytes()),
@@ -156,8 +157,8 @@ impl Metrics {
         }
     }
 
-    /// Called only by the core, after every turn. As in etcd, the re-election of a lost leader
-    /// counts as a change.
+    /// Counts leader changes. Only the driver calls this, after each batch of inputs. As in etcd,
+    /// re-electing the same leader after a time without one counts as a change.
     pub(crate) fn on_leader(&self, leader: Option<MemberId>) {
         let leader = leader.map_or(0, |leader| leader.0);
         if self.leader.load(Ordering::Relaxed) != leader {
@@ -270,7 +271,8 @@ mod tests {
         Arc::new(Metrics::new(&ServerConfig::alone(PathBuf::new(), address, address)))
     }
 
-    /// etcd's alerts fire when a cluster is unstable, and when puts are about to be rejected.
+    /// The size limit and the leader change count behave as in etcd, whose alerts use them to
+    /// detect a nearly full quota and an unstable cluster.
     #[test]
     fn size_limit_and_leader_changes_match_etcd() {
         let address = ([127, 0, 0, 1], 0).into();

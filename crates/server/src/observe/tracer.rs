@@ -1,7 +1,7 @@
 //! Records this server's actions for the tracing server, if tracing is enabled.
 //!
-//! The lanes are unaware of tracing. The edge converts their normal outputs (peer frames and
-//! events) to trace actions, and attaches a tracing token to outgoing frames.
+//! The replica is unaware of tracing. The server's IO layer converts its normal outputs (peer
+//! frames and events) to trace actions, and attaches a tracing token to outgoing frames.
 //!
 //! Invariant: recording never blocks and leaves no gaps, as `kvraft-recorder` guarantees.
 //!
@@ -35,21 +35,23 @@ pub(crate) struct Tracer {
 /// State for detecting changes since the last record.
 #[derive(Default)]
 struct State {
-    /// The last token from each peer, so that a frame retried after a full inbox is recorded once.
+    /// The last trace token from each peer. It detects a frame that is delivered again because the
+    /// inbox was full, so that the frame is recorded only once.
     last_tokens: BTreeMap<MemberId, Bytes>,
-    /// The last recorded members, initially those at startup.
+    /// The member ids in the last traced membership change, or at startup if there was none.
     first_members: Option<Vec<u64>>,
-    /// The match position that this server has reported to each peer, according to the trace.
+    /// The highest match index in the traced responses that this server sent to each peer.
     sent_matches: describe::Matched,
-    /// The match position that each peer has reported, according to the trace.
+    /// The highest match index in the traced responses that this server received from each peer.
     received_matches: describe::Matched,
 }
 
-/// The first byte of a frame with a token. No other frame kind uses this value.
+/// The first byte of a frame that carries a trace token. No other frame kind uses this value.
 const KIND_TRACED: u8 = 0xf5;
 
 impl Tracer {
-    /// `own_trace` identifies this run of the server.
+    /// Creates a server's tracer. `own_trace` is the trace id for this run's actions that belong to
+    /// no client.
     pub(crate) fn new(
         identity: &str,
         cluster: ClusterId,
@@ -153,18 +155,19 @@ impl Tracer {
         })
     }
 
-    /// Records a response, and returns the base64 token to attach to it.
+    /// Records a response, and returns the base64 trace token to attach to it.
     pub(crate) fn on_response(&self, trace: u64, action: &Action) -> Option<String> {
         self.outbox.with(|buffer| {
             buffer.record(trace, action);
-            // Only a tracing client gets a token.
+            // Return a trace token only if the client sent one, in which case `trace` is the
+            // client's trace.
             let token = (trace != self.own_trace).then(|| buffer.token(trace))??;
             Some(token.to_base64())
         })
     }
 }
 
-/// Prepends a token to a frame, unless the result would be too large.
+/// Prepends a trace token to a frame, unless the result would be too large.
 fn wrap(token: &[u8], frame: Bytes) -> Bytes {
     match u16::try_from(token.len()) {
         Ok(size) if 3 + token.len() + frame.len() <= limits::FRAME_SIZE_BYTES_MAX => {

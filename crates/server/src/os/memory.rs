@@ -1,7 +1,8 @@
 //! Process-wide memory settings.
 
-/// Disables transparent huge pages. Each turn allocates and frees buffers of a few hundred
-/// kilobytes, and the kernel would zero 2 MiB for each: a sixth of a put's CPU time.
+/// Disables transparent huge pages. Each batch of inputs allocates and frees buffers of a few
+/// hundred kilobytes. With huge pages, the kernel zeroes 2 MiB for each buffer, which costs a sixth
+/// of a put's CPU time.
 pub fn use_small_pages() {
     #[cfg(target_os = "linux")]
     if let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {

@@ -37,7 +37,7 @@ pub struct Output {
     shared: Arc<Shared>,
 }
 
-// Part of the public API, but not derived automatically through `parking_lot`'s locks.
+// Unwind safety is part of the public API, but `parking_lot`'s locks prevent the automatic impls.
 impl std::panic::UnwindSafe for Output {}
 impl std::panic::RefUnwindSafe for Output {}
 
@@ -258,7 +258,8 @@ mod tests {
         text
     }
 
-    /// The reader is blocked until the buffer has overflowed by far.
+    /// Lines that overflow the buffer while the destination is blocked are dropped, and a message
+    /// reports their count.
     #[test]
     fn dropped_lines_are_counted() {
         let (output, allow, read) = output();
@@ -278,7 +279,7 @@ mod tests {
         assert_eq!(read_until(&read, "after\n"), "after\n");
     }
 
-    /// The disk is full in the middle of a line, and later has space again.
+    /// If the disk fills up in the middle of a line, the rest is written once there is space again.
     #[test]
     fn partly_written_line_is_completed() {
         let (output, allow, read) = output();

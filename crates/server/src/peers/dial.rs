@@ -155,8 +155,8 @@ async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
 }
 
 /// The times at which a peer first claimed that this server was superseded or removed, and so must
-/// exit. A single claim may be stale: the peer may be behind, or may not have noticed a disconnect
-/// yet. An accepted greeting resets the claims.
+/// exit. A single claim may be stale: the peer's log may be behind, or the peer may not have
+/// noticed yet that another process has disconnected. An accepted greeting resets the claims.
 #[derive(Default)]
 struct Claims {
     superseded: Option<Instant>,
@@ -164,8 +164,9 @@ struct Claims {
 }
 
 impl Claims {
-    /// Records a claim, and emits an event once it has persisted long enough. Other errors do not
-    /// reset a removal claim, because they may come from another of the peer's addresses.
+    /// Records a peer's claim that this server was superseded or removed, and emits an event once
+    /// the peer has repeated it for long enough. Other errors do not reset a removal claim, because
+    /// they may come from another of the peer's addresses.
     fn record(&mut self, net: &Net, peer: &Peer, problem: &DialError) {
         match problem {
             DialError::Superseded { incarnation } => {

@@ -71,12 +71,13 @@ pub(super) struct Hello {
     pub(super) incarnation: u64,
     pub(super) kind: ConnectionKind,
     pub(super) features: u64,
-    /// The dialer's addresses, for peers that do not know it yet. Empty before
-    /// [`PROTOCOL_MEMBERS`].
+    /// The dialer's addresses, so that a peer that does not know the dialer yet can dial it back.
+    /// Empty in protocol versions before [`PROTOCOL_MEMBERS`].
     pub(super) addresses: Vec<String>,
-    /// The lease read settings, if enabled. `None` before [`PROTOCOL_LEASE`].
+    /// The lease read settings, if enabled. `None` in protocol versions before [`PROTOCOL_LEASE`].
     pub(super) lease: Option<LeaseTerms>,
-    /// The data that identifies the dialer's cluster. `None` before [`PROTOCOL_IDENTITY`].
+    /// The data that identifies the dialer's cluster. `None` in protocol versions before
+    /// [`PROTOCOL_IDENTITY`].
     pub(super) identity: Option<Box<PeerIdentity>>,
 }
 
@@ -91,7 +92,7 @@ pub struct LeaseTerms {
 }
 
 impl LeaseTerms {
-    /// Formats the terms with the names of the configuration keys.
+    /// Formats the lease read settings, using the names of their configuration keys.
     pub(super) fn describe(terms: Option<Self>) -> String {
         match terms {
             None => "lease-reads = false".to_owned(),
@@ -115,7 +116,8 @@ pub(super) enum HelloError {
 }
 
 impl Hello {
-    /// Creates a greeting that cannot displace an existing connection, as its incarnation is 0.
+    /// Creates a greeting with incarnation 0, so that its connection never replaces one of a
+    /// running server.
     pub(super) fn new(cluster: ClusterId, from: MemberId, to: MemberId) -> Self {
         Self {
             protocol_min: PROTOCOL_MIN,

@@ -50,7 +50,8 @@ fn identity_from_list(
     member: MemberId,
     Introduction { index, list }: &Introduction,
 ) -> PeerIdentity {
-    // Before the first configuration entry, the list is the one that the server started with.
+    // At index 0, the list is the server's initial membership. A server that joined lists itself as
+    // a learner, so a list without learners comes from an initial member.
     let is_founder = *index == Index::ZERO && list.members.iter().all(|it| !it.is_learner);
     let mut identity = PeerIdentity { member, is_founder, ..PeerIdentity::default() };
     for listed in &list.members {
@@ -74,7 +75,8 @@ pub(super) async fn check_callee(
 ) -> Result<(), DialError> {
     let Some(own) = net.events.identity() else { return Ok(()) };
     let described = describe(address, member, net.config.tls.as_deref()).await?;
-    // A server with other ids refuses the handshake, and logs the reason.
+    // Check only a server with the expected cluster id and member id. Any other server rejects the
+    // handshake itself, and logs the reason.
     let has_same_ids =
         |it: &Description| (it.cluster, it.identity.member) == (net.config.cluster, member);
     match described.filter(has_same_ids).map(|it| own.check(&it.identity, Contact::Dialed)) {
@@ -95,7 +97,8 @@ pub(super) fn is_foreign_cluster(
     matches!(verdict, Some(Verdict::Reject(_)))
 }
 
-/// Stores a caller with another cluster id, so that a sole founding member can query it.
+/// Remembers the sender of `hello` if it has another cluster id. A new server that lists only
+/// itself as a member has no other server to query for an existing cluster.
 pub(super) fn record_rejected_caller(net: &Net, hello: &Hello) {
     if hello.cluster != net.config.cluster {
         *net.rejected_caller.lock() = Some((hello.from, hello.addresses.clone()));
@@ -141,7 +144,8 @@ async fn check_caller(net: &Net, hello: &Hello) -> Verdict {
 }
 
 /// Checks a caller whose build sends no identity, by fetching its member list. The addresses in its
-/// greeting are tried first, since the `known` ones may lead to the real member with that id.
+/// greeting are tried first: if the caller is from another cluster, the `known` addresses lead to
+/// this cluster's member with the same id instead.
 async fn check_older_caller(
     net: &Net,
     hello: &Hello,
@@ -153,7 +157,8 @@ async fn check_older_caller(
         return Verdict::Accept;
     }
     let tls = net.config.tls.as_deref();
-    // An address that drops packets must leave time for the fallback within the handshake.
+    // Use half the handshake timeout, so that there is time to try the `known` addresses if the
+    // caller's addresses do not respond.
     let timeout = super::HANDSHAKE_TIMEOUT / 2;
     for addresses in [&hello.addresses[..], known] {
         let mut answers: FuturesUnordered<_> = addresses

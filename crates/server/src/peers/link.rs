@@ -47,9 +47,10 @@ pub(super) struct Peer {
 /// The candidate addresses of a peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Addresses {
-    /// From the membership or the configuration, most likely first.
+    /// The addresses from the membership or the settings, in the order in which to dial them.
     pub(super) known: Vec<String>,
-    /// From the peer's own greeting, since the known addresses may be wrong or stale.
+    /// The addresses from the peer's own greeting. They are dialled too, since `known` may be wrong
+    /// or stale.
     pub(super) advertised: Vec<String>,
 }
 
@@ -60,12 +61,12 @@ pub(super) enum PeerStatus {
     Member,
     /// Connected, but not in the configuration.
     Guest {
-        /// The time at which the guest is dropped, unless it is still connected.
+        /// The time at which this peer is forgotten, unless it is still connected.
         until: time::Instant,
     },
     /// Removed from the configuration, but still receiving its last messages.
     Leaving {
-        /// The time at which its connections close.
+        /// The time at which the removed peer's connections are closed.
         until: time::Instant,
     },
 }
@@ -74,9 +75,10 @@ pub(super) enum PeerStatus {
 struct State {
     /// The outgoing control connection is up.
     outgoing: bool,
-    /// The current incoming connection of each kind: its number, and the token that closes it.
+    /// The current incoming connection of each kind: its sequence number, and the cancellation
+    /// token that closes it.
     incoming: [Option<(u64, CancellationToken)>; 2],
-    /// The incarnation of the process that opened them.
+    /// The incarnation of the peer process that opened the incoming connections.
     incarnation: u64,
     incoming_count: u64,
     /// The last reported connection state.
@@ -200,14 +202,16 @@ impl Peer {
         }
     }
 
-    /// Returns the incarnation of a later process that is connected as this member, if any.
+    /// Returns the incarnation of the process that is connected as this member, if it is newer than
+    /// `incarnation`.
     pub(super) fn successor_of(&self, incarnation: u64) -> Option<u64> {
         let state = self.state.lock();
         (state.has_incoming() && incarnation < state.incarnation).then_some(state.incarnation)
     }
 
-    /// Registers an accepted incoming connection. Returns its number, and the token that closes
-    /// it. Returns `None` if a later process has connected in the meantime.
+    /// Registers an accepted incoming connection. Returns its sequence number, and the cancellation
+    /// token that closes it. Returns `None` if a newer process of the same member has connected in
+    /// the meantime.
     pub(super) fn incoming_up(
         &self,
         kind: ConnectionKind,

@@ -136,7 +136,8 @@ impl PeerConfig {
             incarnation,
             listen,
             peers,
-            // Ping about as often as heartbeats are sent, since a peer may have a shorter timeout.
+            // Ping about as often as heartbeats are sent, since a peer's silence timeout may be
+            // shorter than this server's.
             ping_interval: (silence_max / 4).min(heartbeat_interval.max(PING_INTERVAL_MIN)),
             silence_max,
             linger: silence_max * 4,
@@ -279,14 +280,15 @@ pub(crate) trait PeerListener: Send + Sync + 'static {
     /// Called after frames are delivered. Unlike `on_event`, it holds none of this module's locks.
     fn delivered(&self) {}
 
-    /// The data that identifies this server's cluster. Without it, only ids are compared.
+    /// Returns the data that identifies this server's cluster. With `None`, the handshake compares
+    /// only the cluster id and member ids.
     fn identity(&self) -> Option<PeerIdentity> {
         None
     }
 
-    /// Whether this server is a founding member with an empty log. Such a server accepts a removal
-    /// claim immediately: it has no data to lose, and could otherwise found a second cluster with
-    /// others.
+    /// Whether this server is a founding member with an empty log. Such a server immediately
+    /// believes a peer that reports its removal: it has no data to lose, and could otherwise found
+    /// a second cluster with others.
     fn is_new_founder(&self) -> bool {
         false
     }
@@ -300,7 +302,7 @@ impl<F: Fn(PeerEvent) -> bool + Send + Sync + 'static> PeerListener for F {
 
 type Events = Arc<dyn PeerListener>;
 
-/// Short heartbeat intervals do not reduce the ping interval below this.
+/// Lower bound on the ping interval that is derived from the heartbeat interval.
 const PING_INTERVAL_MIN: Duration = Duration::from_millis(250);
 
 /// State shared by all tasks.

@@ -36,15 +36,16 @@ pub async fn probe_peer(
 ) -> bool {
     let answer = time::timeout(patience, ask(address, None, &Hello::new(cluster, from, to))).await;
     match answer {
-        // `Superseded`, `Removed` and `OtherTerms` also come only from the requested member of this
-        // cluster.
+        // `Superseded`, `Removed` and `OtherTerms` also prove that the member is alive: a server
+        // sends them only if the cluster id and member id match.
         Ok(Ok(
             HelloResponse::Welcome { .. }
             | HelloResponse::Superseded { .. }
             | HelloResponse::Removed { .. }
             | HelloResponse::OtherTerms { .. },
         )) => true,
-        // A TLS server cannot be identified. Counting it is safer than abandoning a live cluster.
+        // Without certificates, the probe cannot identify a TLS server. Assume that it is the
+        // member, which is safer than abandoning a live cluster.
         Ok(Err(DialError::NeedsTls)) => true,
         Ok(Ok(HelloResponse::Refused { .. } | HelloResponse::Members(..)) | Err(_)) | Err(_) => {
             false
@@ -69,9 +70,9 @@ pub async fn ask_members(address: &str, tls: &TlsSettings) -> Result<Option<Intr
     }
 }
 
-/// Handles a greeting for another member at this server's address, which may mean that this server
-/// was replaced. A founder with an empty log then checks the sender's member list for its own
-/// removal.
+/// Handles a greeting that is addressed to another member, which may mean that this server was
+/// replaced. If this server is an initial member with an empty log, it fetches the sender's member
+/// list to check whether it was removed.
 pub(super) async fn ask_if_replaced(net: &Net, greeting: &Hello) {
     let config = &net.config;
     if greeting.cluster != config.cluster || !net.events.is_new_founder() {

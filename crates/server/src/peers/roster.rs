@@ -10,8 +10,9 @@
 //! - a peer is removed, or notified of its removal, only on the basis of a committed, non-joint
 //!   configuration. Such a configuration is never undone, and its used ids are never reused. Acting
 //!   on any other configuration could cut off a legitimate leader whose log lacks the change;
-//! - a guest is a server of this cluster that is not known to be removed. It is trusted no more
-//!   than any peer. The number of guests is bounded, and a disconnected guest is forgotten.
+//! - a guest is a server of this cluster that is neither in the configuration nor known to be
+//!   removed. It is trusted no more than any peer. The number of guests is bounded, and a
+//!   disconnected guest is forgotten.
 //!
 //! [`PeerConfig::linger`]: super::PeerConfig::linger
 
@@ -31,8 +32,8 @@ use crate::observe::logs::hex;
 /// This server's view of the cluster's members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Peers {
-    /// Each member's `host:port` addresses, most likely first. This server advertises its own
-    /// entry.
+    /// Each member's `host:port` addresses, in the order in which to dial them. The entry for this
+    /// server holds the addresses that it advertises.
     pub addresses: BTreeMap<MemberId, Vec<String>>,
     /// The index of the latest committed, non-joint configuration. All its members are in
     /// `addresses`, so a missing id up to `id_max` was permanently removed. With `None`, no member
@@ -47,7 +48,7 @@ pub struct Peers {
 /// The member list for a server that wants to join.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Introduction {
-    /// The log index of the listed configuration. Higher is newer.
+    /// The log index of the configuration in `list`. A higher index means a newer list.
     pub index: Index,
     /// The members, with addresses as `host:port`, and the cluster's id in the header.
     pub list: MemberListResponse,
@@ -77,7 +78,8 @@ pub(super) enum Admission {
     Refused(String),
 }
 
-/// Maximum number of guests: as many as one membership change can add.
+/// Maximum number of connected peers that are not in this server's configuration. One membership
+/// change can add at most this many members.
 const GUEST_COUNT_MAX: usize = limits::VOTERS_MAX + limits::LEARNERS_MAX;
 
 impl Net {
@@ -137,7 +139,8 @@ impl Net {
         peer
     }
 
-    /// Decides whether to admit the sender of a greeting, and adds an unknown one as a guest.
+    /// Decides whether to admit the sender of a greeting, and adds an unknown sender as a temporary
+    /// peer (`PeerStatus::Guest`).
     pub(super) fn admit(self: &Arc<Self>, hello: &Hello) -> Admission {
         let id = hello.from;
         if id == self.config.me {
@@ -165,8 +168,7 @@ impl Net {
             return Admission::Refused(format!("member {id:x} is unknown and has no address"));
         }
         if guests >= GUEST_COUNT_MAX {
-            let text =
-                format!("member {id:x} is unknown, and {guests} unknown peers are the limit");
+            let text = format!("member {id:x} is unknown; limit of {guests} unknown peers reached");
             return Admission::Refused(text);
         }
         let status = PeerStatus::Guest { until: Instant::now() + self.config.linger };

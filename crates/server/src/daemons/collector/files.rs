@@ -12,7 +12,8 @@ use tokio::{sync::mpsc, time::MissedTickBehavior};
 
 use super::{CollectorError, nodes::Batch};
 
-/// Half of the one second within which records are guaranteed to reach the files.
+/// Interval between flushes. Records are guaranteed to reach the files within a second, so this is
+/// half of that.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// One output file. Its errors name the path.

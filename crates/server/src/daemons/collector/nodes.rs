@@ -26,7 +26,8 @@ struct Node {
     clock: VectorClock,
     /// The id of the node's latest connection, the only one that may send records.
     session: u64,
-    /// The number of its connections that are open, or that were closed by server shutdown.
+    /// The number of the node's open connections. Those that the tracing server closes at shutdown
+    /// still count as open.
     connection_count: usize,
     /// The node's highest sequence number that appears in another node's vector clock.
     known_by_others: u64,
@@ -58,24 +59,25 @@ impl Nodes {
         node.budget = FILLED_SIZE_BYTES_MAX;
         let mut clock = node.clock.clone();
         let own = clock.get(identity);
-        // Trust other nodes' clocks only up to the number of records that a killed node could have
-        // buffered.
+        // Resume after the node's highest record number in other nodes' clocks. Skip at most
+        // `FILLED_MAX` numbers, since a killed node cannot have buffered more records.
         let known = node.known_by_others.max(own);
         let bound = if own == 0 { known } else { own.saturating_add(FILLED_MAX) };
         clock.set(&identity.into(), known.min(bound));
         Ok((self.session_last, clock))
     }
 
-    /// Records that a connection of this node ended before server shutdown.
+    /// Records that a connection of the node `identity` has closed. Not called for connections that
+    /// the tracing server closes at shutdown.
     pub(super) fn disconnect(&mut self, identity: &str) {
         if let Some(node) = self.nodes.get_mut(identity) {
             node.connection_count = node.connection_count.saturating_sub(1);
         }
     }
 
-    /// Returns placeholders for records that other nodes reference, but that a killed node never
-    /// sent. ShiViz rejects a file without them. Connected nodes get none, because they keep their
-    /// unsent records for the next tracing server.
+    /// Returns placeholders for records that a killed node never sent, but that other nodes' vector
+    /// clocks refer to. ShiViz rejects a file with such missing records. Connected nodes get none,
+    /// because they keep their unsent records for the next tracing server.
     pub(super) fn final_placeholders(&mut self) -> Batch {
         let mut batch = Vec::new();
         for (identity, node) in &mut self.nodes {
@@ -138,7 +140,8 @@ impl Node {
         let size_bytes = RECORD_SIZE_BYTES + COUNT_SIZE_BYTES * self.clock.len() as u64;
         let budget = self.budget.checked_sub(missing.saturating_mul(size_bytes));
         let Some(budget) = budget.filter(|_| missing <= FILLED_MAX) else {
-            // Leave a gap, which the verifier reports.
+            // Too many placeholders would be needed. Leave the gap, which the trace verifier
+            // reports.
             return;
         };
         self.budget = budget;

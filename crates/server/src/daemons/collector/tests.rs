@@ -103,7 +103,8 @@ async fn lost_records_leave_no_gap() {
     let (mut two, _) = Link::open(&collector, "server2").await;
     let (mut first, mut second) = (Tracer::new("server1"), Tracer::new("server2"));
     one.send(&noops(&mut first, 2)).await;
-    // Two unsent records, and a token that only server2 receives.
+    // server1 creates two records and a trace token, but sends no record to the tracing server.
+    // server2 receives the token, so its clock refers to those records.
     noops(&mut first, 2);
     let (token, _) = first.generate_token(1);
     two.send(&[second.receive_token(&token)]).await;

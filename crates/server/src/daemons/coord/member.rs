@@ -34,10 +34,11 @@ use crate::{
 /// Delay between attempts.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Timeout for the coordinator's response to a server that has data.
+/// How long a running server waits for the coordinator to accept its join request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Maximum time that a traced server waits for its first token before it joins.
+/// Maximum time that a server waits until it can create trace tokens, before it joins the
+/// coordinator.
 const TOKEN_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// Leader failure hints are ignored for this long after one has been handled.
@@ -255,20 +256,22 @@ impl CoordinatorLink {
             let became_leader = !std::mem::replace(&mut is_leading, report.leads) && report.leads;
             if is_requested {
                 let LogEnd { term, index: log_idx } = report.last;
-                // The action's token is empty, because the real one is created after recording.
+                // Leave the action's `token` field empty: the trace token is created only after the
+                // action is recorded.
                 let token = Some(String::new());
                 let action = Action::ServerLogState { server_id, term, log_idx, token };
                 let token = self.record_with_token(&action);
                 send(&mut writer, token, &ToCoordinator::LogState(report)).await?;
             } else {
-                // With a token, the trace shows the coordinator's reaction after `BecameLeader`.
+                // Attach a trace token to a new leader's first report, so that the trace orders the
+                // coordinator's reaction after `BecameLeader`.
                 let token = if became_leader { self.tracer.token() } else { None };
                 send(&mut writer, token, &ToCoordinator::Report(report)).await?;
             }
         }
     }
 
-    /// Records a failure as handled once another server is leader.
+    /// Traces the reported leader failure as handled, once another server has become leader.
     fn trace_failover(&self, pending: &Pending, report: &Report) {
         let failed_server_id = pending.failed.load(Ordering::Relaxed);
         let has_leader = report.leader.is_some_and(|leader| leader != failed_server_id);
@@ -310,14 +313,14 @@ impl CoordinatorLink {
                     self.driver.on_leader_suspected();
                 }
                 ToServer::Refused(why) => return Err(io::Error::other(why)),
-                // This server's data directory already determines its identity.
+                // Ignore join responses: this server already has its ids from its data directory.
                 ToServer::Welcome(_) | ToServer::Joined {} => {}
             }
         }
         Err(closed_error())
     }
 
-    /// Records an action, and returns the token for the message that reports it.
+    /// Records an action, and returns the trace token for the message that reports it.
     fn record_with_token(&self, action: &Action) -> Option<String> {
         self.tracer.record(action);
         self.tracer.token()
@@ -338,14 +341,14 @@ async fn send(
     write_line(writer, &with_token(token, &encode(message))).await
 }
 
-/// Waits until the coordinator accepts this server, and returns the token of that message.
+/// Waits until the coordinator accepts this server, and returns the trace token of the acceptance.
 async fn wait_until_accepted(reader: &mut LineReader) -> io::Result<Option<String>> {
     loop {
         let line = reader.read(decode::<ToServer>).await?.ok_or_else(closed_error)?;
         match line.content {
             ToServer::Joined {} => return Ok(line.token),
             ToServer::Refused(why) => return Err(io::Error::other(why)),
-            // The server is not reporting yet, so other messages are ignored.
+            // Ignore other messages: this server sends no reports until it is accepted.
             _ => {}
         }
     }

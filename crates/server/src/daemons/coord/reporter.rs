@@ -18,12 +18,12 @@ impl OptionalTracer {
         }
     }
 
-    /// Returns a base64 token for an outgoing message.
+    /// Returns a base64 trace token for an outgoing message.
     pub(super) fn token(&self) -> Option<String> {
         self.0.as_ref().and_then(|tracer| tracer.outbox.token(tracer.own_trace))
     }
 
-    /// Records the token of an incoming message.
+    /// Records the trace token of an incoming message.
     pub(super) fn receive(&self, token: Option<&str>) {
         if let Some(tracer) = &self.0 {
             tracer.outbox.receive(token);
@@ -68,7 +68,8 @@ pub(super) fn trace_action(event: &Event) -> Option<Action> {
             Action::NewClusterView { view }
         }
         Event::NewLeader(id) => Action::LeaderReconfigDone { server_id: *id },
-        // The token is created after its record, so the field is empty, as in append requests.
+        // Leave the `token` field empty, as in append requests: the trace token is created only
+        // after the action is recorded.
         Event::LogStateAsked(id) => {
             Action::ServerLogStateRequest { server_id: *id, token: Some(String::new()) }
         }
@@ -91,7 +92,7 @@ pub(super) fn trace_action(event: &Event) -> Option<Action> {
     })
 }
 
-/// Describes a server with the field names of KVRaft (Go).
+/// Describes a server with the field names that the Go implementation of KVRaft uses.
 fn peer(entry: &MemberEntry) -> serde_json::Value {
     serde_json::json!({
         "ServerId": entry.id,

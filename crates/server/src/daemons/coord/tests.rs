@@ -97,15 +97,16 @@ impl FakeServer {
         Report { term: 1, leads, leader: Some(1), last, ..Report::default() }
     }
 
-    /// Returns the next message, and whether it had a token.
+    /// Returns the next message, and whether it had a trace token.
     async fn receive(&mut self) -> (ToServer, bool) {
         let line = self.reader.read(decode::<ToServer>).await.unwrap().unwrap();
         (line.content, line.token.is_some())
     }
 }
 
-/// The trace from the first join to the leader failure hint has the actions of KVRaft (Go) in
-/// order, with tokens, and with no gaps in the clocks.
+/// The trace from the first join to the leader failure hint has the same actions, in the same
+/// order, as the Go implementation of KVRaft. Messages carry trace tokens, and the vector clocks
+/// have no gaps.
 #[tokio::test]
 async fn leader_failure_is_traced() {
     let directory = tempfile::tempdir().unwrap();
@@ -124,8 +125,8 @@ async fn leader_failure_is_traced() {
         ..CoordConfig::default()
     };
     let coordinator = CoordServer::start(config, "token".into(), |_| {}).await.unwrap();
-    // No tokens are issued until the tracing server has responded. A record in its file shows that
-    // it has.
+    // The coordinator issues no trace tokens until the tracing server has responded. Wait for its
+    // first record in the trace file, which proves that.
     let trace = || std::fs::read_to_string(&output_file).unwrap_or_default();
     until(async || trace().contains("CoordStart")).await;
     let mut servers = Vec::new();

@@ -20,7 +20,8 @@ pub(super) struct Content {
     /// `None` until the file is opened for the first time.
     file: Option<RealFile>,
     size: u64,
-    /// The smallest size since the last sync. The real file's bytes before it are still valid.
+    /// The smallest size that the file has had since the last sync. The real file's bytes below
+    /// this offset have not been truncated away.
     valid: u64,
     dirty: BTreeMap<u64, Block>,
 }

@@ -148,7 +148,8 @@ fn recreation_waits_for_sync() {
     assert_eq!(read(&open(dir.path()), "a"), b"");
 }
 
-/// Random writes, resizes, syncs and losses of one file agree with a model of two byte strings.
+/// Under random writes, resizes, syncs and power losses, one file matches a model of its visible
+/// and its durable content.
 #[test]
 fn content_agrees_with_a_model() {
     let dir = tempfile::tempdir().unwrap();
@@ -191,8 +192,8 @@ fn content_agrees_with_a_model() {
     }
 }
 
-/// Random name changes, syncs and losses in one directory agree with a model: one map of the
-/// visible files and one of the durable files.
+/// Under random directory changes, syncs and power losses, one directory matches a model: one map
+/// of the visible files and one of the durable files.
 #[test]
 fn names_agree_with_a_model() {
     let dir = tempfile::tempdir().unwrap();

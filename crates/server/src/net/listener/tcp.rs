@@ -10,7 +10,8 @@ use std::{
 
 use socket2::{Domain, Socket, Type};
 
-/// After a restart, all clients connect at once. The standard library's backlog is only 128.
+/// The listen backlog. It exceeds the standard library's 128, because all clients connect at once
+/// after a restart.
 pub(super) const BACKLOG: i32 = 4096;
 
 /// Returns a non-blocking listener, and `address` with the port that was actually bound.
@@ -101,7 +102,8 @@ mod tests {
         TcpStream::connect((Ipv4Addr::LOCALHOST, port)).unwrap();
     }
 
-    /// A client that does not fit into the backlog retries only after a second or more.
+    /// The backlog must hold a burst of clients, because a client that does not fit retries only
+    /// after a second or more.
     #[tokio::test]
     async fn backlog_holds_a_burst_of_clients() {
         let (_listener, address) = bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();

@@ -16,7 +16,8 @@ struct Count {
     reads: u64,
     writes: u64,
     size_bytes: u64,
-    /// The rank of the name that this one evicted: an upper bound on the undercount.
+    /// The `rank()` of the entry that was evicted to make room for this one. It is an upper bound
+    /// on this name's uncounted requests.
     missing: u64,
 }
 

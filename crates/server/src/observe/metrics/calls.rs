@@ -63,7 +63,8 @@ pub(crate) struct Calls {
 struct Method {
     kind: &'static str,
     started: Counter,
-    /// Messages on streams. Those of unary calls follow from `started` and `handled`.
+    /// Message counts of streaming calls. For unary calls, they are derived from `started` and
+    /// `handled`.
     stream_received: Counter,
     stream_sent: Counter,
     /// Completed calls by status code.

@@ -13,7 +13,8 @@ use super::Registry;
 static VERSION: HeaderName = HeaderName::from_static("client-api-version");
 
 const UNKNOWN: &str = "unknown";
-/// Exceeds the number of minor releases of etcd 3.
+/// Maximum number of client versions that are tracked. It exceeds the number of minor releases of
+/// etcd 3.
 const VERSION_COUNT_MAX: usize = 16;
 const VERSION_SIZE_BYTES_MAX: usize = 16;
 
@@ -82,7 +83,8 @@ mod tests {
             format!("{name},type=\"stream\"}} {streams}\n{name},type=\"unary\"}} {unary}\n")
         };
         assert!(page.contains(&samples("3.7", 1, 1)), "{page}");
-        // Six calls without a valid version, plus all that found no free slot.
+        // Counted as unknown: six calls without a valid version, and those whose version exceeded
+        // `VERSION_COUNT_MAX` tracked versions.
         let left = 100 - (VERSION_COUNT_MAX as u64 - 1);
         assert!(page.ends_with(&samples(UNKNOWN, 6 + left, 0)), "{page}");
         assert_eq!(page.lines().count(), 2 + 2 * (VERSION_COUNT_MAX + 1));

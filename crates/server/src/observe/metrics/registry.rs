@@ -80,7 +80,8 @@ impl Registry {
     }
 }
 
-/// A fixed list of series. Unlike the library's `Family`, it has no lock and is listed when empty.
+/// A fixed list of series. Unlike the library's `Family`, it has no lock, and appears in a scrape
+/// even if it has no series.
 #[derive(Debug)]
 struct FixedFamily<M>(Vec<(Labels, M)>);
 

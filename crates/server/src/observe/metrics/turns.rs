@@ -1,4 +1,4 @@
-//! Metrics derived from the inputs, outputs and timing of the core's turns.
+//! Metrics derived from the inputs, outputs and timing of each batch that the driver processes.
 
 use std::{
     sync::{Arc, atomic::AtomicU64},
@@ -59,17 +59,18 @@ pub(crate) struct ApplyStep {
     pub(crate) is_applying: bool,
 }
 
-/// Observes the turns of the core, which owns it.
+/// Derives metrics from each turn, in which the driver's `Core` processes one batch of inputs. The
+/// `Core` owns this observer.
 pub(crate) struct TurnObserver {
     metrics: Arc<Metrics>,
     applied: Index,
-    /// The total number of leases revoked by clients, as of the previous turn.
+    /// The total number of leases revoked by clients, as of the previous batch of inputs.
     revoked_leases: u64,
     /// Time spent on the entry that is partly applied.
     apply_time: Duration,
-    /// Leases that ended in this turn.
+    /// Leases that ended during the current batch of inputs.
     ended_leases: u64,
-    /// The start of the previous turn, and the number of followers after it.
+    /// The time at which the previous batch of inputs began, and the number of followers after it.
     last_turn: (Instant, usize),
 }
 
@@ -86,8 +87,8 @@ impl TurnObserver {
     }
 
     pub(crate) fn on_begin(&mut self, now: Instant, inputs: &[NodeIn]) {
-        // A leader runs a turn for every heartbeat, so a gap of two intervals means a late
-        // heartbeat.
+        // A leader is stepped at least once per heartbeat interval, so a gap of more than two
+        // intervals means that a heartbeat is late.
         let (last, followers) = self.last_turn;
         if now.since(last) > self.metrics.heartbeat_interval * 2 {
             self.metrics.turns.late_heartbeats.inc_by(followers as u64);
@@ -96,7 +97,8 @@ impl TurnObserver {
         inputs.iter().for_each(|input| self.metrics.peers.on_input(input));
     }
 
-    /// `status` is called only when a snapshot transfer ends.
+    /// Updates the metrics from a batch of outputs. `status` is called only when a snapshot
+    /// transfer ends.
     pub(crate) fn on_outputs(&mut self, outputs: &[LaneOutput], status: impl Fn() -> Status) {
         for output in outputs {
             match output {
@@ -122,7 +124,8 @@ impl TurnObserver {
         }
     }
 
-    /// `followers` is `None` unless this member is the leader. `revoked_leases` is a running total.
+    /// Updates the lease metrics after a batch of inputs. `followers` is `None` unless this member
+    /// is the leader. `revoked_leases` is a running total.
     pub(crate) fn on_end(&mut self, followers: Option<usize>, revoked_leases: u64) {
         self.last_turn.1 = followers.unwrap_or(0);
         let ended = std::mem::take(&mut self.ended_leases);
@@ -148,7 +151,8 @@ mod tests {
     fn slices_of_one_entry_add_up_to_a_slow_apply() {
         let metrics = metrics();
         let mut observer = TurnObserver::new(Arc::clone(&metrics), Index(1));
-        // A slow read, a quick entry, and an entry in two slices.
+        // A slow step that applies no entry, an entry that is applied quickly, and an entry that is
+        // applied in two steps, which together count as slow.
         for (ms, applied, is_applying, expected) in
             [(500, 1, false, 0), (60, 2, false, 0), (60, 2, true, 0), (60, 3, false, 1)]
         {

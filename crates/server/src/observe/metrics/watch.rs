@@ -8,7 +8,7 @@ use prost::encoding::{decode_key, decode_length_delimiter};
 
 use super::Registry;
 
-/// Updated by the watch task and by the streams.
+/// Watch metrics, updated by the watch task and by the gRPC watch streams.
 #[derive(Default)]
 pub(crate) struct WatchCounts {
     slow_watchers: Gauge<u64, AtomicU64>,

@@ -16,9 +16,9 @@ use kvraft_trace::{
     token::Token,
 };
 
-/// The match position for each peer, in one direction, according to the responses in the trace.
+/// The highest term and match index in the traced responses sent to, or received from, each peer.
 ///
-/// A heartbeat response is recorded if it advances this position. Leaders can commit on such a
+/// A heartbeat response is recorded only if it advances them. A leader can commit on such a
 /// response, so without it the trace would not show why an entry is committed.
 #[derive(Debug, Default)]
 pub(super) struct Matched(BTreeMap<MemberId, (Term, Index)>);
@@ -33,8 +33,8 @@ impl Matched {
         has_advanced
     }
 
-    /// Resets a peer's position after a response was sent without a token, so that the next one is
-    /// recorded.
+    /// Forgets a peer's match index after a response was sent without a trace token, so that the
+    /// next response is recorded.
     pub(super) fn forget(&mut self, peer: MemberId) {
         self.0.remove(&peer);
     }
@@ -50,7 +50,8 @@ pub(super) fn sent(
     let forward = Action::ForwardSent { server_id: me.0, to: to.0 };
     frame_actions(frame, forward, |message| {
         Some(match &message.body {
-            // The token is empty, because the real one is created after recording.
+            // Leave the action's `token` field empty: the trace token is created only after the
+            // action is recorded.
             Body::Append { .. } => {
                 Action::AppendEntriesRequestSent(append_request(message, Some(String::new()))?)
             }
@@ -134,7 +135,7 @@ fn append_request(message: &Message, token: Option<String>) -> Option<AppendRequ
     })
 }
 
-/// Describes an Append response, or a heartbeat response that advances the match position.
+/// Describes an Append response, or a heartbeat response that advances the match index.
 fn append_response(
     message: &Message,
     peer: MemberId,
@@ -283,7 +284,8 @@ impl TracedPut {
 /// The trace fields of a client's single-key get.
 #[derive(Clone, Debug)]
 pub(crate) struct TracedGet {
-    /// Set only if the client sends session metadata with its gets.
+    /// The client and operation ids. They have default values unless the get carries session
+    /// metadata.
     info: ClientInfo,
     key: String,
 }

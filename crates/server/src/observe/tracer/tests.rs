@@ -1,4 +1,5 @@
-//! Tests of tracing tokens on frames, of full buffers, and of recording before the clock is known.
+//! Tests of tracing tokens on frames, of full buffers, and of recording before the tracing server
+//! has reported the vector clock.
 
 use kvraft_base::{Entry, EntryKind, Index, Position, Term};
 use kvraft_kv::{Command, Origin, PutRequest, Request};
@@ -27,8 +28,8 @@ fn append() -> Bytes {
     raft_frame(Body::Append { prev: Position::ZERO, commit: Index(0), entries: Vec::new() })
 }
 
-/// Frames are sent unchanged until the clock is known. Afterwards they carry a token, which the
-/// receiver strips.
+/// Frames are sent unchanged until the tracing server has reported the vector clock. Afterwards
+/// they carry a trace token, which the receiver strips.
 #[test]
 fn frames_carry_tokens_once_the_clock_is_known() {
     let tracer = tracer();
@@ -40,13 +41,14 @@ fn frames_carry_tokens_once_the_clock_is_known() {
     let (token, inner) = unwrap(sent);
     assert_eq!(inner, frame);
     let token = Token::decode(&token.unwrap()).unwrap();
-    // CreateTrace, ServerStart, the first Append, the second one, and the token.
+    // Five records follow number 40: `CreateTrace`, `ServerStart`, two Appends, and the creation of
+    // the trace token.
     assert_eq!(token.clock.get("server1"), 45);
     let own: Vec<_> = tracer.outbox.buffer().waiting().map(Record::own).collect();
     assert_eq!(own, [41, 42, 43, 44, 45]);
 }
 
-/// A corrupted frame with a token is either rejected or parsed.
+/// Parsing a corrupted frame with a trace token never panics.
 #[test]
 fn mutated_tokens_do_not_panic() {
     let token =
@@ -78,7 +80,8 @@ fn record_numbers_are_not_reused_after_a_restart() {
     assert_eq!(state.waiting().nth(3).unwrap().clock.get("server2"), 3);
 }
 
-/// Records grow when the initial clock is merged in, and release their full size when acknowledged.
+/// Buffered records grow when the tracing server's vector clock is merged into theirs.
+/// Acknowledging them still frees all buffer space.
 #[test]
 fn acknowledgement_frees_all_space_after_a_clock_merge() {
     let tracer = tracer();

@@ -60,7 +60,7 @@ fn payload(number: u64) -> Bytes {
     Bytes::from(bytes)
 }
 
-/// Keeps both connections to a peer busy from a thread of its own, as the lanes of a server do.
+/// Keeps both connections to a peer busy by sending from a separate thread, as a real server does.
 fn load(net: Arc<PeerNet>, to: MemberId, stop: Arc<AtomicBool>) -> std::thread::JoinHandle<()> {
     std::thread::spawn(move || {
         let mut number = 0;

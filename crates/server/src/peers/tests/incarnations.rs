@@ -32,8 +32,9 @@ async fn newer_incarnation_supersedes_older() {
     let later = start(other, process(8));
     earlier.wait_for(&PeerEvent::Superseded { peer: A, incarnation: 8 }).await;
     until(async || later.net.counts()[&A].connects >= 2).await;
-    // If the two kept replacing each other, the counts would grow. There is no counter of rejected
-    // attempts to wait for, so sleep for several backoff periods instead.
+    // If the two processes kept replacing each other's connections, their `connects` counters would
+    // grow. There is no counter of rejected attempts to wait for, so sleep for several backoff
+    // periods instead.
     let connects = earlier.net.counts()[&A].connects;
     tokio::time::sleep(Duration::from_millis(300)).await;
     assert_eq!(later.net.counts()[&A].connects, 2);

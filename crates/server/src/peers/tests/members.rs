@@ -109,8 +109,9 @@ impl PeerListener for Founder {
     }
 }
 
-/// A server without data accepts a removal claim immediately. If it knows no peers, it learns of
-/// its removal from a server that dials its address to reach its replacement.
+/// A server without data immediately believes a peer that reports its removal. If it knows no
+/// peers, it learns of its removal when a peer dials its address, expecting the member that
+/// replaced it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_founder_is_notified_immediately() {
     for is_replaced in [false, true] {
@@ -133,7 +134,8 @@ async fn removed_founder_is_notified_immediately() {
     }
 }
 
-/// A removal claim may be stale. A server that is accepted again soon afterwards keeps running.
+/// A peer's claim that this server was removed may be stale. If the peer accepts the server again
+/// soon afterwards, the server keeps running.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stale_removal_claim_is_ignored() {
     let ((a, a_at), (b, b_at)) = (listener(), listener());
@@ -142,15 +144,16 @@ async fn stale_removal_claim_is_ignored() {
     let patient =
         PeerConfig { linger: TEST_TIME_MAX, ..impatient(config(B, &[(A, a_at), (B, b_at)])) };
     let mut b = start(b, patient);
-    // Let B receive the removal claim. B emits no event for it until its long `linger` has passed.
+    // Give A time to report that B was removed. B emits no event for that until its long `linger`
+    // has passed.
     tokio::time::sleep(LINGER).await;
     a.net.set_peers(peers_at(&[(A, a_at), (B, b_at)]));
     a.connected(B).await;
     assert_eq!(b.event().await, PeerEvent::Connected { peer: A });
 }
 
-/// A protocol 1 dialer learns of its removal from a generic rejection's text. An uncommitted
-/// removal is never reported.
+/// A removed dialer gets `Removed`, or a generic rejection with an explanatory text if it uses
+/// protocol version 1. An uncommitted removal is never reported.
 #[tokio::test]
 async fn only_committed_removal_is_reported_in_the_dialers_protocol() {
     let (a, at) = listener();
@@ -168,7 +171,8 @@ async fn only_committed_removal_is_reported_in_the_dialers_protocol() {
     let (_, answer) = greet(at, &newer).await;
     let Some(HelloResponse::Refused { reason }) = answer else { panic!("{answer:?}") };
     assert!(reason.contains("is unknown"), "{reason}");
-    // The dialer may be the leader, which has to undo this server's configuration.
+    // Accept an unknown dialer with an address: it may be the leader, which must overwrite this
+    // server's uncommitted configuration.
     let reachable = Hello { addresses: vec!["127.0.0.1:1".to_owned()], ..newer };
     let (_, answer) = greet(at, &reachable).await;
     assert!(matches!(answer, Some(HelloResponse::Welcome { .. })), "{answer:?}");
@@ -181,7 +185,8 @@ async fn uncommitted_removal_keeps_connections_open() {
     let mut b = start(b, config(B, &[(A, a_at)]));
     a.connected(B).await;
     a.net.set_peers(Peers { settled: None, id_max: B, ..Peers::default() });
-    // The pauses outlast the linger timer, whose expiry must have no observable effect.
+    // Each sleep is longer than `linger`, to check that the peer is not disconnected after that
+    // time.
     tokio::time::sleep(LINGER * 2).await;
     a.net.set_peers(peers_at(&[(B, b_at)]));
     tokio::time::sleep(LINGER * 2).await;
@@ -223,7 +228,7 @@ async fn advertised_address_is_dialed() {
     b.wait_for(&frame(A, b"found")).await;
 }
 
-/// An unknown server, added while this one was down, is admitted as a guest and forgotten when it
+/// An unknown server, added while this one was down, is admitted temporarily and forgotten when it
 /// disconnects. It is rejected once its id is known to be removed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unknown_member_is_admitted_as_a_guest() {
@@ -234,7 +239,7 @@ async fn unknown_member_is_admitted_as_a_guest() {
     a.wait_for(&frame(C, b"news")).await;
     a.send(C, b"thanks").await;
     c.wait_for(&frame(A, b"thanks")).await;
-    // Outlasts the linger timer, whose expiry must have no observable effect.
+    // Wait longer than `linger`, to check that an unknown peer is kept as long as it is connected.
     tokio::time::sleep(LINGER * 2).await;
     a.send(C, b"thanks again").await;
     c.net.shutdown().await;

@@ -90,7 +90,7 @@ fn config(me: MemberId, peers: &[(MemberId, SocketAddr)]) -> PeerConfig {
     config
 }
 
-/// A committed configuration with these peers and no higher ids.
+/// A committed configuration with these members, in which no higher member id was ever assigned.
 fn peers_at(peers: &[(MemberId, SocketAddr)]) -> Peers {
     let addresses: BTreeMap<_, _> =
         peers.iter().map(|(id, at)| (*id, vec![at.to_string()])).collect();

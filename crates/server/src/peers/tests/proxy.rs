@@ -12,7 +12,7 @@ use tokio::{
 pub(super) struct Proxy {
     pub(super) address: SocketAddr,
     connections: Arc<Mutex<JoinSet<()>>>,
-    /// The pause for each piece of 16 KiB.
+    /// The delay for each 16 KiB that the proxy relays.
     pause: Arc<Mutex<Duration>>,
     _listening: JoinSet<()>,
 }

@@ -125,7 +125,7 @@ async fn slow_peer_does_not_block_another() {
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
     assert!(sent * payload.len() < 4 * PEER_QUEUE_SIZE_BYTES_MAX);
-    // Small frames still fit into the reserve, which is also bounded.
+    // The full queue still accepts small frames into its reserved space, which is also bounded.
     let mut tiny = || a.net.send(B, ConnectionKind::Control, Bytes::from_static(b"!"));
     let tiny = std::iter::repeat_with(&mut tiny).take_while(Result::is_ok).count();
     let most = (PEER_RESERVE_SIZE_BYTES + payload.len()) / PEER_FRAME_OVERHEAD_BYTES;
