@@ -12,7 +12,7 @@ use crate::plan::RATE_PPM;
 /// Both clocks of a machine, as functions of simulation time.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock {
-    /// Simulation time of the last change of rate or state.
+    /// The simulation time at which the clock last changed its rate, stopped or resumed.
     since: Instant,
     /// The monotonic clock's reading at `since`.
     reading: Instant,

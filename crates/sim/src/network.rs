@@ -334,7 +334,7 @@ impl Network {
         }
     }
 
-    /// Opens all blocked links and clears all clogs, lags and throttles. Disconnected endpoints
+    /// Repairs all links that are blocked, held back, delayed or throttled. Disconnected endpoints
     /// stay disconnected.
     pub fn heal(&mut self) {
         self.blocked.clear();
@@ -462,7 +462,8 @@ fn are_neighbours(left: MemberId, right: MemberId, servers: &[MemberId]) -> bool
     distance == 1 || distance + 1 == servers.len()
 }
 
-/// Whether the server is in the first half of the servers other than the bridge.
+/// Splits the servers other than `bridge` into two halves, and returns whether `server` is in the
+/// first.
 fn is_lower_half(server: MemberId, bridge: MemberId, servers: &[MemberId]) -> bool {
     let mut others = servers.iter().filter(|other| **other != bridge);
     let place = others.position(|other| *other == server).unwrap_or(0);

@@ -67,25 +67,26 @@ pub enum Fault {
     Crash(Target),
     /// The process exits but the machine stays up, so no written data is lost.
     Kill(Target),
-    /// Power is lost during the n-th disk change from now.
+    /// Power is lost during the n-th operation from now that modifies the disk.
     Fuse {
         /// The affected servers.
         target: Target,
-        /// The number of the change, starting at 1.
+        /// Which disk operation is interrupted: 1 is the next one.
         change_count: u64,
     },
-    /// Power is lost during the n-th disk change of one kind from now.
+    /// Power is lost during the n-th disk operation of one kind from now, such as a sync or a
+    /// rename.
     Ambush {
         /// The affected servers.
         target: Target,
-        /// The kind of change.
+        /// The kind of disk operation.
         point: ChangePoint,
-        /// The number of the change, starting at 1.
+        /// Which disk operation is interrupted: 1 is the next one.
         change_count: u64,
     },
     /// A server that is down starts again.
     Restart(Target),
-    /// A server stops executing, without being notified.
+    /// A server's process is paused without warning. Its clocks keep running.
     Pause(Target),
     /// A server stops executing, and its clocks stop too.
     Suspend(Target),
@@ -98,7 +99,7 @@ pub enum Fault {
     Jump {
         /// The affected servers.
         target: Target,
-        /// The step in milliseconds; negative is backwards.
+        /// The size of the jump in milliseconds. A negative value sets the clock back.
         by_ms: i64,
     },
     /// The clocks run at another rate.
@@ -130,7 +131,7 @@ pub enum Fault {
     SyncError {
         /// The affected servers.
         target: Target,
-        /// The number of the sync, starting at 1.
+        /// Which sync fails: 1 is the next one.
         sync_count: u64,
     },
     /// The n-th sync from now fails, once, and its unwritten pages are marked clean. Only a power
@@ -138,14 +139,14 @@ pub enum Fault {
     FalseClean {
         /// The affected servers.
         target: Target,
-        /// The number of the sync, starting at 1.
+        /// Which sync fails: 1 is the next one.
         sync_count: u64,
     },
     /// The n-th write of the disk from now fails, once.
     WriteError {
         /// The affected servers.
         target: Target,
-        /// The number of the write, starting at 1.
+        /// Which write fails: 1 is the next one.
         write_count: u64,
     },
     /// The disk's free space is limited.
@@ -229,7 +230,8 @@ pub enum Fault {
         /// The duration of the pause.
         lasts: Duration,
     },
-    /// Ends all partitions, blocks, clogs, lags and throttles.
+    /// Ends all partitions, and repairs all links that are blocked, held back, delayed or
+    /// throttled.
     Heal,
     /// Power is lost, and durable data is corrupted.
     Rot {
@@ -246,7 +248,7 @@ pub enum Fault {
     ReadError {
         /// The affected servers.
         target: Target,
-        /// The number of the read, starting at 1.
+        /// Which read fails: 1 is the next one.
         read_count: u64,
     },
     /// A sector becomes unreadable.
@@ -336,7 +338,7 @@ impl Fault {
                 disk.set_capacity(Some(disk.size_bytes() + left_bytes));
             }
             Self::Space(_) => disk.set_capacity(None),
-            _ => unreachable!("only faults of disks come here: {self}"),
+            _ => unreachable!("not a disk fault: {self}"),
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Replays recordings of real servers by feeding the recorded inputs to the same lanes.
+//! Replays recordings of real servers by feeding the recorded inputs to the same state machines
+//! (lanes).
 //!
 //! This belongs in the simulator crate because a replay is a simulation whose time and inputs come
 //! from files.
@@ -9,7 +10,7 @@
 //! Invariant: no recording makes a replay panic. A failed assertion in a lane is caught and
 //! reported, as it would be for a server.
 //!
-//! Not replayed: the disk lanes, and responses to queries.
+//! Not replayed: `JournalLane` and `TableLane`, which access the disk, and responses to queries.
 
 mod merge;
 
@@ -36,7 +37,7 @@ pub struct NamedSegment {
     pub segment: Segment,
 }
 
-/// The data of one turn that is kept for display.
+/// The data that the viewer needs about one turn, in which a server handles one batch of inputs.
 #[derive(Debug)]
 pub struct SeenTurn {
     /// The monotonic and wall clock times of the turn.
@@ -47,16 +48,17 @@ pub struct SeenTurn {
     pub hops: Vec<LaneOutput>,
     /// The node's status after the turn.
     pub status: Status,
-    /// The terms of the known log entries, if the recording starts here or resumes after a gap.
+    /// The (index, term) of each known log entry, if the recording starts here or resumes after a
+    /// gap.
     pub begins: Option<Vec<(u64, u64)>>,
-    /// The node's next deadline, regardless of input.
+    /// The time at which `Node` must next run even if it receives no input.
     pub due: Instant,
     /// `Stop` or `Kill` if the process ended after this turn. `Kill` may also mean that the server
     /// is still running and has not recorded more yet.
     pub ended: Option<&'static str>,
 }
 
-/// A turn whose replay differs from the recording.
+/// A turn (one batch of inputs) whose replay differs from the recording.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Divergence {
     /// The file name.
@@ -74,10 +76,11 @@ pub struct Divergence {
 pub struct Outcome {
     /// The number of replayed turns.
     pub turns: u64,
-    /// The number of digests and hashes compared. All were equal, except the last if there is a
-    /// divergence.
+    /// The number of recorded digests and hashes that were compared with the replay's. All were
+    /// equal, except the last if there is a divergence.
     pub compared: u64,
-    /// The number of segment boundaries at which the full states matched.
+    /// The number of file boundaries at which the replayed state matched the state saved at the
+    /// start of the next file.
     pub borders: u64,
     /// The first turn that diverged.
     pub divergence: Option<Divergence>,
@@ -110,7 +113,7 @@ pub fn replay(
     mut see: impl FnMut(SeenTurn),
 ) -> Outcome {
     let mut outcome = Outcome::default();
-    // The running replay, with the number of the segment that continues it.
+    // The replay in progress, and the number of the segment that must come next.
     let mut running: Option<(u64, Replay)> = None;
     for (at, named) in segments.iter().enumerate() {
         let number = named.segment.header.number;
@@ -169,8 +172,8 @@ fn state_of(kv: &Kv) -> (u64, u64) {
     (kv.applied().index.0, kv.state_hash())
 }
 
-/// Returns the lanes at the start of a segment: continued from the previous segment, or restored
-/// from this one's image.
+/// Returns the server's state machines at the start of a recording file. They continue from the
+/// previous file, or are restored from the state saved in this one.
 fn begin(
     named: &NamedSegment,
     running: Option<Replay>,

@@ -61,7 +61,8 @@ pub struct Shrunk<T> {
     pub smallest: T,
     /// The number of accepted candidates.
     pub step_count: usize,
-    /// Whether no single step shrinks it further; false if the judge stopped the search.
+    /// Whether no single removal or simplification of `smallest` still fails. False if `judge`
+    /// stopped the search.
     pub is_minimal: bool,
 }
 
@@ -119,7 +120,7 @@ impl<T: Shrink> Search<'_, T> {
     }
 
     fn remove_chunks(&mut self, chunk_size: usize) -> Option<()> {
-        // Start from the end, since late items rarely matter.
+        // Remove from the end first, because the last items rarely contribute to the failure.
         let mut kept = 0;
         while kept < self.smallest.item_count() {
             let count = self.smallest.item_count();

@@ -97,7 +97,7 @@ pub trait System: Sized {
         Ok(())
     }
 
-    /// Checks the history of calls at the end of every play.
+    /// Checks the history of calls at the end of every run.
     ///
     /// # Errors
     /// The violated invariant.
@@ -151,7 +151,7 @@ impl fmt::Display for BrokenRule {
 pub struct Report<S: System> {
     /// The first broken rule.
     pub broken: Option<BrokenRule>,
-    /// The fingerprint of all events; equal for identical plays.
+    /// The hash of all events. Identical runs have the same hash.
     pub trace_hash: u64,
     /// Events handled.
     pub event_count: u64,

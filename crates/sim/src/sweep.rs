@@ -155,15 +155,15 @@ impl<'a> Sweep<'a> {
             // Retry once: the process may have been suspended, or the machine busy.
             (report, elapsed, _) = self.run_once(seed, timeout);
         }
-        // Select the repeated seeds by hash. With every nth seed, a shard could contain none of
-        // them.
+        // Use a hash to select the seeds that run twice. Selecting every nth seed could miss all
+        // seeds of a shard.
         let is_drawn = |one_in| Prng::new(seed).fork("repeated").chance(1, one_in);
         let is_repeated = report.violation.is_none() && repeat_one_in.is_some_and(is_drawn);
         let differs = is_repeated
             && self.run_once(seed, Duration::MAX).0.trace_hash != report.trace_hash
             && !self.executor.is_cancelled();
         // Stop tracking the seed first: `first_difference` never checks for cancellation, so
-        // `poll_stuck` would report it.
+        // `poll_stuck` would report the seed as stuck.
         lock(&self.running).remove(&seed);
         let difference = differs.then(|| {
             let found = first_difference(seed, choices);

@@ -24,7 +24,8 @@ impl TraceHash {
 
     /// Mixes in one number. Order matters.
     pub fn mix(&mut self, number: u64) {
-        // A 64 by 64 to 128 bit product folded on itself: each input bit reaches every output bit.
+        // Multiply two 64-bit values and XOR the halves of the 128-bit product, so that each input
+        // bit affects every output bit.
         let left = self.0 ^ number.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let right = self.0.rotate_left(29) ^ 0xd6e8_feb8_6659_fd93;
         let product = u128::from(left) * u128::from(right | 1);

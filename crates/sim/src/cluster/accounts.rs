@@ -5,7 +5,8 @@
 //!
 //! Invariant: the model shares only plain values with the state machine that it checks.
 //!
-//! Not covered: passwords and tokens, which the edge handles, and the permissions of watchers.
+//! Not covered: passwords and tokens, which the server's API layer handles, and the permissions of
+//! watchers.
 
 #[cfg(test)]
 mod tests;

@@ -19,7 +19,8 @@ use super::{
 /// The number of users. Clients are assigned to them round-robin.
 const USER_COUNT: u64 = 2;
 
-/// The ranges of permissions: all client keys, overlapping subranges, and single keys.
+/// The key ranges on which permissions are granted: all client keys, overlapping subranges, and
+/// single keys.
 const RANGES: [(&str, &str); 6] =
     [("k", "l"), ("k", "l"), ("k0", "k2"), ("k1", "l"), ("k0", ""), ("k1", "")];
 

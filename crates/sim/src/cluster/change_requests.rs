@@ -37,7 +37,8 @@ struct ChangeRequest {
     outcome: ChangeState,
     /// The transition attributed to this request.
     step_caused: Option<ConfigStep>,
-    /// Whether that transition could also have occurred without a request.
+    /// Whether `step_caused` could also have occurred without a request, as an automatic promotion
+    /// can.
     is_automatic: bool,
 }
 
@@ -92,8 +93,8 @@ impl ChangeRequests {
         Err(Violation::new(Check::ChangeIsAskedFor, detail))
     }
 
-    /// Attributes a transition to an open request. Returns false if no request matches and the
-    /// transition is not automatic.
+    /// Attributes a configuration change to a request that is neither rejected nor already matched.
+    /// Returns false if no request matches and the transition is not automatic.
     fn attribute(&mut self, step: &ConfigStep, is_automatic: bool) -> bool {
         let Some(request) = self.0.iter_mut().find(|it| it.is_open() && it.produces(step)) else {
             return is_automatic;
@@ -130,8 +131,8 @@ impl ChangeRequests {
             });
             if !is_there || membership.is_pending() {
                 let detail = format!(
-                    "{:?} returned {membership:?}, but the change is not committed in that \
-                     membership",
+                    "{:?} returned {membership:?}, but that membership is still pending or \
+                     does not follow a commit of the change",
                     request.changes
                 );
                 return Err(Violation::new(Check::ChangeIsAskedFor, detail));
@@ -310,7 +311,8 @@ mod tests {
         assert_eq!(requests.on_refused(number), Ok(()));
         assert_eq!(ChangeRequests::default().on_step(&step(7, &before, &promote)), Ok(()));
 
-        // Of two such requests, the first is rejected and the second caused the change.
+        // Of two identical promotion requests, the first is rejected and the second caused the
+        // change.
         let mut requests = ChangeRequests::default();
         let (first, second) = (requests.on_sent(&promote), requests.on_sent(&promote));
         let step = step(7, &before, &promote);

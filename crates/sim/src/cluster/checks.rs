@@ -86,7 +86,7 @@ pub(crate) struct Checks {
     configurations: BTreeMap<(Index, Term), Arc<Members>>,
     /// The term and last observed commit index of each leader.
     commits: BTreeMap<MemberId, (Term, Index)>,
-    /// The highest commit index that was checked for a quorum on the disks.
+    /// The highest commit index whose entry was checked to be durable on a quorum.
     commit_max: Index,
     /// Terms whose leader has committed an entry of its own.
     settled_terms: BTreeSet<Term>,
@@ -140,8 +140,8 @@ impl Checks {
         &self.logs(server).durable
     }
 
-    /// Whether the durable log of `server` is at least as up to date as the log of `other`,
-    /// including its pending writes.
+    /// Whether the durable log of `server` is at least as up to date as both the durable log and
+    /// the unsynced log of `other`.
     pub(crate) fn is_as_up_to_date(&self, server: MemberId, other: MemberId) -> bool {
         let of = |id| self.logs.get(&id);
         of(server).zip(of(other)).is_some_and(|(server, other)| {
@@ -218,7 +218,8 @@ impl Checks {
     }
 
     /// Checks a server that reports becoming leader. `last` is the position of its last log entry,
-    /// or `None` if it lost leadership again in the same turn, which may have truncated its log.
+    /// or `None` if it lost leadership again in the same call of `step`, which may have truncated
+    /// its log.
     pub(crate) fn on_leader(&mut self, server: MemberId, term: Term, last: Option<Position>) {
         let first = *self.leaders.entry(term).or_insert(server);
         if first != server {
@@ -254,8 +255,10 @@ impl Checks {
                 self.counts.acknowledgements_checked += 1;
                 if !self.durable(from).holds(matched) {
                     let durable = self.durable(from).last();
-                    let detail =
-                        format!("server {from} acknowledged {matched}, but synced only {durable}");
+                    let detail = format!(
+                        "server {from} acknowledged {matched}, but its log is synced only \
+                         up to {durable}"
+                    );
                     self.fail(Check::PromiseIsDurable, detail);
                 }
             }
@@ -284,8 +287,10 @@ impl Checks {
         let durable = self.durable(voter).hard_state();
         let kept = durable.term == term && durable.vote == Some(candidate);
         if durable.term <= term && !kept {
-            let detail =
-                format!("server {voter} voted for {candidate} in {term}, but synced {durable:?}");
+            let detail = format!(
+                "server {voter} voted for {candidate} in term {term}, but its synced hard \
+                 state is {durable:?}"
+            );
             self.fail(Check::PromiseIsDurable, detail);
         }
     }
@@ -313,8 +318,10 @@ impl Checks {
     fn on_first_commit(&mut self, server: MemberId, term: Term, entry: &Entry) {
         let expected = Index(self.agreed.len() as u64 + 1);
         if entry.index != expected {
-            let detail =
-                format!("server {server} commits {}, expected index {expected}", entry.position());
+            let detail = format!(
+                "server {server} commits {}, but the next index to commit is {expected}",
+                entry.position()
+            );
             self.fail(Check::CommittedNeverChanges, detail);
             return;
         }

@@ -24,7 +24,7 @@ use kvraft_session::{
 use super::workload::{Memory, WorkloadRequest, seen_of_answer, seen_of_refused, seen_of_response};
 use crate::plan::{ClientPlan, Intent, PAUSE_MIN, PlannedOperation};
 
-/// A server's identifier for an attempt: member, incarnation and ticket.
+/// Identifies a client's attempt on a server: member id, process incarnation and request id.
 pub(crate) type OriginKey = (MemberId, u64, Ticket);
 
 #[derive(Clone, Debug)]
@@ -60,7 +60,8 @@ pub(crate) enum Step {
     Ended,
 }
 
-/// A session whose opening was acknowledged to the client. It must appear in the log.
+/// A session that a server reported to the client as opened. The log must contain the entry that
+/// opened it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Opened {
     pub(crate) name: OpName,
@@ -86,7 +87,7 @@ pub(crate) struct Client {
     is_pinned: bool,
     /// The remaining operations.
     operations: VecDeque<PlannedOperation>,
-    /// The operations reserved for the second phase.
+    /// The operations that run only after the fault phase.
     reserve: VecDeque<PlannedOperation>,
     /// The TTL of the client's session. Set only if its writes must be applied exactly once.
     session_ttl_ms: Option<u64>,
@@ -107,7 +108,9 @@ impl Client {
     pub(crate) fn new(plan: &ClientPlan, servers: u64, seed: u64) -> Result<Self, String> {
         let wrong = |reason: &dyn fmt::Display| format!("client {}: {reason}", plan.id);
         let home = plan.home.0.checked_sub(1).and_then(|place| usize::try_from(place).ok());
-        let home = EndpointId(home.ok_or_else(|| wrong(&"its home must be a server id from 1"))?);
+        let home = EndpointId(
+            home.ok_or_else(|| wrong(&"`home` must be a server id, which is at least 1"))?,
+        );
         if servers < plan.home.0 {
             return Err(wrong(&format!("server {} is not an initial member", plan.home)));
         }
@@ -179,8 +182,8 @@ impl Client {
         }
     }
 
-    /// Updates the endpoints after a membership change. Those that point to non-members, and some
-    /// others at random, are redirected to members.
+    /// Updates the client's endpoints after a membership change. An endpoint is pointed at a random
+    /// member if its server has left the cluster, and sometimes even if it has not.
     pub(crate) fn repoint(&mut self, members: &[MemberId], prng: &mut Prng) {
         for place in &mut self.places {
             if (!members.contains(place) || prng.chance(1, 4))
@@ -206,8 +209,8 @@ impl Client {
         self.operations.extend(operations);
     }
 
-    /// Queues the operations reserved for the second phase. If the client had finished, returns the
-    /// delay after which it must be woken.
+    /// Queues the operations that run only after the fault phase. If the client had finished,
+    /// returns the delay after which it must be woken.
     pub(crate) fn grant(&mut self) -> Option<Duration> {
         let was_done = self.is_done();
         self.operations.append(&mut self.reserve);
@@ -358,7 +361,7 @@ enum Verdict {
     Failure(Failure, String),
 }
 
-/// Classifies a result as the real edge and client together would.
+/// Classifies a result as a real server's API layer and the real client together would.
 fn classify(result: &AttemptResult) -> Verdict {
     let failed = |failure, text: &str| Verdict::Failure(failure, text.to_owned());
     let reply = match result {

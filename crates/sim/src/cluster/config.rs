@@ -18,11 +18,13 @@ use crate::{
     plan::{DISK_RESERVE_BYTES, DRIFT_PPM_MAX, FaultChoice, FaultKind, FaultKinds, RATE_PPM},
 };
 
-/// The approximate duration of a turn on the slowest drawn disk: two syncs plus queueing.
+/// The approximate time to persist one batch of writes on the slowest simulated disk: two syncs
+/// plus queueing.
 const DISK_TURN_MAX: Duration = Duration::from_millis(100);
 
-/// Choices for the table size above which a checkpoint records its free pages. They mean: always,
-/// only for large simulated tables, and never. The last is listed twice to make it more likely.
+/// Choices for the table size above which a checkpoint records the table's free pages. With these
+/// sizes, it does so always, only for large tables, or never. "Never" is listed twice to make it
+/// more likely.
 const QUICK_REPAIR_BYTES: [u64; 4] = [0, 1 << 21, 1 << 40, 1 << 40];
 
 /// The minimum length of the fault phase, in election timeouts.
@@ -44,7 +46,8 @@ const ACCOUNTS_ONE_IN: u64 = 5;
 
 const QUOTA_ONE_IN: u64 = 5;
 
-/// Quotas that hold a few dozen values, which clients reach in most runs.
+/// Choices for the table quota. Each allows only a few dozen values, so clients reach it in most
+/// runs.
 const QUOTAS: [u64; 2] = [32 << 10, 64 << 10];
 
 /// The value size in runs with a quota.
@@ -56,10 +59,10 @@ const WAITING_COUNT_MAX: usize = 65_536;
 /// A limit on a server's unapplied entries that no run reaches.
 const UNAPPLIED_COUNT_MAX: u64 = 5_000;
 
-/// A limit on the overlay size that no run reaches.
+/// A limit on applied changes that are not yet in the table. No run reaches it.
 const OVERLAY_SIZE_BYTES_MAX: usize = 64 << 20;
 
-/// The number of servers added during a run that faults may target.
+/// Faults may target the initial servers, and this many servers that are added later.
 const NEWCOMER_COUNT: u64 = 4;
 
 /// The settings that the user can choose. The rest are drawn from the seed.
@@ -97,7 +100,7 @@ impl Default for Choices {
 pub struct ClusterConfig {
     /// The initial number of servers.
     pub servers: u64,
-    /// Whether the black-box search also checks this run's history.
+    /// Whether the black-box linearizability search also checks this run's client history.
     pub searched: bool,
     /// The network configuration.
     pub network: NetworkConfig,
@@ -115,11 +118,12 @@ pub struct ClusterConfig {
     pub window_size_bytes: usize,
     /// The size of a journal segment, in bytes.
     pub segment_size_bytes: u64,
-    /// The number of entries retained before the checkpoint.
+    /// The number of log entries kept from before the last checkpoint, for lagging followers.
     pub retain_count: u64,
     /// The disk space that a server keeps free, in bytes. 0 disables the reserve.
     pub disk_reserve: u64,
-    /// The table size above which values are rejected, in bytes. 0 means unlimited.
+    /// The table size above which requests that write a value are rejected, in bytes. 0 means
+    /// unlimited.
     pub quota: u64,
     /// The minimum value size, in bytes.
     pub value_size_bytes: usize,
@@ -127,12 +131,14 @@ pub struct ClusterConfig {
     pub checkpoint_size_bytes: usize,
     /// The interval between checkpoints.
     pub checkpoint_interval: Duration,
-    /// The table size from which a checkpoint records the free pages, in bytes.
+    /// The table size in bytes from which a checkpoint records the table's free pages, so that
+    /// crash recovery need not scan for them.
     pub quick_repair_bytes: u64,
-    /// The table is rewritten when this many bytes of its file, and more than half of it, hold no
-    /// rows.
+    /// The table file is rewritten when its free space reaches this many bytes and exceeds half of
+    /// the file.
     pub rewrite_bytes: u64,
-    /// A follower that lacks more than this, in bytes, catches up on the bulk connection.
+    /// A follower that lags by more than this many bytes catches up over the separate connection
+    /// for bulk transfers.
     pub catch_up_size_bytes: usize,
     /// The maximum number of pending requests per server.
     pub waiting_count_max: usize,
@@ -141,14 +147,15 @@ pub struct ClusterConfig {
     /// The maximum size of applied changes that are not yet in the table, in bytes. At this size,
     /// the state machine waits for a checkpoint.
     pub overlay_size_bytes_max: usize,
-    /// The number of servers, counted from the first, that start with an older build, which does
-    /// not support the newest cluster version.
+    /// Servers 1 to `old_servers` start with an older build, which does not support the newest
+    /// cluster version.
     pub old_servers: u64,
     /// Whether added servers also start with the older build.
     pub old_newcomers: bool,
     /// Whether the run includes idle periods in which the cluster must stay stable.
     pub is_steady: bool,
-    /// Whether power loss is tested on copies of the disks.
+    /// Whether recovery from power loss is tested on copies of the disks, while the servers keep
+    /// running.
     pub is_rehearsed: bool,
     /// Size of a snapshot's chunks, in bytes.
     pub chunk_size_bytes: usize,
@@ -168,7 +175,7 @@ pub struct ClusterConfig {
     pub trace_line_count: usize,
 }
 
-/// A configuration, and the parameters for drawing the plan.
+/// A run's settings, and the parameters for generating its clients and faults.
 #[derive(Clone, Debug)]
 pub(crate) struct Draft {
     pub(crate) config: ClusterConfig,
@@ -366,13 +373,13 @@ impl ClusterConfig {
             raft,
             store,
             watch: kvraft_kv::WatchOptions {
-                // Only a few responses fit, so that slow watchers fall behind.
+                // A stream buffers only a few responses, so that slow watchers fall behind.
                 stream_size_bytes_max: 500,
                 streams_size_bytes_max: 1_000,
                 large_size_bytes: 100,
                 large_buffers_size_bytes_max: 200,
                 stall_timeout: Duration::from_millis(300),
-                // One response is enough to trigger batching.
+                // This delay per response is so long that a single response triggers batching.
                 batch_delay: Duration::from_millis(5),
                 ..Default::default()
             },
@@ -381,7 +388,8 @@ impl ClusterConfig {
                 reserve_size_bytes: self.disk_reserve,
                 waiting_count_max: self.waiting_count_max,
                 unapplied_count_max: self.unapplied_count_max,
-                // A parked request must expire before any client's attempt times out.
+                // A request that waits for a leader must be rejected before any client's attempt
+                // times out.
                 parked_time_max: self.election_timeout.max(Duration::from_millis(500)) * 7 / 8,
                 version_interval: self.election_timeout,
                 clock_drift_ppm_max: self.clock_drift_ppm_max(),
@@ -391,7 +399,8 @@ impl ClusterConfig {
                 checkpoint_size_bytes: self.checkpoint_size_bytes,
                 checkpoint_interval: self.checkpoint_interval,
                 overlay_size_bytes_max: self.overlay_size_bytes_max(),
-                // Only a few records and entries per turn, so that most work takes several turns.
+                // The state machine handles only a few records and entries per call of `step`, so
+                // that most work takes several calls.
                 slice_size_bytes: 16 * 1024,
                 apply_count_max: 16,
             },
@@ -456,7 +465,7 @@ fn draw_lease(prng: &mut Prng) -> (Option<LeaseReads>, (u64, u64)) {
     if !prng.chance(1, 4) {
         return (None, DRIFT_PPM_MAX);
     }
-    // The fraction by which the slowest clock lags while the fastest measures an election timeout.
+    // The drift bound is the fraction by which the slowest clock runs slower than the fastest.
     let drift = ((fastest - slowest) * RATE_PPM).div_ceil(fastest);
     let drift_ppm_max = u32::try_from(drift).expect("the drift is below one million ppm");
     (Some(LeaseReads { drift_ppm_max, margin: Duration::ZERO }), (slowest, fastest))

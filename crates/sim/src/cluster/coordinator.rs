@@ -52,11 +52,11 @@ pub(crate) struct SimCoordinator {
     is_up: bool,
     is_paused: bool,
     sends_false_hints: bool,
-    /// The servers from which it is partitioned.
+    /// The servers from which the coordinator is partitioned.
     cut: BTreeSet<MemberId>,
     /// The extra delay of every message.
     late: Duration,
-    /// The open connections, each with the server's incarnation.
+    /// The open connection to each server, and the incarnation of the process that opened it.
     links: BTreeMap<MemberId, (LinkId, u64)>,
     link_next: u64,
     /// For each server, the sender, term and local arrival time of the last frame from a leader,
@@ -337,8 +337,8 @@ impl World {
         }
     }
 
-    /// The server's state for comparison before and after a hint. `None` if other work could be
-    /// processed in the same turn, so that a change could not be attributed to the hint.
+    /// The server's state for comparison before and after a hint. Returns `None` if `Node` might
+    /// handle other work together with the hint, because a change could then have another cause.
     fn leader_view(&self, id: MemberId) -> Option<LeaderView> {
         let server = &self.servers[&id];
         let lanes = server.lanes.as_ref()?;
@@ -375,7 +375,8 @@ impl World {
         }
     }
 
-    /// Records the arrival of a leader's frame, for checking hints.
+    /// Records the arrival of a leader's frame, so that the check of coordinator hints can tell
+    /// whether the server has a live leader.
     pub(crate) fn note_leader_frame(&mut self, to: MemberId, frame: &Bytes) {
         let Some(coordinator) = &mut self.coordinator else { return };
         let Ok(Frame::Raft(messages)) = Frame::decode(frame.clone()) else { return };

@@ -22,22 +22,23 @@ use super::{
     world::{CLUSTER, World},
 };
 
-/// The maximum number of disk copies per turn, counted separately for changes of file names and of
-/// file sizes.
+/// The maximum number of disk copies per call of `step`, counted separately for changes of file
+/// names and of file sizes.
 const TURN_COPIES_MAX: usize = 6;
 
-/// The maximum numbers of copies per run, by kind. Each costs one recovery per kind of power loss.
-/// A table changes size in every run, but its file names change only during a snapshot install, so
-/// the two have separate budgets.
+/// The maximum numbers of disk copies per run. Each copy costs one recovery per kind of power loss.
+/// The table's size changes and file name changes have separate budgets, because sizes change in
+/// every run, but names only during a snapshot install.
 const JOURNAL_COPIES_MAX: usize = 6;
 const TABLE_NAME_COPIES_MAX: usize = 8;
 const TABLE_SIZE_COPIES_MAX: usize = 12;
 const START_COPIES_MAX: usize = 2;
 
-/// The maximum number of copies of each kind during a recovery.
+/// The maximum number of disk copies per recovery, counted separately for changes of file names and
+/// of file sizes.
 const RECOVERY_COPIES_MAX: usize = 4;
 
-/// One in this many journal turns is tested.
+/// Power loss is tested in one in this many calls of the journal's `step`.
 const JOURNAL_ONE_IN: u64 = 3;
 
 /// The kinds of power loss, in order: all unsynced data is lost; only directory entries survive;
@@ -51,7 +52,7 @@ const LOSSES: [CrashPolicy; 5] = [
     CrashPolicy { content: ContentLoss::Each { kept: 1, lost: 1, torn: 0 }, names: NameLoss::Each },
 ];
 
-/// The remaining trial budget of a run.
+/// The number of disk copies on which a run may still test power loss.
 #[derive(Debug)]
 pub(crate) struct CrashTrials {
     prng: Prng,
@@ -82,7 +83,8 @@ impl CrashTrials {
 /// The state that must survive a power loss.
 struct Expected<'a> {
     durable: &'a ShadowLog,
-    /// The position at which the journal was reset in the meantime, if any.
+    /// The position at which a snapshot install reset the journal after `durable` was recorded, if
+    /// any.
     reset: Option<Position>,
     /// The disks already tested, as they were before recovery. Recovery depends only on the disk,
     /// so an identical disk needs no second trial.
@@ -90,8 +92,8 @@ struct Expected<'a> {
 }
 
 impl World {
-    /// Called at the start of a turn. If the turn is selected for testing, its disk starts making
-    /// copies.
+    /// Called before each call of `step`. If the call is selected for power-loss testing, the disk
+    /// keeps copies of its intermediate states.
     pub(crate) fn start_copies(&mut self, id: MemberId, lane: LaneId) {
         let Some(left) = self.processes.trials.left(lane).copied() else { return };
         let turn = CopyCounts {
@@ -106,9 +108,9 @@ impl World {
         }
     }
 
-    /// Called after a turn, before the shadow logs are updated. Everything that was durable before
-    /// the turn must survive any power loss during it. `reset` is the position at which the turn
-    /// reset the journal, if it did.
+    /// Tests power loss on the disk copies made during one call of `step`: everything that was
+    /// durable before the call must survive. Must run before the shadow logs are updated. `reset`
+    /// is the position at which the call reset the journal, if it did.
     pub(crate) fn check_copies(&mut self, id: MemberId, lane: LaneId, reset: Option<Position>) {
         let Some(left) = self.processes.trials.left(lane) else { return };
         let (copies, made) = self.servers[&id].disk.take_copies();
@@ -194,8 +196,8 @@ impl World {
         self.lose_power_on(id, &disk, &mut expected, &LOSSES[..1]).map_err(told)
     }
 
-    /// Recovers from a copy, optionally writes an entry, and stops. Returns the durable log, and
-    /// the position of a snapshot whose install the recovery completed.
+    /// Runs recovery on a disk copy, optionally writes an entry, and stops. Returns the durable log
+    /// and, if recovery completed an interrupted snapshot install, the snapshot's position.
     fn recover_on(
         &mut self,
         id: MemberId,
@@ -217,7 +219,8 @@ impl World {
     }
 }
 
-/// Returns the recovered log if it matches the durable log or the result of an install in progress.
+/// Returns the recovered log if it matches the durable log, or the log that a snapshot install in
+/// progress would leave.
 fn judge(
     found: &Found,
     expected: &Expected<'_>,

@@ -17,11 +17,11 @@ const FIRST_KEY: &[u8] = b"k";
 /// Sorts after every key of the workload.
 const END_KEY: &[u8] = b"l";
 
-/// The exclusive limit on how many revisions clients read into the past.
+/// Historical reads and compactions go back fewer than this many revisions.
 const BACK_END: u64 = 12;
 
-/// The minimum number of operations per client in the second phase, if its server must make
-/// progress.
+/// The minimum number of operations that a client runs after the fault phase, if its servers were
+/// repaired.
 const RESERVE_OPERATION_COUNT: u64 = 2;
 
 /// The session TTLs that clients request. Some expire during a run, and some never do.
@@ -56,7 +56,7 @@ fn draw_client(id: u64, draft: &Draft, prng: &mut Prng) -> ClientPlan {
     let millis = Duration::from_millis;
     let is_numbered = prng.chance(2, 3);
     let session = is_numbered.then(|| millis(prng.one_of(&TTLS_MS)));
-    // Without sequence numbers there is only one attempt, so a longer timeout gains nothing.
+    // A write without a sequence number is never retried, so a longer timeout gains nothing.
     let timeouts: &[Duration] = if is_numbered {
         &[millis(3_000), millis(10_000), millis(60_000)]
     } else {
@@ -132,7 +132,7 @@ impl OperationDraw {
         let mut operations = Vec::new();
         for number in 0..budget + RESERVE_OPERATION_COUNT {
             let is_reserve = budget <= number;
-            // Operations in the second phase follow each other quickly.
+            // Operations that run after the fault phase have only short pauses between them.
             let longest = if is_reserve { FAST_PAUSE_MAX } else { pause_max };
             let pause = self.prng.duration(Duration::from_millis(1), longest);
             let after = if number == 0 { Duration::from_millis(1) } else { pause };
@@ -172,8 +172,8 @@ impl OperationDraw {
         }
     }
 
-    /// Draws a historical read or a compaction, usually close to the latest revision so that the
-    /// two interact.
+    /// Draws a historical read or a compaction, usually close to the latest revision, so that some
+    /// reads hit compacted revisions.
     fn draw_historical(&mut self, key: Bytes) -> Intent {
         let back = self.prng.below(BACK_END);
         match self.prng.below(4) {

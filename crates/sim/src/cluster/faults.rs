@@ -16,11 +16,11 @@ use crate::{
     plan::{Fault, Plan, RATE_PPM, RunConfig, Target, TimedFault},
 };
 
-/// The lanes that a resumed process runs, in order.
+/// The order in which a resumed process runs its state machines.
 const LANES: [LaneId; 4] = [LaneId::Journal, LaneId::Table, LaneId::Machine, LaneId::Node];
 
-/// The longest wait for a planned crash point. If the disk has not reached it by then, the machine
-/// loses power anyway.
+/// The longest wait for the disk operation during which a power loss is planned. If it has not
+/// occurred by then, the machine loses power anyway.
 const CRASH_POINT_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// A sleeping machine wakes after this many election timeouts, even if no other leader was elected
@@ -220,8 +220,8 @@ impl World {
         });
     }
 
-    /// Schedules a power loss during a future disk change, including in recovery. If no change
-    /// occurs for a long time, power fails anyway.
+    /// Schedules a fallback for a power loss that is planned during a future disk operation,
+    /// possibly in recovery. If the disk does not reach that operation in time, power fails anyway.
     fn await_crash_point(&mut self, id: MemberId) {
         let server = self.server(id);
         let incarnation = server.incarnation;
@@ -239,8 +239,8 @@ impl World {
     fn suspend(&mut self, id: MemberId) {
         self.sometimes.suspends += 1;
         let now = self.now;
-        // A lease would never expire on a stopped clock, so runs with lease reads use a clock that
-        // advances during suspension.
+        // The leader's read lease would never expire on a stopped clock, so runs with lease reads
+        // use a clock that advances during suspension.
         let stops = self.config.lease.is_none();
         let server = self.server(id);
         server.paused = true;
@@ -250,7 +250,8 @@ impl World {
     }
 
     /// Suspends the machine until another server leads and a request reaches this one. Read-only
-    /// clients are redirected to it. Only one machine sleeps at a time, or no leader would last.
+    /// clients are redirected to the suspended server. Only one machine sleeps at a time, because
+    /// otherwise every new leader could be suspended too.
     fn sleep(&mut self, id: MemberId) {
         if self.servers.values().any(|server| server.sleeps) {
             return;
@@ -264,8 +265,8 @@ impl World {
         }
     }
 
-    /// Wakes a sleeping server, unless the second phase has begun, which decides itself which
-    /// servers to repair.
+    /// Wakes a sleeping server, unless the fault phase is over. From then on, `begin_second_phase`
+    /// decides which servers are repaired.
     pub(crate) fn on_awake(&mut self, id: MemberId) {
         if self.servers[&id].sleeps && !self.second_phase.has_begun() {
             self.resume(id);

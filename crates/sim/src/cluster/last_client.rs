@@ -27,7 +27,7 @@ const ATTEMPT_COUNT: u32 = 9;
 /// The minimum timeout of the first attempt. It doubles with each retry.
 const ATTEMPT_TIME_MIN: Duration = Duration::from_millis(500);
 
-/// The final client's id, which follows those in the plan.
+/// The final client's id: one more than the highest client id in the plan.
 pub(crate) fn number(plan: &Plan) -> u64 {
     1 + plan.clients().iter().map(|client| client.id).max().unwrap_or_default()
 }
@@ -95,7 +95,8 @@ mod tests {
     use super::{OpName, Outcome, World, number};
     use crate::cluster::{Choices, Scenario};
 
-    /// Reports and viewer pages show the blamed operation instead of the last event.
+    /// An unanswered operation is recorded as the cause of the violation, so that reports and the
+    /// viewer show it instead of the last event.
     #[test]
     fn unanswered_operation_is_blamed() {
         let mut world = World::new(&Scenario::draw(1, Choices::default())).unwrap();

@@ -13,8 +13,8 @@ use kvraft_base::{Instant, LeaseId, MemberId, Prng};
 
 use super::leases::HolderRequest;
 
-/// The lease TTLs, in seconds. Most are 1 s, because the leader logs the remaining time of longer
-/// leases, and their keep-alives must then also wait for a commit.
+/// The lease TTLs, in seconds. Most are 1 s, because the leader writes the remaining TTL of longer
+/// leases to the Raft log, which makes their keep-alives wait for a commit.
 const TTLS_S: [i64; 5] = [1, 1, 1, 2, 3];
 /// Keep-alives sent around one expiry.
 const KEEP_ALIVE_COUNT: usize = 3;
@@ -36,7 +36,8 @@ pub(crate) struct Renewal {
 impl Renewal {
     pub(super) const FIRST: Self = Self { round: 0, is_grant: true };
 
-    /// A grant is repeated until one is acknowledged.
+    /// Returns the retry of a lease grant, and its delay. Grants are retried until one is
+    /// acknowledged; keep-alives are not.
     pub(super) fn retry(self) -> Option<(Duration, Self)> {
         self.is_grant.then_some((GRANT_RETRY_INTERVAL, self))
     }
@@ -74,7 +75,8 @@ impl LateRenewer {
         self.lease
     }
 
-    /// Builds the request for a step, unless the step belongs to an earlier round.
+    /// Builds a scheduled grant or keep-alive. Returns `None` if an acknowledgement has started a
+    /// new round since it was scheduled.
     pub(super) fn request(
         &mut self,
         renewal: Renewal,
@@ -92,7 +94,8 @@ impl LateRenewer {
         })
     }
 
-    /// Prefers the leader, because forwarding makes the arrival time less predictable.
+    /// Picks the server for a request. Prefers the leader, because forwarding makes the arrival
+    /// time less predictable.
     pub(super) fn pick_server(
         &mut self,
         servers: &[MemberId],
@@ -101,7 +104,7 @@ impl LateRenewer {
         leader.filter(|_| self.prng.chance(1, 2)).or_else(|| self.prng.pick(servers).copied())
     }
 
-    /// Handles a successful response as it leaves the server, and returns the next steps with
+    /// Handles a successful response as it leaves the server, and returns the next requests with
     /// their delays. Ignores requests of other clients. `exists` is true if the lease is in the
     /// applied log. Fails if the lease has already expired, earlier than the response promises.
     pub(super) fn on_acknowledged(

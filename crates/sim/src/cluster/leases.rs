@@ -27,8 +27,8 @@ const ENDPOINT_FIRST: u64 = 3_000;
 pub(crate) const LOCK_COUNT: i64 = 2;
 /// Shortest and longest time to live, in seconds.
 const TTL_S: (u64, u64) = (1, 6);
-/// One in this many keep-alives is sent late, so that it arrives after the leader has logged a
-/// shorter remaining TTL.
+/// One in this many keep-alives is sent late, so that it arrives after the leader has written a
+/// shorter remaining TTL to the Raft log.
 const LATE_ONE_IN: u64 = 4;
 /// Before each keep-alive, a holder abandons its lock with a probability of one in this many.
 const SILENT_ONE_IN: u64 = 12;
@@ -37,7 +37,7 @@ const SILENT_ONE_IN: u64 = 12;
 pub(crate) enum HolderEvent {
     /// A holder wakes to acquire or renew a lock.
     Wake { holder: usize },
-    /// A step of a holder's [`LateRenewer`] is due.
+    /// A holder's [`LateRenewer`] is due to send a lease grant or a keep-alive.
     Renew { holder: usize, renewal: Renewal },
     /// A request arrives at its server.
     Request { holder: usize, number: u64, server: MemberId, request: HolderRequest },
@@ -114,7 +114,7 @@ impl Holder {
 
 /// A holder's next action.
 struct Turn {
-    /// The number, target server and content of the request to send.
+    /// The request to send, as (request number, target server, request).
     request: Option<(u64, MemberId, HolderRequest)>,
     /// The delay until the next wake-up.
     pause: Duration,
@@ -194,7 +194,8 @@ impl Holders {
         let (HolderRequest::Acquire { lock, ttl_s } | HolderRequest::Keep { lock, ttl_s }) =
             request;
         let until = sent + Duration::from_secs(ttl_s.unsigned_abs());
-        // A response that arrives after its own TTL may refer to the next holder's lease.
+        // Lease ids are reused, so a response that arrives after the holder's TTL has run out may
+        // refer to the next holder's lease.
         let is_relied_on = it.relies_on(lock, now);
         let has_won = matches!(request, HolderRequest::Acquire { .. }) && it.until.is_none();
         if !is_held {
@@ -218,17 +219,17 @@ impl Holders {
         it.until = it.until.max(Some(until));
         sometimes.locks_acquired += u64::from(has_won);
         sometimes.locks_kept += u64::from(!has_won);
-        // A renewal must not succeed if the lease ended after it was sent. An acquire is exempt,
-        // because it may have waited for the previous lease to end.
+        // A keep-alive must not succeed if the lease ended between the request and this response.
+        // An acquire is exempt, because it may have waited for the previous lease to end.
         if !has_won && self.ends.get(&lock).is_some_and(|end| sent <= *end) {
             return Err(format!("holder {holder} renewed lock {lock} although it had expired"));
         }
         Ok(())
     }
 
-    /// Checks that the remaining TTL in the log covers the time promised to the holder, since a
-    /// new leader starts from it. Checked on every response, as few runs change leader at just the
-    /// wrong moment. Fails if the holder relies on more time than that.
+    /// Checks that the remaining TTL in the log covers the time promised to the holder, because a
+    /// new leader restarts the lease from that TTL. The check runs on every response, because few
+    /// runs change leader at the moment that would expose a shortfall.
     fn check_log(&self, holder: usize, now: Instant, states: &States) -> Result<(), String> {
         let Holder { lock, until: Some(until), .. } = self.all[holder] else { return Ok(()) };
         let Some(LeaseTime { left_ms, .. }) = states.lease(lock) else { return Ok(()) };
@@ -373,12 +374,13 @@ impl World {
             Outcome::Done(result) => result.is_ok(),
             Outcome::Lease(time) => time.is_some(),
             // `MachineLane` may still respond after `Node` has reported an unknown outcome, so
-            // remember the ticket to permit that second response.
+            // remember the request id to permit that second response.
             Outcome::Unknown(_) => {
                 self.server(id).released.insert(reply.ticket);
                 return;
             }
-            // The next keep-alive will reveal the outcome.
+            // Send no response for other outcomes. The holder's next keep-alive shows whether its
+            // lease exists.
             _ => return,
         };
         if is_held {
@@ -402,7 +404,8 @@ impl World {
         self.check_lease(heard);
     }
 
-    /// Handles the end of these leases when the first server applies it.
+    /// Handles leases that expired or were revoked. Called when the first server applies the entry
+    /// that ends them.
     pub(crate) fn on_leases_ended(&mut self, ends: &[LeaseEnd]) {
         for end in ends {
             self.on_lease_end(end);

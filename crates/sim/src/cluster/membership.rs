@@ -120,8 +120,8 @@ impl World {
         }
     }
 
-    /// Handles an appended configuration. New members are set up shortly afterwards, unless that
-    /// was done before the request.
+    /// Handles an appended configuration. The server of each new member is set up shortly
+    /// afterwards, unless the operator set it up before requesting the change.
     pub(crate) fn on_config_step(&mut self, step: &ConfigStep) {
         if self.is_announcement(&step.before, &step.next) {
             return self.check_announcement(step);

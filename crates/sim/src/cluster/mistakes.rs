@@ -6,7 +6,7 @@
 //!
 //! Invariant: this is done only to a server that the others can permanently do without, and only
 //! when every other voter has a log, because a majority of empty disks would bootstrap a new
-//! cluster. A sole founder is such a majority, so it never gets an empty disk.
+//! cluster. A sole initial member is such a majority, so it never gets an empty disk.
 
 use kvraft_base::{Disk, MemberId, Prng};
 use kvraft_replica::ReplicaError;
@@ -56,9 +56,9 @@ impl World {
         }
     }
 
-    /// Whether the mistake can be simulated on this server. It must be a founder, because only a
-    /// founder's settings format an empty disk as an original member. It and all voters must also
-    /// have a log.
+    /// Whether this server may be restarted under its old id after losing its data. It must be an
+    /// initial member, because no other server formats an empty disk as one. The server and all
+    /// voters must also have a log.
     fn may_restart_on_lost_disk(&self, id: MemberId) -> bool {
         let (_, agreed) = self.checks.committed_members();
         let has_log = |id: &MemberId| self.checks.has_log(*id);
@@ -100,7 +100,7 @@ impl World {
             }
             file.sync()
         };
-        // Removing the only segment leaves no journal at all.
+        // If the newest segment was the only one, removing it leaves no journal at all.
         let is_spoiled = spoil().is_ok();
         self.server(id).disk = disk.reboot();
         is_spoiled
@@ -145,5 +145,6 @@ impl World {
     }
 }
 
-/// Every journal file is created with at least this size.
+/// A journal file is truncated to less than this size. Every file is created at least this large,
+/// so the truncation is detectable.
 const CUT_SIZE_MAX: u64 = 4096;

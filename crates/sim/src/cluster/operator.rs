@@ -92,7 +92,8 @@ struct Operator {
     request_count: u64,
 }
 
-/// A request in flight: its operator, its number, and its index among the change requests.
+/// An operator's request in flight: the operator, the request's sequence number and, for a
+/// membership change, its index in `ChangeRequests`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct OperatorRequest {
     pub(crate) operator: usize,
@@ -151,8 +152,8 @@ pub(crate) struct Operators {
     pub(crate) change_requests: ChangeRequests,
     /// The highest member id assigned so far.
     id_max_assigned: MemberId,
-    /// The random generator for what follows a membership change: client redirects and restarts of
-    /// removed servers.
+    /// The random generator for the effects of a membership change: client redirects and restarts
+    /// of removed servers.
     pub(crate) prng: Prng,
 }
 
@@ -416,7 +417,8 @@ impl World {
                 Change::Remove { id } => Some(*id),
                 _ => None,
             });
-            // The other removed servers keep running, and may detect their removal themselves.
+            // Shut down one in three removed servers. The others keep running, and may detect their
+            // removal themselves.
             let retired: Vec<_> = removed.filter(|_| it.prng.chance(1, 3)).collect();
             let delays: Vec<_> =
                 retired.iter().map(|_| it.prng.duration(PAUSE_MIN, PAUSE_MAX)).collect();
@@ -428,8 +430,8 @@ impl World {
     }
 
     /// Converts the task to a request, based on the members that the contacted server knows. First
-    /// destroys a disk or sets up a server, if the task requires that. The error explains why the
-    /// task ends without a request.
+    /// destroys a disk or sets up a server, if the task requires that. If the task ends without a
+    /// request, the error explains why.
     fn prepare_command(
         &mut self,
         operator: usize,
@@ -454,7 +456,10 @@ impl World {
             Task::Change(planned) => {
                 let changes = self.operators.changes_of(&planned, known, leader);
                 if !changes.is_empty() && changes.len() < planned.len() {
-                    self.note_task(operator, "was reduced to the changes that match a member");
+                    self.note_task(
+                        operator,
+                        "was reduced: the changes that match no member were dropped",
+                    );
                 }
                 changes
             }

@@ -25,17 +25,17 @@ pub(crate) const TICK: Duration = Duration::from_millis(100);
 /// backlog.
 const CONVERGENCE_MAX: Duration = Duration::from_secs(120);
 
-/// The additional time per remaining operation of a client. In long runs, some clients cannot reach
-/// their server until the end, and have most of their work left.
+/// The time allowed for each remaining operation of a client. In long runs, some clients cannot
+/// reach their server until the end, and have most of their work left.
 const OPERATION_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// The additional heartbeat intervals per operation. An operation needs many if a fifth of all
-/// frames is lost and the quorum has no spare member.
+/// The extra time allowed per client operation, in heartbeat intervals. An operation needs many if
+/// a fifth of all frames is lost and the quorum has no spare member.
 const HEARTBEATS_PER_OPERATION: u32 = 20;
 
-/// The additional timed-out attempts per operation on a lossy network. Up to one in three forwarded
-/// requests or responses is lost, and in a short request queue the lost requests block others until
-/// they time out.
+/// The extra time allowed per client operation on a lossy network, in attempt timeouts. Up to one
+/// in three forwarded requests or responses is lost, and in a short request queue the lost requests
+/// block others until they time out.
 const LOST_ATTEMPTS_PER_OPERATION: u32 = 4;
 
 /// Below this append size, a lagging follower receives only a few entries per append.
@@ -49,7 +49,7 @@ const HEARTBEATS_PER_ENTRY: u32 = 6;
 /// leader restarts the full TTL, and some grants may still be in flight.
 const LEASE_TIME_MAX: Duration = Duration::from_secs(25);
 
-/// The additional election timeouts allowed for periods without a leader.
+/// The extra time for leases to expire, in election timeouts. It covers periods without a leader.
 const LEASE_ELECTION_TIMEOUTS: u32 = 30;
 
 /// A run that exceeds this many events, plus `EVENTS_PER_OPERATION` per planned operation, is
@@ -59,7 +59,7 @@ const EVENTS_PER_OPERATION: u64 = 500;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Phase {
-    /// The plan is executed, and no invariant may be violated.
+    /// The plan's faults are injected, and no invariant may be violated.
     Safety,
     /// No more faults are injected, and this goal must be reached.
     Liveness(Goal),
@@ -100,7 +100,7 @@ impl Limit {
     }
 
     /// Starts a time limit that is long enough for the final client's operations to time out, so
-    /// that the violation can name the cause.
+    /// that a violation reports why an operation failed instead of only that the limit expired.
     fn begin_service(world: &World) -> Self {
         let Self { time, .. } = Self::begin(world);
         let last = world.clients.get(&last_client::number(&world.plan));
@@ -247,7 +247,7 @@ impl Goal {
         }
     }
 
-    /// Sends the final client to the next server. After the last server, a steady period may
+    /// Makes the final client test the next server. After the last server, an idle period may
     /// follow.
     fn serve(world: &mut World, after: Option<MemberId>) -> Option<Self> {
         match world.probe_next_server(after) {

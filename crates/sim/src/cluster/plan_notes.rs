@@ -23,15 +23,16 @@ use crate::{
 pub(crate) struct PlanNotes {
     /// The first note on each fault, by its index in the plan.
     faults: BTreeMap<usize, String>,
-    /// The latest fault that armed a disk failure, by server and by index into
-    /// `SimDisk::pending_failures`.
+    /// The plan index of the latest fault that scheduled a disk failure. The key is the server and
+    /// the index into `SimDisk::pending_failures`.
     armed: BTreeMap<(MemberId, usize), usize>,
     /// Clients that do not run their `reserve` operations.
     without_reserve: Vec<u64>,
 }
 
 impl PlanNotes {
-    /// Records the first note on a fault. `note` is printed after the fault, as in "had no effect".
+    /// Records a note on a fault, unless it already has one. `note` is printed after the fault, so
+    /// it starts with a verb, as in "had no effect".
     pub(crate) fn add(&mut self, item: usize, note: impl Into<String>) {
         self.faults.entry(item).or_insert_with(|| note.into());
     }
@@ -48,7 +49,8 @@ impl PlanNotes {
 }
 
 impl World {
-    /// Takes a note if the fault that is about to be injected cannot take effect.
+    /// Adds a note for the plan's author if the fault that is about to be injected cannot take
+    /// effect.
     pub(crate) fn note_if_ineffective(&mut self, item: usize, fault: &Fault) {
         if let Err(reason) = self.check_effect(fault) {
             return self.plan_notes.add(item, format!("had no effect: {reason}"));
@@ -84,7 +86,8 @@ impl World {
         }
     }
 
-    /// Takes notes on the faults that are still pending at the end of the first phase.
+    /// Adds a note for the plan's author on each fault that is still pending at the end of the
+    /// fault phase.
     pub(crate) fn note_unfinished_items(&mut self) {
         for item in self.operators.unfinished_items() {
             self.plan_notes.add(item, "was not finished when the first phase ended");
@@ -113,7 +116,8 @@ impl World {
             let pinned = self.clients.get(&id).and_then(|client| client.pinned_to());
             if let Some(server) = pinned.filter(|server| *server != client.home) {
                 notes.push(format!(
-                    "client {id} was moved to server {server} by a membership change or a sleep"
+                    "client {id} was moved to server {server} by a membership change or a \
+                     `sleep` fault"
                 ));
             }
             let ttl_min = Duration::from_millis(SESSION_TTL_MS_MIN);
@@ -200,7 +204,10 @@ impl World {
             Fault::Space(_) => require(server.disk.trouble().is_bounded, "has no full disk"),
             Fault::Reconnect(_) => {
                 let is_offline = self.network.is_offline(Endpoint::Server(id));
-                require(is_offline, "is not disconnected; heal ends an isolation or a partition")
+                require(
+                    is_offline,
+                    "is not disconnected; use `heal` to end an isolation or a partition",
+                )
             }
             _ => Ok(()),
         }

@@ -120,7 +120,8 @@ impl World {
         }
     }
 
-    /// Allocates a ticket for a policy's request, unless its previous one is pending.
+    /// Allocates a request id for a policy. Returns `None` if the policy's previous request is
+    /// still pending.
     fn policy_ticket(&mut self, id: MemberId, policy: Policy) -> Option<Ticket> {
         let (server, waiter) = (self.server(id), Waiter::Policy(policy));
         (!server.tickets.values().any(|it| *it == waiter)).then(|| server.ticket(waiter))
@@ -141,7 +142,7 @@ impl World {
         }
     }
 
-    /// Whether all members have caught up and announced themselves.
+    /// Whether all members have caught up and published their names and addresses.
     pub(crate) fn are_policies_idle(&self) -> bool {
         self.members_in_use().into_iter().all(|id| {
             let mut waiters = self.servers[&id].tickets.values();
@@ -205,8 +206,8 @@ impl World {
         self.compact(id, Policy::Compact(retention), revision);
     }
 
-    /// Proposes a compaction. The history shows it as an operation of the cluster, whose outcome
-    /// follows from the log.
+    /// Proposes a compaction. The client history records it with an unknown outcome, and the log
+    /// later shows whether it took effect.
     fn compact(&mut self, id: MemberId, policy: Policy, revision: Revision) {
         let Some(ticket) = self.policy_ticket(id, policy) else { return };
         let request = Request::Compact(CompactRequest { revision, physical: false });
@@ -246,8 +247,8 @@ impl World {
         admission
     }
 
-    /// Returns the delay before the table's next maintenance slice, after a step that lasted
-    /// `took`.
+    /// Returns the delay before the table's next batch of background maintenance, after a call of
+    /// `step` that lasted `took`.
     pub(crate) fn pace_upkeep(&mut self, id: MemberId, took: Duration) -> Duration {
         let (now, is_paced) = (self.local_time(id), self.has_policy(Policy::PaceUpkeep));
         let lanes = self.servers.lanes_mut(id);

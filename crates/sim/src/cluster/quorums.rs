@@ -30,8 +30,8 @@ impl World {
             && self.servers.get(&id).is_none_or(is_in_use)
     }
 
-    /// Whether this is a founder that has never had an entry. Such a server may have to contact
-    /// most other founders before it can vote.
+    /// Whether this is an initial member that has never had a log entry. Such a server may have to
+    /// contact most other initial members before it can vote.
     pub(crate) fn may_wait_for_others(&self, id: MemberId) -> bool {
         id.0 <= self.config.servers && !self.checks.has_log(id)
     }

@@ -38,7 +38,7 @@ pub(crate) struct Sent {
 }
 
 impl Sent {
-    /// Whether the send was recorded, so that an arrival can link to it.
+    /// Whether the frame's send event was recorded, so that its arrival event can refer to it.
     pub(crate) fn is_shown(self) -> bool {
         self.count != 0
     }
@@ -310,7 +310,7 @@ impl Recording {
         self.push(Event { changes, ..Event::new(now.0, node, kind) });
     }
 
-    /// Records a turn of a server's `Node` lane.
+    /// Records the outputs and the resulting status of one call of `Node::step`.
     pub(crate) fn on_turn(
         &mut self,
         now: Instant,

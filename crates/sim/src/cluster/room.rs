@@ -19,7 +19,7 @@ use super::{
     world::World,
 };
 
-/// The maximum overhead of a row beyond its record.
+/// The maximum space that a table row takes in addition to its content.
 const ROW_EXTRA_BYTES_MAX: u64 = 200;
 
 /// The maximum total size of the rows for members, users, roles and versions.

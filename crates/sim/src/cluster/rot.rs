@@ -7,8 +7,8 @@
 //!
 //! Invariants:
 //! - a damaged server may lose durable data, but must detect the loss;
-//! - until a damaged server is repaired, the other servers form a quorum in every reachable
-//!   configuration, so acknowledged data stays on a quorum.
+//! - until a damaged server is repaired, the other servers form a quorum in every configuration
+//!   that may become active, so acknowledged data stays on a quorum.
 
 use std::{collections::BTreeSet, ops::Range};
 
@@ -96,7 +96,8 @@ impl Disks {
 }
 
 impl World {
-    /// Cuts a server's power and corrupts its disk. The error explains why nothing was damaged.
+    /// Cuts a server's power and corrupts its disk. If nothing could be damaged, the error explains
+    /// why.
     pub(crate) fn rot(
         &mut self,
         id: MemberId,
@@ -150,7 +151,7 @@ impl World {
     }
 
     /// Makes a sector unreadable. A process that reads it exits, and cannot start until the sector
-    /// is repaired. The error explains why no sector was broken.
+    /// is repaired. If no sector could be broken, the error explains why.
     pub(crate) fn break_sector(
         &mut self,
         id: MemberId,
@@ -212,9 +213,9 @@ fn choose(disk: &SimDisk, part: Part, prng: &mut Prng) -> Option<Place> {
     Some(place)
 }
 
-/// The end of the last batch in a segment that a later batch attests as durable.
+/// The offset up to which a segment's batches are recorded as durable by a later batch.
 fn attested_end(disk: &SimDisk, path: &str) -> Option<u64> {
-    // The attesting batch must itself be durable.
+    // The later batch counts only if it is durable itself.
     if !disk.is_synced(path) {
         return None;
     }
@@ -241,7 +242,8 @@ fn attested_end(disk: &SimDisk, path: &str) -> Option<u64> {
 /// The offset of the field in which a batch records which earlier batches were durable.
 const DURABLE_OFFSET: u64 = 24;
 
-/// Prefers a non-zero byte, because most of a file is preallocated space.
+/// Picks the offset of a byte to damage. Prefers a non-zero byte, because most of a file is
+/// preallocated space.
 fn choose_byte(disk: &SimDisk, place: &Place, prng: &mut Prng) -> Option<u64> {
     let size = place.bytes.end.checked_sub(place.bytes.start).filter(|size| *size > 0)?;
     let mut offset = 0;
@@ -254,7 +256,8 @@ fn choose_byte(disk: &SimDisk, place: &Place, prng: &mut Prng) -> Option<u64> {
     Some(offset)
 }
 
-/// Draws two runs of sectors in the range, and calls `hit` for each pair of sectors.
+/// Picks two equally long sequences of sectors in `place`, and calls `hit` with each pair of
+/// corresponding sectors.
 fn each_pair(
     disk: &SimDisk,
     place: &Place,
@@ -280,8 +283,8 @@ fn lose_writes(disk: &SimDisk, place: &Place, prng: &mut Prng) -> bool {
     if written.is_empty() {
         return false;
     }
-    let first =
-        usize::try_from(prng.below(written.len() as u64)).expect("it is less than a slice length");
+    let first = usize::try_from(prng.below(written.len() as u64))
+        .expect("the value is bounded by the size of a slice");
     let count = usize::try_from(prng.between(1, SECTOR_COUNT_MAX)).expect("the count is small");
     let mut is_hit = false;
     for offset in written[first..].iter().take(count) {

@@ -26,7 +26,7 @@ use super::{
 /// The linearizability search covers only this many events at the start of a history.
 const SEARCH_EVENT_COUNT_MAX: usize = 600;
 
-/// The search tries this many operations before it gives up.
+/// The linearizability search gives up after this many attempts to order an operation.
 const SEARCH_STEP_COUNT_MAX: u64 = 10_000;
 
 /// The number of events between calls of the caller's `may_continue`.
@@ -53,7 +53,7 @@ pub struct Report {
     pub leader_count: u64,
     /// The last committed configuration.
     pub members: Members,
-    /// The result of the black-box search, if it ran on this history.
+    /// The result of the black-box linearizability search, if it ran on this history.
     pub searched: Option<Searched>,
     /// The clients' requests and responses.
     pub history: History,
@@ -315,8 +315,8 @@ impl World {
         self.check_final_states(&judged.state)
     }
 
-    /// Runs the black-box search on a prefix of the history. A prefix of a linearizable history is
-    /// linearizable.
+    /// Runs the black-box linearizability search on a prefix of the history. A prefix of a
+    /// linearizable history is linearizable.
     fn search(&mut self) -> Result<(), Violation> {
         if !self.config.searched {
             return Ok(());

@@ -10,8 +10,8 @@
 //! ```
 //!
 //! The seed determines everything that the other lines leave open: the latency of each frame and
-//! disk turn, which data survives a crash, when elections start, and which servers stay broken in
-//! the second phase.
+//! disk operation, which data survives a crash, when elections start, and which servers stay broken
+//! in the second phase.
 //!
 //! Invariants:
 //! - equal scenarios give equal runs, to the last event;
@@ -43,7 +43,7 @@ use crate::plan::{
 pub struct Scenario {
     /// The seed for everything that the other fields leave open.
     pub seed: u64,
-    /// The check that the run is known to fail, or to have failed.
+    /// The check that this run fails, or failed before a bug was fixed.
     pub check: Option<Check>,
     /// Sizes, timings, delays, costs.
     pub config: ClusterConfig,

@@ -38,8 +38,8 @@ enum Fate {
     Slow,
     /// The disk hangs.
     Hung,
-    /// The server keeps its faults from the first phase, except link faults. Its table or machine
-    /// lane may hang.
+    /// The server keeps its faults from the fault phase, except link faults. Its `TableLane` or
+    /// `MachineLane` may also hang.
     Left,
 }
 
@@ -87,7 +87,8 @@ impl SecondPhase {
         self.repaired.clear();
     }
 
-    /// Whether the server was not left permanently broken.
+    /// Whether the server is expected to work. False only for a server that is left broken after
+    /// the fault phase.
     pub(crate) fn is_repaired(&self, id: MemberId) -> bool {
         self.repaired.is_empty() || self.repaired.contains(&id)
     }
@@ -139,12 +140,13 @@ impl World {
         repaired
     }
 
-    /// Adds the servers that must also run in the second phase: a quorum of every reachable
-    /// configuration, and the learners that may be promoted.
+    /// Adds the servers that must also be repaired after the fault phase: a quorum of every
+    /// configuration that may still become active, and the learners that may be promoted.
     fn add_needed(&self, repaired: &mut BTreeSet<MemberId>) {
         let reachable = self.reachable_members(None);
         let is_there = |id: &MemberId| self.servers.contains_key(id) && self.is_healthy(*id);
-        // A server with a damaged table still votes, so it is included if there are too few others.
+        // A server with a damaged table still votes, so it is repaired too if the healthy servers
+        // do not form a quorum.
         let is_able = |id: &MemberId| {
             self.servers.get(id).is_some_and(|server| server.lifecycle == Lifecycle::InUse)
         };
@@ -177,7 +179,8 @@ impl World {
         while (repaired.len() as u64) < wanted {
             repaired.insert(*prng.pick(servers).expect("at least one server"));
         }
-        // A server with a damaged disk may depend on the others before it can contribute.
+        // A server with a damaged disk may need its peers before it can count toward a quorum, so
+        // also repair a majority of undamaged servers.
         let majority = servers.len() / 2 + 1;
         let is_able = |id: &MemberId| !self.disks.is_damaged(*id) && !self.may_wait_for_others(*id);
         let sound = || servers.iter().filter(|id| is_able(id));

@@ -31,7 +31,7 @@ const WALL_ORIGIN_MS: i64 = 1_700_000_000_000;
 
 const LANE_COUNT: usize = LaneId::ALL.len();
 
-/// The lanes of a running server, with their simulated scheduling.
+/// The state machines (lanes) of a running server, and the state needed to schedule them.
 #[derive(Debug)]
 pub(crate) struct Lanes {
     pub(crate) replica: Replica,
@@ -40,17 +40,17 @@ pub(crate) struct Lanes {
     /// The server's term, if it resumed from a pause as a stale leader, after another server was
     /// elected in a later term.
     pub(crate) stale_term: Option<Term>,
-    /// Lanes whose last step is still taking virtual time. Inputs accumulate meanwhile, which
-    /// models group commit.
+    /// For each state machine, whether the virtual time of its last call of `step` has yet to
+    /// elapse. Inputs accumulate meanwhile, which models group commit.
     pub(crate) busy: [bool; LANE_COUNT],
     /// The time at which each lane's deadline is next checked.
     pub(crate) wake_at: [Option<Instant>; LANE_COUNT],
 }
 
-/// The requester that waits for a ticket's response.
+/// The requester that waits for the response to a pending request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Waiter {
-    /// A client: its number, its attempt and the operation.
+    /// A client, as (client id, attempt number, operation).
     Client(u64, u64, OpName),
     Operator(OperatorRequest),
     /// A lock holder and its request number.
@@ -59,7 +59,7 @@ pub(crate) enum Waiter {
     Administrator,
     /// A policy of the process itself.
     Policy(Policy),
-    /// The process itself, which transfers leadership before it stops.
+    /// The server itself, which requested a leadership transfer before it shuts down.
     Stop,
 }
 
@@ -84,12 +84,13 @@ pub(crate) struct Server {
     pub(crate) incarnation: u64,
     pub(crate) lanes: Option<Lanes>,
     pub(crate) lifecycle: Lifecycle,
-    /// The last non-pending configuration that the server reported in any incarnation.
+    /// The last configuration that the server reported with no membership change pending. It
+    /// survives restarts.
     pub(crate) members: Option<Arc<Members>>,
-    /// The waiter of each pending ticket.
+    /// The requester of each pending request, by request id.
     pub(crate) tickets: BTreeMap<Ticket, Waiter>,
-    /// Tickets of this incarnation that have no waiter but may still get a response, because the
-    /// client cancelled or received an unknown outcome.
+    /// The ids of this process's requests that no requester waits for but that may still get a
+    /// response, because the client cancelled or received an unknown outcome.
     pub(crate) released: BTreeSet<Ticket>,
     ticket_next: Ticket,
     pub(crate) clock: Clock,
@@ -116,13 +117,13 @@ pub(crate) fn versions_of(build: Build) -> Versions {
     }
 }
 
-/// The effect of a step on the journal: the writes that became durable.
+/// The journal writes that became durable in one call of `step`.
 pub(crate) struct Synced {
     pub(crate) writes: Vec<Write>,
     pub(crate) reset: Option<Position>,
 }
 
-/// The result of recovery, for the checks.
+/// The state that a server recovered from its disk, as input for the invariant checks.
 pub(crate) struct Found {
     pub(crate) hard_state: HardState,
     pub(crate) applied: Position,

@@ -11,7 +11,7 @@ use super::server::{Lanes, Server};
 pub(crate) struct Servers(Vec<Server>);
 
 impl Servers {
-    /// The position of a server, or its insertion point.
+    /// The index of a server in the vector, or `Err` with the index at which to insert it.
     fn place(&self, id: MemberId) -> Result<usize, usize> {
         let usual = usize::try_from(id.0).unwrap_or_default().wrapping_sub(1);
         match self.0.get(usual) {

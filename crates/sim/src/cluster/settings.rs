@@ -44,7 +44,7 @@ settings! {
     "coordinator": (coordinator), "yes or no", |_| true;
     "election-timeout": (election_timeout), "a time such as 0.300s, up to 60s", is_delay;
     "heartbeat": (heartbeat_interval), "a time such as 0.030s, up to 60s", is_delay;
-    "lease-drift": (lease), "none or parts per million", |_| true;
+    "lease-drift": (lease), "`none` or a number in parts per million", |_| true;
     "free-disks": (free_disks), "yes or no", |_| true;
     "window-bytes": (window_size_bytes), "1 to 2^30", is_size;
     "segment-bytes": (segment_size_bytes), "4096 to 2^30",

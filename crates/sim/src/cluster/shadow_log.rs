@@ -9,7 +9,7 @@ use super::server::Found;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ShadowLog {
-    /// Everything up to here is in a durable snapshot or checkpoint.
+    /// All entries up to this position are in a durable snapshot or checkpoint.
     base: Position,
     /// Terms of the entries after `base`.
     terms: Vec<Term>,
@@ -151,7 +151,7 @@ mod tests {
         assert_eq!(log.last(), at(26));
         assert!(log.holds(at(25)));
 
-        // The log ended at that index with an entry that the snapshot superseded.
+        // The log has an entry at index 26, but a snapshot from a later term supersedes it.
         let newer = Position::new(Term(3), Index(26));
         assert_eq!(log.on_recovered(HardState::default(), newer, &[], newer, false), Ok(()));
         assert_eq!(log.last(), newer);

@@ -26,7 +26,7 @@ const SHRUNK_SEPARATELY: [&str; 2] = ["servers", "first-phase"];
 pub struct Trial {
     /// The check that must fail.
     pub check: Check,
-    /// A run that takes more events does not count as a reproduction.
+    /// A run with more events than this does not count as a reproduction.
     pub event_count_max: u64,
     /// The number of seeds tried besides the run's own. Removing an item shifts all later random
     /// draws, so the same failure may need another seed.
@@ -165,7 +165,8 @@ impl Scenario {
         if odd.len() > 1 {
             all.push(("settings".to_owned(), with(&odd)));
         }
-        // Timings must be consistent with each other.
+        // Also try resetting the timing settings together, because they must stay consistent with
+        // each other.
         let timings: Vec<_> =
             odd.iter().filter(|(name, _)| TIMINGS.contains(name)).cloned().collect();
         if !timings.is_empty() {

@@ -8,14 +8,14 @@ use kvraft_raft::Event;
 
 macro_rules! sometimes {
     ($($(#[$doc:meta])* $field:ident: $name:literal,)*) => {
-        /// The number of occurrences of each event.
+        /// Coverage counters: how often each event of interest occurred.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
         pub struct Sometimes {
             $($(#[$doc])* pub $field: u64,)*
         }
 
         impl Sometimes {
-            /// Name and count of each, in a fixed order.
+            /// Returns the name and value of each counter, in a fixed order.
             #[must_use]
             pub fn rows(&self) -> Vec<(&'static str, u64)> {
                 vec![$(($name, self.$field),)*]
@@ -75,7 +75,7 @@ sometimes! {
     read_failures: "stop after a failed read",
     /// A damaged table was set aside.
     table_set_aside: "table set aside",
-    /// A server exited because it detected damage while running.
+    /// A server exited because it detected disk corruption while running.
     damage_met: "damage met in use",
     /// A server started with its log, but without the applied state that precedes the log.
     hollow_start: "hollow start",
@@ -135,7 +135,7 @@ sometimes! {
     client_pauses: "client paused",
     /// A power loss was scheduled for a specific kind of disk operation.
     ambushes: "ambush laid",
-    /// A server started with cached pages that were marked clean but were not on disk.
+    /// A server started after a failed sync had marked cached pages clean without writing them.
     forsaken_starts: "start on falsely clean pages",
     /// A request was rejected because the queue was full.
     busy: "request refused as busy",
@@ -143,13 +143,13 @@ sometimes! {
     no_room: "request refused for want of room",
     /// A value was written after an out-of-space rejection.
     room_again: "value written after a refusal for room",
-    /// A state machine had to wait for its table.
+    /// A state machine paused until a checkpoint had written its buffered changes to the table.
     overlay_full: "overlay full",
     /// A server rewrote its table.
     tables_rewritten: "table written anew",
     /// A server started on a table that still had records which had been compacted.
     compactions_resumed: "compaction resumed",
-    /// A run included a steady idle period.
+    /// A run included an idle period in which leadership had to stay stable.
     steady: "steady time watched",
     /// A new non-joint configuration was committed.
     members_changed: "members changed",
@@ -203,11 +203,11 @@ sometimes! {
     coordinator_faults: "coordinator hit",
     /// The coordinator hinted that the leader is dead.
     hints: "hint given",
-    /// The coordinator sent a hint without cause.
+    /// An injected fault made the coordinator hint that the leader is dead, whether or not it was.
     lies: "hint without reason",
     /// A server with a live leader received a hint that the leader is dead.
     hints_ignored: "hint to one who hears",
-    /// A server acted early on a hint that its leader is dead.
+    /// A coordinator hint that the leader is dead changed a server's role or election deadline.
     hints_followed: "hint followed",
     /// The network was partitioned.
     partitions: "partition",
@@ -257,7 +257,7 @@ sometimes! {
     backups: "backup restored",
     /// A request was denied for lack of permission.
     denied: "request denied",
-    /// The black-box search ran on the history.
+    /// The black-box linearizability search ran on the client history.
     searched: "history searched",
     /// An acknowledgement was checked against its sender's disk.
     acknowledgements_checked: "acknowledgement checked",
@@ -265,7 +265,7 @@ sometimes! {
     votes_checked: "vote checked",
     /// A leader's votes were counted.
     elections_checked: "election checked",
-    /// A commit was checked for a quorum on the disks.
+    /// A committed entry was checked to be durable on a quorum of servers.
     quorums_checked: "quorum checked",
     /// A commit was compared with earlier commits.
     commits_checked: "commit checked",

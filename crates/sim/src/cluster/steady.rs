@@ -15,7 +15,7 @@ use super::{
     world::World,
 };
 
-/// The length of a steady period, in election timeouts.
+/// The length of an idle period in which leadership must stay stable, in election timeouts.
 const LENGTH_ELECTION_TIMEOUTS: u32 = 30;
 
 /// The maximum number of new terms while some servers are broken. Each election attempt uses a
@@ -23,8 +23,9 @@ const LENGTH_ELECTION_TIMEOUTS: u32 = 30;
 /// fail a few times, especially if a candidate needs every remaining vote on a lossy network.
 pub(crate) const TERM_COUNT_MAX_BROKEN: u64 = 12;
 
-/// The maximum number of new terms if all servers are healthy and no vote is indispensable because
-/// of lost disks. A transfer requested earlier may still change the leader.
+/// The maximum number of new terms if all servers are healthy, and the quorum has a spare voter
+/// despite any lost disks. It is not 0, because a leadership transfer requested earlier may still
+/// complete.
 pub(crate) const TERM_COUNT_MAX_HEALTHY: u64 = 3;
 
 #[derive(Clone, Copy, Debug)]
@@ -95,8 +96,8 @@ fn check_terms(before: Term, after: Term, most: u64) -> Result<(), Violation> {
         return Ok(());
     }
     let detail = format!(
-        "{begun} terms in {LENGTH_ELECTION_TIMEOUTS} election timeouts, up to term {after}; \
-         the limit is {most}"
+        "the idle cluster started {begun} terms in {LENGTH_ELECTION_TIMEOUTS} election \
+         timeouts, reaching term {after}; the limit is {most}"
     );
     Err(Violation::new(Check::ElectionsAreRare, detail))
 }

@@ -59,8 +59,9 @@ impl World {
         self.after(pause, Event::Restart { server: id });
     }
 
-    /// Checks newly committed version raises. Every member of the configuration at that index must
-    /// have run a build that supports the version, except for founders that never had an entry.
+    /// Checks newly committed entries that raise the cluster version. Every member of the
+    /// configuration at that index must have run a build that supports the version, except for
+    /// initial members that never had a log entry.
     pub(crate) fn check_raises(&mut self) {
         for raise in self.checks.take_raises() {
             self.sometimes.versions_raised += 1;
@@ -88,7 +89,8 @@ impl World {
         let (_, members) = self.checks.committed_members();
         let known = members.ids().into_iter().map(|id| match self.servers.get(&id) {
             Some(server) if server.lifecycle != Lifecycle::Destroyed => versions_of(server.build),
-            // A lost server never reports its versions, so the cluster version is not raised.
+            // Count a lost server as an old build: it never reports its supported versions, so the
+            // cluster version cannot be raised.
             _ => versions_of(Build::Old),
         });
         known.map(|versions| versions.newest).min().is_none_or(|least| {
@@ -96,7 +98,7 @@ impl World {
         })
     }
 
-    /// Checks that a server's build supports the version of its state.
+    /// Checks that a server's build supports the cluster version in its applied state.
     pub(crate) fn check_version(&mut self, id: MemberId) {
         let server = &self.servers[&id];
         let Some(lanes) = &server.lanes else { return };

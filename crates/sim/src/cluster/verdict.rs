@@ -56,9 +56,9 @@ pub(crate) struct Evidence {
     judged_reads: Vec<JudgedRead>,
     /// Writes that were denied for lack of permission.
     denied: BTreeSet<OpName>,
-    /// The result of the black-box search, if it ran.
+    /// The result of the black-box linearizability search, if it ran.
     pub(crate) searched: Option<Searched>,
-    /// The cluster's own operations that deleted keys when their leases ended.
+    /// The history operations that represent the deletion of keys when a lease ended, by log index.
     pub(crate) lease_ends: BTreeMap<Index, OpName>,
     /// The operations that demonstrate the violation, if one was found.
     pub(crate) blamed: Vec<OpName>,
@@ -155,7 +155,8 @@ fn judge(agreed: &[CommittedEntry], evidence: &mut Evidence, at: Instant) -> Res
             None => Check::Linearizable,
         };
         let detail = format!(
-            "{}: the response contradicts the log, where its index is {executed:?}",
+            "{}: the response contradicts the log, in which the operation's index is \
+             {executed:?}",
             describe(evidence, *name)
         );
         return Err(Blame::new(check, detail, *name));
@@ -177,7 +178,7 @@ pub(crate) fn places(agreed: &[CommittedEntry], evidence: &Evidence) -> BTreeMap
 /// A session, as derived from the log.
 #[derive(Debug, Default)]
 struct LoggedSession {
-    /// The user that opened it, or empty for none.
+    /// The user that opened the session. Empty if authentication was disabled.
     owner: Bytes,
     ttl_ms: u64,
     expires_ms: u64,
@@ -197,7 +198,7 @@ struct ReplicatedClock {
 impl ReplicatedClock {
     fn advance(&mut self, term: Term, time_ms: u64) {
         match self.leader {
-            // Use the highest timestamp from any server.
+            // Before cluster version 2, the clock is the highest timestamp from any server.
             None => self.now_ms = self.now_ms.max(time_ms),
             // Advance by the time elapsed between two timestamps of one leader, and never go back.
             Some((of, before)) if of == term => {
@@ -227,7 +228,7 @@ struct Replayed {
     /// The existing leases.
     leases: BTreeSet<LeaseId>,
     accounts: Accounts,
-    /// Users and roles after each of their changes.
+    /// The users and roles after each log entry that changed them, by index.
     accounts_at: BTreeMap<Index, Accounts>,
     /// Writes that their users lacked permission for.
     denied: BTreeSet<OpName>,
@@ -256,7 +257,8 @@ impl Replayed {
     ) -> Result<(), Blame> {
         self.clock.advance(term, command.time_ms);
         if let Request::RaiseVersion { version } = command.request {
-            // The leader proposes version raises, so there is no client operation to match.
+            // The leader itself proposes raising the cluster version, so there is no client
+            // operation to match.
             self.clock.raise(version, term, command.time_ms);
             return Ok(());
         }
@@ -357,8 +359,8 @@ impl Replayed {
         is_allowed
     }
 
-    /// Whether an operation with a sequence number takes effect at this entry, rather than earlier
-    /// or never.
+    /// Whether an operation with a sequence number takes effect at this entry. False if it is a
+    /// duplicate or its session rejects it.
     fn admit(&mut self, wanted: SessionOp, user: &Bytes) -> bool {
         let clock_ms = self.clock.now_ms;
         // A session opened before authentication was enabled belongs to no user.
@@ -421,8 +423,10 @@ fn check_judged_reads(replayed: &Replayed, evidence: &Evidence) -> Result<(), Bl
         if is_allowed == *is_denied {
             let what = describe(evidence, *name);
             let said = if *is_denied { "refused" } else { "served" };
-            let detail =
-                format!("{what} by {by:?} was {said} at {index}, contrary to {accounts:?}");
+            let detail = format!(
+                "{what} by {by:?} was {said} at {index}, which contradicts the \
+                 permissions in {accounts:?}"
+            );
             return Err(Blame::new(Check::RightsHold, detail, *name));
         }
     }

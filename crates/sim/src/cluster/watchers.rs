@@ -34,7 +34,8 @@ const SILENT_COUNT_MAX: u32 = 6;
 pub(crate) enum WatcherEvent {
     /// A watcher checks its stream.
     Wake { watcher: usize },
-    /// A watcher's request arrives at its server, which fills in its current revision.
+    /// A watcher's request arrives at its server. The server adds its own current revision to
+    /// create and progress requests.
     Request { server: MemberId, incarnation: u64, input: WatchIn },
     /// A response arrives at a watcher.
     Response { watcher: usize, stream: u64, response: WatchResponse },
@@ -96,7 +97,8 @@ impl Watcher {
         }
     }
 
-    /// Skips the revisions lost to a compaction. Fails if the server could have delivered them.
+    /// Advances the watcher past revisions that were compacted. Fails if the server could have
+    /// delivered them.
     fn skip_compacted(&mut self, compacted: i64, states: &States) -> Result<(), String> {
         let newest = states.compacted();
         if self.next.is_none_or(|next| next < compacted) && compacted <= newest {

@@ -46,8 +46,8 @@ impl WorkloadRequest {
 pub(crate) struct Workload {
     /// The number of keys in use.
     pub(crate) keys: u64,
-    /// Whether clients also use transactions and ranges. Without them, a history can be searched
-    /// key by key.
+    /// Whether clients also use transactions and ranges. Without them, linearizability can be
+    /// checked for each key separately.
     pub(crate) rich: bool,
     /// Whether clients send serializable reads, which may be stale.
     pub(crate) stale_reads: bool,
@@ -82,7 +82,8 @@ pub(crate) struct Memory {
 }
 
 impl Memory {
-    /// Converts an intent to an operation, using the client's observations.
+    /// Converts a planned request to an operation, filling in the revisions that the client has
+    /// seen.
     pub(crate) fn resolve(&self, intent: &Intent) -> Operation {
         match intent {
             Intent::One(action) => Operation::One(action.clone()),
@@ -242,7 +243,7 @@ pub(crate) fn as_server(query: Query) -> Query {
     Query::OnBehalfOf { by: Requester::server(), query: Box::new(query) }
 }
 
-/// Loads the key-value pairs that a large range response left unread, as a server does while it
+/// Loads the key-value pairs of a large range response. A real server defers reading them until it
 /// sends the response.
 pub(crate) fn load_deferred(
     machine: &MachineLane,
@@ -276,7 +277,8 @@ pub(crate) fn seen_of_response(response: &Response) -> Option<Seen> {
     Some(Seen { revision: response.revision().0, succeeded, answers })
 }
 
-/// Converts a state-dependent error to a client observation.
+/// Converts a compacted-revision or future-revision error to a client observation. Returns `None`
+/// for other errors.
 pub(crate) fn seen_of_refused(refused: &RequestError) -> Option<Seen> {
     match refused {
         RequestError::Compacted => Some(Seen::refused(Answer::TooOld)),

@@ -72,9 +72,10 @@ const MESSAGE_SIZE_BYTES: usize = 100;
 pub(crate) enum Event {
     /// Input arrives at a lane.
     Deliver { server: MemberId, incarnation: u64, input: LaneIn },
-    /// The virtual duration of a lane's last step has elapsed.
+    /// A lane (one of a server's state machines) is no longer busy: the virtual time that its last
+    /// call of `step` took has elapsed.
     Free { server: MemberId, incarnation: u64, lane: LaneId },
-    /// A lane's deadline expires, unless it has changed.
+    /// A lane's timer fires. The lane runs only if its deadline has not been postponed.
     Wake { server: MemberId, incarnation: u64, lane: LaneId },
     /// A sleeping machine resumes.
     Awake { server: MemberId },
@@ -98,7 +99,7 @@ pub(crate) enum Event {
     Fault(usize),
     /// A crashed server restarts.
     Restart { server: MemberId },
-    /// Power is lost, if the same process still runs.
+    /// A server loses power, unless this incarnation of its process has already ended.
     PowerLoss { server: MemberId, incarnation: u64 },
     /// A process that was asked to stop exits.
     Stop { server: MemberId, incarnation: u64 },

@@ -160,7 +160,9 @@ impl Words<'_> {
             let verb = self.next("put or get")?;
             let action = self.action(verb)?;
             match &action {
-                Action::Delete { .. } => return Err("a step cannot be a delete".to_owned()),
+                Action::Delete { .. } => {
+                    return Err("`together` allows only `put` and `get`, not a delete".to_owned());
+                }
                 Action::Put { key, .. } if puts(&actions, key) => {
                     return Err(format!("a key is put twice in one transaction: {}", word(key)));
                 }
@@ -169,7 +171,11 @@ impl Words<'_> {
             match self.0.next() {
                 None => return Ok(actions),
                 Some("+") => {}
-                Some(word) => return Err(format!("steps are joined by +: {word}")),
+                Some(word) => {
+                    return Err(format!(
+                        "expected `+` between the actions of `together`, found: {word}"
+                    ));
+                }
             }
         }
     }
@@ -186,7 +192,7 @@ impl Words<'_> {
     fn key(&mut self) -> Result<Bytes, String> {
         let key = self.word("key")?;
         if key.windows(2).any(|pair| pair == b"..") {
-            return Err(format!("a key cannot contain ..: {}", word(&key)));
+            return Err(format!("a key cannot contain `..`: {}", word(&key)));
         }
         Ok(key)
     }

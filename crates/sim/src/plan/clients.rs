@@ -36,8 +36,8 @@ pub struct ClientPlan {
 pub struct PlannedOperation {
     /// The delay after the end of the previous operation.
     pub after: Duration,
-    /// Whether the operation runs only in the second phase, and only if all servers that the client
-    /// may contact were repaired.
+    /// Whether the operation runs only after the fault phase, and only if all servers that the
+    /// client may contact were repaired.
     pub is_reserve: bool,
     /// The operation.
     pub intent: Intent,

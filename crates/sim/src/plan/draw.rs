@@ -90,7 +90,8 @@ pub(super) fn draw_kind(
     }
 }
 
-/// The interval multiplier of a kind. Kinds that affect all servers, or end a process, are rarer.
+/// The factor by which the mean interval between faults of this kind is multiplied. Kinds that
+/// affect all servers, or end a process, are rarer.
 fn weight(kind: FaultKind) -> u32 {
     match kind {
         FaultKind::Power | FaultKind::Rolling => 8,
@@ -220,7 +221,7 @@ fn repair_target(target: Target) -> Target {
     }
 }
 
-/// A fault of a drawn target, and its repair.
+/// Returns a fault on a randomly chosen target, and its repair.
 fn break_target(
     config: &RunConfig,
     prng: &mut Prng,
@@ -271,8 +272,8 @@ fn break_link(config: &RunConfig, prng: &mut Prng, kind: FaultKind) -> FaultWith
             let mean = prng.duration(Duration::from_millis(1), LAG_MAX);
             (Fault::Lag { from, to, mean }, Some(Fault::Lag { from, to, mean: Duration::ZERO }))
         }
-        // The bandwidth ranges from slightly too low to barely enough for heartbeats. Excess frames
-        // queue for a long time or are dropped at once.
+        // At best, the bandwidth is slightly too low for the traffic; at worst, it barely carries
+        // the heartbeats. Excess frames queue for a long time or are dropped at once.
         FaultKind::Throttle => {
             let rate_bytes_max = prng.one_of(&[5_000, 200_000]);
             let rate_bytes = prng.between(500, rate_bytes_max);

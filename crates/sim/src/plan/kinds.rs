@@ -16,7 +16,7 @@ macro_rules! fault_kinds {
             /// Every kind.
             pub const ALL: &[Self] = &[$(Self::$kind,)*];
 
-            /// The name used in plans, options and random streams.
+            /// The name in plans and options. It also seeds the kind's random generator.
             #[must_use]
             pub fn name(self) -> &'static str {
                 match self {
@@ -36,7 +36,7 @@ fault_kinds! {
     Kill: "kill",
     /// A rolling restart of all servers.
     Rolling: "rolling",
-    /// Power is lost during a disk change.
+    /// Power is lost during an operation that modifies the disk.
     Fuse: "fuse",
     /// A process pauses for a while; its clock keeps running.
     Pause: "pause",
@@ -114,7 +114,7 @@ fault_kinds! {
     Coordinator: "coordinator",
     /// Servers start with an older build and are upgraded one by one.
     Upgrade: "upgrade",
-    /// A disk's free space is slightly above or below its server's reserve.
+    /// A disk's free space is slightly above or below the amount that its server must keep free.
     NearlyFull: "nearly-full",
     /// A leader's machine and clock stop until another leader has committed an entry and a client
     /// sends the old leader a request.
@@ -322,8 +322,8 @@ pub struct FaultChoice {
 }
 
 impl FaultChoice {
-    /// Draws the kinds for one seed. Their number varies too, because some bugs need one fault
-    /// alone and others need many together (swarm testing).
+    /// Draws the fault kinds for one seed. The number of kinds also varies, because some bugs need
+    /// one fault alone and others need many together (swarm testing).
     #[must_use]
     pub fn draw(self, prng: &mut Prng) -> FaultKinds {
         let num = prng.one_of(&[1, 2, 4]);

@@ -37,7 +37,7 @@ pub enum MemberChange {
 }
 
 impl MemberChoice {
-    /// Often picks the leader, which is the hard case.
+    /// Draws a member. Often picks the leader, because changing it is the hardest case.
     pub(super) fn draw(prng: &mut Prng) -> Self {
         if prng.chance(1, 3) { Self::Leader } else { Self::Nth(prng.below(NTH_COUNT)) }
     }
@@ -60,7 +60,7 @@ impl MemberChoice {
 }
 
 impl MemberChange {
-    /// Adds and removes members about equally often.
+    /// Draws a random change. Additions and removals are about equally likely.
     pub(super) fn draw(prng: &mut Prng) -> Self {
         match prng.below(12) {
             0..=1 => Self::AddVoter,

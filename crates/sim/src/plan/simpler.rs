@@ -84,7 +84,8 @@ impl Fault {
         }
     }
 
-    /// Returns a copy for each replacement of a field's value; none if there is no such field.
+    /// Returns one copy of the fault for each value that `replacements` yields for `field`. Empty
+    /// if the fault has no such field.
     fn vary<T: Copy, I: Iterator<Item = T>>(
         &self,
         field: fn(&mut Self) -> Option<&mut T>,
@@ -137,7 +138,8 @@ impl Partition {
 }
 
 impl ClientPlan {
-    /// Variants with the same operations and more default settings.
+    /// Returns shrinking candidates with the same operations, but with settings reset to their
+    /// defaults.
     pub(crate) fn simpler(&self) -> Vec<Self> {
         let operations = || self.operations.clone();
         let plain = Self { operations: operations(), home: self.home, ..Self::plain(self.id) };

@@ -57,7 +57,7 @@ impl super::Plan {
     }
 }
 
-/// Selects the forms that start with the longest prefix of `words`. Empty if none matches.
+/// Returns the syntax forms that match the most leading `words`. Empty if none matches.
 pub(crate) fn matching(forms: &[&'static str], words: &[&str]) -> Vec<&'static str> {
     let score = |form: &str| {
         let pairs = form.split(' ').zip(words);

@@ -254,7 +254,7 @@ impl FromStr for TimedFault {
         let first = words.next("at")?;
         if first != "at" {
             let forms = [&[FAULT_FORM, CLIENT_FORM, OPERATION_FORM], HEADER_FORMS].concat();
-            return Err(with_expected(&format!("a line cannot start with {first}"), "", &forms));
+            return Err(with_expected(&format!("a line cannot start with `{first}`"), "", &forms));
         }
         let timed =
             words.nanos().and_then(|at| Ok(Self { at: Instant(at), fault: words.last_fault()? }));

@@ -1,7 +1,7 @@
 //! Merges the replays of several servers into one run for the viewer, in causal order.
 //!
-//! Clocks differ between machines, so turns of different servers are ordered by the messages
-//! between them. Wall clocks only break ties.
+//! Clocks differ between machines, so the turns (batches of inputs) of different servers are
+//! ordered by the messages between them. Wall clocks only break ties.
 
 #[cfg(test)]
 mod tests;
@@ -42,8 +42,8 @@ const SILENCE_MS: u64 = 1_000;
 /// Maps a received frame (receiver, turn, frame index) to the sender's turn and output.
 type Sources = BTreeMap<(MemberId, usize, usize), SentAt>;
 
-/// Merges the servers' turns into one run, keeping only the end if it exceeds what a page can show.
-/// Frames from servers without a recording are shown without a send event.
+/// Merges the servers' replays into one run. If the run is too long for the viewer, only its end is
+/// kept. Frames from servers without a recording are shown without a send event.
 #[must_use]
 pub fn merge(servers: &[Viewed], title: &str) -> Run {
     merge_last(servers, title, None)
@@ -63,7 +63,8 @@ fn merge_end(servers: &[Viewed], title: &str, last_ms: Option<u64>, event_count_
     let (before, shown) = order.split_at(first);
     let mut merge = Merge::new(servers, &sources);
     merge.origin_ms = shown.iter().map(|(server, turn)| wall_ms(server, *turn)).min().unwrap_or(0);
-    // Earlier turns determine the servers' state at the first moment shown.
+    // Process the omitted turns without storing their events, to get the servers' state at the
+    // first moment shown.
     merge.recording.leave_out(first > 0);
     before.iter().for_each(|(server, turn)| merge.add(server, *turn));
     if first > 0 {
@@ -109,7 +110,7 @@ fn event_count_at_most(seen: &SeenTurn) -> usize {
     let sent: usize = frames_sent(seen).map(|(.., frame)| messages(frame)).sum();
     let events_emitted =
         seen.hops.iter().filter(|output| matches!(output, LaneOutput::Event(_))).count();
-    // Plus a possible state change, process start and process end.
+    // Add 3 for a possible state change, process start and process end.
     received + sent + events_emitted + 3
 }
 
@@ -149,7 +150,8 @@ impl<'a> Merge<'a> {
 
     fn add(&mut self, server: &Viewed, turn: usize) {
         let seen = &server.turns[turn];
-        // A turn is never shown earlier than its causes.
+        // Clocks differ between servers, so clamp the time: a frame must not appear to arrive
+        // before it was sent.
         let at = Instant(seen.now.wall_ms.saturating_sub(self.origin_ms) * 1_000_000).max(self.now);
         self.now = at;
         self.recording.begin_step();
@@ -193,7 +195,8 @@ impl<'a> Merge<'a> {
         }
     }
 
-    /// Emits the initial state of every server that is still running after these turns.
+    /// Records the state of every server that is still running after the omitted turns in `before`,
+    /// as the starting point of the displayed run.
     fn begin_after(&mut self, before: &[(&Viewed, usize)]) {
         for server in self.servers {
             let last = before.iter().rev().find(|(other, _)| other.member == server.member);
@@ -214,8 +217,8 @@ fn has_ended(servers: &[Viewed], server: &Viewed, turn: usize) -> bool {
     turn + 1 < server.turns.len() || server.turns[turn].now.wall_ms + SILENCE_MS < newest
 }
 
-/// Whether a server missed its deadline before this turn, and thus was paused. Uses its monotonic
-/// clock, which is never stepped.
+/// Whether a server handled this batch of inputs long after its timer was due, which means that it
+/// was paused. Uses the monotonic clock, which never jumps.
 fn was_paused_before(server: &Viewed, turn: usize) -> bool {
     let before = turn.checked_sub(1).map(|before| &server.turns[before]);
     before.zip(server.turns.get(turn)).is_some_and(|(before, seen)| {
@@ -229,8 +232,9 @@ fn turns_of(servers: &[Viewed], member: MemberId) -> &[SeenTurn] {
     server.map_or(&[], |server| &server.turns)
 }
 
-/// Returns the earliest turn, by wall clock, whose received frames have all been sent. If there is
-/// none, a frame was mismatched, and the earliest of all turns is returned.
+/// Returns the next turn (batch of inputs) to merge: the earliest, by wall clock, for which the
+/// sending of every received frame is already merged. If there is none, a frame was matched to the
+/// wrong send, and the earliest remaining turn is returned.
 fn next<'a>(
     servers: &'a [Viewed],
     done: &BTreeMap<MemberId, usize>,

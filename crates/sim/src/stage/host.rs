@@ -1,4 +1,4 @@
-//! The state of a stage's machines and clients.
+//! The state of the simulated machines and clients that run a user-defined system.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -52,7 +52,8 @@ impl<S: System> Host<S> {
         self.waiting.clear();
         self.wake_at = None;
         self.disk = self.disk.reboot();
-        // Discard the disk time that the dead process used.
+        // Discard the disk latency that the dead process accrued, so that it does not delay the
+        // next one.
         let _: Duration = self.disk.take_cost();
     }
 }

@@ -1,9 +1,9 @@
-//! The event loop of a play: pop an event, advance the clock, step a server or client, send its
-//! messages, and check invariants.
+//! The event loop that runs a script: pop an event, advance the clock, step a server or client,
+//! send its messages, and check invariants.
 //!
 //! The cluster simulation has its own loop because it also handles idle clients, phases and a
-//! recording of every server's state, none of which a stage has. The two share the event queue,
-//! network, disks, plan and trace.
+//! recording of every server's state, none of which applies to a user-defined system. The two share
+//! the event queue, network, disks, plan and trace.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -32,7 +32,7 @@ use crate::{
 /// The number of events between two calls of `should_continue`.
 pub(super) const CANCEL_CHECK_INTERVAL: u64 = 1_024;
 
-/// A play with more events than this counts as non-terminating.
+/// A run with more events than this counts as non-terminating.
 const EVENT_COUNT_MAX: u64 = 2_000_000;
 
 /// After all faults are repaired, every call must be answered within this time.
@@ -390,7 +390,7 @@ impl<'s, S: System> Stage<'s, S> {
         }
     }
 
-    /// Runs one step of a server: it starts, or handles an input.
+    /// Passes `input` to a server, or starts the server if `input` is `None`.
     fn serve(&mut self, id: MemberId, input: Option<Input<S>>) {
         let now = self.now;
         let host = self.hosts.get_mut(&id).expect("the server exists");

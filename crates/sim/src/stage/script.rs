@@ -15,14 +15,14 @@ use crate::{
     settings::settings,
 };
 
-/// The settings of a stage: servers, fault phase, disks and network.
+/// The settings for simulating a user-defined system: servers, fault phase, disks and network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StageConfig {
     /// Servers, with ids 1 and upwards.
     pub servers: u64,
-    /// The end of the fault phase, when all faults are repaired.
+    /// The end of the fault phase. All faults are repaired at that time.
     pub faults_until: Duration,
-    /// Whether disks have zero latency. Otherwise each has its own random costs.
+    /// Whether disks have zero latency. Otherwise each disk has its own random latencies.
     pub free_disks: bool,
     /// The behaviour of the links.
     pub network: NetworkConfig,
@@ -65,7 +65,7 @@ pub struct Line<O> {
 pub struct Script<O> {
     /// The seed for all choices that the script leaves open.
     pub seed: u64,
-    /// The check that the play is known to fail, or to have failed.
+    /// The check that this script fails, or failed before a bug was fixed.
     pub check: Option<String>,
     /// How the stage is set up.
     pub config: StageConfig,
@@ -95,8 +95,8 @@ impl Default for DrawOptions {
     }
 }
 
-/// Fault kinds that a stage does not support, because they need members, a leader or a known file
-/// layout.
+/// Fault kinds that are not supported for user-defined systems, because they need members, a leader
+/// or a known file layout.
 const UNSUPPORTED_KINDS: [FaultKind; 14] = [
     FaultKind::Rot,
     FaultKind::Misdirect,

@@ -15,12 +15,12 @@ const SHRUNK_SEPARATELY: [&str; 2] = ["servers", "first-phase"];
 /// The simplest delay between operations.
 const DELAY_MIN: Duration = Duration::from_millis(1);
 
-/// The number of seeds tried besides a script's own, because removing an item shifts all later
-/// random draws.
+/// The number of extra seeds with which each shrinking candidate is tried, because removing an item
+/// shifts all later random draws.
 const SEED_COUNT: u64 = 2;
 
-/// Shrinks a script whose play breaks a rule, in at most `play_count_max` plays; `None` if it
-/// breaks none.
+/// Shrinks a script that violates a rule, running at most `play_count_max` scripts. Returns `None`
+/// if the script violates no rule.
 pub fn shrink_script<S: System>(
     system: &S,
     script: &Script<S::Operation>,

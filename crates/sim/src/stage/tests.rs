@@ -136,7 +136,7 @@ fn invalid_lines_are_reported_with_number_and_reason() {
     }
 }
 
-/// Equal scripts give equal plays, recorded or not; another seed gives another one.
+/// A script always gives the same run, recorded or not. A different seed gives a different run.
 #[test]
 fn a_play_is_a_function_of_its_script() {
     let system = Counting { syncs: true };

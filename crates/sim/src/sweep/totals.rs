@@ -37,13 +37,13 @@ impl Coverage {
     }
 }
 
-/// The seeds whose plan had one kind of fault.
+/// Totals over the seeds whose plan contained a given kind of fault.
 #[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]
 pub struct FaultTotals {
     /// The number of such seeds.
     pub seeds: u64,
-    /// The number of such seeds that violated a rule.
+    /// The number of seeds with this fault that violated a rule.
     pub violations: u64,
 }
 

@@ -64,7 +64,8 @@ fn scenario_plans_meet_their_expectations() {
     assert!(failed.is_empty(), "{failed:#?}");
 }
 
-/// The values add up to more than a response holds inline, so its pairs are deferred.
+/// The values exceed a range response's inline limit, so its key-value pairs are read only when it
+/// is sent.
 #[test]
 fn ranges_with_deferred_pairs_are_linearizable() {
     let mut text = "# answered: 114\n# shows: leader elected\nseed 1\nset servers 3\n".to_owned();

@@ -82,8 +82,8 @@ impl Checks {
         }
     }
 
-    /// Records a turn of the `Node` lane that requested `writes`. Returns the configurations that
-    /// it appended, each with its predecessor.
+    /// Records a call of `Node::step` that requested `writes`. Returns the configurations that the
+    /// call appended, each with its predecessor.
     pub(crate) fn on_turn(
         &mut self,
         status: &Status,
@@ -109,7 +109,7 @@ impl Checks {
         self.check_own_term(status, term_at_commit);
         self.check_active_members(status, &after);
         // A resumed leader may commit an entry of its term, change the membership and step down in
-        // one turn. `check_own_term` skips non-leaders, so record that commit here.
+        // one call of `step`. `check_own_term` skips non-leaders, so record that commit here.
         let own = |term: &Term| appended.iter().any(|(position, _)| position.term == *term);
         self.settled_terms.extend(term_at_commit.filter(own));
         let steps = appended.into_iter().map(|(position, next)| {
@@ -130,7 +130,10 @@ impl Checks {
         };
         if let Some(known) = self.configurations.get(&position) {
             if **known != members {
-                let detail = format!("entry {} is both {known} and {members}", entry.position());
+                let detail = format!(
+                    "two different configurations are at position {}: {known} and {members}",
+                    entry.position()
+                );
                 self.fail(Check::CommittedNeverChanges, detail);
             }
             return None;
@@ -140,9 +143,9 @@ impl Checks {
         Some(members)
     }
 
-    /// Checks that a new highest commit index is backed by a quorum. Within one turn, the server
-    /// may have counted acknowledgements before or after appending a configuration, so a quorum of
-    /// either `active` configuration is accepted.
+    /// Checks that a new highest commit index is backed by a quorum. Within one call of `step`, the
+    /// server may have counted acknowledgements before or after appending a configuration, so a
+    /// quorum of either `active` configuration is accepted.
     fn check_commit_quorum(
         &mut self,
         status: &Status,
@@ -189,7 +192,10 @@ impl Checks {
             && term != status.term
         {
             let Status { id, term: own, commit, .. } = status;
-            let detail = format!("leader {id} of term {own} commits older entry {commit}@{term}");
+            let detail = format!(
+                "leader {id} of term {own} commits up to entry {commit}@{term}, which is from \
+                 an earlier term"
+            );
             self.fail(Check::CommitsOwnTerm, detail);
         }
     }
@@ -204,7 +210,8 @@ impl Checks {
             return;
         }
         self.counts.configurations_checked += 1;
-        // The journal of a server that lacks its state may lack some names and addresses.
+        // A server that has lost its applied state may not know some members' names and addresses,
+        // so compare only the roles.
         let same = if status.state_missing { has_same_roles } else { Members::eq };
         if !same(&status.membership.members, members) {
             let detail = format!(

@@ -14,7 +14,9 @@ pub(super) fn check_step(before: &Members, next: &Members) -> Result<(), (Check,
 }
 
 fn check_overlap(before: &Members, next: &Members) -> Result<(), (Check, String)> {
-    let wrong = |check, what: &str| Err((check, format!("{before} is followed by {next}: {what}")));
+    let wrong = |check, what: &str| {
+        Err((check, format!("invalid configuration change from {before} to {next}: {what}")))
+    };
     if before.is_joint() {
         let is_left = !next.is_joint() && next.voters() == before.voters();
         let why = "a joint configuration must be followed by its new half";
@@ -38,7 +40,10 @@ fn check_overlap(before: &Members, next: &Members) -> Result<(), (Check, String)
 
 fn check_ids(before: &Members, next: &Members) -> Result<(), (Check, String)> {
     let wrong = |what: String| {
-        Err((Check::IdsNeverReused, format!("{before} is followed by {next}: {what}")))
+        Err((
+            Check::IdsNeverReused,
+            format!("invalid configuration change from {before} to {next}: {what}"),
+        ))
     };
     if next.id_max() < before.id_max() {
         return wrong(format!(

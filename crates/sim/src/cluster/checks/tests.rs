@@ -217,7 +217,8 @@ fn change_before_a_commit_in_the_term_is_detected() {
     scene.assert_fails(Check::ChangeAfterOwnCommit);
 }
 
-/// In one turn a leader may commit in its term, change the members, and step down.
+/// In one call of `step`, a leader may commit an entry of its term, change the members, and step
+/// down.
 #[test]
 fn leader_may_change_members_and_step_down_in_one_turn() {
     let mut scene = Fixture::new();

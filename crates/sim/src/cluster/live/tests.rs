@@ -35,7 +35,8 @@ fn saved_plan_reproduces_the_live_run() {
     let (seen, replayed) = (live.recorded(), replayed.unwrap());
     assert!(seen.events.len() > 500, "{} events", seen.events.len());
     for (seen, replayed) in seen.events.iter().zip(&replayed.events) {
-        // Messages that were still in flight have arrived in the replay.
+        // Compare only some fields, because messages that are still in flight in the live run have
+        // arrived in the replay.
         assert_eq!((seen.at, seen.node, &seen.kind), (replayed.at, replayed.node, &replayed.kind));
         assert_eq!(seen.changes, replayed.changes);
     }

@@ -19,7 +19,7 @@ use crate::{
 /// A server and a kind of fault band.
 type Key = (Endpoint, BandKind);
 
-/// The bands of the faults that are still active.
+/// The faults that are still active. The viewer shows each as a band over its time interval.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Bands {
     open: BTreeMap<Key, Open>,
@@ -35,7 +35,8 @@ struct Open {
 }
 
 impl Bands {
-    /// Sets the text of the band for `key` from now on. `None` means that there is no fault.
+    /// Sets the description of the active fault for `key`, ending its previous band (time interval)
+    /// if the text changes. `None` means that there is no fault.
     fn set(&mut self, now: u64, key: Key, node: NodeId, text: Option<String>, to: &mut Vec<Band>) {
         if self.open.get(&key).map(|open| &open.text) == text.as_ref() {
             return;

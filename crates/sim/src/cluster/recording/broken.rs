@@ -29,7 +29,8 @@ impl Recording {
         Broken { at: world.now.0, event, nodes, check, text }
     }
 
-    /// The last event of the current step. There is none during a phase check, which is not a step.
+    /// The last event recorded in the current simulation step. `None` during the checks at the end
+    /// of a phase, which record no events.
     fn last_event(&self) -> Option<EventId> {
         let step = &self.run.events[self.step..];
         // A server's own event is more informative than the messages that it then sent.

@@ -50,7 +50,7 @@ impl Shown {
         self.log
     }
 
-    /// Updates everything except the log entries from `status`.
+    /// Updates the displayed state from `status`, except for the log entries.
     pub(super) fn follow(
         &mut self,
         status: &Status,
@@ -82,12 +82,12 @@ impl Shown {
         self.follow_peers(status, node, changes);
     }
 
-    /// Applies log changes that writes do not show: released entries, and entries replaced by a
-    /// snapshot.
+    /// Applies the log changes that involve no journal write: entries discarded from the start of
+    /// the log, and entries replaced by a snapshot.
     fn follow_log(&mut self, status: &Status, changes: &mut Vec<Change>) {
         // A recovery may find old entries that the previous recovery could not read. Their terms
-        // are unknown, so they are not displayed: the first displayed index decreases only if the
-        // log now ends before it.
+        // are unknown, so they are not displayed. The first displayed index therefore decreases
+        // only if the log now ends before that index.
         let shown = self.first.min(status.last.index.next());
         let first = status.released.index.next().max(shown);
         if replaced(&mut self.first, first) {
@@ -190,7 +190,8 @@ fn role(role: RoleName) -> Role {
     }
 }
 
-/// The event name under which to record state changes that no other event accounts for.
+/// Names the event that is added to the recording for state changes that have no event of their
+/// own.
 pub(super) fn name_of(changes: &[Change]) -> &'static str {
     let is = |wanted: fn(&Change) -> bool| changes.iter().any(wanted);
     if is(|change| matches!(change, Change::LogAppend(_) | Change::LogCut { .. })) {

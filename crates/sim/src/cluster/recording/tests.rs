@@ -67,7 +67,7 @@ fn linearization_points_lie_within_operations() {
     let mut placed = 0;
     for seed in 0..20 {
         let (report, recorded) = record(seed);
-        // Exclude the cluster's own operations, which belong to no client.
+        // Exclude client 0, which stands for the cluster's own operations, such as lease expiries.
         let asked = report.history.of_clients(1..u64::MAX).operation_count();
         assert_eq!(recorded.operations.len() as u64, asked);
         for operation in &recorded.operations {

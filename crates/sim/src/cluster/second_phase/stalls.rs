@@ -1,5 +1,5 @@
-//! Stops a single lane of a server, and checks that a stalled server gives up leadership and sends
-//! its clients to other servers.
+//! Makes one of a server's state machines hang, and checks that a stalled server gives up
+//! leadership and sends its clients to other servers.
 
 use kvraft_base::MemberId;
 use kvraft_raft::RoleName;
@@ -7,7 +7,8 @@ use kvraft_raft::RoleName;
 use crate::cluster::{server::LaneId, world::World};
 
 impl World {
-    /// Stops `lane` and resumes any other lane that was stopped this way.
+    /// Makes one of a server's state machines hang, or none if `lane` is `None`. Resumes the one
+    /// that hung before.
     pub(crate) fn set_hung_lane(&mut self, id: MemberId, lane: Option<LaneId>) {
         let resumed = std::mem::replace(&mut self.server(id).hung_lane, lane);
         if let Some(resumed) = resumed {
@@ -16,7 +17,8 @@ impl World {
         }
     }
 
-    /// Whether every follower with entries stuck in a hung lane sends its clients elsewhere.
+    /// Whether every follower whose disk or `MachineLane` hangs with entries pending rejects
+    /// requests, so that its clients move to other servers.
     pub(super) fn have_stalled_stepped_aside(&self) -> bool {
         self.members_in_use().iter().all(|id| {
             let server = &self.servers[id];

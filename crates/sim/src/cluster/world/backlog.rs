@@ -15,7 +15,7 @@ use kvraft_replica::NodeIn;
 use super::{Event, LANE_DELAY, World};
 use crate::cluster::server::{LaneId, LaneIn};
 
-/// A source whose input stays in order.
+/// A source of buffered input. Input from one source is delivered in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Source {
     Request(Ticket),
@@ -23,7 +23,7 @@ pub(crate) enum Source {
 }
 
 impl Source {
-    /// Returns `None` for input from within the process.
+    /// Returns the source of `input`, or `None` if it comes from within the process.
     fn of(input: &LaneIn) -> Option<Self> {
         match input {
             LaneIn::Node(NodeIn::Client { ticket, .. } | NodeIn::Cancel(ticket)) => {
@@ -65,8 +65,8 @@ impl World {
         })
     }
 
-    /// Called when a request reaches a sleeping leader. If a new leader has progressed beyond the
-    /// start of its term, the machine resumes now, when it is most likely to serve a stale read.
+    /// Resumes a suspended leader that receives a request, if a newer leader has applied entries
+    /// beyond the first of its term. The old leader is then most likely to serve a stale read.
     pub(super) fn wake_if_replaced(&mut self, id: MemberId) {
         if !self.servers[&id].sleeps {
             return;
@@ -74,7 +74,7 @@ impl World {
         let status = |id| self.servers[&id].lanes.as_ref().map(|lanes| lanes.node.status());
         let (Some(own), Some(other)) = (status(id), self.leader().and_then(status)) else { return };
         if own.term < other.term && own.last.index.next() < other.applied {
-            // The delay lets the request reach the server's backlog first.
+            // Delay the wake-up, so that the request is already buffered when the server resumes.
             self.after(LANE_DELAY * 2, Event::Awake { server: id });
         }
     }
@@ -88,8 +88,9 @@ impl World {
         let [for_requests, for_peers] = [(); 2].map(|()| prng.one_of(&READ_LATE_MAX));
         while !sources.is_empty() {
             let place = self.links.prng.below(sources.len() as u64);
-            let source = sources
-                .swap_remove(usize::try_from(place).expect("it is less than a slice length"));
+            let source = sources.swap_remove(
+                usize::try_from(place).expect("the value is bounded by the size of a slice"),
+            );
             let late_max = match source {
                 Source::Request(_) => for_requests,
                 Source::Peer(_) => for_peers,
@@ -114,8 +115,9 @@ impl World {
         let Some(lanes) = self.servers.lanes_mut(id) else { return };
         let Some(mut waiting) = lanes.backlog.0.remove(&source) else { return };
         let count = self.links.prng.between(1, 2 * waiting.len() as u64);
-        let count =
-            usize::try_from(count).expect("it is at most twice a slice length").min(waiting.len());
+        let count = usize::try_from(count)
+            .expect("the value is at most twice the length of a slice")
+            .min(waiting.len());
         let rest = waiting.split_off(count);
         if !rest.is_empty() {
             lanes.backlog.0.insert(source, rest);
@@ -129,7 +131,7 @@ impl World {
 
     pub(super) fn on_read(&mut self, id: MemberId, incarnation: u64, source: Source) {
         let server = &self.servers[&id];
-        // A process that is paused again reads on its next resume.
+        // If the process was paused again, it reads this connection when it next resumes.
         if server.incarnation != incarnation || server.paused {
             return;
         }
@@ -138,7 +140,8 @@ impl World {
     }
 }
 
-/// The possible maximum read delays for one kind of connection.
+/// Choices for the longest delay before a resumed process reads a connection. Client and peer
+/// connections each draw one.
 const READ_LATE_MAX: [Duration; 3] =
     [Duration::ZERO, Duration::from_millis(2), Duration::from_millis(20)];
 

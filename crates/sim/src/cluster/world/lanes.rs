@@ -1,9 +1,9 @@
-//! Runs lanes as actors: a step handles all accumulated input, takes virtual time, and emits its
-//! outputs.
+//! Runs a server's state machines (lanes) as actors: one call of `step` handles all accumulated
+//! input, takes virtual time, and emits its outputs.
 //!
 //! The production driver steps the same lanes in a fixed order. Here each lane has its own inbox
 //! and timing, so runs also cover interleavings that threads rarely produce: an entry that is
-//! committed during its sync, or a table that lags by several checkpoints.
+//! committed while the journal is still syncing it, or a table that lags by several checkpoints.
 //!
 //! Invariant: a lane starts no step until the duration of its previous one has elapsed. Input
 //! accumulates meanwhile, which models group commit.
@@ -263,7 +263,8 @@ impl World {
     }
 }
 
-/// The host of one server's step. Messages to its other lanes take virtual time.
+/// Delivers the outputs of one call of `step` in the simulated world. Messages between the server's
+/// own state machines take virtual time.
 struct StepHost<'a> {
     world: &'a mut World,
     id: MemberId,
@@ -329,8 +330,8 @@ fn is_disk_error(fatal: &Fatal) -> bool {
     )
 }
 
-/// The most that one workload entry adds to the overlay: a transaction of a few small puts, the
-/// values that it replaces, and the result cached by its session.
+/// The most that one log entry adds to the applied changes that await a checkpoint: a transaction
+/// of a few small puts, the values that it replaces, and the result cached by its session.
 const ENTRY_EFFECT_SIZE_BYTES_MAX: usize = 16 << 10;
 
 fn bounded(what: &str, count: usize, most: usize) -> Result<(), String> {

@@ -35,8 +35,8 @@ impl Links {
         Self { prng, reported: BTreeMap::new() }
     }
 
-    /// Records a notification about a peer and returns its arrival time, or `None` if the state is
-    /// unchanged.
+    /// Records a notification that the connection to a peer is up or down. Returns its arrival
+    /// time, or `None` if the previous notification reported the same state.
     fn on_notice(
         &mut self,
         at: MemberId,
@@ -57,7 +57,7 @@ impl Links {
         self.reported.get(&(at, peer)).is_some_and(|(is_up, _)| *is_up)
     }
 
-    /// Whether the "connected" notification arrived before `by`.
+    /// Whether server `at` was notified before `by` that it is connected to `peer`.
     fn is_up_since(&self, at: MemberId, peer: MemberId, by: Instant) -> bool {
         self.reported.get(&(at, peer)).is_some_and(|(is_up, on)| *is_up && *on < by)
     }
@@ -133,11 +133,13 @@ impl World {
         let mut damaged = bytes.to_vec();
         if self.links.prng.chance(1, 4) {
             let left = self.links.prng.below(damaged.len() as u64);
-            damaged.truncate(usize::try_from(left).expect("it is less than a slice length"));
+            damaged.truncate(
+                usize::try_from(left).expect("the value is bounded by the size of a slice"),
+            );
         } else {
             for _ in 0..self.links.prng.between(1, 3) {
                 let bit = usize::try_from(self.links.prng.below(damaged.len() as u64 * 8));
-                let bit = bit.expect("it is less than a slice length");
+                let bit = bit.expect("the value is bounded by the size of a slice");
                 damaged[bit / 8] ^= 1 << (bit % 8);
             }
         }

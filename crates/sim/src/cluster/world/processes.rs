@@ -168,9 +168,9 @@ impl World {
         self.on_links_broken(id);
     }
 
-    /// Ends a process whose disk has reached its scheduled crash point. Sometimes only the process
-    /// is killed: its unsynced writes are visible to the next process, and are lost if power fails
-    /// soon afterwards.
+    /// Ends a process during the disk operation at which a power loss was scheduled. Sometimes only
+    /// the process is killed: its unsynced writes are visible to the next process, and are lost if
+    /// power fails soon afterwards.
     pub(super) fn end_inside_write(&mut self, id: MemberId) {
         if !self.processes.crash_prng.chance(1, 3) {
             return self.crash(id);
@@ -209,7 +209,8 @@ impl World {
         let server = self.server(id);
         let broken = server.stop();
         server.disk = server.disk.reboot();
-        // Discard the disk time that the dead process accrued.
+        // Discard the disk latency that the dead process accrued, so that it does not delay the
+        // next one.
         let _: Duration = server.disk.take_cost();
         self.watchers.on_server_ended(id);
         for waiter in broken {
@@ -222,7 +223,7 @@ impl World {
                 Waiter::Operator(request) => {
                     self.after(delay, Event::OperatorResponse { request, result });
                 }
-                // These waiters rely on their own timers.
+                // These requesters need no notification, because they rely on their own timers.
                 Waiter::Holder(..) | Waiter::Administrator | Waiter::Policy(_) | Waiter::Stop => {}
             }
         }

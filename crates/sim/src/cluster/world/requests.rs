@@ -143,8 +143,8 @@ impl World {
         }
     }
 
-    /// Loads the key-value pairs that a large response left unread. Returns `None` if the server
-    /// cannot read them.
+    /// Loads the key-value pairs that a large range response defers until it is sent. Returns
+    /// `None` if the server cannot read them.
     fn with_deferred_pairs(&self, id: MemberId, mut reply: Reply) -> Option<Reply> {
         let load = |range: &mut RangeResponse| {
             if range.deferred.is_some() {
@@ -179,7 +179,7 @@ impl World {
         });
         match reply.outcome {
             // `MachineLane` may still respond after `Node` has reported an unknown outcome, so
-            // remember the ticket to permit that second response.
+            // remember the request id to permit that second response.
             Outcome::Unknown(_) => _ = self.server(id).released.insert(reply.ticket),
             Outcome::Failed(failure) => {
                 self.sometimes.busy += u64::from(failure == Failure::Busy);
@@ -260,8 +260,8 @@ impl World {
         self.on_response(id, number, &AttemptResult::NoAnswer);
     }
 
-    /// Closes an attempt's stream. If the close arrives, the server cancels the request as far as
-    /// possible.
+    /// Closes the client's stream for an attempt. If the server receives the close message, it
+    /// cancels the request as far as possible.
     fn close_stream(&mut self, id: u64, number: u64) {
         let waited = self.servers.values().find_map(|server| {
             let is_it = |waiter: &Waiter| {

@@ -25,7 +25,8 @@ pub(super) fn draw_usurp(
     let (slowest, fastest) = (slowest.max(USURP_PPM.0), fastest.min(USURP_PPM.1));
     let to = Some(MemberChoice::Member(server));
     let cut_at = from + prng.duration(Duration::ZERO, until.since(from));
-    // Longer than most election timeouts, so that another leader is elected meanwhile.
+    // The isolation lasts longer than the election timeout of most runs, so that another leader is
+    // elected meanwhile.
     let until = cut_at + prng.duration(Duration::from_millis(500), USURP_LENGTH_MAX);
     let mut faults = vec![
         (from, Fault::Transfer(to)),
@@ -89,13 +90,14 @@ fn draw_late_responses(
         Fault::Clog { from, to, lasts }
     });
     let mut faults: Vec<_> = held.map(|fault| (from, fault)).collect();
-    // Block the leader's messages, so that all delayed responses answer messages sent before now.
+    // Block the leader's messages, so that the delayed responses only acknowledge messages sent
+    // before the delay began.
     faults.push((from + Duration::from_millis(1), Fault::Partition(Partition::Mute(leader))));
     faults
 }
 
-/// The maximum delay of responses. With most election timeouts, the leader does not step down
-/// within this time.
+/// The maximum delay of the followers' responses to the leader. In most runs, it is too short to
+/// make the leader step down.
 const LATE_MAX: Duration = Duration::from_millis(400);
 
 /// The maximum time that a leader is isolated, unless another repair comes first.
