@@ -143,7 +143,7 @@ pub struct DeferredPairs {
     _pin: RecordPin,
 }
 
-/// Sizes of all pairs that an operation deferred, in bytes.
+/// Total sizes, in bytes, of the key-value pairs that an operation left to be read later.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DeferredSizes {
     /// The size of their protobuf encoding as a repeated field with a one-byte tag.

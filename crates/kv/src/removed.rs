@@ -70,7 +70,7 @@ pub struct CompactedRecords {
     pub(crate) pins: Weak<()>,
 }
 
-/// The remaining records of one compaction.
+/// The records that one compaction has yet to delete.
 #[derive(Clone, Debug)]
 struct Compaction {
     at: Index,

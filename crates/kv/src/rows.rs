@@ -88,7 +88,7 @@ impl Rows {
             return;
         }
         let Tail { writer, ends } = std::mem::take(&mut self.tail);
-        let count = u32::try_from(ends.len()).expect("a run has fewer than 2^32 tombstones");
+        let count = u32::try_from(ends.len()).expect("the tombstone count fits in u32");
         let ends_size = size_of::<u32>() * ends.len();
         self.size_bytes += writer.len() + ends_size + PIECE_OVERHEAD_BYTES;
         self.pieces.push(Piece { first: self.count - count, bytes: writer.finish(), ends });

@@ -409,7 +409,7 @@ pub struct TimedFault {
 pub struct RunConfig {
     /// The initial number of servers, with ids from 1.
     pub server_count: u64,
-    /// The number of servers added later that faults may also target.
+    /// The number of servers that join later. Faults may target them too.
     pub newcomer_count: u64,
     /// The number of clients, numbered from 1.
     pub client_count: u64,

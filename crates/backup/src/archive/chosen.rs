@@ -39,9 +39,9 @@ pub enum Accuracy {
     /// The backup did not observe the metadata changes between two revisions. A lease is restored
     /// if it has keys or existed at both revisions.
     Gap {
-        /// The last exact revision before the gap.
+        /// The last revision before the gap that can be restored exactly.
         from: Revision,
-        /// The first exact revision after it.
+        /// The first such revision after the gap.
         until: Revision,
         /// Whether users, roles or the authentication switch changed in between.
         has_auth_changed: bool,

@@ -196,7 +196,7 @@ fn foreign_and_newer_directories_are_rejected() {
     let sum = kvraft_base::checksum(&newer);
     newer.extend(sum.to_le_bytes());
     fs::write(&identity, newer).unwrap();
-    assert_rejected(&command(&data).output().unwrap(), &[name, "identity", "format 9"]);
+    assert_rejected(&command(&data).output().unwrap(), &[name, "identity", "format version 9"]);
 
     fs::write(&identity, bytes).unwrap();
     let server = Server::start(&data);
@@ -220,7 +220,9 @@ fn damaged_journal_is_reported() {
     assert!(printed.contains("Put(key-9,value)"), "later entries are printed: {printed}");
 
     // A single server has no peer to repair its journal from, so it rejects requests instead of
-    // serving partial data.
+    // serving partial data. On a slow machine the table already has the entry, so discard the
+    // table.
+    fs::write(data.join("table"), [0; 1000]).unwrap();
     let server = Server::start(&data);
     // Retry, because the server waits for a leader before it reports the damage.
     let is_advised = (0..100).any(|_| {

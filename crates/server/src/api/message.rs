@@ -215,7 +215,8 @@ mod tests {
         [&[0], &size.to_be_bytes()[..], &content].concat()
     }
 
-    /// Received data is charged until it is dropped. Small requests are still served.
+    /// Received data counts against the request memory limit until it is dropped. Small requests
+    /// are served even at the limit.
     #[tokio::test]
     async fn partial_requests_are_charged() {
         let memory = RequestMemory::new(10_000);

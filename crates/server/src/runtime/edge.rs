@@ -272,8 +272,9 @@ fn add_new<'a>(known: &mut Vec<String>, more: impl IntoIterator<Item = &'a Strin
     }
 }
 
-/// Whether `me` is in a settled configuration at `index` or later. If so, it was not removed at or
-/// before `index`, because ids are never reused.
+/// Whether `me` is in `settled`, the latest committed configuration with no change in progress, and
+/// that is at `index` or later. If so, it was not removed at or before `index`, because ids are
+/// never reused.
 fn is_member(settled: Option<&Membership>, me: MemberId, index: Index) -> bool {
     settled.is_some_and(|known| index <= known.index && known.members.contains(me))
 }

@@ -31,7 +31,7 @@ impl ShadowLog {
         self.base
     }
 
-    /// Whether the log has exactly this entry after its base.
+    /// Whether the log holds an entry with this index and term. Compacted entries do not count.
     pub(crate) fn has_entry(&self, position: Position) -> bool {
         self.term_at(position.index) == Some(position.term)
     }

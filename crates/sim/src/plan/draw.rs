@@ -252,7 +252,7 @@ fn draw_side(config: &RunConfig, prng: &mut Prng) -> Vec<MemberId> {
     let side_count = prng.between(1, (config.server_count - 1).max(1));
     while side_count < servers.len() as u64 {
         let out = prng.below(servers.len() as u64);
-        servers.remove(usize::try_from(out).expect("the index is below a length"));
+        servers.remove(usize::try_from(out).expect("an index into `servers` fits in usize"));
     }
     servers
 }

@@ -354,7 +354,7 @@ const PRIORITY: u8 = 0x20;
 const AUTHORITY: u8 = 0x40 | 1;
 const SET_COOKIE: u8 = 0x40 | 55;
 
-/// The filler for malformed values. The result is valid, but is not a real host name.
+/// The byte that overwrites a malformed `:authority`. The new value parses, but names no host.
 const NO_HOST: u8 = b'-';
 
 #[cfg(test)]

@@ -57,7 +57,7 @@ impl Links {
         self.reported.get(&(at, peer)).is_some_and(|(is_up, _)| *is_up)
     }
 
-    /// Whether server `at` was notified before `by` that it is connected to `peer`.
+    /// Whether server `at` has known of its connection to `peer` since before the time `by`.
     fn is_up_since(&self, at: MemberId, peer: MemberId, by: Instant) -> bool {
         self.reported.get(&(at, peer)).is_some_and(|(is_up, on)| *is_up && *on < by)
     }
