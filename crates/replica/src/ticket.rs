@@ -19,7 +19,7 @@ pub(crate) enum Proposer {
     StepDown,
     /// The leader's own proposal to change the request limits.
     Limits,
-    /// The leader's own proposal to renew or expire leases.
+    /// The leader's own proposal to record the remaining TTLs of leases, or to expire them.
     Leases,
     /// The leader's own proposal to raise the cluster version.
     Version,

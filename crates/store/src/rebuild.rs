@@ -67,8 +67,8 @@ pub fn rebuild(
 ) -> Result<Vec<Note>, OpenError> {
     let identity = read_identity(disk)?;
     let mut notes = Vec::new();
-    // A partly damaged table may still provide the members and its applied index. The journal does
-    // not need the entries up to that index.
+    // A partly damaged table may still provide the members and its applied index. Given that index,
+    // recovery accepts a journal that lacks the entries up to it.
     let (released, is_lost) = with_table(disk, options, |table| {
         let covered = table.map_or(Index::ZERO, |table| table.applied().index);
         let journal = journal::recover(disk, &identity, options, covered, &mut notes)?;

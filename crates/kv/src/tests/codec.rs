@@ -179,7 +179,7 @@ fn unknown_fields_are_skipped() {
     assert!(KeyValue::decode(Bytes::from_static(b"\x08\x01")).is_err());
 }
 
-/// Every error round-trips through its encoding and has etcd's message.
+/// Every error round-trips through its encoding. Errors that etcd also has use etcd's message.
 #[test]
 fn errors_round_trip() {
     let (client, op) = (ClientId(1), OpId(2));

@@ -47,8 +47,8 @@ pub struct Limits {
     /// catches up.
     #[serde(with = "units::size")]
     pub overlay_size: u64,
-    /// Memory for pending client requests, each charged its size plus 2 KiB. Further requests are
-    /// rejected.
+    /// Memory for pending client requests, each charged its size plus 2 KiB. Beyond it, reads are
+    /// rejected and writes wait.
     #[serde(with = "units::size")]
     pub waiting_size: u64,
     /// Memory for responses that clients have not read yet. Further responses are replaced by an

@@ -135,7 +135,8 @@ sometimes! {
     client_pauses: "client paused",
     /// A power loss was scheduled for a specific kind of disk operation.
     ambushes: "ambush laid",
-    /// A server started after a failed sync had marked cached pages clean without writing them.
+    /// A server started while the page cache held unwritten pages that a failed sync had marked
+    /// clean.
     forsaken_starts: "start on falsely clean pages",
     /// A request was rejected because the queue was full.
     busy: "request refused as busy",

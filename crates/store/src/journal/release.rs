@@ -52,8 +52,8 @@ impl Journal {
 
     /// Returns the number of oldest segments to release, and the position before the remaining log.
     fn releasable(&self, needs: RetentionBounds) -> Result<Option<(usize, Position)>, DiskError> {
-        // `behind` is the number of bytes kept only for lagging followers if the journal begins
-        // with segment `first`.
+        // If the journal began with segment `first`, it would keep `behind` bytes that only lagging
+        // followers need.
         let (mut first, mut behind) = self.location_after(needs.after);
         let mut chosen = None;
         for (count, prev) in self.boundaries(needs.after) {
