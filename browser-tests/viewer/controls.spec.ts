@@ -181,7 +181,8 @@ test("the table shows the selected event, and the theme toggles", async ({ viewe
       const [pages, row, host] = [".pages", "tr.selected", "#table-host"].map((selector) =>
         document.querySelector(selector)!.getBoundingClientRect(),
       );
-      return pages.bottom <= row.top && row.bottom <= host.bottom;
+      // Scroll offsets are whole pixels, but row heights are not.
+      return row.top > pages.bottom - 1 && row.bottom < host.bottom + 1;
     })
     .toBe(true);
   const paper = await viewer.run(() => app.colors.paper);
