@@ -218,7 +218,7 @@ mod tests {
     }
 
     /// Conflicting revisions, as assigned by two simultaneous leaders, are detected even if each
-    /// key's history is valid by itself.
+    /// key's history is valid in isolation.
     #[test]
     fn keys_share_one_revision() {
         let judged = |first: i64, second: i64| {

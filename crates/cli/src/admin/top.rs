@@ -365,7 +365,7 @@ mod tests {
         assert_eq!(rates, [(&b"b/"[..], 100.0, 30.0), (&b"a/"[..], 0.0, 100.0)]);
     }
 
-    /// `kvraft who` shows the extent of a range deletion, so that operators can tell which keys it
+    /// `kvraft who` shows the extent of a range deletion, so that operators can see which keys it
     /// removed.
     #[test]
     fn deleted_range_shows_its_end() {

@@ -126,7 +126,7 @@ impl Dispatcher {
         reply
     }
 
-    /// Rejects a call that sets `hasleader` if no leader is known. Streams that end by themselves
+    /// Rejects a call that sets `hasleader` if no leader is known. Streams that the service closes
     /// when there is no leader are exempt, because clients never reopen such a stream after a
     /// rejection.
     fn check_leader(&self, path: &str, headers: &HeaderMap) -> Result<(), Status> {

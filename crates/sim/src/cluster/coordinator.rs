@@ -375,8 +375,8 @@ impl World {
         }
     }
 
-    /// Records the arrival of a leader's frame, so that the check of coordinator hints can tell
-    /// whether the server has a live leader.
+    /// Records the arrival of a leader's frame, so that the check of coordinator hints can
+    /// determine whether the server has a live leader.
     pub(crate) fn note_leader_frame(&mut self, to: MemberId, frame: &Bytes) {
         let Some(coordinator) = &mut self.coordinator else { return };
         let Ok(Frame::Raft(messages)) = Frame::decode(frame.clone()) else { return };

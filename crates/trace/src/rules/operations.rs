@@ -81,7 +81,7 @@ pub(super) const COMMITTED_ONCE: Rule = Rule {
         let mut known = BTreeMap::<Id, (u32, Option<i64>)>::new();
         for (place, action) in facts.each() {
             let Action::PutCommitted { client_id, op_id, revision, .. } = action else { continue };
-            // Without a session, retries cannot be told apart from separate puts.
+            // Without a session, a retry is indistinguishable from a second put.
             if client_id.is_empty() {
                 continue;
             }

@@ -213,7 +213,7 @@ fn an_undelivered_command_has_had_no_effect() {
     assert!(group.is_done(tickets[1]) && !group.is_done(tickets[0]));
 }
 
-/// A request that waits for a leader in vain times out as a definite failure.
+/// If no leader is elected, a waiting request times out as a definite failure.
 #[test]
 fn a_parked_request_ends_as_failed() {
     let parked_time_max = Duration::from_secs(4);

@@ -25,7 +25,7 @@ use crate::{
 pub(crate) struct Links {
     /// The generator for all links, including those of clients.
     pub(crate) prng: Prng,
-    /// For each running process and peer: whether the last notification said "connected", and its
+    /// For each running process and peer: the connection state in the last notification, and its
     /// arrival time.
     reported: BTreeMap<(MemberId, MemberId), (bool, Instant)>,
 }
