@@ -106,7 +106,8 @@ pub use sessions::{
 };
 pub use span_set::SpanSet;
 pub use version::{
-    StateError, Unsupported, VERSION_AUTH, VERSION_LEASES, VERSION_LIMITS, Versions,
+    StateError, Unsupported, VERSION_AUTH, VERSION_LEASES, VERSION_LIMITS, VERSION_STORAGE,
+    Versions,
 };
 pub use watch::{
     Event, WATCHER_COUNT_MAX, WatchHub, WatchIn, WatchOptions, WatchOut, WatchRequest,

@@ -13,6 +13,7 @@
 //! | 5 | users and roles; earlier versions reject their commands as undecodable |
 //! | 6 | transactions check leases before keys, and the size limit counts only returned pairs |
 //! | 7 | request limits and alarms are part of the state; entries may exceed the default size; writes may return more than 256 MiB |
+//! | 8 | members may write the storage formats that older builds cannot read |
 //!
 //! In version 1 a leader whose wall clock is ahead expires all sessions, and one whose clock is
 //! behind keeps them alive. From version 2 on, the time between two leaders does not count, so
@@ -37,7 +38,7 @@ pub struct Versions {
 
 impl Versions {
     /// The versions that this build supports.
-    pub const OF_BUILD: Self = Self { oldest: 1, newest: VERSION_LIMITS };
+    pub const OF_BUILD: Self = Self { oldest: 1, newest: VERSION_STORAGE };
 
     /// Whether `version` is in the range.
     #[must_use]
@@ -108,3 +109,6 @@ pub(crate) const VERSION_TXN_CHECKS: u32 = 6;
 
 /// First version in which request limits can be changed and alarms can be raised.
 pub const VERSION_LIMITS: u32 = 7;
+
+/// The first version in which members may write storage formats that older builds cannot read.
+pub const VERSION_STORAGE: u32 = 8;
