@@ -99,6 +99,12 @@ pub struct ServerConfig {
     pub election_timeout: Duration,
     /// Longest wait before a campaign once the connection to the leader has closed.
     pub fail_over_jitter: Duration,
+    /// The preference for this server as the leader. Higher values win, and a server with 0 leads
+    /// only if no other member can.
+    pub leader_priority: u8,
+    /// Whether a server that has lost its data replaces its old member with a new one.
+    /// `kvraft-bootstrap` performs the replacement.
+    pub auto_rejoin: bool,
     /// The request timeout. Defaults to 5 s plus two election timeouts, as in etcd.
     pub request_timeout: Option<Duration>,
     /// The retention for auto-compaction. `None` keeps all revisions.

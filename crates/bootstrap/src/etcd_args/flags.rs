@@ -2,6 +2,7 @@
 
 /// Boolean flags, which need no value.
 const SWITCHES: &[&str] = &[
+    "auto-rejoin",
     "auto-tls",
     "check-config",
     "client-cert-auth",
@@ -164,6 +165,9 @@ pub(super) const SETTINGS: &[(&str, &str)] = &[
     ("auth-token", "auth-token"),
     ("auth-token-ttl", "auth-token-ttl"),
     ("bcrypt-cost", "bcrypt-cost"),
+    // etcd does not have these two.
+    ("auto-rejoin", "auto-rejoin"),
+    ("leader-priority", "leader-priority"),
     ("enable-grpc-gateway", "enable-grpc-gateway"),
     ("host-whitelist", "host-whitelist"),
     ("auto-tls", "auto-tls"),

@@ -108,6 +108,14 @@ pub(crate) struct ServerArgs {
     /// With --join: remain a learner, which replicates all data but does not vote
     #[arg(long, requires = "join")]
     learner: bool,
+    /// After a loss of this server's data, replace its member with a new one. A new cluster then
+    /// starts only once all initial members are running
+    #[arg(long)]
+    auto_rejoin: bool,
+    /// Preference for this server as the leader: the highest wins, and with 0 it leads only if no
+    /// other member can [default: 1]
+    #[arg(long, value_name = "0-255")]
+    leader_priority: Option<u8>,
     /// Where other servers reach this one, when that is not where it listens
     #[arg(long, value_name = "HOST:PORT,…", value_parser = |text: &str| parse_list(text, parse_member_address))]
     advertise_peer: Option<String>,
@@ -224,13 +232,14 @@ pub(super) fn resolve(args: &ServerArgs) -> Result<Bootstrap> {
         None => default_settings(args),
     };
     overlay!(file, args; member, name, data_dir, listen_client, listen_peer);
-    overlay!(file, args; request_timeout, coord, tracing_identity);
+    overlay!(file, args; request_timeout, coord, tracing_identity, leader_priority);
     file.cluster = args.cluster_id.or(file.cluster);
     file.cluster_token = args.initial_cluster_token.clone().or(file.cluster_token);
     if !args.join.is_empty() {
         (file.join, file.join_peers) = (args.join.clone(), args.join_peers.clone());
     }
     file.learner |= args.learner;
+    file.auto_rejoin |= args.auto_rejoin;
     args.tls.apply(&mut file);
     if !args.initial_cluster.is_empty() {
         file.join.clear();

@@ -2,7 +2,7 @@
 //!
 //! A member with a name needs no id. Its id then depends only on the cluster token and the name
 //! (see [`derived_id`]), so all servers compute the same ids from the same list, and another token
-//! gives other ids. Ids are never reused, so a member that lost its disk rejoins under a new name.
+//! gives other ids. Ids are never reused, so a member that lost its disk rejoins under a new id.
 //! `kvraft server` also mixes in the peer addresses, see [`IdSalt`](super::IdSalt).
 
 use std::{
@@ -103,6 +103,13 @@ pub struct ConfigFile {
     /// ms, or to the election timeout if that is shorter.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "units::time_option")]
     pub fail_over_jitter: Option<Duration>,
+    /// The preference for this server as the leader. Higher values win, and a server with 0 leads
+    /// only if no other member can.
+    #[serde(default = "default_leader_priority")]
+    pub leader_priority: u8,
+    /// Whether a server that has lost its data replaces its old member with a new one.
+    #[serde(default)]
+    pub auto_rejoin: bool,
     /// The request timeout. Defaults to 5 s plus two election timeouts, as in etcd.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "units::time_option")]
     pub request_timeout: Option<Duration>,
@@ -240,6 +247,7 @@ macro_rules! with_shared_fields {
             listen_metrics_tls listen_metrics_also listen_metrics_plain metrics enable_grpc_gateway
             host_whitelist listen_peer listen_peer_also listen_peer_unix listen_client_unix
             listen_metrics_unix heartbeat_interval election_timeout request_timeout auto_compaction
+            leader_priority auto_rejoin
             lease_reads clock_drift_max volatile_disk client_cert_auth auth_token auth_token_ttl
             bcrypt_cost log_format log_level coord tracing_server tracing_identity flight_recorder
             limits
@@ -508,6 +516,11 @@ fn default_election() -> Duration {
 
 fn default_jitter() -> Duration {
     kvraft_raft::Config::new(MemberId(1)).fail_over_jitter_max
+}
+
+/// Leaves room below it for a server that should not lead.
+fn default_leader_priority() -> u8 {
+    1
 }
 
 /// Enough for about 130,000 puts.
