@@ -131,6 +131,15 @@ pub trait DiskFile: fmt::Debug + Send + Sync {
         Ok(buffer)
     }
 
+    /// Like [`DiskFile::read_vec`], but bypasses the system's page cache where possible, so that it
+    /// returns the bytes that a read after a reboot would return.
+    ///
+    /// # Errors
+    /// The same as [`DiskFile::read_at`].
+    fn read_uncached(&self, offset: u64, size: usize) -> Result<Vec<u8>, DiskError> {
+        self.read_vec(offset, size)
+    }
+
     /// Writes all of `bytes` at `offset`, growing the file if needed. Not durable until `sync`.
     ///
     /// # Errors

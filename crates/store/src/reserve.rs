@@ -157,6 +157,10 @@ impl DiskFile for ReservedFile {
         self.file.read_vec(offset, size)
     }
 
+    fn read_uncached(&self, offset: u64, size: usize) -> Result<Vec<u8>, DiskError> {
+        self.file.read_uncached(offset, size)
+    }
+
     fn write_at(&self, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
         retry_when_full(&*self.disk, || self.file.write_at(offset, bytes))
     }
