@@ -8,10 +8,11 @@
 //!   sent it;
 //! - a failed request counts as an error and is excluded from percentiles.
 //!
-//! Not supported: histogram files, multiple machines, transactions.
+//! Not supported: histogram files, multiple machines.
 
 #![warn(missing_docs)]
 
+mod kubernetes;
 mod lease;
 mod load;
 mod noop;
@@ -30,6 +31,7 @@ use std::{
 };
 
 pub use self::{
+    kubernetes::Kubernetes,
     load::Benchmark,
     noop::serve_noop,
     phase::Progress,
@@ -55,6 +57,8 @@ pub enum Workload {
     },
     /// Grants the given number of leases, and then sends keep-alives for them.
     Lease(NonZeroU32),
+    /// The requests of Kubernetes' API servers.
+    Kubernetes(Kubernetes),
 }
 
 /// The parameters of a benchmark.
@@ -72,7 +76,7 @@ pub struct Config {
     pub timeout: Duration,
     /// Number of distinct keys.
     pub key_count: NonZeroU64,
-    /// Size of each value in bytes.
+    /// Size of each value in bytes, or their mean size in the Kubernetes workload.
     pub value_size: usize,
     /// Whether reads are serializable rather than linearizable.
     pub is_serializable: bool,

@@ -16,7 +16,9 @@ use kvraft_client::proto::etcdserverpb::{
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    Config, Progress, Report, Server, Workload, lease,
+    Config, Progress, Report, Server, Workload,
+    kubernetes::{self, Objects},
+    lease,
     phase::{Phase, Schedule},
     watch::{AckTimes, Watchers},
     wire::{Pool, Wire},
@@ -33,6 +35,8 @@ pub struct Benchmark {
     pub(crate) servers: Vec<Server>,
     pub(crate) ack_times: AckTimes,
     value: Bytes,
+    /// Present in the Kubernetes workload.
+    objects: Option<Arc<Objects>>,
 }
 
 impl Benchmark {
@@ -40,7 +44,9 @@ impl Benchmark {
     pub fn new(config: Config, servers: Vec<Server>) -> Arc<Self> {
         let mut value = vec![0; config.value_size];
         Prng::new(config.seed).fork("value").fill(&mut value);
-        Arc::new(Self { config, servers, ack_times: AckTimes::new(), value: value.into() })
+        let is_kubernetes = matches!(config.workload, Workload::Kubernetes(_));
+        let objects = is_kubernetes.then(|| Arc::new(Objects::of(&config)));
+        Arc::new(Self { config, servers, ack_times: AckTimes::new(), value: value.into(), objects })
     }
 
     /// If the workload includes reads, writes every key beforehand. Passes the number of keys in
@@ -49,7 +55,7 @@ impl Benchmark {
         self: &Arc<Self>,
         progress: impl Fn(u64) + Clone + Send + 'static,
     ) -> Result<()> {
-        if self.read_percent() == 0 {
+        if self.read_percent() == 0 && self.objects.is_none() {
             return Ok(());
         }
         let Config { clients, key_count, value_size, timeout, .. } = self.config;
@@ -63,7 +69,11 @@ impl Benchmark {
                     let put = |key| RequestOp { request: Some(Request::RequestPut(this.put(key))) };
                     let success = (start..end).map(put).collect();
                     let request = TxnRequest { success, ..TxnRequest::default() };
-                    wire.call::<TxnResponse>("/etcdserverpb.KV/Txn", &request).await?;
+                    let txn: TxnResponse = wire.call("/etcdserverpb.KV/Txn", &request).await?;
+                    if let Some(objects) = &this.objects {
+                        let revision = txn.header.unwrap_or_default().revision;
+                        (start..end).for_each(|key| objects.set_revision(key, revision));
+                    }
                     progress(end - start);
                 }
                 Ok::<(), String>(())
@@ -82,8 +92,12 @@ impl Benchmark {
         let Config { workload, duration, rate, timeout, .. } = self.config;
         let watchers = match workload {
             Workload::Lease(count) => return lease::run(self, count, progress, stop).await,
+            Workload::Kubernetes(workload) => {
+                let objects = self.objects.as_ref().expect("this workload has objects");
+                return kubernetes::run(self, objects, workload, progress, stop).await;
+            }
             Workload::Watch { watchers, streams } => {
-                Some(Watchers::start(self, watchers, streams).await?)
+                Some(Watchers::start(self, watchers, streams, "key", false).await?)
             }
             Workload::Put | Workload::Range | Workload::Mixed(_) => None,
         };
@@ -124,13 +138,19 @@ impl Benchmark {
 
     fn read_percent(&self) -> u64 {
         match self.config.workload {
-            Workload::Put | Workload::Watch { .. } | Workload::Lease(_) => 0,
+            Workload::Put
+            | Workload::Watch { .. }
+            | Workload::Lease(_)
+            | Workload::Kubernetes(_) => 0,
             Workload::Range => 100,
             Workload::Mixed(percent) => percent,
         }
     }
 
     fn put(&self, key: u64) -> PutRequest {
+        if let Some(objects) = &self.objects {
+            return objects.put(key);
+        }
         PutRequest { key: key_name(key), value: self.value.clone(), ..PutRequest::default() }
     }
 

@@ -13,6 +13,7 @@ use serde::Serialize;
 
 use crate::{
     Config, Workload,
+    kubernetes::Background,
     phase::{Phase, Tally},
     watch::Events,
 };
@@ -28,6 +29,12 @@ pub struct Report {
     grants: Option<Summary>,
     #[serde(skip_serializing_if = "Option::is_none")]
     keep_alives: Option<Summary>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    node_leases: Option<Summary>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pages: Option<Summary>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    compactions: Option<Summary>,
     /// Separate read and write latencies, for the mixed workload.
     #[serde(skip_serializing_if = "Option::is_none")]
     read_latency_us: Option<Latency>,
@@ -93,6 +100,10 @@ impl Summary {
             latency_us: Latency::new(&all),
         }
     }
+
+    fn write_errors(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        self.errors.iter().try_for_each(|(error, count)| writeln!(f, "{count:>7} × {error}"))
+    }
 }
 
 impl Latency {
@@ -122,6 +133,7 @@ impl Report {
             Workload::Mixed(_) => "mixed",
             Workload::Watch { .. } => "watch",
             Workload::Lease(_) => "lease",
+            Workload::Kubernetes(_) => "kubernetes",
         };
         let (clients, connections) = (config.clients.get(), phase.tallies.len());
         Self { operation, clients, connections, ..Self::default() }
@@ -146,6 +158,17 @@ impl Report {
         let summary = |phase: &Phase| Some(Summary::new(phase.total()));
         let report = Self::new(config, grants);
         Self { grants: summary(grants), keep_alives: summary(keep_alives), ..report }
+    }
+
+    /// Adds the requests that accompanied the Kubernetes workload's updates.
+    pub(crate) fn with(self, background: &Background) -> Self {
+        let summary = |phase: &Phase| Some(Summary::new(phase.total()));
+        Self {
+            node_leases: summary(&background.node_leases),
+            pages: summary(&background.pages),
+            compactions: summary(&background.compactions),
+            ..self
+        }
     }
 
     /// Whether no request succeeded.
@@ -179,9 +202,18 @@ impl Display for Report {
                 writeln!(f, "  reads: {reads}\n writes: {writes}")?;
             }
             self.events.iter().try_for_each(|events| write!(f, "{events}"))?;
-            for (error, count) in &summary.errors {
-                writeln!(f, "{count:>7} × {error}")?;
+            summary.write_errors(f)?;
+        }
+        let Self { node_leases, pages, compactions, .. } = self;
+        for (name, summary) in
+            [("node leases", node_leases), ("list pages", pages), ("compactions", compactions)]
+        {
+            let Some(summary) = summary else { continue };
+            writeln!(f, "{name}: {} done, {} errors", summary.operations, summary.error_count)?;
+            if summary.operations > 0 {
+                writeln!(f, "    latency: {}", summary.latency_us)?;
             }
+            summary.write_errors(f)?;
         }
         Ok(())
     }

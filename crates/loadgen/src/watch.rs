@@ -62,12 +62,16 @@ struct StreamTally {
 }
 
 impl Watchers {
-    /// Opens all watches, and returns when the servers have confirmed them.
+    /// Opens all watches of `prefix`, and returns when the servers have confirmed them.
     pub(crate) async fn start(
         benchmark: &Arc<Benchmark>,
         watchers: NonZeroU32,
         streams: NonZeroU32,
+        prefix: &'static str,
+        prev_kv: bool,
     ) -> Result<Self> {
+        let (key, range_end) = (prefix.into(), prefix_end(prefix.as_bytes()));
+        let create = WatchCreateRequest { key, range_end, prev_kv, ..Default::default() };
         let streams = streams.min(watchers);
         let (mut tallies, mut confirmations) = (Vec::new(), Vec::new());
         let pool = Pool::open(&benchmark.servers, benchmark.config.timeout).await?;
@@ -79,8 +83,9 @@ impl Watchers {
             let (confirm, confirmation) = oneshot::channel();
             tallies.push(Arc::clone(&tally));
             confirmations.push(confirmation);
+            let create = create.clone();
             async move {
-                match wire.with_timeout(Stream::open(&wire, count)).await {
+                match wire.with_timeout(Stream::open(&wire, create, count)).await {
                     Ok(stream) => {
                         drop(confirm.send(Ok(())));
                         stream.read(&benchmark.ack_times, &tally).await;
@@ -144,9 +149,7 @@ struct Stream {
 
 impl Stream {
     /// Opens a stream with `count` watches.
-    async fn open(wire: &Wire, count: usize) -> Result<Self, String> {
-        let (key, range_end) = ("key".into(), prefix_end(b"key"));
-        let create = WatchCreateRequest { key, range_end, ..WatchCreateRequest::default() };
+    async fn open(wire: &Wire, create: WatchCreateRequest, count: usize) -> Result<Self, String> {
         let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         let call = wire.stream("/etcdserverpb.Watch/Watch", &create, count).await?;
         let mut stream = Self { call, decoder: WatchDecoder::default() };

@@ -6,7 +6,7 @@ use std::{
 };
 
 use anyhow::{Result, anyhow, ensure};
-use kvraft_loadgen::{Benchmark, Config, Progress, Server, Workload};
+use kvraft_loadgen::{Benchmark, Config, Kubernetes, Progress, Server, Workload};
 
 use crate::{
     common::{
@@ -20,6 +20,9 @@ use crate::{
 };
 
 const DEFAULT_CONNECTIONS_MAX: NonZeroU32 = NonZeroU32::new(16).expect("16 is not zero");
+const DEFAULT_WATCHERS: NonZeroU32 = NonZeroU32::new(100).expect("100 is not zero");
+/// One watch for each API server of a highly available control plane.
+const KUBERNETES_WATCHERS: NonZeroU32 = NonZeroU32::new(3).expect("3 is not zero");
 
 /// The workload.
 #[derive(clap::ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,6 +37,9 @@ pub(crate) enum Operation {
     Watch,
     /// Grant leases, then keep them alive.
     Lease,
+    /// Update, watch and list objects of mixed sizes under /bench/, renew node leases, and compact
+    /// the history of all keys.
+    Kubernetes,
 }
 
 /// Measure the throughput and latency of a kvraft or etcd cluster
@@ -48,7 +54,8 @@ pub(crate) enum Operation {
   kvraft bench mixed --read-percent 90 --rate 5000 --clients 256 -w json
   kvraft bench put --endpoints 127.0.0.1:2379,127.0.0.1:2381,127.0.0.1:2383 --connections 3
   kvraft bench watch --watchers 1000 --rate 1000
-  kvraft bench lease --leases 100000 --clients 64")]
+  kvraft bench lease --leases 100000 --clients 64
+  kvraft bench kubernetes --key-space 100000 --rate 2000 --clients 256")]
 pub(crate) struct BenchArgs {
     /// The workload to run
     #[arg(value_enum)]
@@ -71,9 +78,9 @@ pub(crate) struct BenchArgs {
     /// How long to send requests
     #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "10s")]
     duration: Duration,
-    /// Size of each value in bytes
-    #[arg(long, value_name = "BYTES", default_value_t = 256)]
-    value_size: usize,
+    /// Size of each value in bytes [default: 256; for kubernetes, a mean of 4096]
+    #[arg(long, value_name = "BYTES")]
+    value_size: Option<usize>,
     /// Number of distinct keys
     #[arg(long, value_name = "COUNT", default_value = "10000")]
     key_space: NonZeroU64,
@@ -84,15 +91,21 @@ pub(crate) struct BenchArgs {
     #[arg(long, value_name = "PERCENT", default_value_t = 50,
           value_parser = clap::value_parser!(u64).range(0..=100))]
     read_percent: u64,
-    /// Number of watches, each on all keys (for watch)
-    #[arg(long, value_name = "COUNT", default_value = "100")]
-    watchers: NonZeroU32,
+    /// Number of watches, each on all keys [default: 100 for watch, 3 for kubernetes]
+    #[arg(long, value_name = "COUNT")]
+    watchers: Option<NonZeroU32>,
     /// Number of streams that the watches share (for watch) [default: one per connection]
     #[arg(long, value_name = "COUNT")]
     streams: Option<NonZeroU32>,
     /// Number of leases to grant (for lease)
     #[arg(long, value_name = "COUNT", default_value = "10000")]
     leases: NonZeroU32,
+    /// Number of nodes, each renewing its lease every 10 s (for kubernetes)
+    #[arg(long, value_name = "COUNT", default_value = "1000")]
+    nodes: NonZeroU32,
+    /// Time between compactions (for kubernetes)
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "3s")]
+    compact_interval: Duration,
     /// Read consistency: l is linearizable, s is serializable
     #[arg(long, value_name = "KIND", default_value = "l", value_parser = ["l", "s"])]
     consistency: String,
@@ -123,20 +136,28 @@ impl BenchArgs {
 
     fn config(&self) -> Config {
         let streams = self.streams.unwrap_or_else(|| self.connection_count());
+        let value_size = if self.operation == Operation::Kubernetes { 4096 } else { 256 };
         Config {
             workload: match self.operation {
                 Operation::Put => Workload::Put,
                 Operation::Range => Workload::Range,
                 Operation::Mixed => Workload::Mixed(self.read_percent),
-                Operation::Watch => Workload::Watch { watchers: self.watchers, streams },
+                Operation::Watch => {
+                    Workload::Watch { watchers: self.watchers.unwrap_or(DEFAULT_WATCHERS), streams }
+                }
                 Operation::Lease => Workload::Lease(self.leases),
+                Operation::Kubernetes => Workload::Kubernetes(Kubernetes {
+                    watchers: self.watchers.unwrap_or(KUBERNETES_WATCHERS),
+                    nodes: self.nodes,
+                    compact_interval: self.compact_interval,
+                }),
             },
             clients: self.clients,
             duration: self.duration,
             rate: self.rate,
             timeout: self.command_timeout,
             key_count: self.key_space,
-            value_size: self.value_size,
+            value_size: self.value_size.unwrap_or(value_size),
             is_serializable: self.consistency == "s",
             seed: self.seed,
         }

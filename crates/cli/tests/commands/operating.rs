@@ -90,6 +90,27 @@ fn loss_of_quorum_is_reported() {
     watch.wait().unwrap();
 }
 
+#[test]
+fn kubernetes_benchmark_sends_every_kind_of_request_without_errors() {
+    let mut nodes = nodes("kubernetes", 1);
+    let node = &mut nodes[0];
+    node.start(&[]);
+    node.put("k", "v");
+    let bench = "bench kubernetes --key-space 600 --value-size 64 --clients 4 --rate 100 --nodes 80 \
+                 --duration 1s --compact-interval 200ms --command-timeout 120s -w json";
+    let counts =
+        ["/operations", "/node_leases/operations", "/pages/operations", "/compactions/operations"];
+    // On a busy machine, a run may end before one kind of request was sent.
+    node.wait(&bench.split(' ').collect::<Vec<_>>(), |printed| {
+        let report: serde_json::Value = serde_json::from_str(printed).unwrap();
+        for part in [&report, &report["node_leases"], &report["pages"], &report["compactions"]] {
+            assert_eq!(part["error_count"], 0, "{report}");
+        }
+        assert_eq!(report["events"]["count"], 3 * report["operations"].as_u64().unwrap());
+        counts.iter().all(|count| report.pointer(count).unwrap() != 0)
+    });
+}
+
 /// A killed server returns no older data after its restart, even for serializable reads.
 #[test]
 fn restart_after_kill_serves_no_stale_data() {
