@@ -269,7 +269,9 @@ impl DiskFile for RealFile {
 
     fn allocate(&self, size: u64) -> Result<(), DiskError> {
         let mode = rustix::fs::FallocateFlags::empty();
-        match rustix::fs::fallocate(&self.file, mode, 0, size) {
+        // On macOS, this call would truncate a longer file.
+        let length = if cfg!(target_os = "macos") { size.max(self.size()?) } else { size };
+        match rustix::fs::fallocate(&self.file, mode, 0, length) {
             Ok(()) => Ok(()),
             Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => {
                 write_zeroes(self, size)
@@ -283,7 +285,8 @@ impl DiskFile for RealFile {
         // data, and all metadata needed to read it back, including size and block allocation. ext4,
         // XFS and btrfs journal a size change on fdatasync. It skips only timestamps, which are
         // never read here, and so saves a file system journal commit when a preallocated file is
-        // overwritten.
+        // overwritten. On macOS, where fsync leaves data in the drive's cache, the standard library
+        // uses `F_FULLFSYNC` for this call and for `sync_all`.
         self.file.sync_data().map_err(|error| failure("sync", &self.path, &error))
     }
 }

@@ -4,6 +4,7 @@ use std::{
     fmt::{self, Display, Formatter},
     fs,
     future::pending,
+    process::Command,
     time::Duration,
 };
 
@@ -75,9 +76,18 @@ impl Stop {
     }
 }
 
-/// Whether SIGHUP is ignored. False if `/proc` is unavailable.
+/// Whether SIGHUP is ignored, as it is under `nohup`.
 fn is_hangup_ignored() -> bool {
-    fs::read_to_string("/proc/self/status").is_ok_and(|status| ignores_hangup(&status))
+    match fs::read_to_string("/proc/self/status") {
+        Ok(status) => ignores_hangup(&status),
+        Err(_) => child_survives_hangup(),
+    }
+}
+
+/// Detects an ignored SIGHUP without `/proc`: a child process inherits that setting.
+fn child_survives_hangup() -> bool {
+    let status = Command::new("/bin/sh").args(["-c", "kill -HUP $$"]).status();
+    status.is_ok_and(|status| status.success())
 }
 
 fn ignores_hangup(status: &str) -> bool {
@@ -109,5 +119,10 @@ mod tests {
         assert!(ignores_hangup("Name:\tkvraft\nSigIgn:\t0000000000001001\nSigCgt:\t0\n"));
         assert!(!ignores_hangup("SigBlk:\t1\nSigIgn:\t0000000000001000\n"));
         assert!(!ignores_hangup(""));
+    }
+
+    #[test]
+    fn detection_without_proc_agrees() {
+        assert_eq!(child_survives_hangup(), is_hangup_ignored());
     }
 }

@@ -8,7 +8,7 @@
 //! and Ctrl-Z reach both.
 //!
 //! Limitation: at a terminal, or if this process is killed, only the command gets SIGTERM, not its
-//! children.
+//! children. On systems other than Linux, it gets no signal if this process is killed.
 
 use std::{
     ffi::OsString,
@@ -21,10 +21,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use kvraft_client::Lock;
 use rustix::{
-    process::{
-        Pid, Signal, getpgrp, getpid, getppid, kill_process, kill_process_group,
-        set_parent_process_death_signal,
-    },
+    process::{Pid, Signal, getpgrp, getpid, getppid, kill_process, kill_process_group},
     termios::tcgetpgrp,
 };
 use tokio::process::Child;
@@ -39,8 +36,12 @@ pub(super) struct Running {
 impl Running {
     pub(super) fn start(lock: &Lock, command: &[OsString]) -> Result<Self> {
         let leads_group = !is_job();
-        // Use `/proc/self/exe`, because the executable may have been replaced on disk.
-        let mut under_lock = tokio::process::Command::new("/proc/self/exe");
+        let program = match cfg!(target_os = "linux") {
+            // This path works even if the executable has been replaced on disk.
+            true => "/proc/self/exe".into(),
+            false => std::env::current_exe().context("cannot find the program's own path")?,
+        };
+        let mut under_lock = tokio::process::Command::new(program);
         under_lock.args(["under-lock", &getpid().to_string(), "--"]).args(command);
         under_lock.env("ETCD_LOCK_KEY", OsString::from_vec(lock.key().to_vec()));
         under_lock.env("ETCD_LOCK_REV", lock.revision().to_string());
@@ -94,7 +95,8 @@ pub(crate) struct UnderLockArgs {
 /// `kvraft under-lock`. Returns only if the command cannot be run, with the same exit code as
 /// `env`.
 pub(crate) fn run(args: &UnderLockArgs) -> Result<ExitCode> {
-    set_parent_process_death_signal(Some(Signal::TERM))
+    #[cfg(target_os = "linux")]
+    rustix::process::set_parent_process_death_signal(Some(Signal::TERM))
         .context("cannot monitor the lock holder")?;
     ensure!(getppid() == Pid::from_raw(args.holder), "the lock holder has exited");
     let (program, arguments) = args.command.split_first().context("a command is missing")?;

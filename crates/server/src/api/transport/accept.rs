@@ -158,6 +158,9 @@ fn set_options(stream: &TcpStream, write_timeout: Duration) -> io::Result<()> {
     let socket = SockRef::from(stream);
     #[cfg(target_os = "linux")]
     socket.set_tcp_user_timeout(Some(write_timeout))?;
+    // Other systems have no user timeout, so only the keep-alive probes apply there.
+    #[cfg(not(target_os = "linux"))]
+    let _ = write_timeout;
     socket.set_tcp_keepalive(&probes)
 }
 

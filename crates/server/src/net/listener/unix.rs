@@ -52,7 +52,9 @@ impl Drop for UnixPort {
 /// Checks that a socket can be created at `path`, and returns the file that it would replace.
 pub(super) fn check_path(path: &Path) -> io::Result<Option<Metadata>> {
     if SockAddr::unix(path).is_err() {
-        return Err(io::Error::other("the path is too long for a socket: use at most 107 bytes"));
+        let max = if cfg!(target_os = "linux") { 107 } else { 103 };
+        let problem = format!("the path is too long for a socket: use at most {max} bytes");
+        return Err(io::Error::other(problem));
     }
     let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty());
     if let Some(directory) = directory.filter(|directory| !directory.is_dir()) {
