@@ -8,14 +8,13 @@ RUN apt-get update \
  && apt-get install --yes --no-install-recommends libssl-dev pkg-config
 WORKDIR /src
 COPY . .
-RUN cargo build --profile dist --locked --package kvraft \
- && strip --strip-debug target/dist/kvraft
+RUN cargo build --release --locked --package kvraft
 
 FROM debian:bookworm-slim
 RUN apt-get update \
  && apt-get install --yes --no-install-recommends etcd-client libssl3 \
  && rm -rf /var/lib/apt/lists/*
-COPY --from=build /src/target/dist/kvraft /usr/local/bin/kvraft
+COPY --from=build /src/target/release/kvraft /usr/local/bin/kvraft
 RUN ln -s kvraft /usr/local/bin/etcd \
  && useradd --no-create-home --uid 2379 --home-dir /var/lib/kvraft --shell /usr/sbin/nologin kvraft \
  && install --directory --owner kvraft --group kvraft --mode 0700 /var/lib/kvraft

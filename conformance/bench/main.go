@@ -1,7 +1,7 @@
-// Command bench measures puts or linearizable gets through etcd's official Go client.
+// Command bench measures requests through etcd's official Go client.
 //
-// It generates the same load as `kvraft bench`, and prints the fields of that command's JSON
-// report that `cargo xtask bench-etcd` reads. Any failed request ends the run with an error.
+// Its puts and gets are those of `kvraft bench`, and it prints the fields of that command's JSON
+// report that the benchmarks of `cargo xtask` read. Any failed request ends the run with an error.
 package main
 
 import (
@@ -22,18 +22,21 @@ import (
 )
 
 const (
-	keyCount       = 10000
 	maxConnections = 16
-	putsPerTxn     = 100
+	maxPutsPerTxn  = 128
+	txnSizeBytes   = 32 << 10
+	pageSize       = 50
 	// Bounds the setup and the last requests, so that a dead server cannot hang the run.
 	grace = time.Minute
 )
 
 var (
-	operation = flag.String("operation", "put", "put, or range for linearizable gets")
+	operation = flag.String("operation", "put", "put, range (a linearizable get), update (a compare-and-swap), page or fill")
+	keyCount  = flag.Int("keys", 10000, "number of distinct keys")
+	compact   = flag.Bool("compact", false, "compact the history after a tenth of the duration")
 	endpoints = flag.String("endpoints", "127.0.0.1:2379", "servers; connections are assigned round-robin")
 	clients   = flag.Int("clients", 16, "number of requests in flight")
-	duration  = flag.Duration("duration", 10*time.Second, "how long to send requests")
+	duration  = flag.Duration("duration", 10*time.Second, "how long to send requests; for fill, the time limit")
 	valueSize = flag.Int("value-size", 256, "size of each value in bytes")
 	cacert    = flag.String("cacert", "", "use TLS, and trust the CAs in this file")
 )
@@ -63,39 +66,97 @@ func connect(ctx context.Context, endpoint string) *clientv3.Client {
 	return client
 }
 
-// fill writes every key, so that each get returns a value.
-func fill(ctx context.Context, client *clientv3.Client, value string) {
-	for first := 0; first < keyCount; first += putsPerTxn {
-		puts := make([]clientv3.Op, putsPerTxn)
-		for i := range puts {
-			puts[i] = clientv3.OpPut(key(first+i), value)
-		}
-		_, err := client.Txn(ctx).Then(puts...).Commit()
+// fill writes every key, in transactions that the connections share.
+func fill(ctx context.Context, connections []*clientv3.Client, value string) {
+	batch := max(1, min(maxPutsPerTxn, txnSizeBytes/max(1, len(value))))
+	var running sync.WaitGroup
+	for i, client := range connections {
+		running.Go(func() {
+			for first := i * batch; first < *keyCount; first += batch * len(connections) {
+				puts := make([]clientv3.Op, min(batch, *keyCount-first))
+				for j := range puts {
+					puts[j] = clientv3.OpPut(key(first+j), value)
+				}
+				_, err := client.Txn(ctx).Then(puts...).Commit()
+				check(err)
+			}
+		})
+	}
+	running.Wait()
+}
+
+// updater returns a function that updates one of a client's own keys by compare-and-swap.
+func updater(ctx context.Context, client *clientv3.Client, number int, value string) func() {
+	// Each key's revision. A unique prefix makes all keys new, so none has to be read first.
+	revisions := make([]int64, max(1, *keyCount / *clients))
+	prefix := fmt.Sprintf("update%d/%d/", os.Getpid(), number)
+	return func() {
+		i := rand.IntN(len(revisions))
+		name := prefix + key(i)
+		unchanged := clientv3.Compare(clientv3.ModRevision(name), "=", revisions[i])
+		txn, err := client.Txn(ctx).If(unchanged).
+			Then(clientv3.OpPut(name, value)).Else(clientv3.OpGet(name)).Commit()
 		check(err)
+		if !txn.Succeeded {
+			log.Fatalf("the comparison of %s failed", name)
+		}
+		revisions[i] = txn.Header.Revision
 	}
 }
 
-// send issues one request at a time until the deadline, and returns the latencies.
-func send(ctx context.Context, client *clientv3.Client, value string, deadline time.Time) []time.Duration {
-	var latencies []time.Duration
-	for time.Now().Before(deadline) {
-		name := key(rand.IntN(keyCount))
-		request := clientv3.OpGet(name)
-		if *operation == "put" {
-			request = clientv3.OpPut(name, value)
-		}
-		sent := time.Now()
+// page reads a page from a random key on, and verifies the count of the remaining keys.
+func page(ctx context.Context, client *clientv3.Client) {
+	first := rand.IntN(*keyCount)
+	got, err := client.Get(ctx, key(first), clientv3.WithRange(key(*keyCount)), clientv3.WithLimit(pageSize))
+	check(err)
+	if left := *keyCount - first; got.Count != int64(left) || len(got.Kvs) != min(left, pageSize) {
+		log.Fatalf("from %s: %d keys with count %d, but %d remain", key(first), len(got.Kvs), got.Count, left)
+	}
+}
+
+// requester returns a function that sends one request and waits for its response.
+func requester(ctx context.Context, client *clientv3.Client, number int, value string) func() {
+	do := func(request clientv3.Op) {
 		_, err := client.Do(ctx, request)
 		check(err)
+	}
+	switch *operation {
+	case "put":
+		return func() { do(clientv3.OpPut(key(rand.IntN(*keyCount)), value)) }
+	case "range":
+		return func() { do(clientv3.OpGet(key(rand.IntN(*keyCount)))) }
+	case "update":
+		return updater(ctx, client, number, value)
+	case "page":
+		return func() { page(ctx, client) }
+	}
+	log.Fatal("-operation must be put, range, update, page or fill")
+	return nil
+}
+
+// send issues one request at a time until the deadline, and returns the latencies.
+func send(request func(), deadline time.Time) []time.Duration {
+	var latencies []time.Duration
+	for time.Now().Before(deadline) {
+		sent := time.Now()
+		request()
 		latencies = append(latencies, time.Since(sent))
 	}
 	return latencies
 }
 
+// compactAll compacts the whole history.
+func compactAll(ctx context.Context, client *clientv3.Client) {
+	got, err := client.Get(ctx, key(0))
+	check(err)
+	_, err = client.Compact(ctx, got.Header.Revision)
+	check(err)
+}
+
 func main() {
 	flag.Parse()
-	if (*operation != "put" && *operation != "range") || *clients < 1 || *valueSize < 0 {
-		log.Fatal("-operation must be put or range, -clients positive, and -value-size not negative")
+	if *clients < 1 || *keyCount < 1 || *valueSize < 0 {
+		log.Fatal("-clients and -keys must be positive, and -value-size not negative")
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), *duration+grace)
 	defer cancel()
@@ -105,17 +166,23 @@ func main() {
 		connections[i] = connect(ctx, servers[i%len(servers)])
 	}
 	value := strings.Repeat("v", *valueSize)
-	if *operation == "range" {
-		fill(ctx, connections[0], value)
+	if *operation == "range" || *operation == "fill" {
+		fill(ctx, connections, value)
+	}
+	if *operation == "fill" {
+		return
 	}
 
 	results := make([][]time.Duration, *clients)
 	start := time.Now()
 	var running sync.WaitGroup
 	for i := range results {
-		running.Go(func() {
-			results[i] = send(ctx, connections[i%len(connections)], value, start.Add(*duration))
-		})
+		request := requester(ctx, connections[i%len(connections)], i, value)
+		running.Go(func() { results[i] = send(request, start.Add(*duration)) })
+	}
+	if *compact {
+		time.Sleep(*duration / 10)
+		compactAll(ctx, connect(ctx, servers[0]))
 	}
 	running.Wait()
 	elapsed := time.Since(start)
@@ -125,11 +192,11 @@ func main() {
 		log.Fatal("no request was sent: increase -duration")
 	}
 	slices.Sort(latencies)
-	percentile := func(p int) int64 { return latencies[len(latencies)*p/100].Microseconds() }
+	percentile := func(p int) int64 { return latencies[(len(latencies)-1)*p/100].Microseconds() }
 	check(json.NewEncoder(os.Stdout).Encode(map[string]any{
 		"operations":            len(latencies),
 		"operations_per_second": float64(len(latencies)) / elapsed.Seconds(),
 		"error_count":           0, // An error would have ended the run.
-		"latency_us":            map[string]int64{"p50": percentile(50), "p99": percentile(99)},
+		"latency_us":            map[string]int64{"p50": percentile(50), "p99": percentile(99), "max": percentile(100)},
 	}))
 }

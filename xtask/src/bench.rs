@@ -4,7 +4,10 @@
 mod compaction;
 mod compare;
 mod growth;
+mod kubernetes;
+mod plot;
 mod setup;
+mod storage;
 mod watchers;
 
 use std::path::Path;
@@ -23,10 +26,12 @@ use crate::run::{build_kvraft, need, output, signal, target_folder, wait_for};
 pub(crate) use compaction::{CompactionOptions, bench_compaction};
 pub(crate) use compare::{BenchOptions, bench_etcd};
 pub(crate) use growth::{GrowthOptions, bench_growth};
+pub(crate) use kubernetes::{KubernetesOptions, bench_kubernetes};
+pub(crate) use storage::{StorageOptions, bench_storage};
 pub(crate) use watchers::{WatchersOptions, bench_watchers};
 
 /// The Cargo profile of shipped binaries.
-const PROFILE: &str = "dist";
+const PROFILE: &str = "release";
 
 /// How long a follower may take to catch up.
 const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(300);

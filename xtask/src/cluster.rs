@@ -20,7 +20,7 @@ use crate::run::{json_output, output, signal, wait_for};
 /// Timeout for a cluster to start, elect a leader or converge.
 pub(crate) const WAIT_TIME_MAX: Duration = Duration::from_secs(20);
 
-/// The number of initial members. They come first in the server list.
+/// The usual number of initial members.
 const FOUNDER_COUNT: usize = 3;
 
 /// The number of log lines shown when a wait times out.
@@ -64,6 +64,8 @@ pub(crate) struct Cluster {
     pub(crate) requires_password: bool,
     /// Whether the servers start from imported data, which already contains the membership.
     is_imported: bool,
+    /// The number of initial members. They come first in `servers`.
+    founder_count: usize,
     pub(crate) servers: Vec<Server>,
     /// Indexes of the servers that clients use as endpoints.
     pub(crate) known: Vec<usize>,
@@ -98,6 +100,14 @@ impl Cluster {
             cluster.arguments.extend(["--cert-file".into(), certificate, "--key-file".into(), key]);
             cluster.certificate = Some(files);
         }
+        cluster.start_all()?;
+        Ok(cluster)
+    }
+
+    /// Starts a cluster of one server.
+    pub(crate) fn start_single(binary: &Path, folder: &Path, arguments: &[&str]) -> Result<Self> {
+        let mut cluster = Self::new(binary, folder, 0, arguments)?;
+        (cluster.founder_count, cluster.known) = (1, vec![0]);
         cluster.start_all()?;
         Ok(cluster)
     }
@@ -146,6 +156,7 @@ impl Cluster {
             certificate: None,
             requires_password: false,
             is_imported: false,
+            founder_count: FOUNDER_COUNT,
             servers: (0..count).map(server).collect(),
             known: (0..FOUNDER_COUNT).collect(),
         })
@@ -153,7 +164,7 @@ impl Cluster {
 
     /// Starts or restarts the initial members, and waits until they serve.
     pub(crate) fn start_all(&mut self) -> Result<()> {
-        (0..FOUNDER_COUNT).try_for_each(|at| self.start_founder(at))?;
+        (0..self.founder_count).try_for_each(|at| self.start_founder(at))?;
         let health = || self.etcdctl(&["endpoint", "health"]);
         wait_for("healthy servers", WAIT_TIME_MAX, health)
             .map(drop)
@@ -173,7 +184,7 @@ impl Cluster {
     fn founders(&self) -> String {
         let scheme = if self.is_etcd() { "http://" } else { "" };
         let member = |server: &Server| format!("{}={scheme}{}", server.name, server.peer);
-        self.servers[..FOUNDER_COUNT].iter().map(member).collect::<Vec<_>>().join(",")
+        self.servers[..self.founder_count].iter().map(member).collect::<Vec<_>>().join(",")
     }
 
     /// Starts a server that adds itself to the cluster.

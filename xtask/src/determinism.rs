@@ -6,7 +6,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 
 use crate::planted::Scratch;
-use crate::run::{build_debug, json_output};
+use crate::run::{build_debug, json_output, line};
 
 /// Compares a debug build on one thread with a release build on three.
 ///
@@ -15,25 +15,31 @@ use crate::run::{build_debug, json_output};
 pub(crate) fn determinism(root: &Path) -> Result<()> {
     let kvraft = build_debug(root)?;
     let hunt = Scratch::new(root)?.build("kvraft-hunt", "hunt")?;
-    compare(&kvraft, &hunt, "--seeds 30 --seconds 600 --jobs 3")
+    compare_trace_hashes(&kvraft, &mut command(&hunt, "--seeds 30 --seconds 600 --jobs 3"))
 }
 
 /// Checks that one build produces the same trace hash on one thread and on three.
 pub(crate) fn determinism_across_threads(kvraft: &Path) -> Result<()> {
-    compare(kvraft, kvraft, "sim --seeds 0..30 --json --jobs 3")
+    compare_trace_hashes(kvraft, &mut command(kvraft, "sim --seeds 0..30 --json --jobs 3"))
 }
 
-/// Requires `other` to print the same trace hash as `kvraft` does on one thread.
-fn compare(kvraft: &Path, other: &Path, arguments: &str) -> Result<()> {
-    let expected = trace_hash(kvraft, "sim --seeds 0..30 --json --jobs 1")?;
-    let actual = trace_hash(other, arguments)?;
-    ensure!(actual == expected, "{} has trace hash {actual}, not {expected}", other.display());
+/// Requires `other` to print the trace hash that `kvraft` prints for seeds 0 to 29 on one thread.
+pub(crate) fn compare_trace_hashes(kvraft: &Path, other: &mut Command) -> Result<()> {
+    let expected = trace_hash(&mut command(kvraft, "sim --seeds 0..30 --json --jobs 1"))?;
+    let actual = trace_hash(other)?;
+    ensure!(actual == expected, "`{}` printed trace hash {actual}, not {expected}", line(other));
     println!("both trace hashes are {expected}");
     Ok(())
 }
 
+fn command(program: &Path, arguments: &str) -> Command {
+    let mut command = Command::new(program);
+    command.args(arguments.split(' '));
+    command
+}
+
 /// Returns the combined hash of all runs.
-fn trace_hash(program: &Path, arguments: &str) -> Result<String> {
-    let report = json_output(Command::new(program).args(arguments.split(' ')))?;
+fn trace_hash(command: &mut Command) -> Result<String> {
+    let report = json_output(command)?;
     Ok(report["trace_hash"].as_str().context("'trace_hash' is missing")?.to_owned())
 }

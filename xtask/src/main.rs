@@ -14,7 +14,9 @@ mod model;
 mod nightly;
 mod packages;
 mod planted;
+mod platforms;
 mod processes;
+mod release;
 mod run;
 mod seed_demo;
 
@@ -23,7 +25,10 @@ use std::path::PathBuf;
 use anyhow::Result;
 use clap::Parser;
 
-use bench::{BenchOptions, CompactionOptions, GrowthOptions, RejoinOptions, WatchersOptions};
+use bench::{
+    BenchOptions, CompactionOptions, GrowthOptions, KubernetesOptions, RejoinOptions,
+    StorageOptions, WatchersOptions,
+};
 use bugs::BugOptions;
 use conformance::ConformanceOptions;
 
@@ -79,6 +84,22 @@ enum Job {
         #[arg(long, value_name = "FILE")]
         binary: Option<PathBuf>,
     },
+    /// Build the tarball, the Debian package and their checksums in target/release-files
+    Release {
+        /// Package this program instead of building one
+        #[arg(long, value_name = "FILE")]
+        binary: Option<PathBuf>,
+    },
+    /// Package the crates as for crates.io, and run a program that is built from those packages
+    CheckCrates,
+    /// Type-check the program for macOS
+    CheckMacos,
+    /// Check that seeds give identical runs on this machine and on emulated 64-bit ARM
+    CheckArm {
+        /// Compare with this program instead of building one
+        #[arg(long, value_name = "FILE")]
+        binary: Option<PathBuf>,
+    },
     /// Run KVRaft (Go)'s example end to end; writes logs and a page to target/seed-demo
     SeedDemo,
     /// Compare etcd, kvraft and no-op servers in a markdown table
@@ -87,6 +108,10 @@ enum Job {
     BenchWatchers(WatchersOptions),
     /// Compare throughput, memory, idle CPU and startup time with etcd, by key count
     BenchGrowth(GrowthOptions),
+    /// Compare disk use, paging, compaction, memory and startup time of one server with etcd
+    BenchStorage(StorageOptions),
+    /// Compare latency and memory under Kubernetes' load with etcd, by store size
+    BenchKubernetes(KubernetesOptions),
     /// Measure the effect of compaction on put latency
     BenchCompaction(CompactionOptions),
     /// Measure the write pause when leaders are killed, or stopped without closing connections
@@ -120,10 +145,22 @@ fn main() -> Result<()> {
             let build = || run::build_debug(&root);
             packages::packages(&root, &binary.map_or_else(build, Ok)?)
         }
+        Job::Release { binary } => {
+            let build = || run::build_kvraft(&root, "release");
+            release::release(&root, &binary.map_or_else(build, Ok)?)
+        }
+        Job::CheckCrates => release::check_crates(&root),
+        Job::CheckMacos => platforms::check_macos(&root),
+        Job::CheckArm { binary } => {
+            let build = || run::build_debug(&root);
+            platforms::check_arm(&root, &binary.map_or_else(build, Ok)?)
+        }
         Job::SeedDemo => seed_demo::seed_demo(&root, &run::build_debug(&root)?),
         Job::BenchEtcd(options) => bench::bench_etcd(&root, &options),
         Job::BenchWatchers(options) => bench::bench_watchers(&root, &options),
         Job::BenchGrowth(options) => bench::bench_growth(&root, &options),
+        Job::BenchStorage(options) => bench::bench_storage(&root, &options),
+        Job::BenchKubernetes(options) => bench::bench_kubernetes(&root, &options),
         Job::BenchCompaction(options) => bench::bench_compaction(&root, &options),
         Job::FailOver { count } => bench::fail_over(&root, usize::from(count)),
         Job::Rejoin(options) => bench::rejoin(&root, &options),

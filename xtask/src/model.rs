@@ -19,7 +19,14 @@ const VIOLATION: i32 = 100;
 pub(crate) fn model_check(root: &Path, seconds: u64) -> Result<()> {
     for list in ["small", "large"] {
         let mut command = cargo(root);
-        command.args(["run", "--release", "--locked", "--package", "kvraft-raft-model", "--"]);
+        command.args([
+            "run",
+            "--profile=quick",
+            "--locked",
+            "--package",
+            "kvraft-raft-model",
+            "--",
+        ]);
         run(command.args(["--list", list, "--seconds", &seconds.to_string()]))?;
     }
     Ok(())

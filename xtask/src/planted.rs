@@ -108,10 +108,10 @@ impl Scratch {
     /// Builds a binary from the copy and returns its path. The next build overwrites it.
     pub(crate) fn build(&self, package: &str, binary: &str) -> Result<PathBuf> {
         let mut command = cargo(&self.folder);
-        command.args(["build", "--quiet", "--release", "--locked", "--package", package]);
+        command.args(["build", "--quiet", "--profile=quick", "--locked", "--package", package]);
         // Build incrementally, because each bug recompiles a few crates.
         run(command.env("CARGO_INCREMENTAL", "1").env("CARGO_TARGET_DIR", &self.target))?;
-        Ok(self.target.join("release").join(binary))
+        Ok(self.target.join("quick").join(binary))
     }
 }
 

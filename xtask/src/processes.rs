@@ -84,6 +84,14 @@ pub(crate) fn usage(pid: u32) -> Result<(u64, u64)> {
     parse_usage(&stat, &read("status")?).with_context(|| format!("reading /proc/{pid}"))
 }
 
+/// Returns the number of bytes that a process has caused to be written to storage.
+pub(crate) fn written_bytes(pid: u32) -> Result<u64> {
+    let path = format!("/proc/{pid}/io");
+    let text = fs::read_to_string(&path).with_context(|| format!("reading {path}"))?;
+    let count = text.lines().find_map(|line| line.strip_prefix("write_bytes:"));
+    Ok(count.with_context(|| format!("{path} has no write_bytes"))?.trim().parse()?)
+}
+
 fn parse_usage(stat: &str, status: &str) -> Option<(u64, u64)> {
     // The second field, the name, may contain spaces and parentheses, so count from its end.
     let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();

@@ -70,6 +70,12 @@ pub(crate) enum Command {
     Coord(daemons::coord::CoordArgs),
     TracingServer(daemons::tracing_server::TracingServerArgs),
     Completion(CompletionArgs),
+    /// Write a manual page for each command
+    #[command(hide = true)]
+    ManPages {
+        /// The directory, which is created if needed
+        directory: std::path::PathBuf,
+    },
     #[command(hide = true)]
     UnderLock(keys::lock::UnderLockArgs),
     #[command(hide = true)]

@@ -16,7 +16,7 @@ mod keys;
 mod prompt;
 mod testing;
 
-use std::process::ExitCode;
+use std::{path::Path, process::ExitCode};
 
 use anyhow::{Context as _, Result};
 use clap::CommandFactory as _;
@@ -81,6 +81,7 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::TracingServer(args) => block_on(daemons::tracing_server::run(args)),
         Command::NoopServer(args) => block_on(testing::noop_server::run(args)),
         Command::Completion(args) => completion(&args),
+        Command::ManPages { directory } => done_now(write_man_pages(&directory)),
     }
 }
 
@@ -98,6 +99,12 @@ fn completion(args: &CompletionArgs) -> Result<ExitCode> {
     clap_complete::generate(args.shell, &mut Arguments::command(), "kvraft", &mut script);
     output::print(&script)?;
     Ok(ExitCode::SUCCESS)
+}
+
+fn write_man_pages(directory: &Path) -> Result<()> {
+    std::fs::create_dir_all(directory)
+        .and_then(|()| clap_mangen::generate_to(Arguments::command(), directory))
+        .with_context(|| format!("cannot write manual pages to {}", directory.display()))
 }
 
 /// Runs an async command on a new runtime.

@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use kvraft_ports::free_ports;
 
 use super::setup::{Servers, Setup, SetupOptions, Usage, medians};
@@ -34,8 +34,9 @@ pub(crate) struct BenchOptions {
     /// Client counts; each client has one request in flight
     #[arg(long, value_delimiter = ',', default_values_t = [1, 16, 64, 256])]
     clients: Vec<u32>,
-    /// Operation to measure: `put`, or `range` (a linearizable read of one key)
-    #[arg(long, default_value = "put", value_parser = ["put", "range"])]
+    /// Operation to measure: `put`, `range` (a linearizable read of one key), or, with
+    /// --go-client, `update` (a compare-and-swap)
+    #[arg(long, default_value = "put", value_parser = ["put", "range", "update"])]
     operation: String,
     /// Size of each value in bytes
     #[arg(long, default_value_t = 256)]
@@ -67,6 +68,7 @@ const COLUMNS: &str = "operations/s | p50 ms | p99 ms | CPU µs/operation | RSS 
 /// When a program is missing, a server does not start, or the load generator fails.
 pub(crate) fn bench_etcd(root: &Path, options: &BenchOptions) -> Result<()> {
     let BenchOptions { operation, value_size, go_client, tls, .. } = options;
+    ensure!(*go_client || operation != "update", "--operation update needs --go-client");
     let mut setup = Setup::build(root, &options.setup)?;
     setup.has_tls = *tls;
     let program = match go_client {

@@ -1,14 +1,13 @@
 //! Measures how throughput, memory and startup time scale with the number of keys.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Result;
 
-use super::setup::{Servers, Setup, SetupOptions, Usage, medians};
+use super::setup::{Servers, Setup, SetupOptions, Start, Usage, medians};
 use super::{Reading, load_generator};
-use crate::cluster::{Cluster, etcdctl};
-use crate::run::{output, wait_for};
+use crate::run::output;
 
 const CLIENT_COUNT: u32 = 256;
 
@@ -20,8 +19,6 @@ const SETTLING_TIME: Duration = Duration::from_secs(3);
 
 /// Puts in the second before a server is stopped, so that its log is ahead of its table.
 const PUT_COUNT_BEFORE_STOP: u64 = 2_000;
-
-const START_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// Options for the growth benchmark.
 #[derive(clap::Args)]
@@ -70,9 +67,6 @@ pub(crate) fn bench_growth(root: &Path, options: &GrowthOptions) -> Result<()> {
     Ok(())
 }
 
-/// Starts a new cluster of one system.
-type Start = fn(&Setup) -> Result<Servers>;
-
 /// The figures of one row, in the order of the table's columns.
 fn measure(setup: &Setup, mut servers: Servers, keys: u64, seconds: u64) -> Result<[f64; 6]> {
     let (endpoints, pids) = (servers.cluster.endpoints(), servers.cluster.pids());
@@ -92,26 +86,11 @@ fn measure(setup: &Setup, mut servers: Servers, keys: u64, seconds: u64) -> Resu
     let idle = (after.cpu_us - before.cpu_us) / IDLE_TIME.as_micros() as f64 / server_count * 100.0;
     let mut restart_after_puts = |signal| {
         per_second("put", Some(PUT_COUNT_BEFORE_STOP), 1)?;
-        restart(&mut servers.cluster, signal)
+        let follower = (servers.cluster.leader()? + 1) % servers.cluster.known.len();
+        servers.restart(follower, signal)
     };
     let (killed, stopped) = (restart_after_puts("KILL")?, restart_after_puts("TERM")?);
     // Run last, because a restart would have to read all revisions that these puts create.
     let puts = per_second("put", None, seconds)?;
     Ok([reads, puts, memory, idle, killed, stopped])
-}
-
-/// Stops a follower with a signal and restarts it. Returns the seconds until it serves a
-/// linearizable read.
-fn restart(cluster: &mut Cluster, name: &str) -> Result<f64> {
-    let follower = (cluster.leader()? + 1) % cluster.known.len();
-    cluster.end_with(follower, name)?;
-    let start = Instant::now();
-    cluster.start_founder(follower)?;
-    // Keep each attempt short, because gRPC backs off for a second before it reconnects.
-    let read = || {
-        let mut get = etcdctl(&cluster.servers[follower].client);
-        output(get.args(["--command-timeout=100ms", "get", "key0000000000"]))
-    };
-    wait_for("a server to start", START_TIME_MAX, read)?;
-    Ok(start.elapsed().as_secs_f64())
 }

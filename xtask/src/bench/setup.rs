@@ -1,23 +1,26 @@
 //! Shared code for the comparisons with etcd: binaries, clusters and medians.
 
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use tempfile::TempDir;
 
 use super::PROFILE;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, etcdctl};
 use crate::conformance::Go;
 use crate::processes::usage;
-use crate::run::{build_kvraft, need, target_folder};
+use crate::run::{build_kvraft, need, output, target_folder, wait_for};
 
 /// Raises the quota: with its default of 2 GiB, etcd would reject the puts of a long run.
 const ETCD_ARGUMENTS: [&str; 2] = ["--log-level=error", "--quota-backend-bytes=68719476736"];
 
+const START_TIME_MAX: Duration = Duration::from_secs(600);
+
 /// The binaries to measure and the location of their data.
 #[derive(clap::Args)]
 pub(super) struct SetupOptions {
-    /// Use this kvraft binary instead of building with the `dist` profile
+    /// Use this kvraft binary instead of building with the `release` profile
     #[arg(long, value_name = "FILE")]
     binary: Option<PathBuf>,
     /// Use this etcd binary instead of building it; its file name must contain `etcd`
@@ -34,15 +37,37 @@ pub(super) struct Setup {
     pub(super) etcd: PathBuf,
     /// Whether clients connect with TLS. Peers never do.
     pub(super) has_tls: bool,
+    /// Whether a cluster has one server instead of three.
+    pub(super) is_single: bool,
     data_dir: PathBuf,
 }
 
-/// A three-server cluster whose data is deleted on drop.
+/// A cluster whose data is deleted on drop.
 pub(super) struct Servers {
     pub(super) name: &'static str,
     pub(super) cluster: Cluster,
     _folder: TempDir,
 }
+
+impl Servers {
+    /// Ends a server with a signal and restarts it. Returns the seconds until it serves a
+    /// linearizable read.
+    pub(super) fn restart(&mut self, at: usize, signal: &str) -> Result<f64> {
+        self.cluster.end_with(at, signal)?;
+        let start = Instant::now();
+        self.cluster.start_founder(at)?;
+        // Keep each attempt short, because gRPC backs off for a second before it reconnects.
+        let read = || {
+            let mut get = etcdctl(&self.cluster.servers[at].client);
+            output(get.args(["--command-timeout=100ms", "get", "key0000000000"]))
+        };
+        wait_for("a server to start", START_TIME_MAX, read)?;
+        Ok(start.elapsed().as_secs_f64())
+    }
+}
+
+/// Starts a new cluster of one system.
+pub(super) type Start = fn(&Setup) -> Result<Servers>;
 
 impl Setup {
     pub(super) fn build(root: &Path, options: &SetupOptions) -> Result<Self> {
@@ -50,6 +75,7 @@ impl Setup {
         Ok(Self {
             etcd: options.etcd.clone().map_or_else(|| Go::find(root)?.etcd(), Ok)?,
             has_tls: false,
+            is_single: false,
             kvraft: options.binary.clone().map_or_else(|| build_kvraft(root, PROFILE), Ok)?,
             data_dir: options.data_dir.clone().map_or_else(|| target_folder(root), Ok)?,
         })
@@ -68,7 +94,10 @@ impl Setup {
     fn start(&self, name: &'static str, program: &Path, arguments: &[&str]) -> Result<Servers> {
         let folder = tempfile::tempdir_in(&self.data_dir);
         let folder = folder.context("creating a directory for the servers' data")?;
-        let mut cluster = Cluster::start_with_tls(program, folder.path(), arguments, self.has_tls)?;
+        let mut cluster = match self.is_single {
+            true => Cluster::start_single(program, folder.path(), arguments)?,
+            false => Cluster::start_with_tls(program, folder.path(), arguments, self.has_tls)?,
+        };
         let leader = cluster.leader()?;
         cluster.known.rotate_left(leader);
         Ok(Servers { name, cluster, _folder: folder })
@@ -98,7 +127,7 @@ impl Usage {
 pub(super) fn medians<S, const COLUMNS: usize>(
     systems: &[S],
     round_count: u32,
-    measure: impl Fn(&S) -> Result<[f64; COLUMNS]>,
+    mut measure: impl FnMut(&S) -> Result<[f64; COLUMNS]>,
 ) -> Result<Vec<[f64; COLUMNS]>> {
     let mut runs = vec![Vec::new(); systems.len()];
     for _ in 0..round_count {
