@@ -65,6 +65,7 @@ pub(crate) enum Command {
     Recover(data::recover::RecoverArgs),
     Replay(testing::replay::ReplayArgs),
     Sim(testing::sim::SimArgs),
+    Chaos(Box<testing::chaos::ChaosArgs>),
     Check(testing::check::CheckArgs),
     Trace(testing::trace::TraceArgs),
     Coord(daemons::coord::CoordArgs),

@@ -8,6 +8,7 @@ pub(crate) mod exit_codes;
 pub(crate) mod json;
 pub(crate) mod panics;
 pub(crate) mod progress;
+pub(crate) mod seeds;
 pub(crate) mod signals;
 pub(crate) mod tables;
 pub(crate) mod tls_args;

@@ -75,6 +75,7 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Recover(args) => block_on(data::recover::run(args)),
         Command::Replay(args) => Ok(testing::replay::run(&args)),
         Command::Sim(args) => Ok(testing::sim::main(&args)),
+        Command::Chaos(args) => block_on(testing::chaos::run(*args)),
         Command::Check(args) => testing::check::run(&args),
         Command::Trace(args) => testing::trace::run(&args),
         Command::Coord(args) => block_on(daemons::coord::run(args)),

@@ -1,6 +1,7 @@
-//! Commands that simulate, check, replay and benchmark.
+//! Commands that simulate, inject faults, check, replay and benchmark.
 
 pub(crate) mod bench;
+pub(crate) mod chaos;
 pub(crate) mod check;
 pub(crate) mod noop_server;
 pub(crate) mod replay;

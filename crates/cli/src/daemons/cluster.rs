@@ -3,7 +3,8 @@
 //! Invariants:
 //! - the servers do not outlive this process, however it ends: they stop when the pipe to their
 //!   standard input closes;
-//! - a server that dies is not restarted, but reported along with the command to restart it;
+//! - a server that dies is reported along with the command to restart it, and is restarted only on
+//!   request;
 //! - a removed member is neither restarted nor suggested for restart. With authentication enabled,
 //!   this process cannot read the member list, so it mentions removal as a possible cause when a
 //!   server exits.
@@ -11,6 +12,7 @@
 mod advice;
 mod child;
 mod directory;
+mod faults;
 mod screen;
 mod watchers;
 
@@ -19,33 +21,49 @@ use std::{
     net::{Ipv4Addr, SocketAddr, TcpListener},
     path::PathBuf,
     process::ExitCode,
+    sync::Arc,
     time::Duration,
 };
 
 use anyhow::{Context as _, Result, bail};
 use kvraft_base::{ClusterId, MemberId};
+use kvraft_chaos::{
+    ReservedPort,
+    control::{self, LocalCluster, LocalServer, RestartRequest},
+};
 use kvraft_server::{ConfigFile, LogFormat, MemberConfig, ServerConfig};
-use tokio::{sync::watch, task::JoinSet, time::sleep};
+use tokio::{
+    sync::{mpsc, watch},
+    task::JoinSet,
+    time::sleep,
+};
 
 use self::{
     child::{Exit, Request},
     directory::{ClusterDirectory, SIZE_DEFAULT, ServerFiles},
+    faults::FaultCommand,
     screen::Screen,
     watchers::Watchers,
 };
 use super::tuning::Tuning;
 use crate::common::{panics, signals::Stop};
 
+const BASE_PORT_DEFAULT: u16 = 2379;
+
 /// Run a whole cluster on this machine, each server in its own process
 ///
 /// Data is kept in a temporary directory that is removed at the end, unless --data-dir is given.
-/// Ctrl-C stops all servers cleanly; a second one kills them.
+/// Ctrl-C stops all servers cleanly; a second one kills them. In a second terminal, the subcommands
+/// inject faults into the running cluster.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft cluster -n 3
   kvraft cluster -n 5 --data-dir ./data --base-port 3379
   kvraft cluster -n 3 --heartbeat-interval 3s --election-timeout 30s
-  ETCDCTL_API=3 etcdctl --endpoints 127.0.0.1:2379,127.0.0.1:2381,127.0.0.1:2383 put k v")]
+  ETCDCTL_API=3 etcdctl --endpoints 127.0.0.1:2379,127.0.0.1:2381,127.0.0.1:2383 put k v
+  kvraft cluster kill leader
+  kvraft cluster -n 5 --proxy               then: kvraft cluster partition leader,follower")]
+#[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct ClusterArgs {
     /// Number of servers [default: 3, or the initial size of the cluster in the data directory]
     #[arg(
@@ -60,10 +78,15 @@ pub(crate) struct ClusterArgs {
     #[arg(long)]
     data_dir: Option<PathBuf>,
     /// Client ports are this, +2, +4, …; peer ports +1, +3, …
-    #[arg(long, default_value_t = 2379)]
+    #[arg(long, default_value_t = BASE_PORT_DEFAULT, global = true)]
     base_port: u16,
+    /// Put proxies in front of all ports, so that `partition` and `disconnect` can cut links
+    #[arg(long)]
+    proxy: bool,
     #[command(flatten)]
     tuning: Tuning,
+    #[command(subcommand)]
+    fault: Option<FaultCommand>,
 }
 
 /// One server of the local cluster.
@@ -72,11 +95,51 @@ struct Member {
     number: u64,
     client: SocketAddr,
     peer: SocketAddr,
+    /// The client and peer ports on which the server listens, if proxies have the addresses above.
+    behind_proxy: Option<Arc<[ReservedPort; 2]>>,
     files: ServerFiles,
+}
+
+impl Member {
+    /// The client and peer addresses on which the server listens.
+    fn listen_addresses(&self) -> [SocketAddr; 2] {
+        match &self.behind_proxy {
+            Some(ports) => [ports[0].address(), ports[1].address()],
+            None => [self.client, self.peer],
+        }
+    }
+
+    fn local_server(&self) -> LocalServer {
+        let Self { number, client, peer, .. } = *self;
+        let [listen_client, listen_peer] = self.listen_addresses();
+        let lock_file = self.files.data.join(kvraft_server::LOCK_FILE);
+        LocalServer { number, client, peer, listen_client, listen_peer, lock_file }
+    }
+}
+
+/// The server processes that this process has started.
+struct Children {
+    running: JoinSet<Exit>,
+    requests: watch::Sender<Request>,
+    /// The requests of `kvraft cluster restart`.
+    restarts: mpsc::Receiver<RestartRequest>,
+}
+
+impl Children {
+    /// Starts a server, and returns its process id.
+    fn start(&mut self, member: &Member, screen: Screen) -> Result<u32> {
+        let (pid, end) =
+            child::start(member.number, &member.files.config, screen, self.requests.subscribe())?;
+        self.running.spawn(end);
+        Ok(pid)
+    }
 }
 
 /// Runs until it is interrupted.
 pub(crate) async fn run(args: ClusterArgs) -> Result<ExitCode> {
+    if let Some(fault) = &args.fault {
+        return faults::inject(args.base_port, fault).await.map(|()| ExitCode::SUCCESS);
+    }
     // Install handlers first: an early Ctrl-C must not leave processes behind.
     let mut stop = Stop::listen();
     panics::report();
@@ -88,7 +151,7 @@ pub(crate) async fn run(args: ClusterArgs) -> Result<ExitCode> {
         Some(path) => ClusterDirectory::persistent(path, args.servers)?,
         None => ClusterDirectory::temporary(args.servers.unwrap_or(SIZE_DEFAULT))?,
     };
-    let members = match members(&directory, args.base_port) {
+    let members = match members(&directory, args.base_port, args.proxy) {
         Ok(members) => members,
         Err(error) => {
             directory.close()?;
@@ -98,7 +161,7 @@ pub(crate) async fn run(args: ClusterArgs) -> Result<ExitCode> {
     let written =
         members.iter().try_for_each(|member| write_config(member, &members, &directory, &args));
     let outcome = match written {
-        Ok(()) => serve(&members, &mut directory, screen, &mut stop).await,
+        Ok(()) => serve(&members, args.base_port, &mut directory, screen, &mut stop).await,
         Err(error) => Err(error),
     };
     let root = directory.root().to_path_buf();
@@ -117,7 +180,7 @@ pub(crate) async fn run(args: ClusterArgs) -> Result<ExitCode> {
 
 /// Returns the initial members that have not been removed, after checking that their ports are
 /// free.
-fn members(directory: &ClusterDirectory, base: u16) -> Result<Vec<Member>> {
+fn members(directory: &ClusterDirectory, base: u16, has_proxies: bool) -> Result<Vec<Member>> {
     let numbers = (1..=directory.size()).filter(|number| !directory.is_removed(*number));
     let member = |number| {
         let [client, peer] = addresses(base, number)
@@ -131,7 +194,9 @@ fn members(directory: &ClusterDirectory, base: u16) -> Result<Vec<Member>> {
                 )
             })?;
         }
-        Ok(Member { number, client, peer, files: directory.server(number)? })
+        let reserve = || anyhow::Ok(Arc::new([ReservedPort::new()?, ReservedPort::new()?]));
+        let behind_proxy = has_proxies.then(reserve).transpose()?;
+        Ok(Member { number, client, peer, behind_proxy, files: directory.server(number)? })
     };
     let members = numbers.map(member).collect::<Result<Vec<_>>>()?;
     if members.is_empty() {
@@ -155,8 +220,8 @@ fn write_config(
     directory: &ClusterDirectory,
     args: &ClusterArgs,
 ) -> Result<()> {
-    let (data, client, peer) = (member.files.data.clone(), member.client, member.peer);
-    let mut config = ServerConfig::alone(data, client, peer);
+    let [client, peer] = member.listen_addresses();
+    let mut config = ServerConfig::alone(member.files.data.clone(), client, peer);
     config.member = MemberId(member.number);
     config.cluster = ClusterId(directory.cluster_id());
     config.members = all
@@ -179,28 +244,35 @@ fn write_config(
 /// Starts the servers, monitors them, and finally stops them.
 async fn serve(
     members: &[Member],
+    base_port: u16,
     directory: &mut ClusterDirectory,
     screen: Screen,
     stop: &mut Stop,
 ) -> Result<()> {
-    let requests = watch::Sender::new(Request::Run);
-    let mut running = JoinSet::new();
-    let mut pids = Vec::new();
-    for member in members {
-        let (pid, end) =
-            child::start(member.number, &member.files.config, screen, requests.subscribe())?;
-        running.spawn(end);
-        pids.push(pid);
+    let (sender, restarts) = mpsc::channel(1);
+    let servers = members.iter().map(Member::local_server).collect();
+    let cluster = Arc::new(LocalCluster::new(servers, sender).await?);
+    let log = move |fault: &str| screen.print(&format!("injected: {fault}"));
+    let mut control = JoinSet::new();
+    match control::serve(base_port, Arc::clone(&cluster), log) {
+        Ok(requests) => drop(control.spawn(requests)),
+        Err(error) => screen.print(&format!("{error:#}")),
     }
-    screen.print(&advice::text(members, &pids, directory));
+    let requests = watch::Sender::new(Request::Run);
+    let mut children = Children { running: JoinSet::new(), requests, restarts };
+    let pids = members.iter().map(|member| children.start(member, screen));
+    let pids = pids.collect::<Result<Vec<_>>>()?;
+    screen.print(&advice::text(members, &pids, base_port, directory));
     if directory.used {
         screen.print(&format!("continuing from {}", directory.root().display()));
     }
     let mut watchers = Watchers::new(members, screen);
     let watched =
-        watch_members(members, directory, &mut running, &mut watchers, screen, stop).await;
+        watch_members(members, directory, &mut children, &mut watchers, screen, stop).await;
     drop(watchers);
-    stop_all(&mut running, &requests, screen, stop).await?;
+    control.shutdown().await;
+    cluster.repair();
+    stop_all(&mut children.running, &children.requests, screen, stop).await?;
     watched
 }
 
@@ -208,7 +280,7 @@ async fn serve(
 async fn watch_members(
     members: &[Member],
     directory: &mut ClusterDirectory,
-    running: &mut JoinSet<Exit>,
+    children: &mut Children,
     watchers: &mut Watchers,
     screen: Screen,
     stop: &mut Stop,
@@ -227,7 +299,17 @@ async fn watch_members(
                 }
                 known = now;
             }
-            Some(Ok(ended)) = running.join_next() => {
+            Some((number, result)) = children.restarts.recv() => {
+                let member = members.iter().find(|member| member.number == number);
+                let member = member.filter(|_| !directory.is_removed(number));
+                let member = member.with_context(|| format!("server-{number} was removed"));
+                watchers.stop_watching(number);
+                let pid = member.and_then(|member| children.start(member, screen));
+                let report = |pid| screen.print(&format!("server-{number} restarted (pid {pid})"));
+                // The requester may have disconnected.
+                drop(result.send(pid.map(report)));
+            }
+            Some(Ok(ended)) = children.running.join_next() => {
                 let member = members.iter().find(|member| member.number == ended.number);
                 let member = member.expect("every awaited process belongs to a member");
                 if directory.is_removed(member.number) {
@@ -241,7 +323,7 @@ async fn watch_members(
                     ended.status,
                     advice::start_command(&member.files.config)
                 ));
-                if running.is_empty() && !watchers.is_ready() {
+                if children.running.is_empty() && !watchers.is_ready() {
                     bail!("no server could be started");
                 }
                 watchers.watch_for_restart(member.clone());

@@ -3,12 +3,17 @@
 use std::path::{Path, PathBuf};
 
 use super::{
-    Member, addresses,
+    BASE_PORT_DEFAULT, Member, addresses,
     directory::{Added, ClusterDirectory},
 };
 use crate::common::{connection::quote, tables::table};
 
-pub(super) fn text(members: &[Member], pids: &[u32], directory: &ClusterDirectory) -> String {
+pub(super) fn text(
+    members: &[Member],
+    pids: &[u32],
+    base_port: u16,
+    directory: &ClusterDirectory,
+) -> String {
     let row = |(member, pid): (&Member, &u32)| {
         [
             format!("server-{}", member.number),
@@ -31,7 +36,17 @@ pub(super) fn text(members: &[Member], pids: &[u32], directory: &ClusterDirector
     }
     let endpoints: Vec<String> = members.iter().map(|member| member.client.to_string()).collect();
     let endpoints = endpoints.join(",");
-    text.push_str(&more_servers(members, &endpoints, directory));
+    text.push_str(&more_servers(base_port, &endpoints, directory));
+    let port = if base_port == BASE_PORT_DEFAULT {
+        String::new()
+    } else {
+        format!(" --base-port {base_port}")
+    };
+    let has_proxies = members.iter().any(|member| member.behind_proxy.is_some());
+    let faults =
+        if has_proxies { ["partition leader", "heal"] } else { ["kill leader", "restart all"] };
+    text.push_str("\ninject a fault, and repair it:\n");
+    text.extend(faults.map(|fault| format!("  {} cluster {fault}{port}\n", program())));
     text.push_str(&format!(
         "\nuse it from a second terminal:\n  export KVRAFT_ENDPOINTS={endpoints}\n  {} status\n",
         program()
@@ -40,15 +55,11 @@ pub(super) fn text(members: &[Member], pids: &[u32], directory: &ClusterDirector
 }
 
 /// Commands to restart added servers and to add another.
-fn more_servers(members: &[Member], endpoints: &str, directory: &ClusterDirectory) -> String {
+fn more_servers(base_port: u16, endpoints: &str, directory: &ClusterDirectory) -> String {
     let mut text = String::new();
-    let base = members.first().and_then(|first| {
-        let before = u16::try_from(2 * (first.number - 1)).ok()?;
-        first.client.port().checked_sub(before)
-    });
     for number in directory.size() + 1.. {
         let added = directory.added(number);
-        let Some([client, peer]) = base.and_then(|base| addresses(base, number)) else { break };
+        let Some([client, peer]) = addresses(base_port, number) else { break };
         let name = format!("server-{number}");
         let title = match added {
             Added::Nothing => "add a server".to_owned(),

@@ -2,7 +2,7 @@
 //! membership.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     sync::{
         Arc,
@@ -15,7 +15,7 @@ use kvraft_client::{Client, EndpointId, Error};
 use tokio::{
     net::TcpStream,
     sync::watch,
-    task::JoinSet,
+    task::{AbortHandle, JoinSet},
     time::{sleep, timeout},
 };
 
@@ -36,13 +36,15 @@ pub(super) struct Watchers {
     /// The most recently reported member ids.
     members: watch::Receiver<BTreeSet<u64>>,
     tasks: JoinSet<()>,
+    /// The tasks that watch for manual restarts, by server.
+    restarts: BTreeMap<u64, AbortHandle>,
 }
 
 impl Watchers {
     /// Starts polling for the membership and the first leader.
     pub(super) fn new(members: &[Member], screen: Screen) -> Self {
         let ready = Arc::new(AtomicBool::new(false));
-        let endpoints = members.iter().map(|member| member.client.to_string());
+        let endpoints = members.iter().map(|member| member.listen_addresses()[0].to_string());
         let builder = Client::builder().endpoints(endpoints).request_timeout(ANSWER_TIME_MAX);
         let first = members.iter().map(|member| member.number).collect();
         let (sender, members) = watch::channel(first);
@@ -51,7 +53,7 @@ impl Watchers {
             tasks.spawn(follow_members(client.clone(), sender));
             tasks.spawn(report_first_leader(client, Arc::clone(&ready), screen));
         }
-        Self { screen, ready, members, tasks }
+        Self { screen, ready, members, tasks, restarts: BTreeMap::new() }
     }
 
     /// Whether a leader has been seen.
@@ -70,7 +72,13 @@ impl Watchers {
 
     /// Starts watching for a manual restart of this server.
     pub(super) fn watch_for_restart(&mut self, member: Member) {
-        self.tasks.spawn(report_restarts(member, self.screen));
+        self.stop_watching(member.number);
+        self.restarts.insert(member.number, self.tasks.spawn(report_restarts(member, self.screen)));
+    }
+
+    /// Stops watching for a manual restart of this server.
+    pub(super) fn stop_watching(&mut self, number: u64) {
+        self.restarts.remove(&number).inspect(|task| task.abort());
     }
 }
 
@@ -114,14 +122,14 @@ async fn ready_text(client: &Client, endpoint: EndpointId) -> Option<String> {
 }
 
 async fn report_restarts(member: Member, screen: Screen) {
-    let number = member.number;
+    let (number, [address, _]) = (member.number, member.listen_addresses());
     loop {
-        wait_until(member.client, true).await;
+        wait_until(address, true).await;
         let holder = std::fs::read_to_string(member.files.data.join(kvraft_server::LOCK_FILE));
         let pid = holder.ok().and_then(|text| text.trim().parse::<u32>().ok());
         let pid = pid.map_or_else(String::new, |pid| format!(" (pid {pid})"));
         screen.print(&format!("server-{number} was restarted manually{pid}"));
-        wait_until(member.client, false).await;
+        wait_until(address, false).await;
         screen.print(&format!("server-{number} stopped again"));
     }
 }

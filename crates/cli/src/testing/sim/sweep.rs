@@ -25,6 +25,7 @@ use super::{
     EXIT_DIFFERS, EXIT_INTERRUPTED, LAST_EVENT_COUNT, SimArgs, panics, print_violation,
     replay_command, report::Summary, threads::Threads,
 };
+pub(super) use crate::common::seeds::parse_seeds;
 use crate::common::{exit_codes::EXIT_VIOLATION, progress, signals::Stop};
 
 /// Interval between checks for stuck seeds.
@@ -50,17 +51,6 @@ pub(super) fn parse_shard(text: &str) -> Result<Shard, String> {
     match parts {
         Some(shard) if 1 <= shard.index && shard.index <= shard.count => Ok(shard),
         Some(_) | None => Err("expected I/N with I from 1 to N, as in 1/4".to_owned()),
-    }
-}
-
-pub(super) fn parse_seeds(text: &str) -> Result<Range<u64>, String> {
-    let parts = text.split_once("..").and_then(|(first, end)| {
-        Some(first.trim().parse::<u64>().ok()?..end.trim().parse::<u64>().ok()?)
-    });
-    match parts {
-        Some(range) if range.start < range.end => Ok(range),
-        Some(_) => Err("the range is empty: expected FIRST..END with FIRST below END".to_owned()),
-        None => Err("expected FIRST..END, as in 0..1000".to_owned()),
     }
 }
 

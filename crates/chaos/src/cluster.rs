@@ -1,0 +1,364 @@
+//! A temporary cluster of real server processes behind link proxies.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File},
+    net::SocketAddr,
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use kvraft_base::MemberId;
+use kvraft_sim::{Fault, MemberChoice, Target};
+use parking_lot::Mutex;
+use rustix::process::Signal;
+use serde::{Deserialize, Serialize};
+use tokio::{
+    process::Child,
+    time::{Instant, sleep},
+};
+
+use crate::{
+    ReservedPort, Route, ServerProgram, Timeline,
+    janitor::{Janitor, signal_group},
+    links::{Links, Processes},
+    plan::{check_fault, check_servers, target_of},
+    ports::listen,
+    probe::Probe,
+    program::{Addresses, Tuning},
+    report::last_lines,
+    timeline::TimelineEvent,
+};
+
+const START_TIME_MAX: Duration = Duration::from_secs(60);
+const START_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const ROLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The state of a server's process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ServerState {
+    /// The process runs.
+    Running,
+    /// The process is stopped by SIGSTOP.
+    Paused,
+    /// There is no process.
+    Down,
+}
+
+/// The listeners and addresses of a cluster whose servers have not started yet.
+#[derive(Default)]
+struct Wiring {
+    addresses: Vec<Addresses>,
+    reserved: Vec<ReservedPort>,
+    peers: Vec<Route>,
+    clients: Vec<Route>,
+    requests: Vec<Route>,
+}
+
+impl Wiring {
+    async fn add_server(&mut self, server: u64, has_request_proxy: bool) -> Result<()> {
+        let reserved = [ReservedPort::new()?, ReservedPort::new()?];
+        let [listen_client, listen_peer] = reserved.each_ref().map(ReservedPort::address);
+        self.reserved.extend(reserved);
+        let (listener, peer) = listen().await?;
+        self.peers.push(Route { server, listener, upstream: listen_peer });
+        let (listener, mut client) = listen().await?;
+        self.clients.push(Route { server, listener, upstream: listen_client });
+        if has_request_proxy {
+            let (listener, address) = listen().await?;
+            self.requests.push(Route { server, listener, upstream: client });
+            client = address;
+        }
+        self.addresses.push(Addresses { listen_client, listen_peer, client, peer });
+        Ok(())
+    }
+}
+
+struct Process {
+    child: Child,
+    pid: u32,
+    is_paused: bool,
+}
+
+/// The servers of one run, numbered from 1.
+pub(crate) struct Cluster {
+    program: ServerProgram,
+    tuning: Tuning,
+    addresses: Vec<Addresses>,
+    processes: Arc<Mutex<BTreeMap<u64, Process>>>,
+    /// Held while a fault changes processes, so that a restart waits for the preceding kill.
+    change: tokio::sync::Mutex<()>,
+    /// Descriptions of the servers that exited on their own.
+    crashes: Mutex<Vec<String>>,
+    links: Links,
+    probe: Probe,
+    timeline: Timeline,
+    janitor: Janitor,
+    _reserved: Vec<ReservedPort>,
+}
+
+impl Cluster {
+    /// Starts the servers, and waits until each knows a leader. With `has_request_proxy`, also
+    /// returns the routes that the request proxy must serve.
+    pub(crate) async fn start(
+        program: &ServerProgram,
+        server_count: u64,
+        tuning: Tuning,
+        has_request_proxy: bool,
+    ) -> Result<(Self, Vec<Route>)> {
+        let mut wiring = Wiring::default();
+        for server in 1..=server_count {
+            wiring.add_server(server, has_request_proxy).await?;
+        }
+        let processes = Arc::new(Mutex::new(BTreeMap::<u64, Process>::new()));
+        let shared = Arc::clone(&processes);
+        let pids = Box::new(move || shared.lock().iter().map(|(n, it)| (*n, it.pid)).collect());
+        let owners = Processes { pids, admits_others: false };
+        let mut cluster = Self {
+            program: program.clone(),
+            tuning,
+            probe: Probe::new((1..).zip(wiring.addresses.iter().map(|it| it.listen_client)))?,
+            addresses: wiring.addresses,
+            processes,
+            change: tokio::sync::Mutex::default(),
+            crashes: Mutex::default(),
+            links: Links::start(wiring.peers, wiring.clients, owners),
+            timeline: Timeline::new(),
+            janitor: Janitor::start()?,
+            _reserved: wiring.reserved,
+        };
+        cluster.servers().into_iter().try_for_each(|server| cluster.restart(server))?;
+        cluster.wait_until_ready().await?;
+        cluster.timeline = Timeline::new();
+        Ok((cluster, wiring.requests))
+    }
+
+    /// The addresses for clients.
+    pub(crate) fn endpoints(&self) -> Vec<SocketAddr> {
+        self.addresses.iter().map(|addresses| addresses.client).collect()
+    }
+
+    /// The servers' own client addresses, which no network fault affects.
+    pub(crate) fn direct_addresses(&self) -> Vec<SocketAddr> {
+        self.addresses.iter().map(|addresses| addresses.listen_client).collect()
+    }
+
+    pub(crate) fn timeline(&self) -> &Timeline {
+        &self.timeline
+    }
+
+    pub(crate) fn janitor(&self) -> &Janitor {
+        &self.janitor
+    }
+
+    pub(crate) fn client_connection_count(&self) -> u64 {
+        self.links.client_connection_count()
+    }
+
+    /// The leader's server number.
+    pub(crate) async fn leader(&self) -> Option<u64> {
+        self.probe.leader(&self.running()).await
+    }
+
+    /// Injects a fault or repair, and records it on the timeline.
+    pub(crate) async fn inject(&self, fault: &Fault) -> Result<()> {
+        let is_valid = check_fault(fault).and_then(|()| check_servers(fault, &self.servers()));
+        is_valid.map_err(|reason| anyhow!("{fault}: {reason}"))?;
+        self.timeline.start_disturbance();
+        let mut note = String::new();
+        let targets = match target_of(fault) {
+            None => Vec::new(),
+            Some(Target::Server(server)) => vec![server.0],
+            Some(Target::All) => self.servers(),
+            Some(Target::Leader) => {
+                let leader = self.leader().await;
+                let found = leader.map(|server| format!(" (server {server})"));
+                note = found.unwrap_or_else(|| " (no effect: there is no leader)".to_owned());
+                Vec::from_iter(leader)
+            }
+        };
+        if let Fault::Transfer(choice) = fault {
+            let successor = self.transfer(*choice).await;
+            note = successor.map_or_else(|it| format!(" ({it})"), |it| format!(" (server {it})"));
+        }
+        self.timeline.record_fault(format!("{fault}{note}"));
+        self.apply(fault, &targets).await
+    }
+
+    /// Repairs all links, and resumes or restarts all servers.
+    pub(crate) async fn repair(&self) -> Result<()> {
+        if self.time_until_healthy() != Some(Duration::ZERO) {
+            self.timeline.record_fault("all faults are repaired".to_owned());
+        }
+        self.links.repair();
+        self.apply(&Fault::Resume(Target::All), &self.servers()).await?;
+        self.apply(&Fault::Restart(Target::All), &self.servers()).await
+    }
+
+    /// Records each server's term and role on the timeline, until the future is dropped.
+    pub(crate) async fn record_roles(&self) {
+        let mut known = BTreeMap::new();
+        loop {
+            let statuses = self.probe.statuses(&self.running()).await;
+            let running = self.running();
+            known.retain(|server, _| running.contains(server));
+            for status in statuses.iter().filter(|status| running.contains(&status.server)) {
+                let (server, term, is_leader) = (status.server, status.term, status.is_leader());
+                if known.insert(server, (term, is_leader)) != Some((term, is_leader)) {
+                    self.timeline.record(TimelineEvent::Role { server, term, is_leader });
+                }
+            }
+            sleep(ROLE_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Describes each server that failed without a fault, with the end of its log.
+    pub(crate) fn crashes(&self) -> Vec<String> {
+        self.reap();
+        self.crashes.lock().clone()
+    }
+
+    /// The path of each server's log.
+    pub(crate) fn logs(&self) -> Vec<PathBuf> {
+        self.servers().into_iter().map(|server| self.log(server)).collect()
+    }
+
+    /// Kills all processes of the run, and removes its files.
+    pub(crate) async fn stop(&self) {
+        let _change = self.change.lock().await;
+        self.kill(&self.servers()).await;
+        self.janitor.finish();
+    }
+
+    async fn apply(&self, fault: &Fault, targets: &[u64]) -> Result<()> {
+        let _change = self.change.lock().await;
+        self.reap();
+        match fault {
+            Fault::Kill(_) | Fault::Crash(_) => self.kill(targets).await,
+            Fault::Restart(_) => targets.iter().try_for_each(|server| self.restart(*server))?,
+            Fault::Pause(_) => targets.iter().for_each(|server| self.set_paused(*server, true)),
+            Fault::Resume(_) => targets.iter().for_each(|server| self.set_paused(*server, false)),
+            _ => self.links.apply(fault, targets),
+        }
+        self.timeline.record(TimelineEvent::Blocked(self.links.blocked()));
+        match self.time_until_healthy() {
+            Some(remaining) => self.timeline.end_disturbance(remaining),
+            None => self.timeline.start_disturbance(),
+        }
+        Ok(())
+    }
+
+    /// The time until no fault is active; `None` if that needs a repair.
+    fn time_until_healthy(&self) -> Option<Duration> {
+        self.links.time_until_healthy().filter(|_| self.running() == self.servers())
+    }
+
+    async fn kill(&self, servers: &[u64]) {
+        let mut killed = Vec::new();
+        for &server in servers {
+            if let Some(process) = self.processes.lock().remove(&server) {
+                self.janitor.kill(process.pid);
+                self.timeline.record(TimelineEvent::Process { server, state: ServerState::Down });
+                killed.push(process.child);
+            }
+        }
+        for mut child in killed {
+            // The data directory stays locked until the process is gone.
+            drop(child.wait().await);
+        }
+    }
+
+    fn restart(&self, server: u64) -> Result<()> {
+        let mut processes = self.processes.lock();
+        if processes.contains_key(&server) {
+            return Ok(());
+        }
+        let (root, index) = (self.janitor.directory(), usize::try_from(server - 1)?);
+        let mut command = self.program.command(root, &self.addresses, index, self.tuning)?;
+        let log = File::options().append(true).create(true).open(self.log(server))?;
+        let spawned = self.janitor.spawn(command.stdout(log.try_clone()?).stderr(log));
+        let (child, pid) = spawned.with_context(|| format!("cannot start server {server}"))?;
+        processes.insert(server, Process { child, pid, is_paused: false });
+        self.timeline.record(TimelineEvent::Process { server, state: ServerState::Running });
+        Ok(())
+    }
+
+    fn set_paused(&self, server: u64, is_paused: bool) {
+        let mut processes = self.processes.lock();
+        if let Some(process) = processes.get_mut(&server).filter(|it| it.is_paused != is_paused) {
+            process.is_paused = is_paused;
+            signal_group(process.pid, if is_paused { Signal::STOP } else { Signal::CONT });
+            let state = if is_paused { ServerState::Paused } else { ServerState::Running };
+            self.timeline.record(TimelineEvent::Process { server, state });
+        }
+    }
+
+    /// Transfers the leadership, and returns the successor.
+    async fn transfer(&self, choice: Option<MemberChoice>) -> Result<u64> {
+        let leader = self.leader().await.context("no effect: there is no leader")?;
+        let others = self.running().into_iter().filter(|server| *server != leader);
+        let others: Vec<MemberId> = others.map(MemberId).collect();
+        let successor = match choice {
+            None | Some(MemberChoice::Leader) => others.first().copied(),
+            Some(choice) => choice.choose(&others, None),
+        };
+        let MemberId(successor) = successor.context("no effect: no such follower is running")?;
+        self.probe.transfer(leader, successor).await?;
+        Ok(successor)
+    }
+
+    /// Forgets the processes that have exited, and records those that failed. A removed member
+    /// exits successfully.
+    fn reap(&self) {
+        self.processes.lock().retain(|&server, process| {
+            let Ok(Some(status)) = process.child.try_wait() else { return true };
+            self.janitor.kill(process.pid);
+            self.timeline.record(TimelineEvent::Process { server, state: ServerState::Down });
+            if !status.success() {
+                let log = self.log_tail(server);
+                self.crashes.lock().push(format!("server {server} failed ({status}):\n{log}"));
+            }
+            false
+        });
+    }
+
+    async fn wait_until_ready(&self) -> Result<()> {
+        let (servers, deadline) = (self.servers(), Instant::now() + START_TIME_MAX);
+        loop {
+            sleep(START_POLL_INTERVAL).await;
+            let statuses = self.probe.statuses(&servers).await;
+            if statuses.iter().filter(|status| status.leader_id != 0).count() == servers.len() {
+                return Ok(());
+            }
+            if let Some(crash) = self.crashes().first() {
+                bail!("the cluster did not start: {crash}");
+            }
+            ensure!(
+                Instant::now() < deadline,
+                "the cluster elected no leader within {START_TIME_MAX:?}; a script that is used as \
+                 the server program must `exec` the server. The log of server 1 ends with:\n{}",
+                self.log_tail(1)
+            );
+        }
+    }
+
+    fn servers(&self) -> Vec<u64> {
+        (1..=self.addresses.len() as u64).collect()
+    }
+
+    fn running(&self) -> Vec<u64> {
+        let processes = self.processes.lock();
+        processes.iter().filter(|(_, it)| !it.is_paused).map(|(server, _)| *server).collect()
+    }
+
+    fn log(&self, server: u64) -> PathBuf {
+        self.janitor.directory().join(format!("server-{server}.log"))
+    }
+
+    fn log_tail(&self, server: u64) -> String {
+        last_lines(&String::from_utf8_lossy(&fs::read(self.log(server)).unwrap_or_default()))
+    }
+}

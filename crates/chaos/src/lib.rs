@@ -1,0 +1,48 @@
+//! Seeded fault injection for real server processes and for users' programs.
+//!
+//! [`run`] starts a temporary cluster behind proxies, injects the faults of a [`Plan`], and drives
+//! the cluster with a user's command or with the built-in test.
+//!
+//! ```text
+//! command ──▶ request proxy ──▶ link proxy ──▶ server ◀──▶ link proxies ◀──▶ peers
+//! ```
+//!
+//! [`control`] injects faults into a running `kvraft cluster`, with the same link proxies.
+//!
+//! Invariants:
+//! - a seed determines the faults, but not the run, because processes use real clocks;
+//! - faults affect only the servers of the cluster that was started for them;
+//! - no process or file of a run outlives it, even if this process is killed.
+
+#![warn(missing_docs)]
+
+mod builtin;
+mod cluster;
+mod command;
+pub mod control;
+mod janitor;
+mod links;
+mod page;
+mod plan;
+mod ports;
+mod probe;
+mod program;
+mod report;
+mod requests;
+mod runner;
+mod shrinking;
+mod timeline;
+
+pub use cluster::ServerState;
+pub use command::{CommandOutput, CommandReport, ENDPOINTS_PLACEHOLDER, Ending};
+pub use plan::{DURATION_DEFAULT, DURATION_MAX, FaultSelection, Plan, SERVER_COUNT_MAX};
+pub use ports::ReservedPort;
+pub use program::ServerProgram;
+pub use report::{InjectedFault, Report, TestCounts, Verdict, Violation};
+pub use requests::{Finding, RequestFault, RequestOptions};
+pub use runner::{Interrupted, Options, run};
+pub use shrinking::shrink;
+
+pub(crate) use cluster::Cluster;
+pub(crate) use links::Route;
+pub(crate) use timeline::Timeline;

@@ -1,0 +1,278 @@
+//! TCP proxies that block and delay the links between servers, and between clients and servers.
+//!
+//! A proxy does not parse the traffic, so it works for kvraft and etcd alike.
+//! Each direction of a connection follows the rules of its own link.
+//!
+//! Invariants:
+//! - bytes are never lost, reordered or changed. As with real TCP, a blocked link holds them, and
+//!   the end of the stream, until it is repaired or the connection times out;
+//! - a connection is established only while both of its directions are open.
+
+mod owner;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use kvraft_base::MemberId;
+use kvraft_sim::{Endpoint, Fault, Partition};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{
+        TcpListener, TcpStream,
+        tcp::{ReadHalf, WriteHalf},
+    },
+    sync::watch,
+    task::JoinSet,
+    time::{Instant, sleep, sleep_until, timeout},
+};
+
+use self::owner::SocketTable;
+pub(crate) use self::owner::has_open;
+
+/// The endpoint that stands for all clients.
+pub(crate) const CLIENTS: Endpoint = Endpoint::Client(1);
+
+/// A connection that is blocked for this long is closed. This bounds the open files during a long
+/// partition, in which servers keep redialling.
+const BLOCKED_TIME_MAX: Duration = Duration::from_secs(15);
+
+const BUFFER_SIZE_BYTES: usize = 32 * 1024;
+
+/// The pause after a failed `accept`, such as for lack of file descriptors.
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A proxy's listener, and the address that it forwards to.
+#[derive(Debug)]
+pub(crate) struct Route {
+    pub(crate) server: u64,
+    pub(crate) listener: TcpListener,
+    pub(crate) upstream: SocketAddr,
+}
+
+/// The server processes, which identify the source of a peer connection.
+pub(crate) struct Processes {
+    /// Returns the process id of each running server.
+    pub(crate) pids: Box<dyn Fn() -> BTreeMap<u64, u32> + Send + Sync>,
+    /// Whether other processes may connect to peer ports, such as a server that joins later.
+    pub(crate) admits_others: bool,
+}
+
+/// A directed link.
+type Link = (Endpoint, Endpoint);
+
+#[derive(Debug, Default)]
+struct Rules {
+    blocked: BTreeSet<Link>,
+    disconnected: BTreeSet<Endpoint>,
+    clogged_until: BTreeMap<Link, Instant>,
+    lags: BTreeMap<Link, Duration>,
+}
+
+impl Rules {
+    fn is_open(&self, link: Link) -> bool {
+        !self.blocked.contains(&link)
+            && !self.disconnected.contains(&link.0)
+            && !self.disconnected.contains(&link.1)
+    }
+}
+
+struct Shared {
+    rules: watch::Sender<Rules>,
+    processes: Processes,
+    sockets: SocketTable,
+    client_connection_count: AtomicU64,
+}
+
+/// The link proxies of one cluster. Dropping them closes all connections.
+pub(crate) struct Links {
+    servers: Vec<MemberId>,
+    shared: Arc<Shared>,
+    _listeners: JoinSet<()>,
+}
+
+impl Links {
+    pub(crate) fn start(peers: Vec<Route>, clients: Vec<Route>, processes: Processes) -> Self {
+        let servers = peers.iter().map(|route| MemberId(route.server)).collect();
+        let shared = Arc::new(Shared {
+            rules: watch::Sender::default(),
+            processes,
+            sockets: SocketTable::default(),
+            client_connection_count: AtomicU64::new(0),
+        });
+        let routes = peers.into_iter().map(|route| (route, true));
+        let routes = routes.chain(clients.into_iter().map(|route| (route, false)));
+        let listeners = routes.map(|(route, is_peer)| accept(route, is_peer, Arc::clone(&shared)));
+        let listeners = listeners.collect();
+        Self { servers, shared, _listeners: listeners }
+    }
+
+    /// Applies a network fault or repair, and ignores any other. `targets` are the servers that the
+    /// fault's target stands for.
+    pub(crate) fn apply(&self, fault: &Fault, targets: &[u64]) {
+        let targets = targets.iter().map(|server| MemberId(*server));
+        self.shared.rules.send_modify(|rules| match *fault {
+            Fault::Disconnect(_) => rules.disconnected.extend(targets.map(Endpoint::Server)),
+            Fault::Reconnect(_) => targets.for_each(|server| {
+                rules.disconnected.remove(&Endpoint::Server(server));
+            }),
+            Fault::Isolate(_) => {
+                targets.for_each(|server| self.partition(rules, &Partition::Isolate(server)));
+            }
+            Fault::Partition(ref partition) => self.partition(rules, partition),
+            Fault::Block { from, to } => rules.blocked.extend([(from, to)]),
+            Fault::Unblock { from, to } => rules.blocked.retain(|link| *link != (from, to)),
+            Fault::Clog { from, to, lasts } => {
+                rules.clogged_until.insert((from, to), Instant::now() + lasts);
+            }
+            Fault::Lag { from, to, mean } => rules.lags.extend([((from, to), mean)]),
+            Fault::Heal => {
+                let disconnected = std::mem::take(&mut rules.disconnected);
+                *rules = Rules { disconnected, ..Rules::default() };
+            }
+            _ => {}
+        });
+    }
+
+    /// Repairs all links, including those of disconnected servers.
+    pub(crate) fn repair(&self) {
+        self.shared.rules.send_replace(Rules::default());
+    }
+
+    /// The blocked links between servers, as (sender, receiver).
+    pub(crate) fn blocked(&self) -> Vec<(u64, u64)> {
+        let rules = self.shared.rules.borrow();
+        let blocked = self.pairs().filter(|pair| !rules.is_open(peer_link(*pair)));
+        blocked.map(|(from, to)| (from.0, to.0)).collect()
+    }
+
+    /// The time until all links work normally; `None` if that needs a repair.
+    pub(crate) fn time_until_healthy(&self) -> Option<Duration> {
+        let rules = self.shared.rules.borrow();
+        let is_healing = rules.blocked.is_empty()
+            && rules.disconnected.is_empty()
+            && rules.lags.values().all(Duration::is_zero);
+        let clogs = rules.clogged_until.values().map(|until| *until - Instant::now());
+        is_healing.then(|| clogs.max().unwrap_or_default())
+    }
+
+    /// The number of client connections so far.
+    pub(crate) fn client_connection_count(&self) -> u64 {
+        self.shared.client_connection_count.load(Ordering::Relaxed)
+    }
+
+    fn partition(&self, rules: &mut Rules, partition: &Partition) {
+        let cut = self.pairs().filter(|(from, to)| partition.blocks(*from, *to, &self.servers));
+        rules.blocked.extend(cut.map(peer_link));
+    }
+
+    fn pairs(&self) -> impl Iterator<Item = (MemberId, MemberId)> {
+        let all = self.servers.iter().flat_map(|from| self.servers.iter().map(|to| (*from, *to)));
+        all.filter(|(from, to)| from != to)
+    }
+}
+
+fn peer_link((from, to): (MemberId, MemberId)) -> Link {
+    (Endpoint::Server(from), Endpoint::Server(to))
+}
+
+async fn accept(route: Route, is_peer: bool, shared: Arc<Shared>) {
+    let Route { server, listener, upstream } = route;
+    let mut connections = JoinSet::new();
+    loop {
+        let Ok((stream, _)) = listener.accept().await else {
+            sleep(ACCEPT_RETRY_INTERVAL).await;
+            continue;
+        };
+        while connections.try_join_next().is_some() {}
+        shared.client_connection_count.fetch_add(u64::from(!is_peer), Ordering::Relaxed);
+        let shared = Arc::clone(&shared);
+        connections.spawn(async move {
+            let source = if is_peer { shared.source(&stream, server).await? } else { CLIENTS };
+            shared.relay(stream, upstream, (source, Endpoint::Server(MemberId(server)))).await
+        });
+    }
+}
+
+impl Shared {
+    /// Identifies the server that opened a connection to `server`'s peer port.
+    async fn source(&self, stream: &TcpStream, server: u64) -> io::Result<Endpoint> {
+        let pids = (self.processes.pids)();
+        // Peers redial a dead server rapidly, and the lookup is expensive.
+        if !pids.contains_key(&server) {
+            return Err(io::ErrorKind::ConnectionRefused.into());
+        }
+        let socket = self.sockets.remote_end(stream).await?;
+        match pids.into_iter().find(|(_, pid)| has_open(*pid, &socket)) {
+            Some((source, _)) => Ok(Endpoint::Server(MemberId(source))),
+            None if self.processes.admits_others => Ok(Endpoint::Server(MemberId::ZERO)),
+            None => Err(io::ErrorKind::PermissionDenied.into()),
+        }
+    }
+
+    async fn relay(&self, mut near: TcpStream, upstream: SocketAddr, link: Link) -> io::Result<()> {
+        let reverse = (link.1, link.0);
+        self.wait_until_open(&[link, reverse]).await?;
+        let mut far = TcpStream::connect(upstream).await?;
+        near.set_nodelay(true)?;
+        far.set_nodelay(true)?;
+        let ((near_reader, near_writer), (far_reader, far_writer)) = (near.split(), far.split());
+        tokio::try_join!(
+            self.forward(near_reader, far_writer, link),
+            self.forward(far_reader, near_writer, reverse)
+        )?;
+        Ok(())
+    }
+
+    async fn forward(
+        &self,
+        mut reader: ReadHalf<'_>,
+        mut writer: WriteHalf<'_>,
+        link: Link,
+    ) -> io::Result<()> {
+        let mut buffer = vec![0; BUFFER_SIZE_BYTES];
+        loop {
+            let read = reader.read(&mut buffer).await;
+            self.delay(link).await;
+            self.wait_until_open(&[link]).await?;
+            match read? {
+                0 => return writer.shutdown().await,
+                size => writer.write_all(&buffer[..size]).await?,
+            }
+        }
+    }
+
+    /// Waits for the link's lag and clog. A repair ends the wait early.
+    async fn delay(&self, link: Link) {
+        let (start, mut changes) = (Instant::now(), self.rules.subscribe());
+        loop {
+            let until = {
+                let rules = changes.borrow_and_update();
+                let lagged = start + rules.lags.get(&link).copied().unwrap_or_default();
+                rules.clogged_until.get(&link).map_or(lagged, |until| lagged.max(*until))
+            };
+            if until <= Instant::now() {
+                return;
+            }
+            tokio::select! {
+                () = sleep_until(until) => return,
+                _ = changes.changed() => {}
+            }
+        }
+    }
+
+    async fn wait_until_open(&self, links: &[Link]) -> io::Result<()> {
+        let mut rules = self.rules.subscribe();
+        let opened = rules.wait_for(|rules| links.iter().all(|link| rules.is_open(*link)));
+        timeout(BLOCKED_TIME_MAX, opened).await?.map(drop).map_err(io::Error::other)
+    }
+}

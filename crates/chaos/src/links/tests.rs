@@ -1,0 +1,95 @@
+use kvraft_sim::Target;
+
+use super::*;
+use crate::ports::listen;
+
+/// The time for which a test watches a blocked link. A slow machine cannot make that check fail.
+const QUIET_TIME: Duration = Duration::from_millis(50);
+
+/// Proxies in front of server 2. This process acts as server 1 if `is_member`.
+struct Fixture {
+    links: Links,
+    peer: SocketAddr,
+    client: SocketAddr,
+    server: TcpListener,
+}
+
+impl Fixture {
+    async fn new(is_member: bool) -> Self {
+        let (server, upstream) = listen().await.unwrap();
+        let route = async |server| {
+            let (listener, address) = listen().await.unwrap();
+            (Route { server, listener, upstream }, address)
+        };
+        let ((first, _), (second, peer), (clients, client)) =
+            (route(1).await, route(2).await, route(2).await);
+        let own = if is_member { std::process::id() } else { 0 };
+        let pids = Box::new(move || BTreeMap::from([(1, own), (2, 0)]));
+        let processes = Processes { pids, admits_others: false };
+        let links = Links::start(vec![first, second], vec![clients], processes);
+        Self { links, peer, client, server }
+    }
+
+    async fn connect(&self, address: SocketAddr) -> (TcpStream, TcpStream) {
+        (TcpStream::connect(address).await.unwrap(), self.server.accept().await.unwrap().0)
+    }
+
+    fn apply(&self, fault: &str) {
+        self.links.apply(&fault.parse().unwrap(), &[]);
+    }
+}
+
+async fn assert_passes(from: &mut TcpStream, to: &mut TcpStream) {
+    from.write_u8(1).await.unwrap();
+    assert_eq!(to.read_u8().await.unwrap(), 1);
+}
+
+async fn assert_held(from: &mut TcpStream, to: &mut TcpStream) {
+    from.write_u8(2).await.unwrap();
+    assert!(timeout(QUIET_TIME, to.read_u8()).await.is_err());
+}
+
+#[tokio::test]
+async fn one_way_partition_holds_one_direction_until_healed() {
+    let fixture = Fixture::new(true).await;
+    let (mut one, mut two) = fixture.connect(fixture.peer).await;
+    let (mut client, mut served) = fixture.connect(fixture.client).await;
+    fixture.apply("partition oneway 1");
+    assert_eq!(fixture.links.blocked(), [(1, 2)]);
+    assert_held(&mut one, &mut two).await;
+    assert_passes(&mut two, &mut one).await;
+    assert_passes(&mut client, &mut served).await;
+    fixture.apply("heal");
+    assert_eq!(two.read_u8().await.unwrap(), 2);
+}
+
+#[tokio::test]
+async fn disconnect_holds_clients_and_outlasts_heal() {
+    let fixture = Fixture::new(true).await;
+    let (mut client, mut served) = fixture.connect(fixture.client).await;
+    fixture.links.apply(&Fault::Disconnect(Target::Leader), &[2]);
+    fixture.apply("heal");
+    assert_eq!(fixture.links.blocked(), [(1, 2), (2, 1)]);
+    assert_held(&mut client, &mut served).await;
+    fixture.links.apply(&Fault::Reconnect(Target::All), &[1, 2]);
+    assert_eq!(served.read_u8().await.unwrap(), 2);
+}
+
+#[tokio::test]
+async fn heal_ends_delays_early() {
+    let fixture = Fixture::new(true).await;
+    let (mut client, mut served) = fixture.connect(fixture.client).await;
+    for fault in ["lag c1 s2 600m", "clog c1 s2 600m"] {
+        fixture.apply(fault);
+        assert_held(&mut client, &mut served).await;
+        fixture.apply("heal");
+        assert_eq!(served.read_u8().await.unwrap(), 2);
+    }
+}
+
+#[tokio::test]
+async fn peer_port_rejects_unknown_process() {
+    let fixture = Fixture::new(false).await;
+    let mut stream = TcpStream::connect(fixture.peer).await.unwrap();
+    assert!(stream.read_u8().await.is_err());
+}

@@ -1,0 +1,150 @@
+//! Converts a report to the viewer's page.
+
+use std::collections::BTreeMap;
+
+use kvraft_history::{
+    Action, HistoryEvent, Outcome,
+    words::{describe_operation, describe_seen, word},
+};
+use kvraft_trace::run::{
+    self, Band, BandKind, Change, Clock, Event, NodeId, NodeKind, Power, Role, Run,
+};
+
+use crate::{
+    Report, ServerState,
+    timeline::{TimelineEvent, nanos},
+};
+
+impl Report {
+    /// Renders the faults, leaders, operations and findings as a self-contained HTML page.
+    /// `command` is the command line that repeats the run.
+    #[must_use]
+    pub fn page(&self, command: &str) -> String {
+        let mut run = Run::new(format!("chaos, seed {}", self.plan.seed), Clock::Wall);
+        (run.command, run.version) = (command.to_owned(), self.server_program.clone());
+        let add = |number| (number, run.add_node(format!("server{number}"), NodeKind::Server));
+        let servers: BTreeMap<u64, NodeId> = (1..=self.plan.server_count).map(add).collect();
+        self.add_operations(&mut run);
+        let world = run.add_node("world", NodeKind::World);
+        self.add_events(&mut run, &servers, world);
+        self.add_bands(&mut run, &servers);
+        let end = nanos(self.elapsed);
+        run.add_event(Event::new(end, world, "End"));
+        let violations = self.violations.iter().map(|it| (end, it.check, it.detail.clone()));
+        let findings = self.findings.iter().map(|it| {
+            let doubt = if it.is_proven { "" } else { "Suspicious: " };
+            let text = format!("{doubt}{}\n{}\n{}", it.summary, it.requests.join("\n"), it.fix);
+            (nanos(it.at).min(end), it.mistake, text)
+        });
+        for (at, check, text) in violations.chain(findings) {
+            let (check, text) = (check.into(), text.into());
+            run.violations.push(run::Violation { at, event: None, nodes: Vec::new(), check, text });
+        }
+        run::page(&[&run])
+    }
+
+    fn add_events(&self, run: &mut Run, servers: &BTreeMap<u64, NodeId>, world: NodeId) {
+        for (at, event) in &self.events {
+            let at = nanos(*at);
+            let (server, kind, changes) = match *event {
+                TimelineEvent::Blocked(_) => continue,
+                TimelineEvent::Fault(ref text) => {
+                    run.add_event(Event::new(at, world, "Fault").with("what", text.as_str()));
+                    continue;
+                }
+                TimelineEvent::Process { server, state } => match state {
+                    ServerState::Running => (server, "Running", vec![Change::Power(Power::Up)]),
+                    ServerState::Paused => (server, "Paused", vec![Change::Power(Power::Paused)]),
+                    ServerState::Down => {
+                        (server, "Down", vec![Change::Power(Power::Down), FOLLOWER])
+                    }
+                },
+                TimelineEvent::Role { server, term, is_leader: true } => {
+                    (server, "BecameLeader", vec![Change::Term(term), Change::Role(Role::Leader)])
+                }
+                TimelineEvent::Role { server, term, is_leader: false } => {
+                    (server, "BecameFollower", vec![Change::Term(term), FOLLOWER])
+                }
+            };
+            let mut shown = Event { changes, ..Event::new(at, servers[&server], kind) };
+            if let TimelineEvent::Role { term, .. } = event {
+                shown = shown.with("term", *term);
+            }
+            run.add_event(shown);
+        }
+    }
+
+    fn add_bands(&self, run: &mut Run, servers: &BTreeMap<u64, NodeId>) {
+        // The open band of each server's process, and that of the network under key 0.
+        let mut open: BTreeMap<u64, usize> = BTreeMap::new();
+        for (at, event) in &self.events {
+            let (key, kind, text, mut nodes) = match event {
+                TimelineEvent::Process { server, state } => {
+                    let (kind, text) = match state {
+                        ServerState::Running => (BandKind::Crash, ""),
+                        ServerState::Down => (BandKind::Crash, "down"),
+                        ServerState::Paused => (BandKind::Pause, "paused"),
+                    };
+                    (*server, kind, text.to_owned(), vec![servers[server]])
+                }
+                TimelineEvent::Blocked(links) => {
+                    let text = links.iter().map(|(from, to)| format!("{from}↛{to}"));
+                    let nodes = links.iter().flat_map(|(from, to)| [servers[from], servers[to]]);
+                    (0, BandKind::Partition, text.collect::<Vec<_>>().join(" "), nodes.collect())
+                }
+                TimelineEvent::Fault(_) | TimelineEvent::Role { .. } => continue,
+            };
+            if open.get(&key).is_some_and(|band| *run.bands[*band].text == text) {
+                continue;
+            }
+            if let Some(band) = open.remove(&key) {
+                run.bands[band].to = nanos(*at);
+            }
+            if !text.is_empty() {
+                nodes.sort_unstable();
+                nodes.dedup();
+                open.insert(key, run.bands.len());
+                let (from, to) = (nanos(*at), nanos(self.elapsed));
+                run.bands.push(Band { nodes, kind, from, to, text: text.into() });
+            }
+        }
+    }
+
+    fn add_operations(&self, run: &mut Run) {
+        let (events, mut episodes) = (self.history.events(), self.history.episodes());
+        let time = |index: u64| events.get(usize::try_from(index).ok()?).map(HistoryEvent::at);
+        episodes.retain(|episode| episode.completed.is_some());
+        let mut clients: BTreeMap<u64, NodeId> =
+            episodes.iter().map(|episode| (episode.name.client, NodeId(0))).collect();
+        for (number, node) in &mut clients {
+            *node = run.add_node(format!("client{number}"), NodeKind::Client);
+        }
+        for episode in episodes {
+            let Some((completed, outcome)) = episode.completed else { continue };
+            let (outcome, answer) = match outcome {
+                Outcome::Ok(seen) => (run::Outcome::Ok, describe_seen(seen)),
+                Outcome::Failed(cause) => (run::Outcome::Failed, cause.clone()),
+                Outcome::Unknown(cause) => (run::Outcome::Unknown, cause.clone()),
+            };
+            let keys = episode.operation.actions().take(1).map(|action| {
+                let (Action::Put { key, .. }
+                | Action::Range { key, .. }
+                | Action::Delete { key, .. }) = action;
+                word(key).into()
+            });
+            run.operations.push(run::Operation {
+                client: clients[&episode.name.client],
+                number: episode.name.op,
+                text: describe_operation(episode.operation).into(),
+                keys: keys.collect(),
+                from: time(episode.called).map_or(0, |at| at.0),
+                to: time(completed).map(|at| at.0),
+                outcome,
+                answer: answer.into(),
+                point: None,
+            });
+        }
+    }
+}
+
+const FOLLOWER: Change = Change::Role(Role::Follower);

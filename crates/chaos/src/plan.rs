@@ -1,0 +1,312 @@
+//! The faults of a run, in the simulator's plan syntax.
+//!
+//! Invariants:
+//! - a plan round-trips through its text form;
+//! - timed faults are sorted, lie within the plan's duration, and name only servers that exist.
+
+#[cfg(test)]
+mod tests;
+
+use std::{collections::BTreeSet, fmt, str::FromStr, time::Duration};
+
+use kvraft_base::{Instant, MemberId, Prng};
+use kvraft_sim::{
+    Endpoint, Fault, FaultKind, MemberChoice, Partition, PlanError, RunConfig, Target, TimedFault,
+};
+
+use crate::{
+    RequestFault, RequestOptions,
+    links::CLIENTS,
+    requests::{self, KINDS},
+    timeline::nanos,
+};
+
+/// The largest cluster.
+pub const SERVER_COUNT_MAX: u64 = 7;
+/// The default duration of the timed faults.
+pub const DURATION_DEFAULT: Duration = Duration::from_secs(5);
+/// The longest duration. It bounds the history of the built-in test.
+pub const DURATION_MAX: Duration = Duration::from_secs(600);
+
+/// The time between the last fault and the final repair, where a plan does not set its duration.
+pub(crate) const LAST_FAULT_TIME: Duration = Duration::from_secs(1);
+
+/// The names of the cluster faults, and the simulator's kinds that each selects.
+const CLUSTER_KINDS: [(&str, &[FaultKind]); 6] = [
+    ("kill", &[FaultKind::Kill, FaultKind::Crash, FaultKind::Power]),
+    ("pause", &[FaultKind::Pause]),
+    ("disconnect", &[FaultKind::Disconnect, FaultKind::ClientCut]),
+    ("partition", &[FaultKind::Partition, FaultKind::Block]),
+    ("delay", &[FaultKind::Lag, FaultKind::Clog]),
+    ("transfer", &[FaultKind::Transfer]),
+];
+
+/// The kinds of faults that a seed may draw, written as a comma-separated list.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FaultSelection(BTreeSet<&'static str>);
+
+impl FaultSelection {
+    /// Whether no fault is selected.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+impl Default for FaultSelection {
+    /// Selects all faults.
+    fn default() -> Self {
+        Self(CLUSTER_KINDS.iter().map(|(name, _)| name).chain(KINDS).copied().collect())
+    }
+}
+
+impl FromStr for FaultSelection {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (all, mut names) = (Self::default(), BTreeSet::new());
+        for word in text.split(',') {
+            match word {
+                "none" => {}
+                "all" => names.extend(&all.0),
+                "cluster" => names.extend(CLUSTER_KINDS.map(|(name, _)| name)),
+                "requests" => names.extend(KINDS),
+                _ => names.extend([*all.0.get(word).ok_or_else(|| {
+                    format!(
+                        "no such fault; expected none, all, cluster, requests, or some of {all}"
+                    )
+                })?]),
+            }
+        }
+        Ok(Self(names))
+    }
+}
+
+impl fmt::Display for FaultSelection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let names: Vec<_> = self.0.iter().copied().collect();
+        f.write_str(&if names.is_empty() { "none".to_owned() } else { names.join(",") })
+    }
+}
+
+/// The cluster and the faults of one run.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Plan {
+    /// The seed of the built-in clients.
+    pub seed: u64,
+    /// The number of servers.
+    pub server_count: u64,
+    /// The time at which all cluster faults are repaired, and the built-in clients stop.
+    pub duration: Duration,
+    /// The cluster faults. Time 0 is the first request.
+    pub faults: Vec<TimedFault>,
+    /// The faults that requests of a user's command trigger.
+    pub requests: Vec<RequestFault>,
+}
+
+impl Plan {
+    /// Draws the faults of a seed. `command` holds the options of a user's command, and is `None`
+    /// for the built-in test, which has no request faults and more cluster faults.
+    #[must_use]
+    pub fn draw(
+        seed: u64,
+        server_count: u64,
+        duration: Duration,
+        selection: &FaultSelection,
+        command: Option<&RequestOptions>,
+    ) -> Self {
+        let prng = Prng::new(seed);
+        let selected = CLUSTER_KINDS.iter().filter(|(name, _)| selection.0.contains(name));
+        let kinds: Vec<FaultKind> = selected.flat_map(|(_, kinds)| *kinds).copied().collect();
+        // The interval applies to each kind, so scale it to keep the total rate constant.
+        let interval = Duration::from_millis(if command.is_some() { 600 } else { 200 });
+        let config = RunConfig {
+            client_count: 1,
+            faults_from: Instant(0),
+            faults_until: Instant(nanos(duration)),
+            fault_interval_mean: interval * u32::try_from(kinds.len()).unwrap_or(1),
+            repair_after_max: Duration::from_millis(1500),
+            kinds: kinds.into_iter().collect(),
+            leave_broken: true,
+            ..RunConfig::calm(server_count)
+        };
+        let mut faults = kvraft_sim::Plan::draw_faults(&config, &prng);
+        faults.iter_mut().for_each(round_to_milliseconds);
+        let kinds: Vec<_> = KINDS.iter().copied().filter(|it| selection.0.contains(it)).collect();
+        let draw = |options| requests::draw(&prng.fork("requests"), &kinds, options);
+        let requests = command.map_or_else(Vec::new, draw);
+        // Some mistakes can be proven only while the cluster is healthy.
+        if !requests.is_empty() && prng.fork("healthy").chance(1, 3) {
+            faults.clear();
+        }
+        Self { seed, server_count, duration, faults, requests }
+    }
+
+    /// The number of faults and repairs.
+    #[must_use]
+    pub fn fault_count(&self) -> usize {
+        self.faults.len() + self.requests.len()
+    }
+
+    /// The shortest duration in which the last timed fault has an effect.
+    pub(crate) fn duration_needed(&self) -> Duration {
+        Duration::from_nanos(self.faults.last().map_or(0, |last| last.at.0)) + LAST_FAULT_TIME
+    }
+
+    fn read_header(&mut self, words: &[&str]) -> Result<(), String> {
+        match *words {
+            ["seed", seed] => self.seed = seed.parse().map_err(|_| "not a seed")?,
+            ["set", "servers", count] => {
+                let count = count.parse().ok().filter(|it| (1..=SERVER_COUNT_MAX).contains(it));
+                self.server_count = count.ok_or("a cluster has 1 to 7 servers")?;
+            }
+            ["set", "first-phase", time] => {
+                let time =
+                    parse_time(time).ok().filter(|time| !time.is_zero() && *time <= DURATION_MAX);
+                self.duration = time.ok_or("not a time such as 5s, of at most 10m")?;
+            }
+            _ => {
+                return Err("real processes do not support this line\nexpected: seed N\n      \
+                    or: set servers N\n      or: set first-phase TIME\n      \
+                    or: at TIME FAULT\n      or: on REQUEST FAULT"
+                    .to_owned());
+            }
+        }
+        Ok(())
+    }
+
+    fn read_timed(&mut self, statement: &str) -> Result<(), String> {
+        let timed: TimedFault = statement.parse()?;
+        check_fault(&timed.fault)?;
+        check_servers(&timed.fault, &(1..=self.server_count).collect::<Vec<_>>())?;
+        let end = if self.duration.is_zero() { DURATION_MAX } else { self.duration };
+        if timed.at.0 > nanos(end) {
+            return Err(format!("the first phase ends at {end:?}"));
+        }
+        self.faults.push(timed);
+        Ok(())
+    }
+}
+
+fn round_to_milliseconds(timed: &mut TimedFault) {
+    let round = |nanos: u64| nanos - nanos % 1_000_000;
+    timed.at.0 = round(timed.at.0);
+    if let Fault::Lag { mean: time, .. } | Fault::Clog { lasts: time, .. } = &mut timed.fault {
+        *time = Duration::from_nanos(round(nanos(*time)));
+    }
+}
+
+impl FromStr for Plan {
+    type Err = PlanError;
+
+    fn from_str(text: &str) -> Result<Self, PlanError> {
+        let (faults, requests) = (Vec::new(), Vec::new());
+        let mut plan =
+            Self { seed: 0, server_count: 3, duration: Duration::ZERO, faults, requests };
+        // Read the headers first, because faults are validated against them.
+        for is_header_pass in [true, false] {
+            for (line_number, line) in (1..).zip(text.lines()) {
+                let words = line.split_whitespace().take_while(|word| !word.starts_with('#'));
+                let words: Vec<&str> = words.collect();
+                let read = match (words.first().copied(), is_header_pass) {
+                    (Some("at"), false) => plan.read_timed(&words.join(" ")),
+                    (Some("on"), false) => words.join(" ").parse().map(|it| plan.requests.push(it)),
+                    (None | Some("at" | "on"), _) | (_, false) => Ok(()),
+                    (Some(_), true) => plan.read_header(&words),
+                };
+                read.map_err(|reason| PlanError { line_number, line: line.to_owned(), reason })?;
+            }
+        }
+        plan.faults.sort_by_key(|timed| timed.at);
+        if plan.duration.is_zero() {
+            plan.duration = plan.duration_needed().clamp(DURATION_DEFAULT, DURATION_MAX);
+        }
+        Ok(plan)
+    }
+}
+
+impl fmt::Display for Plan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "seed {}\nset servers {}", self.seed, self.server_count)?;
+        writeln!(f, "set first-phase {:?}", self.duration)?;
+        self.faults.iter().try_for_each(|timed| writeln!(f, "{timed}"))?;
+        self.requests.iter().try_for_each(|fault| writeln!(f, "{fault}"))
+    }
+}
+
+/// Parses a time such as `1.5s`.
+pub(crate) fn parse_time(word: &str) -> Result<Duration, String> {
+    // The simulator parses times only as part of a line.
+    let timed = format!("at {word} heal").parse::<TimedFault>();
+    let timed = timed.map_err(|_| format!("not a time such as 1.250s or 500ms: {word}"))?;
+    Ok(Duration::from_nanos(timed.at.0))
+}
+
+/// Checks that real processes support a fault.
+pub(crate) fn check_fault(fault: &Fault) -> Result<(), String> {
+    let is_other_client = |end: &Endpoint| !end.is_server() && *end != CLIENTS;
+    if link_of(fault).iter().flatten().any(is_other_client) {
+        return Err("c1 stands for all clients, and there is no other".to_owned());
+    }
+    let has_no_target = matches!(fault, Fault::Partition(_) | Fault::Heal | Fault::Transfer(_));
+    if has_no_target || target_of(fault).is_some() || link_of(fault).is_some() {
+        return Ok(());
+    }
+    Err("only the simulator has this fault; real processes support kill, crash, restart, pause, \
+         resume, disconnect, reconnect, isolate, partition, block, unblock, clog, lag, heal and \
+         transfer"
+        .to_owned())
+}
+
+/// Checks that a fault names only these servers.
+pub(crate) fn check_servers(fault: &Fault, servers: &[u64]) -> Result<(), String> {
+    use Partition::{Bridge, Deaf, Isolate, Mute, OneWay, Split};
+    let mut named: Vec<MemberId> = match fault {
+        Fault::Partition(Split(side) | OneWay(side)) => side.clone(),
+        Fault::Partition(Isolate(id) | Deaf(id) | Mute(id) | Bridge(id))
+        | Fault::Transfer(Some(MemberChoice::Member(id))) => vec![*id],
+        _ => Vec::new(),
+    };
+    if let Some(Target::Server(id)) = target_of(fault) {
+        named.push(id);
+    }
+    for end in link_of(fault).into_iter().flatten() {
+        if let Endpoint::Server(id) = end {
+            named.push(id);
+        }
+    }
+    match named.iter().find(|id| !servers.contains(&id.0)) {
+        Some(id) => Err(format!("there is no server {}; the cluster has {}", id.0, list(servers))),
+        None => Ok(()),
+    }
+}
+
+/// The target of a fault that real processes support.
+pub(crate) fn target_of(fault: &Fault) -> Option<Target> {
+    match *fault {
+        Fault::Kill(target)
+        | Fault::Crash(target)
+        | Fault::Restart(target)
+        | Fault::Pause(target)
+        | Fault::Resume(target)
+        | Fault::Disconnect(target)
+        | Fault::Reconnect(target)
+        | Fault::Isolate(target) => Some(target),
+        _ => None,
+    }
+}
+
+fn link_of(fault: &Fault) -> Option<[Endpoint; 2]> {
+    match *fault {
+        Fault::Block { from, to }
+        | Fault::Unblock { from, to }
+        | Fault::Clog { from, to, .. }
+        | Fault::Lag { from, to, .. } => Some([from, to]),
+        _ => None,
+    }
+}
+
+/// Formats server numbers as in a plan: `1,2`.
+pub(crate) fn list(servers: &[u64]) -> String {
+    servers.iter().map(u64::to_string).collect::<Vec<_>>().join(",")
+}

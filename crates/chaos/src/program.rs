@@ -1,0 +1,150 @@
+//! The server program, kvraft or etcd, and its command line.
+
+use std::{
+    ffi::OsStr,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    process::Stdio,
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result, bail};
+use tokio::{process::Command, time::timeout};
+
+/// Shorter than in production, so that a run of a few seconds has several elections. The minimum
+/// lease TTL is then 1 s.
+const HEARTBEAT_INTERVAL_MS: u64 = 50;
+const ELECTION_TIMEOUT_MS: u64 = 500;
+
+const VERSION_TIME_MAX: Duration = Duration::from_secs(30);
+
+/// The addresses of one server.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Addresses {
+    pub(crate) listen_client: SocketAddr,
+    pub(crate) listen_peer: SocketAddr,
+    /// The advertised addresses, at which the proxies listen.
+    pub(crate) client: SocketAddr,
+    pub(crate) peer: SocketAddr,
+}
+
+/// Settings that only kvraft servers have.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Tuning {
+    /// Whether a killed server loses its unsynced data.
+    pub(crate) has_volatile_disk: bool,
+    /// Whether the log is so short that a server needs a snapshot after a brief outage.
+    pub(crate) has_short_log: bool,
+}
+
+/// An executable of kvraft or etcd.
+#[derive(Clone, Debug)]
+pub struct ServerProgram {
+    path: PathBuf,
+    is_etcd: bool,
+    version: String,
+}
+
+impl ServerProgram {
+    /// Identifies a program by the output of `--version`.
+    ///
+    /// # Errors
+    /// If the program cannot be started, or is neither kvraft nor etcd.
+    pub async fn detect(path: impl Into<PathBuf>) -> Result<Self> {
+        let path = path.into();
+        let name = path.display();
+        let mut command = without_settings(&path);
+        let output =
+            timeout(VERSION_TIME_MAX, command.arg("--version").kill_on_drop(true).output());
+        let output = output.await.with_context(|| format!("`{name} --version` timed out"))?;
+        let output = output.with_context(|| format!("cannot start the server program {name}"))?;
+        let text = String::from_utf8_lossy(&output.stdout);
+        let line = text.lines().next().unwrap_or_default();
+        let (is_etcd, version) = match line.strip_prefix("etcd Version: ") {
+            Some(version) => (true, format!("etcd {version}")),
+            None if line.starts_with("kvraft ") => (false, line.to_owned()),
+            None => bail!("{name} is neither kvraft nor etcd: `--version` printed {line:?}"),
+        };
+        Ok(Self { path, is_etcd, version })
+    }
+
+    /// The program's name and version.
+    #[must_use]
+    pub fn version(&self) -> &str {
+        &self.version
+    }
+
+    pub(crate) fn is_etcd(&self) -> bool {
+        self.is_etcd
+    }
+
+    /// Returns the command that starts the server at `index` of `all`, with its files in `root`.
+    pub(crate) fn command(
+        &self,
+        root: &Path,
+        all: &[Addresses],
+        index: usize,
+        tuning: Tuning,
+    ) -> Result<Command> {
+        let name = format!("server-{}", index + 1);
+        let mut command = without_settings(&self.path);
+        if self.is_etcd {
+            command.arg("--data-dir").arg(root.join(&name));
+            command.args(etcd_flags(&name, all, all[index]));
+            // The directory's name is random, so that concurrent clusters have different ids.
+            command.arg("--initial-cluster-token").arg(root.file_name().unwrap_or_default());
+        } else {
+            let path = root.join(format!("{name}.toml"));
+            std::fs::write(&path, kvraft_config(&name, all, all[index], tuning))
+                .with_context(|| format!("cannot write {}", path.display()))?;
+            command.args(["server", "--config"]).arg(path);
+        }
+        Ok(command)
+    }
+}
+
+/// Creates a command that inherits no server settings, which could point to another cluster.
+fn without_settings(program: &Path) -> Command {
+    let mut command = Command::new(program);
+    let is_setting = |name: &OsStr| {
+        ["ETCD_", "KVRAFT_"].iter().any(|it| name.as_encoded_bytes().starts_with(it.as_bytes()))
+    };
+    for (name, _) in std::env::vars_os().filter(|(name, _)| is_setting(name)) {
+        command.env_remove(name);
+    }
+    command.env_remove("NOTIFY_SOCKET").stdin(Stdio::null());
+    command
+}
+
+fn etcd_flags(name: &str, all: &[Addresses], own: Addresses) -> [String; 8] {
+    let members = (1..).zip(all).map(|(number, it)| format!("server-{number}=http://{}", it.peer));
+    [
+        format!("--name={name}"),
+        format!("--listen-client-urls=http://{}", own.listen_client),
+        format!("--listen-peer-urls=http://{}", own.listen_peer),
+        format!("--advertise-client-urls=http://{}", own.client),
+        format!("--initial-advertise-peer-urls=http://{}", own.peer),
+        format!("--initial-cluster={}", members.collect::<Vec<_>>().join(",")),
+        format!("--heartbeat-interval={HEARTBEAT_INTERVAL_MS}"),
+        format!("--election-timeout={ELECTION_TIMEOUT_MS}"),
+    ]
+}
+
+fn kvraft_config(name: &str, all: &[Addresses], own: Addresses, tuning: Tuning) -> String {
+    let member = |(id, Addresses { peer, client, .. }): (u64, &Addresses)| {
+        format!("{{ id = {id}, name = 'server-{id}', peer = '{peer}', client = '{client}' }},")
+    };
+    let members: String = (1..).zip(all).map(member).collect();
+    let Addresses { listen_client, listen_peer, .. } = own;
+    let log = match tuning.has_short_log {
+        true => "journal-segment-size = '8KiB'\nretained-entries = 20\ncheckpoint-interval = 300",
+        false => "journal-segment-size = '4MiB'",
+    };
+    format!(
+        "name = '{name}'\ndata-dir = '{name}'\nmembers = [{members}]\n\
+         listen-client = '{listen_client}'\nlisten-peer = '{listen_peer}'\n\
+         heartbeat-interval = {HEARTBEAT_INTERVAL_MS}\nelection-timeout = {ELECTION_TIMEOUT_MS}\n\
+         flight-recorder = 'off'\nvolatile-disk = {}\n[limits]\ndisk-reserve = 0\n{log}\n",
+        tuning.has_volatile_disk
+    )
+}

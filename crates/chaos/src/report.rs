@@ -1,0 +1,171 @@
+//! The result of a run.
+
+use std::time::Duration;
+
+use kvraft_history::History;
+use kvraft_sim::Check;
+use serde::{Serialize, Serializer};
+
+use crate::{CommandReport, Finding, Plan, ServerProgram, Timeline, timeline::TimelineEvent};
+
+const TAIL_LINE_COUNT: usize = 15;
+
+/// A fault or repair as it happened.
+#[derive(Clone, Debug, Serialize)]
+pub struct InjectedFault {
+    /// The time since the cluster became ready.
+    #[serde(rename = "at_seconds", serialize_with = "as_seconds")]
+    pub at: Duration,
+    /// The fault, and the server that it affected.
+    pub text: String,
+}
+
+/// A guarantee that the servers broke.
+#[derive(Clone, Debug, Serialize)]
+pub struct Violation {
+    /// The name of the simulator's check for the same guarantee.
+    pub check: &'static str,
+    /// The evidence.
+    pub detail: String,
+}
+
+impl Violation {
+    pub(crate) fn new(check: Check, detail: String) -> Self {
+        Self { check: check.name(), detail }
+    }
+}
+
+/// The work that the built-in test checked.
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+pub struct TestCounts {
+    /// Operations with a result.
+    pub succeeded: usize,
+    /// Operations that were reported to have no effect.
+    pub failed: usize,
+    /// Operations with an unknown outcome.
+    pub unknown: usize,
+    /// Events that the watchers received.
+    pub watch_events: usize,
+    /// Leases whose expiry was observed.
+    pub leases: usize,
+}
+
+/// The overall result, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Verdict {
+    /// Nothing was found.
+    Clean,
+    /// The command's requests suggest a mistake, but do not prove it.
+    Suspicious,
+    /// The command failed, timed out or never connected.
+    CommandFailed,
+    /// The command's requests prove a mistake.
+    Mistake,
+    /// The servers broke a guarantee.
+    Violation,
+}
+
+/// The result of a run.
+#[derive(Clone, Debug, Serialize)]
+pub struct Report {
+    /// The plan that was run. It is serialized as text.
+    #[serde(serialize_with = "as_text")]
+    pub plan: Plan,
+    /// The name and version of the server program.
+    pub server_program: String,
+    /// The time that the cluster took to start.
+    #[serde(rename = "startup_seconds", serialize_with = "as_seconds")]
+    pub startup: Duration,
+    /// The time that the run took after that.
+    #[serde(rename = "elapsed_seconds", serialize_with = "as_seconds")]
+    pub elapsed: Duration,
+    /// The faults and repairs that were injected.
+    pub faults: Vec<InjectedFault>,
+    /// The result of the user's command, if there was one.
+    pub command: Option<CommandReport>,
+    /// The work of the built-in test, if that ran.
+    pub test: Option<TestCounts>,
+    /// The guarantees that the servers broke.
+    pub violations: Vec<Violation>,
+    /// The mistakes of the user's command.
+    pub findings: Vec<Finding>,
+    /// Limitations of the analysis of the command's requests.
+    pub notes: Vec<String>,
+    #[serde(skip)]
+    pub(crate) history: History,
+    #[serde(skip)]
+    pub(crate) events: Vec<(Duration, TimelineEvent)>,
+}
+
+impl Report {
+    pub(crate) fn new(plan: &Plan, program: &ServerProgram, startup: Duration) -> Self {
+        Self {
+            plan: plan.clone(),
+            server_program: program.version().to_owned(),
+            startup,
+            elapsed: Duration::ZERO,
+            faults: Vec::new(),
+            command: None,
+            test: None,
+            violations: Vec::new(),
+            findings: Vec::new(),
+            notes: Vec::new(),
+            history: History::new(),
+            events: Vec::new(),
+        }
+    }
+
+    pub(crate) fn finish(&mut self, timeline: &Timeline) {
+        self.events = timeline.events();
+        self.elapsed = timeline.now();
+        for (at, event) in &self.events {
+            if let TimelineEvent::Fault(text) = event {
+                self.faults.push(InjectedFault { at: *at, text: text.clone() });
+            }
+        }
+    }
+
+    /// The overall result.
+    #[must_use]
+    pub fn verdict(&self) -> Verdict {
+        self.failure().map_or(Verdict::Clean, |(verdict, _)| verdict)
+    }
+
+    /// The kind and stable name of the worst failure; `None` if the run is clean.
+    #[must_use]
+    pub fn failure(&self) -> Option<(Verdict, &'static str)> {
+        // Of equal failures, `max_by_key` returns the last, but the first is the cause.
+        self.failures().rev().max_by_key(|(verdict, _)| *verdict)
+    }
+
+    pub(crate) fn failures(&self) -> impl DoubleEndedIterator<Item = (Verdict, &'static str)> {
+        let violations = self.violations.iter().map(|it| (Verdict::Violation, it.check));
+        let findings = self.findings.iter().map(|it| {
+            (if it.is_proven { Verdict::Mistake } else { Verdict::Suspicious }, it.mistake)
+        });
+        let command = self.command.as_ref().and_then(CommandReport::failure);
+        violations.chain(findings).chain(command.map(|name| (Verdict::CommandFailed, name)))
+    }
+
+    /// The last lines of a failed command's captured output, indented.
+    #[must_use]
+    pub fn output_tail(&self) -> Option<String> {
+        let failed = self.command.as_ref().filter(|it| it.failure().is_some())?;
+        Some(last_lines(&failed.output)).filter(|tail| !tail.is_empty())
+    }
+}
+
+/// The last lines of a log, indented.
+pub(crate) fn last_lines(text: &str) -> String {
+    let lines = text.lines().rev().take(TAIL_LINE_COUNT).map(|line| format!("    {line}"));
+    lines.collect::<Vec<_>>().into_iter().rev().collect::<Vec<_>>().join("\n")
+}
+
+fn as_seconds<S: Serializer>(time: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_f64((time.as_secs_f64() * 1e3).round() / 1e3)
+}
+
+fn as_text<S: Serializer>(plan: &Plan, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(plan)
+}

@@ -1,0 +1,220 @@
+//! One run: starts a cluster, injects the plan's faults during a workload, and cleans up.
+
+use std::{
+    ffi::OsString,
+    fmt, fs,
+    future::pending,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result, ensure};
+use kvraft_sim::{Check, Fault};
+use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    Cluster, CommandOutput, CommandReport, Ending, Plan, Report, RequestOptions, Route,
+    ServerProgram, Violation, builtin, command::UserCommand, program::Tuning,
+    requests::RequestProxy,
+};
+
+const CONNECT_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Everything about a run except its faults.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// The program of the servers.
+    pub program: ServerProgram,
+    /// The user's command and its arguments; empty for the built-in test.
+    pub command: Vec<OsString>,
+    /// The destination of the command's output.
+    pub output: CommandOutput,
+    /// Whether the command's requests pass through the request proxy, which reports mistakes.
+    pub inspects_requests: bool,
+    /// The options for request faults.
+    pub requests: RequestOptions,
+    /// The time after its first request at which the command is stopped, without a failure.
+    pub stop_after: Option<Duration>,
+    /// The longest time until the command's first request.
+    pub connect_timeout: Duration,
+    /// The longest time that the command may run.
+    pub timeout: Duration,
+    /// Whether to poll the servers' roles, for [`Report::page`].
+    pub records_roles: bool,
+    /// A directory that receives the plan, logs and history of a run that is not clean.
+    pub out: Option<PathBuf>,
+    /// Ends the run early, with the error [`Interrupted`].
+    pub cancel: CancellationToken,
+}
+
+impl Options {
+    /// Creates the options of the built-in test.
+    #[must_use]
+    pub fn new(program: ServerProgram) -> Self {
+        Self {
+            program,
+            command: Vec::new(),
+            output: CommandOutput::Capture,
+            inspects_requests: true,
+            requests: RequestOptions::default(),
+            stop_after: None,
+            connect_timeout: Duration::from_secs(120),
+            timeout: Duration::from_secs(600),
+            records_roles: false,
+            out: None,
+            cancel: CancellationToken::new(),
+        }
+    }
+}
+
+/// The error of a run that [`Options::cancel`] ended.
+#[derive(Clone, Copy, Debug)]
+pub struct Interrupted;
+
+impl fmt::Display for Interrupted {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("interrupted")
+    }
+}
+
+impl std::error::Error for Interrupted {}
+
+/// Runs a plan on a new cluster.
+///
+/// # Errors
+/// If the cluster or the command cannot be started, or the run is [`Interrupted`]. A failed command
+/// or check is not an error, but part of the report.
+pub async fn run(options: &Options, plan: &Plan) -> Result<Report> {
+    let is_built_in = options.command.is_empty();
+    let has_request_proxy = !is_built_in && options.inspects_requests;
+    ensure!(
+        has_request_proxy || plan.requests.is_empty(),
+        "the plan's `on` lines need a command after `--`"
+    );
+    let tuning = Tuning {
+        has_volatile_disk: plan.faults.iter().any(|timed| matches!(timed.fault, Fault::Crash(_))),
+        has_short_log: is_built_in,
+    };
+    let started = Instant::now();
+    let start = Cluster::start(&options.program, plan.server_count, tuning, has_request_proxy);
+    let (cluster, routes) =
+        options.cancel.run_until_cancelled(start).await.ok_or(Interrupted)??;
+    let cluster = Arc::new(cluster);
+    let mut report = Report::new(plan, &options.program, started.elapsed());
+    let outcome = tokio::select! {
+        outcome = drive(options, &cluster, routes, &mut report) => outcome,
+        () = cluster.record_roles(), if options.records_roles => unreachable!("polls forever"),
+    };
+    let crashes = cluster.crashes().into_iter().map(|text| Violation::new(Check::NoPanic, text));
+    report.violations.splice(..0, crashes);
+    report.finish(cluster.timeline());
+    let outcome = outcome.and_then(|()| match &options.out {
+        Some(out) if report.failure().is_some() => save(&report, &cluster, out),
+        _ => Ok(()),
+    });
+    cluster.stop().await;
+    outcome.map(|()| report)
+}
+
+async fn drive(
+    options: &Options,
+    cluster: &Arc<Cluster>,
+    routes: Vec<Route>,
+    report: &mut Report,
+) -> Result<()> {
+    if options.command.is_empty() {
+        let test = builtin::run(cluster, !options.program.is_etcd(), report);
+        return options.cancel.run_until_cancelled(test).await.ok_or(Interrupted)?;
+    }
+    let mut proxy = None;
+    if !routes.is_empty() {
+        let (cluster, faults) = (Arc::clone(cluster), &report.plan.requests);
+        proxy = Some(RequestProxy::start(routes, cluster, faults, &options.requests).await?);
+    }
+    let has_connected = || match &proxy {
+        Some(proxy) => proxy.request_count() > 0,
+        None => cluster.client_connection_count() > 0,
+    };
+    let mut command = UserCommand::start(
+        &options.command,
+        &cluster.endpoints(),
+        options.output,
+        cluster.janitor(),
+    )?;
+    let observe = async {
+        let ending = tokio::select! {
+            ending = command.wait() => ending?,
+            ending = supervise(options, &report.plan, cluster, &has_connected) => ending?,
+            () = sleep(options.timeout) => Ending::TimedOut,
+        };
+        if let Some(proxy) = proxy.as_ref().filter(|_| has_connected()) {
+            cluster.repair().await?;
+            let has_failed = !matches!(ending, Ending::Exited { code: 0 } | Ending::Stopped);
+            report.findings = proxy.findings(has_failed).await;
+            report.notes = proxy.notes();
+        }
+        anyhow::Ok(ending)
+    };
+    let ending = options.cancel.run_until_cancelled(observe).await;
+    let output = command.stop().await;
+    let ending = ending.ok_or(Interrupted)??;
+    report.command = Some(CommandReport { ending, has_connected: has_connected(), output });
+    Ok(())
+}
+
+/// Injects the timed faults, and returns when the command must be stopped. The plan starts at the
+/// first request, because a command such as `go test` first compiles for an unknown time.
+async fn supervise(
+    options: &Options,
+    plan: &Plan,
+    cluster: &Cluster,
+    has_connected: &(impl Fn() -> bool + Sync),
+) -> Result<Ending> {
+    let started = Instant::now();
+    while !has_connected() {
+        if started.elapsed() > options.connect_timeout {
+            return Ok(Ending::TimedOut);
+        }
+        sleep(CONNECT_POLL_INTERVAL).await;
+    }
+    let stop = async {
+        match options.stop_after {
+            Some(time) => sleep(time).await,
+            None => pending().await,
+        }
+    };
+    tokio::select! {
+        Err(error) = inject_timed(plan, cluster) => Err(error),
+        () = stop => Ok(Ending::Stopped),
+    }
+}
+
+/// Injects the timed faults, starting now, and repairs the cluster after the plan's duration.
+pub(crate) async fn inject_timed(plan: &Plan, cluster: &Cluster) -> Result<()> {
+    let start = Instant::now();
+    for timed in &plan.faults {
+        sleep_until(start + Duration::from_nanos(timed.at.0)).await;
+        cluster.inject(&timed.fault).await?;
+    }
+    sleep_until(start + plan.duration).await;
+    cluster.repair().await
+}
+
+fn save(report: &Report, cluster: &Cluster, out: &Path) -> Result<()> {
+    let directory = out.join(format!("seed-{}", report.plan.seed));
+    let write = || {
+        fs::create_dir_all(&directory)?;
+        for log in cluster.logs() {
+            fs::copy(&log, directory.join(log.file_name().unwrap_or_default()))?;
+        }
+        match &report.command {
+            Some(command) if command.output.is_empty() => {}
+            Some(command) => fs::write(directory.join("command.log"), &command.output)?,
+            None => fs::write(directory.join("history.jsonl"), report.history.to_jsonl())?,
+        }
+        fs::write(directory.join("run.plan"), report.plan.to_string())
+    };
+    write().with_context(|| format!("cannot write to {}", directory.display()))
+}

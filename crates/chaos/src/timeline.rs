@@ -1,0 +1,82 @@
+//! The clock of a run, and the record of its faults and server states.
+
+use std::{
+    ops::Range,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+
+use crate::ServerState;
+
+/// An event on the timeline.
+#[derive(Clone, Debug)]
+pub(crate) enum TimelineEvent {
+    /// A fault or repair was injected.
+    Fault(String),
+    /// A server's process changed its state.
+    Process { server: u64, state: ServerState },
+    /// A server reported a new term or role.
+    Role { server: u64, term: u64, is_leader: bool },
+    /// The blocked peer links, from now on.
+    Blocked(Vec<(u64, u64)>),
+}
+
+/// A shared, chronological list of events.
+#[derive(Clone, Debug)]
+pub(crate) struct Timeline {
+    origin: Instant,
+    events: Arc<Mutex<Vec<(Duration, TimelineEvent)>>>,
+    disturbances: Arc<Mutex<Vec<Range<Duration>>>>,
+}
+
+impl Timeline {
+    pub(crate) fn new() -> Self {
+        Self { origin: Instant::now(), events: Arc::default(), disturbances: Arc::default() }
+    }
+
+    /// The time since the cluster became ready.
+    pub(crate) fn now(&self) -> Duration {
+        self.origin.elapsed()
+    }
+
+    pub(crate) fn record(&self, event: TimelineEvent) {
+        let mut events = self.events.lock();
+        events.push((self.now(), event));
+    }
+
+    pub(crate) fn record_fault(&self, text: String) {
+        self.record(TimelineEvent::Fault(text));
+    }
+
+    /// The intervals in which a cluster fault was active. An open one ends at `Duration::MAX`.
+    pub(crate) fn disturbances(&self) -> Vec<Range<Duration>> {
+        self.disturbances.lock().clone()
+    }
+
+    /// Starts a disturbance, unless one is open.
+    pub(crate) fn start_disturbance(&self) {
+        let mut all = self.disturbances.lock();
+        if all.last().is_none_or(|last| last.end != Duration::MAX) {
+            all.push(self.now()..Duration::MAX);
+        }
+    }
+
+    /// Ends the open disturbance, if any, after `remaining`.
+    pub(crate) fn end_disturbance(&self, remaining: Duration) {
+        if let Some(open) = self.disturbances.lock().last_mut().filter(|it| it.end == Duration::MAX)
+        {
+            open.end = self.now() + remaining;
+        }
+    }
+
+    pub(crate) fn events(&self) -> Vec<(Duration, TimelineEvent)> {
+        self.events.lock().clone()
+    }
+}
+
+/// A time on the timeline in nanoseconds, as histories and the viewer store it.
+pub(crate) fn nanos(time: Duration) -> u64 {
+    u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,68 @@
+//! The subcommands of `kvraft cluster`, which inject faults into a running cluster.
+
+use anyhow::Result;
+use kvraft_chaos::control::{self, ServerState, ServerStatus};
+
+use crate::common::tables::table;
+
+#[derive(clap::Subcommand, Debug)]
+pub(super) enum FaultCommand {
+    /// Kill a server of the running cluster with SIGKILL
+    Kill(Server),
+    /// Start a server that is down
+    Restart(Server),
+    /// Freeze a server with SIGSTOP
+    Pause(Server),
+    /// Continue a paused server
+    Resume(Server),
+    /// Cut servers off from the other servers, but not from clients; needs --proxy
+    Partition {
+        /// Comma-separated numbers, `leader` or `follower`, such as 1,5 or leader,follower
+        servers: String,
+        /// Block only what these servers send
+        #[arg(long)]
+        one_way: bool,
+    },
+    /// End all partitions
+    Heal,
+    /// Cut a server off from the other servers and from clients; needs --proxy
+    Disconnect(Server),
+    /// Undo `disconnect`
+    Reconnect(Server),
+}
+
+#[derive(clap::Args, Debug)]
+pub(super) struct Server {
+    /// A server's number, `leader`, `follower` or `all`
+    server: String,
+}
+
+/// Injects the fault, and prints the state of the servers.
+pub(super) async fn inject(base_port: u16, command: &FaultCommand) -> Result<()> {
+    let fault = match command {
+        FaultCommand::Kill(Server { server }) => format!("kill {server}"),
+        FaultCommand::Restart(Server { server }) => format!("restart {server}"),
+        FaultCommand::Pause(Server { server }) => format!("pause {server}"),
+        FaultCommand::Resume(Server { server }) => format!("resume {server}"),
+        FaultCommand::Partition { servers, one_way: false } => format!("partition split {servers}"),
+        FaultCommand::Partition { servers, one_way: true } => format!("partition oneway {servers}"),
+        FaultCommand::Heal => "heal".to_owned(),
+        FaultCommand::Disconnect(Server { server }) => format!("disconnect {server}"),
+        FaultCommand::Reconnect(Server { server }) => format!("reconnect {server}"),
+    };
+    let status = control::inject(base_port, &fault).await?;
+    let row = |server: &ServerStatus| {
+        let state = match server.state {
+            ServerState::Running => "running",
+            ServerState::Paused => "paused",
+            ServerState::Down => "down",
+        };
+        let blocked = status.blocked.iter().filter(|(from, _)| *from == server.number);
+        let blocked: Vec<String> = blocked.map(|(_, to)| to.to_string()).collect();
+        let name = format!("server-{}", server.number);
+        [name, server.client.to_string(), state.to_owned(), blocked.join(",")]
+    };
+    let header = ["server", "clients", "state", "cannot send to"];
+    print!("{}\n{}", status.message, table(header, status.servers.iter().map(row)));
+    Ok(())
+}
