@@ -20,6 +20,8 @@ pub enum TableId {
     Leases = 3,
     /// Users, roles, and whether authentication is on.
     Auth = 4,
+    /// The key index: sorted runs and their manifest. It is derived from the records.
+    Index = 5,
 }
 
 /// Key in [`TableId::Meta`] of the applied position: term then index, `u64` little-endian each.
@@ -30,8 +32,8 @@ pub const META_MEMBERS: &[u8] = b"members";
 
 impl TableId {
     /// All tables, in order.
-    pub const ALL: [Self; 5] =
-        [Self::Records, Self::Sessions, Self::Meta, Self::Leases, Self::Auth];
+    pub const ALL: [Self; 6] =
+        [Self::Records, Self::Sessions, Self::Meta, Self::Leases, Self::Auth, Self::Index];
 }
 
 /// One change to a table.

@@ -29,6 +29,12 @@ impl PendingCheckpoint {
         self.last().meta.applied
     }
 
+    /// The cluster version after the last entry.
+    #[must_use]
+    pub fn cluster_version(&self) -> u32 {
+        self.last().meta.cluster_version
+    }
+
     /// The number of changes.
     #[must_use]
     pub fn change_count(&self) -> usize {

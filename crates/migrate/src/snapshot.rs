@@ -35,7 +35,9 @@ pub fn export(
 ) -> Result<Exported> {
     let partial = PartialFile::create(path, overwrite)?;
     let (file, schemes) = (&*partial.file, ("http", "http"));
-    let table_size = std::fs::metadata(disk.path().join("table")).map_or(0, |table| table.len());
+    let segments = std::fs::read_dir(disk.path().join("records")).into_iter().flatten().flatten();
+    let paths = segments.map(|entry| entry.path()).chain([disk.path().join("table")]);
+    let table_size = paths.filter_map(|path| path.metadata().ok()).map(|it| it.len()).sum();
     let done =
         kvraft_backup::export(disk, schemes, file, &mut reporter.step("writing", table_size))
             .with_context(|| format!("data directory {}", disk.path().display()))?;

@@ -1,4 +1,4 @@
-//! Scheduling and progress of table rewrites (defragmentation).
+//! Scheduling and progress of rewrites of the table's own file (defragmentation).
 //!
 //! A rewrite starts automatically when the file's free space exceeds both a threshold and half of
 //! the file, so it writes less than it reclaims. It starts immediately on request.
@@ -13,8 +13,8 @@
 
 use std::time::Duration;
 
-use kvraft_base::{Damage, Disk, DiskError, DiskErrorKind, Instant, TableOp};
-use kvraft_store::{Options, Rewrite, Space, Table, TableError};
+use kvraft_base::{Damage, Disk, DiskError, DiskErrorKind, Instant};
+use kvraft_store::{Options, Rewrite, RowChange, Space, Table, TableError};
 
 /// The delay before the next automatic rewrite after one failed for lack of space.
 const RETRY_INTERVAL: Duration = Duration::from_secs(600);
@@ -84,17 +84,21 @@ impl RewriteScheduler {
         let rewrite = match &mut self.rewrite {
             Some(rewrite) => rewrite,
             none => {
-                check_room(disk, options, table.space())?;
+                check_room(disk, options, table.file_space())?;
                 none.insert(Rewrite::begin(disk)?)
             }
         };
         rewrite.copy_slice(table, size_bytes)
     }
 
-    /// Mirrors operations on the table into the copy.
-    pub(crate) fn follow(&mut self, now: Instant, ops: &[TableOp]) -> Result<(), TableError> {
+    /// Mirrors a write to the table into the copy.
+    pub(crate) fn follow(
+        &mut self,
+        now: Instant,
+        changes: Vec<RowChange>,
+    ) -> Result<(), TableError> {
         self.is_fresh = false;
-        let followed = self.rewrite.as_mut().map_or(Ok(()), |rewrite| rewrite.follow(ops));
+        let followed = self.rewrite.as_mut().map_or(Ok(()), |rewrite| rewrite.follow(changes));
         self.unless_full(now, followed)
     }
 
@@ -124,7 +128,7 @@ impl RewriteScheduler {
         let rewrite = self.rewrite.take().expect("the copy is complete");
         let table = rewrite.install(disk, options)?;
         self.on_installed();
-        self.residue_bytes = table.space().free_bytes();
+        self.residue_bytes = table.file_space().free_bytes();
         Ok(table)
     }
 

@@ -2,17 +2,23 @@
 
 mod incoming;
 mod outgoing;
+mod segments;
 mod upkeep;
 
 use std::collections::BTreeMap;
 
 use kvraft_base::{Damage, Disk, DiskError, DiskFile, Index, Instant, MemberId, Position, Term};
-use kvraft_kv::{Kv, PendingCheckpoint, RemovalQueue, StateError, Versions};
-use kvraft_store::{Import, ImportError, Options, ReservedDisk, Space, Table, TableView};
+use kvraft_kv::{Kv, PendingCheckpoint, RemovalQueue, StateError, VERSION_STORAGE, Versions};
+use kvraft_store::{
+    Import, ImportError, Options, ReservedDisk, Space, Table, TableError, TableView,
+    is_record_damage,
+};
 
+pub use self::segments::Migration;
 use self::{
     incoming::{ImportBackoff, Incoming},
     outgoing::Outgoing,
+    segments::SegmentUpkeep,
 };
 use crate::{
     fatal::Fatal,
@@ -53,6 +59,7 @@ pub struct TableLane {
     /// Why the last invalid snapshot was rejected. Kept until the owner takes it for logging.
     rejection: Option<Damage>,
     removing: RemovalQueue,
+    segments: SegmentUpkeep,
     rewriting: RewriteScheduler,
     /// Whether the lane has sent itself a `GoOn` that it has not yet received.
     is_upkeep_queued: bool,
@@ -81,9 +88,12 @@ fn is_over_quota(options: &Options, table: &Table) -> bool {
     0 < options.quota_size_bytes && options.quota_size_bytes < table.space().in_use_bytes
 }
 
-/// Whether the free pages in the table's file add up to at least the disk reserve.
+/// Whether new records go to the table's file, and its free pages add up to at least the disk
+/// reserve.
 fn has_room(options: &Options, table: &Table) -> bool {
-    0 < options.reserve_size_bytes && options.reserve_size_bytes <= table.space().free_bytes()
+    let uses_pages = !table.has_segments() || table.is_migrating();
+    let reserve = options.reserve_size_bytes;
+    uses_pages && reserve > 0 && table.file_space().free_bytes() >= reserve
 }
 
 impl TableLane {
@@ -110,6 +120,7 @@ impl TableLane {
             incoming: None,
             import_backoff: None,
             rejection: None,
+            segments: SegmentUpkeep::default(),
             rewriting: RewriteScheduler::default(),
             is_upkeep_queued: false,
             is_gentle: false,
@@ -147,7 +158,9 @@ impl TableLane {
     /// The result of [`TableIn::Defragment`], or `None` while it is in progress.
     #[must_use]
     pub fn defragmented(&self) -> Option<Result<(), &DiskError>> {
-        self.rewriting.outcome()
+        self.segments
+            .outcome()?
+            .map_or_else(|error| Some(Err(error)), |()| self.rewriting.outcome())
     }
 
     /// Why a received snapshot was rejected as invalid, if one was since the last call.
@@ -175,6 +188,12 @@ impl TableLane {
             }
             if let Err(fatal) = self.handle(now, input, out) {
                 self.failed = true;
+                // A start does not read every record, so it may not find this damage again.
+                if let Fatal::Table(TableError::Damage(damage)) = &fatal
+                    && is_record_damage(damage)
+                {
+                    self.table.reader().mark_damaged(damage);
+                }
                 out.push(LaneOutput::Fatal(fatal));
             }
         }
@@ -201,7 +220,10 @@ impl TableLane {
                 self.install(now.instant, position, keeps_log, out)?;
             }
             TableIn::ImportDrop => self.abandon_incoming()?,
-            TableIn::Defragment => self.rewriting.ask(),
+            TableIn::Defragment => {
+                self.segments.ask(&self.table);
+                self.rewriting.ask();
+            }
             TableIn::GoOn => self.run_slice(now, out)?,
             TableIn::Close(reader) => drop(reader),
         }
@@ -220,13 +242,22 @@ impl TableLane {
         // snapshot.
         if self.table.applied().index < applied.index {
             let checkpoint = pending.checkpoint();
+            // Segments begin with the commit whose cluster version keeps older builds out.
+            if pending.cluster_version() >= VERSION_STORAGE {
+                self.table.enable_segments()?;
+            }
             self.table.commit(&checkpoint)?;
             out.push(LaneOutput::Machine(MachineIn::Checkpointed(applied)));
             out.push(LaneOutput::Node(NodeIn::Checkpointed(applied)));
-            self.report_space(out);
-            self.rewriting.follow(now.instant, &checkpoint.ops)?;
+            self.on_table_written(now.instant, out)?;
         }
         Ok(())
+    }
+
+    /// Must follow every write to the table.
+    fn on_table_written(&mut self, now: Instant, out: &mut Vec<LaneOutput>) -> Result<(), Fatal> {
+        self.report_space(out);
+        Ok(self.rewriting.follow(now, self.table.take_changes())?)
     }
 
     /// Notifies the node when the table's quota or free space status changes.
@@ -307,7 +338,7 @@ impl TableLane {
         self.abandon_incoming()?;
         self.rewriting.abandon()?;
         let free_bytes = self.disk.free_bytes().unwrap_or(u64::MAX);
-        let import = match Import::begin(self.disk.as_ref(), first.position) {
+        let import = match Import::begin(self.disk.as_ref(), &self.options, first.position) {
             Err(error) if ImportError::from(error.clone()).is_out_of_space() => {
                 self.import_backoff = Some(ImportBackoff::new(now, free_bytes));
                 return Ok(false);
@@ -408,7 +439,9 @@ impl TableLane {
         }
         self.table.set_replaced();
         self.table = Table::open(&ReservedDisk::new(&*self.disk), &self.options)?;
+        self.table.remove_unlisted_segments().map_err(TableError::from)?;
         self.removing = RemovalQueue::from_table(position);
+        self.segments = SegmentUpkeep::default();
         self.rewriting.on_installed();
         self.report_space(out);
         assert_eq!(self.table.applied(), position, "the installed table has the expected position");
@@ -420,7 +453,7 @@ impl TableLane {
 
 /// Loads the state of a fully received snapshot, and checks that it is at the announced position.
 fn load_state(import: &mut Import, versions: Versions) -> Result<Kv, StateError> {
-    let kv = Kv::load(import.rows()?, versions)?;
+    let kv = Kv::load(&import.rows()?, versions)?;
     if kv.applied() != import.position() {
         let detail =
             format!("its rows are at position {}, expected {}", kv.applied(), import.position());

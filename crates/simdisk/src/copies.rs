@@ -56,9 +56,12 @@ impl SimDisk {
 }
 
 impl DiskState {
-    /// Takes a copy after a name change, which a power loss may undo.
-    pub(super) fn copy_at_name(&mut self) {
-        if self.copies.made.names < self.copies.limit.names {
+    /// Takes a copy after a name change, which a power loss may undo. Record segments come and go
+    /// as the table changes size, so they count as such and leave the limit to the rare changes.
+    pub(super) fn copy_at_name(&mut self, path: &str) {
+        if path.starts_with("records/") {
+            self.copy_at_size();
+        } else if self.copies.made.names < self.copies.limit.names {
             self.copies.made.names += 1;
             self.keep_copy();
         }

@@ -130,7 +130,7 @@ impl DiskState {
             id
         };
         self.file(id).open_count += 1;
-        self.copy_at_name();
+        self.copy_at_name(path);
         Ok(id)
     }
 
@@ -141,7 +141,7 @@ impl DiskState {
             return Err(NOT_FOUND);
         }
         self.names.rename(source, target, id);
-        self.copy_at_name();
+        self.copy_at_name(target);
         Ok(())
     }
 
@@ -149,7 +149,7 @@ impl DiskState {
         self.admit_change(cycle, Some(ChangePoint::Remove))?;
         let id = self.names.lookup(path).ok_or(NOT_FOUND)?;
         self.names.unbind(path, id);
-        self.copy_at_name();
+        self.copy_at_name(path);
         Ok(())
     }
 

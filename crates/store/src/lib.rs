@@ -9,6 +9,7 @@
 //! - `journal/`: the log and the hard state, in checksummed segments ([`Journal`]);
 //! - `table`: the state as of the last checkpoint, a redb database behind per-block checksums
 //!   ([`Table`]);
+//! - `records/`: the values of the table's records, in append-only segments;
 //! - `peers`: the data directory ids of known peers;
 //! - `install`: the position of a received snapshot, while it replaces the table and the journal;
 //! - `restore`: a marker, while a new directory is populated with rows ([`RestoreWriter`]);
@@ -18,7 +19,8 @@
 //! - `table.damaged`: a discarded table.
 //!
 //! Invariants:
-//! - every byte that is used is covered by a checksum seeded with its location;
+//! - every byte that is used is covered by a checksum that is seeded with its location or stored
+//!   elsewhere;
 //! - a torn tail may be truncated, but a damaged acknowledged entry may not: the recovered log then
 //!   ends before the damage, and [`Recovered::attested`] reports how far it once reached;
 //! - a new file is written under a temporary name, synced and renamed, and then its directory is
@@ -52,4 +54,7 @@ pub use peers::Directories;
 pub use rebuild::rebuild;
 pub use reserve::{ReservedDisk, SpaceMonitor};
 pub use restore::{RESTORE_MARKER_PATH, RestoreWriter, refuse_unfinished};
-pub use table::{Export, Import, Rewrite, Space, Table, TableReader, TableView};
+pub use table::{
+    CleaningGoal, DamagedRecord, Export, Import, Rewrite, RowChange, Space, Table, TableReader,
+    TableView, Verified, is_record_damage,
+};

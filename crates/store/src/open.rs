@@ -33,6 +33,8 @@ use crate::{
 pub struct Options {
     /// Size limit at which a journal segment is rotated. At least 4 KiB.
     pub segment_size_bytes: u64,
+    /// Size at which a record segment is full. Cleaning one needs up to this much free space.
+    pub record_segment_size_bytes: u64,
     /// Maximum size of the journal entries retained only for slightly lagging followers.
     pub retained_size_bytes: u64,
     /// The free space below which the disk counts as nearly full. A part of it is reserved in a
@@ -42,7 +44,7 @@ pub struct Options {
     /// Approximate size limit for the table's rows, beyond which writes of values are rejected. 0
     /// is unlimited.
     pub quota_size_bytes: u64,
-    /// Size of the table's page cache in bytes.
+    /// Size in bytes of each of the table's caches: one for its pages, and one for record segments.
     pub cache_size_bytes: usize,
     /// Table size in bytes from which every checkpoint records the free pages, so that a restart
     /// after a crash need not scan the table for them.
@@ -62,6 +64,7 @@ impl Default for Options {
     fn default() -> Self {
         Self {
             segment_size_bytes: 64 * 1024 * 1024,
+            record_segment_size_bytes: 32 * 1024 * 1024,
             retained_size_bytes: 64 * 1024 * 1024,
             reserve_size_bytes: 64 * 1024 * 1024,
             quota_size_bytes: 0,
@@ -312,6 +315,10 @@ fn recover(
     let covered = table.applied().index;
     let mut journal = journal::recover(disk, identity, options, covered, &mut notes)?;
     reconcile(disk, &mut journal, table, (identity, options), &mut notes)?;
+    // This comes last, because a table that does not fit the journal may be an old copy, which does
+    // not list the newer segments.
+    let unlisted = table.remove_unlisted_segments()?;
+    notes.extend(unlisted.into_iter().map(|path| Note::LeftoverRemoved { path }));
     let applied = table.applied();
     if let Some(members) = certain_members(table, identity)? {
         journal.learn_members(applied.index, &members);

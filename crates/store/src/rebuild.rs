@@ -5,7 +5,7 @@
 //!
 //! Invariants:
 //! - the journal and the hard state are not modified, so votes and acknowledgements remain valid;
-//! - the old file is renamed, never removed, and one such file is kept;
+//! - the old file and its segments are renamed, never removed, and one such table is kept;
 //! - a rebuild can be interrupted at any point and repeated.
 
 use kvraft_base::{Damage, Disk, DiskError, DiskErrorKind, Index};
@@ -16,7 +16,7 @@ use crate::{
     identity::read_identity,
     journal,
     sole_voter::is_sole_voter,
-    table::{TABLE_PATH, create, create_over},
+    table::{TABLE_PATH, create, create_over, records::files},
 };
 
 /// Name of the marker file, which contains a description of the damage.
@@ -86,11 +86,14 @@ pub fn rebuild(
         // damaged. The cases are indistinguishable, so recreate it without overwriting
         // `table.damaged`.
         create(disk)?;
+        files::set_aside(disk)?;
         remove_marker(disk)?;
         return Ok(notes);
     }
     mark_damaged(disk, damage)?;
+    files::remove_set_aside(disk)?;
     create_over(disk, DAMAGED_TABLE_PATH)?;
+    files::set_aside(disk)?;
     remove_marker(disk)?;
     let detail = damage.to_string();
     notes.push(Note::TableSetAside { path: DAMAGED_TABLE_PATH.into(), detail, released });

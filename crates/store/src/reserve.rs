@@ -11,7 +11,7 @@
 
 use kvraft_base::{Disk, DiskError, DiskFile};
 
-use crate::{error::found, rebuild::DAMAGED_TABLE_PATH};
+use crate::{error::found, rebuild::DAMAGED_TABLE_PATH, table::records::files};
 
 pub(crate) const RESERVE_PATH: &str = "reserve";
 
@@ -57,6 +57,7 @@ impl SpaceMonitor {
     pub fn remove_damaged_table(&self) {
         // Ignore errors: the file usually does not exist, and leaving it in place is harmless.
         drop(self.disk.remove(DAMAGED_TABLE_PATH));
+        drop(files::remove_set_aside(&*self.disk));
     }
 
     fn reserved(&self) -> u64 {

@@ -8,8 +8,8 @@
 use kvraft_base::{Disk, HardState, Position, TableOp};
 
 use crate::{
-    Identity, OpenError, TableError, error::found, identity::prepare, identity::write_identity,
-    journal, table::TableBuilder,
+    Identity, OpenError, Options, TableError, error::found, identity::prepare,
+    identity::write_identity, journal, table::TableBuilder,
 };
 
 /// Name of the restore marker file.
@@ -35,7 +35,10 @@ impl RestoreWriter {
         disk.sync_dir("")?;
         disk.create_dir(journal::DIR)?;
         disk.sync_dir("")?;
-        Ok(Self { disk: disk.handle(), fill: TableBuilder::begin(disk)? })
+        let mut fill = TableBuilder::begin(disk, &Options::default())?;
+        // A restored state has the newest cluster version.
+        fill.enable_segments()?;
+        Ok(Self { disk: disk.handle(), fill })
     }
 
     /// Adds a row. Any order works, but key order is fastest.

@@ -18,8 +18,8 @@ use kvraft_store::RESTORE_MARKER_PATH;
 use crate::file::{parent_of, sync_directory};
 
 /// The files that an interrupted restore can leave.
-const LEFT_BEHIND: [&str; 6] =
-    [RESTORE_MARKER_PATH, LOCK_FILE, "identity.new", "journal", "table", "table.new"];
+const LEFT_BEHIND: [&str; 7] =
+    [RESTORE_MARKER_PATH, LOCK_FILE, "identity.new", "journal", "records", "table", "table.new"];
 
 /// The state of the directory before the restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,4 +1,5 @@
-//! Upkeep, the lane's background work: it removes compacted revisions and rewrites the table.
+//! Upkeep, the lane's background work: it removes compacted revisions, migrates and cleans record
+//! segments, and rewrites the table.
 //!
 //! Invariant: upkeep runs in small steps (slices), so that it does not block checkpoints and
 //! snapshots.
@@ -24,7 +25,8 @@ impl TableLane {
     pub fn is_upkeep_urgent(&self) -> bool {
         let is_copy_paused = self.rewriting.is_running() && !self.removing.is_empty();
         // Clients can fill the disk faster than throttled upkeep frees it.
-        let is_disk_tight = check_room(&*self.disk, &self.options, self.table.space()).is_err();
+        let is_disk_tight =
+            check_room(&*self.disk, &self.options, self.table.file_space()).is_err();
         self.removing.is_behind() || is_copy_paused || is_disk_tight
     }
 
@@ -43,7 +45,9 @@ impl TableLane {
 
     /// Whether removing compacted records or rewriting the table can proceed now.
     pub(super) fn has_work(&self, now: Instant) -> bool {
-        self.removing.is_due(now, self.checkpointed()) || self.can_rewrite(now)
+        self.removing.is_due(now, self.checkpointed())
+            || self.segment_task(now).is_some()
+            || self.can_rewrite(now)
     }
 
     /// Whether a rewrite can proceed. Pending removals go first, so that their records are not
@@ -51,7 +55,7 @@ impl TableLane {
     fn can_rewrite(&self, now: Instant) -> bool {
         self.incoming.is_none()
             && self.removing.is_empty()
-            && self.rewriting.is_wanted(now, self.table.space(), &self.options)
+            && self.rewriting.is_wanted(now, self.table.file_space(), &self.options)
     }
 
     pub(super) fn run_slice(&mut self, now: Now, out: &mut Vec<LaneOutput>) -> Result<(), Fatal> {
@@ -59,6 +63,8 @@ impl TableLane {
         let size_bytes = self.chunk_size_bytes * if self.is_gentle { 1 } else { SLICE_CHUNKS };
         if self.removing.is_due(now.instant, self.checkpointed()) {
             self.remove(now, size_bytes, out)
+        } else if let Some(task) = self.segment_task(now.instant) {
+            self.run_segment_task(now.instant, task, size_bytes, out)
         } else if self.can_rewrite(now.instant) {
             self.rewrite(now, size_bytes, out)
         } else {
@@ -75,10 +81,9 @@ impl TableLane {
         let Self { table, removing, .. } = self;
         let applied = table.applied();
         let mut next = || removing.next_key(now.instant, applied.index);
-        let ops = table.remove(TableId::Records, &mut next, size_bytes)?;
+        table.remove(TableId::Records, &mut next, size_bytes)?;
         out.push(LaneOutput::Machine(MachineIn::Checkpointed(applied)));
-        self.report_space(out);
-        Ok(self.rewriting.follow(now.instant, &ops)?)
+        self.on_table_written(now.instant, out)
     }
 
     /// Copies about `size_bytes` of the table, and switches to the copy when it is complete.

@@ -118,6 +118,8 @@ pub struct ClusterConfig {
     pub window_size_bytes: usize,
     /// The size of a journal segment, in bytes.
     pub segment_size_bytes: u64,
+    /// The size of a record segment, in bytes.
+    pub record_segment_size_bytes: u64,
     /// The number of log entries kept from before the last checkpoint, for lagging followers.
     pub retain_count: u64,
     /// The disk space that a server keeps free, in bytes. 0 disables the reserve.
@@ -231,6 +233,7 @@ impl Draft {
             heartbeat_interval: election_timeout / 10,
             window_size_bytes: prng.one_of(&[1 << 10, 16 << 10, 1 << 20]),
             segment_size_bytes: prng.one_of(&[8 << 10, 64 << 10, 1 << 20]),
+            record_segment_size_bytes: draw_record_segment_size(seed),
             retain_count: prng.one_of(&[0, 10, 1_000]),
             disk_reserve: draw_disk_reserve(seed, kinds),
             quota: draw_quota(seed),
@@ -298,6 +301,7 @@ impl ClusterConfig {
             heartbeat_interval: millis(30),
             window_size_bytes: 1 << 20,
             segment_size_bytes: 1 << 20,
+            record_segment_size_bytes: Options::default().record_segment_size_bytes,
             retain_count: 1_000,
             disk_reserve: 0,
             quota: 0,
@@ -362,6 +366,7 @@ impl ClusterConfig {
         raft.lease = self.lease;
         let store = Options {
             segment_size_bytes: self.segment_size_bytes,
+            record_segment_size_bytes: self.record_segment_size_bytes,
             quick_repair_from_bytes: self.quick_repair_bytes,
             accepts_lost_end: false,
             reserve_size_bytes: self.disk_reserve,
@@ -439,6 +444,13 @@ fn draw_quota(seed: u64) -> u64 {
     let mut prng = Prng::new(seed).fork("quota");
     let is_kept = prng.chance(1, QUOTA_ONE_IN);
     if is_kept { prng.one_of(&QUOTAS) } else { 0 }
+}
+
+/// With the small sizes, every checkpoint appends to a segment. With 128 KiB, only some do. With the
+/// default, the few records of a run rarely leave the table's file.
+fn draw_record_segment_size(seed: u64) -> u64 {
+    let default = Options::default().record_segment_size_bytes;
+    Prng::new(seed).fork("record segments").one_of(&[1 << 10, 8 << 10, 128 << 10, default, default])
 }
 
 /// In one of four runs, a table is rewritten as soon as more than half of its file is free. In the

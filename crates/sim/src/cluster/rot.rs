@@ -188,15 +188,23 @@ pub(super) fn segments(disk: &SimDisk) -> Vec<String> {
     paths
 }
 
-fn has_damage(disk: &SimDisk) -> bool {
-    disk.has_damage("table") || segments(disk).iter().any(|segment| disk.has_damage(segment))
+fn record_segments(disk: &SimDisk) -> Vec<String> {
+    let mut paths = disk.peek_files("records");
+    paths.retain(|path| path.ends_with(".rec"));
+    paths
 }
 
-/// Picks the table file or a journal segment, with its whole byte range.
+fn has_damage(disk: &SimDisk) -> bool {
+    let mut paths = segments(disk).into_iter().chain(record_segments(disk));
+    disk.has_damage("table") || paths.any(|path| disk.has_damage(&path))
+}
+
+/// Picks the table file, a record segment or a journal segment, with its whole byte range.
 fn choose_whole(disk: &SimDisk, part: Part, prng: &mut Prng) -> Option<Place> {
-    let segments = segments(disk);
+    let (segments, records) = (segments(disk), record_segments(disk));
     let path = match part {
-        Part::Table => "table".to_owned(),
+        Part::Table if records.is_empty() || prng.chance(1, 2) => "table".to_owned(),
+        Part::Table => prng.pick(&records)?.clone(),
         Part::Journal => prng.pick(&segments)?.clone(),
     };
     let size = disk.peek_size(&path)?;

@@ -49,6 +49,8 @@ settings! {
     "window-bytes": (window_size_bytes), "1 to 2^30", is_size;
     "segment-bytes": (segment_size_bytes), "4096 to 2^30",
         |size| (4_096..=1 << 30).contains(size);
+    "record-segment-bytes": (record_segment_size_bytes), "1 to 2^30",
+        |size| (1..=1 << 30).contains(size);
     "retain-entries": (retain_count), "up to a million", |count| *count <= 1_000_000;
     "disk-reserve": (disk_reserve), "up to 2^30", |size| *size <= 1 << 30;
     "quota": (quota), "up to 2^30", |size| *size <= 1 << 30;

@@ -1,12 +1,13 @@
-//! Applies puts and deletes in a redb transaction.
+//! The redb tables of a table's file, and changes to their rows.
 
 use std::{iter::Peekable, ops::Bound};
 
+use bytes::Bytes;
 use kvraft_base::{TableId, TableOp};
-use redb::{CursorError, Table, WriteTransaction};
+use redb::{CursorError, Table, TableDefinition, WriteTransaction};
 
 use super::{
-    definition,
+    Definition, definition,
     space::{PAGE_BYTES, RowSpace},
 };
 
@@ -15,30 +16,99 @@ use super::{
 /// table.
 const APPEND_SIZE_BYTES_MIN: usize = 64 << 10;
 
-/// Applies `ops` and updates the estimate of the space that the rows use.
+/// A redb table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RowTable {
+    /// Rows of the state machine. Records that are in segments have no row here.
+    State(TableId),
+    /// The index of the record segments.
+    Blocks,
+    /// The list of the record segments.
+    Segments,
+}
+
+impl RowTable {
+    pub(super) const COUNT: usize = TableId::ALL.len() + 2;
+
+    pub(super) fn all() -> impl Iterator<Item = Self> {
+        TableId::ALL.into_iter().map(Self::State).chain([Self::Blocks, Self::Segments])
+    }
+
+    /// The position in [`RowTable::all`].
+    pub(super) fn number(self) -> usize {
+        match self {
+            Self::State(table) => table as usize,
+            Self::Blocks => Self::COUNT - 2,
+            Self::Segments => Self::COUNT - 1,
+        }
+    }
+
+    pub(super) fn definition(self) -> Definition {
+        match self {
+            Self::State(table) => definition(table),
+            Self::Blocks => TableDefinition::new("record blocks"),
+            Self::Segments => TableDefinition::new("record segments"),
+        }
+    }
+}
+
+/// A change to one row of the table's own file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RowChange {
+    pub(super) table: RowTable,
+    pub(super) key: Bytes,
+    /// `None` deletes the row.
+    pub(super) value: Option<Bytes>,
+}
+
+impl RowChange {
+    pub(super) fn put(table: RowTable, key: Bytes, value: Bytes) -> Self {
+        Self { table, key, value: Some(value) }
+    }
+
+    pub(super) fn delete(table: RowTable, key: Bytes) -> Self {
+        Self { table, key, value: None }
+    }
+
+    /// Approximate memory use in bytes.
+    pub(super) fn size_in_memory(&self) -> usize {
+        self.key.len() + self.value.as_ref().map_or(0, Bytes::len) + size_of::<Self>()
+    }
+}
+
+impl From<&TableOp> for RowChange {
+    fn from(op: &TableOp) -> Self {
+        match op.clone() {
+            TableOp::Put { table, key, value } => Self::put(RowTable::State(table), key, value),
+            TableOp::Delete { table, key } => Self::delete(RowTable::State(table), key),
+        }
+    }
+}
+
+/// Applies `changes` and updates the estimate of the space that the rows use.
 pub(super) fn apply(
     transaction: &WriteTransaction,
-    ops: &[TableOp],
+    changes: &[RowChange],
     space: &mut RowSpace,
 ) -> Result<(), redb::Error> {
-    for table in TableId::ALL {
-        let mut ops = ops.iter().filter(|op| table_of(op) == table).peekable();
-        if ops.peek().is_none() {
+    for table in RowTable::all() {
+        let mut changes = changes.iter().filter(|change| change.table == table).peekable();
+        if changes.peek().is_none() {
             continue;
         }
-        let mut rows = transaction.open_table(definition(table))?;
-        let small_rows = ops.clone().map_while(small_row);
+        let mut rows = transaction.open_table(table.definition())?;
+        let small_rows = changes.clone().map_while(small_row);
         let size_bytes: usize = small_rows.map(|(key, value)| key.len() + value.len()).sum();
         if size_bytes >= APPEND_SIZE_BYTES_MIN {
-            append(&mut rows, &mut ops, space)?;
+            append(&mut rows, &mut changes, space)?;
         }
-        for op in ops {
-            let (key, before) = match op {
-                TableOp::Put { key, value, .. } => {
+        for RowChange { key, value, .. } in changes {
+            let before = match value {
+                Some(value) => {
                     space.add(key, value.len());
-                    (key, rows.insert(&key[..], &value[..])?)
+                    rows.insert(&key[..], &value[..])?
                 }
-                TableOp::Delete { key, .. } => (key, rows.remove(&key[..])?),
+                None => rows.remove(&key[..])?,
             };
             if let Some(before) = before {
                 space.remove(key, before.value().len());
@@ -48,32 +118,30 @@ pub(super) fn apply(
     Ok(())
 }
 
-/// Appends small rows from `ops` while each key sorts after the table's last key, which is the case
-/// for new records. redb then builds whole pages instead of searching the tree for each row.
+/// Appends small rows while each key sorts after the table's last key, which is the case for new
+/// records and blocks. redb then builds whole pages instead of searching the tree for each row.
 fn append<'a>(
     rows: &mut Table<'_, &'static [u8], &'static [u8]>,
-    ops: &mut Peekable<impl Iterator<Item = &'a TableOp>>,
+    changes: &mut Peekable<impl Iterator<Item = &'a RowChange>>,
     space: &mut RowSpace,
 ) -> Result<(), redb::Error> {
     let mut end = rows.upper_bound_mut(Bound::<&[u8]>::Unbounded)?;
-    while let Some((key, value)) = ops.peek().copied().and_then(small_row) {
+    while let Some((key, value)) = changes.peek().copied().and_then(small_row) {
         match end.insert_before(key, value) {
             Ok(()) => space.add(key, value.len()),
             Err(CursorError::UnorderedKey) => break,
             Err(error) => return Err(error.into()),
         }
-        ops.next();
+        changes.next();
     }
     Ok(end.close()?)
 }
 
-/// Returns the key and value if `op` is a put whose value is smaller than a page. Larger values are
-/// not bulk-appended, because the cursor would copy them twice.
-fn small_row(op: &TableOp) -> Option<(&[u8], &[u8])> {
-    match op {
-        TableOp::Put { key, value, .. } if (value.len() as u64) < PAGE_BYTES => Some((key, value)),
-        TableOp::Put { .. } | TableOp::Delete { .. } => None,
-    }
+/// Returns the key and value of a put whose value is smaller than a page. Larger values are not
+/// bulk-appended, because the cursor would copy them twice.
+fn small_row(change: &RowChange) -> Option<(&[u8], &[u8])> {
+    let value = change.value.as_deref().filter(|value| (value.len() as u64) < PAGE_BYTES)?;
+    Some((&change.key, value))
 }
 
 pub(super) fn table_of(op: &TableOp) -> TableId {

@@ -1,35 +1,37 @@
 //! Populates a new table with rows, next to the existing table, if any.
 
-use kvraft_base::{Damage, Disk, Position, TableOp};
+use kvraft_base::{Disk, Position, TableOp};
 
-use super::{Store, apply, begin_temp, close_temp, publish_temp, size_in_memory, space::RowSpace};
-use crate::TableError;
+use super::{Table, begin_temp, close_temp, publish_temp, records::files, remove_temp};
+use crate::{Options, TableError};
 
-/// A new table that is built in a temporary file and then renamed into place.
+/// A new table that is built in a temporary file and then renamed into place. Its record segments
+/// have their final names from the start, and count only once the table that lists them does.
 #[derive(Debug)]
 pub(crate) struct TableBuilder {
-    pub(super) disk: Box<dyn Disk>,
-    pub(super) store: Store,
-    space: RowSpace,
+    pub(super) table: Table,
     pending: Vec<TableOp>,
     pending_bytes: usize,
 }
 
 impl TableBuilder {
     /// Creates an empty table, removing the leftovers of an earlier attempt.
-    pub(crate) fn begin(disk: &dyn Disk) -> Result<Self, TableError> {
-        Ok(Self {
-            disk: disk.handle(),
-            store: begin_temp(disk)?,
-            space: RowSpace::default(),
-            pending: Vec::new(),
-            pending_bytes: 0,
-        })
+    pub(crate) fn begin(disk: &dyn Disk, options: &Options) -> Result<Self, TableError> {
+        let table = Table::new(begin_temp(disk)?, options);
+        Ok(Self { table, pending: Vec::new(), pending_bytes: 0 })
+    }
+
+    /// See [`Table::enable_segments`].
+    pub(crate) fn enable_segments(&mut self) -> Result<(), TableError> {
+        Ok(self.table.enable_segments()?)
     }
 
     pub(crate) fn add(&mut self, row: TableOp) -> Result<(), TableError> {
-        let size_bytes = size_in_memory(&row);
-        if self.buffer([row], size_bytes) >= BATCH_BYTES { Ok(self.flush(None)?) } else { Ok(()) }
+        let size_bytes = row.size_bytes() + size_of::<TableOp>();
+        if self.buffer([row], size_bytes) >= BATCH_BYTES {
+            self.flush(Position::ZERO)?;
+        }
+        Ok(())
     }
 
     /// Buffers rows of `size_bytes` until the next [`TableBuilder::flush`]. Returns the total bytes
@@ -46,20 +48,46 @@ impl TableBuilder {
 
     /// Installs the file as the table. Its rows must be at `position`.
     pub(crate) fn finish(mut self, position: Position) -> Result<(), TableError> {
-        self.flush(Some(position))?;
-        assert_eq!(self.store.applied()?, position, "the rows must record this position");
-        close_temp(&*self.disk, self.store)?;
-        publish_temp(&*self.disk)
+        self.flush(position)?;
+        assert_eq!(self.table.store.applied()?, position, "the rows must record this position");
+        let disk = self.table.store.disk.handle();
+        self.close()?;
+        publish_temp(&*disk)
     }
 
-    /// Commits the buffered rows. If `position` is given, also stores the space estimate for it.
-    pub(super) fn flush(&mut self, position: Option<Position>) -> Result<(), Damage> {
+    /// Commits the buffered rows, and stores the space estimate for `position`.
+    pub(super) fn flush(&mut self, position: Position) -> Result<(), TableError> {
         let ops = std::mem::take(&mut self.pending);
         self.pending_bytes = 0;
-        self.store.write(|transaction| {
-            apply(transaction, &ops, &mut self.space)?;
-            position.map_or(Ok(()), |position| self.space.record(transaction, position))
-        })
+        self.table.write(position, |table| table.plan_ops(&ops))?;
+        drop(self.table.take_changes());
+        Ok(())
+    }
+
+    /// Closes and syncs the temporary file.
+    pub(super) fn close(self) -> Result<(), TableError> {
+        let store = self.table.into_store();
+        close_temp(&*store.disk.handle(), store)
+    }
+
+    /// The files to remove if the table is not installed.
+    pub(super) fn leftovers(&self) -> Leftovers {
+        let files = self.table.store.segments.files().clone().unwrap_or_default();
+        let segments = files.keys().copied().collect();
+        Leftovers { disk: self.table.store.disk.handle(), segments }
+    }
+}
+
+/// The files of an unfinished table.
+pub(super) struct Leftovers {
+    disk: Box<dyn Disk>,
+    segments: Vec<u64>,
+}
+
+impl Leftovers {
+    pub(super) fn remove(self) -> Result<(), TableError> {
+        remove_temp(&*self.disk)?;
+        Ok(files::remove(&*self.disk, &self.segments)?)
     }
 }
 

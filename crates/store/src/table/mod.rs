@@ -1,4 +1,5 @@
-//! The table: the state as of the last checkpoint, stored in a redb database.
+//! The table: the state as of the last checkpoint, stored in a redb database and in
+//! record segments ([`records`]).
 //!
 //! redb offers copy-on-write views for snapshots and backups, has no background threads, and has a
 //! storage trait. Each commit is durable and two-phase, because with one-phase commits a single
@@ -18,6 +19,7 @@ mod changes;
 #[cfg(test)]
 mod crashes;
 mod fill;
+pub(crate) mod records;
 mod rewrite;
 mod snapshot;
 mod space;
@@ -37,9 +39,12 @@ pub(crate) use self::fill::TableBuilder;
 use self::{
     blocks::{Backend, Blocks},
     changes::apply,
+    records::{Cleaning, Plan, SegmentList, Shared, Sizes, files},
     space::RowSpace,
 };
 pub use self::{
+    changes::RowChange,
+    records::{CleaningGoal, DamagedRecord, Verified, is_record_damage},
     rewrite::Rewrite,
     snapshot::{Export, Import},
     space::Space,
@@ -59,6 +64,7 @@ fn definition(table: TableId) -> Definition {
         TableId::Meta => "meta",
         TableId::Leases => "leases",
         TableId::Auth => "auth",
+        TableId::Index => "index",
     })
 }
 
@@ -67,6 +73,7 @@ struct Store {
     disk: Box<dyn Disk>,
     database: Database,
     blocks: Arc<Blocks>,
+    segments: Shared,
     /// Table size in bytes from which a commit records the free pages.
     quick_repair_from_bytes: u64,
 }
@@ -93,7 +100,8 @@ impl Store {
             .create_with_backend(backend);
         let quick_repair_from_bytes = options.quick_repair_from_bytes;
         let database = opened.map_err(|error| fault(&blocks, &error))?;
-        Ok(Self { disk: disk.handle(), database, blocks, quick_repair_from_bytes })
+        let segments = Shared::new(options.cache_size_bytes);
+        Ok(Self { disk: disk.handle(), database, blocks, segments, quick_repair_from_bytes })
     }
 
     fn fault(&self, error: &dyn fmt::Display) -> Damage {
@@ -128,20 +136,6 @@ impl Store {
         run().map_err(|error| self.fault(&error))
     }
 
-    /// Creates the table of users and roles, which earlier builds did not have.
-    fn add_auth_table(&self) -> Result<(), Damage> {
-        let auth = definition(TableId::Auth);
-        let reading = self.database.begin_read().map_err(|error| self.fault(&error))?;
-        match reading.open_table(auth) {
-            Ok(_) => Ok(()),
-            Err(redb::TableError::TableDoesNotExist(_)) => self.write(|transaction| {
-                transaction.open_table(auth)?;
-                Ok(())
-            }),
-            Err(error) => Err(self.fault(&error)),
-        }
-    }
-
     /// Closes the database, and returns any failure of the final commit, which redb cannot report.
     fn close(self) -> Result<(), Damage> {
         let blocks = Arc::clone(&self.blocks);
@@ -149,8 +143,16 @@ impl Store {
         blocks.failure().map_or(Ok(()), Err)
     }
 
+    fn read_meta(&self, key: &[u8]) -> Result<Option<Bytes>, Damage> {
+        let read = || -> Result<_, redb::Error> {
+            let rows = self.database.begin_read()?.open_table(definition(TableId::Meta))?;
+            Ok(rows.get(key)?.map(|value| Bytes::copy_from_slice(value.value())))
+        };
+        read().map_err(|error| self.fault(&error))
+    }
+
     fn applied(&self) -> Result<Position, Damage> {
-        let Some(value) = self.read(TableId::Meta, META_APPLIED)? else {
+        let Some(value) = self.read_meta(META_APPLIED)? else {
             return Ok(Position::ZERO);
         };
         Position::decode(&mut Reader::new(value)).map_err(|error| Damage::Lost {
@@ -160,7 +162,7 @@ impl Store {
     }
 
     fn members(&self) -> Result<Option<Members>, Damage> {
-        let Some(value) = self.read(TableId::Meta, META_MEMBERS)? else { return Ok(None) };
+        let Some(value) = self.read_meta(META_MEMBERS)? else { return Ok(None) };
         Members::decode(value).map(Some).map_err(|error| Damage::Lost {
             what: format!("{}, members", self.blocks.path()),
             detail: error.to_string(),
@@ -184,13 +186,6 @@ fn fault(blocks: &Blocks, error: &dyn fmt::Display) -> Damage {
     blocks
         .failure()
         .unwrap_or_else(|| Damage::Lost { what: blocks.path().into(), detail: error.to_string() })
-}
-
-/// Approximate memory use of an op in bytes.
-fn size_in_memory(op: &TableOp) -> usize {
-    /// Overhead in addition to the key and value.
-    const OVERHEAD_BYTES: usize = 64;
-    op.size_bytes() + OVERHEAD_BYTES
 }
 
 /// Whether a table exists and has a checkpoint.
@@ -260,6 +255,16 @@ pub struct Table {
     store: Arc<Store>,
     applied: Position,
     space: RowSpace,
+    sizes: Sizes,
+    /// `None` until [`Table::enable_segments`].
+    segments: Option<SegmentList>,
+    cleaning: Cleaning,
+    /// The bytes of records that were committed since the last step of a migration.
+    tail_growth_bytes: usize,
+    /// Row changes that precede those of the next commit.
+    changes_due: Vec<RowChange>,
+    /// The row changes of the last commit, until they are taken.
+    changes: Vec<RowChange>,
     failure: Option<String>,
 }
 
@@ -269,18 +274,64 @@ impl Table {
     /// # Errors
     /// [`TableError::Damage`] when the table is unreadable or corrupt.
     pub fn open(disk: &dyn Disk, options: &Options) -> Result<Self, TableError> {
-        let store = Arc::new(Store::open(disk, TABLE_PATH, options, false)?);
-        let found = store.add_auth_table().and_then(|()| store.applied());
-        let found = found.and_then(|at| Ok((at, RowSpace::of(&store, at)?)));
-        let (applied, space) = found.as_ref().copied().unwrap_or_default();
-        let table = Self { store, applied, space, failure: None };
-        match found {
-            Ok(_) => Ok(table),
-            Err(damage) => {
-                table.close()?;
-                Err(damage.into())
+        Self::new(Store::open(disk, TABLE_PATH, options, false)?, options).loaded()
+    }
+
+    /// Wraps a store as if it were empty.
+    fn new(store: Store, options: &Options) -> Self {
+        Self {
+            store: Arc::new(store),
+            applied: Position::ZERO,
+            space: RowSpace::default(),
+            sizes: Sizes { segment_bytes: options.record_segment_size_bytes },
+            segments: None,
+            cleaning: Cleaning::default(),
+            tail_growth_bytes: 0,
+            changes_due: Vec::new(),
+            changes: Vec::new(),
+            failure: None,
+        }
+    }
+
+    fn loaded(mut self) -> Result<Self, TableError> {
+        match self.load() {
+            Ok(()) => Ok(self),
+            Err(error) => {
+                self.close()?;
+                Err(error)
             }
         }
+    }
+
+    fn load(&mut self) -> Result<(), TableError> {
+        self.applied = self.store.applied()?;
+        self.space = RowSpace::of(&self.store, self.applied)?;
+        self.segments = SegmentList::load(&self.view()?, self.sizes)?;
+        if let Some(list) = self.segments.as_ref().filter(|list| list.is_used()) {
+            let files = files::open(&*self.store.disk, list.lengths().into_keys())?;
+            self.store.segments.publish(Arc::new(files));
+        }
+        Ok(())
+    }
+
+    /// Frees the segment files and bytes that this table does not list: those of an interrupted
+    /// operation, or of the table that it replaced. Returns the paths of the removed files. No
+    /// snapshot may be arriving, and the table's name must be durable.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub fn remove_unlisted_segments(&self) -> Result<Vec<String>, DiskError> {
+        let lengths = self.segments.as_ref().map(SegmentList::lengths).unwrap_or_default();
+        let files = self.store.segments.files().clone().unwrap_or_default();
+        files::trim(&*self.store.disk, &lengths, &files)
+    }
+
+    fn view(&self) -> Result<TableView, Damage> {
+        TableView::begin(Arc::clone(&self.store))
+    }
+
+    fn into_store(self) -> Store {
+        Arc::into_inner(self.store).expect("readers must be dropped before closing")
     }
 
     /// Closes the table, for callers that continue without it. It may be reopened only if this
@@ -292,8 +343,7 @@ impl Table {
     /// # Panics
     /// When a reader still exists.
     pub fn close(self) -> Result<(), DiskError> {
-        let store = Arc::into_inner(self.store).expect("readers must be dropped before closing");
-        match store.close() {
+        match self.into_store().close() {
             Err(Damage::Disk(error)) => Err(error),
             Err(Damage::Lost { .. }) | Ok(()) => Ok(()),
         }
@@ -332,13 +382,19 @@ impl Table {
         assert!(self.applied.index < checkpoint.applied.index, "the applied index must increase");
         assert!(self.applied.term <= checkpoint.applied.term, "the applied term must not decrease");
         assert!(records_its_position(checkpoint), "a checkpoint must record its position");
-        self.write(checkpoint.applied, |transaction, space| {
-            apply(transaction, &checkpoint.ops, space)
-        })
+        self.write(checkpoint.applied, |table| table.plan_ops(&checkpoint.ops))
     }
 
-    /// Removes about `size_bytes` of obsolete rows, but at least one. `next` yields their keys
-    /// until it returns `None`. Returns the deletions performed.
+    /// Commits changes that leave the applied position as it is, atomically and durably.
+    ///
+    /// # Errors
+    /// The same as [`Table::commit`].
+    pub fn write_rows(&mut self, ops: &[TableOp]) -> Result<(), TableError> {
+        self.write(self.applied, |table| table.plan_ops(ops))
+    }
+
+    /// Removes obsolete rows, at least one, for about as long as it takes to write `size_bytes`.
+    /// `next` yields their keys until it returns `None`. Missing rows are ignored.
     ///
     /// # Errors
     /// The same as [`Table::commit`].
@@ -347,50 +403,73 @@ impl Table {
         table: TableId,
         next: &mut dyn FnMut() -> Option<Bytes>,
         size_bytes: usize,
-    ) -> Result<Vec<TableOp>, TableError> {
-        self.check_not_failed()?;
-        let (mut ops, mut removed_bytes) = (Vec::new(), 0);
-        self.write(self.applied, |transaction, space| {
-            let mut rows = transaction.open_table(definition(table))?;
-            while removed_bytes < size_bytes
-                && let Some(key) = next()
-            {
-                if let Some(row) = rows.remove(&key[..])? {
-                    space.remove(&key, row.value().len());
-                    removed_bytes += row.value().len();
-                }
-                removed_bytes += key.len() + ROW_OVERHEAD_BYTES;
-                ops.push(TableOp::Delete { table, key });
-            }
-            Ok(())
-        })?;
-        Ok(ops)
+    ) -> Result<(), TableError> {
+        self.write(self.applied, |it| it.plan_removal(table, next, size_bytes))
     }
 
-    /// Durably commits a change, after which the table's applied position is `applied`.
+    /// Takes the changes that the last commit made to the table's own file, for
+    /// [`Rewrite::follow`].
+    pub fn take_changes(&mut self) -> Vec<RowChange> {
+        std::mem::take(&mut self.changes)
+    }
+
+    /// Durably commits a plan, after which the table's applied position is `applied`.
     fn write(
         &mut self,
         applied: Position,
-        change: impl FnOnce(&WriteTransaction, &mut RowSpace) -> Result<(), redb::Error>,
+        plan: impl FnOnce(&mut Self) -> Result<Plan, Damage>,
     ) -> Result<(), TableError> {
-        let mut space = self.space;
-        let result = self.store.write(|transaction| {
-            change(transaction, &mut space)?;
-            space.record(transaction, applied)
-        });
-        if let Err(damage) = &result {
-            self.failure = Some(damage.to_string());
+        self.check_not_failed()?;
+        let result = match plan(self) {
+            // Planning changes nothing that is committed, so the table stays usable.
+            Err(Damage::Disk(error)) if error.is_out_of_space() => return Err(error.into()),
+            planned => planned.and_then(|plan| self.commit_plan(applied, plan)),
+        };
+        Ok(result.inspect_err(|damage| self.failure = Some(damage.to_string()))?)
+    }
+
+    fn commit_plan(&mut self, applied: Position, plan: Plan) -> Result<(), Damage> {
+        let Plan { mut changes, segments, dropped } = plan;
+        changes.splice(..0, std::mem::take(&mut self.changes_due));
+        let (list, files) = segments.unzip();
+        let files = files.filter(|_| list.as_ref().is_some_and(SegmentList::is_used));
+        if let Some(files) = &files {
+            self.store.segments.publish(Arc::clone(files));
         }
-        result?;
-        (self.applied, self.space) = (applied, space);
+        let mut space = self.space;
+        self.store.write(|transaction| {
+            apply(transaction, &changes, &mut space)?;
+            space.record(transaction, applied)
+        })?;
+        (self.applied, self.space, self.changes) = (applied, space, changes);
+        self.segments = list.or_else(|| self.segments.take());
+        if let Some(mut files) = files.filter(|_| !dropped.is_empty()) {
+            Arc::make_mut(&mut files).retain(|number, _| !dropped.contains(number));
+            self.store.segments.publish(files);
+            files::remove(&*self.store.disk, &dropped)?;
+        }
         Ok(())
     }
 
-    /// The table's size on disk, and the part of it that the rows use.
+    /// The size of the table's file and segments, and the part of it that the rows use.
     #[must_use]
     pub fn space(&self) -> Space {
+        let own = self.file_space();
+        let (size, live) = self.segments.as_ref().map(SegmentList::space).unwrap_or_default();
+        Space { size_bytes: own.size_bytes + size, in_use_bytes: own.in_use_bytes + live }
+    }
+
+    /// Like [`Table::space`], without the segments. This is what a [`Rewrite`] copies.
+    #[must_use]
+    pub fn file_space(&self) -> Space {
         let size_bytes = self.store.blocks.size_bytes();
         Space { size_bytes, in_use_bytes: self.space.0.min(size_bytes) }
+    }
+
+    /// Whether an operation has failed in a way that makes the table unusable.
+    #[must_use]
+    pub fn has_failed(&self) -> bool {
+        self.failure.is_some()
     }
 
     fn check_not_failed(&self) -> Result<(), TableError> {
@@ -415,7 +494,7 @@ impl Table {
     /// [`TableError::Damage`].
     pub fn export(&self) -> Result<Export, TableError> {
         self.check_not_failed()?;
-        Export::begin(Arc::clone(&self.store))
+        Export::begin(self)
     }
 }
 
@@ -451,6 +530,13 @@ impl TableReader {
     pub fn mark_damaged(&self, damage: &Damage) {
         self.store.mark_damaged(damage);
     }
+
+    /// Takes the damaged records that reads, scans and cleaning have found since the last call, up
+    /// to a limit. Such damage leaves the table usable; see [`Table::repair_records`].
+    #[must_use]
+    pub fn take_damaged_records(&self) -> Vec<DamagedRecord> {
+        self.store.segments.take_damaged()
+    }
 }
 
 impl Records for TableReader {
@@ -469,9 +555,6 @@ impl Records for TableReader {
     }
 }
 
-/// Per-row overhead that `Table::remove` adds to each row's size when it applies its size limit.
-const ROW_OVERHEAD_BYTES: usize = 64;
-
 /// Options for creating, copying or importing a table. The cache is twice the size of one import
 /// transaction. Quick repair is off, because a temporary file is discarded after a crash, and
 /// closing it records the free pages anyway.
@@ -479,6 +562,7 @@ const TEMP_OPTIONS: Options = Options {
     retained_size_bytes: 0,
     reserve_size_bytes: 0,
     segment_size_bytes: 0,
+    record_segment_size_bytes: 0,
     quota_size_bytes: 0,
     cache_size_bytes: 16 * 1024 * 1024,
     quick_repair_from_bytes: u64::MAX,

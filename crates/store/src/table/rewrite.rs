@@ -1,5 +1,5 @@
-//! Online defragmentation: copies the table to a new file while it stays in use, which returns the
-//! space of deleted rows to the file system.
+//! Online defragmentation: copies the table's own file while it stays in use, which returns the
+//! space of deleted rows to the file system. The copy refers to the same record segments.
 //!
 //! redb's own compaction blocks all readers and runs in one step, regardless of the table's size.
 //!
@@ -16,11 +16,15 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use kvraft_base::{Disk, Records, TableId, TableOp};
+use kvraft_base::{Disk, TableId};
 
 use super::{
-    Store, Table, apply, begin_temp, changes::table_of, close_temp, publish_temp, remove_temp,
-    size_in_memory, space::RowSpace,
+    Store, Table, TableView, apply, begin_temp,
+    changes::{RowChange, RowTable},
+    close_temp, publish_temp,
+    records::successor,
+    remove_temp,
+    space::RowSpace,
 };
 use crate::{Options, TableError};
 
@@ -37,11 +41,11 @@ pub struct Rewrite {
     committed_bytes: usize,
 }
 
-/// A cursor over all rows: an index into [`ORDER`], and a key in that table.
+/// A cursor over all rows: an index into [`order`], and a key in that table.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Cursor {
     table: usize,
-    key: Vec<u8>,
+    key: Bytes,
 }
 
 impl Rewrite {
@@ -53,22 +57,21 @@ impl Rewrite {
         Ok(Self {
             disk: disk.handle(),
             store: Some(begin_temp(disk)?),
-            next: Cursor { table: 0, key: Vec::new() },
+            next: Cursor { table: 0, key: Bytes::new() },
             space: RowSpace::default(),
             committed_bytes: 0,
         })
     }
 
-    /// Keeps the copy up to date after `ops` were committed to the table, by applying those that
-    /// affect rows already copied.
+    /// Keeps the copy up to date, by applying the changes that affect rows already copied. Must be
+    /// called with [`Table::take_changes`] after every write to the table.
     ///
     /// # Errors
     /// [`TableError`], after which the copy is unusable.
-    pub fn follow(&mut self, ops: &[TableOp]) -> Result<(), TableError> {
-        self.committed_bytes += ops.iter().map(size_in_memory).sum::<usize>();
-        let is_copied = |op: &&TableOp| place(op) < (self.next.table, &self.next.key[..]);
-        let ops: Vec<TableOp> = ops.iter().filter(is_copied).cloned().collect();
-        self.write(&ops)
+    pub fn follow(&mut self, mut changes: Vec<RowChange>) -> Result<(), TableError> {
+        self.committed_bytes += changes.iter().map(RowChange::size_in_memory).sum::<usize>();
+        changes.retain(|change| place(change) < (self.next.table, &self.next.key[..]));
+        self.write(&changes)
     }
 
     /// Copies about `size_bytes` of further rows, but at least one row. Returns `true` once the
@@ -87,7 +90,7 @@ impl Rewrite {
         let (ops, next) = rows_from(&table.reader().view()?, self.next.clone(), size)?;
         self.write(&ops)?;
         self.next = next;
-        if self.next.table < ORDER.len() {
+        if self.next.table < RowTable::COUNT {
             return Ok(false);
         }
         let store = self.store.take().expect("the copy is not complete yet");
@@ -98,7 +101,7 @@ impl Rewrite {
         Ok(true)
     }
 
-    fn write(&mut self, ops: &[TableOp]) -> Result<(), TableError> {
+    fn write(&mut self, ops: &[RowChange]) -> Result<(), TableError> {
         if ops.is_empty() {
             return Ok(());
         }
@@ -135,18 +138,18 @@ impl Rewrite {
 
 /// Reads about `size_bytes` of rows starting at `next`, and returns them with the next cursor.
 fn rows_from(
-    rows: &dyn Records,
+    rows: &TableView,
     mut next: Cursor,
     size_bytes: usize,
-) -> Result<(Vec<TableOp>, Cursor), TableError> {
+) -> Result<(Vec<RowChange>, Cursor), TableError> {
     let (mut ops, mut read_bytes) = (Vec::new(), 0);
-    while let Some(&table) = ORDER.get(next.table) {
+    while let Some(table) = order().nth(next.table) {
         let mut last = None;
-        rows.scan(table, &next.key, None, &mut |key, value| {
+        rows.scan_rows(table, &next.key, None, &mut |key, value| {
             let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
             last = Some(key.clone());
-            let op = TableOp::Put { table, key, value };
-            read_bytes += size_in_memory(&op);
+            let op = RowChange::put(table, key, value);
+            read_bytes += op.size_in_memory();
             ops.push(op);
             if size_bytes <= read_bytes {
                 ControlFlow::Break(())
@@ -157,22 +160,22 @@ fn rows_from(
         if size_bytes <= read_bytes
             && let Some(last) = last
         {
-            // The smallest key greater than `last`.
-            next.key = [&last[..], &[0]].concat();
+            next.key = successor(&last);
             return Ok((ops, next));
         }
-        next = Cursor { table: next.table + 1, key: Vec::new() };
+        next = Cursor { table: next.table + 1, key: Bytes::new() };
     }
     Ok((ops, next))
 }
 
-/// The position of an op's row in the copy order.
-fn place(op: &TableOp) -> (usize, &[u8]) {
-    let (TableOp::Put { key, .. } | TableOp::Delete { key, .. }) = op;
-    let place = ORDER.iter().position(|table| *table == table_of(op));
-    (place.expect("ORDER holds every table"), key)
+/// The position of a changed row in the copy order.
+fn place(change: &RowChange) -> (usize, &[u8]) {
+    let place = order().position(|table| table == change.table);
+    (place.expect("the order holds every table"), &change.key)
 }
 
 /// The copy order. `Meta` is last, so that an incomplete copy has no applied position.
-const ORDER: [TableId; TableId::ALL.len()] =
-    [TableId::Records, TableId::Sessions, TableId::Leases, TableId::Auth, TableId::Meta];
+fn order() -> impl Iterator<Item = RowTable> {
+    const META: RowTable = RowTable::State(TableId::Meta);
+    RowTable::all().filter(|table| *table != META).chain([META])
+}

@@ -5,25 +5,27 @@
 //! rows of all chunks (last chunk only); CRC-32C of the chunk, seeded with its number. Rows are
 //! ordered by table and key, so servers with the same rows produce the same stream.
 //!
+//! A table with record segments first sends the row [`SEGMENTS_KEY`], so that the receiver can write
+//! segments too. It cannot wait for the cluster version, whose row follows the records.
+//!
 //! Invariants: an import is invisible until [`Import::install`], and an interrupted one leaves a
 //! file that recovery removes.
 
-use std::{fmt, ops::Bound, sync::Arc};
+use std::{fmt, ops::ControlFlow};
 
 use bytes::Bytes;
 use kvraft_base::{
     Damage, DecodeError, Disk, META_APPLIED, Members, Position, Reader, Records, TableId, TableOp,
     Writer, checksum_seeded,
 };
-use redb::{ReadTransaction, ReadableDatabase};
 
-use super::{Store, TableBuilder, close_temp, definition, publish_temp, remove_temp};
-use crate::{ImportError, TableError, install::write_marker};
+use super::{Table, TableBuilder, TableView, publish_temp};
+use crate::{ImportError, Options, TableError, install::write_marker};
 
 /// The source of an outgoing snapshot: a consistent view of the table.
 pub struct Export {
-    store: Arc<Store>,
-    transaction: ReadTransaction,
+    view: TableView,
+    has_segments: bool,
     position: Position,
     members: Option<Members>,
     next: Option<Cursor>,
@@ -32,11 +34,11 @@ pub struct Export {
     rows_sum: u32,
 }
 
-/// The position of the next row: in `table`, after the key `after`.
+/// The position of the next row: in `table`, at the key `first` or later.
 #[derive(Clone)]
 struct Cursor {
     table: usize,
-    after: Option<Vec<u8>>,
+    first: Vec<u8>,
 }
 
 impl fmt::Debug for Export {
@@ -49,14 +51,18 @@ impl fmt::Debug for Export {
 }
 
 impl Export {
-    pub(super) fn begin(store: Arc<Store>) -> Result<Self, TableError> {
+    pub(super) fn begin(table: &Table) -> Result<Self, TableError> {
         // Commits need `&mut Table`, so these reads all see the same state.
-        let transaction = store.database.begin_read().map_err(|error| store.fault(&error))?;
-        let position = store.applied()?;
-        let members = store.members()?;
-        let next = Some(Cursor { table: 0, after: None });
-        let (number, row_count, rows_sum) = (0, 0, 0);
-        Ok(Self { store, transaction, position, members, next, number, row_count, rows_sum })
+        Ok(Self {
+            view: table.view()?,
+            has_segments: table.has_segments(),
+            position: table.store.applied()?,
+            members: table.store.members()?,
+            next: Some(Cursor { table: 0, first: Vec::new() }),
+            number: 0,
+            row_count: 0,
+            rows_sum: 0,
+        })
     }
 
     /// The last entry whose effects are in the snapshot.
@@ -108,22 +114,25 @@ impl Export {
     ) -> Result<(Writer, u32, Option<Cursor>), TableError> {
         let mut rows = Writer::new();
         let mut count = 0;
+        if self.number == 0 && self.has_segments {
+            rows.u8(TableId::Meta as u8).bytes(SEGMENTS_KEY).bytes(&[]);
+            count += 1;
+        }
         while let Some(&table) = TableId::ALL.get(cursor.table) {
-            let open = self.transaction.open_table(definition(table));
-            let open = open.map_err(|error| self.store.fault(&error))?;
-            let after = cursor.after.clone();
-            let start = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-            let range = open.range::<&[u8]>((start, Bound::Unbounded));
-            for row in range.map_err(|error| self.store.fault(&error))? {
-                let (key, value) = row.map_err(|error| self.store.fault(&error))?;
-                if count > 0 && size_bytes < rows.len() + key.value().len() + value.value().len() {
-                    return Ok((rows, count, Some(cursor)));
+            let mut next = None;
+            self.view.scan(table, &cursor.first, None, &mut |key, value| {
+                if count > 0 && size_bytes < rows.len() + key.len() + value.len() {
+                    next = Some(key.to_vec());
+                    return ControlFlow::Break(());
                 }
-                rows.u8(table as u8).bytes(key.value()).bytes(value.value());
+                rows.u8(table as u8).bytes(key).bytes(value);
                 count += 1;
-                cursor.after = Some(key.value().to_vec());
+                ControlFlow::Continue(())
+            })?;
+            if let Some(first) = next {
+                return Ok((rows, count, Some(Cursor { first, ..cursor })));
             }
-            cursor = Cursor { table: cursor.table + 1, after: None };
+            cursor = Cursor { table: cursor.table + 1, first: Vec::new() };
         }
         Ok((rows, count, None))
     }
@@ -156,9 +165,13 @@ impl Import {
     ///
     /// # Errors
     /// [`TableError::Damage`] when the disk fails.
-    pub fn begin(disk: &dyn Disk, position: Position) -> Result<Self, TableError> {
+    pub fn begin(
+        disk: &dyn Disk,
+        options: &Options,
+        position: Position,
+    ) -> Result<Self, TableError> {
         Ok(Self {
-            fill: TableBuilder::begin(disk)?,
+            fill: TableBuilder::begin(disk, options)?,
             position,
             members: None,
             number: 0,
@@ -197,7 +210,7 @@ impl Import {
         if self.complete {
             return Err(order("the snapshot is already complete".into()));
         }
-        let chunk = decode(chunk).map_err(|error| ImportError::Chunk { number, error })?;
+        let mut chunk = decode(chunk).map_err(|error| ImportError::Chunk { number, error })?;
         if chunk.number != number {
             return Err(order(format!("received chunk {} instead", chunk.number)));
         }
@@ -215,8 +228,12 @@ impl Import {
         }
         self.number += 1;
         self.complete = chunk.last;
+        if number == 0 && chunk.ops.first().is_some_and(is_segments_row) {
+            chunk.ops.remove(0);
+            self.fill.enable_segments()?;
+        }
         if self.fill.buffer(chunk.ops, chunk.rows.len()) >= IMPORT_BATCH_BYTES {
-            self.fill.flush(Some(self.position)).map_err(TableError::from)?;
+            self.fill.flush(self.position)?;
         }
         Ok(())
     }
@@ -226,24 +243,27 @@ impl Import {
     /// # Errors
     /// [`TableError::Damage`] when the disk fails.
     pub fn abandon(self) -> Result<(), TableError> {
-        let TableBuilder { disk, store, .. } = self.fill;
-        drop(store);
-        remove_temp(&*disk)
+        let leftovers = self.fill.leftovers();
+        drop(self);
+        leftovers.remove()
     }
 
-    /// The rows received so far, for validation before the install.
+    /// The rows received so far, for validation. The view must be dropped before the install.
     ///
     /// # Errors
     /// [`Damage`] when the disk fails or is full.
-    pub fn rows(&mut self) -> Result<&dyn Records, Damage> {
-        self.fill.flush(Some(self.position))?;
-        Ok(&self.fill.store)
+    pub fn rows(&mut self) -> Result<TableView, Damage> {
+        self.fill.flush(self.position).map_err(|error| match error {
+            TableError::Damage(damage) => damage,
+            other => Damage::Lost { what: "snapshot".into(), detail: other.to_string() },
+        })?;
+        self.fill.table.view()
     }
 
     /// Installs the snapshot as the table: syncs the file, writes the install marker, renames the
     /// file, and syncs the directory. The old table and its readers must have been dropped.
-    /// Afterwards, open the new table with [`super::Table::open`] and call
-    /// [`crate::Journal::reset`] to complete the install.
+    /// Afterwards, open the new table with [`Table::open`], and call
+    /// [`Table::remove_unlisted_segments`] and [`crate::Journal::reset`] to complete the install.
     ///
     /// # Errors
     /// [`ImportError::Incomplete`] when chunks are missing, and disk failures.
@@ -252,7 +272,7 @@ impl Import {
     }
 
     /// Installs a snapshot whose position is already durable in the journal. Only the table is
-    /// replaced. The journal is kept, and no further step is needed.
+    /// replaced. The journal is kept, and needs no reset.
     ///
     /// # Errors
     /// The same as [`Import::install`].
@@ -260,35 +280,43 @@ impl Import {
         self.replace(false)
     }
 
-    fn replace(self, marked: bool) -> Result<(), ImportError> {
-        let disk = self.fill.disk.handle();
-        self.try_replace(marked).inspect_err(|error| {
-            if error.is_out_of_space() {
-                // If this fails too, recovery or the next import removes the file.
-                drop(remove_temp(&*disk));
+    fn replace(mut self, marked: bool) -> Result<(), ImportError> {
+        let checked = self.check_complete();
+        let (disk, leftovers) = (self.fill.table.store.disk.handle(), self.fill.leftovers());
+        let (fill, position) = (self.fill, self.position);
+        let replaced = checked.and_then(|()| {
+            fill.close()?;
+            if marked {
+                write_marker(&*disk, position)?;
+            }
+            Ok(publish_temp(&*disk)?)
+        });
+        replaced.inspect_err(|error| {
+            if error.is_out_of_space() || matches!(error, ImportError::Incomplete { .. }) {
+                // If this fails too, recovery removes the files.
+                drop(leftovers.remove());
             }
         })
     }
 
-    fn try_replace(mut self, marked: bool) -> Result<(), ImportError> {
+    fn check_complete(&mut self) -> Result<(), ImportError> {
         if !self.complete {
             let detail = format!("ended before chunk {}", self.number);
             return Err(ImportError::Incomplete { detail });
         }
-        self.fill.flush(Some(self.position)).map_err(TableError::from)?;
-        let TableBuilder { disk, store, .. } = self.fill;
-        let applied = store.applied().map_err(TableError::from)?;
+        self.fill.flush(self.position)?;
+        let applied = self.fill.table.store.applied().map_err(TableError::from)?;
         if applied != self.position {
             let detail =
                 format!("its rows have applied position {applied}, expected {}", self.position);
             return Err(ImportError::Incomplete { detail });
         }
-        close_temp(&*disk, store)?;
-        if marked {
-            write_marker(&*disk, self.position)?;
-        }
-        Ok(publish_temp(&*disk)?)
+        Ok(())
     }
+}
+
+fn is_segments_row(op: &TableOp) -> bool {
+    matches!(op, TableOp::Put { table: TableId::Meta, key, .. } if key == SEGMENTS_KEY)
 }
 
 fn decode(chunk: Bytes) -> Result<Chunk, DecodeError> {
@@ -333,6 +361,8 @@ fn table_from_u8(byte: u8) -> Result<TableId, DecodeError> {
     found.ok_or_else(|| DecodeError::Unknown { what: "row table", value: byte.into() })
 }
 
+/// The key in [`TableId::Meta`] of a row that exists only in the stream.
+const SEGMENTS_KEY: &[u8] = b"segments";
 const CHUNK_MAGIC: u32 = u32::from_le_bytes(*b"kvSN");
 /// Upper bound on a chunk's size without its rows. Seven members need far less.
 const CHUNK_OVERHEAD_BYTES: usize = 512;

@@ -12,22 +12,22 @@
 
 use std::ops::ControlFlow;
 
-use kvraft_base::{Damage, Position, Reader, Records, TableId, Writer};
+use kvraft_base::{Damage, Position, Reader, Writer};
 use redb::{ReadableDatabase, TableDefinition, WriteTransaction};
 
-use super::{Definition, Store, view::TableView};
+use super::{Definition, Store, changes::RowTable, view::TableView};
 
 /// Disk usage in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Space {
-    /// The size of the table's file.
+    /// The size of the files.
     pub size_bytes: u64,
     /// The approximate space that the rows use.
     pub in_use_bytes: u64,
 }
 
 impl Space {
-    /// The approximate space that rewriting the table would reclaim.
+    /// The approximate space that a defragmentation would reclaim.
     #[must_use]
     pub fn free_bytes(self) -> u64 {
         self.size_bytes.saturating_sub(self.in_use_bytes)
@@ -70,8 +70,8 @@ impl RowSpace {
 
     fn count(view: &TableView) -> Result<Self, Damage> {
         let mut space = Self::default();
-        for table in TableId::ALL {
-            view.scan(table, &[], None, &mut |key, value| {
+        for table in RowTable::all() {
+            view.scan_rows(table, &[], None, &mut |key, value| {
                 space.add(key, value.len());
                 ControlFlow::Continue(())
             })?;

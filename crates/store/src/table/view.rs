@@ -3,29 +3,35 @@
 //! Opening a read transaction and a table costs more than the read itself, and a view pays that
 //! cost only once. Later commits are not visible in it.
 //!
-//! redb retains the pages of a live view, so the holder must drop it at every checkpoint, or the
-//! file grows.
+//! A live view retains its redb pages and segment files, so the holder must drop it at every
+//! checkpoint, or disk usage grows.
 
 use std::{
     fmt,
-    ops::Bound,
     sync::{Arc, OnceLock},
 };
 
 use bytes::Bytes;
 use kvraft_base::{Damage, Records, RowVisitor, TableId};
-use redb::{ReadOnlyTable, ReadTransaction, ReadableDatabase};
+use redb::{
+    AccessGuard, ReadOnlyTable, ReadTransaction, ReadableDatabase, ReadableTable,
+    ReadableTableMetadata,
+};
 
-use super::{Store, definition};
+use super::{Store, changes::RowTable, records::SegmentView};
 
 type Rows = ReadOnlyTable<&'static [u8], &'static [u8]>;
+
+/// A key or value, borrowed from its page.
+type Field = AccessGuard<'static, &'static [u8]>;
 
 /// One committed state of the table. It keeps the file open, like [`super::TableReader`].
 pub struct TableView {
     transaction: ReadTransaction,
-    /// Opened lazily, and ordered like [`TableId::ALL`]. Uses `OnceLock` because the server shares
-    /// a view with the prefetch threads.
-    tables: [OnceLock<Rows>; TableId::ALL.len()],
+    /// Opened lazily, and ordered like [`RowTable::all`]. A table that was never written does not
+    /// exist. Uses `OnceLock` because the server shares a view with the prefetch threads.
+    tables: [OnceLock<Option<Rows>>; RowTable::COUNT],
+    segments: Option<SegmentView>,
     store: Arc<Store>,
 }
 
@@ -37,78 +43,113 @@ impl fmt::Debug for TableView {
 
 impl TableView {
     pub(super) fn begin(store: Arc<Store>) -> Result<Self, Damage> {
-        let transaction = store.database.begin_read().map_err(|error| store.fault(&error))?;
-        Ok(Self { transaction, tables: Default::default(), store })
+        let files = store.segments.files();
+        let (transaction, segments) = (store.database.begin_read(), files.clone());
+        drop(files);
+        let transaction = transaction.map_err(|error| store.fault(&error))?;
+        let segments = segments.map(SegmentView::new);
+        Ok(Self { transaction, tables: Default::default(), segments, store })
     }
 
-    fn rows(&self, table: TableId) -> Result<&Rows, Damage> {
-        let cell = &self.tables[table as usize];
-        if let Some(rows) = cell.get() {
-            return Ok(rows);
-        }
-        let opened = self.transaction.open_table(definition(table));
-        let opened = opened.map_err(|error| self.store.fault(&error))?;
-        Ok(cell.get_or_init(|| opened))
+    pub(super) fn store(&self) -> &Store {
+        &self.store
     }
+
+    /// The segments, or `None` if no record was ever appended to one.
+    pub(super) fn segments(&self) -> Option<&SegmentView> {
+        self.segments.as_ref()
+    }
+
+    fn rows(&self, table: RowTable) -> Result<Option<&Rows>, Damage> {
+        let cell = &self.tables[table.number()];
+        if let Some(rows) = cell.get() {
+            return Ok(rows.as_ref());
+        }
+        let opened = match self.transaction.open_table(table.definition()) {
+            Ok(rows) => Some(rows),
+            Err(redb::TableError::TableDoesNotExist(_)) => None,
+            Err(error) => return Err(self.store.fault(&error)),
+        };
+        Ok(cell.get_or_init(|| opened).as_ref())
+    }
+
+    /// Runs `read` on a table. A table that does not exist yields the default.
+    fn with_rows<T: Default>(
+        &self,
+        table: RowTable,
+        read: impl FnOnce(&Rows) -> Result<T, redb::StorageError>,
+    ) -> Result<T, Damage> {
+        let result = self.rows(table)?.map(read).transpose();
+        Ok(result.map_err(|error| self.store.fault(&error))?.unwrap_or_default())
+    }
+
+    pub(super) fn get(&self, table: RowTable, key: &[u8]) -> Result<Option<Bytes>, Damage> {
+        self.with_rows(table, |rows| Ok(rows.get(key)?.as_ref().map(copy)))
+    }
+
+    pub(super) fn value_size(&self, table: RowTable, key: &[u8]) -> Result<Option<usize>, Damage> {
+        self.with_rows(table, |rows| Ok(rows.get(key)?.map(|value| value.value().len())))
+    }
+
+    pub(super) fn last_key(&self, table: RowTable) -> Result<Option<Bytes>, Damage> {
+        self.with_rows(table, |rows| Ok(rows.last()?.map(|(key, _)| copy(&key))))
+    }
+
+    pub(super) fn row_count(&self, table: RowTable) -> Result<u64, Damage> {
+        self.with_rows(table, ReadableTableMetadata::len)
+    }
+
+    /// Iterates over the rows from the key `first` on.
+    pub(super) fn range(
+        &self,
+        table: RowTable,
+        first: &[u8],
+    ) -> Result<impl Iterator<Item = Result<(Field, Field), Damage>> + use<'_>, Damage> {
+        let mut rows = self.with_rows(table, |rows| rows.range::<&[u8]>(first..).map(Some))?;
+        let next = std::iter::from_fn(move || rows.as_mut()?.next());
+        Ok(next.map(|row| row.map_err(|error| self.store.fault(&error))))
+    }
+
+    pub(super) fn scan_rows(
+        &self,
+        table: RowTable,
+        first: &[u8],
+        end: Option<&[u8]>,
+        visit: &mut RowVisitor<'_>,
+    ) -> Result<(), Damage> {
+        for row in self.range(table, first)? {
+            let (key, value) = row?;
+            let key = key.value();
+            if end.is_some_and(|end| end <= key) || visit(key, value.value()).is_break() {
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn copy(field: &AccessGuard<'_, &'static [u8]>) -> Bytes {
+    Bytes::copy_from_slice(field.value())
 }
 
 impl Records for TableView {
     fn read(&self, table: TableId, key: &[u8]) -> Result<Option<Bytes>, Damage> {
-        let found = self.rows(table)?.get(key).map_err(|error| self.store.fault(&error))?;
-        Ok(found.map(|value| Bytes::copy_from_slice(value.value())))
-    }
-
-    fn scan(
-        &self,
-        table: TableId,
-        first: &[u8],
-        end: Option<&[u8]>,
-        visit: &mut RowVisitor<'_>,
-    ) -> Result<(), Damage> {
-        scan(&self.store, self.rows(table)?, first, end, visit)
-    }
-}
-
-/// Each call opens its own transaction.
-impl Records for Store {
-    fn read(&self, table: TableId, key: &[u8]) -> Result<Option<Bytes>, Damage> {
-        let read = || -> Result<_, redb::Error> {
-            let rows = self.database.begin_read()?.open_table(definition(table))?;
-            Ok(rows.get(key)?.map(|value| Bytes::copy_from_slice(value.value())))
-        };
-        read().map_err(|error| self.fault(&error))
-    }
-
-    fn scan(
-        &self,
-        table: TableId,
-        first: &[u8],
-        end: Option<&[u8]>,
-        visit: &mut RowVisitor<'_>,
-    ) -> Result<(), Damage> {
-        let transaction = self.database.begin_read().map_err(|error| self.fault(&error))?;
-        let rows = transaction.open_table(definition(table)).map_err(|error| self.fault(&error))?;
-        scan(self, &rows, first, end, visit)
-    }
-}
-
-fn scan(
-    store: &Store,
-    rows: &Rows,
-    first: &[u8],
-    end: Option<&[u8]>,
-    visit: &mut RowVisitor<'_>,
-) -> Result<(), Damage> {
-    if end.is_some_and(|end| end <= first) {
-        return Ok(());
-    }
-    let fault = |error: redb::StorageError| store.fault(&error);
-    let bounds = (Bound::Included(first), end.map_or(Bound::Unbounded, Bound::Excluded));
-    for row in rows.range::<&[u8]>(bounds).map_err(fault)? {
-        let (key, value) = row.map_err(fault)?;
-        if visit(key.value(), value.value()).is_break() {
-            break;
+        if table == TableId::Records {
+            return self.read_record(key);
         }
+        self.get(RowTable::State(table), key)
     }
-    Ok(())
+
+    fn scan(
+        &self,
+        table: TableId,
+        first: &[u8],
+        end: Option<&[u8]>,
+        visit: &mut RowVisitor<'_>,
+    ) -> Result<(), Damage> {
+        if table == TableId::Records && self.segments.is_some() {
+            return self.scan_records(first, end, visit);
+        }
+        self.scan_rows(RowTable::State(table), first, end, visit)
+    }
 }

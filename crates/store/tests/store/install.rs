@@ -227,7 +227,7 @@ fn mutated_chunks_are_rejected_or_accepted_without_panic() {
         let Some((body, _)) = chunk.split_last_chunk::<4>() else { continue };
         let number = body.get(4..8).map_or(0, |it| u32::from_le_bytes(it.try_into().unwrap()));
         let chunk = [body, &checksum_seeded(number.into(), body).to_le_bytes()].concat();
-        let mut import = Import::begin(&disk, SNAPSHOT).unwrap();
+        let mut import = Import::begin(&disk, &OPTIONS, SNAPSHOT).unwrap();
         let mut push = |chunk: &[u8]| import.push(Bytes::copy_from_slice(chunk)).is_ok();
         read_bounded(&chunk, |chunk| taken_count += u64::from(push(chunk)));
         import.abandon().unwrap();

@@ -13,5 +13,6 @@ mod members;
 mod new_cluster;
 mod rebuild;
 mod rewrite;
+mod segments;
 mod table;
 mod world;

@@ -43,7 +43,7 @@ fn change(at: &Opened, upto: u64) -> Checkpoint {
 /// The valid table states after a crash: the last acknowledged one, and one in progress.
 type States = Vec<(Position, Rows)>;
 
-fn commit(at: &mut Opened, upto: u64, states: &mut States) -> Result<Checkpoint, Failed> {
+fn commit(at: &mut Opened, upto: u64, states: &mut States) -> Result<(), Failed> {
     let checkpoint = change(at, upto);
     let mut next = states.last().unwrap().1.clone();
     for op in &checkpoint.ops {
@@ -59,7 +59,7 @@ fn commit(at: &mut Opened, upto: u64, states: &mut States) -> Result<Checkpoint,
     states.push((checkpoint.applied, next));
     at.table.commit(&checkpoint)?;
     states.remove(0);
-    Ok(checkpoint)
+    Ok(())
 }
 
 /// Rewrites the table during three checkpoints, and commits one more afterwards.
@@ -68,7 +68,8 @@ fn run(disk: &SimDisk, states: &mut States) -> Result<(), Failed> {
     let mut rewrite = Rewrite::begin(disk)?;
     for upto in [42, 47, 51] {
         assert!(!rewrite.copy_slice(&at.table, SLICE_BYTES)?, "the copy finished too early");
-        rewrite.follow(&commit(&mut at, upto, states)?.ops)?;
+        commit(&mut at, upto, states)?;
+        rewrite.follow(at.table.take_changes())?;
     }
     while !rewrite.copy_slice(&at.table, SLICE_BYTES)? {}
     at.table = rewrite.install(disk, &OPTIONS)?;

@@ -92,7 +92,7 @@ fn snapshot_includes_every_table() {
         let at = export.position();
         table.commit(&checkpoint(&[entry(2, at.index.0 + 1, 5)])).unwrap();
         let disk = formatted();
-        let mut import = Import::begin(&disk, at).unwrap();
+        let mut import = Import::begin(&disk, &OPTIONS, at).unwrap();
         while let Some(chunk) = export.next_chunk(size).unwrap() {
             import.push(chunk).unwrap();
         }
@@ -120,7 +120,7 @@ fn missing_duplicate_and_corrupt_chunks_are_rejected() {
     let chunks = chunks(&filled(&source), 700);
     assert!(chunks.len() > 3);
     let disk = formatted();
-    let begin = || Import::begin(&disk, position(2, 60)).unwrap();
+    let begin = || Import::begin(&disk, &OPTIONS, position(2, 60)).unwrap();
 
     let mut import = begin();
     import.push(chunks[0].clone()).unwrap();
@@ -131,7 +131,7 @@ fn missing_duplicate_and_corrupt_chunks_are_rejected() {
     let error = import.install().unwrap_err();
     assert!(matches!(error, ImportError::Incomplete { .. }), "{error}");
 
-    let mut import = Import::begin(&disk, position(2, 61)).unwrap();
+    let mut import = Import::begin(&disk, &OPTIONS, position(2, 61)).unwrap();
     let error = import.push(chunks[0].clone()).unwrap_err();
     assert!(matches!(error, ImportError::Order { .. }), "{error}");
 

@@ -14,6 +14,7 @@ use crate::disk::{DiskExt, Loss, new_disk};
 
 pub(crate) const OPTIONS: Options = Options {
     segment_size_bytes: 4096,
+    record_segment_size_bytes: 2048,
     retained_size_bytes: 0,
     reserve_size_bytes: 0,
     quota_size_bytes: 0,
@@ -355,7 +356,7 @@ pub(crate) fn chunks(table: &Table, size: usize) -> Vec<Bytes> {
 }
 
 pub(crate) fn import(disk: &SimDisk, at: Position, chunks: &[Bytes]) -> Result<Import, Failed> {
-    let mut import = Import::begin(disk, at)?;
+    let mut import = Import::begin(disk, &OPTIONS, at)?;
     chunks.iter().try_for_each(|chunk| import.push(chunk.clone()))?;
     Ok(import)
 }

@@ -1,0 +1,176 @@
+//! The state that a table's writer and readers share: open files, cached blocks, and the damage
+//! found so far.
+//!
+//! The cache is bounded in bytes and evicts with the CLOCK algorithm. No file is read under any of
+//! these locks.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    ops::Bound,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use bytes::Bytes;
+
+use super::{DamagedRecord, block::Block, files::Files};
+
+/// Bounds the damaged records that wait to be collected.
+const DAMAGED_COUNT_MAX: usize = 1024;
+
+/// Memory per cached block for its map entry, queue entry, key and allocation headers.
+const ENTRY_OVERHEAD_BYTES: usize = 384;
+
+/// A block with its bytes, which are verified on every read.
+#[derive(Debug)]
+pub(super) struct Loaded {
+    pub(super) block: Block,
+    pub(super) data: Bytes,
+}
+
+impl Loaded {
+    fn size_bytes(&self) -> usize {
+        self.data.len() + self.block.size_in_memory() + ENTRY_OVERHEAD_BYTES
+    }
+}
+
+#[derive(Debug)]
+struct Entry {
+    loaded: Arc<Loaded>,
+    /// The epoch in which the block's row was read. The row may differ in any other epoch.
+    epoch: u64,
+    is_referenced: bool,
+}
+
+#[derive(Debug, Default)]
+struct Cache {
+    /// Blocks by row key.
+    entries: BTreeMap<Bytes, Entry>,
+    /// The keys of `entries` and of some removed entries, next eviction candidate first.
+    clock: VecDeque<Bytes>,
+    size_bytes: usize,
+}
+
+impl Cache {
+    fn remove(&mut self, row_key: &[u8]) {
+        self.size_bytes -= self.entries.remove(row_key).map_or(0, |it| it.loaded.size_bytes());
+    }
+
+    fn shrink_to(&mut self, size_bytes: usize) {
+        if self.clock.len() > 2 * self.entries.len() {
+            self.clock = self.entries.keys().cloned().collect();
+        }
+        while self.size_bytes > size_bytes {
+            let key = self.clock.pop_front().expect("the clock lists every entry");
+            if self.entries.get_mut(&key).is_some_and(|it| std::mem::take(&mut it.is_referenced)) {
+                self.clock.push_back(key);
+            } else {
+                self.remove(&key);
+            }
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(in crate::table) struct Shared {
+    /// A superset of the files that the newest commit lists. `None` until a record is appended.
+    files: Mutex<Option<Arc<Files>>>,
+    cache: Mutex<Cache>,
+    cache_size_bytes_max: usize,
+    damaged: Mutex<BTreeMap<Bytes, DamagedRecord>>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Shared {
+    pub(in crate::table) fn new(cache_size_bytes_max: usize) -> Self {
+        let (files, cache, damaged) = Default::default();
+        Self { files, cache, cache_size_bytes_max, damaged }
+    }
+
+    /// Locks the set of open files. The writer adds files before a commit and drops files after it,
+    /// so a read transaction that begins under this lock finds all of its files in the set.
+    pub(in crate::table) fn files(&self) -> MutexGuard<'_, Option<Arc<Files>>> {
+        lock(&self.files)
+    }
+
+    pub(in crate::table) fn publish(&self, files: Arc<Files>) {
+        let previous = self.files().replace(files);
+        // Closing a removed file frees its blocks, which must not happen under the lock.
+        drop(previous);
+    }
+
+    /// Returns the cached block whose range includes `key`, and the epoch of its row.
+    pub(super) fn find(&self, key: &[u8]) -> Option<(Arc<Loaded>, u64)> {
+        let mut cache = lock(&self.cache);
+        let bounds = (Bound::Included(key), Bound::Unbounded);
+        let (_, entry) = cache.entries.range_mut::<[u8], _>(bounds).next()?;
+        entry.loaded.block.records().next().filter(|first| first.key <= key)?;
+        entry.is_referenced = true;
+        Some((Arc::clone(&entry.loaded), entry.epoch))
+    }
+
+    pub(super) fn insert(&self, row_key: Bytes, loaded: Loaded, epoch: u64) {
+        // One large value must not evict much of the cache.
+        if loaded.size_bytes() > self.cache_size_bytes_max / 8 {
+            return;
+        }
+        let cache = &mut *lock(&self.cache);
+        // Blocks that cleaning has merged into this one would hide it from `find`.
+        let first = loaded.block.records().next().map_or(&row_key[..], |record| record.key);
+        let bounds = (Bound::Included(first.min(&row_key[..])), Bound::Excluded(&row_key[..]));
+        while let Some((stale, _)) = cache.entries.range::<[u8], _>(bounds).next() {
+            cache.remove(&stale.clone());
+        }
+        cache.size_bytes += loaded.size_bytes();
+        let entry = Entry { loaded: Arc::new(loaded), epoch, is_referenced: false };
+        match cache.entries.insert(row_key.clone(), entry) {
+            Some(old) => cache.size_bytes -= old.loaded.size_bytes(),
+            None => cache.clock.push_back(row_key),
+        }
+        cache.shrink_to(self.cache_size_bytes_max);
+    }
+
+    pub(super) fn report(&self, record: &DamagedRecord) {
+        let mut damaged = lock(&self.damaged);
+        if damaged.len() < DAMAGED_COUNT_MAX {
+            damaged.insert(record.key.clone(), record.clone());
+        }
+    }
+
+    pub(in crate::table) fn take_damaged(&self) -> Vec<DamagedRecord> {
+        std::mem::take(&mut *lock(&self.damaged)).into_values().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn insert(shared: &Shared, first: u8, last: u8) {
+        let mut block = Block::default();
+        (first..=last).for_each(|key| block.push(&[key], 0, 0));
+        shared.insert(vec![last].into(), Loaded { block, data: vec![last; 1000].into() }, 0);
+    }
+
+    #[test]
+    fn cache_stays_within_its_size_and_keeps_referenced_blocks() {
+        let shared = Shared::new(20_000);
+        for key in 0..200 {
+            insert(&shared, key, key);
+            assert_eq!(shared.find(&[0]).unwrap().0.data[0], 0);
+            assert!(lock(&shared.cache).size_bytes <= 20_000);
+        }
+        assert!(shared.find(&[1]).is_none());
+    }
+
+    #[test]
+    fn merged_block_replaces_its_parts() {
+        let shared = Shared::new(20_000);
+        for (first, last) in [(0, 1), (2, 3), (4, 5), (1, 4)] {
+            insert(&shared, first, last);
+        }
+        assert_eq!([1, 3, 4, 5].map(|key| shared.find(&[key]).unwrap().0.data[0]), [4, 4, 4, 5]);
+    }
+}

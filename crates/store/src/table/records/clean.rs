@@ -1,0 +1,195 @@
+//! Cleaning: moves the live records of sparse segments to a new one, so that their files can be
+//! removed. Each step is a commit of its own, so a crash loses no progress.
+//!
+//! Invariants:
+//! - a cleaning needs space for at most one segment;
+//! - a damaged record is never moved. Its segment is skipped until a repair.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use kvraft_base::Damage;
+
+use super::{
+    Segment, SegmentList, Sizes,
+    edit::Edit,
+    read::{Unreadable, unless_severed},
+    successor,
+};
+use crate::{TableError, table::Table};
+
+/// The cost of visiting a block row, for the size limit of a step.
+const ROW_COST_BYTES: usize = 64;
+
+/// Selects the segments to clean.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CleaningGoal {
+    /// Segments that are more than half dead, so cleaning writes less than it frees. The newest one
+    /// must also have this many dead bytes, or a quarter of a full segment.
+    Sparse {
+        /// The minimum for the newest segment.
+        dead_bytes_min: u64,
+    },
+    /// Segments that are more than a sixteenth dead, for a nearly full disk.
+    Scarce,
+    /// All segments with dead records and a number below this one, for a defragmentation.
+    AllBelow(u64),
+}
+
+/// The cleaning in progress, and the segments that cannot be cleaned.
+#[derive(Debug, Default)]
+pub(in crate::table) struct Cleaning {
+    job: Option<Job>,
+    pub(super) damaged: BTreeSet<u64>,
+}
+
+#[derive(Clone, Debug)]
+struct Job {
+    sources: BTreeSet<u64>,
+    /// The row keys that are still to be visited: `next..=last`.
+    next: Bytes,
+    last: Bytes,
+    output: Option<u64>,
+}
+
+impl SegmentList {
+    fn is_due(&self, number: u64, segment: &Segment, goal: CleaningGoal, sizes: Sizes) -> bool {
+        let dead = segment.dead_bytes();
+        match goal {
+            CleaningGoal::Sparse { dead_bytes_min } => {
+                let is_worthwhile = dead >= dead_bytes_min.min(sizes.segment_bytes / 4);
+                dead > segment.live_bytes && (self.head != Some(number) || is_worthwhile)
+            }
+            CleaningGoal::Scarce => dead > segment.written_bytes / 16,
+            CleaningGoal::AllBelow(end) => dead > 0 && number < end,
+        }
+    }
+}
+
+impl Table {
+    /// A number above those of all existing segments, for [`CleaningGoal::AllBelow`].
+    #[must_use]
+    pub fn next_segment_number(&self) -> u64 {
+        self.segments.as_ref().map_or(0, |list| list.state.next_number)
+    }
+
+    /// The number of segment files.
+    #[must_use]
+    pub fn segment_count(&self) -> usize {
+        self.segments.as_ref().map_or(0, |list| list.segments.len())
+    }
+
+    /// The free disk space that the next cleaning needs, or `None` if `goal` is met. It is 0 while
+    /// a cleaning is in progress.
+    #[must_use]
+    pub fn cleaning_bytes(&self, goal: CleaningGoal) -> Option<u64> {
+        if self.cleaning.job.is_some() {
+            return Some(0);
+        }
+        self.sparsest(goal).map(|(_, segment)| segment.live_bytes)
+    }
+
+    fn sparsest(&self, goal: CleaningGoal) -> Option<(u64, &Segment)> {
+        let list = self.segments.as_ref()?;
+        let segments = list.segments.iter().map(|(number, segment)| (*number, segment));
+        let is_due = |(number, segment): &(u64, &Segment)| {
+            list.is_due(*number, segment, goal, self.sizes)
+                && !self.cleaning.damaged.contains(number)
+        };
+        segments.filter(is_due).min_by_key(|(_, segment)| segment.live_bytes)
+    }
+
+    /// Selects the sparsest segment. Adds its neighbours while the job writes less than it frees,
+    /// so that small files do not accumulate.
+    fn plan_job(&self, goal: CleaningGoal, room_bytes: u64) -> Option<Job> {
+        let (list, (first, segment)) = (self.segments.as_ref()?, self.sparsest(goal)?);
+        let mut ordered: Vec<(&u64, &Segment)> = list.segments.iter().collect();
+        ordered.sort_by_key(|(_, segment)| &segment.last);
+        let at = ordered.iter().position(|(number, _)| **number == first)?;
+        let (mut live, mut dead) = (segment.live_bytes, segment.dead_bytes());
+        let (next, last) = (segment.first.clone(), segment.last.clone());
+        let mut job = Job { sources: BTreeSet::from([first]), next, last, output: None };
+        let before: Vec<_> = ordered[..at].iter().rev().copied().collect();
+        for side in [&before[..], &ordered[at + 1..]] {
+            for (number, segment) in side {
+                let (more_live, more_dead) =
+                    (live + segment.live_bytes, dead + segment.dead_bytes());
+                let is_excluded =
+                    list.head == Some(**number) || self.cleaning.damaged.contains(number);
+                if is_excluded
+                    || more_live > more_dead.min(self.sizes.segment_bytes).min(room_bytes)
+                {
+                    break;
+                }
+                (live, dead) = (more_live, more_dead);
+                job.sources.insert(**number);
+                job.next = job.next.min(segment.first.clone());
+                job.last = job.last.max(segment.last.clone());
+            }
+        }
+        Some(job)
+    }
+
+    /// Moves about `size_bytes` of records, for the cleaning in progress or a new one towards
+    /// `goal`. `room_bytes` is the disk space that a new one may use.
+    ///
+    /// # Errors
+    /// The same as [`Table::migrate`].
+    pub fn clean(
+        &mut self,
+        goal: CleaningGoal,
+        room_bytes: u64,
+        size_bytes: usize,
+    ) -> Result<(), TableError> {
+        let job = self.cleaning.job.take().or_else(|| self.plan_job(goal, room_bytes));
+        let Some(mut job) = job else { return Ok(()) };
+        self.write(self.applied, |table| {
+            let view = table.view()?;
+            let (plan, damaged) = Edit::run(table, &view, |edit| job.step(edit, size_bytes))?;
+            table.cleaning.damaged.extend(damaged);
+            Ok(plan)
+        })?;
+        self.cleaning.job = Some(job).filter(|job| job.next <= job.last);
+        Ok(())
+    }
+}
+
+impl Job {
+    /// Moves blocks, and returns the segments in which it found damage.
+    fn step(&mut self, edit: &mut Edit<'_>, size_bytes: usize) -> Result<Vec<u64>, Damage> {
+        // New records must not go to a segment that is about to be removed.
+        edit.list.head = edit.list.head.filter(|head| !self.sources.contains(head));
+        edit.target = self.output;
+        let (view, mut damaged, mut visited_bytes) = (edit.view, Vec::new(), 0);
+        let mut blocks = view.blocks(&self.next)?;
+        while visited_bytes < size_bytes.max(1) {
+            let found = blocks.next().transpose()?.filter(|(row_key, _)| *row_key <= self.last);
+            let Some((row_key, block)) = found else {
+                self.next = successor(&self.last);
+                break;
+            };
+            self.next = successor(&row_key);
+            visited_bytes += ROW_COST_BYTES;
+            if !self.sources.contains(&block.segment) {
+                edit.end_block();
+                continue;
+            }
+            visited_bytes += block.size;
+            let data = unless_severed(view.read_block(&block))?;
+            let bytes = data.as_deref().unwrap_or_default();
+            if let Some(record) = block.records().find(|record| record.value_in(bytes).is_none()) {
+                view.store().segments.report(&Unreadable::new(&block, &record, &data).record);
+                self.sources.remove(&block.segment);
+                damaged.push(block.segment);
+                edit.end_block();
+                continue;
+            }
+            edit.remove_block(row_key, &block);
+            for record in block.records() {
+                edit.append(record.key, &bytes[record.value], record.checksum)?;
+            }
+        }
+        self.output = edit.target;
+        Ok(damaged)
+    }
+}

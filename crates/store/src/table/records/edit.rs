@@ -1,0 +1,277 @@
+//! Prepares one commit: appends values to segments, and collects the row changes that publish them.
+//!
+//! Invariant: an edit changes nothing that the last commit refers to, so it can be dropped.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Bound,
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use kvraft_base::{Damage, DiskError, DiskFile};
+
+use super::{
+    Segment, SegmentList, Sizes,
+    block::{Block, RECORD_COUNT_MAX},
+    files::{self, Files},
+};
+use crate::table::{
+    Table, TableView,
+    changes::{RowChange, RowTable},
+};
+
+const SECTOR_BYTES: u64 = 512;
+/// Values are collected into writes of this size. A larger value is written without a copy.
+const BUFFER_BYTES: usize = 64 << 10;
+
+/// The content of one commit.
+#[derive(Debug, Default)]
+pub(in crate::table) struct Plan {
+    pub(in crate::table) changes: Vec<RowChange>,
+    /// The new list, with the files that it or the previous list refers to.
+    pub(in crate::table) segments: Option<(SegmentList, Arc<Files>)>,
+    /// The segments that the commit drops.
+    pub(in crate::table) dropped: Vec<u64>,
+}
+
+impl From<Vec<RowChange>> for Plan {
+    fn from(changes: Vec<RowChange>) -> Self {
+        Self { changes, ..Self::default() }
+    }
+}
+
+/// The segment that an edit is appending to.
+struct Output {
+    number: u64,
+    file: Arc<dyn DiskFile>,
+    /// The file offset after `buffer`.
+    end: u64,
+    buffer: Vec<u8>,
+}
+
+impl Output {
+    fn write(&mut self, value: &[u8]) -> Result<(), DiskError> {
+        if self.buffer.len() + value.len() > BUFFER_BYTES {
+            self.flush()?;
+        }
+        if value.len() > BUFFER_BYTES {
+            self.file.write_at(self.end, value)?;
+        } else {
+            self.buffer.extend_from_slice(value);
+        }
+        self.end += value.len() as u64;
+        Ok(())
+    }
+
+    fn flush(&mut self) -> Result<(), DiskError> {
+        if !self.buffer.is_empty() {
+            self.file.write_at(self.end - self.buffer.len() as u64, &self.buffer)?;
+            self.buffer.clear();
+        }
+        Ok(())
+    }
+}
+
+pub(super) struct Edit<'a> {
+    /// The state before the edit.
+    pub(super) view: &'a TableView,
+    pub(super) list: SegmentList,
+    pub(super) changes: Vec<RowChange>,
+    /// The segment that appends continue. The caller stores it for the next edit.
+    pub(super) target: Option<u64>,
+    table: &'a Table,
+    sizes: Sizes,
+    files: Arc<Files>,
+    created: Vec<u64>,
+    /// The segments whose rows have changed.
+    touched: BTreeSet<u64>,
+    /// The blocks that have lost records, by row key.
+    thinned: BTreeMap<Bytes, Block>,
+    /// Whether an existing block row has changed.
+    is_new_epoch: bool,
+    output: Option<Output>,
+    block: Option<Block>,
+}
+
+impl<'a> Edit<'a> {
+    /// Runs `fill` and makes its appends durable. If the disk is full, new files are removed.
+    pub(super) fn run<T>(
+        table: &'a Table,
+        view: &'a TableView,
+        fill: impl FnOnce(&mut Self) -> Result<T, Damage>,
+    ) -> Result<(Plan, T), Damage> {
+        let list = table.segments.clone().unwrap_or_default();
+        let mut edit = Self {
+            view,
+            target: list.head,
+            list,
+            changes: Vec::new(),
+            table,
+            sizes: table.sizes,
+            files: table.store.segments.files().clone().unwrap_or_default(),
+            created: Vec::new(),
+            touched: BTreeSet::new(),
+            thinned: BTreeMap::new(),
+            is_new_epoch: false,
+            output: None,
+            block: None,
+        };
+        match fill(&mut edit).and_then(|result| Ok((result, edit.sync()?))) {
+            Ok((result, ())) => Ok((edit.into_plan(), result)),
+            Err(Damage::Disk(error)) if error.is_out_of_space() => {
+                files::remove(&*table.store.disk, &edit.created)?;
+                Err(error.into())
+            }
+            Err(damage) => Err(damage),
+        }
+    }
+
+    /// Appends a record. Within a block, keys must ascend and no other block may lie between them.
+    pub(super) fn append(&mut self, key: &[u8], value: &[u8], checksum: u32) -> Result<(), Damage> {
+        let is_full = |block: &Block| {
+            block.size + value.len() > self.sizes.block_bytes()
+                || block.record_count() == RECORD_COUNT_MAX
+        };
+        if self.block.as_ref().is_some_and(is_full) {
+            self.end_block();
+        }
+        if self.block.is_none() {
+            self.prepare_output()?;
+        }
+        let output = self.output.as_mut().expect("a block has an output");
+        let block = self.block.get_or_insert_with(|| Block::new(output.number, output.end));
+        block.push(key, value.len(), checksum);
+        Ok(output.write(value)?)
+    }
+
+    /// Completes the current block, if there is one.
+    pub(super) fn end_block(&mut self) {
+        let Some(block) = self.block.take() else { return };
+        let last = block.records().next_back().expect("a new block has a record");
+        let row_key = Bytes::copy_from_slice(last.key);
+        let segment = self.segment(block.segment);
+        if segment.last.is_empty() || row_key < segment.first {
+            segment.first = row_key.clone();
+        }
+        segment.last = row_key.clone().max(segment.last.clone());
+        segment.length = block.offset + block.size as u64;
+        segment.written_bytes += block.size as u64;
+        segment.live_bytes += block.size as u64;
+        segment.live_count += block.record_count() as u64;
+        if self.list.state.boundary < row_key {
+            self.list.state.boundary = row_key.clone();
+        }
+        let row = block.encode(&row_key);
+        self.changes.push(RowChange::put(RowTable::Blocks, row_key, row));
+    }
+
+    /// Continues the target segment on a fresh sector, or starts a new one.
+    fn prepare_output(&mut self) -> Result<(), DiskError> {
+        let limit = self.sizes.segment_bytes;
+        if self.output.as_ref().is_some_and(|output| output.end < limit) {
+            return Ok(());
+        }
+        self.close_output()?;
+        let continued = self.target.and_then(|number| {
+            let length = self.list.segments.get(&number)?.length;
+            let end = length.next_multiple_of(SECTOR_BYTES);
+            Some((number, Arc::clone(self.files.get(&number)?), end)).filter(|_| end < limit)
+        });
+        let (number, file, end) = match continued {
+            Some(continued) => continued,
+            None => {
+                let (disk, number_min) = (&*self.table.store.disk, self.list.state.next_number);
+                let (number, file) = files::create(disk, number_min, self.files.is_empty())?;
+                self.list.state.next_number = number + 1;
+                self.created.push(number);
+                Arc::make_mut(&mut self.files).insert(number, Arc::clone(&file));
+                (number, file, 0)
+            }
+        };
+        self.target = Some(number);
+        self.output = Some(Output { number, file, end, buffer: Vec::with_capacity(BUFFER_BYTES) });
+        Ok(())
+    }
+
+    fn close_output(&mut self) -> Result<(), DiskError> {
+        let Some(mut output) = self.output.take() else { return Ok(()) };
+        output.flush()?;
+        output.file.sync()
+    }
+
+    fn sync(&mut self) -> Result<(), DiskError> {
+        self.end_block();
+        self.close_output()?;
+        if !self.created.is_empty() {
+            self.table.store.disk.sync_dir(files::DIR)?;
+        }
+        Ok(())
+    }
+
+    /// Removes a record from its block, without reading its value. Returns whether it was in one.
+    pub(super) fn remove(&mut self, key: &[u8]) -> Result<bool, Damage> {
+        if &self.list.state.boundary[..] < key {
+            return Ok(false);
+        }
+        let remove_from = |block: &mut Block| Some((block.segment, block.remove(key)?));
+        let bounds = (Bound::Included(key), Bound::Unbounded);
+        let nearest = self.thinned.range_mut::<[u8], _>(bounds).next();
+        let mut removed = nearest.and_then(|(_, block)| remove_from(block));
+        if removed.is_none()
+            && let Some((row_key, mut block)) = self.view.blocks(key)?.next().transpose()?
+            && !self.thinned.contains_key(&row_key)
+        {
+            removed = remove_from(&mut block);
+            self.thinned.extend(removed.map(|_| (row_key, block)));
+        }
+        if let Some((number, size)) = removed {
+            self.release(number, size);
+        }
+        Ok(removed.is_some())
+    }
+
+    /// Removes a whole block, before its records are appended elsewhere.
+    pub(super) fn remove_block(&mut self, row_key: Bytes, block: &Block) {
+        for record in block.records() {
+            self.release(block.segment, record.value.len());
+        }
+        self.changes.push(RowChange::delete(RowTable::Blocks, row_key));
+    }
+
+    fn release(&mut self, number: u64, size: usize) {
+        let segment = self.segment(number);
+        segment.live_bytes = segment.live_bytes.saturating_sub(size as u64);
+        segment.live_count = segment.live_count.saturating_sub(1);
+        self.is_new_epoch = true;
+    }
+
+    fn segment(&mut self, number: u64) -> &mut Segment {
+        self.touched.insert(number);
+        self.list.segments.entry(number).or_default()
+    }
+
+    fn into_plan(self) -> Plan {
+        let Self { mut list, mut changes, files, .. } = self;
+        for (key, block) in self.thinned {
+            let value = (block.record_count() > 0).then(|| block.encode(&key));
+            changes.push(RowChange { table: RowTable::Blocks, key, value });
+        }
+        let mut dropped = Vec::new();
+        for number in &self.touched {
+            let segment = &list.segments[number];
+            let value = (segment.live_count > 0).then(|| segment.encode());
+            if value.is_none() {
+                list.segments.remove(number);
+                dropped.push(*number);
+            }
+            let key = Bytes::copy_from_slice(&number.to_be_bytes());
+            changes.push(RowChange { table: RowTable::Segments, key, value });
+        }
+        if !self.touched.is_empty() {
+            list.state.epoch += u64::from(self.is_new_epoch);
+            changes.push(list.state.to_change());
+        }
+        Plan { changes, segments: self.table.segments.as_ref().map(|_| (list, files)), dropped }
+    }
+}

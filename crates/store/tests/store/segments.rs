@@ -1,0 +1,356 @@
+//! Record segments: a model test, crashes, full disks, damage and repair.
+
+use std::{collections::BTreeMap, ops::ControlFlow};
+
+use bytes::Bytes;
+use kvraft_base::{Checkpoint, Disk, Prng, Records, TableId, TableOp};
+use kvraft_simdisk::SimDisk;
+use kvraft_store::{
+    CleaningGoal, Import, Options, Rewrite, Table, TableError, is_record_damage, open, rebuild,
+};
+
+use crate::{
+    disk::{DiskExt, Loss, losses},
+    world::{
+        Failed, OPTIONS, append_synced, applied_row, chunks, crash_at_each_step, entry, formatted,
+        hard_state, key, opened, position, rows,
+    },
+};
+
+type Model = BTreeMap<u64, Bytes>;
+
+const SPARSE: CleaningGoal = CleaningGoal::Sparse { dead_bytes_min: 0 };
+
+fn value(number: u64, size: usize) -> Bytes {
+    format!("<{number}>").bytes().cycle().take(size).collect()
+}
+
+fn put(number: u64, value: &Bytes) -> TableOp {
+    TableOp::Put { table: TableId::Records, key: key(number), value: value.clone() }
+}
+
+fn commit(table: &mut Table, mut ops: Vec<TableOp>) -> Result<(), TableError> {
+    let applied = position(1, table.applied().index.0 + 1);
+    ops.push(applied_row(applied));
+    table.commit(&Checkpoint { applied, ops })
+}
+
+fn append(table: &mut Table, numbers: impl Iterator<Item = u64>) -> Result<(), TableError> {
+    commit(table, numbers.map(|number| put(number, &value(number, 100))).collect())
+}
+
+fn remove(table: &mut Table, numbers: impl Iterator<Item = u64>) -> Result<(), TableError> {
+    let mut keys = numbers.map(key);
+    table.remove(TableId::Records, &mut || keys.next(), usize::MAX)
+}
+
+fn clean(table: &mut Table, goal: CleaningGoal) -> Result<(), TableError> {
+    while table.cleaning_bytes(goal).is_some() {
+        table.clean(goal, u64::MAX, 700)?;
+    }
+    Ok(())
+}
+
+/// The numbers of the records, whose values must be those of [`append`].
+fn numbers(records: &dyn Records) -> Vec<u64> {
+    let check = |(key, found): (Vec<u8>, Vec<u8>)| {
+        let number = u64::from_be_bytes(key.try_into().unwrap());
+        assert_eq!(found, value(number, 100));
+        number
+    };
+    rows(records).into_iter().map(check).collect()
+}
+
+fn files(disk: &SimDisk) -> Vec<String> {
+    disk.paths().into_iter().filter(|path| path.ends_with(".rec")).collect()
+}
+
+/// A directory whose log covers ten checkpoints.
+fn with_log() -> SimDisk {
+    let disk = formatted();
+    let entries = (1..=10).map(|index| entry(1, index, 0)).collect();
+    append_synced(&mut opened(&disk), hard_state(1, 1, 10), None, entries);
+    disk
+}
+
+/// A directory with the records 1 to 100 in four segments.
+fn filled() -> (SimDisk, Table) {
+    let disk = with_log();
+    let mut table = opened(&disk).table;
+    table.enable_segments().unwrap();
+    append(&mut table, 1..=100).unwrap();
+    assert_eq!(files(&disk).len(), 4);
+    (disk, table)
+}
+
+fn assert_matches(records: &dyn Records, model: &Model, prng: &mut Prng) {
+    let end = model.keys().last().map_or(1, |last| last + 2);
+    for _ in 0..20 {
+        let number = prng.below(end);
+        let found = records.read(TableId::Records, &key(number)).unwrap();
+        assert_eq!(found.as_ref(), model.get(&number), "record {number}");
+    }
+    let first = prng.below(end);
+    for (first, end) in [(0, u64::MAX), (first, first + prng.below(30))] {
+        let mut expected = model.range(first..end);
+        let visit = &mut |found: &[u8], value: &[u8]| {
+            let (number, expected) = expected.next().unwrap();
+            assert_eq!((found, value), (&key(*number)[..], &expected[..]));
+            ControlFlow::Continue(())
+        };
+        records.scan(TableId::Records, &key(first), Some(&key(end)), visit).unwrap();
+        assert_eq!(expected.next(), None);
+    }
+}
+
+/// Applies one random write to the table and the model. `next` is the next unused number.
+fn write_randomly(table: &mut Table, model: &mut Model, next: &mut u64, prng: &mut Prng) {
+    match prng.below(10) {
+        0..=3 => {
+            let mut ops = Vec::new();
+            for _ in 0..prng.between(1, 12) {
+                *next += prng.between(1, 2);
+                model.insert(*next, value(*next, prng.one_of(&[0, 1, 30, 30, 30, 200, 900])));
+                ops.push(put(*next, &model[next]));
+            }
+            commit(table, ops).unwrap();
+        }
+        4 | 5 => {
+            let first = prng.below(*next + 1);
+            let doomed: Vec<u64> = (first..first + 40).filter(|_| prng.chance(3, 4)).collect();
+            model.retain(|number, _| !doomed.contains(number));
+            remove(table, doomed.into_iter()).unwrap();
+        }
+        6 => {
+            let (replaced, deleted) = (prng.below(*next + 1), prng.below(*next + 1));
+            model.insert(replaced, value(*next, 50));
+            let delete = TableOp::Delete { table: TableId::Records, key: key(deleted) };
+            commit(table, vec![put(replaced, &model[&replaced]), delete]).unwrap();
+            model.remove(&deleted);
+        }
+        7 if table.is_migrating() => table.migrate(1000).unwrap(),
+        7 => table.enable_segments().unwrap(),
+        _ => table.clean(prng.one_of(&[SPARSE, CleaningGoal::Scarce]), u64::MAX, 600).unwrap(),
+    }
+}
+
+#[test]
+fn random_operations_match_a_model_in_current_and_old_views() {
+    for seed in 0..8 {
+        let mut prng = Prng::new(seed);
+        let record_segment_size_bytes =
+            [600, 4096, 4096, 200_000][usize::try_from(seed % 4).unwrap()];
+        let options = Options { record_segment_size_bytes, cache_size_bytes: 40_000, ..OPTIONS };
+        let disk = formatted();
+        let mut table = Table::open(&disk, &options).unwrap();
+        let (mut model, mut next, mut rewrite) = (Model::new(), 0, None::<Rewrite>);
+        let mut old = (table.reader().view().unwrap(), model.clone());
+        for step in 0..150 {
+            write_randomly(&mut table, &mut model, &mut next, &mut prng);
+            if let Some(copy) = &mut rewrite {
+                copy.follow(table.take_changes()).unwrap();
+                if copy.copy_slice(&table, 300).unwrap() {
+                    table = rewrite.take().unwrap().install(&disk, &options).unwrap();
+                }
+            } else if step % 50 == 20 {
+                rewrite = Some(Rewrite::begin(&disk).unwrap());
+            }
+            assert_matches(&table.reader(), &model, &mut prng);
+            assert_matches(&old.0, &old.1, &mut prng);
+            if prng.chance(1, 10) {
+                old = (table.reader().view().unwrap(), model.clone());
+            }
+            assert_eq!(table.segment_count(), files(&disk).len());
+        }
+        assert!(table.segment_count() > 0, "seed {seed} did not use segments");
+        let again = Table::open(&disk.after_crash(Loss::All), &options).unwrap();
+        assert_matches(&again.reader(), &model, &mut prng);
+    }
+}
+
+#[test]
+fn migration_appends_removals_and_cleaning_survive_power_loss_at_any_operation() {
+    let disk = with_log();
+    append(&mut opened(&disk).table, 1..=30).unwrap();
+    let is_kept = |number: &u64| *number > 25 && number.is_multiple_of(3);
+    let states: [Vec<u64>; 4] = [
+        (1..=30).collect(),
+        (1..=35).collect(),
+        (1..=60).collect(),
+        (1..=60).filter(is_kept).collect(),
+    ];
+    let acknowledged = std::cell::Cell::new(0);
+    let run = |disk: &SimDisk| -> Result<(), Failed> {
+        acknowledged.set(0);
+        let mut table = open(disk, &OPTIONS, None)?.table;
+        table.enable_segments()?;
+        table.migrate(2000)?;
+        append(&mut table, 31..=35)?;
+        acknowledged.set(1);
+        while table.is_migrating() {
+            table.migrate(3000)?;
+        }
+        append(&mut table, 36..=60)?;
+        acknowledged.set(2);
+        remove(&mut table, (1..=60).filter(|number| !is_kept(number)))?;
+        acknowledged.set(3);
+        Ok(clean(&mut table, SPARSE)?)
+    };
+    for (at, disk, _) in crash_at_each_step(&disk, |disk| run(disk).is_ok()) {
+        for loss in losses(at, 1) {
+            let disk = disk.after_crash(loss);
+            let table = opened(&disk).table;
+            let found = numbers(&table.reader());
+            let mut allowed = states.iter().skip(acknowledged.get()).take(2);
+            assert!(allowed.any(|state| *state == found), "operation {at}, {loss:?}: {found:?}");
+            let size: usize = files(&disk).iter().map(|path| disk.contents(path).len()).sum();
+            let listed = table.space().size_bytes - table.file_space().size_bytes;
+            assert_eq!(size as u64, listed, "operation {at}, {loss:?}");
+            assert_eq!(files(&disk).len(), table.segment_count(), "operation {at}, {loss:?}");
+        }
+    }
+}
+
+#[test]
+fn full_disk_postpones_migration_and_loses_nothing() {
+    let disk = with_log();
+    append(&mut opened(&disk).table, 1..=60).unwrap();
+    for room in [0, 1000, 3000, 5500] {
+        let disk = disk.copy();
+        let mut table = opened(&disk).table;
+        table.enable_segments().unwrap();
+        disk.set_capacity(Some(disk.size_bytes() + room));
+        assert!(table.migrate(usize::MAX).is_err() && !table.has_failed());
+        assert_eq!(files(&disk), [""; 0]);
+        assert_eq!(numbers(&table.reader()).len(), 60);
+        disk.set_capacity(None);
+        table.migrate(usize::MAX).unwrap();
+        assert_eq!((table.is_migrating(), table.unmigrated_count()), (false, Ok(0)));
+        assert_eq!(numbers(&table.reader()).len(), 60);
+    }
+}
+
+#[test]
+fn space_returns_one_segment_at_a_time() {
+    let (disk, mut table) = filled();
+    let (before, view) = (files(&disk), table.reader().view().unwrap());
+    remove(&mut table, 1..=25).unwrap();
+    assert_eq!(files(&disk), before[1..], "a dead segment needs no cleaning");
+    remove(&mut table, (26..=45).chain([60])).unwrap();
+    clean(&mut table, SPARSE).unwrap();
+    assert_eq!(files(&disk)[..2], before[2..], "only the sparse segment is rewritten");
+    let goal = CleaningGoal::AllBelow(table.next_segment_number());
+    clean(&mut table, goal).unwrap();
+    assert!(!files(&disk).contains(&before[2]));
+    assert_eq!(table.space().in_use_bytes - table.file_space().in_use_bytes, 54 * 100);
+    assert_eq!(numbers(&view).len(), 100, "a view keeps its files");
+}
+
+#[test]
+fn values_just_over_a_page_take_little_extra_space_and_are_written_once() {
+    let disk = formatted();
+    let options = Options { quick_repair_from_bytes: u64::MAX, ..Options::default() };
+    let mut table = Table::open(&disk, &options).unwrap();
+    table.enable_segments().unwrap();
+    let (before, value) = (disk.stats().written_bytes, value(0, 4200));
+    for first in [1, 1001, 2001] {
+        commit(&mut table, (first..first + 1000).map(|it| put(it, &value)).collect()).unwrap();
+    }
+    let limit = 3000 * 4200 * 105 / 100;
+    assert!(table.space().size_bytes < limit, "{:?}", table.space());
+    assert!(disk.stats().written_bytes - before < limit, "{:?}", disk.stats());
+    drop(table);
+    let before = disk.stats().read_bytes;
+    drop(Table::open(&disk, &options).unwrap());
+    assert!(disk.stats().read_bytes - before < 200_000, "opening reads no values");
+}
+
+#[test]
+fn damage_affects_single_records_and_is_repaired_from_copies() {
+    let (disk, table) = filled();
+    drop(table);
+    let paths = files(&disk);
+    disk.flip(&paths[0], 150, 1);
+    disk.flip(&paths[0], 350, 1);
+    disk.set_contents(&paths[1], &disk.contents(&paths[1])[..2350]);
+    disk.remove(&paths[3]).unwrap();
+    let mut table = opened(&disk).table;
+    let damaged = |table: &Table| {
+        let (mut next, mut found) = (Some(Bytes::new()), Vec::new());
+        while let Some(first) = next {
+            let verified = table.reader().view().unwrap().verify_records(&first, 1200).unwrap();
+            found.extend(verified.damaged.into_iter().map(|record| record.key));
+            next = verified.next;
+        }
+        found
+    };
+    let lost: Vec<u64> = [2, 4, 49, 50].into_iter().chain(76..=100).collect();
+    assert_eq!(damaged(&table), lost.iter().copied().map(key).collect::<Vec<_>>());
+    for number in 1..=100 {
+        match table.reader().read(TableId::Records, &key(number)) {
+            Ok(found) => assert_eq!(found, Some(value(number, 100))),
+            Err(error) => assert!(lost.contains(&number) && is_record_damage(&error), "{error}"),
+        }
+    }
+    assert_eq!(table.reader().take_damaged_records().len(), lost.len());
+    let (mut intact_count, mut lost_count) = (0, 0);
+    let visit = &mut |_: &[u8], _: &[u8]| {
+        intact_count += 1;
+        ControlFlow::Continue(())
+    };
+    let view = table.reader().view().unwrap();
+    view.salvage_records(&[], None, visit, &mut |_| lost_count += 1).unwrap();
+    assert_eq!((intact_count, lost_count), (71, 29));
+
+    remove(&mut table, 6..=25).unwrap();
+    clean(&mut table, SPARSE).unwrap();
+    assert!(files(&disk).contains(&paths[0]), "cleaning skips a damaged segment");
+    let copies = [(key(2), value(2, 100)), (key(3), value(3, 100)), (key(4), value(5, 100))];
+    assert_eq!(table.repair_records(&copies), Ok(1), "intact and wrong copies are ignored");
+    assert_eq!(damaged(&table)[0], key(4));
+    let copies: Vec<_> = lost.iter().map(|number| (key(*number), value(*number, 100))).collect();
+    assert_eq!(table.repair_records(&copies), Ok(28));
+    remove(&mut table, 80..=100).unwrap();
+    clean(&mut table, CleaningGoal::Scarce).unwrap();
+    let expected: Vec<u64> = (1..=5).chain(26..80).collect();
+    assert_eq!(numbers(&opened(&disk.after_crash(Loss::All)).table.reader()), expected);
+}
+
+#[test]
+fn snapshot_replaces_the_segments_atomically() {
+    let (_, mut source) = filled();
+    append(&mut source, 101..=110).unwrap();
+    remove(&mut source, 1..=70).unwrap();
+    let (chunks, at) = (chunks(&source, 1500), source.applied());
+    let disk = filled().0;
+    let install = |disk: &SimDisk| -> Result<(), Failed> {
+        let mut import = Import::begin(disk, &OPTIONS, at)?;
+        chunks.iter().try_for_each(|chunk| import.push(chunk.clone()))?;
+        import.install_keeping_log()?;
+        Table::open(disk, &OPTIONS)?.remove_unlisted_segments()?;
+        Ok(())
+    };
+    for (step, disk, is_done) in crash_at_each_step(&disk, |disk| install(disk).is_ok()) {
+        let disk = disk.after_crash(Loss::Torn(step));
+        let table = opened(&disk).table;
+        let is_new = table.applied() == at;
+        let expected: Vec<u64> = if is_new { 71..=110 } else { 1..=100 }.collect();
+        assert_eq!(numbers(&table.reader()), expected, "operation {step}");
+        assert_eq!(table.unmigrated_count(), Ok(0));
+        assert!(is_new || !is_done);
+    }
+}
+
+#[test]
+fn damaged_table_is_kept_with_its_segments() {
+    let (disk, table) = filled();
+    drop(table);
+    disk.flip("table", 40, 1);
+    let damage = open(&disk, &OPTIONS, None).unwrap_err().table_damage().cloned().unwrap();
+    rebuild(&disk, &OPTIONS, &damage).unwrap();
+    assert_eq!(numbers(&opened(&disk).table.reader()), [0; 0]);
+    assert_eq!(
+        disk.list("records").unwrap().iter().filter(|it| it.ends_with(".damaged")).count(),
+        4
+    );
+}
