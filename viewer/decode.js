@@ -111,6 +111,7 @@ class Decoder {
     const strings = this.strings();
     const run = {
       title, command, version, seed, clock, origin, nodes, truncated, shapes, violations, strings,
+      totals: this.header.totals ?? null,
     };
     this.events(run);
     run.subject = subjects(run);

@@ -347,7 +347,45 @@ export class History {
       all: union(operations, this.end),
       bad: union(operations.filter((operation) => operation.outcome !== "ok"), this.end),
     }));
-    this.keys = [...new Set(run.operations.flatMap((operation) => operation.keys))].sort();
+    const keys = new Set(run.operations.flatMap((operation) => operation.keys));
+    // A replayed recording has no operations, so only its log entries name keys.
+    for (const server of run.operations.length === 0 ? this.servers : []) {
+      for (const key of server?.log.key ?? []) if (run.strings[key]) keys.add(run.strings[key]);
+    }
+    this.keys = [...keys].sort();
+  }
+
+  /** The log entries that change a key, once each, with the event that first appended them. */
+  entriesOf(key) {
+    const { strings, count } = this.run;
+    const entries = new Map();
+    for (const { log, commit } of this.servers.filter(Boolean)) {
+      log.key.forEach((name, entry) => {
+        if (strings[name] !== key) return;
+        const [index, term, event] = [log.index[entry], log.term[entry], log.born[entry]];
+        const known = entries.get(`${index} ${term}`);
+        const isCommitted = known?.isCommitted || commit.at(Math.min(log.died[entry], count) - 1) >= index;
+        entries.set(`${index} ${term}`, {
+          index, text: strings[log.text[entry]], event: Math.min(event, known?.event ?? event), isCommitted,
+        });
+      });
+    }
+    return [...entries.values()].sort((left, right) => left.index - right.index || left.event - right.event);
+  }
+
+  /** The operations that demonstrate a violation, in the order in which they ended. */
+  involvedIn({ at, event, nodes, operations }) {
+    if (operations?.length > 0) return operations.map((index) => this.run.operations[index]);
+    // Older pages list no operations, but date the violation at the end of the last one.
+    if (event !== null) return [];
+    return nodes.flatMap((node) => this.operationsOf[node]).filter(({ from, to }) => (to ?? from) === at);
+  }
+
+  /** Whether a node is the simulator's own client, which checks every server at the end. */
+  isFinalCheck(node) {
+    const { nodes, totals } = this.run;
+    if (!totals || nodes[node].kind !== "client") return false;
+    return node >= nodes.findIndex(({ kind }) => kind === "client") + totals.clients;
   }
 
   /** Number of the last event that is not after `time`; -1 if none. */

@@ -14,8 +14,11 @@ import { Live, isLive } from "viewer/live.js";
 import { Minimap } from "viewer/minimap.js";
 import { momentsPanel, neighbour } from "viewer/moments.js";
 import { opening, reachBefore } from "viewer/opening.js";
-import { eventPanel, headline, keyPanel, logsPanel, operationPanel, violationPart } from "viewer/panels.js";
+import {
+  eventPanel, failureBanner, headline, keyPanel, logsPanel, operationPanel, violationPart,
+} from "viewer/panels.js";
 import { Pointer } from "viewer/pointer.js";
+import { failureName } from "viewer/rules.js";
 import { Stage } from "viewer/stage.js";
 import { answerOf, storyOf, storyOfAnswer } from "viewer/story.js";
 import { tableView } from "viewer/table.js";
@@ -226,24 +229,37 @@ export class App {
     byId("about").replaceChildren(
       run.origin ? `from ${formatDate(run.origin)} · ` : "",
       `${run.nodes.filter((node) => node.kind === "server").length} servers, `,
-      `${run.nodes.filter((node) => node.kind === "client").length} clients, `,
-      `${formatCount(run.count)} events, ${CLOCKS[run.clock]}`,
+      `${run.totals?.clients ?? run.nodes.filter((node) => node.kind === "client").length} clients, `,
+      `${formatCount(run.totals?.events ?? run.count)} events, ${CLOCKS[run.clock]}`,
       ...(run.command ? [" · ", make("code", { title: "makes this run again" }, run.command)] : []),
       run.version ? ` · ${run.version}` : "");
     const truncated = this.stages.map((stage) => stage.run.truncated).filter(Boolean);
     byId("truncated").hidden = truncated.length === 0;
     byId("truncated").textContent = `This recording is not whole: ${truncated.join("; ")}.`;
     const broken = this.#violations();
+    this.#banner(broken[0]);
     const verdict = byId("verdict");
     verdict.className = broken.length ? "broken" : run.seed === null ? "" : "clean";
     // Of what was not simulated nobody has judged whether it is clean.
-    verdict.textContent = broken.length ? `⚠ ${broken[0].violation.check}`
+    verdict.textContent = broken.length ? `⚠ ${failureName(broken[0].violation.check)}`
       : run.seed === null ? "What happened"
         : this.live ? "✓ no rule is broken so far" : "✓ no rule was broken";
     verdict.title = `${broken.length ? `${broken[0].violation.text}: ` : ""}what happened, in a list`;
     const kinds = [...new Set(this.stages.flatMap(({ run: { shapes } }) => shapes.map((shape) => shape.kind)))];
     byId("suggestions").replaceChildren(...kinds.sort().map((kind) =>
       make("option", { value: `kind:${kind}` })));
+  }
+
+  /** Shows the banner of a violation, or hides it if there is none. */
+  #banner(broken) {
+    byId("failure").hidden = !broken;
+    if (!broken) return;
+    const { violation, number, stage } = broken;
+    byId("failure").replaceChildren(...failureBanner(stage.history, violation, (operation) => {
+      this.active = number;
+      this.goTime((operation.to ?? operation.from) - stage.offset);
+      this.chooseOperation(operation);
+    }));
   }
 
   #violations() {
@@ -280,7 +296,7 @@ export class App {
     const time = this.view.now + offset;
     byId("moment").textContent =
       (run.origin ? `${formatDate(run.origin + time / 1e6).slice(11, 23)} · ` : "")
-      + `${formatTime(time, run.clock, 1000)} · event ${formatCount(Math.max(shown, 0))}`;
+      + `${formatTime(time, run.clock, 1000)} · #${formatCount(Math.max(shown, 0))}`;
     const share = (this.view.now - this.begin) / (this.end - this.begin);
     byId("scrub").value = String(Math.round(share * 10000));
     byId("scrub").setAttribute("aria-valuetext", formatTime(time, run.clock, 1e6));
@@ -504,13 +520,15 @@ export class App {
     const { violation, number, stage } = all[this.violationAt];
     this.active = number;
     this.view.tab = "event";
-    const blamed = blamedBy(stage.history, violation);
+    this.#banner(all[this.violationAt]);
+    const involved = stage.history.involvedIn(violation);
     const reach = Math.min((this.end - this.begin) / 2, reachBefore(stage, violation.at));
-    const around = Math.max(reach, blamed ? (violation.at - blamed.from) * 1.1 : 0);
+    const around = Math.max(reach, ...involved.map(({ from }) => (violation.at - from) * 1.3));
     this.show(violation.at - stage.offset - around, violation.at - stage.offset + around / 3);
     if (violation.event === null) this.goTime(violation.at - stage.offset);
     else this.go(violation.event);
-    if (blamed) this.chooseOperation(blamed);
+    if (involved.length > 0) this.chooseOperation(involved.at(-1));
+    showLanes(stage, involved.map(({ client }) => client));
     this.changed("chrome");
   }
 
@@ -813,10 +831,11 @@ export class App {
   }
 }
 
-/** The operation that shows a broken rule, where no event does: it ended at that moment. */
-function blamedBy(history, { at, event, nodes }) {
-  if (event !== null) return undefined;
-  return nodes.flatMap((node) => history.operationsOf[node]).find(({ from, to }) => (to ?? from) === at);
+/** Scrolls the diagram down until the lanes of these nodes are visible. */
+function showLanes({ painter, scroll }, nodes) {
+  const lanes = nodes.map((node) => painter.layout?.byNode.get(node)).filter(Boolean);
+  if (lanes.length === 0) return;
+  scroll.scrollTop = Math.max(...lanes.map(({ top, height }) => top + height)) + 4 - scroll.clientHeight;
 }
 
 /** Scrolls a panel so far that one of its rows is seen. */

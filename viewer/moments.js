@@ -3,6 +3,7 @@
 
 import { formatCount, formatSpan, formatTime, make, upperBound } from "viewer/base.js";
 import { fieldOf } from "viewer/decode.js";
+import { failureName } from "viewer/rules.js";
 
 /** Kinds of moments, in the order of their buttons, and what one of them is called. */
 const GROUPS = {
@@ -66,7 +67,8 @@ export function momentsOf(history) {
   if (run.operations.length <= OPERATIONS_MAX) moments.push(...ofOperations(history));
   // After the event that broke it.
   moments.push(...run.violations.map((one) => ({
-    at: one.at, event: one.event ?? -1, group: "broken rules", who: one.check, what: one.text,
+    at: one.at, event: one.event ?? -1, group: "broken rules", who: failureName(one.check),
+    what: one.summary ?? one.text,
   })));
   return moments.sort((left, right) => left.at - right.at);
 }

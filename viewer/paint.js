@@ -8,7 +8,9 @@ import { formatSpan, formatTime, lowerBound, upperBound } from "viewer/base.js";
 import { BANDS, POWER, ROLE, isReceive, isSend } from "viewer/decode.js";
 import { CLASSES, isOff, roleOf } from "viewer/history.js";
 import { AXIS, layout } from "viewer/layout.js";
+import { withResult } from "viewer/panels.js";
 import { Pixels } from "viewer/pixels.js";
+import { failureName } from "viewer/rules.js";
 
 /** Room for names at the left: less of it where there is little. */
 const GUTTERS = { wide: 148, narrow: 88, narrowBelow: 620 };
@@ -858,6 +860,7 @@ export class Painter {
     const { run } = this.stage;
     const { context, theme } = this;
     for (const violation of run.violations) {
+      for (const operation of this.stage.history.involvedIn(violation)) this.#involved(operation);
       const x = this.x(violation.at);
       if (x < this.gutter - 200 || x > this.width + 2) continue;
       context.strokeStyle = context.fillStyle = theme.violation;
@@ -868,20 +871,48 @@ export class Painter {
       context.stroke();
       context.font = `600 12px ${theme.font}`;
       context.textBaseline = "middle";
-      const text = violation.check;
+      const text = failureName(violation.check);
       const width = context.measureText(text).width + 14;
       const left = x + width > this.width ? x - width : x;
       context.fillRect(left, this.top + 2, width, 20);
       context.fillStyle = theme.paper;
       context.fillText(text, left + 7, this.top + 12.5);
       const lane = this.layout.byNode.get(violation.nodes[0]);
-      if (lane) {
+      if (lane && !violation.operations?.length) {
         context.beginPath();
         context.arc(x, lane.middle, 9, 0, 7);
         context.lineWidth = 3;
         context.stroke();
       }
     }
+  }
+
+  /** Frames and labels an operation that demonstrates a violation, however short it is. */
+  #involved(operation) {
+    const { context, theme } = this;
+    const lane = this.layout.byNode.get(operation.client);
+    const x1 = this.x(operation.from) - 5;
+    const x2 = this.x(operation.to ?? this.stage.history.end) + 5;
+    if (!lane || x2 < this.gutter || x1 > this.width) return;
+    context.strokeStyle = context.fillStyle = theme.violation;
+    context.lineWidth = 2;
+    context.strokeRect(x1, lane.top + 3, x2 - x1, lane.height - 6);
+    context.globalAlpha = 0.3;
+    context.fillRect(x1, lane.top + 3, x2 - x1, lane.height - 6);
+    context.globalAlpha = 1;
+    context.font = `600 12px ${theme.font}`;
+    context.textBaseline = "middle";
+    const text = withResult(operation);
+    const wanted = this.#widthOf(text) + 12;
+    const [before, after] = [x1 - this.gutter, this.width - x2];
+    const isBefore = before >= wanted || before > after;
+    const width = Math.min(wanted, isBefore ? before : after);
+    if (width < 40) return;
+    const left = isBefore ? x1 - width : x2;
+    // A coloured box would look like a long operation.
+    context.fillStyle = lane.place % 2 ? theme.paper : theme.lane;
+    context.fillRect(left + 2, lane.middle - 8, width - 4, 16);
+    this.#text(text, left + 6, lane.middle + 0.5, width - 11, theme.violation);
   }
 
   #labels() {
@@ -900,6 +931,11 @@ export class Painter {
       context.font = `600 12px ${theme.font}`;
       context.fillStyle = theme.ink;
       context.fillText(history.name(lane.node), left, isTall ? lane.middle - 8 : lane.middle);
+      if (history.isFinalCheck(lane.node) && this.gutter > 100) {
+        const x = left + this.#widthOf(history.name(lane.node)) + 6;
+        context.font = `11px ${theme.font}`;
+        this.#text("final check", x, lane.middle, this.gutter - x, theme.soft);
+      }
       if (lane.kind !== "server" || !isTall) continue;
       const state = history.state(lane.node, shown);
       context.font = `11px ${theme.font}`;

@@ -3,7 +3,7 @@
 import { formatCount, formatSpan, formatTime, lowerBound, make } from "viewer/base.js";
 import { CHANGE, FATE, fieldsOf, isReceive, isSend } from "viewer/decode.js";
 import { UNKNOWN, isOff, roleOf } from "viewer/history.js";
-import { RULES } from "viewer/rules.js";
+import { RULES, failureName } from "viewer/rules.js";
 import { messagesOf, votesOf } from "viewer/story.js";
 import { FIELDS, purposeOf, tell } from "viewer/words.js";
 
@@ -15,6 +15,10 @@ const STATE_ROWS = [
 
 /** Messages of an operation that are listed. */
 const ATTEMPTS_MAX = 30;
+
+/** Limits of the Key tab: links to keys, and log entries of one key. */
+const KEY_LINKS_MAX = 100;
+const ENTRIES_MAX = 500;
 
 const exact = (run, event) => formatTime(run.at[event], run.clock, 1000);
 
@@ -37,7 +41,7 @@ export function eventPanel(stage, isSelected, go, choose) {
     isSelected ? null : hint("The last event up to this moment:"),
     make("h2", {}, headline(history, event)),
     make("p", { class: "where" },
-      `${run.nodes[node].name} · ${exact(run, event)} · event ${formatCount(event)}`),
+      `${run.nodes[node].name} · ${exact(run, event)} · #${formatCount(event)}`),
   ];
   parts.push(...violationsAt(run, event), meaning(history, event), storyPart(stage, go));
   if (stage.cone) parts.push(hint("Blue: what happened before it. Orange: what came after, because of it. Grey: neither."));
@@ -54,9 +58,28 @@ export function eventPanel(stage, isSelected, go, choose) {
 const hint = (text) => make("p", { class: "hint" }, text);
 
 /** A broken rule: how it was broken, and what it demands. */
-export function violationPart({ check, text }) {
-  return make("div", { class: "violation", role: "alert" },
-    make("strong", {}, check), make("p", {}, text), RULES[check] ? hint(RULES[check]) : null);
+export function violationPart({ check, text, summary }) {
+  return make("div", { class: "violation" },
+    make("strong", {}, failureName(check)), make("p", {}, summary ?? text),
+    hint(`Rule “${check}”${RULES[check] ? `: ${RULES[check]}` : ""}`),
+    summary ? make("details", {}, make("summary", { class: "hint" }, "Checker's report"), hint(text)) : null);
+}
+
+/** An operation and its result, as in "get a: a=1". */
+export const withResult = ({ text, outcome, answer }) =>
+  [text, outcome === "ok" ? answer : outcome].filter(Boolean).join(": ");
+
+/** The banner above a failed run: the failure in one sentence, and a link to each operation involved. */
+export function failureBanner(history, violation, choose) {
+  const name = failureName(violation.check);
+  const links = history.involvedIn(violation).map((operation) =>
+    make("button", { class: "link", type: "button", onclick: () => choose(operation) },
+      `${history.name(operation.client)} ${withResult(operation)}`));
+  return [
+    make("p", { class: "sentence" }, make("strong", {}, `${name[0].toUpperCase()}${name.slice(1)}: `),
+      violation.summary ?? violation.text),
+    make("p", { class: "links" }, ...links),
+  ];
 }
 
 const violationsAt = (run, event) =>
@@ -255,7 +278,12 @@ export function keyPanel(stage, key, choose, goTime, show) {
     make("option", { value: "" }, "choose a key…"),
     ...history.keys.slice(0, 5000).map((one) => make("option", { value: one, selected: one === key }, one)));
   const parts = [make("p", { class: "links" }, select)];
-  if (!key) return parts;
+  if (history.keys.length === 0) return [hint("No key was read or written in this run.")];
+  if (!key) {
+    return [...parts, make("p", { class: "links" }, ...history.keys.slice(0, KEY_LINKS_MAX).map((one) =>
+      make("button", { class: "link", type: "button", onclick: () => choose(one) }, one)))];
+  }
+  if (run.operations.length === 0) return [...parts, entriesTable(stage, key, goTime)];
   const operations = run.operations.filter((operation) => operation.keys.includes(key));
   const order = (operation) => operation.point ?? operation.from;
   const time = (at) => formatTime(at, run.clock, 1000);
@@ -281,6 +309,22 @@ export function keyPanel(stage, key, choose, goTime, show) {
     parts.push(make("p", { class: "hint" }, `the first ${shown.length} are shown`));
   }
   return parts;
+}
+
+/** The log entries that change a key, for a run without client operations. */
+function entriesTable({ run, history }, key, goTime) {
+  const entries = history.entriesOf(key);
+  const rows = entries.slice(-ENTRIES_MAX).map(({ index, text, event, isCommitted }) => make("tr", {},
+    make("td", {}, make("button", { class: "link", type: "button", onclick: () => goTime(run.at[event]) },
+      formatTime(run.at[event], run.clock, 1e6))),
+    make("td", { class: isCommitted ? null : "unknown" }, isCommitted ? text : `${text}, not committed`),
+    make("td", {}, String(index))));
+  const count = rows.length < entries.length ? `The last ${rows.length} of ${entries.length}` : "The";
+  return make("table", { class: "key" },
+    make("caption", {}, `${count} log entries that change ${key}`),
+    make("thead", {}, make("tr", {}, ...["appended", "entry", "index"].map((name) =>
+      make("th", { scope: "col" }, name)))),
+    make("tbody", {}, ...rows));
 }
 
 /** The logs of all servers at one moment, index by index. */

@@ -35,7 +35,7 @@ test("a key and the verdict both jump to the first violation", async ({ viewer, 
     await viewer
       .expect(() => app.view.from < app.view.now && app.view.now < app.view.to)
       .toBe(true);
-    await viewer.expectInPanel(CHECK);
+    await viewer.expectInPanel("two leaders in one term");
   }
 });
 

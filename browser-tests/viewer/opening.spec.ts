@@ -1,9 +1,10 @@
 // Checks the first view of each kind of page: clean and failed runs, comparisons, real servers.
 
+import { spawnSync } from "node:child_process";
 import { writeFileSync } from "node:fs";
 import { resolve } from "node:path";
 import { expect } from "@playwright/test";
-import { kvraft, scratch } from "../fixtures";
+import { KVRAFT, kvraft, scratch } from "../fixtures";
 import { RECORDED, run } from "./model";
 import { test, variant } from "./page";
 
@@ -45,7 +46,51 @@ test("a failed run opens at the operation that shows the violation", async ({ vi
       return [operation.text, from < operation.from && operation.to < to];
     })
     .toEqual([text, true]);
-  await expect(page.locator("#panel")).toHaveText(/^convergence.*What it tried/s);
+  await expect(page.locator("#panel")).toHaveText(/^no convergence.*What it tried/s);
+});
+
+test("a stale read is named, explained and in view, with the terminal's counts", async ({
+  viewer,
+  page,
+}) => {
+  const words = ["sim", "--example", "stale-read", "--html", scratch("stale.html")];
+  const { status, stdout } = spawnSync(KVRAFT, words, { encoding: "utf8" });
+  expect(status).toBe(100);
+  const [, summary] = /summary: +(.*)/.exec(stdout)!;
+  const [, clients, events] = /(\d+) clients.* (\d+) events/.exec(stdout)!;
+  for (const width of [1440, 390]) {
+    await page.setViewportSize({ width, height: 700 });
+    await viewer.open(scratch("stale.html"));
+    await expect(page.locator("#verdict")).toHaveText("⚠ not linearizable");
+    await expect(page.locator("#failure .sentence")).toHaveText(`Not linearizable: ${summary}`);
+    const about = (await page.locator("#about").textContent())!.replaceAll("\u202f", "");
+    expect(about).toContain(` ${clients} clients, ${events} events`);
+    await viewer
+      .expect(() => {
+        const { run, painter } = app.stage;
+        const involved = run.operations.filter(({ text, client }) =>
+          /^(client2 put|client1 get) color/.test(`${run.nodes[client].name} ${text}`),
+        );
+        return involved.map(({ client, from }) => {
+          const y = painter.layout.byNode.get(client).middle - painter.top;
+          // The left side of the operation's frame.
+          return countPixels([painter.x(from) - 7, y - 4, 4, 8], app.colors.violation, 60) > 0;
+        });
+      })
+      .toEqual([true, true]);
+  }
+  await page.click("#failure >> text=client2 put color = green");
+  await viewer.expectInPanel("put color = green", "took effect");
+});
+
+test("the Key tab of a replayed recording lists the log entries of a key", async ({
+  viewer,
+  page,
+}) => {
+  await viewer.open(resolve(RECORDED, "../replayed.html"));
+  await page.click("#tab-key");
+  await page.click("#panel button >> text=key3");
+  await expect(page.locator("table.key tbody td:nth-child(2)")).toHaveText([/^Put\(key3,.*\)$/]);
 });
 
 test("a short run is summarized with its operations", async ({ viewer }) => {

@@ -21,7 +21,7 @@ pub(crate) fn browser_tests(root: &Path, binary: &Path, arguments: &[&str]) -> R
     let inputs = root.join("target/browser-tests");
     fs::create_dir_all(&inputs)?;
     record_simulation(binary, &inputs)?;
-    record_servers(binary, &inputs.join("trace_output.log"))?;
+    record_servers(binary, &inputs)?;
     let tests = root.join("browser-tests");
     run(&mut npm(&tests, "ci --no-audit --no-fund --loglevel=error"))?;
     run(&mut npm(&tests, "run --silent lint"))?;
@@ -38,8 +38,8 @@ fn record_simulation(binary: &Path, inputs: &Path) -> Result<()> {
     Ok(fs::write(page.with_extension("json"), serde_json::to_vec(&run)?)?)
 }
 
-/// Traces three real servers and a client into `trace`.
-fn record_servers(binary: &Path, trace: &Path) -> Result<()> {
+/// Runs three real servers and a client, and writes their trace and the page of their replay.
+fn record_servers(binary: &Path, inputs: &Path) -> Result<()> {
     let folder = tempfile::tempdir()?;
     let listen = free_address().to_string();
     let mut command = Command::new(binary);
@@ -60,5 +60,8 @@ fn record_servers(binary: &Path, trace: &Path) -> Result<()> {
     output(client.stdin(File::open(&input)?))?;
     cluster.stop()?;
     tracing.stop("INT", WAIT_TIME_MAX)?;
-    Ok(fs::copy(recorded, trace).map(drop)?)
+    let data = cluster.servers.iter().map(|server| folder.path().join(&server.name));
+    let page = inputs.join("replayed.html");
+    output(Command::new(binary).arg("replay").args(data).arg("--html").arg(page))?;
+    Ok(fs::copy(recorded, inputs.join("trace_output.log")).map(drop)?)
 }

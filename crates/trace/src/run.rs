@@ -7,7 +7,7 @@
 //! - events are in chronological order: a cause precedes its event, and times never decrease;
 //! - each node's events are in execution order, so happens-before follows from that order and
 //!   [`Event::cause`] alone. Vector clocks are derived, never stored;
-//! - every referenced node and event exists.
+//! - every referenced node, event and operation exists.
 //!
 //! Limitation: there are no binary values. All content is text, truncated by its producer.
 
@@ -66,6 +66,17 @@ pub struct Run {
     pub violations: Vec<Violation>,
     /// A notice for the viewer that describes what was omitted and why.
     pub truncated: Option<String>,
+    /// The counts that the simulator prints for this run.
+    pub totals: Option<Totals>,
+}
+
+/// The simulator's own counts, which differ from the numbers of recorded nodes and events.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Totals {
+    /// The plan's clients. Any further client node belongs to the simulator's final check.
+    pub clients: u64,
+    /// The events handled. Each is recorded as zero or more [`Event`]s.
+    pub events: u64,
 }
 
 /// The time base of a run.
@@ -327,6 +338,12 @@ pub struct Violation {
     pub check: Arc<str>,
     /// A description of the violation.
     pub text: Arc<str>,
+    /// One plain sentence, if there is a simpler description than `text`.
+    #[serde(default)]
+    pub summary: Option<Arc<str>>,
+    /// The operations that demonstrate the violation, as indexes into [`Run::operations`].
+    #[serde(default)]
+    pub operations: Vec<usize>,
 }
 
 impl Run {
@@ -346,6 +363,7 @@ impl Run {
             operations: Vec::new(),
             violations: Vec::new(),
             truncated: None,
+            totals: None,
         }
     }
 
@@ -389,6 +407,15 @@ impl Run {
         let id = u32::try_from(self.events.len()).expect("a run has fewer than 2^32 events");
         self.events.push(event);
         EventId(id)
+    }
+}
+
+impl Violation {
+    /// Creates a violation that refers to no event, node or operation.
+    #[must_use]
+    pub fn new(at: u64, check: impl Into<Arc<str>>, text: impl Into<Arc<str>>) -> Self {
+        let (check, text, nodes, operations) = (check.into(), text.into(), Vec::new(), Vec::new());
+        Self { at, event: None, nodes, check, text, summary: None, operations }
     }
 }
 

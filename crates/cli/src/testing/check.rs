@@ -1,13 +1,15 @@
 //! `kvraft check`: checks a recorded history for linearizability.
 
-pub(crate) mod explain;
-
 use std::{path::PathBuf, process::ExitCode, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use kvraft_input::Limit;
-use kvraft_sim::{History, Searched, history::OpName, judge};
+use kvraft_sim::{
+    History, Searched,
+    history::{OpName, explain},
+    judge,
+};
 
 use crate::common::{connection::parse_duration, exit_codes::EXIT_VIOLATION};
 
@@ -56,7 +58,7 @@ pub(crate) fn run(args: &CheckArgs) -> Result<ExitCode> {
         "{} operations, {} of them known to have taken effect",
         judgement.operation_count, judgement.known_count
     );
-    let explained = judgement.is_violated().then(|| explain::explain(&history)).flatten();
+    let explained = judgement.is_violated().then(|| explain(&history)).flatten().map(|it| it.text);
     if let Some(text) = &explained {
         println!("VIOLATION: {text}");
     }

@@ -19,11 +19,13 @@ use std::{
 
 use clap::Args;
 use kvraft_sim::{
-    Check, Choices, FaultChoice, FaultKind, PlanRun, Profile, Report, Scenario, run_plan,
+    Check, Choices, FaultChoice, FaultKind, PlanRun, Profile, Report, Scenario, history::explain,
+    run_plan,
 };
 use serde_json::{Value, json};
 
-use crate::{common::exit_codes::exit_code, testing::check::explain::explain};
+use crate::common::exit_codes::exit_code;
+use example::Example;
 use plan_files::Origin;
 use threads::Threads;
 
@@ -56,7 +58,8 @@ const LAST_EVENT_COUNT: usize = 60;
         kvraft sim --plan run.plan         run that plan\n  \
         kvraft sim --seed 42 --shrink      the smallest run that breaks the same rule\n  \
         kvraft sim --ui                    a live page on which you inject faults\n  \
-        kvraft sim --example               a page of a failure: two leaders in one term\n\n\
+        kvraft sim --example               a page of a failure: two leaders in one term\n  \
+        kvraft sim --example stale-read --shrink   a failing run, and its smallest form\n\n\
         During a sweep on a terminal, t and Enter print its status, and Ctrl-C stops it and\n\
         prints the results so far.\n\n\
         Exit codes: 0 clean, 100 a rule was broken, 101 two runs of one seed differed,\n\
@@ -168,9 +171,15 @@ pub(crate) struct SimArgs {
         requires = "ui"
     )]
     ui_port: u16,
-    /// Write a page that shows a bundled example failure
-    #[arg(long, conflicts_with_all = ["seed", "seeds", "plan", "ui", "shrink", "json", "trace"])]
-    example: bool,
+    /// Show a bundled example failure [default: two-leaders]
+    #[arg(
+        long,
+        value_name = "NAME",
+        num_args = 0..=1,
+        default_missing_value = "two-leaders",
+        conflicts_with_all = ["seed", "seeds", "plan", "ui"]
+    )]
+    example: Option<Example>,
     /// Stop a sweep after this many seeds have violated a rule
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..))]
     max_fail: u64,
@@ -254,6 +263,11 @@ fn scenario_of(args: &SimArgs) -> Result<(Scenario, Origin), String> {
         scenario.config.trace_line_count = trace_line_count;
         return Ok((scenario, Origin::File(path.clone())));
     }
+    if args.example == Some(Example::StaleRead) {
+        let mut scenario = example::stale_read(args.json)?;
+        scenario.config.trace_line_count = trace_line_count;
+        return Ok((scenario, Origin::Example("stale-read")));
+    }
     if args.is_calm() {
         let (seed, servers) = (args.seed.unwrap_or(1), args.servers.unwrap_or(3));
         let command = format!("kvraft sim --seed {seed} -n {servers}");
@@ -266,7 +280,14 @@ fn scenario_of(args: &SimArgs) -> Result<(Scenario, Origin), String> {
 }
 
 fn run_one_scenario(args: &SimArgs) -> Result<ExitCode, String> {
-    if args.example {
+    if args.example == Some(Example::TwoLeaders) {
+        if args.shrink || args.json || args.trace {
+            return Err(
+                "the example two-leaders is a recording, and cannot be run with --shrink, \
+                        --json or --trace; use --example stale-read"
+                    .to_owned(),
+            );
+        }
         return example::write(args.html.as_deref());
     }
     let (scenario, origin) = scenario_of(args)?;
@@ -448,8 +469,8 @@ fn print_violation(replay: &str, report: &Report, with_events: bool) {
     match violation.check {
         Check::NoPanic => panics::print(),
         Check::Linearizable | Check::LinearizableSearch | Check::ExactlyOnce => {
-            if let Some(text) = explain(&report.history) {
-                println!("summary:  {text}");
+            if let Some(explanation) = explain(&report.history) {
+                println!("summary:  {}", explanation.text);
             }
         }
         _ => {}

@@ -113,6 +113,29 @@ fn example_is_written_as_html() {
     assert!(fs::read_to_string(&page).unwrap().contains("Two leaders in one term"));
 }
 
+/// The tutorial's command. The bundled plan has 14 operations and faults, and needs at most 6.
+#[test]
+fn stale_read_example_shrinks() {
+    let out = file("stale-read");
+    let output =
+        run(&["sim", "--example", "stale-read", "--shrink", "--out", out.to_str().unwrap()]);
+    assert_eq!(output.status.code(), Some(100), "{output:?}");
+    let read = |name: &str| fs::read_to_string(out.join(name)).unwrap();
+    let shrunk: kvraft_sim::Scenario = read("run.plan").parse().unwrap();
+    assert!(shrunk.plan.len() <= 6, "{shrunk}");
+
+    let page = kvraft_trace::run::runs_of(&read("run.html")).unwrap().remove(0);
+    let violation = &page.violations[0];
+    let summary = violation.summary.as_deref().unwrap();
+    assert!(stdout(&output).contains(&format!("summary:  {summary}\n")), "{output:?}");
+    let involved = violation.operations.iter().map(|index| &*page.operations[*index].text);
+    assert_eq!(involved.collect::<Vec<_>>(), ["put color = green", "get color"]);
+
+    let recording = run(&["sim", "--example", "--shrink"]);
+    assert_eq!(recording.status.code(), Some(2));
+    assert!(String::from_utf8_lossy(&recording.stderr).contains("use --example stale-read"));
+}
+
 /// The example history in the simulation guide must pass, because users copy it as a template.
 #[test]
 fn the_documented_history_is_linearizable() {

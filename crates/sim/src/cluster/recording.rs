@@ -20,7 +20,9 @@ use std::{collections::BTreeMap, sync::Arc};
 use kvraft_base::{Index, Instant, MemberId, Position};
 use kvraft_raft::Status;
 use kvraft_replica::{Frame, LaneOutput, Outcome};
-use kvraft_trace::run::{Change, Clock, Event, EventId, Fate, Node, NodeId, NodeKind, Power, Run};
+use kvraft_trace::run::{
+    Change, Clock, Event, EventId, Fate, Node, NodeId, NodeKind, Power, Run, Totals,
+};
 
 use self::{
     bands::Bands,
@@ -357,6 +359,8 @@ impl Recording {
         let now = world.now.0;
         self.run.title = format!("seed {seed}");
         self.run.seed = Some(seed);
+        let clients = world.plan.clients().len() as u64;
+        self.run.totals = Some(Totals { clients, events: world.event_count });
         self.bands.close_all(now, &mut self.run.bands);
         self.run.operations = operations::of(world, &self.nodes, &self.committed_at);
         if let Some(violation) = violation {

@@ -145,9 +145,7 @@ impl Recording {
         self.run.title = format!("seed {seed}");
         self.run.seed = Some(seed);
         if let Some(BrokenRule { check, detail }) = broken {
-            let (check, text) = (check.as_str().into(), detail.as_str().into());
-            let violation = Violation { at: now.0, event: None, nodes: Vec::new(), check, text };
-            self.run.violations.push(violation);
+            self.run.violations.push(Violation::new(now.0, check.as_str(), detail.as_str()));
         }
         if self.omitted_count > 0 {
             let omitted_count = self.omitted_count;

@@ -269,12 +269,11 @@ impl<'h, 'a> Converter<'h, 'a> {
                 let events: Vec<_> = events.collect();
                 let shows = events.iter().max().copied();
                 let nodes = events.iter().map(|event| run.events[event.0 as usize].node);
+                let at = shows.map_or(0, |event| run.events[event.0 as usize].at);
                 run.violations.push(Violation {
-                    at: shows.map_or(0, |event| run.events[event.0 as usize].at),
                     event: shows,
                     nodes: nodes.collect(),
-                    check: rule.name.into(),
-                    text: finding.what.into(),
+                    ..Violation::new(at, rule.name, finding.what)
                 });
             }
         }

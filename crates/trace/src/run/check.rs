@@ -31,6 +31,12 @@ pub enum RunError {
         /// The event's id.
         event: EventId,
     },
+    /// A referenced operation does not exist.
+    #[error("a violation refers to unknown operation {operation}")]
+    UnknownOperation {
+        /// The operation's index.
+        operation: usize,
+    },
     /// An interval ends before it begins.
     #[error("{place} {number} ends before it begins")]
     EndsBeforeItBegins {
@@ -66,6 +72,10 @@ impl Run {
                 && self.events.len() <= event.0 as usize
             {
                 return Err(RunError::UnknownEvent { event });
+            }
+            let is_unknown = |operation: &&usize| **operation >= self.operations.len();
+            if let Some(&operation) = violation.operations.iter().find(is_unknown) {
+                return Err(RunError::UnknownOperation { operation });
             }
         }
         Ok(())

@@ -152,6 +152,7 @@ impl<'a> Decoder<'a> {
             operations: operations.map(|_| self.operation()).collect::<Decoded<_>>()?,
             violations: header.violations,
             truncated: header.truncated,
+            totals: header.totals,
         })
     }
 

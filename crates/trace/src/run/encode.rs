@@ -72,6 +72,7 @@ impl Run {
             origin: self.origin_ms,
             nodes: self.nodes.clone(),
             truncated: self.truncated.clone(),
+            totals: self.totals,
             shapes: encoder.shapes_in_order(),
             violations: violations
                 .map(|violation| Violation { at: violation.at.min(NUMBER_MAX), ..violation })

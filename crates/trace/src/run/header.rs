@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Clock, Node, Violation};
+use super::{Clock, Node, Totals, Violation};
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct Header {
@@ -15,6 +15,8 @@ pub(super) struct Header {
     pub(super) origin: Option<u64>,
     pub(super) nodes: Vec<Node>,
     pub(super) truncated: Option<String>,
+    #[serde(default)]
+    pub(super) totals: Option<Totals>,
     pub(super) shapes: Vec<Shape>,
     pub(super) violations: Vec<Violation>,
     pub(super) columns: Vec<ColumnSize>,

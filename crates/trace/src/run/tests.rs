@@ -88,9 +88,14 @@ fn full() -> Run {
             point: to.map(|at| Point { at, index: 4 }),
         });
     }
-    let (check, detail) = (text("one-leader-per-term"), text("</script>"));
-    let nodes = vec![server];
-    run.violations.push(Violation { at: 9, event: cause, nodes, check, text: detail });
+    run.violations.push(Violation {
+        event: cause,
+        nodes: vec![server],
+        summary: Some(text("a stale read")),
+        operations: vec![1],
+        ..Violation::new(9, "linearizable", "</script>")
+    });
+    run.totals = Some(Totals { clients: 1, events: 7 });
     run
 }
 

@@ -1,10 +1,12 @@
 //! `kvraft sim --example`: shows a bundled example failure.
 //!
-//! The failure only occurs in a build with a deliberately planted bug, so it is embedded as a
+//! `two-leaders` only occurs in a build with a deliberately planted bug, so it is embedded as a
 //! recording. `cargo xtask example` creates the recording from `example/two-leaders.plan`.
+//! `stale-read` breaks an assumption instead, so every build can run and shrink it.
 
 use std::{path::Path, process::ExitCode};
 
+use kvraft_sim::Scenario;
 use kvraft_trace::run::Run;
 
 use super::plan_files;
@@ -13,6 +15,27 @@ const RUN: &[u8] = include_bytes!("example/two-leaders.run");
 
 const PAGE: &str = "two-leaders.html";
 
+const STALE_READ: &str = include_str!("example/stale-read.plan");
+
+/// A bundled example failure.
+#[derive(clap::ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Example {
+    /// Write the page of a recorded run, in which a planted bug elects two leaders in one term
+    TwoLeaders,
+    /// Run a plan in which a slow clock causes a stale read; it works with --html and --shrink
+    StaleRead,
+}
+
+/// Parses the plan of the stale read and, unless `is_quiet`, prints its opening comment.
+pub(super) fn stale_read(is_quiet: bool) -> Result<Scenario, String> {
+    if !is_quiet {
+        let lines: Vec<_> = STALE_READ.lines().map_while(|line| line.strip_prefix("# ")).collect();
+        println!("{}\n", lines.join("\n"));
+    }
+    STALE_READ.parse().map_err(|error| format!("the example cannot be read: {error}"))
+}
+
+/// Writes the page of the two leaders.
 pub(super) fn write(path: Option<&Path>) -> Result<ExitCode, String> {
     let path = path.unwrap_or_else(|| Path::new(PAGE));
     let run = Run::decode(RUN).map_err(|error| format!("the example cannot be read: {error}"))?;
@@ -29,10 +52,21 @@ mod tests {
 
     use kvraft_trace::run::{Change, Role};
 
-    use super::{RUN, Run};
+    use super::{RUN, Run, Scenario, stale_read};
 
     /// Size limit for the recording, because it is embedded in every binary.
     const SIZE_BYTES_MAX: usize = 64 * 1024;
+
+    /// The plan chooses its leader, so the failure must survive any change in what a seed does.
+    #[test]
+    fn stale_read_occurs_with_any_seed() {
+        for seed in 0..4 {
+            let scenario = Scenario { seed, ..stale_read(true).unwrap() };
+            let report = kvraft_sim::run_scenario(scenario, &|| true);
+            let check = report.violation.map(|violation| violation.check.name());
+            assert_eq!(check, Some("linearizable"), "seed {seed}");
+        }
+    }
 
     #[test]
     fn two_servers_lead_in_one_term() {

@@ -16,6 +16,8 @@ pub(super) enum Origin {
     Drawn(String),
     /// Read from this plan file.
     File(PathBuf),
+    /// The bundled example with this name.
+    Example(&'static str),
 }
 
 impl Origin {
@@ -24,6 +26,7 @@ impl Origin {
         match self {
             Self::Drawn(command) => command.clone(),
             Self::File(path) => format!("kvraft sim --plan {}", path.display()),
+            Self::Example(name) => format!("kvraft sim --example {name}"),
         }
     }
 }
@@ -109,8 +112,10 @@ pub(super) fn write(path: &Path, scenario: &Scenario, origin: &Origin) -> Result
 pub(super) fn labelled(recorded: Option<Run>, origin: &Origin) -> Result<Run, String> {
     let mut recorded =
         recorded.ok_or("the simulated cluster could not be set up, so no run was recorded")?;
-    if let Origin::File(path) = origin {
-        recorded.title = path.display().to_string();
+    match origin {
+        Origin::File(path) => recorded.title = path.display().to_string(),
+        Origin::Example(name) => recorded.title = format!("example {name}"),
+        Origin::Drawn(_) => {}
     }
     recorded.command = origin.replay();
     recorded.version = format!("kvraft {}", env!("CARGO_PKG_VERSION"));

@@ -1,9 +1,8 @@
 //! Selects where the viewer opens for a violation: at the event that caused it, or at the
 //! operations that the final verdict blames.
 
-use kvraft_base::Instant;
-use kvraft_history::{HistoryEvent, OpName};
-use kvraft_trace::run::{EventId, NodeId, Violation as Broken};
+use kvraft_history::{OpName, explain};
+use kvraft_trace::run::{EventId, Operation, Violation as Broken};
 
 use super::Recording;
 use crate::{
@@ -15,18 +14,36 @@ use crate::{
 };
 
 impl Recording {
-    pub(super) fn broken(&mut self, world: &World, violation: &Violation) -> Broken {
-        let (check, text) = (violation.check.name().into(), violation.detail.as_str().into());
-        let blamed = &world.evidence.blamed;
-        if let Some(at) = end_of(world.evidence.history.events(), blamed) {
-            let mut nodes: Vec<NodeId> =
-                blamed.iter().map(|name| self.node(Endpoint::Client(name.client))).collect();
-            nodes.dedup();
-            return Broken { at: at.0, event: None, nodes, check, text };
+    /// Converts a violation. The run's operations must have been recorded before.
+    pub(super) fn broken(&self, world: &World, violation: &Violation) -> Broken {
+        let mut broken = Broken::new(world.now.0, violation.check.name(), &*violation.detail);
+        let mut names = world.evidence.blamed.clone();
+        let is_about_order = matches!(
+            violation.check,
+            Check::Linearizable | Check::LinearizableSearch | Check::ExactlyOnce
+        );
+        if is_about_order && let Some(explanation) = explain(&world.evidence.history) {
+            broken.summary = Some(explanation.text.into());
+            names.extend(explanation.operations);
         }
-        let event = self.last_event().filter(|_| violation.check != Check::RunEnds);
-        let nodes = event.map(|id| self.event(id).node).into_iter().collect();
-        Broken { at: world.now.0, event, nodes, check, text }
+        let is_involved = |(_, operation): &(usize, &Operation)| {
+            names.iter().any(|OpName { client, op }| {
+                *op == operation.number
+                    && self.nodes.get(&Endpoint::Client(*client)) == Some(&operation.client)
+            })
+        };
+        let mut involved: Vec<_> =
+            self.run.operations.iter().enumerate().filter(is_involved).collect();
+        involved.sort_by_key(|(_, operation)| operation.to.unwrap_or(operation.from));
+        if let Some((_, last)) = involved.last() {
+            broken.at = last.to.unwrap_or(last.from);
+            broken.nodes = vec![last.client];
+            broken.operations = involved.iter().map(|(index, _)| *index).collect();
+            return broken;
+        }
+        broken.event = self.last_event().filter(|_| violation.check != Check::RunEnds);
+        broken.nodes.extend(broken.event.map(|id| self.run.events[id.0 as usize].node));
+        broken
     }
 
     /// The last event recorded in the current simulation step. `None` during the checks at the end
@@ -38,16 +55,4 @@ impl Recording {
         let place = self.step + shows.or_else(|| step.len().checked_sub(1))?;
         Some(EventId(u32::try_from(place).expect("the event count is bounded")))
     }
-}
-
-/// The latest completion time of these operations, using the invocation time for those that never
-/// completed.
-fn end_of(events: &[HistoryEvent], names: &[OpName]) -> Option<Instant> {
-    let at = |event: &HistoryEvent| match event {
-        HistoryEvent::Invoked { at, name, .. } | HistoryEvent::Completed { at, name, .. } => {
-            names.contains(name).then_some(*at)
-        }
-        HistoryEvent::Placed { .. } => None,
-    };
-    events.iter().filter_map(at).max()
 }

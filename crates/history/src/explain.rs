@@ -5,13 +5,21 @@
 //! Most violations include such a read. Only the linearizability search finds the others.
 
 use bytes::Bytes;
-use kvraft_sim::{
-    Call, History,
-    history::{Action, Answer, Operation, StoreOp},
-};
+
+use crate::{Action, Answer, Call, History, OpName, Operation, StoreOp};
+
+/// A read that contradicts the acknowledged writes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Explanation {
+    /// One plain sentence.
+    pub text: String,
+    /// The read, preceded by the write that it missed, if any.
+    pub operations: Vec<OpName>,
+}
 
 /// A write that may have taken effect.
 struct Write<'a> {
+    name: OpName,
     key: &'a Bytes,
     /// `None` for a deletion.
     value: Option<&'a Bytes>,
@@ -24,7 +32,8 @@ struct Write<'a> {
 
 /// Describes the first read that contradicts the acknowledged writes. `None` if no single read
 /// does.
-pub(crate) fn explain(history: &History) -> Option<String> {
+#[must_use]
+pub fn explain(history: &History) -> Option<Explanation> {
     let calls = history.calls();
     let writes: Vec<Write<'_>> = calls.iter().flat_map(writes_of).collect();
     // Give up if there is a range deletion: it could explain why any key is missing.
@@ -35,7 +44,7 @@ pub(crate) fn explain(history: &History) -> Option<String> {
     calls.iter().find_map(|call| contradiction(call, &writes))
 }
 
-fn contradiction(call: &Call<StoreOp>, writes: &[Write<'_>]) -> Option<String> {
+fn contradiction(call: &Call<StoreOp>, writes: &[Write<'_>]) -> Option<Explanation> {
     let Operation::One(Action::Range { key, end: None }) = &call.op.operation else { return None };
     let Some(Answer::Range(shown)) = call.op.seen.as_ref()?.answers.first() else { return None };
     let seen = shown.first().map(|shown| &shown.value);
@@ -44,7 +53,8 @@ fn contradiction(call: &Call<StoreOp>, writes: &[Write<'_>]) -> Option<String> {
     let read = format!("client {client} read {}", describe_pair(key, seen));
     let wrote_seen_value = |write: &&Write<'_>| write.value == seen;
     if seen.is_some() && !of_key().any(|write| wrote_seen_value(&write)) {
-        return Some(format!("{read}, which no client had written"));
+        let text = format!("{read}, which no client had written");
+        return Some(Explanation { text, operations: vec![call.op.name] });
     }
     // The write `newer` proves that the read is stale if `newer` finished before the read began,
     // and every write of the returned value either finished before `newer` began or began after the
@@ -65,7 +75,8 @@ fn contradiction(call: &Call<StoreOp>, writes: &[Write<'_>]) -> Option<String> {
         Some(_) => format!("{} had been acknowledged", describe_pair(key, newer.value)),
         None => format!("the deletion of {} had been acknowledged", text_of(key)),
     };
-    Some(format!("{read}, although {what} before"))
+    let text = format!("{read}, although {what} before");
+    Some(Explanation { text, operations: vec![newer.name, call.op.name] })
 }
 
 fn describe_pair(key: &Bytes, value: Option<&Bytes>) -> String {
@@ -81,29 +92,28 @@ fn text_of(bytes: &Bytes) -> String {
 
 fn writes_of(call: &Call<StoreOp>) -> impl Iterator<Item = Write<'_>> {
     let is_single = matches!(call.op.operation, Operation::One(_));
-    let (called, returned) = (call.called, call.returned);
+    let (name, called, returned) = (call.op.name, call.called, call.returned);
     call.op.operation.actions().filter_map(move |action| {
         let (key, value) = match action {
             Action::Put { key, value } => (key, Some(value)),
             Action::Delete { key, .. } => (key, None),
             Action::Range { .. } => return None,
         };
-        Some(Write { key, value, called, returned, is_single })
+        Some(Write { name, key, value, called, returned, is_single })
     })
 }
 
 #[cfg(test)]
 mod tests {
-    use kvraft_sim::History;
-
-    use super::explain;
+    use super::{History, explain};
 
     const PUT: &str = r#"{"at":1,"client":1,"op":1,"invoke":{"put":{"key":"a","value":"1"}}}
 {"at":2,"client":1,"op":1,"ok":{"revision":2,"answers":["put"]}}
 "#;
 
     fn explained(rest: &str) -> Option<String> {
-        explain(&History::from_jsonl(&format!("{PUT}{rest}")).expect("the history is valid"))
+        let history = History::from_jsonl(&format!("{PUT}{rest}")).expect("the history is valid");
+        explain(&history).map(|explanation| explanation.text)
     }
 
     fn read(answer: &str) -> String {
