@@ -62,7 +62,7 @@ export function violationPart({ check, text, summary }) {
   return make("div", { class: "violation" },
     make("strong", {}, failureName(check)), make("p", {}, summary ?? text),
     hint(`Rule “${check}”${RULES[check] ? `: ${RULES[check]}` : ""}`),
-    summary ? make("details", {}, make("summary", { class: "hint" }, "Checker's report"), hint(text)) : null);
+    summary ? make("details", {}, make("summary", { class: "hint" }, "Full report"), hint(text)) : null);
 }
 
 /** An operation and its result, as in "get a: a=1". */

@@ -117,4 +117,4 @@ const FAILURES = new Map([
   ["token-was-sent", "received but never sent"],
 ]);
 
-export const failureName = (check) => FAILURES.get(check) ?? `${check} violated`;
+export const failureName = (check) => FAILURES.get(check) ?? `failed check ${check}`;

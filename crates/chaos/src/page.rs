@@ -30,16 +30,18 @@ impl Report {
         self.add_bands(&mut run, &servers);
         let end = nanos(self.elapsed);
         run.add_event(Event::new(end, world, "End"));
-        let violations = self.violations.iter().map(|it| (end, it.check, it.detail.clone()));
+        let violations =
+            self.violations.iter().map(|it| run::Violation::new(end, it.check, &*it.detail));
         let findings = self.findings.iter().map(|it| {
             let doubt = if it.is_proven { "" } else { "Suspicious: " };
             let text = format!("{doubt}{}\n{}\n{}", it.summary, it.requests.join("\n"), it.fix);
-            (nanos(it.at).min(end), it.mistake, text)
+            let summary = Some(format!("{doubt}{}", it.summary).into());
+            run::Violation {
+                summary,
+                ..run::Violation::new(nanos(it.at).min(end), it.mistake, text)
+            }
         });
-        for (at, check, text) in violations.chain(findings) {
-            let (check, text) = (check.into(), text.into());
-            run.violations.push(run::Violation { at, event: None, nodes: Vec::new(), check, text });
-        }
+        run.violations.extend(violations.chain(findings));
         run::page(&[&run])
     }
 
