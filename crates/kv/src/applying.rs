@@ -18,6 +18,7 @@ use crate::{
     command::{Command, Header, Origin, SessionOp},
     damage::undecodable,
     kv::{Applied, Kv, Summary},
+    quotas::QuotaChange,
     removed::CompactedRecords,
     request::{CompactRequest, Request, RequestOp},
     request_error::RequestError,
@@ -60,6 +61,7 @@ enum Work {
     Txn(TxnExecution),
     Compact(Compaction),
     Revoke(Revocation, Response),
+    Quota(QuotaChange),
     Finished(Outcome),
 }
 
@@ -127,6 +129,7 @@ impl Kv {
                 let done = revoking.advance(self, entry.index, budget);
                 done.map(|revision| Ok(response.at(revision)))
             }
+            Work::Quota(change) => change.advance(self, entry.index, budget),
         };
         let Some(result) = result else {
             self.applying = Some(applying);
@@ -149,7 +152,7 @@ impl Kv {
     pub(crate) fn compacting(&self) -> Option<i64> {
         match &self.applying.as_ref()?.work {
             Work::Compact(compacting) => Some(compacting.revision),
-            Work::Txn(_) | Work::Revoke(..) | Work::Finished(_) => None,
+            Work::Txn(_) | Work::Revoke(..) | Work::Quota(_) | Work::Finished(_) => None,
         }
     }
 
@@ -170,6 +173,7 @@ impl Kv {
         let before = self.summary.meta.revision;
         assert!(self.meta.revision - before <= 1, "an entry creates at most one revision");
         self.meta.applied = entry.position();
+        self.quotas.commit(entry.index, &mut self.overlay);
         self.metadata_log.record(entry.index, self.revision(), self.overlay.open_ops());
         self.overlay.seal(self.meta, members);
         self.summary = Summary::of(self.meta, &self.index, &self.sessions, &self.leases);
@@ -243,9 +247,7 @@ impl Kv {
         if let Err(rejected) = checked.and_then(|()| self.alarms.check(&command.request)) {
             return Ok(Work::Finished(Err(rejected)));
         }
-        let at = entry.index;
-        let clock_ms = self.meta.clock_ms;
-        let revision = self.revision();
+        let (at, clock_ms, revision) = (entry.index, self.meta.clock_ms, self.revision());
         let owner = self.auth.status().enabled.then_some(&command.user);
         let result = match command.request {
             Request::Put(put) => {
@@ -298,6 +300,9 @@ impl Kv {
                 limits.store(at, &mut self.overlay);
                 let has_changed = std::mem::replace(&mut self.limits, limits) != limits;
                 Ok(Response::Set { revision, has_changed })
+            }
+            Request::SetQuota { prefix, size_bytes_max } => {
+                return Ok(Work::Quota(QuotaChange::new(prefix, size_bytes_max)));
             }
             Request::SetAlarm { alarm, is_raised } => self
                 .alarms

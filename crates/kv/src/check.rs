@@ -12,6 +12,7 @@ use bytes::Bytes;
 use kvraft_base::{LeaseId, limits};
 
 use crate::{
+    quotas::check_prefix,
     request::{DeleteRangeRequest, PutRequest, RangeRequest, Request, RequestOp, TxnRequest},
     request_error::RequestError,
     span::Span,
@@ -28,6 +29,7 @@ impl Request {
             Self::Put(put) => put.check(),
             Self::DeleteRange(delete) => delete.check(),
             Self::Txn(txn) => txn.check_within(txn_ops_max),
+            Self::SetQuota { prefix, .. } => check_prefix(prefix),
             Self::Compact(_)
             | Self::OpenSession { .. }
             | Self::CloseSession { .. }

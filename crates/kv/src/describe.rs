@@ -48,6 +48,12 @@ fn describe_request(request: &Request) -> String {
         Request::SetLimits(limits) => format!("SetLimits({limits})"),
         Request::SetAlarm { alarm, is_raised: true } => format!("RaiseAlarm({alarm})"),
         Request::SetAlarm { alarm, is_raised: false } => format!("DisarmAlarm({alarm})"),
+        Request::SetQuota { prefix, size_bytes_max: Some(size) } => {
+            format!("SetQuota({},{size})", Escaped(prefix))
+        }
+        Request::SetQuota { prefix, size_bytes_max: None } => {
+            format!("RemoveQuota({})", Escaped(prefix))
+        }
     }
 }
 

@@ -42,6 +42,7 @@ impl Footprint {
             | Request::Auth(_)
             | Request::SetLimits(_)
             | Request::SetAlarm { .. }
+            | Request::SetQuota { .. }
             | Request::RaiseVersion { .. } => Self::Stays,
         }
     }

@@ -75,6 +75,13 @@ impl KeyValue {
     }
 }
 
+/// The bytes that a value of this size adds to a record.
+pub(crate) fn value_field_size(size_bytes: usize) -> usize {
+    let Some(top_bit) = size_bytes.checked_ilog2() else { return 0 };
+    let length_size = top_bit as usize / 7 + 1;
+    1 + length_size + size_bytes
+}
+
 /// Appends a tombstone record. As in etcd, it contains only the key.
 pub(crate) fn encode_tombstone(key: &[u8], writer: &mut Writer) {
     put_bytes(writer, FIELD_KEY, key);

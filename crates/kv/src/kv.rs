@@ -15,6 +15,7 @@ use crate::{
     metadata::MetadataLog,
     overlay::Overlay,
     pending_checkpoint::PendingCheckpoint,
+    quotas::Quotas,
     removed::{CompactedRecords, PinSource},
     request_error::RequestError,
     response::Response,
@@ -55,6 +56,9 @@ pub struct Kv {
     pub(crate) pins: PinSource,
     #[serde(skip)]
     pub(crate) metadata_log: MetadataLog,
+    /// Serialized separately, so that older flight recordings stay readable.
+    #[serde(skip)]
+    pub(crate) quotas: Quotas,
 }
 
 /// A summary of the state. It is taken between entries, so a partially applied entry is never
@@ -147,6 +151,7 @@ impl Kv {
             removed: Vec::new(),
             pins: PinSource::default(),
             metadata_log: MetadataLog::default(),
+            quotas: Quotas::default(),
         }
     }
 
@@ -301,7 +306,7 @@ impl Kv {
             leader_clock.term.0,
             leader_clock.time_ms,
             u64::from(members),
-            index.digest,
+            index.digest ^ self.quotas.digest(),
             sessions.digest,
             // Auth, limits and alarms are never partially applied, so their digests need no copy in
             // `Summary`.

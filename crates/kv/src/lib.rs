@@ -16,7 +16,7 @@
 //!   crate bound the sessions;
 //! - permissions are checked at apply time, against the state at that entry.
 //!
-//! Quotas and free disk space are local to a member, and are checked before a proposal.
+//! The table's quota and free disk space are local to a member, and are checked before a proposal.
 
 mod alarms;
 mod applying;
@@ -43,6 +43,7 @@ mod meta;
 mod metadata;
 mod overlay;
 mod pending_checkpoint;
+mod quotas;
 mod range_cursor;
 mod read_cursor;
 mod redact;
@@ -87,6 +88,7 @@ pub use limits::RequestLimits;
 pub use meta::META_STATE;
 pub use metadata::{Metadata, MetadataChange, MetadataContent, MetadataEdit, MetadataUpdate};
 pub use pending_checkpoint::PendingCheckpoint;
+pub use quotas::{QUOTA_COUNT_MAX, QUOTA_PREFIX_SIZE_BYTES_MAX, Quota, Quotas};
 pub use range_cursor::PART_SIZE_BYTES;
 pub use read_cursor::{ANSWER_SIZE_BYTES_MAX, ReadCursor};
 pub use redact::Redaction;

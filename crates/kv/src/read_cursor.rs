@@ -102,6 +102,7 @@ impl ReadCursor {
             Query::Range(range) | Query::RangePage(range) => range.range_end.is_empty(),
             Query::Lease { .. }
             | Query::Leases
+            | Query::Quotas
             | Query::Metadata { .. }
             | Query::Auth(_)
             | Query::CheckAccess(_) => true,
@@ -164,6 +165,7 @@ impl Query {
             | Self::Hash
             | Self::Lease { .. }
             | Self::Leases
+            | Self::Quotas
             | Self::Metadata { .. }
             | Self::Auth(_)
             | Self::CheckAccess(_) => 0,
@@ -338,6 +340,10 @@ impl Kv {
                 keys: self.leases.keys(*lease).cloned().collect(),
             })),
             Query::Metadata { after } => Some(Answer::Metadata(self.metadata_update(*after))),
+            Query::Quotas => {
+                let quotas = self.quotas.iter().map(|(prefix, quota)| (prefix.clone(), quota));
+                Some(Answer::Quotas(quotas.collect()))
+            }
             Query::Leases => {
                 let leases = self.leases.all().map(|(lease, _)| lease).collect();
                 Some(Answer::Leases { revision, leases })
@@ -384,6 +390,7 @@ impl Kv {
             Query::Hash => (None, Current::Hash(HashCursor::of_all_records())),
             Query::Lease { .. }
             | Query::Leases
+            | Query::Quotas
             | Query::Metadata { .. }
             | Query::Auth(_)
             | Query::CheckAccess(_) => {

@@ -51,6 +51,7 @@ impl Redaction {
             }
             Request::DeleteRange(delete) => self.span(&mut delete.key, &mut delete.range_end),
             Request::Txn(txn) => self.txn(txn),
+            Request::SetQuota { prefix, .. } => self.key(prefix),
             Request::Auth(request) => request.texts_mut().into_iter().for_each(blank),
             Request::Compact(_)
             | Request::OpenSession { .. }
@@ -85,6 +86,7 @@ impl Redaction {
             | Query::Hash
             | Query::Lease { .. }
             | Query::Leases
+            | Query::Quotas
             | Query::Metadata { .. }
             | Query::CheckAccess(Action::Any | Action::Admin | Action::KeepAlive { .. }) => {}
         }

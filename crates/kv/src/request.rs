@@ -14,7 +14,7 @@ use crate::{
     deferred::PairBatch,
     limits::RequestLimits,
     request_error::RequestError,
-    version::{VERSION_AUTH, VERSION_FIRST, VERSION_LEASES, VERSION_LIMITS},
+    version::{VERSION_AUTH, VERSION_FIRST, VERSION_LEASES, VERSION_LIMITS, VERSION_STORAGE},
 };
 
 /// The sort order of a range. The numbers match etcd's.
@@ -317,6 +317,13 @@ pub enum Request {
         /// Its new state.
         is_raised: bool,
     },
+    /// Set or remove the storage quota of a key prefix.
+    SetQuota {
+        /// The prefix.
+        prefix: Bytes,
+        /// The limit on the live records under the prefix. `None` removes the quota.
+        size_bytes_max: Option<u64>,
+    },
 }
 
 impl Request {
@@ -328,6 +335,7 @@ impl Request {
             }
             Self::Auth(_) => VERSION_AUTH,
             Self::SetLimits(_) | Self::SetAlarm { .. } => VERSION_LIMITS,
+            Self::SetQuota { .. } => VERSION_STORAGE,
             Self::Put(_)
             | Self::DeleteRange(_)
             | Self::Txn(_)
@@ -365,6 +373,8 @@ pub enum Query {
     },
     /// List all leases.
     Leases,
+    /// List all storage quotas.
+    Quotas,
     /// Changes of users, roles and leases, for a continuous backup.
     Metadata {
         /// The log index returned by the previous metadata query. 0 requests all metadata.

@@ -36,6 +36,7 @@ impl Request {
             Self::Auth(_) => KIND_AUTH,
             Self::SetLimits(_) => KIND_SET_LIMITS,
             Self::SetAlarm { .. } => KIND_SET_ALARM,
+            Self::SetQuota { .. } => KIND_SET_QUOTA,
         }
     }
 
@@ -58,6 +59,10 @@ impl Request {
             Self::Auth(request) => request.encode(writer),
             Self::SetLimits(limits) => limits.encode(writer),
             Self::SetAlarm { alarm, is_raised } => alarm.encode(writer.bool(*is_raised)),
+            Self::SetQuota { prefix, size_bytes_max } => {
+                writer.bytes(prefix).bool(size_bytes_max.is_some());
+                size_bytes_max.iter().for_each(|size| _ = writer.u64(*size));
+            }
         }
     }
 
@@ -90,6 +95,13 @@ impl Request {
                 is_raised: reader.bool("alarm state")?,
                 alarm: Alarm::decode(reader)?,
             },
+            KIND_SET_QUOTA => Self::SetQuota {
+                prefix: reader.bytes("quota prefix")?,
+                size_bytes_max: reader
+                    .bool("has quota")?
+                    .then(|| reader.u64("quota"))
+                    .transpose()?,
+            },
             other => return Err(unknown("command kind", other)),
         })
     }
@@ -105,6 +117,7 @@ impl Query {
             Self::Hash => _ = writer.u8(4),
             Self::Lease { lease } => _ = writer.u8(5).i64(lease.0),
             Self::Leases => _ = writer.u8(6),
+            Self::Quotas => _ = writer.u8(30),
             Self::Metadata { after } => _ = writer.u8(21).u64(after.0),
             Self::RangePage(range) => range.encode(writer.u8(7)),
             // Only the tag is encoded: a replayed recording never reads the table, so it does not
@@ -141,6 +154,7 @@ impl Query {
             4 => Self::Hash,
             5 => Self::Lease { lease: decode_lease(reader)? },
             6 => Self::Leases,
+            30 => Self::Quotas,
             21 => Self::Metadata { after: Index(reader.u64("metadata cursor")?) },
             7 => Self::RangePage(RangeRequest::decode(reader)?),
             QUERY_PAIRS => Self::Pairs(PairBatch::default()),
@@ -371,6 +385,7 @@ pub(crate) const KIND_TEND_LEASES: u8 = 11;
 const KIND_AUTH: u8 = 12;
 pub(crate) const KIND_SET_LIMITS: u8 = 13;
 const KIND_SET_ALARM: u8 = 14;
+const KIND_SET_QUOTA: u8 = 15;
 
 const QUERY_AS: u8 = 10;
 const QUERY_PAIRS: u8 = 20;

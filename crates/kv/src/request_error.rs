@@ -3,9 +3,13 @@
 //! A rejection is a result of the state machine. It is the same on every member, and a session
 //! stores it like any other result.
 
-use kvraft_base::{ClientId, DecodeError, OpId, Reader, Writer};
+use bytes::Bytes;
+use kvraft_base::{ClientId, DecodeError, Escaped, OpId, Reader, Writer};
 
-use crate::codec::unknown;
+use crate::{
+    codec::unknown,
+    quotas::{QUOTA_COUNT_MAX, QUOTA_PREFIX_SIZE_BYTES_MAX},
+};
 
 /// gRPC status codes, with their numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -174,6 +178,24 @@ pub enum RequestError {
     /// The number of raised alarms is at its limit.
     #[error("kvraft: too many alarms are raised; disarm some")]
     TooManyAlarms,
+    /// The write would exceed the storage quota of a prefix.
+    #[error(
+        "kvraft: prefix {} would exceed its quota of {size_bytes_max} bytes; delete keys under it, \
+         or raise the quota",
+        Escaped(prefix)
+    )]
+    QuotaExceeded {
+        /// The quota's prefix.
+        prefix: Bytes,
+        /// The quota's limit.
+        size_bytes_max: u64,
+    },
+    /// The prefix of a quota is empty or too long.
+    #[error("kvraft: the prefix of a quota must have 1 to {QUOTA_PREFIX_SIZE_BYTES_MAX} bytes")]
+    InvalidQuotaPrefix,
+    /// The number of quotas is at its limit.
+    #[error("kvraft: the limit of {QUOTA_COUNT_MAX} quotas is reached; remove some")]
+    TooManyQuotas,
     /// The command in the log cannot be decoded by this version.
     #[error("kvraft: command cannot be decoded")]
     Undecodable,
@@ -197,6 +219,7 @@ impl RequestError {
             | Self::RoleEmpty
             | Self::PermissionNotGiven
             | Self::InvalidAuthChange
+            | Self::InvalidQuotaPrefix
             | Self::AuthRevisionOld => Code::InvalidArgument,
             Self::Compacted | Self::FutureRevision | Self::LeaseTooLong => Code::OutOfRange,
             Self::LeaseNotFound => Code::NotFound,
@@ -220,6 +243,8 @@ impl RequestError {
             | Self::AnswerTooLarge
             | Self::NoSpace
             | Self::TooManyAlarms
+            | Self::QuotaExceeded { .. }
+            | Self::TooManyQuotas
             | Self::AuthFull => Code::ResourceExhausted,
             Self::Corrupt => Code::DataLoss,
             Self::NotReadonly => Code::Unimplemented,
@@ -228,7 +253,7 @@ impl RequestError {
     }
 
     /// The variants without fields, indexed by their tag in the encoding.
-    const PLAIN: [Self; 39] = [
+    const PLAIN: [Self; 41] = [
         Self::EmptyKey,
         Self::KeyNotFound,
         Self::ValueProvided,
@@ -268,6 +293,8 @@ impl RequestError {
         Self::NoSpace,
         Self::Corrupt,
         Self::TooManyAlarms,
+        Self::InvalidQuotaPrefix,
+        Self::TooManyQuotas,
     ];
 
     /// Appends the encoding: a tag, followed by any fields.
@@ -279,6 +306,9 @@ impl RequestError {
             Self::WindowFull { client } => _ = writer.u8(TAG_WINDOW_FULL).u64(client.0),
             Self::ResultDropped { client, op } => {
                 writer.u8(TAG_RESULT_DROPPED).u64(client.0).u64(op.0);
+            }
+            Self::QuotaExceeded { prefix, size_bytes_max } => {
+                writer.u8(TAG_QUOTA_EXCEEDED).bytes(prefix).u64(*size_bytes_max);
             }
             plain => {
                 let tag = Self::PLAIN.iter().position(|other| other == plain);
@@ -304,6 +334,10 @@ impl RequestError {
                 client: ClientId(reader.u64("client")?),
                 op: OpId(reader.u64("op")?),
             }),
+            TAG_QUOTA_EXCEEDED => Ok(Self::QuotaExceeded {
+                prefix: reader.bytes("quota prefix")?,
+                size_bytes_max: reader.u64("quota")?,
+            }),
             plain => Self::PLAIN
                 .get(usize::from(plain))
                 .cloned()
@@ -315,3 +349,4 @@ impl RequestError {
 const TAG_OP_ACKNOWLEDGED: u8 = 128;
 const TAG_WINDOW_FULL: u8 = 129;
 const TAG_RESULT_DROPPED: u8 = 130;
+const TAG_QUOTA_EXCEEDED: u8 = 131;

@@ -275,6 +275,8 @@ pub enum Answer {
         /// The lease ids, sorted.
         leases: Vec<LeaseId>,
     },
+    /// All storage quotas, ordered by prefix.
+    Quotas(Vec<(Bytes, crate::Quota)>),
     /// Changes of users, roles and leases.
     Metadata(crate::MetadataUpdate),
     /// The response to a query about users and roles.

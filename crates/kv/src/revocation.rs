@@ -48,6 +48,10 @@ impl Revocation {
             if budget.is_spent() {
                 return false;
             }
+            if kv.quotas.covers(&key) {
+                let size_before = kv.index.newest(&key).map_or(0, |change| change.size_bytes);
+                kv.quotas.on_change(&key, size_before, 0);
+            }
             let tombstone = kv.overlay.delete_record(kv.meta.revision + 1, &key);
             kv.index.record(&key, |_| (tombstone, None));
             kv.leases.detach(&key);

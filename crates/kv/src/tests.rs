@@ -9,6 +9,7 @@ mod harness;
 mod leases;
 mod limits;
 mod model;
+mod quotas;
 mod random;
 mod scenarios;
 mod script;

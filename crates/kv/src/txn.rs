@@ -70,6 +70,12 @@ enum Step {
     End { succeeded: bool, count: usize },
 }
 
+impl Step {
+    fn put(&self) -> Option<&PutRequest> {
+        if let Self::Do(RequestOp::Put(put)) = self { Some(put) } else { None }
+    }
+}
+
 #[derive(Clone, Debug)]
 enum Stage {
     PickBranches(BranchPicker),
@@ -272,6 +278,7 @@ impl TxnExecution {
                 }
                 self.place += 1;
             }
+            writer.kv.check_quotas(self.steps.iter().filter_map(Step::put))?;
             self.place = 0;
             self.stage = Stage::Execute(Box::default());
         }
@@ -353,6 +360,7 @@ impl<'a> RevisionWriter<'a> {
         budget: &mut WorkBudget,
     ) -> Result<PutResponse, ReadError> {
         put.check_state(&self.view())?;
+        self.kv.check_quotas([put])?;
         let response = self.put(put, &mut InlineAllowance::default(), budget)?;
         self.commit();
         Ok(response)
@@ -427,7 +435,9 @@ impl<'a> RevisionWriter<'a> {
         let value = if put.ignore_value { kept().value.clone() } else { put.value.clone() };
         let lease = if put.ignore_lease { kept().lease } else { put.lease };
         let main = self.begin + 1;
-        let Kv { index, overlay, leases, .. } = &mut *self.kv;
+        let Kv { index, overlay, leases, quotas, .. } = &mut *self.kv;
+        let replaced = if quotas.covers(&put.key) { index.newest(&put.key) } else { None };
+        let size_before = replaced.map_or(0, |change| change.size_bytes);
         index.record(&put.key, |newest| {
             let generation = match newest {
                 // A key restored from a backup may already have the maximum version.
@@ -442,7 +452,9 @@ impl<'a> RevisionWriter<'a> {
                 value,
                 lease,
             };
-            (overlay.put_record(main, kv.encode()), Some(generation))
+            let change = overlay.put_record(main, kv.encode());
+            quotas.on_change(&put.key, size_before, change.size_bytes);
+            (change, Some(generation))
         });
         leases.attach(&put.key, lease);
         self.count += 1;
@@ -460,7 +472,7 @@ impl<'a> RevisionWriter<'a> {
         let span = Span::new(&delete.key, &delete.range_end);
         let main = self.begin + 1;
         let Self { kv, count, .. } = self;
-        let Kv { index, overlay, leases, .. } = &mut **kv;
+        let Kv { index, overlay, leases, quotas, .. } = &mut **kv;
         let DeleteProgress { after, response, previous, .. } = progress;
         let walked = after.take();
         *after = index.delete(span, walked.as_deref(), budget, |key, before, budget| {
@@ -471,6 +483,7 @@ impl<'a> RevisionWriter<'a> {
             response.deleted += 1;
             *count += 1;
             leases.detach(key);
+            quotas.on_change(key, before.size_bytes, 0);
             Ok::<_, Damage>(overlay.delete_record(main, key))
         })?;
         response.revision = Revision(self.revision());

@@ -73,7 +73,10 @@ impl AccessCheck<'_> {
             Request::Put(put) => self.put(put),
             Request::DeleteRange(delete) => self.delete(delete),
             Request::Txn(txn) => self.txn(txn),
-            Request::Compact(_) | Request::Auth(_) | Request::SetAlarm { .. } => self.admin(),
+            Request::Compact(_)
+            | Request::Auth(_)
+            | Request::SetAlarm { .. }
+            | Request::SetQuota { .. } => self.admin(),
             Request::OpenSession { .. }
             | Request::CloseSession { .. }
             | Request::GrantLease { .. } => self.logged_in(),
@@ -98,7 +101,9 @@ impl AccessCheck<'_> {
             // Only the server sends this query. The client request that selected these pairs was
             // already authorized.
             Query::Pairs(_) => self.admin(),
-            Query::HashKv { .. } | Query::Hash | Query::Metadata { .. } => self.admin(),
+            Query::HashKv { .. } | Query::Hash | Query::Metadata { .. } | Query::Quotas => {
+                self.admin()
+            }
             Query::Lease { lease } => {
                 self.logged_in()?;
                 self.lease(Access::Read, *lease)

@@ -221,7 +221,9 @@ impl Model {
             | Request::RevokeLease { .. }
             | Request::TendLeases { .. } => self.execute_for_leases(request),
             Request::Auth(_) => unreachable!("auth is tested separately"),
-            Request::SetLimits(_) | Request::SetAlarm { .. } => unreachable!("tested separately"),
+            Request::SetLimits(_) | Request::SetAlarm { .. } | Request::SetQuota { .. } => {
+                unreachable!("tested separately")
+            }
             Request::RaiseVersion { version } => {
                 if self.version < 2 && *version >= 2 {
                     self.leader_ms = Some(self.time_ms);

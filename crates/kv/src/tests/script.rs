@@ -92,7 +92,7 @@ fn query(machine: &Machine, query: &Query) -> String {
         Answer::Pairs(_) => unreachable!("no script has a large response"),
         Answer::Lease(LeaseAnswer { ttl_s, keys, .. }) => format!("ttl={ttl_s:?} keys={keys:?}"),
         Answer::Leases { leases, .. } => format!("{leases:?}"),
-        Answer::Auth { .. } | Answer::Metadata(_) | Answer::Allowed { .. } => {
+        Answer::Auth { .. } | Answer::Metadata(_) | Answer::Quotas(_) | Answer::Allowed { .. } => {
             unreachable!("scripts have no auth queries")
         }
     }))

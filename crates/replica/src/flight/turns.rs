@@ -56,13 +56,18 @@ impl Image {
         self.machine.is_some()
     }
 
-    /// Encodes the image.
+    /// Encodes the image. Storage quotas, if there are any, follow at its end.
     ///
     /// # Panics
     /// Never, because encoding only needs memory.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("the state is serializable")
+        let quotas = self.machine.as_ref().map(|machine| machine.kv.quotas());
+        let encoded = match quotas.filter(|quotas| !quotas.is_empty()) {
+            Some(quotas) => postcard::to_stdvec(&(self, quotas)),
+            None => postcard::to_stdvec(self),
+        };
+        encoded.expect("the state is serializable")
     }
 
     /// Decodes an image.
@@ -70,10 +75,16 @@ impl Image {
     /// # Errors
     /// [`ImageError`] if it is damaged or from another version.
     pub fn decode(bytes: &[u8]) -> Result<Self, ImageError> {
-        match postcard::take_from_bytes(bytes) {
-            Ok((image, [])) => Ok(image),
-            Ok((_, rest)) => Err(ImageError(format!("{} bytes after its end", rest.len()))),
-            Err(error) => Err(ImageError(error.to_string())),
+        let invalid = |error: postcard::Error| ImageError(error.to_string());
+        let (mut image, mut rest) = postcard::take_from_bytes::<Self>(bytes).map_err(invalid)?;
+        if let Some(machine) = image.machine.as_mut().filter(|_| !rest.is_empty()) {
+            let quotas;
+            (quotas, rest) = postcard::take_from_bytes(rest).map_err(invalid)?;
+            machine.kv.restore_quotas(quotas);
+        }
+        match rest {
+            [] => Ok(image),
+            rest => Err(ImageError(format!("{} bytes after its end", rest.len()))),
         }
     }
 }

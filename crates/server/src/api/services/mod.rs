@@ -459,6 +459,7 @@ fn is_long(query: &Query) -> bool {
         Query::OnBehalfOf { query, .. } => is_long(query),
         Query::Lease { .. }
         | Query::Leases
+        | Query::Quotas
         | Query::Metadata { .. }
         | Query::Auth(_)
         | Query::CheckAccess(_) => false,

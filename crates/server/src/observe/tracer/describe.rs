@@ -213,6 +213,7 @@ fn command(payload: &Bytes) -> Command {
         | Request::Auth(_)
         | Request::SetLimits(_)
         | Request::SetAlarm { .. }
+        | Request::SetQuota { .. }
         | Request::RaiseVersion { .. } => {
             (4, String::new(), text(kvraft_kv::describe(payload).as_bytes()))
         }
