@@ -46,7 +46,7 @@ const ROWS_FIRST: &[u8] = b"quota/";
 const ROWS_END: &[u8] = b"quota0";
 
 /// The limit and usage of one prefix.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Quota {
     /// The limit, in bytes.
     pub size_bytes_max: u64,

@@ -192,7 +192,7 @@ fn errors_round_trip() {
         RequestError::decode(&mut Reader::new(Bytes::copy_from_slice(&[tag]))).ok()
     });
     with_fields.extend(plain);
-    assert_eq!(with_fields.len(), 42);
+    assert_eq!(with_fields.len(), 44);
     let mut text = String::new();
     for rejected in with_fields {
         let mut writer = Writer::new();

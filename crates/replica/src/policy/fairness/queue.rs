@@ -1,0 +1,213 @@
+//! Start-time fair queuing on two levels: between clients, and between the flows of a client
+//! (Goyal, Vin, Cheng: "Start-time Fair Queuing", 1996).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{
+    Backlog, Place,
+    job::{Class, FlowId, Job, REQUEST_COST},
+    load::Load,
+};
+
+/// The maximum number of flows per client. Further flows share [`OVERFLOW`].
+pub(super) const FLOW_COUNT_MAX: usize = 1024;
+const OVERFLOW: u64 = u64::MAX;
+
+/// The order of service among the clients, or among the flows of one client.
+///
+/// Each member has a tag, which grows by the cost of its requests. The lowest tag is served first.
+#[derive(Debug, Default)]
+pub(super) struct FairOrder {
+    /// The tag of the member that was served last.
+    virtual_time: u64,
+    /// The tag and key of each member that has queued requests.
+    waiting: BTreeSet<(u64, u64)>,
+}
+
+impl FairOrder {
+    pub(super) fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    pub(super) fn first(&self) -> Option<u64> {
+        self.waiting.first().map(|(_, key)| *key)
+    }
+
+    /// Adds a member. It gets no credit for the time in which it was idle. It starts one request
+    /// after the virtual time, because otherwise a steady supply of new members would stop that
+    /// time and starve the old ones.
+    fn join(&mut self, key: u64, tag: &mut u64) {
+        *tag = (*tag).max(self.virtual_time + REQUEST_COST);
+        self.waiting.insert((*tag, key));
+    }
+
+    fn leave(&mut self, key: u64, tag: u64) {
+        self.waiting.remove(&(tag, key));
+    }
+
+    fn charge(&mut self, key: u64, tag: &mut u64, cost: u64) {
+        let was_waiting = self.waiting.remove(&(*tag, key));
+        *tag += cost;
+        if was_waiting {
+            self.waiting.insert((*tag, key));
+        }
+    }
+
+    /// Charges the first member for a request that starts.
+    fn serve(&mut self, key: u64, tag: &mut u64, cost: u64, has_more: bool) {
+        self.virtual_time = *tag;
+        if !has_more {
+            self.leave(key, *tag);
+        }
+        self.charge(key, tag, cost);
+    }
+}
+
+/// A queued request.
+#[derive(Debug)]
+pub(super) struct Waiting<T> {
+    pub(super) job: Job,
+    pub(super) waiter: T,
+}
+
+#[derive(Debug)]
+struct Flow<T> {
+    load: Load,
+    /// For each class, the flow's tag and its queued requests by number.
+    queues: [(u64, BTreeMap<u64, Waiting<T>>); Class::COUNT],
+}
+
+impl<T> Default for Flow<T> {
+    fn default() -> Self {
+        Self { load: Load::default(), queues: Default::default() }
+    }
+}
+
+/// The state of a flow after a new request was added to its load.
+pub(super) struct Arrival {
+    /// The key of the flow that the request belongs to.
+    pub(super) flow: u64,
+    pub(super) load: Load,
+    /// Whether earlier requests of the same class are queued.
+    pub(super) has_queued: bool,
+}
+
+/// A user or connection, and its flows.
+#[derive(Debug)]
+pub(super) struct Client<T> {
+    pub(super) load: Load,
+    /// The highest load of a flow, except for [`OVERFLOW`], which stands for many.
+    pub(super) heaviest_flow: u64,
+    flows: BTreeMap<u64, Flow<T>>,
+    /// For each class, the client's tag and the order of its flows.
+    orders: [(u64, FairOrder); Class::COUNT],
+}
+
+impl<T> Default for Client<T> {
+    fn default() -> Self {
+        let (load, flows, orders) = Default::default();
+        Self { load, heaviest_flow: 0, flows, orders }
+    }
+}
+
+impl<T> Client<T> {
+    pub(super) fn add_load(&mut self, key: u64, job: Job) -> Arrival {
+        let has_room = self.flows.len() < FLOW_COUNT_MAX || self.flows.contains_key(&key);
+        let key = if has_room { key } else { OVERFLOW };
+        let flow = self.flows.entry(key).or_default();
+        flow.load.add(job.cost);
+        self.load.add(job.cost);
+        let (load, has_queued) = (flow.load, !flow.queues[job.class as usize].1.is_empty());
+        self.note_flow(key, load);
+        Arrival { flow: key, load, has_queued }
+    }
+
+    pub(super) fn remove_load(&mut self, key: u64, estimate: u64, actual: u64) {
+        let flow = self.flows.get_mut(&key).expect("a flow with load is known");
+        flow.load.remove(estimate, actual);
+        self.load.remove(estimate, actual);
+        let load = flow.load;
+        self.note_flow(key, load);
+    }
+
+    fn note_flow(&mut self, key: u64, load: Load) {
+        if key != OVERFLOW {
+            self.heaviest_flow = self.heaviest_flow.max(load.recent());
+        }
+    }
+
+    /// Begins a new period, and forgets idle flows. Returns false if the client is idle.
+    pub(super) fn begin_period(&mut self) -> bool {
+        self.flows.retain(|_, flow| flow.load.begin_period());
+        let loads = self.flows.range(..OVERFLOW).map(|(_, flow)| flow.load.recent());
+        self.heaviest_flow = loads.max().unwrap_or(0);
+        self.load.begin_period()
+    }
+
+    /// The load of the lightest light flow, or else that of the whole client.
+    pub(super) fn lightest(&self, cost_min: u64) -> u64 {
+        let light = |flow: &Flow<T>| flow.load.if_light(self.heaviest_flow, cost_min);
+        self.flows.values().filter_map(light).min().unwrap_or(self.load.recent())
+    }
+
+    /// Queues a request. `clients` is the order of the clients in its class.
+    pub(super) fn push(&mut self, clients: &mut FairOrder, place: Place, waiting: Waiting<T>) {
+        let (client_tag, flows) = &mut self.orders[place.class as usize];
+        let flow = self.flows.get_mut(&place.flow.flow).expect("a flow with load is known");
+        let (flow_tag, queue) = &mut flow.queues[place.class as usize];
+        if flows.is_empty() {
+            clients.join(place.flow.client, client_tag);
+        }
+        if queue.is_empty() {
+            flows.join(place.flow.flow, flow_tag);
+        }
+        queue.insert(place.number, waiting);
+    }
+
+    /// Takes the next request of this client, which has the key `client` and is first in `clients`.
+    pub(super) fn pop(
+        &mut self,
+        clients: &mut FairOrder,
+        client: u64,
+        class: Class,
+    ) -> (FlowId, Waiting<T>) {
+        let (client_tag, flows) = &mut self.orders[class as usize];
+        let key = flows.first().expect("a waiting client has a waiting flow");
+        let flow = self.flows.get_mut(&key).expect("a flow with load is known");
+        let (flow_tag, queue) = &mut flow.queues[class as usize];
+        let (_, waiting) = queue.pop_first().expect("a waiting flow has a request");
+        flows.serve(key, flow_tag, waiting.job.cost, !queue.is_empty());
+        clients.serve(client, client_tag, waiting.job.cost, !flows.is_empty());
+        (FlowId { client, flow: key }, waiting)
+    }
+
+    pub(super) fn remove(&mut self, clients: &mut FairOrder, place: Place) -> Option<Waiting<T>> {
+        let (client_tag, flows) = &mut self.orders[place.class as usize];
+        let flow = self.flows.get_mut(&place.flow.flow)?;
+        let (flow_tag, queue) = &mut flow.queues[place.class as usize];
+        let waiting = queue.remove(&place.number)?;
+        if queue.is_empty() {
+            flows.leave(place.flow.flow, *flow_tag);
+        }
+        if flows.is_empty() {
+            clients.leave(place.flow.client, *client_tag);
+        }
+        Some(waiting)
+    }
+
+    /// Charges the client and one of its flows for additional cost.
+    pub(super) fn charge(&mut self, clients: &mut FairOrder, id: FlowId, class: Class, cost: u64) {
+        let (client_tag, flows) = &mut self.orders[class as usize];
+        let flow = self.flows.get_mut(&id.flow).expect("a flow with load is known");
+        flows.charge(id.flow, &mut flow.queues[class as usize].0, cost);
+        clients.charge(id.client, client_tag, cost);
+    }
+
+    pub(super) fn backlogs(&self) -> impl Iterator<Item = Backlog<'_, T>> {
+        let queues = self.flows.values().flat_map(|flow| Class::ALL.into_iter().zip(&flow.queues));
+        queues.filter_map(|(class, (_, queue))| {
+            let (_, oldest) = queue.first_key_value()?;
+            Some(Backlog { class, count: queue.len(), oldest: &oldest.waiter })
+        })
+    }
+}
