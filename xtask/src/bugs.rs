@@ -4,6 +4,7 @@
 //! Each search runs from several starting seeds drawn at run time, because finding a bug from a
 //! hand-picked seed proves little. The unpatched tree must pass on the same seeds. The search runs
 //! in `test-support/hunt`, a thin wrapper around the simulator that builds quickly.
+//! Bugs in `server` are left to the module `chaos`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,6 +16,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
+use crate::chaos::find_bugs;
 use crate::planted::{Bug, Scratch, planted};
 use crate::processes::Guard;
 use crate::run::{json_output, target_folder};
@@ -59,11 +61,18 @@ impl BugOptions {
 /// seeds.
 pub(crate) fn bugs(root: &Path, options: &BugOptions) -> Result<()> {
     let mut bugs = planted(root, &options.names)?;
-    bugs.retain(|bug| bug.check.is_some());
+    bugs.retain(|bug| bug.check.is_some() || bug.chaos_check.is_some());
     ensure!(!bugs.is_empty(), "only `cargo xtask model-check --planted` searches for these bugs");
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?;
     let from = options.from.unwrap_or_else(|| u64::from(now.subsec_nanos()));
     println!("to repeat this search: --from {from}");
+    let (simulated, real): (Vec<_>, Vec<_>) = bugs.into_iter().partition(|bug| bug.check.is_some());
+    let simulated = (!simulated.is_empty()).then(|| simulate(root, &simulated, options, from));
+    let real = (!real.is_empty()).then(|| find_bugs(root, &real, from));
+    simulated.into_iter().chain(real).collect()
+}
+
+fn simulate(root: &Path, bugs: &[Bug], options: &BugOptions, from: u64) -> Result<()> {
     // Space the starts far apart, so that no two runs share seeds.
     let starts: Vec<u64> = (0..options.runs).map(|run| from + run * 1_000_000).collect();
     let scratch = Scratch::new(root)?;
@@ -74,7 +83,7 @@ pub(crate) fn bugs(root: &Path, options: &BugOptions) -> Result<()> {
         String::from("| bug | found by | caught | seconds | shrunk | other failures |\n");
     table.push_str("|---|---|--:|--:|---|---|\n");
     let (mut missed, mut searched) = (Vec::new(), BTreeMap::new());
-    for (number, bug) in (1..).zip(&bugs) {
+    for (number, bug) in (1..).zip(bugs) {
         println!("\n── {number}/{} {}", bugs.len(), bug.name);
         // A failure for one bug does not affect the others, so continue.
         match search_for(&scratch, bug, &starts, options, &mut searched) {

@@ -8,6 +8,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 
 use crate::browser_tests::browser_tests;
+use crate::chaos::chaos;
 use crate::conformance::{ConformanceOptions, Go, conformance};
 use crate::determinism::determinism_across_threads;
 use crate::packages::packages;
@@ -38,6 +39,7 @@ pub(crate) fn ci(root: &Path) -> Result<()> {
     let foreground = run_steps(vec![
         Step::new("tests", || run(cargo(root).args(README_TEST.split(' ').skip(1)))),
         Step::new("the example of KVRaft (Go)", || seed_demo(root, &kvraft)),
+        Step::new("chaos on real processes", || chaos(&kvraft, 0..3)),
         Step::new("packages", || packages(root, &kvraft)),
         Step::new("Go code", || Go::find(root)?.check()),
         Step::new("conformance", || conformance(root, &ConformanceOptions::quick(kvraft.clone()))),

@@ -4,6 +4,7 @@ mod bench;
 mod browser_tests;
 mod bugs;
 mod certificate;
+mod chaos;
 mod ci;
 mod cluster;
 mod conformance;

@@ -21,6 +21,8 @@ pub(crate) struct Bug {
     pub(crate) check: Option<String>,
     /// The rule of the model checker that must find it.
     pub(crate) rule: Option<String>,
+    /// The check of `kvraft chaos` that must find it.
+    pub(crate) chaos_check: Option<String>,
 }
 
 impl Bug {
@@ -29,12 +31,12 @@ impl Bug {
         let text = fs::read_to_string(patch).with_context(|| name.clone())?;
         let header = || text.lines().take_while(|line| !line.starts_with("diff "));
         let value = |key: &str| header().find_map(|line| line.strip_prefix(key)).map(str::to_owned);
-        let (check, rule) = (value("check: "), value("model: "));
+        let (check, rule, chaos_check) = (value("check: "), value("model: "), value("chaos: "));
         ensure!(
-            check.is_some() || rule.is_some(),
-            "{name}: the header has no 'check:' or 'model:' line"
+            check.is_some() || rule.is_some() || chaos_check.is_some(),
+            "{name}: the header has no 'check:', 'model:' or 'chaos:' line"
         );
-        Ok(Self { name, patch: patch.to_path_buf(), check, rule })
+        Ok(Self { name, patch: patch.to_path_buf(), check, rule, chaos_check })
     }
 }
 

@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{TestCounts, Violation};
 
-/// The budget of the linearizability search. The witness check needs none.
+/// The budget of the linearizability search, for a history that the watchers could not order.
 const SEARCH_STEP_COUNT_MAX: u64 = 200_000;
 
 /// The client to which the history attributes the deletion of keys whose leases expired.
@@ -66,7 +66,9 @@ pub(super) fn check(evidence: &Evidence) -> Checked {
             }
         }
     }
-    let judgement = judge(&history, SEARCH_STEP_COUNT_MAX);
+    // With positions, the witness check decides. A search would add nothing, and is slow when many
+    // outcomes are unknown.
+    let judgement = judge(&history, if history.has_places() { 0 } else { SEARCH_STEP_COUNT_MAX });
     let witness = judgement.witness.into_iter();
     violations.extend(witness.map(|detail| Violation::new(Check::Linearizable, detail)));
     if let Searched::Violation(detail) = judgement.searched {

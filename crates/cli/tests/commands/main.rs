@@ -4,6 +4,8 @@
 
 mod backup;
 mod bad_input;
+#[cfg(target_os = "linux")]
+mod chaos;
 mod continuous;
 mod coordination;
 mod environment;

@@ -1,0 +1,180 @@
+//! `kvraft chaos`, and the fault commands of `kvraft cluster`.
+
+use std::{
+    fs,
+    os::unix::fs::PermissionsExt as _,
+    path::Path,
+    process::{Command, Output, Stdio},
+};
+
+use kvraft_wait::retry;
+use serde_json::Value;
+
+use crate::nodes::{
+    KVRAFT, Running, TEST_TIME_MAX, assert_fails, assert_succeeds, combined, folder, run, signal,
+    stdout, success, text,
+};
+
+/// `kvraft chaos` in `root`, with its temporary files in `root/tmp`. Shell scripts find this
+/// program in `$KVRAFT`.
+fn chaos(root: &Path, flags: &str, script: Option<&str>) -> Command {
+    fs::create_dir_all(root.join("tmp")).unwrap();
+    let mut command = Command::new(KVRAFT);
+    command.current_dir(root).env("TMPDIR", root.join("tmp")).env("KVRAFT", KVRAFT);
+    command.arg("chaos").args(flags.split(' ')).stdin(Stdio::null());
+    command.args(script.iter().flat_map(|script| ["--", "sh", "-c", script]));
+    command
+}
+
+fn is_cleaned_up(root: &Path) -> bool {
+    fs::read_dir(root.join("tmp")).unwrap().next().is_none()
+}
+
+#[track_caller]
+fn finish(root: &Path, flags: &str, script: Option<&str>, code: i32) -> Output {
+    let output = chaos(root, flags, script).output().unwrap();
+    assert_eq!(output.status.code(), Some(code), "{}", combined(&output));
+    assert!(is_cleaned_up(root));
+    output
+}
+
+fn wait_until(what: &str, condition: impl Fn() -> bool) {
+    retry(TEST_TIME_MAX, || if condition() { Ok(()) } else { Err(what) }).unwrap();
+}
+
+/// Writes a server program that runs `before`, and then this program with `more` arguments.
+fn write_server_script(root: &Path, before: &str, more: &str) {
+    let script = format!(
+        "#!/bin/sh\n[ $1 = --version ] && exec \"$KVRAFT\" $1\n{before}\nexec \"$KVRAFT\" \"$@\" {more}"
+    );
+    fs::write(root.join("server"), script).unwrap();
+    fs::set_permissions(root.join("server"), fs::Permissions::from_mode(0o755)).unwrap();
+}
+
+#[test]
+fn built_in_test_follows_a_plan_and_writes_a_page() {
+    let root = folder("chaos-built-in");
+    let plan = "set first-phase 1500ms\nat 200ms isolate 1\nat 400ms crash 2\nat 600ms restart 2";
+    fs::write(root.join("plan"), plan).unwrap();
+    let output = finish(&root, "--plan plan --json --html page", None, 0);
+    let report: Value = serde_json::from_str(&stdout(&output)).unwrap();
+    assert_eq!(report["verdict"], "clean");
+    assert_eq!(report["faults"][1]["text"], "crash 2");
+    assert!(report["test"]["watch_events"].as_u64().unwrap() >= 9, "{report}");
+    let page = fs::read_to_string(root.join("page")).unwrap();
+    let shown = kvraft_trace::run::runs_of(&page).unwrap().remove(0);
+    let bands: Vec<&str> = shown.bands.iter().map(|band| &*band.text).collect();
+    assert_eq!(bands, ["1↛2 1↛3 2↛1 3↛1", "down"]);
+    assert!(shown.check().is_ok() && !shown.operations.is_empty());
+}
+
+#[test]
+fn built_in_test_detects_a_server_that_loses_its_data() {
+    let root = folder("chaos-lost-data");
+    write_server_script(&root, "rm -rf \"${3%.toml}\"", "");
+    fs::write(root.join("plan"), "set servers 1\nset first-phase 3s\nat 3s kill 1").unwrap();
+    let output = finish(&root, "--plan plan --server-program ./server --out out", None, 100);
+    assert_fails(&output, &["VIOLATION of linearizable", "repeat: kvraft chaos --plan plan"]);
+    assert!(root.join("out/seed-0/server-1.log").exists());
+}
+
+#[test]
+fn command_receives_the_endpoints() {
+    let script = r#"[ "$ETCD_ENDPOINTS $ETCDCTL_ENDPOINTS" = "{endpoints} $KVRAFT_ENDPOINTS" ] &&
+        "$KVRAFT" put k v --command-timeout 5m"#;
+    let output = finish(&folder("chaos-command"), "-n 1 --faults none", Some(script), 0);
+    assert_eq!(stdout(&output), "OK\n");
+}
+
+#[test]
+fn failing_commands_are_explained() {
+    let root = folder("chaos-failing");
+    let connect = "\"$KVRAFT\" get k --command-timeout 5m";
+    for (flags, script, message) in [
+        ("", "true".to_owned(), "never connected"),
+        (" --connect-timeout 1ms", "sleep 600".to_owned(), "never connected"),
+        (" --timeout 1ms", "sleep 600".to_owned(), "timed out"),
+        ("", format!("{connect}; kill -9 $$"), "ended by signal 9"),
+        (" --seeds 4..6", format!("{connect}; echo why; exit 3"), "ends with:\n    why\n"),
+    ] {
+        let output = finish(&root, &format!("-n 1 --faults none{flags}"), Some(&script), 101);
+        assert_fails(&output, &[message]);
+    }
+    finish(&root, "-n 1 --faults none --stop-after 1ms", Some(&format!("{connect}; sleep 600")), 0);
+    assert_fails(&finish(&root, "-n 1 -- ./missing", None, 1), &["command not found: ./missing"]);
+    let output = finish(&root, "--server-program true", None, 1);
+    assert_fails(&output, &["neither kvraft nor etcd"]);
+    write_server_script(&root, "", "--no-such-flag");
+    let output = finish(&root, "-n 1 --server-program ./server", None, 1);
+    assert_fails(&output, &["the cluster did not start", "--no-such-flag"]);
+}
+
+#[test]
+fn shrinking_removes_irrelevant_faults() {
+    let root = folder("chaos-shrink");
+    fs::write(root.join("plan"), "set servers 1\nat 0s heal\nat 0s resume 1").unwrap();
+    finish(
+        &root,
+        "--plan plan --shrink",
+        Some("\"$KVRAFT\" get k --command-timeout 5m; exit 1"),
+        101,
+    );
+    let shrunk = fs::read_to_string(root.join("shrunk.plan")).unwrap();
+    assert_eq!(shrunk, "seed 0\nset servers 1\nset first-phase 1s\n");
+}
+
+#[test]
+fn no_process_or_file_outlives_a_signal() {
+    for name in ["INT", "KILL"] {
+        let root = folder(&format!("chaos-{name}"));
+        write_server_script(&root, "echo $$ >>pids", "");
+        let script = "sleep 600 & echo $! $$ >>pids; touch started; wait";
+        let mut command =
+            chaos(&root, "-n 1 --faults none --server-program ./server", Some(script));
+        let mut running = Running::start(&mut command, &root.join("log"));
+        wait_until("the command starts", || root.join("started").exists());
+        signal(&running.0, name);
+        assert_eq!(running.0.wait().unwrap().code(), (name == "INT").then_some(130));
+        wait_until("the files are removed", || is_cleaned_up(&root));
+        for pid in fs::read_to_string(root.join("pids")).unwrap().split_whitespace() {
+            // Unlike its directory in /proc, this link is gone even if no parent reaps the process.
+            wait_until("the process ends", || fs::read_link(format!("/proc/{pid}/exe")).is_err());
+        }
+    }
+}
+
+#[test]
+fn local_cluster_is_partitioned_killed_and_repaired() {
+    let root = folder("chaos-cluster");
+    let base = kvraft_ports::free_ports(6).unwrap();
+    let port = base.to_string();
+    let fault = |words: &[&str]| run(&[&["cluster"], words, &["--base-port", &port]].concat());
+    let on = |server: u16, words: &[&str]| {
+        let endpoint = format!("127.0.0.1:{}", base + 2 * (server - 1));
+        run(&[words, &["--endpoints", &endpoint, "--command-timeout", "1s"]].concat())
+    };
+    assert_fails(&fault(&["heal"]), &["no `kvraft cluster` runs with base port"]);
+    let mut command = Command::new(KVRAFT);
+    command.args(["cluster", "--proxy", "--base-port", &port, "--election-timeout", "500ms"]);
+    command.args(["--data-dir", text(&root.join("data"))]);
+    let mut cluster = Running::start(&mut command, &root.join("log"));
+    wait_until("the cluster starts", || on(1, &["put", "k", "old"]).status.success());
+
+    let printed = success(&fault(&["partition", "leader"]));
+    let first = printed.lines().next().unwrap();
+    let leader: u16 = first.strip_prefix("partition split ").unwrap().parse().unwrap();
+    let other = leader % 3 + 1;
+    wait_until("the majority writes", || on(other, &["put", "k", "new"]).status.success());
+    assert!(!on(leader, &["get", "k"]).status.success());
+    success(&fault(&["heal"]));
+    wait_until("the old leader catches up", || stdout(&on(leader, &["get", "k"])) == "k\nnew\n");
+
+    assert_succeeds(&fault(&["kill", "2"]), &["down"]);
+    assert_fails(&fault(&["kill", "2"]), &["server 2 is down"]);
+    assert_fails(&fault(&["kill", "4"]), &["there is no server 4"]);
+    success(&fault(&["restart", "all"]));
+    wait_until("the restarted server serves", || stdout(&on(2, &["get", "k"])) == "k\nnew\n");
+    assert_succeeds(&fault(&["pause", "3"]), &["paused"]);
+    signal(&cluster.0, "INT");
+    assert!(cluster.0.wait().unwrap().success(), "{:?}", fs::read_to_string(root.join("log")));
+}
