@@ -36,7 +36,6 @@ use tokio::{
     time::{Instant, sleep, sleep_until, timeout},
 };
 
-use self::owner::SocketTable;
 pub(crate) use self::owner::has_open;
 
 /// The endpoint that stands for all clients.
@@ -61,7 +60,7 @@ pub(crate) struct Route {
 
 /// The server processes, which identify the source of a peer connection.
 pub(crate) struct Processes {
-    /// Returns the process id of each running server.
+    /// Returns the process id of each server. A stale id is harmless.
     pub(crate) pids: Box<dyn Fn() -> BTreeMap<u64, u32> + Send + Sync>,
     /// Whether other processes may connect to peer ports, such as a server that joins later.
     pub(crate) admits_others: bool,
@@ -89,7 +88,6 @@ impl Rules {
 struct Shared {
     rules: watch::Sender<Rules>,
     processes: Processes,
-    sockets: SocketTable,
     client_connection_count: AtomicU64,
 }
 
@@ -106,7 +104,6 @@ impl Links {
         let shared = Arc::new(Shared {
             rules: watch::Sender::default(),
             processes,
-            sockets: SocketTable::default(),
             client_connection_count: AtomicU64::new(0),
         });
         let routes = peers.into_iter().map(|route| (route, true));
@@ -197,22 +194,17 @@ async fn accept(route: Route, is_peer: bool, shared: Arc<Shared>) {
         shared.client_connection_count.fetch_add(u64::from(!is_peer), Ordering::Relaxed);
         let shared = Arc::clone(&shared);
         connections.spawn(async move {
-            let source = if is_peer { shared.source(&stream, server).await? } else { CLIENTS };
+            let source = if is_peer { shared.source(&stream).await? } else { CLIENTS };
             shared.relay(stream, upstream, (source, Endpoint::Server(MemberId(server)))).await
         });
     }
 }
 
 impl Shared {
-    /// Identifies the server that opened a connection to `server`'s peer port.
-    async fn source(&self, stream: &TcpStream, server: u64) -> io::Result<Endpoint> {
-        let pids = (self.processes.pids)();
-        // Peers redial a dead server rapidly, and the lookup is expensive.
-        if !pids.contains_key(&server) {
-            return Err(io::ErrorKind::ConnectionRefused.into());
-        }
-        let socket = self.sockets.remote_end(stream).await?;
-        match pids.into_iter().find(|(_, pid)| has_open(*pid, &socket)) {
+    /// Identifies the server that opened a connection to a peer port.
+    async fn source(&self, stream: &TcpStream) -> io::Result<Endpoint> {
+        let socket = owner::remote_end(stream).await?;
+        match (self.processes.pids)().into_iter().find(|(_, pid)| has_open(*pid, &socket)) {
             Some((source, _)) => Ok(Endpoint::Server(MemberId(source))),
             None if self.processes.admits_others => Ok(Endpoint::Server(MemberId::ZERO)),
             None => Err(io::ErrorKind::PermissionDenied.into()),

@@ -44,8 +44,13 @@ pub struct LocalServer {
 }
 
 impl LocalServer {
+    /// The id of the server's current or last process.
+    fn last_pid(&self) -> Option<u32> {
+        fs::read_to_string(&self.lock_file).ok()?.trim().parse().ok()
+    }
+
     fn pid(&self) -> Option<u32> {
-        let pid = fs::read_to_string(&self.lock_file).ok()?.trim().parse().ok()?;
+        let pid = self.last_pid()?;
         has_open(pid, &self.lock_file.canonicalize().ok()?).then_some(pid)
     }
 
@@ -101,7 +106,7 @@ impl LocalCluster {
             clients.push(route(server.number, server.client, server.listen_client).await?);
         }
         let all = servers.clone();
-        let pids = move || all.iter().filter_map(|it| Some((it.number, it.pid()?))).collect();
+        let pids = move || all.iter().filter_map(|it| Some((it.number, it.last_pid()?))).collect();
         let processes = Processes { pids: Box::new(pids), admits_others: true };
         let links = (!peers.is_empty()).then(|| Links::start(peers, clients, processes));
         let probe = Probe::new(servers.iter().map(|it| (it.number, it.listen_client)))?;

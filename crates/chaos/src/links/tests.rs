@@ -24,7 +24,7 @@ impl Fixture {
         let ((first, _), (second, peer), (clients, client)) =
             (route(1).await, route(2).await, route(2).await);
         let own = if is_member { std::process::id() } else { 0 };
-        let pids = Box::new(move || BTreeMap::from([(1, own), (2, 0)]));
+        let pids = Box::new(move || BTreeMap::from([(1, own)]));
         let processes = Processes { pids, admits_others: false };
         let links = Links::start(vec![first, second], vec![clients], processes);
         Self { links, peer, client, server }
