@@ -22,6 +22,9 @@ export const RULES = {
   "recovery": "A server's data can be opened again after a crash.",
   "lost-disk-is-silent": "A server that has lost its data does not speak as if it still had it.",
   "damage-is-caught": "A damaged message is recognised.",
+  "damage-is-repaired": "A damaged record is repaired if one server has an intact copy.",
+  "alarm-is-justified": "The CORRUPT alarm is raised only after a divergence.",
+  "divergence-is-detected": "A server whose state has diverged raises the CORRUPT alarm.",
   // Members.
   "members-when-appended": "New members count from the moment at which their entry is in the log.",
   "one-change-at-a-time": "Members change again only when the last change is committed.",

@@ -71,8 +71,7 @@ pub enum RecoverError {
     #[error(
         "the table ends at {applied}, but the journal begins after {released}: the entries in \
          between are not in this directory; use another server's data directory. If none is \
-         left, and there is a file table.damaged, copy the directory, rename that file to \
-         table in the copy, and try 'kvraft export' there"
+         left, 'kvraft export --salvage' saves what is readable"
     )]
     StateMissing {
         /// The table's applied position.

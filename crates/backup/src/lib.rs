@@ -24,6 +24,7 @@ mod checksum;
 mod force_new_cluster;
 mod protobuf;
 mod restore;
+mod salvage;
 mod stopped;
 mod v2;
 mod verify;
@@ -33,6 +34,7 @@ mod write;
 pub use checksum::{Checksum, sha256, verify_checksum};
 pub use force_new_cluster::{RecoverError, Survey, force_new_cluster, survey};
 pub use restore::{EtcdFile, NewCluster, RestoreOptions, Restored, restore};
+pub use salvage::{LostChange, SalvageReport, salvage};
 pub use stopped::{Exported, export};
 pub use v2::v2_keys;
 pub use verify::verify;
@@ -140,6 +142,24 @@ pub enum BackupError {
 }
 
 impl BackupError {
+    /// Whether the cause is damage to a data directory, from which [`salvage()`] may save more.
+    #[must_use]
+    pub fn is_damaged_directory(&self) -> bool {
+        let error = match self {
+            Self::State(StateError::Damage(_))
+            | Self::Recover(RecoverError::StateMissing { .. }) => return true,
+            Self::Recover(RecoverError::Open(error)) => error,
+            _ => return false,
+        };
+        matches!(
+            error,
+            OpenError::Table(TableError::Damage(_))
+                | OpenError::Damaged { .. }
+                | OpenError::IdentityLost { .. }
+                | OpenError::Gap { .. }
+        )
+    }
+
     /// Whether the only cause of the error is a full disk.
     #[must_use]
     pub fn is_out_of_space(&self) -> bool {

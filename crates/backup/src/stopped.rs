@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, ops::ControlFlow};
 use bytes::Bytes;
 use kvraft_base::{Damage, Disk, DiskFile, Position, Records, RowVisitor, TableId, TableOp};
 use kvraft_kv::{HashKvResponse, Kv, Versions};
-use kvraft_store::{Note, Options, TableView};
+use kvraft_store::{Note, Options};
 
 use super::{BackupError, BackupMembers, Progress, verify::newest_hash, write_backup};
 use crate::force_new_cluster::{open, survey_opened};
@@ -56,19 +56,12 @@ pub fn export(
         kv.apply(&table, entry)?;
     }
     let hash = newest_hash(&kv, &table)?;
-    let mut changes = BTreeMap::new();
-    for op in kv.pending_checkpoint(usize::MAX).map_or_else(Vec::new, |all| all.checkpoint().ops) {
-        match op {
-            TableOp::Put { table, key, value } => changes.insert((table, key), Some(value)),
-            TableOp::Delete { table, key } => changes.insert((table, key), None),
-        };
-    }
     let members = BackupMembers {
         members: opened.identity.members.clone(),
         peer_scheme: schemes.0,
         client_scheme: schemes.1,
     };
-    let size_bytes = write_backup(&Changed { table, changes }, &members, file, progress)?;
+    let size_bytes = write_backup(&Changed::after(&table, &kv), &members, file, progress)?;
     let last = opened.recovered.last;
     let commit = opened.recovered.hard_state.commit;
     let member = opened.identity.member;
@@ -84,13 +77,29 @@ pub fn export(
 }
 
 /// A table with in-memory changes on top.
-struct Changed {
-    table: TableView,
+pub(crate) struct Changed<'a> {
+    table: &'a dyn Records,
     /// `None` marks a deleted row.
     changes: BTreeMap<(TableId, Bytes), Option<Bytes>>,
 }
 
-impl Records for Changed {
+impl<'a> Changed<'a> {
+    pub(crate) fn new(table: &'a dyn Records, ops: Vec<TableOp>) -> Self {
+        let change = |op| match op {
+            TableOp::Put { table, key, value } => ((table, key), Some(value)),
+            TableOp::Delete { table, key } => ((table, key), None),
+        };
+        Self { table, changes: ops.into_iter().map(change).collect() }
+    }
+
+    /// The state of `kv`, which was loaded from `table`.
+    pub(crate) fn after(table: &'a dyn Records, kv: &Kv) -> Self {
+        let pending = kv.pending_checkpoint(usize::MAX);
+        Self::new(table, pending.map_or_else(Vec::new, |all| all.checkpoint().ops))
+    }
+}
+
+impl Records for Changed<'_> {
     fn read(&self, table: TableId, key: &[u8]) -> Result<Option<Bytes>, Damage> {
         match self.changes.get(&(table, Bytes::copy_from_slice(key))) {
             Some(changed) => Ok(changed.clone()),

@@ -88,6 +88,7 @@ pub fn translate(
     translation.timing();
     translation.logging();
     translation.attempt(Translation::compaction);
+    translation.attempt(Translation::corruption_check);
     translation.rest();
     Ok(translation.out)
 }
@@ -319,6 +320,17 @@ impl Translation {
                 }
             }
         }
+    }
+
+    /// etcd's default, 0, leaves kvraft's default in place.
+    fn corruption_check(&mut self) -> Result<()> {
+        let old = self.take("experimental-corrupt-check-time");
+        let Some(given) = self.take("corrupt-check-time").or(old) else { return Ok(()) };
+        let time = duration(&given)?.as_millis();
+        if time > 0 {
+            self.add("set", format!("corrupt-check-interval={time}ms"));
+        }
+        Ok(())
     }
 
     fn logging(&mut self) {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use kvraft_base::{DecodeError, LeaseId, Position, Records, Revision, TableId, TableOp, mix};
 
 use crate::{
-    key_value::Fields,
+    key_value::{Fields, take_bytes},
     leases::{self, LeaseTime},
     meta::Meta,
     rev_key::RevKey,
@@ -78,6 +78,33 @@ impl<'a> Record<'a> {
         let RevKey { main, sub, tombstone } = rev;
         let (key, lease) = (fields.key, fields.lease);
         Ok(Self { revision: Revision(main), sub, is_tombstone: tombstone, key, lease })
+    }
+}
+
+/// What the damaged bytes of a record still show. Any field may contain the damage.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DamagedRecordName {
+    /// The revision of the change.
+    pub revision: Option<Revision>,
+    /// Whether it deleted the key.
+    pub is_tombstone: bool,
+    /// The key.
+    pub key: Option<Bytes>,
+}
+
+impl DamagedRecordName {
+    /// Reads the row key, and the first field of the row.
+    #[must_use]
+    pub fn guess(row_key: &[u8], row: &[u8]) -> Self {
+        /// The protobuf tag of the key.
+        const KEY_TAG: u8 = 0x0a;
+        let rev = RevKey::decode(row_key).ok();
+        let key = row.strip_prefix(&[KEY_TAG]).and_then(|mut rest| take_bytes(&mut rest).ok());
+        Self {
+            revision: rev.map(|rev| Revision(rev.main)),
+            is_tombstone: rev.is_some_and(|rev| rev.tombstone),
+            key: key.map(Bytes::copy_from_slice),
+        }
     }
 }
 

@@ -75,7 +75,9 @@ pub use auth::{
     AUTH_SIZE_BYTES_MAX, Accounts, Action, AuthAnswer, AuthQuery, AuthRequest, AuthStatus, Login,
     Password, Permission, PermissionKind, Requester,
 };
-pub use backup_rows::{Record, StateHeader, lease_row, read_lease_row, record_key};
+pub use backup_rows::{
+    DamagedRecordName, Record, StateHeader, lease_row, read_lease_row, record_key,
+};
 pub use changes::{ChangePage, ChangesRequest, ChangesResponse, Cursor, Feed, KeyChange};
 pub use command::{Command, Origin, SessionOp, set_time};
 pub use deferred::{DeferredPairs, DeferredSizes, INLINE_SIZE_BYTES_MAX, PairBatch};

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use indicatif::HumanBytes;
-use kvraft_backup::{Exported, sha256};
+use kvraft_backup::{Exported, Progress, SalvageReport, sha256};
 use kvraft_base::DiskFile;
 use kvraft_client::{Client, EndpointId, Error};
 use kvraft_server::RealDisk;
@@ -33,16 +33,49 @@ pub fn export(
     overwrite: bool,
     reporter: &dyn Reporter,
 ) -> Result<Exported> {
+    write_stopped(disk, path, overwrite, reporter, |file, progress| {
+        let done = kvraft_backup::export(disk, SCHEMES, file, progress)?;
+        Ok((done.size_bytes, done))
+    })
+}
+
+/// Saves everything that is readable in the damaged data directory of a stopped server to `path`.
+pub fn salvage(
+    disk: &RealDisk,
+    path: &Path,
+    overwrite: bool,
+    reporter: &dyn Reporter,
+) -> Result<SalvageReport> {
+    write_stopped(disk, path, overwrite, reporter, |file, progress| {
+        let done = kvraft_backup::salvage(disk, SCHEMES, file, progress)?;
+        ensure!(
+            done.record_count > 0 || (done.lost.is_empty() && done.problems.is_empty()),
+            "no record is readable"
+        );
+        Ok((done.size_bytes, done))
+    })
+}
+
+/// The schemes of the members' URLs in the backup of a stopped server.
+const SCHEMES: (&str, &str) = ("http", "http");
+
+/// Creates a snapshot file. `write` fills it, and returns its size and a summary.
+fn write_stopped<T>(
+    disk: &RealDisk,
+    path: &Path,
+    overwrite: bool,
+    reporter: &dyn Reporter,
+    write: impl FnOnce(&dyn DiskFile, &mut Progress<'_>) -> Result<(u64, T)>,
+) -> Result<T> {
     let partial = PartialFile::create(path, overwrite)?;
-    let (file, schemes) = (&*partial.file, ("http", "http"));
+    let file = &*partial.file;
     let segments = std::fs::read_dir(disk.path().join("records")).into_iter().flatten().flatten();
     let paths = segments.map(|entry| entry.path()).chain([disk.path().join("table")]);
     let table_size = paths.filter_map(|path| path.metadata().ok()).map(|it| it.len()).sum();
-    let done =
-        kvraft_backup::export(disk, schemes, file, &mut reporter.step("writing", table_size))
-            .with_context(|| format!("data directory {}", disk.path().display()))?;
-    let sum = sha256(file, done.size_bytes, &mut reporter.step("checksum", done.size_bytes))?;
-    file.write_at(done.size_bytes, &sum)?;
+    let (size_bytes, done) = write(file, &mut reporter.step("writing", table_size))
+        .with_context(|| format!("data directory {}", disk.path().display()))?;
+    let sum = sha256(file, size_bytes, &mut reporter.step("checksum", size_bytes))?;
+    file.write_at(size_bytes, &sum)?;
     partial.finish()?;
     Ok(done)
 }

@@ -88,6 +88,9 @@ pub enum Frame {
     Health(Health),
     /// A follower's report of its configured request limits to the leader.
     Limits(RequestLimits),
+    /// An encoded message of repair or hash comparison, which the node passes to another lane.
+    /// Earlier builds drop it.
+    Integrity(Bytes),
     /// A chunk of a snapshot.
     SnapshotChunk(SnapshotChunk),
     /// Acknowledges a snapshot chunk and all chunks before it.

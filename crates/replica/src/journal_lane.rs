@@ -1,8 +1,11 @@
 //! The journal lane: performs one fsync per batch of inputs, then reports the last durable write.
 
+mod check;
+
 use kvraft_base::{Entry, Index, WriteId};
 use kvraft_store::{Journal, SpaceMonitor};
 
+use self::check::Checks;
 use crate::{
     fatal::Fatal,
     lane_output::{JournalIn, LaneOutput, NodeIn, Now},
@@ -21,6 +24,7 @@ pub struct JournalLane {
     unsampled_bytes: u64,
     /// The last index in the newest checkpoint.
     checkpointed: Index,
+    checks: Checks,
     /// Set at the first failure. The lane does no IO afterwards.
     failed: bool,
 }
@@ -37,6 +41,7 @@ impl JournalLane {
             sample_interval_bytes,
             unsampled_bytes: 0,
             checkpointed,
+            checks: Checks::default(),
             failed: false,
         }
     }
@@ -93,7 +98,11 @@ impl JournalLane {
             JournalIn::Release { needs, checkpointed } => {
                 self.sync(unsynced, out)?;
                 self.checkpointed = checkpointed;
-                let released = self.journal.trim(needs).map_err(Fatal::Journal)?;
+                self.report_covered_damage(out);
+                let released = match self.checks.retains_all {
+                    true => self.journal.released(),
+                    false => self.journal.trim(needs).map_err(Fatal::Journal)?,
+                };
                 out.push(LaneOutput::Node(NodeIn::Released(released)));
                 if needs.is_scarce {
                     self.room.remove_damaged_table();
@@ -108,7 +117,12 @@ impl JournalLane {
             }
             JournalIn::Remember(met) => {
                 self.journal.remember(&met).map_err(Fatal::Journal)?;
+                self.checks.peers.clone_from(&met);
                 out.push(LaneOutput::Node(NodeIn::Remembered(met)));
+            }
+            JournalIn::Check(check) => {
+                self.sync(unsynced, out)?;
+                self.check(check, out).map_err(Fatal::Journal)?;
             }
             JournalIn::Fetch(fetch) => {
                 let read =

@@ -14,6 +14,7 @@ use kvraft_store::{Directories, RetentionBounds, TableReader};
 use crate::{
     fatal::Fatal,
     frame::{LeaseRequest, SnapshotChunk},
+    integrity::{ComparisonIn, IntegrityEvent, JournalCheck, RepairIn},
 };
 
 /// The monotonic and wall-clock time, read once per call of `step`, after the inputs have been
@@ -89,6 +90,8 @@ pub enum LaneOutput {
     WatchEvicted(u64),
     /// An event for logs and traces.
     Event(kvraft_raft::Event),
+    /// An event of scrubbing, repair or hash comparison.
+    Integrity(IntegrityEvent),
     /// The effective configuration changed or is now known to be committed. Also emitted by the
     /// first call of `Node::step`. A joining server skips configurations that predate its addition,
     /// and reports the initial configuration from its data directory instead.
@@ -212,6 +215,8 @@ pub enum NodeIn {
     },
     /// The request limits in the applied state have changed.
     Limits(RequestLimits),
+    /// This member has another hash than the majority, or 0 if no majority agrees.
+    Diverged(MemberId),
     /// The journal lane has persisted the ids of the peers' data directories.
     Remembered(Directories),
     /// The machine has sent a checkpoint to the table.
@@ -282,6 +287,8 @@ pub enum JournalIn {
     Fetch(Fetch),
     /// Persists the ids of the peers' data directories and acknowledges the write.
     Remember(Directories),
+    /// Verifies the journal for the scrubber.
+    Check(JournalCheck),
 }
 
 /// An input to the state machine lane.
@@ -310,7 +317,9 @@ pub enum MachineIn {
     Checkpoint,
     /// The table was rewritten. Future checkpoints go only to the new table.
     Moved(TableReader),
-    /// Loads an installed snapshot.
+    /// An input to the hash comparison.
+    Comparison(ComparisonIn),
+    /// Loads an installed snapshot, or the state that damaged records had made unreadable.
     Reload {
         /// Read access to the new table.
         reader: TableReader,
@@ -357,6 +366,8 @@ pub enum TableIn {
     /// Closes a table that `MachineLane` no longer reads. `TableLane` does this so that closing
     /// delays no client request.
     Close(TableReader),
+    /// An input to scrubbing and repair.
+    Repair(RepairIn),
 }
 
 /// The reply to a client's request.
@@ -414,4 +425,7 @@ pub enum Failure {
     /// This server is [stalled](crate::Stall), and another server leads.
     #[error("this server is stalled")]
     Stalled,
+    /// The query needs a damaged record, of which no copy has arrived yet.
+    #[error("this server's copy of the requested data is damaged")]
+    Damaged,
 }

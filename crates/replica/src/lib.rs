@@ -25,16 +25,15 @@
 //! - the machine receives only entries that are committed and locally durable, in order;
 //! - the journal is released only up to the second-newest checkpoint;
 //! - every queue is bounded, and requests that do not fit are rejected with a reason;
-//! - a disk failure or damaged state yields [`LaneOutput::Fatal`]: the owner exits the process
-//!   without retrying.
-//!
-//! There is no online repair. A server that finds its table damaged exits, and rebuilds the table
-//! at its next start.
+//! - a damaged record is fetched from a peer, while the work that needs it waits;
+//! - a failed write, or a read of other damaged state, yields [`LaneOutput::Fatal`]: the owner
+//!   exits the process without retrying, and the next start rebuilds a damaged table.
 
 mod fatal;
 pub mod flight;
 mod forwards;
 mod frame;
+mod integrity;
 mod journal_lane;
 mod lane_output;
 mod lost_forwards;
@@ -56,6 +55,10 @@ mod ticket;
 pub use fatal::Fatal;
 pub use frame::{
     Attempt, DiskIdentity, ForwardRefusal, Frame, Health, LeaseRequest, Round, SnapshotChunk,
+};
+pub use integrity::{
+    ComparisonIn, DamageStatus, HashKind, IntegrityEvent, IntegrityOptions, JournalCheck, RepairIn,
+    StoredPart,
 };
 pub use journal_lane::JournalLane;
 pub use lane_output::{

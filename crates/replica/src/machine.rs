@@ -14,14 +14,17 @@ use kvraft_store::TableReader;
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    integrity::comparison::Comparison,
     lane_output::{LaneOutput, MachineIn, NodeIn, Now, Outcome, Reply, TableIn},
     operation_counts::OperationCounts,
     table_reads::{Row, TableReads},
 };
 
+mod damage;
 mod image;
 mod read_ahead;
 
+use damage::Suspended;
 pub(crate) use image::MachineImage;
 pub use read_ahead::ReadAhead;
 
@@ -114,6 +117,9 @@ pub struct MachineLane {
     /// Whether rows read from the table while applying are retained for a recording.
     is_recorded: bool,
     operation_counts: OperationCounts,
+    suspended: Suspended,
+    /// `None` in a replay.
+    comparison: Option<Comparison>,
 }
 
 impl MachineLane {
@@ -128,7 +134,7 @@ impl MachineLane {
         versions: Versions,
         reader: TableReader,
     ) -> Result<Self, StateError> {
-        let kv = Kv::load(&reader, versions)?;
+        let (kv, suspended) = damage::load(&reader, versions)?;
         let checkpointed_upto = kv.applied();
         Ok(Self {
             me,
@@ -150,6 +156,8 @@ impl MachineLane {
             failed: false,
             is_recorded: false,
             operation_counts: OperationCounts::default(),
+            suspended,
+            comparison: None,
         })
     }
 
@@ -181,16 +189,18 @@ impl MachineLane {
         if self.failed {
             return Instant::NEVER;
         }
+        if self.is_loading() {
+            return self.suspended.deadline();
+        }
         let revision = self.kv.revision().0;
         let has_changes = self.wanted.iter().any(|wanted| wanted.from.revision <= revision);
         let has_work = self.can_apply() || !self.readings.is_empty() || self.kv.has_removed();
         if has_work || has_changes {
             return Instant::ZERO;
         }
-        match (self.pending_checkpoint_at, self.checkpoint_due) {
-            (None, Some(due)) => due,
-            (None | Some(_), None | Some(_)) => Instant::NEVER,
-        }
+        let checkpoint = self.checkpoint_due.filter(|_| self.pending_checkpoint_at.is_none());
+        let comparison = self.comparison.as_ref().map(Comparison::deadline);
+        checkpoint.into_iter().chain(comparison).fold(self.suspended.deadline(), Instant::min)
     }
 
     /// Processes all inputs in `inbox` as one batch.
@@ -222,17 +232,24 @@ impl MachineLane {
         if !cancelled.is_empty() {
             self.queries.retain(|(_, waiting), _| !cancelled.contains(waiting));
             self.readings.retain(|(reading, _)| !cancelled.contains(reading));
+            self.suspended.cancel(&cancelled);
         }
-        self.apply_backlog(out)?;
+        self.resume(now.instant);
+        if self.is_loading() {
+            self.wait_for_state(now.instant, out);
+            return Ok(());
+        }
+        self.apply_backlog(now.instant, out)?;
         // `TableLane` must receive the list of compacted records before the checkpoint that
         // contains the compaction.
         let removed = self.kv.take_removed().into_iter();
         out.extend(removed.map(|removed| LaneOutput::Table(TableIn::Remove(removed))));
         self.begin_readings();
         self.pace_reading(now.instant);
-        self.read_ahead()?;
-        self.continue_reads(out)?;
-        self.send_changes(out)?;
+        self.read_ahead().or_else(|damage| damage::report(damage, false, out))?;
+        self.continue_reads(now.instant, out)?;
+        self.send_changes(now.instant, out)?;
+        self.compare_hashes(now.instant, out)?;
         self.reading_since = Some(now.instant).filter(|_| !self.readings.is_empty());
         self.checkpoint(now.instant, out);
         Ok(())
@@ -254,11 +271,19 @@ impl MachineLane {
             }
             MachineIn::Changes(wanted) => {
                 self.wanted.retain(|other| other.feed != wanted.feed);
+                self.suspended.supersede(wanted.feed);
                 self.wanted.push(wanted);
             }
             MachineIn::Checkpointed(position) => self.on_checkpointed(position),
             MachineIn::Checkpoint => self.checkpoint_due = Some(Instant::ZERO),
             MachineIn::Moved(reader) => self.read_from(reader, out),
+            MachineIn::Comparison(input) => {
+                // The hashes of a state that lacks its keys would differ from everyone else's.
+                let kv = Some(&self.kv).filter(|_| !self.suspended.is_loading);
+                if let Some(comparison) = &mut self.comparison {
+                    comparison.handle(input, kv, out);
+                }
+            }
             MachineIn::Reload { reader, kv } => self.reload(reader, *kv, out),
         }
     }
@@ -267,6 +292,7 @@ impl MachineLane {
         // Drop the old view, because the space of removed rows is freed only once no view
         // references them.
         self.table.refresh();
+        self.suspended.retry_now();
         if self.pending_checkpoint_at != Some(position) {
             return; // The checkpoint belongs to a table that a snapshot has replaced.
         }
@@ -286,6 +312,13 @@ impl MachineLane {
             "a snapshot is never older than the state"
         );
         let position = kv.applied();
+        self.suspended.retry_now();
+        self.comparison.iter_mut().for_each(Comparison::abandon);
+        if std::mem::take(&mut self.suspended.is_loading) && position == self.kv.applied() {
+            // This is the server's own state, not a snapshot.
+            self.kv = kv;
+            return self.read_from(reader, out);
+        }
         if kv.limits() != self.kv.limits() {
             out.push(LaneOutput::Node(NodeIn::Limits(kv.limits())));
         }
@@ -312,10 +345,11 @@ impl MachineLane {
         // checkpoint would block the following entries.
         let size_bytes = self.kv.overlay_size_bytes().saturating_sub(self.checkpoint_excess_bytes);
         let has_room = size_bytes < self.options.overlay_size_bytes_max;
-        !self.backlog.is_empty() && (has_room || self.kv.is_applying())
+        let is_waiting = self.backlog.is_empty() || self.suspended.apply_at.is_some();
+        !is_waiting && (has_room || self.kv.is_applying())
     }
 
-    fn apply_backlog(&mut self, out: &mut Vec<LaneOutput>) -> Result<(), StateError> {
+    fn apply_backlog(&mut self, now: Instant, out: &mut Vec<LaneOutput>) -> Result<(), StateError> {
         let before = self.kv.applied().index;
         let (version, limits) = (self.kv.cluster_version(), self.kv.limits());
         let (mut answered, mut leases) = (Vec::new(), Vec::new());
@@ -330,7 +364,8 @@ impl MachineLane {
             };
             // Skip entries that an installed snapshot already contains.
             if self.kv.applied().index < entry.index {
-                match self.kv.apply_within(&self.table, entry, &mut budget)? {
+                let progress = self.kv.apply_within(&self.table, entry, &mut budget);
+                match progress.or_else(|error| self.suspend_entry(now, error, out))? {
                     Progress::Unfinished => break,
                     Progress::Done(None) => {}
                     Progress::Done(Some(applied)) => {
@@ -342,6 +377,7 @@ impl MachineLane {
                         self.reply(applied, &mut answered, out);
                     }
                 }
+                self.comparison.iter_mut().for_each(|it| it.on_applied(&self.kv));
             }
             self.backlog.pop_front();
         }
@@ -355,7 +391,7 @@ impl MachineLane {
             out.push(LaneOutput::Node(NodeIn::Limits(self.kv.limits())));
         }
         let index = self.kv.applied().index;
-        if before < index || self.kv.is_applying() {
+        if before < index || (self.kv.is_applying() && self.suspended.apply_at.is_none()) {
             out.push(LaneOutput::Node(NodeIn::Applied { index, answered }));
         }
         if version < self.kv.cluster_version() {
@@ -408,7 +444,7 @@ impl MachineLane {
     /// Continues the queries in progress, giving each a share of the read budget for this call of
     /// `step`. While the buffered results exceed the memory limit, only small queries and the first
     /// large one proceed.
-    fn continue_reads(&mut self, out: &mut Vec<LaneOutput>) -> Result<(), Damage> {
+    fn continue_reads(&mut self, now: Instant, out: &mut Vec<LaneOutput>) -> Result<(), Damage> {
         let mut budget = WorkBudget::of_bytes(self.reading_size_bytes);
         let is_full = self.gathered_size_bytes() > GATHERED_SIZE_BYTES_MAX;
         let mut is_turn_of_small = false;
@@ -418,8 +454,16 @@ impl MachineLane {
                 break;
             };
             let mut part = budget.take_part();
-            let answer = self.kv.read_within(&self.table, &mut reading, &mut part)?;
+            let answer = self.kv.read_within(&self.table, &mut reading, &mut part);
             budget.refund(part);
+            let answer = match answer {
+                Ok(answer) => answer,
+                Err(damage) => {
+                    damage::report(damage, false, out)?;
+                    self.suspend_query(now, (ticket, reading), out);
+                    continue;
+                }
+            };
             if let Some(answer) = answer {
                 if let Ok(answer) = &answer {
                     self.operation_counts.add_answer(answer);
@@ -436,13 +480,17 @@ impl MachineLane {
     }
 
     /// Sends new changes, if any, to the watch feeds.
-    fn send_changes(&mut self, out: &mut Vec<LaneOutput>) -> Result<(), Damage> {
+    fn send_changes(&mut self, now: Instant, out: &mut Vec<LaneOutput>) -> Result<(), Damage> {
         let mut budget = WorkBudget::of_bytes(self.reading_size_bytes);
         for wanted in std::mem::take(&mut self.wanted) {
             let mut part = budget.take_part();
-            match self.kv.changes(&self.table, &wanted, &mut part)? {
-                Some(changes) => out.push(LaneOutput::Watch(changes)),
-                None => self.wanted.push(wanted),
+            match self.kv.changes(&self.table, &wanted, &mut part) {
+                Ok(Some(changes)) => out.push(LaneOutput::Watch(changes)),
+                Ok(None) => self.wanted.push(wanted),
+                Err(damage) => {
+                    damage::report(damage, false, out)?;
+                    self.suspend_feed(now, wanted, out);
+                }
             }
         }
         Ok(())

@@ -37,6 +37,7 @@ mod disk_space;
 mod greetings;
 mod health;
 mod image;
+mod integrity;
 mod leases;
 mod limits;
 mod members;
@@ -306,6 +307,7 @@ impl Node {
                 self.greetings.on_founding(founding);
             }
             NodeIn::Limits(limits) => self.on_limits(limits),
+            NodeIn::Diverged(member) => self.on_diverged(now, member),
             NodeIn::Remembered(met) => self.on_remembered(met, out),
             NodeIn::CheckpointStarted { index, size_bytes } => {
                 self.stalls.on_checkpoint_started(index, size_bytes);
@@ -400,6 +402,7 @@ impl Node {
                 self.on_peer_room(now.instant, from, refuses_growth);
             }
             Frame::Health(health) => self.on_peer_health(now.instant, from, health),
+            Frame::Integrity(message) => self.on_integrity(from, message, out),
             Frame::SnapshotChunk(chunk) => self.on_chunk(now, from, chunk, out),
             Frame::SnapshotTaken { position, seq: SEQ_INSTALLED } => {
                 self.outgoing_snapshots.on_installed(from, position);
@@ -453,6 +456,7 @@ impl Node {
         }
         if let Some(membership) = output.members.take() {
             self.on_members(now.instant, membership, out);
+            self.announce_cluster(out);
         }
         for fetch in output.fetches.drain(..) {
             out.push(LaneOutput::Journal(JournalIn::Fetch(fetch)));
@@ -464,6 +468,7 @@ impl Node {
         if self.led_by != led_by {
             self.led_by = led_by;
             self.on_leader_changed(now.instant, out);
+            self.announce_cluster(out);
         }
     }
 
@@ -488,6 +493,7 @@ impl Node {
                 (Proposer::Leases, result) => {
                     self.lease_timers.on_entry(now, result.ok().map(|at| at.index))
                 }
+                (Proposer::Alarm, _) => {}
                 (Proposer::Version, Err(_)) => self.version_rounds.on_refused(),
                 (Proposer::Version | Proposer::LeaseConfirmation(_) | Proposer::StepDown, _) => {}
             }

@@ -10,6 +10,7 @@ use kvraft_store::{
 };
 
 use crate::{
+    integrity::IntegrityOptions,
     journal_lane::JournalLane,
     lane_output::{LaneOutput, Now},
     machine::{MachineLane, MachineOptions},
@@ -31,6 +32,8 @@ pub struct OpenOptions {
     pub machine: MachineOptions,
     /// Size limits and intervals for watchers.
     pub watch: WatchOptions,
+    /// Intervals of scrubbing, repair and hash comparison.
+    pub integrity: IntegrityOptions,
     /// Bytes of rows per snapshot chunk. A chunk holds at least one row.
     pub snapshot_chunk_bytes: usize,
     /// The cluster versions that this server supports. The simulator overrides them to emulate
@@ -54,6 +57,7 @@ impl OpenOptions {
             node: NodeOptions::default(),
             machine: MachineOptions::default(),
             watch: WatchOptions::default(),
+            integrity: IntegrityOptions::default(),
             snapshot_chunk_bytes: SNAPSHOT_CHUNK_BYTES,
             versions: Versions::OF_BUILD,
             cluster,
@@ -176,7 +180,8 @@ impl Replica {
             LaneId::Node => self.node.deadline(),
             LaneId::Machine => self.machine.deadline(),
             LaneId::Watch => self.watch.deadline(),
-            LaneId::Journal | LaneId::Table => Instant::NEVER,
+            LaneId::Table => self.table.deadline(),
+            LaneId::Journal => Instant::NEVER,
         }
     }
 }
@@ -187,7 +192,7 @@ impl Replica {
 /// # Errors
 /// [`ReplicaError`]. The server must not run.
 pub fn open(disk: &dyn Disk, options: OpenOptions, now: Now) -> Result<Replica, ReplicaError> {
-    let (opened, machine, mut notes) =
+    let (opened, mut machine, mut notes) =
         open_rebuilt(&ReservedDisk::new(disk), &options).map_err(ReplicaError::advised)?;
     let recovered = opened.recovered;
     let applied: Position = machine.kv().applied();
@@ -216,22 +221,29 @@ pub fn open(disk: &dyn Disk, options: OpenOptions, now: Now) -> Result<Replica, 
     let versions = (options.versions, version);
     let mut node = Node::new(options.node, options.incarnation, raft, bootstrap, applied, versions);
     let (directory, founding) = (opened.identity.directory, machine.kv().founding());
-    node.introduce(now.instant, directory, recovered.peers, founding, is_new);
+    node.introduce(now.instant, directory, recovered.peers.clone(), founding, is_new);
     node.on_limits(machine.kv().limits());
     node.init_leases(machine.kv().leases());
     let reserve = options.store.reserve_size_bytes;
     let room = SpaceMonitor::new(disk, reserve);
-    let journal = JournalLane::new(opened.journal, room, reserve, applied.index);
+    let mut journal = JournalLane::new(opened.journal, room, reserve, applied.index);
+    journal.set_small_files(opened.identity.clone(), recovered.peers);
     if let Some(left) = journal.room() {
         node.init_free_space(left);
     }
-    let table = TableLane::new(
+    let mut table = TableLane::new(
         disk.handle(),
         options.store,
         options.snapshot_chunk_bytes,
         options.versions,
         opened.table,
     );
+    table.start_repair(
+        (opened.identity.member, options.integrity),
+        now.instant,
+        machine.is_loading(),
+    );
+    machine.start_comparison(options.integrity, now.instant);
     node.init_table_status(table.is_over_quota(), table.has_room());
     let (watch, inboxes) = (WatchHub::new(options.watch), Inboxes::default());
     Ok(Replica { node, journal, machine, table, watch, inboxes, identity: opened.identity, notes })

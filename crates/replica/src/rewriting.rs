@@ -41,6 +41,11 @@ impl RewriteScheduler {
         self.is_asked = !self.is_fresh;
     }
 
+    /// Requests a rewrite even if the table has just been written, because its file is damaged.
+    pub(crate) fn force(&mut self) {
+        (self.refusal, self.is_asked) = (None, true);
+    }
+
     /// The result of the requested rewrite, once it has finished.
     pub(crate) fn outcome(&self) -> Option<Result<(), &DiskError>> {
         (!self.is_asked).then(|| self.refusal.as_ref().map_or(Ok(()), Err))

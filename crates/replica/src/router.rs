@@ -12,6 +12,7 @@ use kvraft_raft::{Event, Membership};
 use crate::{
     fatal::Fatal,
     frame::Frame,
+    integrity::IntegrityEvent,
     lane_output::{
         ConnectionKind, JournalIn, LaneOutput, MachineIn, NodeIn, NotSent, Reply, TableIn,
     },
@@ -43,6 +44,9 @@ pub trait Host {
     /// Handles [`LaneOutput::Event`].
     fn on_event(&mut self, _event: Event) {}
 
+    /// Handles [`LaneOutput::Integrity`].
+    fn on_integrity(&mut self, _event: IntegrityEvent) {}
+
     /// Handles [`LaneOutput::Members`].
     fn on_members(&mut self, _membership: Membership) {}
 
@@ -70,6 +74,7 @@ pub fn route(output: LaneOutput, host: &mut impl Host) {
         LaneOutput::WatchResponse { stream, response } => host.on_watch_response(stream, response),
         LaneOutput::WatchEvicted(stream) => host.on_watch_evicted(stream),
         LaneOutput::Event(event) => host.on_event(event),
+        LaneOutput::Integrity(event) => host.on_integrity(event),
         LaneOutput::Members(membership) => host.on_members(membership),
         LaneOutput::Fatal(fatal) => host.on_fatal(fatal),
     }

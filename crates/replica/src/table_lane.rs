@@ -2,6 +2,7 @@
 
 mod incoming;
 mod outgoing;
+mod repair;
 mod segments;
 mod upkeep;
 
@@ -11,13 +12,13 @@ use kvraft_base::{Damage, Disk, DiskError, DiskFile, Index, Instant, MemberId, P
 use kvraft_kv::{Kv, PendingCheckpoint, RemovalQueue, StateError, VERSION_STORAGE, Versions};
 use kvraft_store::{
     Import, ImportError, Options, ReservedDisk, Space, Table, TableError, TableView,
-    is_record_damage,
 };
 
 pub use self::segments::Migration;
 use self::{
     incoming::{ImportBackoff, Incoming},
     outgoing::Outgoing,
+    repair::Repair,
     segments::SegmentUpkeep,
 };
 use crate::{
@@ -61,6 +62,7 @@ pub struct TableLane {
     removing: RemovalQueue,
     segments: SegmentUpkeep,
     rewriting: RewriteScheduler,
+    repair: Repair,
     /// Whether the lane has sent itself a `GoOn` that it has not yet received.
     is_upkeep_queued: bool,
     /// Whether upkeep uses small slices.
@@ -122,6 +124,7 @@ impl TableLane {
             rejection: None,
             segments: SegmentUpkeep::default(),
             rewriting: RewriteScheduler::default(),
+            repair: Repair::idle(),
             is_upkeep_queued: false,
             is_gentle: false,
             failed: false,
@@ -188,14 +191,14 @@ impl TableLane {
             }
             if let Err(fatal) = self.handle(now, input, out) {
                 self.failed = true;
-                // A start does not read every record, so it may not find this damage again.
-                if let Fatal::Table(TableError::Damage(damage)) = &fatal
-                    && is_record_damage(damage)
-                {
-                    self.table.reader().mark_damaged(damage);
-                }
                 out.push(LaneOutput::Fatal(fatal));
             }
+        }
+        if !self.failed
+            && let Err(fatal) = self.tick_repair(now.instant, out)
+        {
+            self.failed = true;
+            out.push(LaneOutput::Fatal(fatal));
         }
         if !self.failed && !self.is_upkeep_queued && self.has_work(now.instant) {
             self.is_upkeep_queued = true;
@@ -211,7 +214,7 @@ impl TableLane {
             TableIn::ExportTaken { to, position, seq } => {
                 self.on_export_taken(to, position, seq, out)?;
             }
-            TableIn::ExportResend { to } => self.resend(to, out),
+            TableIn::ExportResend { to } => self.resend(to, out)?,
             TableIn::ExportClose { to } => {
                 self.outgoing.remove(&to);
             }
@@ -226,6 +229,7 @@ impl TableLane {
             }
             TableIn::GoOn => self.run_slice(now, out)?,
             TableIn::Close(reader) => drop(reader),
+            TableIn::Repair(input) => self.on_repair_input(now.instant, input, out)?,
         }
         Ok(())
     }
@@ -443,6 +447,7 @@ impl TableLane {
         self.removing = RemovalQueue::from_table(position);
         self.segments = SegmentUpkeep::default();
         self.rewriting.on_installed();
+        self.repair.is_load_pending = false;
         self.report_space(out);
         assert_eq!(self.table.applied(), position, "the installed table has the expected position");
         let reader = self.table.reader();

@@ -17,6 +17,8 @@ pub(crate) enum Proposer {
     LeaseConfirmation(u64),
     /// A degraded leader that transfers its leadership.
     StepDown,
+    /// The leader's own proposal to raise the `CORRUPT` alarm.
+    Alarm,
     /// The leader's own proposal to change the request limits.
     Limits,
     /// The leader's own proposal to record the remaining TTLs of leases, or to expire them.
@@ -27,6 +29,7 @@ pub(crate) enum Proposer {
 
 const FORWARDED_FIRST: u64 = 1 << 63;
 const LEASE_CONFIRMATION_FIRST: u64 = 3 << 62;
+const ALARM: u64 = u64::MAX - 8;
 const STEP_DOWN: u64 = u64::MAX - 3;
 const LIMITS: u64 = u64::MAX - 2;
 const LEASES: u64 = u64::MAX - 1;
@@ -39,6 +42,7 @@ impl Proposer {
             Self::Forwarded(number) => FORWARDED_FIRST + number,
             Self::LeaseConfirmation(number) => LEASE_CONFIRMATION_FIRST + number,
             Self::StepDown => STEP_DOWN,
+            Self::Alarm => ALARM,
             Self::Limits => LIMITS,
             Self::Leases => LEASES,
             Self::Version => VERSION,
@@ -51,6 +55,7 @@ impl Proposer {
             LEASES => Self::Leases,
             LIMITS => Self::Limits,
             STEP_DOWN => Self::StepDown,
+            ALARM => Self::Alarm,
             LEASE_CONFIRMATION_FIRST.. => {
                 Self::LeaseConfirmation(ticket.0 - LEASE_CONFIRMATION_FIRST)
             }

@@ -107,6 +107,10 @@ pub struct ServerConfig {
     pub auto_rejoin: bool,
     /// The request timeout. Defaults to 5 s plus two election timeouts, as in etcd.
     pub request_timeout: Option<Duration>,
+    /// The interval at which all stored data is verified against its checksums. 0 disables it.
+    pub scrub_interval: Duration,
+    /// The interval at which the leader compares the members' records. 0 disables all comparisons.
+    pub corrupt_check_interval: Duration,
     /// The retention for auto-compaction. `None` keeps all revisions.
     pub auto_compaction: Option<Retention>,
     /// Serves linearizable reads from a clock-based lease, without a quorum round. Must be the same

@@ -9,11 +9,12 @@
 //! - files that do not belong to the store (`LOCK`, the etcd guard file, flight recordings, and the
 //!   volatile disk's hidden directory) are never listed.
 //!
-//! There is no caching, direct IO or asynchronous IO.
+//! There is no caching or asynchronous IO, and only the scrubber uses direct IO.
 
 pub(crate) mod guard;
 pub(crate) mod identity;
 pub(crate) mod page_cache;
+mod uncached;
 pub(crate) mod volatile;
 
 use std::{
@@ -249,6 +250,13 @@ impl DiskFile for RealFile {
             }
             failed
         })
+    }
+
+    fn read_uncached(&self, offset: u64, size: usize) -> Result<Vec<u8>, DiskError> {
+        match uncached::read(&self.file, offset, size) {
+            Some(read) => read.map_err(|error| failure("read", &self.path, &error)),
+            None => self.read_vec(offset, size),
+        }
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {

@@ -244,6 +244,11 @@ pub enum Fault {
         /// The seed that selects the file, byte and bit.
         draw: u64,
     },
+    /// Stored records are corrupted on all servers at once. Each stays intact on one voter.
+    ColdRot {
+        /// The seed that selects the records and bits.
+        draw: u64,
+    },
     /// The n-th read of the disk from now fails, once.
     ReadError {
         /// The affected servers.

@@ -40,6 +40,7 @@ mod peers;
 mod rebuild;
 mod reserve;
 mod restore;
+mod salvage;
 mod small_file;
 mod sole_voter;
 mod table;
@@ -47,14 +48,15 @@ mod table;
 pub use dump::{DumpItem, dump};
 pub use error::{ImportError, OpenError, TableError};
 pub use identity::{FORMAT_VERSION, Identity, format, is_formatted, read_identity, reformat};
-pub use journal::{Journal, RetentionBounds};
+pub use journal::{Journal, JournalFindings, RetentionBounds};
 pub use new_cluster::form_new_cluster;
 pub use open::{Note, Opened, Options, Recovered, open};
 pub use peers::Directories;
 pub use rebuild::rebuild;
 pub use reserve::{ReservedDisk, SpaceMonitor};
 pub use restore::{RESTORE_MARKER_PATH, RestoreWriter, refuse_unfinished};
+pub use salvage::{Salvaged, salvage};
 pub use table::{
-    CleaningGoal, DamagedRecord, Export, Import, Rewrite, RowChange, Space, Table, TableReader,
-    TableView, Verified, is_record_damage,
+    BlockFindings, BlockScan, CleaningGoal, DamagedRecord, Export, Import, Loss, Rewrite,
+    RowChange, SalvagedTable, Space, Table, TableReader, TableView, Verified, is_record_damage,
 };

@@ -14,7 +14,7 @@ use kvraft_base::{ClusterId, Disk, DiskError, MemberId, Reader, Writer};
 
 use crate::{error::found, small_file};
 
-const PEERS_PATH: &str = "peers";
+pub(crate) const PEERS_PATH: &str = "peers";
 pub(crate) const PEERS_TEMP_PATH: &str = "peers.new";
 const PEERS_MAGIC: u64 = u64::from_le_bytes(*b"kvraftPE");
 const PEERS_VERSION: u32 = 1;
@@ -45,7 +45,7 @@ pub(crate) fn read_peers(disk: &dyn Disk, cluster: ClusterId) -> Result<Director
     Ok(decode(&bytes, cluster).unwrap_or_default())
 }
 
-fn decode(bytes: &[u8], cluster: ClusterId) -> Option<Directories> {
+pub(crate) fn decode(bytes: &[u8], cluster: ClusterId) -> Option<Directories> {
     let mut reader = small_file::checked_reader(bytes, PEERS_MAGIC)?;
     let version = reader.u32("peers version").ok()?;
     let owner = reader.u64("peers cluster").ok()?;

@@ -142,7 +142,7 @@ fn hint_in_section(key: &str) -> Option<String> {
 fn add(settings: &mut Settings, flag: String, label: String, value: &Value) {
     let mut value = text(value);
     // In etcd's file, durations are numbers of nanoseconds.
-    if flag.ends_with("watch-progress-notify-interval")
+    if (flag.ends_with("watch-progress-notify-interval") || flag.ends_with("corrupt-check-time"))
         && let Ok(ns) = value.parse::<u64>()
     {
         value = format!("{}ms", ns / 1_000_000);

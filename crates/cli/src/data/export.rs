@@ -1,12 +1,13 @@
 //! `kvraft export`: saves a stopped server's state to a snapshot file.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use anyhow::Result;
+use anyhow::{Result, anyhow};
 use indicatif::HumanBytes;
-use kvraft_base::DiskErrorKind;
+use kvraft_backup::{BackupError, LostChange, SalvageReport};
+use kvraft_base::{DiskErrorKind, Escaped};
 use kvraft_bootstrap::data_dir::refuse_other_folder;
-use kvraft_migrate::snapshot::export;
+use kvraft_migrate::snapshot::{export, salvage};
 use kvraft_server::RealDisk;
 
 use super::Terminal;
@@ -27,6 +28,9 @@ pub(crate) struct ExportArgs {
     /// Overwrite the file if it exists
     #[arg(long)]
     overwrite: bool,
+    /// Save everything that is readable in a damaged directory, and list the keys that are lost
+    #[arg(long)]
+    salvage: bool,
 }
 
 /// Suggests a fix for a data directory that cannot be opened.
@@ -48,7 +52,12 @@ pub(crate) fn run(args: &ExportArgs) -> Result<()> {
         Some(advice) => anyhow::Error::new(error).context(advice),
         None => error.into(),
     })?;
-    let done = export(&disk, &args.file, args.overwrite, &Terminal)?;
+    if args.salvage {
+        let report = salvage(&disk, &args.file, args.overwrite, &Terminal)?;
+        print_salvaged(&args.file, &report);
+        return Ok(());
+    }
+    let done = export(&disk, &args.file, args.overwrite, &Terminal).map_err(suggest_salvage)?;
     let (path, size, hash) = (args.file.display(), HumanBytes(done.size_bytes), done.hash);
     println!("{path}: {size}, revision {}, hash {} (HashKV)", hash.revision, hash.hash);
     if done.uncommitted > 0 {
@@ -66,6 +75,41 @@ pub(crate) fn run(args: &ExportArgs) -> Result<()> {
         println!("{damage}. The remaining data was readable, but keys may be missing. {advice}");
     }
     Ok(())
+}
+
+/// Adds the advice to use `--salvage` if the error is damage to the data directory.
+fn suggest_salvage(error: anyhow::Error) -> anyhow::Error {
+    if !error.downcast_ref::<BackupError>().is_some_and(BackupError::is_damaged_directory) {
+        return error;
+    }
+    anyhow!("{error:#}. Export another server's data, or add --salvage to save what is readable")
+}
+
+fn print_salvaged(file: &Path, report: &SalvageReport) {
+    let (path, size) = (file.display(), HumanBytes(report.size_bytes));
+    println!("{path}: {size}, records saved: {}, lost: {}", report.record_count, report.lost.len());
+    report.lost.iter().for_each(|lost| println!("{}", describe_loss(lost)));
+    report.problems.iter().for_each(|problem| println!("warning: {problem}"));
+    if !report.lost.is_empty() {
+        println!(
+            "These keys were read from damaged bytes and may be misspelled. Another server's data \
+             may have them. Restore with --bump-revision, so that clients drop their caches."
+        );
+    }
+}
+
+fn describe_loss(LostChange { name, saved }: &LostChange) -> String {
+    let key = name.key.as_ref().map_or("(unreadable key)".to_owned(), |it| Escaped(it).to_string());
+    let revision = name.revision.map_or("?".to_owned(), |revision| revision.to_string());
+    let change = if name.is_tombstone { "deletion" } else { "value" };
+    let effect = match saved {
+        Some(saved) if Some(*saved) > name.revision => {
+            format!("; the newer revision {saved} is saved")
+        }
+        Some(saved) => format!("; the file has the OUTDATED revision {saved}"),
+        None => String::new(),
+    };
+    format!("lost: {key}, {change} of revision {revision}{effect}")
 }
 
 #[cfg(test)]

@@ -2,8 +2,8 @@
 
 use std::{
     fs,
-    io::Read as _,
-    net::TcpListener,
+    io::{Read as _, Write as _},
+    net::{TcpListener, TcpStream},
     path::Path,
     process::{Command, Output, Stdio},
 };
@@ -67,6 +67,54 @@ fn backup_restores_to_a_new_cluster() {
     nodes[3].wait(&["member", "list", "--user", "root:r"], |list| list.contains(&nodes[3].peer));
     let printed = nodes[3].execute(&["get", "color"]);
     assert!(!printed.status.success(), "authentication stays enabled");
+}
+
+/// A record without an intact copy makes its server unready, and is the only loss of a salvage.
+#[test]
+fn salvage_saves_all_but_the_damaged_record() {
+    let mut nodes = nodes("salvage", 2);
+    let limits = ["journal-segment-size=64KiB", "retained-entries=1", "retained-size=1KiB"];
+    let settings = limits.map(|limit| format!("--set=limits.{limit}"));
+    let mut flags: Vec<_> = settings.iter().map(String::as_str).collect();
+    flags.push("--set=scrub-interval=1s");
+    found(&mut nodes[..1], &flags);
+    let (data, file) = (nodes[0].data.clone(), nodes[0].data.with_extension("db"));
+    nodes[0].wait(&["status"], |printed| printed.contains("leader"));
+    nodes[0].put("intact", "1");
+    nodes[0].put("cold", "<cold value>");
+    let in_folder = |folder: &str| {
+        let paths = fs::read_dir(data.join(folder)).into_iter().flatten().flatten();
+        paths.map(|entry| entry.path()).find_map(|path| {
+            let bytes = fs::read(&path).ok()?;
+            Some((path, bytes.windows(12).position(|it| it == b"<cold value>")?))
+        })
+    };
+    let filler = "v".repeat(70_000);
+    (0..20).for_each(|_| nodes[0].put("warm", &filler));
+    let (path, offset) = nodes[0].wait_for(|| {
+        nodes[0].put("tick", "1");
+        let is_released = in_folder("journal").is_none();
+        in_folder("records").filter(|_| is_released).ok_or("the journal has the record".to_owned())
+    });
+    let segment = fs::File::options().write(true).open(path).unwrap();
+    std::os::unix::fs::FileExt::write_all_at(&segment, b"?", offset as u64).unwrap();
+    nodes[0].wait_for_text("[-]data_corruption", || {
+        let mut connection = TcpStream::connect(&nodes[0].client).unwrap();
+        connection.write_all(b"GET /readyz HTTP/1.0\r\n\r\n").unwrap();
+        std::io::read_to_string(connection).unwrap()
+    });
+    nodes[0].put("recent", "2");
+    nodes[0].kill();
+
+    let export = ["export", text(&file), "--data-dir", text(&data)];
+    assert_fails(&run(&export), &["--salvage"]);
+    assert_succeeds(
+        &run(&[&export[..], &["--salvage"]].concat()),
+        &["lost: 1", "lost: cold, value"],
+    );
+    success(&load("restore", &file, &nodes[1].data, &["--name", "s1"]));
+    nodes[1].start(&[]);
+    nodes[1].wait(&["get", "a", "s"], |printed| printed == "intact\n1\nrecent\n2\n");
 }
 
 /// An interrupted backup removes its partial file, which would otherwise fill the disk.

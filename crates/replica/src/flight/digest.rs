@@ -12,7 +12,7 @@ use kvraft_store::RetentionBounds;
 
 use crate::{
     frame::Frame,
-    lane_output::{ConnectionKind, JournalIn, LaneOutput, MachineIn, Outcome, TableIn},
+    lane_output::{ConnectionKind, JournalIn, LaneOutput, MachineIn, Outcome, Reply, TableIn},
     machine::MachineLane,
     node::Node,
 };
@@ -53,10 +53,13 @@ pub(super) fn of_machine(machine: &MachineLane, outputs: &[LaneOutput]) -> u32 {
     let mut digest = Digest(2);
     digest.add_all(&machine.digest_parts());
     for output in outputs {
-        // Skip replies to queries: queries change no state and are not replayed.
-        if !matches!(output, LaneOutput::Reply(reply) if matches!(reply.outcome, Outcome::Answered(_)))
-        {
-            add_output(&mut digest, output);
+        match output {
+            // Queries and the hash comparison change no state, and are not replayed.
+            LaneOutput::Peer { .. }
+            | LaneOutput::Reply(Reply {
+                outcome: Outcome::Answered(_) | Outcome::Failed(_), ..
+            }) => {}
+            _ => add_output(&mut digest, output),
         }
     }
     digest.finish()
@@ -105,6 +108,11 @@ fn add_output(digest: &mut Digest, output: &LaneOutput) {
         // Not hashed, because a replay cannot reproduce these outputs: it has no table to close or
         // to remove rows from.
         LaneOutput::Table(TableIn::Close(_) | TableIn::Remove(_)) => {}
+        // Scrubbing, repair and the hash comparison are not replayed either.
+        LaneOutput::Table(TableIn::Repair(_))
+        | LaneOutput::Journal(JournalIn::Check(_))
+        | LaneOutput::Machine(MachineIn::Comparison(_))
+        | LaneOutput::Integrity(_) => {}
         LaneOutput::Table(_) => digest.add(10),
         LaneOutput::Peer { to, kind, frame } => {
             let bulk = u64::from(*kind == ConnectionKind::Bulk);

@@ -72,6 +72,7 @@ pub(super) fn encode_node(input: &NodeIn, writer: &mut Writer) -> bool {
             met.iter().for_each(|(id, directory)| _ = writer.u64(id.0).u64(*directory));
         }
         NodeIn::Limits(limits) => limits.encode(writer.u8(40)),
+        NodeIn::Diverged(member) => _ = writer.u8(50).u64(member.0),
         NodeIn::Room(left) => _ = writer.u8(28).u64(*left),
         NodeIn::OverQuota(is_over) => _ = writer.u8(31).bool(*is_over),
         NodeIn::TableRoom(has_room) => _ = writer.u8(32).bool(*has_room),
@@ -233,6 +234,7 @@ fn decode_later(kind: u8, reader: &mut Reader) -> Result<NodeIn, DecodeError> {
             index: Index(reader.u64("checkpoint")?),
             size_bytes: reader.u64("checkpoint size")?,
         },
+        50 => NodeIn::Diverged(MemberId(reader.u64("member")?)),
         40 => NodeIn::Limits(RequestLimits::decode(reader)?),
         other => return Err(DecodeError::Unknown { what: "input", value: u64::from(other) }),
     })
@@ -291,6 +293,7 @@ pub(super) fn encode_machine(input: &MachineIn, writer: &mut Writer) -> bool {
         MachineIn::Query { .. }
         | MachineIn::Cancel(_)
         | MachineIn::Changes(_)
+        | MachineIn::Comparison(_)
         | MachineIn::Moved(_) => _ = writer.u8(2),
         MachineIn::Checkpoint => _ = writer.u8(3),
         MachineIn::Committed(_) => unreachable!("committed entries come only from the node"),

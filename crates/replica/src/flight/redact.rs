@@ -103,6 +103,7 @@ fn redact_input(input: NodeIn, redaction: Redaction) -> NodeIn {
         | NodeIn::LeaderSuspected
         | NodeIn::Version { .. }
         | NodeIn::Limits(_)
+        | NodeIn::Diverged(_)
         | NodeIn::Remembered(_)
         | NodeIn::Leases { .. }
         | NodeIn::Room(_)
@@ -147,6 +148,8 @@ fn redact_frame(bytes: &Bytes, redaction: Redaction) -> Bytes {
             let zeroes = blank::zeroes(chunk.bytes.len());
             Frame::SnapshotChunk(SnapshotChunk { bytes: zeroes, ..chunk }).encode()
         }
+        // Copies of records contain client data, and a hash could reveal a short value.
+        Frame::Integrity(message) => Frame::Integrity(blank::zeroes(message.len())).encode(),
         Frame::ForwardChange { .. }
         | Frame::ChangeDone { .. }
         | Frame::ForwardRefused { .. }

@@ -38,11 +38,11 @@ pub struct ImageError(String);
 
 impl Image {
     /// Captures the lanes' state. The machine is included only if it fits in
-    /// `machine_size_bytes_max`. Returns `None` while a snapshot is being installed or an entry is
+    /// `machine_size_bytes_max`. Returns `None` while a state is being loaded or an entry is
     /// partially applied.
     #[must_use]
     pub fn of(node: &mut Node, machine: &MachineLane, machine_size_bytes_max: u64) -> Option<Self> {
-        if machine.kv().is_applying() {
+        if machine.kv().is_applying() || machine.is_loading() {
             return None;
         }
         let is_small = machine.image_size_bytes() <= machine_size_bytes_max;

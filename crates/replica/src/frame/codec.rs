@@ -29,6 +29,7 @@ const KIND_FORWARD_LEASE: u8 = 14;
 const KIND_LEASE_TOLD: u8 = 15;
 const KIND_LIMITS: u8 = 16;
 const KIND_HEALTH: u8 = 17;
+const KIND_INTEGRITY: u8 = 31;
 
 impl Frame {
     /// Encodes the frame for the transport.
@@ -77,6 +78,7 @@ impl Frame {
             Self::DiskIdentity(greeting) => greeting.encode(writer.u8(KIND_GREETING)),
             Self::Room { refuses_growth } => _ = writer.u8(KIND_ROOM).bool(*refuses_growth),
             Self::Health(health) => _ = writer.u8(KIND_HEALTH).u8(*health as u8),
+            Self::Integrity(message) => _ = writer.u8(KIND_INTEGRITY).bytes(message),
             Self::Limits(limits) => limits.encode(writer.u8(KIND_LIMITS)),
             Self::SnapshotChunk(chunk) => {
                 writer.u8(KIND_SNAPSHOT_CHUNK).u64(chunk.term.0);
@@ -99,6 +101,7 @@ impl Frame {
             + match self {
                 Self::Raft(messages) => messages.iter().map(message_size_bytes_max).sum(),
                 Self::Forward { command, .. } => command.len(),
+                Self::Integrity(message) => message.len(),
                 Self::SnapshotChunk(chunk) => chunk.bytes.len(),
                 // Other frames are rare and a few kilobytes at most.
                 _ => 0,
@@ -160,6 +163,7 @@ impl Frame {
             KIND_GREETING => Self::DiskIdentity(DiskIdentity::decode(&mut reader)?),
             KIND_ROOM => Self::Room { refuses_growth: reader.bool("nearly full")? },
             KIND_HEALTH => Self::Health(decode_health(&mut reader)?),
+            KIND_INTEGRITY => Self::Integrity(reader.bytes("integrity message")?),
             KIND_LIMITS => Self::Limits(RequestLimits::decode(&mut reader)?),
             KIND_FORWARD_LEASE => Self::ForwardLease {
                 attempt: Attempt::decode(&mut reader)?,

@@ -6,7 +6,7 @@ use kvraft_base::{Entry, Instant, MemberId, Position};
 use kvraft_kv::Kv;
 use serde::{Deserialize, Serialize};
 
-use super::{MachineLane, MachineOptions, OperationCounts, Row, TableReads};
+use super::{MachineLane, MachineOptions, OperationCounts, Row, Suspended, TableReads};
 
 /// All state that determines how the machine applies future entries. Queries are omitted because
 /// they change no state.
@@ -79,6 +79,8 @@ impl MachineLane {
             failed: image.failed,
             is_recorded: false,
             operation_counts: OperationCounts::default(),
+            suspended: Suspended::default(),
+            comparison: None,
         }
     }
 

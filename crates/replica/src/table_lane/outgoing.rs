@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use kvraft_base::{MemberId, Position, Term};
-use kvraft_store::Export;
+use kvraft_store::{Export, TableError, is_record_damage};
 
 use super::TableLane;
 use crate::{
@@ -37,6 +37,9 @@ pub(super) struct Outgoing {
     /// once, because acknowledgements may be duplicated too.
     repeated: Option<u64>,
     exhausted: bool,
+    /// Whether the next chunk needs a damaged record. This view cannot see its repair, so the
+    /// transfer restarts afterwards.
+    is_suspended: bool,
 }
 
 impl Outgoing {
@@ -78,6 +81,7 @@ impl TableLane {
             next_seq: 0,
             repeated: None,
             exhausted: false,
+            is_suspended: false,
         };
         self.outgoing.insert(to, outgoing);
         self.fill_window(to, out)
@@ -87,8 +91,13 @@ impl TableLane {
         let Some(outgoing) = self.outgoing.get_mut(&to) else {
             return Ok(());
         };
-        while !outgoing.exhausted && outgoing.has_room() {
-            let Some(bytes) = outgoing.export.next_chunk(self.chunk_size_bytes)? else {
+        while !outgoing.exhausted && !outgoing.is_suspended && outgoing.has_room() {
+            let chunk = outgoing.export.next_chunk(self.chunk_size_bytes);
+            if matches!(&chunk, Err(TableError::Damage(damage)) if is_record_damage(damage)) {
+                outgoing.is_suspended = true;
+                break;
+            }
+            let Some(bytes) = chunk? else {
                 outgoing.exhausted = true;
                 break;
             };
@@ -138,13 +147,17 @@ impl TableLane {
         Ok(())
     }
 
-    pub(super) fn resend(&self, to: MemberId, out: &mut Vec<LaneOutput>) {
+    pub(super) fn resend(&mut self, to: MemberId, out: &mut Vec<LaneOutput>) -> Result<(), Fatal> {
         let Some(outgoing) = self.outgoing.get(&to) else {
-            return;
+            return Ok(());
         };
+        if outgoing.is_suspended && !self.has_damaged_records() {
+            return self.open_export(to, outgoing.term, out);
+        }
         let all_taken = outgoing.last.iter().filter(|_| outgoing.in_flight.is_empty());
         for chunk in outgoing.in_flight.iter().chain(all_taken) {
             out.push(LaneOutput::Node(NodeIn::SnapshotChunk { to, chunk: chunk.clone() }));
         }
+        Ok(())
     }
 }

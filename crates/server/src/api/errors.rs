@@ -59,6 +59,7 @@ pub(crate) fn failed(failure: Failure) -> Status {
             "kvraft: this member has lost its state and is waiting for a snapshot from a peer",
         ),
         Failure::Stalled => use_another_server(),
+        Failure::Damaged => Status::unavailable(format!("kvraft: {failure}; try another server")),
     };
     with_certainty(status, Certainty::Failed)
 }

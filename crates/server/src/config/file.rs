@@ -110,6 +110,12 @@ pub struct ConfigFile {
     /// Whether a server that has lost its data replaces its old member with a new one.
     #[serde(default)]
     pub auto_rejoin: bool,
+    /// The interval at which all stored data is verified against its checksums. 0 disables it.
+    #[serde(default = "default_check_interval", with = "units::time")]
+    pub scrub_interval: Duration,
+    /// The interval at which the leader compares the members' records. 0 disables all comparisons.
+    #[serde(default = "default_check_interval", with = "units::time")]
+    pub corrupt_check_interval: Duration,
     /// The request timeout. Defaults to 5 s plus two election timeouts, as in etcd.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "units::time_option")]
     pub request_timeout: Option<Duration>,
@@ -247,7 +253,7 @@ macro_rules! with_shared_fields {
             listen_metrics_tls listen_metrics_also listen_metrics_plain metrics enable_grpc_gateway
             host_whitelist listen_peer listen_peer_also listen_peer_unix listen_client_unix
             listen_metrics_unix heartbeat_interval election_timeout request_timeout auto_compaction
-            leader_priority auto_rejoin
+            leader_priority auto_rejoin scrub_interval corrupt_check_interval
             lease_reads clock_drift_max volatile_disk client_cert_auth auth_token auth_token_ttl
             bcrypt_cost log_format log_level coord tracing_server tracing_identity flight_recorder
             limits
@@ -516,6 +522,10 @@ fn default_election() -> Duration {
 
 fn default_jitter() -> Duration {
     kvraft_raft::Config::new(MemberId(1)).fail_over_jitter_max
+}
+
+fn default_check_interval() -> Duration {
+    kvraft_replica::IntegrityOptions::default().scrub_interval.unwrap_or_default()
 }
 
 /// Leaves room below it for a server that should not lead.

@@ -11,8 +11,8 @@ use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
 use kvraft_base::{Disk, DiskErrorKind, Instant};
 use kvraft_kv::{Origin, Versions, WatchOptions};
 use kvraft_replica::{
-    BACKUP_PATH, ClientRequest, Fatal, NodeOptions, Now, OpenOptions, Outcome, Replica,
-    SNAPSHOT_CHUNK_BYTES,
+    BACKUP_PATH, ClientRequest, Fatal, IntegrityOptions, NodeOptions, Now, OpenOptions, Outcome,
+    Replica, SNAPSHOT_CHUNK_BYTES,
 };
 use kvraft_store::Identity;
 use kvraft_tls::Acceptor;
@@ -267,6 +267,12 @@ fn open(config: &ServerConfig, incarnation: u64) -> Result<Replica, StartError> 
     }
     write_etcd_guard(&config.data_dir);
     let options = OpenOptions {
+        integrity: IntegrityOptions {
+            scrub_interval: Some(config.scrub_interval).filter(|it| !it.is_zero()),
+            comparison_interval: Some(config.corrupt_check_interval).filter(|it| !it.is_zero()),
+            retry_interval: config.election_timeout.max(Duration::from_secs(1)) / 2,
+            ..IntegrityOptions::default()
+        },
         raft: config.raft(),
         store: config.limits.store(),
         node: NodeOptions {

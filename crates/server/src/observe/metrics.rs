@@ -10,6 +10,7 @@
 mod calls;
 mod client_versions;
 mod histogram;
+mod integrity;
 mod messages;
 mod operations;
 mod peers;
@@ -43,7 +44,7 @@ pub(crate) use self::{
     turns::{ApplyStep, TurnObserver},
     watch::{PendingEvents, WatchCounts},
 };
-use self::{calls::Calls, peers::PeerMetrics, turns::TurnCounts};
+use self::{calls::Calls, integrity::Integrity, peers::PeerMetrics, turns::TurnCounts};
 use crate::{
     config::{MetricsDetail, ServerConfig},
     observe::activity::Activity,
@@ -56,6 +57,7 @@ pub(crate) struct Metrics {
     pub(crate) calls: Calls,
     pub(crate) activity: Activity,
     pub(crate) operations: Operations,
+    pub(crate) integrity: Integrity,
     turns: TurnCounts,
     pub(crate) watch: Arc<WatchCounts>,
     peers: PeerMetrics,
@@ -96,6 +98,7 @@ impl Metrics {
             activity: Activity::new(),
             calls: Calls::new(&mut r, config.metrics == MetricsDetail::Extensive),
             operations: Operations::new(&mut r),
+            integrity: Integrity::new(&mut r),
             turns: TurnCounts::new(&mut r),
             watch: Arc::new(WatchCounts::new(&mut r)),
             peers: PeerMetrics::default(),

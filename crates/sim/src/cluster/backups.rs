@@ -52,7 +52,8 @@ impl World {
             return;
         }
         let Some(id) = backups.prng.pick(&servers).copied() else { return };
-        if self.disks.is_damaged(id) {
+        if self.disks.is_damaged(id) || self.cold_rot.is_outstanding() || self.divergence.is_some()
+        {
             return;
         }
         self.backups.left -= 1;

@@ -8,7 +8,9 @@ use std::time::Duration;
 use kvraft_base::{ClusterId, MemberId, Prng};
 use kvraft_kv::Versions;
 use kvraft_raft::{Config, LeaseReads};
-use kvraft_replica::{MachineOptions, NodeOptions, OpenOptions, SNAPSHOT_CHUNK_BYTES};
+use kvraft_replica::{
+    IntegrityOptions, MachineOptions, NodeOptions, OpenOptions, SNAPSHOT_CHUNK_BYTES,
+};
 use kvraft_simdisk::DiskCosts;
 use kvraft_store::Options;
 
@@ -120,6 +122,10 @@ pub struct ClusterConfig {
     pub segment_size_bytes: u64,
     /// The size of a record segment, in bytes.
     pub record_segment_size_bytes: u64,
+    /// The interval of scrubbing and of hash comparisons. 0 disables both.
+    pub scrub_interval: Duration,
+    /// Whether a server is made to diverge after the verdict, to test the `CORRUPT` alarm.
+    pub diverges: bool,
     /// The number of log entries kept from before the last checkpoint, for lagging followers.
     pub retain_count: u64,
     /// The disk space that a server keeps free, in bytes. 0 disables the reserve.
@@ -233,7 +239,9 @@ impl Draft {
             heartbeat_interval: election_timeout / 10,
             window_size_bytes: prng.one_of(&[1 << 10, 16 << 10, 1 << 20]),
             segment_size_bytes: prng.one_of(&[8 << 10, 64 << 10, 1 << 20]),
-            record_segment_size_bytes: draw_record_segment_size(seed),
+            record_segment_size_bytes: draw_record_segment_size(seed, kinds),
+            scrub_interval: draw_scrub_interval(seed, kinds),
+            diverges: Prng::new(seed).fork("divergence").chance(1, 2),
             retain_count: prng.one_of(&[0, 10, 1_000]),
             disk_reserve: draw_disk_reserve(seed, kinds),
             quota: draw_quota(seed),
@@ -302,6 +310,8 @@ impl ClusterConfig {
             window_size_bytes: 1 << 20,
             segment_size_bytes: 1 << 20,
             record_segment_size_bytes: Options::default().record_segment_size_bytes,
+            scrub_interval: Duration::ZERO,
+            diverges: false,
             retain_count: 1_000,
             disk_reserve: 0,
             quota: 0,
@@ -348,6 +358,17 @@ impl ClusterConfig {
 
     pub(crate) fn disk_costs(&self, prng: &mut Prng) -> DiskCosts {
         if self.free_disks { DiskCosts::FREE } else { DiskCosts::draw(prng) }
+    }
+
+    fn integrity_options(&self) -> IntegrityOptions {
+        let interval = Some(self.scrub_interval).filter(|interval| !interval.is_zero());
+        IntegrityOptions {
+            scrub_interval: interval,
+            comparison_interval: interval,
+            retry_interval: self.election_timeout / 2,
+            // Small slices, so that passes and hashes interleave with other work.
+            slice_size_bytes: 32 << 10,
+        }
     }
 
     pub(crate) fn open_options(
@@ -409,6 +430,7 @@ impl ClusterConfig {
                 slice_size_bytes: 16 * 1024,
                 apply_count_max: 16,
             },
+            integrity: self.integrity_options(),
             snapshot_chunk_bytes: self.chunk_size_bytes,
             versions,
             cluster,
@@ -448,9 +470,19 @@ fn draw_quota(seed: u64) -> u64 {
 
 /// With the small sizes, every checkpoint appends to a segment. With 128 KiB, only some do. With the
 /// default, the few records of a run rarely leave the table's file.
-fn draw_record_segment_size(seed: u64) -> u64 {
+fn draw_record_segment_size(seed: u64, kinds: FaultKinds) -> u64 {
+    if kinds.has(FaultKind::ColdRot) {
+        return Prng::new(seed).fork("record segments").one_of(&[1 << 10, 8 << 10]);
+    }
     let default = Options::default().record_segment_size_bytes;
     Prng::new(seed).fork("record segments").one_of(&[1 << 10, 8 << 10, 128 << 10, default, default])
+}
+
+/// Runs with cold damage always scrub, and one in four of the others.
+fn draw_scrub_interval(seed: u64, kinds: FaultKinds) -> Duration {
+    let mut prng = Prng::new(seed).fork("scrub");
+    let is_scrubbed = prng.chance(1, 4) || kinds.has(FaultKind::ColdRot);
+    Duration::from_secs(if is_scrubbed { prng.one_of(&[2, 10]) } else { 0 })
 }
 
 /// In one of four runs, a table is rewritten as soon as more than half of its file is free. In the

@@ -131,6 +131,10 @@ impl World {
                 let result = self.rot(*server, *decay, *part, *draw);
                 self.plan_notes.add_error(item, result);
             }
+            Fault::ColdRot { draw } => {
+                let result = self.rot_cold(*draw);
+                self.plan_notes.add_error(item, result);
+            }
             Fault::ClientCrash { client, down } => self.crash_client(*client, *down),
             Fault::ClientPause { client, lasts } => self.pause_client(*client, *lasts),
             Fault::Change(changes) => self.on_operator_task(item, Task::Change(changes.clone())),

@@ -63,6 +63,8 @@ pub(crate) enum Phase {
     Safety,
     /// No more faults are injected, and this goal must be reached.
     Liveness(Goal),
+    /// After the verdict, a server is made to diverge. The alarm must be raised by this time.
+    Divergence(Instant),
     /// The history was checked and has no violation.
     Done,
 }
@@ -184,10 +186,14 @@ impl Phase {
                 Some(goal) => Ok(Some(Self::Liveness(goal))),
                 None => {
                     world.judge()?;
-                    Ok(Some(Self::Done))
+                    Ok(Some(world.begin_divergence().map_or(Self::Done, Self::Divergence)))
                 }
             },
-            Self::Safety | Self::Liveness(_) | Self::Done => Ok(None),
+            Self::Divergence(end) if end <= world.now || world.states.has_corrupt_alarm() => {
+                world.end_divergence()?;
+                Ok(Some(Self::Done))
+            }
+            Self::Safety | Self::Liveness(_) | Self::Divergence(_) | Self::Done => Ok(None),
         }
     }
 }

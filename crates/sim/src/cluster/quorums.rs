@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use kvraft_base::{MemberId, Members};
 use kvraft_raft::Change;
+use kvraft_replica::DamageStatus;
 
 use super::{
     change_requests::reachable,
@@ -25,7 +26,11 @@ impl World {
     /// Whether a server is healthy, now or as soon as it is set up.
     pub(crate) fn is_healthy(&self, id: MemberId) -> bool {
         let is_in_use = |server: &Server| server.lifecycle == Lifecycle::InUse;
+        // A server that knows of damage may be about to discard its table.
+        let damage = self.servers.lanes(id).map(|lanes| lanes.table.damage_status());
         !self.disks.is_damaged(id)
+            && !self.cold_rot.is_outstanding()
+            && damage.is_none_or(|damage| damage == DamageStatus::default())
             && !self.may_wait_for_others(id)
             && self.servers.get(&id).is_none_or(is_in_use)
     }

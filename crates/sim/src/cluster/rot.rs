@@ -47,7 +47,7 @@ impl Disks {
         SimDisk::new(&format!("s{id}"), config.disk_costs(&mut self.cost_prng))
     }
 
-    fn on_damaged(&mut self, id: MemberId) {
+    pub(crate) fn on_damaged(&mut self, id: MemberId) {
         self.hit.insert(id);
         self.damaged.insert(id);
     }
@@ -188,7 +188,7 @@ pub(super) fn segments(disk: &SimDisk) -> Vec<String> {
     paths
 }
 
-fn record_segments(disk: &SimDisk) -> Vec<String> {
+pub(super) fn record_segments(disk: &SimDisk) -> Vec<String> {
     let mut paths = disk.peek_files("records");
     paths.retain(|path| path.ends_with(".rec"));
     paths

@@ -216,7 +216,7 @@ impl World {
         let mut phase = Phase::begin(self);
         // Safety: the plan injects faults, and no invariant may be violated. Then liveness: no new
         // faults occur, and client requests must complete.
-        while phase.step(self)? {
+        while phase.step(self).map_err(|violation| self.cold_rot.explain(violation))? {
             if self.event_count.is_multiple_of(EVENTS_BETWEEN_POLLS) && !may_continue() {
                 return Err(Violation::new(Check::RunEnds, "the time limit per seed was exceeded"));
             }
@@ -231,6 +231,8 @@ impl World {
     pub(crate) fn on_tick(&mut self) {
         self.check_syncing();
         self.find_repaired();
+        self.track_cold_rot();
+        self.provoke_divergence();
         self.try_backup();
         self.step_policies();
         self.after(TICK, Event::Tick);
@@ -244,12 +246,15 @@ impl World {
         let (_, members) = self.checks.committed_members();
         let has_all = |id: &MemberId| {
             self.servers.lanes(*id).is_some_and(|lanes| {
-                lanes.machine.kv().applied().index == end && lanes.node.raft().last().index == end
+                !lanes.machine.is_loading()
+                    && lanes.machine.kv().applied().index == end
+                    && lanes.node.raft().last().index == end
             })
         };
         let is_lost = |id: &MemberId| self.is_lost(*id);
         self.clients.values().all(super::clients::Client::is_done)
             && self.states.lease_count() == 0
+            && !self.cold_rot.is_outstanding()
             && self.leader().is_some_and(|leader| members.contains(leader))
             && !members.is_joint()
             && !members.learners().iter().any(|it| it.promote && !is_lost(&it.id))

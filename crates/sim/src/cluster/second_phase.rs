@@ -131,7 +131,9 @@ impl World {
     fn draw_repaired(&self, prng: &mut Prng) -> BTreeSet<MemberId> {
         let servers = self.members_in_use();
         let able = servers.iter().filter(|id| !self.may_wait_for_others(**id)).count();
-        let mut repaired = if self.config.leave_broken && servers.len() / 2 < able {
+        // Any server may have the only intact copy of a record.
+        let leaves_broken = self.config.leave_broken && !self.cold_rot.is_outstanding();
+        let mut repaired = if leaves_broken && servers.len() / 2 < able {
             self.draw_majority(&servers, prng)
         } else {
             servers.into_iter().collect()

@@ -51,6 +51,9 @@ settings! {
         |size| (4_096..=1 << 30).contains(size);
     "record-segment-bytes": (record_segment_size_bytes), "1 to 2^30",
         |size| (1..=1 << 30).contains(size);
+    "scrub-interval": (scrub_interval), "a time such as 2.000s, from 0.1s to 60s, or 0s",
+        |time: &Duration| time.is_zero() || (100..=60_000).contains(&time.as_millis());
+    "diverge": (diverges), "yes or no", |_| true;
     "retain-entries": (retain_count), "up to a million", |count| *count <= 1_000_000;
     "disk-reserve": (disk_reserve), "up to 2^30", |size| *size <= 1 << 30;
     "quota": (quota), "up to 2^30", |size| *size <= 1 << 30;

@@ -69,6 +69,22 @@ sometimes! {
     misreads: "read to be answered from elsewhere",
     /// A server with a damaged disk was fully repaired.
     healed: "damage healed",
+    /// Stored records were damaged on running servers.
+    cold_rots: "cold damage",
+    /// That damage affected every member.
+    cold_rots_everywhere: "cold damage on every server",
+    /// A server verified all its data.
+    scrub_passes: "scrub pass",
+    /// A running server found a damaged record, block or segment.
+    damage_found: "damage found",
+    /// A damaged record was replaced with a peer's copy.
+    records_fetched: "record fetched",
+    /// A server exited to rebuild its table, once that was safe.
+    rebuilds: "table rebuilt",
+    /// A majority reported the same hash.
+    hashes_compared: "hashes compared",
+    /// A divergence raised the alarm.
+    divergences_detected: "divergence detected",
     /// A sector became unreadable.
     bad_sectors: "sector unreadable",
     /// A read failed, and its process ended.

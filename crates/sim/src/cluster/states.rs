@@ -17,8 +17,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kvraft_base::{Damage, Index, LeaseId, MemberId, Records, RowVisitor, TableId};
 use kvraft_kv::{
-    Answer, Applied, AuthAnswer, AuthQuery, ChangesRequest, Cursor, Event, Feed, KeyChange,
-    KeyValue, Kv, LeaseTime, Query, Response, WorkBudget,
+    AlarmKind, Answer, Applied, AuthAnswer, AuthQuery, ChangesRequest, Cursor, Event, Feed,
+    KeyChange, KeyValue, Kv, LeaseTime, Query, Response, WorkBudget,
 };
 
 use super::{
@@ -146,6 +146,10 @@ impl States {
     /// The latest compaction that any server has applied, or 0 if there is none.
     pub(crate) fn compacted(&self) -> i64 {
         self.replayed.compacted().0
+    }
+
+    pub(crate) fn has_corrupt_alarm(&self) -> bool {
+        self.replayed.alarms().any(|alarm| alarm.kind == AlarmKind::Corrupt)
     }
 
     pub(crate) fn has_authentication(&self) -> bool {

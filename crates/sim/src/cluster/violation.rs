@@ -109,6 +109,12 @@ checks! {
     FailedIsHonest: "failed-is-honest",
     /// A corrupted frame is detected.
     DamageIsCaught: "damage-is-caught",
+    /// Every damaged record is repaired if one server has an intact copy, even if nothing reads it.
+    DamageIsRepaired: "damage-is-repaired",
+    /// The `CORRUPT` alarm is raised only after a divergence, and names no other member.
+    AlarmIsJustified: "alarm-is-justified",
+    /// A server whose state has diverged raises the `CORRUPT` alarm.
+    DivergenceIsDetected: "divergence-is-detected",
     /// A connected majority makes progress, regardless of the other servers' faults.
     Progress: "progress",
     /// A run finishes within its event and time limits.

@@ -354,7 +354,10 @@ impl World {
         }
         let it = &mut self.watchers.all[watcher];
         let checked = if response.compact_revision != 0 {
-            it.skip_compacted(response.compact_revision, &self.states)
+            // A server also cancels a watch that needs a record which it cannot repair in time.
+            let may_lack_record = self.sometimes.damage_found > 0;
+            let skipped = it.skip_compacted(response.compact_revision, &self.states);
+            if may_lack_record { Ok(()) } else { skipped }
         } else if response.canceled {
             Err(format!("the watch was cancelled: {}", response.cancel_reason))
         } else {

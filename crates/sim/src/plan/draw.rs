@@ -39,7 +39,11 @@ pub(super) fn draw_kind(
     }
     let is_decay = matches!(
         kind,
-        FaultKind::Rot | FaultKind::Misdirect | FaultKind::LostWrite | FaultKind::Misread
+        FaultKind::Rot
+            | FaultKind::ColdRot
+            | FaultKind::Misdirect
+            | FaultKind::LostWrite
+            | FaultKind::Misread
     );
     if is_decay && config.server_count < 2 {
         return; // There is no peer to repair the damage from.
@@ -70,6 +74,13 @@ pub(super) fn draw_kind(
             }
         } else if kind == FaultKind::Usurp {
             draw_usurp(config, prng, at, repaired_at).into_iter().for_each(|(at, it)| push(at, it));
+        } else if kind == FaultKind::ColdRot {
+            push(at, Fault::ColdRot { draw: prng.next_u64() });
+            // A restart empties the caches, and makes all servers meet their damage at once.
+            if prng.chance(1, 3) {
+                push(at + Duration::from_nanos(1), Fault::Kill(Target::All));
+                push(repaired_at, Fault::Restart(Target::All));
+            }
         } else if kind == FaultKind::ClientCut {
             for (fault, repair) in draw_client_cut(config, prng) {
                 push(at, fault);
@@ -105,7 +116,7 @@ fn weight(kind: FaultKind) -> u32 {
         | FaultKind::Stop
         | FaultKind::ClientCrash
         | FaultKind::ClientPause => 2,
-        FaultKind::Replace => 6,
+        FaultKind::Replace | FaultKind::ColdRot => 6,
         _ => 1,
     }
 }
@@ -151,7 +162,7 @@ fn draw_fault(config: &RunConfig, prng: &mut Prng, kind: FaultKind) -> FaultWith
         K::Transfer => (Fault::Transfer(prng.chance(1, 2).then(|| MemberChoice::draw(prng))), None),
         K::Replace => (Fault::Replace(MemberChoice::draw(prng)), None),
         K::Coordinator => break_coordinator(config, prng),
-        K::Rolling | K::Regrow | K::Usurp | K::Upgrade | K::ClientCut => {
+        K::Rolling | K::Regrow | K::Usurp | K::Upgrade | K::ClientCut | K::ColdRot => {
             unreachable!("{kind} consists of several faults")
         }
         K::Loss | K::Duplicate | K::Reorder | K::Corrupt => unreachable!("{kind} is not an event"),

@@ -184,6 +184,7 @@ faults! {
         Rot[Lose] { server: server(), part: part(), draw: number("draw") };
     "misread" [" SERVER table|journal SEED"]
         Rot[Misread] { server: server(), part: part(), draw: number("draw") };
+    "cold-rot" [" SEED"] ColdRot { draw: number("draw") };
     "bad-sector" [" SERVER table|journal SEED"]
         BadSector { server: server(), part: part(), draw: number("draw") };
     "good-sectors" [" TARGET"] GoodSectors(target);

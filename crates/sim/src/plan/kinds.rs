@@ -119,6 +119,8 @@ fault_kinds! {
     /// A leader's machine and clock stop until another leader has committed an entry and a client
     /// sends the old leader a request.
     StaleLeader: "stale-leader",
+    /// Bits of stored records flip on all servers at once, and each record stays intact on one.
+    ColdRot: "cold-rot",
 }
 
 impl fmt::Display for FaultKind {
@@ -264,6 +266,7 @@ impl Profile {
                 K::Full,
                 K::NearlyFull,
                 K::Rot,
+                K::ColdRot,
                 K::ReadError,
                 K::Misdirect,
                 K::LostWrite,

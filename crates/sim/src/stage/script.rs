@@ -97,8 +97,9 @@ impl Default for DrawOptions {
 
 /// Fault kinds that are not supported for user-defined systems, because they need members, a leader
 /// or a known file layout.
-const UNSUPPORTED_KINDS: [FaultKind; 14] = [
+const UNSUPPORTED_KINDS: [FaultKind; 15] = [
     FaultKind::Rot,
+    FaultKind::ColdRot,
     FaultKind::Misdirect,
     FaultKind::LostWrite,
     FaultKind::Misread,
@@ -157,6 +158,7 @@ impl<O> Script<O> {
 fn check_supported(fault: &Fault) -> Result<(), String> {
     let is_unsupported = match fault {
         Fault::Rot { .. }
+        | Fault::ColdRot { .. }
         | Fault::BadSector { .. }
         | Fault::Change(_)
         | Fault::Transfer(_)

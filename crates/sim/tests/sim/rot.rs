@@ -19,3 +19,14 @@ fn corrupted_disks_are_repaired() {
     ];
     assert!(happened.iter().all(|count| *count > 0), "{rows:?}");
 }
+
+/// Records that are damaged on all servers at once are fetched from their one intact copy, and a
+/// divergence raises the alarm.
+#[test]
+fn cold_damage_on_all_servers_is_repaired() {
+    let faults = FaultChoice::default().switch("cold-rot").expect("a kind of fault");
+    let choices = |seed| Choices { servers: Some(2 + seed % 2), faults, ..Choices::default() };
+    let seen = crate::run_clean(16, choices);
+    let happened = [seen.cold_rots_everywhere, seen.records_fetched, seen.divergences_detected];
+    assert!(happened.iter().all(|count| *count > 0), "{:?}", seen.rows());
+}

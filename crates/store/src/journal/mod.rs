@@ -17,8 +17,8 @@
 //! - a journal that has lost its tail is read-only, so that every later start also detects the
 //!   loss. Only such a journal may have no segment.
 //!
-//! The journal does not cache entries (consensus keeps the recent ones) and does not repair itself.
-//! A damaged region remains until its segment is released.
+//! The journal does not cache entries (consensus keeps the recent ones). A damaged region remains
+//! until its segment is released, which [`Journal::verify`] brings forward.
 
 mod configurations;
 pub(crate) mod layout;
@@ -29,6 +29,7 @@ mod release;
 mod replay;
 mod scan;
 mod segment_files;
+mod verify;
 
 use std::collections::VecDeque;
 
@@ -43,7 +44,6 @@ use self::layout::{
     BatchHeader, Parsed, SECTOR, SegmentHeader, SegmentKind, batch_size, encode_batch, parse_batch,
     segment_path, spare_path,
 };
-pub use self::release::RetentionBounds;
 use self::segment_files::{FILL_BYTES, create_segment, recycle_segment};
 pub(crate) use self::{
     layout::DIR,
@@ -52,6 +52,7 @@ pub(crate) use self::{
     scan::{Part, Scan, scan},
     segment_files::{check_unused, clear_unused, create_first},
 };
+pub use self::{release::RetentionBounds, verify::JournalFindings};
 use crate::{
     install::clear_marker,
     peers::{Directories, write_peers},
@@ -99,6 +100,8 @@ pub struct Journal {
     is_scarce: bool,
     /// Whether acknowledged entries at the tail, and a vote, may be lost.
     has_lost_end: bool,
+    /// The newest segment in which [`Journal::verify`] has found damage.
+    damaged_segment: Option<u64>,
     failure: Option<DiskError>,
 }
 
@@ -127,6 +130,28 @@ struct Run {
     segment: u64,
     offset: u64,
     size: u64,
+}
+
+impl Run {
+    /// Verifies the bytes of the batch, and returns its entries that are still in the log.
+    fn parse(&self, batch: &Bytes) -> Result<Vec<Entry>, Damage> {
+        let lost = |detail: &str| Damage::Lost {
+            what: format!("{} at offset {}", segment_path(self.segment), self.offset),
+            detail: detail.into(),
+        };
+        match parse_batch(self.segment, self.offset, batch) {
+            Parsed::Batch(header, mut entries) if header.last() == self.batch_last => {
+                entries.retain(|entry| entry.index <= self.last);
+                if entries.first().map(|entry| entry.index) != Some(self.first) {
+                    return Err(lost("a different batch is at this offset"));
+                }
+                Ok(entries)
+            }
+            Parsed::Batch(..) => Err(lost("a different batch is at this offset")),
+            Parsed::Broken(_, detail) => Err(lost(detail)),
+            Parsed::Nothing => Err(lost("batch header checksum mismatch")),
+        }
+    }
 }
 
 impl Journal {
@@ -519,23 +544,7 @@ impl Journal {
         let at = self.segments.partition_point(|segment| segment.number < run.segment);
         let segment = &self.segments[at];
         let size = usize::try_from(run.size).expect("batches fit in memory");
-        let buffer = segment.file.read_vec(run.offset, size)?;
-        let lost = |detail: &str| Damage::Lost {
-            what: format!("{} at offset {}", segment_path(run.segment), run.offset),
-            detail: detail.into(),
-        };
-        match parse_batch(run.segment, run.offset, &Bytes::from(buffer)) {
-            Parsed::Batch(header, mut entries) if header.last() == run.batch_last => {
-                entries.retain(|entry| entry.index <= run.last);
-                if entries.first().map(|entry| entry.index) != Some(run.first) {
-                    return Err(lost("a different batch is at this offset"));
-                }
-                Ok(entries)
-            }
-            Parsed::Batch(..) => Err(lost("a different batch is at this offset")),
-            Parsed::Broken(_, detail) => Err(lost(detail)),
-            Parsed::Nothing => Err(lost("batch header checksum mismatch")),
-        }
+        run.parse(&segment.file.read_vec(run.offset, size)?.into())
     }
 
     /// Runs a modification, unless an earlier one has failed.

@@ -20,7 +20,7 @@ const NAME: &str = "newest";
 const MAGIC: u64 = u64::from_le_bytes(*b"kvraftJN");
 const SIZE_BYTES: usize = 8 + 8 + 4;
 
-fn path() -> String {
+pub(super) fn path() -> String {
     format!("{DIR}/{NAME}")
 }
 
@@ -43,6 +43,9 @@ pub(super) fn read(disk: &dyn Disk) -> Result<u64, DiskError> {
     if file.size()? != SIZE_BYTES as u64 {
         return Ok(0);
     }
-    let reader = checked_reader(&file.read_vec(0, SIZE_BYTES)?, MAGIC);
-    Ok(reader.and_then(|mut reader| reader.u64("segment").ok()).unwrap_or(0))
+    Ok(decode(&file.read_vec(0, SIZE_BYTES)?).unwrap_or(0))
+}
+
+pub(super) fn decode(bytes: &[u8]) -> Option<u64> {
+    checked_reader(bytes, MAGIC)?.u64("segment").ok()
 }

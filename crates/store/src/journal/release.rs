@@ -44,7 +44,12 @@ impl Journal {
             self.rotate_if_obsolete(needs.after)?;
             self.drop_spares()?;
         }
-        if let Some((count, released)) = self.releasable(needs)? {
+        // Damaged segments are of no use to a lagging follower.
+        let damaged = self.damaged_until().filter(|until| *until <= needs.after);
+        let useful_after = needs.useful_after.max(damaged.unwrap_or_default());
+        if let Some((count, released)) =
+            self.releasable(RetentionBounds { useful_after, ..needs })?
+        {
             self.release_segments(count, released)?;
         }
         Ok(self.released)

@@ -374,6 +374,7 @@ impl JournalReplay {
             segments,
             runs: std::mem::take(&mut self.runs),
             spares: Vec::new(),
+            damaged_segment: None,
             hard_state: self.hard_state,
             sequence: self.sequence,
             synced: self.sequence,

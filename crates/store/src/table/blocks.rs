@@ -43,8 +43,10 @@
 //! crates below `server`. No write or sync happens under the mutex that readers need, because reads
 //! run on the thread that sends heartbeats.
 
+mod damaged_file;
 #[cfg(test)]
 mod tests;
+mod verify;
 
 use std::{
     io,
@@ -54,6 +56,9 @@ use std::{
 
 use kvraft_base::{Damage, DiskFile, checksum_seeded};
 
+pub(super) use self::damaged_file::DamagedFile;
+use self::verify::AccessedBlocks;
+pub use self::verify::{BlockFindings, BlockScan};
 use super::sums::{
     BLOCK_SIZE, GROUP_BLOCKS, SECTOR_BYTES, Seal, Sums, block_count, logical_len, physical_len,
     physical_offset,
@@ -103,6 +108,7 @@ struct State {
     seal_durable: Option<Seal>,
     /// Whether another file has replaced this one at its path.
     is_replaced: bool,
+    accessed: AccessedBlocks,
     failure: Option<Damage>,
 }
 
@@ -121,6 +127,7 @@ impl Blocks {
             seal_written: None,
             seal_durable: Some(Seal::default()),
             is_replaced: false,
+            accessed: AccessedBlocks::default(),
             failure: None,
         };
         let (writing, state) = (Mutex::default(), Mutex::new(state));
@@ -212,6 +219,10 @@ impl Blocks {
 
     fn lost(&self, offset: u64, detail: &str) -> Damage {
         Damage::Lost { what: format!("{} at offset {offset}", self.path), detail: detail.into() }
+    }
+
+    fn on_access(&self, offset: u64, size: usize) {
+        self.lock().accessed.add(offset, size);
     }
 
     fn read_header(&self, offset: u64, out: &mut [u8]) -> Result<(), Damage> {
@@ -416,7 +427,7 @@ impl redb::StorageBackend for Backend {
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         self.0.attempt(|blocks| match offset < BLOCK_SIZE {
             true => blocks.read_header(offset, out),
-            false => blocks.read_blocks(offset, out),
+            false => blocks.read_blocks(offset, out).map(|()| blocks.on_access(offset, out.len())),
         })
     }
 
@@ -431,7 +442,9 @@ impl redb::StorageBackend for Backend {
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.0.attempt(|blocks| match offset < BLOCK_SIZE {
             true => blocks.write_header(offset, data),
-            false => blocks.write_blocks(offset, data),
+            false => {
+                blocks.write_blocks(offset, data).map(|()| blocks.on_access(offset, data.len()))
+            }
         })
     }
 }

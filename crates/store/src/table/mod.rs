@@ -19,8 +19,10 @@ mod changes;
 #[cfg(test)]
 mod crashes;
 mod fill;
+mod pages;
 pub(crate) mod records;
 mod rewrite;
+mod salvage;
 mod snapshot;
 mod space;
 mod sums;
@@ -43,9 +45,11 @@ use self::{
     space::RowSpace,
 };
 pub use self::{
+    blocks::{BlockFindings, BlockScan},
     changes::RowChange,
     records::{CleaningGoal, DamagedRecord, Verified, is_record_damage},
     rewrite::Rewrite,
+    salvage::{Loss, SalvagedTable},
     snapshot::{Export, Import},
     space::Space,
     view::TableView,

@@ -34,7 +34,9 @@ use std::{collections::BTreeMap, ops::ControlFlow};
 use bytes::Bytes;
 use kvraft_base::{Damage, DecodeError, Reader, Writer};
 
-pub(super) use self::{cache::Shared, clean::Cleaning, edit::Plan, read::SegmentView};
+pub(super) use self::{
+    cache::Shared, clean::Cleaning, edit::Plan, read::SegmentView, repair::salvage_block,
+};
 pub use self::{
     clean::CleaningGoal,
     read::{DamagedRecord, is_record_damage},

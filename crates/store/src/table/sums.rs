@@ -96,11 +96,10 @@ impl Sums {
         let (mut total, mut newest) = (0_u64, seal.number);
         for group in 0..blocks.div_ceil(GROUP_BLOCKS) {
             let limit = if group * GROUP_BLOCKS < sealed_blocks { seal.number } else { u64::MAX };
-            let size = COPY_COUNT * PAGE_SECTORS * SECTOR_BYTES;
-            let pages = file.read_vec(group_offset(group), size)?;
+            let (offset, size) = Self::location(group);
+            let pages = file.read_vec(offset, size)?;
             for place in 0..PAGE_SECTORS {
-                let copies: [StoredCopy<'_>; COPY_COUNT] =
-                    std::array::from_fn(|copy| StoredCopy::of(&pages, copy * PAGE_SECTORS + place));
+                let copies = StoredCopy::both(&pages, place);
                 let sector = sums.select_copy(copies, limit);
                 total = total.wrapping_add(sector.digest);
                 sums.written_count += sector.written_count();
@@ -116,8 +115,7 @@ impl Sums {
     /// at most `limit`.
     fn select_copy(&mut self, copies: [StoredCopy<'_>; COPY_COUNT], limit: u64) -> Sector {
         let index = self.sectors.len();
-        let is_eligible = |copy: &usize| (1..=limit).contains(&copies[*copy].number);
-        let found = (0..COPY_COUNT).filter(is_eligible).max_by_key(|copy| copies[*copy].number);
+        let found = newest_copy(&copies, limit);
         let mut sector = Sector::never_written();
         if let Some(copy) = found {
             sector.copy = copy;
@@ -135,6 +133,28 @@ impl Sums {
             self.changed.insert(index);
         }
         sector
+    }
+
+    /// The file offset and size of a group's two pages of checksums.
+    pub(super) fn location(group: u64) -> (u64, usize) {
+        (group_offset(group), COPY_COUNT * PAGE_SECTORS * SECTOR_BYTES)
+    }
+
+    /// Marks the checksum sectors of a group as unwritten if [`Sums::read`] would load other
+    /// contents from `pages`. Returns whether there were any.
+    pub(super) fn invalidate_mismatches(&mut self, group: u64, pages: &[u8]) -> bool {
+        let (first, _) = place(group * GROUP_BLOCKS);
+        let changed_count = self.changed.len();
+        for (index, sector) in self.sectors.iter_mut().enumerate().skip(first).take(PAGE_SECTORS) {
+            let copies = StoredCopy::both(pages, index - first);
+            let found = newest_copy(&copies, self.seal.number);
+            let stored = found.map_or(0, |copy| digest(index, copies[copy].bytes));
+            if sector.change == Change::Unchanged && stored != sector.digest {
+                sector.change = Change::Unwritten;
+                self.changed.insert(index);
+            }
+        }
+        self.changed.len() > changed_count
     }
 
     /// The checksum of a block; 0 means never written.
@@ -267,6 +287,10 @@ struct StoredCopy<'a> {
 }
 
 impl<'a> StoredCopy<'a> {
+    fn both(pages: &'a [u8], place: usize) -> [Self; COPY_COUNT] {
+        std::array::from_fn(|copy| Self::of(pages, copy * PAGE_SECTORS + place))
+    }
+
     fn of(pages: &'a [u8], sector: usize) -> Self {
         let bytes = &pages[sector * SECTOR_BYTES..][..SECTOR_BYTES];
         let number = bytes[SECTOR_BYTES - 8..].try_into().expect("the slice has 8 bytes");
@@ -277,6 +301,22 @@ impl<'a> StoredCopy<'a> {
         let word = |slot: usize| self.bytes[4 * slot..][..4].try_into().expect("4 bytes");
         std::array::from_fn(|slot| u32::from_le_bytes(word(slot)))
     }
+}
+
+/// The newest written copy whose write number is at most `limit`.
+fn newest_copy(copies: &[StoredCopy<'_>; COPY_COUNT], limit: u64) -> Option<usize> {
+    let is_eligible = |copy: &usize| (1..=limit).contains(&copies[*copy].number);
+    (0..COPY_COUNT).filter(is_eligible).max_by_key(|copy| copies[*copy].number)
+}
+
+/// Reads both stored copies of a block's checksum. An unreadable one is 0.
+pub(super) fn read_both_sums(file: &dyn DiskFile, block: u64) -> [u32; COPY_COUNT] {
+    let (index, slot) = place(block);
+    std::array::from_fn(|copy| {
+        let mut word = [0; 4];
+        let read = file.read_at(copy_offset(index, copy) + 4 * slot as u64, &mut word);
+        read.map_or(0, |()| u32::from_le_bytes(word))
+    })
 }
 
 fn digest(index: usize, bytes: &[u8]) -> u64 {

@@ -13,6 +13,7 @@ mod members;
 mod new_cluster;
 mod rebuild;
 mod rewrite;
+mod scrub;
 mod segments;
 mod table;
 mod world;

@@ -293,14 +293,9 @@ fn damage_affects_single_records_and_is_repaired_from_copies() {
         }
     }
     assert_eq!(table.reader().take_damaged_records().len(), lost.len());
-    let (mut intact_count, mut lost_count) = (0, 0);
-    let visit = &mut |_: &[u8], _: &[u8]| {
-        intact_count += 1;
-        ControlFlow::Continue(())
-    };
-    let view = table.reader().view().unwrap();
-    view.salvage_records(&[], None, visit, &mut |_| lost_count += 1).unwrap();
-    assert_eq!((intact_count, lost_count), (71, 29));
+    let (salvaged, mut lost_count) = (kvraft_store::salvage(&disk.copy()).unwrap().table, 0);
+    salvaged.for_each_loss(&mut |_| lost_count += 1);
+    assert_eq!((rows(&salvaged).len(), lost_count), (71, 29));
 
     remove(&mut table, 6..=25).unwrap();
     clean(&mut table, SPARSE).unwrap();

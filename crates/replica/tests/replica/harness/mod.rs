@@ -17,8 +17,8 @@ use kvraft_base::{ClusterId, Instant, MemberId, Members, Ticket};
 use kvraft_kv::{Command, Origin, Request};
 use kvraft_raft::{Event, Membership, PeerState, Status};
 use kvraft_replica::{
-    ClientRequest, ConnectionKind, Fatal, Frame, Host, LaneIn, Node, NodeIn, NotSent, Now, Outcome,
-    Reply,
+    ClientRequest, ConnectionKind, Fatal, Frame, Host, IntegrityEvent, LaneIn, Node, NodeIn,
+    NotSent, Now, Outcome, Reply,
 };
 
 pub(crate) use nodes::{NodeGroup, incarnation};
@@ -85,6 +85,7 @@ pub(crate) struct Group<S> {
     /// All sent frames, whether or not they were delivered.
     pub(crate) sent: Vec<Sent>,
     pub(crate) events: Vec<(MemberId, Event)>,
+    pub(crate) integrity: Vec<(MemberId, IntegrityEvent)>,
     /// The configurations that the servers reported to their transports.
     pub(crate) reported: Vec<(MemberId, Membership)>,
     replies: Vec<Reply>,
@@ -119,6 +120,7 @@ impl<S: Servers> Group<S> {
             in_flight: Vec::new(),
             sent: Vec::new(),
             events: Vec::new(),
+            integrity: Vec::new(),
             reported: Vec::new(),
             replies: Vec::new(),
             last_ticket: Ticket::ZERO,
@@ -225,6 +227,10 @@ impl<S: Servers> Host for Member<'_, S> {
 
     fn on_event(&mut self, event: Event) {
         self.0.events.push((self.1, event));
+    }
+
+    fn on_integrity(&mut self, event: IntegrityEvent) {
+        self.0.integrity.push((self.1, event));
     }
 
     fn on_members(&mut self, membership: Membership) {

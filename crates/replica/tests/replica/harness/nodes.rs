@@ -87,6 +87,7 @@ impl Servers for Nodes {
             }
             LaneIn::Machine(MachineIn::Committed(entries)) => self.apply(id, entries),
             LaneIn::Machine(MachineIn::Cancel(ticket)) => self.cancelled.push((id, ticket)),
+            LaneIn::Table(TableIn::Repair(_)) => {}
             LaneIn::Table(input) => self.table.push(input),
             LaneIn::Journal(_) | LaneIn::Machine(_) | LaneIn::Watch(_) => {}
         }

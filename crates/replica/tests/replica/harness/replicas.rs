@@ -68,6 +68,8 @@ pub(crate) struct Replicas {
     pub(crate) node_options: NodeOptions,
     /// The cluster versions that processes started from now on support; `None` for this build's.
     pub(crate) versions: Option<Versions>,
+    /// Changes the options of each process.
+    tune: Option<fn(&mut OpenOptions)>,
 }
 
 impl Servers for Replicas {
@@ -123,6 +125,16 @@ impl ReplicaGroup {
     pub(crate) fn led_by_a_with(node_options: NodeOptions) -> Self {
         let mut group = Self::empty();
         group.node_options = node_options;
+        Self::elect_a(group)
+    }
+
+    pub(crate) fn led_by_a_tuned(tune: fn(&mut OpenOptions)) -> Self {
+        let mut group = Self::empty();
+        group.tune = Some(tune);
+        Self::elect_a(group)
+    }
+
+    fn elect_a(mut group: Self) -> Self {
         for id in [A, B, C] {
             group.start_new(id, founders());
         }
@@ -150,6 +162,7 @@ impl ReplicaGroup {
         options.raft.inflight_count_max = 2;
         options.node = NodeOptions { retain_count: 0, ..self.node_options };
         options.versions = self.versions.unwrap_or(Versions::OF_BUILD);
+        self.tune.inspect(|tune| tune(&mut options));
         let replica =
             kvraft_replica::open(&disk, options, self.clock()).expect("the disk is intact");
         self.disks.insert(id, disk);

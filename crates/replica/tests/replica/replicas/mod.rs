@@ -4,6 +4,7 @@
 mod limits;
 mod recordings;
 mod redacted;
+mod repair;
 mod requests;
 mod snapshots;
 mod two_clusters;

@@ -45,6 +45,8 @@ impl Maintenance for Service {
             errors.push("etcdserver: no leader".to_owned());
         }
         errors.extend(snapshot.condition.stall.map(|cause| format!("kvraft: stalled: {cause}")));
+        let data_loss = self.0.edge.metrics.integrity.data_loss();
+        errors.extend(data_loss.map(|loss| format!("kvraft: damaged: {loss}")));
         errors.extend(snapshot.alarms().iter().map(ToString::to_string));
         Ok(tonic::Response::new(pb::StatusResponse {
             header: self.header(Revision(snapshot.revision)),

@@ -15,8 +15,8 @@ use kvraft_base::{Instant, MemberId, Ticket, limits};
 use kvraft_kv::AuthStatus;
 use kvraft_raft::{Event, Membership};
 use kvraft_replica::{
-    ConnectionKind, Fatal, Host, LaneIn, LaneOutput, MachineIn, MachineLane, Node, NodeIn, NotSent,
-    Reply, route,
+    ConnectionKind, Fatal, Host, IntegrityEvent, LaneIn, LaneOutput, MachineIn, MachineLane, Node,
+    NodeIn, NotSent, Reply, route,
 };
 use tokio::sync::mpsc::UnboundedSender;
 
@@ -247,6 +247,10 @@ impl Host for Core {
 
     fn on_members(&mut self, membership: Membership) {
         self.edge.on_members(&membership);
+    }
+
+    fn on_integrity(&mut self, event: IntegrityEvent) {
+        self.edge.metrics.integrity.on_event(&event);
     }
 
     fn on_fatal(&mut self, fatal: Fatal) {

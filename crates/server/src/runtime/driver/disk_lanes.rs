@@ -10,11 +10,12 @@ use std::{
     time::{Duration, Instant as StdInstant},
 };
 
-use kvraft_base::{Damage, DiskError, Index};
+use bytes::Bytes;
+use kvraft_base::{Damage, DiskError, Index, MemberId};
 use kvraft_raft::Event;
 use kvraft_replica::{
-    BackupSource, Fatal, Host, JournalIn, JournalLane, LaneIn, LaneOutput, MachineIn, TableIn,
-    TableLane, policy::UpkeepPace, route,
+    BackupSource, ConnectionKind, Fatal, Host, IntegrityEvent, JournalIn, JournalLane, LaneIn,
+    LaneOutput, MachineIn, NotSent, TableIn, TableLane, policy::UpkeepPace, route,
 };
 use tokio::sync::oneshot;
 
@@ -24,6 +25,10 @@ use crate::runtime::edge::ServerEdge;
 
 /// How often the table checks whether responses still pin compacted records.
 const PIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The longest time between two steps of the table lane, each of which collects the damage that a
+/// backup has found.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) enum JournalMsg {
     In(JournalIn),
@@ -114,11 +119,12 @@ pub(super) fn run_table(mut lane: TableLane, inputs: &Receiver<TableMsg>, host: 
     loop {
         // Once a step of background work is due, at most one message is handled before it, so
         // messages cannot starve it.
-        let message = match slice_due {
-            None if lane.has_compacted_records() => inputs.recv_timeout(PIN_POLL_INTERVAL),
-            None => inputs.recv().map_err(RecvTimeoutError::from),
-            Some(due) => inputs.recv_timeout(due.saturating_duration_since(StdInstant::now())),
+        let wait = match slice_due {
+            None if lane.has_compacted_records() => PIN_POLL_INTERVAL,
+            None => IDLE_INTERVAL,
+            Some(due) => due.saturating_duration_since(StdInstant::now()),
         };
+        let message = inputs.recv_timeout(wait.min(lane.deadline().since(clock.instant())));
         let is_request = matches!(message, Ok(TableMsg::Request(..)));
         match message {
             Ok(TableMsg::In(input)) => inbox.push(input),
@@ -184,7 +190,7 @@ fn complete_requests(waiting: &mut Vec<(TableRequest, TableWaiter)>, lane: &Tabl
     }
 }
 
-/// The [`Host`] of the journal and table lanes, which send nothing to peers or clients.
+/// The [`Host`] of the journal and table lanes, which send nothing to clients.
 #[derive(Clone)]
 pub(super) struct DiskLaneHost {
     pub(super) core: Arc<CoreInbox>,
@@ -204,8 +210,16 @@ impl Host for &DiskLaneHost {
         self.core.put(CoreIn::Lane(input));
     }
 
+    fn send(&mut self, to: MemberId, kind: ConnectionKind, frame: Bytes) -> Result<(), NotSent> {
+        self.edge.send_to_peer(to, kind, frame)
+    }
+
     fn on_event(&mut self, event: Event) {
         self.edge.on_event(&event);
+    }
+
+    fn on_integrity(&mut self, event: IntegrityEvent) {
+        self.edge.metrics.integrity.on_event(&event);
     }
 
     fn on_fatal(&mut self, fatal: Fatal) {

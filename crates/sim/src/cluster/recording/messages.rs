@@ -54,6 +54,7 @@ pub(super) fn describe_frame(
         Frame::Room { refuses_growth } => {
             event("Room").with("nearly full", refuses_growth.to_string())
         }
+        Frame::Integrity(message) => event("Integrity").with("bytes", message.len() as u64),
         Frame::Limits(limits) => event("Limits").with("what", limits.to_string()),
         Frame::Health(health) => event("Health").with("health", format!("{health:?}")),
         Frame::SnapshotChunk(chunk) => event("SnapshotChunk")

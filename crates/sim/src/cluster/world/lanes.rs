@@ -15,8 +15,8 @@ use kvraft_base::{Damage, Index, Instant, MemberId, Term};
 use kvraft_kv::WatchResponse;
 use kvraft_raft::{Event as RaftEvent, Membership, RoleName};
 use kvraft_replica::{
-    ClientRequest, ConnectionKind, Fatal, Host, LaneOutput, MachineIn, NodeIn, NotSent, Now, Reply,
-    TableIn, route,
+    ClientRequest, ConnectionKind, Fatal, Host, IntegrityEvent, LaneOutput, MachineIn, NodeIn,
+    NotSent, Now, Reply, TableIn, route,
 };
 
 use super::{Event, LANE_DELAY, RESTART_MIN, World};
@@ -176,9 +176,11 @@ impl World {
     /// Checks a server's applied state against the replayed log.
     pub(super) fn check_state(&mut self, id: MemberId) {
         self.check_version(id);
-        let Some(lanes) = self.servers.lanes(id) else { return };
+        let Some(lanes) = self.servers.lanes(id).filter(|it| !it.machine.is_loading()) else {
+            return;
+        };
         let checked = self.states.check(id, lanes.machine.kv(), self.checks.agreed());
-        self.checks.report(checked);
+        self.on_state_checked(id, checked);
         let ended = self.states.take_ended();
         self.on_leases_ended(&ended);
     }
@@ -272,15 +274,16 @@ struct StepHost<'a> {
 }
 
 impl Host for StepHost<'_> {
-    fn deliver(&mut self, input: LaneIn) {
+    fn deliver(&mut self, mut input: LaneIn) {
         let (world, id) = (&mut *self.world, self.id);
-        if let LaneIn::Machine(MachineIn::Committed(entries)) = &input {
+        if let LaneIn::Machine(MachineIn::Committed(entries)) = &mut input {
             let lanes = world.servers[&id].lanes.as_ref();
             let term = lanes.map_or(Term::ZERO, |lanes| lanes.node.raft().hard_state().term);
             let (before, members) = world.checks.committed_members();
             world.checks.on_committed(id, term, entries);
             world.on_members_committed(before, &members);
             world.check_raises();
+            world.tamper(id, entries);
         }
         let is_rewritten = matches!(input, LaneIn::Machine(MachineIn::Moved(_)));
         world.sometimes.tables_rewritten += u64::from(is_rewritten);
@@ -311,6 +314,10 @@ impl Host for StepHost<'_> {
 
     fn on_event(&mut self, event: RaftEvent) {
         self.world.on_event(self.id, &event);
+    }
+
+    fn on_integrity(&mut self, event: IntegrityEvent) {
+        self.world.on_integrity(self.id, &event);
     }
 
     fn on_members(&mut self, membership: Membership) {

@@ -104,6 +104,8 @@ impl World {
         self.connect_all();
         self.schedule_wake(id, LaneId::Node);
         self.schedule_wake(id, LaneId::Machine);
+        self.schedule_wake(id, LaneId::Table);
+        self.cold_rot.on_changed(id);
     }
 
     fn on_start_failed(&mut self, id: MemberId, cost: Duration, error: &ReplicaError) {

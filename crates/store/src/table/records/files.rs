@@ -51,6 +51,21 @@ pub(in crate::table) fn open(
     Ok(files)
 }
 
+/// Opens all segments in the directory. With `is_set_aside`, those that were kept along with a
+/// damaged table take precedence.
+pub(in crate::table) fn open_all(
+    disk: &dyn Disk,
+    is_set_aside: bool,
+) -> Result<BTreeMap<u64, Box<dyn DiskFile>>, DiskError> {
+    let mut files = BTreeMap::new();
+    for extension in [EXTENSION].into_iter().chain(is_set_aside.then_some(DAMAGED_EXTENSION)) {
+        for number in list(disk, extension)? {
+            files.insert(number, disk.open(&path_with(number, extension))?);
+        }
+    }
+    Ok(files)
+}
+
 /// Creates a file whose number is at least `number_min`. Its name is not durable yet.
 pub(super) fn create(
     disk: &dyn Disk,

@@ -1,9 +1,9 @@
 //! Finds damaged records in segments, and replaces them with intact copies.
 
-use std::{collections::BTreeMap, ops::ControlFlow};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use kvraft_base::{Damage, RowVisitor};
+use kvraft_base::{Damage, DiskFile};
 
 use super::{
     DamagedRecord,
@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     TableError,
-    table::{Table, TableView},
+    table::{Table, TableView, salvage::FoundRow},
 };
 
 /// Blocks that are at most this far apart are verified with one read.
@@ -73,27 +73,28 @@ impl TableView {
         }
         Ok(verified)
     }
+}
 
-    /// Scans the records like [`kvraft_base::Records::scan`], but passes damaged ones to
-    /// `on_damaged` and continues.
-    ///
-    /// # Errors
-    /// [`Damage`] when the table's own file is damaged.
-    pub fn salvage_records(
-        &self,
-        first: &[u8],
-        end: Option<&[u8]>,
-        visit: &mut RowVisitor<'_>,
-        on_damaged: &mut dyn FnMut(DamagedRecord),
-    ) -> Result<(), Damage> {
-        self.visit_records(first, end, &mut |key, value| match value {
-            Ok(value) => visit(key, value),
-            Err(unreadable) => {
-                on_damaged(unreadable.record);
-                ControlFlow::Continue(())
-            }
-        })
-    }
+/// Reads the records that a block row lists. The row may be damaged too: a record's checksum covers
+/// its key and value, so a wrong row yields no wrong record.
+pub(in crate::table) fn salvage_block(
+    row_key: &[u8],
+    row: &[u8],
+    files: &BTreeMap<u64, Box<dyn DiskFile>>,
+) -> Vec<FoundRow> {
+    let Some(block) = Block::decode(row_key, row) else { return Vec::new() };
+    let read = |file: &dyn DiskFile| {
+        let rest = usize::try_from(file.size().ok()?.saturating_sub(block.offset)).ok()?;
+        file.read_vec(block.offset, block.size.min(rest)).ok()
+    };
+    let data =
+        Bytes::from(files.get(&block.segment).and_then(|it| read(&**it)).unwrap_or_default());
+    let found = |record: Record<'_>| {
+        let bytes =
+            data.slice(record.value.start.min(data.len())..record.value.end.min(data.len()));
+        (Bytes::copy_from_slice(record.key), bytes, record.value_in(&data).is_some())
+    };
+    block.records().map(found).collect()
 }
 
 impl Table {

@@ -22,7 +22,7 @@ pub(super) enum Check {
     SerializableRead,
     LinearizableRead,
     NonLearner,
-    /// Fails while a `CORRUPT` alarm is raised. Damage that a server detects makes it exit instead.
+    /// Fails while a `CORRUPT` alarm is raised. It also fails while a damaged record has no copy.
     DataCorruption,
 }
 
@@ -40,6 +40,7 @@ impl Check {
         let status = dispatcher.state().edge.status_cache.snapshot();
         let is_corrupt = status.alarms().iter().any(|alarm| alarm.kind == AlarmKind::Corrupt);
         let raft = status.raft;
+        let integrity = &dispatcher.state().edge.metrics.integrity;
         let check = |serializable| async move {
             if let Some(cause) = dispatcher.state().edge.status_cache.stall() {
                 return Err(format!("this server is stalled: {cause}"));
@@ -47,9 +48,9 @@ impl Check {
             read(dispatcher, serializable).await.map_err(|status| status.message().to_owned())
         };
         match self {
-            // A server that has lost its state counts as alive: only a peer can supply the state,
-            // so a restart would not help.
-            Self::Alive if raft.state_missing => Ok(()),
+            // A server that has lost its state or records counts as alive: only a peer can supply
+            // them, so a restart would not help.
+            Self::Alive if raft.state_missing || integrity.has_damaged_records() => Ok(()),
             // An overloaded server counts as alive, because a restart would not reduce the load.
             Self::Alive => match dispatcher.service.read_state(false).await {
                 Err(status) if status.code() != Code::ResourceExhausted => {
@@ -63,7 +64,8 @@ impl Check {
                 Err("this member is a learner".to_owned())
             }
             Self::DataCorruption if is_corrupt => Err("alarm activated: CORRUPT".to_owned()),
-            Self::NonLearner | Self::DataCorruption => Ok(()),
+            Self::DataCorruption => integrity.data_loss().map_or(Ok(()), Err),
+            Self::NonLearner => Ok(()),
         }
     }
 }

@@ -1,0 +1,138 @@
+//! Backup of everything that is readable in a damaged data directory, with a list of the losses.
+//!
+//! Invariant: the backup holds no byte that failed its checksum.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::ControlFlow,
+};
+
+use bytes::Bytes;
+use kvraft_base::{Disk, DiskFile, Entry, MemberId, Members, Position, Records, Revision, TableId};
+use kvraft_kv::{DamagedRecordName, Kv, Record, StateHeader, Versions};
+use kvraft_store::{Loss, SalvagedTable};
+
+use crate::{BackupError, BackupMembers, Progress, stopped::Changed, write_backup};
+
+/// A change to a key that is not in the backup.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LostChange {
+    /// The change, as far as the damaged bytes still identify it.
+    pub name: DamagedRecordName,
+    /// The newest revision of that key in the backup, if it has any.
+    pub saved: Option<Revision>,
+}
+
+/// A summary of a salvaged backup.
+#[derive(Clone, Debug, Default)]
+pub struct SalvageReport {
+    /// The number of bytes written.
+    pub size_bytes: u64,
+    /// The number of records saved.
+    pub record_count: u64,
+    /// The lost changes, in revision order.
+    pub lost: Vec<LostChange>,
+    /// Descriptions of all other losses.
+    pub problems: BTreeSet<String>,
+}
+
+/// Writes the readable state of a data directory into an empty file, without syncing it.
+///
+/// # Errors
+/// [`BackupError`], if the directory cannot be opened or the file cannot be written.
+///
+/// # Panics
+/// Never: one member is a valid configuration.
+pub fn salvage(
+    disk: &dyn Disk,
+    schemes: (&'static str, &'static str),
+    file: &dyn DiskFile,
+    progress: &mut Progress<'_>,
+) -> Result<SalvageReport, BackupError> {
+    let found = kvraft_store::salvage(disk)?;
+    let mut report = SalvageReport::default();
+    found.table.for_each_loss(&mut |loss| report.add(loss));
+    report.lost.sort_by_key(|lost| lost.name.revision);
+    let log_problem = |problem| format!("the newest writes may be missing from the log: {problem}");
+    report.problems.extend(found.log_problem.map(log_problem));
+    let mut state = match replay(&found.table, &found.entries) {
+        Ok(state) => state,
+        Err(error) => {
+            let count = found.entries.len();
+            report.problems.insert(format!("the last {count} log entries are left out: {error}"));
+            Changed::new(&found.table, Vec::new())
+        }
+    };
+    let newest = report.find_saved_revisions(&state)?;
+    if StateHeader::read(&state).ok().is_none_or(|header| header.revision < newest) {
+        let header =
+            StateHeader { applied: Position::ZERO, revision: newest, compacted: Revision(-1) };
+        state = Changed::new(&found.table, header.rows(0).into());
+    }
+    let alone = || Members::new([MemberId(1)]).expect("one member is a valid configuration");
+    let members = found.identity.map_or_else(alone, |identity| identity.members);
+    let members = BackupMembers { members, peer_scheme: schemes.0, client_scheme: schemes.1 };
+    report.size_bytes = write_backup(&state, &members, file, progress)?;
+    Ok(report)
+}
+
+/// Applies the entries that follow the table, in memory.
+fn replay<'a>(table: &'a SalvagedTable, entries: &[Entry]) -> Result<Changed<'a>, BackupError> {
+    if entries.is_empty() {
+        return Ok(Changed::new(table, Vec::new()));
+    }
+    let mut kv = Kv::load(table, Versions::OF_BUILD)?;
+    for entry in entries {
+        kv.apply(table, entry)?;
+    }
+    Ok(Changed::after(table, &kv))
+}
+
+impl SalvageReport {
+    fn add(&mut self, loss: Loss) {
+        let table = match loss {
+            Loss::Row { table: TableId::Records, key, remains } => {
+                let name = DamagedRecordName::guess(&key, &remains);
+                return self.lost.push(LostChange { name, saved: None });
+            }
+            Loss::Row { table, .. } => Some(table),
+            Loss::Page { table } => table,
+        };
+        let problem = match table {
+            None => "the list of tables is damaged, so any data may be missing",
+            Some(TableId::Records) => {
+                "the index of the records is damaged, so unlisted keys may be missing"
+            }
+            Some(TableId::Leases) => "leases are missing; a restore keeps their keys forever",
+            Some(TableId::Auth) => {
+                "users or roles are missing, and AUTHENTICATION MAY BE OFF after a restore"
+            }
+            Some(TableId::Meta) => {
+                "the compaction revision is missing, so old revisions may be incomplete"
+            }
+            // A backup has neither.
+            Some(TableId::Sessions | TableId::Index) => return,
+        };
+        self.problems.insert(problem.to_owned());
+    }
+
+    /// Counts the saved records, and notes the newest one of each key with a lost change. Returns
+    /// the newest revision of all.
+    fn find_saved_revisions(&mut self, state: &dyn Records) -> Result<Revision, BackupError> {
+        let keys = self.lost.iter().filter_map(|lost| lost.name.key.clone());
+        let mut saved: BTreeMap<Bytes, Option<Revision>> = keys.map(|key| (key, None)).collect();
+        let mut newest = Revision(1);
+        state.scan(TableId::Records, &[], None, &mut |row_key, row| {
+            self.record_count += 1;
+            if let Ok(record) = Record::decode(row_key, row) {
+                newest = record.revision;
+                saved.get_mut(record.key).into_iter().for_each(|it| *it = Some(newest));
+            }
+            ControlFlow::Continue(())
+        })?;
+        for lost in &mut self.lost {
+            lost.saved = lost.name.key.as_ref().and_then(|key| saved[key]);
+        }
+        Ok(newest)
+    }
+}

@@ -1,0 +1,198 @@
+//! Finds damage early, repairs it, and detects members whose state has diverged.
+//!
+//! | module | lane | job |
+//! |---|---|---|
+//! | [`scrub`] | table | verifies all stored data against its checksums, at a limited rate |
+//! | [`fetch`] | table | fetches copies of damaged records from peers |
+//! | [`rebuild`] | table | decides when a table that cannot be repaired may be discarded |
+//! | [`comparison`] | machine | compares hashes between members, and raises the `CORRUPT` alarm |
+//!
+//! `Node` only passes messages on, so none of this state is in a flight recording.
+//!
+//! Invariants:
+//! - damage that a checksum detects never raises the alarm, which stops all writes;
+//! - a copy replaces a record only if it matches the checksum that this server stored for it;
+//! - a server does not discard its table while that may hold the only intact copy of a record.
+
+pub(crate) mod comparison;
+pub(crate) mod fetch;
+mod message;
+pub(crate) mod rebuild;
+pub(crate) mod scrub;
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use kvraft_base::{Damage, Index, MemberId, Members};
+
+pub use self::message::HashKind;
+pub(crate) use self::message::{Message, RecordCopy};
+use crate::lane_output::LaneOutput;
+
+/// The intervals and sizes of scrubbing, repair and hash comparison.
+#[derive(Clone, Copy, Debug)]
+pub struct IntegrityOptions {
+    /// The time between the starts of two passes over all stored data. `None` disables periodic
+    /// passes; damage that a read finds is still repaired.
+    pub scrub_interval: Option<Duration>,
+    /// The time between two comparisons of the members' records. State hashes are compared at least
+    /// once a minute. `None` disables both.
+    pub comparison_interval: Option<Duration>,
+    /// The time after which an unanswered request is repeated. Other timeouts are multiples of it.
+    pub retry_interval: Duration,
+    /// The bytes that one step of scrubbing or hashing reads.
+    pub slice_size_bytes: usize,
+}
+
+impl Default for IntegrityOptions {
+    fn default() -> Self {
+        const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+        Self {
+            scrub_interval: Some(DAY),
+            comparison_interval: Some(DAY),
+            retry_interval: Duration::from_millis(500),
+            slice_size_bytes: 256 << 10,
+        }
+    }
+}
+
+impl IntegrityOptions {
+    /// The time after which a record counts as having no intact copy. It allows for a peer to
+    /// reconnect and to checkpoint the record.
+    #[must_use]
+    pub fn repair_timeout(&self) -> Duration {
+        self.retry_interval * 20
+    }
+
+    /// The time for which a query waits for a repair, before its client is sent to another server.
+    pub(crate) fn query_timeout(&self) -> Duration {
+        self.retry_interval * 4
+    }
+}
+
+/// A part of the data directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum StoredPart {
+    /// The files in `records/`.
+    Records,
+    /// The file `table`.
+    Table,
+    /// The journal, and the files `identity` and `peers`.
+    Journal,
+}
+
+impl StoredPart {
+    /// All parts, in the order of their discriminants.
+    pub const ALL: [Self; 3] = [Self::Records, Self::Table, Self::Journal];
+
+    /// The name in logs and metrics.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        ["records", "table", "journal"][self as usize]
+    }
+}
+
+/// The damage that a server knows of and has not repaired.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DamageStatus {
+    /// The number of damaged records, blocks and segments, ordered like [`StoredPart::ALL`].
+    pub piece_counts: [u64; 3],
+    /// The damaged records of which no peer has supplied a copy within the repair timeout.
+    pub lost_record_count: u64,
+}
+
+/// An event for logs, metrics and the simulator's checks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum IntegrityEvent {
+    /// The scrubber has verified this many more bytes.
+    Scrubbed(u64),
+    /// The scrubber has completed a pass.
+    PassFinished {
+        /// The bytes verified.
+        size_bytes: u64,
+        /// The duration of the pass.
+        took: Duration,
+    },
+    /// Damage was found.
+    Found {
+        part: StoredPart,
+        /// The number of damaged pieces.
+        count: u64,
+        /// The first of them.
+        damage: Damage,
+    },
+    /// Damaged pieces were replaced, or are no longer needed.
+    Repaired {
+        part: StoredPart,
+        /// The number of pieces.
+        count: u64,
+        /// The peer that supplied the copies, if any.
+        from: Option<MemberId>,
+    },
+    /// The unrepaired damage has changed.
+    Status(DamageStatus),
+    /// The server is about to exit, so that its next start rebuilds the table.
+    Rebuilding {
+        /// The peer that has verified its own data, or `None` if the journal is the source.
+        source: Option<MemberId>,
+    },
+    /// A majority of the voters has reported the same hash to this leader.
+    Compared(HashKind),
+    /// Members have different hashes at the same log index.
+    Diverged {
+        kind: HashKind,
+        /// The applied index of the compared states.
+        index: Index,
+        /// The member that differs from the majority, or 0 if no majority agrees.
+        member: MemberId,
+    },
+}
+
+impl From<IntegrityEvent> for LaneOutput {
+    fn from(event: IntegrityEvent) -> Self {
+        Self::Integrity(event)
+    }
+}
+
+/// An input to the table lane's scrubbing and repair.
+#[derive(Debug)]
+pub enum RepairIn {
+    /// The configuration in force.
+    Members(Members),
+    /// A peer's message.
+    Message { from: MemberId, bytes: Bytes },
+    /// The machine has failed to read a damaged record.
+    ReadFailed {
+        /// Whether no entry can be applied until the record is repaired.
+        is_blocking: bool,
+    },
+    /// The journal's response to [`JournalCheck::Verify`].
+    JournalVerified {
+        /// The index to continue from, or `None` at the end of the log.
+        next: Option<Index>,
+        /// The bytes read.
+        size_bytes: u64,
+    },
+    /// Whether the journal has damaged entries that no checkpoint covers yet. Sent on change.
+    JournalDamaged(bool),
+    /// The journal can rebuild the table, and releases no entries from now on.
+    JournalRetained,
+}
+
+/// A request from the table lane to the journal lane.
+#[derive(Clone, Copy, Debug)]
+pub enum JournalCheck {
+    /// Verifies about `size_bytes` of the entries from `first` on.
+    Verify { first: Index, size_bytes: u64 },
+    /// Responds with [`RepairIn::JournalRetained`] if replaying the journal would rebuild the table.
+    RetainForRebuild,
+}
+
+/// An input to the machine lane's hash comparison.
+#[derive(Debug)]
+pub enum ComparisonIn {
+    /// The configuration in force, and whether this server leads.
+    Cluster { members: Members, is_leader: bool },
+    /// A peer's message.
+    Message { from: MemberId, bytes: Bytes },
+}

@@ -1,0 +1,301 @@
+//! Compares hashes between members, to detect a divergence that no checksum shows.
+//!
+//! The leader picks a log index that the members are about to apply. Each member hashes its state
+//! at exactly that index, and reports the result. A member that has already passed the index, or
+//! whose hash is interrupted by a compaction, a snapshot or a damaged record, reports nothing.
+//!
+//! Invariants:
+//! - only hashes of the same kind and index are compared, so a slow, restarted or damaged member
+//!   never raises the alarm;
+//! - the alarm names a member only if a majority of the voters agrees on another hash.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use kvraft_base::{Damage, Index, Instant, MemberId, Members, Records, Revision};
+use kvraft_kv::{Answer, Kv, Query, ReadCursor, Requester, VERSION_STORAGE, WorkBudget};
+
+use super::{ComparisonIn, HashKind, IntegrityEvent, IntegrityOptions, Message};
+use crate::lane_output::{LaneOutput, NodeIn};
+
+/// The longest interval between comparisons of state hashes, which cost almost nothing.
+const STATE_INTERVAL_MAX: Duration = Duration::from_secs(60);
+/// The longest delay before the first comparison, and after one without a result.
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(60 * 60);
+/// The pause between two slices of a record hash. It limits the default slices to 32 MiB/s.
+const SLICE_PAUSE: Duration = Duration::from_millis(8);
+
+/// The comparisons of both kinds of hash, as the leader and as a member.
+#[derive(Debug)]
+pub(crate) struct Comparison {
+    me: MemberId,
+    options: IntegrityOptions,
+    /// The configuration in force, while this server leads.
+    led: Option<Members>,
+    /// Indexed by [`HashKind`].
+    schedules: [Schedule; 2],
+    /// The hashes that this member has yet to report, indexed by [`HashKind`].
+    jobs: [Option<Job>; 2],
+}
+
+/// The leader's rounds for one kind of hash.
+#[derive(Debug)]
+struct Schedule {
+    interval: Option<Duration>,
+    due_at: Instant,
+    /// The applied index shortly before the next round, from which the write rate is estimated.
+    sample: Option<Index>,
+    round: Option<Round>,
+}
+
+#[derive(Debug)]
+struct Round {
+    /// The start time, which also identifies the round in messages.
+    began: Instant,
+    index: Index,
+    hashes: BTreeMap<MemberId, u64>,
+    has_majority: bool,
+    blamed: BTreeSet<MemberId>,
+}
+
+#[derive(Debug)]
+struct Job {
+    leader: MemberId,
+    round: u64,
+    index: Index,
+    step: Step,
+}
+
+#[derive(Debug)]
+enum Step {
+    /// The index is not applied yet.
+    Waiting,
+    /// The records are being hashed, under the rules of this compaction revision.
+    Scanning {
+        cursor: Box<ReadCursor>,
+        compacted: Revision,
+        slice_at: Instant,
+    },
+    Done(u64),
+}
+
+impl Comparison {
+    pub(crate) fn new(me: MemberId, options: IntegrityOptions, now: Instant) -> Self {
+        let schedule = |interval: Option<Duration>| Schedule {
+            interval,
+            due_at: interval.map_or(Instant::NEVER, |it| now + it.min(RETRY_DELAY_MAX)),
+            sample: None,
+            round: None,
+        };
+        let interval = options.comparison_interval;
+        let schedules = [interval.map(|it| it.min(STATE_INTERVAL_MAX)), interval].map(schedule);
+        Self { me, options, led: None, schedules, jobs: [None, None] }
+    }
+
+    pub(crate) fn deadline(&self) -> Instant {
+        let rounds = self.schedules.iter().filter(|_| self.led.is_some()).map(|it| it.due_at);
+        let slices = self.jobs.iter().flatten().map(|job| match job.step {
+            Step::Waiting => Instant::NEVER,
+            Step::Scanning { slice_at, .. } => slice_at,
+            Step::Done(_) => Instant::ZERO,
+        });
+        rounds.chain(slices).min().unwrap_or(Instant::NEVER)
+    }
+
+    /// Handles an input. `kv` is `None` while the state is not loaded.
+    pub(crate) fn handle(
+        &mut self,
+        input: ComparisonIn,
+        kv: Option<&Kv>,
+        out: &mut Vec<LaneOutput>,
+    ) {
+        match input {
+            ComparisonIn::Cluster { members, is_leader } => {
+                self.led = is_leader.then_some(members);
+                if !is_leader {
+                    self.schedules.iter_mut().for_each(|it| (it.sample, it.round) = (None, None));
+                }
+            }
+            ComparisonIn::Message { from, bytes } => match Message::decode(bytes) {
+                Ok(Message::HashWanted { kind, round, index }) => {
+                    if let Some(kv) = kv {
+                        self.begin_job(
+                            kind,
+                            Job { leader: from, round, index, step: Step::Waiting },
+                            kv,
+                        );
+                    }
+                }
+                Ok(Message::Hash { kind, round, hash }) => {
+                    self.on_hash(kind, round, from, hash, out)
+                }
+                Ok(_) | Err(_) => {}
+            },
+        }
+    }
+
+    /// Drops the hashes in progress, because their state was replaced or cannot be read.
+    pub(crate) fn abandon(&mut self) {
+        self.jobs = [None, None];
+    }
+
+    fn begin_job(&mut self, kind: HashKind, job: Job, kv: &Kv) {
+        self.jobs[kind as usize] = Some(job).filter(|job| job.index >= kv.applied().index);
+        self.on_applied(kv);
+    }
+
+    /// Captures the state if a leader has requested it. Called after each applied entry.
+    pub(crate) fn on_applied(&mut self, kv: &Kv) {
+        for (kind, job) in [HashKind::State, HashKind::Records].into_iter().zip(&mut self.jobs) {
+            let Some(job @ Job { step: Step::Waiting, .. }) = job else { continue };
+            if job.index != kv.applied().index || kv.is_applying() {
+                continue;
+            }
+            job.step = match kind {
+                HashKind::State => Step::Done(kv.state_hash()),
+                HashKind::Records => {
+                    let query = Box::new(Query::HashKv { revision: kv.revision() });
+                    let query = Query::OnBehalfOf { by: Requester::server(), query };
+                    let (cursor, compacted) = (Box::new(ReadCursor::new(query)), kv.compacted());
+                    Step::Scanning { cursor, compacted, slice_at: Instant::ZERO }
+                }
+            };
+        }
+    }
+
+    /// Starts the rounds that are due, continues the hashes, and reports the finished ones.
+    pub(crate) fn tick(
+        &mut self,
+        now: Instant,
+        kv: &Kv,
+        records: &dyn Records,
+        out: &mut Vec<LaneOutput>,
+    ) -> Result<(), Damage> {
+        for kind in [HashKind::State, HashKind::Records] {
+            if self.led.is_some() && self.schedules[kind as usize].due_at <= now {
+                self.on_due(now, kind, kv, out);
+            }
+            let Some(job) = self.jobs[kind as usize].take() else { continue };
+            let job = job.advance(now, kv, records, self.options.slice_size_bytes)?;
+            match job {
+                Some(Job { leader, round, step: Step::Done(hash), .. }) if leader == self.me => {
+                    self.on_hash(kind, round, leader, hash, out);
+                }
+                Some(Job { leader, round, step: Step::Done(hash), .. }) => {
+                    Message::Hash { kind, round, hash }.send(leader, out);
+                }
+                job => self.jobs[kind as usize] = job,
+            }
+        }
+        Ok(())
+    }
+
+    /// Samples the applied index, and starts a round one retry interval later.
+    fn on_due(&mut self, now: Instant, kind: HashKind, kv: &Kv, out: &mut Vec<LaneOutput>) {
+        let peers = self.led.iter().flat_map(Members::ids).filter(|id| *id != self.me);
+        let peers: Vec<_> = peers.collect();
+        let is_scanning =
+            matches!(self.jobs[kind as usize], Some(Job { step: Step::Scanning { .. }, .. }));
+        let (schedule, applied) = (&mut self.schedules[kind as usize], kv.applied().index);
+        let sample = schedule.sample.take();
+        schedule.due_at = now + schedule.interval.unwrap_or_default().min(RETRY_DELAY_MAX);
+        if peers.is_empty() || is_scanning || kv.cluster_version() < VERSION_STORAGE {
+            return;
+        }
+        let Some(sample) = sample else {
+            (schedule.sample, schedule.due_at) = (Some(applied), now + self.options.retry_interval);
+            return;
+        };
+        // Aim as far ahead as the log has just grown, so that the request arrives in time.
+        let index = Index(applied.0 + applied.0.saturating_sub(sample.0));
+        let (hashes, blamed) = Default::default();
+        let next = Round { began: now, index, hashes, has_majority: false, blamed };
+        if let Some(last) = schedule.round.replace(next) {
+            last.finish(kind, out);
+        }
+        let round = now.0;
+        peers.into_iter().for_each(|to| Message::HashWanted { kind, round, index }.send(to, out));
+        self.begin_job(kind, Job { leader: self.me, round, index, step: Step::Waiting }, kv);
+    }
+
+    fn on_hash(
+        &mut self,
+        kind: HashKind,
+        round: u64,
+        from: MemberId,
+        hash: u64,
+        out: &mut Vec<LaneOutput>,
+    ) {
+        let schedule = &mut self.schedules[kind as usize];
+        let current = schedule.round.as_mut().filter(|it| it.began.0 == round);
+        let (Some(members), Some(round)) = (&self.led, current) else { return };
+        round.hashes.insert(from, hash);
+        let is_majority = |hash: &u64| members.is_quorum(|id| round.hashes.get(&id) == Some(hash));
+        if let Some(agreed) = round.hashes.values().copied().find(is_majority) {
+            if !std::mem::replace(&mut round.has_majority, true) {
+                out.push(IntegrityEvent::Compared(kind).into());
+                schedule.due_at = round.began + schedule.interval.unwrap_or_default();
+            }
+            for (member, _) in round.hashes.iter().filter(|(_, hash)| **hash != agreed) {
+                if round.blamed.insert(*member) {
+                    raise_alarm(kind, round.index, *member, out);
+                    // Compare again soon, in case the proposal of the alarm is lost.
+                    schedule.due_at = schedule.due_at.min(round.began + RETRY_DELAY_MAX);
+                }
+            }
+        }
+        if members.ids().iter().all(|id| round.hashes.contains_key(id))
+            && let Some(round) = schedule.round.take()
+        {
+            round.finish(kind, out);
+        }
+    }
+}
+
+impl Round {
+    /// Raises the alarm for no particular member if hashes differ and no majority agrees.
+    fn finish(self, kind: HashKind, out: &mut Vec<LaneOutput>) {
+        if !self.has_majority && self.hashes.values().min() != self.hashes.values().max() {
+            raise_alarm(kind, self.index, MemberId::ZERO, out);
+        }
+    }
+}
+
+impl Job {
+    /// Hashes the next slice of records if that is due. Returns `None` if the job is abandoned.
+    fn advance(
+        mut self,
+        now: Instant,
+        kv: &Kv,
+        records: &dyn Records,
+        size_bytes: usize,
+    ) -> Result<Option<Self>, Damage> {
+        match &mut self.step {
+            Step::Waiting if kv.applied().index > self.index => return Ok(None),
+            // A compaction changes which records count, and members apply it at different points of
+            // their scans.
+            Step::Scanning { compacted, .. } if *compacted != kv.compacted() => return Ok(None),
+            Step::Scanning { cursor, slice_at, .. } if *slice_at <= now => {
+                *slice_at = now + SLICE_PAUSE;
+                if kv.can_read(cursor) {
+                    match kv.read_within(records, cursor, &mut WorkBudget::of_bytes(size_bytes))? {
+                        Some(Ok(Answer::HashKv(found))) => {
+                            self.step = Step::Done(found.hash.into())
+                        }
+                        Some(_) => return Ok(None),
+                        None => {}
+                    }
+                }
+            }
+            Step::Waiting | Step::Scanning { .. } | Step::Done(_) => {}
+        }
+        Ok(Some(self))
+    }
+}
+
+fn raise_alarm(kind: HashKind, index: Index, member: MemberId, out: &mut Vec<LaneOutput>) {
+    out.push(IntegrityEvent::Diverged { kind, index, member }.into());
+    out.push(LaneOutput::Node(NodeIn::Diverged(member)));
+}

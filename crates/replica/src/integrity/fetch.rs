@@ -1,0 +1,169 @@
+//! Tracks the damaged records, and requests copies of them from all peers.
+//!
+//! Records never change, so any peer that has a record has the right value. A peer may lack it
+//! because it has not checkpointed it yet, or because a compaction has removed it. The peer's
+//! applied index distinguishes the two cases.
+//!
+//! Invariant: a record stays listed until it is intact or removed, unless the list is full. The
+//! next pass of the scrubber then finds it again.
+
+use std::{collections::BTreeMap, ops::Bound};
+
+use bytes::Bytes;
+use kvraft_base::{Damage, Index, Instant, Records, TableId};
+use kvraft_store::{DamagedRecord, TableView, is_record_damage};
+
+use super::{IntegrityOptions, RecordCopy, message::RECORD_COUNT_MAX};
+
+/// The size at which a request or a response takes no further record.
+const BATCH_SIZE_BYTES: usize = 1 << 20;
+/// The maximum number of listed records, which take about 4 MiB.
+const LISTED_COUNT_MAX: usize = 16_384;
+/// The scrubber pauses while this many records have been listed for less than the repair timeout.
+const BACKLOG_COUNT_MAX: usize = LISTED_COUNT_MAX / 4;
+
+#[derive(Debug)]
+struct Listed {
+    record: DamagedRecord,
+    /// The table's applied index when the damage was found. The record is not newer than this.
+    applied: Index,
+    overdue_at: Instant,
+    /// Whether a peer has removed the record. This server does so too, once it applies the same
+    /// compaction.
+    is_compacted: bool,
+}
+
+/// The damaged records of this server.
+#[derive(Debug, Default)]
+pub(crate) struct DamagedRecords {
+    listed: BTreeMap<Bytes, Listed>,
+    /// The last key requested. Requests rotate, so that lost records do not starve the others.
+    cursor: Bytes,
+    request_at: Instant,
+}
+
+impl DamagedRecords {
+    pub(crate) fn count(&self) -> usize {
+        self.listed.len()
+    }
+
+    pub(crate) fn deadline(&self) -> Instant {
+        if self.listed.is_empty() { Instant::NEVER } else { self.request_at }
+    }
+
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
+        self.listed.contains_key(key)
+    }
+
+    pub(crate) fn has_backlog(&self, now: Instant) -> bool {
+        self.count() - self.overdue(now).count() >= BACKLOG_COUNT_MAX
+    }
+
+    /// The number of records that are still needed and for which no copy has arrived in time.
+    pub(crate) fn lost_count(&self, now: Instant) -> usize {
+        self.overdue(now).filter(|it| !it.is_compacted).count()
+    }
+
+    /// The damage of a record for which no copy has arrived in time. Compacted records count only
+    /// if `includes_compacted` is set.
+    pub(crate) fn overdue_damage(&self, now: Instant, includes_compacted: bool) -> Option<Damage> {
+        let found = self.overdue(now).find(|it| includes_compacted || !it.is_compacted)?;
+        Some(found.record.clone().into())
+    }
+
+    fn overdue(&self, now: Instant) -> impl Iterator<Item = &Listed> {
+        self.listed.values().filter(move |it| it.overdue_at <= now)
+    }
+
+    /// Lists records that were found in a table at `applied`. Returns the number of new ones and
+    /// the damage of the first.
+    pub(crate) fn add(
+        &mut self,
+        (now, options): (Instant, &IntegrityOptions),
+        applied: Index,
+        mut found: Vec<DamagedRecord>,
+    ) -> Option<(usize, Damage)> {
+        found.retain(|record| !self.contains(&record.key));
+        let first = found.first()?.clone().into();
+        // Make room by dropping overdue records, but keep one so that the loss stays reported.
+        let overdue_count = self.overdue(now).count();
+        let excess = (self.count() + found.len()).saturating_sub(LISTED_COUNT_MAX);
+        let dropped = self.listed.extract_if(.., |_, it| it.overdue_at <= now);
+        dropped.take(excess.min(overdue_count.saturating_sub(1))).for_each(drop);
+        found.truncate(LISTED_COUNT_MAX - self.count());
+        let (count, overdue_at) = (found.len(), now + options.repair_timeout());
+        for record in found {
+            let key = record.key.clone();
+            self.listed.insert(key, Listed { record, applied, overdue_at, is_compacted: false });
+        }
+        self.request_at = now;
+        (count > 0).then_some((count, first))
+    }
+
+    /// The keys to request now, if a request is due.
+    pub(crate) fn take_due(&mut self, now: Instant, options: &IntegrityOptions) -> Vec<Bytes> {
+        if now < self.deadline() {
+            return Vec::new();
+        }
+        self.request_at = now + options.retry_interval;
+        let cursor = &self.cursor[..];
+        let later = self.listed.range::<[u8], _>((Bound::Excluded(cursor), Bound::Unbounded));
+        let earlier = self.listed.range::<[u8], _>((Bound::Unbounded, Bound::Included(cursor)));
+        let (mut keys, mut size_bytes) = (Vec::new(), 0);
+        for (key, listed) in later.chain(earlier).take(RECORD_COUNT_MAX) {
+            keys.push(key.clone());
+            size_bytes += listed.record.size_bytes as usize;
+            if size_bytes >= BATCH_SIZE_BYTES {
+                break;
+            }
+        }
+        self.cursor = keys.last().cloned().unwrap_or_default();
+        keys
+    }
+
+    /// Handles the response of a peer whose table is at `applied`. Returns the copies that match a
+    /// listed record's checksum.
+    pub(crate) fn accept(
+        &mut self,
+        applied: Index,
+        copies: Vec<RecordCopy>,
+    ) -> Vec<(Bytes, Bytes)> {
+        let mut accepted = Vec::new();
+        for (key, value) in copies {
+            let Some(listed) = self.listed.get_mut(&key) else { continue };
+            match value {
+                Some(value) if listed.record.matches(&value) => accepted.push((key, value)),
+                Some(_) => {}
+                None => listed.is_compacted |= applied >= listed.applied,
+            }
+        }
+        accepted
+    }
+
+    /// Drops a record that is intact or removed.
+    pub(crate) fn remove(&mut self, key: &[u8]) {
+        self.listed.remove(key);
+    }
+
+    /// Makes the next request due, because the last one has made progress.
+    pub(crate) fn request_now(&mut self) {
+        self.request_at = Instant::ZERO;
+    }
+}
+
+/// Reads the records that a peer has requested, except those that are damaged here too.
+pub(crate) fn read_copies(view: &TableView, keys: Vec<Bytes>) -> Result<Vec<RecordCopy>, Damage> {
+    let (mut copies, mut size_bytes) = (Vec::new(), 0);
+    for key in keys {
+        let value = match view.read(TableId::Records, &key) {
+            Err(damage) if is_record_damage(&damage) => continue,
+            value => value?,
+        };
+        size_bytes += value.as_ref().map_or(0, Bytes::len);
+        copies.push((key, value));
+        if size_bytes >= BATCH_SIZE_BYTES {
+            break;
+        }
+    }
+    Ok(copies)
+}

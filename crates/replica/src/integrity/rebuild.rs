@@ -1,0 +1,75 @@
+//! Permission to discard a damaged table and receive a snapshot instead.
+//!
+//! A discarded table may have held the only intact copy of records that are damaged elsewhere. The
+//! server therefore keeps it, and keeps serving, until a voter grants permission.
+//!
+//! Invariants:
+//! - a voter grants permission only if a pass over all its data, begun after the request arrived,
+//!   has left no damage, and its table is at least as new as the requester's;
+//! - a voter grants it to one server at a time, so at most half of the voters restart at once.
+
+use std::collections::BTreeMap;
+
+use kvraft_base::{Index, Instant, MemberId};
+
+use super::{IntegrityOptions, scrub::Scrubber};
+
+/// A peer's request, which it repeats until it is granted.
+#[derive(Clone, Copy, Debug)]
+struct Request {
+    round: u64,
+    first_at: Instant,
+}
+
+/// The granting side.
+#[derive(Debug, Default)]
+pub(crate) struct RebuildGrants {
+    /// The latest request of each peer.
+    requests: BTreeMap<MemberId, Request>,
+    /// The last peer that got permission, and the time before which no other peer gets it.
+    granted: Option<(MemberId, Instant)>,
+}
+
+impl RebuildGrants {
+    /// Handles a request, and returns whether to grant it. `is_intact` means that this server is a
+    /// voter that knows of no damage and has applied at least as much as the requester.
+    pub(crate) fn on_request(
+        &mut self,
+        (now, options): (Instant, &IntegrityOptions),
+        (from, round): (MemberId, u64),
+        is_intact: bool,
+        scrubber: &mut Scrubber,
+    ) -> bool {
+        let is_busy = self.granted.is_some_and(|(to, until)| to != from && now < until);
+        if !is_intact || is_busy {
+            // Forget the request, so that a later grant rests on a recent pass.
+            self.requests.remove(&from);
+            return false;
+        }
+        let known = self.requests.get(&from).copied().filter(|it| it.round == round);
+        let request = known.unwrap_or(Request { round, first_at: now });
+        self.requests.insert(from, request);
+        scrubber.request_pass(request.first_at);
+        let is_granted = scrubber.has_verified(request.first_at);
+        if is_granted {
+            self.granted = Some((from, now + options.repair_timeout() * 3));
+        }
+        is_granted
+    }
+
+    /// Forgets the requests of servers that are no longer members.
+    pub(crate) fn retain(&mut self, is_member: impl Fn(MemberId) -> bool) {
+        self.requests.retain(|peer, _| is_member(*peer));
+    }
+}
+
+/// The requesting side: one round of requests, which lasts as long as the damage.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RebuildRequest {
+    /// Identifies the round in responses.
+    pub(crate) round: u64,
+    /// The table's applied index when the round began. Under load, the current index could stay
+    /// ahead of every peer's.
+    pub(crate) applied: Index,
+    pub(crate) repeat_at: Instant,
+}

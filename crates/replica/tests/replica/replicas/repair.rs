@@ -1,0 +1,252 @@
+//! Tests of scrubbing and repair, mostly with damage on every server at once.
+
+use std::time::Duration;
+
+use kvraft_base::MemberId;
+use kvraft_kv::{Answer, PutRequest, Query, RangeRequest, Request, Response, Versions};
+use kvraft_replica::{
+    ClientRequest, Failure, IntegrityEvent, IntegrityOptions, OpenOptions, Outcome, StoredPart,
+};
+
+use crate::harness::{A, B, C, ReplicaGroup as Group};
+
+const ALL: [MemberId; 3] = [A, B, C];
+const RETRY_INTERVAL: Duration = Duration::from_millis(2);
+
+fn unscrubbed(options: &mut OpenOptions) {
+    options.store.record_segment_size_bytes = 8 << 10;
+    options.machine.checkpoint_interval = RETRY_INTERVAL * 5;
+    options.node.version_interval = RETRY_INTERVAL;
+    options.integrity = IntegrityOptions {
+        scrub_interval: None,
+        comparison_interval: Some(RETRY_INTERVAL * 10),
+        retry_interval: RETRY_INTERVAL,
+        ..IntegrityOptions::default()
+    };
+}
+
+fn scrubbed(options: &mut OpenOptions) {
+    unscrubbed(options);
+    options.integrity.scrub_interval = Some(RETRY_INTERVAL * 25);
+}
+
+fn key(id: MemberId) -> String {
+    format!("cold {id}")
+}
+
+fn value(id: MemberId) -> String {
+    format!("<value {id}>")
+}
+
+fn put(key: String, value: String) -> Request {
+    let (key, value) = (key.into(), value.into());
+    Request::Put(PutRequest { key, value, prev_kv: true, ..PutRequest::default() })
+}
+
+/// A cluster with one record per server, which are in segments and no longer in any journal.
+fn filled(tune: fn(&mut OpenOptions)) -> Group {
+    let mut group = Group::led_by_a_tuned(tune);
+    until(&mut group, |it| it.kv(C).cluster_version() == Versions::OF_BUILD.newest);
+    for id in ALL {
+        group.propose(A, put(key(id), value(id)));
+    }
+    push_out_of_journals(&mut group, &ALL);
+    group
+}
+
+fn push_out_of_journals(group: &mut Group, ids: &[MemberId]) {
+    group.rounds(10);
+    let last = group.status(A).last.index;
+    until(group, |it| {
+        it.put(A, 500);
+        ids.iter().all(|id| it.status(*id).released.index > last)
+    });
+    group.advance(RETRY_INTERVAL * 10);
+}
+
+#[track_caller]
+fn until(group: &mut Group, mut is_done: impl FnMut(&mut Group) -> bool) {
+    for _ in 0..10_000 {
+        if is_done(group) {
+            return;
+        }
+        group.rounds(5);
+    }
+    panic!("timed out; fatal errors: {:?}; last event: {:?}", group.fatals, group.integrity.last());
+}
+
+/// Flips a bit in each occurrence of `text` in the files whose path starts with `prefix`.
+#[track_caller]
+fn flip(group: &Group, id: MemberId, prefix: &str, text: &str) {
+    let (disk, mut is_hit) = (&group.disks[&id], false);
+    for path in disk.paths().iter().filter(|path| path.starts_with(prefix)) {
+        for (at, window) in disk.contents(path).windows(text.len()).enumerate() {
+            is_hit |= window == text.as_bytes() && disk.damage(path, at as u64 + 1, 1);
+        }
+    }
+    assert!(is_hit, "{text} is not in {prefix}");
+}
+
+/// Leaves each server's record intact on that server only.
+fn damage_records_everywhere(group: &Group) {
+    for id in ALL {
+        let others = ALL.into_iter().filter(|other| *other != id);
+        others.for_each(|other| flip(group, id, "records/", &value(other)));
+    }
+}
+
+fn repaired_count(group: &Group, id: MemberId, wanted: StoredPart) -> u64 {
+    let count = |(by, event): &(MemberId, IntegrityEvent)| match event {
+        IntegrityEvent::Repaired { part, count, .. } if *by == id && *part == wanted => *count,
+        _ => 0,
+    };
+    group.integrity.iter().map(count).sum()
+}
+
+fn get(group: &mut Group, id: MemberId, key: String) -> Result<String, Failure> {
+    let query = Box::new(Query::Range(RangeRequest { key: key.into(), ..Default::default() }));
+    let ticket = group.request(id, ClientRequest::Query { query, linearizable: false });
+    until(group, |it| it.reply(ticket).is_some());
+    match group.reply(ticket) {
+        Some(Outcome::Answered(Ok(Answer::Range(range)))) => {
+            Ok(String::from_utf8_lossy(&range.kvs[0].value).into_owned())
+        }
+        Some(Outcome::Failed(failure)) => Err(*failure),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn restart_all(group: &mut Group) {
+    ALL.into_iter().for_each(|id| group.stop(id));
+    ALL.into_iter().for_each(|id| group.start(id));
+}
+
+/// Every server serves every record, none has exited, and no alarm was raised.
+#[track_caller]
+fn assert_intact(group: &mut Group) {
+    for (id, owner) in ALL.into_iter().flat_map(|id| ALL.map(|owner| (id, owner))) {
+        assert_eq!(get(group, id, key(owner)), Ok(value(owner)));
+    }
+    assert!(group.fatals.is_empty(), "{:?}", group.fatals);
+    assert_eq!(group.kv(A).alarms().count(), 0);
+}
+
+#[test]
+fn scrubber_repairs_records_that_nothing_reads() {
+    let mut group = filled(|options| {
+        scrubbed(options);
+        options.integrity.comparison_interval = None;
+    });
+    damage_records_everywhere(&group);
+    until(&mut group, |it| ALL.iter().all(|id| repaired_count(it, *id, StoredPart::Records) == 2));
+    group.pass = Box::new(|_| false);
+    restart_all(&mut group);
+    assert_intact(&mut group);
+}
+
+#[test]
+fn damage_found_at_a_start_is_repaired() {
+    let mut group = filled(unscrubbed);
+    damage_records_everywhere(&group);
+    restart_all(&mut group);
+    assert_intact(&mut group);
+}
+
+fn only_reads(options: &mut OpenOptions) {
+    unscrubbed(options);
+    options.integrity.comparison_interval = None;
+}
+
+#[test]
+fn query_waits_for_the_repair() {
+    let mut group = filled(only_reads);
+    damage_records_everywhere(&group);
+    assert_intact(&mut group);
+    assert_eq!(repaired_count(&group, A, StoredPart::Records), 2);
+}
+
+#[test]
+fn entry_waits_for_the_repair() {
+    let mut group = filled(only_reads);
+    damage_records_everywhere(&group);
+    let ticket = group.propose(A, put(key(B), value(B)));
+    until(&mut group, |it| it.reply(ticket).is_some());
+    let Some(Outcome::Done(Ok(Response::Put(done)))) = group.reply(ticket) else { panic!() };
+    assert_eq!(done.prev_kv.as_ref().map(|old| old.value.clone()), Some(value(B).into()));
+    assert_intact(&mut group);
+    assert_eq!(group.kv(A).state_hash(), group.kv(B).state_hash());
+}
+
+#[test]
+fn snapshot_waits_for_the_repair() {
+    let mut group = filled(only_reads);
+    group.isolate(C);
+    push_out_of_journals(&mut group, &[A, B]);
+    flip(&group, A, "records/", &value(B));
+    flip(&group, B, "records/", &value(A));
+    group.heal();
+    until(&mut group, |it| it.kv(C).applied() == it.kv(A).applied());
+    assert_eq!(repaired_count(&group, A, StoredPart::Records), 1);
+    assert_intact(&mut group);
+}
+
+#[test]
+fn record_without_a_copy_affects_only_its_key() {
+    let mut group = filled(scrubbed);
+    ALL.into_iter().for_each(|id| flip(&group, id, "records/", &value(A)));
+    assert_eq!(get(&mut group, A, key(A)), Err(Failure::Damaged));
+    let is_lost =
+        |event: &_| matches!(event, IntegrityEvent::Status(it) if it.lost_record_count == 1);
+    assert!(group.integrity.iter().any(|(_, event)| is_lost(event)));
+    assert_eq!(get(&mut group, A, key(B)), Ok(value(B)));
+    let ticket = group.put(A, 1);
+    until(&mut group, |it| matches!(it.reply(ticket), Some(Outcome::Done(Ok(_)))));
+    assert!(group.fatals.is_empty() && group.kv(A).alarms().count() == 0);
+}
+
+#[test]
+fn cached_blocks_of_the_table_file_are_rewritten() {
+    let mut group = filled(scrubbed);
+    ALL.into_iter().for_each(|id| flip(&group, id, "table", "applied"));
+    until(&mut group, |it| ALL.iter().all(|id| repaired_count(it, *id, StoredPart::Table) > 0));
+    restart_all(&mut group);
+    assert_intact(&mut group);
+}
+
+#[test]
+fn table_is_discarded_only_while_another_server_is_intact() {
+    let mut group = filled(|options| {
+        scrubbed(options);
+        options.store.cache_size_bytes = 64 << 10;
+    });
+    ALL.into_iter().for_each(|id| flip(&group, id, "table", "applied"));
+    group.advance(RETRY_INTERVAL * 300);
+    assert!(group.fatals.is_empty(), "{:?}", group.fatals);
+    flip(&group, A, "table", "aqplied");
+    for _ in [B, C] {
+        until(&mut group, |it| !it.fatals.is_empty());
+        group.advance(RETRY_INTERVAL * 10);
+        let [(id, _)] = std::mem::take(&mut group.fatals)[..] else { panic!("several exited") };
+        group.start(id);
+    }
+    until(&mut group, |it| ALL.iter().all(|id| it.kv(*id).applied() == it.kv(A).applied()));
+    assert_intact(&mut group);
+}
+
+#[test]
+fn damaged_journals_and_identities_do_not_prevent_a_restart() {
+    let mut group = filled(scrubbed);
+    group.propose(A, put("recent".into(), "<recent>".into()));
+    group.rounds(10);
+    for id in ALL {
+        flip(&group, id, "journal/", "<recent>");
+        assert!(group.disks[&id].damage("identity", 20, 1));
+    }
+    until(&mut group, |it| ALL.iter().all(|id| repaired_count(it, *id, StoredPart::Journal) == 2));
+    restart_all(&mut group);
+    until(&mut group, |it| it.status(A).leader.is_some());
+    let ticket = group.put(A, 1);
+    until(&mut group, |it| matches!(it.reply(ticket), Some(Outcome::Done(Ok(_)))));
+    assert_eq!(get(&mut group, C, "recent".into()), Ok("<recent>".into()));
+    assert_intact(&mut group);
+}

@@ -1,0 +1,135 @@
+//! Metrics and log lines of scrubbing, repair and hash comparison.
+
+use std::sync::atomic::AtomicU64;
+
+use kvraft_base::MemberId;
+use kvraft_replica::{DamageStatus, HashKind, IntegrityEvent, StoredPart};
+use prometheus_client::metrics::{TypedMetric, counter::Counter, gauge::Gauge};
+
+use super::Registry;
+use crate::observe::logs::hex;
+
+/// One series for each of [`StoredPart::ALL`].
+type PerPart<M> = [M; StoredPart::ALL.len()];
+
+pub(crate) struct Integrity {
+    damaged: PerPart<Gauge<u64, AtomicU64>>,
+    found: PerPart<Counter>,
+    repaired: PerPart<Counter>,
+    lost_records: Gauge<u64, AtomicU64>,
+    scrubbed_bytes: Counter,
+    passes: Counter,
+    comparisons: Counter,
+    mismatches: Counter,
+}
+
+fn per_part<M>(r: &mut Registry, name: &str, help: &str) -> PerPart<M>
+where
+    M: prometheus_client::registry::Metric + TypedMetric + Clone + Default,
+{
+    let metrics = StoredPart::ALL.map(|_| M::default());
+    let labels = StoredPart::ALL.map(|part| vec![("part", part.name().to_owned())]);
+    r.family(name, help, labels.into_iter().zip(metrics.clone()));
+    metrics
+}
+
+impl Integrity {
+    pub(super) fn new(r: &mut Registry) -> Self {
+        Self {
+            damaged: per_part(r, "kvraft_damaged_pieces", "Damaged records, blocks or segments"),
+            found: per_part(r, "kvraft_damage_found_total", "Damaged pieces found"),
+            repaired: per_part(r, "kvraft_damage_repaired_total", "Damaged pieces repaired"),
+            lost_records: r
+                .create("kvraft_lost_records", "Damaged records that no peer has supplied"),
+            scrubbed_bytes: r.create("kvraft_scrubbed_bytes_total", "Bytes verified on the disk"),
+            passes: r.create("kvraft_scrub_passes_total", "Complete passes over all stored data"),
+            comparisons: r.create(
+                "kvraft_hash_comparisons_total",
+                "Comparisons on this leader in which a majority had the same hash",
+            ),
+            mismatches: r
+                .create("kvraft_hash_mismatches_total", "Divergences that this leader has found"),
+        }
+    }
+
+    /// Describes the damaged records that no peer has supplied, if there are any.
+    pub(crate) fn data_loss(&self) -> Option<String> {
+        let count = self.lost_records.get();
+        (count > 0).then(|| format!("no intact copy found for {count} of the stored records"))
+    }
+
+    pub(crate) fn has_damaged_records(&self) -> bool {
+        self.damaged[StoredPart::Records as usize].get() > 0
+    }
+
+    pub(crate) fn on_event(&self, event: &IntegrityEvent) {
+        match event {
+            IntegrityEvent::Scrubbed(size_bytes) => _ = self.scrubbed_bytes.inc_by(*size_bytes),
+            IntegrityEvent::PassFinished { size_bytes, took } => {
+                self.passes.inc();
+                tracing::info!(size_bytes, ?took, "scrub finished");
+            }
+            IntegrityEvent::Found { part, count, damage } => {
+                self.found[*part as usize].inc_by(*count);
+                let part = part.name();
+                tracing::warn!(part, count, first = %damage, "found damaged data; check the disk");
+            }
+            IntegrityEvent::Repaired { part, count, from } => {
+                self.repaired[*part as usize].inc_by(*count);
+                let (part, peer) = (part.name(), from.map(hex));
+                tracing::info!(part, count, peer, "repaired damaged data");
+            }
+            IntegrityEvent::Status(status) => self.on_status(status),
+            IntegrityEvent::Rebuilding { source } => tracing::warn!(
+                source = source.map_or_else(|| "journal".to_owned(), hex),
+                "damage cannot be repaired in place; exiting so that the next start rebuilds the table"
+            ),
+            IntegrityEvent::Compared(kind) => {
+                self.comparisons.inc();
+                tracing::debug!(?kind, "a majority has the same hash");
+            }
+            IntegrityEvent::Diverged { kind, index, member } => {
+                self.mismatches.inc();
+                log_divergence(*kind, index.0, *member);
+            }
+        }
+    }
+
+    fn on_status(&self, status: &DamageStatus) {
+        for (gauge, count) in self.damaged.iter().zip(status.piece_counts) {
+            gauge.set(count);
+        }
+        let count = status.lost_record_count;
+        if self.lost_records.set(count) == 0 && count > 0 {
+            tracing::error!(
+                count,
+                "no peer has supplied an intact copy of damaged records; reading them fails. Start \
+                 or reconnect the other members. If no member has a copy, delete the keys and \
+                 compact, or use 'kvraft export --salvage'"
+            );
+        }
+    }
+}
+
+fn log_divergence(kind: HashKind, index: u64, member: MemberId) {
+    let hash = match kind {
+        HashKind::State => "state",
+        HashKind::Records => "HashKV",
+    };
+    if member == MemberId::ZERO {
+        tracing::error!(
+            hash,
+            index,
+            "members have diverged and no majority agrees; raising the CORRUPT alarm. Compare them \
+             with 'etcdctl endpoint hashkv --cluster', and replace those that are wrong"
+        );
+    } else {
+        tracing::error!(
+            member = %hex(member),
+            hash,
+            index,
+            "member has diverged from the majority; raising the CORRUPT alarm. Stop it, move its \
+             file 'table' away, start it, and run 'etcdctl alarm disarm'"
+        );
+    }
+}

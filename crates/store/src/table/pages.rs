@@ -1,0 +1,103 @@
+//! A read-only parser for redb's B-tree pages (file format 3).
+//!
+//! redb rejects every operation after its first failed read. It can therefore neither report
+//! whether a damaged block is in use, nor read past one. This module does both, from the raw pages.
+//!
+//! | structure | layout |
+//! |---|---|
+//! | header | flags at 9, region geometry at 16, two 128-byte commit slots at 64 |
+//! | commit slot | two presence flags at 1, the root of the user tables at 8, of redb's own at 40 |
+//! | branch | kind, key count at 2, a 16-byte checksum per child at 8, then the child pages |
+//! | leaf | kind, row count at 2, the end offsets of keys and of values at 4, then keys and values |
+//! | table definition | presence flag at 9, root at 10 |
+//!
+//! Invariant: malformed input yields `None` or fewer rows, never a panic.
+
+use std::ops::Range;
+
+use super::sums::BLOCK_SIZE;
+
+const LEAF: u8 = 1;
+const BRANCH: u8 = 2;
+
+/// A bound on the depth of a tree. No real tree reaches it.
+pub(super) const DEPTH_MAX: usize = 16;
+
+/// redb's number of a page: its size order, region, and index within the region.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct PageNumber(u64);
+
+/// The fields of redb's header that locate the pages of the last commit.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Header {
+    region_header_blocks: u64,
+    region_data_blocks: u64,
+    /// The root of the tree that maps table names to their definitions.
+    pub(super) user_root: Option<PageNumber>,
+    /// The same for redb's own tables, which track free pages.
+    pub(super) system_root: Option<PageNumber>,
+}
+
+impl Header {
+    pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
+        let slot = bytes.get(64 + 128 * usize::from(bytes.get(9)? & 1)..)?;
+        Some(Self {
+            region_header_blocks: u32::from_le_bytes(field(bytes, 16)?).into(),
+            region_data_blocks: u32::from_le_bytes(field(bytes, 20)?).into(),
+            user_root: optional_page(slot, 1, 8),
+            system_root: optional_page(slot, 2, 40),
+        })
+    }
+
+    /// The blocks that a page occupies. Block 0 is the first one after the header.
+    pub(super) fn blocks(&self, PageNumber(number): PageNumber) -> Range<u64> {
+        const FIELD_MASK: u64 = (1 << 20) - 1;
+        let order = number >> 59;
+        let (index, region) = (number & (FIELD_MASK >> order), (number >> 20) & FIELD_MASK);
+        let region_start = region * (self.region_header_blocks + self.region_data_blocks);
+        let first = region_start + self.region_header_blocks + (index << order);
+        first..first + (1 << order)
+    }
+}
+
+/// The offset of a block in the file as redb sees it, without the pages of checksums.
+pub(super) fn logical_offset(block: u64) -> u64 {
+    (block + 1) * BLOCK_SIZE
+}
+
+/// The children of a branch page in key order, or `None` if it is not a branch.
+pub(super) fn children(page: &[u8]) -> Option<Vec<PageNumber>> {
+    let count = count_if(page, BRANCH)? + 1;
+    let child = |at| field(page, 8 + 16 * count + 8 * at).map(u64::from_le_bytes).map(PageNumber);
+    (0..count).map(child).collect()
+}
+
+/// The rows of a leaf page whose keys and values have variable sizes, in key order.
+pub(super) fn rows(page: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
+    let count = count_if(page, LEAF).unwrap_or(0);
+    let end = move |at: usize| Some(u32::from_le_bytes(field(page, 4 + 4 * at)?) as usize);
+    let item = move |at: usize| {
+        let start = if at == 0 { 4 + 8 * count } else { end(at - 1)? };
+        page.get(start..end(at)?)
+    };
+    (0..count).filter_map(move |at| item(at).zip(item(count + at)))
+}
+
+/// The root in a table definition, or `None` if the table is empty.
+pub(super) fn table_root(definition: &[u8]) -> Option<PageNumber> {
+    optional_page(definition, 9, 10)
+}
+
+fn count_if(page: &[u8], kind: u8) -> Option<usize> {
+    let count = u16::from_le_bytes(field(page, 2)?);
+    (page[0] == kind).then_some(count.into())
+}
+
+fn optional_page(bytes: &[u8], flag_at: usize, page_at: usize) -> Option<PageNumber> {
+    let page = PageNumber(u64::from_le_bytes(field(bytes, page_at)?));
+    (*bytes.get(flag_at)? != 0).then_some(page)
+}
+
+fn field<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
+    bytes.get(at..)?.first_chunk().copied()
+}
