@@ -81,7 +81,7 @@ impl<'a> Record<'a> {
     }
 }
 
-/// What the damaged bytes of a record still show. Any field may contain the damage.
+/// The identity of a damaged record, as far as it is readable. Any field may contain the damage.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DamagedRecordName {
     /// The revision of the change.
