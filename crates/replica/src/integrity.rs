@@ -184,7 +184,7 @@ pub enum RepairIn {
 pub enum JournalCheck {
     /// Verifies about `size_bytes` of the entries from `first` on.
     Verify { first: Index, size_bytes: u64 },
-    /// Responds with [`RepairIn::JournalRetained`] if replaying the journal would rebuild the table.
+    /// Responds with [`RepairIn::JournalRetained`] if the journal can rebuild the table.
     RetainForRebuild,
 }
 

@@ -110,8 +110,8 @@ impl Scrubber {
         Some(Stage::Records(Bytes::new()))
     }
 
-    /// Records a slice of `size_bytes`, in a store of `total_bytes`. `next` is `None` after the last
-    /// slice of the pass.
+    /// Records a slice of `size_bytes`, in a store of `total_bytes`. `next` is `None` after the
+    /// last slice of the pass.
     pub(crate) fn on_verified(
         &mut self,
         now: Instant,

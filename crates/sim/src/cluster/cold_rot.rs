@@ -8,8 +8,10 @@
 //!   membership change removes the last intact copy;
 //! - a compaction may remove that copy, so it also undoes the damage on all servers but one.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::ControlFlow;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::ControlFlow,
+};
 
 use bytes::Bytes;
 use kvraft_base::{MemberId, Prng, Records, TableId};

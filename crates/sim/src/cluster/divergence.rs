@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvraft_base::{Entry, EntryKind, Instant, MemberId};
-use kvraft_kv::{Command, Origin, PutRequest, Request, Requester, VERSION_STORAGE};
+use kvraft_kv::{Command, Origin, PutRequest, Request, Requester, VERSION_STORAGE, set_time};
 use kvraft_replica::{ClientRequest, IntegrityEvent};
 
 use super::{
@@ -62,8 +62,9 @@ impl World {
         if self.divergence.as_ref().is_none_or(|it| it.server != id) {
             return;
         }
-        let right = put("right");
-        for entry in entries.iter_mut().filter(|entry| entry.payload == right) {
+        // The leader has replaced the command's time.
+        let is_marked = |entry: &&mut Entry| set_time(&entry.payload, 0) == Ok(put("right"));
+        for entry in entries.iter_mut().filter(is_marked) {
             *entry = Entry::new(entry.term, entry.index, EntryKind::Command, put("wrong"));
         }
     }

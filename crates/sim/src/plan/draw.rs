@@ -77,7 +77,7 @@ pub(super) fn draw_kind(
         } else if kind == FaultKind::ColdRot {
             push(at, Fault::ColdRot { draw: prng.next_u64() });
             // A restart empties the caches, and makes all servers meet their damage at once.
-            if prng.chance(1, 3) {
+            if prng.chance(1, 6) {
                 push(at + Duration::from_nanos(1), Fault::Kill(Target::All));
                 push(repaired_at, Fault::Restart(Target::All));
             }
@@ -116,7 +116,7 @@ fn weight(kind: FaultKind) -> u32 {
         | FaultKind::Stop
         | FaultKind::ClientCrash
         | FaultKind::ClientPause => 2,
-        FaultKind::Replace | FaultKind::ColdRot => 6,
+        FaultKind::Replace => 6,
         _ => 1,
     }
 }

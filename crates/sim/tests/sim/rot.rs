@@ -1,6 +1,6 @@
 //! Seeds with silent disk corruption: the table and the journal are repaired without data loss.
 
-use kvraft_sim::{Choices, FaultChoice};
+use kvraft_sim::{Choices, FaultChoice, Profile};
 
 /// A table with a flipped bit is discarded and rebuilt from the journal or a snapshot. A journal is
 /// repaired from peers. All servers converge.
@@ -24,7 +24,8 @@ fn corrupted_disks_are_repaired() {
 /// divergence raises the alarm.
 #[test]
 fn cold_damage_on_all_servers_is_repaired() {
-    let faults = FaultChoice::default().switch("cold-rot").expect("a kind of fault");
+    let quiet = FaultChoice { profile: Profile::Quiet, ..FaultChoice::default() };
+    let faults = quiet.switch("cold-rot,crash,partition").expect("kinds of fault");
     let choices = |seed| Choices { servers: Some(2 + seed % 2), faults, ..Choices::default() };
     let seen = crate::run_clean(16, choices);
     let happened = [seen.cold_rots_everywhere, seen.records_fetched, seen.divergences_detected];

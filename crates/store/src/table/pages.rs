@@ -8,7 +8,7 @@
 //! | header | flags at 9, region geometry at 16, two 128-byte commit slots at 64 |
 //! | commit slot | two presence flags at 1, the root of the user tables at 8, of redb's own at 40 |
 //! | branch | kind, key count at 2, a 16-byte checksum per child at 8, then the child pages |
-//! | leaf | kind, row count at 2, the end offsets of keys and of values at 4, then keys and values |
+//! | leaf | kind, row count at 2, end offsets of keys and values at 4, then keys and values |
 //! | table definition | presence flag at 9, root at 10 |
 //!
 //! Invariant: malformed input yields `None` or fewer rows, never a panic.

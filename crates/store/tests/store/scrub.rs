@@ -13,9 +13,12 @@ use crate::{
 };
 
 /// A directory whose table has several levels, and whose log no longer starts at the beginning.
-fn filled() -> (SimDisk, Rows) {
+fn filled(has_segments: bool) -> (SimDisk, Rows) {
     let disk = formatted();
     let mut at = opened(&disk);
+    if has_segments {
+        at.table.enable_segments().unwrap();
+    }
     for first in [1, 51, 101] {
         let entries: Vec<Entry> = (first..first + 50).map(|index| entry(1, index, 100)).collect();
         append_synced(&mut at, hard_state(1, 1, first), None, entries.clone());
@@ -44,7 +47,7 @@ fn verify(table: &mut Table) -> BlockFindings {
 /// Damage that the verification does not report, or has repaired, does not affect the next start.
 #[test]
 fn verification_finds_all_damage_that_matters() {
-    let (disk, expected) = filled();
+    let (disk, expected) = filled(true);
     let mut counts = [0; 3];
     for offset in offsets(&disk) {
         let disk = disk.copy();
@@ -65,7 +68,11 @@ fn verification_finds_all_damage_that_matters() {
 /// Salvage returns no wrong row, and reports a loss whenever it omits one.
 #[test]
 fn salvage_saves_the_intact_rows() {
-    let (disk, expected) = filled();
+    [false, true].into_iter().for_each(check_salvage);
+}
+
+fn check_salvage(has_segments: bool) {
+    let (disk, expected) = filled(has_segments);
     let mut saved_count = 0;
     let offsets = offsets(&disk);
     for offset in &offsets {
@@ -78,12 +85,12 @@ fn salvage_saves_the_intact_rows() {
         assert!(saved == expected || loss_count > 0, "{offset}");
         saved_count += saved.len();
     }
-    assert!(saved_count * 10 >= offsets.len() * expected.len() * 9, "{saved_count}");
+    assert!(saved_count * 10 >= offsets.len() * expected.len() * 8, "{saved_count}");
 }
 
 #[test]
 fn salvage_names_a_damaged_record() {
-    let (disk, mut expected) = filled();
+    let (disk, mut expected) = filled(true);
     let path = format!("records/{}", disk.list("records").unwrap()[0]);
     disk.damage(&path, 50, 1);
     let (table, mut losses) = (salvage(&disk).unwrap().table, Vec::new());

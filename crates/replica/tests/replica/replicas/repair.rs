@@ -180,10 +180,10 @@ fn entry_waits_for_the_repair() {
 #[test]
 fn snapshot_waits_for_the_repair() {
     let mut group = filled(only_reads);
-    group.isolate(C);
-    push_out_of_journals(&mut group, &[A, B]);
     flip(&group, A, "records/", &value(B));
     flip(&group, B, "records/", &value(A));
+    group.isolate(C);
+    push_out_of_journals(&mut group, &[A, B]);
     group.heal();
     until(&mut group, |it| it.kv(C).applied() == it.kv(A).applied());
     assert_eq!(repaired_count(&group, A, StoredPart::Records), 1);

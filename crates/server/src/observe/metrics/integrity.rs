@@ -82,7 +82,7 @@ impl Integrity {
             IntegrityEvent::Status(status) => self.on_status(status),
             IntegrityEvent::Rebuilding { source } => tracing::warn!(
                 source = source.map_or_else(|| "journal".to_owned(), hex),
-                "damage cannot be repaired in place; exiting so that the next start rebuilds the table"
+                "damage cannot be repaired in place; exiting to rebuild the table"
             ),
             IntegrityEvent::Compared(kind) => {
                 self.comparisons.inc();
