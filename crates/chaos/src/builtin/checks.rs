@@ -12,7 +12,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use kvraft_base::Instant;
 use kvraft_history::{
-    Action, Answer, History, HistoryEvent, OpName, Operation, Outcome, Place, Role, Searched, judge,
+    Action, Answer, History, HistoryEvent, OpName, Operation, Outcome, Place, Role, Searched,
+    explain, judge,
 };
 use kvraft_sim::Check;
 
@@ -70,6 +71,7 @@ pub(super) fn check(evidence: &Evidence) -> Checked {
     // outcomes are unknown.
     let judgement = judge(&history, if history.has_places() { 0 } else { SEARCH_STEP_COUNT_MAX });
     let witness = judgement.witness.into_iter();
+    let witness = witness.map(|detail| explain(&history).map_or(detail, |simpler| simpler.text));
     violations.extend(witness.map(|detail| Violation::new(Check::Linearizable, detail)));
     if let Searched::Violation(detail) = judgement.searched {
         violations.push(Violation::new(Check::LinearizableSearch, detail));
