@@ -21,6 +21,7 @@ mod os;
 mod peers;
 mod runtime;
 
+pub use api::transport::authority::AuthorityRewriter;
 pub use api::transport::connections::CLIENT_STREAMS_MAX;
 pub use config::{
     AddressError, AuthToken, AuthTokenError, ConfigError, ConfigFile, IdSalt, JoinInfo,

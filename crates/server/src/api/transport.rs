@@ -3,7 +3,7 @@
 //! Transports only convert between the network and the [`Dispatcher`], which checks every call.
 
 pub(super) mod accept;
-mod authority;
+pub(crate) mod authority;
 pub(crate) mod connections;
 pub(crate) mod gateway;
 

@@ -38,7 +38,7 @@ use tonic::codegen::http::uri::Authority;
 
 /// A reader that rewrites a malformed `:authority`.
 #[derive(Debug)]
-pub(crate) struct AuthorityRewriter<S> {
+pub struct AuthorityRewriter<S> {
     stream: S,
     /// `None` once scanning has finished.
     scan: Option<Scan>,
@@ -53,14 +53,14 @@ pub(crate) struct AuthorityRewriter<S> {
 
 impl<S> AuthorityRewriter<S> {
     /// `timeout` limits the time for detecting the client's protocol.
-    pub(super) fn new(stream: S, timeout: Duration) -> Self {
+    pub fn new(stream: S, timeout: Duration) -> Self {
         let (scan, idle_timeout) = (Some(Scan::default()), Some(Box::pin(sleep(timeout))));
         Self { stream, scan, buffer: Vec::new(), consumed: 0, is_http2: None, idle_timeout }
     }
 
     /// Returns the connection with rewritten input and unchanged output. Call it after the TLS
     /// handshake, which determines whether the stream supports vectored writes.
-    pub(super) fn into_duplex(self) -> impl AsyncRead + AsyncWrite + use<S>
+    pub fn into_duplex(self) -> impl AsyncRead + AsyncWrite + use<S>
     where
         S: AsyncRead + AsyncWrite,
     {
@@ -95,7 +95,10 @@ impl<S> AuthorityRewriter<S> {
 impl<S: AsyncRead + Unpin> AuthorityRewriter<S> {
     /// Waits for the client's first bytes, and returns whether it uses HTTP/2. The bytes are not
     /// consumed.
-    pub(crate) async fn detect_http2(&mut self) -> io::Result<bool> {
+    ///
+    /// # Errors
+    /// If reading fails or times out.
+    pub async fn detect_http2(&mut self) -> io::Result<bool> {
         poll_fn(|context| {
             loop {
                 if let Some(is_http2) = self.is_http2 {
