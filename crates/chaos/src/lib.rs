@@ -20,6 +20,7 @@ mod builtin;
 mod cluster;
 mod command;
 pub mod control;
+mod findings;
 mod janitor;
 mod links;
 mod page;

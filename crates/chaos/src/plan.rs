@@ -175,6 +175,14 @@ impl Plan {
         Ok(())
     }
 
+    fn read_request(&mut self, statement: &str) -> Result<(), String> {
+        let fault: RequestFault = statement.parse()?;
+        let servers: Vec<_> = (1..=self.server_count).collect();
+        fault.cluster_fault().map_or(Ok(()), |it| check_servers(it, &servers))?;
+        self.requests.push(fault);
+        Ok(())
+    }
+
     fn read_timed(&mut self, statement: &str) -> Result<(), String> {
         let timed: TimedFault = statement.parse()?;
         check_fault(&timed.fault)?;
@@ -210,7 +218,7 @@ impl FromStr for Plan {
                 let words: Vec<&str> = words.collect();
                 let read = match (words.first().copied(), is_header_pass) {
                     (Some("at"), false) => plan.read_timed(&words.join(" ")),
-                    (Some("on"), false) => words.join(" ").parse().map(|it| plan.requests.push(it)),
+                    (Some("on"), false) => plan.read_request(&words.join(" ")),
                     (None | Some("at" | "on"), _) | (_, false) => Ok(()),
                     (Some(_), true) => plan.read_header(&words),
                 };

@@ -162,7 +162,7 @@ pub(crate) fn last_lines(text: &str) -> String {
     lines.collect::<Vec<_>>().into_iter().rev().collect::<Vec<_>>().join("\n")
 }
 
-fn as_seconds<S: Serializer>(time: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
+pub(crate) fn as_seconds<S: Serializer>(time: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_f64((time.as_secs_f64() * 1e3).round() / 1e3)
 }
 

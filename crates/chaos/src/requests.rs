@@ -1,108 +1,79 @@
-//! The proxy between a user's command and the client links. It relays connections unchanged.
+//! The proxy between a user's command and the client links. It decodes gRPC and the JSON gateway,
+//! injects request faults, and records the requests for [`findings`].
+//!
+//! Invariants:
+//! - a fault shows the program only what a real etcd and a real network could show it;
+//! - messages that no fault affects are relayed byte for byte;
+//! - the proxy writes only keys below [`RequestOptions::writable_prefixes`], and never changes a
+//!   value.
+//!
+//! Not supported: TLS and WebSockets.
 
-use std::{
-    fmt,
-    str::FromStr,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::Duration,
-};
+mod calls;
+mod connection;
+mod injector;
+mod plan;
+mod recorder;
+mod streams;
+mod summary;
+mod wire;
 
-use anyhow::Result;
-use kvraft_base::Prng;
-use serde::Serialize;
-use tokio::{io::copy_bidirectional, net::TcpStream, task::JoinSet};
+use std::sync::{Arc, atomic::Ordering};
 
-use crate::{Cluster, Route};
+use anyhow::{Result, bail};
+use tokio_util::sync::DropGuard;
 
-/// The names of the request faults.
-pub(crate) const KINDS: &[&str] = &[];
-
-/// A plan line that starts with `on`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RequestFault {}
-
-impl fmt::Display for RequestFault {
-    fn fmt(&self, _: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match *self {}
-    }
-}
-
-impl FromStr for RequestFault {
-    type Err = String;
-
-    fn from_str(_: &str) -> Result<Self, String> {
-        Err("no such request fault".to_owned())
-    }
-}
+pub use self::plan::RequestFault;
+pub(crate) use self::plan::{KINDS, draw};
+use self::{injector::Injector, plan::Effect};
+pub use crate::findings::Finding;
+use crate::{Cluster, Route, findings};
 
 /// Options for request faults.
 #[derive(Clone, Debug, Default)]
 pub struct RequestOptions {
-    /// The key prefixes that a fault may write to.
+    /// The prefixes of the keys that a fault may put again with their current value.
     pub writable_prefixes: Vec<String>,
 }
 
-/// A mistake in the user's program.
-#[derive(Clone, Debug, Serialize)]
-pub struct Finding {
-    /// The mistake's stable name.
-    pub mistake: &'static str,
-    /// Whether the requests prove the mistake.
-    pub is_proven: bool,
-    /// The time since the command started.
-    pub at: Duration,
-    /// One sentence.
-    pub summary: String,
-    /// The requests that show the mistake.
-    pub requests: Vec<String>,
-    /// The usual fix.
-    pub fix: String,
-}
-
-pub(crate) fn draw(_: &Prng, _: &[&str], _: &RequestOptions) -> Vec<RequestFault> {
-    Vec::new()
-}
-
+/// The proxies of all servers. Dropping it stops them.
 pub(crate) struct RequestProxy {
-    count: Arc<AtomicU64>,
-    _tasks: JoinSet<()>,
+    injector: Arc<Injector>,
+    _stop: DropGuard,
 }
 
 impl RequestProxy {
     pub(crate) async fn start(
         routes: Vec<Route>,
-        _: Arc<Cluster>,
-        _: &[RequestFault],
-        _: &RequestOptions,
+        cluster: Arc<Cluster>,
+        faults: &[RequestFault],
+        options: &RequestOptions,
     ) -> Result<Self> {
-        let count = Arc::new(AtomicU64::new(0));
-        let tasks = routes.into_iter().map(|route| relay(route, Arc::clone(&count))).collect();
-        Ok(Self { count, _tasks: tasks })
+        if options.writable_prefixes.is_empty()
+            && let Some(fault) = faults.iter().find(|fault| fault.effect == Effect::Write)
+        {
+            bail!("`{fault}` writes to your keys; allow that with --allow-writes PREFIX");
+        }
+        let injector = Arc::new(Injector::new(cluster, faults, options)?);
+        let stop = injector.tasks.0.clone().drop_guard();
+        injector.tasks.spawn(Arc::clone(&injector).observe());
+        for route in routes {
+            injector.tasks.spawn(connection::accept(Arc::clone(&injector), route));
+        }
+        Ok(Self { injector, _stop: stop })
     }
 
     pub(crate) fn request_count(&self) -> u64 {
-        self.count.load(Ordering::Relaxed)
+        self.injector.request_count.load(Ordering::Relaxed)
     }
 
-    pub(crate) async fn findings(&self, _has_failed: bool) -> Vec<Finding> {
-        Vec::new()
+    /// Ends the recording, and returns the mistakes in it.
+    pub(crate) async fn findings(&self, has_failed: bool) -> Vec<Finding> {
+        findings::detect(&self.injector.finish().await, has_failed)
     }
 
+    /// The reasons why faults or checks were incomplete.
     pub(crate) fn notes(&self) -> Vec<String> {
-        Vec::new()
-    }
-}
-
-async fn relay(Route { listener, upstream, .. }: Route, count: Arc<AtomicU64>) {
-    let mut connections = JoinSet::new();
-    while let Ok((mut client, _)) = listener.accept().await {
-        count.fetch_add(1, Ordering::Relaxed);
-        while connections.try_join_next().is_some() {}
-        connections.spawn(async move {
-            copy_bidirectional(&mut client, &mut TcpStream::connect(upstream).await?).await
-        });
+        self.injector.notes.lock().iter().cloned().collect()
     }
 }

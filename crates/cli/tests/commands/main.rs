@@ -18,6 +18,7 @@ mod recover;
 mod reference;
 mod released;
 mod replay;
+mod request_faults;
 mod scenarios;
 mod secure;
 mod sim;

@@ -1,0 +1,132 @@
+//! The request faults and findings of `kvraft chaos`. Each test takes the place of the program.
+
+use std::{
+    fs,
+    io::{BufRead as _, BufReader, Read as _, Write as _},
+    net::TcpStream,
+    path::PathBuf,
+    process::Command,
+    time::Duration,
+};
+
+use futures::TryStreamExt as _;
+use kvraft_client::{Client, Error, proto::etcdserverpb::RangeRequest};
+use kvraft_wait::retry;
+use serde_json::Value;
+
+use crate::nodes::{KVRAFT, Running, TEST_TIME_MAX, assert_fails, block_on, folder, run, text};
+
+/// A run whose command waits until the test is done.
+struct Chaos {
+    root: PathBuf,
+    endpoints: Vec<String>,
+    _process: Running,
+}
+
+impl Chaos {
+    fn start(name: &str, plan: &str) -> Self {
+        let root = folder(name);
+        fs::write(root.join("plan"), plan).unwrap();
+        let script =
+            "echo {endpoints} >new; mv new endpoints; until [ -e done ]; do sleep .1; done";
+        let mut command = Command::new(KVRAFT);
+        command.current_dir(&root).args(["chaos", "--plan=plan", "--json", "--allow-writes=a"]);
+        let process = Running::start(command.args(["--", "sh", "-c", script]), &root.join("log"));
+        let read = || fs::read_to_string(root.join("endpoints"));
+        let endpoints = retry(TEST_TIME_MAX, read).unwrap();
+        let endpoints = endpoints.trim().split(',').map(str::to_owned).collect();
+        Self { root, endpoints, _process: process }
+    }
+
+    fn client(&self, index: usize) -> Client {
+        let builder = Client::builder().endpoints([&self.endpoints[index]]);
+        builder.request_timeout(TEST_TIME_MAX).build().unwrap()
+    }
+
+    /// Sends a request to the JSON gateway.
+    fn post(&self, path: &str, body: &str) -> BufReader<TcpStream> {
+        let mut stream = TcpStream::connect(&self.endpoints[0]).unwrap();
+        stream.set_read_timeout(Some(TEST_TIME_MAX)).unwrap();
+        let head = format!("POST /v3/{path} HTTP/1.1\r\nHost: x\r\nConnection: close");
+        write!(stream, "{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
+        BufReader::new(stream)
+    }
+
+    fn call(&self, path: &str, body: &str) -> String {
+        let mut response = String::new();
+        self.post(path, body).read_to_string(&mut response).unwrap();
+        response
+    }
+
+    fn report(self) -> Value {
+        fs::write(self.root.join("done"), "").unwrap();
+        let read = || {
+            let log = fs::read_to_string(self.root.join("log")).unwrap();
+            log.lines().find_map(|line| serde_json::from_str(line).ok()).ok_or(log)
+        };
+        retry(TEST_TIME_MAX, read).unwrap()
+    }
+}
+
+#[test]
+fn grpc_faults_lose_responses_expire_leases_and_compact() {
+    let plan = "set servers 1\non put 1 lose-response\non keep-alive 1 expire-lease\n\
+                on watch 1 compact 100ms";
+    let chaos = Chaos::start("request-faults-grpc", plan);
+    block_on(async {
+        let client = chaos.client(0);
+        assert!(matches!(client.put("a", "1").await, Err(Error::Unknown { .. })));
+        assert_eq!(client.get("a").await.unwrap().unwrap().value, "1");
+        let mut watch = client.watch("a").open().await.unwrap();
+        assert!(matches!(watch.try_next().await, Err(Error::Compacted { revision: 4 })));
+        let pair = client.get("a").await.unwrap().unwrap();
+        assert_eq!((pair.value, pair.version), ("1".into(), 3));
+        let lease = client.lease_grant(Duration::from_secs(1)).await.unwrap().id;
+        assert_eq!(client.lease_keep_alive(lease).await.unwrap().ttl, 0);
+    });
+    assert_eq!(chaos.report()["verdict"], "clean");
+}
+
+#[test]
+fn stale_read_shows_the_last_revision_of_its_server() {
+    let chaos = Chaos::start("request-faults-stale", "on serializable-get 1 stale");
+    block_on(async {
+        let (first, second) = (chaos.client(0), chaos.client(1));
+        second.put("a", "old").await.unwrap();
+        first.put("a", "new").await.unwrap();
+        let request = RangeRequest { key: "a".into(), serializable: true, ..Default::default() };
+        let stale = second.range(request).await.unwrap();
+        assert_eq!((stale.header.unwrap().revision, &stale.kvs[0].value[..]), (2, &b"old"[..]));
+    });
+    let fault = chaos.report()["faults"][0]["text"].clone();
+    assert_eq!(fault, "on serializable-get 1 stale: reads \"a\" at revision 2 instead of 3");
+}
+
+#[test]
+fn json_client_that_resumes_without_a_revision_is_reported() {
+    let plan = "set servers 1\non write 1 lose-response\non watch 1 break 100ms\n\
+                on watch 3 break 600ms";
+    let chaos = Chaos::start("request-faults-json", plan);
+    let lost = chaos.call("kv/put", r#"{"key":"YQ=="}"#);
+    assert!(lost.starts_with("HTTP/1.1 503") && lost.contains("request timed out"), "{lost}");
+    let watch =
+        |key: &str| chaos.post("watch", &format!(r#"{{"create_request":{{"key":"{key}"}}}}"#));
+    let is_created = |line: std::io::Result<String>| line.is_ok_and(|it| it.contains("created"));
+    let until_broken = |key| watch(key).lines().map_while(Result::ok).count();
+    until_broken("YQ==");
+    assert!(watch("YQ==").lines().any(is_created));
+    // This lasts longer than the time that a program gets to close the gap with a list.
+    until_broken("Yg==");
+    let report = chaos.report();
+    assert_eq!(report["verdict"], "mistake", "{report}");
+    let summary = "The program never saw a change of \"a\" that happened while its watch was \
+                   reconnecting.";
+    assert_eq!(report["findings"][0]["summary"], summary);
+}
+
+#[test]
+fn plan_may_write_only_with_permission() {
+    let plan = folder("request-faults-denied").join("plan");
+    fs::write(&plan, "set servers 1\non list 1 write").unwrap();
+    assert_fails(&run(&["chaos", "--plan", text(&plan), "--", "true"]), &["--allow-writes PREFIX"]);
+}
