@@ -11,6 +11,7 @@ mod conformance;
 mod determinism;
 mod example;
 mod load;
+mod mistakes;
 mod model;
 mod nightly;
 mod packages;
@@ -55,6 +56,8 @@ enum Job {
     },
     /// Test with etcd's clients and Kubernetes while servers are killed, added and removed
     Conformance(ConformanceOptions),
+    /// Check that `kvraft chaos` reports faulty programs and libraries, and no corrected ones
+    Mistakes(mistakes::MistakeOptions),
     /// Check that seeds give identical runs in debug on one thread and in release on three
     Determinism,
     /// Plant each of bugs/*.patch in a copy of the tree; the check that it names must find it
@@ -136,6 +139,7 @@ fn main() -> Result<()> {
             browser_tests::browser_tests(&root, &run::build_debug(&root)?, &arguments)
         }
         Job::Conformance(options) => conformance::conformance(&root, &options),
+        Job::Mistakes(options) => mistakes::mistakes(&root, &options),
         Job::Determinism => determinism::determinism(&root),
         Job::Bugs(options) => bugs::bugs(&root, &options),
         Job::ShowBug { name, no_open } => bugs::show_bug(&root, &name, !no_open),

@@ -36,8 +36,10 @@ pub(crate) fn python<'a>(root: &'a Path, servers: &'a [PathBuf], quick: bool) ->
             command.current_dir(&tests).env("PYTHONDONTWRITEBYTECODE", "1");
             command
         };
-        run(program("ruff").args(["check", "--quiet"]))?;
-        run(program("ruff").args(["format", "--quiet", "--diff"]))?;
+        let sources = ["--config", "pyproject.toml", ".", "../mistakes"];
+        run(program("ruff").args(["check", "--quiet"]).args(sources))?;
+        run(program("ruff").args(["format", "--quiet", "--diff"]).args(sources))?;
+        run(program("ty").args(["check", "--quiet", "../mistakes"]))?;
         let test = |client: &str, cluster: &Cluster| {
             let file = format!("test_{client}.py");
             run_suite(program("pytest").args(["--verbose", "--no-header", &file]), cluster)

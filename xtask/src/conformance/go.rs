@@ -130,7 +130,13 @@ impl Go {
     pub(crate) fn check(&self) -> Result<()> {
         let unformatted = output(Command::new("gofmt").arg("-l").arg(&self.module))?;
         ensure!(unformatted.is_empty(), "gofmt would change\n{unformatted}");
-        run(self.command("vet").args(["./bench", "./certificates", "./client", "./options"]))
+        run(self.command("vet").args([
+            "./bench",
+            "./certificates",
+            "./client",
+            "./mistakes",
+            "./options",
+        ]))
     }
 
     /// Compiles a program that is one of the module's tools.

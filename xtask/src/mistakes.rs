@@ -1,0 +1,179 @@
+//! Checks that `kvraft chaos` finds the mistakes of faulty programs and libraries, and reports
+//! nothing for their corrected versions.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+
+use crate::conformance::Go;
+use crate::run::{Step, build_debug, line, need, run, run_steps, target_folder};
+
+/// A faulty program must be caught within this many seeds.
+const FAULTY_SEED_COUNT: u64 = 20;
+
+/// The mistakes of `conformance/mistakes`, and the seconds for which each program runs.
+const SAMPLES: [(&str, u64); 5] = [
+    ("watch-gap", 5),
+    ("unhandled-compaction", 8),
+    ("lost-registration", 10),
+    ("duplicate-write", 4),
+    ("unfenced-lock", 5),
+];
+
+/// Three servers, with cluster faults in the first seconds, and all request faults.
+const ALL_FAULTS: &str = "--duration 2s --allow-writes settings/ --allow-writes jobs/";
+
+#[derive(clap::Args)]
+pub(crate) struct MistakeOptions {
+    /// Check only the programs whose name contains this
+    #[arg(default_value = "")]
+    filter: String,
+    /// Seeds for each corrected program
+    #[arg(long, default_value_t = 200)]
+    seeds: u64,
+    /// Seeds that run at the same time; runs mostly wait
+    #[arg(long, default_value_t = 10)]
+    jobs: u64,
+    /// Test this program instead of building one
+    #[arg(long, value_name = "FILE")]
+    binary: Option<PathBuf>,
+    /// Run this program as the servers
+    #[arg(long, value_name = "FILE")]
+    server_program: Option<PathBuf>,
+}
+
+struct Checker<'a> {
+    root: &'a Path,
+    options: &'a MistakeOptions,
+    kvraft: PathBuf,
+    folder: PathBuf,
+}
+
+pub(crate) fn mistakes(root: &Path, options: &MistakeOptions) -> Result<()> {
+    let kvraft = options.binary.clone().map_or_else(|| build_debug(root), Ok)?;
+    let folder = target_folder(root)?.join("conformance/mistakes.d");
+    let checker = &Checker { root, options, kvraft, folder };
+    let sample = |(name, seconds)| Step::new(name, move || checker.sample(name, seconds));
+    let mut steps = Vec::from(SAMPLES.map(sample));
+    steps.push(Step::new("kvraft-client", || checker.own_client()));
+    steps.push(Step::new("etcd3-py 0.1.5 and 0.1.6", || checker.etcd3_py()));
+    steps.push(Step::new("jetcd 0.8.2 and 0.8.7", || checker.jetcd()));
+    steps.retain(|step| step.name.contains(&options.filter));
+    ensure!(!steps.is_empty(), "no program's name contains {:?}", options.filter);
+    run_steps(steps)
+}
+
+impl Checker<'_> {
+    fn sample(&self, mistake: &str, seconds: u64) -> Result<()> {
+        let program = Go::find(self.root)?.tool("mistakes", "./mistakes")?;
+        let flags = format!("{ALL_FAULTS} --stop-after {seconds}s");
+        let command = |variant: &str| [program.clone().into(), mistake.into(), variant.into()];
+        self.expect_mistake(mistake, &flags, &command("faulty"))?;
+        self.expect_nothing(self.options.seeds, &flags, &command("corrected"))
+    }
+
+    fn own_client(&self) -> Result<()> {
+        let program = self.kvraft.with_file_name("examples").join("under_faults");
+        ensure!(program.is_file(), "{} is missing: build the examples", program.display());
+        let flags = format!("{ALL_FAULTS} --stop-after 10s");
+        self.expect_nothing(self.options.seeds, &flags, &[program.into(), "{endpoints}".into()])
+    }
+
+    fn etcd3_py(&self) -> Result<()> {
+        need("python3", "python3-venv")?;
+        let sources = self.root.join("conformance/mistakes/etcd3-py");
+        let install = |version: &str| {
+            let environment = self.folder.join(format!("etcd3-py-{version}"));
+            run(Command::new("python3").args(["-m", "venv"]).arg(&environment))?;
+            let mut pip = Command::new(environment.join("bin/pip"));
+            pip.args(["install", "--quiet", "--disable-pip-version-check", "--no-deps"]);
+            pip.arg(format!("etcd3-py=={version}")).arg("--requirement");
+            run(pip.arg(sources.join("requirements.txt")))?;
+            anyhow::Ok([environment.join("bin/python").into(), sources.join("watch.py").into()])
+        };
+        // The library uses one server, and gives up if that is down.
+        let flags = "-n 1 --faults requests --stop-after 7s";
+        self.expect_mistake("unhandled-compaction", flags, &install("0.1.5")?)?;
+        self.expect_nothing(FAULTY_SEED_COUNT, flags, &install("0.1.6")?)
+    }
+
+    fn jetcd(&self) -> Result<()> {
+        need("javac", "default-jdk")?;
+        need("mvn", "maven")?;
+        let sources = self.root.join("conformance/mistakes/jetcd");
+        let compile = |version: &str| {
+            let folder = self.folder.join(format!("jetcd-{version}"));
+            let mut maven = Command::new("mvn");
+            maven.current_dir(&sources).args(["--batch-mode", "--quiet"]);
+            maven.arg("dependency:copy-dependencies").arg(format!("-Djetcd.version={version}"));
+            run(maven.arg(format!("-DoutputDirectory={}", folder.display())))?;
+            let classes = format!("{0}:{0}/*", folder.display());
+            let mut javac = Command::new("javac");
+            javac.args([
+                "-Xlint:all,-processing,-classfile,-path",
+                "-Werror",
+                "-cp",
+                &classes,
+                "-d",
+            ]);
+            run(javac.arg(&folder).arg(sources.join("Publish.java")))?;
+            anyhow::Ok(
+                ["java", "-XX:TieredStopAtLevel=1", "-cp", &classes, "Publish"].map(OsString::from),
+            )
+        };
+        let flags = "-n 1 --faults requests --stop-after 4s";
+        self.expect_mistake("duplicate-write", flags, &compile("0.8.2")?)?;
+        self.expect_nothing(FAULTY_SEED_COUNT, flags, &compile("0.8.7")?)
+    }
+
+    /// Requires that some seed finds `mistake`, and that none finds another.
+    fn expect_mistake(&self, mistake: &str, flags: &str, command: &[OsString]) -> Result<()> {
+        let reports = self.sweep(FAULTY_SEED_COUNT, flags, command)?;
+        for finding in reports.iter().flat_map(findings) {
+            ensure!(finding["mistake"] == mistake, "unexpected finding: {finding:#}");
+        }
+        let count = reports.iter().filter(|report| !findings(report).is_empty()).count();
+        let is_proven = |it: &&Value| findings(it).iter().any(|it| it["is_proven"] == true);
+        let proven = reports.iter().filter(is_proven).count();
+        println!("found {mistake} with {count} of {FAULTY_SEED_COUNT} seeds, proven with {proven}");
+        ensure!(count > 0, "{mistake} was not found");
+        Ok(())
+    }
+
+    fn expect_nothing(&self, seed_count: u64, flags: &str, command: &[OsString]) -> Result<()> {
+        let reports = self.sweep(seed_count, flags, command)?;
+        for report in &reports {
+            ensure!(report["verdict"] == "clean", "a correct program was reported: {report:#}");
+        }
+        let faults = reports.iter().filter_map(|report| report["faults"].as_array());
+        println!("no finding with {seed_count} seeds and {} faults", faults.flatten().count());
+        Ok(())
+    }
+
+    /// Returns the report of each seed.
+    fn sweep(&self, seed_count: u64, flags: &str, command: &[OsString]) -> Result<Vec<Value>> {
+        let mut chaos = Command::new(&self.kvraft);
+        chaos.args(["chaos", "--json"]).args(flags.split(' '));
+        chaos.arg(format!("--seeds=0..{seed_count}")).arg(format!("--jobs={}", self.options.jobs));
+        chaos.arg("--out").arg(self.folder.join("runs"));
+        if let Some(program) = &self.options.server_program {
+            chaos.arg("--server-program").arg(program);
+        }
+        println!("$ {}", line(chaos.arg("--").args(command)));
+        // The exit status is not 0 if there is a finding.
+        let ended = chaos.output().context("starting kvraft")?;
+        let lines = serde_json::Deserializer::from_slice(&ended.stdout).into_iter::<Value>();
+        let mut reports = lines.collect::<Result<Vec<_>, _>>()?;
+        reports.retain(|report| report["findings"].is_array());
+        let errors = String::from_utf8_lossy(&ended.stderr);
+        ensure!(u64::try_from(reports.len())? == seed_count, "not all seeds ran: {errors}");
+        Ok(reports)
+    }
+}
+
+fn findings(report: &Value) -> &[Value] {
+    report["findings"].as_array().map_or(&[], Vec::as_slice)
+}
