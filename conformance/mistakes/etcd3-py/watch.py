@@ -17,6 +17,9 @@ def main() -> None:
     # Release 0.1.5 imports a name that Python 3.10 has moved.
     vars(collections)["Hashable"] = collections.abc.Hashable
     etcd3 = importlib.import_module("etcd3")
+    # It also uses the URL prefix that etcd 3.4 has renamed.
+    url = etcd3.Client._url
+    etcd3.Client._url = lambda *args, **kwargs: url(*args, **kwargs).replace("/v3alpha/", "/v3/")
     host, port = os.environ["ETCD_ENDPOINTS"].split(",")[0].split(":")
     client = etcd3.Client(host, int(port))
     watcher = client.Watcher(key="settings/", prefix=True)

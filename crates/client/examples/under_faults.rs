@@ -12,7 +12,7 @@ use kvraft_client::{
 use tokio::time::sleep;
 
 const JOBS: &str = "jobs/";
-const PACE: Duration = Duration::from_millis(400);
+const PACE: Duration = Duration::from_millis(700);
 const LEASE_TTL: Duration = Duration::from_secs(1);
 
 #[tokio::main(flavor = "current_thread")]

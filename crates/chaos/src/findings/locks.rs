@@ -1,8 +1,10 @@
 //! Detects unguarded writes of a lock holder whose lease had expired.
 //!
-//! Requests do not name their sender. A write is attributed to a holder if the program writes that
-//! key only under the lock, if no successor can have known of its turn when the write was sent, and
-//! if the holder released the lock just after the response.
+//! Requests do not name their sender, so a write could come from an unrelated part of the program.
+//! It is attributed to a holder only if no successor can have known of its turn when the write was
+//! sent, if the holder tried to release the lock afterwards, and if one of these is true:
+//! - several holders wrote the key, never without the lock, and the release followed at once;
+//! - the program made all its writes under the lock, and did not request the lock again.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,13 +16,13 @@ use bytes::Bytes;
 
 use super::{
     Evidence, Finding, Mistake,
-    log::{Call, Change, Log, directory, quoted},
+    log::{Call, Change, Log, Put, directory, quoted},
 };
 
-/// The longest time from the response to a holder's last write until its release of the lock.
-const RELEASE_DELAY_MAX: Duration = Duration::from_secs(1);
+/// The longest time from the response to a holder's write until its release of the lock.
+const RELEASE_DELAY_MAX: Duration = Duration::from_millis(250);
 
-/// Other holders that must have written a key to prove that the lock protects it.
+/// Other holders that must have written a key to show that the lock protects it.
 const HOLDER_COUNT_MIN: usize = 2;
 
 /// Bounds the analysis, which scans the calls for each expired holder of a lock.
@@ -96,6 +98,8 @@ fn last_holder<'a, 'b>(tenures: &'a [Tenure<'b>], revision: i64) -> Option<&'a T
 }
 
 fn check(log: &Log, tenures: &[Tenure<'_>], holder: &Tenure<'_>) -> Option<Finding> {
+    // A client that never learned that it held the lock did not rely on it.
+    holder.request.reply.filter(|reply| !reply.is_lost)?;
     let is_own = |call: &&Call| {
         last_holder(tenures, call.revision_seen).is_some_and(|it| it.revisions == holder.revisions)
     };
@@ -114,57 +118,78 @@ fn check(log: &Log, tenures: &[Tenure<'_>], holder: &Tenure<'_>) -> Option<Findi
     if writes.iter().any(|call| call.is_guarded) {
         return None;
     }
-    let last = writes.last()?.applied()?;
-    release.sent_at.checked_sub(last.at).filter(|delay| *delay <= RELEASE_DELAY_MAX)?;
     let stale = writes.iter().find(|call| {
-        // An unrelated loop of writes also continues after the expiry, but writes its key often.
-        let is_only_write =
-            || writes.iter().filter(|it| it.puts[0].key == call.puts[0].key).count() == 1;
-        call.applied().is_some_and(|reply| reply.revision > holder.revisions.end)
+        // An unrelated loop also writes after the expiry, until the holder notices that.
+        (call.is_delayed_past_expiry || writes.len() == 1)
+            && call.applied().is_some_and(|reply| reply.revision > holder.revisions.end)
             && call.puts[0].lease == 0
-            && (call.is_delayed_past_expiry || is_only_write())
     })?;
-    judge(log, tenures, holder, stale, release.sent_at)
+    let suspect = Suspect { log, tenures, holder, stale, released_at: release.sent_at };
+    suspect.judge()
 }
 
-/// Reports a stale write, unless the program also writes its key without the lock.
-fn judge(
-    log: &Log,
-    tenures: &[Tenure<'_>],
-    holder: &Tenure<'_>,
-    stale: &Call,
+/// A write that was applied after its presumed sender had lost the lock.
+struct Suspect<'a> {
+    log: &'a Log,
+    tenures: &'a [Tenure<'a>],
+    holder: &'a Tenure<'a>,
+    stale: &'a Call,
     released_at: Duration,
-) -> Option<Finding> {
-    let (key, stale_revision) = (&stale.puts[0].key, stale.applied()?.revision);
-    let (mut holders, mut overwritten) = (BTreeSet::new(), None);
-    let writes = log.calls.iter().filter(|call| call.puts.iter().any(|put| put.key == key));
-    for (index, (call, reply)) in writes.filter_map(|it| Some((it, it.applied()?))).enumerate() {
-        let writer = match last_holder(tenures, call.revision_seen) {
-            // One write before the first holder initializes the key.
-            None if index == 0 => continue,
-            writer => writer?,
-        };
-        if writer.revisions == holder.revisions && call.sent_at < released_at {
-            continue;
+}
+
+impl Suspect<'_> {
+    /// The selected writes of other holders, each with the start of its tenure. Returns `None` if
+    /// one was sent without the lock.
+    fn locked_writes(&self, is_selected: impl Fn(&Put) -> bool) -> Option<Vec<(i64, &Call)>> {
+        let (mut writes, mut initialized) = (Vec::new(), BTreeSet::new());
+        for call in self.log.calls.iter().filter(|call| call.applied().is_some()) {
+            let Some(put) = call.puts.iter().find(|put| is_selected(put)) else { continue };
+            let writer = match last_holder(self.tenures, call.revision_seen) {
+                // One write before the first holder initializes a key.
+                None if initialized.insert(&put.key) => continue,
+                writer => writer?,
+            };
+            if writer.revisions == self.holder.revisions && call.sent_at < self.released_at {
+                continue;
+            }
+            writer.revisions.contains(&call.revision_seen).then_some(())?;
+            writes.push((writer.revisions.start, call));
         }
-        if !writer.revisions.contains(&call.revision_seen) {
-            return None;
-        }
-        holders.insert(writer.revisions.start);
-        if (holder.revisions.end..stale_revision).contains(&reply.revision) {
-            overwritten = Some(call);
-        }
+        Some(writes)
     }
-    let (key, lock) = (quoted(key), quoted(lock_name(holder.key, holder.lease)));
-    let harm = if overwritten.is_some() { ", and overwrote the next holder's value" } else { "" };
-    let summary = format!("The program wrote {key} after it had lost the lock {lock}{harm}.");
-    let text = format!(
-        "lease {:x} expired, which released the lock at revision {}",
-        holder.lease, holder.revisions.end
-    );
-    let expiry = Evidence { at: holder.deletion?.at, text };
-    let mut evidence = vec![holder.request.evidence(), stale.evidence(), expiry];
-    evidence.extend(overwritten.map(Call::evidence));
-    let is_proven = overwritten.is_some() && holders.len() >= HOLDER_COUNT_MIN;
-    Some(Mistake::UnfencedLock.finding(is_proven, summary, evidence))
+
+    fn judge(&self) -> Option<Finding> {
+        let Self { log, holder, stale, released_at, .. } = *self;
+        let (key, reply) = (&stale.puts[0].key, stale.applied()?);
+        let (name, delay) =
+            (lock_name(holder.key, holder.lease), released_at.checked_sub(reply.at)?);
+        let others = self.locked_writes(|put| put.key == key)?;
+        let holders: BTreeSet<_> = others.iter().map(|(holder, _)| holder).collect();
+        let is_protected = holders.len() >= HOLDER_COUNT_MIN && delay <= RELEASE_DELAY_MAX;
+        if !is_protected {
+            let mut locks = log.calls_since(released_at).iter().filter_map(|it| it.lock.as_ref());
+            if locks.any(|(key, lease)| lock_name(key, *lease) == name) {
+                return None;
+            }
+            self.locked_writes(|put| put.lease == 0).filter(|_| self.tenures.len() <= 2)?;
+        }
+        let between = holder.revisions.end..reply.revision;
+        let is_between = |call: &&Call| call.reply.is_some_and(|it| between.contains(&it.revision));
+        let overwritten = others.iter().map(|(_, call)| *call).rfind(is_between);
+        let harm =
+            if overwritten.is_some() { ", and overwrote the next holder's value" } else { "" };
+        let (key, lock) = (quoted(key), quoted(name));
+        let summary = format!("The program wrote {key} after it had lost the lock {lock}{harm}.");
+        let (lease, revision) = (holder.lease, holder.revisions.end);
+        let text =
+            format!("lease {lease:x} expired, which released the lock at revision {revision}");
+        let expiry = Evidence { at: holder.deletion?.at, text };
+        let mut evidence = vec![holder.request.evidence(), stale.evidence(), expiry];
+        evidence.extend(overwritten.map(Call::evidence));
+        Some(Mistake::UnfencedLock.finding(
+            is_protected && overwritten.is_some(),
+            summary,
+            evidence,
+        ))
+    }
 }

@@ -285,6 +285,13 @@ fn write_after_losing_a_lock_needs_a_guard() {
 #[test]
 fn write_that_is_unrelated_to_a_lock_needs_no_guard() {
     assert_eq!(after_stale_write(2, |it| it.put("report", "without the lock", 0).server = 2), "");
+    assert_eq!(after_stale_write(1, |it| it.put("other", "without the lock", 0).server = 2), "");
+    assert_eq!(after_stale_write(1, |it| it.lock(0xc3)), "");
+    let use_new_key = |it: &mut Script| {
+        let delayed = it.log.calls.iter_mut().find(|call| call.is_delayed_past_expiry).unwrap();
+        delayed.puts[0].key = bytes("jobs/7");
+    };
+    assert_eq!(after_stale_write(2, use_new_key), "");
     let release_earlier = |it: &mut Script| {
         let release = it.log.calls.pop().unwrap();
         let delayed = it.log.calls.iter().position(|call| call.is_delayed_past_expiry).unwrap();

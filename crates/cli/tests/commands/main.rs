@@ -18,6 +18,7 @@ mod recover;
 mod reference;
 mod released;
 mod replay;
+#[cfg(target_os = "linux")]
 mod request_faults;
 mod scenarios;
 mod secure;

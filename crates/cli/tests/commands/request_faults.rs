@@ -77,12 +77,13 @@ fn grpc_faults_lose_responses_expire_leases_and_compact() {
         let client = chaos.client(0);
         assert!(matches!(client.put("a", "1").await, Err(Error::Unknown { .. })));
         assert_eq!(client.get("a").await.unwrap().unwrap().value, "1");
-        let mut watch = client.watch("a").open().await.unwrap();
+        let mut watch = client.watch("a").start_revision(3).open().await.unwrap();
         assert!(matches!(watch.try_next().await, Err(Error::Compacted { revision: 4 })));
         let pair = client.get("a").await.unwrap().unwrap();
         assert_eq!((pair.value, pair.version), ("1".into(), 3));
         let lease = client.lease_grant(Duration::from_secs(1)).await.unwrap().id;
-        assert_eq!(client.lease_keep_alive(lease).await.unwrap().ttl, 0);
+        let expired = client.lease_keep_alive(lease).await.unwrap_err().to_string();
+        assert_eq!(expired, "etcdserver: requested lease not found");
     });
     assert_eq!(chaos.report()["verdict"], "clean");
 }
@@ -110,13 +111,12 @@ fn json_client_that_resumes_without_a_revision_is_reported() {
     let lost = chaos.call("kv/put", r#"{"key":"YQ=="}"#);
     assert!(lost.starts_with("HTTP/1.1 503") && lost.contains("request timed out"), "{lost}");
     let watch =
-        |key: &str| chaos.post("watch", &format!(r#"{{"create_request":{{"key":"{key}"}}}}"#));
-    let is_created = |line: std::io::Result<String>| line.is_ok_and(|it| it.contains("created"));
-    let until_broken = |key| watch(key).lines().map_while(Result::ok).count();
-    until_broken("YQ==");
-    assert!(watch("YQ==").lines().any(is_created));
+        |fields: &str| chaos.post("watch", &format!(r#"{{"create_request":{{{fields}}}}}"#));
+    let until_broken = |fields| watch(fields).lines().map_while(Result::ok).count();
+    until_broken(r#""key":"YQ==","start_revision":3"#);
+    assert!(watch(r#""key":"YQ==""#).lines().any(|line| line.unwrap().contains("created")));
     // This lasts longer than the time that a program gets to close the gap with a list.
-    until_broken("Yg==");
+    until_broken(r#""key":"Yg==""#);
     let report = chaos.report();
     assert_eq!(report["verdict"], "mistake", "{report}");
     let summary = "The program never saw a change of \"a\" that happened while its watch was \
