@@ -56,7 +56,8 @@ fn check(log: &Log, id: i64, lease: &Lease) -> Option<Finding> {
 /// put the lease's id into it.
 fn replaces(call: &Call, lost: &Put, lease: &Lease) -> bool {
     call.puts.iter().filter(|put| put.lease != lost.lease).any(|put| {
-        let is_similar = directory(&put.key) == directory(&lost.key) || put.value == lost.value;
-        put.key == lost.key || (is_similar && put.lease != 0 && call.sent_at > lease.renewed_at)
+        let is_new_sibling =
+            directory(&put.key) == directory(&lost.key) && call.sent_at > lease.renewed_at;
+        put.key == lost.key || (put.lease != 0 && (is_new_sibling || put.value == lost.value))
     })
 }

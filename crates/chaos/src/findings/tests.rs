@@ -187,6 +187,14 @@ fn compaction_error_needs_a_new_list() {
     assert_eq!(after_error(|it| it.watch(7).server = 2), "proven unhandled-compaction");
     assert_eq!(after_error(|_| {}), "suspicious unhandled-compaction");
     assert_eq!(after_error(Script::list), "");
+    let list_each_time = |it: &mut Script| {
+        for _ in 0..5 {
+            it.list();
+            reject(it);
+        }
+        it.list();
+    };
+    assert_eq!(after_error(list_each_time), "");
     assert_eq!(after_error(|it| it.log.closed.extend([(1, it.log.end)])), "");
     assert_eq!(after_error(|it| it.log.compactions.clear()), "");
 }
@@ -206,7 +214,12 @@ fn key_must_return_after_its_lease_is_lost() {
     let renew =
         |it: &mut Script| it.log.leases.get_mut(&LEASE).unwrap().rejected_at = Some(it.wait(3000));
     assert_eq!(after_loss(renew), "proven lost-registration");
-    assert_eq!(after_loss(|it| it.put("web/b2", "host", 0xb2).server = 2), "");
+    assert_eq!(after_loss(|it| it.put("web/b2", "new", 0xb2).server = 2), "");
+    let replace_before_last_renewal = |it: &mut Script| {
+        it.put("web/b2", "host", 0xb2);
+        it.log.leases.get_mut(&LEASE).unwrap().renewed_at = it.wait(10);
+    };
+    assert_eq!(after_loss(replace_before_last_renewal), "");
     assert_eq!(after_loss(|it| it.log.closed.extend([(1, it.log.end)])), "");
     assert_eq!(after_loss(|it| it.log.disturbances.push(it.log.end..Duration::from_secs(9))), "");
     assert_eq!(after_loss(|it| it.put("other", "", 0).revoked_lease = Some(LEASE)), "");

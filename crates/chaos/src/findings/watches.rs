@@ -176,12 +176,19 @@ fn compaction_loop(log: &Log, watches: &[&Watch]) -> Option<Finding> {
     // After a broken stream, each of several watchers of the range is rejected once.
     let is_broken = |it: &&&Watch| matches!(it.interrupted, Some((_, Interruption::Broken)));
     let count_min = REJECTION_COUNT_MIN + watches.iter().filter(is_broken).count();
-    let (start, rejected) = by_start.into_iter().find(|(_, rejected)| {
+    let is_blind_retry = |pair: &&[&Watch]| {
         // A program that requests a compacted revision on purpose has compacted it itself.
-        let first = rejected[0].compacted().filter(|it| log.compactions.contains(&it.1));
-        let is_retry = |it: &&&Watch| first.is_some_and(|(at, _)| it.sent_at >= at);
-        rejected.iter().filter(is_retry).count() >= count_min
-    })?;
+        let rejection = pair[0].compacted().filter(|it| log.compactions.contains(&it.1));
+        rejection.is_some_and(|(at, _)| {
+            // A new list from a lagging server can lead to the same revision again.
+            let between = log.calls_since(at).iter().take_while(|it| it.sent_at <= pair[1].sent_at);
+            let mut reads = between.flat_map(|call| &call.reads);
+            pair[1].sent_at >= at && !reads.any(|(range, _)| range.overlaps(&pair[1].range))
+        })
+    };
+    let (start, rejected) = by_start
+        .into_iter()
+        .find(|(_, rejected)| rejected.windows(2).filter(is_blind_retry).count() >= count_min)?;
     let summary = format!(
         "The program requested the compacted revision {start} of {} {} times.",
         rejected[0].range,
