@@ -471,3 +471,25 @@ fn previous_values_are_read_only_for_watched_keys() {
     let has_prev: Vec<_> = changes.iter().map(|change| change.prev_kv.is_some()).collect();
     assert_eq!(has_prev, [false, true, false, false]);
 }
+
+/// The hub must not visit a stalled client's watchers in every step.
+#[test]
+fn stalled_watchers_are_suspended_and_miss_nothing() {
+    let mut fixture = Fixture::new(WatchOptions { stream_size_bytes_max: 1, ..Default::default() });
+    let mut unread = fixture.step([(); 3].map(|()| fixture.create(7, watch_key("k"))));
+    for _ in 0..3 {
+        fixture.put("k");
+        fixture.serve(PAGE_SIZE_BYTES);
+        fixture.now = fixture.now + Duration::from_secs(1);
+    }
+    assert_eq!((fixture.hub.behind_count(), fixture.hub.active_behind_count()), (3, 0));
+    unread.extend(fixture.step([WatchIn::Cancel { stream: 7, watch_id: 0 }]));
+    assert_eq!(fixture.hub.behind_count(), 2);
+
+    fixture.acknowledge(&unread);
+    let responses = fixture.serve(PAGE_SIZE_BYTES);
+    let received = events(&responses).into_iter().map(|(_, event)| event.kv.mod_revision.0);
+    assert_eq!(received.collect::<Vec<_>>(), [2, 3, 4]);
+    assert_eq!((responses[0].1.watch_id, &responses[0].1.also[..]), (1, &[2][..]));
+    assert_eq!(fixture.hub.behind_count(), 0);
+}

@@ -19,6 +19,7 @@ mod large;
 mod messages;
 mod ranges;
 mod source;
+mod stalled;
 mod stream;
 
 use std::{
@@ -65,6 +66,7 @@ pub struct WatchHub {
     live_due: Instant,
     catch_up: Source,
     behind: LaggingWatchers,
+    suspended_count: usize,
     /// Streams with a pending progress request.
     progress_streams: BTreeSet<u64>,
     /// When each stream's idle watchers get their next progress notification.
@@ -91,7 +93,7 @@ impl WatchHub {
     /// The number of watchers that are catching up from history.
     #[must_use]
     pub fn behind_count(&self) -> usize {
-        self.behind.len()
+        self.behind.len() + self.suspended_count
     }
 
     /// The bytes queued for all streams.
@@ -142,6 +144,7 @@ impl WatchHub {
                         found.waiting_size_bytes -= size_bytes;
                         self.waiting_size_bytes -= size_bytes;
                         self.large.on_sent(now, stream, size_bytes);
+                        self.resume_watchers(stream);
                     }
                 }
                 WatchIn::Close(stream) => self.close(stream),
@@ -153,6 +156,7 @@ impl WatchHub {
             self.evicted.insert(stream);
             out.push(WatchOut::Evict(stream));
         }
+        self.suspend_stalled_watchers(now);
         self.notify_idle(now, out);
         self.notify_progress(out);
         self.request_changes(now, out);
@@ -214,6 +218,7 @@ impl WatchHub {
                 skips_page: self.catch_up.is_partially_read(next),
                 is_idle: true,
                 fragment: request.fragment,
+                is_suspended: false,
             },
         );
         self.send(stream, WatchResponse { watch_id, ..created }, out);
@@ -264,7 +269,7 @@ impl WatchHub {
     /// Removes a watcher from everything except the `behind` queue.
     fn remove(&mut self, watcher: WatcherId) -> Option<Watcher> {
         let removed = self.streams.get_mut(&watcher.0)?.watchers.remove(&watcher.1)?;
-        self.interests.remove(&removed.interest, watcher);
+        self.remove_interest(&removed, watcher);
         self.watcher_count -= 1;
         self.keys_size_bytes -= removed.interest.keys_size_bytes();
         Some(removed)
@@ -282,7 +287,7 @@ impl WatchHub {
             self.behind.retain(|(other, _)| *other != id);
         }
         for (watch_id, watcher) in stream.watchers {
-            self.interests.remove(&watcher.interest, (id, watch_id));
+            self.remove_interest(&watcher, (id, watch_id));
             self.keys_size_bytes -= watcher.interest.keys_size_bytes();
         }
     }

@@ -19,6 +19,10 @@ pub(super) struct Stream {
     pub(super) progress_wanted: Option<(i64, i64)>,
     /// When the stream's idle watchers get their next progress notification.
     pub(super) progress_due: Instant,
+    /// The time since which the queue has been full without the client reading from it.
+    pub(super) full_since: Option<Instant>,
+    /// Whether any watcher may be suspended.
+    pub(super) has_suspended: bool,
 }
 
 impl Stream {
@@ -75,6 +79,8 @@ pub(super) struct Watcher {
     /// Whether the watcher has received no events since the last progress check.
     pub(super) is_idle: bool,
     pub(super) fragment: bool,
+    /// Whether the watcher is behind, and left out of all indexes until its client reads again.
+    pub(super) is_suspended: bool,
 }
 
 impl Watcher {
