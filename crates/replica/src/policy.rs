@@ -7,6 +7,7 @@
 mod announce;
 mod catch_up;
 mod compaction;
+pub mod fairness;
 mod limits;
 mod membership;
 mod upkeep_pace;

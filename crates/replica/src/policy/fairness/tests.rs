@@ -138,10 +138,11 @@ fn greedy_client_alone_gets_a_large_window_until_a_peer_reports_a_light_client()
 
 #[test]
 fn window_grows_to_fill_a_slow_network() {
-    let senders = [sender(1, "k", 2000, REQUEST_COST), sender(2, "k", 1, REQUEST_COST)];
+    let senders = [sender(1, "k", 4000, REQUEST_COST), sender(2, "k", 1, REQUEST_COST)];
     let (senders, _) = run(&senders, ms(50), None);
     assert!(senders[0].share() >= 90, "{}", senders[0].share());
-    assert!(senders[1].p99() < ms(130), "{:?}", senders[1].p99());
+    // Without the scheduler, it would wait 400 ms. The burst after a probe adds one round trip.
+    assert!(senders[1].p99() < ms(160), "{:?}", senders[1].p99());
 }
 
 #[test]
