@@ -4,7 +4,7 @@ use std::{env, error::Error, fs, path::PathBuf};
 
 use protox::prost::Message as _;
 
-const FILES: [&str; 9] = [
+const FILES: [&str; 10] = [
     "etcd/kv.proto",
     "etcd/rpc.proto",
     "etcd/auth.proto",
@@ -13,6 +13,7 @@ const FILES: [&str; 9] = [
     "etcd/election.proto",
     "kvraft/v1/activity.proto",
     "kvraft/v1/backup.proto",
+    "kvraft/v1/quota.proto",
     "kvraft/v1/session.proto",
 ];
 

@@ -426,6 +426,10 @@ impl Translation {
                 return Ok(None);
             }
             "quota-backend-bytes" if value.starts_with('-') => "off".to_owned(),
+            "warning-unary-request-duration" => match duration(&given)? {
+                Duration::ZERO => return Ok(None),
+                time => format!("{}ms", time.as_millis().max(1)),
+            },
             _ if name.ends_with("interval") => match duration(&given)? {
                 Duration::ZERO => return Ok(None),
                 time => format!("{}ms", time.max(PROGRESS_INTERVAL_MIN).as_millis()),

@@ -2,5 +2,7 @@
 
 pub(crate) mod member;
 pub(crate) mod move_leader;
+mod queues;
+pub(crate) mod quota;
 pub(crate) mod status;
 pub(crate) mod top;

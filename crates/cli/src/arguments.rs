@@ -48,6 +48,7 @@ pub(crate) enum Command {
     Status(admin::status::StatusArgs),
     Top(admin::top::TopArgs),
     Who(admin::top::WhoArgs),
+    Quota(admin::quota::QuotaArgs),
     Member(admin::member::MemberArgs),
     MoveLeader(admin::move_leader::MoveLeaderArgs),
     Auth(access::auth::AuthArgs),

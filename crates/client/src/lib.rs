@@ -64,6 +64,7 @@ mod login;
 mod members;
 mod pipeline;
 mod preface;
+mod quotas;
 mod scan;
 mod snapshot;
 mod tracer;

@@ -1,9 +1,11 @@
 //! The client API. A request passes from a [`transport`] through [`dispatch`] to [`services`].
 //!
-//! Each of these three depends only on the later ones, and on the shared modules `auth`, `errors`,
-//! `message` and `response_budget`. [`serving`] connects them when the server starts.
+//! Each of these three depends only on the later ones, and on the shared modules `auth`,
+//! `call_context`, `errors`, `message` and `response_budget`. [`serving`] connects them when the
+//! server starts.
 
 pub(crate) mod auth;
+mod call_context;
 mod dispatch;
 mod errors;
 mod message;

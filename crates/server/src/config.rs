@@ -111,6 +111,8 @@ pub struct ServerConfig {
     pub scrub_interval: Duration,
     /// The interval at which the leader compares the members' records. 0 disables all comparisons.
     pub corrupt_check_interval: Duration,
+    /// Requests that take at least this long are logged. Zero disables that.
+    pub slow_request_time: Duration,
     /// The retention for auto-compaction. `None` keeps all revisions.
     pub auto_compaction: Option<Retention>,
     /// Serves linearizable reads from a clock-based lease, without a quorum round. Must be the same

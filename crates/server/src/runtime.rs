@@ -6,6 +6,7 @@ pub(crate) mod driver;
 pub(crate) mod edge;
 pub(crate) mod flight;
 pub(crate) mod request_memory;
+pub(crate) mod scheduler;
 pub(crate) mod start_error;
 pub(crate) mod status_cache;
 pub(crate) mod watch;

@@ -132,7 +132,7 @@ const IGNORED: &[(&str, &str)] = &[
     ("unsafe-no-fsync", "every write is always synced"),
     ("v2-deprecation", "there is no v2"),
     ("wal-dir", "the journal is in the data directory, so put that on your fastest disk"),
-    ("warning-*", "slow requests are not logged"),
+    ("warning-*", "the log of slow requests includes their time to apply"),
 ];
 
 /// Flags with a dedicated translation.
@@ -191,6 +191,7 @@ pub(super) const SETTINGS: &[(&str, &str)] = &[
     ("max-request-bytes", "limits.max-request-bytes"),
     ("max-txn-ops", "limits.max-txn-ops"),
     ("quota-backend-bytes", "limits.quota"),
+    ("warning-unary-request-duration", "slow-request-time"),
     ("watch-progress-notify-interval", "limits.watch-progress-notify-interval"),
 ];
 

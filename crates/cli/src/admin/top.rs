@@ -26,6 +26,7 @@ use serde_json::{Value, json};
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use tonic::Code;
 
+use super::queues::Queues;
 use crate::{
     common::{
         connection::{Connection, parse_duration},
@@ -50,7 +51,8 @@ enum Format {
 /// Show which keys and clients cause the load
 ///
 /// Queries every member. Rates are estimates over the last few seconds, from a sample of one
-/// request in 16. At a terminal they are refreshed until Ctrl-C.
+/// request in 16. Under overload, a third table shows whose requests are queued. At a terminal the
+/// tables are refreshed until Ctrl-C.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft top
@@ -80,10 +82,13 @@ pub(crate) async fn top(args: TopArgs) -> Result<()> {
     let limit = args.rows.saturating_mul(4);
     loop {
         let responses = query_all(&client, |endpoint| client.top(endpoint, limit)).await?;
+        let queues = Queues::fetch(&client, args.rows).await;
         if args.write_out == Format::Json {
-            return print(&json_line(&load_as_json(&responses, args.rows))?);
+            let mut load = load_as_json(&responses, args.rows);
+            load["queues"] = queues.to_json();
+            return print(&json_line(&load)?);
         }
-        let text = describe(&responses, args.rows);
+        let text = describe(&responses, args.rows) + &queues.describe();
         if !is_live {
             return print(text.as_bytes());
         }

@@ -4,13 +4,17 @@
 //! decompression, activity tracking, catching up, and the caller's identity and permission. New
 //! checks belong here. The conditions that end a running stream are in `services::streams`.
 //!
+//! Each call runs in a [`CallContext`], with which `services::scheduling` queues its reads and
+//! writes fairly.
+//!
 //! The most frequent methods are decoded in [`kv`], and all others by tonic's generated code.
 
 mod activity;
 mod kv;
+mod tracked;
 mod txn_size;
 
-use std::{convert::Infallible, pin::pin};
+use std::{convert::Infallible, pin::pin, sync::Arc};
 
 use bytes::Bytes;
 use futures::stream;
@@ -28,10 +32,14 @@ use tonic::{
 };
 
 pub(super) use self::kv::KvMethod;
-use self::kv::KvRequest;
+use self::{
+    kv::KvRequest,
+    tracked::{Tracked, quick_method},
+};
 use crate::{
     api::{
         auth::{Caller, ClientIdentity},
+        call_context::CallContext,
         errors::{self, Certainty},
         message::{self, PREFIX_SIZE, reserve},
         response_budget::Reservation,
@@ -40,7 +48,7 @@ use crate::{
             timeout_of,
         },
     },
-    observe::metrics::Call,
+    observe::{metrics::Call, slow_requests::Stage},
     runtime::request_memory::{MemoryPermit, RequestMemory},
 };
 
@@ -109,20 +117,31 @@ impl Dispatcher {
         let (path, headers) = (request.uri().path(), request.headers());
         let call = Call::begin(&self.state().edge.metrics, path, headers);
         let (leader, timeout) = (self.check_leader(path, headers), timeout_of(headers));
+        let (method, reads_keys) = (quick_method(path), path.starts_with("/etcdserverpb.KV/"));
+        let context = CallContext::new(self.client.connection(), Arc::clone(self.client.address()));
         // Pin `serving` here and pass it by reference, to keep the future of `dispatch` small: a
         // `timeout` that owned it would hold a second copy.
         let serving = pin!(self.serve(request, call.has_one_request()));
+        let serving = pin!(context.scope(serving));
+        let slow_requests = &self.state().edge.metrics.slow_requests;
+        let mut tracked = Tracked { serving, method, slow_requests };
         let reply = match (leader, timeout) {
             (Err(status), _) => Err(status),
-            (Ok(()), None) => serving.await,
-            (Ok(()), Some(timeout)) => tokio::time::timeout(timeout, serving)
+            (Ok(()), None) => tracked.serving.as_mut().await,
+            (Ok(()), Some(timeout)) => tokio::time::timeout(timeout, tracked.serving.as_mut())
                 .await
                 .unwrap_or_else(|_| Err(errors::timed_out(Certainty::Unknown))),
         };
-        if let Ok(Reply::Http(response)) = reply {
+        let code = reply.as_ref().map_or_else(Status::code, |_| Code::Ok);
+        let context = tracked.end(code);
+        if let Ok(Reply::Http(mut response)) = reply {
+            // A large response keeps reading keys while it is sent.
+            if let Some(context) = context.filter(|_| reads_keys) {
+                response = context.scope_body(response);
+            }
             return Ok(Reply::Http(call.answered(response)));
         }
-        call.ended(reply.as_ref().map_or_else(Status::code, |_| Code::Ok));
+        call.ended(code);
         reply
     }
 
@@ -154,6 +173,7 @@ impl Dispatcher {
         } else {
             Payload::Encoded(message::charge_stream(Body::new(body), memory.clone()))
         };
+        CallContext::enter(Stage::Admit);
         if self.service.needs_state(head.uri.path()) {
             let size_bytes = if let Payload::Kv(_, size) = payload { size } else { 0 };
             self.service.ready(size_bytes).await?;

@@ -68,6 +68,10 @@ impl Ports {
     ) -> JoinHandle<()> {
         let (reporter, health) = tonic_health::server::health_reporter();
         tokio::spawn(Arc::clone(&self.tokens).broadcast_usage(Arc::clone(edge), stopping.clone()));
+        let reporting = Arc::clone(edge);
+        tokio::spawn(stopping.clone().run_until_cancelled_owned(async move {
+            reporting.scheduler.report_to(&reporting.peers).await;
+        }));
         let service = services::Service(Arc::new(services::ServiceState {
             driver: Arc::clone(driver),
             edge: Arc::clone(edge),

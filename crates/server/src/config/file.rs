@@ -119,6 +119,9 @@ pub struct ConfigFile {
     /// The request timeout. Defaults to 5 s plus two election timeouts, as in etcd.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "units::time_option")]
     pub request_timeout: Option<Duration>,
+    /// Requests that take at least this long are logged. `0ms` disables that.
+    #[serde(default = "default_slow_request_time", with = "units::time")]
+    pub slow_request_time: Duration,
     /// The retention for auto-compaction: `8h` or `10000 revisions`. By default, all revisions are
     /// kept.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "super::retention")]
@@ -254,6 +257,7 @@ macro_rules! with_shared_fields {
             host_whitelist listen_peer listen_peer_also listen_peer_unix listen_client_unix
             listen_metrics_unix heartbeat_interval election_timeout request_timeout auto_compaction
             leader_priority auto_rejoin scrub_interval corrupt_check_interval
+            slow_request_time
             lease_reads clock_drift_max volatile_disk client_cert_auth auth_token auth_token_ttl
             bcrypt_cost log_format log_level coord tracing_server tracing_identity flight_recorder
             limits
@@ -514,6 +518,11 @@ fn default_gateway() -> bool {
 
 fn default_heartbeat() -> Duration {
     kvraft_raft::Config::new(MemberId(1)).heartbeat_interval
+}
+
+/// etcd's default `--warning-unary-request-duration`.
+fn default_slow_request_time() -> Duration {
+    Duration::from_millis(300)
 }
 
 fn default_election() -> Duration {

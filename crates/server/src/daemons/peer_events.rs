@@ -74,10 +74,13 @@ impl PeerEvents {
 
     fn take_frame(&self, peer: MemberId, kind: ConnectionKind, payload: Bytes) -> bool {
         let (token, payload) = tracer::unwrap(payload);
-        if let Some(edge) = self.edge.upgrade()
-            && let Some(tracer) = &edge.tracer
-        {
-            tracer.on_frame_received(peer, token, &payload);
+        if let Some(edge) = self.edge.upgrade() {
+            if edge.scheduler.on_frame(peer, &payload) {
+                return true;
+            }
+            if let Some(tracer) = &edge.tracer {
+                tracer.on_frame_received(peer, token, &payload);
+            }
         }
         // If the driver's inbox is full, a control frame is dropped, so reject the forwarded
         // request in it. A bulk frame needs no rejection, because its delivery is retried.

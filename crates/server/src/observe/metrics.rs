@@ -47,7 +47,7 @@ pub(crate) use self::{
 use self::{calls::Calls, integrity::Integrity, peers::PeerMetrics, turns::TurnCounts};
 use crate::{
     config::{MetricsDetail, ServerConfig},
-    observe::activity::Activity,
+    observe::{activity::Activity, slow_requests::SlowRequests},
 };
 
 /// The metrics of one server since it started.
@@ -58,6 +58,10 @@ pub(crate) struct Metrics {
     pub(crate) activity: Activity,
     pub(crate) operations: Operations,
     pub(crate) integrity: Integrity,
+    pub(crate) slow_requests: SlowRequests,
+    /// The waiting times of the requests that the scheduler queued.
+    pub(crate) queue_times: Histogram,
+    pub(crate) queue_rejections: Counter,
     turns: TurnCounts,
     pub(crate) watch: Arc<WatchCounts>,
     peers: PeerMetrics,
@@ -99,6 +103,16 @@ impl Metrics {
             calls: Calls::new(&mut r, config.metrics == MetricsDetail::Extensive),
             operations: Operations::new(&mut r),
             integrity: Integrity::new(&mut r),
+            slow_requests: SlowRequests::new(&mut r, config.slow_request_time),
+            queue_times: r.add(
+                "kvraft_queue_duration_seconds",
+                "Time that queued requests waited for their fair share",
+                disk(),
+            ),
+            queue_rejections: r.create(
+                "kvraft_queue_rejections_total",
+                "Requests rejected because the queue had reached limits.waiting-size",
+            ),
             turns: TurnCounts::new(&mut r),
             watch: Arc::new(WatchCounts::new(&mut r)),
             peers: PeerMetrics::default(),

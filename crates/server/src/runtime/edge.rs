@@ -9,7 +9,9 @@ use bytes::Bytes;
 use kvraft_base::{ClusterId, Index, MemberId, MemberInfo, MemberRole, Position};
 use kvraft_proto::etcdserverpb as pb;
 use kvraft_raft::{Event, Membership};
-use kvraft_replica::{ConnectionKind, Fatal, NotSent, PeerIdentity};
+use kvraft_replica::{
+    ConnectionKind, Fatal, NotSent, PeerIdentity, policy::fairness::SchedulerOptions,
+};
 use kvraft_store::Identity;
 use parking_lot::Mutex;
 
@@ -20,6 +22,7 @@ use crate::{
     runtime::{
         driver::ServerStatus,
         flight::flush_flight_recorders,
+        scheduler::RequestScheduler,
         status_cache::{KnownMembers, StatusCache},
     },
 };
@@ -36,6 +39,7 @@ pub(crate) struct ServerEdge {
     pub(crate) on_fatal: FatalHandler,
     pub(crate) tracer: Option<Arc<Tracer>>,
     pub(crate) metrics: Arc<Metrics>,
+    pub(crate) scheduler: RequestScheduler,
     me: MemberId,
     cluster: ClusterId,
     /// The configured peer addresses of all members, including this one.
@@ -69,6 +73,10 @@ impl ServerEdge {
             on_fatal,
             tracer,
             metrics: Arc::new(Metrics::new(config)),
+            scheduler: RequestScheduler::new(SchedulerOptions {
+                queued_size_bytes_max: config.limits.waiting_size_max(),
+                ..SchedulerOptions::default()
+            }),
             me: config.member,
             cluster: config.cluster,
             configured,

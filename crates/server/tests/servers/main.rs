@@ -7,6 +7,7 @@ mod backup;
 mod cluster;
 mod coordinator;
 mod disk_space;
+mod fairness;
 mod gateway;
 mod large_responses;
 mod locks;

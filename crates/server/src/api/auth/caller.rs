@@ -8,7 +8,7 @@ use std::{
     pin::Pin,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
@@ -45,6 +45,8 @@ pub(crate) enum Caller {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ClientIdentity {
     address: Arc<str>,
+    /// Distinguishes connections, whose addresses are not unique on Unix sockets.
+    connection: u64,
     /// Set when the TLS handshake has succeeded.
     is_secure: Arc<AtomicBool>,
     /// The common name in the certificate, once the handshake is done.
@@ -53,7 +55,13 @@ pub(crate) struct ClientIdentity {
 
 impl ClientIdentity {
     pub(crate) fn at(address: impl std::fmt::Display) -> Self {
-        Self { address: address.to_string().into(), ..Self::default() }
+        static CONNECTION_NEXT: AtomicU64 = AtomicU64::new(1);
+        let connection = CONNECTION_NEXT.fetch_add(1, Ordering::Relaxed);
+        Self { address: address.to_string().into(), connection, ..Self::default() }
+    }
+
+    pub(crate) fn connection(&self) -> u64 {
+        self.connection
     }
 
     pub(crate) fn set_secure(&self) {

@@ -1,10 +1,12 @@
 //! The `kvraft.v1.Activity` service.
 
 use kvraft_proto::kvraft::v1::{
-    ChangesRequest, ChangesResponse, TopRequest, TopResponse, activity_server::Activity,
+    ChangesRequest, ChangesResponse, Queue, QueuesRequest, QueuesResponse, TopRequest, TopResponse,
+    activity_server::Activity,
 };
 
 use super::{GrpcRequest, GrpcResult, Service};
+use crate::runtime::scheduler::QueueStatus;
 
 /// The default and maximum number of results.
 const LIMIT_DEFAULT: usize = 10;
@@ -21,6 +23,20 @@ impl Activity for Service {
         let wanted = request.into_inner();
         let changes = self.0.edge.metrics.activity.changes(&wanted, limit(wanted.limit));
         Ok(tonic::Response::new(ChangesResponse { changes }))
+    }
+
+    async fn queues(&self, request: GrpcRequest<QueuesRequest>) -> GrpcResult<QueuesResponse> {
+        let to_proto = |QueueStatus { requester, class, count, waited }| Queue {
+            client: requester.address.to_string(),
+            user: String::from_utf8_lossy(&requester.user).into_owned(),
+            prefix: requester.prefix,
+            class: class.name().to_owned(),
+            count: count as u64,
+            waited_ms: u64::try_from(waited.as_millis()).unwrap_or(u64::MAX),
+        };
+        let queues = self.0.edge.scheduler.status().queues.into_iter();
+        let queues = queues.take(limit(request.get_ref().limit)).map(to_proto).collect();
+        Ok(tonic::Response::new(QueuesResponse { queues }))
     }
 }
 

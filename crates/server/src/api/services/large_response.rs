@@ -350,7 +350,7 @@ impl Service {
         let until = Instant::now() + QUEUE_TIME_MAX;
         loop {
             let asked =
-                self.submit_query(Urgency::Ordinary, query.clone(), false, LONG_READ_TIMEOUT);
+                self.schedule_query(Urgency::Ordinary, query.clone(), false, LONG_READ_TIMEOUT);
             let cause = match asked.await {
                 Ok(Ok(Answer::Pairs(rows))) => return Ok(rows),
                 Ok(Ok(_)) => return Err(errors::unexpected_reply()),

@@ -26,8 +26,10 @@ mod maintenance;
 mod membership;
 mod metadata;
 mod permission;
+mod quotas;
 mod range_stream;
 mod reply;
+mod scheduling;
 mod session;
 mod snapshot;
 mod snapshot_files;
@@ -50,12 +52,16 @@ use kvraft_proto::{
         lease_server::LeaseServer, maintenance_server::MaintenanceServer,
     },
     kvraft::v1::{
-        activity_server::ActivityServer, backup_server::BackupServer, session_server::SessionServer,
+        activity_server::ActivityServer, backup_server::BackupServer, quotas_server::QuotasServer,
+        session_server::SessionServer,
     },
     v3electionpb::election_server::ElectionServer,
     v3lockpb::lock_server::LockServer,
 };
-use kvraft_replica::{ClientRequest, Failure, Outcome, Stall};
+use kvraft_replica::{
+    ClientRequest, Failure, Outcome, Stall,
+    policy::fairness::{Job, key_of_write},
+};
 use tokio::{sync::Mutex, time::Instant};
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, body::Body, codec::CompressionEncoding, codegen::http::Uri, service::Routes};
@@ -78,10 +84,12 @@ use self::{
 use crate::{
     api::{
         auth::{Passwords, Tokens},
+        call_context::CallContext,
         errors::{self, Certainty},
         response_budget::ResponseBudget,
     },
     config::MemberConfig,
+    observe::slow_requests::Stage,
     runtime::{
         driver::{Driver, ServerStatus, TableRequest},
         edge::ServerEdge,
@@ -161,6 +169,7 @@ pub(crate) fn routes(service: &Service) -> Routes {
         .add_service(serve!(SessionServer))
         .add_service(serve!(ActivityServer))
         .add_service(serve!(BackupServer))
+        .add_service(serve!(QuotasServer))
         .add_service(WatchServer(Service::clone(&service)));
     let reject = |uri: Uri| std::future::ready(unknown_service(uri.path()).into_http::<Body>());
     routes.into_axum_router().fallback(reject).into()
@@ -239,6 +248,7 @@ impl Service {
             let done = self.propose_once(by, request, size_bytes, session).await?;
             return done.map_err(errors::refused);
         }
+        CallContext::set_user(&by.user);
         let ask = |by| self.propose_once(by, request.clone(), size_bytes, session);
         self.retry_as(by, Urgency::Ordinary, ask).await
     }
@@ -277,6 +287,9 @@ impl Service {
     /// retry a rejected write.
     async fn send(&self, command: &mut Command, size_bytes: usize) -> Result<Outcome, Status> {
         let until = Instant::now() + self.0.request_timeout;
+        let (job, key) =
+            (Job::of_write(&command.request, size_bytes), key_of_write(&command.request));
+        let slot = self.schedule(job, key, Stage::Replicate, until).await?;
         let memory = self.0.driver.request_memory();
         let turn = memory.turn(size_bytes, until).await;
         let _turn = turn.map_err(|_| errors::timed_out(Certainty::Failed))?;
@@ -290,6 +303,7 @@ impl Service {
             let outcome = outcome_by(until, pending, Certainty::Unknown).await?;
             let is_busy = matches!(outcome, Outcome::Failed(Failure::Busy));
             if !is_busy || until <= Instant::now() + pause {
+                slot.finish(&outcome);
                 return Ok(outcome);
             }
             // The rejected attempt released its memory, so reserve it again.
@@ -321,6 +335,7 @@ impl Service {
             let answer = self.query_once(query, linearizable).await?;
             return answer.map_err(errors::refused);
         }
+        CallContext::set_user(&by.user);
         let ask = |by| {
             let query = Query::OnBehalfOf { by, query: query.clone() };
             self.query_once(Box::new(query), linearizable)
@@ -336,7 +351,7 @@ impl Service {
         self.check_member()?;
         let urgency = urgency_of(&query);
         if !is_long(&query) {
-            return self.submit_query(urgency, query, linearizable, self.0.request_timeout).await;
+            return self.schedule_query(urgency, query, linearizable, self.0.request_timeout).await;
         }
         if linearizable {
             // First do a minimal linearizable read, with the normal timeout. The local state is
@@ -344,25 +359,7 @@ impl Service {
             let quick = Box::new(cheapest_query());
             self.submit_query(urgency, quick, true, self.0.request_timeout).await?.ok();
         }
-        self.submit_query(urgency, query, false, LONG_READ_TIMEOUT).await
-    }
-
-    async fn submit_query(
-        &self,
-        urgency: Urgency,
-        query: Box<Query>,
-        linearizable: bool,
-        time_max: Duration,
-    ) -> Result<Result<Answer, RequestError>, Status> {
-        let size_bytes = query.size_bytes();
-        let request = |_| ClientRequest::Query { query, linearizable };
-        let pending = self.0.driver.request_of(urgency, size_bytes, request);
-        match outcome_by(Instant::now() + time_max, pending, Certainty::Failed).await? {
-            Outcome::Answered(result) => Ok(result),
-            // A query has no effect, so an unknown outcome is simply a failure.
-            Outcome::Failed(failure) | Outcome::Unknown(failure) => Err(errors::failed(failure)),
-            _ => Err(errors::unexpected_reply()),
-        }
+        self.schedule_query(urgency, query, false, LONG_READ_TIMEOUT).await
     }
 
     /// Waits until this server has applied every write that was acknowledged before this call.

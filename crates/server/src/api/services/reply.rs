@@ -5,7 +5,10 @@ use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 use crate::{
-    api::errors::{self, Certainty},
+    api::{
+        call_context::CallContext,
+        errors::{self, Certainty},
+    },
     runtime::driver::{Overloaded, Pending},
 };
 
@@ -25,7 +28,9 @@ pub(super) async fn outcome(
     certainty: Certainty,
 ) -> Result<Outcome, Status> {
     let Ok(pending) = pending else { return Ok(Outcome::Failed(Failure::Busy)) };
-    pending.reply().await.map(|reply| reply.outcome).ok_or_else(|| errors::stopped(certainty))
+    let reply = pending.reply().await.ok_or_else(|| errors::stopped(certainty))?;
+    CallContext::on_reply(reply.index);
+    Ok(reply.outcome)
 }
 
 /// Like [`outcome`], with a deadline.

@@ -7,7 +7,7 @@ use std::{
 
 use kvraft_base::{Entry, Index, Instant};
 use kvraft_raft::Status;
-use kvraft_replica::{JournalIn, LaneOutput, NodeIn};
+use kvraft_replica::{JournalIn, LaneOutput, MachineIn, NodeIn};
 use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 
 use super::{Metrics, Registry};
@@ -108,6 +108,12 @@ impl TurnObserver {
                 }
                 LaneOutput::Node(NodeIn::Leases { all: false, leases }) => {
                     self.ended_leases += leases.iter().filter(|it| it.1.is_none()).count() as u64;
+                }
+                LaneOutput::Machine(MachineIn::Committed(entries)) => {
+                    if let Some(last) = entries.last() {
+                        let now = std::time::Instant::now();
+                        self.metrics.slow_requests.on_committed(last.index, now);
+                    }
                 }
                 other => self.metrics.peers.on_output(other, self.last_turn.0, &status),
             }

@@ -17,10 +17,9 @@ use crate::{
     runtime::{driver::ServerStatus, edge::ServerEdge},
 };
 
-/// Renders the `/metrics` page.
-pub(crate) fn page(edge: &ServerEdge) -> String {
+/// Renders the `/metrics` page, including the metrics that are already in `scrape`.
+pub(crate) fn page(edge: &ServerEdge, mut scrape: Registry) -> String {
     let status = edge.status_cache.snapshot();
-    let mut scrape = Registry::default();
     collect_identity(&mut scrape, status.raft.id);
     collect_raft(&mut scrape, &status.raft);
     collect_store(&mut scrape, &status, edge);

@@ -16,6 +16,7 @@ pub(crate) mod fuzzing;
 mod health;
 mod json;
 mod line_breaks;
+mod load_metrics;
 mod metrics;
 mod paths;
 mod responses;
@@ -117,8 +118,8 @@ fn host(request: &Request<Body>) -> &str {
     host.trim_start_matches('[').trim_end_matches(']')
 }
 
-/// Serves the endpoints that expose no keys or values: `/metrics`, `/version` and the health
-/// checks.
+/// Serves the endpoints that expose no values and no whole keys: `/metrics`, `/version` and the
+/// health checks.
 pub(super) async fn probe(dispatcher: &Dispatcher, request: Request<Body>) -> Response<Body> {
     let path = request.uri().path();
     let is_read = [Method::GET, Method::HEAD].contains(request.method());
@@ -128,7 +129,10 @@ pub(super) async fn probe(dispatcher: &Dispatcher, request: Request<Body>) -> Re
         _ if request.method() == Method::OPTIONS => Response::new(Body::empty()),
         "/version" | "/health" | "/livez" | "/readyz" if !is_read => not_allowed(),
         "/version" => respond(StatusCode::OK, JSON, version()),
-        "/metrics" => respond(StatusCode::OK, METRICS, metrics::page(&dispatcher.state().edge)),
+        "/metrics" => {
+            let scrape = load_metrics::collect(dispatcher).await;
+            respond(StatusCode::OK, METRICS, metrics::page(&dispatcher.state().edge, scrape))
+        }
         "/health" => health::health(dispatcher, query).await,
         _ => match health::checks(path) {
             Some(checks) => health::probe(dispatcher, &checks, query).await,

@@ -1,0 +1,75 @@
+//! The connection and the progress of the call that the current task serves.
+//!
+//! The dispatcher sets this task-local. The services use it to schedule a request as its client's,
+//! and to record the time of each stage. Work without it, such as a health check, is never queued.
+
+use std::{cell::RefCell, sync::Arc, time::Instant};
+
+use bytes::Bytes;
+use futures::stream;
+use http_body::Body as _;
+use http_body_util::{BodyExt as _, StreamBody};
+use kvraft_base::Index;
+use tokio::task::futures::TaskLocalFuture;
+use tonic::{body::Body, codegen::http::Response};
+
+use crate::observe::slow_requests::{Stage, Timeline};
+
+tokio::task_local! {
+    static CALL: RefCell<CallContext>;
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct CallContext {
+    /// A number that is unique to the connection, and the client's address.
+    pub(crate) connection: u64,
+    pub(crate) address: Arc<str>,
+    /// The authenticated user. Empty until it is verified, and without authentication.
+    pub(crate) user: Bytes,
+    /// The key of the last request that the call submitted.
+    pub(crate) key: Bytes,
+    pub(crate) timeline: Timeline,
+}
+
+impl CallContext {
+    pub(crate) fn new(connection: u64, address: Arc<str>) -> Self {
+        let (user, key, timeline) = (Bytes::new(), Bytes::new(), Timeline::new(Instant::now()));
+        Self { connection, address, user, key, timeline }
+    }
+
+    /// Runs `work` in this context.
+    pub(crate) fn scope<F: Future>(self, work: F) -> TaskLocalFuture<RefCell<Self>, F> {
+        CALL.scope(RefCell::new(self), work)
+    }
+
+    /// Wraps a response so that each frame of its body is also produced in this context.
+    pub(crate) fn scope_body(self, response: Response<Body>) -> Response<Body> {
+        if response.body().is_end_stream() {
+            return response;
+        }
+        let next = move |mut body: Body| {
+            self.clone().scope(async move { body.frame().await.map(|frame| (frame, body)) })
+        };
+        response.map(|body| Body::new(StreamBody::new(stream::unfold(body, next))))
+    }
+
+    /// Calls `access` with the current context. Returns `None` if there is none.
+    pub(crate) fn with<R>(access: impl FnOnce(&mut Self) -> R) -> Option<R> {
+        CALL.try_with(|context| access(&mut context.borrow_mut())).ok()
+    }
+
+    /// Records that the current call begins a stage.
+    pub(crate) fn enter(stage: Stage) {
+        Self::with(|context| context.timeline.enter(stage, Instant::now()));
+    }
+
+    /// Records the core's reply to the current call, which reflects the log up to `index`.
+    pub(crate) fn on_reply(index: Index) {
+        Self::with(|context| context.timeline.on_reply(index, Instant::now()));
+    }
+
+    /// Records the verified user of the current call.
+    pub(crate) fn set_user(user: &Bytes) {
+        Self::with(|context| context.user = user.clone());
+    }
+}

@@ -1,0 +1,140 @@
+//! Passes a call's reads and writes through the fair scheduler, just before they reach the core.
+//!
+//! A call holds a share of the window only while the core works for it, and never while it waits
+//! for a lock, for memory or for its client. Each batch of a large response is scheduled separately.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use kvraft_kv::{Answer, Query, RequestError};
+use kvraft_replica::{
+    ClientRequest, Failure, Outcome,
+    policy::fairness::{FlowId, Job, cost_of_outcome, key_of_query, prefix_of},
+};
+use tokio::time::{Instant, timeout_at};
+use tonic::Status;
+
+use super::{
+    Service,
+    errors::{self, Certainty},
+    reply::outcome_by,
+};
+use crate::{
+    api::call_context::CallContext,
+    observe::slow_requests::Stage,
+    runtime::{
+        request_memory::Urgency,
+        scheduler::{Admission, InFlight, Queued, Requester},
+    },
+};
+
+/// A request's share of the window, if it needs one.
+pub(super) struct Slot<'a>(Option<InFlight<'a>>);
+
+impl Slot<'_> {
+    /// Frees the share, and charges the client for the request's result.
+    pub(super) fn finish(mut self, outcome: &Outcome) {
+        if let Some(in_flight) = &mut self.0 {
+            in_flight.cost = cost_of_outcome(outcome);
+        }
+    }
+}
+
+impl Service {
+    /// Waits until `job` may start, and then enters `stage`. Without a `key`, the job belongs to the
+    /// same prefix as the call's previous one.
+    pub(super) async fn schedule(
+        &self,
+        job: Option<Job>,
+        key: Option<&Bytes>,
+        stage: Stage,
+        until: Instant,
+    ) -> Result<Slot<'_>, Status> {
+        let Some(job) = job else { return Ok(Slot(None)) };
+        let admission = CallContext::with(|call| {
+            if let Some(key) = key {
+                call.key = key.clone();
+            }
+            let requester = || Requester {
+                address: call.address.clone(),
+                user: call.user.clone(),
+                prefix: Bytes::copy_from_slice(prefix_of(&call.key)),
+            };
+            let flow = FlowId::new(&call.user, call.connection, &call.key);
+            // Without a leader, requests wait in the core, which reports the cause if they fail.
+            let has_leader = self.status_cache().has_leader();
+            has_leader.then(|| self.0.edge.scheduler.submit(flow, job, requester))
+        });
+        let in_flight = match admission.flatten() {
+            None => None,
+            Some(Admission::Started(in_flight)) => Some(in_flight),
+            // Boxed, so that the futures of requests that do not wait stay small.
+            Some(Admission::Queued(queued)) => Some(Box::pin(self.wait_in(queued, until)).await?),
+            Some(Admission::Rejected) => {
+                self.0.edge.metrics.queue_rejections.inc();
+                return Err(errors::failed(Failure::Busy));
+            }
+        };
+        CallContext::enter(stage);
+        Ok(Slot(in_flight))
+    }
+
+    async fn wait_in<'a>(
+        &self,
+        queued: Queued<'a>,
+        until: Instant,
+    ) -> Result<InFlight<'a>, Status> {
+        CallContext::enter(Stage::Queue);
+        let began = Instant::now();
+        let started = timeout_at(until, queued.started()).await;
+        self.0.edge.metrics.queue_times.observe(began.elapsed());
+        started.map_err(|_| errors::timed_out(Certainty::Failed))
+    }
+
+    /// Submits a query in its client's turn.
+    pub(super) async fn schedule_query(
+        &self,
+        urgency: Urgency,
+        query: Box<Query>,
+        linearizable: bool,
+        time_max: Duration,
+    ) -> Result<Result<Answer, RequestError>, Status> {
+        let (job, until) = (Job::of_query(&query, linearizable), Instant::now() + time_max);
+        let slot = self.schedule(job, key_of_query(&query), Stage::Read, until).await?;
+        let outcome = self.query_core(urgency, query, linearizable, until).await?;
+        slot.finish(&outcome);
+        answer_of(outcome)
+    }
+
+    /// Submits a query at once.
+    pub(super) async fn submit_query(
+        &self,
+        urgency: Urgency,
+        query: Box<Query>,
+        linearizable: bool,
+        time_max: Duration,
+    ) -> Result<Result<Answer, RequestError>, Status> {
+        answer_of(self.query_core(urgency, query, linearizable, Instant::now() + time_max).await?)
+    }
+
+    fn query_core(
+        &self,
+        urgency: Urgency,
+        query: Box<Query>,
+        linearizable: bool,
+        until: Instant,
+    ) -> impl Future<Output = Result<Outcome, Status>> {
+        let size_bytes = query.size_bytes();
+        let request = |_| ClientRequest::Query { query, linearizable };
+        outcome_by(until, self.0.driver.request_of(urgency, size_bytes, request), Certainty::Failed)
+    }
+}
+
+fn answer_of(outcome: Outcome) -> Result<Result<Answer, RequestError>, Status> {
+    match outcome {
+        Outcome::Answered(result) => Ok(result),
+        // A query has no effect, so an unknown outcome is simply a failure.
+        Outcome::Failed(failure) | Outcome::Unknown(failure) => Err(errors::failed(failure)),
+        _ => Err(errors::unexpected_reply()),
+    }
+}

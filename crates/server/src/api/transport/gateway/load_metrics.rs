@@ -1,0 +1,75 @@
+//! The metrics of the fair scheduler and of storage quotas, which are computed per scrape.
+
+use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
+
+use kvraft_base::Escaped;
+use kvraft_kv::Quota;
+use prometheus_client::metrics::gauge::ConstGauge;
+
+use crate::{
+    api::dispatch::Dispatcher,
+    observe::metrics::{Labels, Registry},
+    runtime::scheduler::{QueueStatus, SchedulerStatus},
+};
+
+/// The number of clients, and of prefixes, whose queues get a series.
+const NAME_COUNT_MAX: usize = 10;
+
+/// A scrape omits the quotas after this time, so that it also works on a stalled server.
+const QUOTAS_TIME_MAX: Duration = Duration::from_millis(500);
+
+pub(super) async fn collect(dispatcher: &Dispatcher) -> Registry {
+    let (mut r, edge) = (Registry::default(), &dispatcher.state().edge);
+    // A scrape needs no login, so it shows no names of keys that permissions protect.
+    let shows_prefixes = !edge.status_cache.auth_status().enabled;
+    collect_scheduler(&mut r, &edge.scheduler.status(), shows_prefixes);
+    let quotas = tokio::time::timeout(QUOTAS_TIME_MAX, dispatcher.service.local_quotas()).await;
+    let quotas = quotas.ok().and_then(Result::ok).unwrap_or_default();
+    let series = |value: fn(&Quota) -> u64| {
+        quotas.iter().map(move |(prefix, quota)| gauge("prefix", Escaped(prefix), value(quota)))
+    };
+    let limits = series(|quota| quota.size_bytes_max);
+    r.family("kvraft_prefix_quota_bytes", "The storage quota of a prefix", limits);
+    let help = "Size of the live keys and values under a prefix that has a quota";
+    r.family("kvraft_prefix_used_bytes", help, series(|quota| quota.used_bytes));
+    r
+}
+
+fn collect_scheduler(r: &mut Registry, status: &SchedulerStatus, shows_prefixes: bool) {
+    let help = "1 while heavy clients are held back to keep the latency of light ones low";
+    r.flag("kvraft_scheduler_low_latency", help, status.is_low_latency);
+    let windows = status.windows.map(|(class, cost)| gauge("class", class.name(), cost));
+    let help = "The cost of the requests that may be in flight; further requests are queued";
+    r.family("kvraft_scheduler_window_bytes", help, windows);
+    let queued = status.windows.map(|(class, _)| {
+        let queues = status.queues.iter().filter(|queue| queue.class == class);
+        gauge("class", class.name(), queues.map(|queue| queue.count as u64).sum())
+    });
+    r.family("kvraft_queued_requests", "Requests that wait for their fair share", queued);
+    let clients = longest(&status.queues, "client", |queue| queue.requester.address.to_string());
+    let help = "Queued requests of the 10 connections that have the most";
+    r.family("kvraft_client_queued_requests", help, clients);
+    let queues = if shows_prefixes { status.queues.as_slice() } else { &[] };
+    let prefixes = longest(queues, "prefix", |queue| Escaped(&queue.requester.prefix).to_string());
+    let help = "Queued requests of the 10 prefixes that have the most, unless authentication is on";
+    r.family("kvraft_prefix_queued_requests", help, prefixes);
+}
+
+/// Sums the queues by name, and returns the series of the longest.
+fn longest(
+    queues: &[QueueStatus],
+    label: &'static str,
+    name_of: impl Fn(&QueueStatus) -> String,
+) -> Vec<(Labels, ConstGauge<u64>)> {
+    let mut counts = BTreeMap::<String, u64>::new();
+    for queue in queues {
+        *counts.entry(name_of(queue)).or_default() += queue.count as u64;
+    }
+    let mut counts = Vec::from_iter(counts);
+    counts.sort_by_key(|(_, count)| Reverse(*count));
+    counts.into_iter().take(NAME_COUNT_MAX).map(|(name, count)| gauge(label, name, count)).collect()
+}
+
+fn gauge(label: &'static str, name: impl ToString, value: u64) -> (Labels, ConstGauge<u64>) {
+    (vec![(label, name.to_string())], ConstGauge::new(value))
+}
