@@ -173,6 +173,8 @@ pub struct ClusterConfig {
     pub watchers: u64,
     /// The number of clients that hold locks.
     pub holders: u64,
+    /// The number of clients that overload a server with bursts. With any, servers schedule requests.
+    pub greedy_clients: u64,
     /// Whether clients must authenticate, while their permissions keep changing.
     pub accounts: bool,
     /// Whether a coordinator monitors the servers and hints which should lead.
@@ -262,6 +264,7 @@ impl Draft {
             operators: prng.fork("members").between(1, 2),
             watchers: draw_small_count(seed, "watchers"),
             holders: draw_small_count(seed, "holders"),
+            greedy_clients: draw_greedy_count(seed),
             accounts: Prng::new(seed).fork("accounts").chance(1, ACCOUNTS_ONE_IN),
             coordinator: kinds.has(FaultKind::Coordinator),
             lease,
@@ -332,6 +335,7 @@ impl ClusterConfig {
             operators: 1,
             watchers: 0,
             holders: 0,
+            greedy_clients: 0,
             accounts: false,
             coordinator: false,
             lease: None,
@@ -442,6 +446,12 @@ impl ClusterConfig {
 
 fn draw_small_count(seed: u64, what: &str) -> u64 {
     Prng::new(seed).fork(what).below(4)
+}
+
+/// One in six runs has greedy clients.
+fn draw_greedy_count(seed: u64) -> u64 {
+    let mut prng = Prng::new(seed).fork("greedy count");
+    if prng.chance(1, 6) { prng.between(1, 2) } else { 0 }
 }
 
 fn change_members(kinds: FaultKinds) -> bool {

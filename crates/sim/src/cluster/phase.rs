@@ -146,6 +146,7 @@ impl Phase {
         world.start_watchers();
         world.start_holders();
         world.start_administrator();
+        world.start_greedy_clients();
         world.after(TICK, Event::Tick);
         Self::Safety
     }

@@ -40,6 +40,7 @@ settings! {
     "operators": (operators), "1 to 8", |count| (1..=8).contains(count);
     "watchers": (watchers), "up to 8", |count| *count <= 8;
     "lock-holders": (holders), "up to 8", |count| *count <= 8;
+    "greedy-clients": (greedy_clients), "up to 4", |count| *count <= 4;
     "accounts": (accounts), "yes or no", |_| true;
     "coordinator": (coordinator), "yes or no", |_| true;
     "election-timeout": (election_timeout), "a time such as 0.300s, up to 60s", is_delay;

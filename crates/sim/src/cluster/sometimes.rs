@@ -45,6 +45,10 @@ sometimes! {
     snapshot_needed: "snapshot needed",
     /// A snapshot was installed.
     snapshot_installed: "snapshot installed",
+    /// A scheduler queued a request.
+    queued_fairly: "request queued for its share",
+    /// A queued request started in a small window, because the cluster had a light client.
+    held_back: "heavy client held back",
     /// A server lost power.
     crashes: "crash",
     /// A server lost power in the middle of a write.

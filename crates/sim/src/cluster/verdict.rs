@@ -277,6 +277,9 @@ impl Replayed {
             self.accounts_at.insert(index, self.accounts.clone());
             return Ok(());
         }
+        if super::greedy::is_load(&command.request) {
+            return Ok(());
+        }
         let name = self.attempt_of(index, command, evidence)?;
         if let Request::OpenSession { ttl_ms } = command.request {
             self.open(index, ttl_ms, &command.user, name);

@@ -88,6 +88,15 @@ checks! {
     /// Only requests that write a value are rejected for lack of space, and only if a disk or table
     /// is full.
     RoomIsUsed: "room-is-used",
+    /// Queued clients get equal shares of cost, and so do the prefixes of a client. No request waits
+    /// while the server is idle.
+    SharesAreFair: "shares-are-fair",
+    /// Keep-alives and a light client's requests never queue behind a heavy client, and no server
+    /// lets a heavy client have much in flight while another server has a light client.
+    LightClientsDoNotWait: "light-clients-do-not-wait",
+    /// A quota's usage equals the size of the live records under its prefix, and stays within its
+    /// limit.
+    QuotasHold: "quotas-hold",
     /// A server's queues stay within their configured limits.
     QueuesAreBounded: "queues-are-bounded",
     /// Terms grow only slightly while the cluster is idle.

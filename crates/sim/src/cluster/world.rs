@@ -31,6 +31,7 @@ use super::{
     config::ClusterConfig,
     coordinator::{CoordinatorEvent, SimCoordinator},
     divergence::Divergence,
+    greedy::{Greedy, LoadEvent},
     leases::{HolderEvent, Holders},
     operator::{OperatorCommand, OperatorRequest, Operators},
     plan_notes::PlanNotes,
@@ -121,6 +122,8 @@ pub(crate) enum Event {
     Watcher(WatcherEvent),
     /// An event of a lock holder.
     Holder(HolderEvent),
+    /// An event of the greedy clients or the schedulers.
+    Load(LoadEvent),
     /// Users and roles may change.
     AdministratorWake,
     /// A flapping server disconnects or reconnects.
@@ -159,6 +162,7 @@ impl Event {
                 | Self::Coordinator(_)
                 | Self::Watcher(_)
                 | Self::Holder(_)
+                | Self::Load(_)
                 | Self::AdministratorWake
                 | Self::Cancel { .. }
         )
@@ -181,6 +185,8 @@ pub(crate) struct World {
     pub(crate) operators: Operators,
     /// The administrator, if the run has users and roles.
     pub(crate) administrator: Option<Administrator>,
+    /// The greedy clients and the schedulers, if the run has any.
+    pub(crate) greedy: Option<Greedy>,
     /// The coordinator, if there is one.
     pub(crate) coordinator: Option<SimCoordinator>,
     pub(crate) plan: Plan,
@@ -233,6 +239,7 @@ impl World {
             holders: Holders::new(config.holders, &root),
             operators: Operators::new(config.operators, &root),
             administrator: config.accounts.then(|| Administrator::new(&root)),
+            greedy: (config.greedy_clients > 0).then(|| Greedy::new(&root)),
             coordinator: config.coordinator.then(|| SimCoordinator::new(&config, &root)),
             plan,
             plan_notes: PlanNotes::default(),
@@ -333,6 +340,7 @@ impl World {
             Event::Coordinator(event) => self.on_coordinator_event(event),
             Event::Watcher(event) => self.on_watcher_event(event),
             Event::Holder(event) => self.on_holder_event(event),
+            Event::Load(event) => self.on_load_event(event),
             Event::AdministratorWake => self.on_administrator_wake(),
             Event::Flap { server } => self.on_flap(server),
             Event::Silence => self.on_silence(),

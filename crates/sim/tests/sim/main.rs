@@ -1,6 +1,7 @@
 //! Tests that run seeds and plans in the simulated world.
 
 mod cluster;
+mod fairness;
 mod former_names;
 mod membership;
 mod regress;

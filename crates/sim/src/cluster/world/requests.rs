@@ -12,6 +12,7 @@ use crate::{
     cluster::{
         clients::{Attempt, AttemptResult, Step, answer_of},
         config::ClusterConfig,
+        fair_shares::Sender,
         leased_keys,
         phase::TICK,
         server::{LaneIn, Waiter},
@@ -71,8 +72,9 @@ impl World {
         let origin = Origin { member: id, incarnation, ticket };
         let by = self.identity_of(client, id);
         let request = request_of(&attempt, origin, wall_ms, &by, &self.config);
+        let sender = Sender { user: by.user.clone(), connection: client, ..Sender::default() };
         self.evidence.sent.insert((id, incarnation, ticket), Sent { name, by, failed: false });
-        self.deliver_to(id, LANE_DELAY, LaneIn::Node(NodeIn::Client { ticket, request }));
+        self.schedule_request(id, ticket, sender, request);
         self.wake_if_replaced(id);
         if !is_awaited {
             // The client gave up before the request arrived, so only the server's timeout can
@@ -111,7 +113,8 @@ impl World {
         self.after(time_max, Event::Cancel { server, incarnation, ticket });
     }
 
-    pub(super) fn send_reply(&mut self, id: MemberId, reply: Reply) {
+    pub(crate) fn send_reply(&mut self, id: MemberId, reply: Reply) {
+        self.end_scheduled(id, reply.ticket, Some(&reply.outcome));
         let incarnation = self.servers[&id].incarnation;
         let Some(waiter) = self.server(id).tickets.remove(&reply.ticket) else {
             // `MachineLane` and `Node` respond independently, so one may report an unknown outcome
@@ -287,6 +290,7 @@ impl World {
         if server.incarnation == incarnation && server.tickets.remove(&ticket).is_some() {
             server.released.insert(ticket);
             self.sometimes.cancelled += 1;
+            self.end_scheduled(id, ticket, None);
             self.on_deliver(id, incarnation, LaneIn::Node(NodeIn::Cancel(ticket)));
         }
     }

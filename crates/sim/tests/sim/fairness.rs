@@ -1,0 +1,16 @@
+//! Runs with greedy clients.
+
+use kvraft_sim::{Choices, Scenario, Sometimes, run_scenario};
+
+/// The checks of fairness prove nothing unless requests are queued beside a light client.
+#[test]
+fn greedy_clients_are_queued_and_held_back() {
+    let scenarios = (0..).map(|seed| Scenario::draw(seed, Choices::default()));
+    let mut seen = Sometimes::default();
+    for scenario in scenarios.filter(|it| it.config.greedy_clients > 0).take(4) {
+        let report = run_scenario(scenario, &|| true);
+        report.assert_clean();
+        seen += report.sometimes;
+    }
+    assert!(seen.queued_fairly > 0 && seen.held_back > 0, "{seen:?}");
+}
