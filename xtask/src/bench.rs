@@ -3,6 +3,7 @@
 
 mod compaction;
 mod compare;
+mod fairness;
 mod growth;
 mod kubernetes;
 mod plot;
@@ -25,6 +26,7 @@ use crate::run::{build_kvraft, need, output, signal, target_folder, wait_for};
 
 pub(crate) use compaction::{CompactionOptions, bench_compaction};
 pub(crate) use compare::{BenchOptions, bench_etcd};
+pub(crate) use fairness::{FairnessOptions, bench_fairness};
 pub(crate) use growth::{GrowthOptions, bench_growth};
 pub(crate) use kubernetes::{KubernetesOptions, bench_kubernetes};
 pub(crate) use storage::{StorageOptions, bench_storage};

@@ -28,8 +28,8 @@ use anyhow::Result;
 use clap::Parser;
 
 use bench::{
-    BenchOptions, CompactionOptions, GrowthOptions, KubernetesOptions, RejoinOptions,
-    StorageOptions, WatchersOptions,
+    BenchOptions, CompactionOptions, FairnessOptions, GrowthOptions, KubernetesOptions,
+    RejoinOptions, StorageOptions, WatchersOptions,
 };
 use bugs::BugOptions;
 use conformance::ConformanceOptions;
@@ -116,6 +116,8 @@ enum Job {
     BenchStorage(StorageOptions),
     /// Compare latency and memory under Kubernetes' load with etcd, by store size
     BenchKubernetes(KubernetesOptions),
+    /// Compare a light client's latency beside a greedy one with etcd
+    BenchFairness(FairnessOptions),
     /// Measure the effect of compaction on put latency
     BenchCompaction(CompactionOptions),
     /// Measure the write pause when leaders are killed, or stopped without closing connections
@@ -166,6 +168,7 @@ fn main() -> Result<()> {
         Job::BenchGrowth(options) => bench::bench_growth(&root, &options),
         Job::BenchStorage(options) => bench::bench_storage(&root, &options),
         Job::BenchKubernetes(options) => bench::bench_kubernetes(&root, &options),
+        Job::BenchFairness(options) => bench::bench_fairness(&root, &options),
         Job::BenchCompaction(options) => bench::bench_compaction(&root, &options),
         Job::FailOver { count } => bench::fail_over(&root, usize::from(count)),
         Job::Rejoin(options) => bench::rejoin(&root, &options),

@@ -46,6 +46,8 @@ pub enum Workload {
     Put,
     /// Reads of random keys.
     Range,
+    /// Reads of this many consecutive keys, from a random key on.
+    Scan(NonZeroU64),
     /// Reads and writes. Holds the percentage of reads.
     Mixed(u64),
     /// Writes of random keys, while watches receive their events.

@@ -99,7 +99,7 @@ impl Benchmark {
             Workload::Watch { watchers, streams } => {
                 Some(Watchers::start(self, watchers, streams, "key", false).await?)
             }
-            Workload::Put | Workload::Range | Workload::Mixed(_) => None,
+            Workload::Put | Workload::Range | Workload::Scan(_) | Workload::Mixed(_) => None,
         };
         let client = |number, wire, phase| Arc::clone(self).send_requests(number, wire, phase);
         let (phase, _) = self.measure(duration, rate, client, progress, stop).await?;
@@ -142,7 +142,7 @@ impl Benchmark {
             | Workload::Watch { .. }
             | Workload::Lease(_)
             | Workload::Kubernetes(_) => 0,
-            Workload::Range => 100,
+            Workload::Range | Workload::Scan(_) => 100,
             Workload::Mixed(percent) => percent,
         }
     }
@@ -154,6 +154,17 @@ impl Benchmark {
         PutRequest { key: key_name(key), value: self.value.clone(), ..PutRequest::default() }
     }
 
+    fn range(&self, mut key: u64) -> RangeRequest {
+        let Config { workload, key_count, is_serializable: serializable, .. } = self.config;
+        let mut range_end = Bytes::new();
+        if let Workload::Scan(count) = workload {
+            let count = count.min(key_count).get();
+            key = key.min(key_count.get() - count);
+            range_end = key_name(key + count);
+        }
+        RangeRequest { key: key_name(key), range_end, serializable, ..RangeRequest::default() }
+    }
+
     /// Sends one request at a time until the schedule ends.
     async fn send_requests(self: Arc<Self>, number: usize, wire: Arc<Wire>, phase: Arc<Phase>) {
         let mut prng = Prng::new(self.config.seed).fork(&format!("client {number}"));
@@ -161,9 +172,9 @@ impl Benchmark {
             let key = prng.below(self.config.key_count.get());
             let is_read = prng.below(100) < self.read_percent();
             let result = if is_read {
-                let (key, serializable) = (key_name(key), self.config.is_serializable);
-                let request = RangeRequest { key, serializable, ..RangeRequest::default() };
-                wire.call::<RangeResponse>("/etcdserverpb.KV/Range", &request).await.map(drop)
+                wire.call::<RangeResponse>("/etcdserverpb.KV/Range", &self.range(key))
+                    .await
+                    .map(drop)
             } else {
                 let put = wire.call::<PutResponse>("/etcdserverpb.KV/Put", &self.put(key)).await;
                 put.map(|put| self.ack_times.record(put.header.unwrap_or_default().revision))

@@ -130,6 +130,7 @@ impl Report {
         let operation = match config.workload {
             Workload::Put => "put",
             Workload::Range => "range",
+            Workload::Scan(_) => "scan",
             Workload::Mixed(_) => "mixed",
             Workload::Watch { .. } => "watch",
             Workload::Lease(_) => "lease",

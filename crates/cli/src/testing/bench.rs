@@ -31,6 +31,8 @@ pub(crate) enum Operation {
     Put,
     /// Read a random key.
     Range,
+    /// Read many consecutive keys in one request.
+    Scan,
     /// Mix reads and writes.
     Mixed,
     /// Write random keys while watchers watch all of them.
@@ -91,6 +93,9 @@ pub(crate) struct BenchArgs {
     #[arg(long, value_name = "PERCENT", default_value_t = 50,
           value_parser = clap::value_parser!(u64).range(0..=100))]
     read_percent: u64,
+    /// Number of keys in one request (for scan)
+    #[arg(long, value_name = "COUNT", default_value = "1000")]
+    scan_size: NonZeroU64,
     /// Number of watches, each on all keys [default: 100 for watch, 3 for kubernetes]
     #[arg(long, value_name = "COUNT")]
     watchers: Option<NonZeroU32>,
@@ -141,6 +146,7 @@ impl BenchArgs {
             workload: match self.operation {
                 Operation::Put => Workload::Put,
                 Operation::Range => Workload::Range,
+                Operation::Scan => Workload::Scan(self.scan_size),
                 Operation::Mixed => Workload::Mixed(self.read_percent),
                 Operation::Watch => {
                     Workload::Watch { watchers: self.watchers.unwrap_or(DEFAULT_WATCHERS), streams }
