@@ -79,11 +79,10 @@ fn salvage_saves_all_but_the_damaged_record() {
     flags.push("--set=scrub-interval=1s");
     found(&mut nodes[..1], &flags);
     let (data, file) = (nodes[0].data.clone(), nodes[0].data.with_extension("db"));
-    nodes[0].wait(&["status"], |printed| printed.contains("leader"));
     nodes[0].put("intact", "1");
     nodes[0].put("cold", "<cold value>");
-    let in_folder = |folder: &str| {
-        let paths = fs::read_dir(data.join(folder)).into_iter().flatten().flatten();
+    let find_record = || {
+        let paths = fs::read_dir(data.join("records")).into_iter().flatten().flatten();
         paths.map(|entry| entry.path()).find_map(|path| {
             let bytes = fs::read(&path).ok()?;
             Some((path, bytes.windows(12).position(|it| it == b"<cold value>")?))
@@ -93,8 +92,11 @@ fn salvage_saves_all_but_the_damaged_record() {
     (0..20).for_each(|_| nodes[0].put("warm", &filler));
     let (path, offset) = nodes[0].wait_for(|| {
         nodes[0].put("tick", "1");
-        let is_released = in_folder("journal").is_none();
-        in_folder("records").filter(|_| is_released).ok_or("the journal has the record".to_owned())
+        let is_released = {
+            let log = run(&["log", text(&data)]);
+            log.status.success() && !success(&log).contains("cold")
+        };
+        find_record().filter(|_| is_released).ok_or("the journal has the record".to_owned())
     });
     let segment = fs::File::options().write(true).open(path).unwrap();
     std::os::unix::fs::FileExt::write_all_at(&segment, b"?", offset as u64).unwrap();
