@@ -363,7 +363,8 @@ impl World {
         } else {
             it.check(response, &self.states, &mut self.sometimes)
         };
-        if let Err(detail) = checked {
+        // A server that is made to diverge sends wrong events.
+        if let (Err(detail), None) = (checked, &self.divergence) {
             self.checks.fail(Check::WatchIsComplete, format!("watcher {watcher}: {detail}"));
         }
         if response.canceled {
