@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use kvraft_history::{
-    Action, HistoryEvent, Outcome,
+    Action, HistoryEvent, OpName, Outcome,
     words::{describe_operation, describe_seen, word},
 };
 use kvraft_trace::run::{
@@ -24,14 +24,19 @@ impl Report {
         (run.command, run.version) = (command.to_owned(), self.server_program.clone());
         let add = |number| (number, run.add_node(format!("server{number}"), NodeKind::Server));
         let servers: BTreeMap<u64, NodeId> = (1..=self.plan.server_count).map(add).collect();
-        self.add_operations(&mut run);
+        let indexes = self.add_operations(&mut run);
         let world = run.add_node("world", NodeKind::World);
         self.add_events(&mut run, &servers, world);
         self.add_bands(&mut run, &servers);
         let end = nanos(self.elapsed);
         run.add_event(Event::new(end, world, "End"));
-        let violations =
-            self.violations.iter().map(|it| run::Violation::new(end, it.check, &*it.detail));
+        let violations = self.violations.iter().map(|it| {
+            let operations = it.operations.iter().filter_map(|name| indexes.get(name));
+            let operations: Vec<usize> = operations.copied().collect();
+            let at = operations.iter().filter_map(|index| run.operations[*index].to).max();
+            let shown = run::Violation::new(at.unwrap_or(end), it.check, &*it.detail);
+            run::Violation { operations, ..shown }
+        });
         let findings = self.findings.iter().map(|it| {
             let doubt = if it.is_proven { "" } else { "Suspicious: " };
             let text = format!("{doubt}{}\n{}\n{}", it.summary, it.requests.join("\n"), it.fix);
@@ -41,11 +46,15 @@ impl Report {
                 ..run::Violation::new(nanos(it.at).min(end), it.mistake, text)
             }
         });
-        run.violations.extend(violations.chain(findings));
+        run.violations = violations.chain(findings).collect();
         run::page(&[&run])
     }
 
     fn add_events(&self, run: &mut Run, servers: &BTreeMap<u64, NodeId>, world: NodeId) {
+        for node in servers.values() {
+            let changes = vec![Change::Power(Power::Up)];
+            run.add_event(Event { changes, ..Event::new(0, *node, "Running") });
+        }
         for (at, event) in &self.events {
             let at = nanos(*at);
             let (server, kind, changes) = match *event {
@@ -112,7 +121,8 @@ impl Report {
         }
     }
 
-    fn add_operations(&self, run: &mut Run) {
+    /// Adds the completed operations, and returns the index of each.
+    fn add_operations(&self, run: &mut Run) -> BTreeMap<OpName, usize> {
         let (events, mut episodes) = (self.history.events(), self.history.episodes());
         let time = |index: u64| events.get(usize::try_from(index).ok()?).map(HistoryEvent::at);
         episodes.retain(|episode| episode.completed.is_some());
@@ -121,7 +131,7 @@ impl Report {
         for (number, node) in &mut clients {
             *node = run.add_node(format!("client{number}"), NodeKind::Client);
         }
-        for episode in episodes {
+        for episode in &episodes {
             let Some((completed, outcome)) = episode.completed else { continue };
             let (outcome, answer) = match outcome {
                 Outcome::Ok(seen) => (run::Outcome::Ok, describe_seen(seen)),
@@ -146,6 +156,7 @@ impl Report {
                 point: None,
             });
         }
+        episodes.iter().map(|episode| episode.name).zip(0..).collect()
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kvraft_history::History;
+use kvraft_history::{History, OpName};
 use kvraft_sim::Check;
 use serde::{Serialize, Serializer};
 
@@ -27,11 +27,14 @@ pub struct Violation {
     pub check: &'static str,
     /// The evidence.
     pub detail: String,
+    /// The operations that show the violation, if any.
+    #[serde(skip)]
+    pub(crate) operations: Vec<OpName>,
 }
 
 impl Violation {
     pub(crate) fn new(check: Check, detail: String) -> Self {
-        Self { check: check.name(), detail }
+        Self { check: check.name(), detail, operations: Vec::new() }
     }
 }
 

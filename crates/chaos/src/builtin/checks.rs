@@ -12,8 +12,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use kvraft_base::Instant;
 use kvraft_history::{
-    Action, Answer, History, HistoryEvent, OpName, Operation, Outcome, Place, Role, Searched,
-    explain, judge,
+    Action, Answer, Explanation, History, HistoryEvent, OpName, Operation, Outcome, Place, Role,
+    Searched, StoreModel, WitnessViolation, check_witness, describe_violation, explain, search,
 };
 use kvraft_sim::Check;
 
@@ -67,16 +67,31 @@ pub(super) fn check(evidence: &Evidence) -> Checked {
             }
         }
     }
-    // With positions, the witness check decides. A search would add nothing, and is slow when many
-    // outcomes are unknown.
-    let judgement = judge(&history, if history.has_places() { 0 } else { SEARCH_STEP_COUNT_MAX });
-    let witness = judgement.witness.into_iter();
-    let witness = witness.map(|detail| explain(&history).map_or(detail, |simpler| simpler.text));
-    violations.extend(witness.map(|detail| Violation::new(Check::Linearizable, detail)));
-    if let Searched::Violation(detail) = judgement.searched {
-        violations.push(Violation::new(Check::LinearizableSearch, detail));
-    }
+    violations.extend(check_order(&history));
     Checked { violations, counts, history }
+}
+
+/// Checks linearizability. With positions, the witness check decides: a search would add nothing,
+/// and is slow when many outcomes are unknown.
+fn check_order(history: &History) -> Option<Violation> {
+    if !history.has_places() {
+        let Searched::Violation(detail) = search(history, SEARCH_STEP_COUNT_MAX) else {
+            return None;
+        };
+        return Some(Violation::new(Check::LinearizableSearch, detail));
+    }
+    let witnessed = history.witnessed();
+    let violation = check_witness(&StoreModel, &witnessed).err()?;
+    let indexes = match violation {
+        WitnessViolation::WrongResult { operation } => vec![operation],
+        WitnessViolation::OutOfTime { ordered_first: second, ordered_second: first }
+        | WitnessViolation::SharedPlace { first, second } => vec![first, second],
+    };
+    let Explanation { text, operations } = explain(history).unwrap_or_else(|| Explanation {
+        text: describe_violation(violation, &witnessed),
+        operations: indexes.iter().map(|index| witnessed[*index].op.name).collect(),
+    });
+    Some(Violation { operations, ..Violation::new(Check::Linearizable, text) })
 }
 
 /// Combines the watchers' logs, which must agree. Each change gets its earliest arrival time.

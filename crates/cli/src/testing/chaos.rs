@@ -272,7 +272,8 @@ async fn run_once(args: &ChaosArgs, options: &Options) -> Result<Verdict> {
 
 /// Shrinks the plan, writes the result to a file, and returns its description.
 async fn shrink(args: &ChaosArgs, options: &Options, report: &Report) -> Result<String> {
-    let progress = |plan: &Plan| eprintln!("shrinking: {}", report::plan_size(plan));
+    let progress =
+        |plan: &Plan| eprintln!("shrinking: {} in {:?}", report::plan_size(plan), plan.duration);
     progress(&report.plan);
     let jobs = usize::from(args.jobs);
     let shrunk = kvraft_chaos::shrink(options, report, jobs, args.shrink_time, progress).await?;

@@ -46,5 +46,7 @@ fn each_inconsistency_violates_its_check() {
     let get = r#"{"at":3,"client":2,"op":1,"invoke":{"range":{"key":"a"}}}"#;
     let stale = r#"{"at":4,"client":2,"op":1,"ok":{"revision":1,"answers":[{"range":[]}]}}"#;
     let found = violated(&[PUT, ACKNOWLEDGED, get, stale], &[&["1"]]);
-    assert_eq!(found, ["linearizable", "linearizable-search"]);
+    assert_eq!(found, ["linearizable"]);
+    let without_watchers = violated(&[PUT, ACKNOWLEDGED, get, stale], &[&[]]);
+    assert_eq!(without_watchers, ["linearizable-search"]);
 }
