@@ -8,6 +8,7 @@ use std::{
     io::{self, Read as _},
     net::Ipv4Addr,
     path::{Path, PathBuf},
+    sync::atomic::{AtomicBool, Ordering},
 };
 
 use socket2::{Domain, Protocol, Socket, Type};
@@ -23,13 +24,21 @@ const IPPROTO_TCP: u8 = 6;
 const REQUEST_SIZE_BYTES: u32 = 72;
 const RESPONSE_INODE_OFFSET: usize = 84;
 
+/// Whether a query has ever succeeded. The kernel reports a socket that no longer exists with the
+/// same error as missing support for TCP diagnostics.
+static HAS_DIAGNOSTICS: AtomicBool = AtomicBool::new(false);
+
 /// Returns the name of the socket that is connected to `stream`, for [`has_open`].
 pub(super) async fn remote_end(stream: &TcpStream) -> io::Result<PathBuf> {
     let (local, remote) = (stream.peer_addr()?.port(), stream.local_addr()?.port());
     // Reading the whole table is so slow that handshakes can time out on a busy machine. It is only
     // the fallback for kernels without socket diagnostics.
     let inode = match query_inode(local, remote) {
-        Ok(inode) => Some(inode),
+        Ok(inode) => {
+            HAS_DIAGNOSTICS.store(true, Ordering::Relaxed);
+            Some(inode)
+        }
+        Err(_) if HAS_DIAGNOSTICS.load(Ordering::Relaxed) => None,
         Err(_) => find_inode(&tokio::fs::read_to_string("/proc/net/tcp").await?, local, remote),
     };
     // A closed socket has inode 0.
