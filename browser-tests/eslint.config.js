@@ -10,4 +10,6 @@ export default [
     // A missing `await` would skip an assertion.
     rules: { "@typescript-eslint/no-floating-promises": "error" },
   },
+  // tsc checks the names in the page of `kvraft ui`, and knows the browser's globals.
+  { files: ["crates/ui/assets/*.js"], rules: { "no-undef": "off" } },
 ];

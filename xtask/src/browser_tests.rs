@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result};
-use kvraft_ports::free_address;
+use kvraft_ports::{free_address, free_ports};
 use kvraft_trace::run::runs_of;
 
 use crate::cluster::{Cluster, WAIT_TIME_MAX};
@@ -25,7 +25,10 @@ pub(crate) fn browser_tests(root: &Path, binary: &Path, arguments: &[&str]) -> R
     let tests = root.join("browser-tests");
     run(&mut npm(&tests, "ci --no-audit --no-fund --loglevel=error"))?;
     run(&mut npm(&tests, "run --silent lint"))?;
-    run(npm(&tests, "run --silent test --").args(arguments).env("KVRAFT", binary.canonicalize()?))
+    run(npm(&tests, "run --silent test --")
+        .args(arguments)
+        .env("KVRAFT", binary.canonicalize()?)
+        .env("KVRAFT_BASE_PORT", free_ports(6)?.to_string()))
 }
 
 /// Writes the page of a run with faults and elections, and the same run as JSON. The tests compare

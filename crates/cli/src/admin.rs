@@ -6,3 +6,4 @@ mod queues;
 pub(crate) mod quota;
 pub(crate) mod status;
 pub(crate) mod top;
+pub(crate) mod ui;

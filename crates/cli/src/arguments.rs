@@ -45,6 +45,7 @@ pub(crate) enum Command {
     Lease(keys::lease::LeaseArgs),
     Lock(keys::lock::LockArgs),
     Elect(keys::elect::ElectArgs),
+    Ui(admin::ui::UiArgs),
     Status(admin::status::StatusArgs),
     Top(admin::top::TopArgs),
     Who(admin::top::WhoArgs),

@@ -3,7 +3,7 @@
 use std::{convert::Infallible, future::pending, io::IsTerminal as _, sync::Once, time::Duration};
 
 use anyhow::{Context as _, Result};
-use kvraft_client::{Builder, Client};
+use kvraft_client::{Builder, Client, TlsSettings};
 
 use crate::{
     common::{
@@ -124,9 +124,18 @@ impl Connection {
         self.user.apply(self.tls.apply(Client::builder()))
     }
 
+    pub(crate) fn tls_settings(&self) -> Option<TlsSettings> {
+        self.tls.settings()
+    }
+
+    /// Returns the builder of [`Self::client`].
+    pub(crate) fn client_builder(&self) -> Result<Builder> {
+        self.builder(Duration::from_secs(5))
+    }
+
     /// Builds a client for one command, compatible with any etcd server.
     pub(crate) fn client(&self) -> Result<Client> {
-        Ok(self.builder(Duration::from_secs(5))?.build()?)
+        Ok(self.client_builder()?.build()?)
     }
 
     /// Runs `command` with a new client. Adds a diagnosis to the error if the cluster was
@@ -148,7 +157,7 @@ impl Connection {
 
     /// Builds a client for other endpoints, with this command's remaining flags.
     pub(crate) fn client_of(&self, endpoints: &[String]) -> Result<Client> {
-        Ok(self.builder(Duration::from_secs(5))?.endpoints(endpoints).build()?)
+        Ok(self.client_builder()?.endpoints(endpoints).build()?)
     }
 
     /// Returns a builder for interactive use, whose timeout outlasts an election. With a

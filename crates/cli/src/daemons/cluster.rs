@@ -13,6 +13,7 @@ mod advice;
 mod child;
 mod directory;
 mod faults;
+mod page;
 mod screen;
 mod watchers;
 
@@ -42,6 +43,7 @@ use self::{
     child::{Exit, Request},
     directory::{ClusterDirectory, SIZE_DEFAULT, ServerFiles},
     faults::FaultCommand,
+    page::PageArgs,
     screen::Screen,
     watchers::Watchers,
 };
@@ -58,6 +60,7 @@ const BASE_PORT_DEFAULT: u16 = 2379;
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft cluster -n 3
+  kvraft cluster -n 3 --ui
   kvraft cluster -n 5 --data-dir ./data --base-port 3379
   kvraft cluster -n 3 --heartbeat-interval 3s --election-timeout 30s
   ETCDCTL_API=3 etcdctl --endpoints 127.0.0.1:2379,127.0.0.1:2381,127.0.0.1:2383 put k v
@@ -83,6 +86,8 @@ pub(crate) struct ClusterArgs {
     /// Put proxies in front of all ports, so that `partition` and `disconnect` can cut links
     #[arg(long)]
     proxy: bool,
+    #[command(flatten)]
+    page: PageArgs,
     #[command(flatten)]
     tuning: Tuning,
     #[command(subcommand)]
@@ -151,7 +156,7 @@ pub(crate) async fn run(args: ClusterArgs) -> Result<ExitCode> {
         Some(path) => ClusterDirectory::persistent(path, args.servers)?,
         None => ClusterDirectory::temporary(args.servers.unwrap_or(SIZE_DEFAULT))?,
     };
-    let members = match members(&directory, args.base_port, args.proxy) {
+    let members = match members(&directory, args.base_port, args.proxy || args.page.ui) {
         Ok(members) => members,
         Err(error) => {
             directory.close()?;
@@ -161,7 +166,7 @@ pub(crate) async fn run(args: ClusterArgs) -> Result<ExitCode> {
     let written =
         members.iter().try_for_each(|member| write_config(member, &members, &directory, &args));
     let outcome = match written {
-        Ok(()) => serve(&members, args.base_port, &mut directory, screen, &mut stop).await,
+        Ok(()) => serve(&members, &args, &mut directory, screen, &mut stop).await,
         Err(error) => Err(error),
     };
     let root = directory.root().to_path_buf();
@@ -244,7 +249,7 @@ fn write_config(
 /// Starts the servers, monitors them, and finally stops them.
 async fn serve(
     members: &[Member],
-    base_port: u16,
+    args: &ClusterArgs,
     directory: &mut ClusterDirectory,
     screen: Screen,
     stop: &mut Stop,
@@ -254,19 +259,23 @@ async fn serve(
     let cluster = Arc::new(LocalCluster::new(servers, sender).await?);
     let log = move |fault: &str| screen.print(&format!("injected: {fault}"));
     let mut control = JoinSet::new();
-    match control::serve(base_port, Arc::clone(&cluster), log) {
+    match control::serve(args.base_port, Arc::clone(&cluster), log) {
         Ok(requests) => drop(control.spawn(requests)),
         Err(error) => screen.print(&format!("{error:#}")),
     }
+    let page = args.page.serve(members, screen, &mut control).await?;
     let requests = watch::Sender::new(Request::Run);
     let mut children = Children { running: JoinSet::new(), requests, restarts };
     let pids = members.iter().map(|member| children.start(member, screen));
     let pids = pids.collect::<Result<Vec<_>>>()?;
-    screen.print(&advice::text(members, &pids, base_port, directory));
+    screen.print(&advice::text(members, &pids, args.base_port, directory));
     if directory.used {
         screen.print(&format!("continuing from {}", directory.root().display()));
     }
-    let mut watchers = Watchers::new(members, screen);
+    if let Some(message) = &page {
+        screen.print(message);
+    }
+    let mut watchers = Watchers::new(members, screen, page);
     let watched =
         watch_members(members, directory, &mut children, &mut watchers, screen, stop).await;
     drop(watchers);

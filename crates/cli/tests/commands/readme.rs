@@ -25,9 +25,13 @@ fn without_duration(line: &str) -> &str {
 #[test]
 fn simulation_sample_matches_output() {
     let readme = readme();
-    let shown = sample(&readme, "$ kvraft sim -n 5 --seed 42");
-    assert!(!shown.is_empty(), "README.md has no sample");
-    let printed = success(&run(&["sim", "-n", "5", "--seed", "42"]));
+    let prompt = readme.lines().find(|line| line.starts_with("$ kvraft sim "));
+    let prompt = prompt.expect("README.md has a sample");
+    let shown = sample(&readme, prompt);
+    let printed = success(&run(&prompt.split(' ').skip(2).collect::<Vec<_>>()));
+    let faults = printed.split(" faults").next().and_then(|text| text.rsplit(' ').next());
+    let fault_count: u64 = faults.unwrap().parse().unwrap();
+    assert!(fault_count <= 40, "{fault_count} faults make an unreadable page: choose another seed");
     let printed: Vec<&str> = printed.lines().map(without_duration).collect();
     let shown: Vec<&str> = shown.into_iter().map(without_duration).collect();
     assert_eq!(printed, shown, "copy the new sample into README.md");

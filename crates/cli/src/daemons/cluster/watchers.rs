@@ -41,8 +41,9 @@ pub(super) struct Watchers {
 }
 
 impl Watchers {
-    /// Starts polling for the membership and the first leader.
-    pub(super) fn new(members: &[Member], screen: Screen) -> Self {
+    /// Starts polling for the membership and the first leader. `reminder` is printed after the
+    /// readiness message, below the servers' startup logs.
+    pub(super) fn new(members: &[Member], screen: Screen, reminder: Option<String>) -> Self {
         let ready = Arc::new(AtomicBool::new(false));
         let endpoints = members.iter().map(|member| member.listen_addresses()[0].to_string());
         let builder = Client::builder().endpoints(endpoints).request_timeout(ANSWER_TIME_MAX);
@@ -51,7 +52,11 @@ impl Watchers {
         let mut tasks = JoinSet::new();
         if let Ok(client) = builder.build() {
             tasks.spawn(follow_members(client.clone(), sender));
-            tasks.spawn(report_first_leader(client, Arc::clone(&ready), screen));
+            let reported = report_first_leader(client, Arc::clone(&ready), screen);
+            tasks.spawn(async move {
+                reported.await;
+                reminder.inspect(|text| screen.print(text));
+            });
         }
         Self { screen, ready, members, tasks, restarts: BTreeMap::new() }
     }

@@ -1,0 +1,69 @@
+// The JSON API of the crate `kvraft-ui`. Keys and values are base64 in all of these types.
+
+/**
+ * @typedef {{ version: string, term: number, applied: number, hasLeader: boolean,
+ *   sizeBytes: number, usedBytes: number, quotaBytes: number }} Status
+ * @typedef {{ id: string, name: string, address: string, role: string, isVoter: boolean,
+ *   error: string | null, status: Status | null, lag: number | null, alarms: string[],
+ *   gauges: Partial<Record<string, number>> }} Member
+ * @typedef {{ name: string, reads: number, writes: number, bytes: number }} Rate
+ * @typedef {"reads" | "writes" | "readLatency" | "writeLatency" | "syncLatency"} Measure
+ * @typedef {{ time: number, term: number, leader: string | null }
+ *   & Record<Measure, number | null>} Point
+ * @typedef {{ has_proxies: boolean, servers: { number: number, state: string }[],
+ *   blocked: [number, number][], message: string }} Local
+ * @typedef {{ members: Member[], leader: string | null, term: number, revision: number,
+ *   top: { prefixes: Rate[], clients: Rate[], error: string | null } | null,
+ *   metricsError: string | null, points: Point[], local: Local | null }} Overview
+ * @typedef {{ key: string, isFolder: boolean, count: number, revision: number }} Entry
+ * @typedef {{ entries: Entry[], count: number, next: string | null, revision: number,
+ *   isStale: boolean }} Listing
+ * @typedef {{ revision: number, createRevision: number, version: number, value: string,
+ *   sizeBytes: number }} Version
+ * @typedef {{ revision: number, versions: Version[], isCompacted: boolean, isStale: boolean,
+ *   lease: { id: string, ttl: [number, number] | null } | null }} KeyHistory
+ * @typedef {{ revision: number, isDelete: boolean, timeMs: number, client: string,
+ *   user: string }} Change
+ * @typedef {{ changes: Change[], isSupported: boolean, isDenied: boolean }} Writers
+ * @typedef {{ session: { user: string | null, isWritable: boolean }, cluster: Overview,
+ *   list: Listing, readable: { prefixes: string[], keys: string[] }, key: KeyHistory,
+ *   writers: Writers, write: { isWritten: boolean }, fault: Local }} Responses
+ */
+
+export class DeniedError extends Error {}
+
+/**
+ * @template {keyof Responses} Name
+ * @param {Name} name
+ * @param {unknown} [request]
+ * @returns {Promise<Responses[Name]>}
+ */
+export async function call(name, request = null) {
+  const options = { method: "POST", body: JSON.stringify(request) };
+  const response = await fetch(`api/${name}`, options).catch(() => {
+    throw new Error("kvraft ui has stopped. Start it again, and open its new address.");
+  });
+  if (!response.ok) throw new Error((await response.text()) || response.statusText);
+  const result = await response.json();
+  if (result.error) throw result.isDenied ? new DeniedError(result.error) : new Error(result.error);
+  return result;
+}
+
+/** @param {unknown} error */
+export const messageOf = (error) => (error instanceof Error ? error.message : String(error));
+
+/**
+ * Runs `task` about once a second while the page is visible. After a slow run it pauses for
+ * `backoff` times as long, which limits the load that the page puts on a cluster.
+ * @param {() => Promise<unknown>} task
+ * @param {number} backoff
+ */
+export async function poll(task, backoff) {
+  for (;;) {
+    const began = performance.now();
+    if (!document.hidden) await task().catch(reportError);
+    const took = performance.now() - began;
+    const pause = Math.max(1000 - took, Math.min(took * backoff, 10_000));
+    await new Promise((resume) => setTimeout(resume, pause));
+  }
+}

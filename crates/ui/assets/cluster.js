@@ -1,0 +1,226 @@
+// The Cluster tab: key figures, members, plots, and the busiest prefixes and clients.
+
+/** @import { Local, Member, Overview, Rate } from "./api.js" */
+import { call, messageOf } from "./api.js";
+import { button, byId, fact, hint, make, meter, render } from "./dom.js";
+import { Plot } from "./plot.js";
+import { counted, formatBytes, formatCount, formatLatency, formatRate, showKey } from "./text.js";
+
+/** Gauges that are alarms while they are above zero. Other alarms are in the status. */
+const ALARM_GAUGES = {
+  kvraft_disk_nearly_full: "disk nearly full",
+  kvraft_log_incomplete: "log incomplete",
+  kvraft_damaged_pieces: "unrepaired corruption",
+};
+
+const throughput = new Plot(byId("throughput"), {
+  title: "Throughput",
+  unit: "requests per second",
+  format: formatRate,
+  topMin: 10,
+  series: [
+    ["reads", "reads"],
+    ["writes", "writes"],
+  ],
+});
+const latency = new Plot(byId("latency"), {
+  title: "Latency",
+  unit: "99th percentile",
+  format: formatLatency,
+  topMin: 0.001,
+  series: [
+    ["readLatency", "reads"],
+    ["writeLatency", "writes"],
+    ["syncLatency", "disk sync"],
+  ],
+});
+
+/** @param {Member} member */
+const alarmsOf = ({ alarms, gauges }) => [
+  ...alarms,
+  ...Object.entries(ALARM_GAUGES).flatMap(([name, text]) => (gauges[name] ? [text] : [])),
+];
+
+/** The cluster's state: a class name, and a few words. @param {Overview} overview */
+export function health({ members, leader }) {
+  if (members.every(({ role }) => role === "unreachable")) return ["bad", "no server responds"];
+  if (members.every(({ status }) => !status)) return ["", "status not available"];
+  if (!members.some(({ name, role }) => name === leader && role === "leader"))
+    return ["bad", "no leader"];
+  const alarm = members.flatMap(alarmsOf)[0];
+  if (alarm) return ["bad", `alarm: ${alarm}`];
+  const count = members.filter(({ id, status }) => id && !status?.hasLeader).length;
+  return count ? ["warning", `${counted(count, "member")} unavailable`] : ["good", "healthy"];
+}
+
+/** @param {Overview} overview */
+export function showCluster(overview) {
+  const { members, leader, term, revision, points, top, local, metricsError } = overview;
+  const voters = members.filter(({ isVoter }) => isVoter);
+  const ready = voters.filter(({ status }) => status?.hasLeader).length;
+  const reporter =
+    members.find(({ name }) => name === leader) ?? members.find(({ status }) => status);
+  const keyCount = reporter?.gauges.etcd_debugging_mvcc_keys_total;
+  const alarmCount = members.flatMap(alarmsOf).length;
+  const isKnown = members.some(({ status }) => status);
+  /** @type {(name: string, value: string) => Element} */
+  const figure = (name, value) => fact(name, isKnown ? value : "–");
+  render(
+    byId("figures"),
+    figure("Leader", leader ?? "none"),
+    figure("Term", formatCount(term)),
+    figure("Voters", `${ready} of ${voters.length}`),
+    figure("Revision", formatCount(revision)),
+    figure("Keys", keyCount === undefined ? "–" : formatCount(keyCount)),
+    figure("Alarms", alarmCount ? String(alarmCount) : "none"),
+  );
+  render(byId("members"), ...members.map((member) => card(member, overview)));
+  render(byId("faults"), ...(local ? clusterFaults(local, leader !== null) : []));
+  const noMetrics = metricsError && `cannot read /metrics: ${metricsError}`;
+  throughput.update(points, noMetrics ?? "no data yet");
+  latency.update(points, noMetrics ?? "no requests yet");
+  const tables = top
+    ? [
+        busiest("prefixes", top.prefixes, top.error, (name) =>
+          make(
+            "a",
+            { href: `#keys?${new URLSearchParams({ prefix: name })}` },
+            showKey(atob(name) || "(top level)"),
+          ),
+        ),
+        busiest("clients", top.clients, top.error, (name) => showKey(atob(name))),
+      ]
+    : [];
+  render(byId("top"), ...tables);
+}
+
+/** @type {(member: Member, overview: Overview) => Element} */
+function card(member, { members, local, term }) {
+  const { id, name, address, status, error, lag } = member;
+  const process = local?.servers.find(({ number }) => number.toString(16) === id);
+  const cutOff = members.filter((other) =>
+    local?.blocked.some(
+      (link) => link.map((number) => number.toString(16)).join() === `${id},${other.id}`,
+    ),
+  );
+  let { role } = member;
+  if (process && process.state !== "running") role = process.state;
+  else if (status && !status.hasLeader) role = "no leader";
+  else if (status && role === "leader" && status.term < term) role = "deposed";
+  const lagText = lag ? counted(lag, "entry", "entries") : "none";
+  return make(
+    "article.member",
+    { "data-role": role, "data-cut": cutOff.length > 0, "aria-label": name },
+    make("div.bar", {}, make("h3", {}, name), make("span.role", {}, role)),
+    hint([address, id && `id ${id}`, status?.version].filter(Boolean).join(" · ")),
+    make(
+      "dl.facts",
+      {},
+      status && fact("Applied", `index ${formatCount(status.applied)}, term ${status.term}`),
+      lag !== null &&
+        fact("Lag", make(lag >= 1000 || (lag && !status) ? "span.warning" : "span", {}, lagText)),
+      status && diskUse(member, status),
+      scrub(member),
+    ),
+    make(
+      "ul.alarms",
+      {},
+      error && make("li", {}, error),
+      cutOff.length > 0 &&
+        make("li.warning", {}, `cut off from ${cutOff.map((it) => it.name).join(", ")}`),
+      ...alarmsOf(member).map((text) => make("li", {}, text)),
+    ),
+    local &&
+      process &&
+      make(
+        "div.actions",
+        {},
+        process.state === "down"
+          ? fault("Restart", `restart ${process.number}`)
+          : fault("Kill", `kill ${process.number}`),
+        process.state === "paused"
+          ? fault("Resume", `resume ${process.number}`)
+          : fault("Pause", `pause ${process.number}`, process.state === "running"),
+        local.has_proxies &&
+          fault("Partition", `isolate ${process.number}`, cutOff.length < members.length - 1),
+      ),
+  );
+}
+
+/** @type {(member: Member, status: import("./api.js").Status) => Element} */
+function diskUse({ gauges }, { sizeBytes, usedBytes, quotaBytes }) {
+  const free = gauges.kvraft_disk_free_bytes;
+  const limit = Math.min(quotaBytes || Infinity, sizeBytes + (free ?? Infinity));
+  const title = `${formatBytes(usedBytes)} in use`;
+  if (limit === Infinity) return fact("Disk", make("span", { title }, formatBytes(sizeBytes)));
+  const text = `${formatBytes(sizeBytes)} of ${formatBytes(limit)} ${limit === quotaBytes ? "quota" : "available"}`;
+  return fact("Disk", make("span", { title }, text), meter(sizeBytes / limit));
+}
+
+/** @param {Member} member */
+function scrub({ gauges }) {
+  const { kvraft_scrub_passes_total: passes, kvraft_scrubbed_bytes_total: bytes = 0 } = gauges;
+  const { kvraft_damage_found_total: found, kvraft_damage_repaired_total: repaired = 0 } = gauges;
+  if (passes === undefined) return null;
+  const progress = passes ? counted(passes, "pass", "passes") : `${formatBytes(bytes)} checked`;
+  if (!found) return fact("Scrub", passes || bytes ? `${progress}, no damage` : "not run yet");
+  return fact(
+    "Scrub",
+    `${progress}, `,
+    make("span.warning", {}, `${found} damaged, ${repaired} repaired`),
+  );
+}
+
+/** @type {(local: Local, hasLeader: boolean) => Element[]} */
+const clusterFaults = ({ has_proxies, servers, blocked }, hasLeader) => [
+  fault("Kill the leader", "kill leader", hasLeader),
+  fault(
+    "Restart all",
+    "restart all",
+    servers.some(({ state }) => state === "down"),
+  ),
+  has_proxies
+    ? fault("Heal partitions", "heal", blocked.length > 0)
+    : hint("Partitions need kvraft cluster --proxy"),
+];
+
+/** A button that injects a fault into the local cluster. @type {(label: string, words: string, isEnabled?: boolean) => Element} */
+function fault(label, words, isEnabled = true) {
+  const inject = async () => {
+    const result = byId("fault-result");
+    result.textContent = `${words}…`;
+    result.textContent = await call("fault", words).then(({ message }) => message, messageOf);
+  };
+  return button(label, inject, { disabled: !isEnabled });
+}
+
+/** @type {(what: string, rates: Rate[], error: string | null, show: (name: string) => Element) => Element} */
+function busiest(what, rates, error, show) {
+  const rows = rates.map(({ name, reads, writes, bytes }) =>
+    make(
+      "tr",
+      {},
+      make(
+        "th",
+        { scope: "row" },
+        show(name),
+        meter((reads + writes) / (rates[0].reads + rates[0].writes)),
+      ),
+      ...[formatCount(reads), formatCount(writes), formatBytes(bytes)].map((text) =>
+        make("td", {}, text),
+      ),
+    ),
+  );
+  const head = make(
+    "tr",
+    {},
+    make("th", { scope: "col" }, make("h2", {}, `Busiest ${what}`)),
+    ...["reads/s", "writes/s", "bytes/s"].map((text) => make("th.hint", { scope: "col" }, text)),
+  );
+  return make(
+    "section.panel",
+    { id: `busiest-${what}` },
+    make("table", {}, make("thead", {}, head), make("tbody", {}, ...rows)),
+    rows.length === 0 && hint(error ?? "No load in the last few seconds."),
+  );
+}

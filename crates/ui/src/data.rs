@@ -1,0 +1,64 @@
+//! Keys and values in the API, and reading them with or without a quorum.
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use bytes::Bytes;
+use kvraft_client::{
+    Client, Error,
+    proto::etcdserverpb::{RangeRequest, RangeResponse},
+};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+
+/// Arbitrary bytes, which are base64 in JSON.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Base64(pub(crate) Bytes);
+
+impl Serialize for Base64 {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&STANDARD.encode(&self.0))
+    }
+}
+
+impl<'de> Deserialize<'de> for Base64 {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let bytes = STANDARD.decode(String::deserialize(deserializer)?);
+        bytes.map(|bytes| Self(bytes.into())).map_err(de::Error::custom)
+    }
+}
+
+/// A series of reads that all see the revision of the first.
+pub(crate) struct Reader<'a> {
+    client: &'a Client,
+    /// 0 before the first read.
+    pub(crate) revision: i64,
+    /// Whether no quorum has confirmed that `revision` is the latest.
+    pub(crate) is_stale: bool,
+}
+
+impl<'a> Reader<'a> {
+    pub(crate) fn new(client: &'a Client) -> Self {
+        Self { client, revision: 0, is_stale: false }
+    }
+
+    /// Reads at the pinned revision, or at the request's if it has one. The first read is
+    /// linearizable, and falls back to a server's local state if the cluster is unavailable.
+    pub(crate) async fn range(
+        &mut self,
+        mut request: RangeRequest,
+    ) -> Result<RangeResponse, Error> {
+        if self.revision > 0 {
+            if request.revision == 0 {
+                request.revision = self.revision;
+            }
+            return self.client.range(RangeRequest { serializable: true, ..request }).await;
+        }
+        let response = match self.client.range(request.clone()).await {
+            Err(Error::Unavailable { .. }) => {
+                self.is_stale = true;
+                self.client.range(RangeRequest { serializable: true, ..request }).await?
+            }
+            result => result?,
+        };
+        self.revision = response.header.as_ref().map_or(0, |header| header.revision);
+        Ok(response)
+    }
+}

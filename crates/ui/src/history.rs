@@ -1,0 +1,174 @@
+//! One key: its value, lease, earlier versions and writers.
+//!
+//! Each earlier version is read at the revision before its successor. That costs one request per
+//! version, while a watch from the past would make the server scan all changes since then.
+
+use std::{cmp::Reverse, time::Duration};
+
+use anyhow::Result;
+use futures::future::join_all;
+use kvraft_client::{
+    Client, Code, Error,
+    proto::{etcdserverpb::RangeRequest, kvraft::v1::ChangesRequest, mvccpb::KeyValue},
+};
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+
+use crate::data::{Base64, Reader};
+
+const VERSION_COUNT_MAX: usize = 10;
+
+/// Longer values are truncated.
+const VALUE_SIZE_BYTES_MAX: usize = 2 << 20;
+
+/// A response ends once its values reach this size.
+const VALUES_SIZE_BYTES_MAX: usize = 4 << 20;
+
+/// The number of recorded changes that each server is asked for.
+const WRITER_COUNT_MAX: u32 = 200;
+
+/// The timeout for the lease and the writers, which must not delay the value.
+const EXTRAS_TIME_MAX: Duration = Duration::from_secs(1);
+
+#[derive(Deserialize)]
+pub(crate) struct KeyRequest {
+    key: Base64,
+    /// Starts the history before this revision, instead of at the latest.
+    before: Option<i64>,
+    /// Omits the versions up to this revision, which the page already has.
+    #[serde(default)]
+    known: i64,
+}
+
+#[derive(Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct KeyHistory {
+    /// The key's modification revision, or 0 if it does not exist.
+    revision: i64,
+    /// Newest first.
+    versions: Vec<Version>,
+    /// Whether the version before the last one in `versions` has been compacted.
+    is_compacted: bool,
+    lease: Option<Lease>,
+    is_stale: bool,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Version {
+    revision: i64,
+    create_revision: i64,
+    version: i64,
+    value: Base64,
+    size_bytes: usize,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Lease {
+    /// In hexadecimal, as commands take it.
+    id: String,
+    /// The remaining and the granted TTL in seconds, if a leader reported them.
+    ttl: Option<(i64, i64)>,
+}
+
+pub(crate) async fn read(client: &Client, request: KeyRequest) -> Result<KeyHistory> {
+    let range =
+        |revision| RangeRequest { key: request.key.0.clone(), revision, ..Default::default() };
+    let mut reader = Reader::new(client);
+    let mut history = KeyHistory::default();
+    if let Some(latest) =
+        reader.range(RangeRequest { keys_only: true, ..range(0) }).await?.kvs.pop()
+    {
+        history.revision = latest.mod_revision;
+    }
+    history.is_stale = reader.is_stale;
+    let mut revision = request.before.map_or(reader.revision, |before| before.saturating_sub(1));
+    let mut size_bytes = 0;
+    while revision > 0
+        && history.versions.len() < VERSION_COUNT_MAX
+        && size_bytes < VALUES_SIZE_BYTES_MAX
+    {
+        let record = match reader.range(range(revision)).await {
+            Err(Error::Refused { code: Code::OutOfRange, message })
+                if message.contains("compacted") =>
+            {
+                history.is_compacted = true;
+                break;
+            }
+            result => result?.kvs.pop(),
+        };
+        let Some(record) = record else { break };
+        if record.mod_revision == history.revision && record.lease != 0 {
+            history.lease = Some(lease(client, record.lease).await);
+        }
+        if record.mod_revision <= request.known {
+            break;
+        }
+        revision = if record.version > 1 { record.mod_revision - 1 } else { 0 };
+        size_bytes += record.value.len();
+        history.versions.push(version(&record));
+    }
+    Ok(history)
+}
+
+fn version(record: &KeyValue) -> Version {
+    let size_bytes = record.value.len();
+    Version {
+        revision: record.mod_revision,
+        create_revision: record.create_revision,
+        version: record.version,
+        value: Base64(record.value.slice(..size_bytes.min(VALUE_SIZE_BYTES_MAX))),
+        size_bytes,
+    }
+}
+
+async fn lease(client: &Client, id: i64) -> Lease {
+    let response = timeout(EXTRAS_TIME_MAX, client.lease_time_to_live(id, false)).await;
+    let ttl = response.ok().and_then(Result::ok).map(|lease| (lease.ttl, lease.granted_ttl));
+    Lease { id: format!("{id:016x}"), ttl }
+}
+
+#[derive(Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Writers {
+    /// Newest first.
+    changes: Vec<Change>,
+    /// Whether a server records writers. etcd does not.
+    is_supported: bool,
+    is_denied: bool,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Change {
+    revision: i64,
+    is_delete: bool,
+    time_ms: u64,
+    client: String,
+    user: String,
+}
+
+/// Queries every server, because each records only the changes of its own clients.
+pub(crate) async fn writers(client: &Client, request: KeyRequest) -> Result<Writers> {
+    let wanted =
+        ChangesRequest { key: request.key.0, limit: WRITER_COUNT_MAX, ..Default::default() };
+    let ask = |(endpoint, _)| timeout(EXTRAS_TIME_MAX, client.changes(endpoint, wanted.clone()));
+    let requests: Vec<_> = client.endpoints().map(ask).collect();
+    let mut writers = Writers::default();
+    for response in join_all(requests).await.into_iter().flatten() {
+        writers.is_denied |=
+            matches!(response, Err(Error::Refused { code: Code::PermissionDenied, .. }));
+        let Ok(response) = response else { continue };
+        writers.is_supported = true;
+        writers.changes.extend(response.changes.into_iter().map(|change| Change {
+            revision: change.revision,
+            is_delete: change.is_delete,
+            time_ms: change.time_ms,
+            client: change.client,
+            user: change.user,
+        }));
+    }
+    writers.changes.sort_by_key(|change| Reverse(change.revision));
+    Ok(writers)
+}

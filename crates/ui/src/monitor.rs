@@ -1,0 +1,178 @@
+//! Samples all members, discovers new ones, and keeps the recent points of the plots.
+//!
+//! Invariant: keys are read and written only through the configured endpoints, and through members
+//! that have reported the same cluster id. An advertised address may lead to another cluster, for
+//! example from the other end of a tunnel.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+};
+
+use anyhow::{Context as _, Result};
+use futures::future::join_all;
+use kvraft_chaos::control::{self, ClusterStatus};
+use kvraft_client::{Client, diagnosis::without_scheme, proto::etcdserverpb::Member};
+use parking_lot::Mutex;
+
+use crate::{
+    Options, local,
+    metrics::Load,
+    overview::{Overview, Point},
+    probe::{Failure, Probe, Server},
+};
+
+/// Requests within this time share one sample, however many pages are open.
+const SAMPLE_INTERVAL_MIN: Duration = Duration::from_millis(500);
+
+/// The points of the plots cover this time.
+const PLOT_TIME_MAX: Duration = Duration::from_secs(300);
+
+pub(crate) struct Monitor {
+    options: Options,
+    /// The client for keys, which is replaced when the members' addresses change.
+    client: Mutex<Client>,
+    state: tokio::sync::Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// The configured endpoints, followed by the discovered ones.
+    servers: Vec<Server>,
+    cluster_id: Option<u64>,
+    /// The member id that each address has last reported.
+    ids: BTreeMap<String, u64>,
+    /// The last member list that a server returned.
+    members: Vec<Member>,
+    /// Each member's counters in the last sample.
+    loads: BTreeMap<u64, Load>,
+    points: VecDeque<Point>,
+    last: Option<(Instant, Overview)>,
+}
+
+impl Monitor {
+    pub(crate) fn new(options: &Options) -> Result<Self> {
+        let client = options.client.clone().endpoints(&options.endpoints).build()?;
+        let servers = options.endpoints.iter().map(|address| Server::new(address, options));
+        let state = State { servers: servers.collect::<Result<_>>()?, ..State::default() };
+        Ok(Self { options: options.clone(), client: client.into(), state: state.into() })
+    }
+
+    pub(crate) fn client(&self) -> Client {
+        self.client.lock().clone()
+    }
+
+    pub(crate) async fn overview(&self) -> Overview {
+        let mut state = self.state.lock().await;
+        if let Some((at, overview)) = &state.last
+            && at.elapsed() < SAMPLE_INTERVAL_MIN
+        {
+            return overview.clone();
+        }
+        let began = Instant::now();
+        let mut probes = join_all(state.servers.iter().map(Server::probe)).await;
+        state.learn(&mut probes);
+        let added = state.discover(&self.options);
+        probes.retain(|probe| state.servers.iter().any(|server| server.address == probe.address));
+        probes.extend(join_all(added.iter().map(Server::probe)).await);
+        state.learn(&mut probes);
+        self.update_client(&state);
+
+        let mut overview = Overview::new(&state.members, &state.ids, &probes);
+        overview.local = local::find(&state.ids).await.map(|(_, status)| status);
+        state.add_point(began, &probes, &overview);
+        overview.points = state.points.iter().cloned().collect();
+        state.last = Some((began, overview.clone()));
+        overview
+    }
+
+    /// Injects a fault, such as `kill 2`, into the local cluster.
+    pub(crate) async fn inject(&self, fault: &str) -> Result<ClusterStatus> {
+        let ids = self.state.lock().await.ids.clone();
+        let found = local::find(&ids).await;
+        let (port, _) = found.context("no `kvraft cluster` on this machine runs these servers")?;
+        control::inject(port, fault).await
+    }
+
+    fn update_client(&self, state: &State) {
+        let is_trusted = |address: &&String| {
+            self.options.endpoints.contains(address) || state.ids.contains_key(*address)
+        };
+        let trusted = || state.servers.iter().map(|server| &server.address).filter(is_trusted);
+        let mut client = self.client.lock();
+        if !client.endpoints().map(|(_, name)| name).eq(trusted())
+            && let Ok(new) = self.options.client.clone().endpoints(trusted()).build()
+        {
+            *client = new;
+        }
+    }
+}
+
+impl State {
+    /// Records the ids and the member list in the responses, and rejects those of other clusters.
+    fn learn(&mut self, probes: &mut [Probe]) {
+        // The first endpoint defines the cluster, which may have been recreated at that address.
+        let first = probes.first().and_then(Probe::ids).map(|(cluster, _)| cluster);
+        let any = probes.iter().find_map(Probe::ids).map(|(cluster, _)| cluster);
+        self.cluster_id = first.or(self.cluster_id).or(any);
+        for probe in &mut *probes {
+            let Some((cluster, member)) = probe.ids() else { continue };
+            if Some(cluster) == self.cluster_id {
+                self.ids.insert(probe.address.clone(), member);
+                continue;
+            }
+            self.ids.remove(&probe.address);
+            let cause = "the server at this address belongs to another cluster".to_owned();
+            probe.status = Err(Failure { cause, is_rejected: false });
+            (probe.members, probe.top, probe.metrics) = (None, None, Err(String::new()));
+        }
+        let lists = probes.iter().filter_map(|probe| {
+            Some((probe.status.as_ref().ok()?.raft_applied_index, probe.members.as_ref()?))
+        });
+        if let Some((_, members)) = lists.max_by_key(|(applied, _)| *applied) {
+            self.members.clone_from(members);
+        }
+    }
+
+    /// Drops the discovered addresses that no member advertises any more. Adds and returns the
+    /// addresses of members that no endpoint leads to.
+    fn discover(&mut self, options: &Options) -> Vec<Server> {
+        let Self { servers, ids, members, .. } = self;
+        servers.retain(|Server { address, .. }| {
+            let is_advertised = |member: &Member| member.client_ur_ls.contains(address);
+            options.endpoints.contains(address) || members.iter().any(is_advertised)
+        });
+        ids.retain(|address, _| servers.iter().any(|server| server.address == *address));
+        let is_covered = |member: &Member| {
+            let is_known = |url: &String| {
+                servers.iter().any(|server| without_scheme(&server.address) == without_scheme(url))
+            };
+            ids.values().any(|id| *id == member.id) || member.client_ur_ls.iter().any(is_known)
+        };
+        let missing = members.iter().filter(|member| !is_covered(member));
+        let added: Vec<Server> = missing
+            .filter_map(|member| Server::new(member.client_ur_ls.first()?, options).ok())
+            .collect();
+        servers.extend(added.iter().cloned());
+        added
+    }
+
+    /// Adds the load since the previous sample to the plots.
+    fn add_point(&mut self, now: Instant, probes: &[Probe], overview: &Overview) {
+        let load_of =
+            |probe: &Probe| Some((probe.ids()?.1, probe.metrics.as_ref().ok()?.load.clone()));
+        let before =
+            std::mem::replace(&mut self.loads, probes.iter().filter_map(load_of).collect());
+        let mut increase = None;
+        for (id, load) in &self.loads {
+            if let Some(before) = before.get(id) {
+                increase.get_or_insert_with(Load::default).add_increase(before, load);
+            }
+        }
+        let time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
+        let shown = time - PLOT_TIME_MAX.as_secs_f64()..time;
+        self.points.retain(|point| shown.contains(&point.time));
+        let interval = self.last.as_ref().map(|(at, _)| now - *at);
+        self.points.push_back(Point::new(time, increase.as_ref().zip(interval), overview));
+    }
+}

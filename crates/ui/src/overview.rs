@@ -1,0 +1,315 @@
+//! Combines the responses of all servers into the data of the page's Cluster tab.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::Bytes;
+use kvraft_chaos::control::ClusterStatus;
+use kvraft_client::{
+    diagnosis::without_scheme,
+    proto::{
+        etcdserverpb::{Member, StatusResponse},
+        kvraft::v1::{Busy, TopResponse},
+    },
+};
+use serde::Serialize;
+
+use crate::{
+    data::Base64,
+    metrics::{Load, Metrics},
+    probe::Probe,
+};
+
+const TOP_ROW_COUNT: usize = 8;
+
+#[derive(Clone, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Overview {
+    members: Vec<MemberRow>,
+    /// The name of the member that leads the highest term in which a leader is known.
+    leader: Option<String>,
+    term: u64,
+    revision: i64,
+    /// `None` for etcd.
+    top: Option<Top>,
+    /// The reason why no server's metrics could be read.
+    metrics_error: Option<String>,
+    pub(crate) points: Vec<Point>,
+    pub(crate) local: Option<ClusterStatus>,
+}
+
+#[derive(Clone, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct MemberRow {
+    /// In hexadecimal. Empty for an endpoint that matches no member.
+    id: String,
+    name: String,
+    address: String,
+    /// `leader`, `follower`, `learner`, `unreachable`, or `responding` if the status was refused.
+    role: &'static str,
+    is_voter: bool,
+    error: Option<String>,
+    status: Option<MemberStatus>,
+    /// The number of entries by which the member is behind the leader.
+    lag: Option<f64>,
+    alarms: Vec<String>,
+    gauges: BTreeMap<String, f64>,
+}
+
+#[derive(Clone, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct MemberStatus {
+    version: String,
+    term: u64,
+    applied: u64,
+    has_leader: bool,
+    size_bytes: i64,
+    used_bytes: i64,
+    /// 0 if there is none.
+    quota_bytes: i64,
+}
+
+#[derive(Clone, Default, Serialize)]
+struct Top {
+    prefixes: Vec<Rate>,
+    clients: Vec<Rate>,
+    error: Option<String>,
+}
+
+/// The requests per second of a prefix or a client.
+#[derive(Clone, Default, Serialize)]
+struct Rate {
+    name: Base64,
+    reads: f64,
+    writes: f64,
+    bytes: f64,
+}
+
+/// One point of the plots. Rates are per second, and latencies in seconds.
+#[derive(Clone, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Point {
+    /// Seconds since the Unix epoch.
+    pub(crate) time: f64,
+    term: u64,
+    leader: Option<String>,
+    reads: Option<f64>,
+    writes: Option<f64>,
+    read_latency: Option<f64>,
+    write_latency: Option<f64>,
+    sync_latency: Option<f64>,
+}
+
+impl Point {
+    pub(crate) fn new(time: f64, load: Option<(&Load, Duration)>, overview: &Overview) -> Self {
+        Self {
+            time,
+            term: overview.term,
+            leader: overview.leader.clone(),
+            reads: load.map(|(load, interval)| load.reads / interval.as_secs_f64()),
+            writes: load.map(|(load, interval)| load.writes / interval.as_secs_f64()),
+            read_latency: load.and_then(|(load, _)| load.read_latency.p99()),
+            write_latency: load.and_then(|(load, _)| load.write_latency.p99()),
+            sync_latency: load.and_then(|(load, _)| load.sync_latency.p99()),
+        }
+    }
+}
+
+impl Overview {
+    /// `ids` holds the member id that each address has last reported.
+    pub(crate) fn new(members: &[Member], ids: &BTreeMap<String, u64>, probes: &[Probe]) -> Self {
+        let leads_to = |probe: &Probe, member: &Member| match ids.get(&probe.address) {
+            Some(id) => *id == member.id,
+            None => {
+                let address = without_scheme(&probe.address);
+                member.client_ur_ls.iter().any(|url| without_scheme(url) == address)
+            }
+        };
+        let statuses = || probes.iter().filter_map(|probe| probe.status.as_ref().ok());
+        // A deposed leader may still report itself as leader, in a lower term.
+        let newest = statuses().filter(|it| it.leader != 0).max_by_key(|it| it.raft_term);
+        let leader_id = newest.map(|status| status.leader);
+        let leader = probes.iter().find(|it| it.ids().is_some_and(|(_, id)| Some(id) == leader_id));
+
+        let (mut rows, mut distinct) = (Vec::new(), Vec::new());
+        for member in members {
+            let own = probes.iter().filter(|probe| leads_to(probe, member));
+            let probe = own.min_by_key(|probe| probe.status.is_err());
+            distinct.extend(probe);
+            let mut row = MemberRow::new(Some(member), probe, leader);
+            row.alarms = alarms(member.id, probe, statuses());
+            rows.push(row);
+        }
+        rows.sort_by(|left, right| left.name.cmp(&right.name));
+        let strays = probes.iter().filter(|it| !members.iter().any(|member| leads_to(it, member)));
+        rows.extend(strays.map(|probe| MemberRow::new(None, Some(probe), leader)));
+
+        let leader = leader_id.map(|id| {
+            let row = rows.iter().find(|row| row.id == format!("{id:x}"));
+            row.map_or_else(|| format!("{id:x}"), |row| row.name.clone())
+        });
+        let mut metrics = probes.iter().filter(|it| it.status.is_ok()).map(|it| &it.metrics);
+        let has_metrics = metrics.clone().any(Result::is_ok);
+        Self {
+            members: rows,
+            leader,
+            term: newest
+                .or_else(|| statuses().max_by_key(|it| it.raft_term))
+                .map_or(0, |it| it.raft_term),
+            revision: statuses()
+                .filter_map(|it| Some(it.header.as_ref()?.revision))
+                .max()
+                .unwrap_or(0),
+            top: Top::new(&distinct),
+            metrics_error: metrics
+                .find_map(|it| it.as_ref().err().cloned())
+                .filter(|_| !has_metrics),
+            ..Self::default()
+        }
+    }
+}
+
+impl MemberRow {
+    fn new(member: Option<&Member>, probe: Option<&Probe>, leader: Option<&Probe>) -> Self {
+        let address = probe.map_or("", |probe| without_scheme(&probe.address)).to_owned();
+        let id = member.map(|member| member.id).or_else(|| Some(probe?.ids()?.1));
+        let hex = id.map(|id| format!("{id:x}")).unwrap_or_default();
+        let names = [member.map_or("", |member| &member.name), &address, &hex];
+        let name = names.into_iter().find(|name| !name.is_empty()).unwrap_or_default().to_owned();
+        let is_voter = member.is_some_and(|member| !member.is_learner);
+        let mut row =
+            Self { id: hex, name, address, is_voter, role: "unreachable", ..Self::default() };
+        let behind = |metrics: &Metrics| metrics.behind.get(&id?).copied();
+        row.lag = leader.and_then(|leader| behind(leader.metrics.as_ref().ok()?));
+        let status = match probe.map(|probe| &probe.status) {
+            Some(Ok(status)) => status,
+            Some(Err(failure)) => {
+                let role = if failure.is_rejected { "responding" } else { row.role };
+                return Self { role, error: Some(failure.cause.clone()), ..row };
+            }
+            None => return Self { error: Some("has not published an address".to_owned()), ..row },
+        };
+        row.role = match status.is_learner {
+            true => "learner",
+            false if id == Some(status.leader) => "leader",
+            false => "follower",
+        };
+        // etcd's leader reports no lag, so compare commit indexes, which were read moments apart.
+        let committed = leader.and_then(|leader| Some(leader.status.as_ref().ok()?.raft_index));
+        row.lag = row.lag.or_else(|| Some(committed?.saturating_sub(status.raft_index) as f64));
+        let metrics = probe.and_then(|probe| probe.metrics.as_ref().ok());
+        row.gauges = metrics.map(|metrics| metrics.gauges.clone()).unwrap_or_default();
+        row.status = Some(MemberStatus {
+            version: match &*status.kvraft_version {
+                "" => format!("etcd {}", status.version),
+                version => format!("kvraft {version}"),
+            },
+            term: status.raft_term,
+            applied: status.raft_applied_index,
+            has_leader: status.leader != 0,
+            size_bytes: status.db_size,
+            used_bytes: status.db_size_in_use,
+            quota_bytes: status.db_size_quota,
+        });
+        row
+    }
+}
+
+/// Returns a member's alarms, which every server reports as `memberID:7 alarm:NOSPACE`, and the
+/// other errors in its own status.
+fn alarms<'a>(
+    id: u64,
+    own: Option<&'a Probe>,
+    statuses: impl Iterator<Item = &'a StatusResponse>,
+) -> Vec<String> {
+    let prefix = format!("memberID:{id} ");
+    let raised = statuses.flat_map(|status| &status.errors);
+    let raised =
+        raised.filter_map(|text| text.strip_prefix(&prefix)?.trim().strip_prefix("alarm:"));
+    let others = own.and_then(|probe| probe.status.as_ref().ok()).into_iter();
+    let others = others.flat_map(|status| &status.errors).map(String::as_str);
+    let others =
+        others.filter(|text| !text.starts_with("memberID:") && !text.ends_with("no leader"));
+    let mut all: Vec<String> =
+        raised.chain(others).map(|text| text.trim_start_matches("kvraft: ").to_owned()).collect();
+    all.sort();
+    all.dedup();
+    all
+}
+
+impl Top {
+    fn new(probes: &[&Probe]) -> Option<Self> {
+        let results: Vec<_> = probes.iter().filter_map(|probe| probe.top.as_ref()).collect();
+        let responses: Vec<&TopResponse> = results.iter().copied().flatten().collect();
+        let error = results.first()?.as_ref().err().filter(|_| responses.is_empty());
+        Some(Self {
+            prefixes: busiest(&responses, |response| &response.folders),
+            clients: busiest(&responses, |response| &response.clients),
+            error: error.map(|failure| failure.cause.clone()),
+        })
+    }
+}
+
+/// Sums the rates of all servers, busiest first.
+fn busiest(responses: &[&TopResponse], rows: impl Fn(&TopResponse) -> &Vec<Busy>) -> Vec<Rate> {
+    let mut sums = BTreeMap::<&Bytes, Rate>::new();
+    for response in responses {
+        let seconds = Duration::from_millis(response.period_ms.max(1)).as_secs_f64();
+        for row in rows(response) {
+            let sum = sums.entry(&row.name).or_default();
+            sum.name = Base64(row.name.clone());
+            sum.reads += row.reads as f64 / seconds;
+            sum.writes += row.writes as f64 / seconds;
+            sum.bytes += row.size_bytes as f64 / seconds;
+        }
+    }
+    let mut rates: Vec<Rate> = sums.into_values().collect();
+    rates
+        .sort_by(|left, right| (right.reads + right.writes).total_cmp(&(left.reads + left.writes)));
+    rates.truncate(TOP_ROW_COUNT);
+    rates
+}
+
+#[cfg(test)]
+mod tests {
+    use kvraft_client::proto::etcdserverpb::ResponseHeader;
+
+    use super::*;
+    use crate::probe::Failure;
+
+    fn probe(member_id: u64, leader: u64, raft_term: u64, raft_index: u64) -> Probe {
+        let header = Some(ResponseHeader { member_id, ..ResponseHeader::default() });
+        let errors = vec!["memberID:4 alarm:NOSPACE ".to_owned()];
+        let status = Ok(StatusResponse {
+            header,
+            leader,
+            raft_term,
+            raft_index,
+            errors,
+            ..Default::default()
+        });
+        let address = format!("host:{member_id}");
+        Probe { address, status, members: None, metrics: Ok(Metrics::default()), top: None }
+    }
+
+    #[test]
+    fn newest_term_names_the_leader_and_alarms_reach_their_member() {
+        let member = |id: u64| {
+            let client_ur_ls = vec![format!("http://host:{id}")];
+            Member { id, name: format!("s{id}"), client_ur_ls, ..Member::default() }
+        };
+        let status = Err(Failure { cause: "refused".to_owned(), is_rejected: false });
+        let down = Probe { status, ..probe(4, 0, 0, 0) };
+        let probes = [probe(1, 1, 5, 70), probe(2, 2, 6, 100), probe(3, 2, 6, 101), down];
+        let overview = Overview::new(&[1, 2, 3, 4].map(member), &BTreeMap::new(), &probes);
+        assert_eq!((overview.leader.as_deref(), overview.term), (Some("s2"), 6));
+        let rows = overview.members.iter().map(|row| (row.role, row.lag, row.alarms.join(",")));
+        let expected = [
+            ("leader", Some(30.0), ""),
+            ("leader", Some(0.0), ""),
+            ("follower", Some(0.0), ""),
+            ("unreachable", None, "NOSPACE"),
+        ];
+        assert!(rows.eq(expected.map(|(role, lag, alarms)| (role, lag, alarms.to_owned()))));
+        assert!(overview.top.is_none());
+    }
+}

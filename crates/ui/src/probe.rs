@@ -1,0 +1,155 @@
+//! Requests one server's status, metrics and busiest keys.
+
+use std::{sync::Arc, time::Duration};
+
+use anyhow::{Context as _, Result, ensure};
+use axum::{
+    body::{Body, to_bytes},
+    http::{Request, header},
+};
+use hyper_util::rt::TokioIo;
+use kvraft_client::{
+    Client, Code, EndpointId, Error,
+    diagnosis::{USER_NAME_EMPTY, connection_hint, without_scheme},
+    proto::{
+        etcdserverpb::{Member, StatusResponse},
+        kvraft::v1::TopResponse,
+    },
+};
+use kvraft_tls::{Connector, Stream};
+use tokio::{
+    net::{TcpStream, UnixStream},
+    time::timeout,
+};
+
+use crate::{Options, metrics::Metrics};
+
+/// The timeout of each request. One stalled server delays the whole overview by this much.
+const REQUEST_TIME_MAX: Duration = Duration::from_millis(1_500);
+
+const METRICS_SIZE_BYTES_MAX: usize = 8 << 20;
+
+/// More than the page shows, because the busiest in total need not be the busiest on any server.
+const TOP_ROW_COUNT: u32 = 32;
+
+/// The connections to one address.
+#[derive(Clone)]
+pub(crate) struct Server {
+    pub(crate) address: String,
+    client: Client,
+    tls: Option<Arc<Connector>>,
+}
+
+/// The responses of one server.
+#[derive(Debug)]
+pub(crate) struct Probe {
+    pub(crate) address: String,
+    pub(crate) status: Result<StatusResponse, Failure>,
+    pub(crate) members: Option<Vec<Member>>,
+    pub(crate) metrics: Result<Metrics, String>,
+    pub(crate) top: Option<Result<TopResponse, Failure>>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Failure {
+    pub(crate) cause: String,
+    /// Whether the server responded, but rejected the request.
+    pub(crate) is_rejected: bool,
+}
+
+impl Server {
+    pub(crate) fn new(address: &str, options: &Options) -> Result<Self> {
+        let client = options.client.clone().endpoints([address]).build()?;
+        let is_secure = match address.split_once("://") {
+            Some((scheme, _)) => matches!(scheme, "https" | "unixs"),
+            None => options.tls.is_some(),
+        };
+        let connector = || Connector::new(&options.tls.clone().unwrap_or_default(), &["http/1.1"]);
+        let tls = is_secure.then(connector).transpose()?.map(Arc::new);
+        Ok(Self { address: address.to_owned(), client, tls })
+    }
+
+    pub(crate) async fn probe(&self) -> Probe {
+        let (client, only) = (&self.client, EndpointId(0));
+        let address = self.address.clone();
+        let status = limited(client.status(only)).await;
+        let Ok(StatusResponse { kvraft_version, .. }) = &status else {
+            return Probe {
+                address,
+                status,
+                members: None,
+                metrics: Err(String::new()),
+                top: None,
+            };
+        };
+        let top = async {
+            if kvraft_version.is_empty() {
+                return None;
+            }
+            Some(limited(client.top(only, TOP_ROW_COUNT)).await)
+        };
+        let metrics = timeout(REQUEST_TIME_MAX, self.metrics());
+        let (members, metrics, top) =
+            tokio::join!(limited(client.member_list_of(only)), metrics, top);
+        let metrics = metrics.context("timed out").flatten().map_err(|error| format!("{error:#}"));
+        Probe { address, status, members: members.ok().map(|list| list.members), metrics, top }
+    }
+
+    /// Uses HTTP/1, because etcd treats every plain-text HTTP/2 connection as gRPC.
+    async fn metrics(&self) -> Result<Metrics> {
+        let socket =
+            self.address.split_once("://").filter(|(scheme, _)| scheme.starts_with("unix"));
+        let (mut stream, name) = match socket {
+            Some((_, path)) => {
+                let name = path.rsplit('/').next().unwrap_or(path);
+                (Stream::open(UnixStream::connect(path).await?), name)
+            }
+            None => {
+                let name = without_scheme(&self.address);
+                (Stream::open(TcpStream::connect(name).await?), name)
+            }
+        };
+        if let Some(tls) = &self.tls {
+            stream = tls.connect(name, stream).await?;
+        }
+        let (mut sender, connection) =
+            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+        let request = Request::get("/metrics").header(header::HOST, name).body(Body::empty())?;
+        // The connection ends once `sender` is dropped. Its errors also fail the request.
+        let fetch = async move {
+            let response = sender.send_request(request).await?;
+            ensure!(response.status().is_success(), "{}", response.status());
+            Ok(to_bytes(Body::new(response.into_body()), METRICS_SIZE_BYTES_MAX).await?)
+        };
+        let (text, _closed) = tokio::join!(fetch, connection);
+        Ok(Metrics::parse(&String::from_utf8_lossy(&text?)))
+    }
+}
+
+impl Probe {
+    /// The cluster id and the member id that the server reported.
+    pub(crate) fn ids(&self) -> Option<(u64, u64)> {
+        let header = self.status.as_ref().ok()?.header.as_ref()?;
+        Some((header.cluster_id, header.member_id))
+    }
+}
+
+async fn limited<T>(request: impl Future<Output = Result<T, Error>>) -> Result<T, Failure> {
+    let (cause, is_rejected) = match timeout(REQUEST_TIME_MAX, request).await {
+        Ok(Ok(response)) => return Ok(response),
+        Ok(Err(Error::Refused { message, .. })) if message == USER_NAME_EMPTY => {
+            ("authentication is enabled: log in with --user NAME".to_owned(), true)
+        }
+        Ok(Err(Error::Refused { code: Code::PermissionDenied, .. })) => {
+            ("permission denied: this needs the role root".to_owned(), true)
+        }
+        Ok(Err(Error::Unavailable { cause, .. })) => {
+            let short = cause.split(" (os error").next().unwrap_or_default();
+            let hint = connection_hint(&cause).map(|hint| format!(". {hint}"));
+            (format!("{short}{}", hint.unwrap_or_default()), false)
+        }
+        Ok(Err(error)) => (error.to_string(), true),
+        Err(_elapsed) => ("no response".to_owned(), false),
+    };
+    Err(Failure { cause, is_rejected })
+}

@@ -1,0 +1,120 @@
+//! Routes the page's requests: embedded assets by GET, and the JSON API by POST.
+
+use std::sync::Arc;
+
+use anyhow::{Result, bail};
+use axum::{
+    body::to_bytes,
+    extract::{Request, State},
+    http::{HeaderValue, Method, StatusCode, header},
+    response::{IntoResponse as _, Response},
+};
+use kvraft_client::{Code, Error, diagnosis::USER_NAME_EMPTY};
+use serde_json::{Value, from_slice, json, to_value};
+
+use crate::{Options, edit, guard::Guard, history, monitor::Monitor, tree};
+
+/// Fits a key and a value of 32 MiB, the largest configurable request, in base64.
+const BODY_SIZE_BYTES_MAX: usize = 48 << 20;
+
+const SCRIPT: &str = "text/javascript; charset=utf-8";
+
+/// The path, content type and content of each asset.
+const ASSETS: [(&str, &str, &str); 11] = [
+    ("", "text/html; charset=utf-8", include_str!("../assets/index.html")),
+    ("style.css", "text/css; charset=utf-8", include_str!("../assets/style.css")),
+    ("icon.svg", "image/svg+xml", include_str!("../assets/icon.svg")),
+    ("main.js", SCRIPT, include_str!("../assets/main.js")),
+    ("api.js", SCRIPT, include_str!("../assets/api.js")),
+    ("dom.js", SCRIPT, include_str!("../assets/dom.js")),
+    ("text.js", SCRIPT, include_str!("../assets/text.js")),
+    ("cluster.js", SCRIPT, include_str!("../assets/cluster.js")),
+    ("plot.js", SCRIPT, include_str!("../assets/plot.js")),
+    ("tree.js", SCRIPT, include_str!("../assets/tree.js")),
+    ("detail.js", SCRIPT, include_str!("../assets/detail.js")),
+];
+
+/// Headers of every response. With Trusted Types required and no policy allowed, the browser
+/// refuses to parse any string as HTML, so a mistake in the page cannot turn a key into markup.
+const HEADERS: [(&str, &str); 5] = [
+    (
+        "content-security-policy",
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
+         connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
+         require-trusted-types-for 'script'; trusted-types 'none'",
+    ),
+    ("cache-control", "no-store"),
+    ("cross-origin-resource-policy", "same-origin"),
+    ("referrer-policy", "same-origin"),
+    ("x-content-type-options", "nosniff"),
+];
+
+pub(crate) struct App {
+    pub(crate) guard: Guard,
+    pub(crate) monitor: Monitor,
+    pub(crate) options: Options,
+}
+
+pub(crate) async fn handle(State(app): State<Arc<App>>, request: Request) -> Response {
+    let mut response = route(&app, request).await;
+    for (name, value) in HEADERS {
+        response.headers_mut().insert(name, HeaderValue::from_static(value));
+    }
+    response
+}
+
+async fn route(app: &App, request: Request) -> Response {
+    let (parts, body) = request.into_parts();
+    let Some(path) = app.guard.admit(&parts.headers, parts.uri.path()) else {
+        let text =
+            "Forbidden. Open the full address that kvraft printed; it changes at each start.";
+        return (StatusCode::FORBIDDEN, text).into_response();
+    };
+    if parts.method == Method::GET
+        && let Some((_, kind, text)) = ASSETS.iter().find(|(name, ..)| *name == path)
+    {
+        return ([(header::CONTENT_TYPE, *kind)], *text).into_response();
+    }
+    let Some(name) = path.strip_prefix("api/").filter(|_| parts.method == Method::POST) else {
+        return StatusCode::NOT_FOUND.into_response();
+    };
+    let Ok(body) = to_bytes(body, BODY_SIZE_BYTES_MAX).await else {
+        return StatusCode::PAYLOAD_TOO_LARGE.into_response();
+    };
+    // Errors of the cluster are results that the page shows, so their status is 200, too.
+    let result = app.call(name, &body).await.unwrap_or_else(|error| describe(&error));
+    ([(header::CONTENT_TYPE, "application/json")], result.to_string()).into_response()
+}
+
+impl App {
+    async fn call(&self, name: &str, body: &[u8]) -> Result<Value> {
+        let Self { monitor, options, .. } = self;
+        let client = monitor.client();
+        Ok(match name {
+            "session" => json!({"user": options.user, "isWritable": options.is_writable}),
+            "cluster" => to_value(monitor.overview().await)?,
+            "list" => to_value(tree::list(&client, from_slice(body)?).await?)?,
+            "readable" => to_value(tree::readable(&client, options.user.as_deref()).await?)?,
+            "key" => to_value(history::read(&client, from_slice(body)?).await?)?,
+            "writers" => to_value(history::writers(&client, from_slice(body)?).await?)?,
+            "write" if options.is_writable => {
+                to_value(edit::compare_and_swap(&client, from_slice(body)?).await?)?
+            }
+            "write" => bail!("the page is read-only: start it with `kvraft ui --write`"),
+            "fault" => to_value(monitor.inject(&from_slice::<String>(body)?).await?)?,
+            _ => bail!("unknown request {name:?}"),
+        })
+    }
+}
+
+fn describe(error: &anyhow::Error) -> Value {
+    match error.downcast_ref() {
+        Some(Error::Refused { message, .. }) if message == USER_NAME_EMPTY => {
+            json!({"error": "authentication is enabled: log in with `kvraft ui --user NAME`"})
+        }
+        Some(Error::Refused { code: Code::PermissionDenied, .. }) => {
+            json!({"error": "permission denied", "isDenied": true})
+        }
+        _ => json!({"error": format!("{error:#}")}),
+    }
+}
