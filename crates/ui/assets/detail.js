@@ -74,7 +74,9 @@ export class Detail {
     return this.#enqueue(async (key) => {
       const newest = this.versions.at(0);
       const latest = await call("key", { key, known: newest?.revision ?? 0 });
-      const isChanged = latest.revision !== this.latest?.revision;
+      const isChanged = latest.revision !== this.latest?.revision || latest.versions.length > 0;
+      // Revisions go back if the cluster was restored or recreated.
+      if (newest && latest.revision > 0 && latest.revision < newest.revision) this.versions = [];
       this.latest = latest;
       const oldest = latest.versions.at(-1);
       if (oldest) {
