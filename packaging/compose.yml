@@ -11,6 +11,8 @@ x-server: &server
   environment:
     ETCD_INITIAL_CLUSTER: a=http://a:2380,b=http://b:2380,c=http://c:2380
     ETCD_INITIAL_CLUSTER_TOKEN: compose
+    # A server with an empty or damaged volume replaces its old member.
+    ETCD_AUTO_REJOIN: "true"
 
 services:
   a:

@@ -45,7 +45,7 @@ metadata:
 spec:
   serviceName: kvraft-peers
   replicas: 3
-  # A new cluster needs a majority before its first server is ready.
+  # A new cluster needs all its servers before the first one is ready.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {app: kvraft}
@@ -86,6 +86,8 @@ spec:
             - --initial-advertise-peer-urls=http://$(POD_NAME).kvraft-peers:2380
             - --initial-cluster=kvraft-0=http://kvraft-0.kvraft-peers:2380,kvraft-1=http://kvraft-1.kvraft-peers:2380,kvraft-2=http://kvraft-2.kvraft-peers:2380
             - --initial-cluster-token=kubernetes
+            # A pod with an empty or damaged volume replaces its old member.
+            - --auto-rejoin
           env:
             - name: POD_NAME
               valueFrom:

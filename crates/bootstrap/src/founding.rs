@@ -1,8 +1,9 @@
 //! Chooses the cluster id and member id of a new cluster's initial member, and runs the server.
 
-use std::{future::pending, pin::pin};
+use std::pin::pin;
 
-use kvraft_server::{ConfigFile, Founder, IdSalt, Server, ServerConfig};
+use kvraft_base::ClusterId;
+use kvraft_server::{ConfigFile, DataLoss, Founder, IdSalt, Rejoiner, Server, ServerConfig};
 use kvraft_store::Identity;
 
 use crate::{Bootstrap, Error, Flags, Origin, join};
@@ -39,7 +40,10 @@ impl Bootstrap {
     pub async fn join(&mut self) -> Result<(), Error> {
         self.check_data_dir()?;
         match self.origin {
-            Origin::Cluster => join::join(&mut self.config, &self.file, &self.login).await?,
+            Origin::Cluster => {
+                let rejoiner = self.rejoiner.as_mut();
+                join::join(&mut self.config, &self.file, &self.login, rejoiner).await?;
+            }
             Origin::Coordinator(wanted) => join::register(&mut self.config, wanted).await?,
             Origin::Data | Origin::Settings => return Ok(()),
         }
@@ -48,24 +52,35 @@ impl Bootstrap {
     }
 
     /// Joins the cluster if necessary, and starts the server with [`Server::start`]. If this is
-    /// cancelled, the data directory is left as after a crash.
+    /// cancelled, the data directory is left as after a crash. With `auto-rejoin`, a server that has
+    /// lost its data waits here until its member is replaced.
     pub async fn start(mut self) -> Result<Running, Error> {
         self.join().await?;
-        let Self { mut config, founder, .. } = self;
-        if let Some(founder) = &founder {
+        let is_new = !self.check_data_dir()?;
+        let Self { mut config, founder, mut rejoiner, .. } = self;
+        if let Some(founder) = founder.as_ref().filter(|_| is_new) {
             let prepared = founder.prepare(&mut config).await;
             prepared.map_err(|error| Error::in_data_dir(error, &config.data_dir))?;
         }
-        Ok(Running { server: start_server(&config).await?, config, founder })
+        let server = start_server(&mut config, rejoiner.as_mut()).await?;
+        Ok(Running { server, config, founder, rejoiner })
     }
 }
 
 /// A started server. Call [`Running::run_until`] right away: that is where an initial member checks
-/// whether its cluster already runs with different ids.
+/// whether its cluster already runs with different ids, and where `auto-rejoin` acts.
 pub struct Running {
     server: Server,
     config: ServerConfig,
     founder: Option<Founder>,
+    rejoiner: Option<Rejoiner>,
+}
+
+/// The reason why a server restarts within its process.
+enum Restart {
+    /// The server's cluster already runs with this id.
+    OtherIds(ClusterId),
+    DataLost(DataLoss),
 }
 
 impl Running {
@@ -77,37 +92,60 @@ impl Running {
 
     /// Serves until `shutdown` completes, and then stops cleanly. If this server is an initial
     /// member and discovers that its cluster already runs with different ids, it adopts those ids
-    /// and restarts once. Fails if that restart fails.
+    /// and restarts once. With `auto-rejoin`, it restarts as a new member if its data turns out to
+    /// be lost or replaced, and returns if an operator has removed it. Fails if a restart fails.
     pub async fn run_until(self, shutdown: impl Future<Output = ()>) -> Result<(), Error> {
-        let Self { mut server, mut config, founder } = self;
+        let Self { mut server, mut config, mut founder, mut rejoiner } = self;
         let mut shutdown = pin!(shutdown);
-        let discovery = async {
-            if let Some(founder) = &founder
-                && let Some(cluster) = founder.find_cluster(&server, &config).await
-            {
-                return (founder, cluster);
-            }
-            pending().await
-        };
-        let discovered = tokio::select! {
-            discovered = discovery => Some(discovered),
-            () = &mut shutdown => None,
-        };
-        if let Some((founder, cluster)) = discovered {
-            server.stop().await;
-            let adopted = founder.adopt(&mut config, cluster);
-            adopted.map_err(|error| Error::in_data_dir(error, &config.data_dir))?;
-            server = tokio::select! {
-                started = start_server(&config) => started?,
-                () = &mut shutdown => return Ok(()),
+        loop {
+            let other_ids = async { founder.as_ref()?.find_cluster(&server, &config).await };
+            let loss = async { Some(rejoiner.as_mut()?.monitor(&server, &config).await) };
+            let restart = tokio::select! {
+                Some(cluster) = other_ids => Some(Restart::OtherIds(cluster)),
+                Some(loss) = loss => Some(Restart::DataLost(loss)),
+                () = &mut shutdown => None,
             };
-            shutdown.await;
+            server.stop().await;
+            let Some(restart) = restart else { return Ok(()) };
+            let started = tokio::select! {
+                started = restart.run(&mut config, founder.take(), rejoiner.as_mut()) => started?,
+                () = &mut shutdown => None,
+            };
+            let Some(started) = started else { return Ok(()) };
+            server = started;
         }
-        server.stop().await;
-        Ok(())
     }
 }
 
-async fn start_server(config: &ServerConfig) -> Result<Server, Error> {
-    Server::start(config.clone()).await.map_err(|error| Error::in_data_dir(error, &config.data_dir))
+impl Restart {
+    /// Changes the ids of a stopped server, and starts it. Returns `None` if it was removed.
+    async fn run(
+        self,
+        config: &mut ServerConfig,
+        founder: Option<Founder>,
+        mut rejoiner: Option<&mut Rejoiner>,
+    ) -> Result<Option<Server>, Error> {
+        let is_member = match (self, founder, &mut rejoiner) {
+            (Self::OtherIds(cluster), Some(founder), _) => {
+                founder.adopt(config, cluster).map(|()| true)
+            }
+            (Self::DataLost(loss), _, Some(rejoiner)) => rejoiner.recover(loss, config).await,
+            _ => unreachable!("each reason comes from the component that handles it"),
+        };
+        if !is_member.map_err(|error| Error::in_data_dir(error, &config.data_dir))? {
+            return Ok(None);
+        }
+        start_server(config, rejoiner).await.map(Some)
+    }
+}
+
+async fn start_server(
+    config: &mut ServerConfig,
+    rejoiner: Option<&mut Rejoiner>,
+) -> Result<Server, Error> {
+    let started = match rejoiner {
+        Some(rejoiner) => rejoiner.start(config).await,
+        None => Server::start(config.clone()).await,
+    };
+    started.map_err(|error| Error::in_data_dir(error, &config.data_dir))
 }

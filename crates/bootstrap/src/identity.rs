@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use anyhow::anyhow;
+use kvraft_client::diagnosis::without_scheme;
 use kvraft_server::{ConfigError, ConfigFile, IdSalt, MemberEntry, StartError, derived_id};
 use kvraft_store::Identity;
 
@@ -18,6 +19,9 @@ pub(super) fn uses_coordinator(file: &ConfigFile, flags: &Flags) -> bool {
 /// assigns them.
 pub(super) fn complete(file: &mut ConfigFile, flags: &Flags, identity: Option<&Identity>) {
     let is_joining = !file.join.is_empty();
+    if let Some(identity) = identity.filter(|_| file.auto_rejoin) {
+        follow_replacement(file, flags, identity);
+    }
     match identity {
         Some(identity) if !flags.uses_defaults => {
             if is_joining && flags.member.is_none() {
@@ -47,6 +51,28 @@ pub(super) fn complete(file: &mut ConfigFile, flags: &Flags, identity: Option<&I
                 file.members.clear();
             }
         }
+    }
+}
+
+/// Overrides the configured ids with the stored ones if `auto-rejoin` has replaced this server's
+/// member. The stored member must have this server's peer address, so that another server's data
+/// directory is still rejected.
+fn follow_replacement(file: &mut ConfigFile, flags: &Flags, identity: &Identity) {
+    let id = identity.member.0;
+    let is_own = |member: &MemberEntry| {
+        Some(&member.name) == file.name.as_ref()
+            || (member.id.is_some() && member.id == file.member)
+    };
+    let Some(at) = file.members.iter().position(is_own) else { return };
+    let own = flags.advertise_peer.iter().chain([&file.members[at].peer]);
+    let mut own = own.flat_map(|list| list.split(',')).map(str::trim);
+    let stored = identity.members.info(identity.member).map_or(&[][..], |it| &it.peer_addresses);
+    let has_own_address = own.any(|own| stored.iter().any(|it| without_scheme(it) == own));
+    if identity.founding_members().is_none() && has_own_address {
+        let own = MemberEntry { id: Some(id), ..file.members.remove(at) };
+        file.members.retain(|member| member.id != Some(id));
+        file.members.push(own);
+        (file.member, file.cluster) = (Some(id), Some(identity.cluster.0));
     }
 }
 
@@ -147,4 +173,45 @@ pub(super) fn explain(
     };
     let path = config.map(|path| format!("{}: ", path.display())).unwrap_or_default();
     Error::Settings(anyhow!("{path}{error}{missing}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use kvraft_base::{ClusterId, MemberId, MemberInfo, MembersDraft};
+    use kvraft_server::RealDisk;
+
+    use super::*;
+    use crate::Bootstrap;
+
+    /// The directory belongs to member 4, which has replaced member 1 at the address `a:1`.
+    #[test]
+    fn replacement_overrides_the_configured_id_only_at_its_own_address() {
+        let (folder, member) = (tempfile::tempdir().unwrap(), MemberId(4));
+        let info = MemberInfo { peer_addresses: vec!["a:1".into()], ..MemberInfo::default() };
+        let draft = MembersDraft {
+            voters: [MemberId(2)].into(),
+            learners: [(member, false)].into(),
+            id_max: member,
+            infos: [(member, info)].into(),
+            ..MembersDraft::default()
+        };
+        let members = draft.finish().unwrap();
+        let identity = Identity { cluster: ClusterId(9), member, members, directory: 1 };
+        kvraft_store::format(&RealDisk::open(folder.path()).unwrap(), &identity).unwrap();
+        for (settings, is_accepted) in [
+            ("member = 1\nauto-rejoin = true", true),
+            ("member = 1\nname = 'a'\nauto-rejoin = true", true),
+            ("member = 2\nauto-rejoin = true", false),
+            ("member = 1", false),
+        ] {
+            let text = format!(
+                "{settings}\ndata-dir = '{}'\nlisten-client = '127.0.0.1:1'\n\
+                 listen-peer = '127.0.0.1:2'\n\
+                 members = [{{ id = 1, name = 'a', peer = 'a:1' }}, {{ id = 2, peer = 'b:1' }}]",
+                folder.path().display()
+            );
+            let bootstrap = Bootstrap::new(ConfigFile::parse(&text).unwrap()).unwrap();
+            assert_eq!(bootstrap.check_data_dir().is_ok(), is_accepted, "{settings}");
+        }
+    }
 }

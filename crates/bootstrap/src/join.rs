@@ -9,7 +9,8 @@
 //!   its vote (Raft §5.2). If the member at this address has a name, it has been started before,
 //!   and the join is rejected. A member without a name may still have started and lost its data
 //!   before publishing its name. An unnamed voter is therefore replaced by a new member. An unnamed
-//!   learner is reused, since no quorum counted it;
+//!   learner is reused, since no quorum counted it. With `auto-rejoin`, a named member is replaced
+//!   too;
 //! - every attempt has a timeout, and reports what it is waiting for.
 
 mod cluster;
@@ -24,7 +25,7 @@ use kvraft_client::{
     diagnosis::{USER_NAME_EMPTY, connection_hint, without_scheme},
     proto::etcdserverpb::{Member, ResponseHeader},
 };
-use kvraft_server::{ConfigFile, JoinInfo, ServerConfig, join_coordinator_over};
+use kvraft_server::{ConfigFile, JoinInfo, Rejoiner, ServerConfig, join_coordinator_over};
 use tokio::net::TcpStream;
 
 use self::cluster::Cluster;
@@ -46,6 +47,13 @@ enum Failure {
     Transient(anyhow::Error),
     /// An error that ends the join.
     Permanent(anyhow::Error),
+}
+
+/// The result of a successful attempt.
+enum Place {
+    Member(Membership),
+    /// The member at this server's address has lost its data. Holds the cluster's peer addresses.
+    Lost(Vec<String>),
 }
 
 /// TLS settings and credentials for the cluster's client API.
@@ -85,6 +93,7 @@ pub(super) async fn join(
     config: &mut ServerConfig,
     file: &ConfigFile,
     login: &Login,
+    rejoiner: Option<&mut Rejoiner>,
 ) -> Result<(), crate::Error> {
     let info = config.own_info();
     let peer = info.peer_addresses.join(",");
@@ -106,8 +115,16 @@ pub(super) async fn join(
         own_peer: peer.clone(),
     };
     let kind = if file.learner { NewMember::Learner } else { NewMember::LearnerToPromote };
-    let own = Joiner { name: info.name, peer, kind };
-    let membership = obtain_membership(&cluster, &own).await?;
+    let own = Joiner { name: info.name, peer, kind, may_rejoin: rejoiner.is_some() };
+    let membership = match obtain_membership(&cluster, &own).await? {
+        Place::Member(membership) => membership,
+        Place::Lost(peers) => {
+            let rejoiner = rejoiner.expect("only a server that may rejoin looks for a lost member");
+            rejoiner.add_peers(peers);
+            let replaced = rejoiner.replace(config).await;
+            return replaced.map_err(|error| crate::Error::in_data_dir(error, &config.data_dir));
+        }
+    };
     tracing::info!(
         cluster = format_args!("{:x}", membership.cluster),
         member = format_args!("{:x}", membership.member),
@@ -137,15 +154,23 @@ struct Joiner {
     /// Its peer addresses, separated by commas.
     peer: String,
     kind: NewMember,
+    may_rejoin: bool,
+}
+
+impl Joiner {
+    fn has_address_of(&self, member: &Member) -> bool {
+        let is_own = |url: &String| self.peer.split(',').any(|peer| peer == without_scheme(url));
+        member.peer_ur_ls.iter().any(is_own)
+    }
 }
 
 /// Retries until this server is a member or the timeout expires.
-async fn obtain_membership(cluster: &Cluster, own: &Joiner) -> Result<Membership, crate::Error> {
+async fn obtain_membership(cluster: &Cluster, own: &Joiner) -> Result<Place, crate::Error> {
     let start = Instant::now();
     let context = || format!("joining the cluster at {} as {}", cluster.addresses(), own.peer);
     loop {
         let error = match attempt(cluster, own).await {
-            Ok(membership) => return Ok(membership),
+            Ok(place) => return Ok(place),
             Err(Failure::Permanent(error)) => {
                 return Err(crate::Error::JoinRejected(error.context(context())));
             }
@@ -162,9 +187,13 @@ async fn obtain_membership(cluster: &Cluster, own: &Joiner) -> Result<Membership
     }
 }
 
-async fn attempt(cluster: &Cluster, own: &Joiner) -> Result<Membership, Failure> {
+async fn attempt(cluster: &Cluster, own: &Joiner) -> Result<Place, Failure> {
     let (list, client) = cluster.list().await?;
     check_voters_reachable(&list.members, own).await.map_err(Failure::Permanent)?;
+    let is_lost = |member: &Member| own.has_address_of(member) && !member.name.is_empty();
+    if own.may_rejoin && list.members.iter().any(is_lost) {
+        return Ok(Place::Lost(list.members.into_iter().flat_map(|it| it.peer_ur_ls).collect()));
+    }
     let found = find_own(&list.members, own).map_err(Failure::Permanent)?;
     if let Some(Found::Learner(member)) = found {
         return membership(list.header, member, list.members);
@@ -214,9 +243,11 @@ fn membership(
     header: Option<ResponseHeader>,
     member: u64,
     members: Vec<Member>,
-) -> Result<Membership, Failure> {
+) -> Result<Place, Failure> {
     match header.map(|header| header.cluster_id) {
-        Some(cluster) if cluster != 0 && member != 0 => Ok(Membership { cluster, member, members }),
+        Some(cluster) if cluster != 0 && member != 0 => {
+            Ok(Place::Member(Membership { cluster, member, members }))
+        }
         _ => Err(Failure::Permanent(anyhow!("the response lacks the cluster id or the member id"))),
     }
 }
@@ -231,9 +262,7 @@ enum Found {
 
 /// Finds this server's entry in the list. Fails if the server must not start at its address.
 fn find_own(members: &[Member], own: &Joiner) -> Result<Option<Found>> {
-    let is_own = |url: &String| own.peer.split(',').any(|peer| peer == without_scheme(url));
-    let has_own_address = |member: &&Member| member.peer_ur_ls.iter().any(is_own);
-    let Some(found) = members.iter().find(has_own_address) else {
+    let Some(found) = members.iter().find(|member| own.has_address_of(member)) else {
         let namesake = |member: &&Member| !own.name.is_empty() && member.name == own.name;
         if let Some(other) = members.iter().find(namesake) {
             let peers = other.peer_ur_ls.join(",");
@@ -250,7 +279,7 @@ fn find_own(members: &[Member], own: &Joiner) -> Result<Option<Found>> {
         bail!(
             "member {id:x} ({name}) is at {} and has been started before, but this data directory \
              is empty: a server that has lost its data must join as a new member, after `kvraft \
-             member remove {id:x}`",
+             member remove {id:x}` or with --auto-rejoin",
             own.peer
         );
     }
@@ -314,7 +343,12 @@ mod tests {
     }
 
     fn own(name: &str, peer: &str) -> Joiner {
-        Joiner { name: name.to_owned(), peer: peer.to_owned(), kind: NewMember::LearnerToPromote }
+        Joiner {
+            name: name.to_owned(),
+            peer: peer.to_owned(),
+            kind: NewMember::LearnerToPromote,
+            may_rejoin: false,
+        }
     }
 
     fn member(id: u64, name: &str, peer: &str) -> Member {

@@ -15,7 +15,7 @@
 //! The same settings restart the server later. Progress is logged with `tracing`.
 //!
 //! Invariant: a formatted data directory is authoritative. It supplies the server's identity, and
-//! any configured identity must match it.
+//! any configured identity must match it, unless `auto-rejoin` has replaced the configured member.
 
 #![warn(missing_docs)]
 

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::anyhow;
 use kvraft_base::{MemberId, id_text};
-use kvraft_server::{ConfigError, ConfigFile, Founder, ServerConfig};
+use kvraft_server::{ConfigError, ConfigFile, Founder, Rejoiner, ServerConfig, StartError};
 
 use crate::{Error, Login, advertise, data_dir::refuse_folder_above, founding, identity};
 
@@ -55,6 +55,8 @@ pub struct Bootstrap {
     /// The unresolved settings, kept because `config` lacks `join`, `join-peers` and `learner`.
     pub(crate) file: ConfigFile,
     pub(crate) founder: Option<Founder>,
+    /// Set with `auto-rejoin`.
+    pub(crate) rejoiner: Option<Rejoiner>,
     /// Credentials for joining a cluster.
     pub login: Login,
 }
@@ -104,7 +106,13 @@ impl Bootstrap {
         config.validate()?;
         let is_founder = matches!(origin, Origin::Settings | Origin::Data);
         let founder = Founder::new(&file).filter(|_| is_founder);
-        Ok(Self { config, origin, file, founder, login: Login::default() })
+        if config.auto_rejoin && matches!(origin, Origin::Coordinator(_)) {
+            return Err(Error::Settings(anyhow!(
+                "auto-rejoin needs `members` or `join`, because a coordinator does not replace members"
+            )));
+        }
+        let rejoiner = config.auto_rejoin.then(|| Rejoiner::new(&file, &config));
+        Ok(Self { config, origin, file, founder, rejoiner, login: Login::default() })
     }
 
     /// The configuration. Its ids are placeholders until a cluster or coordinator assigns them.
@@ -147,10 +155,13 @@ impl Bootstrap {
     }
 
     /// Checks that the data directory has the configured ids, or that it can be initialized.
-    /// Returns whether it has data.
+    /// Returns whether it has data. With `auto-rejoin`, damaged data is not an error.
     pub fn check_data_dir(&self) -> Result<bool, Error> {
         let ServerConfig { member, cluster, data_dir, .. } = &self.config;
         let stored = kvraft_server::read_identity(data_dir);
+        if self.config.auto_rejoin && stored.as_ref().is_err_and(StartError::is_data_unusable) {
+            return Ok(true);
+        }
         let Some(stored) = stored.map_err(|error| Error::in_data_dir(error, data_dir))? else {
             refuse_folder_above(data_dir).map_err(Error::Settings)?;
             if self.origin == Origin::Settings {

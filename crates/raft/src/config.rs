@@ -11,6 +11,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::LeaseReads;
 
+/// The default of [`Config::leader_priority`].
+pub const LEADER_PRIORITY_DEFAULT: u8 = 1;
+
 /// Timeouts and limits of one server.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Config {
@@ -45,6 +48,9 @@ pub struct Config {
     /// a read lease may hold, no voter elects another leader, even if the leader's connection
     /// closes.
     pub lease: Option<LeaseReads>,
+    /// The preference for this server as the leader. With 0, it lets the other voters campaign
+    /// first. The caller acts on higher values, by transferring leadership.
+    pub leader_priority: u8,
 }
 
 impl Config {
@@ -64,6 +70,7 @@ impl Config {
             apply_bytes_max: 16 * 1024 * 1024,
             uncommitted_bytes_max: 32 * 1024 * 1024,
             lease: None,
+            leader_priority: LEADER_PRIORITY_DEFAULT,
         }
     }
 

@@ -68,11 +68,24 @@ impl Core {
 }
 
 impl Raft {
+    /// This server's [`Config::leader_priority`].
+    #[must_use]
+    pub fn leader_priority(&self) -> u8 {
+        self.core.config.leader_priority
+    }
+
+    /// Whether this server would campaign if leadership were transferred to it.
+    #[must_use]
+    pub fn can_take_over(&self) -> bool {
+        self.core.eligibility() == Eligibility::Always && !self.core.disk_hangs()
+    }
+
     /// Whether this server campaigns at its election timeout. `is_asked` means that a candidate
     /// with a shorter log has requested its vote.
     pub(crate) fn decides_to_campaign(&mut self, is_leaderless: bool, is_asked: bool) -> bool {
         match self.core.eligibility() {
-            Eligibility::Always => true,
+            // A server with priority 0 skips its first timeout, so that another voter can win.
+            Eligibility::Always => is_leaderless || self.core.config.leader_priority > 0,
             Eligibility::Occasionally => is_leaderless && self.core.prng.chance(1, CAMPAIGN_ONE_IN),
             Eligibility::WhenAsked => is_asked,
             Eligibility::Never => false,

@@ -83,8 +83,15 @@ impl Raft {
     /// Records that a candidate's log is shorter than this server's, which lets a learner campaign.
     /// This is ignored while a leader is known, since the candidate may catch up from that leader.
     pub(crate) fn record_shorter_log(&mut self) {
-        if let Role::Follower(follower) = &mut self.role {
-            follower.is_ahead |= follower.leader.is_none();
+        if let Role::Follower(follower) = &mut self.role
+            && follower.leader.is_none()
+        {
+            follower.is_ahead = true;
+            // A server with priority 0 stops waiting for the others, since they may need its log.
+            if self.core.config.leader_priority == 0 {
+                let soon = self.core.now + self.core.config.fail_over_jitter_max;
+                follower.deadline = follower.deadline.min(soon);
+            }
         }
     }
 

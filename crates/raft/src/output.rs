@@ -266,6 +266,13 @@ pub enum Event {
         /// Whether the peer belongs to another cluster that was bootstrapped with the same ids.
         is_other_state: bool,
     },
+    /// This leader transfers leadership because a voter has a higher leader priority.
+    HigherPriorityFound {
+        /// The voter.
+        peer: MemberId,
+        /// Its priority.
+        priority: u8,
+    },
     /// A message was ignored.
     Ignored {
         /// Its sender.

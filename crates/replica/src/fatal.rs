@@ -114,6 +114,20 @@ pub enum Fatal {
     Import(#[from] ImportError),
 }
 
+impl Fatal {
+    /// Whether this server can continue as a new member, on an empty data directory.
+    #[must_use]
+    pub fn needs_new_member(&self) -> bool {
+        matches!(
+            self,
+            Self::Removed { .. }
+                | Self::FounderRemoved { .. }
+                | Self::DiskReplaced { .. }
+                | Self::DiskOlder { .. }
+        )
+    }
+}
+
 impl From<StateError> for Fatal {
     fn from(error: StateError) -> Self {
         match error {

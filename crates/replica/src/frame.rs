@@ -91,6 +91,14 @@ pub enum Frame {
     /// An encoded message of repair or hash comparison, which the node passes to another lane.
     /// Earlier builds drop it.
     Integrity(Bytes),
+    /// A follower's report to the leader. From the leader, a request for such a report. Earlier
+    /// builds drop it.
+    Priority {
+        /// The sender's leader priority.
+        priority: u8,
+        /// Whether the sender could win an election and serve clients.
+        is_ready: bool,
+    },
     /// A chunk of a snapshot.
     SnapshotChunk(SnapshotChunk),
     /// Acknowledges a snapshot chunk and all chunks before it.

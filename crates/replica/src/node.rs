@@ -27,6 +27,7 @@ use health::ClusterHealth;
 use leases::LeaseTimers;
 use limits::LimitReports;
 use members::MembershipState;
+use placement::Placement;
 use serde::{Deserialize, Serialize};
 pub use stall::Stall;
 use stall::StallDetector;
@@ -41,6 +42,7 @@ mod integrity;
 mod leases;
 mod limits;
 mod members;
+mod placement;
 mod snapshots;
 mod stall;
 mod version;
@@ -75,6 +77,9 @@ pub struct NodeOptions {
     /// it starts a cluster. If it ran before, members that were added then can report that its disk
     /// was replaced. Waiting is pointless if no peer can connect.
     pub lone_founder_waits: bool,
+    /// Whether this server rejoins automatically if it has lost its disk. It then founds a cluster
+    /// only together with all other initial members.
+    pub auto_rejoin: bool,
     /// The configured request limits. The cluster uses the highest of all members.
     pub request_limits: RequestLimits,
 }
@@ -91,6 +96,7 @@ impl Default for NodeOptions {
             clock_drift_ppm_max: 500,
             version_interval: Duration::from_secs(2),
             lone_founder_waits: false,
+            auto_rejoin: false,
             request_limits: RequestLimits::DEFAULT,
         }
     }
@@ -144,6 +150,7 @@ pub struct Node {
     disk_space: DiskSpace,
     stalls: StallDetector,
     health: ClusterHealth,
+    placement: Placement,
     /// The number of undecodable frames since the server started. Exposed in metrics.
     frames_refused: u64,
 }
@@ -189,6 +196,7 @@ impl Node {
             disk_space: DiskSpace::new(options.reserve_size_bytes),
             stalls: StallDetector::default(),
             health: ClusterHealth::default(),
+            placement: Placement::default(),
             frames_refused: 0,
         }
     }
@@ -243,6 +251,7 @@ impl Node {
             self.handle(now, input, out);
         }
         self.tick_health(now.instant, out);
+        self.tick_placement(now.instant, out);
         self.pending.end_lost_forwards(now.instant, out);
         self.retry_parked(now, out);
         self.tick_snapshots(now.instant, out);
@@ -403,6 +412,9 @@ impl Node {
             }
             Frame::Health(health) => self.on_peer_health(now.instant, from, health),
             Frame::Integrity(message) => self.on_integrity(from, message, out),
+            Frame::Priority { priority, is_ready } => {
+                self.on_priority(now.instant, from, (priority, is_ready), out);
+            }
             Frame::SnapshotChunk(chunk) => self.on_chunk(now, from, chunk, out),
             Frame::SnapshotTaken { position, seq: SEQ_INSTALLED } => {
                 self.outgoing_snapshots.on_installed(from, position);

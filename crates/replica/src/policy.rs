@@ -10,6 +10,7 @@ mod compaction;
 pub mod fairness;
 mod limits;
 mod membership;
+mod rejoin;
 mod upkeep_pace;
 
 pub use announce::Announcer;
@@ -20,4 +21,5 @@ pub use membership::{
     MemberRejection, MemberRequest, MemberView, TransferStep, first_version_delay, is_in_effect,
     retry_delay,
 };
+pub use rejoin::{LocalData, PeerReport, RejoinStep, ReplaceRefusal, Replacement, share_address};
 pub use upkeep_pace::UpkeepPace;

@@ -15,7 +15,7 @@ pub(crate) enum Proposer {
     Forwarded(u64),
     /// A batch of lease requests that needs confirmed leadership. Batches are numbered from 0.
     LeaseConfirmation(u64),
-    /// A degraded leader that transfers its leadership.
+    /// A leader that transfers its leadership because it is degraded or has a lower priority.
     StepDown,
     /// The leader's own proposal to raise the `CORRUPT` alarm.
     Alarm,

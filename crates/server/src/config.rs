@@ -474,6 +474,7 @@ impl ServerConfig {
         raft.heartbeat_interval = self.heartbeat_interval;
         raft.election_timeout = self.election_timeout;
         raft.fail_over_jitter_max = self.fail_over_jitter;
+        raft.leader_priority = self.leader_priority;
         raft.lease = self
             .lease_reads
             .then_some(LeaseReads { drift_ppm_max: self.clock_drift_max, margin: LEASE_MARGIN });

@@ -34,6 +34,7 @@ pub use daemons::coord::{
     CoordConfig, CoordError, CoordServer, Joined, join_coordinator, join_coordinator_over,
 };
 pub use daemons::founder::Founder;
+pub use daemons::rejoin::{DataLoss, REPLACED_DIRECTORY, Rejoiner};
 pub use daemons::server::{
     Server, check_ports, check_socket_paths, check_tls, check_tokens, read_identity,
 };

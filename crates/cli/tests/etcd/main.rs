@@ -10,3 +10,4 @@ mod launch;
 mod manifests;
 mod metrics;
 mod network;
+mod rejoin;

@@ -29,7 +29,7 @@ const KUBEADM: &str = "etcd
     --watch-progress-notify-interval=5s";
 
 /// Creates a CA and issues certificates for `names`.
-fn certify(folder: &Path, names: &[&str]) {
+pub(crate) fn certify(folder: &Path, names: &[&str]) {
     fs::create_dir_all(folder).unwrap();
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, "etcd-ca");

@@ -163,6 +163,7 @@ fn redact_frame(bytes: &Bytes, redaction: Redaction) -> Bytes {
         | Frame::DiskIdentity(_)
         | Frame::Limits(_)
         | Frame::Health(_)
+        | Frame::Priority { .. }
         | Frame::Room { .. } => bytes.clone(),
     };
     // If the peer's encoding differs from this build's, keep only the frame's length.

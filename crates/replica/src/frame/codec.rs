@@ -11,7 +11,7 @@ use super::{
     Attempt, DiskIdentity, ForwardRefusal, Frame, Health, LeaseRequest, Round, SnapshotChunk,
 };
 
-// Kinds of frames. The next free one is 18.
+// Kinds of frames. The next free one is 19.
 const KIND_RAFT: u8 = 1;
 const KIND_FORWARD: u8 = 2;
 const KIND_FORWARD_REFUSED: u8 = 3;
@@ -30,6 +30,7 @@ const KIND_LEASE_TOLD: u8 = 15;
 const KIND_LIMITS: u8 = 16;
 const KIND_HEALTH: u8 = 17;
 const KIND_INTEGRITY: u8 = 31;
+const KIND_PRIORITY: u8 = 18;
 
 impl Frame {
     /// Encodes the frame for the transport.
@@ -80,6 +81,9 @@ impl Frame {
             Self::Health(health) => _ = writer.u8(KIND_HEALTH).u8(*health as u8),
             Self::Integrity(message) => _ = writer.u8(KIND_INTEGRITY).bytes(message),
             Self::Limits(limits) => limits.encode(writer.u8(KIND_LIMITS)),
+            Self::Priority { priority, is_ready } => {
+                writer.u8(KIND_PRIORITY).u8(*priority).bool(*is_ready);
+            }
             Self::SnapshotChunk(chunk) => {
                 writer.u8(KIND_SNAPSHOT_CHUNK).u64(chunk.term.0);
                 chunk.position.encode(&mut writer);
@@ -165,6 +169,9 @@ impl Frame {
             KIND_HEALTH => Self::Health(decode_health(&mut reader)?),
             KIND_INTEGRITY => Self::Integrity(reader.bytes("integrity message")?),
             KIND_LIMITS => Self::Limits(RequestLimits::decode(&mut reader)?),
+            KIND_PRIORITY => {
+                Self::Priority { priority: reader.u8("priority")?, is_ready: reader.bool("ready")? }
+            }
             KIND_FORWARD_LEASE => Self::ForwardLease {
                 attempt: Attempt::decode(&mut reader)?,
                 ask: LeaseRequest {

@@ -111,6 +111,7 @@ fn frames() -> Vec<Frame> {
         Frame::DiskIdentity(greeting),
         Frame::Room { refuses_growth: true },
         Frame::Health(Health::DiskLow),
+        Frame::Priority { priority: 7, is_ready: true },
         Frame::Limits(RequestLimits::DEFAULT),
         Frame::SnapshotChunk(SnapshotChunk { term: Term(4), position, seq: 6, bytes }),
         Frame::SnapshotTaken { position, seq: SEQ_INSTALLED },

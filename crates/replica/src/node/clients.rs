@@ -52,6 +52,7 @@ impl Node {
             ClientRequest::Lease(ask) => LeaderRequest::Lease(ask),
             ClientRequest::Transfer { to } => {
                 self.membership_state.on_transfer(ticket);
+                let to = to.or_else(|| self.preferred_successor());
                 return self.raft.step(now.instant, Input::Transfer { ticket, to });
             }
             ClientRequest::Query { linearizable: false, .. } if self.raft.is_state_missing() => {

@@ -18,6 +18,10 @@
 //! The new state has a different founding id, and servers with different founding ids ignore each
 //! other.
 //!
+//! With `auto_rejoin`, empty disks are expected, so both rules are stricter. The first counts only
+//! peers that have the cluster's state, and the second requires all initial members. A greeting
+//! from any other member proves that the cluster exists.
+//!
 //! Invariants:
 //! - a greeting reports only durable state;
 //! - if a peer's founding id differs, or its directory is not the recorded one, all its frames
@@ -70,6 +74,8 @@ pub(super) struct Greetings {
     admission: Option<AdmissionAnswers>,
     /// When to resend greetings to peers that have not responded.
     greet_at: Option<Instant>,
+    /// Set after a fatal error. The server may run for a moment longer, but must not take part.
+    has_failed: bool,
 }
 
 /// The peers' responses to a new server that is waiting for admission.
@@ -81,6 +87,8 @@ struct AdmissionAnswers {
     remind_at: Instant,
     /// The peers that know this server by its current directory, and whether each of them is new.
     answers: BTreeMap<MemberId, bool>,
+    /// Whether a cluster may be founded only while all initial members are connected.
+    needs_all_founders: bool,
 }
 
 impl Greetings {
@@ -94,6 +102,15 @@ impl Greetings {
 
     pub(super) fn on_disconnected(&mut self, peer: MemberId) {
         self.connected.remove(&peer);
+        // A new peer may return with its real disk.
+        if let Some(admission) = self.admission.as_mut().filter(|it| it.needs_all_founders) {
+            admission.answers.retain(|id, is_new| *id != peer || !*is_new);
+        }
+    }
+
+    /// Whether `peer` is connected. With greetings disabled, this is not tracked.
+    pub(super) fn is_connected(&self, peer: MemberId) -> bool {
+        self.directory == 0 || self.connected.contains_key(&peer)
     }
 
     /// Whether this server has ever been in contact with `peer`, according to the greetings.
@@ -102,9 +119,10 @@ impl Greetings {
         self.directory == 0 || self.connected.contains_key(&peer) || self.noted.contains_key(&peer)
     }
 
-    /// Whether the peer has a different founding id or an unrecognized disk.
+    /// Whether the peer has a different founding id or an unrecognized disk, or has rejected this
+    /// server's disk.
     pub(super) fn is_stranger(&self, peer: MemberId) -> bool {
-        self.strangers.contains(&peer)
+        self.has_failed || self.strangers.contains(&peer)
     }
 
     /// Records the position that a peer acknowledges as durable. If the peer later returns with
@@ -146,6 +164,7 @@ impl Node {
                 since: now,
                 remind_at: now + REMINDER_INTERVAL,
                 answers: BTreeMap::new(),
+                needs_all_founders: self.options.auto_rejoin,
             }
         });
         let greet_at = admission.is_some().then_some(now);
@@ -193,7 +212,18 @@ impl Node {
         status.term == Term::ZERO && self.raft.last() == Position::ZERO
     }
 
+    /// Whether `peer` joined a running cluster, which this server could otherwise found again.
+    fn is_later_member(&self, peer: MemberId) -> bool {
+        self.options.auto_rejoin
+            && self.greetings.admission.is_some()
+            && !self.bootstrap.contains(peer)
+    }
+
     fn greet(&self, to: MemberId, wants_answer: bool, out: &mut Vec<LaneOutput>) {
+        // A later member may have no record of this member's real disk, and would record this one.
+        if self.is_later_member(to) {
+            return;
+        }
         let it = &self.greetings;
         let greeting = DiskIdentity {
             directory: it.directory,
@@ -222,7 +252,10 @@ impl Node {
                 connected.filter(|(_, greeted)| !**greeted).map(|(id, _)| *id).collect()
             }
         };
-        for peer in &silent {
+        // With `auto_rejoin`, a response changes once the peer has the cluster's state.
+        let waiting = self.greetings.admission.as_ref().filter(|_| self.options.auto_rejoin);
+        let answered = waiting.into_iter().flat_map(|admission| admission.answers.keys());
+        for peer in silent.iter().chain(answered) {
             self.greet(*peer, true, out);
         }
         let pause = match self.greetings.admission {
@@ -257,7 +290,8 @@ impl Node {
         // A disk that was replaced and then restored from the cluster's backup is not empty, but
         // has no record of any peer's data directory.
         let is_restored = self.greetings.met.is_empty() && !is_other_state;
-        if knows_another && (self.greetings.admission.is_some() || is_restored) {
+        let is_rejected = knows_another && (self.greetings.admission.is_some() || is_restored);
+        if is_rejected || self.is_later_member(from) {
             let fatal = Fatal::DiskReplaced { member: self.me, peer: from };
             return self.fail_greetings(fatal, out);
         }
@@ -289,10 +323,13 @@ impl Node {
             self.greet(from, false, out);
         }
         let Some(admission) = &mut self.greetings.admission else { return };
+        // With `auto_rejoin`, the first election must not block the remaining founders. So a peer
+        // counts as new until it has a founding id, which a majority has then committed.
+        let is_new = greeting.is_new || (self.options.auto_rejoin && greeting.founding == 0);
         if greeting.knows == own {
-            admission.answers.insert(from, greeting.is_new);
+            admission.answers.insert(from, is_new);
             self.decide_admission(now, out);
-        } else if !greeting.is_new {
+        } else if !is_new {
             // The peer has state, so a cluster already exists and this server must not found
             // another. Do not wait for the peer to acknowledge this data directory: if this server
             // was removed, it never will.
@@ -333,6 +370,7 @@ impl Node {
     /// Emits a fatal error once, which stops the server.
     fn fail_greetings(&mut self, fatal: Fatal, out: &mut Vec<LaneOutput>) {
         (self.greetings.directory, self.greetings.greet_at) = (0, None);
+        (self.greetings.admission, self.greetings.has_failed) = (None, true);
         out.push(LaneOutput::Fatal(fatal));
     }
 
@@ -358,12 +396,17 @@ impl Node {
         let voters = self.bootstrap.voters();
         let answers = &admission.answers;
         let answered = voters.iter().filter(|id| answers.contains_key(id)).count();
+        let majority = majority(voters.len());
+        let (witnesses, founders_min) = if admission.needs_all_founders {
+            (answers.values().filter(|is_new| !**is_new).count(), voters.len())
+        } else {
+            (answered, majority)
+        };
         // If this member had an earlier data directory, a majority recorded it. So require enough
         // responses to include at least one peer from every majority.
-        let majority = majority(voters.len());
-        let is_known_enough = voters.len() - majority < answered;
+        let is_known_enough = voters.len() - majority < witnesses;
         let is_founding = answers.values().all(|is_new| *is_new)
-            && majority <= answered + 1
+            && founders_min <= answered + 1
             && admission.since + self.greeting_timeout() * 2 <= now;
         if is_known_enough || is_founding {
             self.greetings.admission = None;

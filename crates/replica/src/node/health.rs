@@ -11,7 +11,7 @@
 //! - a leader that no other server can replace keeps serving its clients;
 //! - a silent member, such as one that runs an older build, is not counted on for the quorum.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
 use kvraft_base::{Instant, MemberId};
 use kvraft_raft::Input;
@@ -169,7 +169,9 @@ impl Node {
         let candidates = self.healthy_voters().filter(|voter| self.raft.is_up_to_date(*voter));
         // Prefers another voter to the previous target, since that transfer may have failed.
         let was_tried = |voter: &MemberId| last.is_some_and(|(target, _)| target == *voter);
-        let Some(target) = candidates.min_by_key(was_tried) else { return };
+        let rank =
+            |voter: &MemberId| (was_tried(voter), Reverse(self.placement.priority_of(*voter)));
+        let Some(target) = candidates.min_by_key(rank) else { return };
         let retry_at = now + self.raft.election_timeout() * TRANSFER_RETRY_ELECTION_TIMEOUTS;
         self.health.last_transfer = Some((target, retry_at));
         self.raft

@@ -40,6 +40,7 @@ impl Node {
             disk_space: self.disk_space.clone(),
             stalls: self.stalls.clone(),
             health: self.health.clone(),
+            placement: self.placement.clone(),
             frames_refused: self.frames_refused,
         })
     }
@@ -81,6 +82,7 @@ impl Node {
             disk_space: _,
             stalls: _,
             health: _,
+            placement: _,
             frames_refused: _,
         } = self;
         raft.replace_commands(&mut |payload| redaction.command(payload));

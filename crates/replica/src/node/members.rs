@@ -85,6 +85,7 @@ impl Node {
         self.pending.on_disconnected(peer, self.next_leader_by(now), out);
         self.version_rounds.on_disconnected(peer);
         self.greetings.on_disconnected(peer);
+        self.placement.on_disconnected(peer);
         self.raft.step(now, Input::Disconnected { peer });
     }
 

@@ -537,9 +537,8 @@ fn default_check_interval() -> Duration {
     kvraft_replica::IntegrityOptions::default().scrub_interval.unwrap_or_default()
 }
 
-/// Leaves room below it for a server that should not lead.
 fn default_leader_priority() -> u8 {
-    1
+    kvraft_raft::LEADER_PRIORITY_DEFAULT
 }
 
 /// Enough for about 130,000 puts.

@@ -3,6 +3,7 @@
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use kvraft_base::MemberId;
 use kvraft_replica::{Fatal, Frame, PeerIdentity};
 use kvraft_store::Identity;
@@ -10,8 +11,8 @@ use kvraft_store::Identity;
 use crate::{
     api::auth::Tokens,
     observe::tracer,
-    peers::{ConnectionKind, PeerEvent, PeerListener},
-    runtime::{driver::Driver, edge::ServerEdge},
+    peers::{ConnectionKind, PeerEvent, PeerListener, Replaced},
+    runtime::{driver::Driver, edge::ServerEdge, replace::replace_member},
 };
 
 /// The recipients of peer events.
@@ -58,6 +59,23 @@ impl PeerListener for PeerEvents {
 
     fn is_new_founder(&self) -> bool {
         self.edge.upgrade().is_some_and(|edge| edge.status_cache.is_new_founder())
+    }
+
+    fn on_later_member(&self, peer: MemberId) {
+        if let Some(edge) = self.edge.upgrade().filter(|edge| edge.auto_rejoin) {
+            edge.on_fatal(Fatal::DiskReplaced { member: self.identity.member, peer });
+        }
+    }
+
+    fn replace_member<'a>(
+        &'a self,
+        member: MemberId,
+        addresses: &'a [String],
+    ) -> BoxFuture<'a, Result<Replaced, String>> {
+        Box::pin(async move {
+            let edge = self.edge.upgrade().ok_or("it is stopping")?;
+            replace_member(&self.driver, &edge, member, addresses).await
+        })
     }
 }
 

@@ -73,11 +73,7 @@ impl Server {
     /// # Errors
     /// [`StartError`].
     pub async fn start(config: ServerConfig) -> Result<Self, StartError> {
-        let end = |fatal: &Fatal| {
-            flush_output();
-            std::process::exit(exit_code(fatal));
-        };
-        Self::start_with(config, Arc::new(end)).await
+        Self::start_with(config, Arc::new(exit_process)).await
     }
 
     /// Starts a server with a custom fatal error handler, for tests. The handler is called from a
@@ -224,13 +220,21 @@ async fn abandon_when_removed(driver: Arc<Driver>, status_cache: Arc<StatusCache
     driver.abandon();
 }
 
-/// The process's exit code. As in etcd, a removed server exits with 0, so that a supervisor that
-/// restarts on failure leaves it stopped.
-fn exit_code(fatal: &Fatal) -> i32 {
-    match fatal {
-        Fatal::Removed { .. } => 0,
-        _ => 1,
-    }
+/// Ends the process. As in etcd, a removed server exits with 0, so that a supervisor that restarts
+/// on failure leaves it stopped.
+pub(super) fn exit_process(fatal: &Fatal) {
+    flush_output();
+    std::process::exit(i32::from(!matches!(fatal, Fatal::Removed { .. })));
+}
+
+/// Checks that a server could start on an empty data directory: its keys, its ports, and its access
+/// to the directory.
+pub(super) async fn check_start(config: &ServerConfig) -> Result<(), StartError> {
+    start_tls(config)?;
+    check_tokens(config)?;
+    late_address::wait_for(config.listen_addresses().map(|address| address.ip())).await;
+    check_ports(config)?;
+    Ok(RealDisk::open(&config.data_dir).map(drop)?)
 }
 
 /// Reads the identity in a data directory without locking it. Returns `None` if the directory is
@@ -281,6 +285,7 @@ fn open(config: &ServerConfig, incarnation: u64) -> Result<Replica, StartError> 
             parked_time_max: config.request_time_max() * 7 / 8,
             clock_drift_ppm_max: config.clock_drift_max,
             lone_founder_waits: config.accepts_remote_peers(),
+            auto_rejoin: config.auto_rejoin,
             ..config.limits.node()
         },
         machine: config.limits.machine(),

@@ -75,6 +75,7 @@ pub(crate) struct Metrics {
     /// The leader's id, or 0.
     leader: AtomicU64,
     leader_changes: Counter,
+    pub(crate) member_replacements: Counter,
     proposals_pending: Gauge,
     proposals_failed: Counter,
     journal_syncs: Histogram,
@@ -98,6 +99,8 @@ impl Metrics {
         let labels = [false, true].map(|success| vec![("success", success.to_string())]);
         let series = labels.into_iter().zip(ranges.clone());
         r.family("etcd_server_range_duration_seconds", "Latency of range requests", series);
+        let priority = u32::from(config.leader_priority);
+        r.gauge("kvraft_leader_priority", "The leader-priority setting", priority);
         Self {
             activity: Activity::new(),
             calls: Calls::new(&mut r, config.metrics == MetricsDetail::Extensive),
@@ -122,6 +125,10 @@ impl Metrics {
             quota: config.limits.quota,
             leader: AtomicU64::new(0),
             leader_changes: r.create("etcd_server_leader_changes_seen_total", "Leader changes"),
+            member_replacements: r.create(
+                "kvraft_member_replacements_total",
+                "Members that this server replaced as the leader, for auto-rejoin",
+            ),
             proposals_pending: r.create("etcd_server_proposals_pending", "Proposals in flight"),
             proposals_failed: r.create("etcd_server_proposals_failed_total", "Failed proposals"),
             journal_syncs: r.add(

@@ -18,12 +18,13 @@ use tokio_tungstenite::{
 use super::{
     CLOSE_TIMEOUT, HANDSHAKE_TIMEOUT, Net,
     frame::{
-        ConnectionKind, FEATURES, Hello, HelloError, HelloResponse, LeaseTerms,
+        ConnectionKind, FEATURE_REPLACE, FEATURES, Hello, HelloError, HelloResponse, LeaseTerms,
         MESSAGE_SIZE_BYTES_MAX, PROTOCOL_LEASE, PROTOCOL_MAX, PROTOCOL_MEMBERS, seal, unseal,
     },
     identity::{record_rejected_caller, verify_caller},
     link::Peer,
     probe::ask_if_replaced,
+    replace::{self, report_later_member},
     roster::Admission,
     timeout_without_progress, web_socket_config, web_socket_config_for,
 };
@@ -51,7 +52,7 @@ enum AcceptError {
     HandshakeTimeout,
     #[error("closed before the handshake")]
     NoHandshake,
-    #[error("served the member list")]
+    #[error("served a joining server")]
     MembersServed,
     #[error("bad frame {number}: {error}")]
     BadFrame { number: u64, error: DecodeError },
@@ -86,13 +87,13 @@ pub(super) async fn accept(net: Arc<Net>, ports: Vec<Port>) {
                 };
                 let (net, log) = (Arc::clone(&net), Arc::clone(&rejections));
                 connections.spawn(async move {
-                    let accepted = time::timeout(HANDSHAKE_TIMEOUT, handshake(&net, stream)).await;
+                    let accepted = admit(&net, stream).await;
                     drop(permit);
-                    match accepted.unwrap_or(Err(AcceptError::HandshakeTimeout)) {
+                    match accepted {
                         Ok(accepted) => serve(&net, accepted).await,
                         Err(AcceptError::Tls(error)) => log.log_handshake_error(address, &error),
                         Err(AcceptError::MembersServed) => {
-                            tracing::debug!(%address, "served the member list");
+                            tracing::debug!(%address, "served a joining server");
                         }
                         Err(AcceptError::Socket(error)) if is_port_probe(&error) => {
                             tracing::debug!(%address, "peer disconnected before the handshake");
@@ -125,7 +126,22 @@ struct Connection {
     incarnation: u64,
 }
 
-async fn handshake(net: &Arc<Net>, stream: listener::Socket) -> Result<Connection, AcceptError> {
+/// Reads the greeting and responds to it.
+async fn admit(net: &Arc<Net>, stream: listener::Socket) -> Result<Connection, AcceptError> {
+    let deadline = time::Instant::now() + HANDSHAKE_TIMEOUT;
+    let timed_out = |_| AcceptError::HandshakeTimeout;
+    let greeted = time::timeout_at(deadline, read_hello(net, stream)).await;
+    let (socket, hello) = greeted.map_err(timed_out)??;
+    if hello.to == MemberId::ZERO && hello.features & FEATURE_REPLACE != 0 {
+        // Committing the change may take longer than a handshake.
+        let answer = replace::respond(net, &hello).await;
+        let sent = answer_and_close(socket, &answer, AcceptError::MembersServed);
+        return time::timeout(HANDSHAKE_TIMEOUT, sent).await.map_err(timed_out)?;
+    }
+    time::timeout_at(deadline, handshake(net, socket, hello)).await.map_err(timed_out)?
+}
+
+async fn read_hello(net: &Net, stream: listener::Socket) -> Result<(Socket, Hello), AcceptError> {
     let stream = match &net.config.tls {
         Some(tls) => tls.acceptor.accept(stream).await.map_err(AcceptError::Tls)?,
         None => Stream::open(stream),
@@ -135,10 +151,18 @@ async fn handshake(net: &Arc<Net>, stream: listener::Socket) -> Result<Connectio
     let Some(Message::Binary(frame)) = socket.next().await.transpose()? else {
         return Err(AcceptError::NoHandshake);
     };
-    let hello = match unseal(0, frame).map_err(HelloError::from).and_then(Hello::decode) {
-        Ok(hello) => hello,
-        Err(error) => return refuse(socket, error.to_string()).await,
-    };
+    match unseal(0, frame).map_err(HelloError::from).and_then(Hello::decode) {
+        Ok(hello) => Ok((socket, hello)),
+        Err(error) => refuse(socket, error.to_string()).await,
+    }
+}
+
+async fn handshake(
+    net: &Arc<Net>,
+    mut socket: Socket,
+    hello: Hello,
+) -> Result<Connection, AcceptError> {
+    report_later_member(net, &hello);
     if let Err(reason) = check_recipient(net, &hello) {
         record_rejected_caller(net, &hello);
         let refused = refuse(socket, reason).await;
@@ -188,17 +212,17 @@ async fn handshake(net: &Arc<Net>, stream: listener::Socket) -> Result<Connectio
     Ok(Connection { socket, peer, kind: hello.kind, incarnation: hello.incarnation })
 }
 
-async fn refuse(socket: Socket, reason: String) -> Result<Connection, AcceptError> {
+async fn refuse<T>(socket: Socket, reason: String) -> Result<T, AcceptError> {
     let answer = HelloResponse::Refused { reason: reason.clone() };
     answer_and_close(socket, &answer, AcceptError::Refused(reason)).await
 }
 
 /// Sends the reason for closing a connection, then closes it.
-async fn answer_and_close(
+async fn answer_and_close<T>(
     mut socket: Socket,
     answer: &HelloResponse,
     error: AcceptError,
-) -> Result<Connection, AcceptError> {
+) -> Result<T, AcceptError> {
     send_answer(&mut socket, answer).await?;
     // Best effort: the reason is already sent.
     time::timeout(CLOSE_TIMEOUT, socket.close(None)).await.ok();

@@ -233,6 +233,7 @@ async fn handshake(
         HelloResponse::Superseded { incarnation } => Err(DialError::Superseded { incarnation }),
         HelloResponse::Removed { index } => Err(DialError::Removed(index)),
         HelloResponse::Members(..) => Err(DecodeError::Unknown { what: "answer", value: 5 }.into()),
+        HelloResponse::Replaced(_) => Err(DecodeError::Unknown { what: "answer", value: 6 }.into()),
     }
 }
 

@@ -21,6 +21,8 @@
 //!          u8 4 | u32 length | text   other terms for reads by lease; only from protocol 3 on
 //!          u8 5 | u64 index | u32 length | MemberListResponse      only to greetings to member 0
 //!               | u8 has identity | `PeerIdentity`                  from protocol 4 on
+//!          u8 6 | u64 new member | u64 index | u32 length | MemberListResponse
+//!                                                  only to a request to replace a member
 //! ```
 //! All numbers are little-endian. A greeting to member 0 requests the member list, for joining.
 //! Earlier builds reject it.
@@ -37,7 +39,7 @@ pub use kvraft_replica::ConnectionKind;
 use kvraft_replica::PeerIdentity;
 use prost::Message as _;
 
-use super::Introduction;
+use super::{Introduction, Replaced};
 
 /// The oldest supported protocol version.
 const PROTOCOL_MIN: u32 = 1;
@@ -49,8 +51,10 @@ pub(super) const PROTOCOL_MEMBERS: u32 = 2;
 pub(super) const PROTOCOL_LEASE: u32 = 3;
 /// The protocol in which servers exchange their [`PeerIdentity`].
 const PROTOCOL_IDENTITY: u32 = 4;
-/// Optional feature flags. None are defined yet.
+/// The feature flags of a connection between peers. None are defined yet.
 pub(super) const FEATURES: u64 = 0;
+/// In a greeting to member 0: requests that the sending member be replaced.
+pub(super) const FEATURE_REPLACE: u64 = 1;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"kvrp");
 
@@ -264,6 +268,7 @@ pub(super) enum HelloResponse {
     Removed { index: Index },
     OtherTerms { reason: String },
     Members(Introduction, Option<Box<PeerIdentity>>),
+    Replaced(Replaced),
 }
 
 impl HelloResponse {
@@ -292,11 +297,12 @@ impl HelloResponse {
                 writer.u8(4);
                 writer.bytes(reason.as_bytes());
             }
-            Self::Members(Introduction { index, list }, identity) => {
-                writer.u8(5);
-                writer.u64(index.0);
-                writer.bytes(&list.encode_to_vec());
+            Self::Members(introduction, identity) => {
+                encode_introduction(writer.u8(5), introduction);
                 encode_identity(&mut writer, identity.as_deref());
+            }
+            Self::Replaced(Replaced { member, introduction }) => {
+                encode_introduction(writer.u8(6).u64(member.0), introduction);
             }
         }
         writer.finish()
@@ -315,18 +321,30 @@ impl HelloResponse {
             3 => Ok(Self::Removed { index: Index(reader.u64("index")?) }),
             4 => Ok(Self::OtherTerms { reason: decode_reason(&mut reader)? }),
             5 => {
-                let (index, list) = (Index(reader.u64("index")?), reader.bytes("members")?);
-                let malformed = |_| DecodeError::Unknown { what: "members", value: 5 };
-                let list = MemberListResponse::decode(list).map_err(malformed)?;
+                let introduction = decode_introduction(&mut reader)?;
                 let identity = match reader.remaining() {
                     0 => None,
                     _ => decode_identity(&mut reader)?,
                 };
-                Ok(Self::Members(Introduction { index, list }, identity))
+                Ok(Self::Members(introduction, identity))
             }
+            6 => Ok(Self::Replaced(Replaced {
+                member: MemberId(reader.u64("new member")?),
+                introduction: decode_introduction(&mut reader)?,
+            })),
             other => Err(DecodeError::Unknown { what: "answer", value: u64::from(other) }),
         }
     }
+}
+
+fn encode_introduction(writer: &mut Writer, Introduction { index, list }: &Introduction) {
+    writer.u64(index.0).bytes(&list.encode_to_vec());
+}
+
+fn decode_introduction(reader: &mut Reader) -> Result<Introduction, DecodeError> {
+    let (index, list) = (Index(reader.u64("index")?), reader.bytes("members")?);
+    let malformed = |_| DecodeError::Unknown { what: "members", value: 5 };
+    Ok(Introduction { index, list: MemberListResponse::decode(list).map_err(malformed)? })
 }
 
 fn decode_reason(reader: &mut Reader) -> Result<String, DecodeError> {

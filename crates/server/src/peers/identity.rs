@@ -13,10 +13,11 @@ use super::{
     probe::{ask, members_request},
 };
 
-/// The cluster id and identity from a server's response to a member list request.
+/// A server's response to a member list request.
 pub(crate) struct Description {
     pub(crate) cluster: ClusterId,
     pub(crate) identity: PeerIdentity,
+    pub(crate) introduction: Introduction,
 }
 
 /// Fetches the identity of the server at `address`, which is expected to be `member`. Returns
@@ -33,7 +34,7 @@ async fn describe(
     };
     let cluster = ClusterId(introduction.list.header.map_or(0, |header| header.cluster_id));
     let identity = identity.map_or_else(|| identity_from_list(member, &introduction), |it| *it);
-    Ok(Some(Description { cluster, identity }))
+    Ok(Some(Description { cluster, identity, introduction }))
 }
 
 /// Like [`describe`], but with a timeout, and returns `None` on any failure.
@@ -169,7 +170,7 @@ async fn check_older_caller(
             let Ok(answer) = answer else { continue };
             match answer {
                 Ok(None) => return Verdict::Accept,
-                Ok(Some(Description { cluster, identity }))
+                Ok(Some(Description { cluster, identity, .. }))
                     if (cluster, identity.member) == (hello.cluster, hello.from)
                         && identity.is_list_only() =>
                 {

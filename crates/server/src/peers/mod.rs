@@ -27,6 +27,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use kvraft_base::{
     ClusterId, Index, MemberId,
     limits::{FRAME_SIZE_BYTES_CEILING, FRAME_SIZE_BYTES_MAX},
@@ -50,11 +51,13 @@ mod link;
 mod probe;
 mod problem_log;
 mod queue;
+mod replace;
 mod roster;
 
 pub use frame::{ConnectionKind, LeaseTerms};
-pub(crate) use identity::try_describe;
+pub(crate) use identity::{Description, try_describe};
 pub use probe::{ask_members, probe_peer};
+pub(crate) use replace::{Replaced, request_replacement};
 use roster::Roster;
 pub use roster::{Introduction, Peers};
 
@@ -291,6 +294,19 @@ pub(crate) trait PeerListener: Send + Sync + 'static {
     /// a second cluster with others.
     fn is_new_founder(&self) -> bool {
         false
+    }
+
+    /// Called on such a server when a member with data connects that is not a founding member.
+    fn on_later_member(&self, _peer: MemberId) {}
+
+    /// Replaces a member for a server that has lost its data and has these peer addresses. Returns
+    /// the reason if that fails.
+    fn replace_member<'a>(
+        &'a self,
+        _member: MemberId,
+        _addresses: &'a [String],
+    ) -> BoxFuture<'a, Result<Replaced, String>> {
+        Box::pin(async { Err("it does not replace members".to_owned()) })
     }
 }
 

@@ -47,9 +47,7 @@ pub async fn probe_peer(
         // Without certificates, the probe cannot identify a TLS server. Assume that it is the
         // member, which is safer than abandoning a live cluster.
         Ok(Err(DialError::NeedsTls)) => true,
-        Ok(Ok(HelloResponse::Refused { .. } | HelloResponse::Members(..)) | Err(_)) | Err(_) => {
-            false
-        }
+        Ok(_) | Err(_) => false,
     }
 }
 

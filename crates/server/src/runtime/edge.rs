@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeMap,
     sync::{Arc, OnceLock},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -40,6 +41,8 @@ pub(crate) struct ServerEdge {
     pub(crate) tracer: Option<Arc<Tracer>>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) scheduler: RequestScheduler,
+    pub(crate) auto_rejoin: bool,
+    pub(crate) request_timeout: Duration,
     me: MemberId,
     cluster: ClusterId,
     /// The configured peer addresses of all members, including this one.
@@ -77,6 +80,8 @@ impl ServerEdge {
                 queued_size_bytes_max: config.limits.waiting_size_max(),
                 ..SchedulerOptions::default()
             }),
+            auto_rejoin: config.auto_rejoin,
+            request_timeout: config.request_time_max(),
             me: config.member,
             cluster: config.cluster,
             configured,
@@ -133,7 +138,7 @@ impl ServerEdge {
     }
 
     /// Builds the member list for a joining server that knows only peer addresses.
-    fn introduction(&self, membership: &Membership) -> Introduction {
+    pub(crate) fn introduction(&self, membership: &Membership) -> Introduction {
         let members = &membership.members;
         let member = |id| {
             let info = members.info(id).cloned().unwrap_or_default();
@@ -249,9 +254,14 @@ impl ServerEdge {
         self.update_peers();
     }
 
-    /// Ends the process.
+    /// Ends the process, or with `auto-rejoin` possibly only this server.
     pub(crate) fn on_fatal(&self, fatal: Fatal) {
         match &fatal {
+            Fatal::Removed { .. } if self.auto_rejoin => tracing::warn!("{fatal}; stopping"),
+            _ if self.auto_rejoin && fatal.needs_new_member() => tracing::warn!(
+                "the data directory lacks data that this member once had; stopping to rejoin as a \
+                 new member. If a volume is only unmounted, mount it and restart this server"
+            ),
             Fatal::Removed { .. } => tracing::warn!(
                 "{fatal}; exiting. Its id is never reused, and its data directory can be deleted. To \
                  add this server again, start it on an empty directory with --join, or with \
@@ -331,6 +341,9 @@ fn log_event(event: &Event) {
         }
         Event::Dismissed { term } => tracing::info!(%term, "stepped down; no longer a voter"),
         Event::TransferBegun { to } => tracing::info!(to = %hex(to), "transferring leadership"),
+        Event::HigherPriorityFound { peer, priority } => {
+            tracing::info!(peer = %hex(peer), priority, "a voter has a higher leader priority");
+        }
         Event::TransferDone { to } => tracing::info!(to = %hex(to), "transferred leadership"),
         Event::TransferFailed { to } => {
             tracing::warn!(to = %hex(to), "leadership transfer failed");

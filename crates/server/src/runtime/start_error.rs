@@ -53,6 +53,24 @@ pub enum StartError {
     Thread(io::Error),
 }
 
+impl StartError {
+    /// Whether the data directory is damaged beyond local repair. False for errors that the
+    /// operator can correct, such as wrong permissions, a wrong directory or an older build.
+    #[must_use]
+    pub fn is_data_unusable(&self) -> bool {
+        match self {
+            Self::Format(error) | Self::Replica(ReplicaError::Store(error)) => matches!(
+                error,
+                OpenError::IdentityLost { .. }
+                    | OpenError::HardStateLost { .. }
+                    | OpenError::Damaged { .. }
+            ),
+            Self::Replica(ReplicaError::Unreadable { .. }) => true,
+            _ => false,
+        }
+    }
+}
+
 impl From<BindError> for StartError {
     fn from(error: BindError) -> Self {
         match error {

@@ -73,6 +73,45 @@ fn new_majority_is_admitted_after_a_delay() {
     assert!(group.status(A).leader.is_some());
 }
 
+fn empty_with_auto_rejoin(ids: &[MemberId]) -> Group {
+    let mut group = met_with(NodeOptions { auto_rejoin: true, ..NodeOptions::default() });
+    group.nodes.clear();
+    for id in ids {
+        start_empty(&mut group, *id, 10 + id.0);
+    }
+    group
+}
+
+#[test]
+fn auto_rejoin_founds_a_cluster_only_with_all_initial_members() {
+    let mut group = empty_with_auto_rejoin(&[A, B]);
+    connect(&mut group, &[(A, B)]);
+    group.advance(Duration::from_secs(60));
+    assert!(!is_admitted(&group, A) && !is_admitted(&group, B), "C may have data");
+    start_empty(&mut group, C, 13);
+    connect(&mut group, &[(A, C), (B, C)]);
+    group.advance(Duration::from_secs(5));
+    assert!([A, B, C].iter().all(|id| is_admitted(&group, *id)));
+    assert!(group.status(C).leader.is_some());
+}
+
+#[test]
+fn auto_rejoin_founds_no_cluster_if_a_later_member_connects() {
+    let (mut group, later) = (empty_with_auto_rejoin(&[A, B, C]), MemberId(4));
+    connect(&mut group, &[(A, B), (A, C), (B, C)]);
+    group.start(later, &founders());
+    group.introduce(later, 14, 7, false);
+    connect(&mut group, &[(A, later)]);
+    let ended = group.ended.take().unwrap();
+    assert!(matches!(ended[..], [(A, Fatal::DiskReplaced { member: A, .. })]), "{ended:?}");
+    assert!(!group.noted.contains(&later), "the empty disk must not be recorded");
+    for id in [B, C] {
+        group.input(id, vec![NodeIn::Disconnected(A)]);
+    }
+    group.advance(Duration::from_secs(60));
+    assert!(![A, B, C].iter().any(|id| is_admitted(&group, *id)));
+}
+
 /// B returns with an empty disk or a newly restored backup. One peer that remembers the old disk is
 /// enough to stop it.
 #[test]

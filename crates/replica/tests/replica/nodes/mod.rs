@@ -6,6 +6,7 @@ mod forwards;
 mod greetings;
 mod leases;
 mod members;
+mod placement;
 mod room;
 mod stalls;
 mod transfers;

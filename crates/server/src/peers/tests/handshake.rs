@@ -210,6 +210,10 @@ fn mutated_handshakes_are_rejected_or_round_trip() {
     let member = Member { id: 7, name: "one".into(), ..Member::default() };
     let list = MemberListResponse { members: vec![member], ..MemberListResponse::default() };
     let answers = [
+        HelloResponse::Replaced(crate::peers::Replaced {
+            member: MemberId(4),
+            introduction: Introduction { index: Index(3), list: list.clone() },
+        }),
         HelloResponse::Members(Introduction { index: Index(3), list }, greeting.identity),
         HelloResponse::Welcome { protocol: 3, incarnation: 1, features: 0 },
         HelloResponse::Refused { reason: "another cluster".into() },

@@ -56,6 +56,9 @@ pub(super) fn describe_frame(
         }
         Frame::Integrity(message) => event("Integrity").with("bytes", message.len() as u64),
         Frame::Limits(limits) => event("Limits").with("what", limits.to_string()),
+        Frame::Priority { priority, is_ready } => event("Priority")
+            .with("priority", u64::from(*priority))
+            .with("ready", yes_no(*is_ready)),
         Frame::Health(health) => event("Health").with("health", format!("{health:?}")),
         Frame::SnapshotChunk(chunk) => event("SnapshotChunk")
             .with("term", chunk.term.0)
@@ -159,6 +162,9 @@ pub(super) fn describe_raft(now: Instant, node: NodeId, event: &Raft) -> Option<
             of("AppendLost").with("who", format!("server{peer}")).with("matched", matched.0)
         }
         Raft::Admitted => of("Admitted"),
+        Raft::HigherPriorityFound { peer, priority } => of("HigherPriorityFound")
+            .with("who", format!("server{peer}"))
+            .with("priority", u64::from(*priority)),
         Raft::AdmissionAwaited { silent } => {
             of("AdmissionAwaited").with("silent", silent.len() as u64)
         }

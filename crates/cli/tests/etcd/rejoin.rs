@@ -1,0 +1,235 @@
+//! Servers with `--auto-rejoin` that lose their data, without any action of an operator.
+
+use std::{
+    fs,
+    path::PathBuf,
+    sync::{
+        Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
+    thread,
+    time::Duration,
+};
+
+use crate::{
+    launch::{Launch, Process, folder, free_ports, kvraft},
+    manifests::certify,
+};
+
+const NAMES: [&str; 3] = ["a", "b", "c"];
+
+/// Three servers, each of which always starts with the same command.
+struct Cluster {
+    folder: PathBuf,
+    launches: Vec<Launch>,
+    running: [Option<Process>; 3],
+    client: Client,
+}
+
+#[derive(Clone)]
+struct Client {
+    endpoints: Vec<String>,
+    flags: String,
+}
+
+impl Client {
+    fn run_at(&self, endpoints: &str, command: &str) -> Result<String, String> {
+        let line = format!("{command} --endpoints {endpoints} --command-timeout 2s {}", self.flags);
+        kvraft(&line.split_whitespace().collect::<Vec<_>>())
+    }
+
+    fn run(&self, command: &str) -> Result<String, String> {
+        self.run_at(&self.endpoints.join(","), command)
+    }
+}
+
+impl Cluster {
+    fn start(test: &str, has_tls: bool) -> Self {
+        let (folder, first) = (folder(test), free_ports(6).unwrap());
+        let scheme = if has_tls { "https" } else { "http" };
+        let url = |port: u16| format!("{scheme}://127.0.0.1:{port}");
+        let servers = || NAMES.into_iter().zip((first..).step_by(2));
+        let members = servers().map(|(name, port)| format!("{name}={}", url(port + 1)));
+        let members = members.collect::<Vec<_>>().join(",");
+        let (mut tls, mut flags) = ("", String::new());
+        if has_tls {
+            certify(&folder, &["server"]);
+            tls = "--cert-file server.crt --key-file server.key --peer-cert-file server.crt \
+                   --peer-key-file server.key --peer-trusted-ca-file ca.crt --bcrypt-cost 4";
+            flags = format!("--cacert {}", folder.join("ca.crt").display());
+        }
+        let launch = |(name, port): (&str, u16)| {
+            let line = format!(
+                "etcd --auto-rejoin --name {name} --data-dir {name} --listen-client-urls {} \
+                 --listen-peer-urls {} --initial-cluster {members} --heartbeat-interval 50 \
+                 --election-timeout 500 {tls}",
+                url(port),
+                url(port + 1)
+            );
+            Launch::new(&line, &[])
+        };
+        let client = Client { endpoints: servers().map(|(_, port)| url(port)).collect(), flags };
+        let launches = servers().map(launch).collect();
+        let mut cluster = Self { folder, launches, running: [None, None, None], client };
+        (0..3).for_each(|at| cluster.restart(at, |_| {}));
+        cluster.process(0).wait_for(|| cluster.client.run("put first 1"));
+        // Wait until each server has been admitted.
+        (0..3).for_each(|at| assert_eq!(cluster.get(at, "first"), "1\n"));
+        cluster
+    }
+
+    /// Kills a server, lets `change` modify its data directory, and starts it again.
+    fn restart(&mut self, at: usize, change: impl FnOnce(PathBuf)) {
+        self.running[at] = None;
+        change(self.folder.join(NAMES[at]));
+        self.running[at] = Some(self.launches[at].start(&self.folder, NAMES[at]));
+    }
+
+    fn process(&self, at: usize) -> &Process {
+        self.running[at].as_ref().unwrap()
+    }
+
+    fn get(&self, at: usize, arguments: &str) -> String {
+        let command = format!("get {arguments} --print-value-only");
+        self.process(at).wait_for(|| self.client.run_at(&self.client.endpoints[at], &command))
+    }
+
+    /// Waits until the server is one of three voters, with an id other than `old`. Returns that id.
+    fn await_voter(&self, at: usize, old: &str) -> String {
+        self.process(at).wait_for(|| {
+            let list = self.client.run_at(&self.client.endpoints[at], "member list -w simple")?;
+            let voters = list.lines().filter(|line| line.ends_with(", false"));
+            let own = voters.clone().find(|line| line.contains(&format!(", {}, ", NAMES[at])));
+            let id = own.and_then(|line| line.split(',').next()).filter(|id| *id != old);
+            let is_complete = voters.count() == 3 && list.lines().count() == 3;
+            id.filter(|_| is_complete).map(ToOwned::to_owned).ok_or(list.clone())
+        })
+    }
+
+    fn await_log(&self, at: usize, text: &str) {
+        let process = self.process(at);
+        process.wait_for(|| process.log().contains(text).then_some(()).ok_or(text.to_owned()));
+    }
+}
+
+fn wipe(data_dir: PathBuf) {
+    fs::remove_dir_all(data_dir).unwrap();
+}
+
+/// Sets a flag when dropped, so that a failing test does not wait for its writer forever.
+struct SetOnDrop<'a>(&'a AtomicBool);
+
+impl Drop for SetOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+#[test]
+fn each_server_is_wiped_in_turn_under_load_with_tls_and_authentication() {
+    let mut cluster = Cluster::start("rejoin-load", true);
+    cluster.client.run("user add root:secret").unwrap();
+    cluster.client.run("auth enable").unwrap();
+    cluster.client.flags += " --user root:secret";
+    let (client, is_done) = (cluster.client.clone(), AtomicBool::new(false));
+    let acknowledged = Mutex::new(Vec::new());
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            for number in (0_u64..).take_while(|_| !is_done.load(Ordering::Relaxed)) {
+                if client.run(&format!("put key-{number} {number}")).is_ok() {
+                    acknowledged.lock().unwrap().push(number.to_string());
+                }
+                // Limits the CPU time that the writer takes from other tests.
+                thread::sleep(Duration::from_millis(20));
+            }
+        });
+        let _stop = SetOnDrop(&is_done);
+        for at in 0..3 {
+            let old = cluster.await_voter(at, "");
+            let count = acknowledged.lock().unwrap().len();
+            cluster.process(at).wait_for(|| {
+                let has_written = acknowledged.lock().unwrap().len() >= count + 5;
+                has_written.then_some(()).ok_or("the writer makes no progress".to_owned())
+            });
+            cluster.restart(at, wipe);
+            cluster.await_voter(at, &old);
+        }
+    });
+    // The unchanged command also restarts a server whose member was replaced.
+    let id = cluster.await_voter(0, "");
+    cluster.restart(0, |_| {});
+    assert_eq!(cluster.await_voter(0, ""), id);
+    let acknowledged = acknowledged.into_inner().unwrap();
+    for at in 0..3 {
+        let values = cluster.get(at, "key- --prefix");
+        let lost = acknowledged.iter().find(|it| !values.lines().any(|value| value == *it));
+        assert_eq!(lost, None, "a write is missing on server {at}");
+    }
+}
+
+#[test]
+fn damaged_directory_and_returning_volume_are_set_aside() {
+    let mut cluster = Cluster::start("rejoin-volume", false);
+    let (volume, mut id) = (cluster.folder.join("volume"), cluster.await_voter(0, ""));
+    let unmount = |data_dir| fs::rename(data_dir, &volume).unwrap();
+    let remount = |data_dir: PathBuf| {
+        wipe(data_dir.clone());
+        fs::rename(&volume, data_dir).unwrap();
+    };
+    let damage_identity = |data_dir: PathBuf| fs::write(data_dir.join("identity"), "x").unwrap();
+    let lose_journal = |data_dir: PathBuf| wipe(data_dir.join("journal"));
+    let changes: [&dyn Fn(PathBuf); 4] = [&unmount, &remount, &damage_identity, &lose_journal];
+    for (step, change) in changes.into_iter().enumerate() {
+        cluster.restart(0, change);
+        // A server on an outdated volume lists its old member until it has rejoined.
+        cluster.await_log(0, "rejoining the cluster as a new member");
+        id = cluster.await_voter(0, &id);
+        assert_eq!(cluster.get(0, "first"), "1\n");
+        assert_eq!(cluster.folder.join("a/replaced/table").exists(), step > 0, "step {step}");
+    }
+
+    cluster.launches[0].command.push("--initial-cluster-state=existing".to_owned());
+    cluster.restart(0, wipe);
+    id = cluster.await_voter(0, &id);
+
+    // A server that an operator removes does not add itself again.
+    cluster.client.run_at(&cluster.client.endpoints[1], &format!("member remove {id}")).unwrap();
+    cluster.await_log(0, "no member has its address; exiting");
+}
+
+#[test]
+fn empty_majority_founds_no_cluster_and_waits_for_its_volumes() {
+    let mut cluster = Cluster::start("rejoin-majority", false);
+    let old = cluster.await_voter(1, "");
+    cluster.running = [None, None, None];
+    let volume = cluster.folder.join("volume");
+    cluster.restart(0, |data_dir| fs::rename(data_dir, &volume).unwrap());
+    cluster.restart(1, wipe);
+    // This request outlasts the time that two servers need to found a cluster without the setting.
+    cluster.await_log(1, "connected to peer");
+    for _ in 0..2 {
+        cluster.client.run("put second 2").unwrap_err();
+    }
+
+    cluster.restart(2, |_| {});
+    for at in [0, 1] {
+        cluster.await_log(at, "Rejoining needs a quorum");
+        assert!(!cluster.process(at).log().contains("joined the cluster"));
+    }
+    cluster.restart(0, |data_dir| {
+        wipe(data_dir.clone());
+        fs::rename(&volume, data_dir).unwrap();
+    });
+    cluster.await_voter(1, &old);
+    assert_eq!(cluster.get(1, "first"), "1\n");
+}
+
+#[test]
+fn leadership_moves_to_the_server_with_the_highest_priority() {
+    let mut cluster = Cluster::start("priority", false);
+    for (at, priority) in [(1, 2), (2, 3)] {
+        cluster.launches[at].command.push(format!("--leader-priority={priority}"));
+        cluster.restart(at, |_| {});
+        cluster.await_log(at, "became leader");
+    }
+}

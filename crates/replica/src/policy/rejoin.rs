@@ -1,0 +1,205 @@
+//! The decisions of `auto-rejoin`: when a server asks to have its member replaced, and when the
+//! leader agrees.
+//!
+//! A server that has lost its data has also lost its votes, so it needs a new member id. It finds
+//! its old member in its peers' member lists, by its peer address. The leader removes that member
+//! and adds a learner in one log entry, and responds with the new id once the entry is committed.
+//!
+//! Invariants:
+//! - a server uses an id only if it was created for its own request. An id from a member list may
+//!   have voted since, so after a lost response the new member is replaced again;
+//! - a request names the member to replace, so a late duplicate has no effect;
+//! - only a listed member is replaced, so a server that an operator has removed stays removed;
+//! - old data is set aside only after its member's removal is committed, and never if it is known
+//!   to belong to another cluster;
+//! - a server that has found a cluster never starts as an initial member.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+
+use kvraft_base::{ClusterId, MemberId, MemberInfo};
+use kvraft_raft::{Change, PeerStatus, RoleName, Status};
+
+/// The state of a server's data directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LocalData {
+    /// The directory is empty, as it is before the first start.
+    Empty,
+    /// The directory is unusable, or a peer has rejected it.
+    Lost,
+    /// The directory is intact, but another one may have replaced it while it was unmounted.
+    Intact {
+        /// The member that owns the directory.
+        member: MemberId,
+        /// The id of its cluster.
+        cluster: ClusterId,
+        /// The founding id of its state, or 0 if it has none yet.
+        founding: u64,
+        /// Whether the server has stopped because the member was removed.
+        is_removed: bool,
+    },
+}
+
+/// A peer's response to a request for its member list.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PeerReport {
+    /// The id of the peer's cluster.
+    pub cluster: ClusterId,
+    /// The founding id of its state, or 0 if it has none yet.
+    pub founding: u64,
+    /// Whether the peer is an initial member with an empty log.
+    pub is_new_founder: bool,
+    /// The members in its list.
+    pub members: BTreeSet<MemberId>,
+    /// The member in its list that has the requesting server's peer address.
+    pub own_member: Option<MemberId>,
+}
+
+/// The next action of a server with `auto-rejoin`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RejoinStep {
+    /// Start on the data directory, or keep running on it.
+    Run,
+    /// Ask these peers in turn, until one agrees. Each element holds the index of a report and the
+    /// member to replace.
+    Replace(Vec<(usize, MemberId)>),
+    /// No peer with the cluster's data has responded.
+    AwaitCluster,
+    /// The cluster has no member with this server's address.
+    AwaitListing,
+    /// An operator has removed this server.
+    Exit,
+}
+
+impl LocalData {
+    /// Decides on the next action, given the reports of the peers that have responded.
+    #[must_use]
+    pub fn next_step(self, reports: &[PeerReport]) -> RejoinStep {
+        let relevant = || reports.iter().enumerate().filter(|(_, it)| self.is_relevant(it));
+        let targets = relevant().filter_map(|(at, report)| Some((at, self.target_in(report)?)));
+        let targets: Vec<_> = targets.collect();
+        let is_cluster_found = relevant().next().is_some();
+        match self {
+            _ if !targets.is_empty() => RejoinStep::Replace(targets),
+            Self::Empty | Self::Lost if is_cluster_found => RejoinStep::AwaitListing,
+            Self::Empty | Self::Intact { is_removed: false, .. } => RejoinStep::Run,
+            Self::Intact { .. } if is_cluster_found => RejoinStep::Exit,
+            Self::Lost | Self::Intact { .. } => RejoinStep::AwaitCluster,
+        }
+    }
+
+    /// Whether the peer belongs to a running cluster. For intact data, that must be the data's own
+    /// cluster, and must no longer list the data's member.
+    fn is_relevant(self, report: &PeerReport) -> bool {
+        let Self::Intact { member, cluster, founding, .. } = self else {
+            return !report.is_new_founder;
+        };
+        !report.is_new_founder
+            && report.cluster == cluster
+            && (founding == 0 || report.founding == founding)
+            && !report.members.contains(&member)
+    }
+
+    fn target_in(self, report: &PeerReport) -> Option<MemberId> {
+        let listed = report.own_member?;
+        match self {
+            // Ids increase, so a list with a lower one predates this directory.
+            Self::Intact { member, .. } => (listed > member).then_some(listed),
+            Self::Empty | Self::Lost => Some(listed),
+        }
+    }
+}
+
+/// The reason why a server does not replace a member now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ReplaceRefusal {
+    /// The server knows no leader.
+    #[error("it knows no leader")]
+    NoLeader,
+    /// Another server is the leader.
+    #[error("it is not the leader")]
+    NotLeader,
+    /// A membership change is in progress.
+    #[error("another membership change is in progress")]
+    ChangePending,
+    /// The member does not exist, or has other addresses than the requesting server.
+    #[error("member {0:x} is not listed at this server's peer address")]
+    NotListed(MemberId),
+    /// A process runs as the member.
+    #[error("member {0:x} is still connected; stop that server, or give this one its own address")]
+    StillConnected(MemberId),
+    /// The other voters could not commit the change.
+    #[error("the other voters that are connected and up to date do not form a quorum")]
+    NoQuorum,
+    /// Another member has not been promoted yet.
+    #[error("member {0:x} is still joining; if it does not run, start it or remove it")]
+    OtherMemberJoining(MemberId),
+}
+
+/// A request to replace a member, as the receiving server sees it.
+#[derive(Clone, Copy, Debug)]
+pub struct Replacement<'a> {
+    /// The member to replace.
+    pub member: MemberId,
+    /// That member's name and addresses. The new member inherits them.
+    pub info: &'a MemberInfo,
+    /// The peer addresses of the requesting server.
+    pub addresses: &'a [String],
+}
+
+impl Replacement<'_> {
+    /// Returns the new member's id, and the changes to submit together.
+    ///
+    /// `status` may be stale. Raft rejects the changes if any member was added in the meantime,
+    /// because the new id is then taken.
+    ///
+    /// # Errors
+    /// The first check that fails.
+    pub fn plan(
+        &self,
+        status: &Status,
+        is_connected: impl Fn(MemberId) -> bool,
+    ) -> Result<(MemberId, Vec<Change>), ReplaceRefusal> {
+        let (old, members) = (self.member, &status.membership.members);
+        if status.role != RoleName::Leader {
+            return Err(status
+                .leader
+                .map_or(ReplaceRefusal::NoLeader, |_| ReplaceRefusal::NotLeader));
+        }
+        if status.membership.is_pending() {
+            return Err(ReplaceRefusal::ChangePending);
+        }
+        if !members.contains(old) || !share_address(&self.info.peer_addresses, self.addresses) {
+            return Err(ReplaceRefusal::NotListed(old));
+        }
+        if old == status.id || is_connected(old) {
+            return Err(ReplaceRefusal::StillConnected(old));
+        }
+        // A configuration applies even while it is uncommitted. Without this check, the entry could
+        // keep the old data, if that comes back, from restoring the quorum.
+        let is_current = |peer: &PeerStatus| peer.matched >= status.commit && is_connected(peer.id);
+        let is_available =
+            |id| id == status.id || status.peers.iter().any(|it| it.id == id && is_current(it));
+        if !members.is_quorum(is_available) {
+            return Err(ReplaceRefusal::NoQuorum);
+        }
+        let joining = members.learners().iter().find(|learner| learner.promote);
+        if let Some(learner) = joining.filter(|_| members.is_voter(old)) {
+            return Err(ReplaceRefusal::OtherMemberJoining(learner.id));
+        }
+        let (id, info) = (members.next_id(), self.info.clone());
+        let promote = members.learner(old).is_none_or(|learner| learner.promote);
+        Ok((id, vec![Change::Remove { id: old }, Change::AddLearner { id, info, promote }]))
+    }
+}
+
+/// Whether two lists of peer addresses have one in common, with or without an HTTP scheme.
+#[must_use]
+pub fn share_address(one: &[String], other: &[String]) -> bool {
+    fn bare(address: &str) -> &str {
+        address.trim_start_matches("http://").trim_start_matches("https://")
+    }
+    one.iter().any(|left| other.iter().any(|right| bare(left) == bare(right)))
+}

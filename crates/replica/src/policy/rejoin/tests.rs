@@ -1,0 +1,114 @@
+use std::sync::Arc;
+
+use kvraft_base::{Index, Instant, Members, MembersDraft};
+use kvraft_raft::{Config, Membership, PeerState, Raft, Start};
+
+use super::*;
+
+const CLUSTER: ClusterId = ClusterId(7);
+const FOUNDING: u64 = 70;
+
+fn report(members: &[u64], own_member: Option<u64>) -> PeerReport {
+    PeerReport {
+        cluster: CLUSTER,
+        founding: FOUNDING,
+        is_new_founder: false,
+        members: members.iter().copied().map(MemberId).collect(),
+        own_member: own_member.map(MemberId),
+    }
+}
+
+fn intact(member: u64, is_removed: bool) -> LocalData {
+    LocalData::Intact { member: MemberId(member), cluster: CLUSTER, founding: FOUNDING, is_removed }
+}
+
+fn replace(at: usize, member: u64) -> RejoinStep {
+    RejoinStep::Replace(vec![(at, MemberId(member))])
+}
+
+#[test]
+fn empty_server_starts_as_initial_member_only_if_no_cluster_is_found() {
+    let founder = PeerReport { is_new_founder: true, founding: 0, ..report(&[1, 2, 3], Some(1)) };
+    let (listing, other) = (report(&[1, 2, 3], Some(1)), report(&[2, 3], None));
+    for (data, reports, expected) in [
+        (LocalData::Empty, vec![], RejoinStep::Run),
+        (LocalData::Empty, vec![founder.clone()], RejoinStep::Run),
+        (LocalData::Empty, vec![founder.clone(), listing.clone()], replace(1, 1)),
+        (LocalData::Empty, vec![other.clone()], RejoinStep::AwaitListing),
+        (LocalData::Lost, vec![founder], RejoinStep::AwaitCluster),
+        (LocalData::Lost, vec![listing, other], replace(0, 1)),
+    ] {
+        assert_eq!(data.next_step(&reports), expected, "{data:?}, {reports:?}");
+    }
+}
+
+#[test]
+fn intact_data_is_replaced_only_by_a_later_member_of_its_own_cluster() {
+    let later = report(&[2, 3, 5], Some(5));
+    for (report, if_running, if_removed) in [
+        (later.clone(), replace(0, 5), replace(0, 5)),
+        (report(&[2, 3], None), RejoinStep::Run, RejoinStep::Exit),
+        (report(&[2, 3, 4], Some(4)), RejoinStep::Run, RejoinStep::AwaitCluster),
+        (report(&[2, 3, 4, 5], Some(5)), RejoinStep::Run, RejoinStep::AwaitCluster),
+        (PeerReport { founding: 71, ..later.clone() }, RejoinStep::Run, RejoinStep::AwaitCluster),
+        (PeerReport { cluster: ClusterId(8), ..later }, RejoinStep::Run, RejoinStep::AwaitCluster),
+    ] {
+        let reports = [report];
+        assert_eq!(intact(4, false).next_step(&reports), if_running, "{reports:?}");
+        assert_eq!(intact(4, true).next_step(&reports), if_removed, "{reports:?}");
+    }
+    assert_eq!(intact(4, false).next_step(&[report(&[1, 2, 3], Some(1))]), RejoinStep::Run);
+}
+
+/// The status of leader 1 with the voters 1, 2 and 3 and these learners, all up to date.
+fn leader(learners: &[(u64, bool)]) -> Status {
+    let voters = Members::new([1, 2, 3].map(MemberId)).unwrap();
+    let learners = learners.iter().map(|(id, promote)| (MemberId(*id), *promote)).collect();
+    let members =
+        MembersDraft { learners, id_max: MemberId(5), ..voters.draft() }.finish().unwrap();
+    let raft = Raft::new(Config::new(MemberId(1)), Start::fresh(voters), 1, Instant::ZERO).unwrap();
+    let (commit, state) = (Index(9), PeerState::Replicate);
+    let peer = |id| PeerStatus { id, role: members.role(id), matched: commit, next: commit, state };
+    let peers = members.ids().into_iter().skip(1).map(peer).collect();
+    let membership = Membership { index: Index(1), members: Arc::new(members), committed: true };
+    Status { role: RoleName::Leader, commit, peers, membership, ..raft.status() }
+}
+
+/// Plans to replace `member`, and returns whether the new member will be promoted.
+fn plan(status: &Status, member: u64, down: &[u64]) -> Result<bool, ReplaceRefusal> {
+    let info = MemberInfo { peer_addresses: vec!["https://a:1".into()], ..MemberInfo::default() };
+    let request = Replacement { member: MemberId(member), info: &info, addresses: &["a:1".into()] };
+    let (new, changes) = request.plan(status, |id| !down.contains(&id.0))?;
+    let [Change::Remove { id: old }, Change::AddLearner { id, promote, .. }] = changes[..] else {
+        panic!("{changes:?}")
+    };
+    assert_eq!((old, id, new), (MemberId(member), MemberId(6), MemberId(6)));
+    Ok(promote)
+}
+
+#[test]
+fn new_member_gets_the_role_of_the_old_one() {
+    assert_eq!(plan(&leader(&[(4, false)]), 3, &[3]), Ok(true));
+    assert_eq!(plan(&leader(&[(4, false)]), 4, &[4]), Ok(false));
+    assert_eq!(plan(&leader(&[(4, true), (5, true)]), 5, &[5]), Ok(true));
+}
+
+#[test]
+fn leader_rejects_an_unsafe_replacement() {
+    use ReplaceRefusal as Refusal;
+    let (healthy, joining) = (leader(&[]), leader(&[(4, true)]));
+    let (mut lagging, mut pending) = (healthy.clone(), healthy.clone());
+    lagging.peers[0].matched = Index(8);
+    pending.membership.committed = false;
+    let follower = Status { role: RoleName::Follower, ..healthy.clone() };
+    assert_eq!(plan(&follower, 3, &[3]), Err(Refusal::NoLeader));
+    assert_eq!(plan(&pending, 3, &[3]), Err(Refusal::ChangePending));
+    assert_eq!(plan(&healthy, 5, &[5]), Err(Refusal::NotListed(MemberId(5))));
+    assert_eq!(plan(&healthy, 3, &[]), Err(Refusal::StillConnected(MemberId(3))));
+    assert_eq!(plan(&healthy, 3, &[2, 3]), Err(Refusal::NoQuorum));
+    assert_eq!(plan(&lagging, 3, &[3]), Err(Refusal::NoQuorum));
+    assert_eq!(plan(&joining, 3, &[3]), Err(Refusal::OtherMemberJoining(MemberId(4))));
+    let (member, info) = (MemberId(3), &MemberInfo::default());
+    let elsewhere = Replacement { member, info, addresses: &["b:1".into()] };
+    assert_eq!(elsewhere.plan(&healthy, |id| id != member), Err(Refusal::NotListed(member)));
+}

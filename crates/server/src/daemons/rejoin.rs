@@ -1,0 +1,375 @@
+//! `auto-rejoin`: gives a server that has lost its data a new member id.
+//!
+//! [`LocalData::next_step`] decides. This module queries the peers, sends the requests, and
+//! restarts the server within its process.
+//!
+//! Invariants:
+//! - a server with intact data keeps running until its member is known to be removed, since the
+//!   quorum may need it;
+//! - the data directory is unchanged until the leader has committed the replacement.
+
+mod old_data;
+
+use std::{
+    collections::BTreeSet,
+    future::pending,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use futures::future::join_all;
+use kvraft_base::{ClusterId, MemberId, Members, limits::MEMBER_ADDRESSES_MAX};
+use kvraft_proto::etcdserverpb::Member;
+use kvraft_replica::{
+    Fatal,
+    policy::{LocalData, PeerReport, RejoinStep, share_address},
+};
+use tokio::{sync::watch, time};
+
+pub use self::old_data::REPLACED_DIRECTORY;
+use self::old_data::{OldData, set_aside};
+use super::server::{Server, check_start, exit_process, read_identity};
+use crate::{
+    config::{ConfigFile, JoinInfo, ServerConfig, strip_http_scheme},
+    observe::logs::hex,
+    peers::{Description, PeerTls, Replaced, request_replacement, try_describe},
+    runtime::start_error::StartError,
+};
+
+/// The pause between two attempts of a server that is waiting to rejoin.
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The interval at which a running server without a leader checks whether it was replaced.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The interval at which an unchanged reason for waiting is logged again.
+const REMINDER_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The time for connecting, in addition to the leader's request timeout.
+const CONNECT_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// The reason why a running server must stop, from [`Rejoiner::monitor`].
+#[derive(Debug)]
+pub struct DataLoss(Stage);
+
+#[derive(Debug)]
+enum Stage {
+    /// The member has not been replaced yet.
+    Detected(LocalData),
+    Replaced(Replaced),
+}
+
+/// A fatal error that a new member id resolves.
+#[derive(Clone, Copy, Debug)]
+enum Rejection {
+    /// The directory lacks data that the member once had.
+    Lost,
+    Removed,
+}
+
+/// Starts a server with `auto-rejoin`, and replaces its member whenever its data is lost.
+#[derive(Debug)]
+pub struct Rejoiner {
+    /// This server's configured name; may be empty.
+    name: String,
+    /// The peer addresses by which the cluster may list this server.
+    own: Vec<String>,
+    /// Other servers' peer addresses from the settings and the data directory.
+    configured: BTreeSet<String>,
+    /// Further ones, from the latest member lists.
+    discovered: BTreeSet<String>,
+    tls: Option<Arc<PeerTls>>,
+    request_timeout: Duration,
+    /// The fatal error of the server that was started last.
+    rejection: watch::Receiver<Option<Rejection>>,
+}
+
+/// The result of one attempt that did not end in a replacement.
+enum NotReplaced {
+    Unnecessary,
+    RemovedByOperator,
+    Waiting(String),
+}
+
+impl Rejoiner {
+    /// Creates a `Rejoiner` for the server that `config` describes. `file` holds the unresolved
+    /// settings.
+    #[must_use]
+    pub fn new(file: &ConfigFile, config: &ServerConfig) -> Self {
+        let info = config.own_info();
+        let is_own =
+            |id, name: &str| id == Some(config.member.0) || file.name.as_deref() == Some(name);
+        let listed = file.members.iter().filter(|member| is_own(member.id, &member.name));
+        let listed = listed.flat_map(|own| own.peer.split(',')).map(|it| it.trim().to_owned());
+        let mut own: Vec<_> = info.peer_addresses.into_iter().chain(listed).collect();
+        // Every server may list itself at a wildcard address, so that identifies none of them.
+        own.retain(|address| !address.starts_with("0.0.0.0:") && !address.starts_with("[::]:"));
+        own.dedup();
+        own.truncate(MEMBER_ADDRESSES_MAX);
+        let mut rejoiner = Self {
+            name: info.name,
+            own,
+            configured: BTreeSet::new(),
+            discovered: BTreeSet::new(),
+            tls: None,
+            request_timeout: config.request_time_max() + CONNECT_TIME_MAX,
+            rejection: watch::channel(None).1,
+        };
+        let others = config.members.iter().filter(|member| member.id != config.member);
+        rejoiner.add_peers(others.flat_map(|member| member.info().peer_addresses));
+        rejoiner.add_peers(file.join_peers.iter().cloned());
+        if let Ok(Some(stored)) = read_identity(&config.data_dir) {
+            rejoiner.add_peers(addresses_except(&stored.members, stored.member));
+        }
+        rejoiner
+    }
+
+    /// Adds peer addresses of the cluster's other servers.
+    pub fn add_peers(&mut self, addresses: impl IntoIterator<Item = String>) {
+        let addresses = self.others(addresses);
+        self.configured.extend(addresses);
+    }
+
+    fn others(&self, addresses: impl IntoIterator<Item = String>) -> BTreeSet<String> {
+        let bare = addresses.into_iter().map(|address| strip_http_scheme(&address).to_owned());
+        bare.filter(|address| !self.own.contains(address)).collect()
+    }
+
+    /// Starts the server. If its data directory is unusable, or is empty although the cluster
+    /// exists, first waits until its member is replaced, and updates the ids in `config`.
+    ///
+    /// # Errors
+    /// [`StartError`], as for [`Server::start`].
+    pub async fn start(&mut self, config: &mut ServerConfig) -> Result<Server, StartError> {
+        if config.join.is_none() && matches!(read_identity(&config.data_dir), Ok(None)) {
+            self.recover_from(LocalData::Empty, config).await?;
+        }
+        match self.start_server(config).await {
+            Err(error) if error.is_data_unusable() && !self.configured.is_empty() => {
+                tracing::error!(%error, "data directory is unusable; auto-rejoin will replace it");
+                self.replace(config).await?;
+                self.start_server(config).await
+            }
+            started => started,
+        }
+    }
+
+    /// Waits until the member at this server's address is replaced, and prepares `config` and the
+    /// data directory for the new one. The server must not be running.
+    ///
+    /// # Errors
+    /// [`StartError`] if the settings or the data directory cannot be used.
+    pub async fn replace(&mut self, config: &mut ServerConfig) -> Result<(), StartError> {
+        self.recover_from(LocalData::Lost, config).await.map(drop)
+    }
+
+    /// Waits until `server` must be stopped and passed to [`Self::recover`]. It is safe to cancel.
+    pub async fn monitor(&mut self, server: &Server, config: &ServerConfig) -> DataLoss {
+        let mut rejection = self.rejection.clone();
+        let rejected = async {
+            let found = rejection.wait_for(Option::is_some).await.ok().and_then(|it| *it);
+            let Some(rejection) = found else { return pending().await };
+            rejection
+        };
+        let status_cache = &server.edge().status_cache;
+        let intact = |is_removed| {
+            let (founding, _) = status_cache.lineage();
+            LocalData::Intact {
+                member: config.member,
+                cluster: config.cluster,
+                founding,
+                is_removed,
+            }
+        };
+        let peers =
+            || addresses_except(&status_cache.snapshot().raft.membership.members, config.member);
+        // Peers whose ids have all changed cannot report a removal, because they refuse this
+        // server's connections.
+        let replaced = async {
+            loop {
+                time::sleep(CHECK_INTERVAL).await;
+                if !status_cache.has_leader() {
+                    self.discovered.extend(self.others(peers()));
+                    if let Ok(replaced) = self.attempt(intact(false)).await {
+                        return replaced;
+                    }
+                }
+            }
+        };
+        let stage = tokio::select! {
+            replaced = replaced => Stage::Replaced(replaced),
+            rejection = rejected => Stage::Detected(match rejection {
+                Rejection::Lost => LocalData::Lost,
+                Rejection::Removed => intact(true),
+            }),
+        };
+        self.discovered.extend(self.others(peers()));
+        DataLoss(stage)
+    }
+
+    /// Prepares `config` and the data directory for a new member, after the server has stopped.
+    /// Returns false if an operator has removed this server, which must then not start again.
+    ///
+    /// # Errors
+    /// [`StartError`] if the settings or the data directory cannot be used.
+    pub async fn recover(
+        &mut self,
+        loss: DataLoss,
+        config: &mut ServerConfig,
+    ) -> Result<bool, StartError> {
+        match loss.0 {
+            Stage::Detected(data) => self.recover_from(data, config).await,
+            Stage::Replaced(replaced) => adopt(&replaced, config).await.map(|()| true),
+        }
+    }
+
+    async fn start_server(&mut self, config: &ServerConfig) -> Result<Server, StartError> {
+        self.load_tls(config)?;
+        let (sender, receiver) = watch::channel(None);
+        self.rejection = receiver;
+        let on_fatal = move |fatal: &Fatal| match fatal {
+            _ if !fatal.needs_new_member() => exit_process(fatal),
+            Fatal::Removed { .. } => _ = sender.send_replace(Some(Rejection::Removed)),
+            _ => _ = sender.send_replace(Some(Rejection::Lost)),
+        };
+        Server::start_with(config.clone(), Arc::new(on_fatal)).await
+    }
+
+    fn load_tls(&mut self, config: &ServerConfig) -> Result<(), StartError> {
+        if self.tls.is_none() && config.peer_tls.is_server_secure() {
+            let failed = |error| StartError::Tls { role: "peers", error };
+            self.tls = Some(Arc::new(PeerTls::new(&config.peer_tls).map_err(failed)?));
+        }
+        Ok(())
+    }
+
+    async fn recover_from(
+        &mut self,
+        mut data: LocalData,
+        config: &mut ServerConfig,
+    ) -> Result<bool, StartError> {
+        self.load_tls(config)?;
+        // A server that cannot start must not change the membership at each of its restarts.
+        check_start(config).await?;
+        let mut logged: Option<(String, Instant)> = None;
+        loop {
+            let reason = match self.attempt(data).await {
+                Ok(replaced) => return adopt(&replaced, config).await.map(|()| true),
+                Err(NotReplaced::Unnecessary) => return Ok(true),
+                Err(NotReplaced::RemovedByOperator) => {
+                    tracing::warn!(
+                        "this server was removed from the cluster, and no member has its address; \
+                         exiting. Its data directory can be deleted"
+                    );
+                    return Ok(false);
+                }
+                Err(NotReplaced::Waiting(reason)) => reason,
+            };
+            if data == LocalData::Empty {
+                data = LocalData::Lost;
+            }
+            let is_repeated = |(last, at): &(String, Instant)| {
+                *last == reason && at.elapsed() < REMINDER_INTERVAL
+            };
+            if !logged.as_ref().is_some_and(is_repeated) {
+                tracing::warn!(%reason, "cannot rejoin the cluster yet; retrying");
+                logged = Some((reason, Instant::now()));
+            }
+            time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Queries all known peers once, and requests a replacement if one is due.
+    async fn attempt(&mut self, data: LocalData) -> Result<Replaced, NotReplaced> {
+        let (addresses, reports) = self.query_peers().await;
+        let targets = match data.next_step(&reports) {
+            RejoinStep::Replace(targets) => targets,
+            RejoinStep::Run => return Err(NotReplaced::Unnecessary),
+            RejoinStep::Exit => return Err(NotReplaced::RemovedByOperator),
+            RejoinStep::AwaitCluster => {
+                let peers: Vec<_> = self.configured.union(&self.discovered).cloned().collect();
+                return Err(NotReplaced::Waiting(format!(
+                    "no server with the cluster's data responds at {}. {QUORUM_ADVICE}",
+                    peers.join(", ")
+                )));
+            }
+            RejoinStep::AwaitListing => {
+                return Err(NotReplaced::Waiting(format!(
+                    "the cluster has no member with this server's name and peer address ({}). \
+                     Check both, or add one with 'kvraft member add'",
+                    self.own.join(", ")
+                )));
+            }
+        };
+        let mut reasons = Vec::new();
+        for (at, member) in targets {
+            let (address, ids) = (&addresses[at], (reports[at].cluster, member));
+            let (tls, timeout) = (self.tls.as_deref(), self.request_timeout);
+            match request_replacement(address, tls, ids, &self.own, timeout).await {
+                Ok(replaced) => return Ok(replaced),
+                Err(reason) => reasons.push(format!("{address}: {reason}")),
+            }
+        }
+        Err(NotReplaced::Waiting(format!("{}. {QUORUM_ADVICE}", reasons.join("; "))))
+    }
+
+    /// Returns the addresses that have responded, and their reports.
+    async fn query_peers(&mut self) -> (Vec<String>, Vec<PeerReport>) {
+        let tls = self.tls.as_deref();
+        let queries = self.configured.union(&self.discovered).map(|address| async move {
+            Some((address.clone(), try_describe(address, MemberId::ZERO, tls).await?))
+        });
+        let responses: Vec<_> = join_all(queries).await.into_iter().flatten().collect();
+        if !responses.is_empty() {
+            let members = responses.iter().flat_map(|(_, peer)| &peer.introduction.list.members);
+            self.discovered = self.others(members.flat_map(|member| member.peer_ur_ls.clone()));
+        }
+        responses.into_iter().map(|(address, peer)| (address, self.report_of(&peer))).unzip()
+    }
+
+    fn report_of(&self, peer: &Description) -> PeerReport {
+        let members = &peer.introduction.list.members;
+        let is_own = |member: &&Member| {
+            share_address(&member.peer_ur_ls, &self.own)
+                && (self.name.is_empty() || member.name.is_empty() || member.name == self.name)
+        };
+        PeerReport {
+            cluster: peer.cluster,
+            founding: peer.identity.founding,
+            is_new_founder: peer.identity.is_founder && peer.identity.is_empty,
+            members: members.iter().map(|member| MemberId(member.id)).collect(),
+            own_member: members.iter().find(is_own).map(|member| MemberId(member.id)),
+        }
+    }
+}
+
+const QUORUM_ADVICE: &str = "Rejoining needs a quorum of the other members; if that is permanently \
+                             lost, see 'kvraft recover --help'";
+
+fn addresses_except(members: &Members, own: MemberId) -> Vec<String> {
+    let others = members.ids().into_iter().filter(|id| *id != own);
+    others.filter_map(|id| members.info(id)).flat_map(|it| it.peer_addresses.clone()).collect()
+}
+
+/// Sets the old data aside, and gives `config` the new member's ids.
+async fn adopt(replaced: &Replaced, config: &mut ServerConfig) -> Result<(), StartError> {
+    let (member, list) = (replaced.member, &replaced.introduction.list);
+    let join = JoinInfo::from_list(&list.members)?;
+    let data_dir = config.data_dir.clone();
+    let old_data = tokio::task::spawn_blocking(move || set_aside(&data_dir)).await;
+    match old_data.expect("moving files returns an error instead of panicking")? {
+        OldData::None => {}
+        OldData::Kept(path) => tracing::warn!(
+            path = %path.display(),
+            "moved the old data aside; delete it once this server is a voter again"
+        ),
+        OldData::Deleted => tracing::warn!("deleted the old data to make room for the new copy"),
+    }
+    let old = config.member;
+    config.members.retain(|listed| listed.id == old || listed.id != member);
+    config.members.iter_mut().filter(|own| own.id == old).for_each(|own| own.id = member);
+    config.cluster = list.header.map_or(config.cluster, |header| ClusterId(header.cluster_id));
+    (config.member, config.join) = (member, Some(join));
+    tracing::info!(member = %hex(member), "rejoining the cluster as a new member");
+    Ok(())
+}

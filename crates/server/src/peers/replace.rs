@@ -1,0 +1,72 @@
+//! Requests to replace a member whose server has lost its data, at both ends.
+//!
+//! The request is a greeting to member 0 with [`FEATURE_REPLACE`], sent as the member to replace.
+//! It needs no user, since peer TLS authenticates servers. An earlier build ignores the flag and
+//! responds with its member list.
+
+use std::time::Duration;
+
+use kvraft_base::{ClusterId, MemberId};
+use tokio::time;
+
+use super::{
+    Introduction, Net, PeerTls,
+    frame::{FEATURE_REPLACE, Hello, HelloResponse},
+    probe::ask,
+};
+
+/// A committed replacement.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Replaced {
+    /// The id of the new member. No other server receives it.
+    pub(crate) member: MemberId,
+    /// The members after the change.
+    pub(crate) introduction: Introduction,
+}
+
+/// Asks the server at `address` to replace `member`, which has the peer addresses `own`.
+///
+/// # Errors
+/// The reason for the rejection, or why there was no response. The member may still be replaced.
+pub(crate) async fn request_replacement(
+    address: &str,
+    tls: Option<&PeerTls>,
+    (cluster, member): (ClusterId, MemberId),
+    own: &[String],
+    timeout: Duration,
+) -> Result<Replaced, String> {
+    let hello = Hello::new(cluster, member, MemberId::ZERO);
+    let hello = Hello { features: FEATURE_REPLACE, addresses: own.to_vec(), ..hello };
+    match time::timeout(timeout, ask(address, tls, &hello)).await {
+        Ok(Ok(HelloResponse::Replaced(replaced))) => Ok(replaced),
+        Ok(Ok(HelloResponse::Refused { reason })) => Err(reason),
+        Ok(Ok(_)) => Err("its build does not support auto-rejoin".to_owned()),
+        Ok(Err(error)) => Err(error.to_string()),
+        Err(_) => Err(format!("no response within {timeout:?}")),
+    }
+}
+
+/// Handles a request, and returns the response once its outcome is known.
+pub(super) async fn respond(net: &Net, hello: &Hello) -> HelloResponse {
+    if hello.cluster != net.config.cluster {
+        let reason = format!("it belongs to cluster {:x}", net.config.cluster);
+        return HelloResponse::Refused { reason };
+    }
+    match net.events.replace_member(hello.from, &hello.addresses).await {
+        Ok(replaced) => HelloResponse::Replaced(replaced),
+        Err(reason) => HelloResponse::Refused { reason },
+    }
+}
+
+/// Reports a caller that has data, but that this new initial member does not list. The caller
+/// joined an existing cluster with the same id, so this server has lost its disk.
+pub(super) fn report_later_member(net: &Net, hello: &Hello) {
+    let has_data = hello.identity.as_ref().is_some_and(|caller| !caller.is_empty);
+    if has_data
+        && hello.cluster == net.config.cluster
+        && net.events.is_new_founder()
+        && net.events.identity().is_some_and(|own| !own.members.contains(&hello.from))
+    {
+        net.events.on_later_member(hello.from);
+    }
+}
