@@ -274,6 +274,12 @@ pub enum Fault {
     Transfer(Option<MemberChoice>),
     /// A disk is lost completely, and the operator replaces its server with a new one.
     Replace(MemberChoice),
+    /// A disk is lost completely, and its machine restarts on an empty one with `auto-rejoin`.
+    Wipe(Target),
+    /// A machine restarts with `auto-rejoin`, but without its volume.
+    Unmount(Target),
+    /// A machine restarts with the volume that was unmounted.
+    Remount(Target),
     /// A graceful shutdown: a leader transfers leadership first.
     Stop(Target),
     /// A coordinator fault or repair.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use kvraft_base::{ClusterId, MemberId, Prng};
 use kvraft_kv::Versions;
-use kvraft_raft::{Config, LeaseReads};
+use kvraft_raft::{Config, LEADER_PRIORITY_DEFAULT, LeaseReads};
 use kvraft_replica::{
     IntegrityOptions, MachineOptions, NodeOptions, OpenOptions, SNAPSHOT_CHUNK_BYTES,
 };
@@ -47,6 +47,17 @@ const CRASH_TRIALS_ONE_IN: u64 = 4;
 const ACCOUNTS_ONE_IN: u64 = 5;
 
 const QUOTA_ONE_IN: u64 = 5;
+
+/// One in this many runs has leader priorities.
+const PRIORITIES_ONE_IN: u64 = 5;
+
+/// Of the runs that draw the fault `wipe`, one in this many keeps it, since it excludes the
+/// operators' membership changes.
+const AUTO_REJOIN_ONE_IN: u64 = 3;
+
+/// The faults in which operators change the membership.
+const OPERATOR_CHANGES: [FaultKind; 3] =
+    [FaultKind::Members, FaultKind::Regrow, FaultKind::Replace];
 
 /// Choices for the table quota. Each allows only a few dozen values, so clients reach it in most
 /// runs.
@@ -179,6 +190,11 @@ pub struct ClusterConfig {
     pub accounts: bool,
     /// Whether a coordinator monitors the servers and hints which should lead.
     pub coordinator: bool,
+    /// Whether servers that lose their data rejoin automatically. Operators then change no members.
+    pub auto_rejoin: bool,
+    /// The leader priorities of servers 1, 2 and so on. The list repeats for later servers. If it is
+    /// empty, all have the default.
+    pub leader_priorities: Vec<u8>,
     /// Enables lease reads, with a drift bound that the clocks respect.
     pub lease: Option<LeaseReads>,
     /// The number of events kept as text for the report. It does not affect the run.
@@ -212,7 +228,7 @@ impl Draft {
         let (servers, clients) = (prng.between(1, 7), prng.between(1, 8));
         let millis = Duration::from_millis;
         let election_timeout = prng.one_of(&[millis(100), millis(300), millis(1000)]);
-        let kinds = choices.faults.draw(&mut prng.fork("kinds"));
+        let kinds = draw_kinds(choices.faults, &prng);
         let network = NetworkConfig::draw(&mut prng.fork("network"), kinds);
         let free_disks = prng.chance(1, 4);
         let election_timeout = election_timeout.max(election_timeout_min(&network, free_disks));
@@ -267,6 +283,8 @@ impl Draft {
             greedy_clients: draw_greedy_count(seed),
             accounts: Prng::new(seed).fork("accounts").chance(1, ACCOUNTS_ONE_IN),
             coordinator: kinds.has(FaultKind::Coordinator),
+            auto_rejoin: kinds.has(FaultKind::Wipe),
+            leader_priorities: draw_priorities(seed, servers),
             lease,
             trace_line_count: choices.trace_line_count,
         };
@@ -338,6 +356,8 @@ impl ClusterConfig {
             greedy_clients: 0,
             accounts: false,
             coordinator: false,
+            auto_rejoin: false,
+            leader_priorities: Vec::new(),
             lease: None,
             trace_line_count: 0,
         }
@@ -358,6 +378,12 @@ impl ClusterConfig {
     pub(crate) fn clock_drift_ppm_max(&self) -> u32 {
         let default = NodeOptions::default().clock_drift_ppm_max;
         self.lease.map_or(default, |lease| lease.drift_ppm_max)
+    }
+
+    pub(crate) fn leader_priority(&self, id: MemberId) -> u8 {
+        let at = usize::try_from(id.0.saturating_sub(1)).unwrap_or_default();
+        let at = at.checked_rem(self.leader_priorities.len());
+        at.map_or(LEADER_PRIORITY_DEFAULT, |at| self.leader_priorities[at])
     }
 
     pub(crate) fn disk_costs(&self, prng: &mut Prng) -> DiskCosts {
@@ -389,6 +415,7 @@ impl ClusterConfig {
         raft.catch_up_bytes_min = self.catch_up_size_bytes;
         raft.window_bytes_max = self.window_size_bytes;
         raft.lease = self.lease;
+        raft.leader_priority = self.leader_priority(id);
         let store = Options {
             segment_size_bytes: self.segment_size_bytes,
             record_segment_size_bytes: self.record_segment_size_bytes,
@@ -422,6 +449,7 @@ impl ClusterConfig {
                 // times out.
                 parked_time_max: self.election_timeout.max(Duration::from_millis(500)) * 7 / 8,
                 version_interval: self.election_timeout,
+                auto_rejoin: self.auto_rejoin,
                 clock_drift_ppm_max: self.clock_drift_ppm_max(),
                 ..NodeOptions::default()
             },
@@ -455,8 +483,25 @@ fn draw_greedy_count(seed: u64) -> u64 {
 }
 
 fn change_members(kinds: FaultKinds) -> bool {
-    let changes = [FaultKind::Members, FaultKind::Regrow, FaultKind::Replace];
-    changes.into_iter().any(|kind| kinds.has(kind))
+    kinds.has(FaultKind::Wipe) || OPERATOR_CHANGES.into_iter().any(|kind| kinds.has(kind))
+}
+
+/// Draws the fault kinds, with either `wipe` or the operators' membership changes. A simulated
+/// operator chooses member ids in advance, which would collide with those of rejoining servers.
+fn draw_kinds(choice: FaultChoice, prng: &Prng) -> FaultKinds {
+    let kinds = choice.draw(&mut prng.fork("kinds"));
+    let may_wipe = !change_members(choice.on) && prng.fork("wipe").chance(1, AUTO_REJOIN_ONE_IN);
+    if choice.on.has(FaultKind::Wipe) || (may_wipe && kinds.has(FaultKind::Wipe)) {
+        OPERATOR_CHANGES.into_iter().fold(kinds, FaultKinds::without)
+    } else {
+        kinds.without(FaultKind::Wipe)
+    }
+}
+
+fn draw_priorities(seed: u64, servers: u64) -> Vec<u8> {
+    let mut prng = Prng::new(seed).fork("priorities");
+    let count = if prng.chance(1, PRIORITIES_ONE_IN) { servers } else { 0 };
+    (0..count).map(|_| prng.one_of(&[0, 0, 1, 1, 2, 9])).collect()
 }
 
 /// Draws a chunk size that splits a snapshot into many chunks, a few, or one.

@@ -137,6 +137,12 @@ impl World {
             }
             Fault::ClientCrash { client, down } => self.crash_client(*client, *down),
             Fault::ClientPause { client, lasts } => self.pause_client(*client, *lasts),
+            Fault::Wipe(target) | Fault::Unmount(target) | Fault::Remount(target) => {
+                self.inject_volume(item, fault, *target);
+            }
+            Fault::Change(_) | Fault::Replace(_) if self.config.auto_rejoin => {
+                self.plan_notes.add(item, "had no effect: operators are off with auto-rejoin");
+            }
             Fault::Change(changes) => self.on_operator_task(item, Task::Change(changes.clone())),
             Fault::Transfer(to) => self.on_operator_task(item, Task::Transfer(*to)),
             Fault::Replace(whom) => self.on_operator_task(item, Task::Replace(*whom)),

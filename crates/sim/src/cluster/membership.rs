@@ -84,7 +84,7 @@ impl World {
         self.repoint_clients();
     }
 
-    fn repoint_clients(&mut self) {
+    pub(crate) fn repoint_clients(&mut self) {
         let able = self.members_in_use();
         for client in self.clients.values_mut() {
             client.repoint(&able, &mut self.operators.prng);
@@ -127,6 +127,9 @@ impl World {
             return self.check_announcement(step);
         }
         self.checks.report(self.operators.change_requests.on_step(step));
+        if self.config.auto_rejoin {
+            return self.check_replacement(step);
+        }
         let missing = step.next.ids().into_iter().filter(|id| !self.servers.contains_key(id));
         for server in missing.collect::<Vec<_>>() {
             let delay = self.operators.set_up_delay();

@@ -65,7 +65,7 @@ impl World {
         id.0 <= self.config.servers && has_log(&id) && agreed.voters().iter().all(has_log)
     }
 
-    fn empty_disk(&mut self, id: MemberId) -> bool {
+    pub(crate) fn empty_disk(&mut self, id: MemberId) -> bool {
         if self.config.servers == 1 {
             return false;
         }

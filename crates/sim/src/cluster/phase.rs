@@ -209,9 +209,10 @@ impl Goal {
         let now = world.now;
         match self {
             Self::Progress(limit) => limit.end <= now || world.have_repaired_progressed(),
-            Self::Convergence(limit) | Self::Service(_, limit) => {
-                limit.end <= now || world.has_converged()
+            Self::Convergence(limit) => {
+                limit.end <= now || (world.has_converged() && world.check_placement().is_ok())
             }
+            Self::Service(_, limit) => limit.end <= now || world.has_converged(),
             Self::SteadyRepaired(steady) | Self::SteadyAll(steady) => steady.until() <= now,
             Self::Drain(end) => end <= now,
         }
@@ -235,7 +236,7 @@ impl Goal {
                 let state = world.describe_state(limit.time);
                 Err(Violation::new(Check::Convergence, state))
             }
-            Self::Convergence(_) => Ok(Self::serve(world, None)),
+            Self::Convergence(_) => world.check_placement().map(|()| Self::serve(world, None)),
             Self::Service(server, _) => {
                 world.check_service(server)?;
                 Ok(Self::serve(world, Some(server)))
@@ -272,7 +273,8 @@ impl Goal {
         for id in world.server_ids() {
             world.mend(id);
         }
-        Self::Convergence(Limit::begin(world))
+        let time = Limit::begin(world).time + world.placement_time_max();
+        Self::Convergence(Limit { time, end: world.now + time })
     }
 }
 

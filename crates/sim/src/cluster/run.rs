@@ -235,6 +235,7 @@ impl World {
         self.provoke_divergence();
         self.try_backup();
         self.step_policies();
+        self.step_machines();
         self.after(TICK, Event::Tick);
     }
 
@@ -262,6 +263,7 @@ impl World {
             && self.is_raised()
             && self.watchers.have_received(self.states.revision())
             && self.are_policies_idle()
+            && self.have_all_rejoined()
     }
 
     /// Whether the server and its disk are permanently lost.

@@ -102,6 +102,7 @@ impl World {
         let prng = &mut self.second_phase.prng.clone();
         self.note_unfinished_items();
         self.operators.dismiss();
+        self.end_volume_faults();
         self.find_repaired();
         let repaired = self.draw_repaired(prng);
         let members = self.members_in_use();

@@ -59,6 +59,8 @@ pub(crate) enum Waiter {
     Administrator,
     /// A policy of the process itself.
     Policy(Policy),
+    /// A machine that has requested the replacement of its member.
+    Machine(MemberId),
     /// The server itself, which requested a leadership transfer before it shuts down.
     Stop,
 }

@@ -26,6 +26,21 @@ impl Setting for Option<LeaseReads> {
     }
 }
 
+/// Leader priorities such as `2,1,0`, or `none`.
+impl Setting for Vec<u8> {
+    fn word(&self) -> String {
+        let numbers: Vec<_> = self.iter().map(u8::to_string).collect();
+        if self.is_empty() { "none".to_owned() } else { numbers.join(",") }
+    }
+
+    fn parse(word: &str) -> Option<Self> {
+        if word == "none" {
+            return Some(Self::new());
+        }
+        word.split(',').map(|number| number.parse().ok()).collect()
+    }
+}
+
 fn is_size(size_bytes: &usize) -> bool {
     (1..=1 << 30).contains(size_bytes)
 }
@@ -43,6 +58,8 @@ settings! {
     "greedy-clients": (greedy_clients), "up to 4", |count| *count <= 4;
     "accounts": (accounts), "yes or no", |_| true;
     "coordinator": (coordinator), "yes or no", |_| true;
+    "auto-rejoin": (auto_rejoin), "yes or no", |_| true;
+    "priorities": (leader_priorities), "`none` or numbers up to 255, such as 2,1,0", |_| true;
     "election-timeout": (election_timeout), "a time such as 0.300s, up to 60s", is_delay;
     "heartbeat": (heartbeat_interval), "a time such as 0.030s, up to 60s", is_delay;
     "lease-drift": (lease), "`none` or a number in parts per million", |_| true;

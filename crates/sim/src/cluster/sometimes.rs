@@ -208,6 +208,18 @@ sometimes! {
     transfer_done: "transfer done",
     /// A transfer ended without the target becoming leader.
     transfer_failed: "transfer failed",
+    /// A leader yielded to a voter with a higher priority.
+    priority_transfers: "transfer by priority",
+    /// A process yielded to the same voter again.
+    priority_transfers_repeated: "transfer by priority repeated",
+    /// A server without its data rejoined automatically.
+    rejoins: "server rejoined",
+    /// A volume was unmounted.
+    volumes_unmounted: "volume unmounted",
+    /// A volume came back after its server had rejoined without it.
+    volumes_outdated: "outdated volume mounted",
+    /// A server without its data found no cluster, and started as an initial member.
+    empty_founders: "empty server started as founder",
     /// A process was asked to stop.
     stops: "stop",
     /// A leader was asked to stop, and requested a transfer first.

@@ -63,6 +63,13 @@ checks! {
     /// A server restarted under its old id after losing its disk, or part of its journal, sends no
     /// Raft messages.
     LostDiskIsSilent: "lost-disk-is-silent",
+    /// A member is replaced automatically only while the others have a quorum and no other member
+    /// is joining. Its server gets an unused id, once the removal of the old one is committed.
+    RejoinIsSafe: "rejoin-is-safe",
+    /// After the faults end, no voter has a higher leader priority than the leader.
+    PreferredVoterLeads: "preferred-voter-leads",
+    /// Priorities move leadership only upward, and ever more rarely to a voter that keeps losing it.
+    PrioritiesAreStable: "priorities-are-stable",
     /// Synced data survives a crash.
     SyncedSurvives: "synced-survives",
     /// A server's data can be opened again after a crash.

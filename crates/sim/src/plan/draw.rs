@@ -117,6 +117,7 @@ fn weight(kind: FaultKind) -> u32 {
         | FaultKind::ClientCrash
         | FaultKind::ClientPause => 2,
         FaultKind::Replace => 6,
+        FaultKind::Wipe => 2,
         _ => 1,
     }
 }
@@ -161,6 +162,7 @@ fn draw_fault(config: &RunConfig, prng: &mut Prng, kind: FaultKind) -> FaultWith
         K::Members => break_members(prng),
         K::Transfer => (Fault::Transfer(prng.chance(1, 2).then(|| MemberChoice::draw(prng))), None),
         K::Replace => (Fault::Replace(MemberChoice::draw(prng)), None),
+        K::Wipe => break_volume(config, prng),
         K::Coordinator => break_coordinator(config, prng),
         K::Rolling | K::Regrow | K::Usurp | K::Upgrade | K::ClientCut | K::ColdRot => {
             unreachable!("{kind} consists of several faults")
@@ -366,6 +368,19 @@ fn break_read(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
 fn break_members(prng: &mut Prng) -> FaultWithRepair {
     let count = prng.one_of(&[1, 1, 1, 2, 3, 4]);
     (Fault::Change((0..count).map(|_| MemberChange::draw(prng)).collect()), None)
+}
+
+/// Wipes a volume, or unmounts one or nearly all for a while.
+fn break_volume(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
+    let target = match draw_target(config, prng) {
+        Target::Server(id) => Target::Server(MemberId(1 + id.0 % config.server_count)),
+        other => other,
+    };
+    match prng.below(5) {
+        0 | 1 => (Fault::Wipe(target), None),
+        2 | 3 => (Fault::Unmount(target), Some(Fault::Remount(repair_target(target)))),
+        _ => (Fault::Unmount(Target::All), Some(Fault::Remount(Target::All))),
+    }
 }
 
 /// Draws a coordinator fault. False reports are as likely as all other coordinator faults together.

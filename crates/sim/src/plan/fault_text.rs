@@ -208,6 +208,9 @@ faults! {
     "change" [" CHANGES"] Change(member_changes);
     "transfer" [" MEMBER|any"] Transfer(successor);
     "replace" [" MEMBER"] Replace(member_choice);
+    "wipe" [" TARGET"] Wipe(target);
+    "unmount" [" TARGET"] Unmount(target);
+    "remount" [" TARGET"] Remount(target);
     "coordinator" [" crash|restart|pause|resume|lie|mend", " cut TARGET", " late TIME"]
         Coordinator(coordinator_fault);
 }

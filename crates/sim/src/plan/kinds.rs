@@ -121,6 +121,8 @@ fault_kinds! {
     StaleLeader: "stale-leader",
     /// Bits of stored records flip on all servers at once, and each record stays intact on one.
     ColdRot: "cold-rot",
+    /// Disks are lost or unmounted for a while, and their servers rejoin automatically.
+    Wipe: "wipe",
 }
 
 impl fmt::Display for FaultKind {
@@ -281,6 +283,7 @@ impl Profile {
                 K::Regrow,
                 K::Transfer,
                 K::Replace,
+                K::Wipe,
                 K::Stop,
                 K::Upgrade,
                 K::Usurp,

@@ -107,6 +107,7 @@ const UNSUPPORTED_KINDS: [FaultKind; 15] = [
     FaultKind::Regrow,
     FaultKind::Transfer,
     FaultKind::Replace,
+    FaultKind::Wipe,
     FaultKind::Stop,
     FaultKind::Usurp,
     FaultKind::StaleLeader,
@@ -163,6 +164,9 @@ fn check_supported(fault: &Fault) -> Result<(), String> {
         | Fault::Change(_)
         | Fault::Transfer(_)
         | Fault::Replace(_)
+        | Fault::Wipe(_)
+        | Fault::Unmount(_)
+        | Fault::Remount(_)
         | Fault::ClientCrash { .. }
         | Fault::ClientPause { .. }
         | Fault::Coordinator(_)

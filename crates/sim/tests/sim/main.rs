@@ -5,6 +5,7 @@ mod fairness;
 mod former_names;
 mod membership;
 mod regress;
+mod rejoin;
 mod room;
 mod rot;
 mod scenarios;

@@ -236,6 +236,11 @@ impl World {
             Fatal::DiskReplaced { .. } if self.servers[&id].lifecycle == Lifecycle::DataLost => {
                 return self.on_disk_replaced(id);
             }
+            Fatal::DiskReplaced { .. }
+                if self.config.auto_rejoin && self.may_wait_for_others(id) =>
+            {
+                return self.on_founder_too_late(id);
+            }
             _ => {}
         }
         if self.disks.explain(id, fatal) {
@@ -255,6 +260,9 @@ impl World {
         let digest = crate::digest(format!("{event:?}").as_bytes());
         self.trace_server(id, "raft", digest, || format!("{event:?}"));
         self.sometimes.on_event(event);
+        if let RaftEvent::HigherPriorityFound { peer, .. } = event {
+            self.on_priority_transfer(id, *peer);
+        }
         if let RaftEvent::BecameLeader { term } = event
             && let Some(lanes) = &self.servers[&id].lanes
         {

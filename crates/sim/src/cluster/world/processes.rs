@@ -226,7 +226,11 @@ impl World {
                     self.after(delay, Event::OperatorResponse { request, result });
                 }
                 // These requesters need no notification, because they rely on their own timers.
-                Waiter::Holder(..) | Waiter::Administrator | Waiter::Policy(_) | Waiter::Stop => {}
+                Waiter::Holder(..)
+                | Waiter::Administrator
+                | Waiter::Policy(_)
+                | Waiter::Machine(_)
+                | Waiter::Stop => {}
             }
         }
     }

@@ -142,6 +142,7 @@ impl World {
                     self.on_policy_reply(id, policy, &reply);
                 }
             }
+            Waiter::Machine(machine) => self.on_replacement_reply(machine, id, &reply),
             Waiter::Stop => self.after(LANE_DELAY, Event::Stop { server: id, incarnation }),
         }
     }

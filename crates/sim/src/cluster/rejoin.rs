@@ -1,0 +1,406 @@
+//! Machines that lose their volumes, and rejoin the cluster with `auto-rejoin`.
+//!
+//! A machine has the number of its initial member, and runs one server after another as its member
+//! is replaced. Its number is its peer address. On every tick, a machine without a working server
+//! reads the reports of the peers that it can reach, and acts as [`LocalData::next_step`] decides.
+//!
+//! Invariants:
+//! - a volume is wiped only if the cluster can permanently do without it;
+//! - any number of volumes may be unmounted, except the last one with data. If all were empty, the
+//!   servers would rightly found a cluster;
+//! - at the end of the fault phase, each machine without data gets its unmounted volume back.
+
+use std::collections::BTreeMap;
+
+use kvraft_base::{MemberId, MemberInfo, Members, Prng, Ticket};
+use kvraft_raft::{Membership, Status};
+use kvraft_replica::{
+    ClientRequest, Outcome, Reply,
+    policy::{LocalData, PeerReport, RejoinStep, Replacement},
+};
+use kvraft_simdisk::SimDisk;
+
+use super::{
+    change_requests::ConfigStep,
+    server::{Lifecycle, Waiter},
+    violation::Check,
+    world::{CLUSTER, World},
+};
+use crate::{
+    network::Endpoint,
+    plan::{Fault, Target},
+};
+
+/// During the fault phase, one in this many responses to a replacement request is lost.
+const RESPONSE_LOST_ONE_IN: u64 = 4;
+
+#[derive(Debug)]
+pub(crate) struct Machines {
+    all: BTreeMap<MemberId, Machine>,
+    /// The machine of each server that has replaced another.
+    of_server: BTreeMap<MemberId, MemberId>,
+    prng: Prng,
+}
+
+#[derive(Debug)]
+struct Machine {
+    volume: Volume,
+    /// The server that ran last. The machine shares its network links.
+    server: MemberId,
+    /// The server whose volume is unmounted, and may come back.
+    unmounted: Option<MemberId>,
+    request: Option<Request>,
+}
+
+/// The contents of a machine's mounted volume.
+#[derive(Debug)]
+enum Volume {
+    /// The data of `Machine::server`, with its last known founding id.
+    Data(u64),
+    Empty,
+    /// The initial member runs on an empty volume. Holds that member's real disk and lifecycle.
+    Founder(SimDisk, Lifecycle),
+    Lost,
+}
+
+/// A replacement that a leader has accepted.
+#[derive(Clone, Copy, Debug)]
+struct Request {
+    leader: MemberId,
+    ticket: Ticket,
+    /// Its index in `ChangeRequests`.
+    number: usize,
+    new: MemberId,
+}
+
+impl Machines {
+    pub(crate) fn new(count: u64, root: &Prng) -> Self {
+        let machine = |server| {
+            (server, Machine { volume: Volume::Data(0), server, unmounted: None, request: None })
+        };
+        let all = (1..=count).map(MemberId).map(machine).collect();
+        Self { all, of_server: BTreeMap::new(), prng: root.fork("machines") }
+    }
+
+    fn of(&self, server: MemberId) -> MemberId {
+        self.of_server.get(&server).copied().unwrap_or(server)
+    }
+
+    fn get(&mut self, machine: MemberId) -> &mut Machine {
+        self.all.get_mut(&machine).expect("every server has a machine")
+    }
+}
+
+fn addresses_of(machine: MemberId) -> Vec<String> {
+    vec![format!("m{machine}")]
+}
+
+/// The member that is listed at a machine's address. Initial members have no recorded address.
+fn member_at(members: &Members, machine: MemberId) -> Option<MemberId> {
+    let addresses = addresses_of(machine);
+    let is_there = |id| members.info(id).is_some_and(|info| info.peer_addresses == addresses);
+    members.ids().into_iter().find(|id| *id == machine || is_there(*id))
+}
+
+impl World {
+    /// Applies `wipe`, `unmount` or `remount` to the machines of the target's servers.
+    pub(crate) fn inject_volume(&mut self, item: usize, fault: &Fault, target: Target) {
+        if !self.config.auto_rejoin {
+            return self.plan_notes.add(item, "had no effect: add \"set auto-rejoin yes\"");
+        }
+        let mut machines: Vec<_> =
+            self.targets(target).iter().map(|id| self.machines.of(*id)).collect();
+        machines.sort_unstable();
+        machines.dedup();
+        for machine in machines {
+            let result = match fault {
+                Fault::Wipe(_) => self.wipe(machine),
+                Fault::Unmount(_) => self.unmount(machine),
+                _ => self.remount(machine),
+            };
+            if target != Target::All {
+                self.plan_notes.add_error(item, result);
+            }
+        }
+    }
+
+    /// The server whose data is on the machine's mounted volume, if it has a log and is undamaged.
+    fn server_with_data(&self, machine: MemberId) -> Option<MemberId> {
+        let Machine { volume, server, .. } = &self.machines.all[&machine];
+        let has_data = self.checks.has_log(*server) && self.is_healthy(*server);
+        (matches!(volume, Volume::Data(_)) && has_data).then_some(*server)
+    }
+
+    /// Whether a quorum remains without this server, even if the learners are promoted.
+    fn may_wipe(&self, id: MemberId) -> bool {
+        let counts = |it| it != id && self.servers.contains_key(&it) && self.is_healthy(it);
+        self.reachable_members(None).iter().all(|members| {
+            let mut promoted = members.draft();
+            promoted.voters.extend(std::mem::take(&mut promoted.learners).into_keys());
+            members.is_quorum(counts) && promoted.finish().is_ok_and(|it| it.is_quorum(counts))
+        })
+    }
+
+    fn wipe(&mut self, machine: MemberId) -> Result<(), &'static str> {
+        let id = self.server_with_data(machine).ok_or(NO_DATA)?;
+        if !self.may_wipe(id) {
+            return Err("had no effect: no quorum would be left without this server's data");
+        }
+        self.destroy(id);
+        self.set_volume(machine, Volume::Empty);
+        Ok(())
+    }
+
+    fn unmount(&mut self, machine: MemberId) -> Result<(), &'static str> {
+        let id = self.server_with_data(machine).ok_or(NO_DATA)?;
+        let mut others = self.machines.all.keys().filter(|other| **other != machine);
+        if !others.any(|other| self.server_with_data(*other).is_some()) {
+            return Err("had no effect: no other machine has data");
+        }
+        self.sometimes.volumes_unmounted += 1;
+        self.crash(id);
+        self.server(id).lifecycle = Lifecycle::Destroyed;
+        self.repoint_clients();
+        self.set_volume(machine, Volume::Empty);
+        self.machines.get(machine).unmounted = Some(id);
+        Ok(())
+    }
+
+    /// Mounts the old volume again. It hides any data that the machine has received since.
+    fn remount(&mut self, machine: MemberId) -> Result<(), &'static str> {
+        let Machine { volume, server, unmounted, .. } = &self.machines.all[&machine];
+        let (hidden, id) = (*server, unmounted.ok_or("had no effect: no volume is unmounted")?);
+        if matches!(volume, Volume::Data(_)) {
+            if !self.may_wipe(hidden) {
+                return Err("had no effect: no quorum would be left without the new volume");
+            }
+            self.sometimes.volumes_outdated += 1;
+            self.destroy(hidden);
+        }
+        self.set_volume(machine, Volume::Data(0));
+        let it = self.machines.get(machine);
+        (it.server, it.unmounted) = (id, None);
+        self.server(id).lifecycle = Lifecycle::InUse;
+        self.start(id);
+        Ok(())
+    }
+
+    /// Returns the unmounted volumes that the cluster may need, and reconnects all machines that
+    /// have no server.
+    pub(crate) fn end_volume_faults(&mut self) {
+        for machine in self.machines.all.keys().copied().collect::<Vec<_>>() {
+            let Machine { volume, server, .. } = &self.machines.all[&machine];
+            if !matches!(volume, Volume::Data(_)) {
+                self.network.reconnect(Endpoint::Server(*server));
+                // Fails only if the volume was wiped. The machine then starts again without it.
+                if self.remount(machine).is_err() {
+                    self.set_volume(machine, Volume::Empty);
+                }
+            }
+        }
+    }
+
+    /// Changes the mounted volume. Ends any request, and any process on an empty volume.
+    fn set_volume(&mut self, machine: MemberId, volume: Volume) {
+        let it = self.machines.get(machine);
+        it.request = None;
+        if let Volume::Founder(disk, lifecycle) = std::mem::replace(&mut it.volume, volume) {
+            self.kill(machine);
+            let founder = self.server(machine);
+            (founder.disk, founder.lifecycle) = (disk, lifecycle);
+        }
+    }
+
+    /// Handles an initial member that is rejected before it has taken part in the cluster.
+    pub(crate) fn on_founder_too_late(&mut self, id: MemberId) {
+        self.destroy(id);
+        self.set_volume(id, Volume::Lost);
+    }
+
+    pub(crate) fn step_machines(&mut self) {
+        for machine in self.machines.all.keys().copied().collect::<Vec<_>>() {
+            let Some(data) = self.local_data(machine) else { continue };
+            let is_pending =
+                |it: Request| self.servers[&it.leader].tickets.contains_key(&it.ticket);
+            if self.machines.all[&machine].request.is_some_and(is_pending) {
+                continue;
+            }
+            let (peers, reports) = self.query_peers(machine);
+            let step = data.next_step(&reports);
+            if step == RejoinStep::Run && data == LocalData::Empty {
+                self.start_founder(machine);
+                continue;
+            }
+            if data == LocalData::Empty {
+                self.set_volume(machine, Volume::Lost);
+            }
+            if let RejoinStep::Replace(targets) = step {
+                let mut requests = targets.into_iter().map(|(at, member)| (peers[at], member));
+                let request =
+                    requests.find_map(|(to, old)| self.request_replacement(machine, to, old));
+                self.machines.get(machine).request = request;
+            }
+        }
+    }
+
+    /// The state of the machine's data, or `None` if it has no reason to query its peers.
+    fn local_data(&mut self, machine: MemberId) -> Option<LocalData> {
+        let it = self.machines.get(machine);
+        let (member, server) = (it.server, &self.servers[&it.server]);
+        match &mut it.volume {
+            Volume::Empty => Some(LocalData::Empty),
+            Volume::Lost => Some(LocalData::Lost),
+            Volume::Founder(..) => {
+                if self.servers[&machine].lifecycle != Lifecycle::DataLost {
+                    self.set_volume(machine, Volume::Lost);
+                }
+                None
+            }
+            Volume::Data(founding) => {
+                let node = server.lanes.as_ref().map(|lanes| &lanes.node);
+                *founding = node.map_or(*founding, |node| node.lineage().0);
+                let is_removed = server.lifecycle == Lifecycle::Retired;
+                let is_leaderless =
+                    !server.paused && node.is_some_and(|it| !it.raft().knows_leader());
+                let (cluster, founding) = (CLUSTER, *founding);
+                (is_removed || is_leaderless).then_some(LocalData::Intact {
+                    member,
+                    cluster,
+                    founding,
+                    is_removed,
+                })
+            }
+        }
+    }
+
+    fn can_reach(&self, machine: MemberId, peer: MemberId) -> bool {
+        let own = self.machines.all[&machine].server;
+        let (here, there) = (Endpoint::Server(own), Endpoint::Server(peer));
+        self.machines.of(peer) != machine
+            && !self.servers[&peer].paused
+            && self.network.is_open(here, there)
+            && self.network.is_open(there, here)
+    }
+
+    fn query_peers(&self, machine: MemberId) -> (Vec<MemberId>, Vec<PeerReport>) {
+        let peers = self.servers.running().filter(|(id, _)| self.can_reach(machine, *id));
+        let reports = peers.map(|(id, lanes)| {
+            let Status { membership, last, .. } = lanes.node.raft().own_status();
+            let report = PeerReport {
+                cluster: CLUSTER,
+                founding: lanes.node.lineage().0,
+                is_new_founder: id.0 <= self.config.servers && last.index.0 == 0,
+                members: membership.members.ids(),
+                own_member: member_at(&membership.members, machine),
+            };
+            (id, report)
+        });
+        reports.unzip()
+    }
+
+    /// Starts the machine's initial member on an empty volume, as at the cluster's first start.
+    fn start_founder(&mut self, machine: MemberId) {
+        self.sometimes.empty_founders += 1;
+        let founder = &self.servers[&machine];
+        let volume = Volume::Founder(founder.disk.clone(), founder.lifecycle);
+        self.set_volume(machine, volume);
+        if self.empty_disk(machine) {
+            self.server(machine).lifecycle = Lifecycle::DataLost;
+            self.start(machine);
+        }
+    }
+
+    /// Asks `to` to replace the member `old`. Returns `None` if it refuses.
+    fn request_replacement(
+        &mut self,
+        machine: MemberId,
+        to: MemberId,
+        old: MemberId,
+    ) -> Option<Request> {
+        let status = self.servers.lanes(to)?.node.status();
+        let members = &status.membership.members;
+        let mut info: MemberInfo = members.info(old).cloned().unwrap_or_default();
+        if old.0 <= self.config.servers {
+            info.peer_addresses = addresses_of(old);
+        }
+        let is_connected = |peer| self.is_settled_link(to, peer, std::time::Duration::ZERO);
+        let replacement =
+            Replacement { member: old, info: &info, addresses: &addresses_of(machine) };
+        let (new, changes) = replacement.plan(&status, is_connected).ok()?;
+        if !members.is_quorum(|id| id != old && (id == to || is_connected(id))) {
+            let detail = format!("leader {to} replaces member {old} of {members} without a quorum");
+            self.checks.fail(Check::RejoinIsSafe, detail);
+        }
+        self.trace_server(to, "rejoin", new.0, || format!("replaces {old} with {new}"));
+        self.record_world("Rejoin", format_args!("server{to} replaces {old} with {new}"));
+        let number = self.operators.change_requests.on_sent(&changes);
+        let ticket = self.server(to).ticket(Waiter::Machine(machine));
+        self.submit_request(to, ticket, ClientRequest::ChangeMembers(changes));
+        Some(Request { leader: to, ticket, number, new })
+    }
+
+    pub(crate) fn on_replacement_reply(
+        &mut self,
+        machine: MemberId,
+        from: MemberId,
+        reply: &Reply,
+    ) {
+        let request = &mut self.machines.get(machine).request;
+        let request = request.take_if(|it| (it.leader, it.ticket) == (from, reply.ticket));
+        let Some(Request { number, new, .. }) = request else { return };
+        match &reply.outcome {
+            Outcome::Changed(Ok(membership)) => {
+                self.operators.change_requests.on_done(number, membership);
+                let is_lost = !self.second_phase.has_begun()
+                    && self.machines.prng.chance(1, RESPONSE_LOST_ONE_IN);
+                if !is_lost && self.can_reach(machine, from) {
+                    self.rejoin(machine, new, membership);
+                }
+            }
+            Outcome::Changed(Err(_)) | Outcome::Failed(_) => {
+                self.checks.report(self.operators.change_requests.on_refused(number));
+            }
+            _ => {}
+        }
+    }
+
+    /// Discards the machine's data, and starts the new member.
+    fn rejoin(&mut self, machine: MemberId, new: MemberId, membership: &Membership) {
+        let old = self.machines.all[&machine].server;
+        let (_, committed) = self.checks.committed_members();
+        if committed.contains(old) || self.servers.contains_key(&new) {
+            let detail = format!(
+                "server {old} rejoins as {new}, but that id was used before, or the committed \
+                 members are still {committed}"
+            );
+            return self.checks.fail(Check::RejoinIsSafe, detail);
+        }
+        self.sometimes.rejoins += 1;
+        if self.servers[&old].lifecycle == Lifecycle::InUse {
+            self.on_retire(old);
+        }
+        self.set_volume(machine, Volume::Data(0));
+        self.machines.get(machine).server = new;
+        self.machines.of_server.insert(new, machine);
+        self.set_up(new, &membership.members);
+    }
+
+    /// Checks that a voter is replaced only while no other member is joining.
+    pub(crate) fn check_replacement(&mut self, step: &ConfigStep) {
+        let ConfigStep { before, next, position } = step;
+        if next.voters().len() < before.voters().len() && !before.learners().is_empty() {
+            let detail = format!("{before} becomes {next} at {position}: two members join at once");
+            self.checks.fail(Check::RejoinIsSafe, detail);
+        }
+    }
+
+    /// Whether every machine runs a voter.
+    pub(crate) fn have_all_rejoined(&self) -> bool {
+        let (_, members) = self.checks.committed_members();
+        let is_voter =
+            |it: &Machine| matches!(it.volume, Volume::Data(_)) && members.is_voter(it.server);
+        self.machines.all.values().all(is_voter)
+    }
+}
+
+const NO_DATA: &str = "had no effect: the machine has no log, or its disk is damaged";

@@ -1,0 +1,35 @@
+//! Plans with lost volumes and `auto-rejoin`, and with leader priorities.
+
+use kvraft_sim::{Report, run_scenario};
+
+fn run_clean(lines: &str) -> Report {
+    let plan = format!("set first-phase 15s\nclient 1 home 1\nclient 1 after 1s put k v\n{lines}");
+    let report = run_scenario(plan.parse().expect("the plan is valid"), &|| true);
+    report.assert_clean();
+    report
+}
+
+#[test]
+fn each_server_is_wiped_in_turn() {
+    let report = run_clean("set auto-rejoin yes\nat 3s wipe 1\nat 7s wipe 2\nat 11s wipe 3");
+    assert_eq!(report.sometimes.rejoins, 3);
+    assert!(report.members.voters().iter().all(|id| id.0 > 3), "{}", report.members);
+}
+
+#[test]
+fn volume_that_comes_back_replaces_its_successor() {
+    let report = run_clean("set auto-rejoin yes\nat 3s unmount 1\nat 8s remount 1");
+    assert_eq!((report.sometimes.volumes_outdated, report.sometimes.rejoins), (1, 2));
+}
+
+#[test]
+fn empty_majority_waits_for_its_volumes() {
+    let report = run_clean("set auto-rejoin yes\nat 3s crash 3\nat 4s unmount 1\nat 4s unmount 2");
+    assert_eq!((report.sometimes.empty_founders, report.sometimes.rejoins), (2, 0));
+}
+
+#[test]
+fn preferred_voter_regains_leadership_after_a_partition() {
+    let report = run_clean("set priorities 0,1,2\nat 5s isolate 3\nat 8s heal");
+    assert!(report.sometimes.priority_transfers > 0);
+}
