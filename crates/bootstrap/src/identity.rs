@@ -64,10 +64,11 @@ fn follow_replacement(file: &mut ConfigFile, flags: &Flags, identity: &Identity)
             || (member.id.is_some() && member.id == file.member)
     };
     let Some(at) = file.members.iter().position(is_own) else { return };
-    let own = flags.advertise_peer.iter().chain([&file.members[at].peer]);
-    let mut own = own.flat_map(|list| list.split(',')).map(str::trim);
     let stored = identity.members.info(identity.member).map_or(&[][..], |it| &it.peer_addresses);
-    let has_own_address = own.any(|own| stored.iter().any(|it| without_scheme(it) == own));
+    let is_stored = |own: &str| stored.iter().any(|it| without_scheme(it) == own.trim());
+    let has_stored = |list: &String| list.split(',').any(is_stored);
+    let has_own_address =
+        has_stored(&file.members[at].peer) || flags.advertise_peer.as_ref().is_some_and(has_stored);
     if identity.founding_members().is_none() && has_own_address {
         let own = MemberEntry { id: Some(id), ..file.members.remove(at) };
         file.members.retain(|member| member.id != Some(id));
