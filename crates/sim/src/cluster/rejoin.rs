@@ -367,22 +367,24 @@ impl World {
     /// Discards the machine's data, and starts the new member.
     fn rejoin(&mut self, machine: MemberId, new: MemberId, membership: &Membership) {
         let old = self.machines.all[&machine].server;
-        let (_, committed) = self.checks.committed_members();
-        if committed.contains(old) || self.servers.contains_key(&new) {
+        // `ChangeRequests::judge` checks that this membership is committed.
+        let members = &membership.members;
+        if members.contains(old) || self.servers.contains_key(&new) {
             let detail = format!(
-                "server {old} rejoins as {new}, but that id was used before, or the committed \
-                 members are still {committed}"
+                "server {old} rejoins as {new}, but that id was used before, or the old member is \
+                 still in {members}"
             );
             return self.checks.fail(Check::RejoinIsSafe, detail);
         }
         self.sometimes.rejoins += 1;
         if self.servers[&old].lifecycle == Lifecycle::InUse {
-            self.on_retire(old);
+            self.kill(old);
+            self.server(old).lifecycle = Lifecycle::Retired;
         }
         self.set_volume(machine, Volume::Data(0));
         self.machines.get(machine).server = new;
         self.machines.of_server.insert(new, machine);
-        self.set_up(new, &membership.members);
+        self.set_up(new, members);
     }
 
     /// Checks that a voter is replaced only while no other member is joining.
