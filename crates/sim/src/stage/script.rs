@@ -97,7 +97,7 @@ impl Default for DrawOptions {
 
 /// Fault kinds that are not supported for user-defined systems, because they need members, a leader
 /// or a known file layout.
-const UNSUPPORTED_KINDS: [FaultKind; 15] = [
+const UNSUPPORTED_KINDS: [FaultKind; 16] = [
     FaultKind::Rot,
     FaultKind::ColdRot,
     FaultKind::Misdirect,
