@@ -52,8 +52,8 @@ impl Bootstrap {
     }
 
     /// Joins the cluster if necessary, and starts the server with [`Server::start`]. If this is
-    /// cancelled, the data directory is left as after a crash. With `auto-rejoin`, a server that has
-    /// lost its data waits here until its member is replaced.
+    /// cancelled, the data directory is left as after a crash. With `auto-rejoin`, a server that
+    /// has lost its data waits here until its member is replaced.
     pub async fn start(mut self) -> Result<Running, Error> {
         self.join().await?;
         let is_new = !self.check_data_dir()?;

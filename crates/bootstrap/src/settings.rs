@@ -108,7 +108,7 @@ impl Bootstrap {
         let founder = Founder::new(&file).filter(|_| is_founder);
         if config.auto_rejoin && matches!(origin, Origin::Coordinator(_)) {
             return Err(Error::Settings(anyhow!(
-                "auto-rejoin needs `members` or `join`, because a coordinator does not replace members"
+                "auto-rejoin needs `members` or `join`, since a coordinator replaces no members"
             )));
         }
         let rejoiner = config.auto_rejoin.then(|| Rejoiner::new(&file, &config));

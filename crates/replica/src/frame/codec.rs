@@ -169,9 +169,7 @@ impl Frame {
             KIND_HEALTH => Self::Health(decode_health(&mut reader)?),
             KIND_INTEGRITY => Self::Integrity(reader.bytes("integrity message")?),
             KIND_LIMITS => Self::Limits(RequestLimits::decode(&mut reader)?),
-            KIND_PRIORITY => {
-                Self::Priority { priority: reader.u8("priority")?, is_ready: reader.bool("ready")? }
-            }
+            KIND_PRIORITY => decode_priority(&mut reader)?,
             KIND_FORWARD_LEASE => Self::ForwardLease {
                 attempt: Attempt::decode(&mut reader)?,
                 ask: LeaseRequest {
@@ -337,6 +335,10 @@ pub(crate) fn decode_lease_time(reader: &mut Reader) -> Result<Option<LeaseTime>
     let exists = reader.bool("lease exists")?;
     let time = LeaseTime { ttl_s: reader.i64("ttl")?, left_ms: reader.u64("time left")? };
     Ok(exists.then_some(time))
+}
+
+fn decode_priority(reader: &mut Reader) -> Result<Frame, DecodeError> {
+    Ok(Frame::Priority { priority: reader.u8("priority")?, is_ready: reader.bool("ready")? })
 }
 
 fn decode_health(reader: &mut Reader) -> Result<Health, DecodeError> {

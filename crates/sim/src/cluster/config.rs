@@ -192,8 +192,8 @@ pub struct ClusterConfig {
     pub coordinator: bool,
     /// Whether servers that lose their data rejoin automatically. Operators then change no members.
     pub auto_rejoin: bool,
-    /// The leader priorities of servers 1, 2 and so on. The list repeats for later servers. If it is
-    /// empty, all have the default.
+    /// The leader priorities of servers 1, 2 and so on. The list repeats for later servers. If it
+    /// is empty, all have the default.
     pub leader_priorities: Vec<u8>,
     /// Enables lease reads, with a drift bound that the clocks respect.
     pub lease: Option<LeaseReads>,
@@ -234,13 +234,11 @@ impl Draft {
         let election_timeout = election_timeout.max(election_timeout_min(&network, free_disks));
         let mut repair_prng = prng.fork("repair");
         let mut bound_prng = prng.fork("bounds");
-        let has_changes = change_members(kinds);
         let (lease, drift_ppm) = draw_lease(&mut prng.fork("lease"));
-        let is_usurped = lease.is_some() && prng.fork("usurp").chance(1, 2);
-        let kinds = if is_usurped { choices.faults.admit(kinds, FaultKind::Usurp) } else { kinds };
+        let kinds = if lease.is_some() { draw_usurp(choices.faults, kinds, &prng) } else { kinds };
         // Membership changes are slow and run one at a time, so they get a longer fault phase.
-        let faults_until =
-            prng.duration(millis(1_000), millis(8_000)) * if has_changes { 2 } else { 1 };
+        let stretch = if change_members(kinds) { 2 } else { 1 };
+        let faults_until = prng.duration(millis(1_000), millis(8_000)) * stretch;
         // Leave time for several leader changes.
         let faults_until = faults_until.max(election_timeout * FIRST_PHASE_ELECTION_TIMEOUTS);
         let fault_pause = prng.one_of(&[millis(50), millis(200), millis(800)]);
@@ -295,7 +293,7 @@ impl Draft {
             ops_max: choices.ops_max.max(1),
             kinds,
             fault_pause,
-            newcomers: if has_changes { NEWCOMER_COUNT } else { 0 },
+            newcomers: if change_members(kinds) { NEWCOMER_COUNT } else { 0 },
             drift_ppm,
         }
     }
@@ -496,6 +494,11 @@ fn draw_kinds(choice: FaultChoice, prng: &Prng) -> FaultKinds {
     } else {
         kinds.without(FaultKind::Wipe)
     }
+}
+
+/// Adds `usurp` to half of the runs, for those with lease reads.
+fn draw_usurp(choice: FaultChoice, kinds: FaultKinds, prng: &Prng) -> FaultKinds {
+    if prng.fork("usurp").chance(1, 2) { choice.admit(kinds, FaultKind::Usurp) } else { kinds }
 }
 
 fn draw_priorities(seed: u64, servers: u64) -> Vec<u8> {

@@ -101,10 +101,6 @@ impl World {
             }
             Fault::Hang(target) => self.each(*target, |world, id| world.set_disk_hangs(id, true)),
             Fault::Unhang(target) => self.each(*target, |it, id| it.set_disk_hangs(id, false)),
-            Fault::BadSector { server, part, draw } => {
-                let result = self.break_sector(*server, *part, *draw);
-                self.plan_notes.add_error(item, result);
-            }
             Fault::Slow { .. }
             | Fault::Stall { .. }
             | Fault::SyncError { .. }
@@ -127,13 +123,8 @@ impl World {
             | Fault::Throttle { .. }
             | Fault::Unthrottle { .. }
             | Fault::Heal => self.inject_links(fault),
-            Fault::Rot { decay, server, part, draw } => {
-                let result = self.rot(*server, *decay, *part, *draw);
-                self.plan_notes.add_error(item, result);
-            }
-            Fault::ColdRot { draw } => {
-                let result = self.rot_cold(*draw);
-                self.plan_notes.add_error(item, result);
+            Fault::BadSector { .. } | Fault::Rot { .. } | Fault::ColdRot { .. } => {
+                self.inject_damage(item, fault);
             }
             Fault::ClientCrash { client, down } => self.crash_client(*client, *down),
             Fault::ClientPause { client, lasts } => self.pause_client(*client, *lasts),
@@ -152,6 +143,16 @@ impl World {
                 self.each(*target, |world, id| world.install(id, *build));
             }
         }
+    }
+
+    fn inject_damage(&mut self, item: usize, fault: &Fault) {
+        let result = match *fault {
+            Fault::BadSector { server, part, draw } => self.break_sector(server, part, draw),
+            Fault::Rot { decay, server, part, draw } => self.rot(server, decay, part, draw),
+            Fault::ColdRot { draw } => self.rot_cold(draw),
+            _ => unreachable!("not a fault that damages data: {fault:?}"),
+        };
+        self.plan_notes.add_error(item, result);
     }
 
     fn inject_links(&mut self, fault: &Fault) {

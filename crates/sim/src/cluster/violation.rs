@@ -68,7 +68,7 @@ checks! {
     RejoinIsSafe: "rejoin-is-safe",
     /// After the faults end, no voter has a higher leader priority than the leader.
     PreferredVoterLeads: "preferred-voter-leads",
-    /// Priorities move leadership only upward, and ever more rarely to a voter that keeps losing it.
+    /// Priorities move leadership only upward, and ever more rarely to a voter that keeps failing.
     PrioritiesAreStable: "priorities-are-stable",
     /// Synced data survives a crash.
     SyncedSurvives: "synced-survives",
