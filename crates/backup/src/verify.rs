@@ -2,14 +2,17 @@
 
 use std::ops::ControlFlow;
 
-use kvraft_base::{Disk, Records, Revision, TableId, checksum, checksum_append};
-use kvraft_kv::{Answer, HashKvResponse, Kv, Query, Requester, Versions};
-use kvraft_store::Options;
+use kvraft_base::{Disk, Index, Instant, Records, Revision, TableId, checksum, checksum_append};
+use kvraft_kv::{
+    Answer, HashKvResponse, IndexContext, IndexOptions, Indexer, Kv, Query, Requester, Versions,
+};
+use kvraft_store::{Options, Table};
 
 use super::{BackupError, KEY, Restored};
 
 /// Opens the directory as a server would, reads all of it back, and returns its `HashKV`. etcd
-/// computes the same hash for the same records.
+/// computes the same hash for the same records. A large store first gets its key index, so that
+/// neither this check nor the first start holds all keys in memory.
 ///
 /// # Errors
 /// [`BackupError::Differs`], or the reason why the directory cannot be served.
@@ -17,7 +20,8 @@ use super::{BackupError, KEY, Restored};
 /// # Panics
 /// If the state machine's response does not match the query.
 pub fn verify(disk: &dyn Disk, restored: &Restored) -> Result<HashKvResponse, BackupError> {
-    let opened = kvraft_store::open(disk, &Options::default(), None)?;
+    let mut opened = kvraft_store::open(disk, &Options::default(), None)?;
+    build_index(disk, &mut opened.table)?;
     let reader = opened.table.reader();
     let kv = Kv::load(&reader, Versions::OF_BUILD)?;
     // Checksum the table's rows directly. The state machine's hash skips compacted records, which
@@ -31,6 +35,24 @@ pub fn verify(disk: &dyn Disk, restored: &Restored) -> Result<HashKvResponse, Ba
         return Err(BackupError::Differs { expected: restored.sum, found });
     }
     newest_hash(&kv, &reader)
+}
+
+fn build_index(disk: &dyn Disk, table: &mut Table) -> Result<(), BackupError> {
+    const SLICE_SIZE_BYTES: usize = 32 << 20;
+    let reader = table.reader();
+    let Some(mut indexer) = Indexer::for_restored(&reader, IndexOptions::default())? else {
+        return Ok(());
+    };
+    let room_bytes = &|| disk.free_bytes().unwrap_or(u64::MAX);
+    let (now, checkpointed) = (Instant::ZERO, Index::ZERO);
+    let context = IndexContext { now, checkpointed, is_removing: false, room_bytes };
+    while indexer.has_work(context) {
+        let ops = indexer.step(&reader.view()?, context, SLICE_SIZE_BYTES)?.ops;
+        if !ops.is_empty() {
+            table.write_rows(&ops)?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the `HashKV` of the newest revision.

@@ -8,6 +8,7 @@
 //! - an entry's effects and response do not depend on how it was sliced;
 //! - an entry becomes visible only when it is complete. Between slices, the applied position,
 //!   revision, totals and changes queued for the table are those from before the entry;
+//! - a slice that fails to read a record can be repeated;
 //! - a crash between slices leaves no trace: the whole entry is reapplied to the last checkpoint.
 
 use bytes::Bytes;
@@ -20,14 +21,14 @@ use crate::{
     kv::{Applied, Kv, Summary},
     quotas::QuotaChange,
     removed::CompactedRecords,
-    request::{CompactRequest, Request, RequestOp},
+    request::{CompactRequest, PutRequest, Request, RequestOp},
     request_error::RequestError,
     response::{CompactResponse, Response, ResponseOp},
     rev_key::RevKey,
     revocation::Revocation,
     sessions::OpState,
     txn::{RevisionWriter, TxnExecution},
-    version::StateError,
+    version::{StateError, VERSION_STORAGE},
     view::ReadError,
     work_budget::WorkBudget,
 };
@@ -58,6 +59,7 @@ pub(crate) struct EntryInProgress {
 /// The remaining work of a command.
 #[derive(Clone, Debug)]
 enum Work {
+    Put(PutRequest),
     Txn(TxnExecution),
     Compact(Compaction),
     Revoke(Revocation, Response),
@@ -88,10 +90,10 @@ impl Kv {
     /// Always makes at least one step.
     ///
     /// # Errors
-    /// [`StateError::Damage`] if a required record is missing or corrupt in the table. `self` is
-    /// then partially modified and must be dropped. [`StateError::Unsupported`] if the entry raises
-    /// the cluster version to one that this build does not support. Nothing is changed in that
-    /// case.
+    /// [`StateError::Damage`] if a required record is missing or corrupt in the table. The call can
+    /// be repeated once that record is repaired. After damage to any other row, `self` must be
+    /// dropped. [`StateError::Unsupported`] if the entry raises the cluster version to one that
+    /// this build does not support. Nothing is changed in that case.
     ///
     /// # Panics
     /// If entries are not contiguous, or a different entry is passed before the current one is
@@ -112,34 +114,51 @@ impl Kv {
                 match entry.kind {
                     EntryKind::Noop => return Ok(self.finish(entry, None, None)),
                     EntryKind::Config => return Ok(self.apply_members(entry)?),
-                    EntryKind::Command => self.begin_command(records, entry, budget)?,
+                    EntryKind::Command => self.begin_command(records, entry)?,
                 }
             }
         };
         assert!(applying.position == entry.position(), "the previous entry is unfinished");
-        let result = match &mut applying.work {
-            Work::Finished(result) => {
-                Some(std::mem::replace(result, Err(RequestError::Undecodable)))
+        let result = match self.advance_work(records, entry.index, &mut applying.work, budget) {
+            Ok(Some(result)) => result,
+            unfinished => {
+                self.applying = Some(applying);
+                return Ok(unfinished.map(|_| Progress::Unfinished)?);
             }
-            Work::Txn(execution) => {
-                ReadError::split(execution.advance(self, records, budget))?.transpose().map(answer)
-            }
-            Work::Compact(compacting) => compacting.advance(self, entry.index, budget).map(Ok),
-            Work::Revoke(revoking, response) => {
-                let done = revoking.advance(self, entry.index, budget);
-                done.map(|revision| Ok(response.at(revision)))
-            }
-            Work::Quota(change) => change.advance(self, entry.index, budget),
-        };
-        let Some(result) = result else {
-            self.applying = Some(applying);
-            return Ok(Progress::Unfinished);
         };
         if let Some(op) = applying.session {
             self.sessions.keep(entry.index, op, &result, &mut self.overlay);
         }
         let EntryInProgress { position, origin, duplicate, .. } = applying;
         Ok(self.finish(entry, None, Some(Applied { origin, position, result, duplicate })))
+    }
+
+    /// Continues a command. Returns its result once it is done.
+    fn advance_work(
+        &mut self,
+        records: &dyn Records,
+        at: Index,
+        work: &mut Work,
+        budget: &mut WorkBudget,
+    ) -> Result<Option<Outcome>, Damage> {
+        Ok(match work {
+            Work::Finished(result) => {
+                Some(std::mem::replace(result, Err(RequestError::Undecodable)))
+            }
+            Work::Put(put) => {
+                let done = RevisionWriter::begin(self, records).put_standalone(put, budget);
+                Some(ReadError::split(done.map(Response::Put))?)
+            }
+            Work::Txn(execution) => {
+                ReadError::split(execution.advance(self, records, budget))?.transpose().map(answer)
+            }
+            Work::Compact(compacting) => compacting.advance(self, at, budget).map(Ok),
+            Work::Revoke(revoking, response) => {
+                let done = revoking.advance(self, records, at, budget)?;
+                done.map(|revision| Ok(response.at(revision)))
+            }
+            Work::Quota(change) => change.advance(self, records, at, budget)?,
+        })
     }
 
     /// Whether an entry is partially applied.
@@ -152,7 +171,9 @@ impl Kv {
     pub(crate) fn compacting(&self) -> Option<i64> {
         match &self.applying.as_ref()?.work {
             Work::Compact(compacting) => Some(compacting.revision),
-            Work::Txn(_) | Work::Revoke(..) | Work::Quota(_) | Work::Finished(_) => None,
+            Work::Put(_) | Work::Txn(_) | Work::Revoke(..) | Work::Quota(_) | Work::Finished(_) => {
+                None
+            }
         }
     }
 
@@ -173,6 +194,13 @@ impl Kv {
         let before = self.summary.meta.revision;
         assert!(self.meta.revision - before <= 1, "an entry creates at most one revision");
         self.meta.applied = entry.position();
+        let added = self.index.take_added_digest();
+        if self.summary.meta.cluster_version >= VERSION_STORAGE {
+            self.meta.changes_digest = self.meta.changes_digest.wrapping_add(added);
+        } else if self.meta.cluster_version >= VERSION_STORAGE {
+            self.meta.changes_digest = self.index.totals().digest;
+        }
+        self.request_index_work();
         self.quotas.commit(entry.index, &mut self.overlay);
         self.metadata_log.record(entry.index, self.revision(), self.overlay.open_ops());
         self.overlay.seal(self.meta, members);
@@ -184,7 +212,6 @@ impl Kv {
         &mut self,
         records: &dyn Records,
         entry: &Entry,
-        budget: &mut WorkBudget,
     ) -> Result<EntryInProgress, StateError> {
         let position = entry.position();
         // Treat commands of a later cluster version as undecodable on all servers, as older builds
@@ -230,36 +257,32 @@ impl Kv {
             return known(Err(rejected), false);
         }
         let session = command.session;
-        let work = self.execute(records, entry, command, budget)?;
+        let work = self.execute(entry, command);
         Ok(EntryInProgress { position, origin, session, duplicate: false, work })
     }
 
-    /// Executes a small command immediately. For a large one, returns the work that remains to be
-    /// done incrementally.
-    fn execute(
-        &mut self,
-        records: &dyn Records,
-        entry: &Entry,
-        command: Command,
-        budget: &mut WorkBudget,
-    ) -> Result<Work, Damage> {
+    /// Executes a command that reads nothing from the table. For any other, returns the work that
+    /// remains to be done.
+    fn execute(&mut self, entry: &Entry, command: Command) -> Work {
         let checked = command.request.check(self.limits.txn_ops_max);
         if let Err(rejected) = checked.and_then(|()| self.alarms.check(&command.request)) {
-            return Ok(Work::Finished(Err(rejected)));
+            return Work::Finished(Err(rejected));
         }
         let (at, clock_ms, revision) = (entry.index, self.meta.clock_ms, self.revision());
         let owner = self.auth.status().enabled.then_some(&command.user);
         let result = match command.request {
-            Request::Put(put) => {
-                let done = RevisionWriter::begin(self, records).put_standalone(&put, budget);
-                ReadError::split(done.map(Response::Put))?
-            }
+            Request::Put(put) => return Work::Put(put),
             Request::DeleteRange(delete) => {
-                return Ok(Work::Txn(TxnExecution::new(RequestOp::DeleteRange(delete))));
+                return Work::Txn(TxnExecution::new(RequestOp::DeleteRange(delete)));
             }
-            Request::Txn(txn) => return Ok(Work::Txn(TxnExecution::new(RequestOp::Txn(txn)))),
+            Request::Txn(txn) => return Work::Txn(TxnExecution::new(RequestOp::Txn(txn))),
             Request::Compact(compact) => match self.admit_compaction(&compact) {
-                Ok(compacting) => return Ok(Work::Compact(compacting)),
+                // The indexer finds the dead records later.
+                Ok(compacting) if self.is_index_on_disk() => {
+                    self.meta.compacted = compacting.revision;
+                    Ok(Response::Compact(CompactResponse { revision }))
+                }
+                Ok(compacting) => return Work::Compact(compacting),
                 Err(rejected) => Err(rejected),
             },
             Request::GrantLease { lease, ttl_s } => {
@@ -268,7 +291,7 @@ impl Kv {
             }
             Request::RevokeLease { lease } if self.leases.contains(lease) => {
                 let response = Response::LeaseRevoked { revision, lease };
-                return Ok(Work::Revoke(Revocation::new(vec![lease]), response));
+                return Work::Revoke(Revocation::new(vec![lease]), response);
             }
             Request::RevokeLease { .. } => Err(RequestError::LeaseNotFound),
             Request::TendLeases { left, ended } => {
@@ -277,7 +300,7 @@ impl Kv {
                 }
                 let leases = left.iter().map(|(lease, _)| *lease).chain(ended.iter().copied());
                 let response = Response::LeasesTended { revision, leases: leases.collect() };
-                return Ok(Work::Revoke(Revocation::new(ended), response));
+                return Work::Revoke(Revocation::new(ended), response);
             }
             Request::OpenSession { ttl_ms } => self
                 .sessions
@@ -302,14 +325,14 @@ impl Kv {
                 Ok(Response::Set { revision, has_changed })
             }
             Request::SetQuota { prefix, size_bytes_max } => {
-                return Ok(Work::Quota(QuotaChange::new(prefix, size_bytes_max)));
+                return Work::Quota(QuotaChange::new(prefix, size_bytes_max));
             }
             Request::SetAlarm { alarm, is_raised } => self
                 .alarms
                 .set(at, alarm, is_raised, &mut self.overlay)
                 .map(|was_raised| Response::Set { revision, has_changed: was_raised != is_raised }),
         };
-        Ok(Work::Finished(result))
+        Work::Finished(result)
     }
 
     fn admit_compaction(&self, compact: &CompactRequest) -> Result<Compaction, RequestError> {
@@ -334,7 +357,7 @@ fn answer(result: Result<ResponseOp, RequestError>) -> Outcome {
     })
 }
 
-/// A compaction in progress. It visits every key and collects the records that it drops.
+/// A compaction of an index in memory. It visits every key and collects the records that it drops.
 #[derive(Clone, Debug)]
 struct Compaction {
     revision: i64,
@@ -346,7 +369,7 @@ struct Compaction {
 impl Compaction {
     fn advance(&mut self, kv: &mut Kv, at: Index, budget: &mut WorkBudget) -> Option<Response> {
         let (after, mut removed) = (self.after.take(), Vec::new());
-        self.after = kv.index.compact(self.revision, after, budget, &mut removed);
+        self.after = kv.index.active.compact(self.revision, after, budget, &mut removed);
         self.removed.extend((!removed.is_empty()).then_some(removed));
         if self.after.is_some() {
             return None;

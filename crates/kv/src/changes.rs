@@ -117,7 +117,7 @@ impl Kv {
         let mut next = Cursor::at(revision + 1);
         let mut add = |rev: RevKey, row: Bytes| {
             budget.spend_put(row.len());
-            let change = self.change(records, &wanted.with_prev, rev, row)?;
+            let change = self.change(records, &wanted.with_prev, (rev, row), budget)?;
             if let Some(prev_kv) = &change.prev_kv {
                 budget.spend_record(prev_kv.len());
             }
@@ -168,19 +168,21 @@ impl Kv {
         &self,
         records: &dyn Records,
         with_prev: &SpanSet<Bytes>,
-        rev: RevKey,
-        row: Bytes,
+        (rev, row): (RevKey, Bytes),
+        budget: &mut WorkBudget,
     ) -> Result<KeyChange, Damage> {
         let fields = Fields::decode(&row).map_err(|error| undecodable("record", &error))?;
         let key = row.slice_ref(fields.key);
-        // Look up the history only if a watcher wants the previous value. Few do, and the index
-        // lookup dominates the cost here.
-        let history = with_prev.contains(&key).then(|| self.index.history(&key)).flatten();
-        let before = history.and_then(|history| history.at(rev.main - 1));
-        let prev_kv = match before {
-            Some(before) => self.overlay.read_record(records, before.rev)?,
-            None => None,
-        };
+        // Look up the key only if a watcher wants the previous value. Few do, and the lookup
+        // dominates the cost here. The predecessor of a change up to the compaction is gone.
+        let mut prev_kv = None;
+        if rev.main > self.meta.compacted
+            && with_prev.contains(&key)
+            && let Some(before) =
+                self.view_at(records, rev.main).find(&key, rev.main - 1, budget)?
+        {
+            prev_kv = self.overlay.read_record(records, before.change.rev)?;
+        }
         let kv = if rev.tombstone {
             let mut writer = Writer::new();
             encode_deleted(&key, rev.main, &mut writer);

@@ -293,8 +293,9 @@ impl PairLoader {
         view: &View<'_>,
         budget: &mut WorkBudget,
     ) -> Result<bool, Damage> {
-        while let Some(pair) = self.pending.pop_front() {
+        while let Some(pair) = self.pending.front() {
             self.kvs.push(pair.read(view, budget)?);
+            self.pending.pop_front();
             if budget.is_spent() {
                 break;
             }

@@ -12,18 +12,25 @@
 
 use std::ops::ControlFlow;
 
-use kvraft_base::{Damage, DecodeError, Revision, checksum, checksum_append};
+use kvraft_base::{Damage, Revision, checksum, checksum_append};
 
 use crate::{
-    Answer, damage::undecodable, key_value::Fields, request_error::RequestError,
-    response::HashKvResponse, rev_key::RevKey, view::View, work_budget::WorkBudget,
+    Answer,
+    damage::undecodable,
+    key_value::Fields,
+    request_error::RequestError,
+    response::HashKvResponse,
+    rev_key::RevKey,
+    span::{Span, successor},
+    view::View,
+    work_budget::WorkBudget,
 };
 
 /// A hash computation in progress.
 #[derive(Clone, Debug)]
 pub(crate) struct HashCursor {
-    /// The last key visited by the index scan that precedes reading the records.
-    after_key: Option<Box<[u8]>>,
+    /// The key at which the index scan that precedes reading the records continues.
+    from_key: Vec<u8>,
     /// The last record visited.
     after: Option<RevKey>,
     /// The running CRC-32C.
@@ -64,7 +71,7 @@ impl HashCursor {
     }
 
     fn new(rule: Rule) -> Self {
-        Self { after_key: None, after: None, sum: checksum(BUCKET), rule }
+        Self { from_key: Vec::new(), after: None, sum: checksum(BUCKET), rule }
     }
 
     /// Builds the response once [`Self::advance`] has returned true.
@@ -87,44 +94,77 @@ impl HashCursor {
         view: &View<'_>,
         budget: &mut WorkBudget,
     ) -> Result<bool, Damage> {
-        let Self { after_key, after, sum, rule } = self;
+        let Self { from_key, after, sum, rule } = self;
         if let Rule::Revision { revision, keeps_any: keeps_any @ None } = rule {
-            *keeps_any = view.index.any_at(*revision, after_key, budget);
+            *keeps_any = has_any_key(view, *revision, from_key, budget)?;
             if keeps_any.is_none() {
                 return Ok(false);
             }
         }
-        let mut failure: Option<DecodeError> = None;
-        let mut is_done = true;
         let first = after.map_or((0, 0), |rev| (rev.main, rev.sub + 1));
-        view.overlay.scan_records(view.records, first, &mut |row_key, row| {
+        // Returns whether the hash is complete, if the scan stops at this record.
+        let mut add = |row_key: &[u8], row: &[u8]| -> Result<Option<bool>, Damage> {
             budget.spend_record(row.len());
-            match RevKey::decode(row_key).and_then(|rev| Ok((rev, Fields::decode(row)?))) {
-                // Stop here: all remaining rows are newer, and writes may keep adding more.
-                Ok((rev, _)) if rule.last(view) < rev.main => return ControlFlow::Break(()),
-                Ok((rev, fields)) => {
-                    if rule.counts(view, rev, fields.key)
-                        && survives_compaction(view, rev, fields.key)
-                    {
-                        *sum = checksum_append(checksum_append(*sum, row_key), row);
-                    }
-                    *after = Some(rev);
-                }
-                Err(error) => {
-                    failure = Some(error);
-                    return ControlFlow::Break(());
-                }
+            let decoded = RevKey::decode(row_key).and_then(|rev| Ok((rev, Fields::decode(row)?)));
+            let (rev, fields) = decoded.map_err(|error| undecodable("records", &error))?;
+            // Stop here: all remaining rows are newer, and writes may keep adding more.
+            if rule.last(view) < rev.main {
+                return Ok(Some(true));
             }
-            is_done = !budget.is_spent();
-            if is_done { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            if view.compacted < rev.main
+                || (survives_compaction(view, rev, fields.key, budget)?
+                    && rule.counts_survivor(view, rev, fields.key, budget)?)
+            {
+                *sum = checksum_append(checksum_append(*sum, row_key), row);
+            }
+            *after = Some(rev);
+            Ok(budget.is_spent().then_some(false))
+        };
+        let mut outcome = Ok(None);
+        view.overlay.scan_records(view.records, first, &mut |row_key, row| {
+            outcome = add(row_key, row);
+            if let Ok(None) = outcome { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
-        failure.map_or(Ok(is_done), |error| Err(undecodable("records", &error)))
+        Ok(outcome?.unwrap_or(true))
     }
 }
 
-/// Whether the record has survived compaction. A compacted record may still be in the table.
-fn survives_compaction(view: &View<'_>, rev: RevKey, key: &[u8]) -> bool {
-    view.compacted < rev.main || view.index.history(key).is_some_and(|history| history.has(rev))
+/// Whether any key from `from` on is live at `revision`. If the budget runs out first, returns
+/// `None` and advances `from`.
+fn has_any_key(
+    view: &View<'_>,
+    revision: i64,
+    from: &mut Vec<u8>,
+    budget: &mut WorkBudget,
+) -> Result<Option<bool>, Damage> {
+    let mut walk = view.walk(Span::new(b"", b"\0"), from, revision, budget)?;
+    while let Some((key, found)) = walk.next_key()? {
+        budget.spend_key();
+        if found.is_some() {
+            return Ok(Some(true));
+        }
+        if budget.is_spent() {
+            *from = successor(key);
+            return Ok(None);
+        }
+    }
+    Ok(Some(false))
+}
+
+/// Whether a record up to the compaction revision has survived. A compacted record may still be in
+/// the table.
+fn survives_compaction(
+    view: &View<'_>,
+    rev: RevKey,
+    key: &[u8],
+    budget: &mut WorkBudget,
+) -> Result<bool, Damage> {
+    if view.index.manifest().is_some_and(|manifest| manifest.purged >= view.compacted) {
+        return Ok(true);
+    }
+    let newest = view.index.find(view.records, key, view.compacted, budget)?;
+    let is_newest = newest.is_some_and(|found| found.change.rev == rev);
+    Ok(is_newest && (!rev.tombstone || rev.main == view.compacted))
 }
 
 impl Rule {
@@ -136,20 +176,21 @@ impl Rule {
         }
     }
 
-    fn counts(self, view: &View<'_>, rev: RevKey, key: &[u8]) -> bool {
-        match self {
-            Self::Everything => true,
-            Self::Revision { revision, keeps_any } => {
-                let is_kept = || {
-                    let kept = view.index.history(key).and_then(|history| history.at(revision));
-                    kept.is_some_and(|change| change.rev == rev)
-                };
-                let is_dropped =
-                    rev.main <= view.compacted && keeps_any == Some(true) && !is_kept();
-                let is_boundary = rev.main == view.compacted && rev.tombstone;
-                !is_dropped && !is_boundary
-            }
+    /// Whether a record that has survived the compaction is included.
+    fn counts_survivor(
+        self,
+        view: &View<'_>,
+        rev: RevKey,
+        key: &[u8],
+        budget: &mut WorkBudget,
+    ) -> Result<bool, Damage> {
+        let Self::Revision { revision, keeps_any } = self else { return Ok(true) };
+        if rev.tombstone || keeps_any != Some(true) {
+            return Ok(!rev.tombstone);
         }
+        let newest =
+            view.index.find_after(view.records, key, (view.compacted, revision), budget)?;
+        Ok(newest.is_none_or(|found| found.change.rev.main <= view.compacted))
     }
 }
 

@@ -63,28 +63,13 @@ impl History {
         self.is_live().then_some(self.newest)
     }
 
-    /// The change that is visible at `revision`, or `None` if the key does not exist then.
-    pub(crate) fn at(&self, revision: i64) -> Option<&IndexedChange> {
-        let change = if self.last.rev.main <= revision {
-            &self.last
-        } else {
-            let older = self.older();
-            let upto = older.partition_point(|change| change.rev.main <= revision);
-            older[..upto].last()?
-        };
-        (!change.rev.tombstone).then_some(change)
-    }
-
-    /// Whether the history contains this change.
-    pub(crate) fn has(&self, rev: RevKey) -> bool {
-        let is_older = || self.older().binary_search_by_key(&rev, |change| change.rev).is_ok();
-        self.last.rev == rev || is_older()
-    }
-
-    /// The generation of `change`, or `None` unless it is the newest change. Generations of older
-    /// changes are not stored.
-    pub(crate) fn generation_of(&self, change: &IndexedChange) -> Option<Generation> {
-        (self.last.rev == change.rev).then_some(self.newest)
+    /// The newest change up to `revision`, which may be a tombstone.
+    pub(crate) fn upto(&self, revision: i64) -> Option<&IndexedChange> {
+        if self.last.rev.main <= revision {
+            return Some(&self.last);
+        }
+        let older = self.older();
+        older[..older.partition_point(|change| change.rev.main <= revision)].last()
     }
 
     pub(crate) fn is_live(&self) -> bool {
@@ -138,7 +123,7 @@ mod tests {
         for change in changes {
             let generation = Generation { create_revision: 1, version: change.rev.main };
             let generation = (!change.rev.tombstone).then_some(generation);
-            totals.add(&change);
+            totals.add(&change, 0);
             match &mut history {
                 Some(history) => history.push(change, generation),
                 None => history = Some(History::new(change, generation)),
@@ -167,8 +152,9 @@ mod tests {
                 let (mut after, mut totals, mut removed) = (before.clone(), totals, Vec::new());
                 let is_left = after.compact(revision, &mut totals, &mut removed);
                 for later in revision..9 {
-                    let found = after.at(later).filter(|_| is_left);
-                    assert_eq!(found, before.at(later), "{deleted:b}, {revision}, {later}");
+                    let at = |it: &History| it.upto(later).copied().filter(|it| !it.rev.tombstone);
+                    let found = at(&after).filter(|_| is_left);
+                    assert_eq!(found, at(&before), "{deleted:b}, {revision}, {later}");
                 }
                 let left = if is_left { after.count() } else { 0 };
                 assert_eq!((removed.len() + left, totals.change_count), (6, left as u64));

@@ -1,22 +1,39 @@
-//! The in-memory index of each key's changes. It finds the record that holds `key` at revision `r`
-//! without reading the table.
+//! The key index. It finds the record that holds `key` at revision `r`, and counts the keys in a
+//! range, without reading records.
 //!
-//! Invariant: every indexed change has a record in the overlay or table with the indexed size and
-//! checksum.
+//! A small store has one memtable with all changes, and a compaction drops changes from it at once.
+//! From [`VERSION_STORAGE`](crate::VERSION_STORAGE), an index that outgrows that memtable moves to
+//! the disk for good. It then consists of [runs](crate::runs), frozen memtables that wait to become
+//! runs, and the active memtable. A compaction then only raises the oldest readable revision.
 //!
-//! Memory use is about 85 bytes per key plus the key itself, 65 for its second change, and 25 to 50
-//! for each further one. [`Index::delete`] and [`Index::compact`] process their keys in slices.
+//! Invariants:
+//! - the runs and the memtables cover disjoint, ascending intervals of revisions;
+//! - every change that a read at the compaction revision or later can see has a record in the
+//!   overlay or table, with the indexed size and checksum;
+//! - results do not depend on how the changes are divided among runs and memtables.
 
-use std::ops::Bound;
+mod batch;
+mod count_log;
+mod handover;
+mod load;
+mod memtable;
+mod walk;
 
-use kvraft_base::mix;
+use std::{collections::VecDeque, ops::Bound};
+
+use kvraft_base::{Damage, LeaseId, Records, mix};
 use serde::{Deserialize, Serialize};
 
+use self::count_log::CountLog;
+pub use self::handover::{IndexOptions, IndexRequest, IndexUpdate};
+pub(crate) use self::{
+    batch::EntryBatch, handover::RequestKind, load::LoadedIndex, memtable::Memtable, walk::Walk,
+};
 use crate::{
     history::History,
-    key_map::KeyMap,
     rev_key::RevKey,
-    span::{Bounds, Span},
+    runs::{BlockCache, Manifest, Run, RunEntry, RunReader, Target},
+    span::{Interval, Span},
     work_budget::WorkBudget,
 };
 
@@ -41,7 +58,7 @@ impl IndexedChange {
 }
 
 /// The creation revision and version of a key's newest generation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Generation {
     /// The main revision at which the key was created.
     pub(crate) create_revision: i64,
@@ -49,10 +66,10 @@ pub(crate) struct Generation {
     pub(crate) version: i64,
 }
 
-/// Aggregate counters over all key histories.
+/// Aggregate counters over a set of changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Totals {
-    /// The number of live keys.
+    /// The number of live keys. It wraps around for a memtable that mostly deletes older keys.
     pub(crate) live_count: u64,
     /// The number of retained changes, including tombstones.
     pub(crate) change_count: u64,
@@ -63,7 +80,9 @@ pub(crate) struct Totals {
 }
 
 impl Totals {
-    pub(crate) fn add(&mut self, change: &IndexedChange) {
+    /// Adds a change that alters the number of live keys by `delta`.
+    pub(crate) fn add(&mut self, change: &IndexedChange, delta: i8) {
+        self.live_count = self.live_count.wrapping_add_signed(delta.into());
         self.change_count += 1;
         self.size_bytes += u64::from(change.size_bytes);
         self.digest = self.digest.wrapping_add(change.digest());
@@ -74,174 +93,240 @@ impl Totals {
         self.size_bytes -= u64::from(change.size_bytes);
         self.digest = self.digest.wrapping_sub(change.digest());
     }
+
+    pub(crate) fn plus(self, other: Self) -> Self {
+        Self {
+            live_count: self.live_count.wrapping_add(other.live_count),
+            change_count: self.change_count + other.change_count,
+            size_bytes: self.size_bytes + other.size_bytes,
+            digest: self.digest.wrapping_add(other.digest),
+        }
+    }
+
+    pub(crate) fn minus(self, other: Self) -> Self {
+        Self {
+            live_count: self.live_count.wrapping_sub(other.live_count),
+            change_count: self.change_count.saturating_sub(other.change_count),
+            size_bytes: self.size_bytes.saturating_sub(other.size_bytes),
+            digest: self.digest.wrapping_sub(other.digest),
+        }
+    }
 }
 
-/// The change histories of all keys.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// A key's newest change up to some revision.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Found {
+    pub(crate) change: IndexedChange,
+    /// Always known for the newest change of a live key. A memtable lacks it for older changes.
+    pub(crate) generation: Option<Generation>,
+    /// Known only for a change in a run. Otherwise, the key's current lease applies if `generation`
+    /// is known.
+    pub(crate) lease: Option<LeaseId>,
+}
+
+impl Found {
+    /// `is_newest` is false if a newer memtable has changes of the key.
+    fn in_history(history: &History, revision: i64, is_newest: bool) -> Option<Self> {
+        let change = *history.upto(revision)?;
+        let is_newest = is_newest && history.last().rev == change.rev;
+        Some(Self { change, generation: history.generation().filter(|_| is_newest), lease: None })
+    }
+
+    pub(crate) fn is_live(&self) -> bool {
+        !self.change.rev.tombstone
+    }
+}
+
+impl From<RunEntry> for Found {
+    fn from(RunEntry { change, generation, lease, .. }: RunEntry) -> Self {
+        Self { change, generation, lease: Some(lease) }
+    }
+}
+
+/// The result of counting keys without visiting them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Count {
+    Exact(i64),
+    /// The budget ran out. The work so far is kept for the next attempt.
+    Unfinished,
+    /// The keys must be visited, because the revision is too old.
+    Unavailable,
+}
+
+/// The changes of all keys. Only an index that is entirely in memory can be serialized.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Index {
-    keys: KeyMap<History>,
-    totals: Totals,
+    /// The memtable that receives new changes.
+    pub(crate) active: Memtable,
+    #[serde(skip)]
+    disk: Option<DiskIndex>,
+    #[serde(skip)]
+    count_log: CountLog,
+    /// The digest of the changes since [`Index::take_added_digest`].
+    #[serde(skip)]
+    added_digest: u64,
+    #[serde(skip)]
+    options: IndexOptions,
+    #[serde(skip)]
+    requests: Vec<RequestKind>,
+    #[serde(skip)]
+    is_disk_requested: bool,
+}
+
+/// Everything older than the active memtable.
+#[derive(Clone, Debug)]
+struct DiskIndex {
+    manifest: Manifest,
+    /// The memtables that are not in the runs yet, oldest first, each with its last revision.
+    frozen: VecDeque<(i64, Memtable)>,
+    /// The newest memtable that is in the runs. It is kept only to speed up lookups of hot keys.
+    flushed: Option<Memtable>,
+    frozen_upto: i64,
+    purge_requested: i64,
+    cache: BlockCache,
 }
 
 impl Index {
-    /// Appends a change to a key's history and returns the history's length. `make` receives the
-    /// key's generation if the key exists, and returns the change and the new generation, which is
-    /// `None` for a tombstone.
-    pub(crate) fn record(
+    /// Adds a put. `make` receives the key's generation if the key is live, and returns the change
+    /// and the new generation. Nothing changes on an error.
+    pub(crate) fn put(
+        &mut self,
+        records: &dyn Records,
+        key: &[u8],
+        budget: &mut WorkBudget,
+        make: impl FnOnce(Option<Generation>) -> (IndexedChange, Generation),
+    ) -> Result<(), Damage> {
+        let mut older = None;
+        if self.disk.is_some() && !self.active.contains(key) {
+            older = self.find(records, key, i64::MAX, budget)?.and_then(|found| found.generation);
+        }
+        self.record(key, older, |before| {
+            let (change, generation) = make(before);
+            (change, Some(generation))
+        });
+        Ok(())
+    }
+
+    /// Adds the tombstone of a live key.
+    pub(crate) fn delete(&mut self, key: &[u8], tombstone: IndexedChange) {
+        self.record(key, Some(Generation::default()), |_| (tombstone, None));
+    }
+
+    fn record(
         &mut self,
         key: &[u8],
+        older: Option<Generation>,
         make: impl FnOnce(Option<Generation>) -> (IndexedChange, Option<Generation>),
-    ) -> usize {
-        let Self { keys, totals } = self;
-        let mut count = 1;
-        keys.update(key, |history| {
-            let before = history.as_deref().and_then(History::generation);
-            let (change, generation) = make(before);
-            assert!(change.rev.tombstone == generation.is_none(), "a tombstone ends a generation");
-            totals.add(&change);
-            totals.live_count += u64::from(generation.is_some());
-            totals.live_count -= u64::from(before.is_some());
-            let Some(history) = history else { return Some(History::new(change, generation)) };
-            history.push(change, generation);
-            count = history.count();
-            None
-        });
-        count
+    ) {
+        let recorded = self.active.record(key, older, make);
+        self.added_digest = self.added_digest.wrapping_add(recorded.change.digest());
+        if recorded.delta != 0 {
+            self.count_log.push(key, recorded.change.rev.main, recorded.delta);
+        }
     }
 
-    /// The newest change of a live key.
-    pub(crate) fn newest(&self, key: &[u8]) -> Option<&IndexedChange> {
-        self.keys.get(key).filter(|history| history.is_live()).map(History::last)
+    pub(crate) fn take_added_digest(&mut self) -> u64 {
+        std::mem::take(&mut self.added_digest)
     }
 
-    pub(crate) fn history(&self, key: &[u8]) -> Option<&History> {
-        self.keys.get(key)
+    /// A key's newest change up to `revision`, which may be a tombstone.
+    pub(crate) fn find(
+        &self,
+        records: &dyn Records,
+        key: &[u8],
+        revision: i64,
+        budget: &mut WorkBudget,
+    ) -> Result<Option<Found>, Damage> {
+        self.find_after(records, key, (0, revision), budget)
     }
 
-    /// Iterates in order over a span's keys and histories, starting after `after` if it is given.
+    /// Like [`Index::find`], but may miss a change whose revision is at most `after`.
+    pub(crate) fn find_after(
+        &self,
+        records: &dyn Records,
+        key: &[u8],
+        (after, revision): (i64, i64),
+        budget: &mut WorkBudget,
+    ) -> Result<Option<Found>, Damage> {
+        let found = self.find_in_memory(key, revision);
+        let Some((reader, runs)) = self.runs(records).filter(|_| found.is_none()) else {
+            return Ok(found);
+        };
+        budget.spend_lookup();
+        let runs = &runs[runs.partition_point(|run| run.last_revision <= after)..];
+        Ok(reader.find(runs, Target::at(key, revision))?.map(Found::from))
+    }
+
+    pub(crate) fn find_in_memory(&self, key: &[u8], revision: i64) -> Option<Found> {
+        let flushed = self.disk.as_ref().and_then(|disk| disk.flushed.as_ref());
+        let histories = self.memtables().chain(flushed).filter_map(|it| it.keys.get(key));
+        histories.enumerate().find_map(|(at, it)| Found::in_history(it, revision, at == 0))
+    }
+
+    /// Iterates over a span's keys at `revision`, skipping those before `from`.
     pub(crate) fn walk<'a>(
         &'a self,
-        span: Span<'_>,
-        after: Option<&[u8]>,
-    ) -> impl Iterator<Item = (&'a [u8], &'a History)> + use<'a> {
-        // Most reads are for a single key, which needs no search for the range's ends.
-        let single = span.single().filter(|_| after.is_none());
-        let range = if single.is_some() { None } else { bounds(span, after) };
-        let range = range.map(|bounds| self.keys.range(bounds)).into_iter().flatten();
-        single.and_then(|key| self.keys.get_entry(key)).into_iter().chain(range)
+        records: &'a dyn Records,
+        (span, from): (Span<'a>, &[u8]),
+        revision: i64,
+        budget: &mut WorkBudget,
+    ) -> Result<Walk<'a>, Damage> {
+        if let Some(key) = span.single() {
+            let found = if from <= key { self.find(records, key, revision, budget)? } else { None };
+            return Ok(Walk::Single(found.map(|it| (key, Some(it).filter(Found::is_live)))));
+        }
+        let Some(keys) = span.interval(from) else { return Ok(Walk::Single(None)) };
+        let Some(runs) = self.runs(records) else {
+            let iter = self.active.keys.iter_from(Bound::Included(&keys.first));
+            return Ok(Walk::Memtable { keys: iter, end: keys.end, revision });
+        };
+        runs.1.iter().for_each(|_| budget.spend_lookup());
+        Walk::merged(self.memtables(), runs, &keys, revision)
     }
 
-    /// Whether any key after `after` exists at `revision`. If the budget runs out first, returns
-    /// `None` and stores the last key visited in `after`.
-    pub(crate) fn any_at(
+    /// Counts the keys in an interval that are live at `revision`.
+    pub(crate) fn count(
         &self,
+        records: &dyn Records,
+        keys: &Interval<'_>,
         revision: i64,
-        after: &mut Option<Box<[u8]>>,
         budget: &mut WorkBudget,
-    ) -> Option<bool> {
-        let last = after.take();
-        let first = last.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-        for (key, history) in self.keys.range((first, Bound::Unbounded)) {
-            budget.spend_key();
-            if history.at(revision).is_some() {
-                return Some(true);
-            }
-            if budget.is_spent() {
-                *after = Some(key.into());
-                return None;
-            }
+    ) -> Result<Count, Damage> {
+        let since = match self.count_log.sum_after(revision, keys, budget) {
+            Count::Exact(since) => since,
+            other => return Ok(other),
+        };
+        budget.spend_lookup();
+        let mut count = self.memtables().map(|memtable| memtable.sum(keys)).sum::<i64>() - since;
+        if let Some((reader, runs)) = self.runs(records) {
+            runs.iter().for_each(|_| budget.spend_lookup());
+            count = count.saturating_add(reader.sum(runs, keys)?);
         }
-        Some(false)
+        Ok(Count::Exact(count.max(0)))
     }
 
-    /// Deletes a span's live keys in order, starting after `after` if it is given. If the budget
-    /// runs out, returns the last key visited. `tombstone` builds a key's tombstone from the key
-    /// and its newest change.
-    pub(crate) fn delete<E>(
-        &mut self,
-        span: Span<'_>,
-        after: Option<&[u8]>,
-        budget: &mut WorkBudget,
-        mut tombstone: impl FnMut(&[u8], &IndexedChange, &mut WorkBudget) -> Result<IndexedChange, E>,
-    ) -> Result<Option<Box<[u8]>>, E> {
-        let Self { keys, totals } = self;
-        let Some(bounds) = bounds(span, after) else { return Ok(None) };
-        for (key, history) in keys.range_mut(bounds) {
-            budget.spend_key();
-            if history.is_live() {
-                let change = tombstone(key, history.last(), budget)?;
-                assert!(change.rev.tombstone, "a delete must write a tombstone");
-                totals.add(&change);
-                totals.live_count -= 1;
-                history.push(change, None);
-            }
-            if budget.is_spent() {
-                return Ok(Some(key.into()));
-            }
-        }
-        Ok(None)
+    /// The memtables that are not in the runs, newest first.
+    fn memtables(&self) -> impl Iterator<Item = &Memtable> {
+        let frozen = self.disk.iter().flat_map(|disk| disk.frozen.iter().rev());
+        std::iter::once(&self.active).chain(frozen.map(|(_, memtable)| memtable))
     }
 
-    /// Drops the changes that no read at `revision` or later can see, and adds them to `removed`,
-    /// oldest first for each key.
-    ///
-    /// Starts after `after` if it is given. If the budget runs out, returns the last key visited.
-    pub(crate) fn compact(
-        &mut self,
-        revision: i64,
-        after: Option<Box<[u8]>>,
-        budget: &mut WorkBudget,
-        removed: &mut Vec<RevKey>,
-    ) -> Option<Box<[u8]>> {
-        let Self { keys, totals } = self;
-        let first = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-        let last = last_within_budget(keys.range((first, Bound::Unbounded)), budget);
-        let end = last.as_deref().map_or(Bound::Unbounded, Bound::Included);
-        keys.retain((first, end), |history| history.compact(revision, totals, removed));
-        last
+    /// The runs and a reader for them, if the index is on the disk.
+    pub(crate) fn runs<'a>(
+        &'a self,
+        records: &'a dyn Records,
+    ) -> Option<(RunReader<'a>, &'a [Run])> {
+        let disk = self.disk.as_ref()?;
+        Some((RunReader { records, cache: &disk.cache }, &disk.manifest.runs))
     }
 
-    pub(crate) fn compact_key(&mut self, key: &[u8], revision: i64, removed: &mut Vec<RevKey>) {
-        let Self { keys, totals } = self;
-        let bounds = (Bound::Included(key), Bound::Included(key));
-        keys.retain(bounds, |history| history.compact(revision, totals, removed));
+    pub(crate) fn manifest(&self) -> Option<&Manifest> {
+        self.disk.as_ref().map(|disk| &disk.manifest)
     }
 
+    /// The totals. On the disk, they include compacted changes until these are purged.
     pub(crate) fn totals(&self) -> Totals {
-        self.totals
-    }
-}
-
-/// The key at which the budget runs out, or `None` if the budget covers all keys.
-fn last_within_budget<'a>(
-    histories: impl Iterator<Item = (&'a [u8], &'a History)>,
-    budget: &mut WorkBudget,
-) -> Option<Box<[u8]>> {
-    for (key, history) in histories {
-        match history.count() {
-            1 if history.is_live() => budget.spend_skip(),
-            count => budget.spend_changes(count),
-        }
-        if budget.is_spent() {
-            return Some(key.into());
-        }
-    }
-    None
-}
-
-/// The bounds of a span's keys after `after`, or `None` if that range is empty.
-fn bounds<'a>(span: Span<'a>, after: Option<&'a [u8]>) -> Option<Bounds<'a>> {
-    let (first, end) = span.bounds()?;
-    match after {
-        None => Some((first, end)),
-        Some(after) => follows(after, end).then_some((Bound::Excluded(after), end)),
-    }
-}
-
-/// Whether any key can lie between `after` and `end`. A sorted map rejects inverted bounds.
-fn follows(after: &[u8], end: Bound<&[u8]>) -> bool {
-    match end {
-        Bound::Included(end) | Bound::Excluded(end) => after < end,
-        Bound::Unbounded => true,
+        let on_disk = self.manifest().map(|manifest| manifest.totals).unwrap_or_default();
+        self.memtables().fold(on_disk, |totals, memtable| totals.plus(memtable.totals))
     }
 }

@@ -1,29 +1,46 @@
-//! A sorted map from keys to values, for millions of keys.
+//! A sorted map from keys to values, for millions of keys: a B+ tree with weights.
 //!
-//! It behaves like a `BTreeMap<Box<[u8]>, V>` but uses less memory per entry. Entries are stored in
-//! blocks, which are full after sequential inserts and nearly full after random ones.
+//! It uses less memory per entry than a `BTreeMap<Box<[u8]>, V>`. Entries are stored in blocks,
+//! which are full after sequential inserts and nearly full after random ones. Each entry has a
+//! weight, and the total weight of any range is found in logarithmic time.
 //!
 //! Invariants:
-//! - a block's entries ascend, and `bound <= key < next block's bound` holds for each;
-//! - the block with the empty bound always exists, and no other block is empty.
+//! - a block's entries ascend, and only the root may be empty;
+//! - `bound <= key < next child's bound` holds for each key under a child, except that the bound of
+//!   a first child is ignored;
+//! - a child's weight is the sum of the weights under it.
 
 use std::{
-    collections::BTreeMap,
     ops::{Bound, Range},
+    slice,
 };
 
 use kvraft_base::checksum;
-use serde::{Deserialize, Deserializer, Serialize, Serializer, ser::SerializeMap as _};
+use serde::{Serialize, Serializer, ser::SerializeMap as _};
 
 use crate::span::Bounds;
 
 /// The maximum number of entries per block. Larger blocks would slow down inserts.
 const BLOCK_COUNT_MAX: usize = 64;
+/// The maximum number of children per branch. Tests use few, to get deep trees.
+const CHILD_COUNT_MAX: usize = if cfg!(test) { 3 } else { 64 };
 
 #[derive(Clone, Debug)]
 pub(crate) struct KeyMap<V> {
-    /// The blocks, by lower bound.
-    blocks: BTreeMap<Box<[u8]>, Block<V>>,
+    root: Node<V>,
+}
+
+#[derive(Clone, Debug)]
+enum Node<V> {
+    Block(Box<Block<V>>),
+    Branch(Vec<Child<V>>),
+}
+
+#[derive(Clone, Debug)]
+struct Child<V> {
+    bound: Box<[u8]>,
+    weight: i64,
+    node: Node<V>,
 }
 
 /// A run of consecutive entries.
@@ -33,185 +50,248 @@ struct Block<V> {
     /// One hash byte per key, in entry order. A lookup compares only the keys whose byte matches,
     /// usually one, because each comparison of a separately allocated key risks a cache miss.
     marks: [u8; BLOCK_COUNT_MAX],
+    weights: [i8; BLOCK_COUNT_MAX],
 }
 
 type Entry<V> = (Box<[u8]>, V);
 
 impl<V> Default for KeyMap<V> {
     fn default() -> Self {
-        Self { blocks: BTreeMap::from([(Box::default(), Block::default())]) }
+        Self { root: Node::Block(Box::default()) }
     }
 }
 
 impl<V> Default for Block<V> {
     fn default() -> Self {
-        Self { entries: Vec::new(), marks: [0; BLOCK_COUNT_MAX] }
+        Self { entries: Vec::new(), marks: [0; BLOCK_COUNT_MAX], weights: [0; BLOCK_COUNT_MAX] }
     }
 }
 
 impl<V> KeyMap<V> {
     pub(crate) fn get(&self, key: &[u8]) -> Option<&V> {
-        self.get_entry(key).map(|(_, value)| value)
+        let block = self.descend(key, |_, _| ());
+        Some(&block.entries[block.find(key, mark(key))?].1)
     }
 
-    /// The stored key and its value.
-    pub(crate) fn get_entry(&self, key: &[u8]) -> Option<(&[u8], &V)> {
-        let (_, block) = self.blocks.range::<[u8], _>(upto(key)).next_back()?;
-        let (key, value) = &block.entries[block.find(key)?];
-        Some((key, value))
+    /// Calls `change` with the key's value, if any. It returns the value to insert for a missing
+    /// key, and the amount to add to the key's weight.
+    pub(crate) fn update(
+        &mut self,
+        key: &[u8],
+        change: impl FnOnce(Option<&mut V>) -> (Option<V>, i8),
+    ) {
+        if let (_, Some(upper)) = self.root.update(key, change) {
+            let lower = std::mem::replace(&mut self.root, Node::Branch(Vec::new()));
+            self.root = Node::Branch(vec![Child::new(Box::default(), lower), upper]);
+        }
     }
 
-    /// Calls `change` with the key's value, if any. A returned value is stored, and `None` leaves
-    /// the entry in place.
-    pub(crate) fn update(&mut self, key: &[u8], change: impl FnOnce(Option<&mut V>) -> Option<V>) {
-        // Keys often arrive in ascending order, especially while a table loads. A key that is
-        // greater than all others can be appended without a search.
-        if let Some(last) = self.blocks.values_mut().next_back()
-            && last.entries.len() < BLOCK_COUNT_MAX
-            && last.entries.last().is_some_and(|(greatest, _)| **greatest < *key)
-        {
-            if let Some(value) = change(None) {
-                last.insert(last.entries.len(), key, value);
-            }
-            return;
-        }
-        let (_, block) = (self.blocks.range_mut::<[u8], _>(upto(key)).next_back())
-            .expect("the first block always exists");
-        if let Some(at) = block.find(key) {
-            let value = &mut block.entries[at].1;
-            if let Some(other) = change(Some(&mut *value)) {
-                *value = other;
-            }
-            return;
-        }
-        let Some(value) = change(None) else { return };
-        let at = block.entries.partition_point(|(entry, _)| **entry < *key);
-        if block.entries.len() < BLOCK_COUNT_MAX {
-            return block.insert(at, key, value);
-        }
-        if at == BLOCK_COUNT_MAX {
-            return self.insert_after_full_block(key, value);
-        }
-        let mut upper = block.split();
-        let middle = block.entries.len();
-        if at <= middle {
-            block.insert(at, key, value);
-        } else {
-            upper.insert(at - middle, key, value);
-        }
-        self.blocks.insert(upper.entries[0].0.clone(), upper);
+    /// The entries from a lower bound on, in order.
+    pub(crate) fn iter_from(&self, first: Bound<&[u8]>) -> Iter<'_, V> {
+        let mut path = Vec::new();
+        let block =
+            self.descend(key_of(first), |children, at| path.push(children[at + 1..].iter()));
+        let within = within(&block.entries, (first, Bound::Unbounded));
+        Iter { path, entries: block.entries[within].iter() }
     }
 
-    /// Inserts a key that sorts after all entries of a full block, without splitting that block.
-    /// The key goes to the front of the next block if that has room, or else into a new block. This
-    /// keeps blocks full for ascending and for descending keys.
-    fn insert_after_full_block(&mut self, key: &[u8], value: V) {
-        let next = self.blocks.range::<[u8], _>((Bound::Excluded(key), Bound::Unbounded)).next();
-        let next = next.filter(|(_, block)| block.entries.len() < BLOCK_COUNT_MAX);
-        let next = next.map(|(bound, _)| bound.clone());
-        let mut block = next.and_then(|bound| self.blocks.remove(&bound)).unwrap_or_default();
-        block.insert(0, key, value);
-        self.blocks.insert(key.into(), block);
-    }
-
-    /// The entries within bounds, in order.
-    pub(crate) fn range<'a>(
-        &'a self,
-        bounds: Bounds<'_>,
-    ) -> impl Iterator<Item = (&'a [u8], &'a V)> + use<'a, V> {
-        let first = Bound::Included(self.block_of(bounds.0));
-        let blocks = self.blocks.range::<[u8], _>((first, bounds.1));
-        let mut blocks = blocks.map(|(_, block)| &block.entries);
-        // Only the first and last blocks can hold entries outside the bounds.
-        let clipped = |block: &'a Vec<Entry<V>>| &block[within(block, bounds)];
-        let head = blocks.next().map(clipped).unwrap_or_default();
-        let tail = blocks.next_back().map(clipped).unwrap_or_default();
-        let entries = head.iter().chain(blocks.flatten()).chain(tail);
-        entries.map(|(key, value)| (key.as_ref(), value))
-    }
-
-    /// The entries within bounds, with mutable values.
-    pub(crate) fn range_mut<'a>(
-        &'a mut self,
-        bounds: Bounds<'_>,
-    ) -> impl Iterator<Item = (&'a [u8], &'a mut V)> + use<'a, V> {
-        let first: Box<[u8]> = self.block_of(bounds.0).into();
-        let range = (Bound::Included(first.as_ref()), bounds.1);
-        let blocks = self.blocks.range_mut::<[u8], _>(range);
-        let mut blocks = blocks.map(|(_, block)| &mut block.entries);
-        let clipped = |block: &'a mut Vec<Entry<V>>| {
-            let within = within(block, bounds);
-            &mut block[within]
-        };
-        let head = blocks.next().map(clipped).unwrap_or_default();
-        let tail = blocks.next_back().map(clipped).unwrap_or_default();
-        let entries = head.iter_mut().chain(blocks.flatten()).chain(tail);
-        entries.map(|(key, value)| (&**key, value))
+    /// The total weight of the keys before `end`, or of all keys.
+    pub(crate) fn weight_before(&self, end: Option<&[u8]>) -> i64 {
+        let Some(end) = end else { return self.root.weight() };
+        let mut weight = 0;
+        let block = self.descend(end, |children, at| weight += weight_of(&children[..at]));
+        weight + block.weight_before(block.entries.partition_point(|(key, _)| **key < *end))
     }
 
     /// Removes the entries within bounds for which `keep` returns false.
-    pub(crate) fn retain(&mut self, bounds: Bounds<'_>, mut keep: impl FnMut(&mut V) -> bool) {
-        let first = self.block_of(bounds.0).into();
-        let range = (Bound::Included(first), bounds.1.map(Box::from));
-        let empty = self.blocks.extract_if(range, |bound, block| {
-            block.retain(bounds, &mut keep);
-            block.entries.is_empty() && !bound.is_empty()
+    pub(crate) fn retain(
+        &mut self,
+        bounds: Bounds<'_>,
+        mut keep: impl FnMut(&[u8], &mut V) -> bool,
+    ) {
+        self.root.retain(bounds, &mut keep);
+        if self.root.is_empty() {
+            *self = Self::default();
+        }
+    }
+
+    /// Finds the block for a key. `visit` receives each branch and the index of the child taken.
+    fn descend<'a>(
+        &'a self,
+        key: &[u8],
+        mut visit: impl FnMut(&'a [Child<V>], usize),
+    ) -> &'a Block<V> {
+        let mut node = &self.root;
+        loop {
+            match node {
+                Node::Block(block) => return block,
+                Node::Branch(children) => {
+                    let at = child_of(children, key);
+                    visit(children, at);
+                    node = &children[at].node;
+                }
+            }
+        }
+    }
+}
+
+impl<V> Node<V> {
+    /// Returns the change of weight, and the new right sibling if the node was split.
+    fn update(
+        &mut self,
+        key: &[u8],
+        change: impl FnOnce(Option<&mut V>) -> (Option<V>, i8),
+    ) -> (i8, Option<Child<V>>) {
+        let children = match self {
+            Self::Block(block) => return block.update(key, change),
+            Self::Branch(children) => children,
+        };
+        let at = child_of(children, key);
+        let (added, upper) = children[at].node.update(key, change);
+        children[at].weight += i64::from(added);
+        let Some(mut upper) = upper else { return (added, None) };
+        children[at].weight -= upper.weight;
+        if children.get_mut(at + 1).is_some_and(|next| next.absorb(&mut upper)) {
+            return (added, None);
+        }
+        children.insert(at + 1, upper);
+        if children.len() <= CHILD_COUNT_MAX {
+            return (added, None);
+        }
+        let upper = children.split_off(children.len() / 2);
+        children.shrink_to_fit();
+        (added, Some(Child::new(upper[0].bound.clone(), Self::Branch(upper))))
+    }
+
+    /// Returns the weight removed.
+    fn retain(&mut self, bounds: Bounds<'_>, keep: &mut impl FnMut(&[u8], &mut V) -> bool) -> i64 {
+        let children = match self {
+            Self::Block(block) => return block.retain(bounds, keep),
+            Self::Branch(children) => children,
+        };
+        let first = child_of(children, key_of(bounds.0));
+        let last = match bounds.1 {
+            Bound::Included(end) | Bound::Excluded(end) => child_of(children, end).max(first),
+            Bound::Unbounded => children.len() - 1,
+        };
+        let mut removed = 0;
+        let emptied = children.extract_if(first..=last, |child| {
+            let weight = child.node.retain(bounds, keep);
+            child.weight -= weight;
+            removed += weight;
+            child.node.is_empty()
         });
-        empty.for_each(drop);
+        emptied.for_each(drop);
+        removed
     }
 
-    /// The lower bound of the block in which a range starting at `first` begins.
-    fn block_of(&self, first: Bound<&[u8]>) -> &[u8] {
-        let (Bound::Included(key) | Bound::Excluded(key)) = first else { return &[] };
-        let block = self.blocks.range::<[u8], _>(upto(key)).next_back();
-        block.map_or(&[], |(bound, _)| bound)
+    fn weight(&self) -> i64 {
+        match self {
+            Self::Block(block) => block.weight_before(block.entries.len()),
+            Self::Branch(children) => weight_of(children),
+        }
     }
 
-    fn entries(&self) -> impl Iterator<Item = &Entry<V>> {
-        self.blocks.values().flat_map(|block| &block.entries)
+    fn is_empty(&self) -> bool {
+        match self {
+            Self::Block(block) => block.entries.is_empty(),
+            Self::Branch(children) => children.is_empty(),
+        }
+    }
+}
+
+impl<V> Child<V> {
+    fn new(bound: Box<[u8]>, node: Node<V>) -> Self {
+        Self { bound, weight: node.weight(), node }
+    }
+
+    /// Takes the entry of a new block with one entry, which precedes this block, if there is room.
+    /// This keeps blocks full when keys are inserted in descending order.
+    fn absorb(&mut self, lower: &mut Self) -> bool {
+        let (Node::Block(block), Node::Block(new)) = (&mut self.node, &mut lower.node) else {
+            return false;
+        };
+        if new.entries.len() > 1 || block.entries.len() == BLOCK_COUNT_MAX {
+            return false;
+        }
+        block.insert(0, new.entries.remove(0), new.marks[0], new.weights[0]);
+        self.bound = std::mem::take(&mut lower.bound);
+        self.weight += lower.weight;
+        true
     }
 }
 
 impl<V> Block<V> {
     /// The index of a key in this block.
-    fn find(&self, key: &[u8]) -> Option<usize> {
-        let wanted = mark(key);
+    fn find(&self, key: &[u8], wanted: u8) -> Option<usize> {
         let mut entries = self.entries.iter().zip(&self.marks);
         entries.position(|((entry, _), mark)| *mark == wanted && **entry == *key)
     }
 
+    fn update(
+        &mut self,
+        key: &[u8],
+        change: impl FnOnce(Option<&mut V>) -> (Option<V>, i8),
+    ) -> (i8, Option<Child<V>>) {
+        let mark = mark(key);
+        if let Some(at) = self.find(key, mark) {
+            let (_, added) = change(Some(&mut self.entries[at].1));
+            self.weights[at] += added;
+            return (added, None);
+        }
+        let (Some(value), weight) = change(None) else { return (0, None) };
+        let at = self.entries.partition_point(|(entry, _)| **entry < *key);
+        let entry = (key.into(), value);
+        if self.entries.len() < BLOCK_COUNT_MAX {
+            self.insert(at, entry, mark, weight);
+            return (weight, None);
+        }
+        // A key after all others starts a new block, so that ascending keys leave full blocks.
+        let middle = if at == BLOCK_COUNT_MAX { at } else { BLOCK_COUNT_MAX / 2 };
+        let mut upper = self.split_off(middle);
+        if at < middle {
+            self.insert(at, entry, mark, weight);
+        } else {
+            upper.insert(at - middle, entry, mark, weight);
+        }
+        (weight, Some(Child::new(upper.entries[0].0.clone(), Node::Block(Box::new(upper)))))
+    }
+
     /// Inserts an entry at index `at` of a block that is not full.
-    fn insert(&mut self, at: usize, key: &[u8], value: V) {
+    fn insert(&mut self, at: usize, entry: Entry<V>, mark: u8, weight: i8) {
         let len = self.entries.len();
         if len == self.entries.capacity() {
             // Grow in small steps, because doubling would leave a quarter of the memory unused.
             self.entries.reserve_exact((len / 4).max(4).min(BLOCK_COUNT_MAX - len));
         }
-        self.entries.insert(at, (key.into(), value));
+        self.entries.insert(at, entry);
         self.marks.copy_within(at..len, at + 1);
-        self.marks[at] = mark(key);
+        self.weights.copy_within(at..len, at + 1);
+        (self.marks[at], self.weights[at]) = (mark, weight);
     }
 
-    /// Splits off the upper half of a full block.
-    fn split(&mut self) -> Self {
-        let middle = BLOCK_COUNT_MAX / 2;
-        let mut upper = Self { entries: self.entries.split_off(middle), marks: self.marks };
-        upper.marks.rotate_left(middle);
+    fn split_off(&mut self, at: usize) -> Self {
+        let entries = self.entries.split_off(at);
+        let mut upper = Self { entries, marks: self.marks, weights: self.weights };
+        upper.marks.rotate_left(at);
+        upper.weights.rotate_left(at);
         self.entries.shrink_to_fit();
         upper
     }
 
-    /// Removes the entries within bounds for which `keep` returns false.
-    fn retain(&mut self, bounds: Bounds<'_>, keep: &mut impl FnMut(&mut V) -> bool) {
-        let Self { entries, marks } = self;
+    /// Removes the entries within bounds for which `keep` returns false, and returns their weight.
+    fn retain(&mut self, bounds: Bounds<'_>, keep: &mut impl FnMut(&[u8], &mut V) -> bool) -> i64 {
+        let Self { entries, marks, weights } = self;
         let within = within(entries, bounds);
-        let mut at = within.start;
-        let removed = entries.extract_if(within, |(_, value)| {
-            let stays = keep(value);
+        let (mut at, mut weight) = (within.start, 0);
+        let removed = entries.extract_if(within, |(key, value)| {
+            let stays = keep(key, value);
             if stays {
                 at += 1;
             } else {
+                weight += i64::from(weights[at]);
                 marks.copy_within(at + 1.., at);
+                weights.copy_within(at + 1.., at);
             }
             !stays
         });
@@ -219,7 +299,45 @@ impl<V> Block<V> {
         if 2 * entries.len() < entries.capacity() {
             entries.shrink_to_fit();
         }
+        weight
     }
+
+    fn weight_before(&self, at: usize) -> i64 {
+        self.weights[..at].iter().map(|weight| i64::from(*weight)).sum()
+    }
+}
+
+/// An iterator over the entries of a [`KeyMap`], in order.
+pub(crate) struct Iter<'a, V> {
+    /// The children not yet visited at each level, from the root down.
+    path: Vec<slice::Iter<'a, Child<V>>>,
+    entries: slice::Iter<'a, Entry<V>>,
+}
+
+impl<'a, V> Iterator for Iter<'a, V> {
+    type Item = (&'a [u8], &'a V);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        loop {
+            if let Some((key, value)) = self.entries.next() {
+                return Some((key, value));
+            }
+            match self.path.last_mut()?.next().map(|child| &child.node) {
+                Some(Node::Block(block)) => self.entries = block.entries.iter(),
+                Some(Node::Branch(children)) => self.path.push(children.iter()),
+                None => _ = self.path.pop(),
+            }
+        }
+    }
+}
+
+/// The index of the child that holds a key.
+fn child_of<V>(children: &[Child<V>], key: &[u8]) -> usize {
+    children[1..].partition_point(|child| *child.bound <= *key)
+}
+
+fn weight_of<V>(children: &[Child<V>]) -> i64 {
+    children.iter().map(|child| child.weight).sum()
 }
 
 /// A byte of a key's hash.
@@ -227,8 +345,11 @@ fn mark(key: &[u8]) -> u8 {
     checksum(key).to_le_bytes()[0]
 }
 
-fn upto(key: &[u8]) -> Bounds<'_> {
-    (Bound::Unbounded, Bound::Included(key))
+fn key_of(first: Bound<&[u8]>) -> &[u8] {
+    match first {
+        Bound::Included(key) | Bound::Excluded(key) => key,
+        Bound::Unbounded => &[],
+    }
 }
 
 /// The index range of a block's entries that are within bounds.
@@ -248,39 +369,21 @@ fn within<V>(block: &[Entry<V>], (first, end): Bounds<'_>) -> Range<usize> {
     first..end.max(first)
 }
 
-/// Compares entries, regardless of their division into blocks.
-impl<V: PartialEq> PartialEq for KeyMap<V> {
-    fn eq(&self, other: &Self) -> bool {
-        self.entries().eq(other.entries())
-    }
-}
-
-impl<V: Eq> Eq for KeyMap<V> {}
-
+/// Omits the weights and the shape of the tree.
 impl<V: Serialize> Serialize for KeyMap<V> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let count = self.blocks.values().map(|block| block.entries.len()).sum();
-        let mut map = serializer.serialize_map(Some(count))?;
-        for (key, value) in self.entries() {
+        let mut map = serializer.serialize_map(Some(self.iter_from(Bound::Unbounded).count()))?;
+        for (key, value) in self.iter_from(Bound::Unbounded) {
             map.serialize_entry(key, value)?;
         }
         map.end()
     }
 }
 
-impl<'de, V: Deserialize<'de>> Deserialize<'de> for KeyMap<V> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let entries = BTreeMap::<Box<[u8]>, V>::deserialize(deserializer)?;
-        let mut map = Self::default();
-        for (key, value) in entries {
-            map.update(&key, |_| Some(value));
-        }
-        Ok(map)
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use proptest::{collection::vec, prelude::*};
 
     use super::*;
@@ -296,47 +399,57 @@ mod tests {
         }
     }
 
+    /// Sets a key's value, which is also its weight.
+    fn set(map: &mut KeyMap<i8>, key: &[u8], value: i8) {
+        map.update(key, |old| match old {
+            Some(old) => (None, value - std::mem::replace(old, value)),
+            None => (Some(value), value),
+        });
+    }
+
+    /// Checks the invariants, and returns the number of blocks.
+    fn check(node: &Node<i8>) -> usize {
+        match node {
+            Node::Block(block) => {
+                for (at, (key, value)) in block.entries.iter().enumerate() {
+                    assert_eq!((mark(key), *value), (block.marks[at], block.weights[at]));
+                }
+                1
+            }
+            Node::Branch(children) => {
+                assert!(children.iter().all(|it| it.weight == it.node.weight()));
+                assert!(!children.iter().any(|it| it.node.is_empty()));
+                children.iter().map(|child| check(&child.node)).sum()
+            }
+        }
+    }
+
     /// Applies the steps to both a `KeyMap` and a `BTreeMap`, and compares them.
     fn agrees(steps: &[Step]) {
-        let (mut ours, mut theirs) = (KeyMap::default(), BTreeMap::<Box<[u8]>, u32>::new());
-        for (&(kind, one, other), number) in steps.iter().zip(0..) {
+        let (mut ours, mut theirs) = (KeyMap::default(), BTreeMap::<Box<[u8]>, i8>::new());
+        for (&(kind, one, other), value) in steps.iter().zip([1, 0, 1, -1].into_iter().cycle()) {
             let (key, end) = (one.min(other).to_be_bytes(), one.max(other).to_be_bytes());
             let bounds = (bound(kind, &key), bound(kind / 3, &end));
-            // Skip equal keys: `BTreeMap` panics on a range whose bounds are equal and both
-            // excluded.
-            let is_range = key < end;
-            match kind {
-                0..200 => {
-                    let key = one.to_be_bytes();
-                    ours.update(&key, |_| Some(number));
-                    theirs.insert(key.into(), number);
-                }
-                200..225 if is_range => {
-                    ours.range_mut(bounds).for_each(|(_, value)| *value += 1);
-                    theirs.range_mut::<[u8], _>(bounds).for_each(|(_, value)| *value += 1);
-                }
-                225.. if is_range => {
-                    ours.retain(bounds, |value| *value % 4 == 0);
-                    let bounds = (bounds.0.map(Box::from), bounds.1.map(Box::from));
-                    theirs.extract_if(bounds, |_, value| *value % 4 != 0).for_each(drop);
-                }
-                _ => {}
+            if kind < 255 {
+                set(&mut ours, &one.to_be_bytes(), value);
+                theirs.insert(one.to_be_bytes().into(), value);
+            } else if key < end {
+                let bounds = (bound(key[1], &key), bound(end[1], &end));
+                ours.retain(bounds, |_, it| *it < value);
+                let bounds = (bounds.0.map(Box::from), bounds.1.map(Box::from));
+                theirs.extract_if(bounds, |_, it| *it >= value).for_each(drop);
             }
             assert_eq!(ours.get(&key), theirs.get(&key[..]));
-            if is_range {
-                let theirs = theirs.range::<[u8], _>(bounds).map(|(key, value)| (&**key, value));
-                assert!(ours.range(bounds).eq(theirs), "{bounds:?}");
+            if kind % 16 == 15 {
+                let rest = theirs.range::<[u8], _>((bounds.0, Bound::Unbounded));
+                assert!(ours.iter_from(bounds.0).eq(rest.map(|(key, value)| (&**key, value))));
+                let before = theirs.iter().filter(|(key, _)| ***key < end[..]);
+                let weight: i64 = before.map(|(_, value)| i64::from(*value)).sum();
+                assert_eq!(ours.weight_before(Some(&end)), weight);
             }
         }
-        let everything = (Bound::Unbounded, Bound::Unbounded);
-        assert!(ours.range(everything).eq(theirs.iter().map(|(key, value)| (&**key, value))));
-        for (bound, block) in &ours.blocks {
-            assert!(block.entries.len() <= BLOCK_COUNT_MAX);
-            let is_empty = block.entries.is_empty();
-            assert!(bound.is_empty() || !is_empty, "empty block at {bound:?}");
-            let mut marked = block.entries.iter().zip(&block.marks);
-            assert!(marked.all(|((key, _), found)| mark(key) == *found), "{bound:?}");
-        }
+        assert_eq!(ours.weight_before(None), theirs.values().map(|it| i64::from(*it)).sum::<i64>());
+        check(&ours.root);
     }
 
     proptest! {
@@ -349,10 +462,8 @@ mod tests {
     #[test]
     fn sequential_inserts_fill_their_blocks() {
         let mut map = KeyMap::default();
-        for number in 0..10_000_u32 {
-            map.update(&number.to_be_bytes(), |_| Some(number));
-        }
-        assert_eq!(map.blocks.len(), 10_000_usize.div_ceil(BLOCK_COUNT_MAX));
+        (0..10_000_u32).for_each(|number| set(&mut map, &number.to_be_bytes(), 1));
+        assert_eq!(check(&map.root), 10_000_usize.div_ceil(BLOCK_COUNT_MAX));
     }
 
     /// Inserts keys in descending order, all of which sort after an already full block.
@@ -360,8 +471,8 @@ mod tests {
     fn blocks_of_descending_keys_are_half_full() {
         let mut map = KeyMap::default();
         for number in (0..64).chain((64..10_064).rev()) {
-            map.update(&u32::to_be_bytes(number), |_| Some(number));
+            set(&mut map, &u32::to_be_bytes(number), 1);
         }
-        assert!(map.blocks.len() <= 10_000 / (BLOCK_COUNT_MAX / 2) + 2, "{}", map.blocks.len());
+        assert!(check(&map.root) <= 10_000 / (BLOCK_COUNT_MAX / 2) + 2, "{}", check(&map.root));
     }
 }

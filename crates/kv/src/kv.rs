@@ -20,7 +20,7 @@ use crate::{
     request_error::RequestError,
     response::Response,
     sessions::{self, Sessions},
-    version::Versions,
+    version::{VERSION_STORAGE, Versions},
     view::View,
 };
 
@@ -97,7 +97,8 @@ pub struct Applied {
 pub struct Stats {
     /// The number of live keys.
     pub key_count: u64,
-    /// The number of retained changes, including tombstones.
+    /// The number of retained changes, including tombstones. If the index is on the disk, compacted
+    /// changes count until their records are removed.
     pub change_count: u64,
     /// The total size of all retained records.
     pub records_size_bytes: u64,
@@ -195,7 +196,18 @@ impl Kv {
     pub(crate) fn view_at<'a>(&'a self, records: &'a dyn Records, revision: i64) -> View<'a> {
         let Self { index, overlay, leases, meta, pins, .. } = self;
         let Meta { compacted, cluster_version, .. } = *meta;
-        View { index, overlay, leases, records, pins, revision, compacted, cluster_version }
+        let is_applying = false;
+        View {
+            index,
+            overlay,
+            leases,
+            records,
+            pins,
+            revision,
+            compacted,
+            cluster_version,
+            is_applying,
+        }
     }
 
     /// Whether authentication is enabled, and the auth revision.
@@ -281,6 +293,26 @@ impl Kv {
         }
     }
 
+    /// A digest of the records that the index retains, for checking it against another index.
+    /// `None` while an entry is partially applied, or while compacted changes await their purge.
+    #[must_use]
+    pub fn retained_digest(&self) -> Option<u64> {
+        let is_purged = self.index.manifest().is_none_or(|it| it.purged >= self.meta.compacted);
+        (is_purged && !self.is_applying()).then(|| self.index.totals().digest)
+    }
+
+    /// The running digest of all changes, which serializing the state omits. `None` before
+    /// [`VERSION_STORAGE`].
+    #[must_use]
+    pub fn changes_digest(&self) -> Option<u64> {
+        (self.meta.cluster_version >= VERSION_STORAGE).then_some(self.meta.changes_digest)
+    }
+
+    /// Restores [`Kv::changes_digest`] in a deserialized state.
+    pub fn restore_changes_digest(&mut self, digest: u64) {
+        (self.meta.changes_digest, self.summary.meta.changes_digest) = (digest, digest);
+    }
+
     /// A digest of all replicated state, including records. It is equal on members that applied the
     /// same entries, regardless of their checkpoints. Its cost is independent of the state's size.
     #[must_use]
@@ -295,7 +327,12 @@ impl Kv {
             cluster_version,
             leader_clock,
             founding,
+            changes_digest,
         } = meta;
+        let records = match cluster_version {
+            ..VERSION_STORAGE => index.digest,
+            VERSION_STORAGE.. => mix(changes_digest) ^ index.live_count,
+        };
         let parts = [
             applied.term.0,
             applied.index.0,
@@ -306,7 +343,7 @@ impl Kv {
             leader_clock.term.0,
             leader_clock.time_ms,
             u64::from(members),
-            index.digest ^ self.quotas.digest(),
+            records ^ self.quotas.digest(),
             sessions.digest,
             // Auth, limits and alarms are never partially applied, so their digests need no copy in
             // `Summary`.

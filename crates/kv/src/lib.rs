@@ -1,8 +1,8 @@
 //! The deterministic state machine behind the etcd v3 key-value API.
 //!
 //! It applies log entries in order and returns their results. Changes are queued in an overlay
-//! until a checkpoint writes them to the table. A put never waits for the disk, unless it reads an
-//! old value from the table.
+//! until a checkpoint writes them to the table. A put reads the table only for an old value, or if
+//! the key index has moved to the disk.
 //!
 //! Invariants:
 //! - the state depends only on the entries: there is no clock, randomness or unordered iteration,
@@ -12,8 +12,8 @@
 //! - records are encoded exactly as in etcd, so `HashKV` results are comparable with etcd's;
 //! - the cluster version in the state determines an entry's effect, never the build;
 //! - every entry and query can be executed in slices (steps of bounded work);
-//! - only the key space grows without bound: the caller bounds the overlay, and constants in this
-//!   crate bound the sessions;
+//! - only the keys of leases grow without bound in memory: the caller bounds the overlay and runs
+//!   the [`Indexer`], and constants in this crate bound the sessions;
 //! - permissions are checked at apply time, against the state at that entry.
 //!
 //! The table's quota and free disk space are local to a member, and are checked before a proposal.
@@ -33,6 +33,7 @@ mod footprint;
 mod hash;
 mod history;
 mod index;
+mod indexer;
 mod key_map;
 mod key_value;
 mod kv;
@@ -43,6 +44,7 @@ mod meta;
 mod metadata;
 mod overlay;
 mod pending_checkpoint;
+mod prefetch;
 mod quotas;
 mod range_cursor;
 mod read_cursor;
@@ -56,6 +58,7 @@ mod response_codec;
 mod rev_key;
 mod revocation;
 mod rows;
+mod runs;
 mod sessions;
 mod sorted_pairs;
 mod span;
@@ -83,6 +86,8 @@ pub use command::{Command, Origin, SessionOp, set_time};
 pub use deferred::{DeferredPairs, DeferredSizes, INLINE_SIZE_BYTES_MAX, PairBatch};
 pub use describe::describe;
 pub use footprint::Footprint;
+pub use index::{IndexOptions, IndexRequest, IndexUpdate};
+pub use indexer::{IndexContext, IndexStatus, IndexStep, Indexer};
 pub use key_value::KeyValue;
 pub use kv::{Applied, Kv, Stats};
 pub use leases::{LEASE_COUNT_MAX, LEASE_TTL_S_MAX, LeaseTime};
@@ -90,6 +95,7 @@ pub use limits::RequestLimits;
 pub use meta::META_STATE;
 pub use metadata::{Metadata, MetadataChange, MetadataContent, MetadataEdit, MetadataUpdate};
 pub use pending_checkpoint::PendingCheckpoint;
+pub use prefetch::Prefetch;
 pub use quotas::{QUOTA_COUNT_MAX, QUOTA_PREFIX_SIZE_BYTES_MAX, Quota, Quotas};
 pub use range_cursor::PART_SIZE_BYTES;
 pub use read_cursor::{ANSWER_SIZE_BYTES_MAX, ReadCursor};

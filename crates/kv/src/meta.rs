@@ -4,7 +4,8 @@
 //! version, as fixed-width little-endian fields. These first 29 bytes are the same in all row
 //! versions, so a build that cannot decode the row can still report its cluster version. Row
 //! version 2, written from cluster version 2, appends the leader's clock (`term`, `time_ms`). Row
-//! version 3, written from cluster version 3, appends the founding id.
+//! version 3, written from cluster version 3, appends the founding id. Row version 4, written
+//! from cluster version 8, appends the digest of the changes.
 //!
 //! The applied position and the configuration have their own rows, whose keys are defined in
 //! `base`.
@@ -18,7 +19,9 @@ use serde::{Deserialize, Serialize};
 use crate::{
     codec::unknown,
     damage::{lost, undecodable},
-    version::{StateError, VERSION_FIRST, VERSION_FOUNDING, VERSION_TERM_CLOCK, Versions},
+    version::{
+        StateError, VERSION_FIRST, VERSION_FOUNDING, VERSION_STORAGE, VERSION_TERM_CLOCK, Versions,
+    },
 };
 
 /// The state's scalar values.
@@ -42,6 +45,11 @@ pub(crate) struct Meta {
     /// [`VERSION_FOUNDING`], and 0 before that. It distinguishes a cluster from one that was
     /// bootstrapped again with the same ids after all disks were lost.
     pub(crate) founding: u64,
+    /// From [`VERSION_STORAGE`], the running digest of all changes, and 0 before that. Compactions
+    /// do not affect it, so it is independent of a member's progress in removing records. It is
+    /// serialized separately, so that older flight recordings stay readable.
+    #[serde(skip)]
+    pub(crate) changes_digest: u64,
 }
 
 /// One leader's wall clock, as carried by its commands.
@@ -63,6 +71,7 @@ impl Meta {
         cluster_version: VERSION_FIRST,
         leader_clock: LeaderClock { term: Term::ZERO, time_ms: 0 },
         founding: 0,
+        changes_digest: 0,
     };
 
     /// Advances the replicated clock for a command with this term and time.
@@ -108,6 +117,9 @@ impl Meta {
         }
         if self.cluster_version >= VERSION_FOUNDING {
             state.u64(self.founding);
+        }
+        if self.cluster_version >= VERSION_STORAGE {
+            state.u64(self.changes_digest);
         }
         [(META_APPLIED, applied), (META_STATE, state)].map(|(key, writer)| TableOp::Put {
             table: TableId::Meta,
@@ -155,6 +167,7 @@ impl Meta {
             cluster_version: reader.u32("cluster version")?,
             leader_clock: LeaderClock::default(),
             founding: 0,
+            changes_digest: 0,
         };
         let has_leader_clock = meta.cluster_version >= VERSION_TERM_CLOCK;
         if row != row_version(meta.cluster_version) {
@@ -173,6 +186,9 @@ impl Meta {
         if meta.cluster_version >= VERSION_FOUNDING {
             meta.founding = reader.u64("founding id")?;
         }
+        if meta.cluster_version >= VERSION_STORAGE {
+            meta.changes_digest = reader.u64("digest of changes")?;
+        }
         reader.finish()?;
         Ok(meta)
     }
@@ -183,7 +199,8 @@ fn row_version(cluster_version: u32) -> u8 {
     match cluster_version {
         ..VERSION_TERM_CLOCK => 1,
         VERSION_TERM_CLOCK..VERSION_FOUNDING => 2,
-        VERSION_FOUNDING.. => 3,
+        VERSION_FOUNDING..VERSION_STORAGE => 3,
+        VERSION_STORAGE.. => 4,
     }
 }
 

@@ -31,7 +31,8 @@ use crate::{
     request::PutRequest,
     request_error::RequestError,
     response::Response,
-    span::Span,
+    span::{Span, successor},
+    view::{ReadError, View},
     work_budget::WorkBudget,
 };
 
@@ -192,8 +193,10 @@ impl Kv {
     /// entry are not credited.
     pub(crate) fn check_quotas<'a>(
         &self,
+        records: &dyn Records,
         puts: impl IntoIterator<Item = &'a PutRequest>,
-    ) -> Result<(), RequestError> {
+        budget: &mut WorkBudget,
+    ) -> Result<(), ReadError> {
         if self.quotas.is_empty() {
             return Ok(());
         }
@@ -201,7 +204,7 @@ impl Kv {
         // A put that keeps its value changes only the record's numbers, and is always accepted.
         for put in puts.into_iter().filter(|put| !put.ignore_value && self.quotas.covers(&put.key))
         {
-            let growth = self.growth_of(put);
+            let growth = self.growth_of(&self.view_at(records, self.meta.revision), put, budget)?;
             for prefix in covering(&self.quotas.by_prefix, &put.key) {
                 *growths.entry(prefix).or_default() += growth;
             }
@@ -209,17 +212,23 @@ impl Kv {
         for (prefix, growth) in growths {
             let Quota { size_bytes_max, used_bytes } = self.quotas.by_prefix[prefix];
             if growth > 0 && used_bytes.saturating_add_signed(growth) > size_bytes_max {
-                return Err(RequestError::QuotaExceeded { prefix: prefix.clone(), size_bytes_max });
+                let prefix = prefix.clone();
+                return Err(RequestError::QuotaExceeded { prefix, size_bytes_max }.into());
             }
         }
         Ok(())
     }
 
     /// The size of the record that `put` would write, minus that of the record that it replaces.
-    fn growth_of(&self, put: &PutRequest) -> i64 {
+    fn growth_of(
+        &self,
+        view: &View<'_>,
+        put: &PutRequest,
+        budget: &mut WorkBudget,
+    ) -> Result<i64, Damage> {
         let main = self.meta.revision + 1;
-        let history = self.index.history(&put.key).filter(|history| history.is_live());
-        let generation = history.and_then(|history| history.generation());
+        let found = view.find(&put.key, view.revision, budget)?;
+        let generation = found.and_then(|found| found.generation);
         let head = KeyValue {
             key: put.key.clone(),
             create_revision: Revision(generation.map_or(main, |it| it.create_revision)),
@@ -229,8 +238,8 @@ impl Kv {
             lease: if put.ignore_lease { self.leases.of_key(&put.key) } else { put.lease },
         };
         let size_bytes = head.encode().len() + value_field_size(put.value.len());
-        let before = history.map_or(0, |history| history.last().size_bytes);
-        i64::try_from(size_bytes).expect("a record is below 4 GiB") - i64::from(before)
+        let before = found.map_or(0, |found| found.change.size_bytes);
+        Ok(i64::try_from(size_bytes).expect("a record is below 4 GiB") - i64::from(before))
     }
 }
 
@@ -239,55 +248,58 @@ impl Kv {
 pub(crate) struct QuotaChange {
     prefix: Bytes,
     size_bytes_max: Option<u64>,
-    /// The last key visited, and the size of the live records up to it.
-    after: Option<Box<[u8]>>,
+    /// The key at which measuring continues, and the size of the live records before it.
+    from: Vec<u8>,
     used_bytes: u64,
 }
 
 impl QuotaChange {
     pub(crate) fn new(prefix: Bytes, size_bytes_max: Option<u64>) -> Self {
-        Self { prefix, size_bytes_max, after: None, used_bytes: 0 }
+        Self { prefix, size_bytes_max, from: Vec::new(), used_bytes: 0 }
     }
 
     /// Continues until the change is done, or returns `None` when the budget is spent.
     pub(crate) fn advance(
         &mut self,
         kv: &mut Kv,
+        records: &dyn Records,
         at: Index,
         budget: &mut WorkBudget,
-    ) -> Option<Result<Response, RequestError>> {
+    ) -> Result<Option<Result<Response, RequestError>>, Damage> {
         let before = kv.quotas.by_prefix.get(&self.prefix).copied();
         let after = match (self.size_bytes_max, before) {
             (None, _) => None,
             (Some(size_bytes_max), Some(before)) => Some(Quota { size_bytes_max, ..before }),
             (Some(_), None) if kv.quotas.by_prefix.len() >= QUOTA_COUNT_MAX => {
-                return Some(Err(RequestError::TooManyQuotas));
+                return Ok(Some(Err(RequestError::TooManyQuotas)));
             }
             (Some(size_bytes_max), None) => {
-                Some(Quota { size_bytes_max, used_bytes: self.measure(kv, budget)? })
+                let view = kv.view_at(records, kv.meta.revision);
+                let Some(used_bytes) = self.measure(&view, budget)? else { return Ok(None) };
+                Some(Quota { size_bytes_max, used_bytes })
             }
         };
         let has_changed = before != after;
         if has_changed {
             kv.quotas.store(at, &self.prefix, after, &mut kv.overlay);
         }
-        Some(Ok(Response::Set { revision: kv.revision(), has_changed }))
+        Ok(Some(Ok(Response::Set { revision: kv.revision(), has_changed })))
     }
 
     /// Returns the size of the live records under the prefix, or `None` when the budget is spent.
-    fn measure(&mut self, kv: &Kv, budget: &mut WorkBudget) -> Option<u64> {
-        let after = self.after.take();
-        let keys = kv.index.walk(Span::new(&self.prefix, b"\0"), after.as_deref());
-        for (key, history) in keys.take_while(|(key, _)| key.starts_with(&self.prefix)) {
+    fn measure(&mut self, view: &View<'_>, budget: &mut WorkBudget) -> Result<Option<u64>, Damage> {
+        let mut walk =
+            view.walk(Span::new(&self.prefix, b"\0"), &self.from, view.revision, budget)?;
+        while let Some((key, found)) = walk.next_key()?
+            && key.starts_with(&self.prefix)
+        {
             budget.spend_key();
-            if history.is_live() {
-                self.used_bytes += u64::from(history.last().size_bytes);
-            }
+            self.used_bytes += found.map_or(0, |found| u64::from(found.change.size_bytes));
             if budget.is_spent() {
-                self.after = Some(key.into());
-                return None;
+                self.from = successor(key);
+                return Ok(None);
             }
         }
-        Some(self.used_bytes)
+        Ok(Some(self.used_bytes))
     }
 }

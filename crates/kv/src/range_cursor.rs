@@ -5,14 +5,13 @@ use kvraft_base::{Damage, Revision};
 
 use crate::{
     deferred::{self, InlineAllowance, PairLoader, PairRef},
-    history::History,
-    index::{Index, IndexedChange},
+    index::{Count, Found, IndexedChange},
     key_value::KeyValue,
     request::{RangeRequest, SortTarget, TxnRequest},
     request_error::RequestError,
     response::RangeResponse,
     sorted_pairs::{Rank, SortedPairs},
-    span::Span,
+    span::{Span, successor},
     view::View,
     work_budget::WorkBudget,
 };
@@ -22,8 +21,8 @@ use crate::{
 pub(crate) struct CompareCursor {
     /// The number of comparisons known to hold.
     done: usize,
-    /// The last key checked for the current comparison, and whether any key existed.
-    after: Option<Box<[u8]>>,
+    /// The key at which the current comparison continues, and whether any key existed.
+    from: Vec<u8>,
     found: bool,
 }
 
@@ -37,21 +36,21 @@ impl CompareCursor {
     ) -> Result<Option<bool>, Damage> {
         while let Some(compare) = txn.compare.get(self.done) {
             let span = Span::new(&compare.key, &compare.range_end);
-            for (key, history) in view.index.walk(span, self.after.as_deref()) {
+            let mut walk = view.walk(span, &self.from, view.revision, budget)?;
+            while let Some((key, found)) = walk.next_key()? {
                 budget.spend_key();
-                if let Some(change) = history.at(view.revision) {
+                if let Some(found) = found {
                     self.found = true;
-                    let head = view.head(key, history, change);
-                    let kv = match head.filter(|_| !compare.compares_value()) {
+                    let kv = match view.head(key, &found).filter(|_| !compare.compares_value()) {
                         Some(head) => head,
-                        None => read(view, change, budget)?,
+                        None => read(view, &found.change, budget)?,
                     };
                     if !compare.holds(&kv) {
                         return Ok(Some(false));
                     }
                 }
                 if budget.is_spent() {
-                    self.after = Some(key.into());
+                    self.from = successor(key);
                     return Ok(None);
                 }
             }
@@ -66,14 +65,15 @@ impl CompareCursor {
 
 /// A range in progress. It first selects its pairs from the index, and then reads or defers them.
 ///
-/// As in etcd, the scan stops collecting at the limit if the request uses key order and no filter.
-/// Otherwise it visits all pairs, and a limited range keeps only the top pairs so far.
+/// If the request uses key order and no filter, the scan stops at the limit, and the index counts
+/// the remaining keys. Otherwise it visits all pairs, and a limited range keeps only the top pairs
+/// so far.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RangeCursor {
     /// The revision being read.
     pub(crate) at: i64,
-    /// The last key visited.
-    after: Option<Box<[u8]>>,
+    /// The key at which the scan continues. Empty at first.
+    from: Vec<u8>,
     read_max: usize,
     /// Whether this reads one page of a `RangeStream`. The page ends at `read_max` or at the size
     /// limit of a response.
@@ -133,17 +133,28 @@ impl RangeCursor {
         budget: &mut WorkBudget,
     ) -> Result<bool, Damage> {
         let span = Span::new(&request.key, &request.range_end);
-        for (key, history) in view.index.walk(span, self.after.as_deref()) {
+        if let Some(is_done) = self.count_rest(view, span, budget)? {
+            return Ok(is_done);
+        }
+        let mut walk = view.walk(span, &self.from, self.at, budget)?;
+        while let Some((key, found)) = walk.next_key()? {
             budget.spend_key();
-            if let Some(change) = history.at(self.at) {
-                self.count += 1;
-                if self.pairs.len() < self.read_max
-                    && let Some((rank, pair)) =
-                        self.pick(view, request, (key, history, change), budget)?
-                {
+            if let Some(found) = found.filter(|_| self.pairs.len() < self.read_max) {
+                // After a failed read, the next call continues with this key.
+                let picked = self.pick(view, request, (key, &found), budget);
+                if let Some((rank, pair)) = picked.inspect_err(|_| self.from = key.to_vec())? {
                     self.pairs.add(request, rank, pair);
                     self.pairs.truncate(request.kept_max());
                 }
+                self.count += 1;
+                if self.pairs.len() >= self.read_max {
+                    self.from = successor(key);
+                    if let Some(is_done) = self.count_rest(view, span, budget)? {
+                        return Ok(is_done);
+                    }
+                }
+            } else {
+                self.count += i64::from(found.is_some());
             }
             if self.is_part && self.read_max <= self.pairs.len() {
                 return Ok(true);
@@ -154,11 +165,32 @@ impl RangeCursor {
                 return Ok(true);
             }
             if budget.is_spent() {
-                self.after = Some(key.into());
+                self.from = successor(key);
                 return Ok(false);
             }
         }
         Ok(true)
+    }
+
+    /// Once all pairs are selected, counts the remaining keys without visiting them. Returns whether
+    /// the count is complete, or `None` if the scan must continue.
+    fn count_rest(
+        &mut self,
+        view: &View<'_>,
+        span: Span<'_>,
+        budget: &mut WorkBudget,
+    ) -> Result<Option<bool>, Damage> {
+        if self.is_part || self.pairs.len() < self.read_max {
+            return Ok(None);
+        }
+        Ok(match view.count(span, &self.from, self.at, budget)? {
+            Count::Exact(count) => {
+                self.count = self.count.saturating_add(count);
+                Some(true)
+            }
+            Count::Unfinished => Some(false),
+            Count::Unavailable => None,
+        })
     }
 
     /// Returns the rank and the reference of a key's pair, unless a filter rejects it. Reads the
@@ -167,16 +199,17 @@ impl RangeCursor {
         &self,
         view: &View<'_>,
         request: &RangeRequest,
-        (key, history, change): (&[u8], &History, &IndexedChange),
+        (key, found): (&[u8], &Found),
         budget: &mut WorkBudget,
     ) -> Result<Option<(Option<Rank>, PairRef)>, Damage> {
+        let change = &found.change;
         if request.sort_target == SortTarget::Key && !request.is_filtered() && !request.keys_only {
             return Ok(Some((None, PairRef::record(change))));
         }
         let stores_head = self.pairs.memory_size() < HEADS_SIZE_BYTES_MAX;
         let needs_record =
             request.sort_target == SortTarget::Value || (request.keys_only && !stores_head);
-        let kv = match view.head(key, history, change) {
+        let kv = match view.head(key, found) {
             Some(head) if !needs_record || !request.admits(&head) => {
                 budget.spend_put(key.len());
                 head
@@ -202,36 +235,38 @@ impl RangeCursor {
     /// still being selected, it adds keys only if the next reads are predictable from key order.
     pub(crate) fn upcoming_records(
         &self,
-        index: &Index,
+        view: &View<'_>,
         request: &RangeRequest,
         budget: &mut WorkBudget,
         keys: &mut Vec<Bytes>,
-    ) {
+    ) -> Result<(), Damage> {
         if let Some(loader) = &self.loader {
-            return deferred::upcoming_records(&loader.pending, budget, keys);
+            deferred::upcoming_records(&loader.pending, budget, keys);
+            return Ok(());
         }
         let is_predictable = match request.sort_target {
             SortTarget::Value => !request.is_filtered(),
-            SortTarget::Key => request.is_natural() && !request.keys_only && self.after.is_none(),
+            SortTarget::Key => request.is_natural() && !request.keys_only && self.from.is_empty(),
             SortTarget::Version | SortTarget::Create | SortTarget::Mod => false,
         };
         if !is_predictable {
-            return;
+            return Ok(());
         }
         let mut left = request.read_max().saturating_sub(self.pairs.len());
         let span = Span::new(&request.key, &request.range_end);
-        let mut histories = index.walk(span, self.after.as_deref());
+        let mut walk = view.walk(span, &self.from, self.at, budget)?;
         while left > 0
             && !budget.is_spent()
-            && let Some((_, history)) = histories.next()
+            && let Some((_, found)) = walk.next_key()?
         {
             budget.spend_key();
-            if let Some(change) = history.at(self.at) {
+            if let Some(Found { change, .. }) = found {
                 budget.spend_record(change.size_bytes as usize);
                 keys.push(change.rev.encode());
                 left -= 1;
             }
         }
+        Ok(())
     }
 
     /// Approximate memory use.

@@ -229,20 +229,27 @@ impl Kv {
     /// Adds the [`TableId::Records`](kvraft_base::TableId::Records) keys that a range or a batch
     /// will read next within the budget. Other queries add none. The keys are only a hint for
     /// prefetching, so neither permissions nor the revision are checked.
+    ///
+    /// # Errors
+    /// [`Damage`] if the index is missing or corrupt in the table.
     pub fn upcoming_records(
         &self,
+        records: &dyn Records,
         reading: &ReadCursor,
         budget: &mut WorkBudget,
         keys: &mut Vec<Bytes>,
-    ) {
+    ) -> Result<(), Damage> {
         if let Query::Pairs(batch) = &*reading.query {
             let read_count = match &reading.progress {
                 Some(Progress { current: Current::Pairs(rows), .. }) => rows.len(),
                 _ => 0,
             };
-            return deferred::upcoming_records(&batch.pairs[read_count..], budget, keys);
+            deferred::upcoming_records(&batch.pairs[read_count..], budget, keys);
+            return Ok(());
         }
-        let (Query::Range(request) | Query::RangePage(request)) = &*reading.query else { return };
+        let (Query::Range(request) | Query::RangePage(request)) = &*reading.query else {
+            return Ok(());
+        };
         let not_started = RangeCursor::at(match request.revision.0 {
             revision @ 1.. => revision,
             _ => self.meta.revision,
@@ -251,7 +258,7 @@ impl Kv {
             Some(Progress { current: Current::Range(range), .. }) => range,
             _ => &not_started,
         };
-        range.upcoming_records(&self.index, request, budget, keys);
+        range.upcoming_records(&self.view_at(records, range.at), request, budget, keys)
     }
 
     fn advance(

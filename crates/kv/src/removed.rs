@@ -7,7 +7,8 @@
 //! - a record is deleted only after its compaction is checkpointed, because recovery needs it until
 //!   then;
 //! - each key's records are deleted oldest first. A crash therefore leaves a history without gaps,
-//!   from which [`Kv::load`](crate::Kv::load) recomputes the remaining deletions;
+//!   from which [`Kv::load`](crate::Kv::load) or the [`Indexer`](crate::Indexer) recomputes the
+//!   remaining deletions;
 //! - a record stays while a response that was selected before its compaction is being sent, but for
 //!   at most [`PIN_TIME_MAX`];
 //! - deletions computed for a table are ignored once a snapshot has replaced that table.

@@ -1,6 +1,6 @@
 //! Lease revocation: deletes the leases' keys at one revision, in steps of bounded work.
 
-use kvraft_base::{Index, LeaseId, Revision};
+use kvraft_base::{Damage, Index, LeaseId, Records, Revision};
 
 use crate::{kv::Kv, work_budget::WorkBudget};
 
@@ -23,37 +23,45 @@ impl Revocation {
     pub(crate) fn advance(
         &mut self,
         kv: &mut Kv,
+        records: &dyn Records,
         at: Index,
         budget: &mut WorkBudget,
-    ) -> Option<Revision> {
+    ) -> Result<Option<Revision>, Damage> {
         while let Some(&lease) = self.leases.get(self.place) {
-            if !self.delete_keys(kv, lease, budget) {
-                return None;
+            if !self.delete_keys(kv, records, lease, budget)? {
+                return Ok(None);
             }
             kv.leases.remove(at, lease, &mut kv.overlay);
             self.place += 1;
             budget.spend_changes(1);
             if budget.is_spent() && self.place < self.leases.len() {
-                return None;
+                return Ok(None);
             }
         }
         kv.meta.revision += i64::from(self.has_changed);
-        Some(kv.revision())
+        Ok(Some(kv.revision()))
     }
 
     /// Deletes a lease's keys in order. Returns true when none is left.
-    fn delete_keys(&mut self, kv: &mut Kv, lease: LeaseId, budget: &mut WorkBudget) -> bool {
+    fn delete_keys(
+        &mut self,
+        kv: &mut Kv,
+        records: &dyn Records,
+        lease: LeaseId,
+        budget: &mut WorkBudget,
+    ) -> Result<bool, Damage> {
         loop {
-            let Some(key) = kv.leases.keys(lease).next().cloned() else { return true };
+            let Some(key) = kv.leases.keys(lease).next().cloned() else { return Ok(true) };
             if budget.is_spent() {
-                return false;
+                return Ok(false);
             }
             if kv.quotas.covers(&key) {
-                let size_before = kv.index.newest(&key).map_or(0, |change| change.size_bytes);
+                let found = kv.index.find(records, &key, i64::MAX, budget)?;
+                let size_before = found.map_or(0, |found| found.change.size_bytes);
                 kv.quotas.on_change(&key, size_before, 0);
             }
             let tombstone = kv.overlay.delete_record(kv.meta.revision + 1, &key);
-            kv.index.record(&key, |_| (tombstone, None));
+            kv.index.delete(&key, tombstone);
             kv.leases.detach(&key);
             self.has_changed = true;
             budget.spend_changes(1);

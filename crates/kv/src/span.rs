@@ -1,6 +1,6 @@
 //! The keys that a `key` and `range_end` cover.
 
-use std::ops::Bound;
+use std::{borrow::Cow, ops::Bound};
 
 /// A key or an interval of keys.
 #[derive(Clone, Copy, Debug)]
@@ -11,6 +11,24 @@ pub(crate) struct Span<'a> {
 
 /// The lower and upper bound of an interval.
 pub(crate) type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
+
+/// The keys from `first` up to but excluding `end`, or without an end.
+#[derive(Debug)]
+pub(crate) struct Interval<'a> {
+    pub(crate) first: Cow<'a, [u8]>,
+    pub(crate) end: Option<&'a [u8]>,
+}
+
+impl Interval<'_> {
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
+        *self.first <= *key && self.end.is_none_or(|end| key < end)
+    }
+}
+
+/// The smallest key after `key`.
+pub(crate) fn successor(key: &[u8]) -> Vec<u8> {
+    [key, &[0]].concat()
+}
 
 #[derive(Clone, Copy, Debug)]
 enum End<'a> {
@@ -41,6 +59,16 @@ impl<'a> Span<'a> {
     /// The key, if the span is a single key.
     pub(crate) fn single(&self) -> Option<&'a [u8]> {
         matches!(self.end, End::Single).then_some(self.first)
+    }
+
+    /// The keys from `from` on; `None` if there are none, or if the span is a single key.
+    pub(crate) fn interval(&self, from: &[u8]) -> Option<Interval<'a>> {
+        let first = if from > self.first { Cow::Owned(from.to_vec()) } else { self.first.into() };
+        match self.end {
+            End::Single => None,
+            End::Before(end) => (*first < *end).then_some(Interval { first, end: Some(end) }),
+            End::Open => Some(Interval { first, end: None }),
+        }
     }
 
     /// Bounds for a sorted map; `None` if the interval is empty.

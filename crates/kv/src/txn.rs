@@ -16,7 +16,7 @@ use kvraft_base::{Damage, LeaseId, Records, Revision};
 
 use crate::{
     deferred::{InlineAllowance, PairLoader, PairRef},
-    index::Generation,
+    index::{Found, Generation},
     key_value::KeyValue,
     kv::Kv,
     range_cursor::{CompareCursor, PAIR_OVERHEAD_BYTES, RangeCursor, pair_size},
@@ -24,7 +24,7 @@ use crate::{
     request::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, SortTarget, TxnRequest},
     request_error::RequestError,
     response::{DeleteRangeResponse, PutResponse, ResponseOp, TxnResponse},
-    span::Span,
+    span::{Span, successor},
     version::{VERSION_LIMITS, VERSION_TXN_CHECKS},
     view::{ReadError, View},
     work_budget::WorkBudget,
@@ -127,8 +127,8 @@ impl BranchPicker {
 struct StepChecker {
     /// The remaining allowance for the response's pairs, in bytes.
     left: usize,
-    /// The last key visited for the current step, and the pairs found so far.
-    after: Option<Box<[u8]>>,
+    /// The key at which the current step continues, and the pairs found so far.
+    from: Vec<u8>,
     read: PairsRead,
 }
 
@@ -139,7 +139,7 @@ impl StepChecker {
         view: &View<'_>,
         step: &Step,
         budget: &mut WorkBudget,
-    ) -> Result<bool, RequestError> {
+    ) -> Result<bool, ReadError> {
         match step {
             Step::Do(RequestOp::Range(range)) => {
                 view.check_revision(range.revision)?;
@@ -147,9 +147,9 @@ impl StepChecker {
             }
             Step::Do(RequestOp::Put(put)) => {
                 if view.cluster_version < VERSION_TXN_CHECKS {
-                    put.check_exists(view)?;
+                    put.check_exists(view, budget)?;
                 }
-                put.check_state(view)?;
+                put.check_state(view, budget)?;
                 Ok(true)
             }
             Step::Do(RequestOp::DeleteRange(delete)) => {
@@ -170,7 +170,7 @@ impl StepChecker {
         view: &View<'_>,
         range: &RangeRequest,
         budget: &mut WorkBudget,
-    ) -> Result<bool, RequestError> {
+    ) -> Result<bool, ReadError> {
         // Before cluster version 6, all visited pairs and their values count toward the limit.
         let (kept_max, has_values) = match view.cluster_version {
             ..VERSION_TXN_CHECKS => (usize::MAX, true),
@@ -181,22 +181,24 @@ impl StepChecker {
             && !range.keys_only;
         let span = Span::new(&range.key, &range.range_end);
         let revision = if range.revision.0 <= 0 { view.revision } else { range.revision.0 };
-        let after = self.after.take();
-        for (key, history) in view.index.walk(span, after.as_deref()) {
-            if range.read_max() <= self.read.count {
-                break;
-            }
+        if range.count_only {
+            return Ok(true);
+        }
+        let mut walk = view.walk(span, &std::mem::take(&mut self.from), revision, budget)?;
+        while self.read.count < range.read_max()
+            && let Some((key, found)) = walk.next_key()?
+        {
             budget.spend_key();
-            if let Some(change) = history.at(revision) {
+            if let Some(Found { change, .. }) = found {
                 let record_size = usize::try_from(change.size_bytes).unwrap_or(usize::MAX);
                 let size = if has_values { record_size } else { key.len() };
                 self.read.add(if is_streamed { size / STREAMED_WEIGHT_DIVISOR } else { size });
                 if self.left < self.read.size_bytes_max(kept_max) {
-                    return Err(RequestError::AnswerTooLarge);
+                    return Err(RequestError::AnswerTooLarge.into());
                 }
             }
             if budget.is_spent() {
-                self.after = Some(key.into());
+                self.from = successor(key);
                 return Ok(false);
             }
         }
@@ -238,8 +240,8 @@ struct StepProgress {
 
 #[derive(Clone, Debug, Default)]
 struct DeleteProgress {
-    /// The last key visited.
-    after: Option<Box<[u8]>>,
+    /// The key at which the delete continues.
+    from: Vec<u8>,
     response: DeleteRangeResponse,
     /// The deleted pairs, if the request asks for them.
     previous: VecDeque<PairRef>,
@@ -269,7 +271,7 @@ impl TxnExecution {
                 return Ok(None);
             }
             let (left, read) = (ANSWER_SIZE_BYTES_MAX, PairsRead::default());
-            self.stage = Stage::Check(StepChecker { left, after: None, read });
+            self.stage = Stage::Check(StepChecker { left, from: Vec::new(), read });
         }
         if let Stage::Check(checker) = &mut self.stage {
             while let Some(step) = self.steps.get(self.place) {
@@ -278,7 +280,7 @@ impl TxnExecution {
                 }
                 self.place += 1;
             }
-            writer.kv.check_quotas(self.steps.iter().filter_map(Step::put))?;
+            writer.kv.check_quotas(records, self.steps.iter().filter_map(Step::put), budget)?;
             self.place = 0;
             self.stage = Stage::Execute(Box::default());
         }
@@ -286,8 +288,9 @@ impl TxnExecution {
             unreachable!("the earlier stages are complete");
         };
         while let Some(step) = self.steps.get(self.place) {
-            let is_done = writer.step(step, progress, budget)?;
+            let stepped = writer.step(step, progress, budget);
             self.count = writer.count;
+            let is_done = stepped?;
             self.place += usize::from(is_done);
             if !is_done || (budget.is_spent() && self.place < self.steps.len()) {
                 return Ok(None);
@@ -304,17 +307,17 @@ impl TxnExecution {
 
 impl PutRequest {
     /// Validates the put against the state. As in etcd, the lease is checked first.
-    fn check_state(&self, view: &View<'_>) -> Result<(), RequestError> {
+    fn check_state(&self, view: &View<'_>, budget: &mut WorkBudget) -> Result<(), ReadError> {
         if self.lease != LeaseId::NONE && !view.leases.contains(self.lease) {
-            return Err(RequestError::LeaseNotFound);
+            return Err(RequestError::LeaseNotFound.into());
         }
-        self.check_exists(view)
+        self.check_exists(view, budget)
     }
 
-    fn check_exists(&self, view: &View<'_>) -> Result<(), RequestError> {
+    fn check_exists(&self, view: &View<'_>, budget: &mut WorkBudget) -> Result<(), ReadError> {
         let must_exist = self.ignore_value || self.ignore_lease;
-        if must_exist && view.index.newest(&self.key).is_none() {
-            return Err(RequestError::KeyNotFound);
+        if must_exist && view.find(&self.key, view.revision, budget)?.is_none() {
+            return Err(RequestError::KeyNotFound.into());
         }
         Ok(())
     }
@@ -343,7 +346,7 @@ impl<'a> RevisionWriter<'a> {
     }
 
     fn view(&self) -> View<'_> {
-        self.kv.view_at(self.records, self.revision())
+        View { is_applying: true, ..self.kv.view_at(self.records, self.revision()) }
     }
 
     /// Advances the store's revision if anything changed.
@@ -359,8 +362,8 @@ impl<'a> RevisionWriter<'a> {
         put: &PutRequest,
         budget: &mut WorkBudget,
     ) -> Result<PutResponse, ReadError> {
-        put.check_state(&self.view())?;
-        self.kv.check_quotas([put])?;
+        put.check_state(&self.view(), budget)?;
+        self.kv.check_quotas(self.records, [put], budget)?;
         let response = self.put(put, &mut InlineAllowance::default(), budget)?;
         self.commit();
         Ok(response)
@@ -422,13 +425,19 @@ impl<'a> RevisionWriter<'a> {
     ) -> Result<PutResponse, Damage> {
         budget.spend_put(put.key.len() + put.value.len());
         let keeps_part = put.ignore_value || put.ignore_lease;
-        let newest = if put.prev_kv || keeps_part { self.kv.index.newest(&put.key) } else { None };
-        let mut previous = PairLoader::default();
+        let has_quota = self.kv.quotas.covers(&put.key);
+        let mut newest = None;
+        if put.prev_kv || keeps_part || has_quota {
+            newest = self.view().find(&put.key, self.revision(), budget)?.map(|found| found.change);
+        }
+        // Nothing changes until all reads have succeeded, so that a failed put can be repeated.
+        let (mut previous, mut allowance_left) = (PairLoader::default(), *allowance);
         if let Some(change) = newest.filter(|_| put.prev_kv) {
-            previous = PairLoader::new(&self.view(), [PairRef::record(change)].into(), allowance);
+            let pairs = [PairRef::record(&change)].into();
+            previous = PairLoader::new(&self.view(), pairs, &mut allowance_left);
             previous.advance(&self.view(), budget)?;
         }
-        let before = newest.filter(|_| keeps_part).map(|change| self.view().record(change));
+        let before = newest.filter(|_| keeps_part).map(|change| self.view().record(&change));
         let before = before.transpose()?;
         before.iter().for_each(|kv| budget.spend_record(pair_size(kv)));
         let kept = || before.as_ref().expect("validation found the key");
@@ -436,9 +445,8 @@ impl<'a> RevisionWriter<'a> {
         let lease = if put.ignore_lease { kept().lease } else { put.lease };
         let main = self.begin + 1;
         let Kv { index, overlay, leases, quotas, .. } = &mut *self.kv;
-        let replaced = if quotas.covers(&put.key) { index.newest(&put.key) } else { None };
-        let size_before = replaced.map_or(0, |change| change.size_bytes);
-        index.record(&put.key, |newest| {
+        let size_before = newest.map_or(0, |change| change.size_bytes);
+        index.put(self.records, &put.key, budget, |newest| {
             let generation = match newest {
                 // A key restored from a backup may already have the maximum version.
                 Some(newest) => Generation { version: newest.version.saturating_add(1), ..newest },
@@ -454,8 +462,9 @@ impl<'a> RevisionWriter<'a> {
             };
             let change = overlay.put_record(main, kv.encode());
             quotas.on_change(&put.key, size_before, change.size_bytes);
-            (change, Some(generation))
-        });
+            (change, generation)
+        })?;
+        *allowance = allowance_left;
         leases.attach(&put.key, lease);
         self.count += 1;
         let (prev_kv, deferred) = (previous.kvs.pop(), previous.deferred);
@@ -471,22 +480,34 @@ impl<'a> RevisionWriter<'a> {
     ) -> Result<bool, Damage> {
         let span = Span::new(&delete.key, &delete.range_end);
         let main = self.begin + 1;
-        let Self { kv, count, .. } = self;
-        let Kv { index, overlay, leases, quotas, .. } = &mut **kv;
-        let DeleteProgress { after, response, previous, .. } = progress;
-        let walked = after.take();
-        *after = index.delete(span, walked.as_deref(), budget, |key, before, budget| {
-            if delete.prev_kv {
-                previous.push_back(PairRef::record(before));
+        // The keys are collected first, because a walk cannot outlast a change to the index.
+        let (mut keys, mut live, mut is_done) = (Vec::new(), Vec::new(), true);
+        let mut walk = self.view().walk(span, &progress.from, main, budget)?;
+        while let Some((key, found)) = walk.next_key()? {
+            budget.spend_key();
+            if let Some(found) = found {
+                budget.spend_changes(1);
+                live.push((keys.len()..keys.len() + key.len(), found.change));
+                keys.extend_from_slice(key);
             }
-            budget.spend_changes(1);
-            response.deleted += 1;
-            *count += 1;
+            if budget.is_spent() {
+                (progress.from, is_done) = (successor(key), false);
+                break;
+            }
+        }
+        let Kv { index, overlay, leases, quotas, .. } = &mut *self.kv;
+        for (key, before) in live {
+            let key = &keys[key];
+            if delete.prev_kv {
+                progress.previous.push_back(PairRef::record(&before));
+            }
+            progress.response.deleted += 1;
+            self.count += 1;
             leases.detach(key);
             quotas.on_change(key, before.size_bytes, 0);
-            Ok::<_, Damage>(overlay.delete_record(main, key))
-        })?;
-        response.revision = Revision(self.revision());
-        Ok(progress.after.is_none())
+            index.delete(key, overlay.delete_record(main, key));
+        }
+        progress.response.revision = Revision(self.revision());
+        Ok(is_done)
     }
 }

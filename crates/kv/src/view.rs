@@ -7,14 +7,16 @@ use kvraft_base::{Damage, Records, Revision, checksum};
 
 use crate::{
     damage::{lost, undecodable},
-    history::History,
-    index::{Index, IndexedChange},
+    index::{Count, Found, Index, IndexedChange, Walk},
     key_value::KeyValue,
     leases::Leases,
     overlay::Overlay,
     removed::PinSource,
     request::{Compare, CompareResult, CompareTarget, RangeRequest, SortOrder, SortTarget},
     request_error::RequestError,
+    span::Span,
+    version::VERSION_STORAGE,
+    work_budget::WorkBudget,
 };
 
 /// The reason why a read stopped.
@@ -50,9 +52,49 @@ pub(crate) struct View<'a> {
     pub(crate) revision: i64,
     pub(crate) compacted: i64,
     pub(crate) cluster_version: u32,
+    /// Whether the reader is an entry rather than a query.
+    pub(crate) is_applying: bool,
 }
 
-impl View<'_> {
+impl<'a> View<'a> {
+    /// A key's change at `revision`, if the key is live then.
+    pub(crate) fn find(
+        &self,
+        key: &[u8],
+        revision: i64,
+        budget: &mut WorkBudget,
+    ) -> Result<Option<Found>, Damage> {
+        Ok(self.index.find(self.records, key, revision, budget)?.filter(Found::is_live))
+    }
+
+    /// Iterates over a span's keys at `revision`, skipping those before `from`.
+    pub(crate) fn walk(
+        &self,
+        span: Span<'a>,
+        from: &[u8],
+        revision: i64,
+        budget: &mut WorkBudget,
+    ) -> Result<Walk<'a>, Damage> {
+        self.index.walk(self.records, (span, from), revision, budget)
+    }
+
+    /// Counts the keys that [`View::walk`] would find live, if that is possible without a walk.
+    pub(crate) fn count(
+        &self,
+        span: Span<'_>,
+        from: &[u8],
+        revision: i64,
+        budget: &mut WorkBudget,
+    ) -> Result<Count, Damage> {
+        // A flight recording replays an entry in the same slices. Older builds walked, and a
+        // recording lacks the log that a past revision needs.
+        let is_replayable = self.cluster_version >= VERSION_STORAGE && revision == self.revision;
+        match span.interval(from).filter(|_| is_replayable || !self.is_applying) {
+            Some(keys) => self.index.count(self.records, &keys, revision, budget),
+            None => Ok(Count::Unavailable),
+        }
+    }
+
     /// The record of a change.
     pub(crate) fn record(&self, change: &IndexedChange) -> Result<KeyValue, Damage> {
         let row = self.row(change)?;
@@ -69,22 +111,17 @@ impl View<'_> {
         Ok(row)
     }
 
-    /// Builds a change's record, without its value, from memory. Returns `None` if the key has a
-    /// newer change.
-    pub(crate) fn head(
-        &self,
-        key: &[u8],
-        history: &History,
-        change: &IndexedChange,
-    ) -> Option<KeyValue> {
-        let generation = history.generation_of(change)?;
+    /// Builds a change's record, without its value, from the index. Returns `None` if the index
+    /// lacks the fields.
+    pub(crate) fn head(&self, key: &[u8], found: &Found) -> Option<KeyValue> {
+        let generation = found.generation?;
         Some(KeyValue {
             key: Bytes::copy_from_slice(key),
             create_revision: Revision(generation.create_revision),
-            mod_revision: Revision(change.rev.main),
+            mod_revision: Revision(found.change.rev.main),
             version: generation.version,
             value: Bytes::new(),
-            lease: self.leases.of_key(key),
+            lease: found.lease.unwrap_or_else(|| self.leases.of_key(key)),
         })
     }
 

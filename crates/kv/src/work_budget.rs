@@ -49,6 +49,19 @@ impl WorkBudget {
         self.left = self.left.saturating_sub(KEY_WORK_BYTES);
     }
 
+    pub(crate) fn spend_keys(&mut self, count: usize) {
+        self.left = self.left.saturating_sub(count.saturating_mul(KEY_WORK_BYTES));
+    }
+
+    /// Charges for reading or writing one entry of a run.
+    pub(crate) fn spend_entry(&mut self, key_size_bytes: usize) {
+        self.left = self.left.saturating_sub(KEY_WORK_BYTES + key_size_bytes);
+    }
+
+    pub(crate) fn spend_lookup(&mut self) {
+        self.left = self.left.saturating_sub(LOOKUP_WORK_BYTES);
+    }
+
     /// Charges for a key that a compaction leaves unchanged.
     pub(crate) fn spend_skip(&mut self) {
         self.left = self.left.saturating_sub(SKIP_WORK_BYTES);
@@ -77,6 +90,8 @@ const SKIP_WORK_BYTES: usize = 8;
 const KEY_WORK_BYTES: usize = 64;
 /// The cost, in bytes, of one change to the index and the overlay.
 const CHANGE_WORK_BYTES: usize = 192;
+/// The cost, in bytes, of one search in the index's runs, or of one count.
+const LOOKUP_WORK_BYTES: usize = 1024;
 /// The fixed cost of finding one record: a lookup in the overlay and the table, which may read a
 /// page from the disk.
 const RECORD_WORK_BYTES: usize = 4096;

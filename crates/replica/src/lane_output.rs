@@ -5,8 +5,9 @@ use kvraft_base::{
     Entry, Index, Instant, LeaseId, MemberId, Members, Position, Term, Ticket, Write, WriteId,
 };
 use kvraft_kv::{
-    Answer, ChangesRequest, ChangesResponse, CompactedRecords, Kv, LeaseTime, PendingCheckpoint,
-    Query, RequestError, RequestLimits, Response, WatchOut, WatchResponse,
+    Answer, ChangesRequest, ChangesResponse, CompactedRecords, IndexRequest, IndexUpdate, Kv,
+    LeaseTime, PendingCheckpoint, Query, RequestError, RequestLimits, Response, WatchOut,
+    WatchResponse,
 };
 use kvraft_raft::{Change, Fetch, Membership, Refusal};
 use kvraft_store::{Directories, RetentionBounds, TableReader};
@@ -315,6 +316,13 @@ pub enum MachineIn {
     Checkpointed(Position),
     /// Starts the next checkpoint as soon as possible, because a caller is waiting for it.
     Checkpoint,
+    /// The table has a new list of index runs.
+    Indexed(Box<IndexUpdate>),
+    /// The prefetch that [`crate::ReadAhead::start`] began has finished.
+    Prefetched {
+        /// Whether any of its reads needed the disk.
+        has_missed: bool,
+    },
     /// The table was rewritten. Future checkpoints go only to the new table.
     Moved(TableReader),
     /// An input to the hash comparison.
@@ -335,6 +343,8 @@ pub enum TableIn {
     Commit(PendingCheckpoint),
     /// Removes these compacted records once their compaction has been checkpointed.
     Remove(CompactedRecords),
+    /// Work on the key index.
+    Index(Box<IndexRequest>),
     /// Opens a consistent view of the table and streams it to a follower as a snapshot.
     Export {
         to: MemberId,

@@ -7,8 +7,8 @@ use std::{
 
 use kvraft_base::{Damage, Entry, Index, Instant, MemberId, Position, Ticket};
 use kvraft_kv::{
-    Applied, ChangesRequest, Kv, Progress, Query, ReadCursor, Response, StateError, Versions,
-    WorkBudget,
+    Applied, ChangesRequest, IndexOptions, Kv, Progress, Query, ReadCursor, Response, StateError,
+    Versions, WorkBudget,
 };
 use kvraft_store::TableReader;
 use serde::{Deserialize, Serialize};
@@ -22,10 +22,12 @@ use crate::{
 
 mod damage;
 mod image;
+mod prefetch;
 mod read_ahead;
 
 use damage::Suspended;
 pub(crate) use image::MachineImage;
+use prefetch::Prefetching;
 pub use read_ahead::ReadAhead;
 
 /// Size limits and intervals of the state machine lane.
@@ -49,6 +51,9 @@ pub struct MachineOptions {
     /// The maximum number of entries applied in one call of `step`, so that heartbeats are not
     /// delayed.
     pub apply_count_max: usize,
+    /// The sizes of the key index's parts. A replay does not depend on them.
+    #[serde(skip)]
+    pub index: IndexOptions,
 }
 
 impl Default for MachineOptions {
@@ -59,6 +64,7 @@ impl Default for MachineOptions {
             overlay_size_bytes_max: 64 << 20,
             slice_size_bytes: 1 << 20,
             apply_count_max: 1024,
+            index: IndexOptions::default(),
         }
     }
 }
@@ -89,6 +95,7 @@ pub struct MachineLane {
     kv: Kv,
     table: TableReads,
     read_ahead: Option<Box<dyn ReadAhead>>,
+    prefetching: Prefetching,
     /// Committed entries not yet applied, because too many changes await a checkpoint or the last
     /// call of `step` used up its work budget. The first may be partially applied.
     backlog: VecDeque<Entry>,
@@ -134,7 +141,8 @@ impl MachineLane {
         versions: Versions,
         reader: TableReader,
     ) -> Result<Self, StateError> {
-        let (kv, suspended) = damage::load(&reader, versions)?;
+        let (mut kv, suspended) = damage::load(&reader, versions)?;
+        kv.set_index_options(options.index);
         let checkpointed_upto = kv.applied();
         Ok(Self {
             me,
@@ -143,6 +151,7 @@ impl MachineLane {
             kv,
             table: TableReads::new(reader),
             read_ahead: None,
+            prefetching: Prefetching::default(),
             backlog: VecDeque::new(),
             queries: BTreeMap::new(),
             readings: VecDeque::new(),
@@ -195,7 +204,7 @@ impl MachineLane {
         let revision = self.kv.revision().0;
         let has_changes = self.wanted.iter().any(|wanted| wanted.from.revision <= revision);
         let has_work = self.can_apply() || !self.readings.is_empty() || self.kv.has_removed();
-        if has_work || has_changes {
+        if has_work || has_changes || self.kv.has_index_requests() {
             return Instant::ZERO;
         }
         let checkpoint = self.checkpoint_due.filter(|_| self.pending_checkpoint_at.is_none());
@@ -244,7 +253,10 @@ impl MachineLane {
         // contains the compaction.
         let removed = self.kv.take_removed().into_iter();
         out.extend(removed.map(|removed| LaneOutput::Table(TableIn::Remove(removed))));
+        let requests = self.kv.take_index_requests().into_iter().map(Box::new);
+        out.extend(requests.map(|request| LaneOutput::Table(TableIn::Index(request))));
         self.begin_readings();
+        self.start_prefetch();
         self.pace_reading(now.instant);
         self.read_ahead().or_else(|damage| damage::report(damage, false, out))?;
         self.continue_reads(now.instant, out)?;
@@ -276,6 +288,11 @@ impl MachineLane {
             }
             MachineIn::Checkpointed(position) => self.on_checkpointed(position),
             MachineIn::Checkpoint => self.checkpoint_due = Some(Instant::ZERO),
+            MachineIn::Indexed(update) => {
+                self.table.refresh();
+                self.kv.on_index_update(*update);
+            }
+            MachineIn::Prefetched { has_missed } => self.on_prefetched(has_missed),
             MachineIn::Moved(reader) => self.read_from(reader, out),
             MachineIn::Comparison(input) => {
                 // The hashes of a state that lacks its keys would differ from everyone else's.
@@ -306,7 +323,8 @@ impl MachineLane {
         out.extend(old.map(|old| LaneOutput::Table(TableIn::Close(old))));
     }
 
-    fn reload(&mut self, reader: TableReader, kv: Kv, out: &mut Vec<LaneOutput>) {
+    fn reload(&mut self, reader: TableReader, mut kv: Kv, out: &mut Vec<LaneOutput>) {
+        kv.set_index_options(self.options.index);
         assert!(
             self.kv.applied().index <= kv.applied().index,
             "a snapshot is never older than the state"
@@ -346,14 +364,14 @@ impl MachineLane {
         let size_bytes = self.kv.overlay_size_bytes().saturating_sub(self.checkpoint_excess_bytes);
         let has_room = size_bytes < self.options.overlay_size_bytes_max;
         let is_waiting = self.backlog.is_empty() || self.suspended.apply_at.is_some();
-        !is_waiting && (has_room || self.kv.is_applying())
+        !is_waiting && ((has_room && self.is_prefetched()) || self.kv.is_applying())
     }
 
     fn apply_backlog(&mut self, now: Instant, out: &mut Vec<LaneOutput>) -> Result<(), StateError> {
         let before = self.kv.applied().index;
         let (version, limits) = (self.kv.cluster_version(), self.kv.limits());
         let (mut answered, mut leases) = (Vec::new(), Vec::new());
-        self.table.set_recording(self.is_recorded);
+        self.table.set_recording(self.is_recorded && !self.kv.is_index_on_disk());
         let mut budget = WorkBudget::of_bytes(self.options.slice_size_bytes);
         for _ in 0..self.options.apply_count_max {
             if budget.is_spent() || !self.can_apply() {
@@ -380,6 +398,7 @@ impl MachineLane {
                 self.comparison.iter_mut().for_each(|it| it.on_applied(&self.kv));
             }
             self.backlog.pop_front();
+            self.note_misses();
         }
         self.table.set_recording(false);
         if !leases.is_empty() {
@@ -426,7 +445,8 @@ impl MachineLane {
             if applied < at {
                 break;
             }
-            self.readings.push_back((ticket, ReadCursor::new(first.remove())));
+            let query = first.remove();
+            self.begin_reading(ticket, query);
         }
     }
 

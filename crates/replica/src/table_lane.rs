@@ -1,6 +1,7 @@
 //! The table lane: writes checkpoints, and sends and receives snapshots.
 
 mod incoming;
+mod index;
 mod outgoing;
 mod repair;
 mod segments;
@@ -9,7 +10,9 @@ mod upkeep;
 use std::collections::BTreeMap;
 
 use kvraft_base::{Damage, Disk, DiskError, DiskFile, Index, Instant, MemberId, Position, Term};
-use kvraft_kv::{Kv, PendingCheckpoint, RemovalQueue, StateError, VERSION_STORAGE, Versions};
+use kvraft_kv::{
+    Indexer, Kv, PendingCheckpoint, RemovalQueue, StateError, VERSION_STORAGE, Versions,
+};
 use kvraft_store::{
     Import, ImportError, Options, ReservedDisk, Space, Table, TableError, TableView,
 };
@@ -60,6 +63,9 @@ pub struct TableLane {
     /// Why the last invalid snapshot was rejected. Kept until the owner takes it for logging.
     rejection: Option<Damage>,
     removing: RemovalQueue,
+    indexer: Indexer,
+    /// Whether the indexer's last step needed a damaged record.
+    is_index_blocked: bool,
     segments: SegmentUpkeep,
     rewriting: RewriteScheduler,
     repair: Repair,
@@ -113,6 +119,8 @@ impl TableLane {
             is_over_quota: is_over_quota(&options, &table),
             has_room: has_room(&options, &table),
             removing: RemovalQueue::from_table(table.applied()),
+            indexer: Indexer::from_table(table.applied()),
+            is_index_blocked: false,
             disk,
             options,
             chunk_size_bytes,
@@ -141,7 +149,9 @@ impl TableLane {
     /// been removed from the table.
     #[must_use]
     pub fn is_compacted(&self, upto: Index) -> bool {
-        upto <= self.checkpointed() && !self.removing.has_any(upto)
+        upto <= self.checkpointed()
+            && !self.removing.has_any(upto)
+            && !self.indexer.has_compacted(upto)
     }
 
     /// The table's disk usage.
@@ -210,6 +220,7 @@ impl TableLane {
         match input {
             TableIn::Commit(pending) => self.commit(now, &pending, out)?,
             TableIn::Remove(removed) => self.removing.add(now.instant, removed),
+            TableIn::Index(request) => self.indexer.on_request(now.instant, *request),
             TableIn::Export { to, term } => self.open_export(to, term, out)?,
             TableIn::ExportTaken { to, position, seq } => {
                 self.on_export_taken(to, position, seq, out)?;
@@ -445,6 +456,7 @@ impl TableLane {
         self.table = Table::open(&ReservedDisk::new(&*self.disk), &self.options)?;
         self.table.remove_unlisted_segments().map_err(TableError::from)?;
         self.removing = RemovalQueue::from_table(position);
+        self.indexer = Indexer::from_table(position);
         self.segments = SegmentUpkeep::default();
         self.rewriting.on_installed();
         self.repair.is_load_pending = false;

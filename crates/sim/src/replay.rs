@@ -20,7 +20,7 @@ use kvraft_base::{ClusterId, Instant, MemberId};
 use kvraft_kv::Kv;
 use kvraft_raft::Status;
 use kvraft_replica::{
-    LaneOutput, MachineLane, NodeIn, Now,
+    LaneOutput, MachineIn, MachineLane, NodeIn, Now,
     flight::{Cut, Difference, Follows, Replay, Segment, SegmentError, Step},
 };
 
@@ -232,6 +232,11 @@ fn play(
     let has_end = step.end.is_some();
     let diverged = |what| Divergence { file: named.name.clone(), offset, turn: number, what };
     outcome.turns += 1;
+    let is_indexed = step.turn.machine.iter().any(|input| matches!(input, MachineIn::Indexed(_)));
+    if is_indexed && replay.machine().is_some() {
+        let why = "the key index moved to the disk: only consensus is replayed from there on";
+        outcome.notes.push(format!("{}, turn {number}: {why}", named.name));
+    }
     let played = catch_unwind(AssertUnwindSafe(|| {
         (replay.play(step), replay.status(), replay.node().deadline())
     }));

@@ -16,10 +16,10 @@ use crate::{
 };
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Memory(pub(super) BTreeMap<(TableId, Bytes), Bytes>);
+pub(crate) struct Memory(pub(crate) BTreeMap<(TableId, Bytes), Bytes>);
 
 impl Memory {
-    pub(super) fn commit(&mut self, checkpoint: Checkpoint) {
+    pub(crate) fn commit(&mut self, checkpoint: Checkpoint) {
         for op in checkpoint.ops {
             match op {
                 TableOp::Put { table, key, value } => self.0.insert((table, key), value),

@@ -238,7 +238,8 @@ fn upcoming_records_predict_the_next_slice() {
         let mut is_forecast = range.is_natural();
         while !is_done {
             let mut upcoming = Vec::new();
-            machine.kv.upcoming_records(&reading, &mut slice(), &mut upcoming);
+            let memory = &machine.memory;
+            machine.kv.upcoming_records(memory, &reading, &mut slice(), &mut upcoming).unwrap();
             let table = RecordingTable(&machine.memory, RefCell::default());
             let answer = machine.kv.read_within(&table, &mut reading, &mut slice()).unwrap();
             let read = table.1.into_inner();

@@ -96,6 +96,8 @@ fn add_output(digest: &mut Digest, output: &LaneOutput) {
         LaneOutput::Machine(
             MachineIn::Checkpointed(_)
             | MachineIn::Checkpoint
+            | MachineIn::Indexed(_)
+            | MachineIn::Prefetched { .. }
             | MachineIn::Moved(_)
             | MachineIn::Changes(_)
             | MachineIn::Reload { .. },
@@ -107,7 +109,7 @@ fn add_output(digest: &mut Digest, output: &LaneOutput) {
         }
         // Not hashed, because a replay cannot reproduce these outputs: it has no table to close or
         // to remove rows from.
-        LaneOutput::Table(TableIn::Close(_) | TableIn::Remove(_)) => {}
+        LaneOutput::Table(TableIn::Close(_) | TableIn::Remove(_) | TableIn::Index(_)) => {}
         // Scrubbing, repair and the hash comparison are not replayed either.
         LaneOutput::Table(TableIn::Repair(_))
         | LaneOutput::Journal(JournalIn::Check(_))

@@ -294,7 +294,10 @@ pub(super) fn encode_machine(input: &MachineIn, writer: &mut Writer) -> bool {
         | MachineIn::Cancel(_)
         | MachineIn::Changes(_)
         | MachineIn::Comparison(_)
+        | MachineIn::Prefetched { .. }
         | MachineIn::Moved(_) => _ = writer.u8(2),
+        // The runs are not recorded, so this only marks the end of the machine's replay.
+        MachineIn::Indexed(_) => _ = writer.u8(4),
         MachineIn::Checkpoint => _ = writer.u8(3),
         MachineIn::Committed(_) => unreachable!("committed entries come only from the node"),
         MachineIn::Reload { .. } => return false,
@@ -308,6 +311,7 @@ pub(super) fn decode_machine(reader: &mut Reader) -> Result<Option<MachineIn>, D
         1 => Ok(Some(MachineIn::Checkpointed(Position::decode(reader)?))),
         2 => Ok(None),
         3 => Ok(Some(MachineIn::Checkpoint)),
+        4 => Ok(Some(MachineIn::Indexed(Box::default()))),
         other => Err(DecodeError::Unknown { what: "input of the machine", value: other.into() }),
     }
 }

@@ -108,6 +108,10 @@ impl Replay {
         let node_digest = digest::of_node(&self.node, &sent);
         let mut machine_digest = None;
         let mut unread = 0;
+        // A machine whose index has moved to the disk depends on rows that are not recorded.
+        if machine_inbox.iter().any(|input| matches!(input, MachineIn::Indexed(_))) {
+            self.machine = None;
+        }
         if let Some(machine) = &mut self.machine {
             machine_inbox.extend(sent.iter().filter_map(committed));
             machine.replay(end.as_ref().map_or_else(Vec::new, |end| end.rows.clone()));

@@ -45,7 +45,8 @@ impl Image {
         if machine.kv().is_applying() || machine.is_loading() {
             return None;
         }
-        let is_small = machine.image_size_bytes() <= machine_size_bytes_max;
+        let is_small = !machine.kv().is_index_on_disk()
+            && machine.image_size_bytes() <= machine_size_bytes_max;
         let node = node.image()?;
         Some(Self { node, machine: is_small.then(|| machine.image()) })
     }
@@ -56,15 +57,15 @@ impl Image {
         self.machine.is_some()
     }
 
-    /// Encodes the image. Storage quotas, if there are any, follow at its end.
+    /// Encodes the image. The parts of the state that cluster version 8 added follow at its end.
     ///
     /// # Panics
     /// Never, because encoding only needs memory.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let quotas = self.machine.as_ref().map(|machine| machine.kv.quotas());
-        let encoded = match quotas.filter(|quotas| !quotas.is_empty()) {
-            Some(quotas) => postcard::to_stdvec(&(self, quotas)),
+        let kv = self.machine.as_ref().map(|machine| &machine.kv);
+        let encoded = match kv.and_then(|kv| Some((kv.quotas(), kv.changes_digest()?))) {
+            Some(trailer) => postcard::to_stdvec(&(self, trailer)),
             None => postcard::to_stdvec(self),
         };
         encoded.expect("the state is serializable")
@@ -78,9 +79,10 @@ impl Image {
         let invalid = |error: postcard::Error| ImageError(error.to_string());
         let (mut image, mut rest) = postcard::take_from_bytes::<Self>(bytes).map_err(invalid)?;
         if let Some(machine) = image.machine.as_mut().filter(|_| !rest.is_empty()) {
-            let quotas;
-            (quotas, rest) = postcard::take_from_bytes(rest).map_err(invalid)?;
+            let (quotas, digest);
+            ((quotas, digest), rest) = postcard::take_from_bytes(rest).map_err(invalid)?;
             machine.kv.restore_quotas(quotas);
+            machine.kv.restore_changes_digest(digest);
         }
         match rest {
             [] => Ok(image),

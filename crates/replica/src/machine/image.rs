@@ -6,7 +6,9 @@ use kvraft_base::{Entry, Instant, MemberId, Position};
 use kvraft_kv::Kv;
 use serde::{Deserialize, Serialize};
 
-use super::{MachineLane, MachineOptions, OperationCounts, Row, Suspended, TableReads};
+use super::{
+    MachineLane, MachineOptions, OperationCounts, Prefetching, Row, Suspended, TableReads,
+};
 
 /// All state that determines how the machine applies future entries. Queries are omitted because
 /// they change no state.
@@ -66,6 +68,7 @@ impl MachineLane {
             kv: image.kv,
             table: TableReads::for_replay(),
             read_ahead: None,
+            prefetching: Prefetching::default(),
             backlog: image.backlog,
             queries: BTreeMap::new(),
             readings: VecDeque::new(),

@@ -8,15 +8,14 @@ use std::fmt;
 
 use bytes::Bytes;
 use kvraft_base::Damage;
-use kvraft_kv::WorkBudget;
-use kvraft_store::TableView;
+use kvraft_kv::{Prefetch, WorkBudget};
+use kvraft_store::{TableReader, TableView};
 
 use super::MachineLane;
 
 /// Brings records into the table's cache.
 pub trait ReadAhead: fmt::Debug + Send {
-    /// Whether a read has needed the disk since the last call. Called once per `MachineLane::step`
-    /// that serves queries.
+    /// Whether a read has needed the disk since the last call. It is called often and must be cheap.
     fn is_wanted(&mut self) -> bool;
 
     /// Reads the records with these keys. `table` is the machine's own view, since opening another
@@ -25,6 +24,11 @@ pub trait ReadAhead: fmt::Debug + Send {
     /// # Errors
     /// [`Damage`] when a row cannot be read.
     fn fetch(&mut self, table: &TableView, keys: Vec<Bytes>) -> Result<(), Damage>;
+
+    /// Starts the reads on other threads, without waiting for them. Returns false if that is
+    /// impossible. Otherwise the machine must receive
+    /// [`MachineIn::Prefetched`](crate::MachineIn::Prefetched) when they are done.
+    fn start(&mut self, table: TableReader, prefetch: Prefetch) -> bool;
 }
 
 impl MachineLane {
@@ -37,7 +41,7 @@ impl MachineLane {
     /// that is done.
     pub(super) fn read_ahead(&mut self) -> Result<(), Damage> {
         let Some(read_ahead) = &mut self.read_ahead else { return Ok(()) };
-        if self.readings.is_empty() || !read_ahead.is_wanted() {
+        if self.readings.is_empty() || !self.prefetching.take_miss(&mut **read_ahead) {
             return Ok(());
         }
         let Some(table) = self.table.view()? else { return Ok(()) };
@@ -47,7 +51,7 @@ impl MachineLane {
                 break;
             }
             let mut share = budget.take_share(self.readings.len() - place);
-            self.kv.upcoming_records(reading, &mut share, &mut keys);
+            self.kv.upcoming_records(table, reading, &mut share, &mut keys)?;
             budget.refund(share);
         }
         read_ahead.fetch(table, keys)

@@ -1,5 +1,5 @@
-//! Upkeep, the lane's background work: it removes compacted revisions, migrates and cleans record
-//! segments, and rewrites the table.
+//! Upkeep, the lane's background work: it maintains the key index, removes compacted revisions,
+//! migrates and cleans record segments, and rewrites the table.
 //!
 //! Invariant: upkeep runs in small steps (slices), so that it does not block checkpoints and
 //! snapshots.
@@ -27,7 +27,7 @@ impl TableLane {
         // Clients can fill the disk faster than throttled upkeep frees it.
         let is_disk_tight =
             check_room(&*self.disk, &self.options, self.table.file_space()).is_err();
-        self.removing.is_behind() || is_copy_paused || is_disk_tight
+        self.removing.is_behind() || self.indexer.is_behind() || is_copy_paused || is_disk_tight
     }
 
     /// Sets how many bytes each step of background work processes: the size of one snapshot chunk
@@ -40,12 +40,13 @@ impl TableLane {
     /// them, `TableLane` schedules no removal, so the caller must call `step` periodically.
     #[must_use]
     pub fn has_compacted_records(&self) -> bool {
-        self.removing.has_any(self.checkpointed())
+        !self.is_compacted(self.checkpointed())
     }
 
     /// Whether removing compacted records or rewriting the table can proceed now.
     pub(super) fn has_work(&self, now: Instant) -> bool {
-        self.removing.is_due(now, self.checkpointed())
+        self.has_index_work(now)
+            || self.removing.is_due(now, self.checkpointed())
             || self.segment_task(now).is_some()
             || self.can_rewrite(now)
     }
@@ -61,7 +62,9 @@ impl TableLane {
     pub(super) fn run_slice(&mut self, now: Now, out: &mut Vec<LaneOutput>) -> Result<(), Fatal> {
         self.is_upkeep_queued = false;
         let size_bytes = self.chunk_size_bytes * if self.is_gentle { 1 } else { SLICE_CHUNKS };
-        if self.removing.is_due(now.instant, self.checkpointed()) {
+        if self.has_index_work(now.instant) {
+            self.run_index_slice(now.instant, size_bytes, out)
+        } else if self.removing.is_due(now.instant, self.checkpointed()) {
             self.remove(now, size_bytes, out)
         } else if let Some(task) = self.segment_task(now.instant) {
             self.run_segment_task(now.instant, task, size_bytes, out)

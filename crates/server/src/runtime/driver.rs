@@ -54,7 +54,7 @@ use self::{
     disk_lanes::{DiskLaneHost, TableMsg, run_journal, run_table},
     inbox::CoreInbox,
     limits_observer::LimitsObserver,
-    read_ahead::ParallelReads,
+    read_ahead::{ParallelReads, run_prefetches},
 };
 use crate::{
     observe::metrics::{Metrics, ReadTimer, TurnObserver},
@@ -241,11 +241,12 @@ impl Driver {
             auth: None,
             _alive: alive,
         };
-        core.machine.set_read_ahead(Box::new(ParallelReads));
+        let (prefetch_tx, prefetch_rx) = channel();
+        core.machine.set_read_ahead(Box::new(ParallelReads(prefetch_tx)));
         core.begin();
         let core = Arc::new(CoreInbox::new(core, clock));
         tokio::spawn(Arc::clone(&core).step_for_readers());
-        let [watch_core, run_core] = [(); 2].map(|()| Arc::clone(&core));
+        let [watch_core, run_core, prefetch_core] = [(); 3].map(|()| Arc::clone(&core));
         let deliver = move |input| watch_core.put_and_step(CoreIn::Lane(input));
         tokio::spawn(watch_task.run(
             Arc::clone(&edge.metrics.watch),
@@ -260,6 +261,7 @@ impl Driver {
             spawn("kvraft-core", move || run_core.run())?,
             spawn("kvraft-journal", move || run_journal(replica.journal, &journal_rx, &host))?,
             spawn("kvraft-table", move || run_table(replica.table, &table_rx, &table_host))?,
+            spawn("kvraft-prefetch", move || run_prefetches(&prefetch_rx, &prefetch_core))?,
             watchdog,
         ];
         Ok(Self {

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use kvraft_base::{ClusterId, MemberId, Prng};
-use kvraft_kv::Versions;
+use kvraft_kv::{IndexOptions, Versions};
 use kvraft_raft::{Config, LEADER_PRIORITY_DEFAULT, LeaseReads};
 use kvraft_replica::{
     IntegrityOptions, MachineOptions, NodeOptions, OpenOptions, SNAPSHOT_CHUNK_BYTES,
@@ -137,6 +137,9 @@ pub struct ClusterConfig {
     pub scrub_interval: Duration,
     /// Whether a server is made to diverge after the verdict, to test the `CORRUPT` alarm.
     pub diverges: bool,
+    /// The number of changes at which the key index writes a run to the disk. 0 selects the
+    /// production sizes, with which it stays in memory.
+    pub index_run_changes: u64,
     /// The number of log entries kept from before the last checkpoint, for lagging followers.
     pub retain_count: u64,
     /// The disk space that a server keeps free, in bytes. 0 disables the reserve.
@@ -258,6 +261,7 @@ impl Draft {
             record_segment_size_bytes: draw_record_segment_size(seed, kinds),
             scrub_interval: draw_scrub_interval(seed, kinds),
             diverges: Prng::new(seed).fork("divergence").chance(1, 2),
+            index_run_changes: draw_index_run_changes(seed),
             retain_count: prng.one_of(&[0, 10, 1_000]),
             disk_reserve: draw_disk_reserve(seed, kinds),
             quota: draw_quota(seed),
@@ -331,6 +335,7 @@ impl ClusterConfig {
             record_segment_size_bytes: Options::default().record_segment_size_bytes,
             scrub_interval: Duration::ZERO,
             diverges: false,
+            index_run_changes: 0,
             retain_count: 1_000,
             disk_reserve: 0,
             quota: 0,
@@ -459,6 +464,10 @@ impl ClusterConfig {
                 // that most work takes several calls.
                 slice_size_bytes: 16 * 1024,
                 apply_count_max: 16,
+                index: match self.index_run_changes {
+                    0 => IndexOptions::default(),
+                    count => IndexOptions::tiny(count),
+                },
             },
             integrity: self.integrity_options(),
             snapshot_chunk_bytes: self.chunk_size_bytes,
@@ -536,11 +545,22 @@ fn draw_record_segment_size(seed: u64, kinds: FaultKinds) -> u64 {
     Prng::new(seed).fork("record segments").one_of(&[1 << 10, 8 << 10, 128 << 10, default, default])
 }
 
-/// Runs with cold damage always scrub, and one in four of the others.
+/// Runs with cold damage always scrub, and one in four of the others. With its index on the disk, a
+/// server does not read old records at a start, so only the scrubber finds damage to them.
 fn draw_scrub_interval(seed: u64, kinds: FaultKinds) -> Duration {
+    let decays = [FaultKind::Rot, FaultKind::Misdirect, FaultKind::Misread, FaultKind::LostWrite];
+    if draw_index_run_changes(seed) > 0 && decays.into_iter().any(|kind| kinds.has(kind)) {
+        return Duration::from_secs(2);
+    }
     let mut prng = Prng::new(seed).fork("scrub");
     let is_scrubbed = prng.chance(1, 4) || kinds.has(FaultKind::ColdRot);
     Duration::from_secs(if is_scrubbed { prng.one_of(&[2, 10]) } else { 0 })
+}
+
+/// In one of four runs, the key index moves to the disk. That costs more commits.
+fn draw_index_run_changes(seed: u64) -> u64 {
+    let mut prng = Prng::new(seed).fork("index runs");
+    if prng.chance(1, 4) { prng.one_of(&[4, 16, 48]) } else { 0 }
 }
 
 /// In one of four runs, a table is rewritten as soon as more than half of its file is free. In the

@@ -362,6 +362,9 @@ impl World {
             if let Ok(Answer::HashKv(hash)) = ask(Query::HashKv { revision: Revision(0) })? {
                 hashes.push((server.id, hash.hash));
             }
+            self.states.check_index(kv, lanes.machine.reader()).map_err(|detail| {
+                Violation::new(Check::StateIsReplayed, format!("server {id}: {detail}"))
+            })?;
         }
         match hashes.iter().find(|(_, hash)| *hash != hashes[0].1) {
             None => Ok(()),

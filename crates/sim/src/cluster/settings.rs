@@ -72,6 +72,7 @@ settings! {
     "scrub-interval": (scrub_interval), "a time such as 2.000s, from 0.1s to 60s, or 0s",
         |time: &Duration| time.is_zero() || (100..=60_000).contains(&time.as_millis());
     "diverge": (diverges), "yes or no", |_| true;
+    "index-run-changes": (index_run_changes), "up to a million", |count| *count <= 1_000_000;
     "retain-entries": (retain_count), "up to a million", |count| *count <= 1_000_000;
     "disk-reserve": (disk_reserve), "up to 2^30", |size| *size <= 1 << 30;
     "quota": (quota), "up to 2^30", |size| *size <= 1 << 30;

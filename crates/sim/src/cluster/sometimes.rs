@@ -168,6 +168,8 @@ sometimes! {
     overlay_full: "overlay full",
     /// A server rewrote its table.
     tables_rewritten: "table written anew",
+    /// A state machine switched to a new list of index runs.
+    index_updates: "index runs changed",
     /// A server started on a table that still had records which had been compacted.
     compactions_resumed: "compaction resumed",
     /// A run included an idle period in which leadership had to stay stable.

@@ -9,16 +9,19 @@
 //! does that with independent models. This check finds state that is lost across restarts or
 //! between servers: sessions, members, clocks, revisions and records.
 //!
+//! The reference store's key index stays in memory, so it is also the oracle for an index on disk:
+//! both must retain the same records, and count the same keys.
+//!
 //! Invariant: the hash of each index is computed once, and compared with every server that reaches
 //! it.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kvraft_base::{Damage, Index, LeaseId, MemberId, Records, RowVisitor, TableId};
+use kvraft_base::{Damage, Index, LeaseId, MemberId, Records, Revision, RowVisitor, TableId};
 use kvraft_kv::{
     AlarmKind, Answer, Applied, AuthAnswer, AuthQuery, ChangesRequest, Cursor, Event, Feed,
-    KeyChange, KeyValue, Kv, LeaseTime, Query, Response, WorkBudget,
+    KeyChange, KeyValue, Kv, LeaseTime, Query, RangeRequest, Response, WorkBudget,
 };
 
 use super::{
@@ -66,6 +69,8 @@ pub(crate) struct States {
     replayed: Kv,
     /// The state's hash after each entry; index 1 is at slot 0.
     hashes: Vec<u64>,
+    /// The digest of the retained records after each entry.
+    retained: Vec<Option<u64>>,
     /// The cluster version after each entry.
     versions: Vec<u32>,
     /// The events that watchers should receive.
@@ -101,6 +106,12 @@ impl States {
             );
             return Err(Violation::new(Check::VersionsAreSupported, detail));
         }
+        if kv.retained_digest().is_some_and(|found| Some(found) != self.retained[slot]) {
+            let stats = kv.stats();
+            return wrong(&format!(
+                "the indexed records at {applied} differ from the log's; {stats:?}"
+            ));
+        }
         let expected = self.hashes[slot];
         let found = kv.state_hash();
         if expected == found {
@@ -111,6 +122,29 @@ impl States {
              {expected:016x}; {:?}",
             kv.stats()
         ))
+    }
+
+    /// Checks that an up-to-date server with an index on disk answers like the replayed state, at the
+    /// newest revision and at the oldest.
+    pub(crate) fn check_index(&self, kv: &Kv, table: &dyn Records) -> Result<(), String> {
+        if !kv.is_index_on_disk() || kv.applied() != self.replayed.applied() {
+            return Ok(());
+        }
+        let all = Bytes::from_static(b"\0");
+        let page = |revision| {
+            let (key, range_end) = (all.clone(), all.clone());
+            Query::Range(RangeRequest { key, range_end, limit: 1, revision, ..Default::default() })
+        };
+        let queries = [kv.revision(), kv.compacted().max(Revision(1))]
+            .map(|revision| [page(revision), Query::HashKv { revision }]);
+        for query in queries.into_iter().flatten().chain([Query::Hash]).map(as_server) {
+            let (found, expected) =
+                (kv.query(table, &query), self.replayed.query(&NoTable, &query));
+            if found != expected {
+                return Err(format!("{query:?} returns {found:?}, but the log gives {expected:?}"));
+            }
+        }
+        Ok(())
     }
 
     fn note_events(&mut self, revision: i64) -> Result<(), String> {
@@ -214,6 +248,7 @@ impl States {
             }
             self.table_size_bytes_max = self.table_size_bytes_max.max(self.table_size_bytes());
             self.hashes.push(self.replayed.state_hash());
+            self.retained.push(self.replayed.retained_digest());
             self.versions.push(self.replayed.cluster_version());
         }
         Ok(())

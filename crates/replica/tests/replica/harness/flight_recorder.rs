@@ -162,10 +162,14 @@ impl FlightRecorder {
             assert_digest_moves(&first.segment);
         }
         assert_eq!((outcome.turns, outcome.borders), (self.turns_all, self.borders));
+        let kv = replica.machine.kv();
+        if kv.is_index_on_disk() {
+            assert!(outcome.compared >= self.turns_all && outcome.state.is_none());
+            return assert!(outcome.notes.iter().any(|note| note.contains("only consensus")));
+        }
         let compared = 2 * self.turns_all + self.hashes;
         assert_eq!(outcome.compared, compared, "each turn has two digests, and some a hash");
         assert_eq!(outcome.notes.len() as u64, self.gaps, "{:?}", outcome.notes);
-        let kv = replica.machine.kv();
         let state = (kv.applied().index.0, kv.state_hash());
         assert!(!is_whole || outcome.state.is_none_or(|replayed| replayed == state));
     }

@@ -174,6 +174,10 @@ impl ReplicaGroup {
         self.processes[&id].replica.machine.kv()
     }
 
+    pub(crate) fn replica(&mut self, id: MemberId) -> &mut Replica {
+        &mut self.processes.get_mut(&id).expect("the server is running").replica
+    }
+
     /// Steps the core and the disk lanes of one server once.
     fn turn_of(&mut self, id: MemberId) {
         let now = self.clock();

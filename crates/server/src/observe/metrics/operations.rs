@@ -1,4 +1,5 @@
-//! Metrics of linearizable reads, lease renewals, compaction, defragmentation and backups.
+//! Metrics of linearizable reads, lease renewals, compaction, the key index, defragmentation and
+//! backups.
 
 use std::time::{Duration, Instant};
 
@@ -15,6 +16,8 @@ pub(crate) struct Operations {
     renewed_leases: Counter,
     compacted_records: Counter,
     compactions: Histogram,
+    index_runs: Gauge,
+    index_size: Gauge,
     defragmenting: Gauge,
     defragmentations: Histogram,
     backups: Histogram,
@@ -47,6 +50,11 @@ impl Operations {
                 "Time to remove compacted revisions from the table",
                 compactions,
             ),
+            index_runs: r.create(
+                "kvraft_index_runs",
+                "Sorted runs of the key index on disk; 0 while the index is in memory",
+            ),
+            index_size: r.create("kvraft_index_size_bytes", "Size of the key index on disk"),
             defragmenting: r
                 .create("etcd_disk_defrag_inflight", "1 while a requested defragmentation runs"),
             defragmentations: r.add(
@@ -75,6 +83,11 @@ impl Operations {
     pub(crate) fn on_compacted(&self, record_count: usize, took: Duration) {
         self.compacted_records.inc_by(record_count as u64);
         self.compactions.observe(took);
+    }
+
+    pub(crate) fn set_index(&self, run_count: usize, size_bytes: u64) {
+        self.index_runs.set(i64::try_from(run_count).unwrap_or(i64::MAX));
+        self.index_size.set(i64::try_from(size_bytes).unwrap_or(i64::MAX));
     }
 
     pub(crate) fn set_defragmenting(&self, is_running: bool) {

@@ -1,16 +1,22 @@
-//! Prefetches the records that a batch of inputs needs, on several threads, when reads miss the
+//! Prefetches the rows that a batch of inputs needs, on several threads, when reads miss the
 //! page cache.
 //!
 //! There is no thread pool. Starting a thread costs less than a few disk reads, and no thread
 //! outlives its batch, so none keeps a closed or replaced table open.
 
-use std::{panic::resume_unwind, thread};
+use std::{
+    panic::resume_unwind,
+    sync::mpsc::{Receiver, Sender},
+    thread,
+};
 
 use bytes::Bytes;
 use kvraft_base::{Damage, Records as _, TableId};
-use kvraft_replica::ReadAhead;
-use kvraft_store::TableView;
+use kvraft_kv::Prefetch;
+use kvraft_replica::{LaneIn, MachineIn, ReadAhead};
+use kvraft_store::{TableReader, TableView};
 
+use super::{CoreIn, inbox::CoreInbox};
 use crate::{disk::page_cache, os::blocking::run_blocking};
 
 /// Bounds the concurrent disk reads. The calling thread counts as one.
@@ -20,7 +26,7 @@ const THREAD_COUNT_MAX: usize = 16;
 const RECORDS_PER_THREAD_MIN: usize = 4;
 
 #[derive(Debug)]
-pub(super) struct ParallelReads;
+pub(super) struct ParallelReads(pub(super) Sender<(TableReader, Prefetch)>);
 
 impl ReadAhead for ParallelReads {
     fn is_wanted(&mut self) -> bool {
@@ -38,6 +44,38 @@ impl ReadAhead for ParallelReads {
         }
         run_blocking(|| read_in_parallel(table, &keys, keys_per_thread))
     }
+
+    fn start(&mut self, table: TableReader, prefetch: Prefetch) -> bool {
+        self.0.send((table, prefetch)).is_ok()
+    }
+}
+
+/// The thread that runs the prefetches for which the core does not block. It ends with the core.
+pub(super) fn run_prefetches(prefetches: &Receiver<(TableReader, Prefetch)>, core: &CoreInbox) {
+    for (table, prefetch) in prefetches {
+        let has_missed = table.view().is_ok_and(|view| prefetch_in_parallel(&view, &prefetch));
+        drop(table);
+        core.send(CoreIn::Lane(LaneIn::Machine(MachineIn::Prefetched { has_missed })));
+    }
+}
+
+/// Returns whether any read missed the page cache.
+fn prefetch_in_parallel(table: &TableView, prefetch: &Prefetch) -> bool {
+    let part_count = prefetch.len().div_ceil(RECORDS_PER_THREAD_MIN).clamp(1, THREAD_COUNT_MAX);
+    let fetch = |part| {
+        prefetch.fetch(table, part, part_count);
+        page_cache::take_miss()
+    };
+    thread::scope(|scope| {
+        let spawn = |part| {
+            let builder = thread::Builder::new().name("kvraft-read".into());
+            builder.spawn_scoped(scope, move || fetch(part)).ok()
+        };
+        let threads: Vec<_> = (1..part_count).filter_map(spawn).collect();
+        threads.into_iter().fold(fetch(0), |has_missed, thread| {
+            has_missed | thread.join().unwrap_or_else(|panic| resume_unwind(panic))
+        })
+    })
 }
 
 fn read_in_parallel(
@@ -105,7 +143,8 @@ mod tests {
         fill(&disk);
         let view = Table::open(&disk, &Options::default()).unwrap().reader().view().unwrap();
         let mut keys: Vec<_> = (0..500).step_by(5).map(key).collect();
-        ParallelReads.fetch(&view, keys.clone()).unwrap();
+        let mut reads = ParallelReads(std::sync::mpsc::channel().0);
+        reads.fetch(&view, keys.clone()).unwrap();
         disk.open("table").unwrap().set_len(0).unwrap();
         for key in &keys {
             assert_eq!(view.read(TableId::Records, key).unwrap().unwrap(), [7; 1_000][..]);
@@ -113,6 +152,6 @@ mod tests {
         // This key is not cached, so reading it fails. It sorts last, so a spawned thread reads it,
         // and `fetch` must return that thread's error.
         keys.push(key(750));
-        assert!(ParallelReads.fetch(&view, keys).is_err());
+        assert!(reads.fetch(&view, keys).is_err());
     }
 }

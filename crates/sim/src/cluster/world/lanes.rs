@@ -295,6 +295,8 @@ impl Host for StepHost<'_> {
         }
         let is_rewritten = matches!(input, LaneIn::Machine(MachineIn::Moved(_)));
         world.sometimes.tables_rewritten += u64::from(is_rewritten);
+        let is_indexed = matches!(input, LaneIn::Machine(MachineIn::Indexed(_)));
+        world.sometimes.index_updates += u64::from(is_indexed);
         let rest = match input {
             LaneIn::Table(TableIn::GoOn) => world.pace_upkeep(id, self.delay - LANE_DELAY),
             _ => Duration::ZERO,

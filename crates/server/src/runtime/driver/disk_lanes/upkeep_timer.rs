@@ -1,11 +1,16 @@
-//! Times the table's compactions and requested defragmentations, for the metrics.
+//! Times the table's compactions and requested defragmentations for the metrics, and reports on the
+//! key index.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use kvraft_base::Index;
+use kvraft_kv::IndexStatus;
 use kvraft_replica::{TableIn, TableLane};
 
 use crate::observe::metrics::Operations;
+
+/// The minimum time between log lines about the progress of building the key index.
+const INDEX_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(super) struct UpkeepTimer {
@@ -13,6 +18,8 @@ pub(super) struct UpkeepTimer {
     /// and the total number of records to remove.
     compaction: Option<(Instant, Index, usize)>,
     defragmenting_since: Option<Instant>,
+    index: IndexStatus,
+    index_logged_at: Option<Instant>,
 }
 
 impl UpkeepTimer {
@@ -25,6 +32,11 @@ impl UpkeepTimer {
                     *index = removed.index();
                     *count += removed.record_count();
                 }
+                TableIn::Index(request) => {
+                    if let Some(at) = request.compaction() {
+                        self.compaction.get_or_insert_with(|| (Instant::now(), at, 0)).1 = at;
+                    }
+                }
                 TableIn::Defragment => {
                     self.defragmenting_since.get_or_insert_with(Instant::now);
                     metrics.set_defragmenting(true);
@@ -35,12 +47,36 @@ impl UpkeepTimer {
     }
 
     pub(super) fn after_step(&mut self, lane: &TableLane, metrics: &Operations) {
+        self.observe_index(lane.index_status(), metrics);
         if let Some((began, _, count)) = self.compaction.take_if(|it| lane.is_compacted(it.1)) {
             metrics.on_compacted(count, began.elapsed());
         }
         if let Some(began) = self.defragmenting_since.take_if(|_| lane.defragmented().is_some()) {
             metrics.set_defragmenting(false);
             metrics.on_defragmented(began.elapsed());
+        }
+    }
+
+    fn observe_index(&mut self, status: IndexStatus, metrics: &Operations) {
+        let before = std::mem::replace(&mut self.index, status);
+        metrics.set_index(status.run_count, status.size_bytes);
+        if let Some((_, _, count)) = &mut self.compaction {
+            let found = status.removed_count.saturating_sub(before.removed_count);
+            *count += usize::try_from(found).unwrap_or_default();
+        }
+        let is_due = self.index_logged_at.is_none_or(|at| at.elapsed() >= INDEX_LOG_INTERVAL);
+        if status.needed_bytes.is_some() && before.needed_bytes.is_none() {
+            tracing::warn!(
+                needed_bytes = status.needed_bytes,
+                "not enough disk space to move the key index to the disk; it stays in memory until \
+                 more space is free"
+            );
+        } else if let Some(target_revision) = status.building_upto.filter(|_| is_due) {
+            self.index_logged_at = Some(Instant::now());
+            tracing::info!(revision = status.indexed, target_revision, "building the key index");
+        } else if before.building_upto.is_some() && status.building_upto.is_none() {
+            let IndexStatus { indexed: revision, size_bytes, .. } = status;
+            tracing::info!(revision, size_bytes, "moved the key index to the disk");
         }
     }
 }

@@ -1,0 +1,70 @@
+//! A batch of records' index entries. They arrive in revision order and leave in key order.
+
+use std::ops::Range;
+
+use crate::runs::RunEntry;
+
+#[derive(Debug, Default)]
+pub(crate) struct EntryBatch {
+    /// The keys, concatenated.
+    keys: Vec<u8>,
+    entries: Vec<(Range<usize>, RunEntry)>,
+    /// The size of the prefix that all keys share.
+    shared: usize,
+    /// For each entry, the 16 bytes of its key after the shared prefix, and its index. Most
+    /// comparisons need nothing else, which saves their cache misses.
+    order: Vec<([u64; 2], usize)>,
+}
+
+impl EntryBatch {
+    pub(crate) fn push(&mut self, key: &[u8], entry: RunEntry) {
+        if self.entries.is_empty() {
+            self.shared = key.len();
+        } else if !key.starts_with(&self.keys[..self.shared]) {
+            self.shared = self.keys.iter().zip(key).take_while(|(one, other)| one == other).count();
+        }
+        let start = self.keys.len();
+        self.keys.extend_from_slice(key);
+        self.entries.push((start..self.keys.len(), entry));
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    pub(crate) fn keys_size_bytes(&self) -> usize {
+        self.keys.len()
+    }
+
+    /// Orders the entries by key, and each key's entries by revision.
+    pub(crate) fn sort(&mut self) {
+        let Self { keys, entries, shared, order } = self;
+        let rest = |at: usize| &keys[entries[at].0.start + *shared..entries[at].0.end];
+        order.clear();
+        order.extend((0..entries.len()).map(|at| (leading_words(rest(at)), at)));
+        order.sort_unstable_by(|one, other| {
+            let by_key = || rest(one.1).cmp(rest(other.1)).then(one.1.cmp(&other.1));
+            one.0.cmp(&other.0).then_with(by_key)
+        });
+    }
+
+    /// The entry at this index in the sorted order.
+    pub(crate) fn get(&self, at: usize) -> Option<(&[u8], RunEntry)> {
+        let (key, entry) = &self.entries[self.order.get(at)?.1];
+        Some((&self.keys[key.clone()], *entry))
+    }
+
+    pub(crate) fn clear(&mut self) {
+        self.keys.clear();
+        self.entries.clear();
+        self.order.clear();
+    }
+}
+
+/// The first 16 bytes, padded with zeroes, as numbers with the same order.
+fn leading_words(bytes: &[u8]) -> [u64; 2] {
+    let mut words = [[0; 8]; 2];
+    let size = bytes.len().min(16);
+    words.as_flattened_mut()[..size].copy_from_slice(&bytes[..size]);
+    words.map(u64::from_be_bytes)
+}

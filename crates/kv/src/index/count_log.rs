@@ -1,0 +1,142 @@
+//! The recent creations and deletions of keys, in revision order.
+//!
+//! The number of keys at a past revision is their number now, minus the deltas logged since. A full
+//! chunk is sorted by key when a count first needs it, so that later counts only search it.
+//!
+//! Invariant: the log has every creation and deletion after `covers_from`.
+
+use std::{cell::OnceCell, collections::VecDeque};
+
+use super::Count;
+use crate::{span::Interval, work_budget::WorkBudget};
+
+const CHUNK_COUNT_MAX: usize = if cfg!(test) { 4 } else { 1024 };
+const CHUNK_KEYS_SIZE_BYTES_MAX: usize = 64 << 10;
+/// The memory limit: about 300,000 keys of 24 bytes.
+const SIZE_BYTES_MAX: usize = if cfg!(test) { 2 << 10 } else { 16 << 20 };
+/// The memory per entry in addition to its key, including its place in the sorted order.
+const ENTRY_SIZE_BYTES: usize = 32;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct CountLog {
+    covers_from: i64,
+    chunks: VecDeque<Chunk>,
+    size_bytes: usize,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Chunk {
+    /// The keys, concatenated.
+    keys: Vec<u8>,
+    entries: Vec<Entry>,
+    /// The entries' indexes in key order, each with the sum of the deltas up to and including it.
+    sorted: OnceCell<Vec<(u16, i16)>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Entry {
+    main: i64,
+    key_start: usize,
+    delta: i8,
+}
+
+impl CountLog {
+    /// An empty log for a store in which no key was created or deleted after `revision`.
+    pub(super) fn starting_at(revision: i64) -> Self {
+        Self { covers_from: revision, ..Self::default() }
+    }
+
+    pub(super) fn push(&mut self, key: &[u8], main: i64, delta: i8) {
+        if self.chunks.back().is_none_or(Chunk::is_full) {
+            self.chunks.push_back(Chunk::default());
+        }
+        let chunk = self.chunks.back_mut().expect("a chunk was just added");
+        chunk.entries.push(Entry { main, key_start: chunk.keys.len(), delta });
+        chunk.keys.extend_from_slice(key);
+        self.size_bytes += key.len() + ENTRY_SIZE_BYTES;
+        while self.size_bytes > SIZE_BYTES_MAX {
+            self.drop_oldest();
+        }
+    }
+
+    /// Drops the chunks that no count at `revision` or later needs.
+    pub(super) fn drop_upto(&mut self, revision: i64) {
+        while self.chunks.front().is_some_and(|chunk| chunk.last_revision() <= revision) {
+            self.drop_oldest();
+        }
+    }
+
+    fn drop_oldest(&mut self) {
+        let Some(chunk) = self.chunks.pop_front() else { return };
+        self.size_bytes -= chunk.keys.len() + chunk.entries.len() * ENTRY_SIZE_BYTES;
+        self.covers_from = chunk.last_revision();
+    }
+
+    /// The sum of the deltas after `revision` in an interval of keys.
+    pub(super) fn sum_after(
+        &self,
+        revision: i64,
+        keys: &Interval<'_>,
+        budget: &mut WorkBudget,
+    ) -> Count {
+        if revision < self.covers_from {
+            return Count::Unavailable;
+        }
+        let mut sum = 0;
+        for chunk in self.chunks.iter().rev().take_while(|it| it.last_revision() > revision) {
+            if !chunk.is_full() || chunk.entries[0].main <= revision {
+                budget.spend_lookup();
+                sum += chunk.scan(revision, keys);
+                continue;
+            }
+            let is_sorted = chunk.sorted.get().is_some();
+            sum += chunk.sum_before(keys.end) - chunk.sum_before(Some(&keys.first));
+            budget.spend_keys(if is_sorted { 1 } else { chunk.entries.len() });
+            if !is_sorted && budget.is_spent() {
+                return Count::Unfinished;
+            }
+        }
+        Count::Exact(sum)
+    }
+}
+
+impl Chunk {
+    fn is_full(&self) -> bool {
+        self.entries.len() >= CHUNK_COUNT_MAX || self.keys.len() >= CHUNK_KEYS_SIZE_BYTES_MAX
+    }
+
+    fn last_revision(&self) -> i64 {
+        self.entries.last().map_or(0, |entry| entry.main)
+    }
+
+    fn key(&self, at: usize) -> &[u8] {
+        let end = self.entries.get(at + 1).map_or(self.keys.len(), |next| next.key_start);
+        &self.keys[self.entries[at].key_start..end]
+    }
+
+    fn scan(&self, revision: i64, keys: &Interval<'_>) -> i64 {
+        let first = self.entries.partition_point(|entry| entry.main <= revision);
+        let inside = (first..self.entries.len()).filter(|at| keys.contains(self.key(*at)));
+        inside.map(|at| i64::from(self.entries[at].delta)).sum()
+    }
+
+    /// The sum of a full chunk's deltas for the keys before `end`, or for all keys.
+    fn sum_before(&self, end: Option<&[u8]>) -> i64 {
+        let sorted = self.sorted.get_or_init(|| self.sort());
+        let count =
+            sorted.partition_point(|(at, _)| end.is_none_or(|end| self.key((*at).into()) < end));
+        sorted[..count].last().map_or(0, |(_, sum)| i64::from(*sum))
+    }
+
+    fn sort(&self) -> Vec<(u16, i16)> {
+        let mut sorted: Vec<_> =
+            (0_u16..).zip(&self.entries).map(|(at, it)| (at, it.delta.into())).collect();
+        sorted.sort_unstable_by_key(|(at, _)| self.key((*at).into()));
+        let mut sum: i16 = 0;
+        for (_, delta) in &mut sorted {
+            sum += *delta;
+            *delta = sum;
+        }
+        sorted
+    }
+}

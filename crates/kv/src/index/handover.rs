@@ -1,0 +1,208 @@
+//! The index's side of its protocol with the [`Indexer`](crate::Indexer), which writes the runs.
+//!
+//! 1. The index sends `Open` after it loads a manifest, or `Create` when its only memtable is full.
+//!    An update with an empty manifest then permits it to move to the disk.
+//! 2. From then on it freezes each full memtable and sends `Flush`, and a compaction only sends
+//!    `Purge`.
+//! 3. An update replaces frozen memtables with runs. The index replies with `Adopted`, after which
+//!    the indexer may delete the runs of earlier updates.
+//!
+//! Invariant: an update's runs end exactly where a memtable begins.
+
+use std::{collections::VecDeque, sync::Weak};
+
+use kvraft_base::{Index as LogIndex, Position};
+
+use super::{DiskIndex, Memtable};
+use crate::{
+    kv::{Kv, Summary},
+    runs::{BLOCK_SIZE_BYTES, BlockCache, Manifest},
+    version::VERSION_STORAGE,
+};
+
+/// The sizes of the key index's parts. They are local to a member and never affect a result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct IndexOptions {
+    /// The number of changes at which a memtable is written to the disk.
+    pub memtable_count_max: u64,
+    /// The size of their records at which it is written. A start reads these records.
+    pub memtable_size_bytes_max: u64,
+    /// The size of a run's blocks.
+    pub block_size_bytes: usize,
+    /// The bytes of blocks that are written or deleted in one commit.
+    pub commit_size_bytes: usize,
+    /// The size of the block cache.
+    pub cache_size_bytes: usize,
+}
+
+impl Default for IndexOptions {
+    fn default() -> Self {
+        Self {
+            memtable_count_max: 1 << 18,
+            memtable_size_bytes_max: 256 << 20,
+            block_size_bytes: BLOCK_SIZE_BYTES,
+            commit_size_bytes: 2 << 20,
+            cache_size_bytes: 128 << 20,
+        }
+    }
+}
+
+impl IndexOptions {
+    /// Options under which a few changes make runs with several levels, for tests and simulations.
+    #[must_use]
+    pub fn tiny(memtable_count_max: u64) -> Self {
+        Self {
+            memtable_count_max,
+            block_size_bytes: 128,
+            commit_size_bytes: 1 << 10,
+            cache_size_bytes: 8 * BLOCK_SIZE_BYTES,
+            ..Self::default()
+        }
+    }
+
+    /// The size of a memtable's keys at which it is written.
+    pub(crate) fn keys_size_bytes_max(&self) -> u64 {
+        self.memtable_size_bytes_max / 8
+    }
+}
+
+/// A message from the state machine to the [`Indexer`](crate::Indexer).
+#[derive(Clone, Debug)]
+pub struct IndexRequest {
+    /// The applied position of the table that the state was loaded from.
+    pub(crate) loaded: Position,
+    pub(crate) options: IndexOptions,
+    pub(crate) kind: RequestKind,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum RequestKind {
+    /// The state was loaded with this manifest.
+    Open(Manifest),
+    /// The index is only in memory, and would need about this much disk space.
+    Create { size_bytes: u64 },
+    /// Indexes the records up to `revision`, once the entry `at` is checkpointed.
+    Flush { at: LogIndex, revision: i64 },
+    /// Removes the records that the compaction at `revision` drops.
+    Purge { at: LogIndex, revision: i64, pins: Weak<()> },
+    /// Carries the replaced memtables, because freeing them takes too long for the machine.
+    Adopted { number: u64, _replaced: Vec<Memtable> },
+}
+
+/// A new list of runs, from the [`Indexer`](crate::Indexer) to the state machine.
+#[derive(Clone, Debug, Default)]
+pub struct IndexUpdate {
+    pub(crate) loaded: Position,
+    /// Counts the updates since the table was opened.
+    pub(crate) number: u64,
+    pub(crate) manifest: Manifest,
+}
+
+impl IndexRequest {
+    /// The log index of the compaction, if the request is to remove compacted records.
+    #[must_use]
+    pub fn compaction(&self) -> Option<LogIndex> {
+        if let RequestKind::Purge { at, .. } = self.kind { Some(at) } else { None }
+    }
+}
+
+impl DiskIndex {
+    pub(super) fn new(manifest: Manifest, options: &IndexOptions) -> Self {
+        Self {
+            frozen_upto: manifest.indexed,
+            purge_requested: manifest.purged,
+            manifest,
+            frozen: VecDeque::new(),
+            flushed: None,
+            cache: BlockCache::new(options.cache_size_bytes),
+        }
+    }
+}
+
+impl Kv {
+    /// Sets the sizes of the index's parts. Call it before applying entries.
+    pub fn set_index_options(&mut self, options: IndexOptions) {
+        self.index.options = options;
+        if let Some(disk) = &mut self.index.disk {
+            disk.cache = BlockCache::new(options.cache_size_bytes);
+        }
+        self.request_index_work();
+    }
+
+    /// Whether the index has moved to the disk, so that a lookup may read the table.
+    #[must_use]
+    pub fn is_index_on_disk(&self) -> bool {
+        self.index.disk.is_some()
+    }
+
+    /// Whether [`Kv::take_index_requests`] has anything to return.
+    #[must_use]
+    pub fn has_index_requests(&self) -> bool {
+        !self.index.requests.is_empty()
+    }
+
+    /// Takes the messages for the indexer. It must receive them in order, after the results of
+    /// [`Kv::take_removed`], and before the next checkpoint.
+    #[must_use]
+    pub fn take_index_requests(&mut self) -> Vec<IndexRequest> {
+        let (loaded, options) = (self.loaded, self.index.options);
+        self.index.requests.drain(..).map(|kind| IndexRequest { loaded, options, kind }).collect()
+    }
+
+    /// Switches to a new list of runs. Later calls must be passed a view of the table that has
+    /// them. An update for a table that a snapshot has replaced is ignored.
+    pub fn on_index_update(&mut self, update: IndexUpdate) {
+        let IndexUpdate { loaded, number, manifest } = update;
+        if loaded != self.loaded {
+            return;
+        }
+        let index = &mut self.index;
+        let disk =
+            index.disk.get_or_insert_with(|| DiskIndex::new(Manifest::default(), &index.options));
+        let (mut replaced, mut indexed) = (Vec::new(), disk.manifest.indexed);
+        while let Some((last, memtable)) = disk.frozen.pop_front_if(|it| it.0 <= manifest.indexed) {
+            replaced.extend(disk.flushed.replace(memtable));
+            indexed = last;
+        }
+        assert_eq!(indexed, manifest.indexed, "the runs end where a memtable begins");
+        replaced.extend(disk.flushed.take_if(|it| it.is_full(&index.options, 2)));
+        disk.manifest = manifest;
+        index.requests.push(RequestKind::Adopted { number, _replaced: replaced });
+        if !self.is_applying() {
+            self.request_index_work();
+            self.summary = Summary::of(self.meta, &self.index, &self.sessions, &self.leases);
+        }
+    }
+
+    /// Requests the flush and the purge that are due. Call only between entries.
+    pub(crate) fn request_index_work(&mut self) {
+        let Self { index, meta, pins, .. } = self;
+        let (at, revision, compacted) = (meta.applied.index, meta.revision, meta.compacted);
+        index.count_log.drop_upto(compacted);
+        let is_full = index.active.is_full(&index.options, 1);
+        let Some(disk) = &mut index.disk else {
+            if is_full && meta.cluster_version >= VERSION_STORAGE && !index.is_disk_requested {
+                index.is_disk_requested = true;
+                index
+                    .requests
+                    .push(RequestKind::Create { size_bytes: index.active.run_size_bytes() });
+            }
+            return;
+        };
+        // A purge finds the dead records in the runs, so these must reach the compaction.
+        let is_needed = disk.frozen_upto < compacted.max(1);
+        if (is_full || is_needed) && disk.frozen_upto < revision {
+            disk.frozen.push_back((revision, std::mem::take(&mut index.active)));
+            disk.frozen_upto = revision;
+            index.requests.push(RequestKind::Flush { at, revision });
+        }
+        if disk.purge_requested < compacted {
+            disk.purge_requested = compacted;
+            index.requests.push(RequestKind::Purge {
+                at,
+                revision: compacted,
+                pins: pins.rotate(),
+            });
+        }
+    }
+}

@@ -1,0 +1,164 @@
+//! Loads the index: the manifest, if there is one, and a memtable from the records after its runs.
+
+use std::{collections::BTreeMap, ops::ControlFlow};
+
+use bytes::Bytes;
+use kvraft_base::{Damage, DecodeError, LeaseId, Records, TableId};
+
+use super::{
+    CountLog, DiskIndex, EntryBatch, Generation, Index, IndexOptions, Memtable, RequestKind,
+};
+use crate::{
+    codec::unknown,
+    damage::undecodable,
+    leases::Leases,
+    meta::Meta,
+    rev_key::RevKey,
+    runs::{BlockCache, Manifest, RunCursor, RunEntry, RunReader, Target, Wanted},
+};
+
+/// A batch is inserted when it has this many entries (25 MiB), or when its keys reach
+/// `BATCH_SIZE_BYTES_MAX`, which the last key may exceed.
+const BATCH_COUNT_MAX: usize = 1 << 18;
+const BATCH_SIZE_BYTES_MAX: usize = 16 << 20;
+
+pub(crate) struct LoadedIndex {
+    pub(crate) index: Index,
+    /// The lease of each key that has one.
+    pub(crate) attached: BTreeMap<Bytes, LeaseId>,
+    /// The records in the table that the last compaction dropped, if the index is in memory.
+    pub(crate) removed: Vec<RevKey>,
+}
+
+struct Loader<'a> {
+    reader: RunReader<'a>,
+    manifest: Option<&'a Manifest>,
+    meta: &'a Meta,
+    /// Entries are inserted in key order, because cache misses dominate the time otherwise.
+    batch: EntryBatch,
+    memtable: Memtable,
+    /// The last record read.
+    after: (i64, u32),
+    /// The newest revision that may have created or deleted a key.
+    counted_from: i64,
+    attached: BTreeMap<Bytes, LeaseId>,
+    removed: Vec<RevKey>,
+}
+
+impl LoadedIndex {
+    pub(crate) fn load(
+        records: &dyn Records,
+        meta: &Meta,
+        leases: &Leases,
+    ) -> Result<Self, Damage> {
+        let (manifest, options) = (Manifest::load(records, meta)?, IndexOptions::default());
+        let indexed = manifest.as_ref().map(|manifest| manifest.indexed);
+        let mut loader = Loader {
+            reader: RunReader { records, cache: &BlockCache::new(options.cache_size_bytes) },
+            manifest: manifest.as_ref(),
+            meta,
+            batch: EntryBatch::default(),
+            memtable: Memtable::default(),
+            after: (0, 0),
+            counted_from: indexed.unwrap_or(0),
+            attached: BTreeMap::new(),
+            removed: Vec::new(),
+        };
+        let first = indexed.map(|it| RevKey { main: it + 1, sub: 0, tombstone: false }.encode());
+        let mut outcome = Ok(());
+        records.scan(TableId::Records, &first.unwrap_or_default(), None, &mut |key, row| {
+            outcome = loader.add(key, row);
+            if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        })?;
+        outcome?;
+        loader.insert_batch()?;
+        loader.attach_from_runs(leases)?;
+        let Loader { memtable, counted_from, attached, removed, .. } = loader;
+        let index = Index {
+            active: memtable,
+            requests: Vec::from_iter(manifest.clone().map(RequestKind::Open)),
+            disk: manifest.map(|manifest| DiskIndex::new(manifest, &options)),
+            count_log: CountLog::starting_at(counted_from),
+            ..Index::default()
+        };
+        Ok(Self { index, attached, removed })
+    }
+}
+
+impl Loader<'_> {
+    fn add(&mut self, row_key: &[u8], row: &[u8]) -> Result<(), Damage> {
+        let (key, entry) = self.decode(row_key, row).map_err(|error| {
+            undecodable(format!("table Records, row {}", row_key.escape_ascii()), &error)
+        })?;
+        if entry.lease != LeaseId::NONE {
+            self.attached.insert(Bytes::copy_from_slice(key), entry.lease);
+        } else if !self.attached.is_empty() {
+            self.attached.remove(key);
+        }
+        self.batch.push(key, entry);
+        if self.batch.len() == BATCH_COUNT_MAX
+            || self.batch.keys_size_bytes() >= BATCH_SIZE_BYTES_MAX
+        {
+            self.insert_batch()?;
+        }
+        Ok(())
+    }
+
+    fn decode<'a>(
+        &mut self,
+        row_key: &[u8],
+        row: &'a [u8],
+    ) -> Result<(&'a [u8], RunEntry), DecodeError> {
+        let rev = RevKey::decode(row_key)?;
+        if (rev.main, rev.sub) <= self.after {
+            return Err(unknown("revision of a record, out of order", rev.main.cast_unsigned()));
+        }
+        if self.meta.revision < rev.main {
+            return Err(unknown("revision of a record", rev.main.cast_unsigned()));
+        }
+        self.after = (rev.main, rev.sub);
+        RunEntry::of_record(rev, row)
+    }
+
+    fn insert_batch(&mut self) -> Result<(), Damage> {
+        let Self { reader, manifest, meta, batch, memtable, counted_from, removed, .. } = self;
+        batch.sort();
+        for (key, entry) in (0..).map_while(|at| batch.get(at)) {
+            let was_live = manifest.map_or(Ok(false), |it| it.was_live(*reader, key, &entry))?;
+            let older = was_live.then(Generation::default);
+            let recorded = memtable.record(key, older, |_| (entry.change, entry.generation));
+            let main = entry.change.rev.main;
+            if recorded.delta != 0 {
+                *counted_from = main.max(*counted_from);
+            }
+            // Drop compacted changes immediately, so that a long history is never held in memory.
+            let may_drop = recorded.has_earlier || !entry.is_live();
+            if manifest.is_none() && main <= meta.compacted && may_drop {
+                memtable.compact_key(key, meta.compacted, removed);
+            }
+        }
+        batch.clear();
+        Ok(())
+    }
+
+    /// Adds the leased keys whose newest change is in a run. Reads only blocks with leased entries.
+    fn attach_from_runs(&mut self, leases: &Leases) -> Result<(), Damage> {
+        let Some(Manifest { runs, .. }) = self.manifest.filter(|_| leases.totals().count > 0)
+        else {
+            return Ok(());
+        };
+        for (at, run) in runs.iter().enumerate() {
+            let mut cursor = RunCursor::first(self.reader, run, Wanted::Leased)?;
+            while let Some((key, entry)) = cursor.current() {
+                if leases.contains(entry.lease)
+                    && !self.memtable.contains(key)
+                    && self.reader.find(&runs[at..], Target::at(key, i64::MAX))? == Some(*entry)
+                {
+                    self.attached.insert(Bytes::copy_from_slice(key), entry.lease);
+                }
+                cursor.advance(self.reader)?;
+            }
+        }
+        Ok(())
+    }
+}

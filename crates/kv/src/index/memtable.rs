@@ -1,0 +1,152 @@
+//! A memtable: the changes of an interval of revisions, in memory and by key.
+//!
+//! Memory use is about 85 bytes per key plus the key itself, 65 for its second change, and 25 to 50
+//! for each further one.
+//!
+//! Invariant: a key's weight is 1 if it is live now, minus 1 if it was live before the interval.
+
+use std::{collections::BTreeMap, ops::Bound};
+
+use serde::{Deserialize, Deserializer, Serialize};
+
+use super::{Generation, IndexOptions, IndexedChange, Totals};
+use crate::{
+    history::History, key_map::KeyMap, rev_key::RevKey, span::Interval, work_budget::WorkBudget,
+};
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Memtable {
+    #[serde(deserialize_with = "deserialize_keys")]
+    pub(super) keys: KeyMap<History>,
+    pub(super) totals: Totals,
+    #[serde(skip)]
+    keys_size_bytes: usize,
+}
+
+/// The effect of adding a change.
+pub(crate) struct Recorded {
+    pub(crate) change: IndexedChange,
+    /// The change in the number of live keys.
+    pub(crate) delta: i8,
+    /// Whether the memtable has an earlier change of the key.
+    pub(crate) has_earlier: bool,
+}
+
+impl Memtable {
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
+        self.keys.get(key).is_some()
+    }
+
+    /// Appends a change to a key's history. `make` receives the key's generation if the key is
+    /// live, and returns the change and the new generation, which is `None` for a tombstone.
+    /// `older` is the generation of a key that this memtable does not contain.
+    pub(crate) fn record(
+        &mut self,
+        key: &[u8],
+        older: Option<Generation>,
+        make: impl FnOnce(Option<Generation>) -> (IndexedChange, Option<Generation>),
+    ) -> Recorded {
+        let mut recorded = None;
+        self.keys.update(key, |history| {
+            let before = history.as_deref().map_or(older, History::generation);
+            let (change, generation) = make(before);
+            assert!(change.rev.tombstone == generation.is_none(), "a tombstone ends a generation");
+            let delta = i8::from(generation.is_some()) - i8::from(before.is_some());
+            recorded = Some(Recorded { change, delta, has_earlier: history.is_some() });
+            let Some(history) = history else {
+                return (Some(History::new(change, generation)), delta);
+            };
+            history.push(change, generation);
+            (None, delta)
+        });
+        let recorded = recorded.expect("`update` calls its closure");
+        self.totals.add(&recorded.change, recorded.delta);
+        self.keys_size_bytes += if recorded.has_earlier { 0 } else { key.len() };
+        recorded
+    }
+
+    /// The change in the number of live keys in an interval.
+    pub(super) fn sum(&self, keys: &Interval<'_>) -> i64 {
+        self.keys.weight_before(keys.end) - self.keys.weight_before(Some(&keys.first))
+    }
+
+    /// Whether the memtable has reached `factor` times any of its limits.
+    pub(super) fn is_full(&self, options: &IndexOptions, factor: u64) -> bool {
+        let Totals { change_count, size_bytes, .. } = self.totals;
+        change_count / factor >= options.memtable_count_max
+            || size_bytes / factor >= options.memtable_size_bytes_max
+            || self.keys_size_bytes as u64 / factor >= options.keys_size_bytes_max()
+    }
+
+    /// An estimate of the size of this memtable as a run.
+    pub(super) fn run_size_bytes(&self) -> u64 {
+        self.totals.change_count * ENTRY_SIZE_BYTES + self.keys_size_bytes as u64
+    }
+
+    /// Drops the changes that no read at `revision` or later can see, and adds them to `removed`,
+    /// oldest first for each key. Only valid if this memtable holds all changes.
+    ///
+    /// Starts after `after` if it is given. If the budget runs out, returns the last key visited.
+    pub(crate) fn compact(
+        &mut self,
+        revision: i64,
+        after: Option<Box<[u8]>>,
+        budget: &mut WorkBudget,
+        removed: &mut Vec<RevKey>,
+    ) -> Option<Box<[u8]>> {
+        let first = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+        let last = last_within_budget(self.keys.iter_from(first), budget);
+        let end = last.as_deref().map_or(Bound::Unbounded, Bound::Included);
+        self.compact_within(first, end, revision, removed);
+        last
+    }
+
+    pub(crate) fn compact_key(&mut self, key: &[u8], revision: i64, removed: &mut Vec<RevKey>) {
+        self.compact_within(Bound::Included(key), Bound::Included(key), revision, removed);
+    }
+
+    fn compact_within(
+        &mut self,
+        first: Bound<&[u8]>,
+        end: Bound<&[u8]>,
+        revision: i64,
+        removed: &mut Vec<RevKey>,
+    ) {
+        let Self { keys, totals, keys_size_bytes } = self;
+        keys.retain((first, end), |key, history| {
+            let stays = history.compact(revision, totals, removed);
+            *keys_size_bytes = keys_size_bytes.saturating_sub(if stays { 0 } else { key.len() });
+            stays
+        });
+    }
+}
+
+/// The approximate size of an entry in a run, without its key.
+const ENTRY_SIZE_BYTES: u64 = 24;
+
+/// The key at which the budget runs out, or `None` if the budget covers all keys.
+fn last_within_budget<'a>(
+    histories: impl Iterator<Item = (&'a [u8], &'a History)>,
+    budget: &mut WorkBudget,
+) -> Option<Box<[u8]>> {
+    for (key, history) in histories {
+        match history.count() {
+            1 if history.is_live() => budget.spend_skip(),
+            count => budget.spend_changes(count),
+        }
+        if budget.is_spent() {
+            return Some(key.into());
+        }
+    }
+    None
+}
+
+/// Only a memtable that holds all changes is serialized, so each live key has weight 1.
+fn deserialize_keys<'de, D: Deserializer<'de>>(input: D) -> Result<KeyMap<History>, D::Error> {
+    let mut keys = KeyMap::default();
+    for (key, history) in BTreeMap::<Box<[u8]>, History>::deserialize(input)? {
+        let weight = history.is_live().into();
+        keys.update(&key, |_| (Some(history), weight));
+    }
+    Ok(keys)
+}

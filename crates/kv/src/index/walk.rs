@@ -1,0 +1,103 @@
+//! Iteration over the keys of a range, merged from memtables and runs.
+
+use std::{iter::Peekable, ops::Bound};
+
+use kvraft_base::Damage;
+
+use super::{Found, Memtable};
+use crate::{
+    history::History,
+    key_map,
+    runs::{Run, RunCursor, RunReader, Target},
+    span::Interval,
+};
+
+/// A key, and its change at the walk's revision if it is live then.
+pub(crate) type Visit<'a> = (&'a [u8], Option<Found>);
+
+/// Visits the keys that have any change, in order. Keys that are not live at the revision are
+/// visited too, so that the caller can bound its work.
+pub(crate) enum Walk<'a> {
+    /// At most one key.
+    Single(Option<Visit<'a>>),
+    /// The only memtable of an index without runs.
+    Memtable {
+        keys: key_map::Iter<'a, History>,
+        end: Option<&'a [u8]>,
+        revision: i64,
+    },
+    Merged(Merged<'a>),
+}
+
+pub(crate) struct Merged<'a> {
+    reader: RunReader<'a>,
+    /// Both newest first.
+    memtables: Vec<Peekable<key_map::Iter<'a, History>>>,
+    runs: Vec<RunCursor>,
+    end: Option<&'a [u8]>,
+    revision: i64,
+    key: Vec<u8>,
+}
+
+impl<'a> Walk<'a> {
+    /// `memtables` are ordered newest first, and `runs` oldest first.
+    pub(crate) fn merged(
+        memtables: impl Iterator<Item = &'a Memtable>,
+        (reader, runs): (RunReader<'a>, &[Run]),
+        keys: &Interval<'a>,
+        revision: i64,
+    ) -> Result<Self, Damage> {
+        let first = Bound::Included(&*keys.first);
+        let memtables = memtables.map(|it| it.keys.iter_from(first).peekable()).collect();
+        let runs = runs.iter().rev().filter(|run| run.first_revision <= revision);
+        let runs = runs.map(|run| RunCursor::after(reader, run, Target::before(&keys.first)));
+        let runs = runs.collect::<Result<_, _>>()?;
+        Ok(Self::Merged(Merged {
+            reader,
+            memtables,
+            runs,
+            end: keys.end,
+            revision,
+            key: Vec::new(),
+        }))
+    }
+
+    pub(crate) fn next_key(&mut self) -> Result<Option<Visit<'_>>, Damage> {
+        match self {
+            Self::Single(visit) => Ok(visit.take()),
+            Self::Memtable { keys, end, revision } => {
+                let next = keys.next().filter(|(key, _)| end.is_none_or(|end| *key < end));
+                let live =
+                    |history| Found::in_history(history, *revision, true).filter(Found::is_live);
+                Ok(next.map(|(key, history)| (key, live(history))))
+            }
+            Self::Merged(merged) => merged.next_key(),
+        }
+    }
+}
+
+impl Merged<'_> {
+    fn next_key(&mut self) -> Result<Option<Visit<'_>>, Damage> {
+        let Self { reader, memtables, runs, end, revision, key } = self;
+        let in_memory = memtables.iter_mut().filter_map(|keys| Some(keys.peek()?.0));
+        let on_disk = runs.iter().filter_map(|run| Some(run.current()?.0));
+        let least = on_disk.min().into_iter().chain(in_memory.min()).min();
+        let Some(least) = least.filter(|least| end.is_none_or(|end| *least < end)) else {
+            return Ok(None);
+        };
+        key.clear();
+        key.extend_from_slice(least);
+        let (mut found, mut is_newest) = (None, true);
+        for keys in memtables {
+            if let Some((_, history)) = keys.next_if(|(next, _)| *next == key.as_slice()) {
+                found = found.or_else(|| Found::in_history(history, *revision, is_newest));
+                is_newest = false;
+            }
+        }
+        for run in runs {
+            let entry = run.take_key(*reader, key, *revision)?;
+            found = found.or_else(|| entry.map(Found::from));
+        }
+        Ok(Some((key, found.filter(Found::is_live))))
+    }
+}

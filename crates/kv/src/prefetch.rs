@@ -1,0 +1,152 @@
+//! The table reads that entries and queries will need, as work for other threads.
+//!
+//! A prefetch only fills the table's caches. It holds no reference to the state, and neither its
+//! results nor its errors matter: the state machine reads everything again.
+
+use bytes::Bytes;
+use kvraft_base::{Damage, Entry, EntryKind, Records, TableId};
+
+use crate::{
+    command::Command,
+    index::{Found, Walk},
+    kv::Kv,
+    request::{Query, RangeRequest, Request, RequestOp, TxnRequest},
+    runs::{BlockCache, Run, RunReader, Target},
+    span::Span,
+};
+
+/// The number of keys that are prefetched at the start of a range.
+const RANGE_COUNT_MAX: usize = 256;
+
+/// A list of independent reads.
+#[derive(Debug, Default)]
+pub struct Prefetch {
+    runs: Vec<Run>,
+    reads: Vec<Read>,
+}
+
+#[derive(Debug)]
+enum Read {
+    /// The row key of a record that a memtable refers to.
+    Record(Bytes),
+    /// The index blocks of a span, and the records of its first `record_count` keys.
+    Span { key: Bytes, range_end: Bytes, record_count: usize },
+}
+
+impl Prefetch {
+    /// Creates an empty list for the current runs of `kv`.
+    #[must_use]
+    pub fn new(kv: &Kv) -> Self {
+        let runs = kv.index.manifest().map(|manifest| manifest.runs.clone());
+        Self { runs: runs.unwrap_or_default(), reads: Vec::new() }
+    }
+
+    /// The number of reads.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.reads.len()
+    }
+
+    /// Whether there is nothing to read.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.reads.is_empty()
+    }
+
+    /// Adds the reads of an entry. Both branches of a transaction are included.
+    pub fn add_entry(&mut self, kv: &Kv, entry: &Entry) {
+        if entry.kind != EntryKind::Command {
+            return;
+        }
+        match Command::decode(entry.payload.clone()).map(|command| command.request) {
+            Ok(Request::Put(put)) => self.add_op(kv, &RequestOp::Put(put)),
+            Ok(Request::DeleteRange(delete)) => self.add_op(kv, &RequestOp::DeleteRange(delete)),
+            Ok(Request::Txn(txn)) => self.add_txn(kv, &txn),
+            _ => {}
+        }
+    }
+
+    /// Adds the first reads of a query.
+    pub fn add_query(&mut self, kv: &Kv, query: &Query) {
+        match query {
+            Query::Range(range) | Query::RangePage(range) => self.add_range(kv, range),
+            Query::Txn(txn) => self.add_txn(kv, txn),
+            Query::OnBehalfOf { query, .. } => self.add_query(kv, query),
+            _ => {}
+        }
+    }
+
+    fn add_txn(&mut self, kv: &Kv, txn: &TxnRequest) {
+        for compare in &txn.compare {
+            self.add_span(kv, &compare.key, &compare.range_end, compare.compares_value());
+        }
+        txn.success.iter().chain(&txn.failure).for_each(|op| self.add_op(kv, op));
+    }
+
+    fn add_op(&mut self, kv: &Kv, op: &RequestOp) {
+        match op {
+            RequestOp::Range(range) => self.add_range(kv, range),
+            RequestOp::Put(put) => {
+                let needs_record = put.prev_kv || put.ignore_value || put.ignore_lease;
+                self.add_span(kv, &put.key, &Bytes::new(), needs_record);
+            }
+            RequestOp::DeleteRange(it) => self.add_span(kv, &it.key, &it.range_end, it.prev_kv),
+            RequestOp::Txn(txn) => self.add_txn(kv, txn),
+        }
+    }
+
+    fn add_range(&mut self, kv: &Kv, range: &RangeRequest) {
+        let record_count = if range.needs_values() { range.read_max() } else { 0 };
+        self.add(kv, &range.key, &range.range_end, record_count);
+    }
+
+    fn add_span(&mut self, kv: &Kv, key: &Bytes, range_end: &Bytes, needs_records: bool) {
+        self.add(kv, key, range_end, if needs_records { usize::MAX } else { 0 });
+    }
+
+    fn add(&mut self, kv: &Kv, key: &Bytes, range_end: &Bytes, record_count: usize) {
+        let in_memory = range_end.is_empty().then(|| kv.index.find_in_memory(key, i64::MAX));
+        let (key, range_end) = (key.clone(), range_end.clone());
+        self.reads.extend(match in_memory.flatten() {
+            Some(found) => (record_count > 0 && found.is_live())
+                .then(|| Read::Record(found.change.rev.encode())),
+            None => Some(Read::Span { key, range_end, record_count }),
+        });
+    }
+
+    /// Performs every `part_count`-th read, starting with read number `part`.
+    pub fn fetch(&self, records: &dyn Records, part: usize, part_count: usize) {
+        let reader = RunReader { records, cache: &BlockCache::default() };
+        for read in self.reads.iter().skip(part).step_by(part_count.max(1)) {
+            drop(self.perform(reader, read));
+        }
+    }
+
+    fn perform(&self, reader: RunReader<'_>, read: &Read) -> Result<(), Damage> {
+        let read_row = |key: &[u8]| reader.records.read(TableId::Records, key).map(drop);
+        let (span, record_count) = match read {
+            Read::Record(key) => return read_row(key),
+            Read::Span { key, range_end, record_count } => {
+                (Span::new(key, range_end), *record_count)
+            }
+        };
+        let mut walk = match (span.single(), span.interval(&[])) {
+            (Some(key), _) => {
+                let found = reader.find(&self.runs, Target::at(key, i64::MAX))?.map(Found::from);
+                Walk::Single(Some((key, found.filter(Found::is_live))))
+            }
+            (None, Some(keys)) => {
+                reader.sum(&self.runs, &keys)?;
+                Walk::merged(std::iter::empty(), (reader, &self.runs), &keys, i64::MAX)?
+            }
+            (None, None) => return Ok(()),
+        };
+        for place in 0..RANGE_COUNT_MAX {
+            let Some((_, found)) = walk.next_key()? else { break };
+            if let Some(found) = found.filter(|_| place < record_count) {
+                read_row(&found.change.rev.encode())?;
+            }
+        }
+        Ok(())
+    }
+}

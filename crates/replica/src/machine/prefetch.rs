@@ -1,0 +1,99 @@
+//! Keeps a cold disk from blocking the thread that applies entries and sends heartbeats.
+//!
+//! Once the key index is on the disk, any put may read the table. After one read has missed the
+//! page cache, entries and queries wait until other threads have prefetched their rows. Waiting
+//! ends after several prefetches without a miss.
+//!
+//! Invariants: at most one prefetch is running, and prefetching affects only latency.
+
+use kvraft_base::{Index, Ticket};
+use kvraft_kv::{Prefetch, Query, ReadCursor};
+
+use super::{MachineLane, ReadAhead};
+
+/// The number of consecutive prefetches without a miss after which the disk counts as cached.
+const WARM_COUNT: u8 = 8;
+
+#[derive(Debug, Default)]
+pub(super) struct Prefetching {
+    /// The prefetches left until the disk counts as cached. Nothing waits while this is 0.
+    cold_count: u8,
+    /// Whether the lane has seen a miss that [`Prefetching::take_miss`] has not returned yet.
+    has_missed: bool,
+    /// The last entry whose rows have been prefetched.
+    fetched_upto: Index,
+    /// The last entry and the queries of the running prefetch.
+    running: Option<(Index, Vec<(Ticket, ReadCursor)>)>,
+    /// The reads and the queries of the next prefetch.
+    next: Option<Prefetch>,
+    waiting: Vec<(Ticket, ReadCursor)>,
+}
+
+impl Prefetching {
+    /// Whether a read has needed the disk since the last call.
+    pub(super) fn take_miss(&mut self, read_ahead: &mut dyn ReadAhead) -> bool {
+        std::mem::take(&mut self.has_missed) | read_ahead.is_wanted()
+    }
+}
+
+impl MachineLane {
+    /// Starts prefetching if a read on this thread has needed the disk.
+    pub(super) fn note_misses(&mut self) {
+        if self.kv.is_index_on_disk() && self.read_ahead.as_mut().is_some_and(|it| it.is_wanted()) {
+            (self.prefetching.cold_count, self.prefetching.has_missed) = (WARM_COUNT, true);
+        }
+    }
+
+    /// Whether the next entry need not wait for a prefetch.
+    pub(super) fn is_prefetched(&self) -> bool {
+        let Prefetching { cold_count, fetched_upto, .. } = self.prefetching;
+        cold_count == 0 || self.backlog.front().is_none_or(|entry| entry.index <= fetched_upto)
+    }
+
+    /// Starts a query, or makes it wait for the next prefetch.
+    pub(super) fn begin_reading(&mut self, ticket: Ticket, query: Box<Query>) {
+        let Prefetching { cold_count, next, waiting, .. } = &mut self.prefetching;
+        if *cold_count > 0 {
+            let next = next.get_or_insert_with(|| Prefetch::new(&self.kv));
+            let count = next.len();
+            next.add_query(&self.kv, &query);
+            if next.len() > count {
+                return waiting.push((ticket, ReadCursor::new(query)));
+            }
+        }
+        self.readings.push_back((ticket, ReadCursor::new(query)));
+    }
+
+    /// Starts a prefetch for the waiting queries and for one turn's entries.
+    pub(super) fn start_prefetch(&mut self) {
+        self.note_misses();
+        let is_needed = !self.is_prefetched() || !self.prefetching.waiting.is_empty();
+        if !is_needed || self.prefetching.running.is_some() {
+            return;
+        }
+        let mut prefetch = self.prefetching.next.take().unwrap_or_else(|| Prefetch::new(&self.kv));
+        let (mut upto, mut size_bytes) = (self.prefetching.fetched_upto, 0);
+        for entry in self.backlog.iter().take(self.options.apply_count_max) {
+            if upto < entry.index && size_bytes < self.options.slice_size_bytes {
+                prefetch.add_entry(&self.kv, entry);
+                (upto, size_bytes) = (entry.index, size_bytes + entry.size_bytes());
+            }
+        }
+        self.prefetching.running = Some((upto, std::mem::take(&mut self.prefetching.waiting)));
+        let is_started = match (&mut self.read_ahead, self.table.reader()) {
+            (Some(it), Some(table)) if !prefetch.is_empty() => it.start(table.clone(), prefetch),
+            _ => false,
+        };
+        if !is_started {
+            self.on_prefetched(false);
+        }
+    }
+
+    pub(super) fn on_prefetched(&mut self, has_missed: bool) {
+        let Prefetching { cold_count, fetched_upto, running, .. } = &mut self.prefetching;
+        let Some((upto, readings)) = running.take() else { return };
+        *cold_count = if has_missed { WARM_COUNT } else { cold_count.saturating_sub(1) };
+        *fetched_upto = upto;
+        self.readings.extend(readings);
+    }
+}

@@ -1,0 +1,76 @@
+//! Runs the [`Indexer`](kvraft_kv::Indexer) on the lane's table.
+//!
+//! Invariant: the machine learns of a list of runs only after it is durable.
+
+use kvraft_base::{Disk, Instant};
+use kvraft_kv::{IndexContext, IndexStatus, IndexStep, StateError};
+use kvraft_store::{TableError, is_record_damage};
+
+use super::TableLane;
+use crate::{
+    fatal::Fatal,
+    lane_output::{LaneOutput, MachineIn},
+};
+
+impl TableLane {
+    /// The size and progress of the key index on disk.
+    #[must_use]
+    pub fn index_status(&self) -> IndexStatus {
+        let status = self.indexer.status();
+        let is_lacking =
+            |needed: &u64| *needed > room_bytes(&*self.disk, self.options.reserve_size_bytes);
+        IndexStatus { needed_bytes: status.needed_bytes.filter(is_lacking), ..status }
+    }
+
+    pub(super) fn has_index_work(&self, now: Instant) -> bool {
+        if self.is_index_blocked && self.has_damaged_records() {
+            return false;
+        }
+        let room_bytes = &|| room_bytes(&*self.disk, self.options.reserve_size_bytes);
+        let (checkpointed, is_removing) = (self.checkpointed(), !self.removing.is_empty());
+        self.indexer.has_work(IndexContext { now, checkpointed, is_removing, room_bytes })
+    }
+
+    pub(super) fn run_index_slice(
+        &mut self,
+        now: Instant,
+        size_bytes: usize,
+        out: &mut Vec<LaneOutput>,
+    ) -> Result<(), Fatal> {
+        let (checkpointed, is_removing) = (self.checkpointed(), !self.removing.is_empty());
+        let room_bytes = &|| room_bytes(&*self.disk, self.options.reserve_size_bytes);
+        let context = IndexContext { now, checkpointed, is_removing, room_bytes };
+        let reader = self.table.reader();
+        let step =
+            self.indexer.step(&reader.view().map_err(TableError::from)?, context, size_bytes);
+        self.is_index_blocked =
+            matches!(&step, Err(StateError::Damage(it)) if is_record_damage(it));
+        let IndexStep { ops, update, removed } = match step {
+            Ok(step) => step,
+            // The table lists the record, and the step is repeated once it is repaired.
+            Err(_) if self.is_index_blocked => return Ok(()),
+            Err(StateError::Damage(damage)) => {
+                // A start reads little of the index, so it may not find this damage again.
+                reader.mark_damaged(&damage);
+                return Err(TableError::from(damage).into());
+            }
+            Err(unsupported) => return Err(unsupported.into()),
+        };
+        if !ops.is_empty() {
+            self.table.write_rows(&ops)?;
+            // The machine opens a new view, and so releases the pages of deleted rows.
+            out.push(LaneOutput::Machine(MachineIn::Checkpointed(self.table.applied())));
+            self.on_table_written(now, out)?;
+        }
+        out.extend(update.map(|update| LaneOutput::Machine(MachineIn::Indexed(Box::new(update)))));
+        if let Some(removed) = removed {
+            self.removing.add(now, removed);
+        }
+        Ok(())
+    }
+}
+
+/// The free disk space beyond the reserve.
+fn room_bytes(disk: &dyn Disk, reserve_size_bytes: u64) -> u64 {
+    disk.free_bytes().unwrap_or(u64::MAX).saturating_sub(reserve_size_bytes)
+}
