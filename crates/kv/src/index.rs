@@ -3,8 +3,9 @@
 //!
 //! A small store has one memtable with all changes, and a compaction drops changes from it at once.
 //! From [`VERSION_STORAGE`](crate::VERSION_STORAGE), an index that outgrows that memtable moves to
-//! the disk for good. It then consists of [runs](crate::runs), frozen memtables that wait to become
-//! runs, and the active memtable. A compaction then only raises the oldest readable revision.
+//! the disk permanently. It then consists of [runs](crate::runs), frozen memtables that wait to
+//! become runs, and the active memtable. A compaction then only raises the oldest readable
+//! revision.
 //!
 //! Invariants:
 //! - the runs and the memtables cover disjoint, ascending intervals of revisions;

@@ -6,8 +6,8 @@
 //! - a *purge* finds the records that a compaction drops, for the caller to remove.
 //!
 //! Invariants:
-//! - a run enters the manifest in the commit that writes its last row. A crash loses only unfinished
-//!   work, whose rows the next start deletes;
+//! - a run enters the manifest in the commit that writes its last row. A crash loses only
+//!   unfinished work, whose rows the next start deletes;
 //! - a run is deleted only when neither the state machine nor a purge can read it;
 //! - the manifest is created only while no removal is pending, and records a purge only after its
 //!   records are removed;

@@ -243,7 +243,8 @@ impl Kv {
     }
 }
 
-/// A change of a quota in progress. A new quota first measures the keys under its prefix, in slices.
+/// A change of a quota in progress. A new quota first measures the keys under its prefix, in
+/// slices.
 #[derive(Clone, Debug)]
 pub(crate) struct QuotaChange {
     prefix: Bytes,

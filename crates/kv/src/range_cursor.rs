@@ -172,8 +172,8 @@ impl RangeCursor {
         Ok(true)
     }
 
-    /// Once all pairs are selected, counts the remaining keys without visiting them. Returns whether
-    /// the count is complete, or `None` if the scan must continue.
+    /// Once all pairs are selected, counts the remaining keys without visiting them. Returns
+    /// whether the count is complete, or `None` if the scan must continue.
     fn count_rest(
         &mut self,
         view: &View<'_>,

@@ -1,9 +1,9 @@
 //! The key index on disk: immutable sorted runs in [`TableId::Index`].
 //!
-//! A run holds one [`RunEntry`] for each record in an interval of revisions, ordered by key and then
-//! by revision. It is a B+ tree of blocks, followed by a Bloom filter. An entry has a delta of +1 if
-//! it creates its key and -1 if it deletes it, and the tree keeps sums of the deltas. The number of
-//! keys in a range is thus a difference of two prefix sums in each run.
+//! A run holds one [`RunEntry`] for each record in an interval of revisions, ordered by key and
+//! then by revision. It is a B+ tree of blocks, followed by a Bloom filter. An entry has a delta of
+//! +1 if it creates its key and -1 if it deletes it, and the tree keeps sums of the deltas. The
+//! number of keys in a range is thus a difference of two prefix sums in each run.
 //!
 //! A row's key is the run's id and the block's number, both big-endian. The [`Manifest`] lists the
 //! complete runs.
@@ -56,7 +56,8 @@ pub(crate) struct RunReader<'a> {
 }
 
 impl RunReader<'_> {
-    /// The newest entry of `target.key` that is not after `target`. `runs` are ordered oldest first.
+    /// The newest entry of `target.key` that is not after `target`. `runs` are ordered oldest
+    /// first.
     pub(crate) fn find(self, runs: &[Run], target: Target<'_>) -> Result<Option<RunEntry>, Damage> {
         if runs.is_empty() {
             return Ok(None);

@@ -1,5 +1,5 @@
-//! A run's blocked Bloom filter (Putze et al., WEA 2007). All bits of a key are in one 64-byte line,
-//! so a lookup reads one row. About 1 % of absent keys pass.
+//! A run's blocked Bloom filter (Putze et al., WEA 2007). All bits of a key are in one 64-byte
+//! line, so a lookup reads one row. About 1 % of absent keys pass.
 
 use bytes::Bytes;
 use kvraft_base::mix;

@@ -151,9 +151,15 @@ impl Pair {
         (self.indexer, self.removing) =
             (Indexer::from_table(applied), RemovalQueue::from_table(applied));
         self.updates.clear();
+        // A backup has the records but no index, even in the middle of a purge.
+        let mut backup = self.memory.clone();
+        backup.0.retain(|(table, _), _| *table != TableId::Index);
+        let mut restored = Kv::load(&backup, Versions::OF_BUILD).unwrap();
         for entry in self.oracle.log.iter().filter(|entry| applied.index < entry.index) {
             self.kv.apply(&self.memory, entry).unwrap();
+            restored.apply(&backup, entry).unwrap();
         }
+        assert_eq!(restored.retained_digest(), self.oracle.kv.retained_digest());
         self.compare_state();
     }
 
@@ -206,7 +212,8 @@ fn step() -> impl Strategy<Value = Step> {
         4 => (random::range(), 0..8_i64).prop_map(|(range, back)| Step::Range(range, back)),
         2 => (0..8_i64).prop_map(Step::Compare),
         5 => (0..4_000_usize).prop_map(Step::Checkpoint),
-        8 => (1..12_usize, 1..1_500_usize).prop_map(|(count, size_bytes)| Step::Work { count, size_bytes }),
+        8 => (1..12_usize, 1..1_500_usize)
+            .prop_map(|(count, size_bytes)| Step::Work { count, size_bytes }),
         4 => Just(Step::Deliver),
         1 => Just(Step::Settle),
         1 => prop_oneof![1 => Just(0), 3 => Just(u64::MAX)].prop_map(Step::Room),
@@ -440,7 +447,8 @@ fn entry_continues_after_a_failed_read_of_a_record() {
     let mut pair = filled(4, 12);
     for line in [
         "put k0001 w prev",
-        r"txn if value:k0004=v then ( put k0002 w prev ) ( get k0003 k0009 sort=value ) ( del k0009 k1 prev )",
+        "txn if value:k0004=v then ( put k0002 w prev ) ( get k0003 k0009 sort=value ) \
+         ( del k0009 k1 prev )",
     ] {
         let entry = next_entry(&pair.kv, parse_request(line));
         let expected = pair.oracle.kv.apply(&pair.oracle.memory, &entry).unwrap();
@@ -477,7 +485,8 @@ fn missing_or_mutated_index_rows_are_damage_or_harmless() {
             let key = format!("k{number:04}").into();
             drop(kv.query(memory, &Query::Range(RangeRequest { key, ..Default::default() }))?);
         }
-        Ok(drop(kv.query(memory, &Query::Range(RangeRequest { limit: 2, ..range_all() }))?))
+        drop(kv.query(memory, &Query::Range(RangeRequest { limit: 2, ..range_all() }))?);
+        Ok(())
     };
     let mut places = pair.memory.0.keys().filter(is_index);
     let manifest = places.next().unwrap();

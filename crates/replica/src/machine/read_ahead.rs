@@ -15,7 +15,8 @@ use super::MachineLane;
 
 /// Brings records into the table's cache.
 pub trait ReadAhead: fmt::Debug + Send {
-    /// Whether a read has needed the disk since the last call. It is called often and must be cheap.
+    /// Whether a read has needed the disk since the last call. It is called often and must be
+    /// cheap.
     fn is_wanted(&mut self) -> bool;
 
     /// Reads the records with these keys. `table` is the machine's own view, since opening another

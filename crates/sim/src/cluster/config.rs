@@ -535,8 +535,8 @@ fn draw_quota(seed: u64) -> u64 {
     if is_kept { prng.one_of(&QUOTAS) } else { 0 }
 }
 
-/// With the small sizes, every checkpoint appends to a segment. With 128 KiB, only some do. With the
-/// default, the few records of a run rarely leave the table's file.
+/// With the small sizes, every checkpoint appends to a segment. With 128 KiB, only some do. With
+/// the default, the few records of a run rarely leave the table's file.
 fn draw_record_segment_size(seed: u64, kinds: FaultKinds) -> u64 {
     if kinds.has(FaultKind::ColdRot) {
         return Prng::new(seed).fork("record segments").one_of(&[1 << 10, 8 << 10]);

@@ -124,8 +124,8 @@ impl States {
         ))
     }
 
-    /// Checks that an up-to-date server with an index on disk answers like the replayed state, at the
-    /// newest revision and at the oldest.
+    /// Checks that an up-to-date server with an index on disk answers like the replayed state, at
+    /// the newest revision and at the oldest.
     pub(crate) fn check_index(&self, kv: &Kv, table: &dyn Records) -> Result<(), String> {
         if !kv.is_index_on_disk() || kv.applied() != self.replayed.applied() {
             return Ok(());
