@@ -13,10 +13,10 @@ use kvraft_store::{TableReader, TableView};
 
 use crate::harness::{A, C, ReplicaGroup as Group};
 
-/// Writes until A has several runs.
-fn fill(group: &mut Group) {
-    for _ in 0..100_000 {
-        if group.replica(A).table.index_status().indexed > 300 {
+/// Writes until A's runs reach a revision.
+fn fill(group: &mut Group, revision: i64) {
+    for _ in 0..5_000 {
+        if group.replica(A).table.index_status().indexed >= revision {
             return group.rounds(100);
         }
         group.put(A, 100);
@@ -32,10 +32,12 @@ fn group_with_tiny_runs() -> Group {
 #[test]
 fn follower_receives_the_index_in_a_snapshot() {
     let mut group = group_with_tiny_runs();
+    fill(&mut group, 1);
     group.stop(C);
-    fill(&mut group);
+    let revision = group.kv(A).revision().0;
+    fill(&mut group, revision + 300);
     group.start(C);
-    for _ in 0..10_000 {
+    for _ in 0..3_000 {
         if group.kv(C).applied() == group.kv(A).applied() {
             break;
         }
@@ -71,7 +73,7 @@ impl ReadAhead for SlowDisk {
 #[test]
 fn requests_wait_for_a_prefetch_only_while_the_disk_is_cold() {
     let (mut group, disk) = (group_with_tiny_runs(), SlowDisk::default());
-    fill(&mut group);
+    fill(&mut group, 100);
     group.replica(A).machine.set_read_ahead(Box::new(disk.clone()));
     disk.has_missed.store(true, Relaxed);
     group.rounds(1);
