@@ -317,6 +317,11 @@ impl World {
         to: MemberId,
         old: MemberId,
     ) -> Option<Request> {
+        // A real connection to a dead process times out, even if its close was never delivered.
+        if self.servers.get(&old).is_some_and(|server| !server.is_up()) {
+            self.network.reconnect(Endpoint::Server(old));
+            self.on_links_broken(old);
+        }
         let status = self.servers.lanes(to)?.node.status();
         let members = &status.membership.members;
         let mut info: MemberInfo = members.info(old).cloned().unwrap_or_default();
