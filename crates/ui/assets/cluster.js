@@ -103,6 +103,7 @@ function card(member, { members, local, term }) {
       (link) => link.map((number) => number.toString(16)).join() === `${id},${other.id}`,
     ),
   );
+  const isCutOff = cutOff.length * 2 >= members.length;
   let { role } = member;
   if (process && process.state !== "running") role = process.state;
   else if (status && !status.hasLeader) role = "no leader";
@@ -110,7 +111,7 @@ function card(member, { members, local, term }) {
   const lagText = lag ? counted(lag, "entry", "entries") : "none";
   return make(
     "article.member",
-    { "data-role": role, "data-cut": cutOff.length > 0, "aria-label": name },
+    { "data-role": role, "data-cut": isCutOff, "aria-label": name },
     make("div.bar", {}, make("h3", {}, name), make("span.role", {}, role)),
     hint([address, id && `id ${id}`, status?.version].filter(Boolean).join(" · ")),
     make(
@@ -126,8 +127,7 @@ function card(member, { members, local, term }) {
       "ul.alarms",
       {},
       error && make("li", {}, error),
-      cutOff.length > 0 &&
-        make("li.warning", {}, `cut off from ${cutOff.map((it) => it.name).join(", ")}`),
+      isCutOff && make("li.warning", {}, `cut off from ${cutOff.map((it) => it.name).join(", ")}`),
       ...alarmsOf(member).map((text) => make("li", {}, text)),
     ),
     local &&
@@ -153,7 +153,9 @@ function diskUse({ gauges }, { sizeBytes, usedBytes, quotaBytes }) {
   const limit = Math.min(quotaBytes || Infinity, sizeBytes + (free ?? Infinity));
   const title = `${formatBytes(usedBytes)} in use`;
   if (limit === Infinity) return fact("Disk", make("span", { title }, formatBytes(sizeBytes)));
-  const text = `${formatBytes(sizeBytes)} of ${formatBytes(limit)} ${limit === quotaBytes ? "quota" : "available"}`;
+  const room =
+    limit === quotaBytes ? `quota ${formatBytes(limit)}` : `${formatBytes(limit - sizeBytes)} free`;
+  const text = `${formatBytes(sizeBytes)} used, ${room}`;
   return fact("Disk", make("span", { title }, text), meter(sizeBytes / limit));
 }
 
@@ -189,7 +191,10 @@ function fault(label, words, isEnabled = true) {
   const inject = async () => {
     const result = byId("fault-result");
     result.textContent = `${words}…`;
-    result.textContent = await call("fault", words).then(({ message }) => message, messageOf);
+    result.textContent = await call("fault", words).then(
+      ({ message }) => `Injected: ${message}`,
+      messageOf,
+    );
   };
   return button(label, inject, { disabled: !isEnabled });
 }

@@ -31,9 +31,9 @@ function formOf(version) {
   return form;
 }
 
-/** @param {Change} change */
+/** The locale `sv` formats the local time as in ISO 8601. @param {Change} change */
 const writerOf = ({ user, client, timeMs }) =>
-  `${user ? `${user} from ${client}` : client}, ${new Date(timeMs).toLocaleString([], { dateStyle: "medium", timeStyle: "medium" })}`;
+  `${user ? `${user} from ${client}` : client}, ${new Date(timeMs).toLocaleString("sv")}`;
 
 /** One key, from its selection until another is selected. */
 export class Detail {

@@ -84,7 +84,8 @@ export class Plot {
       .reverse()) {
       parts.push(vertical("election", time));
       const label = `${leader} leads term ${term}`;
-      if (x(time) > labelLeft) continue;
+      // Only the newest label may extend to the right, where no other can be.
+      if (x(time) > labelLeft || (labelLeft < Infinity && x(time) < label.length * 7)) continue;
       labelLeft = x(time) - label.length * 7;
       const position = { x: x(time), y: 10, "text-anchor": labelLeft < 0 ? "start" : "end" };
       parts.push(make("text.election", position, label));

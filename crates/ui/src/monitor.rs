@@ -42,6 +42,8 @@ struct State {
     cluster_id: Option<u64>,
     /// The member id that each address has last reported.
     ids: BTreeMap<String, u64>,
+    /// The commit index that each member has last reported.
+    commits: BTreeMap<u64, u64>,
     /// The last member list that a server returned.
     members: Vec<Member>,
     /// Each member's counters in the last sample.
@@ -78,7 +80,7 @@ impl Monitor {
         state.learn(&mut probes);
         self.update_client(&state);
 
-        let mut overview = Overview::new(&state.members, &state.ids, &probes);
+        let mut overview = Overview::new(&state.members, &state.ids, &state.commits, &probes);
         overview.local = local::find(&state.ids).await.map(|(_, status)| status);
         state.add_point(began, &probes, &overview);
         overview.points = state.points.iter().cloned().collect();
@@ -119,6 +121,7 @@ impl State {
             let Some((cluster, member)) = probe.ids() else { continue };
             if Some(cluster) == self.cluster_id {
                 self.ids.insert(probe.address.clone(), member);
+                self.commits.extend(probe.status.iter().map(|status| (member, status.raft_index)));
                 continue;
             }
             self.ids.remove(&probe.address);
@@ -131,6 +134,7 @@ impl State {
         });
         if let Some((_, members)) = lists.max_by_key(|(applied, _)| *applied) {
             self.members.clone_from(members);
+            self.commits.retain(|id, _| members.iter().any(|member| member.id == *id));
         }
     }
 

@@ -13,11 +13,7 @@ use kvraft_client::{
 };
 use serde::Serialize;
 
-use crate::{
-    data::Base64,
-    metrics::{Load, Metrics},
-    probe::Probe,
-};
+use crate::{data::Base64, metrics::Load, probe::Probe};
 
 const TOP_ROW_COUNT: usize = 8;
 
@@ -115,8 +111,14 @@ impl Point {
 }
 
 impl Overview {
-    /// `ids` holds the member id that each address has last reported.
-    pub(crate) fn new(members: &[Member], ids: &BTreeMap<String, u64>, probes: &[Probe]) -> Self {
+    /// `ids` holds the member id that each address has last reported, and `commits` the commit
+    /// index that each member has last reported.
+    pub(crate) fn new(
+        members: &[Member],
+        ids: &BTreeMap<String, u64>,
+        commits: &BTreeMap<u64, u64>,
+        probes: &[Probe],
+    ) -> Self {
         let leads_to = |probe: &Probe, member: &Member| match ids.get(&probe.address) {
             Some(id) => *id == member.id,
             None => {
@@ -135,13 +137,14 @@ impl Overview {
             let own = probes.iter().filter(|probe| leads_to(probe, member));
             let probe = own.min_by_key(|probe| probe.status.is_err());
             distinct.extend(probe);
-            let mut row = MemberRow::new(Some(member), probe, leader);
+            let mut row = MemberRow::new(Some(member), probe);
+            row.lag = leader.and_then(|leader| lag(leader, member.id, commits.get(&member.id)));
             row.alarms = alarms(member.id, probe, statuses());
             rows.push(row);
         }
         rows.sort_by(|left, right| left.name.cmp(&right.name));
         let strays = probes.iter().filter(|it| !members.iter().any(|member| leads_to(it, member)));
-        rows.extend(strays.map(|probe| MemberRow::new(None, Some(probe), leader)));
+        rows.extend(strays.map(|probe| MemberRow::new(None, Some(probe))));
 
         let leader = leader_id.map(|id| {
             let row = rows.iter().find(|row| row.id == format!("{id:x}"));
@@ -169,7 +172,7 @@ impl Overview {
 }
 
 impl MemberRow {
-    fn new(member: Option<&Member>, probe: Option<&Probe>, leader: Option<&Probe>) -> Self {
+    fn new(member: Option<&Member>, probe: Option<&Probe>) -> Self {
         let address = probe.map_or("", |probe| without_scheme(&probe.address)).to_owned();
         let id = member.map(|member| member.id).or_else(|| Some(probe?.ids()?.1));
         let hex = id.map(|id| format!("{id:x}")).unwrap_or_default();
@@ -178,8 +181,6 @@ impl MemberRow {
         let is_voter = member.is_some_and(|member| !member.is_learner);
         let mut row =
             Self { id: hex, name, address, is_voter, role: "unreachable", ..Self::default() };
-        let behind = |metrics: &Metrics| metrics.behind.get(&id?).copied();
-        row.lag = leader.and_then(|leader| behind(leader.metrics.as_ref().ok()?));
         let status = match probe.map(|probe| &probe.status) {
             Some(Ok(status)) => status,
             Some(Err(failure)) => {
@@ -193,9 +194,6 @@ impl MemberRow {
             false if id == Some(status.leader) => "leader",
             false => "follower",
         };
-        // etcd's leader reports no lag, so compare commit indexes, which were read moments apart.
-        let committed = leader.and_then(|leader| Some(leader.status.as_ref().ok()?.raft_index));
-        row.lag = row.lag.or_else(|| Some(committed?.saturating_sub(status.raft_index) as f64));
         let metrics = probe.and_then(|probe| probe.metrics.as_ref().ok());
         row.gauges = metrics.map(|metrics| metrics.gauges.clone()).unwrap_or_default();
         row.status = Some(MemberStatus {
@@ -212,6 +210,17 @@ impl MemberRow {
         });
         row
     }
+}
+
+/// Estimates the entries that a member lacks: the smaller of the leader's count, which etcd does
+/// not report, and the difference between the commit indexes. Each can be too high. A new leader
+/// counts its whole log until the member responds, and the indexes were read at different times.
+fn lag(leader: &Probe, id: u64, commit: Option<&u64>) -> Option<f64> {
+    let committed = leader.status.as_ref().ok()?.raft_index;
+    let counted = leader.metrics.as_ref().ok().and_then(|metrics| metrics.behind.get(&id).copied());
+    let counted = counted.filter(|count| *count < committed as f64);
+    let difference = commit.map(|commit| committed.saturating_sub(*commit) as f64);
+    counted.into_iter().chain(difference).reduce(f64::min)
 }
 
 /// Returns a member's alarms, which every server reports as `memberID:7 alarm:NOSPACE`, and the
@@ -274,7 +283,7 @@ mod tests {
     use kvraft_client::proto::etcdserverpb::ResponseHeader;
 
     use super::*;
-    use crate::probe::Failure;
+    use crate::{metrics::Metrics, probe::Failure};
 
     fn probe(member_id: u64, leader: u64, raft_term: u64, raft_index: u64) -> Probe {
         let header = Some(ResponseHeader { member_id, ..ResponseHeader::default() });
@@ -299,14 +308,20 @@ mod tests {
         };
         let status = Err(Failure { cause: "refused".to_owned(), is_rejected: false });
         let down = Probe { status, ..probe(4, 0, 0, 0) };
-        let probes = [probe(1, 1, 5, 70), probe(2, 2, 6, 100), probe(3, 2, 6, 101), down];
-        let overview = Overview::new(&[1, 2, 3, 4].map(member), &BTreeMap::new(), &probes);
+        // Members 1 and 4 have not responded to the new leader, so it counts its whole log.
+        let behind = BTreeMap::from([(1, 100.0), (3, 2.0), (4, 100.0)]);
+        let leader =
+            Probe { metrics: Ok(Metrics { behind, ..Metrics::default() }), ..probe(2, 2, 6, 100) };
+        let probes = [probe(1, 1, 5, 70), leader, probe(3, 2, 6, 95), down];
+        let commits = BTreeMap::from([(1, 70), (2, 100), (3, 95)]);
+        let overview =
+            Overview::new(&[1, 2, 3, 4].map(member), &BTreeMap::new(), &commits, &probes);
         assert_eq!((overview.leader.as_deref(), overview.term), (Some("s2"), 6));
         let rows = overview.members.iter().map(|row| (row.role, row.lag, row.alarms.join(",")));
         let expected = [
             ("leader", Some(30.0), ""),
             ("leader", Some(0.0), ""),
-            ("follower", Some(0.0), ""),
+            ("follower", Some(2.0), ""),
             ("unreachable", None, "NOSPACE"),
         ];
         assert!(rows.eq(expected.map(|(role, lag, alarms)| (role, lag, alarms.to_owned()))));
