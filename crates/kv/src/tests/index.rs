@@ -408,6 +408,38 @@ fn migration_resumes_after_a_crash_at_any_step() {
 }
 
 #[test]
+fn purge_completes_after_a_crash_at_any_step() {
+    for step_count in 0..45 {
+        let mut pair = filled(3, 12);
+        pair.put_keys(4..12);
+        pair.request(parse_request("del k0002 k0006"));
+        pair.request(put("last", "v"));
+        pair.settle();
+        pair.request(compact(pair.kv.revision()));
+        pair.checkpoint(usize::MAX);
+        (0..step_count).for_each(|_| _ = pair.work(2_000) | pair.deliver());
+        pair.crash();
+        pair.compare_at(pair.kv.revision());
+        pair.compare_tables();
+    }
+}
+
+#[test]
+fn merged_runs_stay_until_the_state_machine_has_switched() {
+    let mut pair = Pair::new(10, VERSION_STORAGE);
+    pair.put_keys(0..10);
+    pair.settle();
+    let is_index = |place: &&(TableId, Bytes)| place.0 == TableId::Index;
+    let first_run: Vec<_> = pair.memory.0.keys().filter(is_index).skip(1).cloned().collect();
+    pair.put_keys(10..50);
+    while pair.checkpoint(usize::MAX) | pair.work(usize::MAX) {}
+    assert!(pair.indexer.status().run_count < 5, "{:?}", pair.indexer.status());
+    assert!(first_run.iter().all(|place| pair.memory.0.contains_key(place)));
+    pair.settle();
+    assert!(!first_run.is_empty() && !pair.memory.0.contains_key(&first_run[0]));
+}
+
+#[test]
 fn restored_table_is_indexed_before_it_is_loaded() {
     let mut pair = filled(u64::MAX, 60);
     pair.put_keys(0..30);
