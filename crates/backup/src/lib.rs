@@ -39,7 +39,7 @@ pub use stopped::{Exported, export};
 pub use v2::v2_keys;
 pub use verify::verify;
 pub use wal::{Missing, missing_in_wal};
-pub use write::{BackupMembers, member_url, write_backup};
+pub use write::{BackupMembers, member_url, stream_backup, write_backup};
 
 use kvraft_base::{Damage, DecodeError, DiskError, DiskErrorKind};
 use kvraft_bolt::BoltError;

@@ -1,9 +1,9 @@
 //! Writes the state as an etcd backend file.
 
-use std::ops::ControlFlow;
+use std::{cell::Cell, ops::ControlFlow};
 
 use kvraft_base::{Damage, DiskError, DiskFile, LeaseId, META_MEMBERS, Members, Records, TableId};
-use kvraft_bolt::BoltWriter;
+use kvraft_bolt::{BoltWriter, META_SIZE_BYTES};
 use kvraft_kv::{LeaseTime, StateHeader, read_lease_row};
 use serde::Serialize;
 
@@ -34,12 +34,52 @@ pub fn write_backup(
     file: &dyn DiskFile,
     progress: &mut Progress<'_>,
 ) -> Result<u64, BackupError> {
+    write_state(records, members, BoltWriter::new(file), progress)
+}
+
+/// Passes the file that [`write_backup`] would write to `send`, in order and without storing it.
+/// `send` receives each piece and the number of bytes after it, and returns whether to continue.
+///
+/// The file begins with its size and root page, so `records` is read twice and must not change.
+///
+/// # Errors
+/// [`BackupError`].
+pub fn stream_backup(
+    records: &dyn Records,
+    members: &BackupMembers,
+    send: &mut dyn FnMut(&[u8], u64) -> bool,
+    progress: &mut Progress<'_>,
+) -> Result<(), BackupError> {
+    let mut meta_pages = Vec::new();
+    let keep_meta = BoltWriter::with_sink(|offset, piece| {
+        if offset < META_SIZE_BYTES {
+            meta_pages.extend_from_slice(piece);
+        }
+        Ok(())
+    });
+    let size_bytes = write_state(records, members, keep_meta, progress)?;
+    let is_wanted = Cell::new(send(&meta_pages, size_bytes - META_SIZE_BYTES));
+    let send_rest = BoltWriter::with_sink(|offset, piece| {
+        if offset >= META_SIZE_BYTES && is_wanted.get() {
+            is_wanted.set(send(piece, size_bytes.saturating_sub(offset + piece.len() as u64)));
+        }
+        Ok(())
+    });
+    write_state(records, members, send_rest, &mut |size| is_wanted.get() && progress(size))?;
+    if is_wanted.get() { Ok(()) } else { Err(BackupError::Cancelled) }
+}
+
+fn write_state(
+    records: &dyn Records,
+    members: &BackupMembers,
+    mut writer: BoltWriter<'_>,
+    progress: &mut Progress<'_>,
+) -> Result<u64, BackupError> {
     let values = StateHeader::read(records)?;
     let effective = match records.read(TableId::Meta, META_MEMBERS)? {
         Some(row) => Members::decode(row).map_err(row_error(META, b"members"))?,
         None => members.members.clone(),
     };
-    let mut writer = BoltWriter::new(file);
     // Buckets are written in name order.
     writer.bucket("alarm")?;
     write_accounts(&mut writer, records)?;

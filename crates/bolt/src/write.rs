@@ -13,6 +13,8 @@ use crate::layout::{
 
 /// The page size of most machines. Machines with another page size can still read the file.
 const PAGE_SIZE: usize = 4096;
+/// The size of the two meta pages at the start of a file that [`BoltWriter`] writes.
+pub const META_SIZE_BYTES: u64 = 2 * PAGE_SIZE as u64;
 /// Amount of data to buffer before each write.
 const BUFFER_SIZE_BYTES: usize = 1 << 20;
 /// A bucket up to this size is stored inline in its parent leaf.
@@ -34,7 +36,13 @@ impl<'f> BoltWriter<'f> {
     /// Starts writing to `file`, which must be empty.
     #[must_use]
     pub fn new(file: &'f dyn DiskFile) -> Self {
-        let pages = Pages { file, buffer: Vec::new(), written: 2, next: 2 };
+        Self::with_sink(|offset, bytes| file.write_at(offset, bytes))
+    }
+
+    /// Passes the file to `sink` in pieces, each with its offset. The offsets ascend without gaps
+    /// from [`META_SIZE_BYTES`], and the pieces before that offset come last.
+    pub fn with_sink(sink: impl FnMut(u64, &[u8]) -> Result<(), DiskError> + 'f) -> Self {
+        let pages = Pages { sink: Sink(Box::new(sink)), buffer: Vec::new(), written: 2, next: 2 };
         Self { pages, root: Tree::default(), open: None }
     }
 
@@ -80,7 +88,7 @@ impl<'f> BoltWriter<'f> {
             Header { id, flags: FLAG_META, count: 0, overflow: 0 }.encode(&mut page);
             Meta { page_size, root, free_list, end, transaction: id }.encode(&mut page);
             page.resize(PAGE_SIZE, 0);
-            self.pages.file.write_at(offset(id), &page)?;
+            (self.pages.sink.0)(offset(id), &page)?;
         }
         Ok(offset(end))
     }
@@ -106,10 +114,20 @@ fn offset(page: u64) -> u64 {
     page * PAGE_SIZE as u64
 }
 
+type WriteAt<'f> = dyn FnMut(u64, &[u8]) -> Result<(), DiskError> + 'f;
+
+struct Sink<'f>(Box<WriteAt<'f>>);
+
+impl std::fmt::Debug for Sink<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Sink")
+    }
+}
+
 /// Writes the file's pages sequentially.
 #[derive(Debug)]
 struct Pages<'f> {
-    file: &'f dyn DiskFile,
+    sink: Sink<'f>,
     buffer: Vec<u8>,
     /// Number of the first page in the buffer.
     written: u64,
@@ -132,7 +150,7 @@ impl Pages<'_> {
     }
 
     fn flush(&mut self) -> Result<(), DiskError> {
-        self.file.write_at(offset(self.written), &self.buffer)?;
+        (self.sink.0)(offset(self.written), &self.buffer)?;
         self.buffer.clear();
         self.written = self.next;
         Ok(())

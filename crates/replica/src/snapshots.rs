@@ -28,6 +28,11 @@ pub(crate) use pace::Pace;
 
 mod pace;
 
+/// Set in the `seq` of a [`crate::Frame::SnapshotTaken`] that is not an acknowledgement. The other
+/// bits are a revision below which the receiver still holds the records of an interrupted transfer.
+/// Sent only to a leader whose first chunk shows that it can resume transfers.
+pub(crate) const SEQ_HELD: u64 = 1 << 63;
+
 /// The time without an acknowledgement after which chunks are retransmitted.
 const RESEND_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -181,6 +186,7 @@ impl OutgoingSnapshots {
     pub(crate) fn on_taken(&mut self, to: MemberId, position: Position, seq: u64, now: Instant) {
         if let Some(transfer) = self.by_peer.get_mut(&to)
             && transfer.position == Some(position)
+            && seq < SEQ_HELD
             && (transfer.taken < Some(seq) || transfer.has_all(seq))
         {
             transfer.taken = Some(seq);

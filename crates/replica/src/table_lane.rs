@@ -9,7 +9,7 @@ mod upkeep;
 
 use std::collections::BTreeMap;
 
-use kvraft_base::{Damage, Disk, DiskError, DiskFile, Index, Instant, MemberId, Position, Term};
+use kvraft_base::{Damage, Disk, DiskError, Index, Instant, MemberId, Position, Term};
 use kvraft_kv::{
     Indexer, Kv, PendingCheckpoint, RemovalQueue, StateError, VERSION_STORAGE, Versions,
 };
@@ -19,7 +19,7 @@ use kvraft_store::{
 
 pub use self::segments::Migration;
 use self::{
-    incoming::{ImportBackoff, Incoming},
+    incoming::{ImportBackoff, Incoming, Suspended},
     outgoing::Outgoing,
     repair::Repair,
     segments::SegmentUpkeep,
@@ -28,7 +28,7 @@ use crate::{
     fatal::Fatal,
     frame::SnapshotChunk,
     lane_output::{LaneOutput, MachineIn, NodeIn, Now, TableIn},
-    rewriting::{RewriteScheduler, check_room},
+    rewriting::RewriteScheduler,
 };
 
 /// The default number of bytes of rows per snapshot chunk. It is large enough to need few round
@@ -58,6 +58,8 @@ pub struct TableLane {
     table: Table,
     outgoing: BTreeMap<MemberId, Outgoing>,
     incoming: Option<Incoming>,
+    /// Set only while `incoming` is not.
+    suspended: Option<Suspended>,
     /// Set if the last incoming snapshot did not fit on the disk.
     import_backoff: Option<ImportBackoff>,
     /// Why the last invalid snapshot was rejected. Kept until the owner takes it for logging.
@@ -79,18 +81,8 @@ pub struct TableLane {
     has_room: bool,
 }
 
-/// The name of the temporary backup file. The file is unlinked immediately, so a crash can leave
-/// only an empty one.
+/// The name of the temporary backup file of older builds, whose crash may have left an empty one.
 pub const BACKUP_PATH: &str = "backup.new";
-
-/// The source and destination of a backup.
-#[derive(Debug)]
-pub struct BackupSource {
-    /// A consistent view of the table, unaffected by later commits.
-    pub view: TableView,
-    /// An empty, unlinked file.
-    pub file: Box<dyn DiskFile>,
-}
 
 fn is_over_quota(options: &Options, table: &Table) -> bool {
     0 < options.quota_size_bytes && options.quota_size_bytes < table.space().in_use_bytes
@@ -121,6 +113,7 @@ impl TableLane {
             removing: RemovalQueue::from_table(table.applied()),
             indexer: Indexer::from_table(table.applied()),
             is_index_blocked: false,
+            suspended: table.found_import().then_some(Suspended::FOUND),
             disk,
             options,
             chunk_size_bytes,
@@ -181,16 +174,12 @@ impl TableLane {
         self.rejection.take()
     }
 
-    /// Starts a backup of the table's current state.
+    /// Opens a view of the table's current state for a backup. Later commits do not affect it.
     ///
     /// # Errors
-    /// [`Damage::Disk`] if a backup does not fit without using the reserve, or other damage.
-    pub fn begin_backup(&self) -> Result<BackupSource, Damage> {
-        check_room(&*self.disk, &self.options, self.table.space())?;
-        let file = self.disk.create(BACKUP_PATH)?;
-        // Unlink the file, so that its space is reclaimed however the server exits.
-        self.disk.remove(BACKUP_PATH)?;
-        Ok(BackupSource { view: self.table.reader().view()?, file })
+    /// [`Damage`].
+    pub fn begin_backup(&self) -> Result<TableView, Damage> {
+        self.table.reader().view()
     }
 
     /// Processes all inputs in `inbox` as one batch.
@@ -233,7 +222,7 @@ impl TableLane {
             TableIn::Install { position, keeps_log } => {
                 self.install(now.instant, position, keeps_log, out)?;
             }
-            TableIn::ImportDrop => self.abandon_incoming()?,
+            TableIn::ImportDrop => self.suspend_incoming(now.instant)?,
             TableIn::Defragment => {
                 self.segments.ask(&self.table);
                 self.rewriting.ask();
@@ -242,7 +231,7 @@ impl TableLane {
             TableIn::Close(reader) => drop(reader),
             TableIn::Repair(input) => self.on_repair_input(now.instant, input, out)?,
         }
-        Ok(())
+        self.expire_suspended(now.instant)
     }
 
     fn commit(
@@ -306,8 +295,9 @@ impl TableLane {
         {
             return Ok(());
         }
+        let is_restarted = self.incoming.as_ref().is_some_and(|it| it.is_restarted(now));
         if chunk.seq == 0
-            && !self.receives(from, chunk.term, position)
+            && (is_restarted || !self.receives(from, chunk.term, position))
             && !self.begin_incoming(now, from, &chunk)?
         {
             return Ok(());
@@ -322,8 +312,13 @@ impl TableLane {
         let Some(incoming) = self.incoming.as_mut() else {
             return Ok(());
         };
+        incoming.received_at = now;
         let answer = match incoming.take(chunk.seq, chunk.bytes) {
             Ok(answer) => answer,
+            // The records from an earlier transfer are damaged. The sender starts over.
+            Err(ImportError::Table(TableError::Damage(Damage::Lost { .. }))) => {
+                return self.abandon_incoming();
+            }
             Err(error @ ImportError::Table(_)) if !error.is_out_of_space() => {
                 return Err(error.into()); // The local disk failed.
             }
@@ -333,7 +328,7 @@ impl TableLane {
                 return self.abandon_incoming();
             }
         };
-        if let Some(seq) = answer {
+        for seq in incoming.held_seq().into_iter().chain(answer) {
             out.push(LaneOutput::Node(NodeIn::ImportTaken { from, position, seq }));
         }
         if incoming.complete {
@@ -350,11 +345,14 @@ impl TableLane {
         from: MemberId,
         first: &SnapshotChunk,
     ) -> Result<bool, Fatal> {
-        self.abandon_incoming()?;
+        self.suspend_incoming(now)?;
         self.rewriting.abandon()?;
         let free_bytes = self.disk.free_bytes().unwrap_or(u64::MAX);
-        let import = match Import::begin(self.disk.as_ref(), &self.options, first.position) {
+        let start = (first.position, &first.bytes);
+        self.suspended = None;
+        let import = match Import::begin_or_resume(&*self.disk, &self.options, &self.table, start) {
             Err(error) if ImportError::from(error.clone()).is_out_of_space() => {
+                self.table.remove_unlisted_segments().map_err(TableError::from)?;
                 self.import_backoff = Some(ImportBackoff::new(now, free_bytes));
                 return Ok(false);
             }
@@ -368,6 +366,7 @@ impl TableLane {
             import,
             free_bytes,
             next_seq: 0,
+            received_at: now,
             early: BTreeMap::new(),
             complete: false,
         });

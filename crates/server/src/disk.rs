@@ -236,6 +236,21 @@ impl RealFile {
     }
 }
 
+impl Drop for RealFile {
+    /// Closes a removed record segment on a thread of its own. That frees its blocks, which takes
+    /// milliseconds, and its last reader is often the thread that sends heartbeats.
+    fn drop(&mut self) {
+        if self.path.extension().is_some_and(|extension| extension == "rec")
+            && self.file.metadata().is_ok_and(|it| it.nlink() == 0 && it.len() >= 1 << 20)
+            && let Ok(placeholder) = File::open("/dev/null")
+        {
+            let file = std::mem::replace(&mut self.file, placeholder);
+            // If the thread cannot start, the file is closed here.
+            drop(std::thread::Builder::new().name("kvraft-close".into()).spawn(move || drop(file)));
+        }
+    }
+}
+
 impl DiskFile for RealFile {
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), DiskError> {
         if page_cache::try_read(&self.file, offset, buffer) {

@@ -15,6 +15,7 @@
 //! - `restore`: a marker, while a new directory is populated with rows ([`RestoreWriter`]);
 //! - `refound`: the new identity, while the directory is converted to a new cluster
 //!   ([`form_new_cluster`]);
+//! - `table.part`: an incoming snapshot, which is kept if the transfer is interrupted;
 //! - `table.rebuild`: a marker, once damage was detected in the table;
 //! - `table.damaged`: a discarded table.
 //!

@@ -295,8 +295,8 @@ pub fn open(
     // not be reset to that table until it is.
     disk.sync_dir("")?;
     disk.open(TABLE_PATH).map_err(table_missing)?.sync()?;
-    let table = Table::open(disk, options)?;
-    match recover(disk, options, &identity, &table, notes) {
+    let mut table = Table::open(disk, options)?;
+    match recover(disk, options, &identity, &mut table, notes) {
         Ok((journal, recovered)) => Ok(Opened { identity, journal, table, recovered }),
         Err(error) => {
             table.close()?;
@@ -309,7 +309,7 @@ fn recover(
     disk: &dyn Disk,
     options: &Options,
     identity: &Identity,
-    table: &Table,
+    table: &mut Table,
     mut notes: Vec<Note>,
 ) -> Result<(Journal, Recovered), OpenError> {
     let covered = table.applied().index;
@@ -317,7 +317,7 @@ fn recover(
     reconcile(disk, &mut journal, table, (identity, options), &mut notes)?;
     // This comes last, because a table that does not fit the journal may be an old copy, which does
     // not list the newer segments.
-    let unlisted = table.remove_unlisted_segments()?;
+    let unlisted = table.recover_segments()?;
     notes.extend(unlisted.into_iter().map(|path| Note::LeftoverRemoved { path }));
     let applied = table.applied();
     if let Some(members) = certain_members(table, identity)? {

@@ -16,7 +16,7 @@ use crate::{
     identity::read_identity,
     journal,
     sole_voter::is_sole_voter,
-    table::{TABLE_PATH, create, create_over, records::files},
+    table::{TABLE_PATH, create, create_over, records::files, resume::remove_partial},
 };
 
 /// Name of the marker file, which contains a description of the damage.
@@ -80,6 +80,8 @@ pub fn rebuild(
         let detail = damage.to_string();
         return Err(OpenError::TableLost { path: TABLE_PATH.into(), detail, released });
     }
+    // Its segments would be renamed along with the table's.
+    remove_partial(disk)?;
     let begun = marked_damage(disk)?.is_some();
     if begun && is_empty(disk, options)? {
         // Either an interrupted rebuild created this empty table, or the empty table is itself

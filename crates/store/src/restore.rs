@@ -8,8 +8,12 @@
 use kvraft_base::{Disk, HardState, Position, TableOp};
 
 use crate::{
-    Identity, OpenError, Options, TableError, error::found, identity::prepare,
-    identity::write_identity, journal, table::TableBuilder,
+    Identity, OpenError, Options, TableError,
+    error::found,
+    identity::prepare,
+    identity::write_identity,
+    journal,
+    table::{TABLE_TEMP_PATH, TableBuilder},
 };
 
 /// Name of the restore marker file.
@@ -35,7 +39,7 @@ impl RestoreWriter {
         disk.sync_dir("")?;
         disk.create_dir(journal::DIR)?;
         disk.sync_dir("")?;
-        let mut fill = TableBuilder::begin(disk, &Options::default())?;
+        let mut fill = TableBuilder::begin(disk, TABLE_TEMP_PATH, &Options::default())?;
         // A restored state has the newest cluster version.
         fill.enable_segments()?;
         Ok(Self { disk: disk.handle(), fill })

@@ -1,12 +1,20 @@
-//! An incoming snapshot, and the backoff after one that did not fit on the disk.
+//! An incoming snapshot, the remains of an interrupted one, and the backoff after one that did not
+//! fit on the disk.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use kvraft_base::{Disk, Instant, MemberId, Position, Term};
-use kvraft_store::{Import, ImportError};
+use kvraft_base::{Disk, Index, Instant, MemberId, Position, Term};
+use kvraft_store::{Import, ImportError, TableError};
 
-use super::outgoing::CHUNKS_IN_FLIGHT_MAX;
+use super::{TableLane, outgoing::CHUNKS_IN_FLIGHT_MAX};
+use crate::{fatal::Fatal, frame::SEQ_INSTALLED, snapshots::SEQ_HELD};
+
+/// A sender abandons a transfer only after a longer silence than this.
+const RESTART_SILENCE_MIN: Duration = Duration::from_secs(4);
+
+/// How long the records of an interrupted transfer are kept.
+const SUSPENSION_TIME_MAX: Duration = Duration::from_secs(3600);
 
 #[derive(Debug)]
 pub(super) struct Incoming {
@@ -17,13 +25,65 @@ pub(super) struct Incoming {
     /// The free disk space when the import began.
     pub(super) free_bytes: u64,
     pub(super) next_seq: u64,
+    /// When the last chunk arrived.
+    pub(super) received_at: Instant,
     /// Out-of-order chunks, by number. Invariant: there are fewer than [`CHUNKS_IN_FLIGHT_MAX`],
     /// all after `next_seq`, and none once the import is complete.
     pub(super) early: BTreeMap<u64, Bytes>,
     pub(super) complete: bool,
 }
 
+/// The records of an interrupted transfer, which are kept on disk for the next one.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Suspended {
+    /// The snapshot's index, if known. A table that reaches it has caught up in another way.
+    index: Option<Index>,
+    /// `None` until the lane's first step after a restart.
+    until: Option<Instant>,
+}
+
+impl Suspended {
+    pub(super) const FOUND: Self = Self { index: None, until: None };
+}
+
+impl TableLane {
+    /// Ends the import, and keeps its records if the next transfer can use them.
+    pub(super) fn suspend_incoming(&mut self, now: Instant) -> Result<(), Fatal> {
+        let Some(Incoming { import, position, .. }) = self.incoming.take() else { return Ok(()) };
+        let (index, until) = (Some(position.index), Some(now + SUSPENSION_TIME_MAX));
+        self.suspended = import.suspend()?.then_some(Suspended { index, until });
+        Ok(())
+    }
+
+    /// Removes the records of an interrupted transfer if they are obsolete or their space is needed.
+    pub(super) fn expire_suspended(&mut self, now: Instant) -> Result<(), Fatal> {
+        let Some(suspended) = &mut self.suspended else { return Ok(()) };
+        let is_expired = *suspended.until.get_or_insert(now + SUSPENSION_TIME_MAX) <= now;
+        let is_overtaken = suspended.index.is_some_and(|index| index <= self.table.applied().index);
+        let least = self.options.reserve_size_bytes.saturating_mul(2);
+        if is_expired || is_overtaken || self.disk.free_bytes().is_ok_and(|free| free <= least) {
+            self.suspended = None;
+            self.table.remove_unlisted_segments().map_err(TableError::from)?;
+        }
+        Ok(())
+    }
+}
+
 impl Incoming {
+    /// Whether a first chunk that arrives now starts the same snapshot again, and is not just a
+    /// duplicate. Only an import that can resume gains from the distinction.
+    pub(super) fn is_restarted(&self, now: Instant) -> bool {
+        self.import.can_resume()
+            && !self.complete
+            && now.since(self.received_at) >= RESTART_SILENCE_MIN
+    }
+
+    /// The `seq` that reports the records held from an earlier transfer, if any are still ahead. It
+    /// accompanies each acknowledgement, because it may be lost.
+    pub(super) fn held_seq(&self) -> Option<u64> {
+        self.import.held_end()?.checked_add(SEQ_HELD).filter(|seq| *seq != SEQ_INSTALLED)
+    }
+
     /// Buffers a chunk, then imports all chunks that are now in sequence. Returns the sequence
     /// number to acknowledge.
     pub(super) fn take(&mut self, seq: u64, bytes: Bytes) -> Result<Option<u64>, ImportError> {

@@ -10,6 +10,7 @@ use crate::{
     fatal::Fatal,
     frame::SnapshotChunk,
     lane_output::{LaneOutput, NodeIn},
+    snapshots::SEQ_HELD,
 };
 
 /// The maximum number of unacknowledged chunks per follower, held in memory. The window keeps data
@@ -127,6 +128,10 @@ impl TableLane {
         };
         if outgoing.position != position {
             return Ok(()); // The acknowledgement belongs to an earlier transfer.
+        }
+        if seq >= SEQ_HELD {
+            outgoing.export.omit_held(seq - SEQ_HELD);
+            return Ok(());
         }
         let mut taken = None;
         while outgoing.in_flight.front().is_some_and(|chunk| chunk.seq <= seq) {

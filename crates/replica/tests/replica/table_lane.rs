@@ -495,3 +495,54 @@ fn import_backs_off_after_running_out_of_space() {
     has_left(400 << 20);
     assert!(is_taken(&import(&mut receiver, A, &parts[0]), 0));
 }
+
+/// A table at cluster version 8 with twenty revisions of 100 kB, applied up to `index`.
+fn lane_with_segments(member: MemberId, index: u64) -> TableLane {
+    let mut kv = Kv::new();
+    for at in 1..=20 {
+        let (key, value) = (Bytes::from(vec![at; 8]), Bytes::from(vec![at; 100_000]));
+        apply(&mut kv, Some(Request::Put(PutRequest { key, value, ..PutRequest::default() })));
+    }
+    (21..index).for_each(|_| apply(&mut kv, None));
+    apply(&mut kv, Some(Request::RaiseVersion { version: kvraft_kv::VERSION_STORAGE }));
+    let mut lane = lane(member);
+    step(&mut lane, commit(&kv));
+    assert_eq!(lane.segment_count(), 1);
+    lane
+}
+
+/// Transfers up to `count_max` chunks. Returns their total size, and whether the import is ready.
+fn transfer(
+    (from, sender): (MemberId, &mut TableLane),
+    receiver: &mut TableLane,
+    count_max: usize,
+) -> (usize, bool) {
+    let start = TableIn::Export { to: C, term: Term(from.0) };
+    let mut in_flight = VecDeque::from(chunks(step(sender, start)));
+    let (mut size_bytes, mut is_ready) = (0, false);
+    for _ in 0..count_max {
+        let Some(chunk) = in_flight.pop_front() else { break };
+        size_bytes += chunk.bytes.len();
+        for input in import(receiver, from, &chunk) {
+            match input {
+                NodeIn::ImportTaken { position, seq, .. } => {
+                    in_flight.extend(chunks(acknowledge(sender, position.index.0, seq)));
+                }
+                other => is_ready = matches!(other, NodeIn::ImportReady { .. }),
+            }
+        }
+    }
+    (size_bytes, is_ready)
+}
+
+#[test]
+fn transfer_resumes_from_another_leader() {
+    let mut receiver = lane(C);
+    assert!(!transfer((A, &mut lane_with_segments(A, 21)), &mut receiver, 19).1);
+    step(&mut receiver, TableIn::ImportDrop);
+    let (size_bytes, is_ready) = transfer((B, &mut lane_with_segments(B, 25)), &mut receiver, 99);
+    assert!(is_ready);
+    let emitted = step(&mut receiver, TableIn::Install { position: position(25), keeps_log: true });
+    assert!(matches!(emitted[..], [NodeIn::Installed { .. }]), "{emitted:?}");
+    assert!(size_bytes < 700_000, "only the first window and the rest are sent: {size_bytes}");
+}

@@ -86,7 +86,7 @@ impl Ports {
             members: config.members.clone(),
             schemes: services::Schemes::new(config.peer_tls.is_server_secure(), tls.is_some()),
             response_budget: ResponseBudget::new(config.limits.unread_size_max()),
-            snapshot_files: Arc::default(),
+            snapshot_slots: Default::default(),
             passwords: Passwords::new(config.bcrypt_cost),
             tokens: self.tokens,
         }));

@@ -27,7 +27,8 @@ pub(crate) fn open_files_max() -> usize {
 
 /// Maximum number of client connections that leaves enough descriptors for the server.
 pub(crate) fn clients_max(open_files_max: usize) -> usize {
-    open_files_max - OWN_FILES_MAX.min(open_files_max / 2)
+    let own = OWN_FILES_MAX + open_files_max / SEGMENT_SHARE_DIVISOR;
+    open_files_max - own.min(open_files_max / 2)
 }
 
 /// Maximum number of incoming peer connections that have not completed their handshake.
@@ -38,6 +39,9 @@ pub(crate) fn peer_handshakes_max(open_files_max: usize) -> usize {
 /// The descriptors reserved for the server: about 30 files, 4 connections for each of 14 other
 /// members, [`PEER_HANDSHAKES_MAX`] and [`PROBES_MAX`].
 const OWN_FILES_MAX: usize = 166;
+
+/// The limit divided by this number is reserved for record segments, which are all kept open.
+const SEGMENT_SHARE_DIVISOR: usize = 16;
 
 /// Maximum number of connections to the metrics addresses.
 pub(crate) const PROBES_MAX: usize = 16;
@@ -52,7 +56,7 @@ mod tests {
     #[test]
     fn descriptors_are_reserved_for_the_server() {
         for (limit, clients, handshakes) in
-            [(100, 50, 12), (1024, 858, 64), (usize::MAX, usize::MAX - 166, 64), (0, 0, 0)]
+            [(100, 50, 12), (1024, 794, 64), (65_536, 61_274, 64), (0, 0, 0)]
         {
             assert_eq!(
                 (clients_max(limit), peer_handshakes_max(limit)),

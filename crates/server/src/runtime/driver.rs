@@ -39,8 +39,8 @@ use kvraft_base::{Damage, DiskError, Instant, MemberId, Ticket, limits};
 use kvraft_kv::{Alarm, AlarmKind, RequestLimits};
 use kvraft_raft::Status;
 use kvraft_replica::{
-    BackupSource, ClientRequest, LaneIn, NodeIn, Now, OperationCounts, Outcome, Replica, Reply,
-    Stall, first_client_ticket,
+    ClientRequest, LaneIn, NodeIn, Now, OperationCounts, Outcome, Replica, Reply, Stall,
+    first_client_ticket,
 };
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::{
@@ -349,7 +349,7 @@ impl Driver {
     }
 
     /// Starts a backup of the current table. Returns `None` if the server is stopping.
-    pub(crate) async fn begin_backup(&self) -> Option<Result<BackupSource, Damage>> {
+    pub(crate) async fn begin_backup(&self) -> Option<Result<kvraft_store::TableView, Damage>> {
         let (waiter, begun) = oneshot::channel();
         drop(self.table.send(TableMsg::Backup(waiter)));
         begun.await.ok()

@@ -1,7 +1,5 @@
 //! Tests `Maintenance.Snapshot`, as used by `etcdctl` and `kvraft backup`.
 
-use std::path::Path;
-
 use kvraft_backup::{EtcdFile, NewCluster, RestoreOptions, restore, verify};
 use kvraft_base::{Disk as _, MemberId, Members};
 use kvraft_proto::etcdserverpb::{
@@ -69,7 +67,7 @@ async fn snapshot_restores_to_the_same_hash() {
     assert_eq!(verify(&disk, &restored).unwrap().hash, hash);
 }
 
-/// Concurrent backups are all complete, although only one is written at a time.
+/// Concurrent backups are all complete, although only two are sent at a time.
 #[apply(bounded_test)]
 async fn concurrent_snapshots_are_complete() {
     let (server, mut kv, maintenance, _directory) = start(|_| {}).await;
@@ -93,18 +91,9 @@ async fn concurrent_snapshots_are_complete() {
     server.stop().await;
 }
 
-/// Counts the snapshot files in a directory, which are unlinked but still open.
-#[cfg(target_os = "linux")]
-fn snapshot_file_count(directory: &Path) -> usize {
-    let name = directory.canonicalize().unwrap().join("data/backup.new (deleted)");
-    let descriptors = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
-    descriptors.filter(|it| std::fs::read_link(it.path()).is_ok_and(|path| path == name)).count()
-}
-
-#[cfg(target_os = "linux")]
 #[apply(bounded_test)]
-async fn stalled_clients_hold_at_most_two_snapshot_files() {
-    let (server, mut kv, _, directory) = start(|_| {}).await;
+async fn stalled_client_is_aborted_when_another_waits() {
+    let (server, mut kv, _, _directory) = start(|_| {}).await;
     for key in ["a", "b"] {
         kv.put(put_request(key, vec![7; 1 << 20])).await.unwrap();
     }
@@ -116,16 +105,7 @@ async fn stalled_clients_hold_at_most_two_snapshot_files() {
         tokio::time::timeout(TEST_TIME_MAX, parts.message()).await.unwrap().unwrap();
         parts
     };
-    // Clients that request a snapshot of the same state share one file.
-    let mut stalled = Vec::new();
-    for number in 0..3 {
-        put(&mut kv, number).await;
-        // Put again, so that the server's published status includes the first put: it can lag
-        // behind a put's response.
-        kv.put(put_request("c", "")).await.unwrap();
-        stalled.extend(futures::future::join_all([begin(), begin(), begin()]).await);
-        assert!((1..=2).contains(&snapshot_file_count(directory.path())));
-    }
+    let stalled = [begin().await, begin().await, begin().await];
     let mut outcomes = Vec::new();
     for mut parts in stalled {
         outcomes.push(loop {
@@ -136,8 +116,8 @@ async fn stalled_clients_hold_at_most_two_snapshot_files() {
             }
         });
     }
-    assert!(outcomes[..6].contains(&Some(Code::Unavailable)), "{outcomes:?}");
-    assert_eq!(outcomes[6..], [None; 3]);
+    assert!(outcomes[..2].contains(&Some(Code::Unavailable)), "{outcomes:?}");
+    assert_eq!(outcomes[2], None);
     server.stop().await;
 }
 
@@ -155,14 +135,15 @@ async fn slow_snapshot_client_does_not_block_shutdown() {
     drop(parts);
 }
 
-/// A backup that would use the disk reserve is rejected, and the server keeps running.
 #[apply(bounded_test)]
-async fn snapshot_does_not_use_the_disk_reserve() {
+async fn snapshot_needs_no_free_disk_space() {
     let reserve = |config: &mut ServerConfig| config.limits.disk_reserve = 1 << 60;
     let (server, _, mut maintenance, _directory) = start(reserve).await;
-    let refusal = maintenance.snapshot(SnapshotRequest {}).await.unwrap_err();
-    assert_eq!(refusal.code(), Code::ResourceExhausted, "{refusal}");
-    assert!(refusal.message().contains("no space"), "{refusal}");
-    maintenance.hash_kv(HashKvRequest { revision: 0 }).await.unwrap();
+    let mut parts = maintenance.snapshot(SnapshotRequest {}).await.unwrap().into_inner();
+    let (mut sum, mut last) = (Sha256::new(), Vec::new());
+    while let Some(part) = parts.message().await.unwrap() {
+        sum.update(std::mem::replace(&mut last, part.blob.to_vec()));
+    }
+    assert_eq!(last, sum.finalize()[..]);
     server.stop().await;
 }

@@ -2,8 +2,8 @@
 
 use kvraft_base::{Disk, Position, TableOp};
 
-use super::{Table, begin_temp, close_temp, publish_temp, records::files, remove_temp};
-use crate::{Options, TableError};
+use super::{Table, begin_temp, close_temp, publish_temp, records::files};
+use crate::{Options, TableError, error::found};
 
 /// A new table that is built in a temporary file and then renamed into place. Its record segments
 /// have their final names from the start, and count only once the table that lists them does.
@@ -16,9 +16,16 @@ pub(crate) struct TableBuilder {
 
 impl TableBuilder {
     /// Creates an empty table, removing the leftovers of an earlier attempt.
-    pub(crate) fn begin(disk: &dyn Disk, options: &Options) -> Result<Self, TableError> {
-        let table = Table::new(begin_temp(disk)?, options);
-        Ok(Self { table, pending: Vec::new(), pending_bytes: 0 })
+    pub(crate) fn begin(
+        disk: &dyn Disk,
+        path: &str,
+        options: &Options,
+    ) -> Result<Self, TableError> {
+        Ok(Self::extend(Table::new(begin_temp(disk, path)?, options)))
+    }
+
+    pub(super) fn extend(table: Table) -> Self {
+        Self { table, pending: Vec::new(), pending_bytes: 0 }
     }
 
     /// See [`Table::enable_segments`].
@@ -74,19 +81,25 @@ impl TableBuilder {
     pub(super) fn leftovers(&self) -> Leftovers {
         let files = self.table.store.segments.files().clone().unwrap_or_default();
         let segments = files.keys().copied().collect();
-        Leftovers { disk: self.table.store.disk.handle(), segments }
+        let store = &self.table.store;
+        Leftovers { disk: store.disk.handle(), path: store.blocks.path().to_owned(), segments }
     }
 }
 
 /// The files of an unfinished table.
 pub(super) struct Leftovers {
-    disk: Box<dyn Disk>,
+    pub(super) disk: Box<dyn Disk>,
+    pub(super) path: String,
     segments: Vec<u64>,
 }
 
 impl Leftovers {
     pub(super) fn remove(self) -> Result<(), TableError> {
-        remove_temp(&*self.disk)?;
+        found(self.disk.remove(&self.path))?;
+        if !self.segments.is_empty() {
+            // A crash must not leave the table without its segments.
+            self.disk.sync_dir("")?;
+        }
         Ok(files::remove(&*self.disk, &self.segments)?)
     }
 }

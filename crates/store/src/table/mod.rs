@@ -21,6 +21,7 @@ mod crashes;
 mod fill;
 mod pages;
 pub(crate) mod records;
+pub(crate) mod resume;
 mod rewrite;
 mod salvage;
 mod snapshot;
@@ -202,13 +203,13 @@ pub(crate) fn is_used(disk: &dyn Disk) -> Result<bool, TableError> {
 }
 
 pub(crate) fn create(disk: &dyn Disk) -> Result<(), TableError> {
-    close_temp(disk, create_temp(disk)?)?;
+    close_temp(disk, create_temp(disk, TABLE_TEMP_PATH)?)?;
     publish_temp(disk)
 }
 
 /// Renames the existing table to `aside` and creates an empty one in its place.
 pub(crate) fn create_over(disk: &dyn Disk, aside: &str) -> Result<(), TableError> {
-    close_temp(disk, create_temp(disk)?)?;
+    close_temp(disk, create_temp(disk, TABLE_TEMP_PATH)?)?;
     if found(disk.rename(TABLE_PATH, aside))?.is_some() {
         // Without this sync, a crash could persist only the second rename, which would destroy the
         // old table.
@@ -217,8 +218,8 @@ pub(crate) fn create_over(disk: &dyn Disk, aside: &str) -> Result<(), TableError
     publish_temp(disk)
 }
 
-fn create_temp(disk: &dyn Disk) -> Result<Store, TableError> {
-    let store = Store::open(disk, TABLE_TEMP_PATH, &TEMP_OPTIONS, true)?;
+fn create_temp(disk: &dyn Disk, path: &str) -> Result<Store, TableError> {
+    let store = Store::open(disk, path, &TEMP_OPTIONS, true)?;
     store.write(|transaction| {
         for table in TableId::ALL {
             transaction.open_table(definition(table))?;
@@ -228,12 +229,12 @@ fn create_temp(disk: &dyn Disk) -> Result<Store, TableError> {
     Ok(store)
 }
 
-/// Creates a table in the temporary file. An existing file is removed instead of overwritten,
+/// Creates a table in a temporary file. An existing file is removed instead of overwritten,
 /// because an abandoned writer may still have it open. On failure the new file is removed too,
 /// because a full disk needs the space.
-fn begin_temp(disk: &dyn Disk) -> Result<Store, TableError> {
-    remove_temp(disk)?;
-    create_temp(disk).inspect_err(|_| drop(remove_temp(disk)))
+fn begin_temp(disk: &dyn Disk, path: &str) -> Result<Store, TableError> {
+    found(disk.remove(path))?;
+    create_temp(disk, path).inspect_err(|_| drop(disk.remove(path)))
 }
 
 fn remove_temp(disk: &dyn Disk) -> Result<(), TableError> {
@@ -243,13 +244,18 @@ fn remove_temp(disk: &dyn Disk) -> Result<(), TableError> {
 
 /// Closes and syncs the temporary table file.
 fn close_temp(disk: &dyn Disk, store: Store) -> Result<(), TableError> {
+    let path = store.blocks.path().to_owned();
     store.close()?;
-    Ok(disk.open(TABLE_TEMP_PATH)?.sync()?)
+    Ok(disk.open(&path)?.sync()?)
 }
 
-/// Renames the closed temporary database into place as the table.
 fn publish_temp(disk: &dyn Disk) -> Result<(), TableError> {
-    disk.rename(TABLE_TEMP_PATH, TABLE_PATH)?;
+    publish(disk, TABLE_TEMP_PATH)
+}
+
+/// Renames a closed temporary database into place as the table.
+fn publish(disk: &dyn Disk, path: &str) -> Result<(), TableError> {
+    disk.rename(path, TABLE_PATH)?;
     Ok(disk.sync_dir("")?)
 }
 
@@ -269,6 +275,7 @@ pub struct Table {
     changes_due: Vec<RowChange>,
     /// The row changes of the last commit, until they are taken.
     changes: Vec<RowChange>,
+    found_import: bool,
     failure: Option<String>,
 }
 
@@ -293,6 +300,7 @@ impl Table {
             tail_growth_bytes: 0,
             changes_due: Vec::new(),
             changes: Vec::new(),
+            found_import: false,
             failure: None,
         }
     }
@@ -319,15 +327,29 @@ impl Table {
     }
 
     /// Frees the segment files and bytes that this table does not list: those of an interrupted
-    /// operation, or of the table that it replaced. Returns the paths of the removed files. No
-    /// snapshot may be arriving, and the table's name must be durable.
+    /// operation, of a suspended import, or of the table that it replaced. Returns the paths of the
+    /// removed segments. No snapshot may be arriving, and the table's name must be durable.
     ///
     /// # Errors
     /// When the disk fails.
     pub fn remove_unlisted_segments(&self) -> Result<Vec<String>, DiskError> {
+        resume::remove_partial(&*self.store.disk)?;
         let lengths = self.segments.as_ref().map(SegmentList::lengths).unwrap_or_default();
         let files = self.store.segments.files().clone().unwrap_or_default();
         files::trim(&*self.store.disk, &lengths, &files)
+    }
+
+    /// Recovers the segment directory. An interrupted import keeps its files, so that it can resume.
+    pub(crate) fn recover_segments(&mut self) -> Result<Vec<String>, DiskError> {
+        self.found_import = found(self.store.disk.open(resume::PARTIAL_PATH))?.is_some();
+        if self.found_import { Ok(Vec::new()) } else { self.remove_unlisted_segments() }
+    }
+
+    /// Whether recovery found an interrupted import. It takes disk space until it is resumed, or
+    /// removed by [`Table::remove_unlisted_segments`].
+    #[must_use]
+    pub fn found_import(&self) -> bool {
+        self.found_import
     }
 
     fn view(&self) -> Result<TableView, Damage> {

@@ -35,7 +35,8 @@ use bytes::Bytes;
 use kvraft_base::{Damage, DecodeError, Reader, Writer};
 
 pub(super) use self::{
-    cache::Shared, clean::Cleaning, edit::Plan, read::SegmentView, repair::salvage_block,
+    block::record_checksum, cache::Shared, clean::Cleaning, edit::Plan, read::SegmentView,
+    repair::salvage_block,
 };
 pub use self::{
     clean::CleaningGoal,

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use kvraft_base::{Disk, TableId};
 
 use super::{
-    Store, Table, TableView, apply, begin_temp,
+    Store, TABLE_TEMP_PATH, Table, TableView, apply, begin_temp,
     changes::{RowChange, RowTable},
     close_temp, publish_temp,
     records::successor,
@@ -56,7 +56,7 @@ impl Rewrite {
     pub fn begin(disk: &dyn Disk) -> Result<Self, TableError> {
         Ok(Self {
             disk: disk.handle(),
-            store: Some(begin_temp(disk)?),
+            store: Some(begin_temp(disk, TABLE_TEMP_PATH)?),
             next: Cursor { table: 0, key: Bytes::new() },
             space: RowSpace::default(),
             committed_bytes: 0,

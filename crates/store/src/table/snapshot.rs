@@ -6,10 +6,12 @@
 //! ordered by table and key, so servers with the same rows produce the same stream.
 //!
 //! A table with record segments first sends the row [`SEGMENTS_KEY`], so that the receiver can write
-//! segments too. It cannot wait for the cluster version, whose row follows the records.
+//! segments too. It cannot wait for the cluster version, whose row follows the records. Such a
+//! transfer can [resume](super::resume): records that the receiver holds are then sent with the
+//! table id [`HELD_RECORD`], and with their checksum as the value.
 //!
 //! Invariants: an import is invisible until [`Import::install`], and an interrupted one leaves a
-//! file that recovery removes.
+//! file that recovery removes, unless it can resume.
 
 use std::{fmt, ops::ControlFlow};
 
@@ -19,13 +21,18 @@ use kvraft_base::{
     Writer, checksum_seeded,
 };
 
-use super::{Table, TableBuilder, TableView, publish_temp};
+use super::{
+    TABLE_TEMP_PATH, Table, TableBuilder, TableView, publish,
+    resume::{Held, PARTIAL_PATH, Row, open_partial},
+};
 use crate::{ImportError, Options, TableError, install::write_marker};
 
 /// The source of an outgoing snapshot: a consistent view of the table.
 pub struct Export {
     view: TableView,
     has_segments: bool,
+    /// The receiver holds the records whose keys are below this one.
+    held_end: Vec<u8>,
     position: Position,
     members: Option<Members>,
     next: Option<Cursor>,
@@ -56,6 +63,7 @@ impl Export {
         Ok(Self {
             view: table.view()?,
             has_segments: table.has_segments(),
+            held_end: Vec::new(),
             position: table.store.applied()?,
             members: table.store.members()?,
             next: Some(Cursor { table: 0, first: Vec::new() }),
@@ -75,6 +83,14 @@ impl Export {
     #[must_use]
     pub fn members(&self) -> Option<&Members> {
         self.members.as_ref()
+    }
+
+    /// Omits the values of further records whose keys start with a big-endian number below `end`,
+    /// as reported by [`Import::held_end`].
+    pub fn omit_held(&mut self, end: u64) {
+        if self.has_segments {
+            self.held_end = end.to_be_bytes().to_vec();
+        }
     }
 
     /// The next chunk, of about `size_bytes` but at least one row; `None` after the last.
@@ -118,6 +134,22 @@ impl Export {
             rows.u8(TableId::Meta as u8).bytes(SEGMENTS_KEY).bytes(&[]);
             count += 1;
         }
+        if cursor.table == TableId::Records as usize && cursor.first < self.held_end {
+            let mut next = None;
+            self.view.scan_checksums(&cursor.first, &self.held_end, &mut |key, checksum| {
+                if count > 0 && size_bytes < rows.len() {
+                    next = Some(Cursor { first: key.to_vec(), ..cursor });
+                    return ControlFlow::Break(());
+                }
+                rows.u8(HELD_RECORD).bytes(key).bytes(&checksum.to_le_bytes());
+                count += 1;
+                ControlFlow::Continue(())
+            })?;
+            if next.is_some() {
+                return Ok((rows, count, next));
+            }
+            cursor.first.clone_from(&self.held_end);
+        }
         while let Some(&table) = TableId::ALL.get(cursor.table) {
             let mut next = None;
             self.view.scan(table, &cursor.first, None, &mut |key, value| {
@@ -142,6 +174,9 @@ impl Export {
 #[derive(Debug)]
 pub struct Import {
     fill: TableBuilder,
+    held: Option<Held>,
+    /// Rows are committed once this many bytes have arrived.
+    batch_bytes: usize,
     position: Position,
     members: Option<Members>,
     number: u32,
@@ -154,7 +189,7 @@ struct Chunk {
     number: u32,
     last: bool,
     head: Option<(Position, Option<Members>)>,
-    ops: Vec<TableOp>,
+    decoded: Vec<Row>,
     rows: Bytes,
     totals: Option<(u64, u32)>,
 }
@@ -170,15 +205,79 @@ impl Import {
         options: &Options,
         position: Position,
     ) -> Result<Self, TableError> {
-        Ok(Self {
-            fill: TableBuilder::begin(disk, options)?,
+        Ok(Self::new(TableBuilder::begin(disk, TABLE_TEMP_PATH, options)?, options, position))
+    }
+
+    /// Starts receiving the snapshot whose first chunk is `first`, which must be pushed next. If the
+    /// sender can resume transfers, the import keeps the records of a suspended or crashed one.
+    /// Otherwise it removes them. `current` is the table that the snapshot is to replace.
+    ///
+    /// # Errors
+    /// [`TableError::Damage`] when the disk fails.
+    pub fn begin_or_resume(
+        disk: &dyn Disk,
+        options: &Options,
+        current: &Table,
+        (position, first): (Position, &Bytes),
+    ) -> Result<Self, TableError> {
+        let chunk = decode(first.clone()).ok();
+        let can_resume =
+            chunk.is_some_and(|chunk| chunk.decoded.first().is_some_and(is_segments_row));
+        if can_resume && let Some((table, held)) = open_partial(disk, options, current)? {
+            let fill = TableBuilder::extend(table);
+            return Ok(Self { held: Some(held), ..Self::new(fill, options, position) });
+        }
+        current.remove_unlisted_segments()?;
+        let path = if can_resume { PARTIAL_PATH } else { TABLE_TEMP_PATH };
+        Ok(Self::new(TableBuilder::begin(disk, path, options)?, options, position))
+    }
+
+    fn new(fill: TableBuilder, options: &Options, position: Position) -> Self {
+        let segment_bytes =
+            usize::try_from(options.record_segment_size_bytes).unwrap_or(usize::MAX);
+        Self {
+            fill,
+            held: None,
+            batch_bytes: IMPORT_BATCH_BYTES.min(segment_bytes),
             position,
             members: None,
             number: 0,
             complete: false,
             row_count: 0,
             rows_sum: 0,
-        })
+        }
+    }
+
+    /// Whether [`Import::suspend`] keeps the records.
+    #[must_use]
+    pub fn can_resume(&self) -> bool {
+        self.fill.table.store.blocks.path() == PARTIAL_PATH
+    }
+
+    /// The argument for the sender's [`Export::omit_held`], while this import holds records from an
+    /// earlier transfer that the current one has not reached.
+    #[must_use]
+    pub fn held_end(&self) -> Option<u64> {
+        Some(u64::from_be_bytes(*self.held.as_ref()?.last()?.first_chunk()?))
+    }
+
+    /// Ends the import, and keeps its records for the next one if it can. Returns whether it did.
+    ///
+    /// # Errors
+    /// [`TableError::Damage`] when the disk fails.
+    pub fn suspend(mut self) -> Result<bool, TableError> {
+        if !self.can_resume() {
+            return self.abandon().map(|()| false);
+        }
+        let flushed = self.fill.flush(self.position);
+        let leftovers = self.fill.leftovers();
+        match flushed.and_then(|()| self.fill.close()) {
+            Err(TableError::Damage(Damage::Disk(error))) if !error.is_out_of_space() => {
+                Err(error.into())
+            }
+            Err(_) => leftovers.remove().map(|()| false),
+            Ok(()) => Ok(true),
+        }
     }
 
     /// The position of the snapshot being received.
@@ -221,18 +320,28 @@ impl Import {
             Some((_, members)) => self.members = members,
             None => {}
         }
-        self.row_count += chunk.ops.len() as u64;
+        self.row_count += chunk.decoded.len() as u64;
         self.rows_sum = checksum_seeded(self.rows_sum.into(), &chunk.rows);
         if chunk.totals.is_some_and(|totals| totals != (self.row_count, self.rows_sum)) {
             return Err(order("the totals do not match the received rows".into()));
         }
         self.number += 1;
         self.complete = chunk.last;
-        if number == 0 && chunk.ops.first().is_some_and(is_segments_row) {
-            chunk.ops.remove(0);
+        if number == 0 && chunk.decoded.first().is_some_and(is_segments_row) {
+            chunk.decoded.remove(0);
             self.fill.enable_segments()?;
         }
-        if self.fill.buffer(chunk.ops, chunk.rows.len()) >= IMPORT_BATCH_BYTES {
+        if let Some(held) = self.held.as_mut().filter(|held| held.last().is_some()) {
+            held.reconcile(&mut self.fill.table, &mut chunk.decoded)?;
+        }
+        let ops = chunk.decoded.into_iter().map(|row| match row {
+            Row::Full(op) => Ok(op),
+            Row::Held { .. } => Err(order("omits a record that this server does not hold".into())),
+        });
+        let ops: Vec<TableOp> = ops.collect::<Result<_, _>>()?;
+        // Each op retains the whole chunk.
+        let size_bytes = if ops.is_empty() { 0 } else { chunk.rows.len() };
+        if self.fill.buffer(ops, size_bytes) >= self.batch_bytes {
             self.fill.flush(self.position)?;
         }
         Ok(())
@@ -282,14 +391,14 @@ impl Import {
 
     fn replace(mut self, marked: bool) -> Result<(), ImportError> {
         let checked = self.check_complete();
-        let (disk, leftovers) = (self.fill.table.store.disk.handle(), self.fill.leftovers());
+        let leftovers = self.fill.leftovers();
         let (fill, position) = (self.fill, self.position);
         let replaced = checked.and_then(|()| {
             fill.close()?;
             if marked {
-                write_marker(&*disk, position)?;
+                write_marker(&*leftovers.disk, position)?;
             }
-            Ok(publish_temp(&*disk)?)
+            Ok(publish(&*leftovers.disk, &leftovers.path)?)
         });
         replaced.inspect_err(|error| {
             if error.is_out_of_space() || matches!(error, ImportError::Incomplete { .. }) {
@@ -315,8 +424,8 @@ impl Import {
     }
 }
 
-fn is_segments_row(op: &TableOp) -> bool {
-    matches!(op, TableOp::Put { table: TableId::Meta, key, .. } if key == SEGMENTS_KEY)
+fn is_segments_row(row: &Row) -> bool {
+    matches!(row, Row::Full(TableOp::Put { table: TableId::Meta, key, .. }) if key == SEGMENTS_KEY)
 }
 
 fn decode(chunk: Bytes) -> Result<Chunk, DecodeError> {
@@ -335,18 +444,21 @@ fn decode(chunk: Bytes) -> Result<Chunk, DecodeError> {
     let head = if first { Some(decode_head(&mut reader)?) } else { None };
     let count = reader.count("chunk rows", ROW_OVERHEAD_BYTES)?;
     let rows_at = size - reader.remaining();
-    let mut ops = Vec::with_capacity(count);
+    let mut decoded = Vec::with_capacity(count);
     for _ in 0..count {
-        let table = table_from_u8(reader.u8("row table")?)?;
+        let table = reader.u8("row table")?;
         let (key, value) = (reader.bytes("row key")?, reader.bytes("row value")?);
-        ops.push(TableOp::Put { table, key, value });
+        decoded.push(match table {
+            HELD_RECORD => Row::Held { key, checksum: Reader::new(value).u32("record checksum")? },
+            _ => Row::Full(TableOp::Put { table: table_from_u8(table)?, key, value }),
+        });
     }
     let rows = chunk.slice(rows_at..size - reader.remaining());
     let totals =
         if last { Some((reader.u64("total rows")?, reader.u32("total checksum")?)) } else { None };
     reader.u32("chunk checksum")?;
     reader.finish()?;
-    Ok(Chunk { number, last, head, ops, rows, totals })
+    Ok(Chunk { number, last, head, decoded, rows, totals })
 }
 
 fn decode_head(reader: &mut Reader) -> Result<(Position, Option<Members>), DecodeError> {
@@ -363,6 +475,8 @@ fn table_from_u8(byte: u8) -> Result<TableId, DecodeError> {
 
 /// The key in [`TableId::Meta`] of a row that exists only in the stream.
 const SEGMENTS_KEY: &[u8] = b"segments";
+/// In place of a table id, marks a record whose value is omitted.
+const HELD_RECORD: u8 = 0x80;
 const CHUNK_MAGIC: u32 = u32::from_le_bytes(*b"kvSN");
 /// Upper bound on a chunk's size without its rows. Seven members need far less.
 const CHUNK_OVERHEAD_BYTES: usize = 512;

@@ -338,6 +338,68 @@ fn snapshot_replaces_the_segments_atomically() {
     }
 }
 
+/// Sends up to `count_max` chunks of a snapshot of `source`, and returns their total size.
+fn transfer(source: &Table, import: &mut Import, count_max: usize) -> Result<usize, Failed> {
+    let (mut export, mut size_bytes) = (source.export()?, 0);
+    for _ in 0..count_max {
+        let Some(chunk) = export.next_chunk(600)? else { break };
+        size_bytes += chunk.len();
+        import.push(chunk)?;
+        if let Some(end) = import.held_end() {
+            export.omit_held(end);
+        }
+    }
+    Ok(size_bytes)
+}
+
+fn begin_import(disk: &SimDisk, current: &Table, source: &Table) -> Result<Import, TableError> {
+    let first = source.export()?.next_chunk(600)?.unwrap();
+    Import::begin_or_resume(disk, &OPTIONS, current, (source.applied(), &first))
+}
+
+#[test]
+fn interrupted_transfer_resumes_with_a_newer_compacted_snapshot() {
+    let (old, mut new) = (filled().1, filled().1);
+    append(&mut new, 101..=105).unwrap();
+    let is_kept = |number: &u64| !(3..=20).contains(number) && !number.is_multiple_of(7);
+    remove(&mut new, (1..=105).filter(|number| !is_kept(number))).unwrap();
+    let expected: Vec<u64> = (1..=105).filter(is_kept).collect();
+    let interrupt = |disk: &SimDisk| -> Result<(), Failed> {
+        let mut import = begin_import(disk, &open(disk, &OPTIONS, None)?.table, &old)?;
+        transfer(&old, &mut import, usize::MAX)?;
+        assert!(import.suspend()? || disk.has_lost_power());
+        Ok(())
+    };
+    let steps = crash_at_each_step(&with_log(), |disk| interrupt(disk).is_ok()).collect::<Vec<_>>();
+    let mut sizes = Vec::new();
+    for (step, disk, _) in steps.into_iter().rev().step_by(3) {
+        let disk = disk.after_crash(Loss::Torn(step));
+        let mut import = begin_import(&disk, &opened(&disk).table, &new).unwrap();
+        sizes.push(transfer(&new, &mut import, usize::MAX).unwrap());
+        import.install_keeping_log().unwrap();
+        let table = opened(&disk.after_crash(Loss::All)).table;
+        assert_eq!(numbers(&table.reader()), expected, "operation {step}");
+        assert_eq!(table.applied(), new.applied());
+    }
+    assert!(3 * sizes[0] < sizes[sizes.len() - 1], "held values are not sent again: {sizes:?}");
+}
+
+#[test]
+fn resumed_transfer_fails_if_a_held_record_is_missing() {
+    let (mut compacted, whole) = (filled().1, filled().1);
+    remove(&mut compacted, 30..=30).unwrap();
+    let disk = with_log();
+    let current = opened(&disk).table;
+    let mut import = begin_import(&disk, &current, &compacted).unwrap();
+    transfer(&compacted, &mut import, 10).unwrap();
+    assert_eq!(import.suspend(), Ok(true));
+    let mut import = begin_import(&disk, &current, &whole).unwrap();
+    let error = transfer(&whole, &mut import, usize::MAX).unwrap_err();
+    assert!(error.to_string().contains("does not hold"), "{error}");
+    import.abandon().unwrap();
+    assert!(files(&disk).is_empty() && disk.open("table.part").is_err());
+}
+
 #[test]
 fn damaged_table_is_kept_with_its_segments() {
     let (disk, table) = filled();

@@ -32,7 +32,6 @@ mod reply;
 mod scheduling;
 mod session;
 mod snapshot;
-mod snapshot_files;
 mod streams;
 mod watch;
 mod watch_frames;
@@ -62,7 +61,7 @@ use kvraft_replica::{
     ClientRequest, Failure, Outcome, Stall,
     policy::fairness::{Job, key_of_write},
 };
-use tokio::{sync::Mutex, time::Instant};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, body::Body, codec::CompressionEncoding, codegen::http::Uri, service::Routes};
 
@@ -73,7 +72,7 @@ pub(crate) use self::{
     membership::Schemes,
     metadata::{needs_leader, timeout_of},
     permission::required_permission,
-    snapshot_files::SnapshotFiles,
+    snapshot::SnapshotSlots,
     streams::ends_without_leader,
 };
 use self::{
@@ -120,8 +119,7 @@ pub(crate) struct ServiceState {
     pub(crate) members: Vec<MemberConfig>,
     pub(crate) schemes: Schemes,
     pub(crate) response_budget: ResponseBudget,
-    /// Locked while a snapshot file is written.
-    pub(crate) snapshot_files: Arc<Mutex<SnapshotFiles>>,
+    pub(crate) snapshot_slots: SnapshotSlots,
     pub(crate) passwords: Passwords,
     pub(crate) tokens: Arc<Tokens>,
 }

@@ -1,44 +1,82 @@
 //! `Maintenance.Snapshot`: streams this server's state in the format of etcd's backend.
 //!
-//! The state is first written to an unnamed file in the data directory, so that a slow client pins
-//! no old pages of the table, and the size is known before the first byte is sent.
-//!
-//! One such file is written at a time, so each check of free disk space includes all earlier files.
-//! `snapshot_files` limits their number.
+//! The file is generated from a view of the table while the client reads it, so it takes no disk
+//! space. But the view keeps the table from freeing space, so a download must make progress.
 //!
 //! As in etcd, parts have 32 KiB, and a final part holds the file's SHA-256. The snapshot is of the
 //! local state, so a backup needs no quorum.
+//!
+//! Invariants:
+//! - at most [`DOWNLOAD_COUNT_MAX`] views are open, however many clients there are;
+//! - a download is aborted only if it is stalled, or slow while its slot or disk space is needed;
+//! - the view is closed before the stream ends, so shutdown leaves the table closed.
 
-use std::sync::Arc;
+use std::{
+    sync::atomic::{AtomicUsize, Ordering},
+    time::Duration,
+};
 
 use bytes::Bytes;
-use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, stream};
-use kvraft_backup::{BackupError, BackupMembers, STORAGE_VERSION, write_backup};
-use kvraft_base::Index;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use kvraft_backup::{BackupError, BackupMembers, STORAGE_VERSION, stream_backup};
 use kvraft_proto::etcdserverpb as pb;
-use kvraft_replica::BackupSource;
+use kvraft_store::TableView;
 use sha2::{Digest as _, Sha256};
 use tokio::{
-    sync::{OwnedMutexGuard, oneshot},
+    sync::{Semaphore, SemaphorePermit, mpsc},
     task::spawn_blocking,
+    time::{Instant, timeout},
 };
-use tokio_util::sync::CancellationToken;
 use tonic::{Status, codegen::BoxStream};
 
 use super::{
     Service,
     errors::{self, Certainty},
-    snapshot_files::{SnapshotFile, SnapshotFiles},
 };
 use crate::runtime::driver::TableRequest;
 
 /// As in etcd.
 const PART_SIZE_BYTES: usize = 32 * 1024;
-/// Size of one read from the file.
-const BLOCK_SIZE_BYTES: u64 = 8 * PART_SIZE_BYTES as u64;
 
-/// Resolves when the file is complete. Dropping it cancels the writing.
-type PendingFile = oneshot::Receiver<Result<Arc<SnapshotFile>, Status>>;
+/// With two, a single slow client neither delays other backups nor is aborted because of them. Each
+/// download takes a thread and a few MiB of memory.
+const DOWNLOAD_COUNT_MAX: usize = 2;
+
+/// A client is slow if it reads less than 1 MiB/s while the server waits for it for this long.
+const RATE_INTERVAL: Duration = Duration::from_secs(5);
+const RATE_BYTES_MIN: usize = 5 << 20;
+
+/// A download is aborted if its client reads nothing for this long.
+const STALL_TIME_MAX: Duration = Duration::from_secs(120);
+
+/// Limits the concurrent downloads.
+pub(crate) struct SnapshotSlots {
+    slots: Semaphore,
+    waiting_count: AtomicUsize,
+}
+
+impl Default for SnapshotSlots {
+    fn default() -> Self {
+        Self { slots: Semaphore::new(DOWNLOAD_COUNT_MAX), waiting_count: AtomicUsize::new(0) }
+    }
+}
+
+impl SnapshotSlots {
+    async fn acquire(&self) -> SemaphorePermit<'_> {
+        struct Waiting<'a>(&'a AtomicUsize);
+        impl Drop for Waiting<'_> {
+            fn drop(&mut self) {
+                self.0.fetch_sub(1, Ordering::Relaxed);
+            }
+        }
+        self.waiting_count.fetch_add(1, Ordering::Relaxed);
+        let _waiting = Waiting(&self.waiting_count);
+        self.slots.acquire().await.expect("the semaphore is never closed")
+    }
+}
+
+/// A piece of the file, and the number of bytes after it.
+type Piece = (Bytes, u64);
 
 impl Service {
     pub(super) async fn stream_snapshot(&self) -> Result<BoxStream<pb::SnapshotResponse>, Status> {
@@ -46,127 +84,122 @@ impl Service {
         // would be empty.
         self.read_state(false).await?;
         self.local_reads_open().await?;
-        let applied = self.published().raft.applied;
-        // Start the snapshot now if it need not queue, so that an error fails the call before the
-        // response headers are sent.
-        let pending = match Arc::clone(&self.0.snapshot_files).try_lock_owned() {
-            Ok(files) if files.has_room() => Some(self.begin_snapshot(files, applied).await?),
-            Ok(_) | Err(_) => None,
-        };
+        let (client, mut parts) = mpsc::channel(1);
+        // A task of its own, because a stream is not polled while its client does not read.
         let service = self.clone();
-        let parts = async move {
-            let pending = match pending {
-                Some(pending) => pending,
-                None => service.queue_for_snapshot(applied).await?,
+        let download = tokio::spawn(async move { service.download(&client).await });
+        let parts = stream::poll_fn(move |context| parts.poll_recv(context)).map(Ok);
+        let failure = stream::once(async { download.await.map_err(|_| stopped())? });
+        Ok(Box::pin(parts.chain(failure.try_filter_map(async |()| Ok(None)))))
+    }
+
+    async fn download(&self, client: &mpsc::Sender<pb::SnapshotResponse>) -> Result<(), Status> {
+        let begin = async {
+            let slot = self.0.snapshot_slots.acquire().await;
+            let raft = self.published().raft;
+            self.table_request(TableRequest::Checkpointed(raft.applied)).await?;
+            let view = self.0.driver.begin_backup().await.ok_or_else(stopped)?;
+            let view = view.map_err(|damage| errors::backup_failed(&damage.into()))?;
+            let members = BackupMembers {
+                members: (*raft.membership.members).clone(),
+                peer_scheme: self.0.schemes.peer,
+                client_scheme: self.0.schemes.client,
             };
-            let file = pending.await.map_err(|_| stopped())??;
-            let stopping = service.0.stopping.clone();
-            let download = Download { file, offset: 0, sum: Sha256::new(), stopping };
-            let blocks = stream::try_unfold(Some(download), |download| async {
-                let Some(download) = download else { return Ok::<_, Status>(None) };
-                let read = spawn_blocking(|| download.next_parts()).await;
-                read.map_err(|_| stopped())?.map(Some)
-            });
-            Ok::<_, Status>(
-                blocks.map_ok(|parts| stream::iter(parts).map(Ok::<_, Status>)).try_flatten(),
-            )
+            Ok((slot, view, members))
         };
-        Ok(Box::pin(parts.try_flatten_stream()))
+        let (_slot, view, members) = self.while_wanted(client, begin).await?;
+        let (began, (sender, pieces)) = (Instant::now(), mpsc::channel(1));
+        let generator = spawn_blocking(move || generate(&view, &members, &sender));
+        let forwarded = self.while_wanted(client, self.forward(pieces, client)).await;
+        let generated = generator.await.map_err(|_| stopped())?;
+        forwarded?;
+        generated.map_err(|error| errors::backup_failed(&error))?;
+        self.0.edge.metrics.operations.on_backup_written(began.elapsed());
+        Ok(())
     }
 
-    async fn queue_for_snapshot(&self, applied: Index) -> Result<PendingFile, Status> {
-        let turn = async {
-            let mut files = Arc::clone(&self.0.snapshot_files).lock_owned().await;
-            let shared = files.find(applied);
-            if shared.is_none() {
-                files.make_room().await;
-            }
-            (files, shared)
-        };
-        let (files, _shared) = tokio::select! {
-            turn = turn => turn,
-            () = self.0.stopping.cancelled() => return Err(stopped()),
-        };
-        self.begin_snapshot(files, applied).await
-    }
-
-    /// Reuses a snapshot file that covers the log up to `applied`, or starts to write a new one.
-    async fn begin_snapshot(
+    /// Runs `work` until the client disconnects or the server stops.
+    async fn while_wanted<T>(
         &self,
-        mut files: OwnedMutexGuard<SnapshotFiles>,
-        applied: Index,
-    ) -> Result<PendingFile, Status> {
-        let (client, pending) = oneshot::channel();
-        if let Some(file) = files.find(applied) {
-            drop(client.send(Ok(file)));
-            return Ok(pending);
+        client: &mpsc::Sender<pb::SnapshotResponse>,
+        work: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
+        tokio::select! {
+            result = work => result,
+            () = client.closed() => Err(stopped()),
+            () = self.0.stopping.cancelled() => Err(stopped()),
         }
-        // Write the newest state, so that all queued clients can share the file.
-        let raft = self.published().raft;
-        self.table_request(TableRequest::Checkpointed(raft.applied)).await?;
-        let source = self.0.driver.begin_backup().await.ok_or_else(stopped)?;
-        let source = source.map_err(|damage| errors::backup_failed(&damage.into()))?;
-        let members = BackupMembers {
-            members: (*raft.membership.members).clone(),
-            peer_scheme: self.0.schemes.peer,
-            client_scheme: self.0.schemes.client,
+    }
+
+    /// Sends the pieces to the client in parts, unless it reads too slowly.
+    async fn forward(
+        &self,
+        mut pieces: mpsc::Receiver<Piece>,
+        client: &mpsc::Sender<pb::SnapshotResponse>,
+    ) -> Result<(), Status> {
+        let (mut waited, mut sent_bytes) = (Duration::ZERO, 0);
+        while let Some((piece, after)) = pieces.recv().await {
+            let mut remaining_bytes = after + piece.len() as u64;
+            for blob in piece.chunks(PART_SIZE_BYTES) {
+                let since = Instant::now();
+                let permit = loop {
+                    let began = Instant::now();
+                    let reserved = timeout(RATE_INTERVAL - waited, client.reserve()).await;
+                    waited += began.elapsed();
+                    if waited >= RATE_INTERVAL {
+                        self.check_rate(sent_bytes, since.elapsed())?;
+                        (waited, sent_bytes) = (Duration::ZERO, 0);
+                    }
+                    if let Ok(permit) = reserved {
+                        break permit.map_err(|_| stopped())?;
+                    }
+                };
+                sent_bytes += blob.len();
+                remaining_bytes -= blob.len() as u64;
+                let (blob, version) = (piece.slice_ref(blob), STORAGE_VERSION.to_owned());
+                permit.send(pb::SnapshotResponse { header: None, remaining_bytes, blob, version });
+            }
+        }
+        Ok(())
+    }
+
+    fn check_rate(&self, sent_bytes: usize, stalled_for: Duration) -> Result<(), Status> {
+        let cause = if stalled_for >= STALL_TIME_MAX {
+            "it was not read for two minutes"
+        } else if sent_bytes >= RATE_BYTES_MIN {
+            return Ok(());
+        } else if self.0.snapshot_slots.waiting_count.load(Ordering::Relaxed) > 0 {
+            "it was read at less than 1 MiB/s while another client waited for one"
+        } else if self.published().condition.is_disk_low {
+            "it was read at less than 1 MiB/s while the disk was nearly full"
+        } else {
+            return Ok(());
         };
-        let (stopping, applied) = (self.0.stopping.clone(), raft.applied);
-        let (metrics, began) = (Arc::clone(&self.0.edge.metrics), std::time::Instant::now());
-        spawn_blocking(move || {
-            let BackupSource { view, file } = source;
-            let mut is_wanted = |_| !client.is_closed() && !stopping.is_cancelled();
-            let written = write_backup(&view, &members, &*file, &mut is_wanted);
-            // Drop the table view before the response stream can end, so that nothing holds the
-            // table open once shutdown has drained the streams.
-            drop(view);
-            let file = match written.and_then(|_| Ok(file.size()?)) {
-                Ok(size_bytes) => {
-                    metrics.operations.on_backup_written(began.elapsed());
-                    Ok(files.add(file, size_bytes, applied))
-                }
-                Err(BackupError::Cancelled) => Err(stopped()),
-                Err(error) => Err(errors::backup_failed(&error)),
-            };
-            drop(client.send(file));
-        });
-        Ok(pending)
+        tracing::warn!(cause, "aborted a snapshot download");
+        let text = format!("kvraft: the snapshot was aborted because {cause}; try again");
+        Err(Status::unavailable(text))
     }
 }
 
-/// One client's position in a file.
-struct Download {
-    file: Arc<SnapshotFile>,
-    offset: u64,
-    sum: Sha256,
-    stopping: CancellationToken,
-}
-
-impl Download {
-    /// Reads the next parts from the disk. Also returns itself, unless they are the last ones.
-    fn next_parts(mut self) -> Result<(Vec<pb::SnapshotResponse>, Option<Self>), Status> {
-        if self.stopping.is_cancelled() {
-            return Err(stopped());
-        }
-        let mut remaining = self.file.size_bytes - self.offset;
-        if remaining == 0 {
-            return Ok((vec![part(Bytes::copy_from_slice(&self.sum.finalize()), 0)], None));
-        }
-        let size = usize::try_from(remaining.min(BLOCK_SIZE_BYTES)).expect("a block is small");
-        let block = Bytes::from(self.file.read(self.offset, size)?);
-        self.sum.update(&block);
-        self.offset += size as u64;
-        let parts = block.chunks(PART_SIZE_BYTES).map(|blob| {
-            remaining -= blob.len() as u64;
-            part(block.slice_ref(blob), remaining)
-        });
-        Ok((parts.collect(), Some(self)))
-    }
-}
-
-fn part(blob: Bytes, remaining_bytes: u64) -> pb::SnapshotResponse {
-    let version = STORAGE_VERSION.to_owned();
-    pb::SnapshotResponse { header: None, remaining_bytes, blob, version }
+/// Generates the file and then its checksum, and blocks. All pieces of the file but the last are
+/// multiples of [`PART_SIZE_BYTES`].
+fn generate(
+    view: &TableView,
+    members: &BackupMembers,
+    pieces: &mpsc::Sender<Piece>,
+) -> Result<(), BackupError> {
+    let (mut sum, mut buffer) = (Sha256::new(), Vec::new());
+    let mut send = |bytes: &[u8], after: u64| {
+        sum.update(bytes);
+        buffer.extend_from_slice(bytes);
+        let kept = if after == 0 { 0 } else { buffer.len() % PART_SIZE_BYTES };
+        let rest = buffer.split_off(buffer.len() - kept);
+        let piece = std::mem::replace(&mut buffer, rest);
+        pieces.blocking_send((piece.into(), after + kept as u64)).is_ok()
+    };
+    stream_backup(view, members, &mut send, &mut |_| !pieces.is_closed())?;
+    let last = (Bytes::copy_from_slice(&sum.finalize()), 0);
+    pieces.blocking_send(last).map_err(|_| BackupError::Cancelled)
 }
 
 fn stopped() -> Status {

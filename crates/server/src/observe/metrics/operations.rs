@@ -21,6 +21,8 @@ pub(crate) struct Operations {
     defragmenting: Gauge,
     defragmentations: Histogram,
     backups: Histogram,
+    segments: Gauge,
+    unmigrated_records: Gauge,
 }
 
 impl Operations {
@@ -64,8 +66,13 @@ impl Operations {
             ),
             backups: r.add(
                 "etcd_disk_backend_snapshot_duration_seconds",
-                "Time to write a backup file",
+                "Time to send a backup",
                 Histogram::doubling(Duration::from_millis(10), 17),
+            ),
+            segments: r.create("kvraft_record_segments", "Files that hold the table's records"),
+            unmigrated_records: r.create(
+                "kvraft_unmigrated_records",
+                "Records that the migration after an upgrade has yet to move to segment files",
             ),
         }
     }
@@ -88,6 +95,11 @@ impl Operations {
     pub(crate) fn set_index(&self, run_count: usize, size_bytes: u64) {
         self.index_runs.set(i64::try_from(run_count).unwrap_or(i64::MAX));
         self.index_size.set(i64::try_from(size_bytes).unwrap_or(i64::MAX));
+    }
+
+    pub(crate) fn set_segments(&self, segment_count: usize, unmigrated_count: u64) {
+        self.segments.set(i64::try_from(segment_count).unwrap_or(i64::MAX));
+        self.unmigrated_records.set(i64::try_from(unmigrated_count).unwrap_or(i64::MAX));
     }
 
     pub(crate) fn set_defragmenting(&self, is_running: bool) {

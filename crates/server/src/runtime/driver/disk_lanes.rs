@@ -1,5 +1,6 @@
 //! The journal and table threads, which block on disk IO.
 
+mod migration_log;
 mod upkeep_timer;
 
 use std::{
@@ -14,9 +15,10 @@ use bytes::Bytes;
 use kvraft_base::{Damage, DiskError, Index, MemberId};
 use kvraft_raft::Event;
 use kvraft_replica::{
-    BackupSource, ConnectionKind, Fatal, Host, IntegrityEvent, JournalIn, JournalLane, LaneIn,
-    LaneOutput, MachineIn, NotSent, TableIn, TableLane, policy::UpkeepPace, route,
+    ConnectionKind, Fatal, Host, IntegrityEvent, JournalIn, JournalLane, LaneIn, LaneOutput,
+    MachineIn, NotSent, TableIn, TableLane, policy::UpkeepPace, route,
 };
+use kvraft_store::TableView;
 use tokio::sync::oneshot;
 
 use self::upkeep_timer::UpkeepTimer;
@@ -38,7 +40,7 @@ pub(super) enum JournalMsg {
 pub(super) enum TableMsg {
     In(TableIn),
     Request(TableRequest, TableWaiter),
-    Backup(oneshot::Sender<Result<BackupSource, Damage>>),
+    Backup(oneshot::Sender<Result<TableView, Damage>>),
     Stop,
 }
 

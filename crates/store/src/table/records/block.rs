@@ -20,7 +20,7 @@ use kvraft_base::{checksum, checksum_append};
 /// Keeps a row well below the size of a redb page.
 pub(super) const RECORD_COUNT_MAX: usize = 128;
 
-pub(super) fn record_checksum(key: &[u8], value: &[u8]) -> u32 {
+pub(in crate::table) fn record_checksum(key: &[u8], value: &[u8]) -> u32 {
     checksum_append(checksum(key), value)
 }
 

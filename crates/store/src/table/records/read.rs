@@ -105,6 +105,12 @@ pub(super) fn unless_severed(
 pub(super) type RecordVisitor<'a> =
     dyn FnMut(&[u8], Result<&[u8], Unreadable<'_>>) -> ControlFlow<()> + 'a;
 
+/// The location of a record's value.
+enum Place<'a> {
+    Plain(&'a [u8]),
+    Block(&'a Block, &'a Record<'a>),
+}
+
 /// A damaged record, and the disk's error if it reported one.
 pub(super) struct Unreadable<'a> {
     pub(super) record: DamagedRecord,
@@ -241,13 +247,52 @@ impl TableView {
         outcome
     }
 
-    /// Visits the records in blocks and the plain rows, merged in key order. Bypasses the cache, so
-    /// that a long scan does not evict the blocks that clients read.
+    /// An upper bound on the keys of the records, or `None` if there never was one.
+    pub(in crate::table) fn last_record_key(&self) -> Result<Option<Bytes>, Damage> {
+        Ok(self.last_key(PLAIN)?.max(self.last_key(RowTable::Blocks)?))
+    }
+
+    /// Visits the keys and checksums of the records in `first..end`, without reading any segment.
+    pub(in crate::table) fn scan_checksums(
+        &self,
+        first: &[u8],
+        end: &[u8],
+        visit: &mut dyn FnMut(&[u8], u32) -> ControlFlow<()>,
+    ) -> Result<(), Damage> {
+        self.walk(first, Some(end), &mut |key, place| match place {
+            Place::Plain(value) => visit(key, record_checksum(key, value)),
+            Place::Block(_, record) => visit(key, record.checksum),
+        })
+    }
+
+    /// Visits the records and their values. Bypasses the cache, so that a long scan does not evict
+    /// the blocks that clients read.
     pub(super) fn visit_records(
         &self,
         first: &[u8],
         end: Option<&[u8]>,
         visit: &mut RecordVisitor<'_>,
+    ) -> Result<(), Damage> {
+        let (mut location, mut data) = (None, Ok(Bytes::new()));
+        self.walk(first, end, &mut |key, place| match place {
+            Place::Plain(value) => visit(key, Ok(value)),
+            Place::Block(block, record) => {
+                let current = Some((block.segment, block.offset, block.size));
+                if location != current {
+                    (location, data) = (current, self.read_block(block));
+                }
+                let value = data.as_ref().ok().and_then(|data| record.value_in(data));
+                visit(key, value.ok_or_else(|| Unreadable::new(block, record, &data)))
+            }
+        })
+    }
+
+    /// Visits the records in blocks and the plain rows, merged in key order.
+    fn walk(
+        &self,
+        first: &[u8],
+        end: Option<&[u8]>,
+        visit: &mut impl FnMut(&[u8], Place<'_>) -> ControlFlow<()>,
     ) -> Result<(), Damage> {
         let is_past = |key: &[u8]| end.is_some_and(|end| end <= key);
         let mut plain = self.range(PLAIN, first)?;
@@ -255,27 +300,23 @@ impl TableView {
         let blocks = self.segments().map(|_| self.blocks(first)).transpose()?;
         'blocks: for found in blocks.into_iter().flatten() {
             let (_, block) = found?;
-            let mut data = None;
             for record in block.records().skip_while(|record| record.key < first) {
                 if is_past(record.key) {
                     break 'blocks;
                 }
                 while let Some((key, value)) = next.take_if(|(key, _)| key.value() < record.key) {
-                    if visit(key.value(), Ok(value.value())).is_break() {
+                    if visit(key.value(), Place::Plain(value.value())).is_break() {
                         return Ok(());
                     }
                     next = plain.next().transpose()?;
                 }
-                let data = &*data.get_or_insert_with(|| self.read_block(&block));
-                let value = data.as_ref().ok().and_then(|data| record.value_in(data));
-                let value = value.ok_or_else(|| Unreadable::new(&block, &record, data));
-                if visit(record.key, value).is_break() {
+                if visit(record.key, Place::Block(&block, &record)).is_break() {
                     return Ok(());
                 }
             }
         }
         while let Some((key, value)) = next.take().filter(|(key, _)| !is_past(key.value())) {
-            if visit(key.value(), Ok(value.value())).is_break() {
+            if visit(key.value(), Place::Plain(value.value())).is_break() {
                 break;
             }
             next = plain.next().transpose()?;

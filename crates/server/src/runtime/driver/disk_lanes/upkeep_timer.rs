@@ -1,5 +1,5 @@
 //! Times the table's compactions and requested defragmentations for the metrics, and reports on the
-//! key index.
+//! key index and the record segments.
 
 use std::time::{Duration, Instant};
 
@@ -7,6 +7,7 @@ use kvraft_base::Index;
 use kvraft_kv::IndexStatus;
 use kvraft_replica::{TableIn, TableLane};
 
+use super::migration_log::MigrationLog;
 use crate::observe::metrics::Operations;
 
 /// The minimum time between log lines about the progress of building the key index.
@@ -20,6 +21,7 @@ pub(super) struct UpkeepTimer {
     defragmenting_since: Option<Instant>,
     index: IndexStatus,
     index_logged_at: Option<Instant>,
+    migration: MigrationLog,
 }
 
 impl UpkeepTimer {
@@ -48,6 +50,12 @@ impl UpkeepTimer {
 
     pub(super) fn after_step(&mut self, lane: &TableLane, metrics: &Operations) {
         self.observe_index(lane.index_status(), metrics);
+        let migration = lane.migration();
+        metrics.set_segments(
+            lane.segment_count(),
+            migration.as_ref().map_or(0, |it| it.remaining_count),
+        );
+        self.migration.observe(migration);
         if let Some((began, _, count)) = self.compaction.take_if(|it| lane.is_compacted(it.1)) {
             metrics.on_compacted(count, began.elapsed());
         }

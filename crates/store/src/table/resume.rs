@@ -1,0 +1,174 @@
+//! Resumes an interrupted snapshot transfer, also from another sender or at a later position.
+//!
+//! A record never changes, so the receiver keeps the records that it has received in `table.part`.
+//! It reports how far they reach, and the sender then lists its own records up to there by key and
+//! checksum only. The receiver removes those that are not listed, which a compaction has dropped in
+//! the meantime. All other tables are sent again.
+//!
+//! Invariants:
+//! - a resumed import has exactly the sender's rows, or fails;
+//! - `table.part` is durably removed before any of its segments, except by its own commits;
+//! - its segments are not the table's.
+
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use kvraft_base::{Damage, Disk, DiskError, Records, TableId, TableOp};
+
+use super::{
+    Store, TEMP_OPTIONS, Table,
+    records::{SegmentList, record_checksum, successor},
+};
+use crate::{ImportError, Options, TableError, error::found};
+
+pub(crate) const PARTIAL_PATH: &str = "table.part";
+
+/// The number of rows removed per commit. Bounds memory use.
+const REMOVAL_COUNT_MAX: usize = 64 * 1024;
+
+/// A row of a snapshot.
+pub(super) enum Row {
+    Full(TableOp),
+    /// A record whose value the receiver already has.
+    Held {
+        key: Bytes,
+        checksum: u32,
+    },
+}
+
+/// The records of an earlier transfer that the current one has not reached yet.
+#[derive(Debug)]
+pub(super) struct Held {
+    next: Bytes,
+    last: Bytes,
+}
+
+/// Durably removes `table.part`, but not its segments.
+pub(crate) fn remove_partial(disk: &dyn Disk) -> Result<(), DiskError> {
+    found(disk.remove(PARTIAL_PATH))?.map_or(Ok(()), |()| disk.sync_dir(""))
+}
+
+/// Opens `table.part` and removes all rows except the records. Returns `None` if the file is
+/// missing or unusable.
+pub(super) fn open_partial(
+    disk: &dyn Disk,
+    options: &Options,
+    current: &Table,
+) -> Result<Option<(Table, Held)>, TableError> {
+    let Some(file) = found(disk.open(PARTIAL_PATH))? else { return Ok(None) };
+    // A killed process may have left its last commit unsynced.
+    file.sync()?;
+    match try_open_partial(disk, options, current) {
+        Err(TableError::Damage(Damage::Disk(error))) if error.operation != "read" => {
+            Err(error.into())
+        }
+        opened => Ok(opened.ok().flatten()),
+    }
+}
+
+fn try_open_partial(
+    disk: &dyn Disk,
+    options: &Options,
+    current: &Table,
+) -> Result<Option<(Table, Held)>, TableError> {
+    let store = Store::open(disk, PARTIAL_PATH, &TEMP_OPTIONS, false)?;
+    let mut table = Table::new(store, options).loaded()?;
+    let lengths = |table: &Table| table.segments.as_ref().map(SegmentList::lengths);
+    let (own, others) = (lengths(&table).unwrap_or_default(), lengths(current).unwrap_or_default());
+    let files = table.store.segments.files().clone().unwrap_or_default();
+    let mut is_usable = table.has_segments();
+    for (number, length) in &own {
+        let size = files.get(number).map(|file| file.size()).transpose()?;
+        is_usable &= size.is_some_and(|size| size >= *length) && !others.contains_key(number);
+    }
+    let Some(last) = table.view()?.last_record_key()?.filter(|_| is_usable) else {
+        table.close()?;
+        return Ok(None);
+    };
+    for id in TableId::ALL.into_iter().filter(|id| *id != TableId::Records) {
+        while remove_some(&mut table, id)? {}
+    }
+    Ok(Some((table, Held { next: Bytes::new(), last })))
+}
+
+/// Removes the first rows of a table, and returns whether it had any.
+fn remove_some(table: &mut Table, id: TableId) -> Result<bool, TableError> {
+    let mut keys = Vec::new();
+    table.view()?.scan(id, &[], None, &mut |key, _| {
+        keys.push(Bytes::copy_from_slice(key));
+        if keys.len() < REMOVAL_COUNT_MAX {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
+        }
+    })?;
+    let has_rows = !keys.is_empty();
+    remove(table, id, keys)?;
+    Ok(has_rows)
+}
+
+fn remove(table: &mut Table, id: TableId, keys: Vec<Bytes>) -> Result<(), TableError> {
+    let mut keys = keys.into_iter();
+    if keys.len() > 0 {
+        table.remove(id, &mut || keys.next(), usize::MAX)?;
+    }
+    Ok(())
+}
+
+impl Row {
+    /// The key and checksum, if this is a record.
+    fn record(&self) -> Option<(&Bytes, u32)> {
+        match self {
+            Self::Held { key, checksum } => Some((key, *checksum)),
+            Self::Full(TableOp::Put { table: TableId::Records, key, value }) => {
+                Some((key, record_checksum(key, value)))
+            }
+            Self::Full(_) => None,
+        }
+    }
+}
+
+impl Held {
+    /// The greatest key, until the transfer has passed it.
+    pub(super) fn last(&self) -> Option<&Bytes> {
+        Some(&self.last).filter(|last| self.next <= **last)
+    }
+
+    /// Compares the rows of a chunk with the held records. Removes the records that the sender has
+    /// skipped from `table`, and those that `table` already has from `rows`.
+    pub(super) fn reconcile(
+        &mut self,
+        table: &mut Table,
+        rows: &mut Vec<Row>,
+    ) -> Result<(), ImportError> {
+        let Some(last_row) = rows.last() else { return Ok(()) };
+        let reach = last_row.record().map_or(&self.last, |(key, _)| key.min(&self.last));
+        let end = successor(reach);
+        let mut is_held = vec![false; rows.len()];
+        let mut listed = rows.iter().map_while(Row::record).enumerate().peekable();
+        while self.next < end {
+            let (mut skipped, mut next) = (Vec::new(), end.clone());
+            let view = table.view().map_err(TableError::from)?;
+            let scanned = view.scan_checksums(&self.next, &end, &mut |key, checksum| {
+                if skipped.len() == REMOVAL_COUNT_MAX {
+                    next = Bytes::copy_from_slice(key);
+                    return ControlFlow::Break(());
+                }
+                while listed.next_if(|(_, (other, _))| &other[..] < key).is_some() {}
+                match listed.next_if(|(_, (other, sum))| (&other[..], *sum) == (key, checksum)) {
+                    Some((at, _)) => is_held[at] = true,
+                    None => skipped.push(Bytes::copy_from_slice(key)),
+                }
+                ControlFlow::Continue(())
+            });
+            drop(view);
+            scanned.map_err(TableError::from)?;
+            remove(table, TableId::Records, skipped)?;
+            self.next = next;
+        }
+        drop(listed);
+        let mut is_held = is_held.into_iter();
+        rows.retain(|_| is_held.next() == Some(false));
+        Ok(())
+    }
+}
