@@ -268,15 +268,17 @@ impl Node {
         self.stop_if_removed(now.instant, out);
     }
 
+    fn on_cancel(&mut self, ticket: Ticket, out: &mut Vec<LaneOutput>) {
+        if !self.pending.cancel(ticket) && !self.membership_state.cancel(ticket) {
+            out.push(LaneOutput::Machine(MachineIn::Cancel(ticket)));
+        }
+    }
+
     fn handle(&mut self, now: Now, input: NodeIn, out: &mut Vec<LaneOutput>) {
         let instant = now.instant;
         match input {
             NodeIn::Client { ticket, request } => self.on_client(now, ticket, request, out),
-            NodeIn::Cancel(ticket) => {
-                if !self.pending.cancel(ticket) && !self.membership_state.cancel(ticket) {
-                    out.push(LaneOutput::Machine(MachineIn::Cancel(ticket)));
-                }
-            }
+            NodeIn::Cancel(ticket) => self.on_cancel(ticket, out),
             NodeIn::Frame { from, frame } => self.on_frame(now, from, frame, out),
             NodeIn::Undelivered { to, frame, reason } => {
                 self.on_undelivered(to, frame, reason, out);

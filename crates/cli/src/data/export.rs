@@ -99,8 +99,11 @@ fn print_salvaged(file: &Path, report: &SalvageReport) {
 }
 
 fn describe_loss(LostChange { name, saved }: &LostChange) -> String {
-    let key = name.key.as_ref().map_or("(unreadable key)".to_owned(), |it| Escaped(it).to_string());
-    let revision = name.revision.map_or("?".to_owned(), |revision| revision.to_string());
+    let key = name
+        .key
+        .as_ref()
+        .map_or_else(|| "(unreadable key)".to_owned(), |it| Escaped(it).to_string());
+    let revision = name.revision.map_or_else(|| "?".to_owned(), |revision| revision.to_string());
     let change = if name.is_tombstone { "deletion" } else { "value" };
     let effect = match saved {
         Some(saved) if Some(*saved) > name.revision => {

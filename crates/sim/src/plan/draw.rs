@@ -37,15 +37,7 @@ pub(super) fn draw_kind(
     if needs_clients && config.client_count == 0 {
         return;
     }
-    let is_decay = matches!(
-        kind,
-        FaultKind::Rot
-            | FaultKind::ColdRot
-            | FaultKind::Misdirect
-            | FaultKind::LostWrite
-            | FaultKind::Misread
-    );
-    if is_decay && config.server_count < 2 {
+    if is_decay(kind) && config.server_count < 2 {
         return; // There is no peer to repair the damage from.
     }
     // The frequency of a kind varies between runs.
@@ -99,6 +91,11 @@ pub(super) fn draw_kind(
         }
         at = at.max(repaired_at);
     }
+}
+
+fn is_decay(kind: FaultKind) -> bool {
+    use FaultKind as K;
+    matches!(kind, K::Rot | K::ColdRot | K::Misdirect | K::LostWrite | K::Misread)
 }
 
 /// The factor by which the mean interval between faults of this kind is multiplied. Kinds that
