@@ -1,8 +1,9 @@
 //! Suspends the lagging watchers of a client that has stopped reading.
 //!
-//! Every step visits all lagging watchers, and every change visits all watchers of its key. A client
-//! with many stalled watchers would thus take CPU time from all others. A suspended watcher costs
-//! nothing: it keeps only its next revision, and resumes like a new watcher that starts there.
+//! Every step visits all lagging watchers, and every change visits all watchers of its key. A
+//! client with many stalled watchers would thus take CPU time from all others. A suspended watcher
+//! costs nothing: it keeps only its next revision, and resumes like a new watcher that starts
+//! there.
 //!
 //! Invariant: a stream with suspended watchers has queued responses, so the hub learns when its
 //! client reads again.
@@ -13,8 +14,8 @@ use kvraft_base::Instant;
 
 use super::{WatchHub, WatcherId, stream::Watcher};
 
-/// A client is stalled if it reads nothing from a full queue for this long. A busy client that still
-/// reads must not be suspended and resumed all the time.
+/// A client is stalled if it reads nothing from a full queue for this long. A busy client that
+/// still reads must not be suspended and resumed all the time.
 const STALL_TIME: Duration = Duration::from_millis(100);
 
 impl WatchHub {

@@ -15,8 +15,8 @@ use tonic::Code;
 
 use super::metrics::Registry;
 
-/// The maximum number of lines per [`PERIOD`]. Each is for a different client, so that a client with
-/// many slow requests does not hide the others.
+/// The maximum number of lines per [`PERIOD`]. Each is for a different client, so that a client
+/// with many slow requests does not hide the others.
 const LINE_COUNT_MAX: usize = 5;
 const PERIOD: Duration = Duration::from_secs(1);
 
@@ -130,7 +130,7 @@ impl SlowRequests {
         let total_ms = millis(now - timeline.began);
         let [receive_ms, admit_ms, queue_ms, replicate_ms, apply_ms, read_ms, respond_ms] =
             self.stages(timeline, now).map(millis);
-        let user = (!request.user.is_empty()).then(|| Escaped(request.user));
+        let user = (!request.user.is_empty()).then_some(Escaped(request.user));
         tracing::warn!(
             method = %request.method,
             client = %request.client,

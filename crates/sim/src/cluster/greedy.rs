@@ -1,5 +1,5 @@
-//! Greedy clients, which send bursts of requests during the fault phase, and one light client beside
-//! them.
+//! Greedy clients, which send bursts of requests during the fault phase, and one light client
+//! beside them.
 //!
 //! Their requests are not in the history, because they change no key: they read, or write nothing,
 //! or put keys under a prefix whose quota is zero.

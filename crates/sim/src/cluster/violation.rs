@@ -95,8 +95,8 @@ checks! {
     /// Only requests that write a value are rejected for lack of space, and only if a disk or table
     /// is full.
     RoomIsUsed: "room-is-used",
-    /// Queued clients get equal shares of cost, and so do the prefixes of a client. No request waits
-    /// while the server is idle.
+    /// Queued clients get equal shares of cost, and so do the prefixes of a client. No request
+    /// waits while the server is idle.
     SharesAreFair: "shares-are-fair",
     /// Keep-alives and a light client's requests never queue behind a heavy client, and no server
     /// lets a heavy client have much in flight while another server has a light client.

@@ -175,7 +175,7 @@ fn key_of_txn(txn: &TxnRequest) -> Option<&Bytes> {
         RequestOp::DeleteRange(delete) => Some(&delete.key),
         RequestOp::Txn(nested) => key_of_txn(nested),
     });
-    first.or(txn.compare.first().map(|compare| &compare.key))
+    first.or_else(|| txn.compare.first().map(|compare| &compare.key))
 }
 
 /// The cost that a request's result reveals: that of the keys that it read or deleted. Returns

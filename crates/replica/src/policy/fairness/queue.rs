@@ -147,7 +147,7 @@ impl<T> Client<T> {
     /// The load of the lightest light flow, or else that of the whole client.
     pub(super) fn lightest(&self, cost_min: u64) -> u64 {
         let light = |flow: &Flow<T>| flow.load.if_light(self.heaviest_flow, cost_min);
-        self.flows.values().filter_map(light).min().unwrap_or(self.load.recent())
+        self.flows.values().filter_map(light).min().unwrap_or_else(|| self.load.recent())
     }
 
     /// Queues a request. `clients` is the order of the clients in its class.

@@ -204,10 +204,10 @@ fn full_queue_rejects_the_heavy_client_first() {
 #[test]
 fn new_connections_do_not_starve_an_old_one() {
     let (mut scheduler, mut permit) = busy_scheduler(usize::MAX);
-    (0..20).for_each(|_| drop(submit(&mut scheduler, u64::from(u32::MAX), "k", 0)));
+    (0..20).for_each(|_| _ = submit(&mut scheduler, u64::from(u32::MAX), "k", 0));
     let mut old_count = 0;
     for connection in 1..=100 {
-        drop(submit(&mut scheduler, connection, "k", connection));
+        submit(&mut scheduler, connection, "k", connection);
         scheduler.finish(Instant::ZERO, permit, Some(0));
         let name;
         (name, permit) = scheduler.start_next(Instant::ZERO).unwrap();
@@ -219,7 +219,7 @@ fn new_connections_do_not_starve_an_old_one() {
 #[test]
 fn flows_are_bounded_and_idle_clients_are_forgotten() {
     let (mut scheduler, permit) = busy_scheduler(usize::MAX);
-    (0..2000).for_each(|name| drop(submit(&mut scheduler, 0, &format!("p{name}/"), name)));
+    (0..2000).for_each(|name| _ = submit(&mut scheduler, 0, &format!("p{name}/"), name));
     assert_eq!(scheduler.backlogs().count(), FLOW_COUNT_MAX);
     let mut next = Some(permit);
     while let Some(permit) = next {

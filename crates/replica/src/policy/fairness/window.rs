@@ -1,8 +1,9 @@
 //! The limit on the cost in flight, which adapts to the measured latency.
 //!
 //! The target latency is twice the unloaded latency plus a fixed delay. The factor allows for group
-//! commit, in which a write waits for the previous sync before its own. After each round of requests
-//! the window is scaled by `target / mean latency`, so it needs no knowledge of disks or networks.
+//! commit, in which a write waits for the previous sync before its own. After each round of
+//! requests the window is scaled by `target / mean latency`, so it needs no knowledge of disks or
+//! networks.
 //!
 //! Under constant load, the unloaded latency is measured by running one round with the smallest
 //! window (Cardwell et al.: "BBR: Congestion-Based Congestion Control", 2016).

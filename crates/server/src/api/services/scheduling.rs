@@ -1,7 +1,8 @@
 //! Passes a call's reads and writes through the fair scheduler, just before they reach the core.
 //!
 //! A call holds a share of the window only while the core works for it, and never while it waits
-//! for a lock, for memory or for its client. Each batch of a large response is scheduled separately.
+//! for a lock, for memory or for its client. Each batch of a large response is scheduled
+//! separately.
 
 use std::time::Duration;
 
@@ -41,8 +42,8 @@ impl Slot<'_> {
 }
 
 impl Service {
-    /// Waits until `job` may start, and then enters `stage`. Without a `key`, the job belongs to the
-    /// same prefix as the call's previous one.
+    /// Waits until `job` may start, and then enters `stage`. Without a `key`, the job belongs to
+    /// the same prefix as the call's previous one.
     pub(super) async fn schedule(
         &self,
         job: Option<Job>,
