@@ -102,13 +102,14 @@ impl Cluster {
             let own = voters.clone().find(|line| line.contains(&format!(", {}, ", NAMES[at])));
             let id = own.and_then(|line| line.split(',').next()).filter(|id| *id != old);
             let is_complete = voters.count() == 3 && list.lines().count() == 3;
-            id.filter(|_| is_complete).map(ToOwned::to_owned).ok_or(list.clone())
+            id.filter(|_| is_complete).map(ToOwned::to_owned).ok_or_else(|| list.clone())
         })
     }
 
     fn await_log(&self, at: usize, text: &str) {
         let process = self.process(at);
-        process.wait_for(|| process.log().contains(text).then_some(()).ok_or(text.to_owned()));
+        process
+            .wait_for(|| process.log().contains(text).then_some(()).ok_or_else(|| text.to_owned()));
     }
 }
 
@@ -149,7 +150,7 @@ fn each_server_is_wiped_in_turn_under_load_with_tls_and_authentication() {
             let count = acknowledged.lock().unwrap().len();
             cluster.process(at).wait_for(|| {
                 let has_written = acknowledged.lock().unwrap().len() >= count + 5;
-                has_written.then_some(()).ok_or("the writer makes no progress".to_owned())
+                has_written.then_some(()).ok_or_else(|| "no write succeeds".to_owned())
             });
             cluster.restart(at, wipe);
             cluster.await_voter(at, &old);
@@ -216,10 +217,11 @@ fn empty_majority_founds_no_cluster_and_waits_for_its_volumes() {
         cluster.await_log(at, "Rejoining needs a quorum");
         assert!(!cluster.process(at).log().contains("joined the cluster"));
     }
-    cluster.restart(0, |data_dir| {
-        wipe(data_dir.clone());
-        fs::rename(&volume, data_dir).unwrap();
-    });
+    // The volume is mounted while its server waits.
+    wipe(cluster.folder.join("a"));
+    fs::rename(&volume, cluster.folder.join("a")).unwrap();
+    cluster.await_log(0, "start this server again");
+    cluster.restart(0, |_| {});
     cluster.await_voter(1, &old);
     assert_eq!(cluster.get(1, "first"), "1\n");
 }

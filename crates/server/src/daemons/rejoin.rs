@@ -18,7 +18,9 @@ use std::{
 };
 
 use futures::future::join_all;
-use kvraft_base::{ClusterId, MemberId, Members, limits::MEMBER_ADDRESSES_MAX};
+use kvraft_base::{
+    ClusterId, DiskError, DiskErrorKind, MemberId, Members, limits::MEMBER_ADDRESSES_MAX,
+};
 use kvraft_proto::etcdserverpb::Member;
 use kvraft_replica::{
     Fatal,
@@ -251,6 +253,7 @@ impl Rejoiner {
         self.load_tls(config)?;
         // A server that cannot start must not change the membership at each of its restarts.
         check_start(config).await?;
+        let directory = directory_id(config);
         let mut logged: Option<(String, Instant)> = None;
         loop {
             let reason = match self.attempt(data).await {
@@ -276,6 +279,7 @@ impl Rejoiner {
                 logged = Some((reason, Instant::now()));
             }
             time::sleep(RETRY_INTERVAL).await;
+            check_unchanged(directory, config)?;
         }
     }
 
@@ -345,6 +349,25 @@ impl Rejoiner {
 
 const QUORUM_ADVICE: &str = "Rejoining needs a quorum of the other members; if that is permanently \
                              lost, see 'kvraft recover --help'";
+
+fn directory_id(config: &ServerConfig) -> Option<u64> {
+    Some(read_identity(&config.data_dir).ok()??.directory)
+}
+
+/// Fails if the data directory no longer has the id `before`. Its new contents may be the data that
+/// the quorum lacks, and need the settings to be resolved again.
+fn check_unchanged(before: Option<u64>, config: &ServerConfig) -> Result<(), DiskError> {
+    if directory_id(config) == before {
+        return Ok(());
+    }
+    Err(DiskError {
+        kind: DiskErrorKind::Failed,
+        operation: "rejoin with",
+        path: config.data_dir.display().to_string(),
+        detail: "its contents have changed, as when a volume is mounted; start this server again"
+            .to_owned(),
+    })
+}
 
 fn addresses_except(members: &Members, own: MemberId) -> Vec<String> {
     let others = members.ids().into_iter().filter(|id| *id != own);

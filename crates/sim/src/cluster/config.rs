@@ -239,11 +239,7 @@ impl Draft {
         let mut bound_prng = prng.fork("bounds");
         let (lease, drift_ppm) = draw_lease(&mut prng.fork("lease"));
         let kinds = if lease.is_some() { draw_usurp(choices.faults, kinds, &prng) } else { kinds };
-        // Membership changes are slow and run one at a time, so they get a longer fault phase.
-        let stretch = if change_members(kinds) { 2 } else { 1 };
-        let faults_until = prng.duration(millis(1_000), millis(8_000)) * stretch;
-        // Leave time for several leader changes.
-        let faults_until = faults_until.max(election_timeout * FIRST_PHASE_ELECTION_TIMEOUTS);
+        let faults_until = draw_first_phase(&mut prng, kinds, election_timeout);
         let fault_pause = prng.one_of(&[millis(50), millis(200), millis(800)]);
         let servers = choices.servers.unwrap_or(servers);
         let (old_servers, old_newcomers) = draw_old(seed, kinds, servers);
@@ -503,6 +499,14 @@ fn draw_kinds(choice: FaultChoice, prng: &Prng) -> FaultKinds {
     } else {
         kinds.without(FaultKind::Wipe)
     }
+}
+
+fn draw_first_phase(prng: &mut Prng, kinds: FaultKinds, election_timeout: Duration) -> Duration {
+    // Membership changes are slow and run one at a time, so they get a longer fault phase.
+    let stretch = if change_members(kinds) { 2 } else { 1 };
+    let time = prng.duration(Duration::from_secs(1), Duration::from_secs(8)) * stretch;
+    // Leave time for several leader changes.
+    time.max(election_timeout * FIRST_PHASE_ELECTION_TIMEOUTS)
 }
 
 /// Adds `usurp` to half of the runs, for those with lease reads.
