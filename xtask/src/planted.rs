@@ -88,6 +88,14 @@ impl Scratch {
         fs::write(files, &listing)?;
         for path in paths {
             let (from, to) = (self.root.join(path), self.folder.join(path));
+            // A tracked directory is a symbolic link within the tree.
+            if from.is_dir() {
+                if !to.is_symlink() {
+                    fs::create_dir_all(to.parent().context("the path has no parent")?)?;
+                    std::os::unix::fs::symlink(fs::read_link(&from)?, &to)?;
+                }
+                continue;
+            }
             let contents = fs::read(&from).with_context(|| format!("reading {path}"))?;
             if fs::read(&to).ok().as_ref() != Some(&contents) {
                 fs::create_dir_all(to.parent().context("the path has no parent")?)?;

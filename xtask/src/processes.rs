@@ -84,12 +84,16 @@ pub(crate) fn usage(pid: u32) -> Result<(u64, u64)> {
     parse_usage(&stat, &read("status")?).with_context(|| format!("reading /proc/{pid}"))
 }
 
-/// Returns the number of bytes that a process has caused to be written to storage.
-pub(crate) fn written_bytes(pid: u32) -> Result<u64> {
+/// Returns the bytes that a process has written to files, and the part of them that never reached
+/// the disk because the file was deleted first.
+pub(crate) fn written_bytes(pid: u32) -> Result<(u64, u64)> {
     let path = format!("/proc/{pid}/io");
     let text = fs::read_to_string(&path).with_context(|| format!("reading {path}"))?;
-    let count = text.lines().find_map(|line| line.strip_prefix("write_bytes:"));
-    Ok(count.with_context(|| format!("{path} has no write_bytes"))?.trim().parse()?)
+    let count = |name: &str| -> Result<u64> {
+        let count = text.lines().find_map(|line| line.strip_prefix(name));
+        Ok(count.with_context(|| format!("{path} has no {name}"))?.trim().parse()?)
+    };
+    Ok((count("write_bytes:")?, count("cancelled_write_bytes:")?))
 }
 
 fn parse_usage(stat: &str, status: &str) -> Option<(u64, u64)> {

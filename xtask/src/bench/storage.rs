@@ -55,10 +55,12 @@ pub(crate) fn bench_storage(root: &Path, options: &StorageOptions) -> Result<()>
     let systems: [(&str, Start); 2] =
         [("kvraft", Setup::start_kvraft), ("etcd", Setup::start_etcd)];
     if !options.no_large_values {
-        println!("| system | database size / payload | bytes written / payload |\n|---|--:|--:|");
+        println!(
+            "| system | database size | written to files | written to disk |\n|---|--:|--:|--:|"
+        );
         let rows = medians(&systems, options.rounds, |(_, start)| bench.large_values(*start))?;
-        for ((name, _), [size, written]) in systems.iter().zip(rows) {
-            println!("| {name} | {size:.2} | {written:.2} |");
+        for ((name, _), [size, to_files, to_disk]) in systems.iter().zip(rows) {
+            println!("| {name} | {size:.2} | {to_files:.2} | {to_disk:.2} |");
         }
     }
     println!(
@@ -84,16 +86,16 @@ struct Bench<'a> {
 }
 
 impl Bench<'_> {
-    /// Returns the database size and the bytes written, both relative to the size of the values.
-    fn large_values(&self, start: Start) -> Result<[f64; 2]> {
+    /// Returns the database size and the bytes written to files and to the disk, all relative to
+    /// the size of the values.
+    fn large_values(&self, start: Start) -> Result<[f64; 3]> {
         let servers = start(&self.setup)?;
         let pid = servers.cluster.pid(0)?;
-        let before = written_bytes(pid)?;
         self.fill(&servers, LARGE_VALUE_COUNT, LARGE_VALUE_BYTES)?;
-        let written = written_bytes(pid)? - before;
+        let (written, cancelled) = written_bytes(pid)?;
         let status = servers.cluster.ask(&["endpoint", "status"])?;
         let size = status[0]["Status"]["dbSize"].as_u64().context("the status has no dbSize")?;
-        Ok([size, written]
+        Ok([size, written, written.saturating_sub(cancelled)]
             .map(|bytes| bytes as f64 / (LARGE_VALUE_COUNT * LARGE_VALUE_BYTES) as f64))
     }
 

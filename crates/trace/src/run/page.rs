@@ -10,37 +10,37 @@ use super::{Run, RunDecodeError};
 
 /// The import name and source of each viewer module.
 const MODULES: [(&str, &str); 27] = [
-    ("viewer/base.js", include_str!("../../../../viewer/base.js")),
-    ("viewer/decode.js", include_str!("../../../../viewer/decode.js")),
-    ("viewer/times.js", include_str!("../../../../viewer/times.js")),
-    ("viewer/arrows.js", include_str!("../../../../viewer/arrows.js")),
-    ("viewer/pixels.js", include_str!("../../../../viewer/pixels.js")),
-    ("viewer/history.js", include_str!("../../../../viewer/history.js")),
-    ("viewer/moments.js", include_str!("../../../../viewer/moments.js")),
-    ("viewer/opening.js", include_str!("../../../../viewer/opening.js")),
-    ("viewer/cone.js", include_str!("../../../../viewer/cone.js")),
-    ("viewer/find.js", include_str!("../../../../viewer/find.js")),
-    ("viewer/compare.js", include_str!("../../../../viewer/compare.js")),
-    ("viewer/theme.js", include_str!("../../../../viewer/theme.js")),
-    ("viewer/layout.js", include_str!("../../../../viewer/layout.js")),
-    ("viewer/paint.js", include_str!("../../../../viewer/paint.js")),
-    ("viewer/stage.js", include_str!("../../../../viewer/stage.js")),
-    ("viewer/minimap.js", include_str!("../../../../viewer/minimap.js")),
-    ("viewer/legend.js", include_str!("../../../../viewer/legend.js")),
-    ("viewer/rules.js", include_str!("../../../../viewer/rules.js")),
-    ("viewer/words.js", include_str!("../../../../viewer/words.js")),
-    ("viewer/story.js", include_str!("../../../../viewer/story.js")),
-    ("viewer/panels.js", include_str!("../../../../viewer/panels.js")),
-    ("viewer/table.js", include_str!("../../../../viewer/table.js")),
-    ("viewer/pointer.js", include_str!("../../../../viewer/pointer.js")),
-    ("viewer/link.js", include_str!("../../../../viewer/link.js")),
-    ("viewer/keys.js", include_str!("../../../../viewer/keys.js")),
-    ("viewer/live.js", include_str!("../../../../viewer/live.js")),
-    ("viewer/main.js", include_str!("../../../../viewer/main.js")),
+    ("viewer/base.js", include_str!("../../viewer/base.js")),
+    ("viewer/decode.js", include_str!("../../viewer/decode.js")),
+    ("viewer/times.js", include_str!("../../viewer/times.js")),
+    ("viewer/arrows.js", include_str!("../../viewer/arrows.js")),
+    ("viewer/pixels.js", include_str!("../../viewer/pixels.js")),
+    ("viewer/history.js", include_str!("../../viewer/history.js")),
+    ("viewer/moments.js", include_str!("../../viewer/moments.js")),
+    ("viewer/opening.js", include_str!("../../viewer/opening.js")),
+    ("viewer/cone.js", include_str!("../../viewer/cone.js")),
+    ("viewer/find.js", include_str!("../../viewer/find.js")),
+    ("viewer/compare.js", include_str!("../../viewer/compare.js")),
+    ("viewer/theme.js", include_str!("../../viewer/theme.js")),
+    ("viewer/layout.js", include_str!("../../viewer/layout.js")),
+    ("viewer/paint.js", include_str!("../../viewer/paint.js")),
+    ("viewer/stage.js", include_str!("../../viewer/stage.js")),
+    ("viewer/minimap.js", include_str!("../../viewer/minimap.js")),
+    ("viewer/legend.js", include_str!("../../viewer/legend.js")),
+    ("viewer/rules.js", include_str!("../../viewer/rules.js")),
+    ("viewer/words.js", include_str!("../../viewer/words.js")),
+    ("viewer/story.js", include_str!("../../viewer/story.js")),
+    ("viewer/panels.js", include_str!("../../viewer/panels.js")),
+    ("viewer/table.js", include_str!("../../viewer/table.js")),
+    ("viewer/pointer.js", include_str!("../../viewer/pointer.js")),
+    ("viewer/link.js", include_str!("../../viewer/link.js")),
+    ("viewer/keys.js", include_str!("../../viewer/keys.js")),
+    ("viewer/live.js", include_str!("../../viewer/live.js")),
+    ("viewer/main.js", include_str!("../../viewer/main.js")),
 ];
 
-const STYLE: &str = include_str!("../../../../viewer/style.css");
-const BODY: &str = include_str!("../../../../viewer/body.html");
+const STYLE: &str = include_str!("../../viewer/style.css");
+const BODY: &str = include_str!("../../viewer/body.html");
 
 /// The content security policy, which forbids external resources.
 const POLICY: &str = "default-src 'none'; script-src 'unsafe-inline' data:; \
