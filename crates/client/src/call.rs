@@ -171,7 +171,8 @@ impl Client {
 }
 
 impl PendingOperation {
-    /// Registers the operation with the session, unless it needs a number and no session is open.
+    /// Registers the operation with the session. Does nothing if the operation needs a sequence
+    /// number and no session is open yet.
     fn begin(&mut self) {
         let now = self.inner.now();
         let mut session = self.inner.session();

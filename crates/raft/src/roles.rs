@@ -115,7 +115,7 @@ impl Raft {
         assert!(eligibility != Eligibility::Never, "an ineligible server must not campaign");
         assert!(
             !transfer || eligibility == Eligibility::Always,
-            "the target of a transfer must be fully eligible"
+            "the target of a leadership transfer must be allowed to campaign at any time"
         );
         assert!(
             transfer || !self.core.is_bound_by_read_lease(),

@@ -102,7 +102,8 @@ impl Frames {
         Ok(Self::read(&*file, name, end)?.next())
     }
 
-    /// Reads a prefix of the file. `end` computes its length from the offset of the first frame.
+    /// Reads the start of the file. `end` receives the offset of the first frame, and returns the
+    /// offset at which to stop.
     fn read(
         file: &dyn DiskFile,
         name: &str,

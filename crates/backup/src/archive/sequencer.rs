@@ -29,7 +29,7 @@ pub struct Batch(pub(super) Vec<Item>);
 /// Buffers key changes and metadata from the cluster until they can be written in log order.
 #[derive(Debug)]
 pub struct Sequencer {
-    /// The state at the newest poll.
+    /// The cluster's state as of the latest poll.
     polled: Timeline,
     last_mark: Mark,
     is_first_update: bool,

@@ -225,7 +225,8 @@ fn notify_systemd(state: NotifyState<'_>) {
     }
 }
 
-/// Applies the flags to the configuration file, or else to the defaults, and resolves the result.
+/// Builds the startup configuration. Flags override the `--config` file, or the defaults if no file
+/// is given.
 pub(super) fn resolve(args: &ServerArgs) -> Result<Bootstrap> {
     let mut file = match &args.config {
         Some(path) => ConfigFile::read(path)?,

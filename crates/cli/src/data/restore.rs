@@ -104,8 +104,8 @@ fn print_report(args: &RestoreArgs, new: &NewCluster, outcome: &RestoreReport) {
     }
     if let count @ 1.. = restored.lost_lease_count {
         println!(
-            "Leases that keys refer to but the source lacks: {count}. They were recreated and \
-             never expire."
+            "Missing leases: {count}. Keys are attached to them, but the source does not \
+             contain them. They were recreated and never expire."
         );
     }
     if let users @ 1.. = restored.user_count {

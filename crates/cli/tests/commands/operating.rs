@@ -13,7 +13,8 @@ use kvraft_client::{Client, NewMember};
 
 use crate::nodes::{KVRAFT, Node, block_on, found, nodes, run, stderr, stdout, success};
 
-/// Starts three servers, and waits until each lists all client addresses, which it also returns.
+/// Starts three servers, and waits until `member list` on each shows all client addresses. Returns
+/// the servers and those addresses.
 fn three_servers(name: &str) -> (Vec<Node>, Vec<String>) {
     let mut nodes = nodes(name, 3);
     found(&mut nodes, &[]);

@@ -338,7 +338,7 @@ async fn retried_put_is_applied_once() {
     assert_eq!((found.version, found.mod_revision), (1, committed));
 }
 
-/// The command prints the same output as the test of KVRaft (Go).
+/// `kvraft replication-test` prints the same output as the replication test of KVRaft (Go).
 #[apply(bounded_test)]
 async fn logs_are_replicated() {
     let cluster = Cluster::all("replication", 3, None);

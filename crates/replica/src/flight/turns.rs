@@ -33,7 +33,7 @@ pub struct Image {
 
 /// The bytes are not a valid [`Image`] for this software version.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the state cannot be read: {0}")]
+#[error("cannot decode the server state in the flight recording: {0}")]
 pub struct ImageError(String);
 
 impl Image {

@@ -60,8 +60,8 @@ impl IdSalt {
         Self(mix(derived_id(&entries.join(","), "")) & SALT_MASK)
     }
 
-    /// Recovers the salt from the ids stored in a data directory. Returns 0 if no salt turns the
-    /// ids derived from `file` into the stored ones.
+    /// Recovers the salt by comparing the ids stored in a data directory with those derived from
+    /// `file`. Returns 0 if they do not match under any salt.
     #[must_use]
     pub fn of_directory(file: &ConfigFile, identity: &Identity) -> Self {
         // Try both the member id and the cluster id, because only a derived id reveals the salt.

@@ -368,8 +368,8 @@ impl ClusterConfig {
     }
 
     /// The limit on applied changes that are not yet in the table. As on real servers, it is at
-    /// least the checkpoint size. Otherwise the table would be written only once per checkpoint
-    /// interval.
+    /// least the checkpoint size. With a lower limit, applying would pause before enough changes
+    /// for a checkpoint had accumulated, and would wait for the checkpoint timer.
     pub(crate) fn overlay_size_bytes_max(&self) -> usize {
         self.overlay_size_bytes_max.max(self.checkpoint_size_bytes)
     }

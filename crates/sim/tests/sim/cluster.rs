@@ -26,7 +26,8 @@ fn one_seed_gives_one_run() {
     assert_eq!(alone, beside);
     assert!(alone.windows(2).all(|pair| pair[0] != pair[1]), "seeds differ");
 }
-/// Every policy makes a decision in some drawn run, and that run passes all checks.
+/// Each server policy, such as `retain-time`, triggers in at least one randomly generated run, and
+/// that run passes all checks.
 #[test]
 fn sweeps_exercise_every_policy() {
     for name in

@@ -136,8 +136,8 @@ impl SegmentHeader {
         // Older builds did not write this field, so it reads as empty. An unreadable configuration
         // counts as unknown.
         let members = reader.bytes("members").unwrap_or_default();
-        // Older builds had no file size field: its bytes are zero, or part of a large
-        // configuration. The size is unknown (0) in both cases.
+        // Older builds did not write the file size. In their headers, this offset holds either
+        // zeros or the end of a long member list. Both cases decode as 0 (unknown).
         let room = MEMBERS_BYTES_MAX.checked_sub(members.len());
         let size = room.and_then(|room| reader.take("room", room).ok().map(|_| reader.u32("size")));
         let file_size = size.map_or(0, |size| u64::from(size.unwrap_or(0)) * SECTOR);

@@ -17,9 +17,8 @@
 //!
 //! Lost writes are detected. The header holds a *seal*, a digest over all block checksums, so a
 //! block and its checksum cannot both be from an earlier commit. If a header write is lost, the
-//! previous header is read and is accepted as long as everything that it covers is intact. The
-//! table is then at an earlier state, which its position shows. If that data has since been
-//! overwritten, the seal does not match.
+//! previous header stays on disk. If its blocks are intact, the table opens at the previous commit,
+//! with an older applied position. If any of them was overwritten, the seal does not match.
 //!
 //! The header also records the logical length that was durable when it was written, which covers
 //! everything that it references. An externally truncated file is thus detected on open, before
@@ -27,10 +26,11 @@
 //!
 //! After a failed sync in an earlier process, data may exist only in the page cache until it is
 //! rewritten. Blocks and checksums are not affected, because a header references only data that was
-//! synced before it. The header itself can be affected, and the disk then still holds the previous
-//! one. So the header is rewritten and synced before anything that the previous header references
-//! is overwritten. This module does that before it writes checksums. redb does it for blocks,
-//! because it writes and syncs its header whenever it opens a file.
+//! synced before it. The newest header, however, may exist only in the page cache, while the disk
+//! holds the previous header. So the newest header is rewritten and synced before any data that the
+//! previous header references is overwritten. This module syncs the header before it writes
+//! checksums. redb syncs it before it writes blocks, because it writes and syncs its header
+//! whenever it opens a file.
 //!
 //! Invariants:
 //! - checksum 0 means "never written", and such a block must be all zeroes;
@@ -271,7 +271,8 @@ impl Blocks {
         self.write_sector()
     }
 
-    /// Writes the header with the current seal. The caller holds `writing`.
+    /// Writes the header sector, including the current digest of all block checksums (the seal).
+    /// The caller must hold the `writing` lock.
     fn write_sector(&self) -> Result<(), Damage> {
         let sector = self.lock().next_sector();
         Ok(self.file.write_at(0, &sector)?)

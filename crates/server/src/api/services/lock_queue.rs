@@ -1,10 +1,11 @@
 //! A queue of keys under one prefix, on which locks and elections are built.
 //!
-//! The layout matches etcd's client libraries, so both can share a queue: each lease has the key
-//! `prefix/lease`, and the key that was created first wins.
+//! The layout matches etcd's client libraries, so their locks and this server's can share a queue:
+//! each lease has the key `prefix/lease`, and the key that was created first wins.
 //!
-//! Invariant: a key is deleted only by its holder, by the end of its lease, or by the cleanup of
-//! the last call that waited on it. Cleanup never deletes a key that a call reported as the winner.
+//! Invariant: a key is deleted only when its holder releases it, its lease ends, or the last
+//! request that waits on it is cancelled or fails. That last case never deletes a key that was
+//! already reported to a client as the winner.
 
 use std::time::Duration;
 
