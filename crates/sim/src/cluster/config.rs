@@ -187,7 +187,7 @@ pub struct ClusterConfig {
     pub watchers: u64,
     /// The number of clients that hold locks.
     pub holders: u64,
-    /// The number of clients that overload a server with bursts. With any, servers schedule requests.
+    /// The number of clients that overload a server. With any, servers schedule requests.
     pub greedy_clients: u64,
     /// Whether clients must authenticate, while their permissions keep changing.
     pub accounts: bool,
