@@ -15,6 +15,7 @@ use std::{
         atomic::{AtomicU64, Ordering},
     },
     task::{Context, Poll, Waker, ready},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -37,6 +38,11 @@ const TAKEN_SIZE_BYTES: usize = 64 << 10;
 /// A response for many watchers is sent in parts of this size, so that the client's requests are
 /// handled in between.
 const PART_SIZE_BYTES: usize = 32 << 10;
+
+/// After a step that took this long, such as one for thousands of watchers, the steps of the next
+/// [`BLOCKING_TIME`] run as blocking work, so that they do not delay other clients' requests.
+const SLOW_STEP_TIME: Duration = Duration::from_millis(3);
+const BLOCKING_TIME: Duration = Duration::from_secs(1);
 
 type Queued = (WatchResponse, PendingEvents);
 
@@ -83,6 +89,7 @@ impl WatchTask {
     ) {
         let mut streams = Streams { open: HashMap::new(), counts, deliver };
         let (mut inputs, mut outputs) = (Vec::new(), Vec::new());
+        let mut blocks_until = Instant::ZERO;
         loop {
             let sleep = tokio::time::sleep(self.hub.deadline().since(now()));
             tokio::select! {
@@ -99,13 +106,17 @@ impl WatchTask {
             }
             // Run a large step as blocking work, so that encoding a large revision does not delay
             // the heartbeats that share this runtime thread.
-            let is_partial = self.hub.has_partial_revision();
+            let began = now();
+            let is_long = self.hub.has_partial_revision() || began < blocks_until;
             let size_bytes = inputs.iter().map(changes_size_bytes).sum();
-            let step = || self.hub.step(now(), &mut inputs, &mut outputs);
-            if is_partial {
+            let step = || self.hub.step(began, &mut inputs, &mut outputs);
+            if is_long {
                 run_blocking(step)
             } else {
                 convert(size_bytes, step)
+            }
+            if now().since(began) >= SLOW_STEP_TIME {
+                blocks_until = now() + BLOCKING_TIME;
             }
             streams.counts.set_slow_watchers(self.hub.behind_count());
             outputs.drain(..).for_each(|output| route(output.into(), &mut streams));
