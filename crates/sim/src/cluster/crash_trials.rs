@@ -209,7 +209,8 @@ impl World {
         let server = &self.servers[&id];
         let options =
             self.config.open_options(id, CLUSTER, server.incarnation + 1, server.versions(), 0);
-        let recovered = Server::recover(&disk.reboot(), options, server.now(self.now), writes);
+        let (now, was_damaged) = (server.now(self.now), self.disks.was_damaged(id));
+        let recovered = Server::recover(&disk.reboot(), options, now, writes, was_damaged);
         let (found, written) = recovered.map_err(|error| Violation::new(Check::Recovery, error))?;
         let (mut durable, completed) = judge(&found, expected)?;
         if let Some(write) = &written {

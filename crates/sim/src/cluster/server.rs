@@ -8,8 +8,8 @@ use std::{
 
 use bytes::Bytes;
 use kvraft_base::{
-    Disk, Entry, EntryKind, HardState, Index, Instant, MemberId, Members, Position, Term, Ticket,
-    Write, WriteId,
+    Damage, Disk, Entry, EntryKind, HardState, Index, Instant, MemberId, Members, Position,
+    Records as _, TableId, Term, Ticket, Write, WriteId,
 };
 use kvraft_kv::Versions;
 use kvraft_replica::{
@@ -211,14 +211,17 @@ impl Server {
     }
 
     /// Runs recovery on this disk and returns the result. If `writes` is set, also writes one
-    /// durable entry, unless the log is incomplete. Fails if recovery or the write fails.
+    /// durable entry, unless the log is incomplete. Fails if recovery or the write fails, or if
+    /// a record is lost although no fault has damaged the disk.
     pub(crate) fn recover(
         disk: &SimDisk,
         options: OpenOptions,
         now: Now,
         writes: bool,
+        was_damaged: bool,
     ) -> Result<(Found, Option<Write>), String> {
         let mut opened = Self::open(disk, options, now).map_err(|error| error.to_string());
+        let lost = opened.as_ref().ok().filter(|_| !was_damaged).and_then(|it| lost_record(&it.0));
         let written = match &mut opened {
             Ok((replica, found)) if writes && !found.log_incomplete => {
                 Some(write_next(&mut replica.journal, found, now))
@@ -228,6 +231,7 @@ impl Server {
         // Prevent writes on drop.
         disk.sever();
         let (_, found) = opened?;
+        lost.map_or(Ok(()), Err)?;
         Ok((found, written.transpose()?))
     }
 
@@ -245,6 +249,16 @@ impl Server {
         self.ticket_next = ticket.next();
         self.tickets.insert(ticket, waiter);
         ticket
+    }
+}
+
+/// Describes the first record that a recovered table has lost. Recovery does not fail on one,
+/// because a peer can repair it, which would hide a missing sync.
+fn lost_record(replica: &Replica) -> Option<String> {
+    let view = replica.table.begin_backup().ok()?;
+    match view.scan(TableId::Records, &[], None, &mut |_, _| std::ops::ControlFlow::Continue(())) {
+        Err(damage @ Damage::Lost { .. }) => Some(format!("a record is lost: {damage}")),
+        Ok(()) | Err(Damage::Disk(_)) => None,
     }
 }
 
