@@ -66,6 +66,12 @@ impl Sizes {
         usize::try_from(self.segment_bytes / 4).map_or(4096, |size| size.min(4096))
     }
 
+    /// The alignment of an append. Many disks write whole sectors of 4 KiB, but that much padding
+    /// would fill the tiny segments of tests.
+    fn sector_bytes(self) -> u64 {
+        if self.segment_bytes >= 1 << 20 { 4096 } else { 512 }
+    }
+
     /// The size from which the tail is appended: 64 KiB by default.
     fn tail_bytes(self) -> u64 {
         (self.segment_bytes / 512).max(1)

@@ -3,7 +3,7 @@
 //!
 //! Invariants:
 //! - a cleaning needs space for at most one segment;
-//! - a damaged record is never moved. Its segment is skipped until a repair.
+//! - a damaged record is never moved. Its segment is skipped until a repair or a removal.
 
 use std::collections::BTreeSet;
 

@@ -21,7 +21,6 @@ use crate::table::{
     changes::{RowChange, RowTable},
 };
 
-const SECTOR_BYTES: u64 = 512;
 /// Values are collected into writes of this size. A larger value is written without a copy.
 const BUFFER_BYTES: usize = 64 << 10;
 
@@ -175,7 +174,7 @@ impl<'a> Edit<'a> {
         self.close_output()?;
         let continued = self.target.and_then(|number| {
             let length = self.list.segments.get(&number)?.length;
-            let end = length.next_multiple_of(SECTOR_BYTES);
+            let end = length.next_multiple_of(self.sizes.sector_bytes());
             Some((number, Arc::clone(self.files.get(&number)?), end)).filter(|_| end < limit)
         });
         let (number, file, end) = match continued {

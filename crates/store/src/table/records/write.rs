@@ -164,11 +164,13 @@ impl Table {
 
     /// Plans [`Table::remove`].
     pub(in crate::table) fn plan_removal(
-        &self,
+        &mut self,
         table: TableId,
         next: &mut dyn FnMut() -> Option<Bytes>,
         size_bytes: usize,
     ) -> Result<Plan, Damage> {
+        // This may remove the damaged records that kept a segment from being cleaned.
+        self.cleaning.damaged.clear();
         let (plan, ()) = Edit::run(self, &self.view()?, |edit| {
             let mut removed_bytes = 0;
             while removed_bytes < size_bytes
