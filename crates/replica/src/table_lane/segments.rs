@@ -17,6 +17,9 @@ use crate::{
 /// The delay after a step that ran out of space although the disk seemed to have enough.
 const RETRY_INTERVAL: std::time::Duration = std::time::Duration::from_secs(10);
 
+/// Less dead space than this never justifies slowing clients down.
+const BACKLOG_BYTES_MIN: u64 = 256 << 20;
+
 /// The progress of moving an older table's records into segments.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Migration {
@@ -75,6 +78,13 @@ impl TableLane {
     #[must_use]
     pub fn segment_count(&self) -> usize {
         self.table.segment_count()
+    }
+
+    /// Whether records die faster than throttled cleaning frees them.
+    pub(super) fn is_cleaning_behind(&self) -> bool {
+        let (all, own) = (self.table.space(), self.table.file_space());
+        let dead_bytes = all.free_bytes().saturating_sub(own.free_bytes());
+        dead_bytes > all.in_use_bytes.saturating_mul(2).max(BACKLOG_BYTES_MIN)
     }
 
     /// The table's file shrinks only when it is rewritten after the migration, so the disk must

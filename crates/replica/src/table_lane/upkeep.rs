@@ -27,7 +27,11 @@ impl TableLane {
         // Clients can fill the disk faster than throttled upkeep frees it.
         let is_disk_tight =
             check_room(&*self.disk, &self.options, self.table.file_space()).is_err();
-        self.removing.is_behind() || self.indexer.is_behind() || is_copy_paused || is_disk_tight
+        self.removing.is_behind()
+            || self.indexer.is_behind()
+            || is_copy_paused
+            || is_disk_tight
+            || self.is_cleaning_behind()
     }
 
     /// Sets how many bytes each step of background work processes: the size of one snapshot chunk
