@@ -19,6 +19,8 @@ const VALUE_LENGTH_MAX = 50_000;
 const DIFF_LINES_MAX = 60;
 const DIFF_LINE_LENGTH_MAX = 2_000;
 const VERSIONS_PER_PAGE = 10;
+/** The server that recorded a writer may be slow, or may not have recorded it yet. */
+const WRITER_ATTEMPTS_MAX = 5;
 
 /** Caches the readable form of each version. @type {WeakMap<Version, ReturnType<typeof readable>>} */
 const forms = new WeakMap();
@@ -44,6 +46,7 @@ export class Detail {
   /** @type {Writers | null} */
   writers = null;
   versionCountMax = VERSIONS_PER_PAGE;
+  writerAttemptsLeft = 0;
   isCompacted = false;
   isClosed = false;
   error = "";
@@ -87,11 +90,17 @@ export class Detail {
         this.isCompacted =
           latest.isCompacted || (this.isCompacted && isNext && all.length === this.versions.length);
       }
-      if (!isChanged) return false;
-      this.refusal = "";
-      this.#render(true);
+      if (isChanged) {
+        this.refusal = "";
+        this.writerAttemptsLeft = WRITER_ATTEMPTS_MAX;
+        this.#render(true);
+      }
+      if (this.writerAttemptsLeft === 0) return false;
+      this.writerAttemptsLeft--;
       this.writers = await call("writers", { key });
       const [last] = this.writers.changes;
+      if (latest.revision ? last?.revision >= latest.revision : last?.isDelete)
+        this.writerAttemptsLeft = 0;
       if (this.versions.length === 0 && last?.isDelete) await this.#loadBefore(key, last.revision);
       return true;
     });

@@ -45,7 +45,7 @@ export class Plot {
     if (!last || host.clientWidth === 0) return;
     const width = host.clientWidth - 2 * parseFloat(getComputedStyle(host).paddingLeft);
     const series = this.options.series.filter(([name]) => points.some((it) => it[name] !== null));
-    const span = Math.max(Math.ceil((last.time - points[0].time) / 60), 1) * 60;
+    const span = Math.max(Math.ceil((last.time - points[0].time) / 10) * 10, 60);
     const top = roundUp(
       Math.max(topMin, ...series.flatMap(([name]) => points.map((it) => it[name] ?? 0))),
     );
