@@ -153,7 +153,7 @@ export class Detail {
     const ttl =
       lease?.ttl &&
       (lease.ttl[0] < 0 ? ", expired" : `, ${lease.ttl[0]} s of ${lease.ttl[1]} s left`);
-    const isWhole = current && (current.value.length * 3) / 4 >= current.sizeBytes;
+    const isWhole = current && atob(current.value).length === current.sizeBytes;
     return [
       make(
         "div.bar",

@@ -49,7 +49,14 @@ impl<'a> Reader<'a> {
             if request.revision == 0 {
                 request.revision = self.revision;
             }
-            return self.client.range(RangeRequest { serializable: true, ..request }).await;
+            let local = RangeRequest { serializable: true, ..request.clone() };
+            return match self.client.range(local).await {
+                // The client has failed over to a server that lags behind.
+                Err(Error::Refused { message, .. }) if message.contains("future revision") => {
+                    self.client.range(request).await
+                }
+                result => result,
+            };
         }
         let response = match self.client.range(request.clone()).await {
             Err(Error::Unavailable { .. }) => {

@@ -2,7 +2,8 @@
 //!
 //! Invariant: keys are read and written only through the configured endpoints, and through members
 //! that have reported the same cluster id. An advertised address may lead to another cluster, for
-//! example from the other end of a tunnel.
+//! example from the other end of a tunnel. Like `kvraft status`, the monitor does log in there to
+//! request the status.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -19,7 +20,7 @@ use crate::{
     Options, local,
     metrics::Load,
     overview::{Overview, Point},
-    probe::{Failure, Probe, Server},
+    probe::{Failure, Probe, Server, uses_tls},
 };
 
 /// Requests within this time share one sample, however many pages are open.
@@ -154,9 +155,8 @@ impl State {
             ids.values().any(|id| *id == member.id) || member.client_ur_ls.iter().any(is_known)
         };
         let missing = members.iter().filter(|member| !is_covered(member));
-        let added: Vec<Server> = missing
-            .filter_map(|member| Server::new(member.client_ur_ls.first()?, options).ok())
-            .collect();
+        let urls = missing.filter_map(|member| choose_url(member, options));
+        let added: Vec<Server> = urls.filter_map(|url| Server::new(url, options).ok()).collect();
         servers.extend(added.iter().cloned());
         added
     }
@@ -178,5 +178,32 @@ impl State {
         self.points.retain(|point| shown.contains(&point.time));
         let interval = self.last.as_ref().map(|(at, _)| now - *at);
         self.points.push_back(Point::new(time, increase.as_ref().zip(interval), overview));
+    }
+}
+
+/// Returns a member's first address. If all configured endpoints use TLS, it must use TLS too, so
+/// that the password is never sent in plain text.
+fn choose_url<'a>(member: &'a Member, options: &Options) -> Option<&'a String> {
+    let needs_tls = options.endpoints.iter().all(|address| uses_tls(address, options));
+    member.client_ur_ls.iter().find(|url| !needs_tls || uses_tls(url, options))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Client, Member, Options, choose_url};
+
+    #[test]
+    fn discovery_never_downgrades_tls() {
+        let choose = |endpoint: &str, urls: &[&str]| {
+            let (endpoints, client) = (vec![endpoint.to_owned()], Client::builder());
+            let options =
+                Options { endpoints, client, tls: None, user: None, is_writable: false, port: 0 };
+            let client_ur_ls = urls.iter().map(|url| (*url).to_owned()).collect();
+            choose_url(&Member { client_ur_ls, ..Member::default() }, &options).cloned()
+        };
+        assert_eq!(choose("a:1", &["http://b:1"]).as_deref(), Some("http://b:1"));
+        assert_eq!(choose("https://a:1", &["http://b:1"]), None);
+        let both = ["http://b:1", "https://b:2"];
+        assert_eq!(choose("https://a:1", &both).as_deref(), Some("https://b:2"));
     }
 }

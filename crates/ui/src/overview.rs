@@ -187,7 +187,7 @@ impl MemberRow {
                 let role = if failure.is_rejected { "responding" } else { row.role };
                 return Self { role, error: Some(failure.cause.clone()), ..row };
             }
-            None => return Self { error: Some("has not published an address".to_owned()), ..row },
+            None => return Self { error: Some("advertises no usable address".to_owned()), ..row },
         };
         row.role = match status.is_learner {
             true => "learner",

@@ -60,12 +60,8 @@ pub(crate) struct Failure {
 impl Server {
     pub(crate) fn new(address: &str, options: &Options) -> Result<Self> {
         let client = options.client.clone().endpoints([address]).build()?;
-        let is_secure = match address.split_once("://") {
-            Some((scheme, _)) => matches!(scheme, "https" | "unixs"),
-            None => options.tls.is_some(),
-        };
         let connector = || Connector::new(&options.tls.clone().unwrap_or_default(), &["http/1.1"]);
-        let tls = is_secure.then(connector).transpose()?.map(Arc::new);
+        let tls = uses_tls(address, options).then(connector).transpose()?.map(Arc::new);
         Ok(Self { address: address.to_owned(), client, tls })
     }
 
@@ -131,6 +127,14 @@ impl Probe {
     pub(crate) fn ids(&self) -> Option<(u64, u64)> {
         let header = self.status.as_ref().ok()?.header.as_ref()?;
         Some((header.cluster_id, header.member_id))
+    }
+}
+
+/// Whether connections to an address use TLS. The scheme decides, and otherwise the settings.
+pub(crate) fn uses_tls(address: &str, options: &Options) -> bool {
+    match address.split_once("://") {
+        Some((scheme, _)) => matches!(scheme, "https" | "unixs"),
+        None => options.tls.is_some(),
     }
 }
 
