@@ -274,6 +274,7 @@ impl Journal {
             entry_count,
             file_size: self.durable_file_size,
         };
+        let is_bulk = self.is_bulk(size);
         let active = self.segments.last_mut().expect("segments are never empty");
         encode_batch(active.number, self.end, &mut header, &write.entries, &mut self.batch);
         assert!(self.batch.len() as u64 == size, "the batch must have its computed size");
@@ -282,7 +283,7 @@ impl Journal {
         // zero.
         if self.filled < self.end + size {
             let step = (self.end + size).next_multiple_of(FILL_BYTES).min(self.segment_size);
-            self.filled = step.max(self.end + size);
+            self.filled = if is_bulk { self.end + size } else { step.max(self.end + size) };
             let room = usize::try_from(self.filled - self.end).expect("segments fit in memory");
             self.batch.pad_to(room);
         }
@@ -312,6 +313,13 @@ impl Journal {
         self.sequence += 1;
         self.end += size;
         Ok(())
+    }
+
+    /// Whether the recent batches, with a next one of `size` bytes, average 64 KiB. Zeroes would
+    /// then double the bytes written, and speed up only a few syncs.
+    fn is_bulk(&self, size: u64) -> bool {
+        let recent: u64 = self.runs.iter().rev().take(7).map(|run| run.size).sum();
+        recent + size >= FILL_BYTES / 2
     }
 
     fn check_hard_state(&self, next: HardState) {

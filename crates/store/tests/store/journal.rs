@@ -316,3 +316,15 @@ fn optional_entries_are_limited_in_bytes() {
     let at = opened(&disk.after_crash(Loss::All));
     assert_eq!((at.recovered.released, at.recovered.last), (released, position(1, 100)));
 }
+
+#[test]
+fn large_batches_are_not_preceded_by_zeroes() {
+    let disk = formatted();
+    let mut at = open(&disk, &Options::default(), None).unwrap();
+    let before = disk.stats().written_bytes;
+    for index in 1..=40 {
+        append_synced(&mut at, hard_state(1, 1, 0), None, vec![entry(1, index, 100_000)]);
+    }
+    assert!(disk.stats().written_bytes - before < 5_500_000, "{:?}", disk.stats());
+    assert_eq!(opened(&disk.after_crash(Loss::All)).recovered.last, position(1, 40));
+}
