@@ -4,9 +4,12 @@
 //! kvraft has not created stay where they are.
 //!
 //! Invariants:
-//! - the caller knows that the member's removal is committed, so a quorum has all committed data;
+//! - the caller knows that the member's removal is committed, so a quorum has the whole log;
 //! - the journal moves first and the identity last. After a crash, the directory is therefore
 //!   unchanged, unusable or empty, and the next start replaces the member again.
+//!
+//! Limitation: data that leaves no room for the new copy is deleted. If a record is damaged on all
+//! other members, this may have been its last intact copy.
 
 use std::{
     fs, io,
