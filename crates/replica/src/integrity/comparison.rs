@@ -7,7 +7,8 @@
 //! Invariants:
 //! - only hashes of the same kind and index are compared, so a slow, restarted or damaged member
 //!   never raises the alarm;
-//! - the alarm names a member only if a majority of the voters agrees on another hash.
+//! - the alarm names a member only if a majority of the voters, and at least two members, agree on
+//!   another hash.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -232,7 +233,11 @@ impl Comparison {
         let current = schedule.round.as_mut().filter(|it| it.began.0 == round);
         let (Some(members), Some(round)) = (&self.led, current) else { return };
         round.hashes.insert(from, hash);
-        let is_majority = |hash: &u64| members.is_quorum(|id| round.hashes.get(&id) == Some(hash));
+        // A sole voter is a quorum, but no more likely to be right than a learner.
+        let is_majority = |hash: &u64| {
+            members.is_quorum(|id| round.hashes.get(&id) == Some(hash))
+                && round.hashes.values().filter(|other| *other == hash).count() >= 2
+        };
         if let Some(agreed) = round.hashes.values().copied().find(is_majority) {
             if !std::mem::replace(&mut round.has_majority, true) {
                 out.push(IntegrityEvent::Compared(kind).into());
