@@ -68,6 +68,8 @@ pub struct TableLane {
     indexer: Indexer,
     /// Whether the indexer's last step needed a damaged record.
     is_index_blocked: bool,
+    /// Whether the last step of background work was the indexer's.
+    was_indexing: bool,
     segments: SegmentUpkeep,
     rewriting: RewriteScheduler,
     repair: Repair,
@@ -113,6 +115,7 @@ impl TableLane {
             removing: RemovalQueue::from_table(table.applied()),
             indexer: Indexer::from_table(table.applied()),
             is_index_blocked: false,
+            was_indexing: false,
             suspended: table.found_import().then_some(Suspended::FOUND),
             disk,
             options,

@@ -4,9 +4,9 @@
 
 use kvraft_base::{Disk, Instant};
 use kvraft_kv::{IndexContext, IndexStatus, IndexStep, StateError};
-use kvraft_store::{TableError, is_record_damage};
+use kvraft_store::{Options, Table, TableError, is_record_damage};
 
-use super::TableLane;
+use super::{TableLane, has_room};
 use crate::{
     fatal::Fatal,
     lane_output::{LaneOutput, MachineIn},
@@ -18,7 +18,7 @@ impl TableLane {
     pub fn index_status(&self) -> IndexStatus {
         let status = self.indexer.status();
         let is_lacking =
-            |needed: &u64| *needed > room_bytes(&*self.disk, self.options.reserve_size_bytes);
+            |needed: &u64| *needed > room_bytes(&*self.disk, &self.options, &self.table);
         IndexStatus { needed_bytes: status.needed_bytes.filter(is_lacking), ..status }
     }
 
@@ -26,7 +26,7 @@ impl TableLane {
         if self.is_index_blocked && self.has_damaged_records() {
             return false;
         }
-        let room_bytes = &|| room_bytes(&*self.disk, self.options.reserve_size_bytes);
+        let room_bytes = &|| room_bytes(&*self.disk, &self.options, &self.table);
         let (checkpointed, is_removing) = (self.checkpointed(), !self.removing.is_empty());
         self.indexer.has_work(IndexContext { now, checkpointed, is_removing, room_bytes })
     }
@@ -38,7 +38,7 @@ impl TableLane {
         out: &mut Vec<LaneOutput>,
     ) -> Result<(), Fatal> {
         let (checkpointed, is_removing) = (self.checkpointed(), !self.removing.is_empty());
-        let room_bytes = &|| room_bytes(&*self.disk, self.options.reserve_size_bytes);
+        let room_bytes = &|| room_bytes(&*self.disk, &self.options, &self.table);
         let context = IndexContext { now, checkpointed, is_removing, room_bytes };
         let reader = self.table.reader();
         let step =
@@ -70,7 +70,10 @@ impl TableLane {
     }
 }
 
-/// The free disk space beyond the reserve.
-fn room_bytes(disk: &dyn Disk, reserve_size_bytes: u64) -> u64 {
-    disk.free_bytes().unwrap_or(u64::MAX).saturating_sub(reserve_size_bytes)
+/// The free disk space beyond the reserve. Free pages in the table's file count while they let puts
+/// succeed, so that flushes do not stop before puts do.
+fn room_bytes(disk: &dyn Disk, options: &Options, table: &Table) -> u64 {
+    let on_disk = disk.free_bytes().unwrap_or(u64::MAX).saturating_sub(options.reserve_size_bytes);
+    let in_file = if has_room(options, table) { table.file_space().free_bytes() } else { 0 };
+    on_disk.saturating_add(in_file)
 }

@@ -66,7 +66,12 @@ impl TableLane {
     pub(super) fn run_slice(&mut self, now: Now, out: &mut Vec<LaneOutput>) -> Result<(), Fatal> {
         self.is_upkeep_queued = false;
         let size_bytes = self.chunk_size_bytes * if self.is_gentle { 1 } else { SLICE_CHUNKS };
-        if self.has_index_work(now.instant) {
+        // A long merge takes turns with the segments' work, which frees disk space.
+        let yields = self.was_indexing
+            && !self.indexer.is_behind()
+            && self.segment_task(now.instant).is_some();
+        self.was_indexing = !yields && self.has_index_work(now.instant);
+        if self.was_indexing {
             self.run_index_slice(now.instant, size_bytes, out)
         } else if self.removing.is_due(now.instant, self.checkpointed()) {
             self.remove(now, size_bytes, out)
