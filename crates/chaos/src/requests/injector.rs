@@ -143,7 +143,11 @@ impl Injector {
             .await;
             start = start.max(self.recorder.lock().revision + 1);
             match ended {
-                Err(Error::Compacted { revision }) if revision > start => start = revision,
+                Err(Error::Compacted { revision }) if revision > start => {
+                    let note = "the program compacted some changes before they could be checked";
+                    self.notes.lock().insert(note.to_owned());
+                    start = revision;
+                }
                 Err(Error::Refused { message, .. }) => {
                     let note = format!("watches and locks were not fully checked: {message}");
                     self.notes.lock().insert(note);

@@ -19,8 +19,8 @@ pub(super) const LEASE_TTL_MAX: Duration = Duration::from_secs(20);
 pub(super) struct Recorder {
     log: Log,
     size_bytes: usize,
-    /// The reason why recording has stopped. The log must not have holes, because a missing read
-    /// would look like a mistake.
+    /// The reason why recording has stopped. No request may be missing from the log, because a
+    /// missing read would look like a mistake.
     pub(super) stopped: Option<&'static str>,
     /// The highest revision that each server has shown to the program.
     shown: BTreeMap<u64, i64>,
