@@ -9,7 +9,8 @@
 //! Invariants:
 //! - between entries, a quota's usage equals the size of the live records under its prefix;
 //! - an entry that would increase a usage to more than its limit is rejected before any change.
-//!   Entries that do not increase it are accepted, even above the limit;
+//!   Entries that do not increase it are accepted, even above the limit. So are puts with
+//!   `ignore_value`, which add at most a few bytes of numbers;
 //! - the usage changes of an entry become visible when the entry is complete.
 
 use std::{

@@ -58,7 +58,8 @@ pub struct SchedulerOptions {
     pub high_throughput: WindowOptions,
     /// The cost that light requests may have in flight beside each window.
     pub reserve_cost: u64,
-    /// The limit on the memory of queued requests. Light requests may use a quarter more.
+    /// The limit on the memory of queued requests. Light requests, and clients that have less than
+    /// an equal share of it, may use a quarter more.
     pub queued_size_bytes_max: usize,
 }
 
@@ -212,8 +213,10 @@ impl<T> Scheduler<T> {
         waiter: impl FnOnce() -> T,
     ) -> Submitted {
         let size_bytes_max = self.options.queued_size_bytes_max;
-        let extra = if is_light { size_bytes_max / 4 } else { 0 };
+        let queue_count: usize = self.pools.iter().map(|pool| pool.order.len()).sum();
         let client = self.clients.get_mut(&flow.client).expect("a client with load is known");
+        let is_below_share = client.queued_size_bytes < size_bytes_max / (queue_count + 1);
+        let extra = if is_light || is_below_share { size_bytes_max / 4 } else { 0 };
         if self.queued_size_bytes >= size_bytes_max.saturating_add(extra) {
             client.remove_load(flow.flow, job.cost, 0);
             return Submitted::Rejected;

@@ -21,8 +21,8 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::peers::{ConnectionKind, PeerNet};
 
-/// The frame kind. No replica frame starts with this byte.
-const KIND_REPORT: u8 = 0xf5;
+/// The frame kind. No replica frame, traced frame or token frame starts with this byte.
+const KIND_REPORT: u8 = 0xf7;
 
 /// The delay before the first report after an idle time. It lets a client's first burst arrive, so
 /// that a heavy client is not reported as light.

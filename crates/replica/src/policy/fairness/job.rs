@@ -109,7 +109,7 @@ impl Job {
     #[must_use]
     pub fn of_write(request: &Request, size_bytes: usize) -> Option<Self> {
         let cost = match request {
-            Request::Txn(txn) => operations(txn).count() as u64 * KEY_COST,
+            Request::Txn(txn) => operation_count(txn) * KEY_COST,
             Request::Put(_)
             | Request::DeleteRange(_)
             | Request::GrantLease { .. }
@@ -144,6 +144,15 @@ impl Job {
 
 fn operations(txn: &TxnRequest) -> impl Iterator<Item = &RequestOp> {
     txn.success.iter().chain(&txn.failure)
+}
+
+/// Counts the operations at every depth, which the decoder bounds.
+fn operation_count(txn: &TxnRequest) -> u64 {
+    let count = |operation: &RequestOp| match operation {
+        RequestOp::Txn(nested) => 1 + operation_count(nested),
+        _ => 1,
+    };
+    operations(txn).map(count).sum()
 }
 
 /// The key that determines a write's flow, if it has one.

@@ -29,6 +29,10 @@ impl FairOrder {
         self.waiting.is_empty()
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.waiting.len()
+    }
+
     pub(super) fn first(&self) -> Option<u64> {
         self.waiting.first().map(|(_, key)| *key)
     }
@@ -98,6 +102,7 @@ pub(super) struct Client<T> {
     pub(super) load: Load,
     /// The highest load of a flow, except for [`OVERFLOW`], which stands for many.
     pub(super) heaviest_flow: u64,
+    pub(super) queued_size_bytes: usize,
     flows: BTreeMap<u64, Flow<T>>,
     /// For each class, the client's tag and the order of its flows.
     orders: [(u64, FairOrder); Class::COUNT],
@@ -106,7 +111,7 @@ pub(super) struct Client<T> {
 impl<T> Default for Client<T> {
     fn default() -> Self {
         let (load, flows, orders) = Default::default();
-        Self { load, heaviest_flow: 0, flows, orders }
+        Self { load, heaviest_flow: 0, queued_size_bytes: 0, flows, orders }
     }
 }
 
@@ -161,6 +166,7 @@ impl<T> Client<T> {
         if queue.is_empty() {
             flows.join(place.flow.flow, flow_tag);
         }
+        self.queued_size_bytes += waiting.job.size_bytes;
         queue.insert(place.number, waiting);
     }
 
@@ -178,6 +184,7 @@ impl<T> Client<T> {
         let (_, waiting) = queue.pop_first().expect("a waiting flow has a request");
         flows.serve(key, flow_tag, waiting.job.cost, !queue.is_empty());
         clients.serve(client, client_tag, waiting.job.cost, !flows.is_empty());
+        self.queued_size_bytes -= waiting.job.size_bytes;
         (FlowId { client, flow: key }, waiting)
     }
 
@@ -192,6 +199,7 @@ impl<T> Client<T> {
         if flows.is_empty() {
             clients.leave(place.flow.client, *client_tag);
         }
+        self.queued_size_bytes -= waiting.job.size_bytes;
         Some(waiting)
     }
 

@@ -202,6 +202,21 @@ fn full_queue_rejects_the_heavy_client_first() {
 }
 
 #[test]
+fn full_queue_accepts_a_second_heavy_client_below_its_share() {
+    let (mut scheduler, _permit) = busy_scheduler(40_000);
+    let mut queued_count = |connection| {
+        let submitted = (0..50).map(|name| submit(&mut scheduler, connection, "k", name));
+        submitted.filter(|it| matches!(it, Submitted::Queued(_))).count()
+    };
+    assert_eq!([queued_count(0), queued_count(1)], [40, 10]);
+    // With 11 requests beside 42, the second client is no longer light.
+    let place = |number| Place { flow: FlowId::new(b"", 0, b"k"), class: Class::Write, number };
+    assert!(scheduler.cancel(place(1)).is_some());
+    assert!(matches!(submit(&mut scheduler, 0, "k", 0), Submitted::Rejected));
+    assert!(matches!(submit(&mut scheduler, 1, "k", 0), Submitted::Queued(_)));
+}
+
+#[test]
 fn new_connections_do_not_starve_an_old_one() {
     let (mut scheduler, mut permit) = busy_scheduler(usize::MAX);
     (0..20).for_each(|_| _ = submit(&mut scheduler, u64::from(u32::MAX), "k", 0));

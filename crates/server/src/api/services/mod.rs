@@ -287,7 +287,9 @@ impl Service {
         let until = Instant::now() + self.0.request_timeout;
         let (job, key) =
             (Job::of_write(&command.request, size_bytes), key_of_write(&command.request));
-        let slot = self.schedule(job, key, Stage::Replicate, until).await?;
+        // A write that starts just before its timeout would end with an unknown outcome.
+        let start_by = until - self.0.request_timeout / 4;
+        let slot = self.schedule(job, key, Stage::Replicate, start_by).await?;
         let memory = self.0.driver.request_memory();
         let turn = memory.turn(size_bytes, until).await;
         let _turn = turn.map_err(|_| errors::timed_out(Certainty::Failed))?;

@@ -20,7 +20,7 @@ const QUOTAS_TIME_MAX: Duration = Duration::from_millis(500);
 
 pub(super) async fn collect(dispatcher: &Dispatcher) -> Registry {
     let (mut r, edge) = (Registry::default(), &dispatcher.state().edge);
-    // A scrape needs no login, so it shows no names of keys that permissions protect.
+    // A scrape needs no login, so it hides the queued prefixes once permissions protect keys.
     let shows_prefixes = !edge.status_cache.auth_status().enabled;
     collect_scheduler(&mut r, &edge.scheduler.status(), shows_prefixes);
     let quotas = tokio::time::timeout(QUOTAS_TIME_MAX, dispatcher.service.local_quotas()).await;
