@@ -243,6 +243,8 @@ fn errors_round_trip() {
         8 etcdserver: mvcc: database space exceeded
         15 etcdserver: corrupt cluster
         8 kvraft: too many alarms are raised; disarm some
+        3 kvraft: the prefix of a quota must have 1 to 1024 bytes
+        8 kvraft: the limit of 1024 quotas is reached; remove some
     "#]]
     .assert_eq(&text);
 }

@@ -104,7 +104,7 @@ mod tests {
     use kvraft_store::Identity;
 
     use super::*;
-    use crate::read_identity;
+    use crate::daemons::server::read_identity;
 
     fn format(data_dir: &Path, member: MemberId) {
         let members = Members::new([member]).unwrap();
