@@ -21,10 +21,10 @@ use tokio::{
     net::unix::pipe,
     process::{Child, Command},
     task::JoinSet,
-    time::timeout,
+    time::{sleep, timeout},
 };
 
-use crate::janitor::{Janitor, signal_group};
+use crate::janitor::{Janitor, group_exists, signal_group};
 
 /// The text in a command's arguments that is replaced with the comma-separated endpoints.
 pub const ENDPOINTS_PLACEHOLDER: &str = "{endpoints}";
@@ -36,6 +36,7 @@ const DISCOVERY_VARIABLES: [&str; 2] = ["ETCDCTL_DISCOVERY_SRV", "KVRAFT_COORD"]
 
 /// The time between SIGTERM and SIGKILL.
 const STOP_TIME_MAX: Duration = Duration::from_secs(5);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The longest wait for remaining output. A daemonized descendant may keep the pipe open.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(1);
@@ -187,7 +188,14 @@ impl<'a> UserCommand<'a> {
     pub(crate) async fn stop(mut self) -> String {
         if matches!(self.child.try_wait(), Ok(None)) {
             signal_group(self.group, Signal::TERM);
-            drop(timeout(STOP_TIME_MAX, self.child.wait()).await);
+            let stopped = async {
+                drop(self.child.wait().await);
+                // A shell exits at once, while the program that it started is still shutting down.
+                while group_exists(self.group) {
+                    sleep(STOP_POLL_INTERVAL).await;
+                }
+            };
+            timeout(STOP_TIME_MAX, stopped).await.ok();
         }
         self.janitor.kill(self.group);
         drop(timeout(DRAIN_TIME_MAX, self.reader.join_next()).await);

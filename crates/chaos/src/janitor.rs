@@ -14,7 +14,7 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use parking_lot::Mutex;
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::process::{Pid, Signal, kill_process_group, test_kill_process_group};
 
 /// A killed server may still create a file during the first removal, hence the second.
 const SCRIPT: &str = r#"trap '' HUP INT TERM
@@ -96,4 +96,9 @@ pub(crate) fn signal_group(group: u32, signal: Signal) {
     if let Some(group) = Pid::from_raw(group.cast_signed()) {
         let _gone = kill_process_group(group, signal);
     }
+}
+
+/// Whether a process group has any process left.
+pub(crate) fn group_exists(group: u32) -> bool {
+    Pid::from_raw(group.cast_signed()).is_some_and(|group| test_kill_process_group(group).is_ok())
 }

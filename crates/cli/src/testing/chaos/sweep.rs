@@ -15,7 +15,7 @@ const LISTED_SEED_COUNT_MAX: usize = 20;
 /// The seeds of each kind of failure.
 type Failures = BTreeMap<(Verdict, &'static str), Vec<u64>>;
 
-/// Returns the worst verdict. After an interruption, it still prints the summary.
+/// Returns the worst verdict. After an interruption or error, it still prints the summary.
 pub(super) async fn run(args: &ChaosArgs, options: &Options, seeds: Range<u64>) -> Result<Verdict> {
     let bar = progress::bar(seeds.end - seeds.start, "{bar:30} {pos}/{len} seeds{msg}, {eta} left");
     bar.tick();
@@ -23,10 +23,15 @@ pub(super) async fn run(args: &ChaosArgs, options: &Options, seeds: Range<u64>) 
     let run = |seed| async move { kvraft_chaos::run(options, &args.draw(seed, options)).await };
     let mut reports = stream::iter(seeds).map(run).buffer_unordered(args.jobs.into());
     let (mut failures, mut clean_count) = (Failures::new(), 0);
+    let mut outcome = Ok(());
     while let Some(report) = reports.next().await {
         let report = match report {
             Err(error) if error.is::<Interrupted>() => continue,
-            report => report.inspect_err(|_| bar.finish_and_clear())?,
+            Err(error) => {
+                outcome = Err(error);
+                break;
+            }
+            Ok(report) => report,
         };
         let (seed, failure) = (report.plan.seed, report.failure());
         let repeat = args.repeat_command(seed, None);
@@ -47,6 +52,7 @@ pub(super) async fn run(args: &ChaosArgs, options: &Options, seeds: Range<u64>) 
     if !args.json {
         print_summary(&mut failures, clean_count);
     }
+    outcome?;
     Ok(failures.keys().next_back().map_or(Verdict::Clean, |(verdict, _)| *verdict))
 }
 
