@@ -15,9 +15,6 @@ use super::{TEST_TIME_MAX, apply, bounded_test, channel, put_request, start_sing
 
 type Maintenance = MaintenanceClient<Channel>;
 
-/// Enough 1 kB keys to exceed all buffers between server and client.
-const KEY_COUNT: u32 = 4000;
-
 async fn start(
     change: impl FnOnce(&mut ServerConfig),
 ) -> (Server, KvClient<Channel>, Maintenance, TempDir) {
@@ -29,6 +26,12 @@ async fn start(
 async fn put(kv: &mut KvClient<Channel>, number: u32) {
     let (key, value) = (number.to_be_bytes().to_vec().into(), vec![7; 1000].into());
     kv.put(PutRequest { key, value, ..PutRequest::default() }).await.unwrap();
+}
+
+async fn fill(kv: &mut KvClient<Channel>, size_mib: u32) {
+    for _ in 0..size_mib {
+        kv.put(put_request("large", vec![7; 1 << 20])).await.unwrap();
+    }
 }
 
 /// The chunks match etcd's format, and the restored data has the server's hash.
@@ -71,9 +74,7 @@ async fn snapshot_restores_to_the_same_hash() {
 #[apply(bounded_test)]
 async fn concurrent_snapshots_are_complete() {
     let (server, mut kv, maintenance, _directory) = start(|_| {}).await;
-    for number in 0..KEY_COUNT {
-        put(&mut kv, number).await;
-    }
+    fill(&mut kv, 3).await;
     let save = async || {
         let mut maintenance = maintenance.clone();
         let mut parts = maintenance.snapshot(SnapshotRequest {}).await.unwrap().into_inner();
@@ -125,9 +126,8 @@ async fn stalled_client_is_aborted_when_another_waits() {
 #[apply(bounded_test)]
 async fn slow_snapshot_client_does_not_block_shutdown() {
     let (server, mut kv, mut maintenance, directory) = start(|_| {}).await;
-    for number in 0..KEY_COUNT {
-        put(&mut kv, number).await;
-    }
+    // More than all buffers between server and client hold.
+    fill(&mut kv, 8).await;
     let mut parts = maintenance.snapshot(SnapshotRequest {}).await.unwrap().into_inner();
     assert!(parts.message().await.unwrap().unwrap().remaining_bytes > 0);
     server.stop().await;
