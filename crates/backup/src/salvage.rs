@@ -53,12 +53,20 @@ pub fn salvage(
     let mut report = SalvageReport::default();
     found.table.for_each_loss(&mut |loss| report.add(loss));
     report.lost.sort_by_key(|lost| lost.name.revision);
+    let is_table_whole = report.lost.is_empty() && report.problems.is_empty();
+    let count = found.entries.len();
     let log_problem = |problem| format!("the newest writes may be missing from the log: {problem}");
     report.problems.extend(found.log_problem.map(log_problem));
     let mut state = match replay(&found.table, &found.entries) {
-        Ok(state) => state,
+        Ok(state) if is_table_whole || count == 0 => state,
+        Ok(state) => {
+            report.problems.insert(format!(
+                "the last {count} log entries were applied without the lost data, so a \
+                 transaction that reads it may have changed other keys differently"
+            ));
+            state
+        }
         Err(error) => {
-            let count = found.entries.len();
             report.problems.insert(format!("the last {count} log entries are left out: {error}"));
             Changed::new(&found.table, Vec::new())
         }
