@@ -103,6 +103,8 @@ impl LocalCluster {
         let (mut peers, mut clients) = (Vec::new(), Vec::new());
         for server in servers.iter().filter(|server| server.peer != server.listen_peer) {
             peers.push(route(server.number, server.peer, server.listen_peer).await?);
+        }
+        for server in servers.iter().filter(|server| server.client != server.listen_client) {
             clients.push(route(server.number, server.client, server.listen_client).await?);
         }
         let all = servers.clone();
@@ -151,6 +153,9 @@ impl LocalCluster {
             Fault::Resume(_) => (Some(Signal::CONT), ServerState::Running),
             Fault::Restart(_) => (None, ServerState::Running),
             Fault::Transfer(_) => bail!("use `kvraft move-leader` to transfer the leadership"),
+            Fault::Disconnect(_) if self.servers.iter().all(|it| it.client == it.listen_client) => {
+                bail!("disconnecting clients needs `kvraft cluster --proxy`")
+            }
             _ => {
                 let links = self.links.as_ref();
                 let links = links.context("network faults need `kvraft cluster --proxy`")?;

@@ -102,6 +102,9 @@ struct Member {
     peer: SocketAddr,
     /// The client and peer ports on which the server listens, if proxies have the addresses above.
     behind_proxy: Option<Arc<[ReservedPort; 2]>>,
+    /// Whether the client port has a proxy, too. `--ui` alone needs none, and is better without: a
+    /// proxy accepts connections for a dead server, so a write can end with an unknown outcome.
+    has_client_proxy: bool,
     files: ServerFiles,
 }
 
@@ -109,7 +112,8 @@ impl Member {
     /// The client and peer addresses on which the server listens.
     fn listen_addresses(&self) -> [SocketAddr; 2] {
         match &self.behind_proxy {
-            Some(ports) => [ports[0].address(), ports[1].address()],
+            Some(ports) if self.has_client_proxy => [ports[0].address(), ports[1].address()],
+            Some(ports) => [self.client, ports[1].address()],
             None => [self.client, self.peer],
         }
     }
@@ -156,7 +160,7 @@ pub(crate) async fn run(args: ClusterArgs) -> Result<ExitCode> {
         Some(path) => ClusterDirectory::persistent(path, args.servers)?,
         None => ClusterDirectory::temporary(args.servers.unwrap_or(SIZE_DEFAULT))?,
     };
-    let members = match members(&directory, args.base_port, args.proxy || args.page.ui) {
+    let members = match members(&directory, &args) {
         Ok(members) => members,
         Err(error) => {
             directory.close()?;
@@ -185,7 +189,8 @@ pub(crate) async fn run(args: ClusterArgs) -> Result<ExitCode> {
 
 /// Returns the initial members that have not been removed, after checking that their ports are
 /// free.
-fn members(directory: &ClusterDirectory, base: u16, has_proxies: bool) -> Result<Vec<Member>> {
+fn members(directory: &ClusterDirectory, args: &ClusterArgs) -> Result<Vec<Member>> {
+    let (base, has_proxies) = (args.base_port, args.proxy || args.page.ui);
     let numbers = (1..=directory.size()).filter(|number| !directory.is_removed(*number));
     let member = |number| {
         let [client, peer] = addresses(base, number)
@@ -201,7 +206,8 @@ fn members(directory: &ClusterDirectory, base: u16, has_proxies: bool) -> Result
         }
         let reserve = || anyhow::Ok(Arc::new([ReservedPort::new()?, ReservedPort::new()?]));
         let behind_proxy = has_proxies.then(reserve).transpose()?;
-        Ok(Member { number, client, peer, behind_proxy, files: directory.server(number)? })
+        let files = directory.server(number)?;
+        Ok(Member { number, client, peer, behind_proxy, has_client_proxy: args.proxy, files })
     };
     let members = numbers.map(member).collect::<Result<Vec<_>>>()?;
     if members.is_empty() {

@@ -9,7 +9,7 @@ use super::{Member, screen::Screen};
 
 #[derive(clap::Args, Debug)]
 pub(super) struct PageArgs {
-    /// Serve the page of `kvraft ui`, with buttons to kill and partition servers; implies --proxy
+    /// Serve the page of `kvraft ui`, with buttons to kill and partition servers
     #[arg(long)]
     pub(super) ui: bool,
     /// Port of that page [default: any free port]
