@@ -54,7 +54,7 @@ const SEGMENT_TIME_MAX: Duration = Duration::from_secs(120);
 pub(crate) struct ConformanceOptions {
     /// Only checks whose name contains one of these [default: all]
     names: Vec<String>,
-    /// Use this kvraft binary instead of a release build
+    /// Use this kvraft binary instead of building with the `quick` profile
     #[arg(long, value_name = "FILE")]
     binary: Option<PathBuf>,
     /// The kvraft to upgrade from [default: a build of the oldest supported commit]
@@ -82,7 +82,7 @@ impl ConformanceOptions {
 pub(crate) fn conformance(root: &Path, options: &ConformanceOptions) -> Result<()> {
     need("etcdctl", "etcd-client")?;
     let go = Go::find(root)?;
-    let binary = options.binary.clone().map_or_else(|| build_kvraft(root, "release"), Ok)?;
+    let binary = options.binary.clone().map_or_else(|| build_kvraft(root, "quick"), Ok)?;
     let binary = binary.canonicalize().with_context(|| binary.display().to_string())?;
     let mut servers = vec![binary.clone()];
     if options.beside_etcd {
