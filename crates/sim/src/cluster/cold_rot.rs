@@ -34,6 +34,8 @@ pub(crate) struct ColdRot {
     flips: Vec<Flip>,
     /// The servers that may have repaired their records since these were last verified.
     changed: BTreeSet<MemberId>,
+    /// The servers that were ever damaged, even if they are repaired.
+    hit: BTreeSet<MemberId>,
     /// The server that keeps its damage in compacted records.
     keeps_compacted: MemberId,
 }
@@ -52,6 +54,10 @@ struct Flip {
 impl ColdRot {
     pub(crate) fn is_outstanding(&self) -> bool {
         !self.flips.is_empty()
+    }
+
+    pub(crate) fn has_hit(&self, id: MemberId) -> bool {
+        self.hit.contains(&id)
     }
 
     pub(crate) fn on_changed(&mut self, id: MemberId) {
@@ -113,6 +119,7 @@ impl World {
             let mut damaged = value.to_vec();
             damaged[offset] ^= mask;
             self.cold_rot.flips.push(Flip { server, revision, damaged, offset, mask });
+            self.cold_rot.hit.insert(server);
             self.cold_rot.on_changed(server);
         }
     }

@@ -209,7 +209,8 @@ impl World {
         let server = &self.servers[&id];
         let options =
             self.config.open_options(id, CLUSTER, server.incarnation + 1, server.versions(), 0);
-        let (now, was_damaged) = (server.now(self.now), self.disks.was_damaged(id));
+        let was_damaged = self.disks.was_damaged(id) || self.cold_rot.has_hit(id);
+        let now = server.now(self.now);
         let recovered = Server::recover(&disk.reboot(), options, now, writes, was_damaged);
         let (found, written) = recovered.map_err(|error| Violation::new(Check::Recovery, error))?;
         let (mut durable, completed) = judge(&found, expected)?;
