@@ -18,7 +18,7 @@ use crate::run::{Step, build_debug, cargo, need, run, run_steps};
 use crate::seed_demo::seed_demo;
 
 /// The README's commands for new users.
-const README_RUN: &str = "cargo run -- cluster -n 3 --data-dir data";
+const README_RUN: &str = "cargo run -- cluster -n 3 --data-dir data --ui";
 const README_TEST: &str = "cargo test --workspace";
 
 /// Runs every check. Tests with real servers mostly wait, so [`background_checks`] run
