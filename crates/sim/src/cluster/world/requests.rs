@@ -292,7 +292,14 @@ impl World {
             server.released.insert(ticket);
             self.sometimes.cancelled += 1;
             self.end_scheduled(id, ticket, None);
-            self.on_deliver(id, incarnation, LaneIn::Node(NodeIn::Cancel(ticket)));
+            let cancel = LaneIn::Node(NodeIn::Cancel(ticket));
+            if self.greedy.is_some() {
+                // The scheduler may have just started the request, which the cancellation must not
+                // overtake.
+                self.deliver_to(id, LANE_DELAY, cancel);
+            } else {
+                self.on_deliver(id, incarnation, cancel);
+            }
         }
     }
 
