@@ -114,8 +114,8 @@ impl Quotas {
         while let Some((prefix, change)) = self.pending.pop_first() {
             let mut quota = self.by_prefix[&prefix];
             if change != 0 {
-                let used_bytes = quota.used_bytes.checked_add_signed(change);
-                quota.used_bytes = used_bytes.expect("the usage includes every live record");
+                // In a salvage, a larger old record may stand in for a lost one.
+                quota.used_bytes = quota.used_bytes.saturating_add_signed(change);
                 self.store(index, &prefix, Some(quota), overlay);
             }
         }

@@ -74,12 +74,10 @@ impl Manifest {
         next: &RunEntry,
     ) -> Result<bool, Damage> {
         let main = next.change.rev.main;
-        if next.generation == Some(Generation { create_revision: main, version: 1 }) {
-            return Ok(false);
-        }
         if main > self.created {
-            return Ok(true);
+            return Ok(next.generation != Some(Generation { create_revision: main, version: 1 }));
         }
+        // Older history may have gaps, if it was compacted or restored from a salvaged backup.
         Ok(reader.find(&self.runs, Target::at(key, main))?.is_some_and(|entry| entry.is_live()))
     }
 

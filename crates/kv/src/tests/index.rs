@@ -534,3 +534,24 @@ fn missing_or_mutated_index_rows_are_damage_or_harmless() {
         drop(serve(&memory));
     }
 }
+
+/// A salvaged backup may lack any record.
+#[test]
+fn key_is_counted_once_if_a_restored_history_lacks_its_deletion() {
+    let mut pair = Pair::new(u64::MAX, VERSION_STORAGE);
+    pair.request(put("twice", "first"));
+    pair.request(parse_request("del twice"));
+    pair.put_keys(0..30);
+    pair.request(put("twice", "second"));
+    pair.checkpoint(usize::MAX);
+    let mut records = pair.memory.0.keys().filter(|(table, _)| *table == TableId::Records);
+    let tombstone = records.nth(1).unwrap().clone();
+    pair.memory.0.remove(&tombstone);
+    let mut indexer = Indexer::for_restored(&pair.memory, IndexOptions::tiny(8)).unwrap().unwrap();
+    while indexer.has_work(context(Index::ZERO, false)) {
+        let ops = indexer.step(&pair.memory, context(Index::ZERO, false), 1_000).unwrap().ops;
+        pair.memory.commit(Checkpoint { applied: Position::ZERO, ops });
+    }
+    pair.kv = Kv::load(&pair.memory, Versions::OF_BUILD).unwrap();
+    pair.compare(Query::Range(RangeRequest { count_only: true, ..range_all() }));
+}
