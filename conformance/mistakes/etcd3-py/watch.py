@@ -10,14 +10,16 @@ import importlib
 import itertools
 import os
 import time
+from typing import Any, cast
 
 
 def main() -> None:
     """Run until stopped."""
     # Release 0.1.5 imports a name that Python 3.10 has moved.
     vars(collections)["Hashable"] = collections.abc.Hashable
-    etcd3 = importlib.import_module("etcd3")
-    # It also uses the URL prefix that etcd 3.4 has renamed.
+    # The type checker's environment has an unrelated package with the same module name.
+    etcd3 = cast(Any, importlib.import_module("etcd3"))
+    # Release 0.1.5 also uses the URL prefix that etcd 3.4 has renamed.
     url = etcd3.Client._url
     etcd3.Client._url = lambda *args, **kwargs: url(*args, **kwargs).replace("/v3alpha/", "/v3/")
     host, port = os.environ["ETCD_ENDPOINTS"].split(",")[0].split(":")
