@@ -72,7 +72,7 @@ impl Window {
         self.round.peak = self.round.peak.max(self.in_flight);
     }
 
-    /// Ends a request. `started` is `None` if its latency says nothing about the load.
+    /// Ends a request. `started` is `None` if its latency is not a measure of the load.
     pub(super) fn on_finish(
         &mut self,
         now: Instant,
