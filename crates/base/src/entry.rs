@@ -193,7 +193,7 @@ pub struct HardState {
     /// The candidate that this server voted for in `term`. Once set, it never changes within the
     /// term.
     pub vote: Option<MemberId>,
-    /// Highest index known committed when this was written.
+    /// The highest index that was known to be committed when this hard state was written.
     pub commit: Index,
 }
 

@@ -1,7 +1,7 @@
 //! Limits shared by several crates, with their rationale.
 
-/// Default limit of a client request, as etcd's `--max-request-bytes`. It cannot be raised before
-/// cluster version 7.
+/// Default size limit of a client request, like etcd's `--max-request-bytes`. A higher limit can be
+/// configured only from cluster version 7 on.
 pub const REQUEST_SIZE_BYTES_MAX: usize = 1_572_864;
 
 /// Largest entry payload under the default limits: a request and its envelope.
@@ -11,18 +11,20 @@ pub const ENTRY_SIZE_BYTES_MAX: usize = REQUEST_SIZE_BYTES_MAX + 64 * 1024;
 /// and headers. Twice the largest entry, so that one entry always fits.
 pub const FRAME_SIZE_BYTES_MAX: usize = 2 * ENTRY_SIZE_BYTES_MAX;
 
-/// Default limit of the operations in one branch of a transaction, as etcd's `--max-txn-ops`. It
-/// cannot be raised before cluster version 7.
+/// Default limit on the number of operations in one branch of a transaction, like etcd's
+/// `--max-txn-ops`. A higher limit can be configured only from cluster version 7 on.
 pub const TXN_OPS_MAX: usize = 128;
 
-/// Highest configurable request size. Raising a ceiling needs a new cluster version.
+/// Highest configurable request size. Raising this or another `_CEILING` constant requires a new
+/// cluster version.
 pub const REQUEST_SIZE_BYTES_CEILING: usize = 32 << 20;
 
 /// Highest configurable number of operations in one branch of a transaction.
 pub const TXN_OPS_CEILING: usize = 65_536;
 
-/// A transaction is larger in the log's fixed-width encoding than in protobuf. This is the maximum
-/// difference in bytes for one comparison, one success operation and one failure operation.
+/// The maximum number of bytes by which one comparison, one success operation and one failure
+/// operation of a transaction together are larger in the log's fixed-width encoding than in
+/// protobuf.
 pub const TXN_OP_OVERHEAD_BYTES: usize = 160;
 
 /// Largest entry payload when all limits are configured to their ceilings.

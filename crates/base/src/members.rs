@@ -52,7 +52,7 @@ pub struct Members {
 pub struct Learner {
     /// The learner's id.
     pub id: MemberId,
-    /// Whether to promote it to voter as soon as it has caught up.
+    /// Whether to promote the learner to voter as soon as it has caught up.
     pub promote: bool,
 }
 
@@ -442,7 +442,8 @@ impl Members {
     }
 }
 
-/// Uses the binary encoding, whose decoder enforces the invariants.
+/// Serializes the binary encoding, so that deserializing uses [`Members::decode`], which enforces
+/// the invariants.
 impl Serialize for Members {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         self.encode().serialize(to)

@@ -14,13 +14,15 @@ pub enum TableId {
     Records = 0,
     /// Client id → session, with the results of its recent operations for deduplicating retries.
     Sessions = 1,
-    /// Single values: applied position, configuration, compaction, cluster version.
+    /// Metadata, one value per key: the applied position, the configuration, the compaction state
+    /// and the cluster version.
     Meta = 2,
     /// Lease id → its TTL.
     Leases = 3,
     /// Users, roles, and whether authentication is on.
     Auth = 4,
-    /// The key index: sorted runs and their manifest. It is derived from the records.
+    /// The key index, stored as sorted runs (as in an LSM tree) and a manifest that lists them. It
+    /// is derived from the `Records` table.
     Index = 5,
 }
 

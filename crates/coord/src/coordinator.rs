@@ -151,7 +151,7 @@ enum Cluster {
 
 #[derive(Clone, Debug)]
 struct Server {
-    /// Its connection, while there is one.
+    /// The server's connection, or `None` while it is disconnected.
     link: Option<LinkId>,
     hello: Hello,
     report: Report,
@@ -159,7 +159,7 @@ struct Server {
     is_alive: bool,
     /// Whether the server has yet to send a report on this connection.
     is_new: bool,
-    /// Whether it has ever reported.
+    /// Whether the server has ever sent a status report.
     has_joined: bool,
     /// Whether the server was declared dead and has sent no report since.
     has_failed: bool,
@@ -400,7 +400,8 @@ impl Coordinator {
         self.gathering.retain(|_, (gathering, _)| *gathering != link);
         for server in self.servers.values_mut().filter(|server| server.link == Some(link)) {
             server.link = None;
-            // Start the grace period now, because the server may reconnect immediately.
+            // Start the reconnection grace period now. The server is not considered dead yet,
+            // because it may reconnect immediately.
             server.last_contact = server.last_contact.max(now);
         }
     }

@@ -13,7 +13,7 @@ pub const LINE_SIZE_BYTES_MAX: usize = 64 << 10;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ToCoordinator {
-    /// A server's first line.
+    /// A server's first message on a connection.
     Join(Hello),
     /// A server's heartbeat.
     Report(Report),
@@ -38,9 +38,9 @@ pub struct Hello {
     pub client: String,
     /// The server's member id if it has data, or else the id that it requests.
     pub member: Option<u64>,
-    /// Its cluster's id, if it has data.
+    /// The id of the server's cluster, if the server already has data.
     pub cluster: Option<u64>,
-    /// Its report interval in milliseconds; 0 if unspecified.
+    /// The interval between the server's status reports, in milliseconds; 0 if unspecified.
     #[serde(default)]
     pub report_interval_ms: u64,
 }
@@ -57,7 +57,7 @@ pub struct Report {
     pub leader: Option<u64>,
     /// The position of the server's last log entry.
     pub last: LogEnd,
-    /// The voters according to its log; empty if unspecified.
+    /// The ids of the voters according to the server's log; empty if unspecified.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub voters: Vec<u64>,
 }
@@ -66,9 +66,9 @@ pub struct Report {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct LogEnd {
-    /// Term of its last entry.
+    /// The term of the log's last entry.
     pub term: u64,
-    /// Index of its last entry.
+    /// The index of the log's last entry.
     pub index: u64,
 }
 

@@ -48,8 +48,9 @@ pub struct Config {
     /// a read lease may hold, no voter elects another leader, even if the leader's connection
     /// closes.
     pub lease: Option<LeaseReads>,
-    /// The preference for this server as the leader. With 0, it lets the other voters campaign
-    /// first. The caller acts on higher values, by transferring leadership.
+    /// This server's priority for becoming leader. With 0, the server lets the other voters
+    /// campaign first. Consensus treats all other values alike: it is the caller that transfers
+    /// leadership to a voter with a higher priority.
     pub leader_priority: u8,
 }
 
@@ -133,10 +134,12 @@ pub enum ConfigError {
          and at most a third of the timeout, and the timeout at most an hour"
     )]
     Timing(Duration, Duration),
-    /// The jitter exists to speed up failover, so it must not exceed the election timeout.
+    /// [`Config::fail_over_jitter_max`] exceeds the election timeout. It would then slow down the
+    /// failover that it is meant to speed up.
     #[error("failover jitter {0:?} is longer than the election timeout {1:?}")]
     Jitter(Duration, Duration),
-    /// An Append with one more entry must still fit into a frame.
+    /// [`Config::append_size_bytes_max`] exceeds the maximum entry size, so a full Append with one
+    /// more entry might not fit into a network frame.
     #[error("append_size_bytes_max {0} exceeds the maximum entry size")]
     AppendTooLarge(usize),
     /// A read lease must last longer than it takes to renew it.
@@ -169,13 +172,14 @@ pub struct Start {
     /// The journal's last entries, without gaps and ending at `last`. They include at least every
     /// entry after the later of `applied` and `released`.
     pub tail: Vec<Entry>,
-    /// The index up to which the journal was once durable. If the log is now shorter, the server
-    /// neither votes nor campaigns until a leader has restored it.
+    /// The index up to which the journal is known to have been durable before this start. If the
+    /// recovered log is shorter, entries were lost, so the server neither votes nor campaigns until
+    /// a leader has restored them.
     pub attested: Index,
 }
 
 impl Start {
-    /// A server that has never run.
+    /// The start state of a server that has never run.
     #[must_use]
     pub fn fresh(members: Members) -> Self {
         Self {
@@ -249,11 +253,11 @@ pub enum StartError {
     /// The configuration is out of bounds.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// The applied state is ahead of the journal, so entries that were applied could be
-    /// overwritten.
+    /// The applied state is ahead of the journal. Starting anyway could let a leader overwrite
+    /// entries that were already applied.
     #[error("the table has applied entries up to {applied}, but the journal ends at {last}")]
     AppliedPastLog {
-        /// End of the table.
+        /// The last entry that the state machine has applied.
         applied: Position,
         /// End of the journal.
         last: Position,
@@ -267,7 +271,7 @@ pub enum StartError {
     Gap {
         /// The position just before the journal's first entry.
         released: Position,
-        /// End of the table.
+        /// The last entry that the state machine has applied.
         applied: Position,
     },
     /// The hard state's term is lower than the term of the last log entry.
@@ -285,9 +289,9 @@ pub enum StartError {
          to the end of the log"
     )]
     TailElsewhere {
-        /// First index of the tail.
+        /// The index of the first entry in [`Start::tail`].
         first: Index,
-        /// Its end.
+        /// The position at which the tail ends.
         last: Position,
     },
     /// An entry in [`Start::tail`] is damaged or out of order.
@@ -298,5 +302,6 @@ pub enum StartError {
     },
 }
 
-/// Longest election timeout; sums of timeouts and drawn delays stay far from overflow.
+/// The longest allowed election timeout. The limit keeps sums of timeouts and random delays far
+/// from overflow.
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);

@@ -38,7 +38,8 @@ pub(crate) struct Core {
     /// The last entry delivered to the state machine.
     delivered: Index,
     pub(crate) applied: Index,
-    /// Bytes of entries between `applied` and `delivered`.
+    /// The total size of the entries that were delivered to the state machine but are not yet
+    /// applied.
     unapplied_size_bytes: usize,
     /// Whether the state machine's data (the table) is missing, so the log cannot be applied. Until
     /// a snapshot arrives, `applied` and `delivered` stay at the start of the log.
@@ -388,7 +389,10 @@ impl Core {
     /// Records that the state machine has applied entries up to `index`.
     pub(crate) fn on_applied(&mut self, index: Index) {
         assert!(self.applied <= index, "the applied index must not decrease");
-        assert!(index <= self.delivered, "applied is past delivered");
+        assert!(
+            index <= self.delivered,
+            "the applied index is past the last entry delivered to the state machine"
+        );
         while self.applied < index {
             self.applied = self.applied.next();
             let entry = self.log.entry(self.applied).expect("unapplied entries are in memory");
@@ -463,9 +467,9 @@ impl Core {
         }
     }
 
-    /// Whether the log window is full of entries that wait for the local disk or state machine.
-    /// Entries that only wait for a quorum never make it full: the leader already limits their
-    /// size, and they may be unable to commit until later entries are accepted.
+    /// Whether the in-memory log is at its size limit while entries wait to be persisted or
+    /// applied. If the entries only wait for a quorum, it never counts as full: the leader already
+    /// limits their size, and they may be unable to commit until later entries are accepted.
     pub(crate) fn window_is_full(&self) -> bool {
         let catching_up =
             self.applied < self.commit || self.disk_progress.durable() < self.log.last().index;
@@ -522,7 +526,10 @@ impl Core {
     pub(crate) fn check(&self) {
         let last = self.log.last();
         self.disk_progress.check(last.index);
-        assert!(self.applied <= self.delivered, "applied is past delivered");
+        assert!(
+            self.applied <= self.delivered,
+            "the applied index is past the last entry delivered to the state machine"
+        );
         assert!(self.delivered <= self.commit, "an uncommitted entry was delivered to be applied");
         assert!(
             self.delivered <= self.disk_progress.durable(),
@@ -530,7 +537,10 @@ impl Core {
         );
         assert!(self.commit <= last.index, "the commit index is past the end of the log");
         assert!(last.term <= self.term, "an entry is from a future term");
-        assert!(self.log.released().index <= self.applied, "released is past applied");
+        assert!(
+            self.log.released().index <= self.applied,
+            "the journal was compacted past the applied index"
+        );
     }
 }
 

@@ -35,7 +35,8 @@ pub(crate) struct DiskProgress {
     truncate_from: Option<Index>,
     /// Term or vote have changed since the last write.
     hard_changed: bool,
-    /// The write that contains the current term and vote. At most `issued + 1`.
+    /// The id of the write that persists the current term and vote. It is `issued + 1` if that
+    /// write has not been issued yet, and never higher.
     hard_write: WriteId,
     held: Vec<Promise>,
 }
@@ -131,7 +132,7 @@ impl DiskProgress {
             return self.issued.next();
         }
         let covering = self.outstanding.iter().find(|write| index <= write.last);
-        covering.expect("a written entry that is not durable is in an outstanding write").id
+        covering.expect("a written but not yet durable entry must be in an outstanding write").id
     }
 
     /// Removes and returns, in order, the delayed votes and acknowledgements whose writes are now
@@ -171,8 +172,8 @@ impl DiskProgress {
         self.hard_write = self.issued.next();
     }
 
-    /// Drops the acknowledgements of entries that are not in a write yet. A snapshot is about to
-    /// replace the journal, so those entries are written only if the installation fails.
+    /// Drops the delayed acknowledgements of entries that no issued write contains. A snapshot is
+    /// about to replace the journal, so those entries are written only if the installation fails.
     pub(crate) fn stop_at_written(&mut self) {
         let first = self.unwritten_from;
         self.held.retain(|promise| promise.last < first);

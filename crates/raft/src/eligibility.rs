@@ -2,8 +2,8 @@
 //! behaves.
 //!
 //! A server that lost data may have lost entries that it acknowledged, so it should not lead. But
-//! its log may be the only one that can win an election, and the cluster would then stay
-//! leaderless:
+//! its log may be the only one that can win an election, so the cluster would stay leaderless if it
+//! never campaigned. The same can be true of a learner:
 //!
 //! 1. The cluster has servers 1 and 2. Leader 2 appends an entry that 1 does not receive, restarts,
 //!    and finds its table corrupt. It has the log, but no state to serve. Server 1 cannot win with
@@ -14,8 +14,8 @@
 //!    Server 3 counts three voters and needs 1, whose log is longer. Only 4 can win. So a learner
 //!    campaigns if a candidate with a shorter log requests its vote.
 //!
-//! Invariant: a server that lacks part of its log, or that may have forgotten promises, never
-//! campaigns.
+//! Invariant: a server that lacks part of its log, or that may have forgotten its votes or
+//! acknowledgements, never campaigns.
 
 use std::time::Duration;
 
@@ -32,7 +32,8 @@ use crate::{
 pub(crate) enum Eligibility {
     /// Standard Raft.
     Always,
-    /// A server without applied state campaigns only occasionally, in order to replicate its log.
+    /// A server that has lost its applied state campaigns only occasionally. It must still
+    /// campaign, because its log may be the only one that can win an election.
     Occasionally,
     /// A learner campaigns only after a candidate with a shorter log has requested its vote.
     WhenAsked,
@@ -59,9 +60,10 @@ impl Core {
         }
     }
 
-    /// Whether this server is a voter in the last committed configuration or a later one. A server
-    /// whose removal is uncommitted may have the only log that can win. It does not count itself
-    /// towards a quorum, but must lead until the removal is committed (Ongaro 2014, §4.2.2).
+    /// Whether this server is a voter in the last committed configuration or a later one. This
+    /// includes a server whose removal is uncommitted, because it may have the only log that can
+    /// win an election. If elected, it does not count itself towards a quorum, but must lead until
+    /// the removal is committed (Ongaro 2014, §4.2.2).
     fn may_vote(&self) -> bool {
         self.open_configurations().any(|members| members.is_voter(self.id()))
     }
@@ -84,7 +86,8 @@ impl Raft {
     /// with a shorter log has requested its vote.
     pub(crate) fn decides_to_campaign(&mut self, is_leaderless: bool, is_asked: bool) -> bool {
         match self.core.eligibility() {
-            // A server with priority 0 skips its first timeout, so that another voter can win.
+            // When its leader times out, a server with leader priority 0 waits for one more
+            // election timeout, so that another voter can win.
             Eligibility::Always => is_leaderless || self.core.config.leader_priority > 0,
             Eligibility::Occasionally => is_leaderless && self.core.prng.chance(1, CAMPAIGN_ONE_IN),
             Eligibility::WhenAsked => is_asked,
@@ -92,9 +95,9 @@ impl Raft {
         }
     }
 
-    /// Transfers leadership as soon as a leader without applied state has committed its log. The
-    /// successor is chosen at random, because one that also lacks its applied state silently
-    /// ignores the transfer, and a later attempt must be able to pick another.
+    /// Makes a leader that has lost its applied state transfer leadership as soon as its log is
+    /// committed. The successor is chosen at random, so that a later attempt can pick another one:
+    /// a successor that has also lost its applied state silently ignores the transfer.
     pub(crate) fn hand_over_if_state_missing(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
         let due = self.core.is_state_missing() && leader.has_committed(&self.core);
@@ -107,9 +110,9 @@ impl Raft {
         }
     }
 
-    /// Whether a leader without applied state steps down at this heartbeat. If no leadership
-    /// transfer is pending, the leader either has no successor or cannot commit. It then steps down
-    /// at a random time to let another server try.
+    /// Whether a leader that has lost its applied state steps down at this heartbeat. Such a leader
+    /// normally transfers leadership, so if no transfer is pending, it either has no successor or
+    /// cannot commit. It then steps down at a random time to let another server try.
     pub(crate) fn decides_to_step_down(&mut self) -> bool {
         let Config { election_timeout, heartbeat_interval, .. } = self.core.config;
         let timeout = election_timeout * STEP_DOWN_TIMEOUTS;
@@ -118,10 +121,11 @@ impl Raft {
     }
 }
 
-/// A server without applied state campaigns once in this many election timeouts, so that healthy
-/// servers usually go first.
+/// A server that has lost its applied state campaigns on average once in this many election
+/// timeouts, so that healthy servers usually campaign first.
 const CAMPAIGN_ONE_IN: u64 = 8;
 
-/// The average number of election timeouts after which a leader without applied state steps down if
-/// it cannot transfer leadership. This leaves time to commit the log and for a successor to return.
+/// The average number of election timeouts after which a leader that has lost its applied state
+/// steps down, if it cannot transfer leadership. The delay gives the leader time to commit its log,
+/// and gives an unreachable successor time to reconnect.
 const STEP_DOWN_TIMEOUTS: u32 = 8;

@@ -36,7 +36,8 @@ pub(crate) struct Follower {
     /// leader. This allows a learner to campaign: the candidate counts it as a voter, and may be
     /// unable to win without its vote.
     pub(crate) is_ahead: bool,
-    /// Highest index seen to match this leader's log, durable or not.
+    /// The highest index up to which this log is known to match the current leader's. These entries
+    /// may not be durable yet.
     pub(crate) received: Index,
     pub(crate) reads: ForwardedReads,
 }
@@ -80,14 +81,16 @@ impl Follower {
 }
 
 impl Raft {
-    /// Records that a candidate's log is shorter than this server's, which lets a learner campaign.
-    /// This is ignored while a leader is known, since the candidate may catch up from that leader.
+    /// Records that a candidate with a shorter log than this server's has requested its vote. That
+    /// allows this server to campaign even if it is a learner. Does nothing while a leader is
+    /// known, since the candidate may catch up from that leader.
     pub(crate) fn record_shorter_log(&mut self) {
         if let Role::Follower(follower) = &mut self.role
             && follower.leader.is_none()
         {
             follower.is_ahead = true;
-            // A server with priority 0 stops waiting for the others, since they may need its log.
+            // A server with leader priority 0 normally lets the other voters campaign first. Now it
+            // campaigns soon, because the others may be unable to win with their shorter logs.
             if self.core.config.leader_priority == 0 {
                 let soon = self.core.now + self.core.config.fail_over_jitter_max;
                 follower.deadline = follower.deadline.min(soon);
@@ -208,8 +211,9 @@ impl Raft {
         let contradicts = std::iter::once(prev).chain(positions).any(|position| {
             let differs = match core.log.term_at(position.index) {
                 Some(term) => term != position.term,
-                // The local term is unknown, but a committed entry cannot have a later term than
-                // the entry at the commit index.
+                // This server does not know the term at this index. It can still detect a
+                // contradiction, because a committed entry cannot have a later term than the entry
+                // at the commit index.
                 None => committed.is_some_and(|term| term < position.term),
             };
             position.index <= core.commit && differs
@@ -261,7 +265,10 @@ impl Raft {
         assert!(core.commit < rejected.index, "a committed entry conflicts with the leader");
         let bound = core.log.index_not_above(rejected.index.prev(), rejected.term);
         let index = bound.max(core.commit);
-        let term = core.log.term_at(index).expect("terms are known from the commit index on");
+        let term = core
+            .log
+            .term_at(index)
+            .expect("the term of every entry from the commit index on must be known");
         let hint = Position::new(term, index);
         core.event(Event::ConflictFound { rejected, hint });
         let last = core.log.last().index;

@@ -41,7 +41,7 @@ pub enum Input {
     },
     /// The journal was compacted, and no longer holds the entries up to this position.
     Released {
-        /// The entry before the journal's first.
+        /// The last entry that compaction removed.
         position: Position,
     },
     /// The result of a fetch.

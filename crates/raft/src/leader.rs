@@ -40,12 +40,13 @@ pub(crate) struct Leader {
     round: u64,
     pub(crate) reads: LeaderReads,
     pub(crate) read_lease: ReadLease,
-    /// The first entry of this term.
+    /// The index of the first entry that this leader appended in its term.
     pub(crate) first_of_term: Index,
     /// The last log index at the second-to-last regular heartbeat. A peer whose match index has
     /// reached it counts as up to date.
     pub(crate) up_to_date_from: Index,
-    /// End of the log at the last regular heartbeat.
+    /// The last log index at the latest regular heartbeat. It becomes `up_to_date_from` at the next
+    /// one.
     up_to_date_from_next: Index,
     /// Whether this leader, which is no longer a voter, has made its single attempt to transfer
     /// leadership.
@@ -438,7 +439,8 @@ impl Leader {
             core.event(Event::FollowerRegressed { peer: from, matched, last });
             return progress.reset(end);
         }
-        // A restarted follower has its log, but no longer knows how far it matches this leader's.
+        // A restarted follower keeps its log, but forgets how much of it matches this leader's, so
+        // it reports a `received` index below its match index.
         let restarted = progress.matched_round < round && received < matched;
         let lost = match &mut progress.state {
             State::Probe(search) => {

@@ -180,7 +180,10 @@ impl Log {
     /// Copies the in-memory entries from `first` to `last`, up to `size_bytes_max` bytes. The first
     /// entry is included even if it is larger.
     pub(crate) fn slice(&self, first: Index, last: Index, size_bytes_max: usize) -> Vec<Entry> {
-        assert!(self.window_first() <= first, "entries before the window must be fetched");
+        assert!(
+            self.window_first() <= first,
+            "entries that are no longer in memory must be fetched from the journal"
+        );
         let mut size_bytes = 0;
         let mut entries = Vec::new();
         for entry in self.entries_from(first).take_while(|entry| entry.index <= last) {
@@ -224,7 +227,9 @@ impl Log {
             self.runs.pop_back();
         }
         let index = first.prev();
-        let term = self.term_at(index).expect("the first run starts before the truncated entries");
+        let term = self
+            .term_at(index)
+            .expect("the term of the last entry that survives the truncation must be known");
         self.last = Position::new(term, index);
     }
 

@@ -118,8 +118,9 @@ impl Leader {
         })
     }
 
-    /// Handles a campaign by a non-member. If it is a removed member, it has missed its removal, so
-    /// the leader resumes replicating to it until it receives that entry.
+    /// Handles a campaign by a non-member. A removed member that campaigns has not learned of its
+    /// removal, so the leader resumes replicating to it until it receives the entry that removes
+    /// it.
     pub(crate) fn notify_removed(&mut self, core: &Core, id: MemberId) {
         let removed = self.progress.values().filter(|progress| progress.send_until.is_some());
         if core.members().has_removed(id) && removed.count() < limits::VOTERS_MAX {
@@ -168,8 +169,8 @@ impl Leader {
     }
 
     /// Whether this leader must step down because a committed configuration does not list it as a
-    /// voter. This is false until it has committed an entry of its own term. Otherwise a learner
-    /// that won an election would step down before replicating its log.
+    /// voter. Always false until the leader has committed an entry of its own term, so that a
+    /// learner that won an election replicates its log before it steps down.
     pub(crate) fn is_dismissed(&self, core: &Core) -> bool {
         let has_no_vote =
             !core.members().is_voter(core.id()) && core.members_index() <= core.commit;

@@ -39,7 +39,7 @@ pub enum Body {
     },
     /// Answer to a [`Body::PreVoteRequest`].
     PreVoteAnswer {
-        /// The campaign term of the request.
+        /// The `campaign` field of the request: the term in which the requester would campaign.
         campaign: Term,
         /// Whether the sender would vote.
         granted: bool,
@@ -59,7 +59,8 @@ pub enum Body {
     /// Entries to append after `prev`. A probe, which only checks that the logs match, may have
     /// none.
     Append {
-        /// The position that the receiver's log must contain.
+        /// The entry that precedes `entries`. The receiver rejects the Append unless its log
+        /// contains this position.
         prev: Position,
         /// The leader's commit index.
         commit: Index,
@@ -84,7 +85,8 @@ pub enum Body {
     HeartbeatAnswer {
         /// The round of the heartbeat.
         round: u64,
-        /// Highest index that the sender has seen to match this leader's log, durable or not.
+        /// The highest index up to which the sender knows that its log matches the leader's. These
+        /// entries may not be durable yet.
         received: Index,
         /// End of the sender's log.
         last: Index,
@@ -94,7 +96,7 @@ pub enum Body {
     },
     /// Announces a new commit index when no Append is due. It has no response.
     CommitNotice {
-        /// As in a heartbeat.
+        /// The leader's commit index, capped at the receiver's match index.
         commit: Index,
     },
     /// Requests a snapshot, because the sender lost its applied state and has compacted the entries
@@ -108,7 +110,7 @@ pub enum Body {
     },
     /// Answer to a [`Body::ReadRequest`].
     ReadAnswer {
-        /// The context of the request.
+        /// The `context` (request id) of the [`Body::ReadRequest`].
         context: u64,
         /// The read index; `None` when the sender does not lead.
         index: Option<Index>,
@@ -125,7 +127,7 @@ pub enum Body {
 /// The result of an Append.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum AppendOutcome {
-    /// The log matches the leader's up to here and is durable.
+    /// The follower's log matches the leader's, and is durable, up to `matched`.
     Accepted {
         /// Greatest position that is known to match.
         matched: Position,

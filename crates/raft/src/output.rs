@@ -46,11 +46,11 @@ pub struct Fetch {
     pub id: u64,
     /// The follower that needs the entries.
     pub peer: MemberId,
-    /// The entry before `first`, as this leader knows it.
+    /// The position of the entry before `first` in the leader's log.
     pub prev: Position,
-    /// First wanted entry.
+    /// The index of the first entry to read.
     pub first: Index,
-    /// Last wanted entry; fewer may be returned.
+    /// The index of the last entry to read. The result may end earlier.
     pub last: Index,
     /// The maximum total encoded size of the entries to return. A single entry may exceed it.
     pub size_bytes_max: usize,
@@ -64,9 +64,9 @@ pub struct SnapshotRequest {
     pub to: MemberId,
     /// The leader's term, for the `SnapshotNotice` that accompanies each snapshot chunk.
     pub term: Term,
-    /// Whether the follower lacks only the applied state. The leader then cannot see from the match
-    /// index that the snapshot has arrived, so the follower repeats its request until the snapshot
-    /// arrives.
+    /// Whether the follower has the log and lacks only the applied state. Installing the snapshot
+    /// then does not change its match index, so the leader cannot detect success. Instead, the
+    /// follower repeats its request until the snapshot arrives.
     pub state_only: bool,
 }
 
@@ -97,7 +97,7 @@ pub enum Refusal {
     /// Another membership change is uncommitted or joint.
     #[error("the membership change at index {index} is not finished")]
     ChangePending {
-        /// Its entry.
+        /// The index of the configuration's log entry.
         index: Index,
     },
     /// This leader has not yet committed an entry of its own term, and so does not know whether its
@@ -123,7 +123,7 @@ pub enum Refusal {
 pub enum Event {
     /// This server became a follower.
     BecameFollower {
-        /// In this term.
+        /// The term in which the event occurred.
         term: Term,
         /// The leader, if known.
         leader: Option<MemberId>,
@@ -145,14 +145,14 @@ pub enum Event {
     },
     /// This server granted a vote, which is sent once it is durable.
     VoteGranted {
-        /// In this term.
+        /// The term in which the event occurred.
         term: Term,
-        /// To this candidate.
+        /// The candidate that received the vote.
         candidate: MemberId,
     },
     /// A leader stepped down after an election timeout without a quorum (Ongaro 2014, §6.2).
     QuorumLost {
-        /// The term that it led.
+        /// The term in which this server was the leader.
         term: Term,
     },
     /// More of the log is committed.
@@ -162,9 +162,9 @@ pub enum Event {
     },
     /// The log does not contain the entry that precedes the leader's Append.
     ConflictFound {
-        /// The position that the leader expected.
+        /// The position of the preceding entry, which the leader expected this log to contain.
         rejected: Position,
-        /// The hint in the response.
+        /// The hint in the rejection: the logs cannot match after this position.
         hint: Position,
     },
     /// The end of the log was overwritten by a leader.
@@ -178,12 +178,12 @@ pub enum Event {
     /// A new configuration took effect, or an earlier one did again because the later entry was
     /// truncated.
     MembersChanged {
-        /// Its entry.
+        /// The index of the configuration's log entry.
         index: Index,
     },
     /// The current configuration is committed.
     MembersCommitted {
-        /// Its entry.
+        /// The index of the configuration's log entry.
         index: Index,
     },
     /// A learner has caught up and is promoted automatically.
@@ -193,12 +193,12 @@ pub enum Event {
     },
     /// A leader stepped down because it is not a voter.
     Dismissed {
-        /// The term that it led.
+        /// The term in which this server was the leader.
         term: Term,
     },
     /// A leader's disk has stalled, and it gives up leadership because the others form a quorum.
     DiskHangs {
-        /// The term that it leads.
+        /// The leader's current term.
         term: Term,
     },
     /// A leader stopped accepting proposals and started a leadership transfer.
@@ -206,7 +206,7 @@ pub enum Event {
         /// The successor.
         to: MemberId,
     },
-    /// The successor of a transfer became leader.
+    /// A leadership transfer succeeded: the successor became leader.
     TransferDone {
         /// The successor.
         to: MemberId,
@@ -220,7 +220,7 @@ pub enum Event {
     SnapshotNeeded {
         /// The follower.
         peer: MemberId,
-        /// The index of the next entry that it needs.
+        /// The index of the next entry that the follower needs.
         next: Index,
     },
     /// A snapshot was installed, and the log continues after its last entry.
@@ -232,21 +232,21 @@ pub enum Event {
     FollowerRegressed {
         /// The follower.
         peer: MemberId,
-        /// The last index that it acknowledged.
+        /// The last index that the follower had acknowledged.
         matched: Index,
-        /// Its current last index.
+        /// The follower's current last index.
         last: Index,
     },
     /// Appends to a follower were lost; they are sent again.
     AppendLost {
         /// The follower.
         peer: MemberId,
-        /// Its match index.
+        /// The follower's match index.
         matched: Index,
     },
     /// The lost part of the log is restored, so this server votes and campaigns again.
     LogRepaired {
-        /// The durable index.
+        /// The index up to which the log is now durable.
         durable: Index,
     },
     /// Peers have confirmed that this server is new, not one with a wiped disk, so it now votes and
@@ -255,7 +255,7 @@ pub enum Event {
     /// This server's disk is empty, and too few peers have confirmed that it is new, not one with a
     /// wiped disk.
     AdmissionAwaited {
-        /// The peers that have not responded.
+        /// The peers that have not responded yet.
         silent: Vec<MemberId>,
     },
     /// A peer is ignored because it belongs to another cluster that was bootstrapped with the same
@@ -263,7 +263,8 @@ pub enum Event {
     StrangerMet {
         /// The peer.
         peer: MemberId,
-        /// Whether the peer belongs to another cluster that was bootstrapped with the same ids.
+        /// Whether the peer belongs to another cluster that was bootstrapped with the same ids. If
+        /// false, a data directory has changed.
         is_other_state: bool,
     },
     /// This leader transfers leadership because a voter has a higher leader priority.
@@ -287,27 +288,27 @@ pub enum Event {
 /// The reason why a message was ignored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum IgnoreReason {
-    /// It is for another server.
+    /// The message is addressed to another server.
     WrongReceiver,
     /// This server's disk is empty, and its peers have not yet confirmed that it is a new member.
     NotAdmitted,
     /// The sender is not in the configuration.
     UnknownMember,
-    /// Its term or an index is impossibly high.
+    /// The message's term or one of its indexes is impossibly high.
     Absurd,
-    /// It is of an earlier term.
+    /// The message is from an earlier term.
     StaleTerm,
-    /// It responds to a request that is no longer pending.
+    /// The message responds to a request that is no longer pending.
     StaleAnswer,
-    /// It does not apply to the current role.
+    /// The message does not apply to this server's current role.
     WrongRole,
     /// This server has another live leader, or may have confirmed that leader's read lease.
     HasLeader,
     /// This server has lost a part of its log and does not vote.
     LogIncomplete,
-    /// Its entries are damaged, not contiguous, or of impossible terms.
+    /// The message's entries are damaged, are not contiguous, or have impossible terms.
     Malformed,
-    /// It contradicts a committed entry.
+    /// The message contradicts a committed entry.
     ContradictsCommit,
     /// Another server leads in this term.
     SecondLeader,

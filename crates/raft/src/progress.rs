@@ -8,8 +8,8 @@
 //! - `matched` is durable at the follower and never past the leader's log;
 //! - `matched <= sent` outside of a search;
 //! - Appends in flight are bounded in count and in bytes;
-//! - they are either all new entries or all backlog, because the two use different connections and
-//!   must not overtake each other.
+//! - the Appends in flight carry either only new entries or only old entries for catching up,
+//!   because the two kinds use different connections and must not overtake each other.
 //!
 //! The leader does the sending.
 
@@ -87,7 +87,7 @@ impl Progress {
         self.state = State::Replicate { inflight: Inflight::default(), fetch: None };
     }
 
-    /// Starts probing at the known match.
+    /// Enters the probe state, starting at the last position that is known to match.
     pub(crate) fn become_probing(&mut self) {
         self.sent = self.matched;
         let low = self.matched.index;
@@ -119,12 +119,13 @@ impl Progress {
 /// the hint. After a match, a binary search narrows the gap until it is small enough to resend.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct Search {
-    /// An index that is known to match.
+    /// An index at which the follower's log is known to match the leader's.
     low: Index,
-    /// An index from which the logs are known to differ. Invariant: `low < high`.
+    /// An index at and after which the leader's and the follower's logs are known to differ.
+    /// Invariant: `low < high`.
     high: Index,
     conflict_count: u32,
-    /// Whether the divergence point has a known lower bound, so that binary search can start.
+    /// Whether probing has switched from stepping back to a binary search between `low` and `high`.
     bracketed: bool,
     /// The heartbeat round in which the pending probe was sent.
     waiting_since: Option<u64>,
@@ -137,7 +138,8 @@ pub(crate) struct Search {
 pub(crate) enum Next {
     /// Probe whether the follower's log matches at this index.
     Probe(Index),
-    /// The known match is close enough to the divergence point: replicate from there.
+    /// The last index known to match is close enough to the divergence point, so the leader stops
+    /// probing and replicates from that index.
     Found,
 }
 
@@ -180,9 +182,10 @@ impl Search {
         self.high
     }
 
-    /// Handles a rejection and returns the next index to probe. The logs differ at every index in
-    /// `bound + 1..=rejected`. They match up to `matched`. They also match up to the follower's
-    /// `commit`, but those entries may not be durable yet, so a crash can lose them.
+    /// Handles a follower's rejection of the probe at `rejected`, and returns the next index to
+    /// probe. The leader's and the follower's logs differ at every index in `bound + 1..=rejected`,
+    /// and match up to `matched`. They also match up to the follower's `commit`, but the follower
+    /// can still lose the entries after `matched` in a crash.
     pub(crate) fn on_conflict(
         &mut self,
         rejected: Index,
@@ -232,8 +235,9 @@ impl Search {
 pub(crate) struct Inflight {
     appends: VecDeque<SentAppend>,
     size_bytes: usize,
-    /// Set while the follower catches up on the bulk connection. Holds the last index that the
-    /// follower received, and the time at which that index last advanced.
+    /// Set while the follower catches up on the bulk connection, which is separate from the one for
+    /// heartbeats. Holds the last index that the follower received, and the time at which that
+    /// index last advanced.
     catch_up: Option<(Index, Instant)>,
 }
 
@@ -289,12 +293,13 @@ impl Inflight {
         }
     }
 
-    /// Whether the oldest Append is lost: it was sent before heartbeat `round`, but the follower's
-    /// response to that round reports a `received` index before its last entry. A lost
-    /// acknowledgement needs no detection, since heartbeat responses also carry the durable index.
+    /// Whether the oldest Append in flight is lost. It is if it was sent before heartbeat `round`,
+    /// yet the follower's response to that heartbeat shows (in `received`) that the Append's last
+    /// entry has not arrived. A lost acknowledgement needs no detection, since heartbeat responses
+    /// also carry the durable index.
     ///
-    /// Heartbeats overtake the bulk connection, so during catch-up an Append counts as lost only
-    /// after `timeout` without progress.
+    /// During catch-up, Appends use the separate bulk connection and heartbeats can overtake them.
+    /// An Append then counts as lost only after `timeout` without progress.
     pub(crate) fn is_lost(
         &mut self,
         round: u64,

@@ -54,7 +54,7 @@ impl Raft {
     /// Stops this server from voting and responding until [`Raft::admit`]. Its disk is empty and
     /// may have been wiped, in which case it has lost earlier votes and acknowledged entries.
     pub fn await_admission(&mut self) {
-        assert!(self.core.term == Term::ZERO, "only a server without a term awaits admission");
+        assert!(self.core.term == Term::ZERO, "only a server in term 0 may await admission");
         self.core.awaits_admission = true;
     }
 
@@ -75,7 +75,7 @@ impl Raft {
         self.core.log.last()
     }
 
-    /// Whether this server knows that a part of its log is missing, or is being replaced.
+    /// Whether this server knows that it has lost part of its log, or is installing a snapshot.
     #[must_use]
     pub fn is_log_incomplete_or_replaced(&self) -> bool {
         self.core.is_log_incomplete() || self.core.installing.is_some()

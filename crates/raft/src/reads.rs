@@ -141,8 +141,8 @@ impl ForwardedReads {
         }
     }
 
-    /// This server's commit index when it sent the newest pending request with an id up to
-    /// `context`. A valid read index in the response is at least this high.
+    /// Returns the lowest valid read index for a response to request `context`. That is this
+    /// server's commit index when it sent the newest pending request whose id is at most `context`.
     pub(crate) fn commit_when_asked(&self, context: u64) -> Index {
         if self.last_context < context {
             // This id was not issued since startup, so the request predates a restart.

@@ -63,9 +63,9 @@ impl Raft {
     /// Handles a message from an earlier term. Returns whether it must still be dispatched.
     fn answer_stale(&mut self, from: MemberId, body: &Body) -> bool {
         match body {
-            // Pre-votes are checked against the campaign's term, not the sender's. A voter with an
-            // old term must be able to grant a pre-vote, or a majority of such voters could never
-            // elect a leader.
+            // Dispatch pre-vote messages even if the sender's term is stale, because they are
+            // checked against the proposed term of the campaign. A voter with an old term must be
+            // able to grant a pre-vote, or a majority of such voters could never elect a leader.
             Body::PreVoteRequest { .. } | Body::PreVoteAnswer { .. } => return true,
             // Respond to stale requests, so that the sender learns the later term and steps down.
             Body::VoteRequest { .. } => {
@@ -159,7 +159,7 @@ impl Raft {
         }
         self.core.fail_over_until = Instant::ZERO;
         let Role::Follower(follower) = &mut self.role else {
-            unreachable!("a message from this server itself was ignored earlier")
+            unreachable!("another server is the leader, so this server must be a follower")
         };
         follower.record_contact(self.core.now);
         self.core.bind_to_read_lease();

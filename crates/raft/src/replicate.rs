@@ -84,7 +84,8 @@ fn send_probe(core: &mut Core, peer: MemberId, progress: &mut Progress, round: u
     } else {
         Vec::new()
     };
-    // Probes share a connection with heartbeats, which an oversized entry would delay.
+    // Send the probe without entries if one is oversized: probes share a connection with
+    // heartbeats, and that entry would delay them.
     if entries.iter().any(|entry| entry.payload.len() > limits::ENTRY_SIZE_BYTES_MAX) {
         entries.clear();
     }
@@ -112,7 +113,8 @@ fn send_pipelined(core: &mut Core, peer: MemberId, progress: &mut Progress, roun
             return;
         }
         let entries = core.log.slice(first, last, size_bytes_max);
-        let end = entries.last().map(Entry::position).expect("the window includes the last entry");
+        let end =
+            entries.last().map(Entry::position).expect("the entries to send must be in memory");
         let size_bytes = entries.iter().map(Entry::size_bytes).sum();
         inflight.add(end.index, size_bytes, round, core.now);
         progress.sent = end;
@@ -121,7 +123,8 @@ fn send_pipelined(core: &mut Core, peer: MemberId, progress: &mut Progress, roun
     }
 }
 
-/// Whether the entries from `first` on are a backlog that belongs on the bulk connection.
+/// Whether a follower that needs the entries from `first` on is so far behind that they should be
+/// sent on the separate bulk connection.
 fn is_far_behind(core: &Core, inflight: &Inflight, first: Index) -> bool {
     let config = &core.config;
     let bound = if inflight.is_catching_up() {

@@ -115,7 +115,7 @@ impl Raft {
         assert!(eligibility != Eligibility::Never, "an ineligible server must not campaign");
         assert!(
             !transfer || eligibility == Eligibility::Always,
-            "the target of a leadership transfer must be allowed to campaign at any time"
+            "a leadership transfer requires a target with `Eligibility::Always`"
         );
         assert!(
             transfer || !self.core.is_bound_by_read_lease(),
@@ -136,8 +136,11 @@ impl Raft {
 
     pub(crate) fn become_leader(&mut self) {
         assert!(matches!(self.role, Role::Candidate(_)), "only a candidate wins an election");
-        assert!(self.core.vote == Some(self.core.id()), "a leader has voted for itself");
-        assert!(self.core.disk_progress.hard_state_is_durable(), "a leader's own vote is durable");
+        assert!(self.core.vote == Some(self.core.id()), "a leader must have voted for itself");
+        assert!(
+            self.core.disk_progress.hard_state_is_durable(),
+            "a leader's vote for itself must be durable"
+        );
         let leader = Leader::new(&self.core);
         self.transition(Role::Leader(leader));
         self.core.fail_over_until = Instant::ZERO;

@@ -13,31 +13,31 @@ pub struct Status {
     pub id: MemberId,
     /// Its term.
     pub term: Term,
-    /// Its vote in that term.
+    /// The candidate that the server voted for in its current term.
     pub vote: Option<MemberId>,
     /// Its role.
     pub role: RoleName,
     /// The leader, if known.
     pub leader: Option<MemberId>,
-    /// End of its log.
+    /// The position of the server's last log entry.
     pub last: Position,
-    /// Highest committed index it knows of.
+    /// The highest index that the server knows to be committed.
     pub commit: Index,
-    /// Highest index durable here.
+    /// The highest index that is durable on this server's disk.
     pub durable: Index,
     /// Highest index that its state machine has applied.
     pub applied: Index,
-    /// The entry before its journal's first.
+    /// The last entry that compaction removed. The journal starts directly after it.
     pub released: Position,
     /// Whether the server has its log but has lost its applied state, and waits for a snapshot.
     pub state_missing: bool,
-    /// Whether it has lost a part of its log and neither votes nor campaigns.
+    /// Whether the server has lost part of its log, and therefore neither votes nor campaigns.
     pub log_incomplete: bool,
     /// The current configuration, committed or not.
     pub membership: Membership,
     /// The target of a pending leadership transfer.
     pub transfer: Option<MemberId>,
-    /// The expiry of its read lease, on its own clock.
+    /// The time at which the server's read lease expires, on its own clock.
     pub lease_until: Option<Instant>,
     /// Its followers, if it leads, in order of id.
     pub peers: Vec<PeerStatus>,
@@ -61,9 +61,10 @@ pub enum RoleName {
 pub struct PeerStatus {
     /// The follower.
     pub id: MemberId,
-    /// Its role in the current configuration, or `None` if it was removed and is being notified.
+    /// The follower's role in the current configuration, or `None` if it was removed and the leader
+    /// is still informing it of that.
     pub role: Option<MemberRole>,
-    /// Highest index known to match and to be durable there.
+    /// The highest index that is known to match the leader's log and to be durable on the follower.
     pub matched: Index,
     /// Next index to send.
     pub next: Index,
@@ -78,7 +79,7 @@ pub enum PeerState {
     Probe,
     /// Pipelining entries.
     Replicate,
-    /// It needs, or is receiving, a snapshot.
+    /// The follower needs, or is receiving, a snapshot.
     Snapshot,
 }
 

@@ -23,7 +23,7 @@ fn tables_match_their_golden_output() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/tables");
     let mut paths: Vec<_> = dir.read_dir().unwrap().map(|entry| entry.unwrap().path()).collect();
     paths.sort();
-    assert!(paths.len() >= 4, "table files are missing");
+    assert!(paths.len() >= 4, "testdata/tables has fewer golden files than expected");
     let mut failed = Vec::new();
     for path in paths {
         let run = || {

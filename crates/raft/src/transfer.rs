@@ -186,8 +186,8 @@ impl Raft {
         let leads = matches!(self.role, Role::Leader(_));
         if leads && (self.core.is_state_missing() || self.core.disk_hangs()) {
             // This leader cannot serve clients, so it steps down. A majority usually has its log by
-            // now, so a healthy server can win the election. If not, a transfer may succeed in a
-            // later term.
+            // now, so a healthy server can win the election. If none can, this server may be
+            // elected again and retry the transfer in a later term.
             self.become_follower(self.core.term, None);
         }
     }

@@ -1,7 +1,7 @@
 //! Classifies failed attempts.
 //!
-//! Invariant: an attempt counts as not executed only after an error that servers return only before
-//! appending the request to the log. Any unrecognised error is [`Failure::Unknown`].
+//! Invariant: an attempt counts as not executed only if its error is one that servers never return
+//! after appending the request to the log. Any unrecognised error is [`Failure::Unknown`].
 
 /// The outcome of a failed attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -74,8 +74,9 @@ impl Failure {
             8 if message.starts_with("grpc: received message larger than max") => Self::Refused,
             // The CORRUPT alarm is raised.
             15 if message == "etcdserver: corrupt cluster" => Self::Refused,
-            // This includes "database space exceeded", which etcd returns both for a rejected put
-            // and for the executed put that exceeded the quota.
+            // Any other error has an unknown outcome. This includes "database space exceeded",
+            // which etcd returns both for a rejected put and for the executed put that exceeded the
+            // quota.
             _ => Self::Unknown,
         }
     }

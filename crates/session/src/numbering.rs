@@ -31,7 +31,7 @@ impl Numbering {
     }
 
     pub(crate) fn session_op(&self, op: OpId) -> SessionOp {
-        assert!(self.pending.contains(&op), "an ended operation is never sent again");
+        assert!(self.pending.contains(&op), "an operation that has ended must not be sent again");
         let acked = self.pending.first().map_or(self.last, |oldest| oldest.prev());
         assert!(acked < op, "`acked` must be below every pending sequence number");
         SessionOp { client: self.client, op, acked }

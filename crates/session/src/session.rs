@@ -273,7 +273,8 @@ impl Session {
                 Some(numbering.session_op(op))
             }
         };
-        // An operation that cannot be retried gains nothing from an early timeout.
+        // Only a retryable operation gets a per-attempt timeout. Any other has just one attempt,
+        // which may take until the operation's deadline.
         let deadline = if operation.is_repeatable() {
             // A timeout may be due to a large response or a slow link, so allow more time.
             let doublings = operation.timeout_count.min(DOUBLINGS_MAX);
@@ -311,8 +312,9 @@ impl Session {
                 self.route.leave(endpoint);
                 Next::End(Ending::Unknown)
             }
-            // If the operation has a sequence number, a rejection is its final outcome, even if an
-            // earlier attempt had an unknown outcome.
+            // A rejection is final even if an earlier attempt had an unknown outcome. A mutation is
+            // retried after such an attempt only if it has a sequence number, which lets the server
+            // deduplicate the attempts.
             Failure::Refused => Next::End(Ending::Refused),
             Failure::Denied if !operation.may_have_executed => Next::End(Ending::Refused),
             Failure::Denied | Failure::ResultLost => Next::End(Ending::Unknown),

@@ -249,7 +249,8 @@ fn refusal_ends_at_once() {
     assert_eq!((session.preferred(), session.pending_count()), (EndpointId(0), 0));
 }
 
-/// An earlier attempt may have been executed before the permission was revoked.
+/// A permission error after an attempt with an unknown outcome ends as `Unknown`, because that
+/// attempt may have been executed before the permission was revoked.
 #[test]
 fn a_denial_does_not_settle_an_earlier_attempt() {
     let mut session = with_session();

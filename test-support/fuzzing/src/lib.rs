@@ -16,8 +16,9 @@ use kvraft_base::Prng;
 /// The memory allowed per input byte. A decoded value is larger than its encoding.
 const MEMORY_FACTOR: u64 = 64;
 
-/// The memory allowed regardless of the input's size. It slightly exceeds the largest peer frame,
-/// because a flight recording can store just a frame's size, which the reader then allocates.
+/// The memory that a decoder may use regardless of the input's size. It slightly exceeds the
+/// largest peer frame, because a flight recording can store a frame as just its size, and reading
+/// the recording then allocates the whole frame.
 const MEMORY_SIZE_BYTES_MIN: u64 = 4 << 20;
 
 /// Calls `read` on `count` mutated copies of `samples` in total, each through [`read_bounded`].

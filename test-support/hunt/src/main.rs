@@ -239,7 +239,9 @@ fn write(folder: &Path, run: &Scenario) -> Result<Option<&'static str>, String> 
     let plan = folder.join("run.plan");
     std::fs::write(&plan, run.to_string()).map_err(wrong)?;
     let (report, recorded) = record_scenario(run.clone());
-    let mut recorded = recorded.ok_or("the cluster could not be set up: nothing to show")?;
+    let mut recorded = recorded.ok_or(
+        "the simulated cluster could not be set up, so there is no run to write to run.html",
+    )?;
     recorded.command = format!("kvraft sim --plan {}", plan.display());
     std::fs::write(folder.join("run.html"), page(&[&recorded])).map_err(wrong)?;
     Ok(report.violation.map(|violation| violation.check.name()))

@@ -69,7 +69,7 @@ impl Block {
     /// Claims a free block. Processes start at different blocks, which keeps the search short.
     fn claim() -> io::Result<Self> {
         let offset = u16::try_from(std::process::id() % u32::from(BLOCK_COUNT));
-        let offset = offset.expect("a remainder below the number of blocks");
+        let offset = offset.expect("the remainder is below `BLOCK_COUNT`, so it fits in a u16");
         let mut blocks = (0..BLOCK_COUNT).map(|n| FIRST + (offset + n) % BLOCK_COUNT * BLOCK_SIZE);
         let claim = |first: u16| {
             let claim = listen(first).ok()?;
@@ -82,8 +82,8 @@ impl Block {
         })
     }
 
-    /// Takes the next `count` consecutive unused ports, and returns the first. A server leaked by
-    /// an earlier test may still occupy some.
+    /// Takes the next `count` consecutive unused ports, and returns the first. Skips ports that are
+    /// in use, for example by a server that an earlier test leaked.
     fn take(&mut self, count: u16) -> Option<u16> {
         while self.next + count <= self.end {
             let first = self.next;

@@ -13,7 +13,8 @@ pub struct Bounds {
     pub term_max: u64,
     /// Client proposals over the whole run. The leaders' no-op entries are not counted.
     pub proposal_count_max: u8,
-    /// Configuration changes, in which a leader removes one or two of the three servers.
+    /// The maximum number of configuration changes. In each, a leader removes one or two of the
+    /// three servers.
     pub change_count_max: u8,
     /// The maximum number of crashes per server.
     pub crash_count_max: u8,
@@ -33,7 +34,8 @@ pub struct Bounds {
 }
 
 impl Bounds {
-    /// The base for all other bounds: every interleaving of two elections and their appends.
+    /// The bounds from which all others are derived. They cover every interleaving of two elections
+    /// and the Appends that follow.
     const ELECTIONS: Self = Self {
         term_max: 2,
         proposal_count_max: 0,

@@ -37,7 +37,8 @@ enum List {
 
 fn main() -> ExitCode {
     let Arguments { list, bounds, seconds } = Arguments::parse();
-    // Assertion failures in production code are reported as violations instead.
+    // Silence panic messages, because the model catches assertion failures in production code and
+    // reports them as rule violations.
     std::panic::set_hook(Box::new(|_| {}));
     let own = bounds.map(|text| Bounds::parse(&text));
     let (searches, order) = match (list, own) {

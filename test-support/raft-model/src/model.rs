@@ -26,7 +26,7 @@ pub enum Action {
     Elect {
         /// The new leader.
         candidate: usize,
-        /// The neighbours that vote for it.
+        /// The neighbours that vote for the candidate.
         voters: Voters,
         /// The term.
         term: u64,
@@ -47,7 +47,8 @@ pub enum Voters {
 }
 
 impl Voters {
-    /// All variants, starting with those that a group of three needs.
+    /// All variants. `Right` and `Left` come first, because one neighbour's vote suffices while all
+    /// three servers are voters.
     const ALL: [Self; 4] = [Self::Right, Self::Left, Self::None, Self::Both];
 
     /// One element per requested neighbour: `true` for the right one, `false` for the left.
@@ -79,7 +80,8 @@ impl Group {
         Self { bounds, table, fresh, stopped: AtomicBool::new(false) }
     }
 
-    /// Disables all transitions, so that the search ends, or enables them again.
+    /// If `stopped` is true, disables all transitions, so that the model checker finishes early. If
+    /// it is false, enables them again.
     pub(crate) fn stop(&self, stopped: bool) {
         self.stopped.store(stopped, Ordering::Relaxed);
     }
@@ -247,8 +249,8 @@ impl Group {
                 state.servers[receiver].put(*message, record.digest);
             }
         }
-        // After a crash, filter every inbox: once no further crash is allowed, some messages can no
-        // longer have an effect.
+        // After a crash, filter the inboxes of all servers, not only this one's. Some messages are
+        // kept only while a crash is possible, and this crash may have been the last one allowed.
         for at in (0..SERVER_COUNT).filter(|at| crashed || *at == place) {
             let view = &tables.node(state.servers[at].node).view;
             let may_crash = self.may_crash(state, view);
@@ -361,8 +363,9 @@ fn neighbour(place: usize, right: bool) -> usize {
     (place + if right { 1 } else { SERVER_COUNT - 1 }) % SERVER_COUNT
 }
 
-/// Removes a former candidate's vote requests from the network. It no longer needs votes in that
-/// term, and a voter that granted one would only reject more messages afterwards.
+/// When a server stops being a candidate, removes its vote requests from the network. Delivering
+/// one would add no behaviour: the server no longer needs the vote, and the voter would only reject
+/// more messages afterwards.
 fn withdraw_requests(tables: &Tables, state: &mut State, place: usize, view: &View) {
     let before = &tables.node(state.servers[place].node).view;
     let candidate = |view: &View| view.role == RoleName::Candidate;

@@ -58,8 +58,8 @@ pub enum Local {
     Sync,
     /// The server crashes and restarts from its disk.
     Crash,
-    /// The server campaigns in this term: it learns of the previous term, times out, and is granted
-    /// pre-votes.
+    /// The server campaigns in the given term: it learns of the previous term, times out, and is
+    /// granted pre-votes.
     Campaign(u64),
     /// The election timeout fires, and the server stops following its leader.
     LeaderTimeout,
@@ -75,13 +75,13 @@ pub enum Local {
 /// leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Removed {
-    /// The leader itself.
+    /// The leader removes itself.
     Me,
-    /// Its right neighbour.
+    /// The leader removes its right neighbour in the ring.
     Right,
-    /// Its left neighbour.
+    /// The leader removes its left neighbour in the ring.
     Left,
-    /// Both neighbours, through a joint configuration.
+    /// The leader removes both neighbours, through a joint configuration.
     Both,
 }
 
@@ -103,7 +103,7 @@ impl Removed {
 /// The effect of an event on a server.
 #[derive(Clone, Debug)]
 pub(crate) struct Effect {
-    /// The server afterwards.
+    /// The server's state after the event.
     pub node: Node,
     /// The sent messages, with server ids relative to the sender.
     pub messages: Vec<Message>,
@@ -141,15 +141,15 @@ pub(crate) struct View {
     pub term: u64,
     /// Whether it is a follower with a known leader.
     pub follows: bool,
-    /// Term that survives a crash.
+    /// The server's term on disk, which survives a crash.
     pub disk_term: u64,
-    /// Vote in its term.
+    /// The candidate that the server voted for in its current term.
     pub vote: Option<MemberId>,
     /// Its log, from index 1.
     pub log: Vec<EntryTag>,
     /// Its log as it would be after a crash.
     pub disk_log: Vec<EntryTag>,
-    /// Its commit index.
+    /// The server's commit index.
     pub commit: Index,
     /// The current configuration, with ids relative to this server.
     pub members: Members,
@@ -348,7 +348,7 @@ impl Turn<'_> {
     }
 
     fn sync(&mut self) {
-        let write = self.node.writes.pop_front().expect("a write is pending");
+        let write = self.node.writes.pop_front().expect("a sync requires a pending write");
         self.node.disk.apply_write(&write);
         self.step(Input::Durable { write: write.id });
     }
@@ -367,8 +367,9 @@ impl Turn<'_> {
     }
 
     /// Advances time so that the server can grant a vote: a leader loses its quorum, and a
-    /// follower's contact with its leader expires. Otherwise the server would ignore the vote
-    /// request, which is equivalent to delaying it.
+    /// follower's contact with its leader expires. Without this, the server would ignore the vote
+    /// request. The model need not explore that case, because it is equivalent to a delayed
+    /// request.
     fn prepare_to_vote(&mut self, term: Term) {
         let status = self.node.raft.status();
         match status.role {
@@ -479,8 +480,8 @@ fn start(bounds: &Bounds, disk: &Disk, clock: Instant) -> Raft {
 /// The time after which a follower no longer considers its leader live: three missed heartbeats.
 const LEADER_CONTACT_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// The longest time without a message before a leader steps down or a follower's election timeout
-/// fires.
+/// After this long without a message, a leader has certainly stepped down, and a follower's
+/// election timeout has certainly fired.
 const QUORUM_LOST_AFTER: Duration = Duration::from_secs(2);
 
 const CLOCK_START: u64 = 1_000_000_000_000;

@@ -15,7 +15,7 @@ use crate::{
 /// The order in which states are explored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Order {
-    /// Depth first: little memory.
+    /// Depth first, which needs little memory.
     Depth,
     /// Breadth first, which finds a shortest counterexample.
     Breadth,
@@ -30,7 +30,7 @@ pub struct Verdict {
     pub state_count: usize,
     /// The number of distinct states, up to symmetry.
     pub unique_count: usize,
-    /// Steps of the longest run.
+    /// The number of steps in the longest explored run.
     pub depth: usize,
     /// The numbers of distinct server states, messages and single-server steps.
     pub local_counts: [usize; 3],

@@ -82,8 +82,8 @@ impl Hash for State {
 }
 
 impl State {
-    /// The digest of one arrangement of the ring. `place` maps each position to a server and its
-    /// digest.
+    /// The digest of one rotation or reflection of the ring. `place` maps each position to the
+    /// server placed there and that server's digest.
     fn arranged(&self, place: impl Fn(usize) -> (usize, u64)) -> u64 {
         let mut digest = 0;
         let mut leaders = 0u64;

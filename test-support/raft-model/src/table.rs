@@ -42,7 +42,7 @@ pub enum Event {
 /// Two digests of a state or message: unchanged, and with the left and right neighbours swapped.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Digest {
-    /// The digest of the unchanged value.
+    /// The digest of the state or message without swapping the neighbours.
     pub as_is: u64,
     /// The digest with the right and left neighbours swapped.
     pub mirrored: u64,
@@ -53,9 +53,9 @@ pub struct Digest {
 pub(crate) struct NodeRecord {
     /// The production `Raft` and its disk.
     node: Node,
-    /// The view that the rules use.
+    /// The summary of this state against which the safety rules are checked.
     pub view: View,
-    /// The digest of the normal form.
+    /// The digest of the server's state, without the details that the model ignores (see `tree`).
     pub digest: Digest,
 }
 
@@ -71,7 +71,7 @@ pub(crate) struct MessageRecord {
 /// The result of an event in a server state.
 #[derive(Debug)]
 pub(crate) struct Transition {
-    /// The state afterwards.
+    /// The server's state after the event.
     pub node: NodeId,
     /// The sent messages, each with `true` if it goes to the right neighbour.
     pub sent: Vec<(bool, MessageId)>,
@@ -228,7 +228,7 @@ impl View {
     ///
     /// - The durable term never decreases, so a message of an earlier term stays stale. A response
     ///   would only announce the later term, which [`Local::Campaign`] learns without a message.
-    /// - A message without new information changes nothing if its sender already has the response.
+    /// - A message without new information can only repeat a response that its sender already has.
     /// - Only the candidate or leader of a term processes that term's responses. No server enters
     ///   that role twice, because responses are sent only after the requester has persisted the
     ///   term.
@@ -281,8 +281,9 @@ fn must_be_delivered(message: &Message) -> bool {
     )
 }
 
-/// Whether a vote request was rejected. The model omits such a step: it can only raise the server's
-/// term, which makes the server reject more messages.
+/// Whether `message` is a vote request that the server rejected. The model omits such a step,
+/// because its only possible effect is to raise the server's term, and a higher term only makes the
+/// server reject more messages.
 fn is_refused(message: &Message, effect: &Effect) -> bool {
     matches!(message.body, Body::VoteRequest { .. })
         && effect.node.view().vote != Some(message.from)

@@ -43,7 +43,11 @@ impl Tree {
     pub(crate) fn parse(text: &str) -> Self {
         let mut parser = Parser { rest: text };
         let tree = parser.value();
-        assert!(parser.rest.is_empty(), "derived Debug prints one value: {}", parser.rest);
+        assert!(
+            parser.rest.is_empty(),
+            "unexpected text after the value in the `Debug` output: {}",
+            parser.rest
+        );
         tree
     }
 
@@ -79,7 +83,9 @@ impl Tree {
     fn number(&self) -> u64 {
         match self {
             Self::Tuple(_, values) if values.len() == 1 => values[0].number(),
-            Self::Atom(text) => text.parse().expect("a numeric newtype prints a number"),
+            Self::Atom(text) => {
+                text.parse().expect("`Debug` prints a number for a numeric newtype")
+            }
             other => panic!("not a number: {other:?}"),
         }
     }
@@ -121,7 +127,7 @@ impl Tree {
 
 struct Context<'a> {
     renaming: &'a Renaming,
-    /// The last completed write.
+    /// The id of the last completed write. Other write ids are rendered relative to it.
     done: u64,
     rename_payload: RenamePayload,
 }
@@ -195,7 +201,7 @@ fn render_struct(name: &str, fields: &[(String, Tree)], context: &Context<'_>, o
 /// Decodes a `b"…"` literal.
 fn unquoted(text: &str) -> Vec<u8> {
     let inner = text.strip_prefix("b\"").and_then(|rest| rest.strip_suffix('"'));
-    let mut rest = inner.expect("bytes print as a byte string").bytes();
+    let mut rest = inner.expect("`Debug` prints bytes as a byte string literal").bytes();
     let mut bytes = Vec::new();
     while let Some(byte) = rest.next() {
         let escaped =
@@ -255,7 +261,7 @@ impl Parser<'_> {
             self.skip('{');
             return Tree::Struct(name, self.fields());
         }
-        assert!(!name.is_empty(), "derived Debug prints a value here: {}", self.rest);
+        assert!(!name.is_empty(), "expected a value in the `Debug` output: {}", self.rest);
         Tree::Atom(name)
     }
 
@@ -297,7 +303,11 @@ impl Parser<'_> {
         while !self.skip('}') {
             self.rest = self.rest.trim_start();
             let name = self.word();
-            assert!(self.skip(':'), "a field has a name: {}", self.rest);
+            assert!(
+                self.skip(':'),
+                "expected `:` after a field name in the `Debug` output: {}",
+                self.rest
+            );
             fields.push((name, self.value()));
             self.skip(',');
         }

@@ -96,7 +96,7 @@ impl Coordinator {
             }
             self.inquiry = Some(Inquiry { about, asked_at: now, awaited });
         }
-        let inquiry = self.inquiry.as_ref().expect("an inquiry was started above or earlier");
+        let inquiry = self.inquiry.as_ref().expect("`inquiry` is set above if it was `None`");
         let timeout = self.settings.report_interval / 4;
         !inquiry.awaited.is_empty() && now.since(inquiry.asked_at) < timeout
     }

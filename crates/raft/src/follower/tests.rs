@@ -11,7 +11,8 @@ fn members(ids: &[u64]) -> Members {
     MembersDraft { voters, id_max: MemberId(9), ..MembersDraft::default() }.finish().unwrap()
 }
 
-/// Member ids are never reused, so without pruning, former members would accumulate in `down`.
+/// A server forgets the closed connections of non-members. Member ids are never reused, so former
+/// members would otherwise accumulate in `down`.
 #[test]
 fn closed_connections_of_non_members_are_forgotten() {
     let now = Instant::ZERO + Duration::from_secs(1);

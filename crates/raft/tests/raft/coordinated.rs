@@ -68,7 +68,8 @@ impl Harness {
         })
     }
 
-    /// Runs one step. With `lies`, the coordinator also sends false hints to random servers.
+    /// Runs one step of the coordinator. If `lies` is set, random servers also receive false hints
+    /// that the leader has failed.
     fn advance(&mut self, world: &mut World, lies: bool) {
         match self.prng.below(100) {
             0 => self.is_cut_off = true,

@@ -9,9 +9,10 @@ pub(crate) struct Disk {
     pub(crate) released: Position,
     pub(crate) entries: Vec<Entry>,
     pub(crate) attested: Index,
-    /// Applied position of the table.
+    /// The last entry whose effects are in the state machine's checkpoint.
     pub(crate) table: Position,
-    /// Whether the journal records the configuration in effect at `released`.
+    /// Whether the journal stores the cluster configuration as of `released`, the last compacted
+    /// entry.
     pub(crate) records_members: bool,
 }
 

@@ -112,7 +112,8 @@ impl Server {
     }
 }
 
-/// Generates a nearly plausible message.
+/// Generates a random message whose terms and indexes are usually close to `term` and `last`, and
+/// occasionally extreme.
 fn forge(prng: &mut Prng, term: Term, last: Index) -> Message {
     let near = |prng: &mut Prng, value: u64| match prng.below(60) {
         0 => u64::MAX - prng.below(3),

@@ -20,8 +20,8 @@ fn members() -> Members {
     draft.finish().unwrap()
 }
 
-/// The role of a server with a one-entry log, long after a voter with an empty log requested its
-/// pre-vote.
+/// Starts a server with a one-entry log, and delivers a pre-vote request from a voter with an empty
+/// log. Returns the server's role after its election timeout has passed.
 fn role_after_pre_vote_request(kind: EntryKind, payload: Bytes) -> RoleName {
     let mut start = Start::fresh(members());
     start.hard_state.term = Term(1);

@@ -157,7 +157,7 @@ pub(crate) fn step(world: &mut World, params: &RunConfig, prng: &mut Prng) {
             let to = prng.pick(&ids).copied().filter(|_| prng.chance(3, 4));
             world.transfer(leader, to);
         }
-        // An external observer sends a false hint.
+        // Send a false hint that the leader has failed, as a coordinator might.
         79..84 => world.turn(id, vec![Input::LeaderSuspected]),
         _ => {}
     }

@@ -28,7 +28,7 @@ pub(crate) struct Node {
     pub(crate) config: Config,
     pub(crate) raft: Option<Raft>,
     pub(crate) disk: Disk,
-    /// Written, not yet durable.
+    /// Writes that were issued but are not yet durable.
     pub(crate) writes: VecDeque<Write>,
     pub(crate) manual_disk: bool,
     /// Committed entries that were passed to the state machine but are not yet applied.
@@ -40,7 +40,8 @@ pub(crate) struct Node {
     pub(crate) start_count: u64,
     /// The clock's drift relative to the world's clock, in parts per million. Positive is faster.
     pub(crate) drift_ppm: i64,
-    /// The configuration after the last batch of inputs. `traced_members` is the last one traced.
+    /// The configuration after the last batch of inputs. `traced_members` is the last configuration
+    /// that was written to the trace.
     pub(crate) members: Members,
     pub(crate) traced_members: String,
 }
