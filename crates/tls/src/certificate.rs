@@ -15,7 +15,7 @@ use x509_parser::{
 /// The maximum length of text from an unauthenticated peer that is quoted in the log.
 const QUOTED_CHARS_MAX: usize = 200;
 
-/// A certificate that both parsers accept. Parsing implies no trust.
+/// A certificate that both OpenSSL and `x509-parser` can parse. It is not necessarily trusted.
 #[derive(Clone, Debug)]
 pub(crate) struct Certificate {
     pub(crate) der: CertificateDer<'static>,

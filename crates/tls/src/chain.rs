@@ -119,7 +119,8 @@ fn run_openssl(chain: &[&Certificate]) -> Result<Option<X509VerifyResult>, Error
     let mut parameters = X509VerifyParam::new()?;
     // A trusted CA need not be a root.
     parameters.set_flags(X509VerifyFlags::PARTIAL_CHAIN | X509VerifyFlags::POLICY_CHECK)?;
-    // A common name is a user name here, so DNS name constraints do not apply to it.
+    // kvraft treats a common name as a user name, not a host, so exempt it from DNS name
+    // constraints.
     parameters.set_hostflags(X509CheckFlags::NEVER_CHECK_SUBJECT);
     let mut store = X509StoreBuilder::new()?;
     store.set_param(&parameters)?;

@@ -1,4 +1,5 @@
-//! Checks this side's own files before a peer or client rejects them.
+//! Checks the local certificates and revocation lists, so that problems are reported before they
+//! make a handshake fail.
 
 use std::time::Duration;
 

@@ -75,7 +75,7 @@ struct Scheme {
     is_pss: bool,
 }
 
-/// In order of preference.
+/// The supported signature schemes, in order of preference.
 const SCHEMES: [Scheme; 10] = {
     use KeyType::{Ecdsa, Ed25519, Rsa};
     use SignatureScheme as S;

@@ -39,8 +39,9 @@ impl<'a> Reader<'a> {
         Self { client, revision: 0, is_stale: false }
     }
 
-    /// Reads at the pinned revision, or at the request's if it has one. The first read is
-    /// linearizable, and falls back to a server's local state if the cluster is unavailable.
+    /// Reads at the request's revision if it has one, and otherwise at the revision of the first
+    /// read. The first read is linearizable, and falls back to a server's local state if the
+    /// cluster is unavailable.
     pub(crate) async fn range(
         &mut self,
         mut request: RangeRequest,
@@ -51,7 +52,8 @@ impl<'a> Reader<'a> {
             }
             let local = RangeRequest { serializable: true, ..request.clone() };
             return match self.client.range(local).await {
-                // The client has failed over to a server that lags behind.
+                // The client has failed over to a server that lacks this revision, so retry with
+                // the original request instead of a forced serializable one.
                 Err(Error::Refused { message, .. }) if message.contains("future revision") => {
                     self.client.range(request).await
                 }

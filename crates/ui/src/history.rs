@@ -21,13 +21,14 @@ const VERSION_COUNT_MAX: usize = 10;
 /// Longer values are truncated.
 const VALUE_SIZE_BYTES_MAX: usize = 2 << 20;
 
-/// A response ends once its values reach this size.
+/// No further versions are added to a key's history once their values total this size.
 const VALUES_SIZE_BYTES_MAX: usize = 4 << 20;
 
 /// The number of recorded changes that each server is asked for.
 const WRITER_COUNT_MAX: u32 = 200;
 
-/// The timeout for the lease and the writers, which must not delay the value.
+/// The timeout for looking up a key's lease and the clients that changed the key. It is short, so
+/// that these optional details do not hold up the display of the value.
 const EXTRAS_TIME_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Deserialize)]
@@ -66,7 +67,7 @@ struct Version {
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Lease {
-    /// In hexadecimal, as commands take it.
+    /// The lease id in hexadecimal, the format that command-line tools accept.
     id: String,
     /// The remaining and the granted TTL in seconds, if a leader reported them.
     ttl: Option<(i64, i64)>,

@@ -48,7 +48,7 @@ pub struct Options {
     pub port: u16,
 }
 
-/// A page whose port is bound.
+/// The web server of `kvraft ui`, bound to its port and ready to serve.
 pub struct Ui {
     listener: TcpListener,
     app: Arc<App>,

@@ -33,7 +33,7 @@ pub(crate) struct Load {
     /// Puts, deletes and transactions.
     pub(crate) writes: f64,
     pub(crate) read_latency: Histogram,
-    /// Empty unless the server's metrics are extensive.
+    /// Empty unless the server is configured with `metrics = "extensive"`.
     pub(crate) write_latency: Histogram,
     pub(crate) sync_latency: Histogram,
 }

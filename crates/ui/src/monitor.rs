@@ -26,12 +26,12 @@ use crate::{
 /// Requests within this time share one sample, however many pages are open.
 const SAMPLE_INTERVAL_MIN: Duration = Duration::from_millis(500);
 
-/// The points of the plots cover this time.
+/// The time span that the plots show.
 const PLOT_TIME_MAX: Duration = Duration::from_secs(300);
 
 pub(crate) struct Monitor {
     options: Options,
-    /// The client for keys, which is replaced when the members' addresses change.
+    /// The client that reads and writes keys. It is replaced when the members' addresses change.
     client: Mutex<Client>,
     state: tokio::sync::Mutex<State>,
 }
@@ -114,7 +114,8 @@ impl Monitor {
 impl State {
     /// Records the ids and the member list in the responses, and rejects those of other clusters.
     fn learn(&mut self, probes: &mut [Probe]) {
-        // The first endpoint defines the cluster, which may have been recreated at that address.
+        // Prefer the cluster id that the first endpoint reports over the stored one, because the
+        // cluster may have been recreated with a new id.
         let first = probes.first().and_then(Probe::ids).map(|(cluster, _)| cluster);
         let any = probes.iter().find_map(Probe::ids).map(|(cluster, _)| cluster);
         self.cluster_id = first.or(self.cluster_id).or(any);
@@ -161,7 +162,7 @@ impl State {
         added
     }
 
-    /// Adds the load since the previous sample to the plots.
+    /// Adds a point to the plots, with the request rates and latencies since the previous sample.
     fn add_point(&mut self, now: Instant, probes: &[Probe], overview: &Overview) {
         let load_of =
             |probe: &Probe| Some((probe.ids()?.1, probe.metrics.as_ref().ok()?.load.clone()));

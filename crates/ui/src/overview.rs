@@ -25,7 +25,7 @@ pub(crate) struct Overview {
     leader: Option<String>,
     term: u64,
     revision: i64,
-    /// `None` for etcd.
+    /// The busiest prefixes and clients. `None` for etcd, which does not report them.
     top: Option<Top>,
     /// The reason why no server's metrics could be read.
     metrics_error: Option<String>,
@@ -308,7 +308,8 @@ mod tests {
         };
         let status = Err(Failure { cause: "refused".to_owned(), is_rejected: false });
         let down = Probe { status, ..probe(4, 0, 0, 0) };
-        // Members 1 and 4 have not responded to the new leader, so it counts its whole log.
+        // Members 1 and 4 have not responded to the new leader, so it reports them as lagging by
+        // its whole log.
         let behind = BTreeMap::from([(1, 100.0), (3, 2.0), (4, 100.0)]);
         let leader =
             Probe { metrics: Ok(Metrics { behind, ..Metrics::default() }), ..probe(2, 2, 6, 100) };

@@ -29,7 +29,8 @@ const REQUEST_TIME_MAX: Duration = Duration::from_millis(1_500);
 
 const METRICS_SIZE_BYTES_MAX: usize = 8 << 20;
 
-/// More than the page shows, because the busiest in total need not be the busiest on any server.
+/// How many of its busiest prefixes and clients each server is asked for. This is more than the
+/// page shows, because the busiest across the cluster need not be the busiest on any one server.
 const TOP_ROW_COUNT: u32 = 32;
 
 /// The connections to one address.

@@ -24,7 +24,8 @@ const NAMES_SIZE_BYTES_MAX: usize = 1 << 20;
 /// The number of keys per range request.
 const BATCH_KEY_COUNT: i64 = 34;
 
-/// A listing ends after this time, because etcd visits every key that it counts.
+/// The time limit for one page of a listing. Listing can be slow, because etcd visits every key in
+/// a range to count it.
 const LIST_TIME_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Deserialize)]
@@ -90,7 +91,8 @@ impl Scan {
         Self { prefix, cursor: Some(cursor), remaining_count: 0, names_size_bytes: 0, listing }
     }
 
-    /// Adds the first keys from the cursor on. `count` includes those beyond the batch.
+    /// Adds `batch`, the keys that a range request from the cursor returned, to the listing.
+    /// `count` is the number of keys in that whole range, including those that were not returned.
     fn add(&mut self, batch: &[KeyValue], count: i64, is_late: bool) {
         let Listing { entries, next, count: total, .. } = &mut self.listing;
         match entries.last_mut() {

@@ -135,7 +135,8 @@ impl Dispatcher {
         let code = reply.as_ref().map_or_else(Status::code, |_| Code::Ok);
         let context = tracked.end(code);
         if let Ok(Reply::Http(mut response)) = reply {
-            // A large response keeps reading keys while it is sent.
+            // A large response keeps reading keys while it is sent, so its body needs the call's
+            // context for scheduling those reads.
             if let Some(context) = context.filter(|_| reads_keys) {
                 response = context.scope_body(response);
             }

@@ -40,8 +40,8 @@ pub(crate) fn refused(refused: RequestError) -> Status {
     };
     let status = Status::new(code, refused.to_string());
     match code {
-        // Mark the request as not applied. The code alone is ambiguous, because in etcd a put that
-        // fails with it may have been applied.
+        // Mark the request as not applied. The client cannot infer that from the code, because in
+        // etcd a put that fails with `ResourceExhausted` may have been applied.
         Code::ResourceExhausted => with_certainty(status, Certainty::Failed),
         _ => status,
     }
@@ -90,8 +90,8 @@ pub(crate) fn timed_out(certainty: Certainty) -> Status {
     with_certainty(Status::unavailable("etcdserver: request timed out"), certainty)
 }
 
-/// Replaces the library's error for a message over the size limit. Its code, `OutOfRange`, means
-/// a compacted revision to etcd's clients.
+/// Replaces tonic's error for a message over the size limit, because etcd's clients interpret its
+/// code, `OutOfRange`, as a compacted revision.
 pub(crate) fn from_tonic_error(status: &Status) -> Option<Status> {
     let is_too_large = match status.code() {
         Code::OutOfRange => status.message().contains("message length too large"),

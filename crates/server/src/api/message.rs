@@ -107,8 +107,8 @@ pub(crate) fn reserve(
 
 /// Reads a body to its end.
 ///
-/// Set `is_admitted_soon` if the driver will charge the request's memory on admission. A
-/// single-frame body is then neither charged nor copied here.
+/// Set `is_admitted_soon` if the request goes straight to the driver, which reserves memory for it.
+/// A body that arrives in one frame is then returned without a reservation or a copy.
 pub(crate) async fn receive(
     memory: &RequestMemory,
     mut body: impl HttpBody<Data = Bytes, Error = Status> + Unpin,

@@ -51,8 +51,8 @@ pub(crate) async fn announce(
 }
 
 /// Adds the default client address to `own` if none is configured. If the server listens on a
-/// wildcard address, the default is a guess. A guess replaces only an earlier guess, never an
-/// address that was once configured.
+/// wildcard address, the default is guessed from its peer address. A guess is used only if the
+/// cluster knows no client address for this member other than earlier guesses.
 fn with_client_address(
     own: &MemberInfo,
     known: Option<&MemberInfo>,

@@ -45,7 +45,7 @@ async fn compact(driver: &Driver, origin: Origin, revision: Revision) {
     });
     match outcome.await {
         Some(Outcome::Done(Ok(_))) => tracing::info!(revision = revision.0, "compacted"),
-        // Another leader or a client has already compacted further.
+        // For example, another leader or a client has already compacted past this revision.
         outcome => tracing::info!(revision = revision.0, ?outcome, "auto-compaction was skipped"),
     }
 }

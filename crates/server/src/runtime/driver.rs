@@ -1,9 +1,10 @@
-//! Runs a replica's lanes with threads, channels and the real clock.
+//! Runs a replica's state machines ("lanes") with threads, channels and the real clock.
 //!
-//! Node and Machine are stepped together, because a handoff between threads costs more than either
-//! spends on a put. They run on their own thread, or on the thread that delivers an input; see
-//! [`inbox`]. The journal and the table each have a thread. Short-lived threads prefetch records
-//! from disk; see [`read_ahead`]. Replies cross to the async edge once per batch.
+//! The Raft node and the key-value state machine are stepped together, because a handoff between
+//! threads costs more than either spends on a put. They run on their own thread, or on the thread
+//! that delivers an input; see [`inbox`]. The journal and the table each have a thread. Short-lived
+//! threads prefetch records from disk; see [`read_ahead`]. Replies are handed to the async runtime
+//! once per batch.
 //!
 //! Invariants:
 //! - one thread at a time steps a lane;
@@ -66,7 +67,7 @@ use crate::{
     },
 };
 
-/// The status that the core publishes after each turn.
+/// The status that the core publishes after each batch of inputs.
 #[derive(Clone, Debug)]
 pub(crate) struct ServerStatus {
     pub(crate) raft: Status,
@@ -277,7 +278,7 @@ impl Driver {
         })
     }
 
-    /// The lanes' monotonic time.
+    /// The current time on the replica's monotonic clock.
     pub(crate) fn now(&self) -> Instant {
         self.clock.instant()
     }

@@ -1,4 +1,4 @@
-//! Routes the lanes' outputs to the transport, logs, status cache and metrics.
+//! Routes the replica's outputs to the peer transport, logs, status cache and metrics.
 
 use std::{
     collections::BTreeMap,
@@ -31,7 +31,7 @@ use crate::{
 /// Called once on a fatal error. Ends the process, or notifies a test.
 pub type FatalHandler = Arc<dyn Fn(&Fatal) + Send + Sync>;
 
-/// The IO side of one server, shared by the lanes' threads and the API.
+/// The IO side of one server, shared by the replica's threads and the API.
 pub(crate) struct ServerEdge {
     pub(crate) status_cache: Arc<StatusCache>,
     /// The peer transport. It is set late, because it needs the driver, which needs this
@@ -241,8 +241,8 @@ impl ServerEdge {
         }
     }
 
-    /// Handles a configuration that came into force or was committed. First called in the first
-    /// turn.
+    /// Handles a membership configuration that took effect or was committed. The first `Core::turn`
+    /// always calls this.
     pub(crate) fn on_members(&self, membership: &Membership) {
         let Membership { index, members, committed } = membership;
         tracing::info!(%index, committed, "membership is {:x}", members.as_ref());
@@ -254,7 +254,9 @@ impl ServerEdge {
         self.update_peers();
     }
 
-    /// Ends the process, or with `auto-rejoin` possibly only this server.
+    /// Logs a fatal error and calls the [`FatalHandler`], which ends the process. With
+    /// `auto-rejoin`, the handler may instead stop only this server, which then rejoins as a new
+    /// member.
     pub(crate) fn on_fatal(&self, fatal: Fatal) {
         match &fatal {
             Fatal::Removed { .. } if self.auto_rejoin => tracing::warn!("{fatal}; stopping"),
@@ -273,7 +275,7 @@ impl ServerEdge {
         (self.on_fatal)(&fatal);
     }
 
-    /// Called after each turn of the core.
+    /// Publishes the core's status. Called after each `Core::turn`.
     pub(crate) fn on_status(&self, status: ServerStatus) {
         self.log_disk_space(&status.out_of_space);
         self.metrics.on_leader(status.raft.leader);
@@ -290,9 +292,9 @@ fn add_new<'a>(known: &mut Vec<String>, more: impl IntoIterator<Item = &'a Strin
     }
 }
 
-/// Whether `me` is in `settled`, the latest committed configuration with no change in progress, and
-/// that is at `index` or later. If so, it was not removed at or before `index`, because ids are
-/// never reused.
+/// Whether `settled` contains `me` and has a log index of at least `index`. `settled` is the latest
+/// committed configuration with no change in progress. A true result proves that `me` was not
+/// removed at or before `index`, because ids are never reused.
 fn is_member(settled: Option<&Membership>, me: MemberId, index: Index) -> bool {
     settled.is_some_and(|known| index <= known.index && known.members.contains(me))
 }

@@ -1,19 +1,21 @@
-//! The flight recorder, which stores the core lanes' inputs in a ring of files for replay and
-//! inspection.
+//! The flight recorder, which stores the inputs of the Raft node and the state machine in a ring of
+//! files for replay and inspection.
 //!
-//! The core thread encodes each turn ([`kvraft_replica::flight::TurnWriter`]) into a bounded
-//! buffer. A writer thread drains it every few milliseconds, or every second while there are only
-//! heartbeats. Files are never synced: they survive a process crash, and most survive a power loss.
+//! The core thread encodes each batch of inputs ([`kvraft_replica::flight::TurnWriter`]) into a
+//! bounded buffer. A writer thread drains it every `BATCH_DELAY`, or every second while there are
+//! only heartbeats. Files are never synced: they survive a process crash, and most survive a power
+//! loss.
 //!
 //! Invariants:
-//! - the lanes never wait for the recorder. If the buffer is full, turns are dropped and the
-//!   segment ends. The next segment starts with the state at that time;
+//! - the core never waits for the recorder. If the buffer is full, inputs go unrecorded and the
+//!   segment (the current file) ends. The next segment starts with an image of the core's state;
 //! - the ring never exceeds its size limit, and the oldest segment is evicted first;
 //! - while the disk is nearly full, recording pauses and the ring shrinks to a quarter;
 //! - a write error stops only the recording. The ring then also shrinks to a quarter, since the
 //!   disk is probably full.
 //!
-//! Limitation: if the machine's state exceeds a sixteenth of the ring, only consensus is recorded.
+//! Limitation: if the state machine's image exceeds a sixteenth of the ring, only the Raft node is
+//! recorded.
 
 mod ring;
 
@@ -71,7 +73,7 @@ pub(crate) struct FlightConfig {
 
 enum Item {
     Image(Box<Image>, Follows),
-    /// A block of turns.
+    /// A block of encoded input batches.
     Records(Vec<u8>),
     Cut(Cut),
     /// Deletes most of the recording because the disk is nearly full.
@@ -87,7 +89,7 @@ struct State {
     /// Whether the writer is asleep and must be woken for an urgent item. Otherwise it will soon
     /// poll the buffer on its own.
     is_idle: bool,
-    /// The buffer holds more than heartbeats.
+    /// Whether the buffer holds records other than heartbeats, which should be written promptly.
     is_urgent: bool,
     /// A flush is waiting for the buffer to drain.
     is_flushing: bool,
@@ -101,7 +103,7 @@ struct Sink {
     state: Mutex<State>,
     filled: Condvar,
     drained: Condvar,
-    /// The current file is full.
+    /// Set when the current file is full, to ask the core for the state image that starts the next.
     wants_image: AtomicBool,
     /// The last state image did not fit into the ring, so the inputs recorded after it are
     /// discarded.
@@ -120,16 +122,16 @@ pub fn flush_flight_recorders() {
     sinks.iter().filter_map(Weak::upgrade).for_each(|sink| sink.flush());
 }
 
-/// The core's side of a recorder.
+/// The part of the flight recorder that the core calls. It encodes inputs for the writer thread.
 pub(crate) struct Flight {
     sink: Arc<Sink>,
     writer: Option<JoinHandle<()>>,
     machine_image_size_bytes_max: u64,
-    /// Set while turns are being recorded.
+    /// Encodes each batch of inputs. `None` while recording is paused.
     turns: Option<TurnWriter>,
     /// How the next segment follows the previous one: as the first, directly, or after a gap.
     next: Follows,
-    /// No segment begins before this time.
+    /// Recording stays paused until this time, after a state image did not fit into the ring.
     retry_at: kvraft_base::Instant,
     retry_delay: Duration,
     /// Recording is paused because the disk is nearly full.
@@ -242,7 +244,7 @@ impl Flight {
         }
     }
 
-    /// Records the end of the turn.
+    /// Records that the core has finished a batch of inputs, and queues its records for the writer.
     pub(crate) fn end(&mut self, machine: &mut MachineLane, outputs: &[LaneOutput]) {
         if let Some(turns) = &mut self.turns {
             turns.end(machine, outputs);
@@ -259,9 +261,12 @@ impl Flight {
         turns.clear();
         if !has_room {
             if size_bytes > BUFFER_SIZE_BYTES_MAX / 2 {
-                tracing::debug!(size_bytes, "flight recorder: skipped a turn with large requests");
+                tracing::debug!(
+                    size_bytes,
+                    "flight recorder: skipped a batch of inputs with large requests"
+                );
             } else {
-                tracing::warn!("flight recorder: skipping turns because the disk is too slow");
+                tracing::warn!("flight recorder: skipping inputs because the disk is too slow");
             }
             self.pause(machine, Some(Cut::Lost));
         }
@@ -284,7 +289,7 @@ impl Flight {
         }
     }
 
-    /// Records that the lanes have stopped. Dropping `self` then waits for the writer to finish.
+    /// Records that the core has stopped. Dropping `self` then waits for the writer to finish.
     pub(crate) fn finish(mut self) {
         if self.turns.take().is_some() {
             self.sink.push(Item::Cut(Cut::Stopped));
@@ -333,8 +338,9 @@ impl Sink {
             return false;
         }
         state.size_bytes += bytes.len();
-        // Also wake the writer once the buffer is an eighth full. Heartbeats alone do not produce
-        // that much, and the buffer would soon overflow.
+        // Also wake the writer once the buffer is an eighth full. That much data means real
+        // traffic, not just heartbeats, and the buffer could overflow before the writer wakes on
+        // its own.
         if is_urgent || BUFFER_SIZE_BYTES_MAX / 8 <= state.size_bytes {
             self.wake(&mut state);
         }
@@ -364,7 +370,7 @@ impl Sink {
     }
 
     /// Returns the next items to write, or `None` after a stop. Under load, the writer polls every
-    /// few milliseconds and needs no wake-up.
+    /// `BATCH_DELAY` and needs no wake-up.
     fn take(&self) -> Option<VecDeque<Item>> {
         let mut state = self.state.lock();
         self.wait_for_batch(&mut state);

@@ -143,7 +143,8 @@ impl RequestMemory {
         true
     }
 
-    /// Reserves memory for a request that is received but not yet admitted, if available.
+    /// Reserves memory for a fully received request while it waits to be submitted to the core.
+    /// Returns `None` if the `arriving` budget is exhausted.
     pub(crate) fn hold(&self, size_bytes: usize) -> Option<SemaphorePermit<'_>> {
         self.arriving.try_acquire_many(cost(size_bytes)).ok()
     }

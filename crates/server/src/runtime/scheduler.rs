@@ -1,9 +1,10 @@
 //! Runs the fair [`Scheduler`] for this server's clients, and exchanges its reports with the peers.
 //!
-//! Invariant: a request that is dropped at any point leaves the queue and frees its share of the
-//! window.
+//! Invariant: a request that is dropped at any point leaves the queue and no longer counts against
+//! the window, the scheduler's limit on the cost of requests in flight.
 //!
-//! A report's frame is little-endian: kind (1), and the lowest load (8). Earlier builds drop it.
+//! A report holds the load of the sender's lightest client or flow. Its frame is little-endian:
+//! kind (1 byte), load (8 bytes). Earlier builds drop this frame.
 
 use std::{
     cmp::Reverse,
@@ -28,7 +29,7 @@ const KIND_REPORT: u8 = 0xf7;
 /// that a heavy client is not reported as light.
 const FIRST_REPORT_DELAY: Duration = Duration::from_millis(5);
 
-/// The names under which operators see a queued request.
+/// The origin of a queued request, as shown to operators.
 #[derive(Clone, Debug)]
 pub(crate) struct Requester {
     /// The address of the connection.
@@ -78,11 +79,12 @@ pub(crate) enum Admission<'a> {
     Rejected,
 }
 
-/// A request that counts against the window until this guard is dropped.
+/// A started request. It counts against the scheduler's in-flight limit until this guard is
+/// dropped.
 pub(crate) struct InFlight<'a> {
     scheduler: &'a RequestScheduler,
     permit: Option<Permit>,
-    /// The cost that the result revealed. `None` unless the request was executed.
+    /// The request's actual cost, computed from its result. `None` unless the request was executed.
     pub(crate) cost: Option<u64>,
 }
 
@@ -135,7 +137,7 @@ impl RequestScheduler {
         InFlight { scheduler: self, permit: Some(permit), cost: None }
     }
 
-    /// Changes the scheduler, and starts the requests for which there is room afterwards.
+    /// Applies `change` to the scheduler, and then starts every queued request that may now run.
     fn update<R>(&self, change: impl FnOnce(&mut Scheduler<Waiter>, Instant) -> R) -> R {
         let now = self.now();
         let mut scheduler = self.scheduler.lock();
@@ -204,7 +206,9 @@ fn broadcast(peers: &PeerNet, load: u64) {
 impl<'a> Queued<'a> {
     /// Waits until the request may start.
     pub(crate) async fn started(mut self) -> InFlight<'a> {
-        let permit = (&mut self.start).await.expect("only this guard removes its waiter unstarted");
+        let permit = (&mut self.start)
+            .await
+            .expect("a queued request gets a permit unless its `Queued` is dropped");
         self.place = None;
         self.scheduler.in_flight(permit)
     }
@@ -214,7 +218,8 @@ impl Drop for Queued<'_> {
     fn drop(&mut self) {
         let Some(place) = self.place else { return };
         self.scheduler.update(|scheduler, now| {
-            // Permits are sent under the lock, so a request that is not queued has its permit.
+            // If the request is no longer queued, it has been started, so release its permit. The
+            // permit is already in the channel, because permits are sent under this lock.
             if scheduler.cancel(place).is_none()
                 && let Ok(permit) = self.start.try_recv()
             {
@@ -238,7 +243,7 @@ mod tests {
 
     use super::*;
 
-    /// Submits a request that fills the whole window.
+    /// Submits a request so costly that all later ones are queued while it is in flight.
     fn submit(scheduler: &RequestScheduler) -> Admission<'_> {
         let job = Job { class: Class::Write, cost: 1 << 30, size_bytes: 1 };
         let requester =

@@ -15,7 +15,7 @@ pub enum StartError {
     /// The address is in use or is not local.
     #[error("cannot listen for {role} on {address}: {error}")]
     Listen {
-        /// Clients, peers or metrics.
+        /// The kind of traffic that the port serves: clients, peers or metrics.
         role: &'static str,
         /// The configured address.
         address: SocketAddr,
@@ -40,7 +40,7 @@ pub enum StartError {
     /// A certificate, a key or a revocation list cannot be used.
     #[error("TLS for {role}: {error}")]
     Tls {
-        /// Clients, peers or metrics.
+        /// The kind of traffic that the port serves: clients, peers or metrics.
         role: &'static str,
         /// The file and the problem.
         error: TlsError,
@@ -75,7 +75,8 @@ impl From<BindError> for StartError {
     fn from(error: BindError) -> Self {
         match error {
             BindError::Tcp { role, address, error } => Self::Listen { role, address, error },
-            // `Listen` can only hold a TCP address.
+            // Report this as a configuration error, because `StartError::Listen` needs a TCP
+            // address.
             BindError::Unix(url, error) => {
                 let why = format!("cannot listen on this socket: {error}");
                 ConfigError::Set { given: url.to_string(), why, hint: String::new() }.into()

@@ -19,7 +19,7 @@ use crate::runtime::driver::{Condition, ServerStatus};
 #[derive(Default)]
 pub(crate) struct StatusCache {
     snapshot: Mutex<Option<ServerStatus>>,
-    /// Changes only while `snapshot` is locked.
+    /// How many times the core has published its status. Changes only while `snapshot` is locked.
     publish_count: AtomicU64,
     /// A copy of the stall and low-disk flags in `snapshot`, for tasks that wait for them to
     /// change.
@@ -99,7 +99,8 @@ impl StatusCache {
         *self.space.lock()
     }
 
-    /// Stores the result of [`Node::lineage`](kvraft_replica::Node::lineage).
+    /// Stores the cluster's founding id and the peers' data directory ids, as returned by
+    /// [`Node::lineage`](kvraft_replica::Node::lineage).
     pub(crate) fn set_lineage(&self, (founding, directories): (u64, &Directories)) {
         let mut known = self.lineage.lock();
         if (known.0, &known.1) != (founding, directories) {
@@ -134,7 +135,8 @@ impl StatusCache {
         self.publish_count.load(Ordering::Relaxed)
     }
 
-    /// Reports a blocked core, unless it has published again since `publish_count`.
+    /// Marks the core as blocked in the cached status. Does nothing if the core has published a new
+    /// status since the caller read `publish_count`.
     pub(crate) fn mark_core_blocked(&self, publish_count: u64) {
         let mut published = self.snapshot.lock();
         let Some(status) = published.as_mut() else { return };

@@ -30,7 +30,7 @@ use crate::{
     os::blocking::{convert, run_blocking},
 };
 
-/// Maximum inputs per turn.
+/// Maximum inputs per call of `WatchHub::step`.
 const TURN_INPUT_COUNT_MAX: usize = 4096;
 /// A stream reports its progress to `WatchHub` each time it has sent this many bytes. This is well
 /// below the stream's queue limit.
@@ -46,33 +46,33 @@ const BLOCKING_TIME: Duration = Duration::from_secs(1);
 
 type Queued = (WatchResponse, PendingEvents);
 
-/// An input to the task.
+/// An input to the [`WatchTask`].
 pub(crate) enum Message {
     /// A stream begins.
     Open(u64, UnboundedSender<Queued>, SharedQueue),
     In(WatchIn),
 }
 
-/// The edge's handle to the task.
+/// The handle with which the API opens watch streams on the [`WatchTask`].
 pub(crate) struct Watchers {
     inbox: UnboundedSender<Message>,
     stream_next: AtomicU64,
 }
 
-/// The task, before it runs.
+/// The task that drives the [`WatchHub`] and passes its responses to the watch streams.
 pub(crate) struct WatchTask {
     inbox: UnboundedReceiver<Message>,
     hub: WatchHub,
 }
 
-/// The host of the watch lane.
+/// Routes the outputs of the [`WatchHub`]: responses to the open streams, and requests to the core.
 struct Streams<D> {
     open: HashMap<u64, (UnboundedSender<Queued>, SharedQueue)>,
     counts: Arc<WatchCounts>,
     deliver: D,
 }
 
-/// Creates the handles and the task.
+/// Creates the watch task, the API's handle to it, and the sender for the core's messages to it.
 pub(crate) fn watchers(hub: WatchHub) -> (Watchers, UnboundedSender<Message>, WatchTask) {
     let (sender, inbox) = unbounded_channel();
     let watchers = Watchers { inbox: sender.clone(), stream_next: AtomicU64::new(0) };
@@ -192,14 +192,16 @@ pub(crate) enum StreamEnd {
 /// The unsent responses of one stream.
 pub(crate) struct Queue {
     responses: UnboundedReceiver<Queued>,
-    /// A response for several watchers that has been dequeued for only some of them so far.
+    /// A response that is addressed to several watchers, and has been returned for only some of
+    /// them so far.
     partial: Option<WatchResponse>,
     /// The unsent events of a large response.
     sending: Bytes,
 }
 
-/// A stream's [`Queue`], or `None` after an eviction. The task must be able to drop it, because the
-/// transport does not poll a stream whose client has stopped reading.
+/// A stream's [`Queue`], or `None` after an eviction. It is shared so that the watch task can drop
+/// it on eviction. The stream cannot do that itself, because the transport does not poll a stream
+/// whose client has stopped reading.
 type SharedQueue = Arc<Mutex<Option<Queue>>>;
 
 /// Sends the events of a large response in chunks.

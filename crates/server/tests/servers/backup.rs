@@ -37,7 +37,7 @@ async fn fill(kv: &mut KvClient<Channel>, size_mib: u32) {
 /// The chunks match etcd's format, and the restored data has the server's hash.
 #[apply(bounded_test)]
 async fn snapshot_restores_to_the_same_hash() {
-    // A backup must not wait for a periodic checkpoint.
+    // Make periodic checkpoints so rare that the test times out if the backup waits for one.
     let set = |config: &mut ServerConfig| config.limits.checkpoint_interval = 10 * TEST_TIME_MAX;
     let (server, mut kv, mut maintenance, directory) = start(set).await;
     for number in 0..100 {
@@ -126,7 +126,8 @@ async fn stalled_client_is_aborted_when_another_waits() {
 #[apply(bounded_test)]
 async fn slow_snapshot_client_does_not_block_shutdown() {
     let (server, mut kv, mut maintenance, directory) = start(|_| {}).await;
-    // More than all buffers between server and client hold.
+    // Store more data than fits into the buffers between server and client, so that the download
+    // stalls.
     fill(&mut kv, 8).await;
     let mut parts = maintenance.snapshot(SnapshotRequest {}).await.unwrap().into_inner();
     assert!(parts.message().await.unwrap().unwrap().remaining_bytes > 0);

@@ -126,7 +126,8 @@ async fn joins_and_hints_are_in_the_trace() {
     let output_file = collector.output_file.clone();
     let collector = Collector::start(collector).await.unwrap();
 
-    // Make the coordinator report false failures, so that it sends hints.
+    // Make the coordinator report healthy servers as failed, so that its failure notifications
+    // appear in the trace.
     let mut config = coord_config(Some(50));
     config.tracing_server = Some(collector.local_address().to_string());
     let coordinator = CoordServer::start(config.clone(), "t".into(), |_| {}).await.unwrap();

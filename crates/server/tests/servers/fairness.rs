@@ -80,7 +80,8 @@ async fn batches_of_large_responses_are_queued_under_their_prefix() {
     let (mut kv, value) = (KvClient::new(channel(&config)), vec![0; INLINE_SIZE_BYTES_MAX]);
     soon(async || kv.put(put_request("large/a", value.clone())).await.ok()).await;
     let greedy = flood(&config, |mut kv| async move { kv.range(range_request("large/a")).await });
-    // The get itself is a linearizable read, so only its batch is a local one.
+    // The range request itself is linearizable, so a queued `local_read` must be the batch that
+    // loads its large value.
     until_queued(&config, &config, "large/", "local_read").await;
     drop(greedy);
     let page = http_get(server.local_addr(), "/metrics").await;

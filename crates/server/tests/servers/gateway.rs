@@ -138,7 +138,7 @@ async fn watch_sends_one_chunk_per_message() {
     watch.read_to_string(&mut received).await.unwrap();
     let (head, body) = received.split_once("\r\n\r\n").unwrap();
     assert!(head.contains("\r\nx-accel-buffering: no"), "{head}");
-    // Sizes and messages alternate until the final, empty chunk.
+    // In the chunked body, lines with a chunk's size alternate with JSON messages, until size 0.
     let lines: Vec<_> = body.split("\r\n").collect();
     for chunk in lines.chunks(2).take_while(|chunk| chunk[0] != "0") {
         assert_eq!(usize::from_str_radix(chunk[0], 16).unwrap(), chunk[1].len());
@@ -214,7 +214,7 @@ async fn probes_and_metrics_are_served() {
     ] {
         assert!(page.lines().any(|line| line.starts_with(sample)), "{sample} is not in {page}");
     }
-    // Probes count as reads.
+    // Health probes perform reads, so the count of successful ranges is no longer 0.
     let none = "etcd_server_range_duration_seconds_count{success=\"true\"} 0\n";
     assert!(!page.contains(none), "{page}");
     server.stop().await;

@@ -93,7 +93,8 @@ async fn partitioned_server_does_not_release_a_held_lock() {
     other.wait_for_version(waiter, 1).await;
 
     partition.send_replace(true);
-    // Messages from the others to the first server are now lost.
+    // The first server now receives no peer messages. Wait until it has lost its leader and one of
+    // the other two leads.
     until(async || cut.leader().await == 0 && other.leader().await >= 2).await;
     first_call.abort();
     let second_call = other.lock(waiter);

@@ -331,8 +331,9 @@ async fn isolated_new_server_does_not_serve_an_empty_store() {
     KvClient::new(fleet.channel(1)).put(put_request("k0", "v0")).await.unwrap();
     let id = fleet.admit(1, false).await;
     fleet.halt(1).await;
-    // With these timeouts, a server that had data would serve the read long before the request
-    // times out.
+    // A server with data serves serializable reads after three election timeouts without a leader.
+    // Make that much shorter than the request timeout, so that only the lack of data fails the
+    // read.
     let config = fleet.configs.get_mut(&id).unwrap();
     config.heartbeat_interval = Duration::from_millis(20);
     config.election_timeout = Duration::from_millis(100);
@@ -429,7 +430,8 @@ async fn removed_founders_with_empty_disks_exit() {
         fleet.remove(id).await;
         let config = fleet.configs.get_mut(&id).unwrap();
         std::fs::remove_dir_all(&config.data_dir).unwrap();
-        // Much longer than it takes to learn of the removal, even on a slow machine.
+        // Use an election timeout much longer than the server needs to learn of its removal, even
+        // on a slow machine.
         config.election_timeout = Duration::from_secs(10);
     }
     // Restart server 1, so that it does not contact the removed members, as it otherwise would for
@@ -569,7 +571,7 @@ async fn membership_errors_and_updates_match_etcd() {
 
     fleet.halt(moving).await;
     let unhealthy = soon(async || {
-        // Retry until the leader has noticed the closed connection.
+        // Retry until the add fails, which it does once the leader has noticed the stopped server.
         let add = fleet.add(leader, free_address(), true).await;
         add.err()
     })

@@ -143,7 +143,7 @@ fn encoded(value: Value) -> Value {
     }
 }
 
-/// Creates the users and keys that the table refers to.
+/// Creates the users and keys that the table of expected permissions refers to.
 async fn prepare(server: &Server) {
     let call = async |path, body| drop(call_ok(server, path, encoded(body), "").await);
     for user in ["root", "u", "stranger"] {

@@ -203,7 +203,7 @@ async fn keep_alive_succeeds_while_request_queue_is_full() {
     let channel = connect(&server);
     let refused = KvClient::new(channel.clone()).put(put("v")).await.unwrap_err();
     assert_eq!(refused.message(), "etcdserver: too many requests");
-    // A request can be rejected before its body is complete, and this body never completes.
+    // Send bodies that never end, to check that the server rejects a request while it is arriving.
     for path in ["/etcdserverpb.KV/Put", "/etcdserverpb.Auth/Authenticate"] {
         let mut sent = raw_request(1, path, "localhost", &[], &[]);
         sent.truncate(sent.len() - 9);
@@ -224,7 +224,7 @@ async fn keep_alive_succeeds_while_request_queue_is_full() {
     let responses = LeaseClient::new(channel).lease_keep_alive(requests).await;
     let response = responses.unwrap().into_inner().message().await.unwrap().unwrap();
     assert_eq!((response.id, response.ttl), (7, 6000));
-    // The server's own auto-compaction is not rejected either.
+    // The full request queue does not block the server's own auto-compaction either.
     let compacted = "\netcd_debugging_mvcc_compact_revision 2\n";
     until(async || http_get(server.local_addr(), "/metrics").await.contains(compacted)).await;
     server.stop().await;

@@ -16,7 +16,7 @@ use super::{
     put_request, run, run_all, soon, stop_all, until,
 };
 
-/// Long enough to send the leader a request before it detects the partition.
+/// Long enough for a test to send a request to a partitioned leader before that leader steps down.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Transfers leadership to the running server `wanted`.
@@ -117,7 +117,8 @@ async fn leader_reaches_server_whose_configuration_excludes_it() {
         make_leader(&servers, &configs, 2).await;
         servers[1].take().unwrap().stop().await;
         servers[0] = Some(run(&configs[0]).await);
-        // The quorum needs both servers, although 1 does not consider 3 a member.
+        // With server 2 down, a quorum needs servers 1 and 3, although 1 does not consider 3 a
+        // member.
         make_leader(&servers, &configs, 2).await;
         let mut cluster = ClusterClient::new(channel(&configs[0]));
         let list = cluster.member_list(MemberListRequest { linearizable: true }).await.unwrap();

@@ -62,14 +62,15 @@ fn read_simple(text: &[u8]) -> Option<Requester> {
     found
 }
 
-/// An accepted token belongs to the user that it names.
+/// Verifies `text` as a JWT. If it is accepted, asserts that `Jwt::user` returns the same user.
 fn read_jwt(text: &[u8]) -> Option<Requester> {
     let jwt = Jwt::from_keys(Algorithm::HS256, None, DecodingKey::from_secret(KEY), TIME_TO_LIVE);
     let user = Jwt::user(text);
     jwt.read(text).inspect(|found| assert_eq!(user.as_ref(), Some(&found.user)))
 }
 
-/// Forwarded frames are recognized, and are no larger than the received frame.
+/// Passes `frame` to a server as a token usage frame. Asserts that the frames which that server
+/// then forwards are no larger than `frame`, and that a second server recognizes them.
 fn read_in_use(frame: &[u8]) {
     let [first, second] = [TIME_TO_LIVE; 2].map(SimpleTokens::new);
     first.peer_usage.on_frame(&Bytes::copy_from_slice(frame));

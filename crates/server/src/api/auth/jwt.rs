@@ -52,10 +52,13 @@ impl Jwt {
         let private = settings.private_key.as_deref();
         let private = private.map(|path| read(path, |pem| keys::private(algorithm, pem)));
         let (signing_key, own) = private.transpose()?.unzip();
-        // A secret has no public half.
+        // Ignore a configured public key if the algorithm uses a shared secret.
         let public = settings.public_key.as_deref().filter(|_| !keys::is_secret(algorithm));
         let public = public.map(|path| read(path, |pem| keys::public(algorithm, pem)));
-        let verifying_key = public.transpose()?.or(own).ok_or("a key is missing")?;
+        let verifying_key = public
+            .transpose()?
+            .or(own)
+            .ok_or("neither `priv-key` nor a usable `pub-key` is set")?;
         let jwt = Self::from_keys(algorithm, signing_key, verifying_key, settings.time_to_live);
         jwt.check_pair(settings).map(|()| jwt)
     }

@@ -53,7 +53,7 @@ impl Tokens {
         })
     }
 
-    /// Triggers a broadcast of token usage when a peer connects.
+    /// Called when a peer connects. Triggers a broadcast that lists the auth tokens in use.
     pub(crate) fn on_peer(&self) {
         if let Self::Simple(tokens) = self {
             tokens.peer_usage.on_peer();

@@ -26,8 +26,8 @@ use ring::hmac;
 
 use super::in_use::{PeerTokenUsage, TokenId};
 
-/// Maximum number of cached tokens. If more are in use, the cache is cleared, and their TTLs count
-/// from the issue time again.
+/// Maximum number of cached tokens. If more are in use, the cache is cleared. That forgets when
+/// each token was last used here, so its TTL counts from its issue time again.
 const KNOWN_COUNT_MAX: usize = 100_000;
 
 /// Longer tokens are rejected without parsing. A token contains its user's name, which could

@@ -260,7 +260,7 @@ impl Auth for Service {
     }
 }
 
-/// Names are created from strings, so the conversion loses nothing.
+/// Converts a user or role name to a string. Nothing is lost, because names are always valid UTF-8.
 fn text(name: &Bytes) -> String {
     String::from_utf8_lossy(name).into_owned()
 }

@@ -57,7 +57,8 @@ impl Service {
 
     /// Whether a call has to wait until this server is [`ready`](Self::ready).
     pub(crate) fn needs_state(&self, path: &str) -> bool {
-        // The leader serves keep-alives, so they need local state only for permission checks.
+        // Keep-alives are forwarded to the leader, so they need this server's state only for
+        // permission checks, that is, while authentication is enabled.
         let is_leader_call =
             path == "/etcdserverpb.Lease/LeaseKeepAlive" && !self.auth_status().enabled;
         !is_leader_call && !STATUS_SERVICES.iter().any(|service| path.starts_with(service))

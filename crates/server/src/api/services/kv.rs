@@ -35,7 +35,7 @@ impl Kv for Service {
         let query = Query::Range(range);
         let answer = self.read_keys(query.clone(), linearizable).await?;
         expect_reply!(Answer::Range(mut response) = answer);
-        // A trace needs the value, so a traced read of one key is never streamed.
+        // Do not stream a traced read of one key, because its trace record needs the loaded value.
         if response.deferred.is_some() && traced.is_none() {
             return Box::pin(self.stream_answer(Answer::Range(response), query, linearizable))
                 .await;

@@ -47,7 +47,7 @@ const BATCH_COUNT: usize = 3;
 /// Memory for joining small pairs into frames, and for converting them to JSON.
 const SCRATCH_SIZE_BYTES: usize = 1536 << 10;
 
-/// Larger pairs are sent without a copy.
+/// Encoded pieces up to this size are copied into a shared frame. Larger ones are sent uncopied.
 const COPIED_SIZE_BYTES_MAX: usize = 32 << 10;
 
 /// How long a response waits for its memory.
@@ -282,8 +282,8 @@ impl Service {
         let reservation = match budget.try_reserve_streamed(size) {
             Some(reservation) => reservation,
             None => {
-                // Unlike a read, a write cannot be repeated later. So its `Layout` stays in memory
-                // during the wait, and is charged to the budget.
+                // A read can drop its result while it waits for memory and run again later, but a
+                // write cannot. So the write's `Layout` is kept, and charged to the budget.
                 let held = budget.try_reserve(2 * layout.memory_size());
                 let _held = held.ok_or_else(errors::budget_exhausted)?;
                 self.wait_for_memory(size, Instant::now() + QUEUE_TIME_MAX).await?
@@ -311,7 +311,8 @@ impl Service {
         Ok(())
     }
 
-    /// Loads the deferred pairs of a transaction whose operations each return at most one pair.
+    /// Reads the deferred (not yet loaded) key-value pairs into `txn`. Each of its operations must
+    /// return at most one pair.
     pub(super) async fn load_txn(&self, txn: &mut TxnResponse) -> Result<(), Status> {
         for response in &mut txn.responses {
             match response {

@@ -147,7 +147,8 @@ const QUICK_KEY_COUNT_MAX: i64 = 1000;
 /// All services, ready to be served.
 pub(crate) fn routes(service: &Service) -> Routes {
     let service = Arc::new(service.clone());
-    // tonic gets only the hard ceiling. The configured limit is enforced while a request arrives.
+    // Give tonic the highest size limit that can be configured. The actual limit is enforced
+    // earlier, while the request is being received.
     let (limit, gzip) = (MESSAGE_SIZE_BYTES_CEILING, CompressionEncoding::Gzip);
     macro_rules! serve {
         ($server:ident) => {
@@ -194,8 +195,8 @@ impl Service {
 
     /// Waits until this server's table has completed `request`.
     async fn table_request(&self, request: TableRequest) -> Result<(), Status> {
-        // A full disk or a pending snapshot only makes this server lag behind, so it can still be
-        // backed up and defragmented.
+        // Fail the request if this server stalls, unless the cause is a full disk or a pending
+        // snapshot. Those only make it lag behind, so it can still be backed up and defragmented.
         let blocks_table = |stall| !matches!(stall, Stall::DiskFull | Stall::Snapshot);
         let outcome = tokio::select! {
             outcome = self.0.driver.request_from_table(request) => outcome,
@@ -210,7 +211,10 @@ impl Service {
         }
     }
 
-    #[expect(clippy::unnecessary_wraps, reason = "the messages' field is optional")]
+    #[expect(
+        clippy::unnecessary_wraps,
+        reason = "the `header` field of every response is an `Option`"
+    )]
     fn header(&self, revision: Revision) -> Option<pb::ResponseHeader> {
         Some(pb::ResponseHeader {
             cluster_id: self.0.cluster.0,
@@ -287,7 +291,8 @@ impl Service {
         let until = Instant::now() + self.0.request_timeout;
         let (job, key) =
             (Job::of_write(&command.request, size_bytes), key_of_write(&command.request));
-        // A write that starts just before its timeout would end with an unknown outcome.
+        // Stop waiting in the scheduler's queue when a quarter of the timeout is left, because a
+        // write that starts just before its timeout would end with an unknown outcome.
         let start_by = until - self.0.request_timeout / 4;
         let slot = self.schedule(job, key, Stage::Replicate, start_by).await?;
         let memory = self.0.driver.request_memory();

@@ -17,7 +17,7 @@ const FIRST_COUNT: i64 = 10;
 /// Maximum key count of a part.
 const COUNT_MAX: i64 = 10_000;
 
-/// The remainder of a streamed range.
+/// A `RangeStream` call in progress, which reads the remaining keys one part at a time.
 struct Parts {
     service: Service,
     /// The authenticated client, set after the first part.

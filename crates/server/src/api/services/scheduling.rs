@@ -1,8 +1,8 @@
 //! Passes a call's reads and writes through the fair scheduler, just before they reach the core.
 //!
-//! A call holds a share of the window only while the core works for it, and never while it waits
-//! for a lock, for memory or for its client. Each batch of a large response is scheduled
-//! separately.
+//! A call counts against the scheduler's in-flight limit only while the core works for it, and
+//! never while it waits for a lock, for memory or for its client. Each batch of a large response is
+//! scheduled separately.
 
 use std::time::Duration;
 
@@ -29,11 +29,13 @@ use crate::{
     },
 };
 
-/// A request's share of the window, if it needs one.
+/// A started request's share of the scheduler's in-flight limit. `None` if it bypassed the
+/// scheduler.
 pub(super) struct Slot<'a>(Option<InFlight<'a>>);
 
 impl Slot<'_> {
-    /// Frees the share, and charges the client for the request's result.
+    /// Releases the slot, and charges the client the request's actual cost, computed from
+    /// `outcome`.
     pub(super) fn finish(mut self, outcome: &Outcome) {
         if let Some(in_flight) = &mut self.0 {
             in_flight.cost = cost_of_outcome(outcome);
@@ -42,8 +44,9 @@ impl Slot<'_> {
 }
 
 impl Service {
-    /// Waits until `job` may start, and then enters `stage`. Without a `key`, the job belongs to
-    /// the same prefix as the call's previous one.
+    /// Waits until the scheduler lets `job` start, and then records that the call has entered
+    /// `stage`. If `key` is `None`, the job is queued under the key prefix of the call's previous
+    /// job.
     pub(super) async fn schedule(
         &self,
         job: Option<Job>,
@@ -62,7 +65,8 @@ impl Service {
                 prefix: Bytes::copy_from_slice(prefix_of(&call.key)),
             };
             let flow = FlowId::new(&call.user, call.connection, &call.key);
-            // Without a leader, requests wait in the core, which reports the cause if they fail.
+            // Bypass the scheduler while there is no leader. The request then waits in the core,
+            // whose error names the real cause if it fails.
             let has_leader = self.status_cache().has_leader();
             has_leader.then(|| self.0.edge.scheduler.submit(flow, job, requester))
         });
@@ -92,7 +96,7 @@ impl Service {
         started.map_err(|_| errors::timed_out(Certainty::Failed))
     }
 
-    /// Submits a query in its client's turn.
+    /// Submits a query once the fair scheduler lets it start.
     pub(super) async fn schedule_query(
         &self,
         urgency: Urgency,
@@ -107,7 +111,7 @@ impl Service {
         answer_of(outcome)
     }
 
-    /// Submits a query at once.
+    /// Submits a query immediately, bypassing the fair scheduler.
     pub(super) async fn submit_query(
         &self,
         urgency: Urgency,

@@ -35,11 +35,11 @@ use super::{
 };
 use crate::runtime::driver::TableRequest;
 
-/// As in etcd.
+/// The number of snapshot bytes per response message, as in etcd.
 const PART_SIZE_BYTES: usize = 32 * 1024;
 
-/// With two, a single slow client neither delays other backups nor is aborted because of them. Each
-/// download takes a thread and a few MiB of memory.
+/// Maximum concurrent snapshot downloads. With two, a single slow client neither delays other
+/// backups nor is aborted because of them. Each download takes a thread and a few MiB of memory.
 const DOWNLOAD_COUNT_MAX: usize = 2;
 
 /// A client is slow if it reads less than 1 MiB/s while the server waits for it for this long.
@@ -85,7 +85,8 @@ impl Service {
         self.read_state(false).await?;
         self.local_reads_open().await?;
         let (client, mut parts) = mpsc::channel(1);
-        // A task of its own, because a stream is not polled while its client does not read.
+        // Download in a separate task, which can abort a stalled download. The response stream
+        // could not, because it is not polled while its client does not read.
         let service = self.clone();
         let download = tokio::spawn(async move { service.download(&client).await });
         let parts = stream::poll_fn(move |context| parts.poll_recv(context)).map(Ok);
@@ -169,7 +170,7 @@ impl Service {
         } else if sent_bytes >= RATE_BYTES_MIN {
             return Ok(());
         } else if self.0.snapshot_slots.waiting_count.load(Ordering::Relaxed) > 0 {
-            "it was read at less than 1 MiB/s while another client waited for one"
+            "it was read at less than 1 MiB/s while another client waited for a snapshot"
         } else if self.published().condition.is_disk_low {
             "it was read at less than 1 MiB/s while the disk was nearly full"
         } else {
@@ -181,8 +182,8 @@ impl Service {
     }
 }
 
-/// Generates the file and then its checksum, and blocks. All pieces of the file but the last are
-/// multiples of [`PART_SIZE_BYTES`].
+/// Sends the snapshot file and then its checksum to `pieces`, blocking the calling thread. All
+/// pieces of the file but the last are multiples of [`PART_SIZE_BYTES`].
 fn generate(
     view: &TableView,
     members: &BackupMembers,

@@ -67,20 +67,21 @@ impl Service {
         errors::stalled(self.status_cache().stepping_aside(|_| true).await)
     }
 
-    /// The error that ends a stream that requires a leader.
+    /// Returns the error that ends a `hasleader` stream when no leader is known.
     fn leaderless_status(&self) -> Status {
         match self.status_cache().has_had_leader() {
             true => errors::failed(kvraft_replica::Failure::NoLeader),
-            // Avoid etcd's "no leader" error here. Clients never get it from a newly started etcd,
-            // which serves no requests until there is a leader.
+            // Do not return etcd's "no leader" error before the first leader is known. Clients do
+            // not expect it then, because a newly started etcd serves nothing until it has a
+            // leader.
             false => errors::leader_unknown(),
         }
     }
 }
 
 impl EndConditions {
-    /// Measures the leaderless time from the loss of the leader, not from now, so that a keep-alive
-    /// client has time to try another server.
+    /// Starts the no-leader timeout when the leader was lost, instead of now. The stream thus ends
+    /// sooner, and a keep-alive client can try another server before its lease expires.
     pub(super) fn since_loss(self) -> Self {
         let lost_at = self.service.status_cache().leaderless_since();
         Self { lost_at, ..self }

@@ -145,7 +145,7 @@ impl FrameSource {
     }
 }
 
-/// A stream of requests and responses.
+/// The server's state for one client's `Watch` call.
 struct Client {
     service: Service,
     /// `None` once the client has closed its side.

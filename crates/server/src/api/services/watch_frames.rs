@@ -51,7 +51,8 @@ impl WatchFrames {
         let is_large = events.len() >= WatchOptions::LARGE_SIZE_BYTES && also.is_empty();
         let copied_size = if is_shared { 0 } else { events.len() };
         self.written.reserve((1 + also.len()) * (HEAD_SIZE_BYTES + copied_size));
-        // All watchers share the header. Protobuf merges separately encoded parts.
+        // Encode the header once for all watchers. It can be prepended to each response, because
+        // protobuf decodes concatenated messages as one.
         let header = WatchResponse { header: message.header.take(), ..Default::default() };
         let header = header.encode_to_vec();
         for watch_id in iter::once(message.watch_id).chain(also) {
@@ -60,7 +61,7 @@ impl WatchFrames {
             put_prefix(size, &mut self.written)?;
             self.written.extend_from_slice(&header);
             message.encode(&mut self.written).expect("the buffer grows as needed");
-            // Events are the message's last field.
+            // Append the already encoded events, which are the last field of the message.
             if is_large {
                 self.ready.push_back(std::mem::take(&mut self.written).freeze());
                 self.large.start(events.clone());

@@ -38,7 +38,7 @@ const TLS_HANDSHAKE: u8 = 22;
 
 pub(crate) struct Connection {
     pub(super) stream: AuthorityRewriter<Stream>,
-    /// The client's identity, which the TLS handshake completes.
+    /// The client's identity. The TLS handshake adds the certificate's common name to it.
     pub(super) client: ClientIdentity,
     /// Counts the connection against its limit.
     pub(super) permit: OwnedSemaphorePermit,

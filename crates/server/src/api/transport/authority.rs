@@ -230,11 +230,11 @@ fn rewrite(payload: &mut [u8], flags: u8) -> bool {
     true
 }
 
-/// The part to rewrite in an `:authority` that the library would reject.
+/// The part to rewrite in an `:authority` that the HTTP/2 library would reject.
 enum Malformed {
     /// The range of the plain-text value.
     Value(Range<usize>),
-    /// The offset of the name, at the start of the field.
+    /// The offset of the header field's first byte, which encodes its name.
     Name(usize),
 }
 
@@ -294,14 +294,14 @@ fn is_plain_huffman(value: &[u8]) -> bool {
     while at < bit_count {
         at += match (bits(at, 5), bits(at, 6), bits(at, 7), bits(at, 8)) {
             (..0x0a, ..) => 5,
-            // Space, percent, slash and equals sign.
+            // Reject the 6-bit Huffman codes of space, `%`, `/` and `=`.
             (_, 0x14 | 0x15 | 0x18 | 0x20, ..) => return false,
             (_, ..0x2e, ..) => 6,
             (_, _, code @ ..0x7c, _) => {
                 colon_count += usize::from(code == 0x5c);
                 7
             }
-            // X and Z.
+            // The 8-bit Huffman codes of `X` and `Z`.
             (.., 0xfc | 0xfd) => 8,
             // Only padding remains.
             (.., 0xff) if bit_count - at < 8 => break,
@@ -339,7 +339,7 @@ fn number(block: &[u8], at: &mut usize, bits: u32) -> Option<usize> {
     None
 }
 
-/// Enough for a client's first request.
+/// The buffer size for one read while scanning. It fits a client's first request.
 const READ_SIZE_BYTES: usize = 4 * 1024;
 
 /// The HTTP/2 client connection preface (RFC 9113 §3.4).

@@ -33,14 +33,14 @@ use crate::{
 /// Maximum inputs per call of `Core::turn`, so that a flood of inputs cannot delay timers for long.
 const TURN_INPUT_COUNT_MAX: usize = 4096;
 
-/// Node, Machine, and their output channels.
+/// The Raft node, the state machine, and their output channels.
 pub(super) struct Core {
     pub(super) node: Node,
     pub(super) machine: MachineLane,
     pub(super) node_inbox: Vec<NodeIn>,
     pub(super) machine_inbox: Vec<MachineIn>,
     pub(super) outputs: Vec<LaneOutput>,
-    /// Replies of this turn.
+    /// The replies that the current batch of inputs has produced, which are not sent yet.
     pub(super) pending_replies: Replies,
     pub(super) waiters: HashMap<Ticket, Waiter>,
     /// The last time that several clients were waiting at once, on this or another server.
@@ -64,7 +64,7 @@ pub(super) struct Core {
 }
 
 impl Core {
-    /// Publishes the initial status before the first turn.
+    /// Publishes the initial status, before any input is processed.
     pub(super) fn begin(&mut self) {
         self.publish_auth();
         self.publish();
@@ -80,7 +80,8 @@ impl Core {
         // Dropping the waiters signals to pending requests that the server has stopped.
     }
 
-    /// Takes all of `inputs`, unless some of the previous batch are still unprocessed.
+    /// Moves all of `inputs` into `arrived`. Does nothing while `arrived` still has unprocessed
+    /// inputs.
     pub(super) fn take(&mut self, inputs: &mut VecDeque<CoreIn>) {
         if self.arrived.is_empty() {
             self.arrived.shrink_to(TURN_INPUT_COUNT_MAX);
@@ -258,8 +259,8 @@ impl Host for Core {
     }
 }
 
-/// Moves `BecameLeader` before the new leader's first messages. They come from the same turn, but a
-/// trace must show the election first.
+/// Moves `BecameLeader` before the new leader's first messages. One step of the node produces both,
+/// and a trace must show the election first.
 fn move_election_first(outputs: &mut [LaneOutput]) {
     let is_elected =
         |output: &LaneOutput| matches!(output, LaneOutput::Event(Event::BecameLeader { .. }));

@@ -25,11 +25,11 @@ use self::upkeep_timer::UpkeepTimer;
 use super::{Clock, CoreIn, inbox::CoreInbox, quota_warning::QuotaWarning};
 use crate::runtime::edge::ServerEdge;
 
-/// How often the table checks whether responses still pin compacted records.
+/// How often the table checks whether responses in progress still need compacted records.
 const PIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The longest time between two steps of the table lane, each of which collects the damage that a
-/// backup has found.
+/// The longest time between two calls of `TableLane::step`. It is called even without input, to
+/// pick up any corruption that a running backup has found.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) enum JournalMsg {
@@ -192,7 +192,8 @@ fn complete_requests(waiting: &mut Vec<(TableRequest, TableWaiter)>, lane: &Tabl
     }
 }
 
-/// The [`Host`] of the journal and table lanes, which send nothing to clients.
+/// The [`Host`] that routes the outputs of the journal and table threads. None of these outputs go
+/// to clients.
 #[derive(Clone)]
 pub(super) struct DiskLaneHost {
     pub(super) core: Arc<CoreInbox>,

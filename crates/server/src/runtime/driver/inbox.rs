@@ -1,9 +1,9 @@
 //! The core's input queue, and the choice of the thread that steps it.
 //!
-//! The core has its own thread, but waking it costs more than a turn for a single client. So a
-//! thread that delivers an input to an idle core runs the turn itself. With several clients the
-//! core thread is better, because the inputs that arrive while it wakes share a turn, a sync and
-//! messages.
+//! The core has its own thread, but waking it costs more than processing a single client's input.
+//! So a thread that delivers an input to an idle core calls `Core::turn` itself. With several
+//! clients the core thread is better, because the inputs that arrive while it wakes form one batch,
+//! which shares a disk sync and peer messages.
 //!
 //! Invariants:
 //! - the thread that steps the core takes it out of the inbox, so access is exclusive;

@@ -3,7 +3,7 @@
 //! The inbox's source is compiled a second time here, against loom's locks and a stub core. Time
 //! stands still and waits never time out, so a lost wake-up is a deadlock, which loom reports.
 
-#[expect(clippy::duplicate_mod, reason = "this copy uses the types below")]
+#[expect(clippy::duplicate_mod, reason = "this copy of the inbox uses the loom types below")]
 #[path = "inbox.rs"]
 mod inbox;
 

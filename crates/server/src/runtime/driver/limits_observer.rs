@@ -10,7 +10,8 @@ pub(super) struct LimitsObserver {
     memory: RequestMemory,
     configured: RequestLimits,
     current: RequestLimits,
-    /// The limits that `memory` is sized for. The budget never shrinks, since it may be in use.
+    /// The highest limits seen so far, for which `memory` is sized. `memory` never shrinks, because
+    /// requests may have reserved it.
     highest: RequestLimits,
     alarms: Vec<Alarm>,
 }

@@ -22,7 +22,7 @@ use crate::{disk::page_cache, os::blocking::run_blocking};
 /// Bounds the concurrent disk reads. The calling thread counts as one.
 const THREAD_COUNT_MAX: usize = 16;
 
-/// Fewer records are not worth a thread.
+/// The minimum number of records per prefetch thread. Fewer do not justify starting a thread.
 const RECORDS_PER_THREAD_MIN: usize = 4;
 
 #[derive(Debug)]
@@ -50,7 +50,8 @@ impl ReadAhead for ParallelReads {
     }
 }
 
-/// The thread that runs the prefetches for which the core does not block. It ends with the core.
+/// The main loop of the thread that prefetches in the background while the core keeps running.
+/// Returns when the core is dropped.
 pub(super) fn run_prefetches(prefetches: &Receiver<(TableReader, Prefetch)>, core: &CoreInbox) {
     for (table, prefetch) in prefetches {
         let has_missed = table.view().is_ok_and(|view| prefetch_in_parallel(&view, &prefetch));
@@ -92,8 +93,8 @@ fn read_in_parallel(
             builder.spawn_scoped(scope, move || read(table, share)).ok()
         };
         let threads: Vec<_> = others.chunks(keys_per_thread).filter_map(spawn).collect();
-        // The calling thread must read some keys too. Page cache misses are tracked per thread, and
-        // prefetching stops if this thread sees none.
+        // The calling thread must read some keys too. Prefetching stays on only while this thread
+        // has page cache misses, and the misses of other threads are not counted.
         read(table, own)?;
         threads
             .into_iter()

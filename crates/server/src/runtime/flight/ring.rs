@@ -53,8 +53,8 @@ impl Ring {
         self.config.size_bytes / SEGMENT_COUNT
     }
 
-    /// Whether a new segment should start. Even after a large state image, a file gets at least
-    /// half a segment's size of recorded inputs.
+    /// Whether the current file has reached the segment size. Recorded inputs must also fill at
+    /// least half that size, so that a large state image alone does not fill a file.
     pub(super) fn is_full(&self) -> bool {
         let turns = self.size_bytes - self.head_bytes;
         let full = self.segment_size_bytes();

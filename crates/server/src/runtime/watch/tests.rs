@@ -9,7 +9,8 @@ use super::*;
 
 const VALUE_SIZE_BYTES: usize = 4 * WatchOptions::LARGE_SIZE_BYTES;
 
-/// Starts the task for a store with one large change at revision 2, and memory for one copy of it.
+/// Starts a watch task over a fake store that has one large change, at revision 2. The task's
+/// memory budget allows only one buffered copy of that change.
 fn start() -> Watchers {
     let options = WatchOptions {
         large_buffers_size_bytes_max: 1,

@@ -33,7 +33,7 @@ pub(super) struct Flusher<S>(Arc<Mutex<WriteBuffer<S>>>);
 
 struct WriteBuffer<S> {
     stream: S,
-    /// The bytes from `written` on are pending.
+    /// The buffered output. `bytes[written..]` has not been written to `stream` yet.
     bytes: Vec<u8>,
     written: usize,
     /// Whether the stream still needs a flush. A TLS stream, for example, buffers data itself.

@@ -38,7 +38,8 @@ pub(super) async fn call(
 ) -> Result<Response<Body>, Status> {
     let (head, body) = request.into_parts();
     let (memory, mut permit) = (dispatcher.request_memory(), MemoryPermit::default());
-    // Base64 and field names make a body larger than its message, which is checked separately.
+    // Allow twice the message limit, because base64 and field names make JSON larger than protobuf.
+    // The size of the protobuf message is checked separately.
     let size_max = 2 * memory.message_size_bytes_max();
     let body = receive(memory, body, size_max, false, &mut permit).await?;
     reserve(memory, parsed_size(&body), &mut permit)?;
@@ -61,7 +62,8 @@ pub(super) async fn call(
         true => chunked(first, Some(responses)),
         false => respond(StatusCode::OK, JSON, first),
     };
-    // The chunks carry their own reservations.
+    // Each chunk has already reserved its memory. Attach an empty reservation, so that the
+    // transport does not charge the body again.
     response.extensions_mut().insert(Reservation::default());
     Ok(response)
 }

@@ -14,7 +14,7 @@ use tonic::{
 use super::{JSON, TEXT, respond};
 use crate::api::{auth::Caller, dispatch::Dispatcher};
 
-/// One check of a probe.
+/// One of the checks that `/livez` or `/readyz` runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Check {
     /// For `/livez`. Fails only if a restart would help.
@@ -22,7 +22,7 @@ pub(super) enum Check {
     SerializableRead,
     LinearizableRead,
     NonLearner,
-    /// Fails while a `CORRUPT` alarm is raised. It also fails while a damaged record has no copy.
+    /// Fails while a `CORRUPT` alarm is raised, or no intact copy of a damaged record can be found.
     DataCorruption,
 }
 

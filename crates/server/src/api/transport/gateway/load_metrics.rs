@@ -15,12 +15,14 @@ use crate::{
 /// The number of clients, and of prefixes, whose queues get a series.
 const NAME_COUNT_MAX: usize = 10;
 
-/// A scrape omits the quotas after this time, so that it also works on a stalled server.
+/// Timeout for reading the quotas. After it, a scrape omits them, so that a stalled server can
+/// still be scraped.
 const QUOTAS_TIME_MAX: Duration = Duration::from_millis(500);
 
 pub(super) async fn collect(dispatcher: &Dispatcher) -> Registry {
     let (mut r, edge) = (Registry::default(), &dispatcher.state().edge);
-    // A scrape needs no login, so it hides the queued prefixes once permissions protect keys.
+    // Anyone can scrape without a login, so hide the key prefixes of queued requests while
+    // authentication is enabled.
     let shows_prefixes = !edge.status_cache.auth_status().enabled;
     collect_scheduler(&mut r, &edge.scheduler.status(), shows_prefixes);
     let quotas = tokio::time::timeout(QUOTAS_TIME_MAX, dispatcher.service.local_quotas()).await;
@@ -55,7 +57,8 @@ fn collect_scheduler(r: &mut Registry, status: &SchedulerStatus, shows_prefixes:
     r.family("kvraft_prefix_queued_requests", help, prefixes);
 }
 
-/// Sums the queues by name, and returns the series of the longest.
+/// Sums the queued requests by `name_of`, and returns a gauge for each of the `NAME_COUNT_MAX`
+/// names with the most requests.
 fn longest(
     queues: &[QueueStatus],
     label: &'static str,

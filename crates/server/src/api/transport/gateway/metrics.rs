@@ -30,7 +30,7 @@ pub(crate) fn page(edge: &ServerEdge, mut scrape: Registry) -> String {
     edge.metrics.encode(scrape, &status.raft)
 }
 
-/// Adds the metrics whose information is in a label.
+/// Adds the server id and version metrics. Their value is always 1, and a label holds the data.
 fn collect_identity(r: &mut Registry, me: MemberId) {
     let minor = ETCD_VERSION.rsplit_once('.').map_or(ETCD_VERSION, |(minor, _)| minor);
     for (label, what, value) in [

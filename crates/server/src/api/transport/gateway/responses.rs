@@ -24,10 +24,11 @@ use crate::{
     os::blocking::convert_in_background,
 };
 
-/// Protobuf bytes that are converted at a time. Their JSON can be six times as large.
+/// The number of protobuf bytes converted to JSON in one step. The JSON can be six times as large.
 const PIECE_SIZE_BYTES: usize = 128 << 10;
 
-/// Smaller pieces take less time to convert than to hand to another thread and back.
+/// Pieces up to this size are converted to JSON on the calling thread, which is faster than handing
+/// them to another thread and back.
 const INLINE_SIZE_BYTES_MAX: usize = 8 << 10;
 
 /// Messages of a stream up to this size are sent as one chunk, because some clients parse each
@@ -111,8 +112,8 @@ impl JsonResponses {
         } else if self.reservation.is_some() {
             Ok(None)
         } else {
-            // Fail instead of splitting the message: it is already in memory whole, and a slow
-            // client would keep it there.
+            // If the budget is exhausted, fail. Splitting would save no memory: this unary message
+            // is already in memory whole, and a slow client would keep it there.
             reserve().ok_or_else(errors::budget_exhausted).map(Some)
         }
     }

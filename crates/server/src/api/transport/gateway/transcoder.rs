@@ -140,7 +140,8 @@ impl Transcoder {
         Ok(true)
     }
 
-    /// Continues a large byte string. Returns true when it is complete.
+    /// Base64-encodes the available input of a large `bytes` field that ends at offset `end`.
+    /// Returns true once the whole field is encoded.
     fn encode_bytes(&mut self, end: usize, json: &mut Vec<u8>) -> bool {
         let left = end - self.position;
         let is_complete = self.input.len() >= left;
@@ -173,7 +174,7 @@ fn write_scalar(
     write_json(message.kind.clone(), encoded, &mut alone)?;
     let suffix: &[u8] = if field.is_list() { b"]}" } else { b"}" };
     let value = alone[1..].strip_prefix(value_prefix(field).as_bytes());
-    // JSON omits a field that has its default value.
+    // There is no value to copy if the field has its default value, because JSON omits such fields.
     if let Some(value) = value.and_then(|value| value.strip_suffix(suffix)) {
         message.begin_value(field, json);
         json.extend_from_slice(value);
