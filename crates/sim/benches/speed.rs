@@ -27,7 +27,8 @@ fn shapes() -> [Shape; 3] {
     let of = |profile| FaultChoice { profile, ..FaultChoice::default() };
     let quiet = Choices { faults: of(Profile::Quiet), ..Choices::default() };
     let everything = Choices { faults: of(Profile::Everything), ..Choices::default() };
-    // Five servers, about a hundred operations, faults, healing, convergence.
+    // Each run has five servers and about a hundred operations. It injects faults, repairs them,
+    // and waits until the servers converge.
     let vopr = Choices { servers: Some(5), clients: Some(4), ops_max: 40, ..everything };
     [
         Shape { name: "quiet", choices: quiet },

@@ -40,21 +40,21 @@ pub struct NamedSegment {
 /// The data that the viewer needs about one turn, in which a server handles one batch of inputs.
 #[derive(Debug)]
 pub struct SeenTurn {
-    /// The monotonic and wall clock times of the turn.
+    /// The monotonic and wall clock times at which the server handled the inputs.
     pub now: Now,
     /// Received frames, with their senders.
     pub frames: Vec<(MemberId, bytes::Bytes)>,
-    /// The lanes' outputs.
+    /// The outputs of the server's state machines.
     pub hops: Vec<LaneOutput>,
-    /// The node's status after the turn.
+    /// The Raft status after the server has handled the inputs.
     pub status: Status,
     /// The (index, term) of each known log entry, if the recording starts here or resumes after a
     /// gap.
     pub begins: Option<Vec<(u64, u64)>>,
     /// The time at which `Node` must next run even if it receives no input.
     pub due: Instant,
-    /// `Stop` or `Kill` if the process ended after this turn. `Kill` may also mean that the server
-    /// is still running and has not recorded more yet.
+    /// `Stop` or `Kill` if the process ended after this batch of inputs. `Kill` may also mean that
+    /// the server is still running and has not recorded more yet.
     pub ended: Option<&'static str>,
 }
 
@@ -63,9 +63,9 @@ pub struct SeenTurn {
 pub struct Divergence {
     /// The file name.
     pub file: String,
-    /// The offset of the block that contains the turn.
+    /// The file offset of the block that contains the diverging batch of inputs.
     pub offset: u64,
-    /// The turn's number within the file, starting at 1.
+    /// The number of the diverging turn (batch of inputs) within the file, starting at 1.
     pub turn: u64,
     /// A description of the difference.
     pub what: String,
@@ -74,15 +74,15 @@ pub struct Divergence {
 /// The result of replaying one server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Outcome {
-    /// The number of replayed turns.
+    /// The number of replayed turns (batches of inputs).
     pub turns: u64,
     /// The number of recorded digests and hashes that were compared with the replay's. All were
     /// equal, except the last if there is a divergence.
     pub compared: u64,
-    /// The number of file boundaries at which the replayed state matched the state saved at the
-    /// start of the next file.
+    /// Each recording file starts with a saved copy of the server's state. This counts the files
+    /// whose copy matched the state reached by replaying the preceding file.
     pub borders: u64,
-    /// The first turn that diverged.
+    /// The first turn (batch of inputs) whose replay differed from the recording.
     pub divergence: Option<Divergence>,
     /// Warnings for the user: gaps, torn writes and unreadable files.
     pub notes: Vec<String>,
@@ -104,8 +104,8 @@ pub fn owner(segments: &[NamedSegment]) -> Result<(ClusterId, MemberId), String>
     }
 }
 
-/// Replays a server's segments in order. Calls `progress` with the bytes processed and `see` with
-/// every turn.
+/// Replays a server's recording files in order. Calls `progress` with the number of bytes
+/// processed, and `see` with every turn (batch of inputs).
 pub fn replay(
     segments: &[NamedSegment],
     software: &str,
@@ -131,8 +131,8 @@ pub fn replay(
             return outcome;
         }
         let mut begins = fresh.then(|| terms(&replay));
-        // Pass each turn to `see` one step late, so that a file's last turn can be marked with how
-        // the process ended.
+        // Hold each turn (batch of inputs) back until the next is read, and only then pass it to
+        // `see`. This lets the file's last turn be marked with how the process ended.
         let mut last: Option<SeenTurn> = None;
         let mut is_complete = named.segment.cut == Some(Cut::Full);
         for (number, step) in (1..).zip(named.segment.steps()) {

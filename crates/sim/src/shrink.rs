@@ -38,8 +38,8 @@ pub trait Shrink: Clone {
 pub enum Judged<T> {
     /// None of them fails.
     NoneFails,
-    /// The index of the first failing candidate, and the value that failed. The judge may have
-    /// changed irrelevant parts, such as the seed.
+    /// The index of the first failing candidate, and the value that failed. That value may differ
+    /// from the candidate in irrelevant parts, for example if the judge tried another seed.
     Fails(usize, T),
     /// The budget is exhausted; stop the search.
     Stop,

@@ -29,8 +29,9 @@ impl TraceHash {
         let left = self.0 ^ number.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let right = self.0.rotate_left(29) ^ 0xd6e8_feb8_6659_fd93;
         let product = u128::from(left) * u128::from(right | 1);
-        let low = u64::try_from(product & u128::from(u64::MAX)).expect("masked to 64 bits");
-        let high = u64::try_from(product >> 64).expect("shifted to 64 bits");
+        let low =
+            u64::try_from(product & u128::from(u64::MAX)).expect("the value was masked to 64 bits");
+        let high = u64::try_from(product >> 64).expect("the shift leaves only 64 bits");
         self.0 = low ^ high ^ left.rotate_left(41);
     }
 

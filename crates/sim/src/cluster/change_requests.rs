@@ -298,7 +298,8 @@ mod tests {
         assert_only_one_can_be_rejected(&one, &two);
     }
 
-    /// An automatic promotion does not prove that a promotion request took effect.
+    /// A learner may be promoted automatically, so its promotion needs no request, and does not
+    /// contradict the rejection of one.
     #[test]
     fn promotion_needs_no_request() {
         let info = MemberInfo::default();

@@ -43,7 +43,7 @@ impl CommittedEntry {
         Self { term, kind, payload, checksum, committed_in }
     }
 
-    /// Converts it to an `Entry` with the given log index.
+    /// Converts this committed entry to an `Entry` with the given log index.
     pub(crate) fn at(&self, index: Index) -> Entry {
         Entry::new(self.term, index, self.kind, self.payload.clone())
     }

@@ -36,7 +36,8 @@ pub(crate) struct ColdRot {
     changed: BTreeSet<MemberId>,
     /// The servers that were ever damaged, even if they are repaired.
     hit: BTreeSet<MemberId>,
-    /// The server that keeps its damage in compacted records.
+    /// The one server whose damaged records stay damaged after they are compacted. On all other
+    /// servers, the simulator undoes that damage.
     keeps_compacted: MemberId,
 }
 
@@ -64,7 +65,7 @@ impl ColdRot {
         self.changed.insert(id);
     }
 
-    /// Attributes a lack of progress to the damage, if any remains.
+    /// Reports a progress or convergence violation as `DamageIsRepaired` if damaged records remain.
     pub(crate) fn explain(&self, violation: Violation) -> Violation {
         let is_stuck = matches!(violation.check, Check::Progress | Check::Convergence);
         let Some(Flip { server, .. }) = self.flips.first().filter(|_| is_stuck) else {
@@ -76,7 +77,8 @@ impl ColdRot {
 }
 
 impl World {
-    /// Injects the fault. If nothing could be damaged, the error explains why.
+    /// Injects a `cold-rot` fault, which flips bits in stored records. If nothing could be damaged,
+    /// the error explains why.
     pub(crate) fn rot_cold(&mut self, draw: u64) -> Result<(), &'static str> {
         self.find_repaired();
         let reachable = self.reachable_members(None);
@@ -85,7 +87,8 @@ impl World {
         };
         if self.config.scrub_interval.is_zero() || self.checks.cluster_version() < VERSION_STORAGE {
             return Err(
-                "had no effect: it needs the setting scrub-interval and the newest version",
+                "had no effect: it needs the setting `scrub-interval` and the newest cluster \
+                 version",
             );
         }
         let ids = members.ids();
@@ -124,7 +127,8 @@ impl World {
         }
     }
 
-    /// Forgets the damage that is repaired, and undoes the damage to compacted records.
+    /// Stops tracking the damage that servers have repaired. Also undoes the damage to compacted
+    /// records on all servers but one, because compaction may have removed the only intact copy.
     pub(crate) fn track_cold_rot(&mut self) {
         let (it, compacted) = (&mut self.cold_rot, self.states.compacted());
         for flip in it.flips.iter_mut().filter(|flip| flip.revision <= compacted) {

@@ -51,8 +51,8 @@ const QUOTA_ONE_IN: u64 = 5;
 /// One in this many runs has leader priorities.
 const PRIORITIES_ONE_IN: u64 = 5;
 
-/// Of the runs that draw the fault `wipe`, one in this many keeps it, since it excludes the
-/// operators' membership changes.
+/// Only one in this many runs that draw the fault `wipe` keeps it, because a run with `wipe` cannot
+/// also test the operators' membership changes.
 const AUTO_REJOIN_ONE_IN: u64 = 3;
 
 /// The faults in which operators change the membership.
@@ -135,10 +135,11 @@ pub struct ClusterConfig {
     pub record_segment_size_bytes: u64,
     /// The interval of scrubbing and of hash comparisons. 0 disables both.
     pub scrub_interval: Duration,
-    /// Whether a server is made to diverge after the verdict, to test the `CORRUPT` alarm.
+    /// Whether a server's state is made to diverge after the history check, to test the `CORRUPT`
+    /// alarm.
     pub diverges: bool,
-    /// The number of changes at which the key index writes a run to the disk. 0 selects the
-    /// production sizes, with which it stays in memory.
+    /// The key index writes its in-memory changes to the disk once it has this many. 0 selects the
+    /// production thresholds, which no simulation reaches, so the index stays in memory.
     pub index_run_changes: u64,
     /// The number of log entries kept from before the last checkpoint, for lagging followers.
     pub retain_count: u64,
@@ -395,7 +396,8 @@ impl ClusterConfig {
             scrub_interval: interval,
             comparison_interval: interval,
             retry_interval: self.election_timeout / 2,
-            // Small slices, so that passes and hashes interleave with other work.
+            // Process little data per step, so that scrubbing and hashing interleave with other
+            // work.
             slice_size_bytes: 32 << 10,
         }
     }
@@ -435,7 +437,8 @@ impl ClusterConfig {
                 large_size_bytes: 100,
                 large_buffers_size_bytes_max: 200,
                 stall_timeout: Duration::from_millis(300),
-                // This delay per response is so long that a single response triggers batching.
+                // The next batch of watch events is delayed by this much per response. The value is
+                // high, so that events are batched even after a single response.
                 batch_delay: Duration::from_millis(5),
                 ..Default::default()
             },
@@ -509,7 +512,8 @@ fn draw_first_phase(prng: &mut Prng, kinds: FaultKinds, election_timeout: Durati
     time.max(election_timeout * FIRST_PHASE_ELECTION_TIMEOUTS)
 }
 
-/// Adds `usurp` to half of the runs, for those with lease reads.
+/// Adds the `usurp` fault with probability 1/2. Called for runs with lease reads, which that fault
+/// stresses.
 fn draw_usurp(choice: FaultChoice, kinds: FaultKinds, prng: &Prng) -> FaultKinds {
     if prng.fork("usurp").chance(1, 2) { choice.admit(kinds, FaultKind::Usurp) } else { kinds }
 }
@@ -539,8 +543,9 @@ fn draw_quota(seed: u64) -> u64 {
     if is_kept { prng.one_of(&QUOTAS) } else { 0 }
 }
 
-/// With the small sizes, every checkpoint appends to a segment. With 128 KiB, only some do. With
-/// the default, the few records of a run rarely leave the table's file.
+/// Draws the size of a record segment. With 1 or 8 KiB, every checkpoint appends records to a
+/// segment. With 128 KiB, only some do. With the default size, the few records of a run rarely move
+/// from the table file to a segment.
 fn draw_record_segment_size(seed: u64, kinds: FaultKinds) -> u64 {
     if kinds.has(FaultKind::ColdRot) {
         return Prng::new(seed).fork("record segments").one_of(&[1 << 10, 8 << 10]);
@@ -549,8 +554,9 @@ fn draw_record_segment_size(seed: u64, kinds: FaultKinds) -> u64 {
     Prng::new(seed).fork("record segments").one_of(&[1 << 10, 8 << 10, 128 << 10, default, default])
 }
 
-/// Runs with cold damage always scrub, and one in four of the others. With its index on the disk, a
-/// server does not read old records at a start, so only the scrubber finds damage to them.
+/// Draws the scrub interval. Runs with the `cold-rot` fault always scrub, as does one in four of
+/// the others. So do runs with disk corruption and an on-disk key index: their servers do not read
+/// old records at startup, so only the scrubber finds damage to them.
 fn draw_scrub_interval(seed: u64, kinds: FaultKinds) -> Duration {
     let decays = [FaultKind::Rot, FaultKind::Misdirect, FaultKind::Misread, FaultKind::LostWrite];
     if draw_index_run_changes(seed) > 0 && decays.into_iter().any(|kind| kinds.has(kind)) {
@@ -561,7 +567,8 @@ fn draw_scrub_interval(seed: u64, kinds: FaultKinds) -> Duration {
     Duration::from_secs(if is_scrubbed { prng.one_of(&[2, 10]) } else { 0 })
 }
 
-/// In one of four runs, the key index moves to the disk. That costs more commits.
+/// Draws `index_run_changes`. Only one run in four moves the key index to the disk, because that
+/// needs more table commits.
 fn draw_index_run_changes(seed: u64) -> u64 {
     let mut prng = Prng::new(seed).fork("index runs");
     if prng.chance(1, 4) { prng.one_of(&[4, 16, 48]) } else { 0 }

@@ -253,7 +253,8 @@ impl World {
                 Output::Server(link, message) => self.send_from_coordinator(link, message),
                 Output::Client(..) => {}
                 Output::Close(link) => {
-                    let coordinator = self.coordinator.as_mut().expect("it was stepped above");
+                    let coordinator =
+                        self.coordinator.as_mut().expect("the coordinator has just run");
                     coordinator.links.retain(|_, (known, _)| *known != link);
                 }
                 Output::Event(event) => self.record_coordinator(&event),

@@ -83,8 +83,8 @@ impl CrashTrials {
 /// The state that must survive a power loss.
 struct Expected<'a> {
     durable: &'a ShadowLog,
-    /// The position at which a snapshot install reset the journal after `durable` was recorded, if
-    /// any.
+    /// The snapshot's position, if a snapshot install has reset the journal since `durable` was
+    /// recorded.
     reset: Option<Position>,
     /// The disks already tested, as they were before recovery. Recovery depends only on the disk,
     /// so an identical disk needs no second trial.
@@ -221,8 +221,9 @@ impl World {
     }
 }
 
-/// Returns the recovered log if it matches the durable log, or the log that a snapshot install in
-/// progress would leave.
+/// Checks that the recovered log matches either the durable log or the log that a snapshot install
+/// in progress would leave. Returns the recovered log and, if recovery completed an install, the
+/// snapshot's position.
 fn judge(
     found: &Found,
     expected: &Expected<'_>,

@@ -1,7 +1,7 @@
 //! Checks that the `CORRUPT` alarm is raised for a real divergence, and for nothing else.
 //!
-//! After its verdict, a run may make one server apply another value than the others, as a
-//! nondeterministic state machine would. All checksums on that server stay valid.
+//! After its history is checked, a run may make one server apply a different value from the others,
+//! as a nondeterministic state machine would. All checksums on that server stay valid.
 
 use std::time::Duration;
 
@@ -16,24 +16,26 @@ use super::{
     world::World,
 };
 
-/// The time allowed for raising the alarm, in comparison intervals. A lossy network spoils many
-/// comparisons.
+/// The time allowed for raising the `CORRUPT` alarm, in intervals between hash comparisons. It is
+/// long, because many comparisons fail to complete on a lossy network.
 const ALARM_INTERVALS_MAX: u32 = 40;
 
-/// The time between the writes that are attempted until one makes the server diverge.
+/// The retry interval of the write that makes a server diverge. Retries stop once it has diverged.
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The server that is made to diverge.
 #[derive(Debug)]
 pub(crate) struct Divergence {
     server: MemberId,
-    /// Whether its state differs from the replayed log. A snapshot may have replaced it.
+    /// Whether the server's state differs from the replayed log. This becomes false again if a
+    /// snapshot replaces the diverged state.
     is_diverged: bool,
     write_at: Instant,
 }
 
 impl World {
-    /// Picks the server if this run tests a divergence, and returns the deadline for the alarm.
+    /// If this run tests divergence, picks the server whose state will diverge, and returns the
+    /// deadline for the `CORRUPT` alarm.
     pub(crate) fn begin_divergence(&mut self) -> Option<Instant> {
         let ids = self.members_in_use();
         let is_compared = !self.config.scrub_interval.is_zero()
@@ -62,7 +64,7 @@ impl World {
         if self.divergence.as_ref().is_none_or(|it| it.server != id) {
             return;
         }
-        // The leader has replaced the command's time.
+        // The leader has overwritten the command's timestamp, so reset it to 0 before comparing.
         let is_marked = |entry: &&mut Entry| set_time(&entry.payload, 0) == Ok(put("right"));
         for entry in entries.iter_mut().filter(is_marked) {
             *entry = Entry::new(entry.term, entry.index, EntryKind::Command, put("wrong"));

@@ -1,6 +1,7 @@
 //! Checks the decisions of one server's scheduler against a model of its requests.
 //!
-//! The model knows only when requests arrive, start and end. It has no tags, loads or windows.
+//! The model knows only when requests arrive, start and end. It shares none of the scheduler's
+//! internal state, such as client loads and in-flight limits.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -10,13 +11,15 @@ use kvraft_replica::policy::fairness::{Class, Job};
 
 use super::violation::{Check, Violation};
 
-/// The largest window beside a light client.
+/// The scheduler's highest limit on the total cost of requests in flight while the cluster has a
+/// light client.
 pub(crate) const LOW_LATENCY_COST_MAX: u64 = 16 << 10;
 
-/// A client with this much cost outstanding is heavy beside the light client.
+/// A client counts as heavy if its queued and running requests together cost at least this much.
 const HEAVY_COST: u64 = 64 << 10;
 
-/// A scheduler must remember the light client, and a peer's report of it, for this long.
+/// A scheduler must keep its in-flight limit low for this long after a request from the light
+/// client, or after a peer reports that it has such a client.
 const MEMORY_MIN: Duration = Duration::from_millis(900);
 
 /// The origin of a request.
@@ -46,7 +49,8 @@ impl Sender {
     }
 }
 
-/// Whether two parties share one window, or one client's share of it.
+/// Whether two parties compete for the same capacity. They do if they have the same request class,
+/// and are either two clients, or two (connection, prefix) pairs of one client.
 fn are_rivals(one: &Party, other: &Party) -> bool {
     let is_same_level = match (one.2, other.2) {
         (None, None) => true,
@@ -76,14 +80,14 @@ impl Unfair {
 #[derive(Debug, Default)]
 pub(crate) struct FairShares {
     requests: BTreeMap<Ticket, (Sender, Job, State)>,
-    /// For each party with queued requests: their number, and the cost that each rival has started
-    /// since the party's last turn.
+    /// For each party with queued requests: the number of those requests, and the total cost of the
+    /// requests that each competing party has started since this party last started one.
     waiting: BTreeMap<Party, (usize, BTreeMap<Party, u64>)>,
     /// The cost by which each party's requests have exceeded their estimates.
     underpaid: BTreeMap<Party, u64>,
     cost_max: u64,
-    /// The last time that the light client sent a request to this server, and the last time that
-    /// each peer reported it, unless a later report did not.
+    /// `light_at` is the time of the light client's last request to this server. `reported_at`
+    /// holds the time of each peer's last report, or `None` if that peer had no light client.
     light_at: Option<Instant>,
     reported_at: BTreeMap<MemberId, Option<Instant>>,
 }
@@ -107,7 +111,8 @@ impl FairShares {
         let state = if is_started { State::StartedAtOnce } else { State::Queued };
         self.requests.insert(ticket, (sender, job, state));
         if is_owed_a_start && !is_started {
-            let detail = format!("the light client's ticket {ticket} waits behind a heavy client");
+            let detail =
+                format!("the light client's request {ticket} is queued behind a heavy client");
             return Err(Unfair(Check::LightClientsDoNotWait, detail));
         }
         Ok(())
@@ -116,7 +121,7 @@ impl FairShares {
     /// Checks a request that starts after it was queued.
     pub(crate) fn on_start(&mut self, now: Instant, ticket: Ticket) -> Result<(), Unfair> {
         let Some((sender, job, State::Queued)) = self.requests.get(&ticket).cloned() else {
-            let detail = format!("ticket {ticket} starts, but it is not waiting");
+            let detail = format!("the scheduler dequeued request {ticket}, which was not queued");
             return Err(Unfair(Check::SharesAreFair, detail));
         };
         self.check_window(now, job.class)?;
@@ -129,8 +134,8 @@ impl FairShares {
         Ok(())
     }
 
-    /// Between two turns of a waiting party, a rival may get only as much as that party's previous
-    /// request cost, plus one request of its own.
+    /// Checks that `served` does not exceed its fair share. While a competing party waits, `served`
+    /// may start requests worth the cost of that party's previous request, plus one more request.
     fn check_turn(&mut self, served: &Party, cost: u64) -> Result<(), Unfair> {
         for (party, (_, passed)) in self.waiting.iter_mut().filter(|it| are_rivals(it.0, served)) {
             let passed = passed.entry(served.clone()).or_default();
@@ -155,15 +160,16 @@ impl FairShares {
         let has_light = is_reported || self.has_light_client(now);
         if has_light && cost >= LOW_LATENCY_COST_MAX && self.has_heavy_client() {
             let detail = format!(
-                "starts a queued request with a cost of {cost} in flight, although the cluster has \
-                 a light client"
+                "the scheduler started a queued request although requests of cost {cost} are \
+                 in flight, which reaches the limit for a cluster with a light client"
             );
             return Err(Unfair(Check::LightClientsDoNotWait, detail));
         }
         Ok(())
     }
 
-    /// Checks that requests wait only behind others of their class.
+    /// Checks that a request stays queued only while another request of the same class is in
+    /// flight.
     pub(crate) fn check_is_busy(&self) -> Result<(), Unfair> {
         let is_busy = |class| {
             let mut requests = self.requests.values();
@@ -175,7 +181,8 @@ impl FairShares {
         Err(Unfair(Check::SharesAreFair, format!("{party:?} waits, but no request is in flight")))
     }
 
-    /// Forgets a request. `cost` is the cost that its result revealed.
+    /// Removes a request that has ended. `cost` is its actual cost according to its result, which
+    /// may exceed the estimate.
     pub(crate) fn on_end(&mut self, ticket: Ticket, cost: Option<u64>) {
         let Some((sender, job, state)) = self.requests.remove(&ticket) else { return };
         for party in sender.parties(job.class) {

@@ -132,7 +132,7 @@ impl World {
                 self.inject_volume(item, fault, *target);
             }
             Fault::Change(_) | Fault::Replace(_) if self.config.auto_rejoin => {
-                self.plan_notes.add(item, "had no effect: operators are off with auto-rejoin");
+                self.plan_notes.add(item, "had no effect: `auto-rejoin` excludes manual changes");
             }
             Fault::Change(changes) => self.on_operator_task(item, Task::Change(changes.clone())),
             Fault::Transfer(to) => self.on_operator_task(item, Task::Transfer(*to)),

@@ -1,5 +1,5 @@
-//! Greedy clients, which send bursts of requests during the fault phase, and one light client
-//! beside them.
+//! Greedy clients, which send bursts of requests during the fault phase, and one light client,
+//! which sends one small request at a time.
 //!
 //! Their requests are not in the history, because they change no key: they read, or write nothing,
 //! or put keys under a prefix whose quota is zero.
@@ -30,7 +30,7 @@ use super::{
 const ROOT: &str = "/greedy/";
 const PREFIXES: [&str; 2] = ["/greedy/a/", FULL_PREFIX];
 
-/// The connection of the light client. Those of the greedy clients follow it.
+/// The connection id of the light client. The greedy clients use the next higher ids.
 const LIGHT_CONNECTION: u64 = 1 << 32;
 
 /// The number of bursts in a run, and of requests per prefix in a burst.
@@ -45,7 +45,8 @@ pub(crate) enum LoadEvent {
     Burst,
     /// The schedulers tick, and the light client may send a request.
     Tick,
-    /// A scheduler's report arrives. `has_light` is known only to the checks.
+    /// A peer scheduler's load report arrives. `has_light` is true if that peer has a light client.
+    /// Only the checks see this field; the receiving scheduler does not.
     Report { from: MemberId, to: MemberId, load: u64, has_light: bool },
 }
 
@@ -110,7 +111,8 @@ impl World {
         }
     }
 
-    /// Returns a generator for one action, and a running server. `None` after the fault phase.
+    /// Returns a fresh random generator for the next request or burst, and a random running server
+    /// to send it to. Returns `None` after the fault phase.
     fn draw_target(&mut self) -> Option<(Prng, Option<MemberId>)> {
         let mut servers = self.servers_in_use();
         servers.retain(|id| self.servers[id].is_up());
@@ -132,14 +134,15 @@ impl World {
                 self.send_burst(id, LIGHT_CONNECTION + number, kind);
             }
         }
-        let greedy = self.greedy.as_mut().expect("a target was drawn");
+        let greedy = self.greedy.as_mut().expect("this run has greedy clients");
         greedy.burst_count += 1;
         if greedy.burst_count < BURST_COUNT {
             self.after(prng.duration(Duration::ZERO, PAUSE_MAX), Event::Load(LoadEvent::Burst));
         }
     }
 
-    /// Sends a burst for each prefix, and then the permission check of a keep-alive.
+    /// Sends a burst of requests for each key prefix. Then sends the permission check that a lease
+    /// keep-alive needs, and verifies that it is not queued behind the burst.
     fn send_burst(&mut self, id: MemberId, connection: u64, kind: Kind) {
         let sender = |prefix| Sender { connection, prefix, ..Sender::default() };
         for prefix in PREFIXES {
@@ -156,7 +159,8 @@ impl World {
         }
     }
 
-    /// Sends a request once the previous one has ended. The light client keeps to one server.
+    /// Sends the light client's next request, unless its previous one is still pending. The client
+    /// uses the same server for as long as that server is up.
     fn send_light_request(&mut self) {
         let Some((mut prng, Some(drawn))) = self.draw_target() else { return };
         let last = self.greedy.as_ref().and_then(|greedy| greedy.light);
@@ -167,7 +171,7 @@ impl World {
         let (connection, prefix) = (LIGHT_CONNECTION, PREFIXES[0]);
         let sender = Sender { connection, prefix, is_light: true, ..Sender::default() };
         let ticket = self.send_load(id, sender, Kind::draw(&mut prng, 1));
-        self.greedy.as_mut().expect("a target was drawn").light = Some((id, ticket));
+        self.greedy.as_mut().expect("this run has greedy clients").light = Some((id, ticket));
     }
 
     fn send_load(&mut self, id: MemberId, sender: Sender, kind: Kind) -> Ticket {

@@ -47,8 +47,8 @@ impl Renewal {
 pub(super) struct LateRenewer {
     prng: Prng,
     lease: LeaseId,
-    /// The TTL never changes, so that a delayed keep-alive promises the same time for every lease
-    /// with this id.
+    /// The TTL of every lease that this client is granted. It never changes, because the lease id
+    /// is reused, and a delayed keep-alive must promise the same TTL whichever lease it renews.
     ttl_s: i64,
     round: u64,
     /// Send times by request number.

@@ -57,7 +57,9 @@ pub(crate) fn validate(intent: &Intent) -> Result<(), String> {
     if !intent.actions().iter().any(is_leased) {
         return Ok(());
     }
-    Err("with lock-holders, keys such as lock-1 belong to leases: put them one by one".to_owned())
+    Err("with `lock-holders`, keys such as `lock-1` are attached to leases: put them outside \
+         transactions"
+        .to_owned())
 }
 
 impl ClusterConfig {

@@ -243,7 +243,8 @@ impl Holders {
         Ok(())
     }
 
-    /// Fails if a holder still relies on the lease, or if it expired too late.
+    /// Records that a lease has ended. Fails if a holder still relies on the lease, or if the lease
+    /// outlived `expiry_deadline`.
     fn end(&mut self, lease: LeaseId, now: Instant) -> Result<(), String> {
         self.ends.insert(lease, now);
         if let Some(late) = self.expiry_deadline.filter(|by| *by < now).map(|by| now.since(by)) {

@@ -57,8 +57,8 @@ impl World {
     }
 
     /// Whether this server may be restarted under its old id after losing its data. It must be an
-    /// initial member, because no other server formats an empty disk as one. The server and all
-    /// voters must also have a log.
+    /// initial member, because a server that was added later would not format an empty disk as a
+    /// member of the initial cluster. The server and all voters must also have a log.
     fn may_restart_on_lost_disk(&self, id: MemberId) -> bool {
         let (_, agreed) = self.checks.committed_members();
         let has_log = |id: &MemberId| self.checks.has_log(*id);
@@ -100,7 +100,7 @@ impl World {
             }
             file.sync()
         };
-        // If the newest segment was the only one, removing it leaves no journal at all.
+        // Removing the newest segment leaves no journal at all if it was the only segment.
         let is_spoiled = spoil().is_ok();
         self.server(id).disk = disk.reboot();
         is_spoiled

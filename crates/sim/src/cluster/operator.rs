@@ -129,7 +129,8 @@ impl Operator {
         self.current.as_mut()
     }
 
-    /// Whether the requested changes are already in effect after an unknown outcome.
+    /// Whether an earlier attempt had an unknown outcome, and `known` shows that the requested
+    /// changes are already in effect.
     fn is_fulfilled(&self, known: &Members) -> bool {
         let Some(current) = &self.current else { return false };
         let Some(OperatorCommand::Change(changes)) = &current.command else { return false };

@@ -29,8 +29,8 @@ const CONVERGENCE_MAX: Duration = Duration::from_secs(120);
 /// reach their server until the end, and have most of their work left.
 const OPERATION_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// The extra time allowed per client operation, in heartbeat intervals. An operation needs many if
-/// a fifth of all frames is lost and the quorum has no spare member.
+/// The extra time allowed per client operation, in heartbeat intervals. An operation takes many
+/// intervals if a fifth of all frames is lost and the quorum has no spare member.
 const HEARTBEATS_PER_OPERATION: u32 = 20;
 
 /// The extra time allowed per client operation on a lossy network, in attempt timeouts. Up to one
@@ -63,7 +63,8 @@ pub(crate) enum Phase {
     Safety,
     /// No more faults are injected, and this goal must be reached.
     Liveness(Goal),
-    /// After the verdict, a server is made to diverge. The alarm must be raised by this time.
+    /// After the history check, a server's state is made to diverge. The `CORRUPT` alarm must be
+    /// raised by this time.
     Divergence(Instant),
     /// The history was checked and has no violation.
     Done,
@@ -255,8 +256,8 @@ impl Goal {
         }
     }
 
-    /// Makes the final client test the next server. After the last server, an idle period may
-    /// follow.
+    /// Returns the goal in which the final client sends its requests to the server that follows
+    /// `after`. If no server is left, returns the idle period, if this run has one.
     fn serve(world: &mut World, after: Option<MemberId>) -> Option<Self> {
         match world.probe_next_server(after) {
             Some(server) => Some(Self::Service(server, Limit::begin_service(world))),

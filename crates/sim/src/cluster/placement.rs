@@ -10,18 +10,18 @@ use super::{
     world::World,
 };
 
-/// The wait before a server's second transfer to a voter, in election timeouts. It doubles with
-/// each further one.
+/// The minimum wait before a server transfers leadership to the same voter a second time, in
+/// election timeouts. The wait doubles with each further transfer.
 const SECOND_WAIT_ELECTION_TIMEOUTS: u32 = 4;
 
-/// The longest wait for a transfer, in election timeouts.
+/// The upper limit of the backoff between leadership transfers to one voter, in election timeouts.
 const WAIT_ELECTION_TIMEOUTS_MAX: u32 = 128;
 
-/// The time without a transfer after which the wait is reset, in election timeouts.
+/// The backoff between leadership transfers resets after this many election timeouts without one.
 const RESET_ELECTION_TIMEOUTS: u32 = 600;
 
-/// For each process and target: the wait before the next transfer in election timeouts, and the
-/// local time of the last one.
+/// Maps (leader, its incarnation, target voter) to the minimum wait before the next leadership
+/// transfer, in election timeouts, and the leader's local time of the last transfer.
 pub(crate) type PriorityTransfers = BTreeMap<(MemberId, u64, MemberId), (u32, Instant)>;
 
 impl World {
@@ -57,12 +57,14 @@ impl World {
         if self.config.leader_priorities.is_empty() {
             return Duration::ZERO;
         }
-        // One transfer may go to an intermediate priority, and one may fail.
+        // Allow for three leadership transfers: one may go to a voter of intermediate priority, and
+        // one may fail, before the last reaches the preferred voter.
         self.config.election_timeout * WAIT_ELECTION_TIMEOUTS_MAX * 3
     }
 
-    /// Fails if a voter has a higher priority than the leader. Corrupt frames keep closing
-    /// connections, so no voter need count as stable in such a run.
+    /// Fails if a voter has a higher priority than the leader. Runs with corrupt frames are exempt:
+    /// such frames keep closing connections, so a voter may never stay ready long enough to receive
+    /// leadership.
     pub(crate) fn check_placement(&self) -> Result<(), Violation> {
         let config = &self.config;
         if config.leader_priorities.is_empty() || config.network.corrupt_ppm > 0 {

@@ -197,8 +197,8 @@ impl World {
         };
         if !is_expired {
             let detail = format!(
-                "server {id} compacts to revision {} of {newest}, which violates the \
-                     retention {retention:?}",
+                "server {id} compacts to revision {} while the newest is {newest}, which \
+                 violates the retention {retention:?}",
                 revision.0
             );
             self.checks.fail(Check::WatchIsComplete, detail);

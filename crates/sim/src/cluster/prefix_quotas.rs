@@ -64,8 +64,9 @@ impl World {
                 let used_bytes: u64 = sizes.map(|(_, size)| size).sum();
                 if used_bytes != quota.used_bytes || used_bytes > quota.size_bytes_max {
                     let detail = format!(
-                        "server {id} has {quota:?} for {prefix:?} at revision {newest}, where the \
-                         live records take {used_bytes} bytes"
+                        "server {id} reports {quota:?} for prefix {prefix:?} at revision \
+                         {newest}, but according to the log, the live records take \
+                         {used_bytes} bytes"
                     );
                     self.checks.fail(Check::QuotasHold, detail);
                 }

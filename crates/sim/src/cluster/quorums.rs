@@ -26,7 +26,8 @@ impl World {
     /// Whether a server is healthy, now or as soon as it is set up.
     pub(crate) fn is_healthy(&self, id: MemberId) -> bool {
         let is_in_use = |server: &Server| server.lifecycle == Lifecycle::InUse;
-        // A server that knows of damage may be about to discard its table.
+        // A server that has detected damage in its table is not healthy, because it may be about to
+        // discard that table.
         let damage = self.servers.lanes(id).map(|lanes| lanes.table.damage_status());
         !self.disks.is_damaged(id)
             && !self.cold_rot.is_outstanding()
@@ -76,8 +77,8 @@ impl World {
         })
     }
 
-    /// Whether no voter has permanently lost its disk, or the remaining voters can tolerate one
-    /// more failure.
+    /// Returns false if some voter has permanently lost its disk and one more failure could cost
+    /// the remaining voters their quorum.
     pub(crate) fn has_spare_voters(&self) -> bool {
         let (_, members) = self.checks.committed_members();
         let voters = members.voters();

@@ -197,7 +197,7 @@ impl Recording {
     fn arrive(&mut self, now: Instant, node: NodeId, cause: EventId, is_lost: bool) {
         let send = self.event(cause);
         if is_lost {
-            // A duplicate may have arrived earlier.
+            // Mark the message as lost only if no duplicate of it has already arrived.
             if send.fate == Some(Fate::Pending) {
                 send.fate = Some(Fate::Lost);
             }
@@ -208,7 +208,8 @@ impl Recording {
         self.push(Event { cause: Some(cause), ..Event::new(now.0, node, kind) });
     }
 
-    /// Records the arrival of a frame whose sender is not shown, or whose send time is unknown.
+    /// Records the arrival of a frame that has no send event, because the recording omits the
+    /// sender or the send time is unknown.
     pub(crate) fn on_frame_of_stranger(
         &mut self,
         now: Instant,

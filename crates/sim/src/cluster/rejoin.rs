@@ -1,13 +1,14 @@
 //! Machines that lose their volumes, and rejoin the cluster with `auto-rejoin`.
 //!
-//! A machine has the number of its initial member, and runs one server after another as its member
-//! is replaced. Its number is its peer address. On every tick, a machine without a working server
-//! reads the reports of the peers that it can reach, and acts as [`LocalData::next_step`] decides.
+//! A machine is identified by the id of the initial member that ran on it, which also serves as its
+//! peer address. Each time its member is replaced, it runs a new server with a new id. On every
+//! tick, a machine without a working server reads the reports of the peers that it can reach, and
+//! acts as [`LocalData::next_step`] decides.
 //!
 //! Invariants:
 //! - a volume is wiped only if the cluster can permanently do without it;
 //! - any number of volumes may be unmounted, except the last one with data. If all were empty, the
-//!   servers would rightly found a cluster;
+//!   servers would be right to bootstrap a new cluster;
 //! - at the end of the fault phase, each machine without data gets its unmounted volume back.
 
 use std::collections::BTreeMap;
@@ -37,7 +38,7 @@ const RESPONSE_LOST_ONE_IN: u64 = 4;
 #[derive(Debug)]
 pub(crate) struct Machines {
     all: BTreeMap<MemberId, Machine>,
-    /// The machine of each server that has replaced another.
+    /// Maps each server that joined as a replacement to the machine on which it runs.
     of_server: BTreeMap<MemberId, MemberId>,
     prng: Prng,
 }
@@ -45,7 +46,8 @@ pub(crate) struct Machines {
 #[derive(Debug)]
 struct Machine {
     volume: Volume,
-    /// The server that ran last. The machine shares its network links.
+    /// The server that last ran on this machine. The machine uses that server's network links to
+    /// query its peers.
     server: MemberId,
     /// The server whose volume is unmounted, and may come back.
     unmounted: Option<MemberId>,
@@ -55,20 +57,22 @@ struct Machine {
 /// The contents of a machine's mounted volume.
 #[derive(Debug)]
 enum Volume {
-    /// The data of `Machine::server`, with its last known founding id.
+    /// The volume holds the data of `Machine::server`. The number is that server's last known
+    /// founding id, which distinguishes clusters with equal cluster ids.
     Data(u64),
     Empty,
-    /// The initial member runs on an empty volume. Holds that member's real disk and lifecycle.
+    /// The volume was empty, and the machine's initial member was started on it as if for the first
+    /// time. The fields save that member's original disk and lifecycle, to be restored later.
     Founder(SimDisk, Lifecycle),
     Lost,
 }
 
-/// A replacement that a leader has accepted.
+/// A machine's pending request to a leader to replace its old member with a new one.
 #[derive(Clone, Copy, Debug)]
 struct Request {
     leader: MemberId,
     ticket: Ticket,
-    /// Its index in `ChangeRequests`.
+    /// The request's index in `ChangeRequests`.
     number: usize,
     new: MemberId,
 }
@@ -185,14 +189,15 @@ impl World {
         Ok(())
     }
 
-    /// Returns the unmounted volumes that the cluster may need, and reconnects all machines that
-    /// have no server.
+    /// Ends the volume faults. Each machine without data is reconnected to the network, and its
+    /// unmounted volume is mounted again, because the cluster may need that data.
     pub(crate) fn end_volume_faults(&mut self) {
         for machine in self.machines.all.keys().copied().collect::<Vec<_>>() {
             let Machine { volume, server, .. } = &self.machines.all[&machine];
             if !matches!(volume, Volume::Data(_)) {
                 self.network.reconnect(Endpoint::Server(*server));
-                // Fails only if the volume was wiped. The machine then starts again without it.
+                // `remount` fails only if the volume was wiped. The machine then starts again with
+                // an empty volume.
                 if self.remount(machine).is_err() {
                     self.set_volume(machine, Volume::Empty);
                 }
@@ -200,7 +205,8 @@ impl World {
         }
     }
 
-    /// Changes the mounted volume. Ends any request, and any process on an empty volume.
+    /// Changes the mounted volume, and forgets the machine's pending replacement request. If the
+    /// initial member was running on an empty volume, kills it and restores its original disk.
     fn set_volume(&mut self, machine: MemberId, volume: Volume) {
         let it = self.machines.get(machine);
         it.request = None;
@@ -211,7 +217,8 @@ impl World {
         }
     }
 
-    /// Handles an initial member that is rejected before it has taken part in the cluster.
+    /// Handles an initial member that never had a log entry, and exits because its peers consider
+    /// its disk replaced. Its data counts as lost, so its machine must rejoin as a new member.
     pub(crate) fn on_founder_too_late(&mut self, id: MemberId) {
         self.destroy(id);
         self.set_volume(id, Volume::Lost);
@@ -243,7 +250,8 @@ impl World {
         }
     }
 
-    /// The state of the machine's data, or `None` if it has no reason to query its peers.
+    /// Returns whether the machine's data is empty, lost or intact. Returns `None` if the machine
+    /// need not query its peers about rejoining, for example because its server knows a leader.
     fn local_data(&mut self, machine: MemberId) -> Option<LocalData> {
         let it = self.machines.get(machine);
         let (member, server) = (it.server, &self.servers[&it.server]);
@@ -317,7 +325,8 @@ impl World {
         to: MemberId,
         old: MemberId,
     ) -> Option<Request> {
-        // A real connection to a dead process times out, even if its close was never delivered.
+        // If the old server is down, notify its peers now. A real connection to a dead process
+        // would time out even if the peer never received its close.
         if self.servers.get(&old).is_some_and(|server| !server.is_up()) {
             self.network.reconnect(Endpoint::Server(old));
             self.on_links_broken(old);
@@ -372,7 +381,8 @@ impl World {
     /// Discards the machine's data, and starts the new member.
     fn rejoin(&mut self, machine: MemberId, new: MemberId, membership: &Membership) {
         let old = self.machines.all[&machine].server;
-        // `ChangeRequests::judge` checks that this membership is committed.
+        // There is no need to check here that this membership is committed, because
+        // `ChangeRequests::judge` does so at the end of the run.
         let members = &membership.members;
         if members.contains(old) || self.servers.contains_key(&new) {
             let detail = format!(

@@ -223,7 +223,8 @@ fn choose(disk: &SimDisk, part: Part, prng: &mut Prng) -> Option<Place> {
 
 /// The offset up to which a segment's batches are recorded as durable by a later batch.
 fn attested_end(disk: &SimDisk, path: &str) -> Option<u64> {
-    // The later batch counts only if it is durable itself.
+    // A batch records which earlier batches are durable. That record is reliable only if it is
+    // durable too, so the segment must be fully synced.
     if !disk.is_synced(path) {
         return None;
     }
@@ -293,7 +294,8 @@ fn lose_writes(disk: &SimDisk, place: &Place, prng: &mut Prng) -> bool {
     }
     let first = usize::try_from(prng.below(written.len() as u64))
         .expect("the value is bounded by the size of a slice");
-    let count = usize::try_from(prng.between(1, SECTOR_COUNT_MAX)).expect("the count is small");
+    let count = usize::try_from(prng.between(1, SECTOR_COUNT_MAX))
+        .expect("the count is at most `SECTOR_COUNT_MAX`");
     let mut is_hit = false;
     for offset in written[first..].iter().take(count) {
         is_hit |= disk.lose_write(&place.path, *offset);

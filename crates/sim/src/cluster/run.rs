@@ -392,7 +392,8 @@ mod tests {
         assert_eq!(shown.lines().count(), 2);
     }
 
-    /// A panic message alone does not identify the server or lane.
+    /// The violation for a panic names the server and component that were running, because the
+    /// panic message alone does not identify them.
     #[test]
     fn a_panic_names_the_server_whose_code_ran() {
         let mut world = World::new(&Scenario::draw(1, Choices::default())).unwrap();

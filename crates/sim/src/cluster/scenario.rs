@@ -193,7 +193,7 @@ impl Scenario {
             }
             Ok(())
         });
-        read.expect("no line is rejected");
+        read.expect("the callback above never returns an error");
         notes
     }
 

@@ -21,8 +21,8 @@ use super::{
 };
 use crate::network::Endpoint;
 
-/// Windows of a few requests, so that a burst of a few dozen is queued. The reserve is never
-/// exhausted, so light requests must never wait.
+/// Scheduler options that allow only a few requests in flight, so that a burst of a few dozen is
+/// queued. The capacity reserved for light clients is unlimited, so their requests must never wait.
 const OPTIONS: SchedulerOptions = SchedulerOptions {
     low_latency: WindowOptions {
         cost_min: 8 << 10,
@@ -48,7 +48,8 @@ pub(crate) struct Scheduling {
     model: FairShares,
 }
 
-/// A request's job and key, as the server's API layer determines them.
+/// Returns a request's scheduling properties (class and cost) and its key, as the server's API
+/// layer determines them.
 fn job_of(request: &ClientRequest) -> Option<(Job, Bytes)> {
     let (job, key) = match request {
         ClientRequest::Propose(payload) => {
@@ -83,8 +84,8 @@ impl World {
         Some((scheduling, server.clock.monotonic(self.now)))
     }
 
-    /// Passes a client's request to a server's lanes, at once or in its turn. Returns whether it
-    /// did so at once.
+    /// Submits a client's request to the server's fair scheduler, if any, which delivers, queues or
+    /// rejects it. Returns whether the request was delivered immediately.
     pub(crate) fn schedule_request(
         &mut self,
         id: MemberId,
@@ -123,7 +124,8 @@ impl World {
         self.deliver_to(id, LANE_DELAY, LaneIn::Node(NodeIn::Client { ticket, request }));
     }
 
-    /// Ends a request that got an outcome, or else was cancelled.
+    /// Removes a request from the scheduler, and starts any queued requests that now fit. `outcome`
+    /// is `None` if the request was cancelled.
     pub(crate) fn end_scheduled(
         &mut self,
         id: MemberId,

@@ -132,7 +132,8 @@ impl World {
     fn draw_repaired(&self, prng: &mut Prng) -> BTreeSet<MemberId> {
         let servers = self.members_in_use();
         let able = servers.iter().filter(|id| !self.may_wait_for_others(**id)).count();
-        // Any server may have the only intact copy of a record.
+        // Leave no server broken while damaged records remain, because any server may have the only
+        // intact copy of one.
         let leaves_broken = self.config.leave_broken && !self.cold_rot.is_outstanding();
         let mut repaired = if leaves_broken && servers.len() / 2 < able {
             self.draw_majority(&servers, prng)
@@ -148,8 +149,8 @@ impl World {
     fn add_needed(&self, repaired: &mut BTreeSet<MemberId>) {
         let reachable = self.reachable_members(None);
         let is_there = |id: &MemberId| self.servers.contains_key(id) && self.is_healthy(*id);
-        // A server with a damaged table still votes, so it is repaired too if the healthy servers
-        // do not form a quorum.
+        // A server with a damaged table can still vote, so it is added to `repaired` too if the
+        // healthy servers alone do not form a quorum.
         let is_able = |id: &MemberId| {
             self.servers.get(id).is_some_and(|server| server.lifecycle == Lifecycle::InUse)
         };

@@ -43,7 +43,7 @@ pub(crate) struct Lanes {
     /// For each state machine, whether the virtual time of its last call of `step` has yet to
     /// elapse. Inputs accumulate meanwhile, which models group commit.
     pub(crate) busy: [bool; LANE_COUNT],
-    /// The time at which each lane's deadline is next checked.
+    /// For each state machine, the time at which the simulator next checks its timer.
     pub(crate) wake_at: [Option<Instant>; LANE_COUNT],
 }
 
@@ -57,9 +57,10 @@ pub(crate) enum Waiter {
     Holder(usize, u64),
     /// The administrator, which ignores responses.
     Administrator,
-    /// A policy of the process itself.
+    /// One of the server's own background policies, such as auto-compaction.
     Policy(Policy),
-    /// A machine that has requested the replacement of its member.
+    /// A machine that uses `auto-rejoin` and has asked the leader to replace its old member with a
+    /// new one.
     Machine(MemberId),
     /// The server itself, which requested a leadership transfer before it shuts down.
     Stop,
@@ -73,7 +74,7 @@ pub(crate) enum Lifecycle {
     Retired,
     /// Its disk is lost.
     Destroyed,
-    /// Its disk is lost, and it was started again under its old id.
+    /// The server lost its data, and was started again under its old id.
     DataLost,
 }
 
@@ -104,9 +105,9 @@ pub(crate) struct Server {
     /// Whether the server stays paused until another server is the leader and a client request
     /// arrives.
     pub(crate) sleeps: bool,
-    /// The build that its next process runs.
+    /// The software build that the server runs from its next start.
     pub(crate) build: Build,
-    /// The newest cluster version that any of its processes has supported.
+    /// The newest cluster version supported by any build that this server has run.
     pub(crate) newest_known: u32,
 }
 
@@ -228,7 +229,7 @@ impl Server {
             }
             Ok(_) | Err(_) => None,
         };
-        // Prevent writes on drop.
+        // Detach the disk, so that dropping the recovered server cannot write to it.
         disk.sever();
         let (_, found) = opened?;
         lost.map_or(Ok(()), Err)?;

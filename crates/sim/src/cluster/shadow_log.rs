@@ -103,8 +103,8 @@ impl ShadowLog {
             ));
         }
         self.hard_state = hard_state;
-        // Reset if the log lacks the entry at `begin`, or has a different, uncommitted entry at
-        // that index.
+        // Restart this log at `begin` if it lacks the entry at that position, or has a different,
+        // uncommitted entry at that index.
         if self.base.index < begin.index && !self.has_entry(begin) {
             self.on_reset(begin);
         }

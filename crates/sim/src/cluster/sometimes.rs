@@ -47,7 +47,8 @@ sometimes! {
     snapshot_installed: "snapshot installed",
     /// A scheduler queued a request.
     queued_fairly: "request queued for its share",
-    /// A queued request started in a small window, because the cluster had a light client.
+    /// A scheduler started a queued request while it kept its in-flight limit low to protect a
+    /// light client's latency.
     held_back: "heavy client held back",
     /// A server lost power.
     crashes: "crash",
@@ -75,25 +76,25 @@ sometimes! {
     healed: "damage healed",
     /// Stored records were damaged on running servers.
     cold_rots: "cold damage",
-    /// That damage affected every member.
+    /// A `cold-rot` fault damaged stored records on every member.
     cold_rots_everywhere: "cold damage on every server",
-    /// A server verified all its data.
+    /// A server finished a scrub pass, which verifies all its stored data.
     scrub_passes: "scrub pass",
     /// A running server found a damaged record, block or segment.
     damage_found: "damage found",
     /// A damaged record was replaced with a peer's copy.
     records_fetched: "record fetched",
-    /// A server exited to rebuild its table, once that was safe.
+    /// A server with a damaged table exited, so that its next start rebuilds the table.
     rebuilds: "table rebuilt",
-    /// A majority reported the same hash.
+    /// A majority of the voters reported the same state hash to the leader.
     hashes_compared: "hashes compared",
-    /// A divergence raised the alarm.
+    /// The `CORRUPT` alarm was raised after a server's state was made to diverge.
     divergences_detected: "divergence detected",
     /// A sector became unreadable.
     bad_sectors: "sector unreadable",
     /// A read failed, and its process ended.
     read_failures: "stop after a failed read",
-    /// A damaged table was set aside.
+    /// Recovery moved a damaged table file aside and replaced it with an empty one.
     table_set_aside: "table set aside",
     /// A server exited because it detected disk corruption while running.
     damage_met: "damage met in use",
@@ -168,9 +169,9 @@ sometimes! {
     overlay_full: "overlay full",
     /// A server rewrote its table.
     tables_rewritten: "table written anew",
-    /// A state machine switched to a new list of index runs.
+    /// A state machine switched to a new list of the on-disk runs that make up its key index.
     index_updates: "index runs changed",
-    /// A server started on a table that still had records which had been compacted.
+    /// A server started with an unfinished compaction: its table still held compacted records.
     compactions_resumed: "compaction resumed",
     /// A run included an idle period in which leadership had to stay stable.
     steady: "steady time watched",
@@ -196,7 +197,8 @@ sometimes! {
     mistakes: "server started on a lost disk",
     /// A server that had lost part of its journal detected the loss itself.
     mistakes_found: "lost journal noticed",
-    /// A server with a replaced disk learned of the loss from its peers.
+    /// A server that was restarted on an empty disk learned from its peers that it had lost its
+    /// data.
     mistakes_told: "replaced disk noticed by peers",
     /// An operator's membership change succeeded.
     change_done: "change done",
@@ -210,15 +212,15 @@ sometimes! {
     transfer_done: "transfer done",
     /// A transfer ended without the target becoming leader.
     transfer_failed: "transfer failed",
-    /// A leader yielded to a voter with a higher priority.
+    /// A leader began to transfer leadership to a voter with a higher priority.
     priority_transfers: "transfer by priority",
-    /// A process yielded to the same voter again.
+    /// A leader repeated a priority-based leadership transfer to the same voter.
     priority_transfers_repeated: "transfer by priority repeated",
     /// A server without its data rejoined automatically.
     rejoins: "server rejoined",
     /// A volume was unmounted.
     volumes_unmounted: "volume unmounted",
-    /// A volume came back after its server had rejoined without it.
+    /// An old volume was mounted again after its machine had already rejoined as a new member.
     volumes_outdated: "outdated volume mounted",
     /// A server without its data found no cluster, and started as an initial member.
     empty_founders: "empty server started as founder",
@@ -298,11 +300,11 @@ sometimes! {
     acknowledgements_checked: "acknowledgement checked",
     /// A vote was checked against the voter's disk.
     votes_checked: "vote checked",
-    /// A leader's votes were counted.
+    /// A new leader was checked to have the votes of a quorum.
     elections_checked: "election checked",
     /// A committed entry was checked to be durable on a quorum of servers.
     quorums_checked: "quorum checked",
-    /// A commit was compared with earlier commits.
+    /// An entry that a server committed was compared with the cluster's committed log.
     commits_checked: "commit checked",
     /// A recovered log was compared with the synced log.
     recoveries_checked: "recovery checked",

@@ -193,7 +193,7 @@ impl States {
     pub(crate) fn user_count(&self) -> u64 {
         match self.replayed.query(&NoTable, &as_server(Query::Auth(AuthQuery::Users))) {
             Ok(Ok(Answer::Auth { answer: AuthAnswer::Names(names), .. })) => names.len() as u64,
-            other => unreachable!("users are in memory: {other:?}"),
+            other => unreachable!("listing users reads only memory and cannot fail: {other:?}"),
         }
     }
 

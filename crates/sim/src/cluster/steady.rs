@@ -31,12 +31,12 @@ pub(crate) const TERM_COUNT_MAX_HEALTHY: u64 = 3;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Steady {
     until: Instant,
-    /// The highest term at its start.
+    /// The highest term at the start of the idle period.
     term: Term,
 }
 
 impl Steady {
-    /// Starts a steady period, if this run has one.
+    /// Starts an idle period in which leadership must stay stable, if this run has one.
     pub(crate) fn begin(world: &World) -> Option<Self> {
         let until = world.now + world.config.election_timeout * LENGTH_ELECTION_TIMEOUTS;
         world.config.is_steady.then(|| Self { until, term: world.term_max() })
@@ -46,7 +46,7 @@ impl Steady {
         self.until
     }
 
-    /// Ends the steady period. Fails if more than `most` terms have started.
+    /// Ends the idle period. Fails if more than `most` terms have started.
     pub(crate) fn end(self, world: &mut World, most: u64) -> Result<(), Violation> {
         world.sometimes.steady += 1;
         check_terms(self.term, world.term_max(), most)

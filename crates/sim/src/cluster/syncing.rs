@@ -26,7 +26,7 @@ pub(crate) struct Goal {
     boots: (u64, u64),
 }
 
-/// One goal per follower.
+/// For each follower, the log index that it must reach within the time bound.
 pub(crate) type Syncing = BTreeMap<MemberId, Goal>;
 
 impl World {

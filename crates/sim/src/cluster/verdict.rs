@@ -190,8 +190,8 @@ struct LoggedSession {
 #[derive(Debug, Default)]
 struct ReplicatedClock {
     now_ms: u64,
-    /// From cluster version 2 on: the term of the last leader that supplied a timestamp, and its
-    /// highest timestamp.
+    /// The term of the last leader that supplied a timestamp, and that leader's highest timestamp.
+    /// `None` before cluster version 2.
     leader: Option<(Term, u64)>,
 }
 
@@ -347,8 +347,8 @@ impl Replayed {
         self.opened.insert(ClientId(index.0), name);
     }
 
-    /// Whether the user has permission for a write. A denied write is removed from its session's
-    /// completed set, so that a retry can take effect.
+    /// Whether the user has permission for a write. If not, the write's sequence number is removed
+    /// from its session's completed operations, so that a retry is not treated as a duplicate.
     fn allows(&mut self, command: &Command, name: OpName, evidence: &Evidence) -> bool {
         let by = Requester { user: command.user.clone(), auth_revision: command.auth_revision };
         let operation = operation_of(evidence, name).filter(|_| self.accounts.is_on());

@@ -68,7 +68,8 @@ checks! {
     RejoinIsSafe: "rejoin-is-safe",
     /// After the faults end, no voter has a higher leader priority than the leader.
     PreferredVoterLeads: "preferred-voter-leads",
-    /// Priorities move leadership only upward, and ever more rarely to a voter that keeps failing.
+    /// A priority-based leadership transfer goes only to a voter with a higher priority. Repeated
+    /// transfers to a voter that keeps failing back off exponentially.
     PrioritiesAreStable: "priorities-are-stable",
     /// Synced data survives a crash.
     SyncedSurvives: "synced-survives",
@@ -127,7 +128,8 @@ checks! {
     DamageIsCaught: "damage-is-caught",
     /// Every damaged record is repaired if one server has an intact copy, even if nothing reads it.
     DamageIsRepaired: "damage-is-repaired",
-    /// The `CORRUPT` alarm is raised only after a divergence, and names no other member.
+    /// The `CORRUPT` alarm is raised only after a member's state has diverged, and never blames a
+    /// different member.
     AlarmIsJustified: "alarm-is-justified",
     /// A server whose state has diverged raises the `CORRUPT` alarm.
     DivergenceIsDetected: "divergence-is-detected",

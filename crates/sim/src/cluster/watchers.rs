@@ -354,7 +354,8 @@ impl World {
         }
         let it = &mut self.watchers.all[watcher];
         let checked = if response.compact_revision != 0 {
-            // A server also cancels a watch that needs a record which it cannot repair in time.
+            // A server also reports a compaction if the watch needs a damaged record that it cannot
+            // repair in time. Accept any such cancellation once damage has been found.
             let may_lack_record = self.sometimes.damage_found > 0;
             let skipped = it.skip_compacted(response.compact_revision, &self.states);
             if may_lack_record { Ok(()) } else { skipped }
@@ -363,7 +364,7 @@ impl World {
         } else {
             it.check(response, &self.states, &mut self.sometimes)
         };
-        // A server that is made to diverge sends wrong events.
+        // Ignore errors once a server is made to diverge on purpose, because it sends wrong events.
         if let (Err(detail), None) = (checked, &self.divergence) {
             self.checks.fail(Check::WatchIsComplete, format!("watcher {watcher}: {detail}"));
         }

@@ -77,7 +77,7 @@ impl Workload {
 pub(crate) struct Memory {
     /// Mod revision by key.
     seen: BTreeMap<Bytes, i64>,
-    /// The newest revision of the store.
+    /// The newest store revision that the client has seen.
     revision: i64,
 }
 
@@ -253,7 +253,7 @@ pub(crate) fn load_deferred(
     while let Some(batch) = pairs.next_batch(INLINE_SIZE_BYTES_MAX / 4) {
         let query = as_server(Query::Pairs(batch));
         let Ok(KvAnswer::Pairs(rows)) = machine.kv().query(machine.reader(), &query)? else {
-            unreachable!("the records are pinned");
+            unreachable!("the records of a deferred range are kept until they are read");
         };
         let pairs =
             rows.into_iter().map(|row| KeyValue::decode(row).expect("its checksum matches"));

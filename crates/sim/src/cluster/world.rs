@@ -100,7 +100,7 @@ pub(crate) enum Event {
     Cancel { server: MemberId, incarnation: u64, ticket: Ticket },
     /// A client's attempt times out.
     Timeout { client: u64, attempt: u64 },
-    /// An item of the plan.
+    /// The fault or repair at this index in the plan is injected.
     Fault(usize),
     /// A crashed server restarts.
     Restart { server: MemberId },
@@ -126,7 +126,7 @@ pub(crate) enum Event {
     Holder(HolderEvent),
     /// An event of the greedy clients or the schedulers.
     Load(LoadEvent),
-    /// Users and roles may change.
+    /// The simulated administrator may send a change to users or roles.
     AdministratorWake,
     /// A flapping server disconnects or reconnects.
     Flap { server: MemberId },
@@ -201,7 +201,8 @@ pub(crate) struct World {
     pub(crate) processes: Processes,
     pub(crate) disks: Disks,
     pub(crate) cold_rot: ColdRot,
-    /// The server that is made to diverge after the verdict, if any.
+    /// The server whose state is made to diverge after the history check, to test the `CORRUPT`
+    /// alarm.
     pub(crate) divergence: Option<Divergence>,
     pub(crate) backups: Backups,
     pub(crate) event_count: u64,

@@ -68,7 +68,8 @@ pub(super) fn draw_kind(
             draw_usurp(config, prng, at, repaired_at).into_iter().for_each(|(at, it)| push(at, it));
         } else if kind == FaultKind::ColdRot {
             push(at, Fault::ColdRot { draw: prng.next_u64() });
-            // A restart empties the caches, and makes all servers meet their damage at once.
+            // Sometimes restart all servers. That empties their caches, so they all read their
+            // damaged records at the same time.
             if prng.chance(1, 6) {
                 push(at + Duration::from_nanos(1), Fault::Kill(Target::All));
                 push(repaired_at, Fault::Restart(Target::All));

@@ -100,7 +100,7 @@ impl Fault {
         value.into_iter().flat_map(replacements).filter_map(with).collect()
     }
 
-    /// The number of disk operations until the fault takes effect.
+    /// The field that holds the number of disk operations until the fault takes effect, if any.
     fn count_mut(&mut self) -> Option<&mut u64> {
         match self {
             Self::Fuse { change_count: count, .. }

@@ -296,7 +296,7 @@ impl<'a> Words<'a> {
         self.nanos().map(Duration::from_nanos)
     }
 
-    /// A size, count or factor.
+    /// Parses a size, count or factor of at most `most`. `what` names it in errors.
     pub(super) fn bounded(&mut self, what: &str, most: u64) -> Result<u64, String> {
         match self.number(what)? {
             number if number <= most => Ok(number),

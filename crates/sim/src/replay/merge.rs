@@ -19,7 +19,7 @@ use kvraft_trace::run::Run;
 use super::SeenTurn;
 use crate::cluster::{EVENT_COUNT_MAX, Recording, RecordingSent};
 
-/// One server's turns.
+/// One server's replayed turns (batches of inputs), prepared for the viewer.
 #[derive(Debug)]
 pub struct Viewed {
     /// The server's id.
@@ -28,7 +28,8 @@ pub struct Viewed {
     pub turns: Vec<SeenTurn>,
 }
 
-/// Identifies a sent frame by turn and output index.
+/// Identifies a sent frame by the sender's turn (batch of inputs) and its index in that turn's
+/// outputs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct SentAt {
     turn: usize,
@@ -75,7 +76,8 @@ fn merge_end(servers: &[Viewed], title: &str, last_ms: Option<u64>, event_count_
     merge.recording.finish_replay(title, merge.now, merge.origin_ms)
 }
 
-/// Returns all turns in causal order.
+/// Returns the turns (batches of inputs) of all servers in causal order: a frame is sent before it
+/// is received.
 fn order<'a>(servers: &'a [Viewed], sources: &Sources) -> Vec<(&'a Viewed, usize)> {
     let mut done: BTreeMap<MemberId, usize> = servers.iter().map(|it| (it.member, 0)).collect();
     let mut order = Vec::new();
@@ -86,8 +88,8 @@ fn order<'a>(servers: &'a [Viewed], sources: &Sources) -> Vec<(&'a Viewed, usize
     order
 }
 
-/// Returns the index of the first turn to show. If not all turns fit, the latest are kept, since
-/// they are usually the interesting ones.
+/// Returns the index of the first turn (batch of inputs) to show. If the turns exceed the viewer's
+/// event limit, the latest are kept, since they are usually the interesting ones.
 fn first_shown(order: &[(&Viewed, usize)], last_ms: Option<u64>, event_count_max: usize) -> usize {
     let newest = order.iter().map(|(server, turn)| wall_ms(server, *turn)).max().unwrap_or(0);
     let oldest = last_ms.map_or(0, |last_ms| newest.saturating_sub(last_ms));
@@ -118,7 +120,7 @@ fn wall_ms(server: &Viewed, turn: usize) -> u64 {
     server.turns[turn].now.wall_ms
 }
 
-/// Adds turns to a recording, in order.
+/// Builds the viewer's recording from the turns (batches of inputs) of all servers, in order.
 struct Merge<'a> {
     servers: &'a [Viewed],
     sources: &'a Sources,
@@ -195,8 +197,9 @@ impl<'a> Merge<'a> {
         }
     }
 
-    /// Records the state of every server that is still running after the omitted turns in `before`,
-    /// as the starting point of the displayed run.
+    /// Records the starting point of the displayed run. `before` lists the earlier turns (batches
+    /// of inputs), which are omitted. Each server that still runs after them gets its state
+    /// recorded.
     fn begin_after(&mut self, before: &[(&Viewed, usize)]) {
         for server in self.servers {
             let last = before.iter().rev().find(|(other, _)| other.member == server.member);
@@ -256,7 +259,8 @@ fn next<'a>(
     first.map(|(_, _, _, server, turn)| (server, turn))
 }
 
-/// Returns the frames that a turn sent, each with its output index and connection.
+/// Returns the frames that a server sent for one batch of inputs, each with its index in the
+/// outputs and its connection.
 fn frames_sent(
     seen: &SeenTurn,
 ) -> impl Iterator<Item = (usize, (MemberId, ConnectionKind), &Bytes)> {

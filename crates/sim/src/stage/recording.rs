@@ -98,7 +98,7 @@ impl Recording {
     ) {
         let send = &mut self.run.events[sent.0 as usize];
         if !is_delivered {
-            // A copy may have arrived before.
+            // Mark the message as lost only if no duplicate of it has already arrived.
             if send.fate == Some(Fate::Pending) {
                 send.fate = Some(Fate::Lost);
             }

@@ -30,7 +30,7 @@ pub struct Coverage {
 }
 
 impl Coverage {
-    /// Returns the seed and the server count of a short example run.
+    /// Returns the seed and the server count of a short run in which the counter was nonzero.
     #[must_use]
     pub fn example(&self) -> (u64, u64) {
         (self.best.2, self.best.3)

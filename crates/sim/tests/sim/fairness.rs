@@ -2,7 +2,8 @@
 
 use kvraft_sim::{Choices, Scenario, Sometimes, run_scenario};
 
-/// The checks of fairness prove nothing unless requests are queued beside a light client.
+/// Runs with greedy clients must queue some of their requests while a light client is active. If no
+/// request were queued, the fairness checks would pass without testing anything.
 #[test]
 fn greedy_clients_are_queued_and_held_back() {
     let scenarios = (0..).map(|seed| Scenario::draw(seed, Choices::default()));

@@ -3,8 +3,8 @@
 
 use kvraft_sim::{Choices, FaultChoice, FaultKind, FaultKinds, Profile, Scenario, run_scenario};
 
-/// The plans' headers describe what is rejected on a nearly full disk, and what still works on a
-/// full one.
+/// Runs three plans in which a disk or table fills up. Some writes are rejected, but no server
+/// exits and every operation completes. Each plan's header comment has the details.
 #[test]
 fn only_puts_wait_for_space() {
     let plans = [

@@ -314,7 +314,8 @@ fn apply_before_commit_is_detected() {
     scene.assert_fails(Check::CommittedIsDurable);
 }
 
-/// A sufficiently long log may still have a different entry at the committed index.
+/// The leader completeness check must compare terms, because a leader's log can reach a committed
+/// index and still hold a different entry there.
 #[test]
 fn leader_completeness_compares_terms() {
     let lacks = |term_of_second: u64| {

@@ -48,7 +48,8 @@ fn effective_items_get_no_note() {
     assert_eq!(run(text).notes, [""; 0]);
 }
 
-/// The operator sends one request in three to a random server, which may be a follower.
+/// The operator sends one request in three to a random server. A follower rejects a leadership
+/// transfer, so the operator must retry until it reaches the leader.
 #[test]
 fn transfer_is_retried_until_it_reaches_the_leader() {
     for seed in 0..12 {

@@ -14,7 +14,8 @@ use crate::{
 };
 
 impl Recording {
-    /// Converts a violation. The run's operations must have been recorded before.
+    /// Converts a violation to the form that the viewer shows. The run's client operations must
+    /// already be recorded.
     pub(super) fn broken(&self, world: &World, violation: &Violation) -> Broken {
         let mut broken = Broken::new(world.now.0, violation.check.name(), &*violation.detail);
         let mut names = world.evidence.blamed.clone();

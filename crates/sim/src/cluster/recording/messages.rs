@@ -103,7 +103,8 @@ fn describe_body(event: Event, body: &Body) -> Event {
             event.with("round", *round).with("matched", matched.index.0)
         }
         Body::CommitNotice { commit } => event.with("commit", commit.0),
-        // Read contexts are random and mean nothing to a reader, so they are omitted.
+        // The context that identifies a read request is omitted, because it is a random value that
+        // means nothing to the viewer's user.
         Body::ReadAnswer { index: Some(index), .. } => event.with("index", index.0),
         Body::ReadAnswer { index: None, .. } => event.with("refused", "not the leader"),
         Body::SnapshotNotice { position } => event.with("index", position.index.0),

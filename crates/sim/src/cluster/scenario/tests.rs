@@ -56,7 +56,8 @@ fn default_settings_are_not_printed() {
     assert_eq!(scenario.to_string(), text);
 }
 
-/// Drawn runs stay within the assumptions, and scenarios that exceed them are reported.
+/// Generated runs stay within the simulator's assumptions about delays and clock drift, and
+/// scenarios that exceed them are reported.
 #[test]
 fn exceeded_assumptions_are_reported() {
     for seed in 0..200 {
@@ -71,7 +72,8 @@ fn exceeded_assumptions_are_reported() {
     assert_eq!(beyond(&format!("set lease-drift 1000\n{drift}")), [expected]);
 }
 
-/// Shrunk runs stay within the assumptions, so their failures still indicate server bugs.
+/// Shrinking keeps a run within the simulator's assumptions about delays and clock drift, so a
+/// failure of the shrunk run still indicates a server bug.
 #[test]
 fn shrinking_stays_within_the_assumptions() {
     let choices =

@@ -65,8 +65,9 @@ impl World {
         })
     }
 
-    /// Resumes a suspended leader that receives a request, if a newer leader has applied entries
-    /// beyond the first of its term. The old leader is then most likely to serve a stale read.
+    /// Called when a request reaches a server. If that server is a suspended leader, and a newer
+    /// leader has applied entries beyond the first of the new term, resumes it. At that moment, the
+    /// old leader is most likely to serve a stale read.
     pub(super) fn wake_if_replaced(&mut self, id: MemberId) {
         if !self.servers[&id].sleeps {
             return;

@@ -197,7 +197,7 @@ impl World {
                 let most = self.config.overlay_size_bytes_max();
                 self.sometimes.overlay_full += u64::from(most <= size);
                 let most = most + ENTRY_EFFECT_SIZE_BYTES_MAX;
-                bounded("bytes in the overlay", size, most)
+                bounded("bytes of applied changes that await a checkpoint", size, most)
             }
             LaneId::Journal | LaneId::Table | LaneId::Watch => Ok(()),
         };

@@ -23,7 +23,7 @@ use crate::{
 
 #[derive(Debug)]
 pub(crate) struct Links {
-    /// The generator for all links, including those of clients.
+    /// The random generator for all network links, including those of clients.
     pub(crate) prng: Prng,
     /// For each running process and peer: the connection state in the last notification, and its
     /// arrival time.

@@ -45,7 +45,8 @@ impl Processes {
         self.crash_prng.duration(RESTART_MIN, RESTART_MIN * 20)
     }
 
-    /// Draws the policy of the next power loss, and a generator for applying it.
+    /// Draws the `CrashPolicy` that determines which unsynced writes survive the next power loss,
+    /// and a random generator for applying it.
     fn next_loss(&mut self) -> (CrashPolicy, Prng) {
         let policy = CrashPolicy::draw(&mut self.crash_prng);
         let prng = self.crash_prng.fork("loss");

@@ -188,7 +188,7 @@ impl World {
             Outcome::Failed(failure) => {
                 self.sometimes.busy += u64::from(failure == Failure::Busy);
                 let sent = self.evidence.sent.get_mut(&(id, incarnation, reply.ticket));
-                sent.expect("every ticket was sent").failed = true;
+                sent.expect("every client request is recorded in `evidence.sent`").failed = true;
             }
             _ => {}
         }
@@ -294,8 +294,8 @@ impl World {
             self.end_scheduled(id, ticket, None);
             let cancel = LaneIn::Node(NodeIn::Cancel(ticket));
             if self.greedy.is_some() {
-                // The scheduler may have just started the request, which the cancellation must not
-                // overtake.
+                // The scheduler may have just sent the request to `Node` with a delay. Delay the
+                // cancellation equally, so that it cannot arrive first.
                 self.deliver_to(id, LANE_DELAY, cancel);
             } else {
                 self.on_deliver(id, incarnation, cancel);
