@@ -76,7 +76,7 @@ pub enum RecoverError {
     StateMissing {
         /// The table's applied position.
         applied: Position,
-        /// Just before the journal's first entry.
+        /// The log position just before the journal's first entry.
         released: Position,
     },
     /// A configuration in the log cannot be read.

@@ -19,7 +19,7 @@ use crate::{BackupError, BackupMembers, Progress, stopped::Changed, write_backup
 pub struct LostChange {
     /// The change, as far as the damaged bytes still identify it.
     pub name: DamagedRecordName,
-    /// The newest revision of that key in the backup, if it has any.
+    /// The newest revision of the affected key that the backup does contain, if any.
     pub saved: Option<Revision>,
 }
 
@@ -118,14 +118,15 @@ impl SalvageReport {
             Some(TableId::Meta) => {
                 "the compaction revision is missing, so old revisions may be incomplete"
             }
-            // A backup has neither.
+            // A backup contains neither sessions nor the key index, so damage to them loses
+            // nothing.
             Some(TableId::Sessions | TableId::Index) => return,
         };
         self.problems.insert(problem.to_owned());
     }
 
-    /// Counts the saved records, and notes the newest one of each key with a lost change. Returns
-    /// the newest revision of all.
+    /// Counts the saved records. For each lost change, sets `saved` to the newest saved revision of
+    /// its key. Returns the newest revision among all saved records.
     fn find_saved_revisions(&mut self, state: &dyn Records) -> Result<Revision, BackupError> {
         let keys = self.lost.iter().filter_map(|lost| lost.name.key.clone());
         let mut saved: BTreeMap<Bytes, Option<Revision>> = keys.map(|key| (key, None)).collect();

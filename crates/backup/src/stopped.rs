@@ -92,7 +92,7 @@ impl<'a> Changed<'a> {
         Self { table, changes: ops.into_iter().map(change).collect() }
     }
 
-    /// The state of `kv`, which was loaded from `table`.
+    /// Layers the changes that `kv` has not checkpointed over `table`, from which `kv` was loaded.
     pub(crate) fn after(table: &'a dyn Records, kv: &Kv) -> Self {
         let pending = kv.pending_checkpoint(usize::MAX);
         Self::new(table, pending.map_or_else(Vec::new, |all| all.checkpoint().ops))

@@ -39,8 +39,9 @@ impl<'f> BoltWriter<'f> {
         Self::with_sink(|offset, bytes| file.write_at(offset, bytes))
     }
 
-    /// Passes the file to `sink` in pieces, each with its offset. The offsets ascend without gaps
-    /// from [`META_SIZE_BYTES`], and the pieces before that offset come last.
+    /// Creates a writer that passes the file to `sink` in pieces, each with its offset. The data
+    /// pages come first, in order and without gaps from offset [`META_SIZE_BYTES`]. The meta pages
+    /// at the start of the file come last.
     pub fn with_sink(sink: impl FnMut(u64, &[u8]) -> Result<(), DiskError> + 'f) -> Self {
         let pages = Pages { sink: Sink(Box::new(sink)), buffer: Vec::new(), written: 2, next: 2 };
         Self { pages, root: Tree::default(), open: None }
@@ -166,7 +167,8 @@ fn header(id: u64, flags: u16, count: usize, overflow: usize) -> Header {
     }
 }
 
-/// The last page of each level of a tree, the leaf first.
+/// A tree under construction. It holds only the unfinished, rightmost page of each level, from the
+/// leaf up.
 #[derive(Debug, Default)]
 struct Tree {
     leaf: Node,

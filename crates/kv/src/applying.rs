@@ -277,7 +277,8 @@ impl Kv {
             }
             Request::Txn(txn) => return Work::Txn(TxnExecution::new(RequestOp::Txn(txn))),
             Request::Compact(compact) => match self.admit_compaction(&compact) {
-                // The indexer finds the dead records later.
+                // With the index on the disk, only record the compaction revision. The `Indexer`
+                // finds the compacted records later.
                 Ok(compacting) if self.is_index_on_disk() => {
                     self.meta.compacted = compacting.revision;
                     Ok(Response::Compact(CompactResponse { revision }))

@@ -93,7 +93,8 @@ pub struct DamagedRecordName {
 }
 
 impl DamagedRecordName {
-    /// Reads the row key, and the first field of the row.
+    /// Identifies a damaged record as far as possible: takes the revision from `row_key`, and the
+    /// key from the first protobuf field of `row`.
     #[must_use]
     pub fn guess(row_key: &[u8], row: &[u8]) -> Self {
         /// The protobuf tag of the key.

@@ -173,8 +173,9 @@ impl Kv {
     ) -> Result<KeyChange, Damage> {
         let fields = Fields::decode(&row).map_err(|error| undecodable("record", &error))?;
         let key = row.slice_ref(fields.key);
-        // Look up the key only if a watcher wants the previous value. Few do, and the lookup
-        // dominates the cost here. The predecessor of a change up to the compaction is gone.
+        // Look up the previous value only if a watcher wants it, because few do and the lookup
+        // dominates the cost here. A change at or before the compaction revision gets no previous
+        // value, because that value has been compacted.
         let mut prev_kv = None;
         if rev.main > self.meta.compacted
             && with_prev.contains(&key)

@@ -125,8 +125,9 @@ struct WrittenKeys<'a> {
 }
 
 impl<'a> WrittenKeys<'a> {
-    /// Collects the keys, innermost transactions first. As in etcd, a nested put is checked against
-    /// the deletes of this level and of the preceding nested transactions.
+    /// Collects the keys that `ops` may write, including those of nested transactions. As in etcd,
+    /// a put in a nested transaction is checked against the deletes in `ops` itself and against
+    /// those in earlier nested transactions.
     fn of(ops: &'a [RequestOp]) -> Result<Self, RequestError> {
         let mut written = Self { puts: BTreeSet::new(), deletes: SpanSet::default() };
         for op in ops {

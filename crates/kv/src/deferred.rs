@@ -146,11 +146,11 @@ pub struct DeferredPairs {
 /// Total sizes, in bytes, of the key-value pairs that an operation left to be read later.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DeferredSizes {
-    /// The size of their protobuf encoding as a repeated field with a one-byte tag.
+    /// The size of all pairs, encoded as a repeated protobuf field with a one-byte tag.
     pub encoded: usize,
     /// The encoded size of the largest pair.
     pub largest: usize,
-    /// The memory that the references use.
+    /// The memory used by the references to the pairs' records.
     pub memory: usize,
 }
 
@@ -167,7 +167,7 @@ impl DeferredPairs {
         Self { pairs, sizes, compacted: view.compacted, _pin: view.pins.pin() }
     }
 
-    /// Returns the sizes. Taking batches does not change them.
+    /// Returns the total sizes of all deferred pairs, including those already taken in batches.
     #[must_use]
     pub fn sizes(&self) -> DeferredSizes {
         self.sizes

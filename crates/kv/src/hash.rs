@@ -29,7 +29,8 @@ use crate::{
 /// A hash computation in progress.
 #[derive(Clone, Debug)]
 pub(crate) struct HashCursor {
-    /// The key at which the index scan that precedes reading the records continues.
+    /// The key at which `has_any_key` resumes its scan of the index. That scan runs before any
+    /// record is read.
     from_key: Vec<u8>,
     /// The last record visited.
     after: Option<RevKey>,
@@ -102,7 +103,8 @@ impl HashCursor {
             }
         }
         let first = after.map_or((0, 0), |rev| (rev.main, rev.sub + 1));
-        // Returns whether the hash is complete, if the scan stops at this record.
+        // Hashes one record. Returns `None` to continue the scan, `Some(true)` if the hash is
+        // complete, and `Some(false)` if the budget is spent.
         let mut add = |row_key: &[u8], row: &[u8]| -> Result<Option<bool>, Damage> {
             budget.spend_record(row.len());
             let decoded = RevKey::decode(row_key).and_then(|rev| Ok((rev, Fields::decode(row)?)));
@@ -176,7 +178,8 @@ impl Rule {
         }
     }
 
-    /// Whether a record that has survived the compaction is included.
+    /// Whether the hash includes a record that is at or before the compaction revision, and that
+    /// the compaction has kept.
     fn counts_survivor(
         self,
         view: &View<'_>,

@@ -142,7 +142,7 @@ mod tests {
         assert_eq!(history.older, None);
     }
 
-    /// Covers every pattern of deletions.
+    /// Checks every combination of puts and deletions in a history of six changes.
     #[test]
     fn compaction_preserves_reads_from_its_revision_on() {
         for deleted in 0..64_u32 {

@@ -70,7 +70,9 @@ pub(crate) struct Generation {
 /// Aggregate counters over a set of changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Totals {
-    /// The number of live keys. It wraps around for a memtable that mostly deletes older keys.
+    /// The number of keys created minus the number deleted. It wraps below zero in a memtable that
+    /// deletes more keys than it creates, but the sum over the whole index is the number of live
+    /// keys.
     pub(crate) live_count: u64,
     /// The number of retained changes, including tombstones.
     pub(crate) change_count: u64,
@@ -118,10 +120,12 @@ impl Totals {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Found {
     pub(crate) change: IndexedChange,
-    /// Always known for the newest change of a live key. A memtable lacks it for older changes.
+    /// The key's creation revision and version. Always set for the newest change of a live key, but
+    /// `None` for an older change that was found in a memtable.
     pub(crate) generation: Option<Generation>,
-    /// Known only for a change in a run. Otherwise, the key's current lease applies if `generation`
-    /// is known.
+    /// The key's lease at this change, or `None` if the change was found in a memtable, which
+    /// stores no leases. In that case, a set `generation` means that this is the key's newest
+    /// change, so the key's current lease applies.
     pub(crate) lease: Option<LeaseId>,
 }
 
@@ -150,7 +154,8 @@ pub(crate) enum Count {
     Exact(i64),
     /// The budget ran out. The work so far is kept for the next attempt.
     Unfinished,
-    /// The keys must be visited, because the revision is too old.
+    /// The index cannot compute the count, for example because the revision is too old. The caller
+    /// must visit the keys to count them.
     Unavailable,
 }
 
@@ -180,7 +185,8 @@ struct DiskIndex {
     manifest: Manifest,
     /// The memtables that are not in the runs yet, oldest first, each with its last revision.
     frozen: VecDeque<(i64, Memtable)>,
-    /// The newest memtable that is in the runs. It is kept only to speed up lookups of hot keys.
+    /// The most recent memtable that has already been written to the runs. It is kept only to speed
+    /// up lookups of hot keys.
     flushed: Option<Memtable>,
     frozen_upto: i64,
     purge_requested: i64,
@@ -241,7 +247,8 @@ impl Index {
         self.find_after(records, key, (0, revision), budget)
     }
 
-    /// Like [`Index::find`], but may miss a change whose revision is at most `after`.
+    /// Like [`Index::find`], but skips the runs that end at or before revision `after`, so it may
+    /// miss a change up to that revision.
     pub(crate) fn find_after(
         &self,
         records: &dyn Records,
@@ -325,7 +332,8 @@ impl Index {
         self.disk.as_ref().map(|disk| &disk.manifest)
     }
 
-    /// The totals. On the disk, they include compacted changes until these are purged.
+    /// The totals over the whole index. If the index is on the disk, they include compacted changes
+    /// until their records are removed.
     pub(crate) fn totals(&self) -> Totals {
         let on_disk = self.manifest().map(|manifest| manifest.totals).unwrap_or_default();
         self.memtables().fold(on_disk, |totals, memtable| totals.plus(memtable.totals))

@@ -35,7 +35,7 @@ use crate::{
 
 /// With more runs than this, merges no longer yield to other work.
 const RUN_COUNT_HIGH: usize = 20;
-/// The largest factor by which a backlog enlarges a slice.
+/// The maximum factor by which one step's work budget grows while the indexer is behind.
 const BACKLOG_FACTOR_MAX: usize = 16;
 
 /// Maintains the index in one table. It is idle until the state machine sends a request.
@@ -50,16 +50,19 @@ pub struct Indexer {
     compactions: VecDeque<Compaction>,
     flush: Option<Flush>,
     purge: Option<Purge>,
-    /// The merges in progress. Later ones have newer and smaller inputs, and go first.
+    /// The merges in progress, oldest first. The last one is advanced first, because its input runs
+    /// are the newest and smallest.
     merges: Vec<Merge>,
     /// The runs whose rows are to be deleted.
     obsolete: Vec<u64>,
-    /// The updates that the state machine may still use, as number and run ids.
+    /// The number and the run ids of each `IndexUpdate` that the state machine may still be using.
+    /// These runs must not be deleted yet.
     published: VecDeque<(u64, Vec<u64>)>,
-    /// The last revision at which a memtable ends and that the runs have reached.
+    /// The last revision of the newest memtable that has been completely written to runs.
     boundary: i64,
     last_run_id: u64,
-    /// The purged revision when all runs were last merged to drop dead entries.
+    /// The value of `manifest.purged` when the last merge of all runs began. Another such merge can
+    /// drop more dead entries only after a newer purge.
     cleaned: i64,
     was_last_flush: bool,
     removed_count: u64,
@@ -75,7 +78,8 @@ enum Stage {
     Requested {
         size_bytes: u64,
     },
-    /// The state machine freezes memtables, but the table has no manifest yet.
+    /// The index may move to the disk: the state machine now freezes full memtables for flushing,
+    /// but the manifest has not been written to the table yet.
     Permitted,
     /// The table has a manifest, and perhaps rows that a crash left behind.
     Opened,
@@ -131,11 +135,12 @@ pub struct IndexStep {
 pub struct IndexStatus {
     /// The number of runs.
     pub run_count: usize,
-    /// Their total size.
+    /// The total size of the runs, in bytes.
     pub size_bytes: u64,
     /// The revision up to which the runs cover the records.
     pub indexed: i64,
-    /// The revision that the first runs must reach, while they are being built.
+    /// While the index is being moved to the disk, the revision up to which records must be
+    /// indexed. Otherwise `None`.
     pub building_upto: Option<i64>,
     /// The free space that the index is waiting for, in order to move to the disk.
     pub needed_bytes: Option<u64>,
@@ -183,7 +188,8 @@ impl Indexer {
                     (Stage::Opened, manifest.indexed, manifest);
             }
             RequestKind::Create { size_bytes } => {
-                // Include the space for merging the first runs.
+                // Require free space of three times the index's size, so that its first runs can
+                // also be merged.
                 self.stage = Stage::Requested { size_bytes: size_bytes.saturating_mul(3) };
             }
             RequestKind::Flush { at, revision } => self.flushes.push_back((at, revision)),
@@ -207,8 +213,9 @@ impl Indexer {
         self.backlog() > 1 || self.compactions.len() > 1
     }
 
-    /// The factor by which slices grow. Larger slices delay checkpoints and thus slow down writes,
-    /// which bounds the number of frozen memtables and runs.
+    /// The factor by which a step's work budget grows while the indexer is behind. Longer steps
+    /// delay checkpoints and thus slow down writes, which bounds the number of frozen memtables and
+    /// runs.
     fn backlog(&self) -> usize {
         let excess = self.manifest.runs.len().saturating_sub(RUN_COUNT_HIGH);
         (self.flushes.len().max(1).saturating_pow(2) + excess).min(BACKLOG_FACTOR_MAX)
@@ -239,7 +246,8 @@ impl Indexer {
 
     fn next_task(&self, context: IndexContext<'_>) -> Option<Task> {
         let is_flush_due = || {
-            // Without space, only a compaction justifies a flush, because it frees more.
+            // If the disk has no spare space, flush only when a compaction is pending: its purge
+            // needs the flush, and frees more space than the flush uses.
             self.flushes.front().is_some_and(|(at, _)| *at <= context.checkpointed)
                 && (!self.compactions.is_empty() || (context.room_bytes)() > 0)
         };
@@ -310,7 +318,9 @@ impl Indexer {
         Ok(step)
     }
 
-    /// Adds the changed manifest to a step, and publishes it if its runs end with a memtable.
+    /// Adds the changed manifest to the step's writes. Also sends it to the state machine if the
+    /// runs end exactly at the end of a memtable, because only whole memtables can be replaced with
+    /// runs.
     fn commit_manifest(&mut self, step: &mut IndexStep) {
         step.ops.push(self.manifest.op());
         if self.manifest.indexed == self.boundary {

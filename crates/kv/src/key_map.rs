@@ -136,7 +136,8 @@ impl<V> KeyMap<V> {
 }
 
 impl<V> Node<V> {
-    /// Returns the change of weight, and the new right sibling if the node was split.
+    /// Applies `change` to `key` in this subtree. Returns the amount added to the subtree's weight,
+    /// and the new right sibling if the node was split.
     fn update(
         &mut self,
         key: &[u8],
@@ -163,7 +164,8 @@ impl<V> Node<V> {
         (added, Some(Child::new(upper[0].bound.clone(), Self::Branch(upper))))
     }
 
-    /// Returns the weight removed.
+    /// Removes the entries within `bounds` for which `keep` returns false, and returns their
+    /// weight.
     fn retain(&mut self, bounds: Bounds<'_>, keep: &mut impl FnMut(&[u8], &mut V) -> bool) -> i64 {
         let children = match self {
             Self::Block(block) => return block.retain(bounds, keep),
@@ -205,8 +207,9 @@ impl<V> Child<V> {
         Self { bound, weight: node.weight(), node }
     }
 
-    /// Takes the entry of a new block with one entry, which precedes this block, if there is room.
-    /// This keeps blocks full when keys are inserted in descending order.
+    /// If `lower`, the new block just before this one, has a single entry and this block has room,
+    /// moves that entry here and returns true. This keeps blocks full when keys are inserted in
+    /// descending order.
     fn absorb(&mut self, lower: &mut Self) -> bool {
         let (Node::Block(block), Node::Block(new)) = (&mut self.node, &mut lower.node) else {
             return false;
@@ -222,7 +225,7 @@ impl<V> Child<V> {
 }
 
 impl<V> Block<V> {
-    /// The index of a key in this block.
+    /// The index of `key` in this block. `wanted` is the key's hash byte, from `mark`.
     fn find(&self, key: &[u8], wanted: u8) -> Option<usize> {
         let mut entries = self.entries.iter().zip(&self.marks);
         entries.position(|((entry, _), mark)| *mark == wanted && **entry == *key)

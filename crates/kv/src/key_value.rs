@@ -230,5 +230,6 @@ const FIELD_LEASE: u64 = 6;
 const WIRE_VARINT: u64 = 0;
 const WIRE_BYTES: u64 = 2;
 const VARINT_BYTES_MAX: u32 = 10;
-/// The allowance for tags, lengths and numbers beyond the key and value.
+/// The bytes reserved in an encoded record, in addition to its key and value, for protobuf tags,
+/// lengths and numeric fields.
 const OVERHEAD_BYTES: usize = 64;

@@ -56,7 +56,8 @@ pub struct Kv {
     pub(crate) pins: PinSource,
     #[serde(skip)]
     pub(crate) metadata_log: MetadataLog,
-    /// Serialized separately, so that older flight recordings stay readable.
+    /// The storage quotas. They are serialized separately from this struct, so that older flight
+    /// recordings stay readable.
     #[serde(skip)]
     pub(crate) quotas: Quotas,
 }
@@ -345,8 +346,8 @@ impl Kv {
             u64::from(members),
             records ^ self.quotas.digest(),
             sessions.digest,
-            // Auth, limits and alarms are never partially applied, so their digests need no copy in
-            // `Summary`.
+            // The current digests of auth, limits and alarms can be used instead of a copy in
+            // `Summary`, because an entry that changes them is never partially applied.
             leases.digest ^ self.auth.digest() ^ self.limits.digest() ^ self.alarms.digest(),
         ];
         parts.into_iter().fold(0, |digest, part| mix(digest ^ part))

@@ -43,7 +43,8 @@ impl LeaseTime {
         Self { ttl_s, left_ms: ttl_s.unsigned_abs().saturating_mul(1000) }
     }
 
-    /// Whether no remaining time has been logged since the last keep-alive.
+    /// Whether the remaining time equals the full TTL, which holds until the leader writes a
+    /// shorter remaining time to the Raft log.
     #[must_use]
     pub fn is_full(self) -> bool {
         self == Self::full(self.ttl_s)

@@ -62,7 +62,7 @@ pub(crate) struct LeaderClock {
 }
 
 impl Meta {
-    /// The values before the first entry.
+    /// The scalar values of an empty store, before any log entry is applied.
     pub(crate) const FRESH: Self = Self {
         applied: Position::ZERO,
         revision: 1,

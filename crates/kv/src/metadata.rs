@@ -65,9 +65,9 @@ pub struct MetadataChange {
 pub struct MetadataUpdate {
     /// The last applied entry; the cursor for the next query.
     pub index: Index,
-    /// The store's revision after that entry.
+    /// The store's revision after the entry at `index`.
     pub revision: Revision,
-    /// The metadata after that entry.
+    /// The metadata as of the entry at `index`, either in full or as a list of changes.
     pub content: MetadataContent,
 }
 

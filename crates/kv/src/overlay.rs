@@ -38,7 +38,7 @@ pub(crate) struct Batch {
 pub(crate) struct TableChanges {
     /// The records written.
     pub(crate) records: Rows,
-    /// The operations on other tables.
+    /// The operations on tables other than the table of records.
     pub(crate) ops: Vec<TableOp>,
 }
 
@@ -77,7 +77,7 @@ pub(crate) struct Overlay {
 }
 
 impl Overlay {
-    /// Writes the next record of the entry that is being applied, at this revision.
+    /// Queues `row` at revision `main`, as the next record of the entry that is being applied.
     pub(crate) fn put_record(&mut self, main: i64, row: Bytes) -> IndexedChange {
         self.open.records.put(main, row)
     }
@@ -201,8 +201,8 @@ impl Overlay {
         Ok(())
     }
 
-    /// The queued records from this revision and sub-revision on, or `None` if some may be only in
-    /// the table.
+    /// Iterates over the queued records from revision `main` and sub-revision `sub` on. Returns
+    /// `None` if some records in that range may have been checkpointed, and so have left the queue.
     pub(crate) fn queued_from(
         &self,
         main: i64,

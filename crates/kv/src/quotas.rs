@@ -114,7 +114,8 @@ impl Quotas {
         while let Some((prefix, change)) = self.pending.pop_first() {
             let mut quota = self.by_prefix[&prefix];
             if change != 0 {
-                // In a salvage, a larger old record may stand in for a lost one.
+                // Saturate at zero: if a salvage has lost a key's newest record, deleting the key
+                // subtracts the size of an older record, which may be larger than the usage.
                 quota.used_bytes = quota.used_bytes.saturating_add_signed(change);
                 self.store(index, &prefix, Some(quota), overlay);
             }
@@ -166,7 +167,8 @@ fn covering<'a>(
                 key = &key[..shared.checked_sub(1)?];
                 return Some(nearest);
             }
-            // A longer prefix of `key` would sort after `nearest`.
+            // No prefix of `key` longer than `shared` has a quota: it would sort after `nearest`,
+            // so the search would have found it instead.
             key = &key[..shared];
         }
     })
@@ -202,7 +204,8 @@ impl Kv {
             return Ok(());
         }
         let mut growths = BTreeMap::<&Bytes, i64>::new();
-        // A put that keeps its value changes only the record's numbers, and is always accepted.
+        // A put with `ignore_value` is always accepted, because it changes only numeric fields of
+        // the record, which adds at most a few bytes.
         for put in puts.into_iter().filter(|put| !put.ignore_value && self.quotas.covers(&put.key))
         {
             let growth = self.growth_of(&self.view_at(records, self.meta.revision), put, budget)?;

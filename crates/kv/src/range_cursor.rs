@@ -21,7 +21,8 @@ use crate::{
 pub(crate) struct CompareCursor {
     /// The number of comparisons known to hold.
     done: usize,
-    /// The key at which the current comparison continues, and whether any key existed.
+    /// The key at which the current comparison resumes. `found` is whether its range has contained
+    /// any key so far.
     from: Vec<u8>,
     found: bool,
 }
@@ -78,7 +79,7 @@ pub(crate) struct RangeCursor {
     /// Whether this reads one page of a `RangeStream`. The page ends at `read_max` or at the size
     /// limit of a response.
     is_part: bool,
-    /// Whether pairs were left out.
+    /// Whether the range has more pairs than the response includes.
     more: bool,
     count: i64,
     pairs: SortedPairs,
@@ -140,7 +141,8 @@ impl RangeCursor {
         while let Some((key, found)) = walk.next_key()? {
             budget.spend_key();
             if let Some(found) = found.filter(|_| self.pairs.len() < self.read_max) {
-                // After a failed read, the next call continues with this key.
+                // If reading the record fails, save this key in `from`, so that the next call
+                // retries it.
                 let picked = self.pick(view, request, (key, &found), budget);
                 if let Some((rank, pair)) = picked.inspect_err(|_| self.from = key.to_vec())? {
                     self.pairs.add(request, rank, pair);
@@ -193,8 +195,8 @@ impl RangeCursor {
         })
     }
 
-    /// Returns the rank and the reference of a key's pair, unless a filter rejects it. Reads the
-    /// record only if the index lacks the required fields.
+    /// Returns the sort key of a key-value pair and a reference to the pair, or `None` if a filter
+    /// of the request rejects it. Reads the record only if the index lacks the required fields.
     fn pick(
         &self,
         view: &View<'_>,
@@ -291,8 +293,8 @@ impl RangeRequest {
         }
     }
 
-    /// The number of pairs to keep while reading. One pair beyond the limit shows that there are
-    /// more.
+    /// The number of pairs to keep while reading: the limit plus one. The extra pair shows whether
+    /// the response must set `more`.
     pub(crate) fn kept_max(&self) -> usize {
         limit_of(self).map_or(usize::MAX, |limit| limit.saturating_add(1))
     }

@@ -28,7 +28,8 @@ use crate::rev_key::RevKey;
 /// How long a slow client can delay the removal of compacted records.
 pub(crate) const PIN_TIME_MAX: Duration = Duration::from_secs(120);
 
-/// While a pin exists, records that later compactions drop are not deleted from the table.
+/// A guard that keeps records readable: while it exists, the records that later compactions drop
+/// are not deleted from the table.
 #[derive(Clone, Debug)]
 pub(crate) struct RecordPin {
     _count: Arc<()>,

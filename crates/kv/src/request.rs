@@ -220,11 +220,11 @@ pub enum RequestOp {
 /// Comparisons, and the operations to run if they succeed or fail.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct TxnRequest {
-    /// All must hold for `success`.
+    /// The comparisons. `success` is executed only if all of them hold.
     pub compare: Vec<Compare>,
     /// Executed in order if all comparisons hold.
     pub success: Vec<RequestOp>,
-    /// Executed in order otherwise.
+    /// Executed in order if any comparison fails.
     pub failure: Vec<RequestOp>,
 }
 
@@ -294,7 +294,8 @@ pub enum Request {
     /// Record remaining times and expire leases, according to the leader's clock. Only a leader
     /// proposes this.
     TendLeases {
-        /// The remaining time of leases, in milliseconds, for the next leader.
+        /// The remaining time of leases, in milliseconds. It is replicated so that the next leader
+        /// can resume their timers.
         left: Vec<(LeaseId, u64)>,
         /// The expired leases.
         ended: Vec<LeaseId>,
@@ -314,7 +315,7 @@ pub enum Request {
     SetAlarm {
         /// The alarm.
         alarm: Alarm,
-        /// Its new state.
+        /// True to raise the alarm, false to disarm it.
         is_raised: bool,
     },
     /// Set or remove the storage quota of a key prefix.

@@ -302,7 +302,7 @@ impl TxnRequest {
         }
     }
 
-    /// Recursive to at most [`DEPTH_MAX`].
+    /// Decodes a transaction recursively. The nesting depth is limited to [`DEPTH_MAX`].
     fn decode(reader: &mut Reader, depth: usize) -> Result<Self, DecodeError> {
         check_depth(depth)?;
         let count = reader.count("compare count", 1)?;

@@ -18,13 +18,13 @@ pub(crate) struct Rows {
     count: u32,
     size_bytes: usize,
     pieces: Vec<Piece>,
-    /// The current run of tombstones, not yet moved to `pieces`. Empty unless an entry is being
-    /// applied.
+    /// The most recent consecutive tombstones, not yet moved to `pieces`. Empty unless an entry is
+    /// being applied.
     #[serde(skip)]
     tail: Tail,
 }
 
-/// A put, or a run of consecutive tombstones.
+/// One buffer of encoded records: either a single put, or several consecutive tombstones.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Piece {
     /// Sub-revision of its first record.
@@ -40,7 +40,7 @@ struct Tail {
     ends: Vec<u32>,
 }
 
-/// The size, in bytes, at which a run of tombstones ends and becomes a `Piece`.
+/// The size, in bytes, at which the buffered tombstones are stored as one `Piece`.
 const PIECE_SIZE_BYTES: usize = 32 << 10;
 const PIECE_OVERHEAD_BYTES: usize = 64;
 
@@ -82,7 +82,7 @@ impl Rows {
         IndexedChange { rev, size_bytes, checksum: checksum(row) }
     }
 
-    /// Ends the current run of tombstones, and stores it as one `Piece`.
+    /// Stores the tombstones that are buffered in `tail` as one `Piece`.
     pub(crate) fn close(&mut self) {
         if self.tail.ends.is_empty() {
             return;
@@ -94,7 +94,7 @@ impl Rows {
         self.pieces.push(Piece { first: self.count - count, bytes: writer.finish(), ends });
     }
 
-    /// The record of a put; `None` if it is not here.
+    /// The record of the put at `rev`, or `None` if these rows do not contain it.
     pub(crate) fn get(&self, rev: RevKey) -> Option<Bytes> {
         if rev.main != self.main || rev.tombstone {
             return None;

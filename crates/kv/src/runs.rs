@@ -73,10 +73,11 @@ impl RunReader<'_> {
         Ok(None)
     }
 
-    /// The sum of the deltas in an interval of keys.
+    /// The number of keys in `keys` that the entries of `runs` create, minus the number that they
+    /// delete.
     pub(crate) fn sum(self, runs: &[Run], keys: &Interval<'_>) -> Result<i64, Damage> {
         let mut sum = 0_i64;
-        // A run whose entries are all updates changes no count.
+        // Skip runs that only update existing keys, because they do not change the number of keys.
         for run in runs.iter().filter(|run| run.changes_count) {
             let before = |key| Ok::<_, Damage>(self.descend(run, Target::before(key))?.0);
             let upper = keys.end.map_or(Ok(run.sum), before)?;
@@ -85,7 +86,8 @@ impl RunReader<'_> {
         Ok(sum)
     }
 
-    /// Returns the sum of the deltas up to `target`, and the last such entry if it has that key.
+    /// Searches a run for `target`. Returns the sum of the key count deltas of all entries up to
+    /// `target`, and the last of those entries if its key is `target.key`.
     fn descend(self, run: &Run, target: Target<'_>) -> Result<(i64, Option<RunEntry>), Damage> {
         let (mut number, mut sum) = (run.root, 0_i64);
         for _ in 1..run.height {

@@ -132,7 +132,7 @@ struct Session {
     acked: OpId,
     /// Unacknowledged results. Invariant: all above `acked`.
     results: BTreeMap<OpId, StoredResult>,
-    /// Sum of the costs of `results`.
+    /// The total size of `results`, including `RESULT_OVERHEAD_BYTES` for each.
     results_size_bytes: u64,
 }
 
@@ -350,7 +350,8 @@ impl Session {
     fn digest(&self, client: ClientId) -> u64 {
         let parts = [client.0, self.ttl_ms, self.expires_ms, self.acked.0];
         let digest = parts.into_iter().fold(0, |digest, part| mix(digest ^ part));
-        // A session without an owner keeps the digest that it had before owners existed.
+        // Leave an empty owner out of the digest, so that the digest matches that of older builds,
+        // whose sessions had no owner.
         if self.owner.is_empty() { digest } else { mix(digest ^ u64::from(checksum(&self.owner))) }
     }
 

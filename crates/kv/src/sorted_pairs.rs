@@ -56,7 +56,8 @@ impl Rank {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SortedPairs {
     by_key: VecDeque<PairRef>,
-    /// Ties keep their insertion order.
+    /// The pairs of a range that is not sorted by key. The `u64` is an insertion counter, so that
+    /// pairs with equal sort keys keep their order.
     by_rank: BTreeMap<(Rank, u64), PairRef>,
     added_count: u64,
     memory_size: usize,

@@ -133,7 +133,7 @@ struct StepChecker {
 }
 
 impl StepChecker {
-    /// Validates a step. Returns true when the check is complete.
+    /// Validates one operation of the transaction. Returns false if the budget runs out first.
     fn check(
         &mut self,
         view: &View<'_>,
@@ -171,7 +171,8 @@ impl StepChecker {
         range: &RangeRequest,
         budget: &mut WorkBudget,
     ) -> Result<bool, ReadError> {
-        // Before cluster version 6, all visited pairs and their values count toward the limit.
+        // Before cluster version 6, all visited pairs and their values count toward the response
+        // size limit, even if they are not returned.
         let (kept_max, has_values) = match view.cluster_version {
             ..VERSION_TXN_CHECKS => (usize::MAX, true),
             VERSION_TXN_CHECKS.. => (range.kept_max(), range.needs_values()),
@@ -369,7 +370,7 @@ impl<'a> RevisionWriter<'a> {
         Ok(response)
     }
 
-    /// Continues a step. Returns true when it is done.
+    /// Continues executing one `Step` of the transaction. Returns true when it is done.
     fn step(
         &mut self,
         step: &Step,
@@ -480,7 +481,8 @@ impl<'a> RevisionWriter<'a> {
     ) -> Result<bool, Damage> {
         let span = Span::new(&delete.key, &delete.range_end);
         let main = self.begin + 1;
-        // The keys are collected first, because a walk cannot outlast a change to the index.
+        // Collect the keys before deleting them, because the index cannot change while `walk`
+        // borrows it.
         let (mut keys, mut live, mut is_done) = (Vec::new(), Vec::new(), true);
         let mut walk = self.view().walk(span, &progress.from, main, budget)?;
         while let Some((key, found)) = walk.next_key()? {

@@ -52,7 +52,7 @@ pub(crate) struct View<'a> {
     pub(crate) revision: i64,
     pub(crate) compacted: i64,
     pub(crate) cluster_version: u32,
-    /// Whether the reader is an entry rather than a query.
+    /// Whether the view is used to apply a log entry rather than to answer a query.
     pub(crate) is_applying: bool,
 }
 
@@ -86,8 +86,9 @@ impl<'a> View<'a> {
         revision: i64,
         budget: &mut WorkBudget,
     ) -> Result<Count, Damage> {
-        // A flight recording replays an entry in the same slices. Older builds walked, and a
-        // recording lacks the log that a past revision needs.
+        // The replay of a flight recording must split an entry into the same steps as the original
+        // run. So an entry still walks the keys before `VERSION_STORAGE`, as older builds did, and
+        // at a past revision, because that count needs the `CountLog`, which is not recorded.
         let is_replayable = self.cluster_version >= VERSION_STORAGE && revision == self.revision;
         match span.interval(from).filter(|_| is_replayable || !self.is_applying) {
             Some(keys) => self.index.count(self.records, &keys, revision, budget),

@@ -26,7 +26,8 @@ impl WorkBudget {
         self.left == 0
     }
 
-    /// Takes a quarter of the remaining budget, so that one reader leaves some for the next.
+    /// Splits off a quarter of the remaining budget for one read, so that the reads after it also
+    /// get some.
     #[must_use]
     pub fn take_part(&mut self) -> Self {
         self.take_share(SHARE_COUNT_MAX)

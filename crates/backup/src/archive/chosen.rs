@@ -41,9 +41,9 @@ pub enum Accuracy {
     Gap {
         /// The last revision before the gap that can be restored exactly.
         from: Revision,
-        /// The first such revision after the gap.
+        /// The first revision after the gap that can be restored exactly.
         until: Revision,
-        /// Whether users, roles or the authentication switch changed in between.
+        /// Whether users, roles or the authentication switch changed during the gap.
         has_auth_changed: bool,
     },
     /// The changes are in the legacy format. Users, roles and keyless leases are taken from the
@@ -149,7 +149,8 @@ impl Archive {
         })
     }
 
-    /// Passes the key changes after `base` to `take`, up to `last` or as far as they reach.
+    /// Passes the key changes after revision `base` to `take`. Stops at revision `last`, or earlier
+    /// if the archived changes end or have a gap.
     fn walk(
         &self,
         base: Revision,
@@ -206,8 +207,8 @@ impl Archive {
             timeline.revision == revision && timeline.metadata.is_some() && is_version
         };
         let mut found = None;
-        // Start in the file that holds the revision's key changes. The revision's metadata changes
-        // may continue in the next file, which is then named after it.
+        // Start in the file that holds the key changes of `revision`. Also read a file named after
+        // `revision`, because the metadata changes at that revision may continue there.
         let logs = &self.logs[self.first_log(Revision(revision.0.saturating_sub(1)))..];
         for log in logs.iter().take_while(|log| **log <= revision) {
             let mut timeline = Timeline::default();

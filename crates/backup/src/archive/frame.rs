@@ -102,14 +102,15 @@ impl Frames {
         Ok(Self::read(&*file, name, end)?.next())
     }
 
-    /// Reads the start of the file. `end` receives the offset of the first frame, and returns the
-    /// offset at which to stop.
+    /// Reads the file from its start up to the offset that the callback `end` returns. The callback
+    /// receives the offset of the first frame.
     fn read(
         file: &dyn DiskFile,
         name: &str,
         end: impl FnOnce(u64) -> Result<u64, DiskError>,
     ) -> Result<Self, DiskError> {
-        // Read the header first, because a running backup may append in the meantime.
+        // Read the header before the frames. If a running backup appends in between, a header read
+        // later could state a size beyond the bytes read, and the file would appear truncated.
         let header = Header::read(file)?;
         let first = header.map_or(0, |_| HEADER_SIZE_BYTES);
         let to_usize = |size| usize::try_from(size).unwrap_or(usize::MAX);

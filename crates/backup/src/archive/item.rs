@@ -60,7 +60,7 @@ pub(super) enum Item {
 pub(super) struct Gap {
     pub(super) from: Revision,
     pub(super) until: Revision,
-    /// The difference between the two ends.
+    /// The edits that turn the metadata at `from` into the metadata at `until`.
     pub(super) edits: Vec<MetadataEdit>,
 }
 

@@ -57,8 +57,9 @@ pub struct Place {
     pub cluster: u64,
     /// The newest revision.
     pub revision: Revision,
-    /// The last key change of `revision`, used to detect a different cluster. `None` at the start
-    /// of the archive and after a gap.
+    /// The last key change of `revision`. A resumed backup compares it with the cluster's history
+    /// to detect that it is connected to a different cluster. `None` at the start of the archive
+    /// and after a gap.
     pub newest: Option<Row>,
 }
 
@@ -101,10 +102,10 @@ impl fmt::Display for Broken {
 /// The reason why a backup archive is unusable, in general or for the requested revision.
 #[derive(Debug, thiserror::Error)]
 pub enum ArchiveError {
-    /// There is no base.
+    /// The folder has no base (full backup).
     #[error("the folder has no base: the first full backup has not finished, or was deleted")]
     Empty,
-    /// The revision is older than the first base.
+    /// The requested revision is older than the first base (full backup).
     #[error("revision {wanted} is not in the backup, which begins with revision {first}")]
     TooEarly {
         /// The requested revision.
@@ -124,11 +125,11 @@ pub enum ArchiveError {
         wanted: Revision,
         /// The last base before the requested revision.
         base: Revision,
-        /// The last revision that can be restored from that base.
+        /// The last revision that can be restored from `base`.
         reached: Revision,
         /// The damaged or truncated file at which the changes end, if any.
         broken: Option<Broken>,
-        /// The next base.
+        /// The revision of the first base (full backup) after the requested revision, if any.
         next: Option<Revision>,
     },
     /// The changes after the damage are lost, and the caller has not named an earlier revision.
@@ -159,9 +160,9 @@ pub enum ArchiveError {
          add --approximate-auth"
     )]
     UnknownAuth {
-        /// The last exact revision before the gap.
+        /// The last revision before the gap at which users and roles are known.
         from: Revision,
-        /// The first exact revision after it.
+        /// The first revision after the gap at which users and roles are known.
         until: Revision,
     },
     /// The revision of a base differs from the one in its file name.
@@ -173,7 +174,8 @@ pub enum ArchiveError {
          use another folder"
     )]
     OtherCluster,
-    /// A server violated the protocol.
+    /// A server sent only metadata changes although the backup needed the whole metadata, which
+    /// violates the protocol.
     #[error("the server sent metadata changes instead of the whole metadata")]
     IncompleteMetadata,
     /// A file with this name already exists.
@@ -243,8 +245,9 @@ impl Archive {
                 return Ok(*log);
             }
         }
-        // No file starts a new sequence of changes. Earlier builds wrote such archives, and began
-        // recording changes only after a base, so there is no gap.
+        // No file is marked as the start of a sequence of changes, so an earlier build wrote this
+        // archive. Those builds began recording changes only after a full backup, so there is no
+        // gap.
         Ok(Revision(0))
     }
 

@@ -29,7 +29,7 @@ pub struct Batch(pub(super) Vec<Item>);
 /// Buffers key changes and metadata from the cluster until they can be written in log order.
 #[derive(Debug)]
 pub struct Sequencer {
-    /// The cluster's state as of the latest poll.
+    /// The cluster's revision and metadata as of the latest poll.
     polled: Timeline,
     last_mark: Mark,
     is_first_update: bool,
@@ -38,8 +38,8 @@ pub struct Sequencer {
     /// The rows of the revisions after `released`.
     changes: VecDeque<Vec<Row>>,
     changes_size_bytes: usize,
-    /// Metadata changes and time marks that are not in a batch yet, each with the revision after
-    /// whose key changes it belongs.
+    /// Metadata changes and time marks that are not in a batch yet. Each is paired with a revision,
+    /// and must be written after that revision's key changes.
     pending: VecDeque<(Revision, Item)>,
     pending_size_bytes: usize,
 }

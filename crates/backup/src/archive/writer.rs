@@ -35,7 +35,7 @@ pub struct ArchiveWriter {
 #[derive(Debug)]
 struct LogFile {
     file: Box<dyn DiskFile>,
-    /// The revision in its name.
+    /// The revision after which the file's changes begin. It is part of the file name.
     after: Revision,
     /// The end offset of the file's first frame, which holds the metadata snapshot.
     start_bytes: u64,

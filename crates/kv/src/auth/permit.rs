@@ -151,8 +151,9 @@ impl AccessCheck<'_> {
 
     fn put(&self, put: &PutRequest) -> Result<(), RequestError> {
         self.span(Access::Write, &put.key, &[])?;
-        // Require write access to all keys of the lease. Otherwise a user who attaches a key could
-        // keep the other keys alive.
+        // Require write access to all keys that are already attached to the lease. Without this
+        // check, a user could attach a key to another user's lease and so keep that lease's other
+        // keys alive.
         self.lease(Access::Write, put.lease)?;
         if put.prev_kv { self.span(Access::Read, &put.key, &[]) } else { Ok(()) }
     }

@@ -61,7 +61,7 @@ impl EntryBatch {
     }
 }
 
-/// The first 16 bytes, padded with zeroes, as numbers with the same order.
+/// The first 16 bytes, padded with zeroes, as two big-endian integers, which sort like the bytes.
 fn leading_words(bytes: &[u8]) -> [u64; 2] {
     let mut words = [[0; 8]; 2];
     let size = bytes.len().min(16);

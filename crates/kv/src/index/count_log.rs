@@ -12,7 +12,7 @@ use crate::{span::Interval, work_budget::WorkBudget};
 
 const CHUNK_COUNT_MAX: usize = if cfg!(test) { 4 } else { 1024 };
 const CHUNK_KEYS_SIZE_BYTES_MAX: usize = 64 << 10;
-/// The memory limit: about 300,000 keys of 24 bytes.
+/// The memory limit of a `CountLog`, enough for about 300,000 keys of 24 bytes.
 const SIZE_BYTES_MAX: usize = if cfg!(test) { 2 << 10 } else { 16 << 20 };
 /// The memory per entry in addition to its key, including its place in the sorted order.
 const ENTRY_SIZE_BYTES: usize = 32;

@@ -25,7 +25,8 @@ use crate::{
 pub struct IndexOptions {
     /// The number of changes at which a memtable is written to the disk.
     pub memtable_count_max: u64,
-    /// The size of their records at which it is written. A start reads these records.
+    /// The total size of a memtable's records at which the memtable is written to the disk. This
+    /// limits how much a restart must read to rebuild the memtable.
     pub memtable_size_bytes_max: u64,
     /// The size of a run's blocks.
     pub block_size_bytes: usize,
@@ -60,7 +61,7 @@ impl IndexOptions {
         }
     }
 
-    /// The size of a memtable's keys at which it is written.
+    /// The total size of a memtable's keys at which the memtable is written to the disk.
     pub(crate) fn keys_size_bytes_max(&self) -> u64 {
         self.memtable_size_bytes_max / 8
     }
@@ -77,15 +78,17 @@ pub struct IndexRequest {
 
 #[derive(Clone, Debug)]
 pub(crate) enum RequestKind {
-    /// The state was loaded with this manifest.
+    /// The state was loaded from a table whose index is already on the disk, with this manifest.
     Open(Manifest),
-    /// The index is only in memory, and would need about this much disk space.
+    /// Requests moving the index from memory to the disk, where it will need about `size_bytes`.
     Create { size_bytes: u64 },
     /// Indexes the records up to `revision`, once the entry `at` is checkpointed.
     Flush { at: LogIndex, revision: i64 },
     /// Removes the records that the compaction at `revision` drops.
     Purge { at: LogIndex, revision: i64, pins: Weak<()> },
-    /// Carries the replaced memtables, because freeing them takes too long for the machine.
+    /// Confirms that the state machine has switched to update `number`. It carries the replaced
+    /// memtables for the indexer to drop, because freeing them would block the state machine too
+    /// long.
     Adopted { number: u64, _replaced: Vec<Memtable> },
 }
 
@@ -93,7 +96,7 @@ pub(crate) enum RequestKind {
 #[derive(Clone, Debug, Default)]
 pub struct IndexUpdate {
     pub(crate) loaded: Position,
-    /// Counts the updates since the table was opened.
+    /// The sequence number of this update since the table was opened.
     pub(crate) number: u64,
     pub(crate) manifest: Manifest,
 }
@@ -189,7 +192,8 @@ impl Kv {
             }
             return;
         };
-        // A purge finds the dead records in the runs, so these must reach the compaction.
+        // A purge searches only the runs for compacted records. So if the runs will not cover the
+        // compaction revision, flush the active memtable even though it is not full.
         let is_needed = disk.frozen_upto < compacted.max(1);
         if (is_full || is_needed) && disk.frozen_upto < revision {
             disk.frozen.push_back((revision, std::mem::take(&mut index.active)));

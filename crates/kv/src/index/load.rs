@@ -34,12 +34,13 @@ struct Loader<'a> {
     reader: RunReader<'a>,
     manifest: Option<&'a Manifest>,
     meta: &'a Meta,
-    /// Entries are inserted in key order, because cache misses dominate the time otherwise.
+    /// Entries that wait to be inserted into `memtable`. They are sorted by key first, because
+    /// inserting them in revision order would spend most of the time on CPU cache misses.
     batch: EntryBatch,
     memtable: Memtable,
     /// The last record read.
     after: (i64, u32),
-    /// The newest revision that may have created or deleted a key.
+    /// The newest revision that may have created or deleted a key. The `CountLog` starts here.
     counted_from: i64,
     attached: BTreeMap<Bytes, LeaseId>,
     removed: Vec<RevKey>,

@@ -65,7 +65,7 @@ impl Memtable {
         recorded
     }
 
-    /// The change in the number of live keys in an interval.
+    /// The net number of live keys that this memtable's changes add within the key range `keys`.
     pub(super) fn sum(&self, keys: &Interval<'_>) -> i64 {
         self.keys.weight_before(keys.end) - self.keys.weight_before(Some(&keys.first))
     }

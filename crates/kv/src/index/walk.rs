@@ -31,7 +31,7 @@ pub(crate) enum Walk<'a> {
 
 pub(crate) struct Merged<'a> {
     reader: RunReader<'a>,
-    /// Both newest first.
+    /// `memtables` and `runs` are both ordered newest first.
     memtables: Vec<Peekable<key_map::Iter<'a, History>>>,
     runs: Vec<RunCursor>,
     end: Option<&'a [u8]>,

@@ -1,7 +1,8 @@
 //! A flush: reads the records after the last run, sorts them by key, and writes a run.
 //!
-//! Invariant: a run holds whole revisions. Apart from its last revision, it is at most a quarter
-//! larger than a memtable, which bounds the memory of a migration.
+//! Invariant: a run holds whole revisions. Not counting its last revision, a flushed run is at most
+//! a quarter larger than a full memtable. This bounds the memory needed to move a large index to
+//! the disk.
 
 use std::ops::ControlFlow;
 

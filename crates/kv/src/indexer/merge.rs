@@ -22,7 +22,8 @@ pub(super) struct Merge {
     cursors: Vec<RunCursor>,
     writer: RunWriter,
     purged: i64,
-    /// The newest entry of `key` up to `purged` so far, with the sum of the deltas up to it.
+    /// The newest entry of `key` seen so far whose revision is at most `purged`. It replaces the
+    /// key's older entries, so its `delta` includes theirs.
     survivor: Option<RunEntry>,
     key: Vec<u8>,
 }
@@ -33,7 +34,8 @@ impl Indexer {
         let runs = &self.manifest.runs;
         let is_busy = |run: &Run| self.merges.iter().any(|merge| merge.inputs.contains(&run.id));
         let first_free = runs.iter().rposition(is_busy).map_or(0, |at| at + 1);
-        // Count tiny runs as equal, so that they do not form many tiers of their own.
+        // Treat all tiny runs as equally large, so that they are merged together instead of forming
+        // many size tiers.
         let weight = |run: &Run| run.entry_count.max(self.options.memtable_count_max / 16);
         let entry_count: u64 = runs.iter().map(|run| run.entry_count).sum();
         let is_mostly_dead = entry_count > 2 * self.manifest.totals.change_count
@@ -41,7 +43,8 @@ impl Indexer {
         (first_free..runs.len()).find(|at| {
             let newer: u64 = runs[at + 1..].iter().map(weight).sum();
             let is_due = 5 * weight(&runs[*at]) <= 2 * newer || (*at == 0 && is_mostly_dead);
-            // Leave as much space as the merge takes, so that it does not make puts fail.
+            // Require twice the free space that the merge needs, so that the merge does not fill
+            // the disk and cause puts to be rejected.
             let size_bytes: u64 = runs[*at..].iter().map(|run| run.size_bytes).sum();
             is_due && 2 * size_bytes < (context.room_bytes)()
         })
@@ -57,7 +60,8 @@ impl Indexer {
         if let Some(first) = self.next_merge(context) {
             let id = self.new_run_id();
             let (runs, purged) = (&self.manifest.runs[first..], self.manifest.purged);
-            // A merge of all runs keeps only the keys that still have records.
+            // A merge of all runs keeps only the keys that still have records, so the number of
+            // records bounds its number of keys.
             let count_max = if first == 0 { self.manifest.totals.change_count } else { u64::MAX };
             let key_count = runs.iter().map(|run| run.key_count).sum::<u64>().min(count_max);
             let writer = RunWriter::new(id, key_count, self.options.block_size_bytes);
@@ -131,8 +135,9 @@ impl Merge {
     }
 }
 
-/// Writes a key's newest entry up to `purged`. A tombstone is needed only while it hides a put in
-/// an older run, or while its record exists.
+/// Writes `entry`, the newest entry of `key` up to revision `purged`. A tombstone is omitted unless
+/// it hides a put in an older run, or is exactly at `purged`, in which case its record still
+/// exists.
 fn write_survivor(writer: &mut RunWriter, key: &[u8], entry: &RunEntry, purged: i64) {
     if entry.is_live() || entry.has_predecessor() || entry.change.rev.main == purged {
         writer.add(key, entry);

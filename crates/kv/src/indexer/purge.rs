@@ -22,8 +22,9 @@ use crate::{
     work_budget::WorkBudget,
 };
 
-/// The records are passed on in batches of this many memtables' changes (16 MiB). Large batches
-/// remove many records from each part of the table at once.
+/// A purge returns the records to remove in batches of `BATCH_FACTOR * memtable_count_max` (16 MiB
+/// by default). Batches are large so that many records are removed from each part of the table at
+/// once.
 const BATCH_FACTOR: u64 = 4;
 
 #[derive(Debug)]
@@ -44,7 +45,8 @@ pub(super) struct Purge {
 }
 
 impl Indexer {
-    /// The revision of the newest compaction that can be purged together with all earlier ones.
+    /// The revision of the newest compaction whose records can be removed now. Compactions are
+    /// purged in order, so all earlier ones must be ready as well.
     pub(super) fn next_purge(&self, context: IndexContext<'_>) -> Option<i64> {
         let is_due = |it: &&Compaction| {
             let is_pinned = it.pins.strong_count() > 0 && context.now < it.pins_expire;
@@ -123,7 +125,9 @@ impl Purge {
         Ok(true)
     }
 
-    /// Collects the records that die because of one entry.
+    /// Collects the records that the compaction drops because of one index entry: the record that
+    /// the entry supersedes, and the entry's own record if it is a tombstone that does not survive
+    /// the compaction.
     fn visit(
         &mut self,
         reader: RunReader<'_>,

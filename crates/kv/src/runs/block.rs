@@ -30,7 +30,7 @@ const OVERHEAD_BYTES: usize = 24;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Malformed;
 
-/// A position in the order of a run.
+/// A position to search for in a run, whose entries are ordered by key, revision and sub-revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Target<'a> {
     pub(crate) key: &'a [u8],
@@ -72,7 +72,7 @@ pub(super) struct BlockBuilder {
     restarts: Vec<u32>,
     count: usize,
     sum: i64,
-    /// The last key added. It outlasts [`BlockBuilder::finish`].
+    /// The last key added. [`BlockBuilder::finish`] does not clear it.
     last_key: Vec<u8>,
 }
 
@@ -85,8 +85,8 @@ impl BlockBuilder {
         &self.last_key
     }
 
-    /// Whether an item fits. Two items always do, so that each level of a tree is narrower than the
-    /// one below it.
+    /// Whether another item fits in the block. The first two items are always accepted, so that
+    /// each level of the tree has fewer blocks than the level below it.
     pub(super) fn has_room(&self, key: &[u8], body: &[u8], size_bytes_max: usize) -> bool {
         let used = self.bytes.len() + self.restarts.len() * OFFSET_SIZE_BYTES;
         self.count < 2 || used + key.len() + body.len() + OVERHEAD_BYTES <= size_bytes_max
@@ -129,7 +129,7 @@ impl BlockBuilder {
 #[derive(Clone, Debug)]
 pub(super) struct Block {
     bytes: Bytes,
-    /// The end of the items.
+    /// The offset in `bytes` at which the items end and the restart offsets begin.
     end: usize,
 }
 
@@ -152,7 +152,8 @@ pub(super) struct Hit<'a> {
     pub(super) sum_before: i64,
     pub(super) delta: i64,
     pub(super) body: &'a [u8],
-    /// The offsets of the preceding restart and of the next item.
+    /// The offsets of the preceding restart point (an item with an uncompressed key) and of the
+    /// next item.
     restart: usize,
     end: usize,
 }
@@ -192,7 +193,8 @@ impl Block {
         Ok(hit)
     }
 
-    /// The offset of the last restart that is not after `target`.
+    /// The offset of the last restart point (an item with an uncompressed key) at or before
+    /// `target`.
     fn restart_before(&self, target: Target<'_>) -> Result<Option<usize>, Malformed> {
         let offsets = &self.bytes[self.end..self.bytes.len() - OFFSET_SIZE_BYTES];
         let (mut offsets, _) = offsets.as_chunks::<OFFSET_SIZE_BYTES>();

@@ -9,15 +9,17 @@ use super::{
     malformed,
 };
 
-/// After this many entries of one key, a search is cheaper than further steps.
+/// The maximum number of one key's entries that `take_key` reads one by one. Beyond that, a search
+/// is cheaper.
 const STEP_COUNT_MAX: usize = 32;
 
-/// The entries that a scan needs. It skips blocks without any, but may return other entries too.
+/// A filter for a scan of a run. The scan skips blocks that have no matching entry, but may still
+/// return entries that do not match.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Wanted {
     All,
     Leased,
-    /// The updates and deletions from this revision on.
+    /// The entries at this revision or later that update or delete an existing key.
     Superseding(i64),
 }
 
@@ -31,7 +33,7 @@ impl Wanted {
     }
 }
 
-/// A position in a run. It holds copies of its blocks, and no view of the table.
+/// A position in a run. It owns the blocks on its path, so it does not borrow the table.
 #[derive(Clone, Debug)]
 pub(crate) struct RunCursor {
     run: Run,

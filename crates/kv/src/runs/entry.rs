@@ -83,10 +83,11 @@ impl RunEntry {
     }
 }
 
-/// Facts about all entries under a block, with which a scan can skip it.
+/// A summary of all entries under a block. A scan uses it to skip blocks that have no entry it
+/// needs.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Summary {
-    /// The newest revision of an update or deletion, or 0.
+    /// The newest revision at which an entry updates or deletes an existing key, or 0 if none does.
     pub(super) superseding: i64,
     pub(super) has_lease: bool,
 }

@@ -22,7 +22,8 @@ pub(super) fn hash(key: &[u8]) -> u64 {
     mix(rest.iter().fold(0, |word, byte| word << 8 | u64::from(*byte)) ^ hash)
 }
 
-/// The row of a hash's line and its offset in that row, or `None` if there is no filter.
+/// Locates the 64-byte filter line that holds the bits of `hash`. Returns its row number within the
+/// filter and its byte offset in that row, or `None` if there is no filter.
 pub(super) fn locate(hash: u64, line_count: u32) -> Option<(u32, usize)> {
     let line = line_of(hash, line_count)?;
     Some((u32::try_from(line / ROW_LINE_COUNT).ok()?, line % ROW_LINE_COUNT * LINE_SIZE_BYTES))

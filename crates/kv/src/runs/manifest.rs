@@ -33,11 +33,11 @@ pub(crate) struct Run {
     pub(crate) entry_count: u64,
     pub(crate) key_count: u64,
     pub(crate) size_bytes: u64,
-    /// The sum of all deltas.
+    /// The number of entries that create a key, minus the number that delete one.
     pub(super) sum: i64,
     /// The number of the root block. The filter's rows follow it.
     pub(super) root: u32,
-    /// 0 if the run has no filter.
+    /// The number of 64-byte lines in the run's Bloom filter, or 0 if it has no filter.
     pub(super) filter_line_count: u32,
     /// The number of levels, at least 1.
     pub(super) height: u8,
@@ -65,8 +65,9 @@ impl Default for Manifest {
 }
 
 impl Manifest {
-    /// Whether a key is live at `indexed`, given the first of its records after that revision. The
-    /// record itself usually shows this, so that a start needs no lookups.
+    /// Whether `key` was live at revision `indexed`. `next` is the key's first change after that
+    /// revision. Usually it is enough to check whether `next` creates the key, so a restart needs
+    /// no lookups in the runs.
     pub(crate) fn was_live(
         &self,
         reader: RunReader<'_>,
@@ -77,7 +78,8 @@ impl Manifest {
         if main > self.created {
             return Ok(next.generation != Some(Generation { create_revision: main, version: 1 }));
         }
-        // Older history may have gaps, if it was compacted or restored from a salvaged backup.
+        // Search the runs, because `next` alone is not reliable: history up to `created` may have
+        // gaps if it was compacted or restored from a salvaged backup.
         Ok(reader.find(&self.runs, Target::at(key, main))?.is_some_and(|entry| entry.is_live()))
     }
 

@@ -30,7 +30,8 @@ pub(crate) struct RunWriter {
 #[derive(Debug, Default)]
 struct Level {
     block: BlockBuilder,
-    /// A position after all earlier blocks, and not after this block's first item.
+    /// The key and revision under which the parent lists this block. It sorts after every item of
+    /// the earlier blocks, and at or before this block's first item.
     separator: (Vec<u8>, (i64, u32)),
     summary: Summary,
 }

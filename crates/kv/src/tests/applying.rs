@@ -66,8 +66,8 @@ fn reading_previous_pairs_counts_against_the_budget() {
     assert!(KEY_COUNT / 5 < count, "{count} slices");
 }
 
-/// A transaction's counts, comparisons and deletes are sliced too, as are many operations that
-/// match nothing.
+/// A transaction's counts, comparisons and deletes are also applied in slices (steps of bounded
+/// work), even if they are many operations that each match no key.
 #[test]
 fn transaction_with_many_ranges_is_sliced() {
     let mut machine = filled();

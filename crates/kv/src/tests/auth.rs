@@ -166,7 +166,7 @@ fn role_changes_apply_to_their_users() {
     machine.crash();
 }
 
-/// Checks each kind of request as `u`, as an anonymous client and as the server.
+/// Checks each kind of request as the user `u`, as an anonymous client and as the server.
 #[test]
 fn every_request_kind_is_authorized() {
     let (allowed, denied) = (Ok(()), Err(RequestError::PermissionDenied));

@@ -80,7 +80,8 @@ fn compacted_records_stay_until_the_response_is_dropped() {
     let (mut machine, pairs) = filled();
     let mut listed = machine.range(range_all()).deferred.unwrap();
     assert!(listed.sizes().memory < 1000);
-    // The first compaction removes none of the listed records, and the second removes all.
+    // The first compaction drops none of the records that `listed` refers to. The second drops all
+    // of them, but they must stay readable while `listed` exists.
     machine.request(put("\0", "")).result.unwrap();
     compact_all(&mut machine);
     let Ok(Response::DeleteRange(deleted)) = machine.run(r"del \0 \0 prev").result else {

@@ -119,7 +119,8 @@ impl Pair {
         true
     }
 
-    /// Runs one step of the indexer, or else removes one record.
+    /// Runs one step of the indexer. If the indexer has no work, removes one compacted record
+    /// instead.
     fn work(&mut self, size_bytes: usize) -> bool {
         self.forward();
         let room_bytes = self.room_bytes;
@@ -188,7 +189,7 @@ fn context(checkpointed: Index, is_removing: bool) -> IndexContext<'static> {
 #[derive(Clone, Debug)]
 enum Step {
     Request(Request),
-    /// These three refer to a revision by its distance from the newest.
+    /// In `Compact`, `Range` and `Compare`, the number is a distance back from the newest revision.
     Compact(i64),
     Range(RangeRequest, i64),
     Compare(i64),
@@ -249,8 +250,8 @@ fn run(memtable_count_max: u64, version: u32, steps: Vec<Step>) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
 
-    /// Stores that start at the previous version also migrate, with a history that compactions have
-    /// thinned out.
+    /// Also covers stores that start before `VERSION_STORAGE`, whose index moves to the disk after
+    /// compactions have already removed part of the history.
     #[test]
     fn index_on_disk_agrees_with_index_in_memory(
         memtable_count_max in 1..12_u64,
@@ -311,7 +312,8 @@ fn next_entry(kv: &Kv, request: Request) -> Entry {
     Entry::new(Term(1), kv.applied().index.next(), EntryKind::Command, command)
 }
 
-/// A walk over the 2,000 keys would cost 128,000 bytes.
+/// The count must come from the index: visiting all 2,000 keys would cost 128,000 bytes of work
+/// budget, far more than the query is given.
 #[test]
 fn page_with_exact_count_takes_one_slice_at_current_and_recent_revisions() {
     for memtable_count_max in [100, u64::MAX] {
@@ -329,7 +331,8 @@ fn page_with_exact_count_takes_one_slice_at_current_and_recent_revisions() {
             let answer = pair.kv.read_within(&pair.memory, &mut reading, &mut budget).unwrap();
             assert!(matches!(answer, Some(Ok(Answer::Range(range))) if range.count == count));
         }
-        // The log of creations no longer reaches this revision.
+        // `CountLog` no longer covers this old revision, so this query must visit the keys to count
+        // them.
         pair.compare(Query::Range(RangeRequest {
             revision: Revision(500),
             limit: 1,
@@ -443,7 +446,8 @@ fn merged_runs_stay_until_the_state_machine_has_switched() {
 fn restored_table_is_indexed_before_it_is_loaded() {
     let mut pair = filled(u64::MAX, 60);
     pair.put_keys(0..30);
-    // The table keeps the compacted records, as a backup may.
+    // Compact without removing the records from the table, because a restored backup may also
+    // contain compacted records.
     pair.request(compact(Revision(80)));
     pair.checkpoint(usize::MAX);
     assert!(Indexer::for_restored(&pair.memory, IndexOptions::tiny(100)).unwrap().is_none());
@@ -535,7 +539,8 @@ fn missing_or_mutated_index_rows_are_damage_or_harmless() {
     }
 }
 
-/// A salvaged backup may lack any record.
+/// A tombstone can be missing after a restore, because a backup salvaged from a damaged directory
+/// may lack any record.
 #[test]
 fn key_is_counted_once_if_a_restored_history_lacks_its_deletion() {
     let mut pair = Pair::new(u64::MAX, VERSION_STORAGE);

@@ -42,7 +42,8 @@ struct Model {
     version: u32,
     /// The time of the command being executed.
     time_ms: u64,
-    /// The latest `time_ms` of any command since cluster version 2. The model has only one leader.
+    /// The leader's clock: the latest `time_ms` of any command since the cluster reached version 2.
+    /// One value is enough, because the model's leader never changes.
     leader_ms: Option<u64>,
     sessions: BTreeMap<ClientId, Session>,
     leases: BTreeMap<LeaseId, LeaseTime>,

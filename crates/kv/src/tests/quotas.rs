@@ -119,7 +119,8 @@ fn usage_equals_the_live_records_and_never_grows_beyond_the_limit() {
     assert!(rejected_count > 10, "{rejected_count}");
 }
 
-/// A salvage replays the log on a table whose older record is larger than the stored usage.
+/// A salvage may replay the log on a table that has lost a key's newest record. Deleting that key
+/// then subtracts the size of an older record, which can exceed the stored usage.
 #[test]
 fn usage_stops_at_zero_if_the_newest_record_is_lost() {
     let mut machine = Machine::at_version(VERSION_STORAGE);

@@ -54,13 +54,14 @@ struct Client {
 #[derive(Debug, Default)]
 struct Run {
     fixture: Fixture,
-    /// Applies the same entries, but no compactions.
+    /// A second state machine that applies all entries except compactions, so it has the full
+    /// history.
     full: Machine,
     clients: Vec<Client>,
     is_slow: bool,
 }
 
-/// Longer than the maximum batching delay.
+/// The time that passes before each step of the hub. It exceeds `BATCH_DELAY_MAX`.
 const TURN_TIME: Duration = Duration::from_millis(20);
 
 impl Run {
@@ -237,7 +238,7 @@ proptest! {
 #[test]
 fn watchers_of_a_stream_share_their_events() {
     let mut fixture = Fixture::default();
-    // The last watcher wants only the second of two changes.
+    // The puts below get revisions 2 and 3, so the last watcher must receive only the second.
     let inputs = [0, 0, 2, 3].map(|start_revision| {
         fixture.create(7, WatchRequest { range_end: "z".into(), start_revision, ..watch_key("a") })
     });

@@ -20,7 +20,7 @@ const WIRE_BYTES: u64 = 2;
 
 /// The changes to send to a group of watchers.
 pub(super) struct Events<'a> {
-    /// In order; at least one.
+    /// The changes in revision order. Never empty.
     changes: Vec<&'a KeyChange>,
     with_prev: bool,
     /// The encoding of all changes, computed on first use.

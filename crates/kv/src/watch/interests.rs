@@ -120,8 +120,8 @@ impl Interests {
         }
     }
 
-    /// The approximate set of keys whose previous value is needed. It is rebuilt only after many
-    /// groups were added or removed, because a rebuild takes linear time.
+    /// The keys whose previous value some watcher needs. The set may be stale: it is rebuilt only
+    /// after many groups of watchers were added or removed, because a rebuild takes linear time.
     pub(super) fn with_prev(&mut self) -> Arc<SpanSet<Bytes>> {
         if self.with_prev_count < 2 * self.with_prev_change_count {
             self.rebuild_with_prev();

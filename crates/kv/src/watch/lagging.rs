@@ -12,8 +12,8 @@ pub(super) struct LaggingWatchers {
     watchers: Vec<WatcherId>,
     /// The next revision of the history scan that lagging watchers share.
     history_next: i64,
-    /// Whether the page chosen last is for the watcher that is least behind. Such pages alternate
-    /// with those of the shared history scan.
+    /// Whether the most recently chosen page of history is for the watcher that is least behind.
+    /// Pages for that watcher alternate with pages of the scan that all lagging watchers share.
     serves_nearest: bool,
     /// Whether the last page ended without completing a revision.
     is_mid_revision: bool,
@@ -44,8 +44,9 @@ impl LaggingWatchers {
         }
     }
 
-    /// The first revision of the next page, given that the last page ended at `read_upto`. `needed`
-    /// returns the revision that a watcher needs next, or `None` if its stream is full.
+    /// Chooses the revision at which the next page of history starts. The previous page ended at
+    /// `read_upto`. `needed` returns the revision that a watcher needs next, or `None` if its
+    /// stream is full.
     pub(super) fn next(
         &mut self,
         read_upto: i64,

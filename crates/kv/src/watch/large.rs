@@ -28,7 +28,8 @@ struct Buffer {
 /// A stream with large responses in its queue.
 #[derive(Clone, Debug)]
 struct Holder {
-    /// For each large response: the bytes left to send until it is complete, and its buffer.
+    /// For each large response: the number of bytes that the stream must still send until that
+    /// response has left the queue, and the response's buffer.
     responses: VecDeque<(usize, BufferId)>,
     progressed_at: Instant,
 }

@@ -93,7 +93,7 @@ pub enum WatchOut {
 /// A response on a watch stream, like etcd's message.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WatchResponse {
-    /// The watch id. -1 refers to the whole stream, or to no watcher.
+    /// The watch id, or -1 if the response is for the whole stream or no watcher was created.
     pub watch_id: i64,
     /// The header revision. The watcher has been sent all events up to it.
     pub revision: i64,
@@ -103,7 +103,7 @@ pub struct WatchResponse {
     pub canceled: bool,
     /// The compaction revision, if the watcher was cancelled because it needs compacted history.
     pub compact_revision: i64,
-    /// Any other reason for the cancellation.
+    /// The reason for the cancellation, if it is not a compaction.
     pub cancel_reason: &'static str,
     /// Whether more fragments of the same revision follow.
     pub fragment: bool,
@@ -140,15 +140,17 @@ pub struct WatchOptions {
     pub progress_interval: Duration,
     /// The size, in bytes, above which events are split for a watcher that accepts fragments.
     pub fragment_size_bytes: usize,
-    /// The limit on one stream's queued bytes. At the limit, its watchers fall behind.
+    /// The limit on one stream's queued bytes. At the limit, the stream gets no more events, and
+    /// its watchers must catch up from history later.
     pub stream_size_bytes_max: usize,
-    /// The limit on the queued bytes of all streams. At the limit, watchers fall behind if their
-    /// stream has unread responses.
+    /// The limit on the queued bytes of all streams. At the limit, a stream with unread responses
+    /// gets no more events, and its watchers must catch up from history later.
     pub streams_size_bytes_max: usize,
     /// The size from which a buffer of encoded events counts as large, and so counts toward
     /// `large_buffers_size_bytes_max`.
     pub large_size_bytes: usize,
-    /// Total size of large buffers at which further large responses wait.
+    /// The memory limit for all large buffers of encoded events. Once it is reached, further large
+    /// responses wait.
     pub large_buffers_size_bytes_max: usize,
     /// How long a client may leave a large response unread before its stream can be evicted.
     pub stall_timeout: Duration,

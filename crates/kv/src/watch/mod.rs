@@ -381,7 +381,9 @@ impl WatchHub {
         }
     }
 
-    /// Advances lagging watchers to `end`, except those whose stream was full.
+    /// After the revisions `begin..end` were delivered from history, advances the lagging watchers
+    /// that needed them to `end`. Watchers that skipped this page, for example because their stream
+    /// was full, do not advance.
     fn advance_lagging(&mut self, begin: i64, end: i64) {
         let (live, streams) = (self.live.first_unread(), &mut self.streams);
         self.behind.retain(|(stream, watch_id)| {
@@ -496,7 +498,8 @@ impl WatchHub {
     }
 }
 
-/// A value from 0 to 9 that spreads streams over a tenth of an interval.
+/// The delay of a stream's progress notifications, from 0 to 9 percent of the progress interval, so
+/// that streams are not all notified at once.
 fn stagger_slot(stream: u64) -> u32 {
     u32::try_from(stream % 10).expect("the value is below 10")
 }

@@ -60,7 +60,7 @@ impl Stream {
 /// A watcher's delivery progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
-    /// Up to date. The watcher needs nothing before `from`.
+    /// The watcher is up to date, and needs only the events from revision `from` on.
     Live { from: i64 },
     /// Catching up. The watcher has received all its events before `next`.
     Behind { next: i64 },
@@ -79,7 +79,8 @@ pub(super) struct Watcher {
     /// Whether the watcher has received no events since the last progress check.
     pub(super) is_idle: bool,
     pub(super) fragment: bool,
-    /// Whether the watcher is behind, and left out of all indexes until its client reads again.
+    /// Whether the hub skips this lagging watcher because its client has stopped reading. The
+    /// watcher resumes when the client reads again.
     pub(super) is_suspended: bool,
 }
 

@@ -35,7 +35,7 @@ pub(crate) struct State {
     pub(crate) keys: Vec<KeyValue>,
     /// Granted TTL by id.
     pub(crate) leases: BTreeMap<LeaseId, i64>,
-    /// The status, and each user and role.
+    /// The authentication status, each user and each role, formatted as text.
     pub(crate) auth: Vec<String>,
 }
 
@@ -124,7 +124,8 @@ impl Cluster {
         &self.history[self.history.partition_point(|(began, _)| *began <= wall_ms) - 1].1
     }
 
-    /// Restarts the server, which loses its recent metadata changes.
+    /// Restarts the server. It keeps its metadata, but loses the in-memory log of recent metadata
+    /// changes.
     pub(crate) fn restart(&mut self) {
         self.checkpoint();
         self.kv = Kv::load(&self.table, Versions::OF_BUILD).expect("no damage");

@@ -11,7 +11,7 @@ use crate::{
 /// Responses, each with its stream.
 pub(super) type Responses = Vec<(u64, WatchResponse)>;
 
-/// A budget for about 15 changes.
+/// The work budget for reading one page, enough for about 15 changes.
 pub(super) const PAGE_SIZE_BYTES: usize = 3000;
 
 #[derive(Debug, Default)]
