@@ -47,7 +47,7 @@ pub fn refuse_folder_above(folder: &Path) -> Result<()> {
 fn search(folder: &Path, depth: u32, found: &mut Vec<PathBuf>) {
     let Ok(entries) = std::fs::read_dir(folder) else { return };
     for path in entries.flatten().map(|entry| entry.path()).filter(|path| path.is_dir()) {
-        // A server that is rejoining has moved its old data here.
+        // Skip the directory to which `auto-rejoin` moves a server's old data.
         if path.file_stem().is_some_and(|name| name == kvraft_server::REPLACED_DIRECTORY) {
             continue;
         }

@@ -185,9 +185,9 @@ impl Translation {
         self.record(result);
     }
 
-    /// Reports a setting that does not prevent a start, in etcd 3.7 or in kvraft, but would break
-    /// existing clients. It is an error under `--check-config` while the server has no data yet, so
-    /// that it is noticed before the migration. Otherwise it is only a warning.
+    /// Reports a setting with which both etcd 3.7 and kvraft start, but which would break existing
+    /// clients. Normally this is a warning. With `--check-config` on a server that has no data yet,
+    /// it is an error, so that the operator notices it before migrating.
     fn fail_check(&mut self, text: String) {
         if self.identity.is_none() && self.out.flags.iter().any(|flag| flag == "--check-config") {
             self.out.problems.push(text);
@@ -322,7 +322,8 @@ impl Translation {
         }
     }
 
-    /// etcd's default, 0, leaves kvraft's default in place.
+    /// Translates `corrupt-check-time` to `corrupt-check-interval`. A value of 0, which is etcd's
+    /// default, is not translated, so kvraft's default applies.
     fn corruption_check(&mut self) -> Result<()> {
         let old = self.take("experimental-corrupt-check-time");
         let Some(given) = self.take("corrupt-check-time").or(old) else { return Ok(()) };
@@ -400,7 +401,8 @@ impl Translation {
         all.into_iter().filter(|name| !weak.contains(name)).collect()
     }
 
-    /// The value of kvraft's setting for one of [`SETTINGS`]; `None` for the default.
+    /// Translates the value of a flag in [`SETTINGS`] to the value of kvraft's setting. Returns
+    /// `None` if kvraft's default should apply.
     fn setting_value(&mut self, name: &str, given: Given) -> Result<Option<String>> {
         let Given { value, label } = &given;
         Ok(Some(match name {
@@ -477,7 +479,8 @@ impl Translation {
                 Handling::Ignored(why) => {
                     self.out.notes.push(format!("{label} has no effect: {why}"));
                 }
-                // A server with existing data must still start.
+                // Only warn if the server already has data, so that the flag cannot block a
+                // restart.
                 Handling::UnsupportedWhenNew(why) if self.identity.is_some() => {
                     self.out.notes.push(format!("{label} has no effect: {why}"));
                 }

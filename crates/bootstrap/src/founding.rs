@@ -8,9 +8,9 @@ use kvraft_store::Identity;
 
 use crate::{Bootstrap, Error, Flags, Origin, join};
 
-/// Returns the salt that is mixed into derived cluster and member ids. An existing server recovers
-/// it from `stored`, the identity in its data directory. A new cluster computes it from the initial
-/// peer addresses.
+/// Returns the salt that is mixed into cluster and member ids, so that clusters with the same token
+/// and names get different ids. An existing server recovers it from `stored`, the identity in its
+/// data directory. A new cluster computes it from the initial peer addresses.
 pub(super) fn salt(
     file: &ConfigFile,
     flags: &Flags,
@@ -67,8 +67,8 @@ impl Bootstrap {
     }
 }
 
-/// A started server. Call [`Running::run_until`] right away: that is where an initial member checks
-/// whether its cluster already runs with different ids, and where `auto-rejoin` acts.
+/// A started server. Call [`Running::run_until`] right away, because only that method performs
+/// `auto-rejoin` and checks whether an initial member's cluster already runs with different ids.
 pub struct Running {
     server: Server,
     config: ServerConfig,
@@ -78,7 +78,7 @@ pub struct Running {
 
 /// The reason why a server restarts within its process.
 enum Restart {
-    /// The server's cluster already runs with this id.
+    /// The cluster already runs with this id, which differs from the one that this server derived.
     OtherIds(ClusterId),
     DataLost(DataLoss),
 }
@@ -118,7 +118,8 @@ impl Running {
 }
 
 impl Restart {
-    /// Changes the ids of a stopped server, and starts it. Returns `None` if it was removed.
+    /// Gives the stopped server its new ids, and starts it again. Returns `None` if the server was
+    /// removed from the cluster.
     async fn run(
         self,
         config: &mut ServerConfig,
@@ -130,7 +131,7 @@ impl Restart {
                 founder.adopt(config, cluster).map(|()| true)
             }
             (Self::DataLost(loss), _, Some(rejoiner)) => rejoiner.recover(loss, config).await,
-            _ => unreachable!("each reason comes from the component that handles it"),
+            _ => unreachable!("`OtherIds` implies a `Founder`, and `DataLost` a `Rejoiner`"),
         };
         if !is_member.map_err(|error| Error::in_data_dir(error, &config.data_dir))? {
             return Ok(None);

@@ -49,10 +49,11 @@ enum Failure {
     Permanent(anyhow::Error),
 }
 
-/// The result of a successful attempt.
+/// The result of a join attempt that did not fail.
 enum Place {
     Member(Membership),
-    /// The member at this server's address has lost its data. Holds the cluster's peer addresses.
+    /// This server was a member before and has lost its data, so `auto-rejoin` must replace that
+    /// member. Holds the cluster's peer addresses.
     Lost(Vec<String>),
 }
 
@@ -119,7 +120,8 @@ pub(super) async fn join(
     let membership = match obtain_membership(&cluster, &own).await? {
         Place::Member(membership) => membership,
         Place::Lost(peers) => {
-            let rejoiner = rejoiner.expect("only a server that may rejoin looks for a lost member");
+            let rejoiner =
+                rejoiner.expect("`Place::Lost` is only returned when `auto-rejoin` is enabled");
             rejoiner.add_peers(peers);
             let replaced = rejoiner.replace(config).await;
             return replaced.map_err(|error| crate::Error::in_data_dir(error, &config.data_dir));

@@ -55,7 +55,7 @@ pub struct Bootstrap {
     /// The unresolved settings, kept because `config` lacks `join`, `join-peers` and `learner`.
     pub(crate) file: ConfigFile,
     pub(crate) founder: Option<Founder>,
-    /// Set with `auto-rejoin`.
+    /// Replaces this server's member after a data loss. `None` unless `auto-rejoin` is enabled.
     pub(crate) rejoiner: Option<Rejoiner>,
     /// Credentials for joining a cluster.
     pub login: Login,
@@ -72,12 +72,14 @@ impl Bootstrap {
 
     /// As [`Self::new`], for settings to which command-line flags have been applied.
     pub fn with_flags(file: ConfigFile, flags: &Flags) -> Result<Self, Error> {
-        // An unreadable directory does not count as new. Startup reports the error.
+        // Treat an unreadable data directory as one with data, not as a new server's. The read
+        // error is reported at startup.
         let identity = kvraft_server::read_identity(&file.data_dir);
         let origin = match &identity {
             Ok(None) if !file.join.is_empty() => Origin::Cluster,
             Ok(None) if identity::uses_coordinator(&file, flags) => {
-                // Request a specific id only if a flag or a file sets it, not if it is the default.
+                // Ask the coordinator for a specific member id only if a flag or the configuration
+                // file sets one. The default id is not requested.
                 let wanted = flags.member.or_else(|| file.member.filter(|_| !flags.uses_defaults));
                 Origin::Coordinator(wanted.map(MemberId))
             }
@@ -108,7 +110,8 @@ impl Bootstrap {
         let founder = Founder::new(&file).filter(|_| is_founder);
         if config.auto_rejoin && matches!(origin, Origin::Coordinator(_)) {
             return Err(Error::Settings(anyhow!(
-                "auto-rejoin needs `members` or `join`, since a coordinator replaces no members"
+                "auto-rejoin needs `members` or `join`, because a coordinator cannot replace \
+                 a member that has lost its data"
             )));
         }
         let rejoiner = config.auto_rejoin.then(|| Rejoiner::new(&file, &config));

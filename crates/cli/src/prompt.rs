@@ -136,7 +136,7 @@ struct Prompt {
     program: clap::Command,
     is_terminal: bool,
     failed_count: u64,
-    /// Present in pipelined mode.
+    /// The pipeline for puts and gets. `None` unless `ch-capacity` enables pipelining.
     pipelined: Option<Pipelined>,
 }
 
@@ -397,7 +397,7 @@ impl Prompt {
     }
 }
 
-/// Reports when the leader changes, above the line that is being typed.
+/// Prints each leader change above the line that the user is typing.
 async fn watch(client: Client, leader: Option<EndpointId>, printer: Printer) {
     let mut changes = std::pin::pin!(client.leader_changes(leader, LEADER_CHECK_INTERVAL));
     while let Some(leader) = changes.next().await {

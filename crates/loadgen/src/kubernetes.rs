@@ -38,10 +38,12 @@ use crate::{
 const OBJECT_PREFIX: &str = "/bench/objects/";
 const NODE_PREFIX: &str = "/bench/nodes/";
 
-/// Object sizes in sixteenths of the configured size, each equally likely. The mean is 16.
+/// Object sizes, in units of 1/16 of the configured value size. Each is equally likely. They
+/// average 16, so the mean object has the configured size.
 const SIZE_SIXTEENTHS: [usize; 8] = [2, 4, 8, 10, 14, 17, 25, 48];
 
-/// A kubelet renews its node's lease, an object of about this size, at this interval.
+/// Approximate size of a node's `Lease` object, which its kubelet rewrites every
+/// `NODE_LEASE_INTERVAL_S` seconds.
 const NODE_LEASE_SIZE_BYTES: usize = 512;
 const NODE_LEASE_INTERVAL_S: u32 = 10;
 const NODE_CLIENT_COUNT: NonZeroU32 = NonZeroU32::new(8).expect("8 is not zero");
@@ -57,7 +59,7 @@ pub struct Kubernetes {
     pub watchers: NonZeroU32,
     /// Number of nodes that renew their leases.
     pub nodes: NonZeroU32,
-    /// Time between compactions. Each keeps the history since the previous one.
+    /// Time between compactions. A compaction keeps only the history of the last interval.
     pub compact_interval: Duration,
 }
 
@@ -130,7 +132,8 @@ impl Objects {
         Ok(txn.succeeded.then_some(revision))
     }
 
-    /// Draws one of the objects that belong to a client, or `None` if there are too few.
+    /// Picks a random object among those that `client` owns. Returns `None` if it owns none,
+    /// because there are fewer objects than clients.
     fn draw(&self, prng: &mut Prng, client: usize, client_count: NonZeroU32) -> Option<u64> {
         let step = u64::from(client_count.get());
         let owned_count = (self.revisions.len().checked_sub(client)? as u64).div_ceil(step);
@@ -139,7 +142,8 @@ impl Objects {
 }
 
 fn index(number: u64) -> usize {
-    usize::try_from(number).expect("the objects fit in memory")
+    usize::try_from(number)
+        .expect("an object number fits in `usize`, because all objects are tracked in memory")
 }
 
 /// Runs the workload on objects that [`Benchmark::prepare`] has written.
@@ -227,7 +231,8 @@ async fn renew_nodes(nodes: Arc<Objects>, client: usize, wire: Arc<Wire>, phase:
         && let Some(due) = phase.schedule.next().await
     {
         let mut updated = nodes.update(&wire, number).await;
-        // The first comparison fails if an earlier run has written the key.
+        // Retry once: if an earlier benchmark run wrote the key, its revision is unknown here, so
+        // the first compare-and-swap fails.
         if updated == Ok(None) {
             updated = nodes.update(&wire, number).await;
         }
@@ -268,14 +273,15 @@ fn next_page(request: &RangeRequest, page: &RangeResponse) -> Option<RangeReques
     Some(RangeRequest { key: [&last.key[..], &[0]].concat().into(), revision, ..request.clone() })
 }
 
-/// After each interval, compacts up to the revision at its beginning.
+/// Repeatedly reads the current revision, waits for `interval`, and compacts up to that revision.
 async fn compact(wire: Arc<Wire>, phase: Arc<Phase>, interval: Duration) {
     let get = RangeRequest { key: OBJECT_PREFIX.into(), ..RangeRequest::default() };
     let mut compacted = 0;
     loop {
         let got = wire.call::<RangeResponse>("/etcdserverpb.KV/Range", &get).await;
         let revision = got.map(|got| got.header.unwrap_or_default().revision);
-        // This schedule has no rate, so it grants no permit, and the wait ends when it is stopped.
+        // Sleep for `interval`, but wake up if the benchmark stops. This schedule never issues
+        // permits, so `acquire` returns only when stopping closes the semaphore.
         drop(tokio::time::timeout(interval, phase.schedule.due.acquire()).await);
         let Some(due) = phase.schedule.next().await else { return };
         let result = match revision {

@@ -35,7 +35,7 @@ pub struct Benchmark {
     pub(crate) servers: Vec<Server>,
     pub(crate) ack_times: AckTimes,
     value: Bytes,
-    /// Present in the Kubernetes workload.
+    /// The objects that the Kubernetes workload updates. `None` for other workloads.
     objects: Option<Arc<Objects>>,
 }
 
@@ -93,7 +93,10 @@ impl Benchmark {
         let watchers = match workload {
             Workload::Lease(count) => return lease::run(self, count, progress, stop).await,
             Workload::Kubernetes(workload) => {
-                let objects = self.objects.as_ref().expect("this workload has objects");
+                let objects = self
+                    .objects
+                    .as_ref()
+                    .expect("`new` creates the objects for the Kubernetes workload");
                 return kubernetes::run(self, objects, workload, progress, stop).await;
             }
             Workload::Watch { watchers, streams } => {

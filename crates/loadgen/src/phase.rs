@@ -32,8 +32,8 @@ pub struct Progress {
 
 pub(crate) struct Phase {
     pub(crate) schedule: Arc<Schedule>,
-    /// The results, one tally per connection. A tally takes a quarter of a megabyte, so one per
-    /// client would cause page faults that delay requests.
+    /// The latencies and errors of each connection. Clients of a connection share a `Tally`: each
+    /// takes about 256 KB, so one per client would cause page faults that delay requests.
     pub(crate) tallies: Vec<Mutex<Tally>>,
 }
 
@@ -48,7 +48,8 @@ pub(crate) struct Tally {
 /// Creates an empty histogram of microseconds.
 pub(crate) fn latencies() -> Histogram<u64> {
     // Three significant digits are precise enough for percentiles.
-    Histogram::new_with_bounds(1, LATENCY_US_MAX, 3).expect("the bounds and digits are valid")
+    Histogram::new_with_bounds(1, LATENCY_US_MAX, 3)
+        .expect("the histogram's bounds and precision are valid")
 }
 
 pub(crate) fn micros(time: Duration) -> u64 {
@@ -159,7 +160,8 @@ impl Schedule {
         self.due.is_closed() || self.start.elapsed() >= self.duration
     }
 
-    /// Waits for the next request. Returns the start time for its latency, or `None` at the end.
+    /// Waits until the next request is due. Returns the time from which to measure its latency, or
+    /// `None` once the schedule has ended.
     pub(crate) async fn next(&self) -> Option<Instant> {
         let Some(rate) = self.rate else {
             return (!self.is_over()).then(Instant::now);

@@ -161,7 +161,8 @@ impl Report {
         Self { grants: summary(grants), keep_alives: summary(keep_alives), ..report }
     }
 
-    /// Adds the requests that accompanied the Kubernetes workload's updates.
+    /// Adds the results of the Kubernetes workload's background requests: node lease renewals,
+    /// paged lists and compactions.
     pub(crate) fn with(self, background: &Background) -> Self {
         let summary = |phase: &Phase| Some(Summary::new(phase.total()));
         Self {

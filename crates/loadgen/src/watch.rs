@@ -201,7 +201,8 @@ impl AckTimes {
         Self { start: Instant::now(), slots: (0..Self::COUNT).map(|_| 0.into()).collect() }
     }
 
-    /// Returns a revision's slot and lap number.
+    /// Returns a revision's slot in the ring, and its lap number: 1 plus the number of times that
+    /// the revisions have wrapped around the ring.
     fn slot(&self, revision: i64) -> (&AtomicU64, u64) {
         let revision = revision.unsigned_abs();
         let index =
@@ -215,8 +216,8 @@ impl AckTimes {
     }
 
     /// Returns the microseconds from a revision's acknowledgement until `now_us`, or 0 if it is not
-    /// acknowledged yet. If a later revision has overwritten the slot, its acknowledgement time is
-    /// used instead.
+    /// acknowledged yet. If a later revision has reused the same slot of the ring, the result is
+    /// measured from that later revision's acknowledgement.
     fn age_us(&self, revision: i64, now_us: u64) -> u64 {
         let (slot, lap) = self.slot(revision);
         let stored = slot.load(Ordering::Relaxed);

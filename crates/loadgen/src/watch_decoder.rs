@@ -8,7 +8,7 @@ use prost::encoding::decode_varint;
 
 use crate::wire::PREFIX_SIZE;
 
-/// Accumulates the relevant fields of all messages decoded so far.
+/// Decodes a stream of `WatchResponse`s, and collects the fields that the benchmark needs.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct WatchDecoder {
     pub(crate) created_count: usize,
@@ -91,7 +91,7 @@ impl WatchDecoder {
     }
 }
 
-/// The `mod_revision` of an event's record.
+/// Returns `kv.mod_revision` of an encoded watch event.
 fn revision(event: &[u8]) -> Option<i64> {
     let Value::Bytes(record) = find(event, 2)? else { return None };
     let Value::Number(revision) = find(record, 3)? else { return None };

@@ -46,8 +46,8 @@ impl Translation {
         let has_https = all.iter().any(|url| url.has_tls);
         let mut also = tcp(&all, has_https);
         if self.has_any(CLIENT_TLS) && !has_https && !also.is_empty() {
-            // etcd serves plain text in this case, but earlier kvraft releases serve TLS. Keep TLS,
-            // so that an upgrade does not turn off encryption.
+            // With a certificate but no `https://` URL, etcd serves plain text, but earlier kvraft
+            // releases serve TLS. Keep TLS, so that an upgrade does not turn off encryption.
             self.fail_check(format!(
                 "{} has no https:// URL, but a certificate is configured: kvraft then \
                  requires TLS on these addresses, unlike etcd. Use https://, or remove the \

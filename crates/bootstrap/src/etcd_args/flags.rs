@@ -53,7 +53,7 @@ const UNSUPPORTED: &[(&str, &str)] = &[
     ("force-new-cluster", "use 'kvraft recover --force-new-cluster'"),
     ("peer-cert-allowed-hostname", "use 'peer-cert-allowed-cn'"),
     ("peer-client-*-file", "remove it: 'peer-cert-file' is also used for outgoing connections"),
-    ("proxy", "there is no proxy"),
+    ("proxy", "kvraft has no proxy mode"),
 ];
 
 /// Unsupported flags that are errors only while the server has no data, and their alternatives.
@@ -92,47 +92,53 @@ const OBSOLETE: &[&str] = &[
 
 /// Flags that have no effect in kvraft, with the reason.
 const IGNORED: &[(&str, &str)] = &[
-    ("backend-*", "the storage engine has its own limits"),
+    ("backend-*", "it configures etcd's storage backend, which kvraft does not use"),
     ("bootstrap-defrag-threshold-megabytes", "free space is reclaimed automatically"),
-    ("client-cert-file", "the gateway needs no client certificate"),
-    ("client-key-file", "the gateway needs no client certificate"),
-    ("compact-hash-check-time", "state hashes are compared every minute"),
-    ("compaction-*", "compaction uses its own batching"),
+    ("client-cert-file", "kvraft's JSON gateway needs no client certificate"),
+    ("client-key-file", "kvraft's JSON gateway needs no client certificate"),
+    (
+        "compact-hash-check-time",
+        "kvraft checks for corruption by comparing the servers' state hashes every minute",
+    ),
+    ("compaction-*", "kvraft chooses its own compaction batches"),
     ("cors", "cross-origin requests are not served"),
     ("debug", "etcd has dropped it: use 'log-level'"),
     ("disable-log-sampling", "logs are not sampled"),
-    ("discovery-*", "there is no discovery"),
-    ("distributed-tracing-*", "there is no OpenTelemetry"),
-    ("downgrade-check-time", "versions are checked continuously"),
-    ("enable-distributed-tracing", "there is no OpenTelemetry"),
+    ("discovery-*", "kvraft does not support cluster discovery"),
+    ("distributed-tracing-*", "kvraft does not support OpenTelemetry"),
+    ("downgrade-check-time", "kvraft checks the members' versions continuously"),
+    ("enable-distributed-tracing", "kvraft does not support OpenTelemetry"),
     ("enable-log-rotation", "logs go to standard error"),
     ("enable-pprof", "there is no profiling endpoint"),
     ("experimental-*", "it configures etcd internals"),
-    ("feature-gates", "they configure etcd internals"),
-    ("grpc-keepalive-*", "keep-alive uses etcd's defaults"),
-    ("initial-corrupt-check", "state hashes are compared every minute"),
-    ("initial-election-tick-advance", "elections have no ticks"),
+    ("feature-gates", "feature gates configure etcd internals"),
+    ("grpc-keepalive-*", "kvraft always uses etcd's default gRPC keep-alive settings"),
+    (
+        "initial-corrupt-check",
+        "kvraft checks for corruption by comparing the servers' state hashes every minute",
+    ),
+    ("initial-election-tick-advance", "kvraft does not measure election timeouts in ticks"),
     ("log-outputs", "logs go to standard error"),
     ("log-package-levels", "etcd has dropped it: use 'log-level'"),
     ("log-rotation-config-json", "logs go to standard error"),
-    ("logger", "there is one logger"),
+    ("logger", "kvraft has only one logging backend"),
     ("max-concurrent-streams", "the limit is 65536 streams per connection"),
-    ("max-learners", "the limit is 8"),
+    ("max-learners", "kvraft has a fixed limit of 8 learners"),
     ("max-snapshots", "kvraft removes old files based on size, not on their number"),
     ("max-wals", "kvraft removes old files based on size, not on their number"),
     ("memory-mlock", "memory is not locked; turn the system's swap off instead"),
     ("peer-skip-client-san-verification", "a peer's source address is never verified"),
     ("pre-vote", "it is always on"),
-    ("proxy-*", "there is no proxy"),
+    ("proxy-*", "kvraft has no proxy mode"),
     ("raft-*-timeout", "peer connections have their own timeouts"),
     ("self-signed-cert-validity", "self-signed certificates are generated at every start"),
     ("snapshot-*", "kvraft takes checkpoints based on data size and elapsed time"),
     ("socket-reuse-*", "sockets use fixed options"),
     ("strict-reconfig-check", "it is always on"),
     ("unsafe-no-fsync", "every write is always synced"),
-    ("v2-deprecation", "there is no v2"),
+    ("v2-deprecation", "kvraft has no v2 API"),
     ("wal-dir", "the journal is in the data directory, so put that on your fastest disk"),
-    ("warning-*", "the log of slow requests includes their time to apply"),
+    ("warning-*", "kvraft logs slow requests instead, including the time to apply them"),
 ];
 
 /// Flags with a dedicated translation.
@@ -160,12 +166,12 @@ const TRANSLATED: &[&str] = &[
     "print-config",
 ];
 
-/// Flags that map directly to a setting, with that setting's name.
+/// Flags that map directly to a kvraft setting, as pairs of flag name and setting name.
 pub(super) const SETTINGS: &[(&str, &str)] = &[
     ("auth-token", "auth-token"),
     ("auth-token-ttl", "auth-token-ttl"),
     ("bcrypt-cost", "bcrypt-cost"),
-    // etcd does not have these two.
+    // `auto-rejoin` and `leader-priority` are kvraft extensions, not etcd flags.
     ("auto-rejoin", "auto-rejoin"),
     ("leader-priority", "leader-priority"),
     ("enable-grpc-gateway", "enable-grpc-gateway"),
@@ -319,7 +325,11 @@ mod tests {
         for (name, value, expected) in [
             ("logger", "zap", Handling::Redundant),
             ("force-new-cluster", "false", Handling::Redundant),
-            ("discovery-fallback", "proxy", Handling::Ignored("there is no discovery")),
+            (
+                "discovery-fallback",
+                "proxy",
+                Handling::Ignored("kvraft does not support cluster discovery"),
+            ),
             ("pre-vote", "true", Handling::Redundant),
             ("pre-vote", "false", Handling::Ignored("it is always on")),
             ("nonsense", "x", Handling::Unknown),

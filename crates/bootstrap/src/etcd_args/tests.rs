@@ -70,7 +70,8 @@ fn import_advice_depends_on_the_member_count() {
     assert!(several.contains(command), "{several}");
 }
 
-/// RKE2 lists etcd's loopback address first.
+/// RKE2, a Kubernetes distribution, lists the loopback URL first. The translation must still prefer
+/// the address that other machines can reach.
 #[test]
 fn remote_addresses_come_before_loopback() {
     let urls = "https://127.0.0.1:2380,https://10.0.0.1:2380";

@@ -46,16 +46,16 @@ impl Cluster {
         let list = client.member_list().await.map_err(classify)?;
         let peers = list.members.iter().flat_map(|member| &member.peer_ur_ls);
         let peers: Vec<_> = peers.map(|url| without_scheme(url).to_owned()).collect();
-        // Query the peer addresses only to detect an etcd cluster, which would accept this server
-        // as a member. Unresponsive peers do not matter yet.
+        // Query the peer addresses only to detect an etcd cluster: etcd would add this server as a
+        // member, but could not replicate to it. Unresponsive peers do not matter yet.
         if let Err(error @ Failure::Permanent(_)) = self.list_of_peers(&peers).await {
             return Err(error);
         }
         Ok((list, Some(client)))
     }
 
-    /// Returns the newest member list among the peers. `None` if there are no peers, or their
-    /// version does not provide the list.
+    /// Requests the member list from each peer, and returns the newest. Returns `None` if there are
+    /// no peers, or if they run a version that does not provide the list.
     async fn list_of_peers(&self, peers: &[String]) -> Result<Option<MemberListResponse>, Failure> {
         let answers = join_all(peers.iter().map(|peer| ask_members(peer, &self.peer_tls))).await;
         let (mut responses, mut last_error) = (Vec::new(), None);
@@ -78,8 +78,9 @@ impl Cluster {
             _ => match select(responses.into_iter().flatten().collect(), peers, &self.own_peer) {
                 Some(list) => Ok(Some(list)),
                 None => Err(Failure::Transient(anyhow!(
-                    "the responding peers list neither this server nor most of the given peers, so \
-                     they may belong to another cluster: check the list of members"
+                    "the peers that responded may belong to another cluster, because their \
+                     member list contains neither this server nor most of the configured \
+                     peers: check the list of members"
                 ))),
             },
         }
@@ -129,7 +130,8 @@ mod tests {
 
     use super::*;
 
-    /// etcd would accept the new member although the two cannot replicate to each other.
+    /// Joining an etcd cluster must fail early. etcd would add the kvraft server as a member,
+    /// although etcd and kvraft cannot replicate to each other.
     #[tokio::test]
     async fn etcd_peer_is_rejected() {
         let etcd = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -14,8 +14,9 @@ use crate::common::tables::table;
 pub(super) struct Queues(Vec<(String, Queue)>);
 
 impl Queues {
-    /// Skips the servers that fail. Older builds lack the method, and the other requests of `kvraft
-    /// top` report all other failures.
+    /// Fetches the `rows` longest queues of the cluster. Errors are ignored: older servers do not
+    /// implement this request, and any other failure is reported by the other requests of `kvraft
+    /// top`.
     pub(super) async fn fetch(client: &Client, rows: u32) -> Self {
         let of_server = client.endpoints().map(|(endpoint, name)| async move {
             let queues = client.queues(endpoint, rows).await.unwrap_or_default().queues;

@@ -256,7 +256,7 @@ fn load_as_json(responses: &[TopResponse], rows: u32) -> Value {
     json!({"keys": folders.collect::<Value>(), "clients": clients.collect::<Value>()})
 }
 
-/// Rates per second.
+/// Reads, writes and bytes per second, for one key prefix or client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Rate {

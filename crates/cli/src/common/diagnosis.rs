@@ -101,8 +101,9 @@ pub(crate) async fn explain(
         return error;
     }
     let description = describe(&probes);
-    // If no server responds, drop the original error: the description already covers the server
-    // that it names. Keep it if the request's outcome is unknown.
+    // If no server responds, return only `description`, which already lists the server that the
+    // original error names. Keep the original error if it reports that the request's outcome is
+    // unknown.
     if !is_in_doubt && !probes.iter().any(Probe::is_running) {
         return anyhow!(description);
     }

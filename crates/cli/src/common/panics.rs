@@ -1,4 +1,4 @@
-//! Panic hooks for long-running commands, which never block on standard error.
+//! Panic hooks for long-running commands. The hooks never block on standard error.
 
 use std::{
     backtrace::{Backtrace, BacktraceStatus},

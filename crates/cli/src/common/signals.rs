@@ -84,7 +84,8 @@ fn is_hangup_ignored() -> bool {
     }
 }
 
-/// Detects an ignored SIGHUP without `/proc`: a child process inherits that setting.
+/// Whether SIGHUP is ignored, for systems without `/proc`. Starts a shell that sends itself SIGHUP:
+/// the shell inherits this process's disposition, so it survives only if the signal is ignored.
 fn child_survives_hangup() -> bool {
     let status = Command::new("/bin/sh").args(["-c", "kill -HUP $$"]).status();
     status.is_ok_and(|status| status.success())

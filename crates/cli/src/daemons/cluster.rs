@@ -100,10 +100,12 @@ struct Member {
     number: u64,
     client: SocketAddr,
     peer: SocketAddr,
-    /// The client and peer ports on which the server listens, if proxies have the addresses above.
+    /// The client and peer ports on which the server itself listens when it runs behind proxies.
+    /// `client` and `peer` are then the proxies' addresses.
     behind_proxy: Option<Arc<[ReservedPort; 2]>>,
-    /// Whether the client port has a proxy, too. `--ui` alone needs none, and is better without: a
-    /// proxy accepts connections for a dead server, so a write can end with an unknown outcome.
+    /// Whether the client port is proxied as well as the peer port. With only `--ui` it is not: a
+    /// proxy accepts connections even while its server is down, which can leave the outcome of a
+    /// write unknown.
     has_client_proxy: bool,
     files: ServerFiles,
 }

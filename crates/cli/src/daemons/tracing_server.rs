@@ -57,6 +57,6 @@ pub(crate) async fn run(args: TracingServerArgs) -> Result<ExitCode> {
     }
     let count = collector.stop().await?;
     let (json, shiviz) = (config.output_file.display(), config.shiviz_output_file.display());
-    stdout().line(&format!("{count} records in {json} and {shiviz}"));
+    stdout().line(&format!("wrote {count} records to {json} and {shiviz}"));
     Ok(ExitCode::SUCCESS)
 }

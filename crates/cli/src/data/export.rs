@@ -92,8 +92,9 @@ fn print_salvaged(file: &Path, report: &SalvageReport) {
     report.problems.iter().for_each(|problem| println!("warning: {problem}"));
     if !report.lost.is_empty() {
         println!(
-            "These keys were read from damaged bytes and may be misspelled. Another server's data \
-             may have them. Restore with --bump-revision, so that clients drop their caches."
+            "The key names above were read from damaged bytes and may be misspelled. Another \
+             server's data may still have these keys. Restore with --bump-revision, so that \
+             clients drop their caches."
         );
     }
 }

@@ -40,8 +40,9 @@ pub(crate) fn run(args: &LogArgs) -> Result<ExitCode> {
 /// Prints journal items until a write fails.
 struct Printer<W> {
     out: W,
-    /// The first unreadable region since the last batch. It is corruption if a batch turns out to
-    /// be missing. Otherwise it is stale data in a recycled file, or a write in progress.
+    /// Describes the first unreadable region of the journal since the last batch. It is reported as
+    /// damage only if a batch turns out to be missing. If none is missing, the region is just stale
+    /// data in a recycled file, or a write in progress.
     unreadable: Option<String>,
     /// Sequence number of the last batch.
     batch_last: Option<u64>,
@@ -106,8 +107,9 @@ impl<W: Write> Printer<W> {
         }
     }
 
-    /// Clears the pending unreadable region. If `gap` is set, batches are missing before the file
-    /// `next`, which is reported as damage.
+    /// Clears `self.unreadable`. `gap` means that batches are missing before the file `next`. In
+    /// that case, reports the unreadable region as damage, or the gap itself if there is no such
+    /// region.
     fn end_part(&mut self, gap: bool, next: &str) {
         let unreadable = self.unreadable.take();
         if gap {

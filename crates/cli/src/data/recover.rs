@@ -231,7 +231,8 @@ fn plan(directory: &Path, found: &Survey, reachable: &Reachable) -> String {
 /// Lists the other members of the old cluster, and those that respond.
 fn others(found: &Survey, reachable: &Reachable) -> String {
     if found.is_alone() {
-        return "It was already the only member, and has lost part of its log.\n".to_owned();
+        return "This server was already the only member, and has lost part of its log.\n"
+            .to_owned();
     }
     let others = found.members.ids().into_iter().filter(|id| *id != found.member);
     let were = format!("The other members were {}.\n", names(found, others));
@@ -249,7 +250,7 @@ fn others(found: &Survey, reachable: &Reachable) -> String {
     )
 }
 
-/// `1 (a), 2 (b)`.
+/// Formats member ids with their names, such as `1 (a), 2 (b)`.
 fn names(found: &Survey, ids: impl Iterator<Item = MemberId>) -> String {
     let name = |id: MemberId| match found.members.info(id) {
         Some(info) if !info.name.is_empty() => format!("{:x} ({})", id.0, info.name),

@@ -44,7 +44,8 @@ pub(crate) async fn with_lease<T>(
     Ok((outcome?, closed))
 }
 
-/// Waits until `claim` has won `name`.
+/// Waits for `claim`, a future that acquires the lock or leadership `name`. Prints the current
+/// holder if the wait is long, and fails if a stop signal arrives.
 pub(crate) async fn acquire<T>(
     client: &Client,
     lease: &Lease,
@@ -54,7 +55,8 @@ pub(crate) async fn acquire<T>(
 ) -> Result<T> {
     let report_holder = async {
         tokio::time::sleep(REPORT_DELAY).await;
-        // The election API also finds a lock's holder: in both cases, the oldest key wins.
+        // The election's `leader` call also finds a lock's holder, because both the leader and the
+        // holder own the oldest key under `name`.
         if let Ok(Some(first)) = client.election(name.to_vec()).leader().await
             && first.lease != lease.id()
         {

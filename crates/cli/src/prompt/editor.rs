@@ -29,7 +29,7 @@ pub(super) enum Line {
     End,
 }
 
-/// Reads lines on a thread that may block.
+/// The prompt's line reader. Reads run on a blocking thread, so that they do not stall the runtime.
 pub(super) struct Editor {
     /// `None` only while a line is being read.
     editor: Option<LineEditor>,

@@ -21,7 +21,8 @@ use crate::{
 
 const DEFAULT_CONNECTIONS_MAX: NonZeroU32 = NonZeroU32::new(16).expect("16 is not zero");
 const DEFAULT_WATCHERS: NonZeroU32 = NonZeroU32::new(100).expect("100 is not zero");
-/// One watch for each API server of a highly available control plane.
+/// Default number of watches in the Kubernetes workload: one for each of the three API servers of a
+/// highly available control plane.
 const KUBERNETES_WATCHERS: NonZeroU32 = NonZeroU32::new(3).expect("3 is not zero");
 
 /// The workload.

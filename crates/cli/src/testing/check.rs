@@ -13,7 +13,8 @@ use kvraft_sim::{
 
 use crate::common::{connection::parse_duration, exit_codes::EXIT_VIOLATION};
 
-/// Exit code when the check is inconclusive, for example because the search hit its step limit.
+/// Exit code when the check is inconclusive, for example because the linearizability search hit its
+/// step limit.
 const EXIT_UNKNOWN: u8 = 3;
 
 /// Arguments of `kvraft check`.

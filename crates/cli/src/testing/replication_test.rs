@@ -66,7 +66,7 @@ pub(crate) async fn run(args: ReplicationTestArgs) -> Result<()> {
     outcome
 }
 
-/// Fails if the test would overwrite other data. Values from an earlier test are fine.
+/// Fails if one of the test's keys already has a value other than the one that this test writes.
 async fn reject_foreign_data(client: &Client) -> Result<()> {
     for key in (1..=10).chain([MISSING]) {
         let found = client.get(key.to_string()).await?;

@@ -48,7 +48,8 @@ fn backup_restores_to_a_new_cluster() {
     let mut bytes = fs::read(&file).unwrap();
     bytes[9000] ^= 1;
     fs::write(&damaged, bytes).unwrap();
-    // The directory is checked before the file is read.
+    // The restore checks the target directory first, so it reports that directory and not the
+    // damaged backup file.
     assert_fails(&load("restore", &damaged, &data, &[]), &["is not empty"]);
 
     assert_fails(&load("restore", &damaged, &new, &[]), &["damaged"]);
@@ -69,7 +70,8 @@ fn backup_restores_to_a_new_cluster() {
     assert!(!printed.status.success(), "authentication stays enabled");
 }
 
-/// A record without an intact copy makes its server unready, and is the only loss of a salvage.
+/// A server with a damaged record that no peer can repair reports that it is not ready. `kvraft
+/// export --salvage` then saves everything except that record.
 #[test]
 fn salvage_saves_all_but_the_damaged_record() {
     let mut nodes = nodes("salvage", 2);
@@ -149,7 +151,7 @@ fn etcd_data_directory_is_imported() {
     );
     unpack(samples.0, &etcd.join("member/snap/db"));
     let import = ["import", text(&etcd), "--data-dir", text(&nodes[0].data)];
-    // The WAL is missing.
+    // The etcd directory has no WAL yet, so the import fails and suggests `--skip-wal`.
     assert_fails(&run(&import), &["--skip-wal"]);
     // Even if given only the database file, the import reads the WAL. To prove it, make the WAL
     // unreadable and expect an error.

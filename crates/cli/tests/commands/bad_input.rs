@@ -135,7 +135,8 @@ fn empty_variables_are_ignored() {
         get.env(format!("KVRAFT_{name}"), "");
     }
     assert_rejected(&get.output().unwrap(), &["No server responds"]);
-    // This enables TLS, but there is still no server.
+    // A non-empty value is not ignored: it enables TLS. The command still fails, because no server
+    // listens on the port.
     get.env("KVRAFT_INSECURE_SKIP_TLS_VERIFY", "1");
     assert_rejected(&get.output().unwrap(), &["127.0.0.1:1"]);
 }
@@ -190,7 +191,8 @@ fn foreign_and_newer_directories_are_rejected() {
     assert_rejected(&command(&data).output().unwrap(), &[name, "identity", "checksum"]);
     fs::write(&identity, &bytes[..10]).unwrap();
     assert_rejected(&command(&data).output().unwrap(), &[name, "identity"]);
-    // The format version and minimum reader version follow the magic. The checksum comes last.
+    // Fake an identity file from a newer release: set the format version and the minimum reader
+    // version, which follow the magic number, to 9. Then recompute the trailing checksum.
     let mut newer = bytes[..bytes.len() - 4].to_vec();
     newer[8..16].copy_from_slice(&[9, 0, 0, 0, 9, 0, 0, 0]);
     let sum = kvraft_base::checksum(&newer);
@@ -205,7 +207,8 @@ fn foreign_and_newer_directories_are_rejected() {
     assert_rejected(&second, &[name, "another process"]);
 }
 
-/// `kvraft log` names the damaged part, and the server does not serve the remainder.
+/// `kvraft log` names the damaged journal file, and the server rejects reads instead of serving
+/// incomplete data.
 #[test]
 fn damaged_journal_is_reported() {
     let data = populated("bad-input-damage");
@@ -220,8 +223,8 @@ fn damaged_journal_is_reported() {
     assert!(printed.contains("Put(key-9,value)"), "later entries are printed: {printed}");
 
     // A single server has no peer to repair its journal from, so it rejects requests instead of
-    // serving partial data. On a slow machine the table already has the entry, so discard the
-    // table.
+    // serving partial data. Destroy the table too: on a slow machine, the damaged entry may already
+    // be checkpointed there, and the server would not need the journal's copy.
     fs::write(data.join("table"), [0; 1000]).unwrap();
     let server = Server::start(&data);
     // Retry, because the server waits for a leader before it reports the damage.
@@ -345,7 +348,8 @@ fn plans_are_validated() {
     assert_rejected(&run(&["sim", "--plan", "/nowhere.plan"]), &["/nowhere.plan"]);
 }
 
-/// `/dev/zero` never ends, and the sparse file is larger than every limit.
+/// Input files are rejected at their size limit. The inputs are `/dev/zero`, which never ends, and
+/// a sparse file that exceeds every limit.
 #[test]
 fn oversized_input_is_rejected() {
     let root = folder("oversized");

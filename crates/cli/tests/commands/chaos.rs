@@ -42,7 +42,8 @@ fn wait_until(what: &str, condition: impl Fn() -> bool) {
     retry(TEST_TIME_MAX, || if condition() { Ok(()) } else { Err(what) }).unwrap();
 }
 
-/// Writes a server program that runs `before`, and then this program with `more` arguments.
+/// Writes a script for `--server-program`. It runs the shell commands `before`, and then `kvraft`
+/// with the extra arguments `more`.
 fn write_server_script(root: &Path, before: &str, more: &str) {
     let script = format!(
         "#!/bin/sh\n[ $1 = --version ] && exec \"$KVRAFT\" $1\n{before}\nexec \"$KVRAFT\" \"$@\" {more}"
@@ -137,7 +138,8 @@ fn no_process_or_file_outlives_a_signal() {
         assert_eq!(running.0.wait().unwrap().code(), (name == "INT").then_some(130));
         wait_until("the files are removed", || is_cleaned_up(&root));
         for pid in fs::read_to_string(root.join("pids")).unwrap().split_whitespace() {
-            // Unlike its directory in /proc, this link is gone even if no parent reaps the process.
+            // Check `/proc/PID/exe`, not `/proc/PID`: the link disappears when the process exits,
+            // but the directory remains until a parent reaps the process.
             wait_until("the process ends", || fs::read_link(format!("/proc/{pid}/exe")).is_err());
         }
     }

@@ -81,7 +81,7 @@ async fn state_at(client: &Client, revision: i64) -> (Vec<KeyValue>, u32) {
     (kvs, client.hash_kv(endpoint, revision).await.unwrap().hash)
 }
 
-/// Makes random changes and records the state after each.
+/// Makes `count` random writes, and records the store's contents in `states` after each.
 async fn change(client: &Client, prng: &mut Prng, count: u32, states: &mut States) -> i64 {
     let mut last = 0;
     for _ in 0..count {
@@ -89,7 +89,7 @@ async fn change(client: &Client, prng: &mut Prng, count: u32, states: &mut State
         let put = |prng: &mut Prng| PutRequest {
             key: key(prng).into(),
             value: prng.next_u64().to_string().into(),
-            // Leases 1 and 2 exist from the start.
+            // 0 means no lease. The test grants leases 1 and 2 before it makes any change.
             lease: i64::try_from(prng.below(3)).unwrap(),
             ..Default::default()
         };
@@ -152,7 +152,7 @@ async fn any_saved_revision_can_be_restored() {
     grant(1).await;
     let mut backup = Backup::start(&folder, server);
     backup.wait_for_revision(server, 2);
-    // The base snapshot does not contain this lease.
+    // Grant lease 2 after the initial full backup, so that only the saved changes can contain it.
     grant(2).await;
     change(&client, &mut prng, 30, &mut states).await;
     drop(backup);

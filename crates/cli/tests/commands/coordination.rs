@@ -218,7 +218,8 @@ fn losing_the_lock_terminates_the_command() {
     assert_eq!(killed.next(1), ["signalled"]);
 }
 
-/// Stdin and exit codes behave as they do without the lock.
+/// A command run by `kvraft lock` can read stdin. The exit code is the command's, or 125 to 127 if
+/// it could not be run.
 #[test]
 fn a_command_under_a_lock_has_its_input_and_exit_code() {
     let store = store("input");

@@ -44,7 +44,7 @@ fn kvraft_server() -> Command {
     command
 }
 
-/// The log's partition is full.
+/// The server keeps serving when the disk that receives its log output is full.
 #[tokio::test]
 async fn full_log_does_not_stop_the_server() {
     let full = File::options().write(true).open("/dev/full").unwrap();
@@ -52,7 +52,7 @@ async fn full_log_does_not_stop_the_server() {
     server.client().await.put("k", "v").await.unwrap();
 }
 
-/// The log collector has exited.
+/// The server keeps serving after the reader of its standard error has closed the pipe.
 #[tokio::test]
 async fn closed_log_does_not_stop_the_server() {
     let mut server = Server::start("environment-closed", kvraft_server(), Stdio::piped());
@@ -60,7 +60,8 @@ async fn closed_log_does_not_stop_the_server() {
     server.client().await.put("k", "v").await.unwrap();
 }
 
-/// The log collector stops reading for a while. Afterwards, the log reports the dropped lines.
+/// The server keeps serving while its standard error is not read. When reading resumes, it logs
+/// that lines were dropped.
 #[tokio::test]
 async fn unread_log_does_not_stop_the_server() {
     let mut command = kvraft_server();

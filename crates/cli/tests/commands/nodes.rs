@@ -29,7 +29,7 @@ impl Drop for Running {
     }
 }
 
-/// Sends a signal to this process alone.
+/// Sends the signal `name` to `process` only, not to its process group.
 pub(crate) fn signal(process: &Child, name: &str) {
     let pid = process.id().to_string();
     assert!(Command::new("kill").args(["-s", name, &pid]).status().unwrap().success());

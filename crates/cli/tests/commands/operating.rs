@@ -101,7 +101,8 @@ fn kubernetes_benchmark_sends_every_kind_of_request_without_errors() {
                  --duration 1s --compact-interval 200ms --command-timeout 120s -w json";
     let counts =
         ["/operations", "/node_leases/operations", "/pages/operations", "/compactions/operations"];
-    // On a busy machine, a run may end before one kind of request was sent.
+    // Repeat the benchmark until it has sent every kind of request. On a busy machine, one run may
+    // be too short for that.
     node.wait(&bench.split(' ').collect::<Vec<_>>(), |printed| {
         let report: serde_json::Value = serde_json::from_str(printed).unwrap();
         for part in [&report, &report["node_leases"], &report["pages"], &report["compactions"]] {

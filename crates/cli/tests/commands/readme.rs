@@ -55,7 +55,7 @@ fn every_mentioned_command_exists() {
     assert!(count > 10, "found only {count} commands in README.md");
 }
 
-/// Whether `word` follows `kvraft` in code.
+/// Whether the README has `kvraft WORD` in inline code or a code block, and not just in prose.
 fn is_command(readme: &str, word: &str) -> bool {
     !word.is_empty()
         && word.chars().all(|c| c.is_ascii_lowercase() || c == '-')

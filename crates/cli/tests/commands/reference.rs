@@ -19,7 +19,8 @@ fn assert_page(name: &str, text: &str) {
 
 /// Appends the help of a command and of all its subcommands.
 fn append_help(command: &[&str], page: &mut String) {
-    // The help shows the values of environment variables, and wraps at `COLUMNS`.
+    // Clear the environment to get reproducible output: the help shows the values of environment
+    // variables, and wraps at `COLUMNS`.
     let output = Command::new(KVRAFT).args(command).arg("--help").env_clear().output().unwrap();
     let help = success(&output);
     let lines: Vec<_> = help.lines().map(str::trim_end).filter(|line| !line.is_empty()).collect();

@@ -28,8 +28,8 @@ const MEMBER_IDS: [u64; 3] =
     [1_539_128_472_313_231_952, 1_539_129_571_824_860_163, 1_539_130_671_336_488_374];
 const LEASE_ID: i64 = 0x1463_d57e_f1a9_edcb;
 
-/// The peer ports in the archived data directories. The servers still connect to these ports, so
-/// the test reserves them.
+/// The peer ports stored in the archived data directories. Servers started on those directories
+/// still dial these ports, so the test binds them to keep other programs from listening there.
 const STORED_PEER_PORTS: [u16; 3] = [26_111, 26_121, 26_131];
 
 #[tokio::test(flavor = "multi_thread")]
@@ -47,7 +47,8 @@ async fn data_directories_keep_their_ids_and_contents() {
     check_cluster(&nodes).await;
     drop(running);
 
-    // The directories open again after this build has written to them.
+    // Restart the servers, to check that the directories are still readable after this build has
+    // written to them.
     for node in &mut nodes {
         node.start(&["--initial-cluster-token", "etcd-cluster", "--initial-cluster", &members]);
     }

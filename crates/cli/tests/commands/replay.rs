@@ -17,7 +17,8 @@ use serde_json::Value;
 
 use crate::nodes::{KVRAFT, Node, found, nodes, run, text};
 
-/// Sized so that the test's load fills more than one segment (4 MiB), but not the whole recorder.
+/// Flags that size the flight recorder. The test's load fills more than one of its 4 MiB segments,
+/// but not all 16 MiB.
 const RECORDER: [&str; 2] = ["--flight-recorder", "16MiB"];
 
 /// Marker strings that the test writes into values (`SECRET`) and keys (`KEY`), and later searches

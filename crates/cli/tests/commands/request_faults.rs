@@ -1,4 +1,5 @@
-//! The request faults and findings of `kvraft chaos`. Each test takes the place of the program.
+//! Tests the faults that `kvraft chaos` injects into requests, and the client mistakes that it
+//! reports. Each test sends the requests itself, in the role of the program under test.
 
 use std::{
     fs,
@@ -16,7 +17,8 @@ use serde_json::Value;
 
 use crate::nodes::{KVRAFT, Running, TEST_TIME_MAX, assert_fails, block_on, folder, run, text};
 
-/// A run whose command waits until the test is done.
+/// A running `kvraft chaos`. Its command only waits for the test to finish, which keeps the cluster
+/// up for the test's own requests.
 struct Chaos {
     root: PathBuf,
     endpoints: Vec<String>,
@@ -115,7 +117,8 @@ fn json_client_that_resumes_without_a_revision_is_reported() {
     let until_broken = |fields| watch(fields).lines().map_while(Result::ok).count();
     until_broken(r#""key":"YQ==","start_revision":3"#);
     assert!(watch(r#""key":"YQ==""#).lines().any(|line| line.unwrap().contains("created")));
-    // This lasts longer than the time that a program gets to close the gap with a list.
+    // Wait on another watch to let time pass. `kvraft chaos` reports a missed change only after the
+    // program has had time to catch up with a range read.
     until_broken(r#""key":"Yg==""#);
     let report = chaos.report();
     assert_eq!(report["verdict"], "mistake", "{report}");

@@ -117,8 +117,8 @@ fn stop(mut running: Running) {
     assert!(running.0.wait().unwrap().success());
 }
 
-/// Asserts that no rule is violated. Client rules may be undecided, but only because records of the
-/// killed server are missing.
+/// Asserts that `kvraft trace check` finds no violation. It may report the rules about client
+/// operations as unknown, but only because the `killed` server's trace records are missing.
 fn assert_rules(trace: &str, killed: &str) {
     let checked = run(&["trace", "check", trace]);
     for rule in ["result-after-commit", "committed-once", "read-of-a-put"] {
@@ -157,7 +157,8 @@ async fn a_client_waits_until_all_have_joined() {
     cluster.start(1);
     let other = cluster.builder().connect().await.unwrap();
     put_and_get(&other, 1).await;
-    // The two servers have a quorum, so a client that did not wait would connect first.
+    // The two running servers form a quorum, so without `wait_for_all` this client would connect
+    // before the puts and gets below finish.
     let mut waiting = Box::pin(cluster.builder().wait_for_all().connect());
     tokio::select! {
         _ = &mut waiting => panic!("the client connected without server 3"),

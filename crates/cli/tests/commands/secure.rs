@@ -54,8 +54,8 @@ fn try_run(server: &Node, arguments: &[&str]) -> Result<String, String> {
     if output.status.success() { Ok(printed) } else { Err(printed) }
 }
 
-/// A server without a member list joins through its coordinator, a client discovers it there, and
-/// all are traced.
+/// Over TLS, a server without a member list joins through the coordinator, and a client finds that
+/// server through the coordinator. All of them send traces to the tracing server.
 #[test]
 fn coordinator_and_tracing_server_use_tls() {
     let mut nodes = nodes("secure-coord", 3);

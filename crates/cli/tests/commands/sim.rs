@@ -14,7 +14,8 @@ fn file(name: &str) -> PathBuf {
     folder(&format!("sim-{name}")).join(name)
 }
 
-/// The verdict comes first, and each coverage line names an example seed.
+/// A sweep's report starts with the verdict. Each line that counts a kind of event also names a
+/// seed in which that event occurred.
 #[test]
 fn a_sweep_begins_with_its_verdict() {
     let text = stdout(&run(&["sim", "--seeds", "0..4", "--jobs", "1"]));
@@ -30,8 +31,8 @@ fn interrupted_sweep_reports_partial_results() {
     let mut sweep = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
     let mut stdout = BufReader::new(sweep.stdout.take().unwrap());
     let mut text = String::new();
-    // With `--slow-seconds 0` every seed is reported, so one line means that the first has
-    // finished.
+    // With `--slow-seconds 0` every seed is reported, so the first line of output shows that a seed
+    // has finished.
     stdout.read_line(&mut text).unwrap();
     signal(&sweep, "INT");
     stdout.read_to_string(&mut text).unwrap();
@@ -113,7 +114,8 @@ fn example_is_written_as_html() {
     assert!(fs::read_to_string(&page).unwrap().contains("Two leaders in one term"));
 }
 
-/// The tutorial's command. The bundled plan has 14 operations and faults, and needs at most 6.
+/// Runs the tutorial's `--shrink` command. It must reduce the bundled plan from 14 operations and
+/// faults to at most 6.
 #[test]
 fn stale_read_example_shrinks() {
     let out = file("stale-read");

@@ -1,4 +1,4 @@
-//! Warnings about peers while servers start.
+//! Tests which warnings about peers are logged while servers start.
 
 use std::{fs, process::Command};
 

@@ -57,7 +57,7 @@ fn traces_are_converted() {
     assert!(json["traceEvents"].as_array().unwrap().len() > 10);
 }
 
-/// The reader has closed the pipe, as with `| head`.
+/// If standard output is a closed pipe, as with `| head`, the command exits with 0 and no error.
 #[test]
 fn a_closed_pipe_ends_quietly() {
     let file = folder("trace-pipe").join("trace_output.log");

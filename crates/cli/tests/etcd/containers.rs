@@ -70,7 +70,8 @@ fn the_compose_file_makes_a_cluster() {
         let volumes = texts(&service["volumes"]);
         let (volume, place) = volumes[0].split_once(':').unwrap();
         assert_eq!(place, "/var/lib/kvraft");
-        // Compose treats a single letter as a Windows drive and would not mount the volume.
+        // A volume name needs at least two letters: Compose treats a one-letter name as a Windows
+        // drive, and would not mount the volume.
         assert!(volume.len() > 1 && file["volumes"].get(volume).is_some(), "{volume}");
         let mut variables = variables_of_image();
         let own = service["environment"].as_object().unwrap().iter();
@@ -81,7 +82,7 @@ fn the_compose_file_makes_a_cluster() {
     assert_eq!(servers.len(), 3);
     assert_is_a_cluster(&servers);
 
-    // A running server is healthy even if the others are down.
+    // The image's `HEALTHCHECK` passes for a running server even if the other servers are down.
     let image = read("packaging/Dockerfile");
     let check = image.lines().find(|line| line.starts_with("HEALTHCHECK")).unwrap();
     let (_, check) = check.split_once("CMD ").unwrap();

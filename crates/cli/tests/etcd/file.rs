@@ -1,4 +1,4 @@
-//! etcd's configuration file, with `--config-file` or `ETCD_CONFIG_FILE`.
+//! Tests reading etcd's configuration file, given by `--config-file` or `ETCD_CONFIG_FILE`.
 
 use std::{fs, path::Path};
 
@@ -50,7 +50,8 @@ fn check_reports_all_problems_and_ignored_keys_at_once() {
     }
 }
 
-/// A server started from the printed configuration also joins, instead of founding a cluster.
+/// The output of `--print-config` keeps the join settings, so a server started from it joins the
+/// existing cluster instead of creating a new one.
 #[test]
 fn printed_configuration_keeps_join_settings() {
     let folder = folder("printed");

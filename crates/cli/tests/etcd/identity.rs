@@ -92,7 +92,7 @@ impl Hosts {
 }
 
 const OLD: [u16; 3] = [0, 1, 2];
-/// The hosts of the new cluster. Its third member reuses the address of the old cluster's third.
+/// The hosts of the new cluster. Its m3 reuses the address of the old cluster's m3.
 const NEW: [u16; 3] = [3, 4, 2];
 
 fn ids(data: &Path) -> (u64, u64) {

@@ -94,7 +94,8 @@ fn the_static_pods_of_kubeadm_make_a_cluster() {
     assert_eq!(other.wait_for(|| execute(&["get", "k", "--print-value-only"], &address(6))), "v\n");
 }
 
-/// The unit sets variables, passes no extra flags, and waits for the readiness notification.
+/// Starts the server as Debian's systemd unit does: it is configured only by environment variables,
+/// and must send systemd's readiness notification.
 #[test]
 fn the_systemd_unit_of_debian_starts() {
     let folder = folder("debian");

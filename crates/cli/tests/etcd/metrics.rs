@@ -35,7 +35,7 @@ const QUERIED: &[(&str, &[&str])] = &[
     ("process_resident_memory_bytes", &[]),
 ];
 
-/// Label values that those queries select.
+/// Label values that the dashboard and alert queries behind `QUERIED` select.
 const SELECTED_LABELS: [&str; 4] = [
     "grpc_service=\"etcdserverpb.Lease\",grpc_type=\"bidi_stream\"",
     "grpc_service=\"etcdserverpb.Watch\",grpc_type=\"bidi_stream\"",

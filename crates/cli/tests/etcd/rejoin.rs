@@ -1,4 +1,4 @@
-//! Servers with `--auto-rejoin` that lose their data, without any action of an operator.
+//! Tests that servers with `--auto-rejoin` recover from data loss without an operator's help.
 
 use std::{
     fs,
@@ -73,7 +73,7 @@ impl Cluster {
         let mut cluster = Self { folder, launches, running: [None, None, None], client };
         (0..3).for_each(|at| cluster.restart(at, |_| {}));
         cluster.process(0).wait_for(|| cluster.client.run("put first 1"));
-        // Wait until each server has been admitted.
+        // Wait until each server has joined the cluster and serves reads.
         (0..3).for_each(|at| assert_eq!(cluster.get(at, "first"), "1\n"));
         cluster
     }
@@ -117,7 +117,8 @@ fn wipe(data_dir: PathBuf) {
     fs::remove_dir_all(data_dir).unwrap();
 }
 
-/// Sets a flag when dropped, so that a failing test does not wait for its writer forever.
+/// Sets a flag when dropped. The flag stops the writer thread, so that a test that panics does not
+/// wait for that thread forever.
 struct SetOnDrop<'a>(&'a AtomicBool);
 
 impl Drop for SetOnDrop<'_> {
@@ -156,7 +157,8 @@ fn each_server_is_wiped_in_turn_under_load_with_tls_and_authentication() {
             cluster.await_voter(at, &old);
         }
     });
-    // The unchanged command also restarts a server whose member was replaced.
+    // A server that has rejoined as a new member restarts with its original command line, and keeps
+    // its new id.
     let id = cluster.await_voter(0, "");
     cluster.restart(0, |_| {});
     assert_eq!(cluster.await_voter(0, ""), id);
@@ -182,7 +184,8 @@ fn damaged_directory_and_returning_volume_are_set_aside() {
     let changes: [&dyn Fn(PathBuf); 4] = [&unmount, &remount, &damage_identity, &lose_journal];
     for (step, change) in changes.into_iter().enumerate() {
         cluster.restart(0, change);
-        // A server on an outdated volume lists its old member until it has rejoined.
+        // Wait for the rejoin to start before reading the member list: on an outdated volume, the
+        // server reports its old member id until it has rejoined.
         cluster.await_log(0, "rejoining the cluster as a new member");
         id = cluster.await_voter(0, &id);
         assert_eq!(cluster.get(0, "first"), "1\n");
@@ -206,7 +209,8 @@ fn empty_majority_founds_no_cluster_and_waits_for_its_volumes() {
     let volume = cluster.folder.join("volume");
     cluster.restart(0, |data_dir| fs::rename(data_dir, &volume).unwrap());
     cluster.restart(1, wipe);
-    // This request outlasts the time that two servers need to found a cluster without the setting.
+    // Without `--auto-rejoin`, the two empty servers would form a new cluster before these puts
+    // time out. The puts must fail, which shows that no cluster was formed.
     cluster.await_log(1, "connected to peer");
     for _ in 0..2 {
         cluster.client.run("put second 2").unwrap_err();
@@ -217,7 +221,7 @@ fn empty_majority_founds_no_cluster_and_waits_for_its_volumes() {
         cluster.await_log(at, "Rejoining needs a quorum");
         assert!(!cluster.process(at).log().contains("joined the cluster"));
     }
-    // The volume is mounted while its server waits.
+    // Simulate mounting the original volume while server `a` is waiting to rejoin.
     wipe(cluster.folder.join("a"));
     fs::rename(&volume, cluster.folder.join("a")).unwrap();
     cluster.await_log(0, "start this server again");

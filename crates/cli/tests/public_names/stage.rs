@@ -59,8 +59,8 @@ impl System for Echo {
     }
 }
 
-/// A `System` written against the first public API still runs. There are no faults in the first
-/// second, so its call completes immediately.
+/// A `System` written against the first public API still runs. The script injects no faults, so its
+/// single call completes immediately.
 #[test]
 fn system_of_that_time_is_played() {
     let config = StageConfig { faults_until: Duration::from_secs(1), ..StageConfig::plain() };

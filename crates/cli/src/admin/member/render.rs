@@ -25,7 +25,8 @@ pub(crate) enum MemberReply {
     LeaderMoved { header: Option<ResponseHeader>, from: u64, to: u64 },
 }
 
-/// Printed below the start command, which may be incomplete: clients cannot read servers' settings.
+/// Printed below the start command that `member add` suggests. That command may lack settings,
+/// because a client cannot read the other servers' configuration.
 const SETTINGS_NOTE: &str = "\
 and with any settings in which the other servers differ from the defaults, especially
 heartbeat-interval, election-timeout and, with lease-reads, clock-drift-max
@@ -96,7 +97,8 @@ pub(super) fn list_table(members: &[Member]) -> String {
     table(["id", "status", "name", "peers", "clients", "role"], members.iter().map(row))
 }
 
-/// `8e9e05c52164694d, started, a, http://127.0.0.1:2380, http://127.0.0.1:2379, false`.
+/// Formats one line of the member list, such as `8e9e05c52164694d, started, a,
+/// http://127.0.0.1:2380, http://127.0.0.1:2379, false`.
 fn line(member: &Member) -> String {
     let started = if member.name.is_empty() { "unstarted" } else { "started" };
     format!(

@@ -56,7 +56,7 @@ pub(crate) struct ClusterDirectory {
     _lock: File,
 }
 
-/// The contents of `server-N`, for a number N above the initial cluster size.
+/// The kind of data found in the directory `server-N`, where N exceeds the initial cluster size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Added {
     Nothing,
@@ -153,8 +153,8 @@ impl ClusterDirectory {
         Ok(ServerFiles { config: directory.join("server.toml"), data: directory.join("data") })
     }
 
-    /// Removes a temporary directory after a clean stop. Returns false if a server still runs in
-    /// it.
+    /// Removes the directory if it is temporary. Called after a clean stop. Returns false if a
+    /// temporary directory was kept because a server still runs in it.
     pub(crate) fn close(self) -> Result<bool> {
         if !self.marker.temporary {
             return Ok(true);
@@ -197,7 +197,8 @@ fn remove_unrecovered(root: &Path, marker: &mut Marker) -> Result<()> {
     Ok(())
 }
 
-/// Removes temporary directories whose owner was killed; returns them.
+/// Removes the temporary directories left by killed `kvraft cluster` processes, and returns their
+/// paths.
 pub(crate) fn remove_abandoned() -> Vec<PathBuf> {
     let Ok(entries) = fs::read_dir(std::env::temp_dir()) else {
         return Vec::new();
@@ -271,7 +272,7 @@ fn read_marker(root: &Path) -> Result<Option<Marker>> {
 
 fn write_marker(root: &Path, marker: &Marker) -> Result<()> {
     let path = root.join(MARKER_FILE);
-    let text = toml::to_string(marker).context("cannot serialize the marker")?;
+    let text = toml::to_string(marker).context("cannot serialize cluster.toml")?;
     let text = format!("# Made by `kvraft cluster`.\n{text}");
     fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))
 }

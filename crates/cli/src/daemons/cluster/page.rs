@@ -21,7 +21,7 @@ pub(super) struct PageArgs {
 }
 
 impl PageArgs {
-    /// Serves the page in `tasks`, if it is wanted. Returns the message with its address.
+    /// With `--ui`, spawns the web page's server on `tasks`, and returns a message with its URL.
     pub(super) async fn serve(
         &self,
         members: &[Member],

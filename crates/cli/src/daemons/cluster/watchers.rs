@@ -69,7 +69,7 @@ impl Watchers {
     /// Waits for a membership change and returns the new member ids.
     pub(super) async fn members(&mut self) -> BTreeSet<u64> {
         if self.members.changed().await.is_err() {
-            // The polling task has ended.
+            // The polling task has ended, so no further change will be reported: wait forever.
             std::future::pending::<()>().await;
         }
         self.members.borrow_and_update().clone()

@@ -173,7 +173,8 @@ fn unknown_identity_is_attributed_to_a_corrupt_or_empty_directory() {
     }
 }
 
-/// Follows the advice of `kvraft recover`.
+/// `kvraft recover` advises restarting with the previous flags plus the new `--cluster-id`. That
+/// command line must be accepted.
 #[test]
 fn recovered_server_starts_with_its_flags_and_the_new_cluster_id() {
     let own = MemberId(derived_id("prod", "b"));

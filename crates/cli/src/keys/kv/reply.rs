@@ -26,7 +26,7 @@ pub(crate) enum Reply {
     Range(RangeResponse, Show),
     Delete(DeleteRangeResponse),
     Txn(TxnResponse),
-    /// Includes the requested revision.
+    /// The `i64` is the revision up to which the user asked to compact.
     Compact(CompactionResponse, i64),
     Status(Vec<MemberStatus>),
     Watch(WatchResponse),

@@ -82,8 +82,8 @@ fn all_sections_and_comparisons_are_parsed() {
     assert_eq!(del.range_end, "l");
 }
 
-/// A user who types `del a c` may mean two keys, not a range. An empty prefix may come from an
-/// unset shell variable.
+/// Two likely mistakes cause a warning: `del a c`, which deletes a range and not two keys, and an
+/// empty prefix, which may come from an unset shell variable.
 #[test]
 fn deleting_a_range_warns() {
     #[derive(clap::Parser)]

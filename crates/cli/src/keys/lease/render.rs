@@ -18,7 +18,7 @@ use crate::{
 #[derive(Clone, Debug)]
 pub(super) enum LeaseReply {
     Granted(LeaseGrantResponse),
-    /// Includes the requested id.
+    /// The `i64` is the id of the revoked lease.
     Revoked(i64, LeaseRevokeResponse),
     KeptAlive(LeaseKeepAliveResponse),
     /// The `bool` is true if the keys attached to the lease should be printed.

@@ -96,9 +96,13 @@ pub(crate) struct UnderLockArgs {
 /// `env`.
 pub(crate) fn run(args: &UnderLockArgs) -> Result<ExitCode> {
     #[cfg(target_os = "linux")]
-    rustix::process::set_parent_process_death_signal(Some(Signal::TERM))
-        .context("cannot monitor the lock holder")?;
-    ensure!(getppid() == Pid::from_raw(args.holder), "the lock holder has exited");
+    rustix::process::set_parent_process_death_signal(Some(Signal::TERM)).context(
+        "cannot set the parent-death signal that stops the command if `kvraft lock` exits",
+    )?;
+    ensure!(
+        getppid() == Pid::from_raw(args.holder),
+        "the `kvraft lock` process that held the lock has exited"
+    );
     let (program, arguments) = args.command.split_first().context("a command is missing")?;
     let error = Command::new(program).args(arguments).exec();
     eprintln!("error: cannot run {}: {error}", program.display());

@@ -15,7 +15,8 @@ const LISTED_SEED_COUNT_MAX: usize = 20;
 /// The seeds of each kind of failure.
 type Failures = BTreeMap<(Verdict, &'static str), Vec<u64>>;
 
-/// Returns the worst verdict. After an interruption or error, it still prints the summary.
+/// Runs the seeds, and returns the worst verdict. Prints the summary even after an interruption or
+/// an error.
 pub(super) async fn run(args: &ChaosArgs, options: &Options, seeds: Range<u64>) -> Result<Verdict> {
     let bar = progress::bar(seeds.end - seeds.start, "{bar:30} {pos}/{len} seeds{msg}, {eta} left");
     bar.tick();

@@ -2,7 +2,8 @@
 //!
 //! `two-leaders` only occurs in a build with a deliberately planted bug, so it is embedded as a
 //! recording. `cargo xtask example` creates the recording from `example/two-leaders.plan`.
-//! `stale-read` breaks an assumption instead, so every build can run and shrink it.
+//! `stale-read` needs no planted bug, because it exceeds the clock drift that lease reads tolerate.
+//! Every build can therefore run and shrink it.
 
 use std::{path::Path, process::ExitCode};
 
@@ -26,7 +27,8 @@ pub(super) enum Example {
     StaleRead,
 }
 
-/// Parses the plan of the stale read and, unless `is_quiet`, prints its opening comment.
+/// Parses the plan of the `stale-read` example. Unless `is_quiet` is set, also prints the comment
+/// at the top of the plan.
 pub(super) fn stale_read(is_quiet: bool) -> Result<Scenario, String> {
     if !is_quiet {
         let lines: Vec<_> = STALE_READ.lines().map_while(|line| line.strip_prefix("# ")).collect();
@@ -35,7 +37,7 @@ pub(super) fn stale_read(is_quiet: bool) -> Result<Scenario, String> {
     STALE_READ.parse().map_err(|error| format!("the example cannot be read: {error}"))
 }
 
-/// Writes the page of the two leaders.
+/// Writes the HTML page of the `two-leaders` example.
 pub(super) fn write(path: Option<&Path>) -> Result<ExitCode, String> {
     let path = path.unwrap_or_else(|| Path::new(PAGE));
     let run = Run::decode(RUN).map_err(|error| format!("the example cannot be read: {error}"))?;
@@ -57,7 +59,8 @@ mod tests {
     /// Size limit for the recording, because it is embedded in every binary.
     const SIZE_BYTES_MAX: usize = 64 * 1024;
 
-    /// The plan chooses its leader, so the failure must survive any change in what a seed does.
+    /// The plan transfers leadership explicitly, so the stale read must occur with every seed. The
+    /// example then keeps working when the simulator's use of randomness changes.
     #[test]
     fn stale_read_occurs_with_any_seed() {
         for seed in 0..4 {

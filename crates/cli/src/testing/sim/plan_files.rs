@@ -54,7 +54,8 @@ pub(super) fn read(path: &Path) -> Result<Scenario, String> {
     Ok(scenario)
 }
 
-/// Prints the first notes of a run, or all if `is_complete`. A generated plan can have hundreds.
+/// Prints a run's notes, such as faults that had no effect. A generated plan can cause hundreds, so
+/// only the first `NOTE_COUNT_MAX` are printed unless `is_complete` is set.
 pub(super) fn print_notes(notes: &[String], is_complete: bool) {
     let count = if is_complete { notes.len() } else { notes.len().min(NOTE_COUNT_MAX) };
     for note in &notes[..count] {

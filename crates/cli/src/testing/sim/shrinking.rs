@@ -55,12 +55,13 @@ fn describe(smallest: &Scenario, original: usize) -> String {
 fn spinner() -> ProgressBar {
     let bar = ProgressBar::new_spinner();
     let style = "{spinner} {pos} runs tried in {elapsed}: {msg}";
-    bar.set_style(ProgressStyle::with_template(style).expect("the template is constant"));
+    bar.set_style(ProgressStyle::with_template(style).expect("the spinner's template is valid"));
     bar.enable_steady_tick(Duration::from_millis(200));
     bar
 }
 
-/// Writes a self-contained bundle: the plan, the events, the history and the origin.
+/// Writes the shrunk run to `folder`: its plan, events, history and HTML page, the original plan,
+/// and a description of where the run came from.
 pub(super) fn write_bundle(
     folder: &Path,
     original: &Report,

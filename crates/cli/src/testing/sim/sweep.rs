@@ -103,8 +103,10 @@ pub(super) fn sweep(args: &SimArgs, seeds: Range<u64>) -> ExitCode {
         // The monitor must stop even if a worker panics, or the scope would never end.
         let workers = scope.spawn(|| sweep.run(&|result| print_result(args, bar, result)));
         let joined = workers.join();
-        sender.send(Request::Stop).expect("the monitor is running");
-        joined.expect("a panic inside a run is reported as a violation");
+        sender.send(Request::Stop).expect("the monitor thread runs until it receives `Stop`");
+        joined.expect(
+            "workers do not panic, because a run's panic is caught and reported as a violation",
+        );
     });
     bar.finish_and_clear();
 

@@ -20,7 +20,8 @@ pub(super) struct Threads {
 }
 
 impl Threads {
-    /// Starts the clock. `count` defaults to the number of cores.
+    /// Creates an executor with `count` threads, by default one per core. `time_limit` counts from
+    /// now.
     pub(super) fn new(count: Option<u64>, time_limit: Duration) -> Self {
         let cores = || thread::available_parallelism().map_or(1, NonZero::get) as u64;
         let count = count.unwrap_or_else(cores);

@@ -1,4 +1,4 @@
-//! Pasting into `kvraft client` at a terminal, which util-linux's `script` provides.
+//! Tests pasting into `kvraft client`. util-linux's `script` provides the pseudo-terminal.
 
 use std::{
     fs::{self, File},
@@ -37,7 +37,7 @@ impl<'a> Terminal<'a> {
         self.node.wait_for_text(expected, || String::from_utf8_lossy(&screen()).into_owned());
     }
 
-    /// Returns all keys as soon as `last` exists.
+    /// Waits until the key `last` exists, and returns all keys, separated by spaces.
     fn keys_after(&self, last: &str) -> String {
         let keys = self.node.wait(&["get", "", "--prefix", "--keys-only"], |it| it.contains(last));
         keys.split_whitespace().collect::<Vec<_>>().join(" ")

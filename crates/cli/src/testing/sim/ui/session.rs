@@ -26,7 +26,7 @@ pub(super) struct Session {
 
 pub(super) struct CommandResponse {
     pub(super) status: Value,
-    /// The encoded run so far, if requested.
+    /// The encoded recording of the run so far, if the command requires it.
     pub(super) run: Option<Vec<u8>>,
 }
 
