@@ -1,5 +1,5 @@
-//! Fuzzes flight recordings with valid checksums. The first byte selects between a state image and
-//! turns.
+//! Fuzzes flight recordings with valid checksums. The first byte selects whether the rest is
+//! decoded as an image of a server's state or as the recorded inputs of its `step` calls.
 
 #![no_main]
 

@@ -164,7 +164,8 @@ fn hunt(
     command.args(["--seconds", &seconds.to_string(), "--shrink-seconds", &shrink.to_string()]);
     let mut output = tempfile::tempfile()?;
     let mut guard = Guard::spawn(command.stdout(output.try_clone()?))?;
-    // A bug may hang a server, in which case the process is killed.
+    // Wait with a timeout, because a planted bug may hang a simulated server. Dropping `guard` then
+    // kills the search process.
     guard.wait(Duration::from_secs(seconds + shrink + 60)).context("the search")?;
     output.rewind()?;
     serde_json::from_reader(output).context("parsing the search result")

@@ -42,7 +42,7 @@ pub(crate) struct Server {
 
 #[derive(Clone, Debug)]
 pub(crate) struct Member {
-    /// In hexadecimal, as etcdctl takes it.
+    /// The member id in hexadecimal, as etcdctl expects it.
     pub(crate) id: String,
     pub(crate) name: String,
     pub(crate) is_learner: bool,

@@ -177,7 +177,11 @@ fn value(key: &str, size_bytes: usize) -> String {
 pub(crate) fn longest_pause(written: &[Write]) -> Result<Duration> {
     let mut times: Vec<Instant> = written.iter().map(|write| write.at).collect();
     times.sort_unstable();
-    times.windows(2).map(|pair| pair[1] - pair[0]).max().context("fewer than two writes")
+    times
+        .windows(2)
+        .map(|pair| pair[1] - pair[0])
+        .max()
+        .context("measuring a pause needs at least two writes")
 }
 
 /// Checks that writes never paused longer than `pause_max`, that every acknowledged write exists,

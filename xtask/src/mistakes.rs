@@ -23,7 +23,8 @@ const SAMPLES: [(&str, u64); 5] = [
     ("unfenced-lock", 5),
 ];
 
-/// Three servers, with cluster faults in the first seconds, and all request faults.
+/// Flags for `kvraft chaos` that keep its defaults of three servers and all request faults, and
+/// inject cluster faults during the first two seconds.
 const ALL_FAULTS: &str = "--duration 2s --allow-writes settings/ --allow-writes jobs/";
 
 #[derive(clap::Args)]
@@ -94,7 +95,8 @@ impl Checker<'_> {
             run(pip.arg(sources.join("requirements.txt")))?;
             anyhow::Ok([environment.join("bin/python").into(), sources.join("watch.py").into()])
         };
-        // The library uses one server, and gives up if that is down.
+        // Run one server and inject only request faults, because etcd3-py connects to a single
+        // server and gives up if it is down.
         let flags = "-n 1 --faults requests --stop-after 7s";
         self.expect_mistake("unhandled-compaction", flags, &install("0.1.5")?)?;
         self.expect_nothing(FAULTY_SEED_COUNT, flags, &install("0.1.6")?)
@@ -138,7 +140,9 @@ impl Checker<'_> {
         let count = reports.iter().filter(|report| !findings(report).is_empty()).count();
         let is_proven = |it: &&Value| findings(it).iter().any(|it| it["is_proven"] == true);
         let proven = reports.iter().filter(is_proven).count();
-        println!("found {mistake} with {count} of {FAULTY_SEED_COUNT} seeds, proven with {proven}");
+        println!(
+            "{mistake}: {count} of {FAULTY_SEED_COUNT} seeds found it, and {proven} proved it"
+        );
         ensure!(count > 0, "{mistake} was not found");
         Ok(())
     }
@@ -146,7 +150,10 @@ impl Checker<'_> {
     fn expect_nothing(&self, seed_count: u64, flags: &str, command: &[OsString]) -> Result<()> {
         let reports = self.sweep(seed_count, flags, command)?;
         for report in &reports {
-            ensure!(report["verdict"] == "clean", "a correct program was reported: {report:#}");
+            ensure!(
+                report["verdict"] == "clean",
+                "false positive for a correct program: {report:#}"
+            );
         }
         let faults = reports.iter().filter_map(|report| report["faults"].as_array());
         println!("no finding with {seed_count} seeds and {} faults", faults.flatten().count());
@@ -163,7 +170,8 @@ impl Checker<'_> {
             chaos.arg("--server-program").arg(program);
         }
         println!("$ {}", line(chaos.arg("--").args(command)));
-        // The exit status is not 0 if there is a finding.
+        // Do not check the exit status, because `kvraft chaos` also exits nonzero when it reports a
+        // finding.
         let ended = chaos.output().context("starting kvraft")?;
         let lines = serde_json::Deserializer::from_slice(&ended.stdout).into_iter::<Value>();
         let mut reports = lines.collect::<Result<Vec<_>, _>>()?;

@@ -88,7 +88,8 @@ impl Scratch {
         fs::write(files, &listing)?;
         for path in paths {
             let (from, to) = (self.root.join(path), self.folder.join(path));
-            // A tracked directory is a symbolic link within the tree.
+            // Git tracks no directories, so a listed path that is one must be a symbolic link
+            // within the tree. Recreate the link.
             if from.is_dir() {
                 if !to.is_symlink() {
                     fs::create_dir_all(to.parent().context("the path has no parent")?)?;

@@ -48,12 +48,14 @@ pub(crate) fn release(root: &Path, kvraft: &Path) -> Result<()> {
 }
 
 /// Packages the crates, builds the program from those packages alone, runs a cluster with it, and
-/// has it write a page.
+/// makes it write a viewer page.
 pub(crate) fn check_crates(root: &Path) -> Result<()> {
     let (target, version) = (target_folder(root)?, env!("CARGO_PKG_VERSION"));
-    // Verification would build each crate separately. The build below covers all of them at once.
+    // Skip cargo's verification, which would build each crate separately. The build below covers
+    // all of them at once.
     run(cargo(root).args(["package", "--workspace", "--no-verify", "--allow-dirty"]))?;
-    // Outside the checkout, a path that leaves its crate finds nothing.
+    // Build outside the checkout, so that the build fails if a crate refers to a file outside its
+    // own package.
     let folder = tempfile::tempdir()?;
     let metadata = cargo_metadata::MetadataCommand::new().current_dir(root).no_deps().exec()?;
     let mut build = cargo(&folder.path().join(format!("kvraft-{version}")));

@@ -183,8 +183,8 @@ impl Demo {
         println!("\noutput in {}:", self.folder.display());
         for (file, what) in [
             ("trace_output.log", "the trace, as JSON lines"),
-            ("shiviz_output.log", "the same for ShiViz"),
-            ("run.html", "the same as a viewer page"),
+            ("shiviz_output.log", "the trace, in ShiViz's format"),
+            ("run.html", "the trace, as a viewer page"),
             ("client.txt", "the client's results"),
             ("coord.txt", "the coordinator's log"),
             ("server-1.txt", "a server's log"),

@@ -190,8 +190,9 @@ async fn check_same_cluster(client: &Client, place: &Place) -> Result<()> {
     let saved = KeyValue::decode(row.bytes.clone()).context("decoding the newest change")?;
     let (key, revision) = (saved.key.clone(), place.revision.0);
     let found = match client.range(RangeRequest { key, revision, ..Default::default() }).await {
-        // The revision is compacted and cannot be checked. That is safe: the backup continues from
-        // a new base, so two histories cannot mix.
+        // The revision is compacted and cannot be checked. Skipping the check is safe: the backup
+        // must then continue from a new full backup (base), so the histories of two clusters cannot
+        // mix.
         Err(Error::Refused { code: Code::OutOfRange, .. }) => return Ok(()),
         found => found?.kvs.pop().map(key_value),
     };

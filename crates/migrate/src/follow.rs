@@ -41,7 +41,7 @@ pub enum Cutover {
     Never,
     /// Cut over, but fail if etcd would skip permission checks while it rejects puts.
     Guarded,
-    /// Cut over even without permission checks.
+    /// Cut over even if etcd would skip permission checks while it rejects puts.
     Unguarded,
 }
 

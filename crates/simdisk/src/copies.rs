@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 
 use super::{DiskState, SimDisk, lock};
 
-/// Numbers of copies, by trigger.
+/// Numbers of disk copies, by the kind of change that caused them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CopyCounts {
     /// Copies taken after a file was created, renamed or removed.
@@ -56,8 +56,9 @@ impl SimDisk {
 }
 
 impl DiskState {
-    /// Takes a copy after a name change, which a power loss may undo. Record segments come and go
-    /// as the table changes size, so they count as such and leave the limit to the rare changes.
+    /// Takes a copy after a name change, which a power loss may undo. Record segments are created
+    /// and removed whenever the table changes size, so they count against the `sizes` limit. That
+    /// saves the `names` limit for rarer name changes.
     pub(super) fn copy_at_name(&mut self, path: &str) {
         if path.starts_with("records/") {
             self.copy_at_size();

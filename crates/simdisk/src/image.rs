@@ -313,8 +313,8 @@ impl Image {
             let bits = u8::MAX >> (PAGE_SECTORS - (next - sector)) << (sector % PAGE_SECTORS);
             let added = self.undo.add(page, bits, self.live.page(page));
             if let Some((record, new)) = added.filter(|(record, _)| record.old.is_some()) {
-                // Zero the undo content of sectors beyond the synced size: nothing is durable
-                // there, even if reads return data.
+                // A sector beyond the last synced size has no durable content, even if reads return
+                // data. So record zeroes as the content that a crash restores.
                 let beyond = durable_count.clamp(sector, next)..next;
                 let is_new = |sector: &usize| new & (1 << (sector % PAGE_SECTORS)) != 0;
                 beyond.filter(is_new).for_each(|sector| record.clear_old(sector));

@@ -138,7 +138,8 @@ struct DiskState {
     write_failure: Option<u64>,
     /// Reads left until one fails, including the failing one.
     read_failure: Option<u64>,
-    /// Whether an operation in this cycle hit an injected failure or a full disk.
+    /// Whether an operation since the last power loss or process exit hit an injected failure or a
+    /// full disk.
     has_failed: bool,
     /// Whether a read has failed.
     has_read_failed: bool,
@@ -161,7 +162,8 @@ pub struct SimDisk {
     cycle: u64,
 }
 
-/// Ignores lock poisoning, because a panicking run must still be able to sever its disks.
+/// Ignores lock poisoning, because a simulation that panics must still be able to invalidate its
+/// disk handles with [`SimDisk::sever`].
 fn lock(state: &Mutex<DiskState>) -> MutexGuard<'_, DiskState> {
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }

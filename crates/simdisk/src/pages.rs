@@ -130,7 +130,8 @@ fn write_piece(place: &mut Option<Page>, start: usize, piece: &[u8]) {
     if let Ok(whole) = <&[u8; PAGE_SIZE_BYTES]>::try_from(piece) {
         match place.as_mut().and_then(Arc::get_mut) {
             Some(own) => *own = *whole,
-            // Converting from the slice copies once and avoids the stack.
+            // Building the `Arc` from a slice copies the page once, without an intermediate copy on
+            // the stack.
             None => *place = Arc::<[u8]>::from(&whole[..]).try_into().ok(),
         }
     } else {

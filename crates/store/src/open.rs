@@ -315,8 +315,8 @@ fn recover(
     let covered = table.applied().index;
     let mut journal = journal::recover(disk, identity, options, covered, &mut notes)?;
     reconcile(disk, &mut journal, table, (identity, options), &mut notes)?;
-    // This comes last, because a table that does not fit the journal may be an old copy, which does
-    // not list the newer segments.
+    // Remove unlisted record segments only after the table is known to match the journal. A table
+    // that does not match may be an old copy, and its list would omit newer segments.
     let unlisted = table.recover_segments()?;
     notes.extend(unlisted.into_iter().map(|path| Note::LeftoverRemoved { path }));
     let applied = table.applied();

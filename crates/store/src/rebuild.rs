@@ -22,7 +22,8 @@ use crate::{
 /// Name of the marker file, which contains a description of the damage.
 pub(crate) const REBUILD_PATH: &str = "table.rebuild";
 pub(crate) const DAMAGED_TABLE_PATH: &str = "table.damaged";
-/// Limits how much of a marker is read, in case it is itself damaged.
+/// The maximum bytes read from the marker file `table.rebuild`, in case that file is itself
+/// damaged.
 const TEXT_BYTES_MAX: u64 = 1024;
 
 /// Returns the damage recorded in the marker, if there is one.
@@ -80,7 +81,8 @@ pub fn rebuild(
         let detail = damage.to_string();
         return Err(OpenError::TableLost { path: TABLE_PATH.into(), detail, released });
     }
-    // Its segments would be renamed along with the table's.
+    // Remove any partly received snapshot (`table.part`) first, because its segments would be
+    // renamed along with the damaged table's.
     remove_partial(disk)?;
     let begun = marked_damage(disk)?.is_some();
     if begun && is_empty(disk, options)? {

@@ -22,7 +22,7 @@ const FILE_SIZE_DIVISOR: u64 = 4;
 #[derive(Debug)]
 pub struct SpaceMonitor {
     disk: Box<dyn Disk>,
-    /// Size of the file.
+    /// The full size of the reserve file in bytes, or 0 if the reserve is disabled.
     file_size: u64,
 }
 

@@ -40,7 +40,7 @@ impl RestoreWriter {
         disk.create_dir(journal::DIR)?;
         disk.sync_dir("")?;
         let mut fill = TableBuilder::begin(disk, TABLE_TEMP_PATH, &Options::default())?;
-        // A restored state has the newest cluster version.
+        // Record segments can be used, because restored data always has the newest cluster version.
         fill.enable_segments()?;
         Ok(Self { disk: disk.handle(), fill })
     }

@@ -7,7 +7,7 @@ use crate::{Identity, Journal, OpenError, Options, SalvagedTable, journal, read_
 /// The readable parts of a data directory.
 #[derive(Debug)]
 pub struct Salvaged {
-    /// The directory's owner, unless that file is damaged too.
+    /// The member and cluster that own the directory, or `None` if the identity file is unreadable.
     pub identity: Option<Identity>,
     /// The intact rows of the table. It is empty if `entries` is the whole log.
     pub table: SalvagedTable,

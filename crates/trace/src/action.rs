@@ -58,9 +58,9 @@ pub enum Action {
     // Actions of the coordinator.
     /// The coordinator starts.
     CoordStart {},
-    /// A server asks to join.
+    /// The coordinator received a server's request to join.
     ServerJoiningRecvd { server_id: u64 },
-    /// A server has joined.
+    /// The coordinator was notified that a server has joined.
     ServerJoinedRecvd { server_id: u64 },
     /// All servers have joined.
     AllServersJoined {},
@@ -70,7 +70,7 @@ pub enum Action {
     LeaderRes { client_id: String, server_id: u64 },
     /// A server has failed.
     ServerFail { server_id: u64 },
-    /// The live servers, as base64 with one byte per server.
+    /// The coordinator's new list of live servers, as base64 with one byte per server.
     NewClusterView { view: String },
     /// The coordinator requests the last position of a server's log.
     ServerLogStateRequest { server_id: u64, token: Option<String> },

@@ -73,9 +73,11 @@ pub struct Run {
 /// The simulator's own counts, which differ from the numbers of recorded nodes and events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Totals {
-    /// The plan's clients. Any further client node belongs to the simulator's final check.
+    /// The number of clients in the simulation plan. The recording may have more client nodes,
+    /// which the simulator adds for its final check.
     pub clients: u64,
-    /// The events handled. Each is recorded as zero or more [`Event`]s.
+    /// The number of events that the simulator handled. Each is recorded as zero or more
+    /// [`Event`]s.
     pub events: u64,
 }
 

@@ -117,7 +117,7 @@ fn write_window(history: &History<'_>, hosts: &[Identity], window: &[u32]) -> St
         let (own, _) = history.place(*place);
         let clock = first.iter().filter_map(|(host, first)| {
             let rank = history.known(*place, *host);
-            // Ranks count from 1 as well.
+            // Renumber so that the host's first event in this window, at rank `first`, has count 1.
             let count = (rank + 1).saturating_sub(*first);
             (count != 0).then(|| (Arc::clone(&hosts[usize::from(*host)]), count))
         });

@@ -65,7 +65,8 @@ fn round(kvraft: &Path, cluster: &Cluster, options: &CompactionOptions) -> Resul
         command
     };
     output(&mut load(None, options.seconds))?;
-    // Let the checkpoints catch up first, or they would raise the baseline.
+    // Let checkpoints catch up with the full-speed puts first, because that backlog would raise the
+    // baseline latency.
     output(&mut load(Some(options.rate), 3))?;
     let before = Reading::parse(&output(&mut load(Some(options.rate), BASELINE_SECONDS))?)?;
     let revision = cluster.ask(&["get", "any"])?["header"]["revision"].as_u64();
@@ -82,7 +83,8 @@ fn round(kvraft: &Path, cluster: &Cluster, options: &CompactionOptions) -> Resul
 /// Compacts, and waits until the tables have stopped shrinking.
 fn compact(cluster: &Cluster, revision: &str) -> Result<()> {
     let before = in_use_bytes(cluster)?;
-    // Avoid `--physical`: a server compacts faster when a client is waiting.
+    // Do not pass `--physical`. A server compacts faster while a client waits for it, and this
+    // benchmark measures the normal background pace.
     cluster.etcdctl(&["compact", revision])?;
     let (mut earlier, mut latest) = (u64::MAX, before);
     while latest < earlier {

@@ -1,5 +1,5 @@
-//! Compares a light client's latency beside a greedy client with etcd, and measures what the fair
-//! scheduler costs a heavy client that runs alone.
+//! Measures a light client's latency while a greedy client runs, on both kvraft and etcd, and
+//! measures how much throughput the fair scheduler costs a heavy client that runs alone.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -13,13 +13,15 @@ use crate::cluster::etcdctl;
 use crate::processes::Guard;
 use crate::run::{output, signal, wait_for};
 
-/// The targets: the light client's p99, also relative to etcd's, and the throughput of a heavy
-/// client relative to a build without the scheduler.
+/// The benchmark's targets. The light client's p99 must be at most `P99_MS_MAX`, and
+/// `ETCD_FACTOR_MIN` times lower than etcd's. A heavy client must keep `THROUGHPUT_RATIO_MIN` of
+/// the throughput that it has in a build without the fair scheduler.
 const P99_MS_MAX: f64 = 30.0;
 const ETCD_FACTOR_MIN: f64 = 5.0;
 const THROUGHPUT_RATIO_MIN: f64 = 0.95;
 
-/// The time that a greedy client gets to reach its full load, and the watchers to be created.
+/// The time allowed for a greedy client to reach its full load, and the timeout for creating the
+/// watchers.
 const WARM_UP: Duration = Duration::from_millis(1500);
 const WATCHERS_TIME_MAX: Duration = Duration::from_secs(120);
 
@@ -115,7 +117,7 @@ fn writer(kvraft: &Path, endpoint: &str) -> Command {
     command
 }
 
-/// Starts a greedy client, and returns once it has its effect.
+/// Starts a greedy client, and waits until it has reached its full load.
 fn start_greedy(kvraft: &Path, servers: &Servers, greedy: Greedy) -> Result<Option<Guard>> {
     let (leader, revision) = (endpoint(servers, 0), servers.cluster.revision()?);
     let mut command = match greedy {
@@ -132,9 +134,10 @@ fn start_greedy(kvraft: &Path, servers: &Servers, greedy: Greedy) -> Result<Opti
     };
     let running = Guard::spawn(command.args(["--duration", "1h", "--command-timeout", "120s"]))?;
     if greedy == Greedy::Watchers {
-        // The first put follows the creation of the last watcher.
+        // The load generator sends its first put after creating the last watcher, so a new revision
+        // shows that all watchers exist.
         wait_for("the watchers", WATCHERS_TIME_MAX, || {
-            ensure!(servers.cluster.revision()? > revision, "they are being created");
+            ensure!(servers.cluster.revision()? > revision, "watchers are still being created");
             Ok(())
         })?;
         signal(running.pid(), "STOP")?;
@@ -143,8 +146,8 @@ fn start_greedy(kvraft: &Path, servers: &Servers, greedy: Greedy) -> Result<Opti
     Ok(Some(running))
 }
 
-/// Returns the light client's p99 of puts and of gets, its errors, 1 if it lost its lease, and the
-/// greedy client's throughput.
+/// Returns five figures: the light client's put p99, get p99 and error count, whether it lost its
+/// lease (1 or 0), and the greedy client's throughput.
 fn measure_light(
     kvraft: &Path,
     servers: &Servers,
@@ -157,7 +160,7 @@ fn measure_light(
     let lease = granted.split_whitespace().nth(1).context("no lease id")?;
     let _keeper = Guard::quiet(etcdctl(leader).args(["lease", "keep-alive", lease]))?;
     let running = start_greedy(kvraft, servers, greedy)?;
-    // At a fixed rate, a slow response does not reduce the number of samples.
+    // Send at a fixed rate, so that a slow response does not reduce the number of samples.
     let mut light = one_client(kvraft, "mixed", leader, 256);
     light.args(["--rate", "200", "--key-space", "100", "--duration", &format!("{seconds}s")]);
     let light = Report(serde_json::from_str(&output(&mut light)?)?);

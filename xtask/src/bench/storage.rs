@@ -13,7 +13,8 @@ use crate::conformance::Go;
 use crate::processes::written_bytes;
 use crate::run::output;
 
-/// The values of the first table are slightly larger than a page, like many Kubernetes objects.
+/// The number and size of the values in the large-value benchmark. Each is slightly larger than a
+/// page, like many Kubernetes objects.
 const LARGE_VALUE_COUNT: u64 = 100_000;
 const LARGE_VALUE_BYTES: u64 = 4_200;
 

@@ -52,7 +52,8 @@ pub(crate) fn bench_watchers(root: &Path, options: &WatchersOptions) -> Result<(
     println!("\n| writers | watchers | system | puts/s | events/s | delay p99 ms |");
     println!("|--:|--:|---|--:|--:|--:|");
     for clients in &options.clients {
-        // Interleave the watcher counts too, because their put rates are compared.
+        // Alternate between watcher counts within each round, as between systems, because put rates
+        // are also compared across watcher counts.
         let pairs =
             options.watchers.iter().flat_map(|count| systems.iter().map(move |it| (count, it)));
         let pairs: Vec<_> = pairs.collect();

@@ -75,7 +75,8 @@ impl Etcdctl<'_> {
         ensure!(leaders.iter().all(|leader| *leader == leaders[0]), "two leaders: {status}");
         ensure!(self.cluster.members()?.len() == 3, "expected three members");
         self.cluster.equal_hashes()?;
-        // An endpoint written as a URL produces an `:authority` that is invalid in HTTP/2.
+        // If an endpoint is written as a URL, `etcdctl` sends an `:authority` that is invalid in
+        // HTTP/2. The servers must still accept the request.
         let urls = format!("http://{}", self.cluster.endpoints().replace(',', ",http://"));
         for words in
             ["endpoint status", "endpoint health", "endpoint hashkv", "member list", "get a"]

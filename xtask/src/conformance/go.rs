@@ -51,8 +51,9 @@ impl Go {
         Ok(Self { module: root.join("conformance"), programs, requirements: None })
     }
 
-    /// Returns this module with one file of a dependency replaced by ours. Copies the dependency,
-    /// because Go does not replace downloaded files.
+    /// Returns this Go module with `file` in the dependency `module` replaced by our file `ours`.
+    /// The dependency is copied first, because Go cannot replace single files of a downloaded
+    /// module.
     pub(crate) fn with_replaced(&self, module: &str, file: &str, ours: &str) -> Result<Self> {
         let copy = self.copy(&self.downloaded(module)?, &module.replace('/', "-"))?;
         fs::copy(self.module.join(ours), copy.join(file)).with_context(|| file.to_owned())?;
@@ -89,8 +90,8 @@ impl Go {
         }
         output(edit.arg(&requirements))?;
         let go = Self { module: copy, programs: self.programs.clone(), requirements: None };
-        // Run `go list -mod=mod` to add the modules whose `replace` directives were dropped to
-        // `go.sum`.
+        // `go.sum` lacks the modules whose `replace` directives were dropped. `go list -mod=mod`
+        // adds them.
         let mut list = go.command("list");
         output(list.args(["-mod=mod", "-deps", "-test", "-tags=e2e"]).args(packages))?;
         Ok(go)
@@ -193,7 +194,8 @@ pub(crate) fn score_under_load(
         wait_for("a test under load", TIME_MAX / 10, || {
             let text = fs::read(log)?;
             let text = String::from_utf8_lossy(&text);
-            // The test may have failed before starting its load.
+            // Also stop waiting at `FAIL`, because the test may have failed before starting its
+            // load.
             let is_under_load = text.contains(IS_UNDER_LOAD) || text.contains("\nFAIL");
             ensure!(is_under_load, "the load has not started");
             Ok(())

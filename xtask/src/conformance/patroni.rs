@@ -278,7 +278,8 @@ impl Node {
         let data = self.folder.join("data");
         let file = fs::read_to_string(data.join("postmaster.pid")).unwrap_or_default();
         let pid = file.lines().next().and_then(|line| line.parse().ok());
-        // The pid may be stale and reused by another process.
+        // Check the process's working directory, because the pid file may be stale and its pid
+        // reused.
         let is_ours = |pid: &u32| {
             fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|folder| folder == data)
         };
@@ -311,7 +312,7 @@ impl Writes {
     /// Waits for several new rows and returns the time at which the first was acknowledged.
     fn wait_for_more(&self) -> Result<Instant> {
         let count = || self.done.lock().expect("the writer does not panic").len();
-        // Skip one insert, which may already have been in flight.
+        // Ignore the next acknowledged insert, because it may have been sent before this call.
         let first = count() + 1;
         wait_for("acknowledged rows", WAIT_TIME_MAX, || {
             ensure!(count() > first + 20, "{} rows are acknowledged", count());

@@ -38,8 +38,8 @@ pub(super) struct Base {
     revision: Revision,
     size_bytes: u64,
     saved: SystemTime,
-    /// The auth revision, and whether authentication is enabled. A later state always compares
-    /// greater, because disabling authentication increases the revision.
+    /// The auth revision, and whether authentication is enabled. A later value of this pair always
+    /// compares greater, because disabling authentication increases the revision.
     auth: (u64, bool),
 }
 

@@ -241,7 +241,8 @@ mod tests {
             (&guard.key[..], guard.target_union),
             (&b"000000"[..], Some(TargetUnion::Version(0)))
         );
-        // The key is also absent before revision 5 writes it.
+        // Revision 5 puts the deleted key and may not be applied yet, so the key's absence would
+        // not prove that the deletion was applied.
         assert_eq!(deletes(2).guard([put(5, "000000"), put(6, "p")].iter()), None);
     }
 }

@@ -21,7 +21,7 @@ use crate::{Reporter, read_header};
 /// Timeout after which etcd counts as unresponsive.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The member id under which the NOSPACE alarm is raised: "kvfollow" in ASCII. No real member has
-/// this id, so a later run can recognize the alarm as its own.
+/// this id, so a later `kvraft follow` can recognize the alarm as its own.
 const ALARM_OWNER: u64 = u64::from_be_bytes(*b"kvfollow");
 /// etcd versions that skip permission checks during an alarm.
 const UNGUARDED: [&str; 2] = ["3.4.", "3.5."];
@@ -39,7 +39,7 @@ pub(super) struct Etcd<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Puts {
     Accepted,
-    /// Rejected until the alarm is disarmed.
+    /// Rejected until the NOSPACE alarm is disarmed.
     Rejected,
     /// Rejected permanently, after the cutover.
     Replaced,
@@ -84,7 +84,8 @@ impl<'a> Etcd<'a> {
         if self.alarm_owners().await?.iter().any(|owner| *owner != ALARM_OWNER) {
             return self.reporter.info("etcd already rejects puts: its NOSPACE alarm is active.");
         }
-        // Set this before the request, because the response may be lost.
+        // Record the rejection before sending the request, because the alarm may be raised even if
+        // the response is lost.
         *self.puts.lock() = Puts::Rejected;
         self.client.alarm(alarm(AlarmAction::Activate)).await?;
         self.reporter.info("etcd now rejects puts.")
@@ -97,7 +98,8 @@ impl<'a> Etcd<'a> {
         Ok(alarms.map(|alarm| alarm.member_id).collect())
     }
 
-    /// Warns if an earlier run that finished or was killed left its alarm active.
+    /// Warns if an earlier `kvraft follow` left its NOSPACE alarm active, because it completed the
+    /// cutover or was killed.
     pub(super) async fn report_leftover_alarm(&self) -> Result<()> {
         if self.alarm_owners().await.is_ok_and(|owners| owners.contains(&ALARM_OWNER)) {
             self.reporter.info(
@@ -108,7 +110,7 @@ impl<'a> Etcd<'a> {
         Ok(())
     }
 
-    /// Fails if the alarm would disable etcd's permission checks.
+    /// Fails if raising the NOSPACE alarm for the cutover would disable etcd's permission checks.
     pub(super) async fn check_permissions_enforced(&self) -> Result<()> {
         for (endpoint, name) in self.client.endpoints() {
             let status = timeout(PROBE_TIMEOUT, self.client.status(endpoint)).await;
@@ -151,7 +153,8 @@ impl<'a> Etcd<'a> {
         }
     }
 
-    /// Disarms the alarm, unless the cutover is complete. Returns true if etcd remains in service.
+    /// Disarms the NOSPACE alarm that makes etcd reject puts, unless the cutover is complete.
+    /// Returns true if etcd remains in service.
     pub(super) async fn accept_puts(&self) -> bool {
         let puts = *self.puts.lock();
         if puts != Puts::Rejected {

@@ -40,7 +40,7 @@ pub(super) struct Follower<'a> {
     newest: i64,
     failed_polls: u32,
     last_progress: String,
-    /// Compares both clusters' changes. `None` after the cutover, or if none was requested.
+    /// Compares both clusters' changes. `None` after the cutover, or if no cutover was requested.
     mirror: Option<Mirror>,
     is_cut_over: bool,
 }
@@ -190,7 +190,8 @@ impl<'a> Follower<'a> {
                 None => sync_compaction(self.etcd, self.target, self.applier.applied()).await,
             }
         };
-        // Time out, so that the loop notices if etcd has stopped.
+        // Limit the wait, because these requests block if etcd has stopped, and the main loop must
+        // keep running to detect that.
         timeout(SYNC_TIMEOUT, sync).await.unwrap_or(Ok(()))
     }
 

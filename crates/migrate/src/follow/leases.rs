@@ -1,4 +1,5 @@
-//! Maintains the new cluster's leases, which clients only renew in etcd.
+//! Copies etcd's leases to the new cluster and keeps them alive there, because clients still send
+//! their keep-alives only to etcd.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

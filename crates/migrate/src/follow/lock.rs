@@ -89,7 +89,7 @@ impl Lock {
                 continue;
             };
             match self.target.close_session(session).await {
-                // The session may have expired.
+                // A session that has already expired needs no closing.
                 Ok(()) | Err(Error::SessionLost { .. }) => {}
                 Err(error) => return Err(error),
             }
@@ -117,7 +117,7 @@ impl Lock {
         self.target.lease_keep_alive(LOCK).await.map(drop)
     }
 
-    /// Whether another run is known to hold the lock.
+    /// Whether another `kvraft follow` is known to hold the lock.
     pub(super) async fn is_lost(&self) -> bool {
         let renewed = timeout(CLEANUP_TIMEOUT, self.target.lease_keep_alive(self.marker)).await;
         matches!(renewed, Ok(Err(Error::Refused { code: Code::NotFound, .. })))
@@ -125,7 +125,7 @@ impl Lock {
 
     /// Releases the lock for the next `kvraft follow`. The caller must have closed the session.
     pub(super) async fn release(self) {
-        // If revoking fails, the leases expire.
+        // Ignore errors, because leases that are not revoked expire on their own.
         drop(self.target.lease_revoke(self.marker).await);
         drop(self.target.lease_revoke(LOCK).await);
     }

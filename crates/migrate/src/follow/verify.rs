@@ -138,7 +138,7 @@ async fn hash(client: &Client, revision: i64) -> Result<Option<HashKvResponse>> 
                 Ok(response) => return Ok(Some(response)),
                 Err(Error::Unavailable { .. }) => {}
                 Err(Error::Refused { code: Code::Unavailable, .. }) => {}
-                // This server is behind.
+                // This server has not applied `revision` yet, so try the next one.
                 Err(Error::Refused { message, .. }) if message.contains("future revision") => {}
                 Err(Error::Refused { message, .. }) if message.contains("compacted") => {
                     return Ok(None);

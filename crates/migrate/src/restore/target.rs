@@ -36,7 +36,7 @@ enum Origin {
 pub(super) struct Target<'a> {
     path: &'a Path,
     pub(super) disk: RealDisk,
-    /// `None` once the restore has succeeded.
+    /// The state to return the directory to on drop. `None` once the restore has succeeded.
     origin: Option<Origin>,
 }
 
@@ -57,7 +57,8 @@ impl<'a> Target<'a> {
         };
         reject_other_files(path)?;
         let disk = RealDisk::open(path)?;
-        // Another restore may have finished before the lock was taken.
+        // Check again, because another restore may have finished before `open` locked the
+        // directory.
         reject_other_files(path)?;
         clear(path).with_context(name)?;
         Ok(Self { path, disk, origin: Some(origin) })

@@ -182,8 +182,8 @@ pub(crate) struct BatchHeader {
     pub(crate) sequence: u64,
     /// All batches up to this sequence number were durable before this batch was written.
     pub(crate) synced: u64,
-    /// The index up to which the log was once durable. It reflects this batch's truncation, but not
-    /// its entries.
+    /// The index up to which the log was once durable. It is lowered if this batch truncates the
+    /// log, but does not include this batch's own entries.
     pub(crate) attested: Index,
     pub(crate) hard_state: HardState,
     /// The value of [`kvraft_base::Write::truncate_from`]. Informational; `prev` is authoritative.

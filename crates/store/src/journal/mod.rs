@@ -216,9 +216,9 @@ impl Journal {
         self.last.index < self.attested()
     }
 
-    /// Whether the log has lost entries that later batches record as durable, and that durable
-    /// range reaches `index`. The hard state is then still intact, because it was read from those
-    /// later batches.
+    /// Whether the log has lost entries although later batches record it as once durable up to at
+    /// least `index`. The hard state is then still intact, because it was read from those later
+    /// batches.
     pub(crate) fn is_missing_from(&self, index: Index) -> bool {
         self.last.index < self.attested && index <= self.attested
     }
@@ -315,8 +315,9 @@ impl Journal {
         Ok(())
     }
 
-    /// Whether the recent batches, with a next one of `size` bytes, average 64 KiB. Zeroes would
-    /// then double the bytes written, and speed up only a few syncs.
+    /// Whether the last seven batches and a next one of `size` bytes average at least 64 KiB. With
+    /// such large batches, preallocating the file with zeroes would double the bytes written and
+    /// speed up only a few syncs.
     fn is_bulk(&self, size: u64) -> bool {
         let recent: u64 = self.runs.iter().rev().take(7).map(|run| run.size).sum();
         recent + size >= FILL_BYTES / 2
@@ -474,8 +475,8 @@ impl Journal {
         if conflicts {
             return position.index;
         }
-        // A reset to before the log's start discards every entry. They were all durable, even if no
-        // batch header records that yet, so they must be restored.
+        // A reset to before the log's start discards every entry. These entries were all durable,
+        // even if no batch header records that yet, so peers must replicate them again.
         let discarded =
             if position.index < self.released.index { self.last.index } else { Index::ZERO };
         self.attested.max(position.index).max(discarded)
@@ -537,13 +538,13 @@ impl Journal {
         }
         let at = self.runs.partition_point(|run| run.last < index);
         let run = self.runs.get(at).filter(|run| run.first <= index);
-        let run = run.expect("runs cover the log without gaps");
+        let run = run.expect("`runs` must locate every entry of the log");
         if index == run.batch_last {
             return Ok(run.batch_last_term);
         }
         let mut entries = self.read_run(run)?.into_iter();
         let entry = entries.find(|entry| entry.index == index);
-        Ok(entry.expect("`read_run` returns every entry of the run").term)
+        Ok(entry.expect("`read_run` returns all of `run.first..=run.last`").term)
     }
 
     /// Reads and verifies the batch that `run` points to. Returns its entries, except those

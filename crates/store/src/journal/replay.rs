@@ -32,8 +32,9 @@ pub(super) struct JournalReplay {
     /// The table covers all entries up to this index.
     covered: Index,
     begun: bool,
-    /// Whether the entries before the log were released normally. Absent segments are assumed to
-    /// have been released. False if an earlier segment exists but its start is unreadable.
+    /// Whether the entries before the log's start were released normally, rather than lost to
+    /// damage. This is assumed if no earlier segment exists. It is false if an earlier segment
+    /// exists but its start is unreadable.
     is_base_released: bool,
     released: Position,
     /// Terms of the entries after `released`.
@@ -83,7 +84,9 @@ impl JournalReplay {
                 self.apply_damaged_header(&found, bound, newest, header_detail)?;
                 self.segments.push((found.segment, None, Index(u64::MAX)));
             }
-            Err(HeaderFault::Newer { .. }) => unreachable!("newer segments were refused"),
+            Err(HeaderFault::Newer { .. }) => {
+                unreachable!("segments in a newer format were rejected before replay")
+            }
         }
         self.apply_batches(found, bound, newest);
         Ok(())
@@ -312,7 +315,7 @@ impl JournalReplay {
     fn on_gap(&mut self, path: &str, offset: u64, detail: String) {
         self.stop_log(path, offset, detail);
         let commit = self.hard_state.commit;
-        let stop = self.stop.as_mut().expect("the log has just been stopped");
+        let stop = self.stop.as_mut().expect("`stop_log` has just set `stop`");
         stop.trusted = stop.trusted.min(commit).max(stop.commit);
     }
 

@@ -1,4 +1,5 @@
-//! Verifies the journal and the small files on the disk itself.
+//! Verifies the on-disk contents of the journal and of the files `identity`, `peers` and
+//! `journal/newest`.
 //!
 //! Damaged entries are never rewritten. They are needed only until a checkpoint covers them, so the
 //! journal continues in a new segment, and releases the damaged one as early as it may.
@@ -116,7 +117,8 @@ impl Journal {
         Some(segment) <= self.damaged_segment
     }
 
-    /// The next batches that are adjacent in one file: at least one, unless the log ends.
+    /// Returns the next batches to verify, from entry `first` on: about `size_bytes` of consecutive
+    /// batches in one file. The result is empty only at the end of the log.
     fn next_stretch(&self, first: Index, size_bytes: u64) -> Vec<Run> {
         let is_done = |run: &Run| run.last < first || self.is_known_damaged(run.segment);
         let mut runs = self.runs.range(self.runs.partition_point(is_done)..);

@@ -70,7 +70,8 @@ const BLOCK_BYTES: usize = 4096;
 const HEADER_BYTES_MAX: usize = SECTOR_BYTES - 40;
 /// Location of the minimum logical length in the header sector.
 const HEADER_LEN: Range<usize> = HEADER_BYTES_MAX..HEADER_BYTES_MAX + 8;
-/// Location of the seal.
+/// Location in the header sector of the [`Seal`] (the summary of all block checksums): its
+/// `number`, followed by its `total`.
 const HEADER_NUMBER: Range<usize> = HEADER_LEN.end..HEADER_LEN.end + 8;
 const HEADER_TOTAL: Range<usize> = HEADER_NUMBER.end..HEADER_NUMBER.end + 8;
 const HEADER_MAGIC_AT: Range<usize> = HEADER_TOTAL.end..HEADER_TOTAL.end + 4;
@@ -86,7 +87,7 @@ pub(super) struct Blocks {
     /// Held during every modification, so that the file cannot grow during a sync. redb has a
     /// single writer, which never waits for this lock.
     writing: Mutex<()>,
-    /// Held only while reading or updating these fields.
+    /// Locked only to read or update the fields of `State`, never during a write or sync.
     state: Mutex<State>,
 }
 

@@ -36,7 +36,7 @@ struct FileState {
     durable: Vec<u8>,
     /// Changes since the last sync, in order.
     pending: Vec<Change>,
-    /// The sectors that the last sync overwrote.
+    /// The old contents of the sectors that the last sync overwrote, used to simulate lost writes.
     previous: Vec<Change>,
     /// Number of mutating operations until the crash, after which all of them fail.
     crashes_after: Option<u64>,
@@ -197,7 +197,7 @@ impl DiskFile for File {
 
 const ROWS: TableDefinition<'static, u64, &'static [u8]> = TableDefinition::new("rows");
 const KEY_COUNT: u64 = 400;
-/// The row that identifies a commit.
+/// The key of the row whose value identifies the commit that wrote it.
 const COMMIT: u64 = KEY_COUNT;
 
 type Rows = BTreeMap<u64, Vec<u8>>;

@@ -6,7 +6,8 @@ use super::{Table, begin_temp, close_temp, publish_temp, records::files};
 use crate::{Options, TableError, error::found};
 
 /// A new table that is built in a temporary file and then renamed into place. Its record segments
-/// have their final names from the start, and count only once the table that lists them does.
+/// are created under their final names, but are unused until the table that lists them is
+/// installed.
 #[derive(Debug)]
 pub(crate) struct TableBuilder {
     pub(super) table: Table,
@@ -53,10 +54,14 @@ impl TableBuilder {
         self.pending_bytes
     }
 
-    /// Installs the file as the table. Its rows must be at `position`.
+    /// Installs the file as the table. The applied position stored in its rows must be `position`.
     pub(crate) fn finish(mut self, position: Position) -> Result<(), TableError> {
         self.flush(position)?;
-        assert_eq!(self.table.store.applied()?, position, "the rows must record this position");
+        assert_eq!(
+            self.table.store.applied()?,
+            position,
+            "the applied position in the rows must equal `position`"
+        );
         let disk = self.table.store.disk.handle();
         self.close()?;
         publish_temp(&*disk)
@@ -97,7 +102,8 @@ impl Leftovers {
     pub(super) fn remove(self) -> Result<(), TableError> {
         found(self.disk.remove(&self.path))?;
         if !self.segments.is_empty() {
-            // A crash must not leave the table without its segments.
+            // Make the table's removal durable before removing its segments, so that a crash cannot
+            // leave a table whose segments are missing.
             self.disk.sync_dir("")?;
         }
         Ok(files::remove(&*self.disk, &self.segments)?)

@@ -266,12 +266,13 @@ pub struct Table {
     applied: Position,
     space: RowSpace,
     sizes: Sizes,
-    /// `None` until [`Table::enable_segments`].
+    /// The list of record segments. `None` until [`Table::enable_segments`] is called.
     segments: Option<SegmentList>,
     cleaning: Cleaning,
-    /// The bytes of records that were committed since the last step of a migration.
+    /// Bytes of records committed since the last call of [`Table::migrate`], which must catch up
+    /// with them.
     tail_growth_bytes: usize,
-    /// Row changes that precede those of the next commit.
+    /// Pending row changes that the next commit applies before its own.
     changes_due: Vec<RowChange>,
     /// The row changes of the last commit, until they are taken.
     changes: Vec<RowChange>,
@@ -288,7 +289,7 @@ impl Table {
         Self::new(Store::open(disk, TABLE_PATH, options, false)?, options).loaded()
     }
 
-    /// Wraps a store as if it were empty.
+    /// Wraps `store` with the in-memory state of an empty table, without reading anything from it.
     fn new(store: Store, options: &Options) -> Self {
         Self {
             store: Arc::new(store),
@@ -419,8 +420,8 @@ impl Table {
         self.write(self.applied, |table| table.plan_ops(ops))
     }
 
-    /// Removes obsolete rows, at least one, for about as long as it takes to write `size_bytes`.
-    /// `next` yields their keys until it returns `None`. Missing rows are ignored.
+    /// Removes at least one obsolete row, and stops once the work done is comparable to writing
+    /// `size_bytes`. `next` yields their keys until it returns `None`. Missing rows are ignored.
     ///
     /// # Errors
     /// The same as [`Table::commit`].
@@ -447,7 +448,8 @@ impl Table {
     ) -> Result<(), TableError> {
         self.check_not_failed()?;
         let result = match plan(self) {
-            // Planning changes nothing that is committed, so the table stays usable.
+            // A full disk during planning does not mark the table as failed, because planning
+            // changes no committed data.
             Err(Damage::Disk(error)) if error.is_out_of_space() => return Err(error.into()),
             planned => planned.and_then(|plan| self.commit_plan(applied, plan)),
         };

@@ -34,7 +34,7 @@ pub(super) struct Header {
     region_data_blocks: u64,
     /// The root of the tree that maps table names to their definitions.
     pub(super) user_root: Option<PageNumber>,
-    /// The same for redb's own tables, which track free pages.
+    /// The root of the tree that lists redb's internal tables, which track free pages.
     pub(super) system_root: Option<PageNumber>,
 }
 

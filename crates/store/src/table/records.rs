@@ -56,7 +56,7 @@ const FORMAT_VERSION: u32 = 1;
 /// Size limits, all derived from the segment size so that tests can scale them together.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sizes {
-    /// A segment of this length receives no further block.
+    /// The length at which a segment is full, so that no more blocks are appended to it.
     pub(super) segment_bytes: u64,
 }
 
@@ -72,7 +72,8 @@ impl Sizes {
         if self.segment_bytes >= 1 << 20 { 4096 } else { 512 }
     }
 
-    /// The size from which the tail is appended: 64 KiB by default.
+    /// The size at which the tail (the newest records, which are still plain redb rows) is moved to
+    /// a segment: 64 KiB by default.
     fn tail_bytes(self) -> u64 {
         (self.segment_bytes / 512).max(1)
     }
@@ -87,7 +88,8 @@ struct Segment {
     written_bytes: u64,
     live_bytes: u64,
     live_count: u64,
-    /// Bounds of the row keys of its blocks. Blocks of other segments may lie between them.
+    /// `first` and `last` bound the index row keys of this segment's blocks. That key range may
+    /// also contain blocks of other segments.
     first: Bytes,
     last: Bytes,
 }
@@ -120,14 +122,15 @@ impl Segment {
     }
 }
 
-/// The content of the state row.
+/// Metadata that all segments share. It is stored in the row [`STATE_KEY`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct State {
-    /// Increases with every commit that changes or removes a block row. Appends keep it.
+    /// A counter that increases with every commit that changes or removes a block's index row.
+    /// Appending new blocks does not change it.
     epoch: u64,
     /// Exceeds every segment number that this table has used.
     next_number: u64,
-    /// The greatest key that was ever appended, or empty.
+    /// The greatest key that was ever appended to a segment, or empty if there is none.
     boundary: Bytes,
 }
 
@@ -146,15 +149,17 @@ impl State {
     }
 }
 
-/// The writer's copy of the segment rows.
+/// The list of segments, which the table's writer keeps in memory. It mirrors the rows of
+/// [`RowTable::Segments`].
 #[derive(Clone, Debug, Default)]
 pub(super) struct SegmentList {
     state: State,
     segments: BTreeMap<u64, Segment>,
     /// The segment that receives new records.
     head: Option<u64>,
-    /// Below [`Sizes::tail_bytes`], an upper bound on the size of the tail. Otherwise the tail may
-    /// have any size, and is being migrated.
+    /// An upper bound on the size of the tail (the newest records, which are still plain redb
+    /// rows). Once it reaches [`Sizes::tail_bytes`], it is no longer a bound, and the tail is being
+    /// migrated to segments.
     tail_bytes: u64,
 }
 

@@ -36,7 +36,8 @@ pub(super) enum Row {
     },
 }
 
-/// The records of an earlier transfer that the current one has not reached yet.
+/// The key range of the records that were kept from an interrupted snapshot transfer, and that the
+/// current transfer has not reached yet.
 #[derive(Debug)]
 pub(super) struct Held {
     next: Bytes,
@@ -129,13 +130,15 @@ impl Row {
 }
 
 impl Held {
-    /// The greatest key, until the transfer has passed it.
+    /// The greatest key kept from the earlier transfer, or `None` once the current transfer has
+    /// passed it.
     pub(super) fn last(&self) -> Option<&Bytes> {
         Some(&self.last).filter(|last| self.next <= **last)
     }
 
-    /// Compares the rows of a chunk with the held records. Removes the records that the sender has
-    /// skipped from `table`, and those that `table` already has from `rows`.
+    /// Compares a chunk's `rows` with the records kept from the earlier transfer. A kept record
+    /// that the sender no longer lists is removed from `table`. A row that `table` already has is
+    /// removed from `rows`.
     pub(super) fn reconcile(
         &mut self,
         table: &mut Table,

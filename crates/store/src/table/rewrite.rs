@@ -32,7 +32,7 @@ use crate::{Options, TableError};
 #[derive(Debug)]
 pub struct Rewrite {
     disk: Box<dyn Disk>,
-    /// `None` once the copy is complete and closed.
+    /// The database that receives the copy. `None` once the copy is complete and closed.
     store: Option<Store>,
     /// The first row not yet copied.
     next: Cursor,
@@ -171,7 +171,7 @@ fn rows_from(
 /// The position of a changed row in the copy order.
 fn place(change: &RowChange) -> (usize, &[u8]) {
     let place = order().position(|table| table == change.table);
-    (place.expect("the order holds every table"), &change.key)
+    (place.expect("`order` yields every table"), &change.key)
 }
 
 /// The copy order. `Meta` is last, so that an incomplete copy has no applied position.

@@ -25,7 +25,7 @@ use crate::{error::found, rebuild::DAMAGED_TABLE_PATH};
 /// A part of a table that cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Loss {
-    /// A row. Both fields may contain the damage.
+    /// A damaged row. The corruption may be in `key` as well as in `remains`.
     Row {
         /// The row's table.
         table: TableId,
@@ -34,7 +34,8 @@ pub enum Loss {
         /// The bytes found in place of the value.
         remains: Bytes,
     },
-    /// A page that locates rows. Rows may be missing without a [`Loss::Row`] for them.
+    /// A damaged page that is needed to find rows, such as a B-tree branch. The rows that it refers
+    /// to may be missing without being reported as [`Loss::Row`].
     Page {
         /// The table, or `None` for the list of tables.
         table: Option<TableId>,
@@ -47,7 +48,8 @@ pub(super) type FoundRow = (Bytes, Bytes, bool);
 #[derive(Debug)]
 struct Leaf {
     page: PageNumber,
-    /// The last key of this leaf, or of the next intact one. `None` if there is no such leaf.
+    /// An upper bound on this leaf's keys: its last key or, if it is damaged, the last key of the
+    /// next intact leaf. `None` if no intact leaf follows a damaged one.
     bound: Option<Bytes>,
 }
 
@@ -62,7 +64,8 @@ pub struct SalvagedTable {
 }
 
 impl SalvagedTable {
-    /// Opens the table, or the one that a start has set aside if that has the newer state.
+    /// Opens whichever has the newer state: `table`, or the `table.damaged` that an earlier rebuild
+    /// moved aside.
     pub(crate) fn open_newest(disk: &dyn Disk) -> Result<Self, DiskError> {
         let current = Self::open(disk, TABLE_PATH)?;
         if found(disk.open(DAMAGED_TABLE_PATH))?.is_none() {
@@ -102,7 +105,8 @@ impl SalvagedTable {
     }
 
     /// Lists the leaves of a tree, and records its damaged pages. A damaged leaf is recorded only
-    /// if it has no recognizable rows, or `locates_rows` is set.
+    /// if it has no recognizable rows, or if its rows are needed to find other rows
+    /// (`locates_rows`).
     fn find_leaves(
         &mut self,
         root: PageNumber,
@@ -212,7 +216,8 @@ impl Records for SalvagedTable {
         let mut in_segments = in_segments.into_iter().flatten().filter(is_wanted).peekable();
         let mut last: Option<Bytes> = None;
         while let Some((key, value, _)) = next_of(&mut plain, &mut in_segments) {
-            // A damaged branch may lead to a stale leaf, whose keys are out of order.
+            // Skip keys that are out of order. They come from a stale leaf that a damaged branch
+            // page points to.
             if last.as_ref().is_some_and(|last| key <= *last) {
                 continue;
             }

@@ -31,7 +31,7 @@ use crate::{ImportError, Options, TableError, install::write_marker};
 pub struct Export {
     view: TableView,
     has_segments: bool,
-    /// The receiver holds the records whose keys are below this one.
+    /// The receiver already has the records with keys below this key, so their values are omitted.
     held_end: Vec<u8>,
     position: Position,
     members: Option<Members>,
@@ -85,8 +85,8 @@ impl Export {
         self.members.as_ref()
     }
 
-    /// Omits the values of further records whose keys start with a big-endian number below `end`,
-    /// as reported by [`Import::held_end`].
+    /// Stops sending the values of records that the receiver already has: those whose keys start
+    /// with a big-endian number below `end`. The receiver gets `end` from [`Import::held_end`].
     pub fn omit_held(&mut self, end: u64) {
         if self.has_segments {
             self.held_end = end.to_be_bytes().to_vec();
@@ -208,9 +208,10 @@ impl Import {
         Ok(Self::new(TableBuilder::begin(disk, TABLE_TEMP_PATH, options)?, options, position))
     }
 
-    /// Starts receiving the snapshot whose first chunk is `first`, which must be pushed next. If the
-    /// sender can resume transfers, the import keeps the records of a suspended or crashed one.
-    /// Otherwise it removes them. `current` is the table that the snapshot is to replace.
+    /// Starts receiving the snapshot whose first chunk is `first`, which must be pushed next. If
+    /// the sender can resume transfers, the records from an earlier suspended or crashed import are
+    /// kept. If it cannot, they are removed. `current` is the table that the snapshot is to
+    /// replace.
     ///
     /// # Errors
     /// [`TableError::Damage`] when the disk fails.
@@ -254,8 +255,9 @@ impl Import {
         self.fill.table.store.blocks.path() == PARTIAL_PATH
     }
 
-    /// The argument for the sender's [`Export::omit_held`], while this import holds records from an
-    /// earlier transfer that the current one has not reached.
+    /// Returns how far the records kept from an earlier transfer reach, for the sender to pass to
+    /// [`Export::omit_held`]. Returns `None` if none were kept, or the current transfer has passed
+    /// them.
     #[must_use]
     pub fn held_end(&self) -> Option<u64> {
         Some(u64::from_be_bytes(*self.held.as_ref()?.last()?.first_chunk()?))
@@ -339,7 +341,7 @@ impl Import {
             Row::Held { .. } => Err(order("omits a record that this server does not hold".into())),
         });
         let ops: Vec<TableOp> = ops.collect::<Result<_, _>>()?;
-        // Each op retains the whole chunk.
+        // Count the whole chunk's size, because any one op keeps the chunk's buffer in memory.
         let size_bytes = if ops.is_empty() { 0 } else { chunk.rows.len() };
         if self.fill.buffer(ops, size_bytes) >= self.batch_bytes {
             self.fill.flush(self.position)?;
@@ -473,16 +475,18 @@ fn table_from_u8(byte: u8) -> Result<TableId, DecodeError> {
     found.ok_or_else(|| DecodeError::Unknown { what: "row table", value: byte.into() })
 }
 
-/// The key in [`TableId::Meta`] of a row that exists only in the stream.
+/// The key in [`TableId::Meta`] of the row that announces that the sender uses record segments. The
+/// row exists only in the snapshot stream, never in a table.
 const SEGMENTS_KEY: &[u8] = b"segments";
 /// In place of a table id, marks a record whose value is omitted.
 const HELD_RECORD: u8 = 0x80;
 const CHUNK_MAGIC: u32 = u32::from_le_bytes(*b"kvSN");
-/// Upper bound on a chunk's size without its rows. Seven members need far less.
+/// Upper bound on a chunk's size without its rows. Even a first chunk with a seven-member
+/// configuration needs far less.
 const CHUNK_OVERHEAD_BYTES: usize = 512;
 /// Size of a row's table id and its key and value lengths.
 const ROW_OVERHEAD_BYTES: usize = 1 + 4 + 4;
 /// Bytes of rows written per import transaction. Bounds memory use and the stall caused by a
 /// commit.
 const IMPORT_BATCH_BYTES: usize = 8 * 1024 * 1024;
-const _: () = assert!(META_APPLIED.len() == 7, "the key is part of the format");
+const _: () = assert!(META_APPLIED.len() == 7, "`META_APPLIED` is part of the snapshot format");

@@ -53,7 +53,7 @@ enum Change {
 #[derive(Clone, Debug)]
 struct Sector {
     sums: [u32; SECTOR_SUMS],
-    /// Index of the current copy.
+    /// Which of this checksum sector's two on-disk copies is current.
     copy: usize,
     /// Digest of this sector's current copy, or 0 if the sector was never written.
     digest: u64,
@@ -124,9 +124,9 @@ impl Sums {
                 sector.digest = digest(index, copies[copy].bytes);
             }
         }
-        // An interrupted commit may have left a copy with a higher write number than the seal's.
-        // Overwrite it, or a later seal would make it current. Also rewrite sectors beyond the
-        // sealed length, which are not covered yet.
+        // An interrupted commit may have left a copy with a higher write number than the header's
+        // checksum summary (the seal). Overwrite that copy, because a later seal would otherwise
+        // make it current. Also rewrite sectors beyond the length that the seal covers.
         let is_open = copies.iter().any(|copy| self.seal.number < copy.number);
         if is_open || (found.is_some() && limit == u64::MAX) {
             sector.change = Change::Unwritten;

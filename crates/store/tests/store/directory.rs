@@ -123,8 +123,8 @@ fn with_a_gap(founders: &[u64], members: Option<&[u64]>, commit: u64) -> SimDisk
     disk
 }
 
-/// A gap between table and journal is an error only if no peer can have the state. This depends on
-/// the current voters, not on the initial members.
+/// A gap between table and journal is an error only if there is no other voter that could send a
+/// snapshot. The current configuration decides this, not the initial members.
 #[test]
 fn a_gap_between_table_and_journal_is_refused() {
     for founders in [&[1][..], &[1, 2, 3]] {

@@ -17,8 +17,8 @@ pub(crate) enum Loss {
     Torn(u64),
 }
 
-/// Returns `Loss::All`, `Loss::Nothing`, and `torn_count` random losses whose seeds are unique to
-/// `at`.
+/// Returns `Loss::All`, `Loss::Nothing`, and `torn_count` random losses. Their seeds differ for
+/// each crash point `at`.
 pub(crate) fn losses(at: u64, torn_count: u64) -> impl Iterator<Item = Loss> {
     let torn = (0..torn_count).map(move |draw| Loss::Torn(torn_count * at + draw));
     [Loss::All, Loss::Nothing].into_iter().chain(torn)

@@ -72,7 +72,7 @@ fn recovered_checkpoint_is_durable() {
         assert_eq!(open(&disk).recovered.applied, found, "sync {sync_count}");
         found_positions.insert(found);
     }
-    // The two cases recover different positions: only when the second sync fails has the header,
-    // which makes the checkpoint visible, been written.
+    // The two cases recover different positions. The header, which makes the checkpoint visible, is
+    // written between the two syncs, so it exists only if the second sync is the one that fails.
     assert_eq!(found_positions.len(), 2);
 }

@@ -94,8 +94,8 @@ fn journal_tracks_its_base_configuration() {
     assert!(named_count > 100, "too few configuration entries were released");
 }
 
-/// The members that a joining server received may differ from those at the log's start. The base
-/// configuration is unknown until the log or a snapshot provides one.
+/// A joining server does not know the configuration at its log's start (the base configuration)
+/// until the log or a snapshot provides it. The member list that it received on joining may differ.
 #[test]
 fn joining_server_has_no_base_configuration() {
     let disk = new_disk();

@@ -44,7 +44,8 @@ fn verify(table: &mut Table) -> BlockFindings {
     table.resolve_blocks(&mut scan, OPTIONS.cache_size_bytes).unwrap()
 }
 
-/// Damage that the verification does not report, or has repaired, does not affect the next start.
+/// If verification reports no unrepaired damage after a bit flip, the next start reads all rows
+/// correctly.
 #[test]
 fn verification_finds_all_damage_that_matters() {
     let (disk, expected) = filled(true);

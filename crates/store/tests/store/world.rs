@@ -161,8 +161,8 @@ pub(crate) struct Model {
     /// The possible table states, from the last durable one on, each as an applied position and
     /// rows.
     pub(crate) tables: Vec<(Position, Rows)>,
-    /// The position of the installed snapshot, if any. A table at or after it is valid only with
-    /// the log that the install reset.
+    /// The position of the installed snapshot, if any. If the recovered table is at or after this
+    /// position, the recovered log must have been reset by the install.
     pub(crate) snapshot: Option<Position>,
 }
 

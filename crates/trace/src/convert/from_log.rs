@@ -85,7 +85,7 @@ struct Converter<'h, 'a> {
     history: &'h History<'a>,
     nodes: Vec<NodeId>,
     states: States,
-    /// The event of each record.
+    /// The event created for each record, by record index.
     events: BTreeMap<u32, EventId>,
     /// The record that generated each token.
     tokens: BTreeMap<String, u32>,

@@ -190,8 +190,8 @@ impl LeaderTerm {
         hold: &BTreeSet<Host>,
     ) -> Vec<(String, u64)> {
         let leader = facts.host(place);
-        // For an entry of the leader's own term, ignore records lost before the election: they
-        // cannot have acknowledged that entry.
+        // If the committed entry is from the leader's own term, ignore trace records lost before
+        // its election, because they cannot contain an acknowledgement of that entry.
         let is_own = self.log.get(&request.leader_commit) == Some(&request.term);
         let since = self.since.filter(|_| is_own);
         let missing = facts.missing(since, place, |who| match facts.history.host(who) {
@@ -200,8 +200,8 @@ impl LeaderTerm {
             None => true,
         });
         let hosts = missing.iter().map(|(who, _)| facts.history.host(who));
-        // If the leader itself lost records, it may have received any of the missing
-        // acknowledgements in them.
+        // If some of the leader's own trace records are lost, they may have shown any of the
+        // missing acknowledgements.
         let has_lost = hosts.clone().any(|host| host == Some(leader));
         let unknown_hosts = hosts.clone().filter(Option::is_none).count();
         let is_enough = servers.len() + unknown_hosts < (hold.len() + hosts.count()) * 2;
@@ -218,9 +218,9 @@ fn elected(facts: &Facts<'_>) -> BTreeMap<u64, u32> {
     elected.collect()
 }
 
-/// Returns the servers that have records, except those that never became cluster members.
-/// Non-members are recognized by never being sent entries, so they are not excluded in older
-/// traces, which omit a request's receiver.
+/// Returns the servers that have records, except those that never became cluster members. A server
+/// is a non-member if no `AppendEntries` request names it. Older traces omit a request's receiver,
+/// so no server is excluded from them.
 fn members(facts: &Facts<'_>, named: &BTreeSet<u64>) -> BTreeSet<Host> {
     let mut servers = facts.servers();
     if sent(facts).all(|(_, request)| request.to.is_none()) {

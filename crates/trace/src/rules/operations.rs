@@ -48,8 +48,8 @@ pub(super) const RESULT_AFTER_COMMIT: Rule = Rule {
                      server had committed it yet",
                     id.0
                 );
-                // The commit record may have been lost, but only by a server and only after the
-                // request.
+                // A lost trace record could have shown the commit. Only a server's records from
+                // after the request qualify.
                 let missing = facts.missing(Some(*request), place, |who| !clients.contains(who));
                 findings.push(Finding { missing, ..facts.finding(&[*request, place], what) });
             }
@@ -81,7 +81,7 @@ pub(super) const COMMITTED_ONCE: Rule = Rule {
         let mut known = BTreeMap::<Id, (u32, Option<i64>)>::new();
         for (place, action) in facts.each() {
             let Action::PutCommitted { client_id, op_id, revision, .. } = action else { continue };
-            // Without a session, a retry is indistinguishable from a second put.
+            // Skip puts without a client session, because a retry of one looks like a new put.
             if client_id.is_empty() {
                 continue;
             }

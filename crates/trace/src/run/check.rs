@@ -40,7 +40,7 @@ pub enum RunError {
     /// An interval ends before it begins.
     #[error("{place} {number} ends before it begins")]
     EndsBeforeItBegins {
-        /// The kind of item.
+        /// The kind of item that has the interval, such as "band".
         place: &'static str,
         /// The item's index.
         number: usize,

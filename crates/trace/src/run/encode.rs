@@ -89,7 +89,7 @@ fn compress(
     compression: Compression,
 ) -> Vec<u8> {
     let mut gzip = GzEncoder::new(Vec::new(), compression);
-    let header_size = u32::try_from(header.len()).expect("a header of a few kilobytes");
+    let header_size = u32::try_from(header.len()).expect("the header is only a few kilobytes long");
     let written = gzip
         .write_all(MAGIC)
         .and_then(|()| gzip.write_all(&header_size.to_le_bytes()))

@@ -111,8 +111,8 @@ fn spaces_in_names_are_replaced() {
     assert!(window.contains("server_one {\"server_one\":1}"));
     let mut other = Tracer::new("server_one");
     let log = Log::from_records(vec![tracer.create_trace(1), other.create_trace(1)]);
-    // The first tracer's clock starts at 2 in this log. That gap is not an error, but the name
-    // collision is.
+    // The two tracers' names collide once spaces are replaced, which is an error. The first
+    // tracer's clock starts at 2 in this log, but such a gap is allowed.
     assert_eq!(windows(&log, 10), Err(WindowError::Names("server_one".into())));
 }
 

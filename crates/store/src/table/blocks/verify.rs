@@ -1,4 +1,5 @@
-//! Verifies the file `table` on the disk itself, and repairs it where an intact copy is at hand.
+//! Verifies the file `table` as stored on disk, bypassing the caches, and repairs it where an
+//! intact copy is at hand.
 //!
 //! A block that fails its checksum is only a *suspect*: a crash leaves torn writes in free blocks.
 //! It is damaged if the last commit references it.
@@ -78,7 +79,8 @@ impl Table {
                 findings.damaged.push(damage);
             }
         }
-        // redb evicts nothing from a cache that is much larger than the file.
+        // If the cache is much larger than the file, redb evicts nothing, so every block that it
+        // has accessed is still cached.
         let fits = blocks.size_bytes() <= cache_size_bytes as u64 / 4;
         let state = blocks.lock();
         findings.is_cached = fits && scan.suspects.iter().all(|block| state.accessed.has(*block));
@@ -86,7 +88,8 @@ impl Table {
     }
 
     /// Writes the header and the checksums again if their stored copies differ from those in
-    /// memory. Only the next start would read them, and would then discard the table.
+    /// memory. The stored copies are read only at startup, so without this repair the next start
+    /// would find the damage and discard the table.
     fn repair_metadata(&self) -> Result<Vec<Damage>, TableError> {
         let blocks = &self.store.blocks;
         let mut damage = Vec::new();
@@ -103,7 +106,8 @@ impl Table {
             }
         }
         if !damage.is_empty() {
-            // Every commit writes the header and the invalidated checksums.
+            // An empty commit is enough to repair them, because every commit writes the header and
+            // the invalidated checksums.
             self.store.write(|_| Ok(()))?;
         }
         Ok(damage)
@@ -154,8 +158,8 @@ impl Blocks {
         Ok(true)
     }
 
-    /// The subset of `suspects` that the last commit references. Blocks below a damaged page are
-    /// not found, but that page is.
+    /// The subset of `suspects` that the last commit references. The search cannot descend through
+    /// a damaged B-tree page, so it returns that page but misses its descendants.
     fn in_use(&self, suspects: &BTreeSet<u64>) -> BTreeSet<u64> {
         let header = Header::parse(&self.lock().header).filter(|_| !suspects.is_empty());
         let Some(header) = header else { return BTreeSet::new() };
@@ -223,7 +227,7 @@ impl Search<'_> {
 pub(super) struct AccessedBlocks(Vec<u64>);
 
 impl AccessedBlocks {
-    /// Adds the blocks of an access at a logical offset.
+    /// Marks the blocks in the `size` bytes at logical `offset` as accessed.
     pub(super) fn add(&mut self, offset: u64, size: usize) {
         for block in (block_count(offset)..).take(size / BLOCK_BYTES) {
             let word = Self::word(block);

@@ -17,7 +17,8 @@ use std::ops::Range;
 use bytes::Bytes;
 use kvraft_base::{checksum, checksum_append};
 
-/// Keeps a row well below the size of a redb page.
+/// The maximum number of records per block. It keeps the block's index row well below the size of a
+/// redb page.
 pub(super) const RECORD_COUNT_MAX: usize = 128;
 
 pub(in crate::table) fn record_checksum(key: &[u8], value: &[u8]) -> u32 {
@@ -156,7 +157,8 @@ impl Block {
     }
 }
 
-/// Five integers and a checksum.
+/// The smallest encoding of one record in a block's index row: five one-byte integers and a
+/// checksum.
 const SLOT_BYTES_MIN: usize = 5 + 4;
 
 fn put_number(row: &mut Vec<u8>, mut number: u64) {

@@ -14,7 +14,7 @@ use bytes::Bytes;
 
 use super::{DamagedRecord, block::Block, files::Files};
 
-/// Bounds the damaged records that wait to be collected.
+/// The maximum number of damaged records remembered until `Table::take_damaged_records` is called.
 const DAMAGED_COUNT_MAX: usize = 1024;
 
 /// Memory per cached block for its map entry, queue entry, key and allocation headers.
@@ -36,7 +36,8 @@ impl Loaded {
 #[derive(Debug)]
 struct Entry {
     loaded: Arc<Loaded>,
-    /// The epoch in which the block's row was read. The row may differ in any other epoch.
+    /// The table's epoch when the block's index row was read. Commits that change index rows
+    /// increase the epoch, so in any other epoch the cached row may be wrong.
     epoch: u64,
     is_referenced: bool,
 }
@@ -60,7 +61,10 @@ impl Cache {
             self.clock = self.entries.keys().cloned().collect();
         }
         while self.size_bytes > size_bytes {
-            let key = self.clock.pop_front().expect("the clock lists every entry");
+            let key = self
+                .clock
+                .pop_front()
+                .expect("the eviction queue `clock` contains every cached block");
             if self.entries.get_mut(&key).is_some_and(|it| std::mem::take(&mut it.is_referenced)) {
                 self.clock.push_back(key);
             } else {
@@ -72,7 +76,8 @@ impl Cache {
 
 #[derive(Debug)]
 pub(in crate::table) struct Shared {
-    /// A superset of the files that the newest commit lists. `None` until a record is appended.
+    /// The open segment files, which include all those that the newest commit lists. `None` until a
+    /// record is appended.
     files: Mutex<Option<Arc<Files>>>,
     cache: Mutex<Cache>,
     cache_size_bytes_max: usize,
@@ -97,11 +102,13 @@ impl Shared {
 
     pub(in crate::table) fn publish(&self, files: Arc<Files>) {
         let previous = self.files().replace(files);
-        // Closing a removed file frees its blocks, which must not happen under the lock.
+        // Drop the old set after releasing the lock, because closing a removed file makes the file
+        // system free its blocks, and readers must not wait for that.
         drop(previous);
     }
 
-    /// Returns the cached block whose range includes `key`, and the epoch of its row.
+    /// Returns the cached block whose range includes `key`, and the epoch in which its index row
+    /// was read.
     pub(super) fn find(&self, key: &[u8]) -> Option<(Arc<Loaded>, u64)> {
         let mut cache = lock(&self.cache);
         let bounds = (Bound::Included(key), Bound::Unbounded);
@@ -117,7 +124,8 @@ impl Shared {
             return;
         }
         let cache = &mut *lock(&self.cache);
-        // Blocks that cleaning has merged into this one would hide it from `find`.
+        // Evict cached blocks within this block's key range. Cleaning has merged them into this
+        // block, and `find` would otherwise stop at one of them instead of reaching this one.
         let first = loaded.block.records().next().map_or(&row_key[..], |record| record.key);
         let bounds = (Bound::Included(first.min(&row_key[..])), Bound::Excluded(&row_key[..]));
         while let Some((stale, _)) = cache.entries.range::<[u8], _>(bounds).next() {

@@ -18,19 +18,21 @@ use super::{
 };
 use crate::{TableError, table::Table};
 
-/// The cost of visiting a block row, for the size limit of a step.
+/// Bytes counted against the size limit of [`Table::clean`] for each index row that it visits.
 const ROW_COST_BYTES: usize = 64;
 
 /// Selects the segments to clean.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CleaningGoal {
-    /// Segments that are more than half dead, so cleaning writes less than it frees. The newest one
-    /// must also have this many dead bytes, or a quarter of a full segment.
+    /// Segments in which removed (dead) records take more than half of the bytes, so that cleaning
+    /// writes less than it frees. The newest segment also needs `dead_bytes_min` dead bytes, or a
+    /// quarter of a full segment if that is less.
     Sparse {
-        /// The minimum for the newest segment.
+        /// The bytes of removed records that the newest segment needs before it is cleaned.
         dead_bytes_min: u64,
     },
-    /// Segments that are more than a sixteenth dead, for a nearly full disk.
+    /// Segments in which removed records take more than a sixteenth of the bytes. Used when the
+    /// disk is nearly full.
     Scarce,
     /// All segments with dead records and a number below this one, for a defragmentation.
     AllBelow(u64),
@@ -79,8 +81,8 @@ impl Table {
         self.segments.as_ref().map_or(0, |list| list.segments.len())
     }
 
-    /// The free disk space that the next cleaning needs, or `None` if `goal` is met. It is 0 while
-    /// a cleaning is in progress.
+    /// The free disk space needed to clean the next segment, or `None` if `goal` is met. It is 0
+    /// while a cleaning is in progress.
     #[must_use]
     pub fn cleaning_bytes(&self, goal: CleaningGoal) -> Option<u64> {
         if self.cleaning.job.is_some() {
@@ -99,8 +101,9 @@ impl Table {
         segments.filter(is_due).min_by_key(|(_, segment)| segment.live_bytes)
     }
 
-    /// Selects the sparsest segment. Adds its neighbours while the job writes less than it frees,
-    /// so that small files do not accumulate.
+    /// Plans a job that cleans the eligible segment with the fewest live bytes. Segments adjacent
+    /// in key order are added as long as the job writes less than it frees, so that small files do
+    /// not accumulate.
     fn plan_job(&self, goal: CleaningGoal, room_bytes: u64) -> Option<Job> {
         let (list, (first, segment)) = (self.segments.as_ref()?, self.sparsest(goal)?);
         let mut ordered: Vec<(&u64, &Segment)> = list.segments.iter().collect();
@@ -130,8 +133,8 @@ impl Table {
         Some(job)
     }
 
-    /// Moves about `size_bytes` of records, for the cleaning in progress or a new one towards
-    /// `goal`. `room_bytes` is the disk space that a new one may use.
+    /// Moves about `size_bytes` of live records out of sparse segments. Continues the current
+    /// cleaning job, or starts one for `goal` that may use up to `room_bytes` of disk space.
     ///
     /// # Errors
     /// The same as [`Table::migrate`].

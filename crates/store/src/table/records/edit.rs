@@ -28,7 +28,8 @@ const BUFFER_BYTES: usize = 64 << 10;
 #[derive(Debug, Default)]
 pub(in crate::table) struct Plan {
     pub(in crate::table) changes: Vec<RowChange>,
-    /// The new list, with the files that it or the previous list refers to.
+    /// The segment list after the commit, and the open files of both that list and the previous
+    /// one.
     pub(in crate::table) segments: Option<(SegmentList, Arc<Files>)>,
     /// The segments that the commit drops.
     pub(in crate::table) dropped: Vec<u64>,
@@ -44,7 +45,7 @@ impl From<Vec<RowChange>> for Plan {
 struct Output {
     number: u64,
     file: Arc<dyn DiskFile>,
-    /// The file offset after `buffer`.
+    /// The file offset at which the next value goes, counting the unwritten bytes in `buffer`.
     end: u64,
     buffer: Vec<u8>,
 }
@@ -73,11 +74,11 @@ impl Output {
 }
 
 pub(super) struct Edit<'a> {
-    /// The state before the edit.
+    /// The table as committed before this edit.
     pub(super) view: &'a TableView,
     pub(super) list: SegmentList,
     pub(super) changes: Vec<RowChange>,
-    /// The segment that appends continue. The caller stores it for the next edit.
+    /// The segment to append to. The caller stores it, so that the next edit continues there.
     pub(super) target: Option<u64>,
     table: &'a Table,
     sizes: Sizes,
@@ -85,9 +86,10 @@ pub(super) struct Edit<'a> {
     created: Vec<u64>,
     /// The segments whose rows have changed.
     touched: BTreeSet<u64>,
-    /// The blocks that have lost records, by row key.
+    /// The blocks from which this edit has removed records, by row key.
     thinned: BTreeMap<Bytes, Block>,
-    /// Whether an existing block row has changed.
+    /// Whether an existing block's index row has changed, so that the commit must increase the
+    /// epoch.
     is_new_epoch: bool,
     output: Option<Output>,
     block: Option<Block>,
@@ -138,7 +140,10 @@ impl<'a> Edit<'a> {
         if self.block.is_none() {
             self.prepare_output()?;
         }
-        let output = self.output.as_mut().expect("a block has an output");
+        let output = self
+            .output
+            .as_mut()
+            .expect("`prepare_output` opens a segment before a block is started");
         let block = self.block.get_or_insert_with(|| Block::new(output.number, output.end));
         block.push(key, value.len(), checksum);
         Ok(output.write(value)?)

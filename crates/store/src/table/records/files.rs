@@ -33,7 +33,8 @@ fn path_with(number: u64, extension: &str) -> String {
 fn list(disk: &dyn Disk, extension: &str) -> Result<Vec<u64>, DiskError> {
     let number = |name: &String| {
         let number = u64::from_str_radix(name.split_once('.')?.0, 16).ok()?;
-        // The bound keeps a stray file from exhausting the numbers.
+        // Ignore huge numbers. New segments are numbered above all existing files, so a stray file
+        // could otherwise use up the number range.
         (number < 1 << 48 && path_with(number, extension) == format!("{DIR}/{name}"))
             .then_some(number)
     };
@@ -51,8 +52,8 @@ pub(in crate::table) fn open(
     Ok(files)
 }
 
-/// Opens all segments in the directory. With `is_set_aside`, those that were kept along with a
-/// damaged table take precedence.
+/// Opens all segments in the directory. With `is_set_aside`, also opens the segments of
+/// `table.damaged`, which take precedence over current segments with the same number.
 pub(in crate::table) fn open_all(
     disk: &dyn Disk,
     is_set_aside: bool,
@@ -81,7 +82,8 @@ pub(super) fn create(
     Ok((number, disk.create(&path(number))?.into()))
 }
 
-/// Removes files, and syncs the directory, before which some file systems do not free the space.
+/// Removes these segment files. Also syncs the directory, because some file systems free the space
+/// only then.
 pub(in crate::table) fn remove(disk: &dyn Disk, numbers: &[u64]) -> Result<(), DiskError> {
     let mut is_changed = false;
     for number in numbers {
@@ -110,7 +112,7 @@ pub(in crate::table) fn trim(
     Ok(unlisted.into_iter().map(path).collect())
 }
 
-/// Renames all segments, so that they are kept along with a damaged table.
+/// Gives all segments the extension `.damaged`, so that they are preserved with `table.damaged`.
 pub(crate) fn set_aside(disk: &dyn Disk) -> Result<(), DiskError> {
     let numbers = list(disk, EXTENSION)?;
     for number in &numbers {

@@ -17,14 +17,14 @@ use super::{
 };
 use crate::table::{TableView, changes::RowTable};
 
-/// The plain rows of the records.
+/// The redb table of the records that are stored as plain rows instead of in segments.
 pub(super) const PLAIN: RowTable = RowTable::State(TableId::Records);
 
 /// The segments as of one commit.
 #[derive(Debug)]
 pub(in crate::table) struct SegmentView {
     files: Arc<Files>,
-    /// Read on first use.
+    /// The decoded row that all segments share. It is read from redb on first use.
     state: OnceLock<State>,
 }
 
@@ -91,7 +91,8 @@ pub fn is_record_damage(damage: &Damage) -> bool {
     }
 }
 
-/// Separates the loss of the whole disk from the result of one read.
+/// Returns the outer error if the whole disk is gone. Any other read result, including a failure of
+/// only this read, becomes the inner value.
 pub(super) fn unless_severed(
     data: Result<Bytes, DiskError>,
 ) -> Result<Result<Bytes, DiskError>, DiskError> {
@@ -133,7 +134,8 @@ impl<'a> Unreadable<'a> {
 }
 
 impl TableView {
-    /// The state row, or `None` if no record was ever appended.
+    /// Returns the [`State`] that all segments share, or `None` if no record was ever appended to a
+    /// segment.
     fn segment_state(&self) -> Result<Option<&State>, Damage> {
         let Some(segments) = self.segments() else { return Ok(None) };
         if let Some(state) = segments.state.get() {
@@ -212,7 +214,8 @@ impl TableView {
         }
         let Some((row_key, block)) = self.blocks(key)?.next().transpose()? else { return Ok(None) };
         let Some(record) = block.find(key) else { return Ok(None) };
-        // A removal changes a block's row but not its bytes.
+        // Removing a record changes the block's index row but not the block's bytes, so cached
+        // bytes from the same location can be reused.
         let is_same = |loaded: &Arc<Loaded>| {
             (loaded.block.segment, loaded.block.offset) == (block.segment, block.offset)
                 && record.value_in(&loaded.data).is_some()

@@ -60,7 +60,8 @@ impl TableView {
             for block in run {
                 let data = match &whole {
                     Ok(whole) => Ok(whole.slice(from_start(block.offset).min(whole.len())..)),
-                    // Narrow the error down to single blocks.
+                    // The combined read failed, so read each block separately to find the
+                    // unreadable ones.
                     Err(_) => unless_severed(self.read_uncached(block, block.size))?,
                 };
                 let bytes = data.as_deref().unwrap_or_default();
@@ -75,8 +76,8 @@ impl TableView {
     }
 }
 
-/// Reads the records that a block row lists. The row may be damaged too: a record's checksum covers
-/// its key and value, so a wrong row yields no wrong record.
+/// Reads the records that a block's index row lists. The row itself may be damaged, but that cannot
+/// make a wrong record look intact, because each record's checksum covers its key and value.
 pub(in crate::table) fn salvage_block(
     row_key: &[u8],
     row: &[u8],
@@ -132,8 +133,8 @@ impl Table {
 
 type Copies<'a> = BTreeMap<&'a [u8], &'a [u8]>;
 
-/// Appends a new version of a block, if `copies` improve it. Records that are still damaged keep
-/// their checksum, so they stay detectable.
+/// Appends a new version of a block, if `copies` repair any of its damaged records. Records that
+/// are still damaged keep their checksum, so they stay detectable.
 fn repair_block(
     edit: &mut Edit<'_>,
     row_key: Bytes,

@@ -1,4 +1,5 @@
-//! Decides where the records of a commit go, and migrates a long tail to segments.
+//! Decides where the records of a commit go, and moves records from plain redb rows to segments
+//! once enough have accumulated.
 
 use std::ops::ControlFlow;
 
@@ -14,14 +15,17 @@ use crate::{
     },
 };
 
-/// The cost of removing a row, in addition to its size, for the limit of [`Table::remove`].
+/// Bytes counted for each row, on top of its size, against the size limit of [`Table::remove`] and
+/// [`Table::migrate`].
 const ROW_OVERHEAD_BYTES: usize = 64;
 
-/// Bounds the size of one step of a migration, however many records were committed before it.
+/// The most bytes that one call of [`Table::migrate`] moves to catch up with the records committed
+/// since the previous call.
 const CATCH_UP_BYTES_MAX: usize = 32 << 20;
 
 impl SegmentList {
-    /// Sets `tail_bytes`, reading no more of the tail than is needed to find it too long.
+    /// Sets `tail_bytes` by scanning the newest records, which are still plain redb rows. Stops
+    /// early once their size reaches the threshold for migrating them to segments.
     pub(super) fn measure_tail(&mut self, view: &TableView, sizes: Sizes) -> Result<(), Damage> {
         self.tail_bytes = 0;
         view.scan_rows(PLAIN, &successor(&self.state.boundary), None, &mut |key, value| {
@@ -40,7 +44,8 @@ impl SegmentList {
 }
 
 impl Edit<'_> {
-    /// Appends about `size_bytes` of the oldest records of the tail, and returns the last key.
+    /// Moves about `size_bytes` of the oldest records of the tail from plain redb rows to a
+    /// segment. Returns the last key moved.
     fn move_tail(&mut self, size_bytes: usize) -> Result<Bytes, Damage> {
         let (view, mut last, mut moved_bytes) = (self.view, self.list.state.boundary.clone(), 0);
         for row in view.range(PLAIN, &successor(&last))? {
@@ -89,7 +94,7 @@ impl Table {
         Ok(())
     }
 
-    /// Whether records from before [`Table::enable_segments`] still have to be moved.
+    /// Whether records from before [`Table::enable_segments`] still have to be moved to segments.
     #[must_use]
     pub fn is_migrating(&self) -> bool {
         self.segments.as_ref().is_some_and(|list| list.is_migrating(self.sizes))
@@ -151,7 +156,9 @@ impl Table {
                 edit.changes.extend(ops.iter().filter(|op| !is_record(op)).map(RowChange::from));
                 return Ok(());
             }
-            // Records that are replaced or out of order become plain rows.
+            // These ops replace or delete records, or are out of key order, so they cannot be
+            // appended. Remove any old version from its block, and apply them to the plain redb
+            // rows.
             for TableOp::Put { key, .. } | TableOp::Delete { key, .. } in records {
                 edit.remove(key)?;
             }
@@ -169,7 +176,8 @@ impl Table {
         next: &mut dyn FnMut() -> Option<Bytes>,
         size_bytes: usize,
     ) -> Result<Plan, Damage> {
-        // This may remove the damaged records that kept a segment from being cleaned.
+        // Let cleaning retry the segments that it skipped as damaged, because this removal may
+        // delete their damaged records.
         self.cleaning.damaged.clear();
         let (plan, ()) = Edit::run(self, &self.view()?, |edit| {
             let mut removed_bytes = 0;
