@@ -29,7 +29,8 @@ use crate::{Cluster, Report, Timeline, Violation, probe::connect, runner::inject
 
 /// The request timeout of a client of one server.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
-/// The request timeout of the client that fails over, which outlasts an election.
+/// The request timeout of the client that fails over between servers. It is longer than an election
+/// takes.
 const FAIL_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest time that a repaired cluster may take to recover.
 const RECOVERY_TIME_MAX: Duration = Duration::from_secs(60);
@@ -62,7 +63,7 @@ pub(crate) async fn run(cluster: &Cluster, has_sessions: bool, report: &mut Repo
     let prng = Prng::new(report.plan.seed);
     let mut numbers = 1..;
     let mut client = |server: &Client| {
-        let number = numbers.next().expect("the range has no end");
+        let number = numbers.next().expect("the range is unbounded");
         TestClient::new(number, server.clone(), &prng, Arc::clone(&evidence))
     };
     let (stop, mut load, mut watchers) = (CancellationToken::new(), JoinSet::new(), JoinSet::new());
@@ -78,7 +79,8 @@ pub(crate) async fn run(cluster: &Cluster, has_sessions: bool, report: &mut Repo
     inject_timed(&report.plan, cluster).await?;
     stop.cancel();
     load.join_all().await;
-    // The last clients bypass the proxies and wait longer, so that a slow disk is not a failure.
+    // The clients that check the recovery bypass the proxies and have a longer timeout, so that a
+    // slow disk does not fail the test.
     let last = cluster.direct_addresses().into_iter().map(|it| connect(it, RECOVERY_TIME_MAX / 10));
     let last = last.map(|server| Ok(client(&server?))).collect::<Result<Vec<_>>>()?;
     let stall = wait_for_recovery(cluster, last, &evidence).await.err();
@@ -120,7 +122,7 @@ async fn wait_for_recovery(
     };
     for (server, log) in (1..).zip(&evidence.watches) {
         while log.lock().is_behind(revision) {
-            let problem = format!("the watcher of server {server} does not reach {revision}");
+            let problem = format!("the watcher of server {server} is behind revision {revision}");
             retry(Check::WatchIsComplete, problem).await?;
         }
     }

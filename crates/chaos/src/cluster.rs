@@ -251,7 +251,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// The time until no fault is active; `None` if that needs a repair.
+    /// The time until no fault is active; `None` if a fault lasts until it is repaired.
     fn time_until_healthy(&self) -> Option<Duration> {
         self.links.time_until_healthy().filter(|_| self.running() == self.servers())
     }

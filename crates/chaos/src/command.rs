@@ -50,7 +50,7 @@ pub enum CommandOutput {
     Inherit,
     /// This process's standard error, which keeps standard output free for JSON.
     StandardError,
-    /// The report, which keeps the last 256 KiB.
+    /// The last 256 KiB of output are stored in the run's report.
     Capture,
 }
 
@@ -77,12 +77,12 @@ pub enum Ending {
 /// The result of a user's command.
 #[derive(Clone, Debug, Serialize)]
 pub struct CommandReport {
-    /// The way in which it ended.
+    /// How the command ended.
     #[serde(flatten)]
     pub ending: Ending,
-    /// Whether it contacted the cluster.
+    /// Whether the command contacted the cluster.
     pub has_connected: bool,
-    /// The end of its output, if that was captured.
+    /// The last part of the command's output, if the output was captured.
     pub output: String,
 }
 
@@ -151,7 +151,8 @@ impl<'a> UserCommand<'a> {
         for name in DISCOVERY_VARIABLES {
             command.env_remove(name);
         }
-        // A background process group that reads from the terminal is suspended.
+        // Never pass a terminal as stdin: the command runs in a background process group, so
+        // reading from the terminal would suspend it.
         if destination == CommandOutput::Capture || io::stdin().is_terminal() {
             command.stdin(Stdio::null());
         }
@@ -190,7 +191,8 @@ impl<'a> UserCommand<'a> {
             signal_group(self.group, Signal::TERM);
             let stopped = async {
                 drop(self.child.wait().await);
-                // A shell exits at once, while the program that it started is still shutting down.
+                // Wait for the whole process group: if the command is a shell, it exits at once,
+                // while the program that it started is still shutting down.
                 while group_exists(self.group) {
                     sleep(STOP_POLL_INTERVAL).await;
                 }

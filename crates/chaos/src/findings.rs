@@ -18,11 +18,11 @@ use serde::Serialize;
 
 use self::log::Log;
 
-/// Findings that are reported for each mistake. A faulty loop produces many similar ones.
+/// Maximum number of findings per kind of mistake. A faulty loop produces many similar ones.
 const COUNT_PER_MISTAKE_MAX: usize = 3;
 
-/// The undisturbed time that a program gets to recover. It covers the reconnect backoff of gRPC
-/// after a short outage.
+/// How long a program may take to recover while no fault is active, before a mistake is reported.
+/// It covers the reconnect backoff of gRPC after a short outage.
 const RECOVERY_TIME: Duration = Duration::from_secs(4);
 
 /// A mistake that the program made during a run.
@@ -30,7 +30,8 @@ const RECOVERY_TIME: Duration = Duration::from_secs(4);
 pub struct Finding {
     /// The stable name of the mistake, such as `watch-gap`.
     pub mistake: &'static str,
-    /// Whether the requests show the harm. Otherwise a correct program could have sent them too.
+    /// Whether the requests prove that the mistake did harm. If false, the finding is only a
+    /// suspicion, because a correct program could have sent the same requests.
     pub is_proven: bool,
     /// The time since the cluster became ready.
     #[serde(rename = "at_seconds", serialize_with = "crate::report::as_seconds")]

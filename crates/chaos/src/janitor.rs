@@ -16,7 +16,8 @@ use anyhow::{Context as _, Result};
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process_group, test_kill_process_group};
 
-/// A killed server may still create a file during the first removal, hence the second.
+/// The cleanup script. It retries `rm` once, because a server that is being killed may still create
+/// a file during the first attempt.
 const SCRIPT: &str = r#"trap '' HUP INT TERM
 groups=
 while read -r line; do groups=$line; done
@@ -80,7 +81,8 @@ impl Janitor {
         change(groups);
         let mut line: String = groups.iter().map(|group| format!("{group} ")).collect();
         line.push('\n');
-        // If the shell was killed, a normal end of the run still stops all processes.
+        // Ignore a write error, which means that the cleanup shell was killed. A run that ends
+        // normally stops its processes without that shell.
         drop(shell.stdin.as_mut().map(|pipe| pipe.write_all(line.as_bytes())));
     }
 }

@@ -60,9 +60,11 @@ pub(crate) struct Route {
 
 /// The server processes, which identify the source of a peer connection.
 pub(crate) struct Processes {
-    /// Returns the process id of each server. A stale id is harmless.
+    /// Returns the process id of each server. A stale id is harmless, because the ids are used only
+    /// to find the owner of a socket.
     pub(crate) pids: Box<dyn Fn() -> BTreeMap<u64, u32> + Send + Sync>,
-    /// Whether other processes may connect to peer ports, such as a server that joins later.
+    /// Whether processes that are not in `pids`, such as a server that joins later, may connect to
+    /// peer ports.
     pub(crate) admits_others: bool,
 }
 
@@ -113,8 +115,8 @@ impl Links {
         Self { servers, shared, _listeners: listeners }
     }
 
-    /// Applies a network fault or repair, and ignores any other. `targets` are the servers that the
-    /// fault's target stands for.
+    /// Applies a network fault or repair, and ignores other kinds of faults. `targets` is the
+    /// fault's target, resolved to server numbers.
     pub(crate) fn apply(&self, fault: &Fault, targets: &[u64]) {
         let targets = targets.iter().map(|server| MemberId(*server));
         self.shared.rules.send_modify(|rules| match *fault {
@@ -152,7 +154,7 @@ impl Links {
         blocked.map(|(from, to)| (from.0, to.0)).collect()
     }
 
-    /// The time until all links work normally; `None` if that needs a repair.
+    /// The time until all links work normally; `None` if a fault lasts until it is repaired.
     pub(crate) fn time_until_healthy(&self) -> Option<Duration> {
         let rules = self.shared.rules.borrow();
         let is_healing = rules.blocked.is_empty()
@@ -243,7 +245,8 @@ impl Shared {
         }
     }
 
-    /// Waits for the link's lag and clog. A repair ends the wait early.
+    /// Waits for the link's added latency (`lag`), and until any temporary stall (`clog`) is over.
+    /// A repair ends the wait early.
     async fn delay(&self, link: Link) {
         let (start, mut changes) = (Instant::now(), self.rules.subscribe());
         loop {

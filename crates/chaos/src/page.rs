@@ -86,7 +86,8 @@ impl Report {
     }
 
     fn add_bands(&self, run: &mut Run, servers: &BTreeMap<u64, NodeId>) {
-        // The open band of each server's process, and that of the network under key 0.
+        // A band is a period of a crash, pause or partition on the page. This maps each server
+        // number, and 0 for the network, to the index of its band that has not ended yet.
         let mut open: BTreeMap<u64, usize> = BTreeMap::new();
         for (at, event) in &self.events {
             let (key, kind, text, mut nodes) = match event {
@@ -121,7 +122,7 @@ impl Report {
         }
     }
 
-    /// Adds the completed operations, and returns the index of each.
+    /// Adds the completed client operations to `run`, and returns the index of each in `run`.
     fn add_operations(&self, run: &mut Run) -> BTreeMap<OpName, usize> {
         let (events, mut episodes) = (self.history.events(), self.history.episodes());
         let time = |index: u64| events.get(usize::try_from(index).ok()?).map(HistoryEvent::at);

@@ -92,7 +92,7 @@ impl fmt::Display for FaultSelection {
 /// The cluster and the faults of one run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
-    /// The seed of the built-in clients.
+    /// The random seed for the clients of the built-in test.
     pub seed: u64,
     /// The number of servers.
     pub server_count: u64,
@@ -105,8 +105,8 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Draws the faults of a seed. `command` holds the options of a user's command, and is `None`
-    /// for the built-in test, which has no request faults and more cluster faults.
+    /// Generates a random plan from `seed`. `command` holds the options of a user's command, and is
+    /// `None` for the built-in test, which has no request faults and more cluster faults.
     #[must_use]
     pub fn draw(
         seed: u64,
@@ -118,7 +118,8 @@ impl Plan {
         let prng = Prng::new(seed);
         let selected = CLUSTER_KINDS.iter().filter(|(name, _)| selection.0.contains(name));
         let kinds: Vec<FaultKind> = selected.flat_map(|(_, kinds)| *kinds).copied().collect();
-        // The interval applies to each kind, so scale it to keep the total rate constant.
+        // `fault_interval_mean` applies to each kind of fault separately, so multiply it by the
+        // number of kinds to keep the total fault rate constant.
         let interval = Duration::from_millis(if command.is_some() { 600 } else { 200 });
         let config = RunConfig {
             client_count: 1,
@@ -135,7 +136,8 @@ impl Plan {
         let kinds: Vec<_> = KINDS.iter().copied().filter(|it| selection.0.contains(it)).collect();
         let draw = |options| requests::draw(&prng.fork("requests"), &kinds, options);
         let requests = command.map_or_else(Vec::new, draw);
-        // Some mistakes can be proven only while the cluster is healthy.
+        // Drop the cluster faults from a third of the plans with request faults, because some
+        // mistakes of a program can be proven only while the cluster is healthy.
         if !requests.is_empty() && prng.fork("healthy").chance(1, 3) {
             faults.clear();
         }
@@ -148,7 +150,7 @@ impl Plan {
         self.faults.len() + self.requests.len()
     }
 
-    /// The shortest duration in which the last timed fault has an effect.
+    /// The minimum plan duration that leaves the last timed fault time to take effect.
     pub(crate) fn duration_needed(&self) -> Duration {
         Duration::from_nanos(self.faults.last().map_or(0, |last| last.at.0)) + LAST_FAULT_TIME
     }
@@ -266,7 +268,7 @@ pub(crate) fn check_fault(fault: &Fault) -> Result<(), String> {
         .to_owned())
 }
 
-/// Checks that a fault names only these servers.
+/// Checks that every server that `fault` names is in `servers`.
 pub(crate) fn check_servers(fault: &Fault, servers: &[u64]) -> Result<(), String> {
     use Partition::{Bridge, Deaf, Isolate, Mute, OneWay, Split};
     let mut named: Vec<MemberId> = match fault {

@@ -27,7 +27,8 @@ impl ReservedPort {
         let reserve = || {
             let socket = TcpSocket::new_v4()?;
             socket.bind(ANY_PORT)?;
-            // Set after binding, so that the kernel chooses a port that no other socket has.
+            // Set `SO_REUSEADDR` only after binding, so that the kernel chooses a port that no
+            // other socket has.
             socket.set_reuseaddr(true)?;
             std::io::Result::Ok(Self { address: socket.local_addr()?, _socket: socket })
         };

@@ -6,7 +6,8 @@ use anyhow::{Context as _, Result};
 use futures::future::join_all;
 use kvraft_client::{Client, EndpointId};
 
-/// The request timeout. It is short, because a fault that targets the leader waits for it.
+/// The request timeout. It is short, because a fault that targets the leader is delayed until the
+/// status requests that find the leader have ended.
 const TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A server's view of the election.

@@ -11,8 +11,8 @@ use std::{
 use anyhow::{Context as _, Result, bail};
 use tokio::{process::Command, time::timeout};
 
-/// Shorter than in production, so that a run of a few seconds has several elections. The minimum
-/// lease TTL is then 1 s.
+/// The heartbeat interval and election timeout are shorter than in production, so that a run of a
+/// few seconds has several elections. The minimum lease TTL is then 1 s.
 const HEARTBEAT_INTERVAL_MS: u64 = 50;
 const ELECTION_TIMEOUT_MS: u64 = 500;
 
@@ -33,7 +33,7 @@ pub(crate) struct Addresses {
 pub(crate) struct Tuning {
     /// Whether a killed server loses its unsynced data.
     pub(crate) has_volatile_disk: bool,
-    /// Whether the log is so short that a server needs a snapshot after a brief outage.
+    /// Whether servers retain so few Raft log entries that a brief outage requires a snapshot.
     pub(crate) has_short_log: bool,
 }
 

@@ -38,7 +38,7 @@ impl Violation {
     }
 }
 
-/// The work that the built-in test checked.
+/// Counts of the operations and events that the built-in test checked.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct TestCounts {
     /// Operations with a result.
@@ -80,14 +80,14 @@ pub struct Report {
     /// The time that the cluster took to start.
     #[serde(rename = "startup_seconds", serialize_with = "as_seconds")]
     pub startup: Duration,
-    /// The time that the run took after that.
+    /// The duration of the run, excluding the cluster's startup.
     #[serde(rename = "elapsed_seconds", serialize_with = "as_seconds")]
     pub elapsed: Duration,
     /// The faults and repairs that were injected.
     pub faults: Vec<InjectedFault>,
     /// The result of the user's command, if there was one.
     pub command: Option<CommandReport>,
-    /// The work of the built-in test, if that ran.
+    /// Counts of the operations and events that the built-in test checked, if it ran.
     pub test: Option<TestCounts>,
     /// The guarantees that the servers broke.
     pub violations: Vec<Violation>,
@@ -138,7 +138,8 @@ impl Report {
     /// The kind and stable name of the worst failure; `None` if the run is clean.
     #[must_use]
     pub fn failure(&self) -> Option<(Verdict, &'static str)> {
-        // Of equal failures, `max_by_key` returns the last, but the first is the cause.
+        // Among equally severe failures, the first is the cause. Reverse the order, because
+        // `max_by_key` returns the last of equal elements.
         self.failures().rev().max_by_key(|(verdict, _)| *verdict)
     }
 

@@ -35,9 +35,10 @@ pub struct Options {
     pub inspects_requests: bool,
     /// The options for request faults.
     pub requests: RequestOptions,
-    /// The time after its first request at which the command is stopped, without a failure.
+    /// Stops the user's command this long after its first request. That does not count as a
+    /// failure.
     pub stop_after: Option<Duration>,
-    /// The longest time until the command's first request.
+    /// How long to wait for the first request of the user's command.
     pub connect_timeout: Duration,
     /// The longest time that the command may run.
     pub timeout: Duration,

@@ -1,4 +1,4 @@
-//! Reduces a failing plan with the simulator's search.
+//! Shrinks a failing fault plan to a smaller one, using the simulator's shrinking algorithm.
 //!
 //! Runs of real processes are not deterministic, so a candidate is run several times before it
 //! counts as passing. The result has failed at least once, but need not be minimal.
@@ -12,7 +12,7 @@ use tokio::runtime::Handle;
 
 use crate::{CommandOutput, Options, Plan, Report, Verdict, run};
 
-/// The number of runs of a candidate that must all pass.
+/// The number of runs that a smaller plan must pass before it is considered not to fail.
 const ATTEMPT_COUNT: usize = 2;
 
 impl Shrink for Plan {

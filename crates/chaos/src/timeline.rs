@@ -55,7 +55,7 @@ impl Timeline {
         self.disturbances.lock().clone()
     }
 
-    /// Starts a disturbance, unless one is open.
+    /// Records the start of a period with an active fault, unless one is in progress.
     pub(crate) fn start_disturbance(&self) {
         let mut all = self.disturbances.lock();
         if all.last().is_none_or(|last| last.end != Duration::MAX) {
@@ -63,7 +63,7 @@ impl Timeline {
         }
     }
 
-    /// Ends the open disturbance, if any, after `remaining`.
+    /// If a period with an active fault is in progress, sets its end to `remaining` from now.
     pub(crate) fn end_disturbance(&self, remaining: Duration) {
         if let Some(open) = self.disturbances.lock().last_mut().filter(|it| it.end == Duration::MAX)
         {

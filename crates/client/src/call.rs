@@ -253,8 +253,9 @@ impl PendingOperation {
         Err(Error::SessionLost { count: SESSION_LOST_COUNT_MAX })
     }
 
-    /// Corrects the outcome of an idempotent write. The session treats it like a read, and does not
-    /// track whether an earlier attempt may have been applied.
+    /// Corrects the outcome of an idempotent write, using `is_in_doubt`. This is needed because the
+    /// session treats such a write like a read, and so does not track whether an earlier attempt
+    /// may have been applied.
     fn correct_ending(&self, ending: Ending) -> Ending {
         if self.kind != Kind::Repeatable || !self.is_write {
             return ending;
@@ -282,14 +283,16 @@ impl PendingOperation {
         let tracer = inner.tracer.as_ref().zip(self.context.as_ref());
         let mut auth = AuthToken::new(&inner, self.is_anonymous);
         loop {
-            let operation = self.operation.as_mut().expect("set until the operation ends");
+            let operation =
+                self.operation.as_mut().expect("`operation` is set until the call ends");
             let sent = match auth.get(inner.real(operation.deadline())).await {
                 Ok(token) => inner.attempt(operation, token, request.clone(), rpc, tracer).await,
                 Err(failed) => Err(failed),
             };
             let failed = match sent {
                 Ok(response) => {
-                    let operation = self.operation.take().expect("set until the operation ends");
+                    let operation =
+                        self.operation.take().expect("`operation` is set until the call ends");
                     if let (Some((tracer, context)), Some(number)) = (tracer, operation.number()) {
                         tracer.on_result(context, number, read(&response));
                     }

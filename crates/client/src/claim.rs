@@ -61,7 +61,8 @@ impl Drop for Reservation {
     }
 }
 
-/// A claim that holds a name or is waiting for it. Dropping it deletes its key in the background.
+/// A client's key in a lock or election, whether the client is the holder or still waiting.
+/// Dropping it deletes its key in the background.
 #[derive(Debug)]
 pub(crate) struct Claim {
     pub(crate) lease: Lease,

@@ -418,7 +418,7 @@ impl Client {
     /// connects on first use.
     ///
     /// # Panics
-    /// If called outside a tokio runtime before the first request to this server.
+    /// If called outside a tokio runtime, unless a request has already been sent to this server.
     #[must_use]
     pub fn channel(&self, endpoint: EndpointId) -> Channel {
         self.inner.server(endpoint).channel()

@@ -30,7 +30,7 @@ const KEEP_ALIVE_TIME: Duration = Duration::from_secs(30);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEP_ALIVE_RETRIES: u32 = 3;
 
-/// The expiry time and the cause of the cached failure.
+/// The last connection failure, if cached: when the cache entry expires, and the error text.
 pub(crate) type LastFailure = Mutex<Option<(Instant, String)>>;
 
 /// Connects over TLS or in plain text.
@@ -110,8 +110,8 @@ impl Dialer {
         (now < *until).then(|| io::Error::other(cause.clone()))
     }
 
-    /// Caches the failure for as long as the attempt took, up to a limit. A quick failure is thus
-    /// retried soon, which is cheap.
+    /// Caches the failure for as long as the attempt took, up to a limit. An attempt that failed
+    /// quickly is cheap to repeat, so it is retried soon.
     fn cache_failure(&self, began: Instant, error: &io::Error) {
         let until = Instant::now() + began.elapsed().min(FAILURE_CACHE_TIME_MAX);
         let failure = Some((until, root_cause(error).to_string()));

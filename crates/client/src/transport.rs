@@ -39,8 +39,9 @@ pub(crate) struct Server {
 struct RuntimeChannel {
     runtime: runtime::Id,
     channel: Channel,
-    /// Detects that the runtime has shut down, which drops the last strong reference. Comparing
-    /// runtime ids is not enough, because a later runtime may reuse the id.
+    /// Detects that the runtime has shut down: shutdown drops the channel's `Dialer`, which holds
+    /// the last strong reference. Comparing runtime ids is not enough, because a later runtime may
+    /// reuse the id.
     liveness: Weak<LastFailure>,
 }
 
@@ -66,11 +67,11 @@ impl Server {
         let uri = format!("{scheme}://{address}");
         let endpoint = Endpoint::from_shared(uri).map_err(|error| error.to_string())?;
         if endpoint.uri().port_u16().is_none() {
-            return Err("a port from 1 to 65535 is missing, as in 127.0.0.1:2379".to_owned());
+            return Err("expected a port from 1 to 65535, as in 127.0.0.1:2379".to_owned());
         }
         let endpoint = endpoint
-            // Use the maximum, so that unread watches do not block the rest of the connection. Each
-            // stream has its own window.
+            // Use the largest HTTP/2 connection window, so that unread watches do not block the
+            // rest of the connection. Each stream has its own window.
             .initial_connection_window_size(Some((1 << 31) - 1))
             // etcd disconnects clients that ping more often than every five seconds.
             .http2_keep_alive_interval(Duration::from_secs(10))

@@ -1,7 +1,7 @@
 //! Entry points for the targets in `fuzz/`. They exist only in fuzzing builds, since the parsers
 //! are private.
 
-/// Parses a token or a peer's token usage frame, as selected by the first byte.
+/// Parses an auth token, or a peer frame that reports token usage. The first byte selects which.
 pub fn read_token(input: &[u8]) {
     crate::api::auth::fuzzing::read(input);
 }

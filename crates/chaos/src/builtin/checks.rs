@@ -1,8 +1,8 @@
-//! Checks the evidence of the built-in test.
+//! Checks the operations and watch events that the built-in test has recorded.
 //!
 //! The simulator reads the order of operations from the Raft log. Here the watchers supply it: each
 //! write is placed at the revision of its event, and each read at the revision in its response.
-//! The witness check of `kvraft-history` then verifies responses and events against each other.
+//! `check_witness` then verifies that this order explains all responses and events.
 
 #[cfg(test)]
 mod tests;
@@ -24,7 +24,8 @@ use super::{
 };
 use crate::{TestCounts, Violation};
 
-/// The budget of the linearizability search, for a history that the watchers could not order.
+/// The step limit of the linearizability search, which runs only if the watch events do not give
+/// the order of the operations.
 const SEARCH_STEP_COUNT_MAX: u64 = 200_000;
 
 /// The client to which the history attributes the deletion of keys whose leases expired.
@@ -33,7 +34,7 @@ const EXPIRY_CLIENT: u64 = 0;
 pub(super) struct Checked {
     pub(super) violations: Vec<Violation>,
     pub(super) counts: TestCounts,
-    /// The history, with the position of each operation if the watchers supplied them.
+    /// The history, including the order of its operations if the watch events determined it.
     pub(super) history: History,
 }
 
@@ -58,7 +59,8 @@ pub(super) fn check(evidence: &Evidence) -> Checked {
         Ok(log) => {
             counts.leases = log.changes.iter().filter(|(it, _)| it.value.is_none()).count();
             violations.extend(check_leases(&log, &evidence.promises.lock()));
-            // An incomplete log is reported as a failed recovery, and cannot place all writes.
+            // Order the operations only if the watch log is complete, because each write needs its
+            // event. An incomplete log is reported separately, as a failed recovery.
             if !log.is_behind(latest_revision) {
                 match place(&history, &log) {
                     Ok(placed) => history = placed,
@@ -71,8 +73,8 @@ pub(super) fn check(evidence: &Evidence) -> Checked {
     Checked { violations, counts, history }
 }
 
-/// Checks linearizability. With positions, the witness check decides: a search would add nothing,
-/// and is slow when many outcomes are unknown.
+/// Checks linearizability. If the order of the operations is known, only that order is verified:
+/// searching for another would add nothing, and is slow when many outcomes are unknown.
 fn check_order(history: &History) -> Option<Violation> {
     if !history.has_places() {
         let Searched::Violation(detail) = search(history, SEARCH_STEP_COUNT_MAX) else {
@@ -118,15 +120,18 @@ fn merge(logs: &[WatchLog]) -> Result<WatchLog, Violation> {
     Ok(merged)
 }
 
-/// Checks that no key was deleted while its holder could rely on it. An event arrives after the
-/// deletion, so a slow machine cannot cause a false report.
+/// Checks that no leased key was deleted before its TTL had passed. The check uses the arrival time
+/// of the delete event, which is after the deletion, so a slow machine cannot cause a false report.
 fn check_leases(log: &WatchLog, promises: &Promises) -> Option<Violation> {
     log.changes.iter().filter(|(change, _)| change.value.is_none()).find_map(|(change, at)| {
         let key = change.key.escape_ascii();
         let detail = match promises.get(&change.key) {
             Some(until) if until <= at => return None,
             Some(until) => {
-                format!("{key} was promised until {until:.3?}, but was gone at {at:.3?}")
+                format!(
+                    "the lease of {key} was valid until {until:.3?}, but the key was gone at \
+                     {at:.3?}"
+                )
             }
             None => format!("{key} was deleted at {at:.3?}, but has no lease"),
         };
@@ -134,7 +139,8 @@ fn check_leases(log: &WatchLog, promises: &Promises) -> Option<Violation> {
     })
 }
 
-/// Returns the history with the position of each operation, and with the leases' deletions.
+/// Returns a copy of the history in which operations are ordered by revision, with a delete
+/// operation added for each key whose lease expired.
 fn place(history: &History, log: &WatchLog) -> Result<History, Violation> {
     let (mut placed, mut places) = (History::new(), Vec::new());
     let mut revisions: BTreeMap<(&Bytes, &Bytes), i64> = BTreeMap::new();

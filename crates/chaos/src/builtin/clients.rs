@@ -46,7 +46,7 @@ impl TestClient {
         &self.client
     }
 
-    /// A value that only the next operation uses.
+    /// Returns a unique value for the next operation to write.
     pub(super) fn unique_value(&self) -> String {
         format!("c{}v{}", self.name.client, self.name.op)
     }
@@ -55,7 +55,7 @@ impl TestClient {
     pub(super) async fn run(mut self, stop: CancellationToken) {
         while !stop.is_cancelled() {
             let key = Bytes::from(self.prng.one_of(&KEYS));
-            // The history holds the outcome.
+            // Ignore the result, which is already recorded in the history.
             drop(match self.prng.below(10) {
                 0..3 => self.put(key, 0).await,
                 3..5 => self.swap(key).await,

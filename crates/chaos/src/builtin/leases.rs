@@ -43,7 +43,7 @@ pub(super) async fn hold(mut client: TestClient, servers: Vec<Client>, stop: Can
         let Ok(Ok(granted)) = timeout(REQUEST_TIMEOUT, grant).await else { continue };
         let granted = granted.into_inner();
         promise(sent, granted.ttl);
-        // Even after an error the key may exist, so renew the lease in any case.
+        // A put that returns an error may still have been applied, so renew the lease regardless.
         drop(client.put(key.clone(), granted.id).await);
         for _ in 0..client.prng.below(RENEWAL_COUNT_MAX + 1) {
             if stop.run_until_cancelled(sleep(RENEWAL_INTERVAL)).await.is_none() {

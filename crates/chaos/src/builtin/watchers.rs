@@ -24,7 +24,8 @@ use crate::probe::only_endpoint;
 /// The revision of the first write to an empty store.
 const FIRST_REVISION: i64 = 2;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(300);
-/// The range of a stream's lifetime. Ending streams tests resumption even without faults.
+/// The minimum and maximum lifetime of a watch stream. Streams are closed on purpose, so that
+/// resuming a watch is tested even without faults.
 const STREAM_TIME: (Duration, Duration) = (Duration::from_millis(300), Duration::from_secs(3));
 
 /// The change of one revision.
@@ -41,7 +42,7 @@ pub(super) struct Change {
 pub(super) struct WatchLog {
     /// Consecutive revisions, each with the time of its arrival.
     pub(super) changes: Vec<(Change, Duration)>,
-    /// The first wrong response, at which the log ends.
+    /// Describes the first response that violated a watch guarantee. No later events are recorded.
     pub(super) error: Option<String>,
 }
 

@@ -71,8 +71,9 @@ impl LocalServer {
         }
     }
 
-    /// Whether the server is in `state`, and listens unless that is `Down`. A killed process closes
-    /// its lock file before its sockets.
+    /// Whether the server is in `state`, and its client port is closed for `Down` and open
+    /// otherwise. The port is checked too, because a killed process closes its lock file before its
+    /// sockets.
     async fn has_reached(&self, state: ServerState) -> bool {
         self.state() == state
             && TcpStream::connect(self.listen_client).await.is_ok() == (state != ServerState::Down)
@@ -163,7 +164,7 @@ impl LocalCluster {
                 return Ok(fault.to_string());
             }
         };
-        // A signal needs a process, and a restart needs the absence of one.
+        // Signal only servers that have a process, and restart only those that have none.
         let is_affected = |it: &&LocalServer| {
             targets.contains(&it.number) && it.pid().is_some() == signal.is_some()
         };
@@ -222,7 +223,7 @@ async fn route(server: u64, address: SocketAddr, upstream: SocketAddr) -> Result
 
 async fn restart(restarts: &mpsc::Sender<RestartRequest>, server: u64) -> Result<()> {
     let (sender, result) = oneshot::channel();
-    // A closed channel drops `sender`, which the next line reports.
+    // If the send fails, `sender` is dropped, so awaiting `result` returns an error.
     drop(restarts.send((server, sender)).await);
     result.await.map_err(|_| anyhow!("the cluster is stopping"))?
 }

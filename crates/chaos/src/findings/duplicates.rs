@@ -1,7 +1,8 @@
 //! Detects writes that took effect twice because they were retried after a lost response.
 //!
-//! A retry looks like a new write, so each rule needs evidence that the program does not normally
-//! repeat itself. Repeating a put is harmless, and not reported, if no other write came between.
+//! A retry looks like a new write, so each detector needs evidence that the program does not
+//! normally repeat the same write. Repeating a put is harmless, and not reported, if no other write
+//! came between.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -10,13 +11,15 @@ use super::{
     log::{Call, Log, Put, Reply, directory, quoted},
 };
 
-/// A write is a retry only if it follows the lost response within this time.
+/// Maximum time from a lost response to a later write for that write to count as a retry.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 
-/// Other writes, all with different values, that show that a value identifies a write.
+/// Minimum number of other writes, all with distinct values, needed to conclude that the program
+/// does not normally write the same value twice.
 const UNIQUE_COUNT_MIN: usize = 4;
 
-/// A retried increment is at least this many times closer to its predecessor than all others.
+/// An increment looks like a retry if the interval since the previous write is this many times
+/// shorter than the shortest interval after an acknowledged write of the key.
 const PACE_FACTOR: u32 = 4;
 
 /// An applied call with a single put without a lease.
@@ -55,9 +58,11 @@ pub(super) fn detect(log: &Log, has_failed: bool) -> Vec<Finding> {
     writes.iter().filter(|write| write.reply.is_lost).filter_map(check).collect()
 }
 
-/// The retry of `lost`, if its value is the only one that occurs twice among `writes`.
+/// Returns the write that retried `lost`, whose response was lost. Requires that the acknowledged
+/// `writes` all have distinct values, so that a repeated value indicates a retry.
 fn only_repetition<'a>(lost: &Write<'_>, writes: &[Write<'a>]) -> Option<Write<'a>> {
-    // Other lost writes may have been retried too.
+    // Ignore all writes whose responses were lost: they may have been retried too, so their values
+    // may also appear twice.
     let acknowledged: Vec<_> = writes.iter().filter(|it| !it.reply.is_lost).collect();
     let values: BTreeSet<_> = acknowledged.iter().map(|it| &it.put.value).collect();
     if values.len() < acknowledged.len() || values.len() <= UNIQUE_COUNT_MIN {
@@ -92,7 +97,7 @@ fn stored_twice(log: &Log, lost: &Write<'_>, siblings: &[Write<'_>]) -> Option<F
     let retry = only_repetition(lost, siblings).filter(|it| it.put.key != lost.put.key)?;
     let calls = log.calls_since(lost.reply.at).iter();
     let mut between = calls.take_while(|it| it.sent_at <= retry.call.sent_at);
-    // The program may have removed the first attempt.
+    // There is no duplicate if the program deleted the first attempt's key before it retried.
     if between.any(|call| call.deletes.iter().any(|range| range.contains(&lost.put.key))) {
         return None;
     }
@@ -123,10 +128,12 @@ fn update<'a>(old: &[u8], new: &'a [u8]) -> Option<Update<'a>> {
     }
 }
 
-/// Finds a read-modify-write that was repeated on top of its own result.
+/// Finds an increment or append that was applied twice, because the program repeated its
+/// read-modify-write after the first response was lost.
 fn updated_twice(lost: &Write<'_>, of_key: &[Write<'_>], has_failed: bool) -> Option<Finding> {
     let at = of_key.iter().position(|it| it.reply.revision == lost.reply.revision)?;
-    // Without a comparison, the values may be sequence numbers or times that the program computed.
+    // Consider only transactions with a comparison. An unconditional put may store a sequence
+    // number or timestamp, which grows like a counter but is not a read-modify-write.
     let retry = of_key.get(at + 1).filter(|it| it.may_retry(lost) && it.call.is_guarded)?;
     let update_at = |index: usize| {
         let old = index.checked_sub(1).map_or(&[][..], |before| &of_key[before].put.value);

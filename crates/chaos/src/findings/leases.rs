@@ -7,10 +7,11 @@ use super::{
     log::{Call, Lease, Log, Put, directory, quoted},
 };
 
-/// Keep-alives that were queued during a delay are all rejected within this time.
+/// The time after a lease is lost within which all keep-alives that a fault had delayed are
+/// rejected. A later rejection shows that the program is still renewing the lease.
 const QUEUE_DRAIN_TIME: Duration = Duration::from_secs(2);
 
-/// Bounds the analysis, which scans the calls for each lost lease.
+/// Maximum number of lost leases that are checked. Each check scans the recorded calls.
 const LEASE_COUNT_MAX: usize = 100;
 
 pub(super) fn detect(log: &Log) -> Vec<Finding> {
@@ -20,7 +21,7 @@ pub(super) fn detect(log: &Log) -> Vec<Finding> {
 
 fn check(log: &Log, id: i64, lease: &Lease) -> Option<Finding> {
     let (lost_at, connection) = lease.lost?;
-    // The keys of a former lock holder or leader must not come back.
+    // Skip leases of locks and elections: a program is right not to recreate those keys.
     if log.calls.iter().any(|call| call.lock.as_ref().is_some_and(|lock| lock.1 == id)) {
         return None;
     }
@@ -34,7 +35,8 @@ fn check(log: &Log, id: i64, lease: &Lease) -> Option<Finding> {
     }
     let deregistered = later.iter().find(|call| call.releases(&put.key, id));
     let until = log.alive_until(connection).min(deregistered.map_or(log.end, |it| it.sent_at));
-    // Some programs only check their registration once per TTL.
+    // Allow an extra TTL for recovery, because some programs check only once per TTL that their key
+    // still exists.
     if log.undisturbed(lost_at..until) < RECOVERY_TIME + lease.ttl {
         return None;
     }
@@ -52,8 +54,8 @@ fn check(log: &Log, id: i64, lease: &Lease) -> Option<Finding> {
     Some(Mistake::LostRegistration.finding(renewed_in_vain.is_some(), summary, evidence))
 }
 
-/// Whether a call tries to register `lost` again. The new key may differ, because many libraries
-/// put the lease's id into it.
+/// Whether a call tries to recreate `lost`, a key that expired with its lease. The new key may
+/// differ, because many libraries put the lease's id into it.
 fn replaces(call: &Call, lost: &Put, lease: &Lease) -> bool {
     call.puts.iter().filter(|put| put.lease != lost.lease).any(|put| {
         let is_new_sibling =

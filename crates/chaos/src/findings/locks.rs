@@ -1,8 +1,9 @@
 //! Detects unguarded writes of a lock holder whose lease had expired.
 //!
 //! Requests do not name their sender, so a write could come from an unrelated part of the program.
-//! It is attributed to a holder only if no successor can have known of its turn when the write was
-//! sent, if the holder tried to release the lock afterwards, and if one of these is true:
+//! A write is attributed to a holder only if it was sent before the next holder can have learned
+//! that it had acquired the lock, if the holder tried to release the lock afterwards, and if one of
+//! these is true:
 //! - several holders wrote the key, never without the lock, and the release followed at once;
 //! - the program made all its writes under the lock, and did not request the lock again.
 
@@ -22,10 +23,12 @@ use super::{
 /// The longest time from the response to a holder's write until its release of the lock.
 const RELEASE_DELAY_MAX: Duration = Duration::from_millis(250);
 
-/// Other holders that must have written a key to show that the lock protects it.
+/// Minimum number of other lock holders that must have written a key before the lock is assumed to
+/// protect that key.
 const HOLDER_COUNT_MIN: usize = 2;
 
-/// Bounds the analysis, which scans the calls for each expired holder of a lock.
+/// Maximum number of expired holders that are checked per lock. Each check scans the recorded
+/// calls.
 const EXPIRY_COUNT_MAX: usize = 20;
 
 /// The period in which one client held a lock.
@@ -50,7 +53,8 @@ pub(super) fn detect(log: &Log) -> Vec<Finding> {
     findings
 }
 
-/// The name of a lock. In etcd's recipe, each contender has a key that ends with its lease.
+/// Returns the name of the lock that `key` belongs to. In etcd's recipe, each contender's key is
+/// `NAME/` followed by its lease id. Any other key is itself the name.
 fn lock_name(key: &[u8], lease: i64) -> &[u8] {
     if key.ends_with(format!("{lease:x}").as_bytes()) { directory(key) } else { key }
 }
@@ -105,7 +109,8 @@ fn check(log: &Log, tenures: &[Tenure<'_>], holder: &Tenure<'_>) -> Option<Findi
     };
     let later = log.calls_since(holder.request.sent_at).iter();
     let later = later.filter(|call| call.revision_seen >= holder.revisions.start);
-    // If all holders use one key, a deletion that succeeds is the release of a successor.
+    // All holders may use the same lock key. This holder's key has already expired, so a successful
+    // deletion is a later holder's release, not this holder's.
     let is_successors = |call: &Call| {
         let ends = |revision| tenures.iter().any(|it| it.revisions.end == revision);
         call.revoked_lease.is_none() && call.applied().is_some_and(|it| ends(it.revision))
@@ -114,12 +119,14 @@ fn check(log: &Log, tenures: &[Tenure<'_>], holder: &Tenure<'_>) -> Option<Findi
         later.clone().find(|it| it.releases(holder.key, holder.lease) && !is_successors(it))?;
     let writes = later.take_while(|call| call.sent_at < release.sent_at).filter(is_own);
     let writes: Vec<_> = writes.filter(|it| it.lock.is_none() && !it.puts.is_empty()).collect();
-    // A holder that guards some of its writes has left the others unguarded on purpose.
+    // If the holder guards some of its writes with a comparison, assume that it has left the others
+    // unguarded on purpose.
     if writes.iter().any(|call| call.is_guarded) {
         return None;
     }
     let stale = writes.iter().find(|call| {
-        // An unrelated loop also writes after the expiry, until the holder notices that.
+        // Require that a fault delayed this write, or that it is the holder's only one. Any other
+        // write may come from an unrelated loop that keeps running after the lease has expired.
         (call.is_delayed_past_expiry || writes.len() == 1)
             && call.applied().is_some_and(|reply| reply.revision > holder.revisions.end)
             && call.puts[0].lease == 0
@@ -138,14 +145,15 @@ struct Suspect<'a> {
 }
 
 impl Suspect<'_> {
-    /// The selected writes of other holders, each with the start of its tenure. Returns `None` if
-    /// one was sent without the lock.
+    /// Returns the selected writes of other lock holders, each with the revision at which its
+    /// sender acquired the lock. Returns `None` if a selected write was sent without holding the
+    /// lock.
     fn locked_writes(&self, is_selected: impl Fn(&Put) -> bool) -> Option<Vec<(i64, &Call)>> {
         let (mut writes, mut initialized) = (Vec::new(), BTreeSet::new());
         for call in self.log.calls.iter().filter(|call| call.applied().is_some()) {
             let Some(put) = call.puts.iter().find(|put| is_selected(put)) else { continue };
             let writer = match last_holder(self.tenures, call.revision_seen) {
-                // One write before the first holder initializes a key.
+                // Allow one write per key before the lock is first acquired, to initialize it.
                 None if initialized.insert(&put.key) => continue,
                 writer => writer?,
             };

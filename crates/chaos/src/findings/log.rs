@@ -83,18 +83,18 @@ pub(crate) struct Call {
     /// The highest revision that the program had received when it sent the request.
     pub(crate) revision_seen: i64,
     pub(crate) text: String,
-    /// The ranges that are read, each with the requested revision or 0.
+    /// The ranges that the call reads, each with the requested revision, or 0 for the latest.
     pub(crate) reads: Vec<(KeyRange, i64)>,
     /// The puts of the branch that ran, or of the success branch if there is no response.
     pub(crate) puts: Vec<Put>,
-    /// The deletions of all branches.
+    /// The ranges that the call may delete. For a transaction, this covers both branches.
     pub(crate) deletes: Vec<KeyRange>,
     pub(crate) revoked_lease: Option<i64>,
     /// The key and lease with which the call takes a lock or waits for one.
     pub(crate) lock: Option<(Bytes, i64)>,
-    /// Whether it is a transaction with a comparison.
+    /// Whether the call is a transaction with a comparison.
     pub(crate) is_guarded: bool,
-    /// Whether a fault delayed it until a lock's lease had expired.
+    /// Whether a fault delayed the call until a lock's lease had expired.
     pub(crate) is_delayed_past_expiry: bool,
     /// `None` if the call failed or is pending.
     pub(crate) reply: Option<Reply>,
@@ -106,7 +106,7 @@ pub(crate) struct Reply {
     pub(crate) at: Duration,
     pub(crate) revision: i64,
     pub(crate) has_written: bool,
-    /// Whether the program received an error instead.
+    /// Whether this response was lost, so that the program received an error instead.
     pub(crate) is_lost: bool,
 }
 
@@ -137,7 +137,8 @@ impl Call {
     }
 }
 
-/// The gRPC connection of a stream. `None` for JSON, whose clients close connections routinely.
+/// The id of the gRPC connection that carries a stream. `None` for the JSON gateway: its clients
+/// close connections routinely, so a close does not show that the client has exited.
 pub(crate) type ConnectionId = Option<u64>;
 
 #[derive(Clone, Debug, Default)]
@@ -152,14 +153,14 @@ pub(crate) struct Watch {
     pub(crate) omits_deletes: bool,
     /// The time and revision of the response that confirmed the watch.
     pub(crate) created: Option<(Duration, i64)>,
-    /// Set if the watch ended against the program's will.
+    /// The time and cause of the watch's end, unless the program ended it itself.
     pub(crate) interrupted: Option<(Duration, Interruption)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Interruption {
     Broken,
-    /// The history before this revision is gone.
+    /// The server cancelled the watch, because the history before this revision is compacted.
     Compacted(i64),
 }
 
@@ -178,7 +179,8 @@ pub(crate) struct Lease {
     pub(crate) ttl: Duration,
     /// The time of the grant or of the last successful keep-alive.
     pub(crate) renewed_at: Duration,
-    /// The first response that reported the lease as expired, or the expiry during a delay.
+    /// When, and on which connection, the lease was first found to be expired: by a keep-alive
+    /// response with TTL 0, or by the proxy while it delayed the keep-alives.
     pub(crate) lost: Option<(Duration, ConnectionId)>,
     /// The last keep-alive that was answered with TTL 0.
     pub(crate) rejected_at: Option<Duration>,
@@ -206,12 +208,13 @@ impl Log {
         &self.calls[self.calls.partition_point(|call| call.sent_at < time)..]
     }
 
-    /// The time until which the client behind a connection is known to have existed.
+    /// The last time at which the connection's client is known to have been running: when the
+    /// connection closed, or the end of the log if no close was recorded.
     pub(super) fn alive_until(&self, connection: ConnectionId) -> Duration {
         connection.and_then(|id| self.closed.get(&id)).map_or(self.end, |at| self.end.min(*at))
     }
 
-    /// The longest part of `period` without a disturbance.
+    /// The longest continuous part of `period` without a cluster fault or a delayed request.
     pub(super) fn undisturbed(&self, period: Range<Duration>) -> Duration {
         let (mut start, mut longest) = (period.start, Duration::ZERO);
         for fault in &self.disturbances {

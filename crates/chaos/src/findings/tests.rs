@@ -29,7 +29,7 @@ impl Script {
         self.log.end
     }
 
-    /// Changes a key without a request of the program.
+    /// Records a key change that no request of the program caused.
     fn change(&mut self, key: &str, lease: i64, is_delete: bool) {
         self.revision += 1;
         let (at, revision) = (self.wait(10), self.revision);
@@ -226,7 +226,8 @@ fn key_must_return_after_its_lease_is_lost() {
     assert_eq!(after_loss(|it| it.log.calls[0].lock = Some((bytes("web/a1"), LEASE))), "");
 }
 
-/// Puts pairs, which a space separates. The response to a pair that starts with `!` is lost.
+/// Returns the findings after putting the space-separated `key=value` pairs. A leading `!` marks a
+/// put whose response is lost.
 fn after_puts(pairs: &str) -> String {
     let mut script = Script::default();
     for pair in pairs.split(' ') {
@@ -268,7 +269,8 @@ fn increment_after_a_lost_response_needs_more_evidence() {
     assert_eq!(counted(10, false), "suspicious duplicate-write");
 }
 
-/// Runs a holder whose write is delayed until its lease has expired and a successor has written.
+/// Returns the findings for a lock holder whose write is delayed until its lease has expired and
+/// the next holder has written.
 fn after_stale_write(holder_count: i64, edit: fn(&mut Script)) -> String {
     let mut script = Script::default();
     let turn = |script: &mut Script, lease| {

@@ -10,16 +10,19 @@ use super::{
     log::{Call, Change, Interruption, KeyRange, Log, Watch, quoted},
 };
 
-/// A watch continues a list only if it is requested within this time.
+/// Maximum time from a range read to a watch of that range, for the watch to be expected to
+/// continue from the read's revision.
 const AFTER_LIST_MAX: Duration = Duration::from_secs(2);
 
-/// A watch continues an interrupted one only if it is requested within this time.
+/// Maximum time from a watch's interruption to a new watch, for the new one to count as its
+/// resumption.
 const AFTER_INTERRUPTION_MAX: Duration = Duration::from_secs(5);
 
-/// The time that a program gets to list after it has started a watch, which also closes the gap.
+/// How long a program may take to read the range after starting a watch, before a skipped change is
+/// reported. Watching first and reading afterwards misses no change.
 const LIST_AFTER_WATCH_TIME: Duration = Duration::from_millis(500);
 
-/// Rejected requests for one compacted revision that indicate a loop.
+/// Minimum number of rejected retries of one compacted revision that counts as a retry loop.
 const REJECTION_COUNT_MIN: usize = 3;
 
 pub(super) fn detect(log: &Log) -> Vec<Finding> {
@@ -66,7 +69,8 @@ impl Watch {
     }
 }
 
-/// The list or the interrupted watch that a watch continues.
+/// The earlier request from whose revision a watch should continue: a read of the same range (a
+/// list), or an interrupted watch of it.
 struct Predecessor {
     ended_at: Duration,
     /// The first revision of which the program needs the events.
@@ -90,7 +94,7 @@ fn predecessor(log: &Log, earlier: &[&Watch], watch: &Watch) -> Option<Predecess
         interruption: None,
         evidence: call.evidence(),
     });
-    // Skip attempts that failed before the server had chosen their first revision.
+    // Skip earlier watches that failed before the server had chosen their first revision.
     let previous = earlier.iter().rev().find_map(|it| Some((it, it.first_revision()?)));
     let interrupted = previous.and_then(|(previous, next_revision)| {
         let (ended_at, cause) = previous.interrupted?;
@@ -104,13 +108,15 @@ fn predecessor(log: &Log, earlier: &[&Watch], watch: &Watch) -> Option<Predecess
     list.into_iter().chain(interrupted).max_by_key(|it| it.ended_at)
 }
 
-/// The last change of each key between a watch and its predecessor, unless a watch delivered it.
+/// Returns the changes that `watch` skipped: the last change of each key after `before` and below
+/// the revision `first`, unless some watch delivered it.
 fn skipped<'a>(log: &'a Log, before: &Predecessor, watch: &Watch, first: i64) -> Vec<&'a Change> {
     let from = log.changes.partition_point(|change| change.revision < before.next_revision);
     let between = log.changes[from..].iter().take_while(|change| change.revision < first);
     let last: BTreeMap<_, _> =
         between.filter(|it| watch.range.contains(&it.key)).map(|it| (&it.key, it)).collect();
-    // A program that lists, writes and then watches from now on knows its own writes.
+    // Exclude the program's own writes between its range read and its watch, because it knows about
+    // them without a watch event.
     let calls = log.calls_since(before.evidence.at).iter();
     let own: BTreeSet<i64> = calls
         .take_while(|call| before.interruption.is_none() && call.sent_at <= watch.sent_at)
@@ -126,7 +132,8 @@ fn skipped<'a>(log: &'a Log, before: &Predecessor, watch: &Watch, first: i64) ->
     last.into_values().filter(is_skipped).collect()
 }
 
-/// The first read that showed the program a change, or that might have.
+/// Returns the first read since `since` that returned the change `of` to the program, or that has
+/// no recorded response and so might have.
 fn first_read<'a>(log: &'a Log, since: Duration, watch: &Watch, of: &Change) -> Option<&'a Call> {
     log.calls_since(since).iter().find(|call| {
         let is_late_enough =
@@ -160,7 +167,8 @@ fn gap(log: &Log, earlier: &[&Watch], watch: &Watch) -> Option<Finding> {
     let summary = format!("The program {verb} a change of {key} that happened {cause}.");
     let kind = if change.is_delete { "deleted" } else { "written" };
     let text = format!("{key} was {kind} at revision {revision}; no watch delivered that");
-    // The proxy's own watch can lag, but the change preceded the creation of the program's watch.
+    // `change.at` can be too late, because the proxy's own watch can lag. Cap it at the creation of
+    // the program's watch, which the change is known to precede.
     let changed = Evidence { at: change.at.min(created_at), text };
     let mut evidence = vec![before.evidence, changed, watch.evidence()];
     evidence.extend(read.map(Call::evidence));
@@ -173,14 +181,17 @@ fn compaction_loop(log: &Log, watches: &[&Watch]) -> Option<Finding> {
     for watch in watches.iter().filter(|it| it.compacted().is_some()) {
         by_start.entry(watch.start_revision).or_default().push(watch);
     }
-    // After a broken stream, each of several watchers of the range is rejected once.
+    // Several correct watchers of the range may each be rejected once when they resume after a
+    // broken stream. So allow one extra rejection per broken watch.
     let is_broken = |it: &&&Watch| matches!(it.interrupted, Some((_, Interruption::Broken)));
     let count_min = REJECTION_COUNT_MIN + watches.iter().filter(is_broken).count();
     let is_blind_retry = |pair: &&[&Watch]| {
-        // A program that requests a compacted revision on purpose has compacted it itself.
+        // Count only compactions that a fault caused. A program that compacts the history itself
+        // may request a compacted revision on purpose.
         let rejection = pair[0].compacted().filter(|it| log.compactions.contains(&it.1));
         rejection.is_some_and(|(at, _)| {
-            // A new list from a lagging server can lead to the same revision again.
+            // The retry is not blind if the program read the range again in between: a lagging
+            // server may have returned the same old revision.
             let between = log.calls_since(at).iter().take_while(|it| it.sent_at <= pair[1].sent_at);
             let mut reads = between.flat_map(|call| &call.reads);
             pair[1].sent_at >= at && !reads.any(|(range, _)| range.overlaps(&pair[1].range))
@@ -208,7 +219,7 @@ fn abandoned(log: &Log, watches: &[&Watch]) -> Option<Finding> {
     if log.undisturbed(at..until) < RECOVERY_TIME
         || reads.any(|(range, _)| range.overlaps(&watch.range))
         || later.any(|it| it.range.overlaps(&watch.range))
-        // A client that waits for a lock may give up.
+        // A client that watches a lock key is waiting for the lock, and may legitimately give up.
         || log.is_lock_key(&watch.range.start)
     {
         return None;

@@ -24,15 +24,15 @@ const IPPROTO_TCP: u8 = 6;
 const REQUEST_SIZE_BYTES: u32 = 72;
 const RESPONSE_INODE_OFFSET: usize = 84;
 
-/// Whether a query has ever succeeded. The kernel reports a socket that no longer exists with the
-/// same error as missing support for TCP diagnostics.
+/// Whether a socket diagnostics query has ever succeeded. This distinguishes a socket that no
+/// longer exists from a kernel without TCP diagnostics, since both give the same error.
 static HAS_DIAGNOSTICS: AtomicBool = AtomicBool::new(false);
 
 /// Returns the name of the socket that is connected to `stream`, for [`has_open`].
 pub(super) async fn remote_end(stream: &TcpStream) -> io::Result<PathBuf> {
     let (local, remote) = (stream.peer_addr()?.port(), stream.local_addr()?.port());
-    // Reading the whole table is so slow that handshakes can time out on a busy machine. It is only
-    // the fallback for kernels without socket diagnostics.
+    // Reading all of `/proc/net/tcp` is so slow that handshakes can time out on a busy machine. It
+    // is only the fallback for kernels without socket diagnostics.
     let inode = match query_inode(local, remote) {
         Ok(inode) => {
             HAS_DIAGNOSTICS.store(true, Ordering::Relaxed);

@@ -21,7 +21,8 @@ use super::{
 };
 use crate::findings::log::KeyRange;
 
-/// The time that the next holder of a lock gets before the delayed write of its predecessor.
+/// How much longer a lock holder's write is delayed after its lease has expired, so that the next
+/// holder can acquire the lock and write first.
 const SUCCESSOR_TIME: Duration = Duration::from_millis(500);
 
 /// etcd's error for a write that it may still apply.
@@ -131,7 +132,8 @@ async fn admit(connection: &Connection, request: &Request) -> (usize, Due) {
     let text = call.text.clone();
     let index = injector.record(|recorder, now| recorder.add_call(now, connection.server, call));
     injector.before_request(&due, &text).await;
-    // To the servers, this looks like a pause of the holder just before its write.
+    // Delay the write until the lock's lease has expired. To the servers, this looks as if the lock
+    // holder had paused just before its write.
     if let Some(lease) = lock_lease
         && injector.expire_lease(&due, lease)
     {
@@ -144,7 +146,8 @@ async fn admit(connection: &Connection, request: &Request) -> (usize, Due) {
     (index, due)
 }
 
-/// If such a fault is due, answers as if the server had applied nothing since its last response.
+/// If a `stale` fault is due, answers a read as if the server had applied nothing since its last
+/// response.
 async fn read_stale(
     connection: &Connection,
     rpc: &Rpc,

@@ -30,10 +30,11 @@ use crate::Route;
 /// The time that a connection may stay silent before its first request.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Large enough that streams which the program does not read cannot block its other streams.
+/// The HTTP/2 connection's flow-control window. It is large enough that streams which the program
+/// does not read cannot block its other streams.
 const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
 
-/// Streams that the program may cancel before the proxy has accepted them.
+/// Maximum number of HTTP/2 streams that the program may reset before the proxy accepts them.
 const EARLY_RESET_COUNT_MAX: usize = 10_000;
 
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -43,7 +44,7 @@ enum Sender {
     Http2(client::conn::http2::SendRequest<Body>),
 }
 
-/// A connection of the program, and the one to its server.
+/// A connection from the program under test, paired with the proxy's connection to the server.
 pub(super) struct Connection {
     pub(super) injector: Arc<Injector>,
     pub(super) id: u64,

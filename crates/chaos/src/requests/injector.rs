@@ -1,4 +1,5 @@
-//! The state that all connections share, and the parts of faults that act on the cluster.
+//! The state that the request proxy's connections share, and the fault steps that act directly on
+//! the cluster, such as writes and compactions.
 //!
 //! The injector reaches the servers directly, so its own requests are neither delayed nor recorded.
 
@@ -41,7 +42,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The time for which watches cannot resume after a break.
 const WATCH_OUTAGE: Duration = Duration::from_millis(500);
 
-/// The longest wait for an expiry beyond the TTL. Each new leader extends all leases.
+/// How long to wait beyond its TTL for a lease to expire. Expiry can be late, because each new
+/// leader extends all leases.
 const EXPIRY_DELAY_MAX: Duration = Duration::from_secs(5);
 
 /// Spawns tasks that end with the proxy.
@@ -60,7 +62,7 @@ impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for Tasks 
     }
 }
 
-/// The requests that are currently delayed.
+/// The delays in effect: leases whose keep-alives are held back, and outages that block watches.
 #[derive(Debug, Default)]
 struct Gates {
     leases: BTreeSet<i64>,
@@ -158,7 +160,7 @@ impl Injector {
         }
     }
 
-    /// Waits for a short time until [`Self::observe`] has reached a revision.
+    /// Waits until [`Self::observe`] has recorded `revision`, for at most `REQUEST_TIMEOUT`.
     async fn catch_up(&self, revision: i64) {
         let reached = async {
             // An empty store is at revision 1.
@@ -185,7 +187,8 @@ impl Injector {
         log
     }
 
-    /// Injects the faults that precede any request: cluster faults and delays.
+    /// Injects the due faults that take effect before a request is relayed: cluster faults and
+    /// delays.
     pub(super) async fn before_request(self: &Arc<Self>, due: &Due, request: &str) {
         while let Some(fault) =
             self.take(due, |it| matches!(it, Effect::Cluster(_) | Effect::Delay(_)))
@@ -196,7 +199,8 @@ impl Injector {
                 sleep(time).await;
                 continue;
             }
-            // The fault must be completed even if the program cancels its request.
+            // Use a separate task, so that the fault completes even if the program cancels its
+            // request.
             let (injector, done) = (Arc::clone(self), CancellationToken::new());
             let guard = done.clone().drop_guard();
             self.tasks.spawn(async move {
@@ -211,7 +215,8 @@ impl Injector {
         }
     }
 
-    /// Starts to delay the keep-alives of a lease until it has expired, if such a fault is due.
+    /// If an `expire-lease` fault is due, starts to delay the lease's keep-alives until the lease
+    /// has expired. Returns whether it did so.
     pub(super) fn expire_lease(self: &Arc<Self>, due: &Due, lease: i64) -> bool {
         let ttl = self.recorder.lock().expirable(lease);
         let ttl = ttl.filter(|_| !self.is_expiring(lease));
@@ -244,7 +249,7 @@ impl Injector {
         self.gates.borrow().leases.contains(&lease)
     }
 
-    /// Waits while a fault expires the lease.
+    /// Waits until no fault delays the keep-alives of `lease`.
     pub(super) async fn wait_for_lease(&self, lease: i64) {
         self.gates.subscribe().wait_for(|gates| !gates.leases.contains(&lease)).await.ok();
     }
@@ -253,7 +258,8 @@ impl Injector {
         self.gates.subscribe().wait_for(|gates| gates.watch_outage_count == 0).await.ok();
     }
 
-    /// Breaks a stream by cancelling `broken`, and lets changes happen before watches can resume.
+    /// Breaks a watch stream by cancelling `broken`, then blocks new watches briefly, so that keys
+    /// change while the program is not watching.
     pub(super) async fn break_watch(
         self: Arc<Self>,
         fault: RequestFault,
@@ -271,14 +277,15 @@ impl Injector {
         sleep(WATCH_OUTAGE).await;
         self.rewrite(&fault, &range).await;
         if matches!(fault.effect, Effect::Compact(_)) {
-            // A compaction keeps its own revision, so only the second write discards the first.
+            // Compacting at a revision keeps that revision. So write a second time, to make the
+            // compaction discard the first write.
             self.rewrite(&fault, &range).await;
             self.compact(&fault).await;
         }
         self.gates.send_modify(|gates| gates.watch_outage_count -= 1);
     }
 
-    /// Compacts only what [`Self::observe`] has received.
+    /// Compacts the history, but only up to the last revision that [`Self::observe`] has recorded.
     async fn compact(&self, fault: &RequestFault) {
         let revision = self.recorder.lock().revision;
         let is_new =
@@ -295,7 +302,8 @@ impl Injector {
         self.writable.iter().any(|prefix| prefix.contains(key))
     }
 
-    /// Puts the first writable key of a range again, with its current value and lease.
+    /// Causes a watch event in `range`: puts the first key that faults are allowed to write again,
+    /// with its current value and lease.
     pub(super) async fn rewrite(&self, fault: &RequestFault, range: &KeyRange) {
         for prefix in self.writable.iter().filter(|prefix| prefix.overlaps(range)) {
             match self.try_rewrite(prefix, range).await {

@@ -1,4 +1,4 @@
-//! The syntax of request faults, their seeded choice, and the decision when they fire. No IO.
+//! Parses faults that requests trigger, draws them from a seed, and decides when they fire. No IO.
 
 use std::{collections::BTreeMap, fmt, str::FromStr, time::Duration};
 
@@ -26,7 +26,7 @@ expected: on put|delete|txn|write N lose-response
   TIME is a number and a unit, such as 500ms or 1.5s
   FAULT is a cluster fault, such as kill leader";
 
-/// A class of requests that a plan counts.
+/// A class of requests that can trigger a fault, such as `txn` in `on txn 3 lose-response`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Trigger {
     Get,
@@ -59,7 +59,7 @@ pub(super) enum Effect {
     LoseResponse,
     /// Breaks the watch's stream after this time.
     Break(Duration),
-    /// Also compacts the history before the watch can resume.
+    /// Like `Break`, but also compacts the store's history before the watch can resume.
     Compact(Duration),
     ExpireLease,
     Write,
@@ -155,10 +155,11 @@ impl RequestFault {
     }
 }
 
-/// Draws the request faults of a seed.
+/// Randomly chooses the faults that requests trigger.
 ///
-/// Each run omits some kinds, because one fault can hide the effect of another: the list that
-/// follows a compaction also closes an earlier gap.
+/// Each run omits some kinds, because one fault can hide the effect of another. For example, after
+/// a compaction error the program reads its keys again, and so also sees the changes that its watch
+/// missed earlier.
 pub(crate) fn draw(prng: &Prng, kinds: &[&str], options: &RequestOptions) -> Vec<RequestFault> {
     let mut faults = Vec::new();
     for kind in kinds {
@@ -168,7 +169,8 @@ pub(crate) fn draw(prng: &Prng, kinds: &[&str], options: &RequestOptions) -> Vec
         }
         for _ in 0..prng.between(1, 3) {
             let (trigger, bits_max, effect) = draw_effect(&mut prng, kind, options);
-            // The number of requests is unknown, so choose each order of magnitude equally often.
+            // The number of requests that the program will send is unknown, so choose the
+            // triggering request's number such that each order of magnitude is equally likely.
             let bits = prng.between(0, bits_max);
             faults.push(RequestFault { trigger, ordinal: prng.between(1, 1 << bits), effect });
         }
@@ -176,7 +178,8 @@ pub(crate) fn draw(prng: &Prng, kinds: &[&str], options: &RequestOptions) -> Vec
     faults
 }
 
-/// Returns a trigger, the binary logarithm of its highest ordinal, and an effect.
+/// Draws a fault of this `kind` as `(trigger, bits, effect)`. The caller schedules the fault for
+/// one of the first `2^bits` requests that match `trigger`.
 fn draw_effect(prng: &mut Prng, kind: &str, options: &RequestOptions) -> (Trigger, u64, Effect) {
     let time = Duration::from_millis(prng.between(50, 800));
     let is_first = prng.chance(1, 2);
@@ -204,7 +207,7 @@ pub(super) struct Schedule {
     counts: BTreeMap<Trigger, u64>,
 }
 
-/// The faults that one request may fire.
+/// The faults that one request is eligible to trigger, as indexes into `Schedule::waiting`.
 #[derive(Debug, Default)]
 pub(super) struct Due(Vec<usize>);
 
@@ -213,7 +216,8 @@ impl Schedule {
         Self { waiting: faults.iter().cloned().map(Some).collect(), counts: BTreeMap::new() }
     }
 
-    /// Counts an arriving request.
+    /// Counts an arriving request in each of its classes (`triggers`), and returns the faults that
+    /// it is eligible to trigger.
     pub(super) fn count(&mut self, triggers: &[Trigger]) -> Due {
         for trigger in triggers {
             *self.counts.entry(*trigger).or_default() += 1;
@@ -225,7 +229,8 @@ impl Schedule {
         Due((0..self.waiting.len()).filter(due).collect())
     }
 
-    /// Removes the first due fault with a wanted effect.
+    /// Removes and returns the first fault in `due` that has not fired yet and whose effect
+    /// satisfies `is_wanted`.
     pub(super) fn take(
         &mut self,
         due: &Due,

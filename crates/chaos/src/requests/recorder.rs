@@ -1,4 +1,5 @@
-//! Builds the [`Log`] of a run within a memory limit, and tracks what faults need to know. No IO.
+//! Builds the [`Log`] of a run within a memory limit, and tracks the revisions, locks and leases
+//! that fault injection depends on. No IO.
 
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 
@@ -12,15 +13,16 @@ const LOG_SIZE_BYTES_MAX: usize = 128 << 20;
 /// An estimate of a record's size without its keys and values.
 const RECORD_SIZE_BYTES: usize = 128;
 
-/// Longer leases are not expired, because the program would appear to hang.
+/// The longest TTL of a lease that a fault forces to expire. Delaying requests for a longer TTL
+/// would make the program appear to hang.
 pub(super) const LEASE_TTL_MAX: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Default)]
 pub(super) struct Recorder {
     log: Log,
     size_bytes: usize,
-    /// The reason why recording has stopped. No request may be missing from the log, because a
-    /// missing read would look like a mistake.
+    /// The reason why recording has stopped. Recording stops entirely instead of skipping requests,
+    /// because a missing read would be misreported as a mistake of the program.
     pub(super) stopped: Option<&'static str>,
     /// The highest revision that each server has shown to the program.
     shown: BTreeMap<u64, i64>,
@@ -61,7 +63,8 @@ impl Recorder {
         *shown = revision.max(*shown);
     }
 
-    /// The oldest revision that a server can still be at: it never goes back.
+    /// The highest revision that `server` has returned to the program, and at least 1. A server's
+    /// revision never decreases, so this is a lower bound on its current one.
     pub(super) fn shown_by(&self, server: u64) -> i64 {
         self.shown.get(&server).map_or(1, |shown| 1.max(*shown))
     }
@@ -70,7 +73,7 @@ impl Recorder {
         self.shown.values().copied().max().unwrap_or(0)
     }
 
-    /// Returns the index for [`Self::answer`].
+    /// Records a request, and returns its index in the log, to be passed to [`Self::answer`].
     pub(super) fn add_call(&mut self, now: Duration, server: u64, call: Call) -> usize {
         let (index, revision_seen) = (self.log.calls.len(), self.revision_seen());
         self.locks.retain(|(key, lease)| !call.releases(key, *lease));
@@ -80,7 +83,7 @@ impl Recorder {
         index
     }
 
-    /// Replaces a call with its summary after the response.
+    /// Updates the recorded call at `index` with `answered`, which includes the response.
     pub(super) fn answer(&mut self, now: Duration, index: usize, answered: Call) {
         let Some(before) = self.call(index).map(|call| size_bytes(call)) else { return };
         self.reserve(now, size_bytes(&answered).saturating_sub(before));
@@ -170,12 +173,13 @@ impl Recorder {
         self.log()?.leases.get_mut(&id)
     }
 
-    /// The TTL of a live lease that a fault may expire.
+    /// Returns the lease's TTL if a fault may force it to expire: the lease is alive, and its TTL
+    /// is at most `LEASE_TTL_MAX`.
     pub(super) fn expirable(&mut self, id: i64) -> Option<Duration> {
         self.lease(id).filter(|it| it.lost.is_none() && it.ttl <= LEASE_TTL_MAX).map(|it| it.ttl)
     }
 
-    /// The lease of the oldest lock key.
+    /// The lease of the presumed lock holder: the client with the oldest lock key.
     pub(super) fn lock_lease(&self) -> Option<i64> {
         self.locks.first().map(|lock| lock.1)
     }

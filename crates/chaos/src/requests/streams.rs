@@ -34,7 +34,7 @@ use crate::findings::log::{ConnectionId, Interruption, KeyRange, Watch};
 /// The watches of a stream, as indexes into the log.
 #[derive(Default)]
 struct Watches {
-    /// A server confirms watches in the order of their requests.
+    /// Watches that the server has not confirmed yet. It confirms them in request order.
     unconfirmed: VecDeque<usize>,
     by_id: BTreeMap<i64, usize>,
 }
@@ -62,7 +62,8 @@ pub(super) async fn relay(
             async move {
                 match frame.as_ref().map(Frame::data_ref) {
                     Ok(Some(message)) => relay.on_request(message).await,
-                    // The program has cancelled the stream, so the error that follows is no break.
+                    // The program has cancelled the stream, so forget its watches. The error that
+                    // follows then does not mark them as broken.
                     Err(_) if !relay.connection.upstream_lost.is_cancelled() => {
                         *relay.watches.lock() = Watches::default();
                     }
@@ -250,7 +251,7 @@ impl Relay {
         });
     }
 
-    /// Records that the stream has ended against the program's will.
+    /// Records the stream's watches as broken: the stream ended without the program cancelling it.
     fn on_break(&self) {
         let Watches { unconfirmed, by_id } = std::mem::take(&mut *self.watches.lock());
         self.connection.injector.record(|recorder, now| {
@@ -264,7 +265,8 @@ impl Relay {
 }
 
 impl Drop for Relay {
-    /// A lost upstream connection closes the program's connection, and drops its streams.
+    /// Records the watches as broken if the connection to the server was lost. That loss closes the
+    /// program's connection, which drops this relay.
     fn drop(&mut self) {
         if self.connection.upstream_lost.is_cancelled() {
             self.on_break();

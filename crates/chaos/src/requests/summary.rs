@@ -17,7 +17,7 @@ use super::{
 };
 use crate::findings::log::{Call, KeyRange, Put, Reply, quoted};
 
-/// Operations of a transaction that its description names.
+/// Maximum number of operations that are listed in the description of a transaction.
 const SHOWN_OPERATION_COUNT_MAX: usize = 3;
 
 /// A decoded request that has a single response.
@@ -77,7 +77,7 @@ impl Request {
         }
     }
 
-    /// The counters of a plan that this request advances.
+    /// Returns the request classes that this request belongs to, for deciding which faults are due.
     pub(super) fn triggers(&self, call: &Call, is_lock_held: bool) -> Vec<Trigger> {
         let Self::Kv(operation) = self else { return Vec::new() };
         let is = |trigger, applies: bool| applies.then_some(trigger);
@@ -173,7 +173,8 @@ impl Response {
 fn add(call: &mut Call, operation: &Operation, result: Option<&OperationResult>, has_run: bool) {
     let mut has_written = false;
     match operation {
-        // Without a response, the reads of either branch may have run.
+        // Without a response, it is unknown which transaction branch ran, so record both branches'
+        // reads.
         Operation::RequestRange(range) if has_run || call.reply.is_none() => {
             call.reads.push((KeyRange::new(&range.key, &range.range_end), range.revision));
         }
@@ -206,7 +207,8 @@ fn add(call: &mut Call, operation: &Operation, result: Option<&OperationResult>,
                     }
                 }
             }
-            // Every lock recipe creates a leased key only if it does not exist.
+            // Recognize a lock request by the pattern that all lock recipes share: a put of a
+            // leased key, guarded by a comparison that the key does not exist.
             let creates = |put: &&Put| txn.compare.iter().any(|it| requires_absence(it, &put.key));
             let lock = call.puts.iter().filter(|put| put.lease != 0).find(creates);
             call.lock = lock.map(|put| (put.key.clone(), put.lease)).or_else(|| call.lock.take());

@@ -126,7 +126,7 @@ impl Codec {
                 match values.next()? {
                     Ok(_) => values.byte_offset(),
                     Err(error) if error.is_eof() => return None,
-                    // The server rejects it.
+                    // Pass malformed JSON on as one message, for the server to reject.
                     Err(_) => buffer.len(),
                 }
             }
@@ -173,7 +173,8 @@ impl Codec {
     }
 }
 
-/// The gateway accepts line breaks in base64. The JSON parser limits the depth of the recursion.
+/// Removes line breaks from all strings, because the JSON gateway accepts them in base64. The
+/// recursion is bounded by the JSON parser's depth limit.
 fn remove_line_breaks(json: &mut Value) {
     match json {
         Value::String(text) => text.retain(|it| !matches!(it, '\r' | '\n')),

@@ -43,7 +43,8 @@ impl Drop for Ending {
 }
 
 impl Fake {
-    /// Each stream begins with `created`; the last one stays open.
+    /// Starts two mock servers and a client, with one script per watch stream. Each stream begins
+    /// with a `created` response, and the last stream stays open.
     fn client(
         scripts: impl IntoIterator<Item = Vec<Result<WatchResponse, Status>>>,
     ) -> (Self, Client) {

@@ -46,7 +46,9 @@ pub fn parse_listen_address(text: &str) -> Result<SocketAddr, AddressError> {
         }
     };
     if host.is_empty() {
-        return Err(failed(format!("use 0.0.0.0:{port} for every address of this machine")));
+        return Err(failed(format!(
+            "the host is missing; use 0.0.0.0:{port} to listen on every address of this machine"
+        )));
     }
     let found = address.to_socket_addrs();
     let found: Vec<_> = found.map_err(|error| failed(format!("{host}: {error}")))?.collect();

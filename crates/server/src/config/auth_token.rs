@@ -37,7 +37,7 @@ pub struct JwtSettings {
 )]
 pub struct AuthTokenError(String);
 
-/// As in etcd.
+/// The default lifetime of a JSON Web Token, as in etcd.
 const TIME_TO_LIVE_DEFAULT: Duration = Duration::from_secs(300);
 
 impl FromStr for AuthToken {

@@ -271,14 +271,14 @@ const WAITING_SIZE_DEFAULT: u64 = 64 << 20;
 /// The default memory for unread responses: enough for four of maximum size.
 const UNREAD_SIZE_DEFAULT: u64 = 1 << 30;
 
-/// As in etcd.
+/// The minimum `watch-progress-notify-interval`, as in etcd.
 const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// The minimum `snapshot-rate` in bytes per second, which sends one chunk every two seconds. At a
 /// lower rate, a snapshot would hardly ever finish.
 const SNAPSHOT_RATE_MIN: u64 = 64 * 1024;
 
-/// The journal's minimum.
+/// The smallest segment size that the journal supports.
 const SEGMENT_SIZE_MIN: u64 = 4 * 1024;
 
 /// The maximum journal segment size. It is limited because startup reads a whole segment; the

@@ -8,7 +8,8 @@ use unicode_normalization::UnicodeNormalization as _;
 
 use super::{ConfigFile, derived_id};
 
-/// Normalizes the token and names to NFC, unless the data directory uses another form.
+/// Normalizes the cluster token and member names to Unicode NFC, unless the data directory's ids
+/// were derived from another normalization form.
 pub(super) fn normalize(file: ConfigFile, identity: Option<&Identity>) -> ConfigFile {
     let names = file.members.iter().map(|member| &member.name);
     if names.chain(&file.name).chain(&file.cluster_token).all(|text| text.is_ascii()) {

@@ -206,7 +206,7 @@ pub struct ConfigFile {
     /// Client addresses of a running cluster for a new server to join.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub join: Vec<String>,
-    /// Peer addresses of that cluster, for when only those are known.
+    /// Peer addresses of a running cluster to join, for when its client addresses are unknown.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub join_peers: Vec<String>,
     /// Whether a server that joins stays a learner.
@@ -215,7 +215,7 @@ pub struct ConfigFile {
     /// The tracing server's address, as `host:port`. Without it, tracing is disabled.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tracing_server: Option<String>,
-    /// This server's name in traces; `server` and its id by default.
+    /// This server's name in traces. Defaults to `server` followed by its id.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tracing_identity: Option<String>,
     /// The size of the flight recorder's ring, or `off`.
@@ -541,7 +541,7 @@ fn default_leader_priority() -> u8 {
     kvraft_raft::LEADER_PRIORITY_DEFAULT
 }
 
-/// Enough for about 130,000 puts.
+/// The default size of the flight recorder's ring buffer, which holds about 130,000 puts.
 fn default_flight_recorder() -> u64 {
     64 << 20
 }
@@ -552,7 +552,7 @@ fn default_clock_drift() -> u32 {
     10_000
 }
 
-/// As in etcd.
+/// etcd's default `--auth-token-ttl`.
 fn default_token_ttl() -> Duration {
     Duration::from_secs(300)
 }

@@ -75,7 +75,7 @@ impl IdSalt {
         by_member.next().or(by_cluster).unwrap_or_default()
     }
 
-    /// Salts an id. Salting it again restores it.
+    /// XORs `id` with the salt. Applying the same salt again restores the original id.
     #[must_use]
     pub fn apply_to_id(self, id: u64) -> u64 {
         id ^ self.0

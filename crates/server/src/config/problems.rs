@@ -4,7 +4,7 @@ use toml::{Table, Value};
 
 use super::{ConfigFile, file::hint};
 
-/// The required keys, with valid values.
+/// The required keys, with placeholder values that let any other key be parsed on its own.
 const REQUIRED: [(&str, &str); 3] =
     [("data-dir", "."), ("listen-client", "off"), ("listen-peer", "off")];
 

@@ -170,7 +170,7 @@ async fn accept(mut port: ServicePort, files: mpsc::Sender<Batch>, stop: Cancell
     stop.run_until_cancelled(port.serve(CONNECTIONS_MAX, handle)).await;
     port.close().await;
     let lost = nodes.lock().final_placeholders();
-    // If the writer has failed, it has already reported the error.
+    // The send fails only if the file writer has failed, and that task reports its own error.
     drop(files.send(lost).await);
 }
 

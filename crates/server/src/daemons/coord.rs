@@ -316,12 +316,12 @@ fn is_server(link: LinkId) -> bool {
 
 async fn accept(mut port: ServicePort, role: Role, inputs: mpsc::Sender<In>) {
     let handle = move |stream, from: Remote, number: u64| async move {
-        // The parity must match `is_server`.
+        // Servers get even ids and clients get odd ones, as `is_server` expects.
         let link = LinkId(2 * number + u64::from(role == Role::Clients));
         if let Err(error) = relay(stream, role, link, &inputs).await {
             tracing::info!(%from, %error, "connection closed");
         }
-        // The coordinator task outlives connections, except at shutdown.
+        // Ignore a send error: it happens only at shutdown, when the coordinator task has ended.
         drop(inputs.send(In::Closed(link)).await);
     };
     port.serve(CONNECTIONS_MAX, handle).await;

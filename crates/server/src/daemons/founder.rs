@@ -230,8 +230,8 @@ impl<'a> Search<'a> {
     async fn query(&self, member: MemberId, address: &str, contact: Contact) -> Option<ClusterId> {
         let mut peer = try_describe(address, member, self.tls.as_ref()).await?;
         let salt = IdSalt::between(self.config.cluster.0, peer.cluster.0)?;
-        // Two servers without data must not adopt each other's salt. So adopt the salt of a peer
-        // without data only if it is 0, the only salt that older builds support.
+        // Two servers without data must not adopt each other's salt. So if the peer has no data,
+        // adopt its salt only if that salt is 0, the only one that older builds support.
         let has_priority =
             !peer.identity.is_empty || peer.cluster.0 == self.founder.unsalted_cluster;
         if salt == IdSalt::default() || !has_priority {

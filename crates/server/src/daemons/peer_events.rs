@@ -86,7 +86,8 @@ impl PeerEvents {
         edge: &Arc<ServerEdge>,
         identity: Identity,
     ) -> Self {
-        // A weak reference avoids a cycle: the edge owns the transport, which owns this listener.
+        // A weak reference avoids a cycle: `ServerEdge` owns the peer transport, which owns this
+        // listener.
         Self { driver: Arc::clone(driver), tokens, edge: Arc::downgrade(edge), identity }
     }
 

@@ -47,7 +47,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval at which an unchanged reason for waiting is logged again.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The time for connecting, in addition to the leader's request timeout.
+/// Extra time for connecting, added to the request timeout of a request to replace a member.
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// The reason why a running server must stop, from [`Rejoiner::monitor`].
@@ -61,7 +61,7 @@ enum Stage {
     Replaced(Replaced),
 }
 
-/// A fatal error that a new member id resolves.
+/// A fatal error from which the server can recover by rejoining under a new member id.
 #[derive(Clone, Copy, Debug)]
 enum Rejection {
     /// The directory lacks data that the member once had.
@@ -78,11 +78,11 @@ pub struct Rejoiner {
     own: Vec<String>,
     /// Other servers' peer addresses from the settings and the data directory.
     configured: BTreeSet<String>,
-    /// Further ones, from the latest member lists.
+    /// Additional peer addresses, learned from the latest member lists.
     discovered: BTreeSet<String>,
     tls: Option<Arc<PeerTls>>,
     request_timeout: Duration,
-    /// The fatal error of the server that was started last.
+    /// Receives a `Rejection` when the most recently started server hits such a fatal error.
     rejection: watch::Receiver<Option<Rejection>>,
 }
 
@@ -104,7 +104,7 @@ impl Rejoiner {
         let listed = file.members.iter().filter(|member| is_own(member.id, &member.name));
         let listed = listed.flat_map(|own| own.peer.split(',')).map(|it| it.trim().to_owned());
         let mut own: Vec<_> = info.peer_addresses.into_iter().chain(listed).collect();
-        // Every server may list itself at a wildcard address, so that identifies none of them.
+        // Drop wildcard addresses: any server may list one, so they do not identify this server.
         own.retain(|address| !address.starts_with("0.0.0.0:") && !address.starts_with("[::]:"));
         own.dedup();
         own.truncate(MEMBER_ADDRESSES_MAX);
@@ -185,8 +185,9 @@ impl Rejoiner {
         };
         let peers =
             || addresses_except(&status_cache.snapshot().raft.membership.members, config.member);
-        // Peers whose ids have all changed cannot report a removal, because they refuse this
-        // server's connections.
+        // While there is no leader, poll the peers to learn whether this member was replaced. If
+        // all their ids have changed, they refuse this server's connections, and so cannot report
+        // that.
         let replaced = async {
             loop {
                 time::sleep(CHECK_INTERVAL).await;
@@ -251,7 +252,8 @@ impl Rejoiner {
         config: &mut ServerConfig,
     ) -> Result<bool, StartError> {
         self.load_tls(config)?;
-        // A server that cannot start must not change the membership at each of its restarts.
+        // Check first that the server can start. One that cannot would otherwise change the
+        // membership again at each restart.
         check_start(config).await?;
         let directory = directory_id(config);
         let mut logged: Option<(String, Instant)> = None;
@@ -354,8 +356,9 @@ fn directory_id(config: &ServerConfig) -> Option<u64> {
     Some(read_identity(&config.data_dir).ok()??.directory)
 }
 
-/// Fails if the data directory no longer has the id `before`. Its new contents may be the data that
-/// the quorum lacks, and need the settings to be resolved again.
+/// Fails if the data directory no longer has the id `before`. The new contents must not be
+/// replaced, because the quorum may need them, and using them requires resolving the settings
+/// again.
 fn check_unchanged(before: Option<u64>, config: &ServerConfig) -> Result<(), DiskError> {
     if directory_id(config) == before {
         return Ok(());
@@ -364,7 +367,8 @@ fn check_unchanged(before: Option<u64>, config: &ServerConfig) -> Result<(), Dis
         kind: DiskErrorKind::Failed,
         operation: "rejoin with",
         path: config.data_dir.display().to_string(),
-        detail: "its contents have changed, as when a volume is mounted; start this server again"
+        detail: "its contents changed during the rejoin, perhaps because a volume was mounted; \
+                 start this server again"
             .to_owned(),
     })
 }

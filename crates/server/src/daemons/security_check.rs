@@ -79,7 +79,8 @@ fn certificate_errors(config: &ServerConfig) -> Vec<StartError> {
             if problem.reason == harmless {
                 let path = path.display();
                 tracing::info!(
-                    "{path}: {role} with this server's settings would reject it: {problem}"
+                    "{path}: {role} with this server's settings would reject this \
+                     certificate: {problem}"
                 );
             } else {
                 let error = TlsError::Content { path: path.clone(), why: problem.to_string() };

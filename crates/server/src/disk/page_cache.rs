@@ -27,7 +27,7 @@ pub(super) fn try_read(file: &File, offset: u64, buffer: &mut [u8]) -> bool {
     match preadv2(file, &mut [std::io::IoSliceMut::new(buffer)], offset, ReadWriteFlags::NOWAIT) {
         Ok(read) if read == size => return true,
         Ok(_) | Err(Errno::AGAIN) => HAS_MISSED.set(true),
-        // Not a miss: the file system may not support `RWF_NOWAIT`.
+        // Other errors are not cache misses: the file system may not support `RWF_NOWAIT`.
         Err(_) => {}
     }
     false

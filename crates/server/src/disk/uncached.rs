@@ -30,7 +30,8 @@ pub(super) fn read(file: &File, offset: u64, size: usize) -> Option<io::Result<V
         Err(error) if error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error()) => {
             Some(Err(error))
         }
-        // An ordinary read succeeds here, or reports the end of the file.
+        // Let the caller fall back to a buffered read, which succeeds or reports the end of the
+        // file.
         Ok(_) | Err(_) => None,
     }
 }

@@ -311,7 +311,8 @@ impl Names {
     /// renames into it.
     fn published_together(&self, dir: &str) -> BTreeSet<String> {
         let mut dirs = BTreeSet::from([dir.to_owned()]);
-        // A single pass from the newest change to the oldest follows chains of renames.
+        // Iterate from newest to oldest, so that one pass also finds indirect sources, such as `a`
+        // in the renames `a -> b`, `b -> dir`.
         for change in self.pending.iter().rev() {
             if let Change::Rename { source, target, .. } = change
                 && dirs.contains(parent(target))
@@ -368,8 +369,8 @@ impl Names {
         Ok(())
     }
 
-    /// Preserves a file in the hidden directory if it is still in use. Called before its durable
-    /// name is replaced or removed.
+    /// Hard-links the file at `path` into the hidden directory if it is still in use, so that its
+    /// content survives. Called before `path` is replaced or removed on the real disk.
     fn preserve_if_open(&mut self, path: &str) -> Result<(), DiskError> {
         let hidden = self.next_hidden_path();
         if let Some(node) = self.durable.get(path)

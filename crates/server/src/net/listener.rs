@@ -34,7 +34,7 @@ const REJECTION_REASONS_MAX: usize = 16;
 /// Accepts connections on several ports, and retries after errors.
 pub(crate) struct Listener {
     ports: Vec<Port>,
-    /// The kind of peer that connects here, for the log.
+    /// The kind of program that connects here, such as "clients" or "peers", for log messages.
     role: &'static str,
     throttle: LogThrottle,
 }
@@ -46,7 +46,7 @@ impl Listener {
 
     pub(crate) async fn accept(&mut self) -> (Socket, Remote) {
         loop {
-            // A flood of connections on one port must not starve the others.
+            // Rotate the ports, so that a flood of connections on one cannot starve the others.
             self.ports.rotate_left(1);
             let accepted = poll_fn(|context| {
                 let mut polls = self.ports.iter().map(|port| port.poll_accept(context));
@@ -71,7 +71,7 @@ impl Listener {
 
 #[derive(Debug)]
 pub(crate) struct RejectionLog {
-    /// The kind of peer, for the log.
+    /// The kind of program that was rejected, such as "client" or "peer", for log messages.
     role: &'static str,
     /// One throttle per rejection reason, so that frequent warnings about a misconfigured health
     /// check cannot suppress one about a rejected certificate.

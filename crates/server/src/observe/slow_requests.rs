@@ -23,12 +23,12 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// The number of commits whose time is kept.
 const COMMIT_COUNT_MAX: usize = 1024;
 
-/// A part of a request's path.
+/// A stage in the processing of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
     /// Receiving and decoding the message.
     Receive,
-    /// Waiting for a new server to catch up, authentication and validation.
+    /// Waiting for this server to catch up if it is new, then authenticating and validating.
     Admit,
     /// Waiting for the fair scheduler.
     Queue,
@@ -36,7 +36,7 @@ pub(crate) enum Stage {
     Replicate,
     /// Waiting for earlier committed entries, and applying the write.
     Apply,
-    /// Confirming the leader, if the read is linearizable, and reading.
+    /// Executing a read, including the leadership confirmation if the read is linearizable.
     Read,
     /// Reserving memory for the response, and encoding it.
     Respond,
@@ -68,7 +68,7 @@ impl Timeline {
     /// toward their stage.
     pub(crate) fn on_reply(&mut self, index: Index, now: Instant) {
         match self.stage {
-            // A write that was rejected has no index, and may be retried.
+            // A rejected write has index 0. It stays in this stage, because it may be retried.
             Stage::Replicate if index > Index::ZERO => self.applied = Some((index, now)),
             Stage::Read => {}
             _ => return,
@@ -87,7 +87,7 @@ pub(crate) struct Finished<'a> {
 }
 
 pub(crate) struct SlowRequests {
-    /// Zero disables the log.
+    /// The duration from which a request is logged as slow. Zero disables the log.
     threshold: Duration,
     count: Counter,
     /// The last index of each recent commit, and its time, in ascending order.
@@ -149,7 +149,8 @@ impl SlowRequests {
         );
     }
 
-    /// Ends the timeline, and splits the time of a write at its commit.
+    /// Returns the time spent in each stage. For a write, the time after its commit is moved from
+    /// `Replicate` to `Apply`.
     fn stages(&self, mut timeline: Timeline, now: Instant) -> [Duration; 7] {
         timeline.enter(Stage::Respond, now);
         let mut spent = timeline.spent;

@@ -8,7 +8,8 @@ use tokio::{
     sync::Semaphore,
 };
 
-/// Smaller responses are converted within milliseconds.
+/// The size from which a response is converted off the async runtime. Smaller responses take only
+/// milliseconds.
 const LARGE_SIZE_BYTES: usize = 512 << 10;
 
 /// Background conversions use at most half of the cores, so that consensus keeps the others.

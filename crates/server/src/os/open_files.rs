@@ -13,7 +13,7 @@ pub fn raise_open_files_limit() {
     if limit.current == limit.maximum || raise(limit.maximum).is_ok() {
         return;
     }
-    // macOS reports no hard limit, and accepts at most this.
+    // Fall back for macOS, which reports no hard limit but accepts a soft limit of at most 10,240.
     if let Err(error) = raise(Some(10_240)) {
         tracing::warn!(limit = open_files_max(), %error, "cannot raise the open file limit");
     }

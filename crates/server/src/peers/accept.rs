@@ -133,7 +133,7 @@ async fn admit(net: &Arc<Net>, stream: listener::Socket) -> Result<Connection, A
     let greeted = time::timeout_at(deadline, read_hello(net, stream)).await;
     let (socket, hello) = greeted.map_err(timed_out)??;
     if hello.to == MemberId::ZERO && hello.features & FEATURE_REPLACE != 0 {
-        // Committing the change may take longer than a handshake.
+        // Do not apply the handshake deadline here: committing the replacement may take longer.
         let answer = replace::respond(net, &hello).await;
         let sent = answer_and_close(socket, &answer, AcceptError::MembersServed);
         return time::timeout(HANDSHAKE_TIMEOUT, sent).await.map_err(timed_out)?;
@@ -224,7 +224,7 @@ async fn answer_and_close<T>(
     error: AcceptError,
 ) -> Result<T, AcceptError> {
     send_answer(&mut socket, answer).await?;
-    // Best effort: the reason is already sent.
+    // Ignore a failure to close gracefully, because the response has already been sent.
     time::timeout(CLOSE_TIMEOUT, socket.close(None)).await.ok();
     Err(error)
 }

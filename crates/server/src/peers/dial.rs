@@ -42,7 +42,8 @@ const BATCH_SIZE_BYTES_MAX: usize = 512 * 1024;
 /// Minimum timeout for a stalled write, however short the silence timeout is.
 const WRITE_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
-/// A new peer has this many times `silence_max` to start listening: 5 s by default.
+/// The grace period in which a new peer may be unreachable without a warning, as a multiple of
+/// `silence_max`. This gives 5 s by default.
 const START_GRACE_FACTOR: u32 = 5;
 
 /// The reason why an outgoing connection failed or closed.
@@ -132,7 +133,7 @@ async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
             }
             Err(problem) => {
                 if problem.is_permanent() {
-                    // A quick retry would fail again.
+                    // A quick retry would fail again, so use the maximum backoff.
                     backoff.next = backoff.max;
                 }
                 attempt += 1;

@@ -98,8 +98,8 @@ pub(super) fn is_foreign_cluster(
     matches!(verdict, Some(Verdict::Reject(_)))
 }
 
-/// Remembers the sender of `hello` if it has another cluster id. A new server that lists only
-/// itself as a member has no other server to query for an existing cluster.
+/// Remembers the sender of `hello` if it has another cluster id, so that it can be queried later. A
+/// new server that lists only itself as a member has no other way to find an existing cluster.
 pub(super) fn record_rejected_caller(net: &Net, hello: &Hello) {
     if hello.cluster != net.config.cluster {
         *net.rejected_caller.lock() = Some((hello.from, hello.addresses.clone()));
@@ -144,9 +144,9 @@ async fn check_caller(net: &Net, hello: &Hello) -> Verdict {
     Verdict::Unverified
 }
 
-/// Checks a caller whose build sends no identity, by fetching its member list. The addresses in its
-/// greeting are tried first: if the caller is from another cluster, the `known` addresses lead to
-/// this cluster's member with the same id instead.
+/// Checks a connecting peer whose build is too old to send a `PeerIdentity`, by fetching its member
+/// list. The addresses in its `Hello` are tried first, because if the peer is from another cluster,
+/// the `known` addresses would reach this cluster's member with the same id instead.
 async fn check_older_caller(
     net: &Net,
     hello: &Hello,

@@ -155,7 +155,8 @@ impl Peer {
         self.state.lock().has_incoming()
     }
 
-    /// Waits until the peer's deadline passes. A member has none.
+    /// Waits until the `until` deadline of a `Guest` or `Leaving` peer has passed. Does not return
+    /// while the peer is a `Member`.
     pub(super) async fn expired(&self) {
         let mut status = self.status.subscribe();
         loop {

@@ -107,7 +107,7 @@ pub struct PeerTls {
 }
 
 impl PeerTls {
-    /// Reads the files.
+    /// Loads the certificate, key and CA files that `settings` names.
     ///
     /// # Errors
     /// [`TlsError`], which names the file.
@@ -296,7 +296,8 @@ pub(crate) trait PeerListener: Send + Sync + 'static {
         false
     }
 
-    /// Called on such a server when a member with data connects that is not a founding member.
+    /// Called if `is_new_founder` is true and a peer connects that has data but is not an initial
+    /// member. This shows that the cluster already exists.
     fn on_later_member(&self, _peer: MemberId) {}
 
     /// Replaces a member for a server that has lost its data and has these peer addresses. Returns
@@ -556,16 +557,17 @@ fn web_socket_config() -> WebSocketConfig {
     web_socket_config_for(FRAME_SIZE_BYTES_MAX)
 }
 
-/// Rejects larger messages before they are read.
+/// Returns WebSocket settings that reject messages above `size_bytes_max` before reading them.
 fn web_socket_config_for(size_bytes_max: usize) -> WebSocketConfig {
     WebSocketConfig::default()
-        // Keep the buffer small, because the library zeroes all of it before each read.
+        // Keep the buffer small, because tungstenite zeroes all of it before each read.
         .read_buffer_size(READ_BUFFER_SIZE_BYTES)
         .max_message_size(Some(size_bytes_max))
         .max_frame_size(Some(size_bytes_max))
 }
 
-/// Most frames are smaller; a larger one is read in several steps.
+/// The size of a WebSocket's read buffer. Most frames are smaller; a larger one is read in several
+/// steps.
 const READ_BUFFER_SIZE_BYTES: usize = 8 << 10;
 
 /// Whether the response to a plaintext handshake is not HTTP, which suggests a TLS alert.

@@ -38,7 +38,8 @@ impl ProblemLog {
         address: &str,
         problem: &DialError,
     ) {
-        // A starting server binds its port before it has opened its data directory.
+        // A handshake timeout can also mean that the peer is starting, because a server binds its
+        // port before it opens its data directory.
         let may_be_starting =
             matches!(problem, DialError::Connect(_) | DialError::HandshakeTimeout)
                 && self.grace_until.is_some_and(|until| Instant::now() < until);

@@ -88,7 +88,7 @@ impl Queue {
         self.state.lock().size_bytes as u64
     }
 
-    /// Lets the next `arrived` return at once if frames are still waiting.
+    /// If frames are still queued, makes the next call to [`Self::arrived`] return immediately.
     pub(super) fn notify_if_pending(&self) {
         if !self.state.lock().frames.is_empty() {
             self.arrived.notify_one();

@@ -1,4 +1,4 @@
-//! Requests to replace a member whose server has lost its data, at both ends.
+//! Sends and handles requests to replace a member whose server has lost its data.
 //!
 //! The request is a greeting to member 0 with [`FEATURE_REPLACE`], sent as the member to replace.
 //! It needs no user, since peer TLS authenticates servers. An earlier build ignores the flag and
@@ -58,8 +58,9 @@ pub(super) async fn respond(net: &Net, hello: &Hello) -> HelloResponse {
     }
 }
 
-/// Reports a caller that has data, but that this new initial member does not list. The caller
-/// joined an existing cluster with the same id, so this server has lost its disk.
+/// Notifies the listener if this server is an initial member with an empty log, and a peer with
+/// data connects that is not in its member list. That peer must have joined this cluster after it
+/// was founded, so this server has lost its disk.
 pub(super) fn report_later_member(net: &Net, hello: &Hello) {
     let has_data = hello.identity.as_ref().is_some_and(|caller| !caller.is_empty);
     if has_data

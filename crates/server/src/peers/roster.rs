@@ -39,7 +39,7 @@ pub struct Peers {
     /// `addresses`, so a missing id up to `id_max` was permanently removed. With `None`, no member
     /// is known to be removed.
     pub settled: Option<Index>,
-    /// The highest member id ever assigned, according to that configuration.
+    /// The highest member id ever assigned, according to the configuration at `settled`.
     pub id_max: MemberId,
     /// The member list for joining servers.
     pub introduction: Introduction,
@@ -68,13 +68,14 @@ pub(super) struct Roster {
     settled: Option<Index>,
 }
 
-/// The decision on a greeting.
+/// The decision whether to admit the sender of a `Hello` handshake.
 pub(super) enum Admission {
-    /// A peer, or a guest.
+    /// The sender is admitted, as a known peer or as a temporary one that is not in the
+    /// configuration.
     Welcome(Arc<Peer>),
     /// The sender was removed by the configuration at this index.
     Removed(Index),
-    /// The reason for the rejection.
+    /// The sender is rejected, for this reason.
     Refused(String),
 }
 

@@ -10,7 +10,7 @@ use kvraft_trace::{
     tracer::Tracer,
 };
 
-/// Records for the files, in order.
+/// Trace records to be written to the output files, in order.
 pub(super) type Batch = Vec<Record>;
 
 /// All nodes that have ever connected.

@@ -145,7 +145,7 @@ fn joined(membership: Membership) -> Result<Joined, CoordError> {
         list.push(MemberConfig { id, name, peer: entry.peer, client: entry.client });
     }
     if !list.iter().any(|entry| entry.id.0 == member) {
-        return Err(CoordError::Nonsense("this server is missing"));
+        return Err(CoordError::Nonsense("it does not include this server"));
     }
     Ok(Joined { member: MemberId(member), cluster: ClusterId(derived_id(&all, "")), members: list })
 }

@@ -43,8 +43,8 @@ pub(super) enum OldData {
     Deleted,
 }
 
-/// Empties `data_dir` of its member's files. They replace those of any earlier member, unless they
-/// are larger than the free space.
+/// Moves the member's files into [`REPLACED_DIRECTORY`], overwriting any earlier member's files
+/// there. If they are larger than the free disk space, they are deleted instead.
 pub(super) fn set_aside(data_dir: &Path) -> Result<OldData, DiskError> {
     let disk = RealDisk::open(data_dir)?;
     // A file system that reports no size is not considered full.

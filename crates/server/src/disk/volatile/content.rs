@@ -119,7 +119,8 @@ impl Content {
         self.file.as_ref().expect("a file is loaded before a handle is returned")
     }
 
-    /// Reads from the real file, and fills with zeroes beyond `valid`.
+    /// Reads synced bytes from the real file. Bytes at or beyond the offset `self.valid` read as
+    /// zero.
     fn read_synced(&self, offset: u64, buffer: &mut [u8]) -> Result<(), DiskError> {
         let there = self.valid.saturating_sub(offset).min(buffer.len() as u64);
         let there = usize::try_from(there).expect("at most the buffer");

@@ -41,7 +41,7 @@ impl UnixPort {
 
 impl Drop for UnixPort {
     fn drop(&mut self) {
-        // Another server may have taken over the path.
+        // Compare the inode first, because another server may have put its own socket at the path.
         if fs::symlink_metadata(&self.path).is_ok_and(|file| file.ino() == self.inode) {
             // If this fails, the next start replaces the file.
             drop(fs::remove_file(&self.path));

@@ -43,13 +43,13 @@ const CODES: [&str; 17] = [
     "Unauthenticated",
 ];
 
-/// As in etcd: up to 10 seconds.
+/// The bucket bounds of the call latency histograms, as in etcd.
 const TIME_BOUNDS_MS: [u64; 11] = [5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 10_000];
 
 const UNARY: &str = "unary";
 const SERVER_STREAM: &str = "server_stream";
 
-/// Services that are not in the `.proto` files.
+/// The methods of the gRPC health service, which is not in the `.proto` files.
 const HEALTH: [(&str, &str); 2] = [("Check", UNARY), ("Watch", SERVER_STREAM)];
 
 pub(crate) struct Calls {

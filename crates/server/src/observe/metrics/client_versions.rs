@@ -25,7 +25,7 @@ type Counts = [Counter; 2];
 #[derive(Default)]
 pub(super) struct ClientVersions {
     unknown: Counts,
-    /// Filled from the front.
+    /// One slot per tracked version string. A new version takes the first empty slot.
     known: [OnceLock<(String, Counts)>; VERSION_COUNT_MAX],
 }
 
@@ -83,8 +83,8 @@ mod tests {
             format!("{name},type=\"stream\"}} {streams}\n{name},type=\"unary\"}} {unary}\n")
         };
         assert!(page.contains(&samples("3.7", 1, 1)), "{page}");
-        // Counted as unknown: six calls without a valid version, and those whose version exceeded
-        // `VERSION_COUNT_MAX` tracked versions.
+        // Counted as unknown: six calls without a valid version, and the calls whose version
+        // arrived after all `VERSION_COUNT_MAX` slots were taken.
         let left = 100 - (VERSION_COUNT_MAX as u64 - 1);
         assert!(page.ends_with(&samples(UNKNOWN, 6 + left, 0)), "{page}");
         assert_eq!(page.lines().count(), 2 + 2 * (VERSION_COUNT_MAX + 1));

@@ -26,7 +26,7 @@ impl MessageCounter {
         u32::from_be_bytes(size) as usize
     }
 
-    /// Returns the number of messages whose prefix ends in `data`.
+    /// Consumes `data`, and returns the number of gRPC message prefixes that it completes.
     pub(crate) fn count(&mut self, mut data: &[u8]) -> u64 {
         let mut count = 0;
         loop {

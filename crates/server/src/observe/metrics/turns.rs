@@ -19,7 +19,7 @@ const SLOW_APPLY_DURATION: Duration = Duration::from_millis(100);
 pub(super) struct TurnCounts {
     slow_applies: Counter,
     late_heartbeats: Counter,
-    /// A gauge, as in etcd.
+    /// The bytes written to the journal. It is a gauge, not a counter, to match etcd's metric.
     journal_size_bytes: Gauge<u64, AtomicU64>,
     ended_leases: Counter,
     expired_leases: Counter,
@@ -50,7 +50,7 @@ impl TurnCounts {
     }
 }
 
-/// One step of the state machine.
+/// The duration and progress of one step in which the state machine applies entries.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ApplyStep {
     pub(crate) duration: Duration,

@@ -18,8 +18,8 @@ use kvraft_trace::{
 
 /// The highest term and match index in the traced responses sent to, or received from, each peer.
 ///
-/// A heartbeat response is recorded only if it advances them. A leader can commit on such a
-/// response, so without it the trace would not show why an entry is committed.
+/// A heartbeat response is traced only if it raises the term or match index. Such a response can
+/// make the leader commit, so without it the trace would not show why an entry is committed.
 #[derive(Debug, Default)]
 pub(super) struct Matched(BTreeMap<MemberId, (Term, Index)>);
 
@@ -301,7 +301,7 @@ impl TracedGet {
         Action::GetRecvd { client_id, op_id, key: self.key.clone() }
     }
 
-    /// A missing value is recorded as an empty string.
+    /// Returns the action for the get's result. A missing value is recorded as an empty string.
     pub(crate) fn answered(self, value: Option<&[u8]>) -> Action {
         let ClientInfo { client_id, op_id } = self.info;
         let value = value.map(text).unwrap_or_default();

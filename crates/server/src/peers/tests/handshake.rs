@@ -93,7 +93,7 @@ async fn member_list_is_served_without_a_cluster_id() {
     assert_eq!(received, Ok(Some(introduction)));
 }
 
-/// The events of a server that checks the identity of its peers.
+/// A `PeerListener` that supplies an identity, so that its server checks the identity of its peers.
 struct IdentityChecker;
 
 impl PeerListener for IdentityChecker {
