@@ -23,7 +23,8 @@ pub struct Place {
     pub role: Role,
 }
 
-/// An operation's role at its position. The executed operation sorts before the readers.
+/// Whether an operation was executed at its position or only read the state there. At the same
+/// position, the executed operation sorts before the readers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
     /// The single operation executed at this position.

@@ -53,7 +53,7 @@ pub enum Frame {
     /// The forwarded membership change is complete: committed and no longer joint.
     ChangeDone {
         attempt: Attempt,
-        /// The index of the entry with `members`: that of the change, or a later one.
+        /// The index of the log entry that holds `members`: the change's own entry, or a later one.
         index: Index,
         /// The effective configuration.
         members: Members,
@@ -91,8 +91,8 @@ pub enum Frame {
     /// An encoded message of repair or hash comparison, which the node passes to another lane.
     /// Earlier builds drop it.
     Integrity(Bytes),
-    /// A follower's report to the leader. From the leader, a request for such a report. Earlier
-    /// builds drop it.
+    /// A follower's report of its leader priority and readiness. When the leader sends this frame,
+    /// it requests such a report. Earlier builds drop this frame.
     Priority {
         /// The sender's leader priority.
         priority: u8,

@@ -64,7 +64,8 @@ impl IntegrityOptions {
         self.retry_interval * 20
     }
 
-    /// The time for which a query waits for a repair, before its client is sent to another server.
+    /// The time for which a query waits for a repair, before it fails so that its client can try
+    /// another server.
     pub(crate) fn query_timeout(&self) -> Duration {
         self.retry_interval * 4
     }
@@ -116,15 +117,15 @@ pub enum IntegrityEvent {
     /// Damage was found.
     Found {
         part: StoredPart,
-        /// The number of damaged pieces.
+        /// The number of damaged records, blocks or segments.
         count: u64,
-        /// The first of them.
+        /// The first damage that was found.
         damage: Damage,
     },
-    /// Damaged pieces were replaced, or are no longer needed.
+    /// Damaged records, blocks or segments were replaced, or are no longer needed.
     Repaired {
         part: StoredPart,
-        /// The number of pieces.
+        /// The number of repaired records, blocks or segments.
         count: u64,
         /// The peer that supplied the copies, if any.
         from: Option<MemberId>,
@@ -133,7 +134,8 @@ pub enum IntegrityEvent {
     Status(DamageStatus),
     /// The server is about to exit, so that its next start rebuilds the table.
     Rebuilding {
-        /// The peer that has verified its own data, or `None` if the journal is the source.
+        /// The peer that permitted the rebuild after verifying its own data, or `None` if the table
+        /// is rebuilt from the local journal.
         source: Option<MemberId>,
     },
     /// A majority of the voters has reported the same hash to this leader.

@@ -117,7 +117,7 @@ pub enum ClientRequest {
     /// An encoded [`kvraft_kv::Command`] whose origin field holds this server's id and the request
     /// id.
     Propose(Bytes),
-    /// A read of the state.
+    /// A read-only request to the state machine.
     Query {
         /// The query. Boxed because it is moved often.
         query: Box<Query>,
@@ -216,7 +216,8 @@ pub enum NodeIn {
     },
     /// The request limits in the applied state have changed.
     Limits(RequestLimits),
-    /// This member has another hash than the majority, or 0 if no majority agrees.
+    /// Members' hashes differ. Holds the member that disagrees with the majority, or 0 if no
+    /// majority agrees.
     Diverged(MemberId),
     /// The journal lane has persisted the ids of the peers' data directories.
     Remembered(Directories),
@@ -224,7 +225,7 @@ pub enum NodeIn {
     CheckpointStarted {
         /// The last entry in the checkpoint.
         index: Index,
-        /// The size of its rows.
+        /// The total size of the checkpoint's rows.
         size_bytes: u64,
     },
     /// A checkpoint is durable.
@@ -316,11 +317,11 @@ pub enum MachineIn {
     Checkpointed(Position),
     /// Starts the next checkpoint as soon as possible, because a caller is waiting for it.
     Checkpoint,
-    /// The table has a new list of index runs.
+    /// The on-disk key index has a new list of sorted runs.
     Indexed(Box<IndexUpdate>),
     /// The prefetch that [`crate::ReadAhead::start`] began has finished.
     Prefetched {
-        /// Whether any of its reads needed the disk.
+        /// Whether any read of the prefetch missed the cache and went to the disk.
         has_missed: bool,
     },
     /// The table was rewritten. Future checkpoints go only to the new table.

@@ -333,7 +333,8 @@ impl MachineLane {
         self.suspended.retry_now();
         self.comparison.iter_mut().for_each(Comparison::abandon);
         if std::mem::take(&mut self.suspended.is_loading) && position == self.kv.applied() {
-            // This is the server's own state, not a snapshot.
+            // This is the server's own state, now loadable after a repair. Unlike a snapshot, it
+            // leaves the backlog and the checkpoint state valid.
             self.kv = kv;
             return self.read_from(reader, out);
         }

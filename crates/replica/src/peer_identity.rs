@@ -37,11 +37,12 @@ const ADDED_ID_COUNT_MAX: u64 = 1 << 20;
 pub struct PeerIdentity {
     /// The server's member id.
     pub member: MemberId,
-    /// The founding id of its state, or 0 if it has none yet.
+    /// The server's founding id, which distinguishes clusters with equal cluster ids; 0 if it has
+    /// none yet.
     pub founding: u64,
     /// Whether the server was in the initial member list. If so, `addresses` includes that list.
     pub is_founder: bool,
-    /// Whether its log is empty.
+    /// Whether the server's log is empty.
     pub is_empty: bool,
     /// The current members.
     pub members: BTreeSet<MemberId>,
@@ -55,7 +56,7 @@ pub struct PeerIdentity {
 /// How this server came into contact with a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Contact {
-    /// The peer answered at an address that this server has for it.
+    /// This server opened the connection, by dialing one of the peer's known addresses.
     Dialed,
     /// The peer opened the connection.
     Inbound,
@@ -159,9 +160,9 @@ impl PeerIdentity {
         if let Some(member) = self.find_majority_conflict(peer, contact) {
             return Verdict::Reject(Mismatch::Address(member));
         }
-        // A non-member that cannot be verified is accepted only if this server may need it. It may
-        // lead a newer configuration than this server knows. Or, if this server is the only initial
-        // member, it may know that this server has lost its disk.
+        // Accept an unverified non-member only if it has data that this server may need. The peer
+        // may be the leader of a newer configuration than this server knows. Or, if this server is
+        // the only initial member, the peer may report that this server has lost its disk.
         let is_needed = !peer.is_empty && (!self.is_empty || self.is_lone_founder());
         if needs_proof && !is_needed && !self.members.contains(&peer.member) {
             return Verdict::Unverified;
@@ -255,7 +256,8 @@ impl PeerIdentity {
         conflicting.first().filter(|_| conflicting.len() >= agreeing.len()).map(|(id, _)| *id)
     }
 
-    /// For each member of which both servers know an address: whether they have one in common.
+    /// Yields each member for which both servers know addresses, and whether the two address sets
+    /// overlap.
     fn compare_addresses<'a>(
         &'a self,
         peer: &'a Self,

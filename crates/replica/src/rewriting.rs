@@ -35,13 +35,14 @@ pub(crate) struct RewriteScheduler {
 }
 
 impl RewriteScheduler {
-    /// Requests a rewrite, unless the table has just been written.
+    /// Requests a rewrite, unless a rewrite or snapshot has produced the table since the last
+    /// checkpoint.
     pub(crate) fn ask(&mut self) {
         self.refusal = None;
         self.is_asked = !self.is_fresh;
     }
 
-    /// Requests a rewrite even if the table has just been written, because its file is damaged.
+    /// Requests a rewrite even if the table is freshly rewritten. Used to repair a damaged file.
     pub(crate) fn force(&mut self) {
         (self.refusal, self.is_asked) = (None, true);
     }

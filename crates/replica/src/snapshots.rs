@@ -28,9 +28,10 @@ pub(crate) use pace::Pace;
 
 mod pace;
 
-/// Set in the `seq` of a [`crate::Frame::SnapshotTaken`] that is not an acknowledgement. The other
-/// bits are a revision below which the receiver still holds the records of an interrupted transfer.
-/// Sent only to a leader whose first chunk shows that it can resume transfers.
+/// A flag in the `seq` of a [`crate::Frame::SnapshotTaken`] that marks a resume point instead of an
+/// acknowledgement. The other bits are a revision: the receiver still holds all records below it
+/// from an interrupted transfer. Sent only to a leader whose first chunk shows that it can resume
+/// transfers.
 pub(crate) const SEQ_HELD: u64 = 1 << 63;
 
 /// The time without an acknowledgement after which chunks are retransmitted.
@@ -39,8 +40,8 @@ const RESEND_INTERVAL: Duration = Duration::from_millis(500);
 /// A large chunk's retransmission timeout grows by one [`RESEND_INTERVAL`] per this many bytes.
 const TRANSFER_BYTES_PER_INTERVAL: usize = 2 << 20;
 
-/// The number of unacknowledged retransmissions after which a transfer is abandoned. Raft requests
-/// it again later. This amounts to half a minute, so a transfer resumes after a shorter
+/// The number of unacknowledged retransmissions after which a transfer is abandoned, until Raft
+/// requests it again. The retransmissions take half a minute, so a transfer survives a shorter
 /// disconnection.
 const RESEND_COUNT_MAX: u32 = 60;
 
@@ -52,9 +53,9 @@ const RESEND_COUNT_MAX_STATE_ONLY: u32 = 10;
 /// no progress for this long, because it may have failed permanently.
 const PIN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The journal is no longer retained for a follower once it has grown by this much plus twice the
-/// snapshot's size. This amount is one or two seconds of full disk throughput, so small snapshots
-/// succeed under any load.
+/// The leader stops retaining its journal for a follower once the journal has grown by this much
+/// plus twice the snapshot's size. This constant is one or two seconds of full disk throughput, so
+/// small snapshots succeed under any load.
 const PINNED_GROWTH_BYTES_BASE: u64 = 256 << 20;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -247,8 +248,9 @@ impl OutgoingSnapshots {
         !self.tails.is_empty()
     }
 
-    /// Advances or releases the pins of followers that received a snapshot. `needs_from` returns a
-    /// follower's match index if it still needs the journal after that index.
+    /// Updates how much of the journal is retained (pinned) for each follower that received a
+    /// snapshot, and stops retaining it where appropriate. `needs_from` returns a follower's match
+    /// index if it still needs the journal after that index.
     pub(crate) fn release_snapshot_pins(
         &mut self,
         now: Instant,

@@ -58,7 +58,7 @@ pub struct TableLane {
     table: Table,
     outgoing: BTreeMap<MemberId, Outgoing>,
     incoming: Option<Incoming>,
-    /// Set only while `incoming` is not.
+    /// The records kept from an interrupted transfer. Always `None` while `incoming` is set.
     suspended: Option<Suspended>,
     /// Set if the last incoming snapshot did not fit on the disk.
     import_backoff: Option<ImportBackoff>,
@@ -75,7 +75,7 @@ pub struct TableLane {
     repair: Repair,
     /// Whether the lane has sent itself a `GoOn` that it has not yet received.
     is_upkeep_queued: bool,
-    /// Whether upkeep uses small slices.
+    /// Whether background work runs in small steps, to limit its effect on client latency.
     is_gentle: bool,
     failed: bool,
     /// The quota status last reported to the node.
@@ -83,7 +83,8 @@ pub struct TableLane {
     has_room: bool,
 }
 
-/// The name of the temporary backup file of older builds, whose crash may have left an empty one.
+/// The name of the temporary file that older builds used for backups. A crash of such a build may
+/// have left an empty file with this name.
 pub const BACKUP_PATH: &str = "backup.new";
 
 fn is_over_quota(options: &Options, table: &Table) -> bool {
@@ -249,7 +250,8 @@ impl TableLane {
         // snapshot.
         if self.table.applied().index < applied.index {
             let checkpoint = pending.checkpoint();
-            // Segments begin with the commit whose cluster version keeps older builds out.
+            // Older builds cannot read record segments. Enable them only with the commit that
+            // stores a cluster version which those builds refuse to open.
             if pending.cluster_version() >= VERSION_STORAGE {
                 self.table.enable_segments()?;
             }
@@ -261,7 +263,8 @@ impl TableLane {
         Ok(())
     }
 
-    /// Must follow every write to the table.
+    /// Reports changes in the table's space, and mirrors the write into any rewrite in progress.
+    /// Must be called after every write to the table.
     fn on_table_written(&mut self, now: Instant, out: &mut Vec<LaneOutput>) -> Result<(), Fatal> {
         self.report_space(out);
         Ok(self.rewriting.follow(now, self.table.take_changes())?)

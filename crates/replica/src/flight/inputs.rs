@@ -296,7 +296,8 @@ pub(super) fn encode_machine(input: &MachineIn, writer: &mut Writer) -> bool {
         | MachineIn::Comparison(_)
         | MachineIn::Prefetched { .. }
         | MachineIn::Moved(_) => _ = writer.u8(2),
-        // The runs are not recorded, so this only marks the end of the machine's replay.
+        // The on-disk key index is not recorded, so `MachineLane` cannot be replayed past this
+        // input. Record only a marker for that point.
         MachineIn::Indexed(_) => _ = writer.u8(4),
         MachineIn::Checkpoint => _ = writer.u8(3),
         MachineIn::Committed(_) => unreachable!("committed entries come only from the node"),

@@ -108,7 +108,8 @@ impl Replay {
         let node_digest = digest::of_node(&self.node, &sent);
         let mut machine_digest = None;
         let mut unread = 0;
-        // A machine whose index has moved to the disk depends on rows that are not recorded.
+        // Stop replaying `MachineLane` once its key index has moved to the disk, because the index
+        // rows that it then reads are not recorded.
         if machine_inbox.iter().any(|input| matches!(input, MachineIn::Indexed(_))) {
             self.machine = None;
         }

@@ -43,7 +43,7 @@ pub struct Header {
     pub wall_ms: u64,
     /// The relation to the previous segment.
     pub follows: Follows,
-    /// Whether client data was redacted and the machine omitted.
+    /// Whether client data was redacted and the state of `MachineLane` omitted.
     pub is_redacted: bool,
 }
 
@@ -148,7 +148,7 @@ pub fn seal_block(offset: u64, block: &[u8]) -> [u8; BLOCK_HEAD_BYTES] {
     head
 }
 
-/// Appends a sealed block to a file in memory.
+/// Appends a block, preceded by its size and checksum, to a file in memory.
 pub fn append_block(file: &mut Vec<u8>, block: &[u8]) {
     file.extend(seal_block(file.len() as u64, block));
     file.extend_from_slice(block);

@@ -16,7 +16,8 @@ use crate::{
     table_reads::Row,
 };
 
-/// The minimum interval between hashes of the machine's whole state, in nanoseconds of lane time.
+/// The minimum interval between hashes of the machine's whole state, in nanoseconds of the
+/// monotonic time passed to `step`.
 const STATE_HASH_INTERVAL: u64 = 1_000_000_000;
 
 const KIND_TURN: u8 = 1;
@@ -86,7 +87,7 @@ impl Image {
         }
         match rest {
             [] => Ok(image),
-            rest => Err(ImageError(format!("{} bytes after its end", rest.len()))),
+            rest => Err(ImageError(format!("{} unexpected trailing bytes", rest.len()))),
         }
     }
 }
@@ -94,7 +95,7 @@ impl Image {
 /// The inputs of a turn.
 #[derive(Debug)]
 pub struct Turn {
-    /// The clocks of the turn.
+    /// The monotonic and wall-clock time passed to `step`.
     pub now: Now,
     /// The node's inputs.
     pub node: Vec<NodeIn>,

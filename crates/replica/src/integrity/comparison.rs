@@ -71,9 +71,10 @@ struct Job {
 
 #[derive(Debug)]
 enum Step {
-    /// The index is not applied yet.
+    /// The log index at which to hash has not been applied yet.
     Waiting,
-    /// The records are being hashed, under the rules of this compaction revision.
+    /// The records are being hashed. `compacted` is the compaction revision when the scan began;
+    /// the hash is abandoned if it changes.
     Scanning {
         cursor: Box<ReadCursor>,
         compacted: Revision,
@@ -147,7 +148,8 @@ impl Comparison {
         self.on_applied(kv);
     }
 
-    /// Captures the state if a leader has requested it. Called after each applied entry.
+    /// Takes the state hash, or starts hashing the records, if a leader has requested a hash at the
+    /// index just applied. Called after each applied entry.
     pub(crate) fn on_applied(&mut self, kv: &Kv) {
         for (kind, job) in [HashKind::State, HashKind::Records].into_iter().zip(&mut self.jobs) {
             let Some(job @ Job { step: Step::Waiting, .. }) = job else { continue };
@@ -193,7 +195,8 @@ impl Comparison {
         Ok(())
     }
 
-    /// Samples the applied index, and starts a round one retry interval later.
+    /// Starts a comparison round in two calls. The first samples the applied index. The second, one
+    /// retry interval later, uses the growth since then to pick the index to compare at.
     fn on_due(&mut self, now: Instant, kind: HashKind, kv: &Kv, out: &mut Vec<LaneOutput>) {
         let peers = self.led.iter().flat_map(Members::ids).filter(|id| *id != self.me);
         let peers: Vec<_> = peers.collect();
@@ -209,7 +212,8 @@ impl Comparison {
             (schedule.sample, schedule.due_at) = (Some(applied), now + self.options.retry_interval);
             return;
         };
-        // Aim as far ahead as the log has just grown, so that the request arrives in time.
+        // Pick a future index, so that the request reaches the members before they apply it. The
+        // margin is the number of entries applied since the sample.
         let index = Index(applied.0 + applied.0.saturating_sub(sample.0));
         let (hashes, blamed) = Default::default();
         let next = Round { began: now, index, hashes, has_majority: false, blamed };
@@ -233,7 +237,8 @@ impl Comparison {
         let current = schedule.round.as_mut().filter(|it| it.began.0 == round);
         let (Some(members), Some(round)) = (&self.led, current) else { return };
         round.hashes.insert(from, hash);
-        // A sole voter is a quorum, but no more likely to be right than a learner.
+        // Require two matching hashes as well as a quorum. A sole voter is a quorum by itself, but
+        // is no more likely to be right than a learner that disagrees with it.
         let is_majority = |hash: &u64| {
             members.is_quorum(|id| round.hashes.get(&id) == Some(hash))
                 && round.hashes.values().filter(|other| *other == hash).count() >= 2
@@ -260,7 +265,7 @@ impl Comparison {
 }
 
 impl Round {
-    /// Raises the alarm for no particular member if hashes differ and no majority agrees.
+    /// Raises the `CORRUPT` alarm without naming a member if hashes differ and no majority agrees.
     fn finish(self, kind: HashKind, out: &mut Vec<LaneOutput>) {
         if !self.has_majority && self.hashes.values().min() != self.hashes.values().max() {
             raise_alarm(kind, self.index, MemberId::ZERO, out);
@@ -279,8 +284,8 @@ impl Job {
     ) -> Result<Option<Self>, Damage> {
         match &mut self.step {
             Step::Waiting if kv.applied().index > self.index => return Ok(None),
-            // A compaction changes which records count, and members apply it at different points of
-            // their scans.
+            // Abandon the hash after a compaction. It changes which records are hashed, and members
+            // apply it at different points of their scans, so their hashes would differ.
             Step::Scanning { compacted, .. } if *compacted != kv.compacted() => return Ok(None),
             Step::Scanning { cursor, slice_at, .. } if *slice_at <= now => {
                 *slice_at = now + SLICE_PAUSE;

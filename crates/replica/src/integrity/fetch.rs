@@ -15,11 +15,12 @@ use kvraft_store::{DamagedRecord, TableView, is_record_damage};
 
 use super::{IntegrityOptions, RecordCopy, message::RECORD_COUNT_MAX};
 
-/// The size at which a request or a response takes no further record.
+/// No more records are added to a repair request or response once it has reached this size.
 const BATCH_SIZE_BYTES: usize = 1 << 20;
-/// The maximum number of listed records, which take about 4 MiB.
+/// The maximum number of damaged records that are tracked. A full list takes about 4 MiB.
 const LISTED_COUNT_MAX: usize = 16_384;
-/// The scrubber pauses while this many records have been listed for less than the repair timeout.
+/// The scrubber pauses while this many damaged records are waiting for a copy. Records that have
+/// waited longer than the repair timeout do not count.
 const BACKLOG_COUNT_MAX: usize = LISTED_COUNT_MAX / 4;
 
 #[derive(Debug)]
@@ -28,8 +29,8 @@ struct Listed {
     /// The table's applied index when the damage was found. The record is not newer than this.
     applied: Index,
     overdue_at: Instant,
-    /// Whether a peer has removed the record. This server does so too, once it applies the same
-    /// compaction.
+    /// Whether a peer has removed the record in a compaction. This server will remove it too when
+    /// it applies that compaction.
     is_compacted: bool,
 }
 
@@ -64,8 +65,8 @@ impl DamagedRecords {
         self.overdue(now).filter(|it| !it.is_compacted).count()
     }
 
-    /// The damage of a record for which no copy has arrived in time. Compacted records count only
-    /// if `includes_compacted` is set.
+    /// Returns the [`Damage`] error for a record of which no peer has sent a copy in time.
+    /// Compacted records count only if `includes_compacted` is set.
     pub(crate) fn overdue_damage(&self, now: Instant, includes_compacted: bool) -> Option<Damage> {
         let found = self.overdue(now).find(|it| includes_compacted || !it.is_compacted)?;
         Some(found.record.clone().into())
@@ -75,8 +76,8 @@ impl DamagedRecords {
         self.listed.values().filter(move |it| it.overdue_at <= now)
     }
 
-    /// Lists records that were found in a table at `applied`. Returns the number of new ones and
-    /// the damage of the first.
+    /// Adds damaged records to the list. `applied` is the table's applied index when they were
+    /// found. Returns the number of newly added records, and the [`Damage`] error for the first.
     pub(crate) fn add(
         &mut self,
         (now, options): (Instant, &IntegrityOptions),
@@ -140,12 +141,13 @@ impl DamagedRecords {
         accepted
     }
 
-    /// Drops a record that is intact or removed.
+    /// Stops tracking a record that is intact again or has been removed from the table.
     pub(crate) fn remove(&mut self, key: &[u8]) {
         self.listed.remove(key);
     }
 
-    /// Makes the next request due, because the last one has made progress.
+    /// Schedules the next request for copies immediately. Called when the previous one repaired
+    /// records.
     pub(crate) fn request_now(&mut self) {
         self.request_at = Instant::ZERO;
     }

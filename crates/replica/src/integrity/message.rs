@@ -42,7 +42,8 @@ pub(crate) enum Message {
     Records { applied: Index, copies: Vec<RecordCopy> },
     /// Requests permission to discard a table that holds all entries up to `applied`.
     RebuildWanted { round: u64, applied: Index },
-    /// Grants it: the sender has an intact state that is at least as new.
+    /// Grants a `RebuildWanted` request: the sender's state is intact and at least as new as the
+    /// requester's.
     RebuildGranted { round: u64 },
     /// Requests a hash of the state at `index`.
     HashWanted { kind: HashKind, round: u64, index: Index },

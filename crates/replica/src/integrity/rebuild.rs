@@ -21,7 +21,7 @@ struct Request {
     first_at: Instant,
 }
 
-/// The granting side.
+/// Decides on peers' requests for permission to rebuild their tables.
 #[derive(Debug, Default)]
 pub(crate) struct RebuildGrants {
     /// The latest request of each peer.
@@ -42,7 +42,8 @@ impl RebuildGrants {
     ) -> bool {
         let is_busy = self.granted.is_some_and(|(to, until)| to != from && now < until);
         if !is_intact || is_busy {
-            // Forget the request, so that a later grant rests on a recent pass.
+            // Forget when the request first arrived, so that a later grant requires a new scrub
+            // pass instead of relying on an old one.
             self.requests.remove(&from);
             return false;
         }
@@ -63,13 +64,15 @@ impl RebuildGrants {
     }
 }
 
-/// The requesting side: one round of requests, which lasts as long as the damage.
+/// A damaged server's request for permission to rebuild its table. It is repeated, with the same
+/// round number, for as long as the damage lasts.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RebuildRequest {
     /// Identifies the round in responses.
     pub(crate) round: u64,
-    /// The table's applied index when the round began. Under load, the current index could stay
-    /// ahead of every peer's.
+    /// The table's applied index when the round began, which a peer must reach to grant the
+    /// request. It stays fixed because, under load, peers might never catch up with the current
+    /// index.
     pub(crate) applied: Index,
     pub(crate) repeat_at: Instant,
 }

@@ -19,7 +19,7 @@ const URGENT_RATE_MIN: u64 = 64 << 20;
 /// The longest delay before the first pass. It leaves the disk to a server that is catching up.
 const FIRST_PASS_DELAY_MAX: Duration = Duration::from_secs(5 * 60);
 
-/// The next work of a pass.
+/// The part of the stored data that a scrub pass verifies next.
 #[derive(Debug)]
 pub(crate) enum Stage {
     /// Verify the records from this key on.
@@ -33,18 +33,18 @@ pub(crate) enum Stage {
 #[derive(Debug)]
 struct Pass {
     began: Instant,
-    /// `None` while a slice is being verified.
+    /// The next part of the data to verify; `None` while a step of the pass is in progress.
     stage: Option<Stage>,
     size_bytes: u64,
     is_urgent: bool,
 }
 
-/// Schedules the passes and their slices.
+/// Schedules scrub passes over all stored data. A pass runs in small steps (slices).
 #[derive(Debug)]
 pub(crate) struct Scrubber {
     interval: Option<Duration>,
     pass: Option<Pass>,
-    /// The earliest time of the next slice.
+    /// The earliest time for the next step of the current pass.
     slice_at: Instant,
     next_pass_at: Instant,
     /// An urgent pass must begin at or after this time.

@@ -12,9 +12,9 @@ use crate::{
 /// The state of the journal's verification.
 #[derive(Debug, Default)]
 pub(super) struct Checks {
-    /// The contents of the file `identity`, from which it is repaired.
+    /// The expected contents of the file `identity`, used to rewrite the file if it is damaged.
     identity: Option<Identity>,
-    /// The same for the file `peers`.
+    /// The expected contents of the file `peers`, used to rewrite the file if it is damaged.
     pub(super) peers: Directories,
     /// The number of damaged segments with entries that no checkpoint covers yet.
     uncovered_count: u64,
@@ -23,7 +23,7 @@ pub(super) struct Checks {
 }
 
 impl JournalLane {
-    /// Supplies the contents of the small files, so that they can be repaired.
+    /// Supplies the contents of the files `identity` and `peers`, so that they can be repaired.
     pub(crate) fn set_small_files(&mut self, identity: Identity, peers: Directories) {
         (self.checks.identity, self.checks.peers) = (Some(identity), peers);
     }

@@ -32,16 +32,17 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Debug, Default)]
 pub(super) struct Suspended {
     options: IntegrityOptions,
-    /// Whether the state lacks its keys, because a record was damaged when the server started.
+    /// Whether the state was loaded without its keys, because a record was damaged when the server
+    /// started.
     pub(super) is_loading: bool,
-    /// When to retry the first entry of the backlog. It has its own timer, because a replay has no
-    /// queries and must retry in the same turns.
+    /// When to retry applying the first entry of the backlog. This timer is separate from that of
+    /// queries: a replay omits queries, but must retry entries at the same times as the recording.
     pub(super) apply_at: Option<Instant>,
     /// When to retry `queries` and `feeds`.
     retry_at: Option<Instant>,
     queries: Vec<(Ticket, ReadCursor)>,
     feeds: Vec<ChangesRequest>,
-    /// When each unanswered query and request for changes first found damage.
+    /// When each unanswered query, and each watch feed's request, first hit a damaged record.
     queries_since: BTreeMap<Ticket, Instant>,
     feeds_since: Vec<(ChangesRequest, Instant)>,
 }
@@ -83,7 +84,8 @@ pub(super) fn load(
     }
 }
 
-/// A table whose records appear to be absent.
+/// A table reader that hides all key-value records, so that the rest of the state can be loaded
+/// although a record is damaged.
 struct WithoutKeys<'a>(&'a TableReader);
 
 impl Records for WithoutKeys<'_> {
@@ -115,7 +117,7 @@ impl MachineLane {
         self.suspended.is_loading
     }
 
-    /// Returns the suspended work whose retry is due to its queues.
+    /// Requeues the suspended work whose retry time has come.
     pub(super) fn resume(&mut self, now: Instant) {
         let it = &mut self.suspended;
         it.apply_at.take_if(|at| *at <= now);
@@ -136,7 +138,8 @@ impl MachineLane {
         out: &mut Vec<LaneOutput>,
     ) -> Result<Progress, StateError> {
         let StateError::Damage(damage) = error else { return Err(error) };
-        // A recording ends a turn's rows where a read failed.
+        // In a replay, a read that originally failed appears as a missing recorded row. That is not
+        // real damage, so do not report it.
         let is_replayed = self.table.reader().is_none();
         if !is_replayed {
             report(damage, true, out)?;
@@ -184,7 +187,8 @@ impl MachineLane {
         }
     }
 
-    /// The turn of a machine whose state is not loaded: all queries are suspended.
+    /// Suspends all queries that are ready to run. Used in `step` while the key-value state is not
+    /// loaded.
     pub(super) fn wait_for_state(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
         self.begin_readings();
         for reading in std::mem::take(&mut self.readings) {

@@ -11,20 +11,23 @@ use kvraft_kv::{Prefetch, Query, ReadCursor};
 
 use super::{MachineLane, ReadAhead};
 
-/// The number of consecutive prefetches without a miss after which the disk counts as cached.
+/// After this many consecutive prefetches without a cache miss, the table is assumed to be cached
+/// and prefetching stops.
 const WARM_COUNT: u8 = 8;
 
 #[derive(Debug, Default)]
 pub(super) struct Prefetching {
-    /// The prefetches left until the disk counts as cached. Nothing waits while this is 0.
+    /// The number of prefetches without a cache miss still needed until the table counts as cached.
+    /// While it is 0, entries and queries do not wait for prefetches.
     cold_count: u8,
-    /// Whether the lane has seen a miss that [`Prefetching::take_miss`] has not returned yet.
+    /// Whether there was a cache miss that [`Prefetching::take_miss`] has not returned yet.
     has_missed: bool,
     /// The last entry whose rows have been prefetched.
     fetched_upto: Index,
-    /// The last entry and the queries of the running prefetch.
+    /// The prefetch in progress: the last log index that it covers, and the queries that wait for
+    /// it.
     running: Option<(Index, Vec<(Ticket, ReadCursor)>)>,
-    /// The reads and the queries of the next prefetch.
+    /// The reads collected for the next prefetch. `waiting` holds the queries that need them.
     next: Option<Prefetch>,
     waiting: Vec<(Ticket, ReadCursor)>,
 }
@@ -64,7 +67,8 @@ impl MachineLane {
         self.readings.push_back((ticket, ReadCursor::new(query)));
     }
 
-    /// Starts a prefetch for the waiting queries and for one turn's entries.
+    /// Starts a prefetch for the waiting queries and for the entries that one call of `step` can
+    /// apply.
     pub(super) fn start_prefetch(&mut self) {
         self.note_misses();
         let is_needed = !self.is_prefetched() || !self.prefetching.waiting.is_empty();

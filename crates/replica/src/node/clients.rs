@@ -161,7 +161,7 @@ impl Node {
             | Refusal::LeaderChanged
             | Refusal::LogIncomplete
             | Refusal::Transferring { .. }
-            // Transient, provided that this server remains the leader.
+            // A new leader has not committed an entry of its term yet, so a retry can succeed.
             | Refusal::TermNotCommitted => {
                 self.forward_to_leader(ticket, original, out);
             }

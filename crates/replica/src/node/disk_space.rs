@@ -36,7 +36,7 @@ use crate::{
 /// The interval at which free space is sampled when idle, and at which peers are notified.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The lifetime of a peer's notification. It tolerates three lost notifications.
+/// How long a peer's report of low disk space stays valid. It tolerates three lost reports.
 const REPORT_TIME_TO_LIVE: Duration = Duration::from_secs(4);
 
 /// With less than `reserve / SPENT_PART` bytes free, a follower accepts no more entries.
@@ -61,7 +61,7 @@ pub(super) struct DiskSpace {
     is_paused: bool,
     /// Whether this follower has dropped entries for lack of space, and still lacks space.
     has_dropped_entries: bool,
-    /// The last value that was sent in [`Frame::Room`].
+    /// The value of `refuses_growth` in the last [`Frame::Room`] that this server sent.
     reported_refusal: bool,
     sample_at: Instant,
     /// Whether to report a lack of space to the peers after the next sample of the free space.

@@ -74,15 +74,15 @@ pub(super) struct Greetings {
     admission: Option<AdmissionAnswers>,
     /// When to resend greetings to peers that have not responded.
     greet_at: Option<Instant>,
-    /// Set after a fatal error. The server may run for a moment longer, but must not take part.
+    /// Set after a fatal error. The server may run for a moment longer, but must ignore its peers.
     has_failed: bool,
 }
 
 /// The peers' responses to a new server that is waiting for admission.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct AdmissionAnswers {
-    /// The start of the wait, or [`Instant::NEVER`] if a cluster already exists and none may be
-    /// founded.
+    /// When this server began to wait for admission. Set to [`Instant::NEVER`] once a cluster is
+    /// known to exist, so that this server never founds another.
     since: Instant,
     remind_at: Instant,
     /// The peers that know this server by its current directory, and whether each of them is new.
@@ -102,7 +102,8 @@ impl Greetings {
 
     pub(super) fn on_disconnected(&mut self, peer: MemberId) {
         self.connected.remove(&peer);
-        // A new peer may return with its real disk.
+        // Discard the peer's response if it reported an empty disk: it may reconnect with its
+        // original disk, which would show that the cluster already exists.
         if let Some(admission) = self.admission.as_mut().filter(|it| it.needs_all_founders) {
             admission.answers.retain(|id, is_new| *id != peer || !*is_new);
         }
@@ -156,7 +157,8 @@ impl Node {
         let lone_founder_waits = self.options.lone_founder_waits;
         let waits =
             self.founding_members().is_some_and(|it| it.voters().len() > 1 || lone_founder_waits);
-        // An entry for this server means that it was already admitted with this disk.
+        // A server records its own id in `met` when it is admitted, so that it need not wait again
+        // after a restart with the same disk.
         let is_admitted = met.contains_key(&self.me);
         let admission = (is_new && waits && !is_admitted).then(|| {
             self.raft.await_admission();
@@ -212,7 +214,9 @@ impl Node {
         status.term == Term::ZERO && self.raft.last() == Position::ZERO
     }
 
-    /// Whether `peer` joined a running cluster, which this server could otherwise found again.
+    /// Whether `peer` is not an initial member, while this server awaits admission with
+    /// `auto_rejoin`. Such a peer proves that the cluster already exists and must not be founded
+    /// again.
     fn is_later_member(&self, peer: MemberId) -> bool {
         self.options.auto_rejoin
             && self.greetings.admission.is_some()
@@ -220,7 +224,8 @@ impl Node {
     }
 
     fn greet(&self, to: MemberId, wants_answer: bool, out: &mut Vec<LaneOutput>) {
-        // A later member may have no record of this member's real disk, and would record this one.
+        // Do not greet a member that was added later. It may have no record of this member's
+        // original data directory, and would then accept the current, empty one as the original.
         if self.is_later_member(to) {
             return;
         }
@@ -252,7 +257,8 @@ impl Node {
                 connected.filter(|(_, greeted)| !**greeted).map(|(id, _)| *id).collect()
             }
         };
-        // With `auto_rejoin`, a response changes once the peer has the cluster's state.
+        // With `auto_rejoin`, also greet the peers that have already responded: a peer that counted
+        // as new responds differently once it has the cluster's state.
         let waiting = self.greetings.admission.as_ref().filter(|_| self.options.auto_rejoin);
         let answered = waiting.into_iter().flat_map(|admission| admission.answers.keys());
         for peer in silent.iter().chain(answered) {
@@ -323,8 +329,9 @@ impl Node {
             self.greet(from, false, out);
         }
         let Some(admission) = &mut self.greetings.admission else { return };
-        // With `auto_rejoin`, the first election must not block the remaining founders. So a peer
-        // counts as new until it has a founding id, which a majority has then committed.
+        // With `auto_rejoin`, a server founds a cluster only if all its peers are new. A peer that
+        // has merely voted in the first election must not block that, so it counts as new until it
+        // has a founding id, which proves that a majority has committed one.
         let is_new = greeting.is_new || (self.options.auto_rejoin && greeting.founding == 0);
         if greeting.knows == own {
             admission.answers.insert(from, is_new);

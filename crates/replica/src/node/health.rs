@@ -30,7 +30,7 @@ use crate::{
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The lifetime of a peer's report. It tolerates three lost reports in a row.
+/// How long a peer's health report stays valid. It tolerates three lost reports in a row.
 const REPORT_TIME_TO_LIVE: Duration = Duration::from_secs(4);
 
 /// The time without a leader until a member is [`Health::Leaderless`]. It outlasts an ordinary
@@ -67,8 +67,8 @@ impl ClusterHealth {
 }
 
 impl Node {
-    /// Whether clients are better served elsewhere. The node then rejects writes and linearizable
-    /// reads, and the server must end all client streams.
+    /// Whether this server is stalled and its clients should move to another server. The node then
+    /// rejects writes and linearizable reads, and the server must end all client streams.
     #[must_use]
     pub fn is_stepping_aside(&self) -> bool {
         match self.stall() {

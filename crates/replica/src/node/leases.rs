@@ -40,8 +40,9 @@ use crate::{
 
 /// A lease's remaining time is logged only if it exceeds this.
 const LEFT_MIN: Duration = Duration::from_secs(1);
-/// The maximum number of leases expired in one batch. Each gets its own entry and revision, because
-/// a watcher receives a revision in one piece and a lease can have many keys.
+/// The maximum number of leases expired in one batch. Each expiry gets its own entry and revision
+/// to keep revisions small: a lease can have many keys, and a revision's events cannot be split
+/// across watch responses.
 const ENDED_COUNT_MAX: usize = 1000;
 /// The maximum number of leases whose remaining time one entry records.
 const LEFT_COUNT_MAX: usize = 4000;

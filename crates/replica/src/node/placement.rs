@@ -25,16 +25,18 @@ use crate::{
     ticket::Proposer,
 };
 
-/// No timer is needed for this rate, because every heartbeat causes a call of `Node::step`.
+/// How often a follower reports its priority to the leader. No timer is needed, because every
+/// heartbeat causes a call of `Node::step`.
 const REPORTS_PER_ELECTION_TIMEOUT: u32 = 4;
 
-/// The lifetime of a report. It tolerates a lossy link.
+/// How long a follower's priority report stays valid. It is long enough to tolerate lost reports.
 const REPORT_ELECTION_TIMEOUTS: u32 = 3;
 
 /// The shortest time for which a voter must be ready before it receives leadership.
 const READY_ELECTION_TIMEOUTS: u32 = 2;
 
-/// Limits the wait for a voter to 128 election timeouts.
+/// The time for which a voter must be ready doubles with each of its recent attempts to lead, at
+/// most this many times. That caps it at 128 election timeouts.
 const DOUBLING_COUNT_MAX: u32 = 6;
 
 /// The time after a voter's last attempt to lead at which its backoff ends.
@@ -48,7 +50,8 @@ pub(super) struct Placement {
     reports: BTreeMap<MemberId, Report>,
     /// For each peer, the number of its recent attempts to lead, and when they expire.
     attempts: BTreeMap<MemberId, (u32, Instant)>,
-    /// The target of this server's last transfer. That attempt is already counted.
+    /// The target of this server's last leadership transfer. The transfer is already counted in
+    /// `attempts`, so it is not counted again when the target becomes leader.
     target: Option<MemberId>,
     report_at: Instant,
 }
@@ -56,7 +59,7 @@ pub(super) struct Placement {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Report {
     priority: u8,
-    /// The start of the follower's current period of readiness.
+    /// Since when the follower has continuously reported that it is ready to lead.
     ready_since: Option<Instant>,
     received_at: Instant,
 }
@@ -113,8 +116,8 @@ impl Node {
         }
     }
 
-    /// The target of a transfer that names none: the up-to-date voter with the highest priority.
-    /// `None` leaves the choice to Raft.
+    /// The target for a leadership transfer whose request specifies no target: the up-to-date voter
+    /// with the highest priority. `None` leaves the choice to Raft.
     pub(super) fn preferred_successor(&self) -> Option<MemberId> {
         let reports = &self.placement.reports;
         if reports.is_empty() {
@@ -178,7 +181,8 @@ impl Node {
 
     fn transfer_to_higher_priority(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
         let own = self.raft.leader_priority();
-        // Wait for a better voter that is almost eligible, to save a second transfer.
+        // Also consider voters that become eligible within one election timeout. Waiting for one
+        // with a higher priority avoids a second transfer.
         let soon = now + self.raft.election_timeout();
         let higher = self.placement.reports.iter().filter(|(_, report)| report.priority > own);
         let candidates = higher.filter_map(|(peer, report)| {
@@ -186,7 +190,8 @@ impl Node {
             self.raft.is_up_to_date(*peer).then_some((report.priority, Reverse(at), *peer))
         });
         let Some((priority, Reverse(at), peer)) = candidates.max() else { return };
-        // Require a report from the end of the wait, since the voter may have gone silent.
+        // Transfer only after a report that arrived once the voter was eligible, since the voter
+        // may have failed during its waiting period.
         if self.placement.reports[&peer].received_at < at {
             return;
         }

@@ -33,7 +33,7 @@ pub enum Stall {
     /// Applying has stopped for another reason.
     #[error("committed entries are not being applied")]
     Apply,
-    /// The state is missing or too old to continue from the log.
+    /// The state machine's data is missing, or too old to be brought up to date from the log.
     #[error("entries cannot be applied until a snapshot from the leader is installed")]
     Snapshot,
     /// The server drops new entries to protect its disk reserve.

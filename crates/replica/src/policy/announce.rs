@@ -77,7 +77,8 @@ fn update_to_announce(it: &Announcer, members: &Members, own: &MemberInfo) -> Op
     let is_out_of_reach = !known.peer_addresses.is_empty()
         && known.peer_addresses.iter().all(|it| is_local(it))
         && peers.iter().any(|it| !is_local(it));
-    // `kvraft restore` without --initial-cluster lists its only member at the default address.
+    // `kvraft restore` without `--initial-cluster` lists its only member at the default address.
+    // That address is only a placeholder, so replace it with the configured one.
     let is_placeholder = members.ids().len() == 1
         && known.peer_addresses == ["127.0.0.1:2380"]
         && !peers.is_empty()

@@ -43,20 +43,23 @@ pub const TICK_INTERVAL: Duration = Duration::from_millis(100);
 /// A peer's report is valid for this long, so that a few lost or late reports do no harm.
 pub const REPORT_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Loads are remembered for one to two periods of this length.
+/// The period over which a client's peak load is measured. A peak counts for the current period and
+/// the next one.
 const LOAD_PERIOD: Duration = Duration::from_secs(1);
 
-/// A load is light beside another load that is at least this many times as high.
+/// A load counts as light compared with another load that is at least this many times as high.
 const LIGHT_FACTOR: u64 = 4;
 
 /// The limits of a [`Scheduler`].
 #[derive(Clone, Copy, Debug)]
 pub struct SchedulerOptions {
-    /// The window while the cluster has a light client.
+    /// The limits on the cost in flight while the cluster has a light client: one whose load is a
+    /// fraction of another client's.
     pub low_latency: WindowOptions,
-    /// The window while it has none.
+    /// The limits on the cost in flight while the cluster has no light client.
     pub high_throughput: WindowOptions,
-    /// The cost that light requests may have in flight beside each window.
+    /// The extra cost, per class, that requests of light clients and flows may have in flight in
+    /// addition to the window.
     pub reserve_cost: u64,
     /// The limit on the memory of queued requests. Light requests, and clients that have less than
     /// an equal share of it, may use a quarter more.
@@ -118,7 +121,7 @@ pub struct Backlog<'a, T> {
     pub class: Class,
     /// Their number.
     pub count: usize,
-    /// The waiter of the oldest one.
+    /// The caller's handle for the oldest of these queued requests.
     pub oldest: &'a T,
 }
 
@@ -177,7 +180,7 @@ impl<T> Scheduler<T> {
         waiter: impl FnOnce() -> T,
     ) -> Submitted {
         if self.is_idle() {
-            // There were no ticks, so the reports may have expired.
+            // An idle scheduler gets no ticks, so tick now to drop the peers' expired load reports.
             self.tick(now);
         }
         let (class, cost_min) = (job.class as usize, self.options.low_latency.cost_min);
@@ -272,7 +275,8 @@ impl<T> Scheduler<T> {
         } else {
             pool.window.on_finish(now, options, job.cost, cost.map(|_| started));
         }
-        // The cost of a range is known only afterwards, so the client pays the rest now.
+        // A range's actual cost is known only after it has run, so charge the client now for the
+        // amount by which it exceeded the estimate.
         let underpaid = cost.unwrap_or(0).saturating_sub(job.cost);
         if underpaid > 0 && !pool.order.is_empty() {
             client.charge(&mut pool.order, flow, job.class, underpaid);
@@ -280,8 +284,9 @@ impl<T> Scheduler<T> {
         self.update_mode();
     }
 
-    /// Forgets old loads and reports. Returns the lowest load of a local client or light flow,
-    /// which the caller sends to all peers, or `None` if there is no client.
+    /// Expires old load measurements and the peers' load reports. Returns the lowest load among the
+    /// local clients and their light flows, or `None` if there is no client. The caller sends that
+    /// load to all peers.
     pub fn tick(&mut self, now: Instant) -> Option<u64> {
         if now.since(self.period_began) >= LOAD_PERIOD {
             self.period_began = now;
@@ -330,7 +335,7 @@ impl<T> Scheduler<T> {
         self.is_low_latency
     }
 
-    /// The cost that requests of a class may currently have in flight.
+    /// The current limit on the total cost of a class's requests in flight.
     #[must_use]
     pub fn window(&self, class: Class) -> u64 {
         self.pools[class as usize].window.limit(self.window_options())

@@ -106,9 +106,10 @@ impl MemberView<'_> {
         }
     }
 
-    /// Plans the addition of a member. Unless there is only one voter, the connected voters must
-    /// remain a majority with one more voter: all of three, or four of five. When adding any voter
-    /// but the cluster's second, the same must hold for the voters that have ever started.
+    /// Plans the addition of a member. The connected voters must be a majority of the cluster
+    /// enlarged by one voter: all of three, or four of five. A cluster with one voter is exempt. If
+    /// the new member is a voter, the voters that have ever started must be such a majority too,
+    /// unless it is the cluster's second voter.
     fn add(
         &self,
         peer_addresses: Vec<String>,

@@ -29,13 +29,14 @@ pub enum LocalData {
     Empty,
     /// The directory is unusable, or a peer has rejected it.
     Lost,
-    /// The directory is intact, but another one may have replaced it while it was unmounted.
+    /// The directory is intact, but may be obsolete: while it was unmounted, the server may have
+    /// rejoined as a new member with another directory.
     Intact {
         /// The member that owns the directory.
         member: MemberId,
-        /// The id of its cluster.
+        /// The id of the cluster that the directory belongs to.
         cluster: ClusterId,
-        /// The founding id of its state, or 0 if it has none yet.
+        /// The founding id stored in the directory, or 0 if it has none yet.
         founding: u64,
         /// Whether the server has stopped because the member was removed.
         is_removed: bool,
@@ -47,13 +48,13 @@ pub enum LocalData {
 pub struct PeerReport {
     /// The id of the peer's cluster.
     pub cluster: ClusterId,
-    /// The founding id of its state, or 0 if it has none yet.
+    /// The peer's founding id, which distinguishes clusters with equal ids; 0 if it has none yet.
     pub founding: u64,
     /// Whether the peer is an initial member with an empty log.
     pub is_new_founder: bool,
-    /// The members in its list.
+    /// The ids in the peer's member list.
     pub members: BTreeSet<MemberId>,
-    /// The member in its list that has the requesting server's peer address.
+    /// The member in the peer's member list that has the requesting server's peer address.
     pub own_member: Option<MemberId>,
 }
 
@@ -62,8 +63,8 @@ pub struct PeerReport {
 pub enum RejoinStep {
     /// Start on the data directory, or keep running on it.
     Run,
-    /// Ask these peers in turn, until one agrees. Each element holds the index of a report and the
-    /// member to replace.
+    /// Ask these peers, one after another, to replace this server's old member, until one agrees.
+    /// Each element holds the index of the peer's [`PeerReport`] and the member to replace.
     Replace(Vec<(usize, MemberId)>),
     /// No peer with the cluster's data has responded.
     AwaitCluster,
@@ -90,8 +91,8 @@ impl LocalData {
         }
     }
 
-    /// Whether the peer belongs to a running cluster. For intact data, that must be the data's own
-    /// cluster, and must no longer list the data's member.
+    /// Whether the peer belongs to a running cluster. If the local directory is intact, the cluster
+    /// must also be the directory's own, and must no longer list the directory's member.
     fn is_relevant(self, report: &PeerReport) -> bool {
         let Self::Intact { member, cluster, founding, .. } = self else {
             return !report.is_new_founder;
@@ -105,7 +106,8 @@ impl LocalData {
     fn target_in(self, report: &PeerReport) -> Option<MemberId> {
         let listed = report.own_member?;
         match self {
-            // Ids increase, so a list with a lower one predates this directory.
+            // Member ids only increase. If the peer lists a lower id at this server's address, its
+            // list is older than this directory, so nothing needs replacing.
             Self::Intact { member, .. } => (listed > member).then_some(listed),
             Self::Empty | Self::Lost => Some(listed),
         }
@@ -127,7 +129,7 @@ pub enum ReplaceRefusal {
     /// The member does not exist, or has other addresses than the requesting server.
     #[error("member {0:x} is not listed at this server's peer address")]
     NotListed(MemberId),
-    /// A process runs as the member.
+    /// A server is still running with the id of the member to replace.
     #[error("member {0:x} is still connected; stop that server, or give this one its own address")]
     StillConnected(MemberId),
     /// The other voters could not commit the change.
@@ -143,7 +145,7 @@ pub enum ReplaceRefusal {
 pub struct Replacement<'a> {
     /// The member to replace.
     pub member: MemberId,
-    /// That member's name and addresses. The new member inherits them.
+    /// The name and addresses of the member to replace. The new member inherits them.
     pub info: &'a MemberInfo,
     /// The peer addresses of the requesting server.
     pub addresses: &'a [String],
@@ -177,8 +179,9 @@ impl Replacement<'_> {
         if old == status.id || is_connected(old) {
             return Err(ReplaceRefusal::StillConnected(old));
         }
-        // A configuration applies even while it is uncommitted. Without this check, the entry could
-        // keep the old data, if that comes back, from restoring the quorum.
+        // Propose the removal only if it can be committed now. A configuration takes effect even
+        // while uncommitted, so a stuck removal could prevent the old member from restoring the
+        // quorum if its data comes back.
         let is_current = |peer: &PeerStatus| peer.matched >= status.commit && is_connected(peer.id);
         let is_available =
             |id| id == status.id || status.peers.iter().any(|it| it.id == id && is_current(it));

@@ -106,9 +106,9 @@ fn failed_transfer_releases_its_pin() {
     assert_eq!(transfers.pin(), None);
 }
 
-/// A follower that lacks only its state accepts no more entries than fit in memory until it has the
-/// state. The leader must retain the later entries, or the follower would need snapshot after
-/// snapshot.
+/// A follower that has the log but has lost its table cannot apply entries, so it accepts only as
+/// many as fit in memory until the snapshot arrives. The leader must retain the later entries, or
+/// the follower would need snapshot after snapshot.
 #[test]
 fn state_only_transfer_pins_the_journal() {
     let mut transfers = OutgoingSnapshots::default();
@@ -154,8 +154,8 @@ fn pin_expires_without_progress() {
     assert_eq!(transfers.pin(), None);
 }
 
-/// The pin is released once the journal has grown by more than another snapshot would cost, whether
-/// or not the snapshot has arrived.
+/// The journal is no longer retained for a follower once it has grown so much that another snapshot
+/// would be cheaper, whether or not the snapshot has arrived.
 #[test]
 fn pin_is_released_after_excessive_growth() {
     let size_bytes = 1 << 20;

@@ -10,7 +10,8 @@ use kvraft_store::{Import, ImportError, TableError};
 use super::{TableLane, outgoing::CHUNKS_IN_FLIGHT_MAX};
 use crate::{fatal::Fatal, frame::SEQ_INSTALLED, snapshots::SEQ_HELD};
 
-/// A sender abandons a transfer only after a longer silence than this.
+/// A repeated first chunk counts as a restart of the transfer only if no chunk has arrived for this
+/// long. A sender waits longer than this before it abandons a transfer.
 const RESTART_SILENCE_MIN: Duration = Duration::from_secs(4);
 
 /// How long the records of an interrupted transfer are kept.
@@ -36,9 +37,10 @@ pub(super) struct Incoming {
 /// The records of an interrupted transfer, which are kept on disk for the next one.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Suspended {
-    /// The snapshot's index, if known. A table that reaches it has caught up in another way.
+    /// The interrupted snapshot's log index, if known. Once the table has applied this index, the
+    /// kept records are obsolete.
     index: Option<Index>,
-    /// `None` until the lane's first step after a restart.
+    /// When the kept records expire. After a restart, it is `None` until the lane's first step.
     until: Option<Instant>,
 }
 
@@ -70,16 +72,18 @@ impl TableLane {
 }
 
 impl Incoming {
-    /// Whether a first chunk that arrives now starts the same snapshot again, and is not just a
-    /// duplicate. Only an import that can resume gains from the distinction.
+    /// Whether a first chunk that arrives now means that the sender has restarted the transfer, as
+    /// opposed to being a duplicate. Always false for an import that cannot resume, because it
+    /// would gain nothing from a restart.
     pub(super) fn is_restarted(&self, now: Instant) -> bool {
         self.import.can_resume()
             && !self.complete
             && now.since(self.received_at) >= RESTART_SILENCE_MIN
     }
 
-    /// The `seq` that reports the records held from an earlier transfer, if any are still ahead. It
-    /// accompanies each acknowledgement, because it may be lost.
+    /// The special `seq` (see [`SEQ_HELD`]) that lets the sender skip records kept from an earlier
+    /// transfer; `None` if none remain to skip. It is sent with every acknowledgement, because any
+    /// one message may be lost.
     pub(super) fn held_seq(&self) -> Option<u64> {
         self.import.held_end()?.checked_add(SEQ_HELD).filter(|seq| *seq != SEQ_INSTALLED)
     }

@@ -1,6 +1,7 @@
 //! Runs the [`Indexer`](kvraft_kv::Indexer) on the lane's table.
 //!
-//! Invariant: the machine learns of a list of runs only after it is durable.
+//! Invariant: `MachineLane` receives a new list of the key index's sorted runs only after that list
+//! is durable.
 
 use kvraft_base::{Disk, Instant};
 use kvraft_kv::{IndexContext, IndexStatus, IndexStep, StateError};
@@ -47,10 +48,11 @@ impl TableLane {
             matches!(&step, Err(StateError::Damage(it)) if is_record_damage(it));
         let IndexStep { ops, update, removed } = match step {
             Ok(step) => step,
-            // The table lists the record, and the step is repeated once it is repaired.
+            // The table has noted the damaged record for repair. This step is retried afterwards.
             Err(_) if self.is_index_blocked => return Ok(()),
             Err(StateError::Damage(damage)) => {
-                // A start reads little of the index, so it may not find this damage again.
+                // Mark the table as damaged so that the next start rebuilds it. Startup reads
+                // little of the index, so it might not detect this damage itself.
                 reader.mark_damaged(&damage);
                 return Err(TableError::from(damage).into());
             }
@@ -58,7 +60,8 @@ impl TableLane {
         };
         if !ops.is_empty() {
             self.table.write_rows(&ops)?;
-            // The machine opens a new view, and so releases the pages of deleted rows.
+            // `Checkpointed` makes `MachineLane` drop its view of the table, which frees the pages
+            // of deleted rows.
             out.push(LaneOutput::Machine(MachineIn::Checkpointed(self.table.applied())));
             self.on_table_written(now, out)?;
         }
@@ -70,8 +73,8 @@ impl TableLane {
     }
 }
 
-/// The free disk space beyond the reserve. Free pages in the table's file count while they let puts
-/// succeed, so that flushes do not stop before puts do.
+/// The free disk space beyond the reserve. Free pages in the table's file are included whenever
+/// puts may use them, so that index flushes do not stop for lack of space while puts continue.
 fn room_bytes(disk: &dyn Disk, options: &Options, table: &Table) -> u64 {
     let on_disk = disk.free_bytes().unwrap_or(u64::MAX).saturating_sub(options.reserve_size_bytes);
     let in_file = if has_room(options, table) { table.file_space().free_bytes() } else { 0 };

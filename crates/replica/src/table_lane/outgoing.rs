@@ -38,8 +38,8 @@ pub(super) struct Outgoing {
     /// once, because acknowledgements may be duplicated too.
     repeated: Option<u64>,
     exhausted: bool,
-    /// Whether the next chunk needs a damaged record. This view cannot see its repair, so the
-    /// transfer restarts afterwards.
+    /// Whether the next chunk needs a damaged record. The transfer's view of the table is fixed and
+    /// will not include the repaired record, so the transfer restarts after the repair.
     is_suspended: bool,
 }
 

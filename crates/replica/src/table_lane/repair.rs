@@ -88,9 +88,9 @@ impl Repair {
         self.is_load_pending || self.blocked_at.is_some_and(is_recent)
     }
 
-    /// The damage that only a rebuild can remove, and whether a peer's snapshot may be the source.
-    /// It may not for a record that nothing waits for: a peer that could send a snapshot with that
-    /// record would have sent a copy.
+    /// Returns the damage that only a rebuild can remove, and whether the rebuild may use a peer's
+    /// snapshot. For a damaged record, that is allowed only if the record blocks the state machine.
+    /// A snapshot would not recover the record: a peer that had it would already have sent a copy.
     fn rebuild_cause(&self, now: Instant) -> Option<(Damage, bool)> {
         let blocks = self.blocks.as_ref().filter(|blocks| !blocks.is_rewriting);
         if let Some(damage) = blocks.and_then(|blocks| blocks.damage.first()) {
@@ -135,7 +135,8 @@ impl TableLane {
         if self.failed {
             return Instant::NEVER;
         }
-        // While the scrubber is paused, the requests for records wake the lane.
+        // Ignore the scrubber's deadline while a backlog of damaged records pauses it. The timer
+        // for requesting copies of those records still wakes the lane.
         let is_paused = records.has_backlog(records.deadline());
         let scrub = if is_paused { Instant::NEVER } else { scrubber.deadline() };
         let blocks = blocks.as_ref().map_or(Instant::NEVER, |blocks| blocks.check_at);
@@ -160,15 +161,16 @@ impl TableLane {
                 }
             }
             RepairIn::ReadFailed { is_blocking: true } => self.repair.blocked_at = Some(now),
-            // The table has listed the record, and `tick_repair` takes it from there.
+            // Nothing to do: the table has noted the damaged record, and `tick_repair` will request
+            // a copy.
             RepairIn::ReadFailed { is_blocking: false } => {}
             RepairIn::JournalVerified { next, size_bytes } => {
                 self.on_verified(now, size_bytes, next.map(Stage::Journal), out);
             }
             RepairIn::JournalDamaged(is_damaged) => self.repair.is_journal_damaged = is_damaged,
             RepairIn::JournalRetained => {
-                // Rebuild even if the damage is gone by now, because the journal would otherwise
-                // grow forever.
+                // Rebuild even if the damage is gone by now. The journal has stopped releasing
+                // entries for this rebuild, so it would otherwise grow forever.
                 let gone = || Damage::Lost { what: "table".into(), detail: "was damaged".into() };
                 let damage = self.repair.rebuild_cause(now).map_or_else(gone, |(it, _)| it);
                 return Err(self.exit_for_rebuild(damage, None, out));
@@ -240,7 +242,8 @@ impl TableLane {
         Ok(())
     }
 
-    /// Drops the records that are intact or removed by now from the list, and returns the others.
+    /// Rechecks `keys`, and takes the records that are now intact or gone off the repair list.
+    /// Returns the keys that are still damaged.
     fn drop_intact(
         &mut self,
         keys: Vec<Bytes>,
@@ -258,7 +261,8 @@ impl TableLane {
         }
         if damaged.len() < count {
             out.push(repaired(StoredPart::Records, count - damaged.len(), from));
-            // The machine opens a new view, and retries the work that waits for these records.
+            // `Checkpointed` makes `MachineLane` open a new view of the table and retry the work
+            // that waits for these records.
             out.push(LaneOutput::Machine(MachineIn::Checkpointed(self.table.applied())));
         }
         Ok(damaged)
@@ -297,7 +301,8 @@ impl TableLane {
         Ok(())
     }
 
-    /// Lists the damaged records that reads have found, with their damaged neighbours.
+    /// Adds the damaged records that reads have found to the repair list, together with any damaged
+    /// records shortly after them in key order.
     fn collect_read_failures(
         &mut self,
         now: Instant,
@@ -339,7 +344,8 @@ impl TableLane {
         Ok(())
     }
 
-    /// Sends the machine its state, if it waits for that and no damaged record prevents loading it.
+    /// Loads the key-value state and sends it to `MachineLane`, if that lane is waiting for it and
+    /// no damaged record prevents the load.
     fn load_for_machine(&mut self, out: &mut Vec<LaneOutput>) -> Result<(), Fatal> {
         let it = &self.repair;
         // A load is slow, so retry it only when the list of damaged records has changed.
@@ -406,7 +412,8 @@ impl TableLane {
         out.extend(self.repair.scrubber.on_verified(now, sizes, next).map(LaneOutput::from));
     }
 
-    /// Completes a verification of the file `table`, and starts a rewrite if that repairs it.
+    /// Handles the damaged blocks that a scan of the file `table` found. Requests a rewrite of the
+    /// table if the blocks are still cached, because a rewrite then repairs them.
     fn resolve_blocks(
         &mut self,
         now: Instant,
@@ -427,7 +434,8 @@ impl TableLane {
         if findings.damaged.is_empty() {
             return Ok(());
         }
-        // A rewrite that has ended without a repair, for lack of space, is not repeated.
+        // Request a rewrite only for newly found damage or while one is still running. A rewrite
+        // that failed for lack of space is not repeated.
         let is_new = known.is_none();
         let is_running =
             known.is_some_and(|it| it.is_rewriting) && self.rewriting.outcome().is_none();

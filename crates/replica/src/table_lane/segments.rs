@@ -17,7 +17,8 @@ use crate::{
 /// The delay after a step that ran out of space although the disk seemed to have enough.
 const RETRY_INTERVAL: std::time::Duration = std::time::Duration::from_secs(10);
 
-/// Less dead space than this never justifies slowing clients down.
+/// Segment cleaning never counts as behind with less dead space than this, because unthrottled
+/// cleaning slows clients down.
 const BACKLOG_BYTES_MIN: u64 = 256 << 20;
 
 /// The progress of moving an older table's records into segments.
@@ -25,13 +26,13 @@ const BACKLOG_BYTES_MIN: u64 = 256 << 20;
 pub struct Migration {
     /// The number of records that are still to be moved.
     pub remaining_count: u64,
-    /// The lack of disk space for which the migration is paused.
+    /// The out-of-space error that has paused the migration, if any.
     pub obstacle: Option<DiskError>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct SegmentUpkeep {
-    /// While a defragmentation is waiting, the segments that it has to clean.
+    /// The segments that a requested defragmentation has to clean; `None` if none is pending.
     asked: Option<CleaningGoal>,
     /// The reason why the last defragmentation failed.
     refusal: Option<DiskError>,
@@ -45,7 +46,8 @@ pub(super) enum SegmentTask {
         goal: CleaningGoal,
         room_bytes: u64,
     },
-    /// Ends a defragmentation whose next segment needs this much space, or which is complete.
+    /// Ends a defragmentation. `needed_bytes` is `None` if it is complete. Otherwise it has failed,
+    /// because cleaning the next segment needs that much free space.
     Answer {
         needed_bytes: Option<u64>,
     },
@@ -80,15 +82,16 @@ impl TableLane {
         self.table.segment_count()
     }
 
-    /// Whether records die faster than throttled cleaning frees them.
+    /// Whether dead records accumulate in the segments faster than throttled cleaning reclaims
+    /// them.
     pub(super) fn is_cleaning_behind(&self) -> bool {
         let (all, own) = (self.table.space(), self.table.file_space());
         let dead_bytes = all.free_bytes().saturating_sub(own.free_bytes());
         dead_bytes > all.in_use_bytes.saturating_mul(2).max(BACKLOG_BYTES_MIN)
     }
 
-    /// The table's file shrinks only when it is rewritten after the migration, so the disk must
-    /// hold the remaining records twice.
+    /// Checks that the disk has space for a second copy of the records that are still to be
+    /// migrated. The table's file does not shrink until it is rewritten after the migration.
     fn check_migration_room(&self) -> Result<(), DiskError> {
         check_room(&*self.disk, &self.options, self.table.file_space())
     }
@@ -102,7 +105,8 @@ impl TableLane {
             return Some(SegmentTask::Migrate);
         }
         let asked = self.segments.asked;
-        // Most calls end here, without a system call.
+        // Usually there is nothing to clean, so return before the system call that measures free
+        // space.
         if asked.is_none() && self.table.cleaning_bytes(CleaningGoal::Scarce).is_none() {
             return None;
         }
@@ -146,7 +150,8 @@ impl TableLane {
             }
             result => result?,
         }
-        // The machine opens a new view, and so releases the old pages and files.
+        // `Checkpointed` makes `MachineLane` drop its view of the table, which frees the old pages
+        // and files.
         out.push(LaneOutput::Machine(MachineIn::Checkpointed(self.table.applied())));
         self.on_table_written(now, out)
     }

@@ -66,7 +66,8 @@ impl TableLane {
     pub(super) fn run_slice(&mut self, now: Now, out: &mut Vec<LaneOutput>) -> Result<(), Fatal> {
         self.is_upkeep_queued = false;
         let size_bytes = self.chunk_size_bytes * if self.is_gentle { 1 } else { SLICE_CHUNKS };
-        // A long merge takes turns with the segments' work, which frees disk space.
+        // Alternate between index work and segment work, so that a long index merge does not hold
+        // up segment cleaning, which frees disk space.
         let yields = self.was_indexing
             && !self.indexer.is_behind()
             && self.segment_task(now.instant).is_some();

@@ -381,7 +381,8 @@ fn gentle_upkeep_removes_the_same_in_more_slices() {
     assert!(full_count + 4 <= gentle_count, "{full_count} and {gentle_count} commits");
 }
 
-/// If upkeep stayed throttled, regular compactions could starve defragmentation.
+/// Background work that has fallen behind runs at full speed until it catches up. If it stayed
+/// throttled, removing the records of regular compactions could starve defragmentation.
 #[test]
 fn upkeep_that_fell_behind_is_urgent_until_it_has_caught_up() {
     let mut lane = lane(A);
@@ -467,8 +468,8 @@ fn a_full_disk_leaves_the_table_as_it_is() {
     assert_eq!(lane.defragmented(), Some(Ok(())));
 }
 
-/// A snapshot that ran out of space is ignored for a while. If the sender were notified, it would
-/// restart immediately and fill the disk again, in a loop.
+/// After an incoming snapshot runs out of disk space, the receiver ignores chunks for a while. If
+/// the sender were notified, it would restart immediately and fill the disk again, in a loop.
 #[test]
 fn import_backs_off_after_running_out_of_space() {
     let disk = SimDisk::new("disk", DiskCosts::FREE);

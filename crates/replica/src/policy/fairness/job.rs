@@ -1,7 +1,7 @@
 //! The class, cost and flow of a request.
 //!
-//! Cost is measured in bytes: a request costs its size plus a fixed amount, which is the size of a
-//! value that takes as long to replicate as the request's handling takes.
+//! Cost is measured in bytes: a request costs its size plus a fixed amount for handling it.
+//! Replicating a value of that fixed size takes about as long as handling one request.
 
 use bytes::Bytes;
 use kvraft_base::{checksum, mix};
@@ -15,31 +15,34 @@ use crate::Outcome;
 /// The fixed cost of a request.
 pub(super) const REQUEST_COST: u64 = 4 << 10;
 
-/// The fixed cost of a key that a request changes or returns, beyond the first.
+/// The extra cost of each key that a request changes or returns. For a plain put, [`REQUEST_COST`]
+/// already covers its key.
 const KEY_COST: u64 = 256;
 
 /// The estimated costs of a range over several keys, and of one batch of a large response.
 const RANGE_COST: u64 = 12 << 10;
 const BATCH_COST: u64 = 256 << 10;
 
-/// The highest cost of one request. It bounds the time for which a client pays for it.
+/// The highest cost of one request. It bounds how long one expensive request can delay the same
+/// client's later requests.
 const COST_MAX: u64 = 16 << 20;
 
 /// The memory of a queued request in addition to its content: its task, stream and map entries.
 const QUEUED_OVERHEAD_BYTES: usize = 2048;
 
-/// Prefixes are cut off at this length.
+/// The maximum length of the key prefix that identifies a flow.
 const PREFIX_SIZE_BYTES_MAX: usize = 128;
 
 /// A kind of request. Each has its own window and queue, because their latencies differ, and one
 /// kind may be blocked while another is not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Class {
-    /// Needs a quorum of disks.
+    /// A write, which waits until a quorum has persisted it.
     Write,
-    /// Needs a quorum of servers.
+    /// A linearizable read, which needs a quorum to confirm the leader, but no disk write.
     LinearizableRead,
-    /// Needs only this server. Includes large ranges, once their read index is known.
+    /// A read that this server answers alone. This includes a large linearizable range once its
+    /// read index is known.
     LocalRead,
 }
 
@@ -69,7 +72,8 @@ pub struct FlowId {
 
 impl FlowId {
     /// The flow of a request for `key`. The client is the authenticated `user`, so that more
-    /// connections do not earn a larger share. If `user` is empty, it is the connection.
+    /// connections do not earn a larger share. If `user` is empty, each connection counts as a
+    /// client.
     #[must_use]
     pub fn new(user: &[u8], connection: u64, key: &[u8]) -> Self {
         const USER_BIT: u64 = 1 << 63;
@@ -105,7 +109,8 @@ impl Job {
         Self { class, cost, size_bytes: QUEUED_OVERHEAD_BYTES + size_bytes }
     }
 
-    /// The job for a write of `size_bytes`. Returns `None` for administration, which never waits.
+    /// The job for a write of `size_bytes`. Returns `None` for administrative requests, which
+    /// bypass the scheduler.
     #[must_use]
     pub fn of_write(request: &Request, size_bytes: usize) -> Option<Self> {
         let cost = match request {
@@ -146,7 +151,8 @@ fn operations(txn: &TxnRequest) -> impl Iterator<Item = &RequestOp> {
     txn.success.iter().chain(&txn.failure)
 }
 
-/// Counts the operations at every depth, which the decoder bounds.
+/// Counts a transaction's operations, including nested ones. The recursion is bounded, because the
+/// decoder limits the nesting depth.
 fn operation_count(txn: &TxnRequest) -> u64 {
     let count = |operation: &RequestOp| match operation {
         RequestOp::Txn(nested) => 1 + operation_count(nested),
@@ -187,8 +193,8 @@ fn key_of_txn(txn: &TxnRequest) -> Option<&Bytes> {
     first.or_else(|| txn.compare.first().map(|compare| &compare.key))
 }
 
-/// The cost that a request's result reveals: that of the keys that it read or deleted. Returns
-/// `None` if the request was not executed.
+/// The cost of the keys that a request read or deleted, which is known only from its result.
+/// Returns `None` if the request was not executed.
 #[must_use]
 pub fn cost_of_outcome(outcome: &Outcome) -> Option<u64> {
     let cost = match outcome {
@@ -219,7 +225,8 @@ fn cost_of_keys(count: i64) -> u64 {
     count.unsigned_abs().saturating_mul(KEY_COST).min(COST_MAX)
 }
 
-/// Deferred pairs cost only their selection here. Their batches are scheduled separately.
+/// The cost of a range response. Key-value pairs that are fetched later (`deferred`) count only
+/// with the memory needed to list them, because each batch of them is scheduled as its own request.
 fn cost_of_range(range: &RangeResponse) -> u64 {
     let of_pair = |kv: &KeyValue| KEY_COST + (kv.key.len() + kv.value.len()) as u64;
     let selected = range.deferred.as_ref().map_or(0, |pairs| pairs.sizes().memory as u64);

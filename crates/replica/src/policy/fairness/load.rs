@@ -32,13 +32,14 @@ impl Load {
         self.previous_peak > 0
     }
 
-    /// Returns this load if it is light beside the load `heavy`.
+    /// Returns this load if it is light compared with the load `heavy`. See [`Load::is_light`].
     pub(super) fn if_light(&self, heavy: u64, cost_min: u64) -> Option<u64> {
         Some(self.recent()).filter(|load| Self::is_light(*load, heavy, cost_min))
     }
 
-    /// Whether `load` is light beside `heavy`. A load within `cost_min`, the smallest window,
-    /// delays no other client, so it never counts as heavy.
+    /// Whether `load` is light compared with `heavy`: at most `heavy / LIGHT_FACTOR`. Always false
+    /// if `heavy` fits in the smallest window (`cost_min`), because such a load delays no other
+    /// client.
     pub(super) fn is_light(load: u64, heavy: u64, cost_min: u64) -> bool {
         heavy > cost_min && load <= heavy / LIGHT_FACTOR
     }

@@ -15,12 +15,13 @@ const OVERFLOW: u64 = u64::MAX;
 
 /// The order of service among the clients, or among the flows of one client.
 ///
-/// Each member has a tag, which grows by the cost of its requests. The lowest tag is served first.
+/// Each client or flow has a tag (its virtual start time), which grows by the cost of its requests.
+/// The one with the lowest tag is served first.
 #[derive(Debug, Default)]
 pub(super) struct FairOrder {
-    /// The tag of the member that was served last.
+    /// The tag (virtual start time) of the client or flow that was served last.
     virtual_time: u64,
-    /// The tag and key of each member that has queued requests.
+    /// The tag (virtual start time) and key of each client or flow that has queued requests.
     waiting: BTreeSet<(u64, u64)>,
 }
 
@@ -37,9 +38,9 @@ impl FairOrder {
         self.waiting.first().map(|(_, key)| *key)
     }
 
-    /// Adds a member. It gets no credit for the time in which it was idle. It starts one request
-    /// after the virtual time, because otherwise a steady supply of new members would stop that
-    /// time and starve the old ones.
+    /// Adds a client or flow, without credit for the time in which it was idle. Its tag is at least
+    /// one request's cost past the virtual time. If newcomers started at the virtual time itself, a
+    /// steady supply of them would keep it from advancing and starve those already waiting.
     fn join(&mut self, key: u64, tag: &mut u64) {
         *tag = (*tag).max(self.virtual_time + REQUEST_COST);
         self.waiting.insert((*tag, key));
@@ -57,7 +58,7 @@ impl FairOrder {
         }
     }
 
-    /// Charges the first member for a request that starts.
+    /// Charges the client or flow at the head of the order for a request that starts.
     fn serve(&mut self, key: u64, tag: &mut u64, cost: u64, has_more: bool) {
         self.virtual_time = *tag;
         if !has_more {
@@ -77,7 +78,8 @@ pub(super) struct Waiting<T> {
 #[derive(Debug)]
 struct Flow<T> {
     load: Load,
-    /// For each class, the flow's tag and its queued requests by number.
+    /// For each class, the flow's tag (virtual start time) and its queued requests by sequence
+    /// number.
     queues: [(u64, BTreeMap<u64, Waiting<T>>); Class::COUNT],
 }
 
@@ -100,11 +102,12 @@ pub(super) struct Arrival {
 #[derive(Debug)]
 pub(super) struct Client<T> {
     pub(super) load: Load,
-    /// The highest load of a flow, except for [`OVERFLOW`], which stands for many.
+    /// The highest load among this client's flows. [`OVERFLOW`] is excluded, because it combines
+    /// many flows.
     pub(super) heaviest_flow: u64,
     pub(super) queued_size_bytes: usize,
     flows: BTreeMap<u64, Flow<T>>,
-    /// For each class, the client's tag and the order of its flows.
+    /// For each class, the client's tag (virtual start time) and the service order of its flows.
     orders: [(u64, FairOrder); Class::COUNT],
 }
 
@@ -149,7 +152,8 @@ impl<T> Client<T> {
         self.load.begin_period()
     }
 
-    /// The load of the lightest light flow, or else that of the whole client.
+    /// The lowest load among this client's light flows, or the client's total load if no flow is
+    /// light.
     pub(super) fn lightest(&self, cost_min: u64) -> u64 {
         let light = |flow: &Flow<T>| flow.load.if_light(self.heaviest_flow, cost_min);
         self.flows.values().filter_map(light).min().unwrap_or_else(|| self.load.recent())
@@ -170,7 +174,8 @@ impl<T> Client<T> {
         queue.insert(place.number, waiting);
     }
 
-    /// Takes the next request of this client, which has the key `client` and is first in `clients`.
+    /// Dequeues this client's next request. `client` is this client's key, and must be at the head
+    /// of `clients`.
     pub(super) fn pop(
         &mut self,
         clients: &mut FairOrder,

@@ -141,7 +141,8 @@ fn window_grows_to_fill_a_slow_network() {
     let senders = [sender(1, "k", 4000, REQUEST_COST), sender(2, "k", 1, REQUEST_COST)];
     let (senders, _) = run(&senders, ms(50), None);
     assert!(senders[0].share() >= 90, "{}", senders[0].share());
-    // Without the scheduler, it would wait 400 ms. The burst after a probe adds one round trip.
+    // Without the scheduler, the light sender would wait 400 ms. The bound allows one extra round
+    // trip for the burst of requests that follows a latency probe.
     assert!(senders[1].p99() < ms(160), "{:?}", senders[1].p99());
 }
 
@@ -209,7 +210,8 @@ fn full_queue_accepts_a_second_heavy_client_below_its_share() {
         submitted.filter(|it| matches!(it, Submitted::Queued(_))).count()
     };
     assert_eq!([queued_count(0), queued_count(1)], [40, 10]);
-    // With 11 requests beside 42, the second client is no longer light.
+    // The second client has 11 requests and the first has 42, so the second no longer counts as
+    // light.
     let place = |number| Place { flow: FlowId::new(b"", 0, b"k"), class: Class::Write, number };
     assert!(scheduler.cancel(place(1)).is_some());
     assert!(matches!(submit(&mut scheduler, 0, "k", 0), Submitted::Rejected));

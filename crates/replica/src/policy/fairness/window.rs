@@ -15,18 +15,19 @@ use kvraft_base::Instant;
 /// The minimum time between two measurements of the unloaded latency.
 const PROBE_INTERVAL_MIN: Duration = Duration::from_secs(2);
 
-/// The time between two measurements, as a multiple of the unloaded latency. It bounds the
-/// throughput that they cost on a slow network.
+/// The time between two measurements of the unloaded latency, as a multiple of that latency. A
+/// measurement shrinks the window, so this bounds the throughput lost on a slow network.
 const PROBE_INTERVAL_FACTOR: u32 = 100;
 
 /// The bounds and the latency target of a window.
 #[derive(Clone, Copy, Debug)]
 pub struct WindowOptions {
-    /// The smallest window. At least 1.
+    /// The lower bound of the window, which limits the total cost of requests in flight. At least
+    /// 1.
     pub cost_min: u64,
-    /// The largest window.
+    /// The upper bound of the window, which limits the total cost of requests in flight.
     pub cost_max: u64,
-    /// The latency that the window may add to twice the unloaded latency.
+    /// The tolerated queueing delay: `target latency = 2 * unloaded latency + delay`.
     pub delay: Duration,
 }
 
@@ -34,9 +35,9 @@ pub struct WindowOptions {
 #[derive(Debug, Default)]
 struct Round {
     began: Instant,
-    /// The highest cost in flight after a start.
+    /// The highest total cost in flight during this round, sampled whenever a request starts.
     peak: u64,
-    /// The totals of those that have finished.
+    /// The total cost, count and latency of this round's finished requests.
     cost: u64,
     count: u32,
     latency: Duration,
@@ -50,7 +51,8 @@ pub(super) struct Window {
     round: Round,
     /// The mean latency of the last round.
     latency: Duration,
-    /// The lowest mean latency of a round, since the last probe began and in the interval before.
+    /// Estimates of the unloaded latency: the lowest mean latency of any round since the last probe
+    /// began, and the same for the probe interval before that.
     lowest: [Option<Duration>; 2],
     probe_due: Instant,
     /// Whether this round runs with the smallest window.
@@ -91,8 +93,8 @@ impl Window {
         }
     }
 
-    /// Resizes the window. It starts from the cost that was `used`, so that an unused window does
-    /// not grow.
+    /// Resizes the window. The new size is scaled from the cost that was actually in flight
+    /// (`used`), not from the old size, so that an underused window does not keep growing.
     fn end_round(&mut self, now: Instant, options: WindowOptions, used: u64) {
         let round = std::mem::replace(&mut self.round, Round { began: now, ..Round::default() });
         let latency = round.latency / round.count;

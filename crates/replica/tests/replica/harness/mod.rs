@@ -29,7 +29,7 @@ pub(crate) const B: MemberId = MemberId(2);
 pub(crate) const C: MemberId = MemberId(3);
 pub(crate) const D: MemberId = MemberId(4);
 pub(crate) const CLUSTER: ClusterId = ClusterId(1);
-/// Also the election timeout.
+/// One second, which is also the election timeout in these tests.
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
 
 pub(crate) fn founders() -> Members {

@@ -266,7 +266,7 @@ fn removed_servers_with_empty_disks_found_no_cluster() {
     group.change_and_settle(A, vec![Change::Remove { id: B }, Change::Remove { id: C }]);
     group.advance(Duration::from_secs(3));
     assert_eq!(group.members(A), "(1)");
-    // A has forgotten their disks.
+    // Make A forget the data directories of B and C.
     group.introduce(A, A.0, 0, false);
     for id in [B, C] {
         start_empty(&mut group, id, 90 + id.0);

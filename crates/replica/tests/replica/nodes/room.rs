@@ -106,7 +106,8 @@ fn nearly_full_majority_rejects_puts_and_accepts_deletes() {
     }
 }
 
-/// B stops without closing its connections, as a server with a blocked core thread does.
+/// C is short of space and drops entries. Then B hangs with its connections open, like a server
+/// with a blocked core thread. The quorum now needs C, so puts are rejected but deletes succeed.
 #[test]
 fn paused_follower_uses_its_reserve_once_the_quorum_needs_it() {
     let mut group = Group::led_by_a();

@@ -143,8 +143,8 @@ fn removed_leader_raises_only_to_its_own_version() {
     assert_eq!(raises(&group), [NEW.newest]);
 }
 
-/// A response from another round or incarnation, or from before the connection closed, does not
-/// describe the current process.
+/// The leader ignores a version response from another round or incarnation, or from a connection
+/// that has since closed, because the member may run a different build by now.
 #[test]
 fn answer_counts_in_its_round_and_on_its_connection() {
     let mut group = group(|_| NEW);

@@ -13,7 +13,7 @@ use kvraft_store::{TableReader, TableView};
 
 use crate::harness::{A, C, ReplicaGroup as Group};
 
-/// Writes until A's runs reach a revision.
+/// Writes until A's on-disk key index covers `revision`.
 fn fill(group: &mut Group, revision: i64) {
     for _ in 0..5_000 {
         if group.replica(A).table.index_status().indexed >= revision {
@@ -48,7 +48,8 @@ fn follower_receives_the_index_in_a_snapshot() {
     assert_eq!(group.kv(C).retained_digest(), group.kv(A).retained_digest());
 }
 
-/// Reports one miss on request, and counts prefetches without finishing them.
+/// A fake prefetcher. It reports a cache miss once after `has_missed` is set, and counts the
+/// prefetches that start but never finishes them.
 #[derive(Clone, Debug, Default)]
 struct SlowDisk {
     has_missed: Arc<AtomicBool>,

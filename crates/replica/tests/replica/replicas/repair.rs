@@ -43,7 +43,8 @@ fn put(key: String, value: String) -> Request {
     Request::Put(PutRequest { key, value, prev_kv: true, ..PutRequest::default() })
 }
 
-/// A cluster with one record per server, which are in segments and no longer in any journal.
+/// A cluster with three records, each named after one server. The records are stored in segments
+/// and are no longer in any journal.
 fn filled(tune: fn(&mut OpenOptions)) -> Group {
     let mut group = Group::led_by_a_tuned(tune);
     until(&mut group, |it| it.kv(C).cluster_version() == Versions::OF_BUILD.newest);
@@ -87,7 +88,8 @@ fn flip(group: &Group, id: MemberId, prefix: &str, text: &str) {
     assert!(is_hit, "{text} is not in {prefix}");
 }
 
-/// Leaves each server's record intact on that server only.
+/// Damages two of the three records on each server, so that each record is intact on only one
+/// server.
 fn damage_records_everywhere(group: &Group) {
     for id in ALL {
         let others = ALL.into_iter().filter(|other| *other != id);
