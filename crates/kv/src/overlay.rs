@@ -165,7 +165,7 @@ impl Overlay {
         let rows = rows.map_or(&self.open, |batch| &batch.changes);
         match rows.records.get(rev) {
             Some(row) => Ok(Some(row)),
-            None => records.read(TableId::Records, &rev.encode()),
+            None => rev.with_encoded(|key| records.read(TableId::Records, key)),
         }
     }
 

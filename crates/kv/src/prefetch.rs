@@ -15,8 +15,12 @@ use crate::{
     span::Span,
 };
 
-/// The number of keys that are prefetched at the start of a range.
+/// The maximum number of keys that are prefetched at the start of a range.
 const RANGE_COUNT_MAX: usize = 256;
+
+/// The size of each prefetching thread's cache of index blocks. Its reads pass through the same
+/// upper blocks, and each read from the table copies a block.
+const CACHE_SIZE_BYTES: usize = 256 << 10;
 
 /// A list of independent reads.
 #[derive(Debug, Default)]
@@ -29,8 +33,9 @@ pub struct Prefetch {
 enum Read {
     /// The row key of a record that a memtable refers to.
     Record(Bytes),
-    /// The index blocks of a span, and the records of its first `record_count` keys.
-    Span { key: Bytes, range_end: Bytes, record_count: usize },
+    /// The index blocks for a span's count and its first `key_count` live keys, and optionally the
+    /// records of those keys.
+    Span { key: Bytes, range_end: Bytes, key_count: usize, needs_records: bool },
 }
 
 impl Prefetch {
@@ -96,27 +101,35 @@ impl Prefetch {
     }
 
     fn add_range(&mut self, kv: &Kv, range: &RangeRequest) {
-        let record_count = if range.needs_values() { range.read_max() } else { 0 };
-        self.add(kv, &range.key, &range.range_end, record_count);
+        let needs_records = range.needs_values() && !range.count_only;
+        self.add(kv, &range.key, &range.range_end, range.read_max(), needs_records);
     }
 
     fn add_span(&mut self, kv: &Kv, key: &Bytes, range_end: &Bytes, needs_records: bool) {
-        self.add(kv, key, range_end, if needs_records { usize::MAX } else { 0 });
+        self.add(kv, key, range_end, usize::MAX, needs_records);
     }
 
-    fn add(&mut self, kv: &Kv, key: &Bytes, range_end: &Bytes, record_count: usize) {
+    fn add(
+        &mut self,
+        kv: &Kv,
+        key: &Bytes,
+        range_end: &Bytes,
+        key_count: usize,
+        needs_records: bool,
+    ) {
         let in_memory = range_end.is_empty().then(|| kv.index.find_in_memory(key, i64::MAX));
         let (key, range_end) = (key.clone(), range_end.clone());
         self.reads.extend(match in_memory.flatten() {
-            Some(found) => (record_count > 0 && found.is_live())
-                .then(|| Read::Record(found.change.rev.encode())),
-            None => Some(Read::Span { key, range_end, record_count }),
+            Some(found) => {
+                (needs_records && found.is_live()).then(|| Read::Record(found.change.rev.encode()))
+            }
+            None => Some(Read::Span { key, range_end, key_count, needs_records }),
         });
     }
 
     /// Performs every `part_count`-th read, starting with read number `part`.
     pub fn fetch(&self, records: &dyn Records, part: usize, part_count: usize) {
-        let reader = RunReader { records, cache: &BlockCache::default() };
+        let reader = RunReader { records, cache: &BlockCache::new(CACHE_SIZE_BYTES) };
         for read in self.reads.iter().skip(part).step_by(part_count.max(1)) {
             drop(self.perform(reader, read));
         }
@@ -124,10 +137,10 @@ impl Prefetch {
 
     fn perform(&self, reader: RunReader<'_>, read: &Read) -> Result<(), Damage> {
         let read_row = |key: &[u8]| reader.records.read(TableId::Records, key).map(drop);
-        let (span, record_count) = match read {
+        let (span, mut keys_left, needs_records) = match read {
             Read::Record(key) => return read_row(key),
-            Read::Span { key, range_end, record_count } => {
-                (Span::new(key, range_end), *record_count)
+            Read::Span { key, range_end, key_count, needs_records } => {
+                (Span::new(key, range_end), *key_count, *needs_records)
             }
         };
         let mut walk = match (span.single(), span.interval(&[])) {
@@ -141,10 +154,15 @@ impl Prefetch {
             }
             (None, None) => return Ok(()),
         };
-        for place in 0..RANGE_COUNT_MAX {
+        for _ in 0..RANGE_COUNT_MAX {
+            if keys_left == 0 {
+                break;
+            }
             let Some((_, found)) = walk.next_key()? else { break };
-            if let Some(found) = found.filter(|_| place < record_count) {
-                read_row(&found.change.rev.encode())?;
+            let Some(found) = found else { continue };
+            keys_left -= 1;
+            if needs_records {
+                found.change.rev.with_encoded(read_row)?;
             }
         }
         Ok(())

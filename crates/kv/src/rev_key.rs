@@ -9,7 +9,7 @@
 //! ```
 //! Big-endian, unlike our own formats, so that the table's order is the order of changes.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use kvraft_base::DecodeError;
 use serde::{Deserialize, Serialize};
 
@@ -34,12 +34,16 @@ impl RevKey {
     }
 
     pub(crate) fn encode_to(self, bytes: &mut BytesMut) {
-        bytes.put_i64(self.main);
-        bytes.put_u8(b'_');
-        bytes.put_u64(u64::from(self.sub));
-        if self.tombstone {
-            bytes.put_u8(b't');
-        }
+        self.with_encoded(|key| bytes.extend_from_slice(key));
+    }
+
+    /// Calls `access` with the encoded key, without allocating.
+    pub(crate) fn with_encoded<R>(self, access: impl FnOnce(&[u8]) -> R) -> R {
+        let mut key = [b't'; SIZE_BYTES + 1];
+        key[..8].copy_from_slice(&self.main.to_be_bytes());
+        key[8] = b'_';
+        key[9..SIZE_BYTES].copy_from_slice(&u64::from(self.sub).to_be_bytes());
+        access(&key[..SIZE_BYTES + usize::from(self.tombstone)])
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {

@@ -512,6 +512,24 @@ fn prefetch_covers_the_reads_of_an_entry() {
 }
 
 #[test]
+fn prefetch_of_a_page_covers_its_reads_and_stops_at_its_limit() {
+    let mut pair = filled(20, 300);
+    pair.request(parse_request("del k0101 k0105"));
+    pair.put_keys(300..400);
+    pair.settle();
+    pair.crash();
+    let query = Query::Range(RangeRequest { key: "k0100".into(), limit: 5, ..range_all() });
+    let (ahead, probe) = (Probe::new(&pair.memory, false), Probe::new(&pair.memory, false));
+    let mut prefetch = Prefetch::new(&pair.kv);
+    prefetch.add_query(&pair.kv, &query);
+    prefetch.fetch(&ahead, 0, 1);
+    pair.kv.query(&probe, &query).unwrap().unwrap();
+    let (ahead, reads) = (ahead.reads.into_inner(), probe.reads.into_inner());
+    assert!(reads.len() > 5 && reads.iter().all(|read| ahead.contains(read)));
+    assert!(ahead.len() < 2 * reads.len(), "{} reads instead of {}", ahead.len(), reads.len());
+}
+
+#[test]
 fn missing_or_mutated_index_rows_are_damage_or_harmless() {
     let pair = filled(10, 45);
     let is_index = |place: &&(TableId, Bytes)| place.0 == TableId::Index;
