@@ -22,7 +22,7 @@ use kvraft_base::{ClientId, DecodeError, MemberId, OpId, Reader, Ticket, Writer}
 use crate::{
     auth::Requester,
     codec::{check_version, unknown},
-    request::Request,
+    request::{CompareTarget, Request, RequestOp, TxnRequest},
     request_codec::{KIND_RAISE_VERSION, KIND_SET_LIMITS, KIND_TEND_LEASES},
 };
 pub use kvraft_base::SessionOp;
@@ -102,6 +102,7 @@ impl Command {
     pub fn encode(&self) -> Bytes {
         let content = match &self.request {
             Request::Put(put) => put.key.len() + put.value.len(),
+            Request::Txn(txn) => estimated_size(txn),
             _ => 0,
         };
         let mut writer = Writer::with_capacity(USUAL_OVERHEAD_BYTES + content);
@@ -144,6 +145,24 @@ impl Command {
         let Header { time_ms, origin, .. } = header;
         Ok(Self { origin, time_ms, session, user, auth_revision, request })
     }
+}
+
+/// Estimates the encoded size of a transaction, so that its buffer need not grow. Growing copies
+/// the values, and the log entry would retain up to twice their size.
+fn estimated_size(txn: &TxnRequest) -> usize {
+    /// The size of a range's fixed fields. Other operations and comparisons have fewer.
+    const ITEM_OVERHEAD_BYTES: usize = 64;
+    let compares = txn.compare.iter().map(|it| match &it.target {
+        CompareTarget::Value(value) => it.key.len() + it.range_end.len() + value.len(),
+        _ => it.key.len() + it.range_end.len(),
+    });
+    let ops = txn.success.iter().chain(&txn.failure).map(|op| match op {
+        RequestOp::Range(range) => range.key.len() + range.range_end.len(),
+        RequestOp::Put(put) => put.key.len() + put.value.len(),
+        RequestOp::DeleteRange(delete) => delete.key.len() + delete.range_end.len(),
+        RequestOp::Txn(nested) => estimated_size(nested),
+    });
+    compares.chain(ops).map(|size| size + ITEM_OVERHEAD_BYTES).sum()
 }
 
 /// Replaces the time of an encoded command. The leader uses this to stamp forwarded commands with
