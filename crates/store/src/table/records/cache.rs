@@ -28,6 +28,12 @@ pub(super) struct Loaded {
 }
 
 impl Loaded {
+    /// Whether `key` lies between the block's first and last live records.
+    fn spans(&self, key: &[u8]) -> bool {
+        self.block.records().next().is_some_and(|first| first.key <= key)
+            && self.block.records().next_back().is_some_and(|last| key <= last.key)
+    }
+
     fn size_bytes(&self) -> usize {
         self.data.len() + self.block.size_in_memory() + ENTRY_OVERHEAD_BYTES
     }
@@ -48,6 +54,9 @@ struct Cache {
     entries: BTreeMap<Bytes, Entry>,
     /// The keys of `entries` and of some removed entries, next eviction candidate first.
     clock: VecDeque<Bytes>,
+    /// The result of the last search, unless `entries` has changed since. The keys of a range were
+    /// often written together, so their records share a block.
+    recent: Option<(Arc<Loaded>, u64)>,
     size_bytes: usize,
 }
 
@@ -110,12 +119,15 @@ impl Shared {
     /// Returns the cached block whose range includes `key`, and the epoch in which its index row
     /// was read.
     pub(super) fn find(&self, key: &[u8]) -> Option<(Arc<Loaded>, u64)> {
-        let mut cache = lock(&self.cache);
+        let cache = &mut *lock(&self.cache);
+        if let Some(recent) = cache.recent.as_ref().filter(|(loaded, _)| loaded.spans(key)) {
+            return Some(recent.clone());
+        }
         let bounds = (Bound::Included(key), Bound::Unbounded);
         let (_, entry) = cache.entries.range_mut::<[u8], _>(bounds).next()?;
         entry.loaded.block.records().next().filter(|first| first.key <= key)?;
         entry.is_referenced = true;
-        Some((Arc::clone(&entry.loaded), entry.epoch))
+        Some(cache.recent.insert((Arc::clone(&entry.loaded), entry.epoch)).clone())
     }
 
     pub(super) fn insert(&self, row_key: Bytes, loaded: Loaded, epoch: u64) {
@@ -124,6 +136,7 @@ impl Shared {
             return;
         }
         let cache = &mut *lock(&self.cache);
+        cache.recent = None;
         // Evict cached blocks within this block's key range. Cleaning has merged them into this
         // block, and `find` would otherwise stop at one of them instead of reaching this one.
         let first = loaded.block.records().next().map_or(&row_key[..], |record| record.key);
@@ -171,6 +184,17 @@ mod tests {
             assert!(lock(&shared.cache).size_bytes <= 20_000);
         }
         assert!(shared.find(&[1]).is_none());
+    }
+
+    #[test]
+    fn repeated_search_finds_a_block_that_was_replaced_in_between() {
+        let shared = Shared::new(20_000);
+        insert(&shared, 1, 2);
+        insert(&shared, 3, 3);
+        let find = |key| shared.find(&[key]).map(|(loaded, _)| loaded.data[0]);
+        assert_eq!([1, 2, 0, 3, 4, 1].map(find), [Some(2), Some(2), None, Some(3), None, Some(2)]);
+        insert(&shared, 1, 5);
+        assert_eq!(find(1), Some(5));
     }
 
     #[test]
