@@ -44,8 +44,9 @@ pub use ring::{flight_file_name, flight_files};
 /// Maximum size of the write buffer.
 const BUFFER_SIZE_BYTES_MAX: usize = 8 << 20;
 
-/// Maximum capacity that a reused buffer retains.
-const SPARE_SIZE_BYTES_MAX: usize = 1 << 20;
+/// Maximum capacity of a buffer that is reused. It holds one `BATCH_DELAY` of inputs at 100 MB/s.
+/// Growing a buffer copies it on the core's thread.
+const SPARE_SIZE_BYTES_MAX: usize = 4 << 20;
 
 /// How long the writer collects records before it writes them. A killed process loses the records
 /// of this period. A delay a quarter as long would double the cost of recording.
@@ -397,11 +398,13 @@ impl Sink {
         self.filled.wait_while_for(state, |it| !it.is_flushing && !it.is_stopping, BATCH_DELAY);
     }
 
-    /// Keeps a written block's allocation for reuse.
+    /// Keeps a written block's allocation for reuse, unless it is oversized or a larger one is kept.
     fn recycle(&self, mut block: Vec<u8>) {
         block.clear();
-        block.shrink_to(SPARE_SIZE_BYTES_MAX);
-        self.state.lock().spare = block;
+        let spare = &mut self.state.lock().spare;
+        if spare.capacity() < block.capacity() && block.capacity() <= SPARE_SIZE_BYTES_MAX {
+            *spare = block;
+        }
     }
 
     fn written(&self, failed: bool) {
@@ -449,6 +452,18 @@ fn write(sink: &Sink, mut ring: Ring) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn largest_buffer_within_the_limit_is_reused() {
+        let sink = Sink::default();
+        for size in [100, SPARE_SIZE_BYTES_MAX, 200, SPARE_SIZE_BYTES_MAX + 1] {
+            sink.recycle(vec![7; size]);
+        }
+        assert!(sink.push_records(b"x", false));
+        let Some(Item::Records(block)) = sink.state.lock().items.pop_front() else { panic!() };
+        assert_eq!(block, [KIND_RECORDS, b'x']);
+        assert_eq!(block.capacity(), SPARE_SIZE_BYTES_MAX);
+    }
 
     /// Records of forwarded client writes do not wake the writer on their own, but they pile up
     /// when the leader hangs.
