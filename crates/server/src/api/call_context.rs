@@ -16,8 +16,11 @@ use tonic::{body::Body, codegen::http::Response};
 
 use crate::observe::slow_requests::{Stage, Timeline};
 
+/// The value of the task-local. It is boxed, because every poll swaps it in and out.
+pub(crate) type ContextCell = Box<RefCell<CallContext>>;
+
 tokio::task_local! {
-    static CALL: RefCell<CallContext>;
+    static CALL: ContextCell;
 }
 
 #[derive(Clone, Debug)]
@@ -39,8 +42,8 @@ impl CallContext {
     }
 
     /// Runs `work` in this context.
-    pub(crate) fn scope<F: Future>(self, work: F) -> TaskLocalFuture<RefCell<Self>, F> {
-        CALL.scope(RefCell::new(self), work)
+    pub(crate) fn scope<F: Future>(self, work: F) -> TaskLocalFuture<ContextCell, F> {
+        CALL.scope(Box::new(RefCell::new(self)), work)
     }
 
     /// Wraps a response so that each frame of its body is also produced in this context.

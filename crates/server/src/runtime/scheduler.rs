@@ -106,14 +106,16 @@ impl RequestScheduler {
         Instant::ZERO + self.origin.elapsed()
     }
 
-    /// Starts, queues or rejects a request. `requester` is called only if it is queued.
+    /// Starts, queues or rejects a request that arrived at `since`. `requester` is called only if
+    /// it is queued.
     pub(crate) fn submit(
         &self,
+        since: StdInstant,
         flow: FlowId,
         job: Job,
         requester: impl FnOnce() -> Requester,
     ) -> Admission<'_> {
-        let (now, mut receiver) = (self.now(), None);
+        let (now, mut receiver) = (Instant::ZERO + (since - self.origin), None);
         let mut scheduler = self.scheduler.lock();
         if scheduler.is_idle() {
             self.activated.notify_one();
@@ -121,7 +123,7 @@ impl RequestScheduler {
         let submitted = scheduler.submit(now, flow, job, || {
             let (start, started) = oneshot::channel();
             receiver = Some(started);
-            Waiter { requester: requester(), since: StdInstant::now(), start }
+            Waiter { requester: requester(), since, start }
         });
         drop(scheduler);
         match (submitted, receiver) {
@@ -248,7 +250,7 @@ mod tests {
         let job = Job { class: Class::Write, cost: 1 << 30, size_bytes: 1 };
         let requester =
             || Requester { address: "a".into(), user: Bytes::new(), prefix: "p/".into() };
-        scheduler.submit(FlowId::new(b"", 1, b"p/k"), job, requester)
+        scheduler.submit(StdInstant::now(), FlowId::new(b"", 1, b"p/k"), job, requester)
     }
 
     #[test]

@@ -1,19 +1,19 @@
 //! Runs a call in its [`CallContext`], and reports it if it is slow, even if it is cancelled.
 
-use std::{cell::RefCell, pin::Pin, time::Instant};
+use std::{pin::Pin, time::Instant};
 
 use kvraft_replica::policy::fairness::prefix_of;
 use tokio::task::futures::TaskLocalFuture;
 use tonic::Code;
 
 use crate::{
-    api::call_context::CallContext,
+    api::call_context::{CallContext, ContextCell},
     observe::slow_requests::{Finished, SlowRequests},
 };
 
 /// A call that is being served.
 pub(super) struct Tracked<'a, F> {
-    pub(super) serving: Pin<&'a mut TaskLocalFuture<RefCell<CallContext>, F>>,
+    pub(super) serving: Pin<&'a mut TaskLocalFuture<ContextCell, F>>,
     /// `None` for methods that may be slow by design, such as locks.
     pub(super) method: Option<&'static str>,
     pub(super) slow_requests: &'a SlowRequests,
@@ -21,7 +21,8 @@ pub(super) struct Tracked<'a, F> {
 
 /// The name of a method whose calls are expected to be quick.
 pub(super) fn quick_method(path: &str) -> Option<&'static str> {
-    let (_, name) = path.rsplit_once('/')?;
+    let service = path.strip_prefix("/etcdserverpb.")?;
+    let name = service.strip_prefix("KV/").or_else(|| service.strip_prefix("Lease/"))?;
     let quick = ["Range", "Put", "Txn", "DeleteRange", "LeaseGrant", "LeaseRevoke"];
     quick.into_iter().find(|quick| *quick == name)
 }

@@ -70,7 +70,8 @@ impl Service {
         if self.status_cache().stall() == Some(Stall::Core) {
             return Err(errors::use_another_server());
         }
-        if self.admission() == Admission::Serve {
+        // The first check avoids reading the clock for every request.
+        if self.has_caught_up() || self.admission() == Admission::Serve {
             return Ok(());
         }
         let memory = self.0.driver.request_memory().hold(size_bytes);

@@ -68,19 +68,30 @@ impl Service {
             // Bypass the scheduler while there is no leader. The request then waits in the core,
             // whose error names the real cause if it fails.
             let has_leader = self.status_cache().has_leader();
-            has_leader.then(|| self.0.edge.scheduler.submit(flow, job, requester))
+            let now = std::time::Instant::now();
+            let admission =
+                has_leader.then(|| self.0.edge.scheduler.submit(now, flow, job, requester));
+            match admission {
+                None | Some(Admission::Started(_)) => call.timeline.enter(stage, now),
+                Some(Admission::Queued(_)) => call.timeline.enter(Stage::Queue, now),
+                Some(Admission::Rejected) => {}
+            }
+            admission
         });
         let in_flight = match admission.flatten() {
             None => None,
             Some(Admission::Started(in_flight)) => Some(in_flight),
             // Boxed, so that the futures of requests that do not wait stay small.
-            Some(Admission::Queued(queued)) => Some(Box::pin(self.wait_in(queued, until)).await?),
+            Some(Admission::Queued(queued)) => {
+                let in_flight = Box::pin(self.wait_in(queued, until)).await?;
+                CallContext::enter(stage);
+                Some(in_flight)
+            }
             Some(Admission::Rejected) => {
                 self.0.edge.metrics.queue_rejections.inc();
                 return Err(errors::failed(Failure::Busy));
             }
         };
-        CallContext::enter(stage);
         Ok(Slot(in_flight))
     }
 
@@ -89,7 +100,6 @@ impl Service {
         queued: Queued<'a>,
         until: Instant,
     ) -> Result<InFlight<'a>, Status> {
-        CallContext::enter(Stage::Queue);
         let began = Instant::now();
         let started = timeout_at(until, queued.started()).await;
         self.0.edge.metrics.queue_times.observe(began.elapsed());
