@@ -19,7 +19,7 @@
 //! other.
 //!
 //! With `auto_rejoin`, empty disks are expected, so both rules are stricter. The first counts only
-//! peers that have the cluster's state, and the second requires all initial members. A greeting
+//! peers that have taken part in consensus, and the second requires all initial members. A greeting
 //! from any other member proves that the cluster exists.
 //!
 //! Invariants:
@@ -85,10 +85,22 @@ struct AdmissionAnswers {
     /// known to exist, so that this server never founds another.
     since: Instant,
     remind_at: Instant,
-    /// The peers that know this server by its current directory, and whether each of them is new.
-    answers: BTreeMap<MemberId, bool>,
+    /// The peers that know this server by its current directory, and the state of each.
+    answers: BTreeMap<MemberId, PeerState>,
     /// Whether a cluster may be founded only while all initial members are connected.
     needs_all_founders: bool,
+}
+
+/// The state of a peer that has responded. Flight recordings store the variant's position.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum PeerState {
+    /// The peer belongs to a cluster that already exists.
+    Established,
+    /// The peer has no term and no log, so it may have lost its records of other directories.
+    Empty,
+    /// With `auto_rejoin`: the peer has taken part in consensus, but has no founding id yet. That
+    /// lasts until the cluster version is first raised, which one stopped member can prevent.
+    Founding,
 }
 
 impl Greetings {
@@ -105,7 +117,7 @@ impl Greetings {
         // Discard the peer's response if it reported an empty disk: it may reconnect with its
         // original disk, which would show that the cluster already exists.
         if let Some(admission) = self.admission.as_mut().filter(|it| it.needs_all_founders) {
-            admission.answers.retain(|id, is_new| *id != peer || !*is_new);
+            admission.answers.retain(|id, state| *id != peer || *state == PeerState::Established);
         }
     }
 
@@ -330,13 +342,19 @@ impl Node {
         }
         let Some(admission) = &mut self.greetings.admission else { return };
         // With `auto_rejoin`, a server founds a cluster only if all its peers are new. A peer that
-        // has merely voted in the first election must not block that, so it counts as new until it
-        // has a founding id, which proves that a majority has committed one.
-        let is_new = greeting.is_new || (self.options.auto_rejoin && greeting.founding == 0);
+        // has merely voted in the first election must not block that, so it is established only
+        // once it has a founding id, which proves that a majority has committed one.
+        let state = if greeting.is_new {
+            PeerState::Empty
+        } else if self.options.auto_rejoin && greeting.founding == 0 {
+            PeerState::Founding
+        } else {
+            PeerState::Established
+        };
         if greeting.knows == own {
-            admission.answers.insert(from, is_new);
+            admission.answers.insert(from, state);
             self.decide_admission(now, out);
-        } else if !is_new {
+        } else if state == PeerState::Established {
             // The peer has state, so a cluster already exists and this server must not found
             // another. Do not wait for the peer to acknowledge this data directory: if this server
             // was removed, it never will.
@@ -405,14 +423,14 @@ impl Node {
         let answered = voters.iter().filter(|id| answers.contains_key(id)).count();
         let majority = majority(voters.len());
         let (witnesses, founders_min) = if admission.needs_all_founders {
-            (answers.values().filter(|is_new| !**is_new).count(), voters.len())
+            (answers.values().filter(|state| **state != PeerState::Empty).count(), voters.len())
         } else {
             (answered, majority)
         };
         // If this member had an earlier data directory, a majority recorded it. So require enough
         // responses to include at least one peer from every majority.
         let is_known_enough = voters.len() - majority < witnesses;
-        let is_founding = answers.values().all(|is_new| *is_new)
+        let is_founding = answers.values().all(|state| *state != PeerState::Established)
             && founders_min <= answered + 1
             && admission.since + self.greeting_timeout() * 2 <= now;
         if is_known_enough || is_founding {
