@@ -32,7 +32,11 @@ pub(crate) fn marked_damage(disk: &dyn Disk) -> Result<Option<Damage>, DiskError
     let size = usize::try_from(file.size()?.min(TEXT_BYTES_MAX)).expect("the size is bounded");
     let text = file.read_vec(0, size)?;
     let text = String::from_utf8_lossy(&text);
-    let detail = format!("damage detected at runtime: {}", text.trim_end());
+    // A crash or a full disk can leave the marker without its text.
+    let detail = match text.trim_end_matches(['\0', '\n']) {
+        "" => "damage detected at runtime; the previous process logged the cause".into(),
+        cause => format!("damage detected at runtime: {cause}"),
+    };
     Ok(Some(Damage::Lost { what: TABLE_PATH.into(), detail }))
 }
 

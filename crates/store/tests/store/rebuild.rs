@@ -103,6 +103,14 @@ fn damage_detected_at_runtime_is_persisted() {
     assert_eq!(at.recovered.notes, []);
 }
 
+#[test]
+fn marker_without_text_refers_to_the_log() {
+    let (disk, _) = used(&[1, 2, 3], 0);
+    disk.create("table.rebuild").unwrap();
+    let error = open_error(&disk);
+    assert!(error.to_string().contains("the previous process logged the cause"), "{error}");
+}
+
 /// The new empty table may be damaged too, before its first checkpoint. A rebuild must recreate it,
 /// instead of mistaking it for the valid result of an earlier attempt.
 #[test]
