@@ -78,24 +78,14 @@ impl World {
 
     fn inject(&mut self, item: usize, fault: &Fault) {
         match fault {
-            Fault::Crash(target) => {
-                self.sometimes.power_losses += u64::from(*target == Target::All);
-                self.each(*target, Self::crash);
-            }
+            Fault::Crash(target) => self.cut_power(*target),
             Fault::Kill(target) => self.each(*target, Self::kill),
             Fault::Restart(target) => self.each(*target, Self::start),
             Fault::Pause(target) => self.each(*target, Self::pause),
             Fault::Suspend(target) => self.each(*target, Self::suspend),
             Fault::Sleep(target) => self.each(*target, Self::sleep),
-            Fault::Resume(target) => self.each(*target, |world, id| {
-                if !world.servers[&id].sleeps {
-                    world.resume(id);
-                }
-            }),
-            Fault::Jump { target, by_ms } => self.each(*target, |world, id| {
-                world.sometimes.jumps += 1;
-                world.server(id).clock.jump(*by_ms);
-            }),
+            Fault::Resume(target) => self.each(*target, Self::resume_unless_asleep),
+            Fault::Jump { target, by_ms } => self.each(*target, |it, id| it.jump(id, *by_ms)),
             Fault::Drift { target, rate_ppm } => {
                 self.each(*target, |world, id| world.set_rate(id, *rate_ppm));
             }
@@ -112,20 +102,27 @@ impl World {
             | Fault::Space(_)
             | Fault::Fuse { .. }
             | Fault::Ambush { .. } => self.inject_disk(fault),
-            Fault::Disconnect(_)
-            | Fault::Reconnect(_)
-            | Fault::Isolate(_)
-            | Fault::Partition(_)
-            | Fault::Block { .. }
-            | Fault::Unblock { .. }
-            | Fault::Clog { .. }
-            | Fault::Lag { .. }
-            | Fault::Throttle { .. }
-            | Fault::Unthrottle { .. }
-            | Fault::Heal => self.inject_links(fault),
-            Fault::BadSector { .. } | Fault::Rot { .. } | Fault::ColdRot { .. } => {
-                self.inject_damage(item, fault);
+            Fault::Disconnect(target) => self.each(*target, Self::disconnect),
+            Fault::Reconnect(target) => self.each(*target, Self::reconnect),
+            Fault::Isolate(target) => self.each(*target, Self::isolate),
+            Fault::Partition(partition) => self.partition(partition),
+            Fault::Block { from, to } => self.block(*from, *to),
+            Fault::Unblock { from, to } => self.unblock(*from, *to),
+            Fault::Clog { from, to, lasts } => self.clog(*from, *to, *lasts),
+            Fault::Lag { from, to, mean } => self.lag(*from, *to, *mean),
+            Fault::Throttle { from, to, rate_bytes, queue_bytes } => {
+                self.sometimes.throttles += 1;
+                self.network.throttle(*from, *to, *rate_bytes, *queue_bytes);
             }
+            Fault::Unthrottle { from, to } => self.unthrottle(*from, *to),
+            Fault::Heal => self.heal_links(),
+            Fault::BadSector { server, part, draw } => {
+                self.try_inject(item, |world| world.break_sector(*server, *part, *draw));
+            }
+            Fault::Rot { decay, server, part, draw } => {
+                self.try_inject(item, |world| world.rot(*server, *decay, *part, *draw));
+            }
+            Fault::ColdRot { draw } => self.try_inject(item, |world| world.rot_cold(*draw)),
             Fault::ClientCrash { client, down } => self.crash_client(*client, *down),
             Fault::ClientPause { client, lasts } => self.pause_client(*client, *lasts),
             Fault::Wipe(target) | Fault::Unmount(target) | Fault::Remount(target) => {
@@ -145,59 +142,63 @@ impl World {
         }
     }
 
-    fn inject_damage(&mut self, item: usize, fault: &Fault) {
-        let result = match *fault {
-            Fault::BadSector { server, part, draw } => self.break_sector(server, part, draw),
-            Fault::Rot { decay, server, part, draw } => self.rot(server, decay, part, draw),
-            Fault::ColdRot { draw } => self.rot_cold(draw),
-            _ => unreachable!("not a fault that damages data: {fault:?}"),
-        };
+    /// Injects a fault that may have no effect, and notes the reason if so.
+    fn try_inject(&mut self, item: usize, inject: impl Fn(&mut Self) -> Result<(), &'static str>) {
+        let result = inject(self);
         self.plan_notes.add_error(item, result);
     }
 
-    fn inject_links(&mut self, fault: &Fault) {
-        match fault {
-            Fault::Disconnect(target) => self.each(*target, Self::disconnect),
-            Fault::Reconnect(target) => self.each(*target, Self::reconnect),
-            Fault::Isolate(target) => {
-                self.each(*target, |world, id| world.partition(&Partition::Isolate(id)));
-            }
-            Fault::Partition(partition) => self.partition(partition),
-            Fault::Block { from, to } => {
-                if from.is_server() && to.is_server() {
-                    self.sometimes.blocks += 1;
-                } else {
-                    self.sometimes.client_cuts += 1;
-                }
-                self.network.block(*from, *to);
-                self.on_links_stopped();
-            }
-            Fault::Unblock { from, to } => {
-                self.network.unblock(*from, *to);
-                self.connect_all();
-            }
-            Fault::Clog { from, to, lasts } => {
-                self.sometimes.clogs += 1;
-                self.network.clog(*from, *to, self.now + *lasts);
-            }
-            Fault::Lag { from, to, mean } => {
-                self.sometimes.lags += u64::from(!mean.is_zero());
-                self.network.lag(*from, *to, *mean);
-                if mean.is_zero() {
-                    self.relieve([(*from, *to)]);
-                }
-            }
-            Fault::Throttle { from, to, rate_bytes, queue_bytes } => {
-                self.sometimes.throttles += 1;
-                self.network.throttle(*from, *to, *rate_bytes, *queue_bytes);
-            }
-            Fault::Unthrottle { from, to } => {
-                self.network.unthrottle(*from, *to);
-                self.relieve([(*from, *to)]);
-            }
-            Fault::Heal => self.heal_links(),
-            _ => unreachable!("not a link fault: {fault:?}"),
+    fn cut_power(&mut self, target: Target) {
+        self.sometimes.power_losses += u64::from(target == Target::All);
+        self.each(target, Self::crash);
+    }
+
+    fn resume_unless_asleep(&mut self, id: MemberId) {
+        if !self.servers[&id].sleeps {
+            self.resume(id);
         }
+    }
+
+    fn jump(&mut self, id: MemberId, by_ms: i64) {
+        self.sometimes.jumps += 1;
+        self.server(id).clock.jump(by_ms);
+    }
+
+    fn block(&mut self, from: Endpoint, to: Endpoint) {
+        if from.is_server() && to.is_server() {
+            self.sometimes.blocks += 1;
+        } else {
+            self.sometimes.client_cuts += 1;
+        }
+        self.network.block(from, to);
+        self.on_links_stopped();
+    }
+
+    fn unblock(&mut self, from: Endpoint, to: Endpoint) {
+        self.network.unblock(from, to);
+        self.connect_all();
+    }
+
+    fn clog(&mut self, from: Endpoint, to: Endpoint, lasts: Duration) {
+        self.sometimes.clogs += 1;
+        self.network.clog(from, to, self.now + lasts);
+    }
+
+    fn lag(&mut self, from: Endpoint, to: Endpoint, mean: Duration) {
+        self.sometimes.lags += u64::from(!mean.is_zero());
+        self.network.lag(from, to, mean);
+        if mean.is_zero() {
+            self.relieve([(from, to)]);
+        }
+    }
+
+    fn unthrottle(&mut self, from: Endpoint, to: Endpoint) {
+        self.network.unthrottle(from, to);
+        self.relieve([(from, to)]);
+    }
+
+    fn isolate(&mut self, id: MemberId) {
+        self.partition(&Partition::Isolate(id));
     }
 
     fn partition(&mut self, partition: &Partition) {
