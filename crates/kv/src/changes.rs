@@ -78,8 +78,20 @@ pub struct KeyChange {
 pub struct ChangesResponse {
     /// The request.
     pub wanted: ChangesRequest,
-    /// The changes, or the compaction revision if the requested position is before it.
-    pub found: Result<ChangePage, Revision>,
+    /// The changes, or the reason why they cannot be read.
+    pub found: Result<ChangePage, ChangesError>,
+}
+
+/// The reason why the requested changes cannot be read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ChangesError {
+    /// The requested position is before this compaction revision.
+    Compacted(Revision),
+    /// A record that the changes need is damaged on this server, and was not repaired in time.
+    Damaged {
+        /// The store's current revision.
+        newest: Revision,
+    },
 }
 
 /// A page of consecutive changes.
@@ -110,7 +122,7 @@ impl Kv {
         let queued = self.overlay.queued_from(from.revision, from.sub);
         if from.revision < self.meta.compacted && (queued.is_none() || wanted.feed == Feed::CatchUp)
         {
-            let found = Err(Revision(self.meta.compacted));
+            let found = Err(ChangesError::Compacted(Revision(self.meta.compacted)));
             return Ok(Some(ChangesResponse { wanted: wanted.clone(), found }));
         }
         let mut changes = Vec::new();

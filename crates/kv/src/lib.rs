@@ -81,7 +81,9 @@ pub use auth::{
 pub use backup_rows::{
     DamagedRecordName, Record, StateHeader, lease_row, read_lease_row, record_key,
 };
-pub use changes::{ChangePage, ChangesRequest, ChangesResponse, Cursor, Feed, KeyChange};
+pub use changes::{
+    ChangePage, ChangesError, ChangesRequest, ChangesResponse, Cursor, Feed, KeyChange,
+};
 pub use command::{Command, Origin, SessionOp, set_time};
 pub use deferred::{DeferredPairs, DeferredSizes, INLINE_SIZE_BYTES_MAX, PairBatch};
 pub use describe::describe;
@@ -120,7 +122,7 @@ pub use version::{
     Versions,
 };
 pub use watch::{
-    Event, WATCHER_COUNT_MAX, WatchHub, WatchIn, WatchOptions, WatchOut, WatchRequest,
-    WatchResponse, decode_events,
+    Event, EvictionCause, WATCHER_COUNT_MAX, WatchHub, WatchIn, WatchOptions, WatchOut,
+    WatchRequest, WatchResponse, decode_events,
 };
 pub use work_budget::WorkBudget;

@@ -64,8 +64,8 @@ impl IntegrityOptions {
         self.retry_interval * 20
     }
 
-    /// The time for which a query waits for a repair, before it fails so that its client can try
-    /// another server.
+    /// The time for which a query or a watch waits for a repair, before it fails so that its client
+    /// can try another server.
     pub(crate) fn query_timeout(&self) -> Duration {
         self.retry_interval * 4
     }

@@ -5,9 +5,9 @@ use kvraft_base::{
     Entry, Index, Instant, LeaseId, MemberId, Members, Position, Term, Ticket, Write, WriteId,
 };
 use kvraft_kv::{
-    Answer, ChangesRequest, ChangesResponse, CompactedRecords, IndexRequest, IndexUpdate, Kv,
-    LeaseTime, PendingCheckpoint, Query, RequestError, RequestLimits, Response, WatchOut,
-    WatchResponse,
+    Answer, ChangesRequest, ChangesResponse, CompactedRecords, EvictionCause, IndexRequest,
+    IndexUpdate, Kv, LeaseTime, PendingCheckpoint, Query, RequestError, RequestLimits, Response,
+    WatchOut, WatchResponse,
 };
 use kvraft_raft::{Change, Fetch, Membership, Refusal};
 use kvraft_store::{Directories, RetentionBounds, TableReader};
@@ -86,9 +86,8 @@ pub enum LaneOutput {
     Watch(ChangesResponse),
     /// To a client's watch stream.
     WatchResponse { stream: u64, response: WatchResponse },
-    /// The watch stream with this id has stalled. The host must close it and drop its queued
-    /// responses.
-    WatchEvicted(u64),
+    /// The host must close the watch stream with this id, and drop its queued responses.
+    WatchEvicted(u64, EvictionCause),
     /// An event for logs and traces.
     Event(kvraft_raft::Event),
     /// An event of scrubbing, repair or hash comparison.
@@ -106,7 +105,7 @@ impl From<WatchOut> for LaneOutput {
         match output {
             WatchOut::ReadChanges(wanted) => Self::Machine(MachineIn::Changes(wanted)),
             WatchOut::Respond { stream, response } => Self::WatchResponse { stream, response },
-            WatchOut::Evict(stream) => Self::WatchEvicted(stream),
+            WatchOut::Evict(stream, cause) => Self::WatchEvicted(stream, cause),
         }
     }
 }

@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 use kvraft_base::MemberId;
-use kvraft_kv::{WatchIn, WatchResponse};
+use kvraft_kv::{EvictionCause, WatchIn, WatchResponse};
 use kvraft_raft::{Event, Membership};
 
 use crate::{
@@ -39,7 +39,7 @@ pub trait Host {
     fn on_watch_response(&mut self, _stream: u64, _response: WatchResponse) {}
 
     /// Handles [`LaneOutput::WatchEvicted`].
-    fn on_watch_evicted(&mut self, _stream: u64) {}
+    fn on_watch_evicted(&mut self, _stream: u64, _cause: EvictionCause) {}
 
     /// Handles [`LaneOutput::Event`].
     fn on_event(&mut self, _event: Event) {}
@@ -72,7 +72,7 @@ pub fn route(output: LaneOutput, host: &mut impl Host) {
         }
         LaneOutput::Reply(reply) => host.on_reply(reply),
         LaneOutput::WatchResponse { stream, response } => host.on_watch_response(stream, response),
-        LaneOutput::WatchEvicted(stream) => host.on_watch_evicted(stream),
+        LaneOutput::WatchEvicted(stream, cause) => host.on_watch_evicted(stream, cause),
         LaneOutput::Event(event) => host.on_event(event),
         LaneOutput::Integrity(event) => host.on_integrity(event),
         LaneOutput::Members(membership) => host.on_members(membership),

@@ -1,6 +1,7 @@
 //! Watchers receive every matching change once and in order, however slowly they read and whatever
 //! is checkpointed or compacted in the meantime.
 
+mod damaged;
 mod fixture;
 mod large;
 

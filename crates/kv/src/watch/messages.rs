@@ -85,9 +85,18 @@ pub enum WatchOut {
     },
     /// A request to the state machine. It replaces any earlier request for the same feed.
     ReadChanges(ChangesRequest),
-    /// Ends a stalled stream and drops its queued responses, because other streams need the memory.
-    /// Its inputs are ignored until [`WatchIn::Close`].
-    Evict(u64),
+    /// Ends a stream and drops its queued responses. Its client can resume the watches on a new
+    /// stream. Its inputs are ignored until [`WatchIn::Close`].
+    Evict(u64, EvictionCause),
+}
+
+/// The reason why the server ends a watch stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EvictionCause {
+    /// The client has stopped reading, and other streams need the memory.
+    Stalled,
+    /// A watcher needs a record that is damaged on this server.
+    Damaged,
 }
 
 /// A response on a watch stream, like etcd's message.

@@ -11,6 +11,7 @@
 //! - if a client stops reading, its stream's queue stays bounded. Such a stream can delay only the
 //!   large responses of other streams, and only until it is evicted.
 
+mod damaged;
 mod delivery;
 mod encode;
 mod interests;
@@ -32,7 +33,7 @@ use kvraft_base::Instant;
 
 pub use self::{
     encode::{Event, decode_events},
-    messages::{WatchIn, WatchOptions, WatchOut, WatchRequest, WatchResponse},
+    messages::{EvictionCause, WatchIn, WatchOptions, WatchOut, WatchRequest, WatchResponse},
 };
 use self::{
     interests::{Interest, Interests},
@@ -41,7 +42,7 @@ use self::{
     source::Source,
     stream::{State, Stream, Watcher},
 };
-use crate::changes::{ChangesRequest, ChangesResponse, Cursor, Feed};
+use crate::changes::{ChangesError, ChangesRequest, ChangesResponse, Cursor, Feed};
 
 /// The maximum number of watchers per server.
 pub const WATCHER_COUNT_MAX: usize = 1 << 20;
@@ -152,9 +153,7 @@ impl WatchHub {
             }
         }
         for stream in self.large.make_room(now, &self.options) {
-            self.close(stream);
-            self.evicted.insert(stream);
-            out.push(WatchOut::Evict(stream));
+            self.evict(stream, EvictionCause::Stalled, out);
         }
         self.suspend_stalled_watchers(now);
         self.notify_idle(now, out);
@@ -292,6 +291,12 @@ impl WatchHub {
         }
     }
 
+    fn evict(&mut self, stream: u64, cause: EvictionCause, out: &mut Vec<WatchOut>) {
+        self.close(stream);
+        self.evicted.insert(stream);
+        out.push(WatchOut::Evict(stream, cause));
+    }
+
     /// The revision up to which all live watchers have been notified.
     fn notified_revision(&self) -> i64 {
         self.live.next.revision - 1
@@ -316,7 +321,10 @@ impl WatchHub {
         let begin = source.next.revision;
         let mut page = match found {
             Ok(found) => found,
-            Err(compacted) => return self.on_compacted(&wanted, compacted.0, out),
+            Err(ChangesError::Compacted(at)) => return self.on_compacted(&wanted, at.0, out),
+            Err(ChangesError::Damaged { newest }) => {
+                return self.on_damaged(&wanted, newest.0, out);
+            }
         };
         // A page that exhausted its budget ends within a revision, so more changes may follow.
         let mut has_more = page.next.sub > 0;

@@ -134,7 +134,7 @@ fn add_output(digest: &mut Digest, output: &LaneOutput) {
         LaneOutput::Node(_)
         | LaneOutput::Watch(_)
         | LaneOutput::WatchResponse { .. }
-        | LaneOutput::WatchEvicted(_)
+        | LaneOutput::WatchEvicted(..)
         | LaneOutput::Event(_) => {}
     }
 }

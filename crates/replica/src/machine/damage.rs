@@ -5,7 +5,7 @@
 //!
 //! Invariants:
 //! - an entry waits for as long as it takes, since its result must be the same on every member;
-//! - a query fails after a short wait, so that its client can use another server;
+//! - a query or a watch stream fails after a short wait, so that its client can use another server;
 //! - until the state is loaded, no entry is applied and no query is answered.
 
 use std::{
@@ -14,9 +14,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use kvraft_base::{Damage, Index, Instant, Records, Revision, RowVisitor, TableId, Ticket};
+use kvraft_base::{Damage, Index, Instant, Records, RowVisitor, TableId, Ticket};
 use kvraft_kv::{
-    ChangesRequest, ChangesResponse, Feed, Kv, Progress, ReadCursor, StateError, Versions,
+    ChangesError, ChangesRequest, ChangesResponse, Feed, Kv, Progress, ReadCursor, StateError,
+    Versions,
 };
 use kvraft_store::{TableReader, is_record_damage};
 
@@ -167,8 +168,8 @@ impl MachineLane {
         }
     }
 
-    /// Suspends a feed that needs a damaged record. If no copy arrives, the feed's watchers are
-    /// cancelled as after a compaction, which is the API's only way to report missing history.
+    /// Suspends a feed that needs a damaged record. Once it has waited as long as a query may,
+    /// reports the damage to `WatchHub`, which ends the affected streams.
     pub(super) fn suspend_feed(
         &mut self,
         now: Instant,
@@ -178,11 +179,11 @@ impl MachineLane {
         let it = &mut self.suspended;
         let since = it.feeds_since.iter().find(|(known, _)| *known == wanted).map(|(_, at)| *at);
         it.feeds_since.extend(since.is_none().then(|| (wanted.clone(), now)));
-        if now < since.unwrap_or(now) + it.options.repair_timeout() {
+        if now < since.unwrap_or(now) + it.options.query_timeout() {
             it.retry_at.get_or_insert(now + RETRY_INTERVAL);
             it.feeds.push(wanted);
         } else {
-            let found = Err(self.kv.revision().max(Revision(wanted.from.revision + 1)));
+            let found = Err(ChangesError::Damaged { newest: self.kv.revision() });
             out.push(LaneOutput::Watch(ChangesResponse { wanted, found }));
         }
     }

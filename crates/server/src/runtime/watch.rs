@@ -20,7 +20,7 @@ use std::{
 
 use bytes::Bytes;
 use kvraft_base::{Instant, Revision};
-use kvraft_kv::{WatchHub, WatchIn, WatchOptions, WatchRequest, WatchResponse};
+use kvraft_kv::{EvictionCause, WatchHub, WatchIn, WatchOptions, WatchRequest, WatchResponse};
 use kvraft_replica::{Host, LaneIn, route};
 use parking_lot::Mutex;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -135,13 +135,19 @@ impl<D: Fn(LaneIn)> Host for Streams<D> {
         drop(self.open.get(&stream).map(|(sender, _)| sender.send((response, pending))));
     }
 
-    fn on_watch_evicted(&mut self, stream: u64) {
+    fn on_watch_evicted(&mut self, stream: u64, cause: EvictionCause) {
         let Some((_sender, queue)) = self.open.remove(&stream) else { return };
-        tracing::warn!(
-            stream,
-            "closed a watch stream whose client stopped reading; other watchers need its memory"
-        );
-        *queue.lock() = None;
+        match cause {
+            EvictionCause::Stalled => tracing::warn!(
+                stream,
+                "closed a watch stream whose client stopped reading; other watchers need its memory"
+            ),
+            EvictionCause::Damaged => tracing::warn!(
+                stream,
+                "closed a watch stream that needs a damaged record; no peer has sent a copy yet"
+            ),
+        }
+        *queue.lock() = Err(StreamEnd::Evicted(cause));
     }
 }
 
@@ -174,7 +180,7 @@ impl Watchers {
         let (sender, responses) = unbounded_channel();
         let inbox = self.inbox.clone();
         let queue = Queue { responses, partial: None, sending: Bytes::new() };
-        let queue = Arc::new(Mutex::new(Some(queue)));
+        let queue = Arc::new(Mutex::new(Ok(queue)));
         let stream = WatchStream { id, inbox, queue: queue.clone(), taken: 0, is_large: false };
         stream.send(Message::Open(id, sender, queue));
         stream
@@ -185,8 +191,7 @@ impl Watchers {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StreamEnd {
     ServerStopped,
-    /// The client stopped reading while other streams waited for memory.
-    Evicted,
+    Evicted(EvictionCause),
 }
 
 /// The unsent responses of one stream.
@@ -199,10 +204,10 @@ pub(crate) struct Queue {
     sending: Bytes,
 }
 
-/// A stream's [`Queue`], or `None` after an eviction. It is shared so that the watch task can drop
+/// A stream's [`Queue`], or the cause of its eviction. It is shared so that the watch task can drop
 /// it on eviction. The stream cannot do that itself, because the transport does not poll a stream
 /// whose client has stopped reading.
-type SharedQueue = Arc<Mutex<Option<Queue>>>;
+type SharedQueue = Arc<Mutex<Result<Queue, StreamEnd>>>;
 
 /// Sends the events of a large response in chunks.
 pub(crate) struct LargeEvents {
@@ -213,7 +218,7 @@ pub(crate) struct LargeEvents {
 
 impl LargeEvents {
     pub(crate) fn start(&self, events: Bytes) {
-        if let Some(queue) = self.queue.lock().as_mut() {
+        if let Ok(queue) = self.queue.lock().as_mut() {
             queue.sending = events;
         }
     }
@@ -221,7 +226,7 @@ impl LargeEvents {
     /// Returns a copy of the next chunk; a slice would keep the whole buffer in memory.
     pub(crate) fn next_chunk(&self) -> Result<Option<Bytes>, StreamEnd> {
         let mut queue = self.queue.lock();
-        let sending = &mut queue.as_mut().ok_or(StreamEnd::Evicted)?.sending;
+        let sending = &mut queue.as_mut().map_err(|end| *end)?.sending;
         if sending.is_empty() {
             return Ok(None);
         }
@@ -298,7 +303,7 @@ impl WatchStream {
             drop(inbox.send(Message::In(WatchIn::Sent { stream: *id, size_bytes })));
         };
         let mut queue = queue.lock();
-        let queue = queue.as_mut().ok_or(StreamEnd::Evicted)?;
+        let queue = queue.as_mut().map_err(|end| *end)?;
         let mut response = match queue.partial.take() {
             Some(response) => response,
             None => {

@@ -16,7 +16,7 @@ use kvraft_store::Note;
 
 use super::{
     checks::Checks,
-    server::{Found, LaneId, Server},
+    server::{Found, LaneId, Lifecycle, Server},
     shadow_log::ShadowLog,
     violation::{Check, Violation},
     world::{CLUSTER, World},
@@ -86,6 +86,8 @@ struct Expected<'a> {
     /// The snapshot's position, if a snapshot install has reset the journal since `durable` was
     /// recorded.
     reset: Option<Position>,
+    /// Whether the server has decided to discard its table. Its log must still survive.
+    is_rebuilding: bool,
     /// The disks already tested, as they were before recovery. Recovery depends only on the disk,
     /// so an identical disk needs no second trial.
     tried: Vec<SimDisk>,
@@ -110,16 +112,26 @@ impl World {
 
     /// Tests power loss on the disk copies made during one call of `step`: everything that was
     /// durable before the call must survive. Must run before the shadow logs are updated. `reset`
-    /// is the position at which the call reset the journal, if it did.
-    pub(crate) fn check_copies(&mut self, id: MemberId, lane: LaneId, reset: Option<Position>) {
+    /// is the position at which the call reset the journal, if it did. With `is_rebuilding`, the
+    /// call has marked the table to be rebuilt.
+    pub(crate) fn check_copies(
+        &mut self,
+        id: MemberId,
+        lane: LaneId,
+        reset: Option<Position>,
+        is_rebuilding: bool,
+    ) {
         let Some(left) = self.processes.trials.left(lane) else { return };
         let (copies, made) = self.servers[&id].disk.take_copies();
         if copies.is_empty() {
             return;
         }
         *left = CopyCounts { names: left.names - made.names, sizes: left.sizes - made.sizes };
-        let before = self.checks.durable(id).clone();
-        let mut expected = Expected { durable: &before, reset, tried: Vec::new() };
+        // A server that lost its data runs on an empty disk. The shadow log describes its original
+        // disk, which may be mounted again.
+        let is_empty = self.servers[&id].lifecycle == Lifecycle::DataLost;
+        let before = if is_empty { ShadowLog::default() } else { self.checks.durable(id).clone() };
+        let mut expected = Expected { durable: &before, reset, is_rebuilding, tried: Vec::new() };
         for copy in &copies {
             self.try_crashes(id, copy, &mut expected);
         }
@@ -134,7 +146,8 @@ impl World {
         }
         self.processes.trials.starts_left -= 1;
         let (copy, found) = (self.servers[&id].disk.copy(), self.checks.durable(id).clone());
-        let mut expected = Expected { durable: &found, reset: None, tried: Vec::new() };
+        let mut expected =
+            Expected { durable: &found, reset: None, is_rebuilding: false, tried: Vec::new() };
         self.try_crashes(id, &copy, &mut expected);
     }
 
@@ -187,12 +200,15 @@ impl World {
         let (relied_on, completed) = self.recover_on(id, &disk, expected, writes).map_err(told)?;
         // Also test power loss during the recovery.
         let reset = expected.reset.or(completed);
-        let mut anew = Expected { durable: expected.durable, reset, tried: Vec::new() };
+        let is_rebuilding = expected.is_rebuilding;
+        let mut anew =
+            Expected { durable: expected.durable, reset, is_rebuilding, tried: Vec::new() };
         let anew = if reset == expected.reset { expected } else { &mut anew };
         for copy in disk.take_copies().0 {
             self.lose_power_on(id, &copy, anew, &LOSSES[..1]).map_err(told)?;
         }
-        let mut expected = Expected { durable: &relied_on, reset: None, tried: Vec::new() };
+        let mut expected =
+            Expected { durable: &relied_on, reset: None, is_rebuilding, tried: Vec::new() };
         self.lose_power_on(id, &disk, &mut expected, &LOSSES[..1]).map_err(told)
     }
 
@@ -228,8 +244,12 @@ fn judge(
     found: &Found,
     expected: &Expected<'_>,
 ) -> Result<(ShadowLog, Option<Position>), Violation> {
-    let Expected { durable, reset, .. } = *expected;
-    if let Some(note) = Checks::loss(&found.notes) {
+    let Expected { durable, reset, is_rebuilding, .. } = *expected;
+    let mut notes = found.notes.clone();
+    if is_rebuilding {
+        notes.retain(|it| !matches!(it, Note::TableSetAside { .. } | Note::StateMissing { .. }));
+    }
+    if let Some(note) = Checks::loss(&notes) {
         return Err(Violation::new(Check::SyncedSurvives, note.to_string()));
     }
     let completed = found.notes.iter().find_map(|note| match note {

@@ -108,10 +108,7 @@ impl World {
                 self.sometimes.records_fetched += from.map_or(0, |_| count);
                 self.cold_rot.on_changed(id);
             }
-            IntegrityEvent::Rebuilding { .. } => {
-                self.sometimes.rebuilds += 1;
-                self.disks.on_damaged(id);
-            }
+            IntegrityEvent::Rebuilding { .. } => self.sometimes.rebuilds += 1,
             IntegrityEvent::Compared(_) => self.sometimes.hashes_compared += 1,
             IntegrityEvent::Diverged { kind, index, member } => {
                 let is_right = |it: &Divergence| [it.server, MemberId::ZERO].contains(&member);

@@ -154,7 +154,7 @@ impl States {
         let changes = self.replayed.changes(&NoTable, &wanted, &mut budget);
         let changes =
             changes.map_err(|damage| damage.to_string())?.expect("the budget is unlimited");
-        let found = changes.found.map_err(|at| format!("compacted at {at}"))?;
+        let found = changes.found.map_err(|error| format!("cannot read the changes: {error:?}"))?;
         let event = |change: KeyChange| {
             let kv = KeyValue::decode(change.kv).map_err(|error| error.to_string())?;
             Ok(Event { is_delete: change.is_delete, kv, prev_kv: None })

@@ -354,11 +354,7 @@ impl World {
         }
         let it = &mut self.watchers.all[watcher];
         let checked = if response.compact_revision != 0 {
-            // A server also reports a compaction if the watch needs a damaged record that it cannot
-            // repair in time. Accept any such cancellation once damage has been found.
-            let may_lack_record = self.sometimes.damage_found > 0;
-            let skipped = it.skip_compacted(response.compact_revision, &self.states);
-            if may_lack_record { Ok(()) } else { skipped }
+            it.skip_compacted(response.compact_revision, &self.states)
         } else if response.canceled {
             Err(format!("the watch was cancelled: {}", response.cancel_reason))
         } else {

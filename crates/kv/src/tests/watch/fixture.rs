@@ -55,7 +55,7 @@ impl Fixture {
                     self.requests.push(request);
                 }
                 WatchOut::Respond { stream, response } => responses.push((stream, response)),
-                WatchOut::Evict(stream) => self.evicted.push(stream),
+                WatchOut::Evict(stream, _) => self.evicted.push(stream),
             }
         }
         responses

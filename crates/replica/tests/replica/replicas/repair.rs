@@ -3,9 +3,13 @@
 use std::time::Duration;
 
 use kvraft_base::MemberId;
-use kvraft_kv::{Answer, PutRequest, Query, RangeRequest, Request, Response, Versions};
+use kvraft_kv::{
+    Answer, EvictionCause, PutRequest, Query, RangeRequest, Request, Response, Versions, WatchIn,
+    WatchRequest, decode_events,
+};
 use kvraft_replica::{
-    ClientRequest, Failure, IntegrityEvent, IntegrityOptions, OpenOptions, Outcome, StoredPart,
+    ClientRequest, Failure, Host, IntegrityEvent, IntegrityOptions, LaneId, LaneIn, LaneOutput,
+    Now, OpenOptions, Outcome, StoredPart, route,
 };
 
 use crate::harness::{A, B, C, ReplicaGroup as Group};
@@ -118,6 +122,23 @@ fn get(group: &mut Group, id: MemberId, key: String) -> Result<String, Failure> 
     }
 }
 
+/// Watches a key on A from the first revision, and returns the first output after the creation.
+fn watch(group: &mut Group, key: String) -> LaneOutput {
+    let request = WatchRequest { key: key.into(), start_revision: 1, ..WatchRequest::default() };
+    let create = WatchIn::Create { stream: 1, request, revision: group.kv(A).revision() };
+    group.replica(A).inboxes.deliver(LaneIn::Watch(create));
+    let mut outputs = Vec::new();
+    until(group, |it| {
+        let now = Now { instant: it.now, wall_ms: 1 };
+        let replica = it.replica(A);
+        replica.step(LaneId::Watch, now, &mut outputs);
+        let requests = outputs.extract_if(.., |it| matches!(it, LaneOutput::Machine(_)));
+        requests.for_each(|request| route(request, &mut replica.inboxes));
+        outputs.len() > 1
+    });
+    outputs.swap_remove(1)
+}
+
 fn restart_all(group: &mut Group) {
     ALL.into_iter().for_each(|id| group.stop(id));
     ALL.into_iter().for_each(|id| group.start(id));
@@ -165,6 +186,23 @@ fn query_waits_for_the_repair() {
     damage_records_everywhere(&group);
     assert_intact(&mut group);
     assert_eq!(repaired_count(&group, A, StoredPart::Records), 2);
+}
+
+#[test]
+fn watch_waits_for_the_repair() {
+    let mut group = filled(only_reads);
+    flip(&group, A, "records/", &value(B));
+    let LaneOutput::WatchResponse { response, .. } = watch(&mut group, key(B)) else { panic!() };
+    assert_eq!(decode_events(&response.events).unwrap()[0].kv.value, value(B));
+}
+
+#[test]
+fn unrepaired_record_ends_the_watch_stream_instead_of_reporting_a_compaction() {
+    let mut group = filled(only_reads);
+    flip(&group, A, "records/", &value(B));
+    group.isolate(A);
+    let output = watch(&mut group, key(B));
+    assert!(matches!(output, LaneOutput::WatchEvicted(1, EvictionCause::Damaged)), "{output:?}");
 }
 
 #[test]

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::stream;
 use http_body::Frame;
 use http_body_util::StreamBody;
-use kvraft_kv::{WatchRequest, WatchResponse};
+use kvraft_kv::{EvictionCause, WatchRequest, WatchResponse};
 use kvraft_proto::etcdserverpb::{
     self as pb, watch_create_request::FilterType, watch_request::RequestUnion,
 };
@@ -259,8 +259,12 @@ impl Client {
 fn ended(end: StreamEnd) -> Status {
     match end {
         StreamEnd::ServerStopped => errors::stopped(errors::Certainty::Failed),
-        StreamEnd::Evicted => Status::unavailable(
+        StreamEnd::Evicted(EvictionCause::Stalled) => Status::unavailable(
             "kvraft: watch stream closed because the client stopped reading; resume the watch",
+        ),
+        StreamEnd::Evicted(EvictionCause::Damaged) => Status::unavailable(
+            "kvraft: watch stream closed because a record is damaged on this server; resume the \
+             watch on another server",
         ),
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{sync::Weak, time::Duration};
 
-use kvraft_kv::{ChangePage, ChangesResponse, Cursor, Feed, KeyChange};
+use kvraft_kv::{ChangePage, ChangesError, ChangesResponse, Cursor, Feed, KeyChange};
 use kvraft_replica::MachineIn;
 
 use super::*;
@@ -10,7 +10,7 @@ use super::*;
 const VALUE_SIZE_BYTES: usize = 4 * WatchOptions::LARGE_SIZE_BYTES;
 
 /// Starts a watch task over a fake store that has one large change, at revision 2. The task's
-/// memory budget allows only one buffered copy of that change.
+/// memory budget allows only one buffered copy of that change. Revision 1 is damaged.
 fn start() -> Watchers {
     let options = WatchOptions {
         large_buffers_size_bytes_max: 1,
@@ -28,7 +28,10 @@ fn start() -> Watchers {
             {
                 let (key, kv) = ("k".into(), vec![7; VALUE_SIZE_BYTES].into());
                 let change = KeyChange { revision: 2, key, is_delete: false, kv, prev_kv: None };
-                let found = Ok(ChangePage { changes: vec![change], next: Cursor::at(3) });
+                let found = match wanted.from.revision {
+                    1 => Err(ChangesError::Damaged { newest: Revision(2) }),
+                    _ => Ok(ChangePage { changes: vec![change], next: Cursor::at(3) }),
+                };
                 drop(inbox.send(Message::In(WatchIn::Changes(ChangesResponse { wanted, found }))));
             }
         },
@@ -63,11 +66,24 @@ async fn eviction_frees_a_partly_sent_response() {
 
     let (healthy, events) = watch_large_change(&watchers).await;
     assert!(memory.upgrade().is_none());
-    assert_eq!(large.next_chunk(), Err(StreamEnd::Evicted));
-    assert_eq!(stalled.next().await, Err(StreamEnd::Evicted));
+    assert_eq!(large.next_chunk(), Err(StreamEnd::Evicted(EvictionCause::Stalled)));
+    assert_eq!(stalled.next().await, Err(StreamEnd::Evicted(EvictionCause::Stalled)));
 
     let large = healthy.large_events();
     large.start(events.clone());
     let chunks: Vec<_> = std::iter::from_fn(|| large.next_chunk().unwrap()).collect();
     assert_eq!(chunks.concat(), events);
+}
+
+#[tokio::test]
+async fn damaged_record_ends_the_stream() {
+    let watchers = start();
+    let mut stream = watchers.open();
+    stream.create(WatchRequest { key: "k".into(), start_revision: 1, ..Default::default() }, 2);
+    let mut next = stream.next().await;
+    // The eviction drops the `created` response if that is still queued.
+    if next.as_ref().is_ok_and(|response| response.created) {
+        next = stream.next().await;
+    }
+    assert_eq!(next, Err(StreamEnd::Evicted(EvictionCause::Damaged)));
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvraft_base::{Damage, Index, Instant, MemberId, Term};
-use kvraft_kv::WatchResponse;
+use kvraft_kv::{EvictionCause, WatchResponse};
 use kvraft_raft::{Event as RaftEvent, Membership, RoleName};
 use kvraft_replica::{
     ClientRequest, ConnectionKind, Fatal, Host, IntegrityEvent, LaneOutput, MachineIn, NodeIn,
@@ -109,7 +109,12 @@ impl World {
         let synced = lanes.step(lane, clock, &mut outputs);
         let (cost, power_lost) = server.disk.end_step();
         self.running = None;
-        self.check_copies(id, lane, synced.reset);
+        // The marker for a rebuild may be on disk even if power is lost and the outputs with it.
+        let is_rebuilding = outputs.iter().any(announces_rebuild);
+        self.check_copies(id, lane, synced.reset, is_rebuilding);
+        if is_rebuilding {
+            self.disks.on_damaged(id);
+        }
         for write in &synced.writes {
             self.checks.on_synced(id, write);
         }
@@ -233,7 +238,11 @@ impl World {
         match fatal {
             Fatal::Unsupported(unsupported) => return self.on_unsupported(id, *unsupported),
             Fatal::Removed { index } => return self.on_removed(id, *index),
-            Fatal::DiskReplaced { .. } if self.servers[&id].lifecycle == Lifecycle::DataLost => {
+            // A peer that has no record of the lost disk may still have received its last
+            // acknowledgement, and then reports the empty disk as an older copy.
+            Fatal::DiskReplaced { .. } | Fatal::DiskOlder { .. }
+                if self.servers[&id].lifecycle == Lifecycle::DataLost =>
+            {
                 return self.on_disk_replaced(id);
             }
             Fatal::DiskReplaced { .. }
@@ -318,7 +327,7 @@ impl Host for StepHost<'_> {
         self.world.send_to_watcher(self.id, stream, response);
     }
 
-    fn on_watch_evicted(&mut self, stream: u64) {
+    fn on_watch_evicted(&mut self, stream: u64, _cause: EvictionCause) {
         self.world.on_watch_evicted(stream);
     }
 
@@ -337,6 +346,10 @@ impl Host for StepHost<'_> {
     fn on_fatal(&mut self, fatal: Fatal) {
         self.world.on_fatal(self.id, &fatal);
     }
+}
+
+fn announces_rebuild(output: &LaneOutput) -> bool {
+    matches!(output, LaneOutput::Integrity(IntegrityEvent::Rebuilding { .. }))
 }
 
 /// Whether the error is a failed read or write, which an injected disk failure can cause.
