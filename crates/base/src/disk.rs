@@ -108,9 +108,13 @@ pub trait Disk: fmt::Debug + Send + Sync {
     /// The free space in bytes as reported by the system, or `u64::MAX` if it is unlimited. Other
     /// processes may share the disk, so the value can change at any time.
     ///
+    /// The default is unlimited. A disk that wraps another one must forward this method.
+    ///
     /// # Errors
     /// Any IO error.
-    fn free_bytes(&self) -> Result<u64, DiskError>;
+    fn free_bytes(&self) -> Result<u64, DiskError> {
+        Ok(u64::MAX)
+    }
 }
 
 /// An open file. All methods take `&self`; each file has one writer by construction.
@@ -196,3 +200,44 @@ pub fn write_zeroes(file: &(impl DiskFile + ?Sized), size: u64) -> Result<(), Di
 }
 
 const ZEROES_SIZE_BYTES: usize = 64 * 1024;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Has only the required methods. The simulator exports [`Disk`], so this list must not grow.
+    #[derive(Debug)]
+    struct MinimalDisk;
+
+    impl Disk for MinimalDisk {
+        fn handle(&self) -> Box<dyn Disk> {
+            Box::new(Self)
+        }
+        fn open(&self, _: &str) -> Result<Box<dyn DiskFile>, DiskError> {
+            unreachable!("the test opens no file")
+        }
+        fn create(&self, path: &str) -> Result<Box<dyn DiskFile>, DiskError> {
+            self.open(path)
+        }
+        fn create_dir(&self, _: &str) -> Result<(), DiskError> {
+            Ok(())
+        }
+        fn rename(&self, _: &str, _: &str) -> Result<(), DiskError> {
+            Ok(())
+        }
+        fn remove(&self, _: &str) -> Result<(), DiskError> {
+            Ok(())
+        }
+        fn list(&self, _: &str) -> Result<Vec<String>, DiskError> {
+            Ok(Vec::new())
+        }
+        fn sync_dir(&self, _: &str) -> Result<(), DiskError> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn free_space_is_unlimited_by_default() {
+        assert_eq!(MinimalDisk.free_bytes().unwrap(), u64::MAX);
+    }
+}
