@@ -34,6 +34,7 @@ pub use ids::{
 pub use members::{Learner, MemberInfo, MemberRole, Members, MembersDraft, MembersError, majority};
 pub use prng::{Prng, mix};
 pub use table::{
-    Checkpoint, Damage, META_APPLIED, META_MEMBERS, Records, RowVisitor, TableId, TableOp,
+    Checkpoint, Damage, META_APPLIED, META_MEMBERS, MemoryTable, Records, RowVisitor, TableId,
+    TableOp,
 };
 pub use time::Instant;

@@ -1,6 +1,6 @@
 //! Types shared by the state machine and the table that stores its state.
 
-use std::ops::ControlFlow;
+use std::{collections::BTreeMap, ops::ControlFlow};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -120,4 +120,40 @@ pub trait Records {
         end: Option<&[u8]>,
         visit: &mut RowVisitor<'_>,
     ) -> Result<(), Damage>;
+}
+
+/// Rows in memory, for tests that need no disk.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MemoryTable(pub BTreeMap<(TableId, Bytes), Bytes>);
+
+impl MemoryTable {
+    /// Applies the changes of a checkpoint.
+    pub fn commit(&mut self, checkpoint: Checkpoint) {
+        for op in checkpoint.ops {
+            match op {
+                TableOp::Put { table, key, value } => self.0.insert((table, key), value),
+                TableOp::Delete { table, key } => self.0.remove(&(table, key)),
+            };
+        }
+    }
+}
+
+impl Records for MemoryTable {
+    fn read(&self, table: TableId, key: &[u8]) -> Result<Option<Bytes>, Damage> {
+        Ok(self.0.get(&(table, Bytes::copy_from_slice(key))).cloned())
+    }
+
+    fn scan(
+        &self,
+        table: TableId,
+        first: &[u8],
+        end: Option<&[u8]>,
+        visit: &mut RowVisitor<'_>,
+    ) -> Result<(), Damage> {
+        let rows = self.0.range((table, Bytes::copy_from_slice(first))..);
+        let mut rows =
+            rows.take_while(|((of, key), _)| *of == table && end.is_none_or(|end| &key[..] < end));
+        _ = rows.try_for_each(|((_, key), row)| visit(key, row));
+        Ok(())
+    }
 }

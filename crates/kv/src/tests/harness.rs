@@ -1,11 +1,10 @@
 //! A state machine with an in-memory table, and shared request builders.
 
-use std::{collections::BTreeMap, ops::ControlFlow};
-
 use bytes::Bytes;
+pub(crate) use kvraft_base::MemoryTable as Memory;
 use kvraft_base::{
-    Checkpoint, ClientId, Damage, Entry, EntryKind, Index, Instant, MemberId, OpId, Records,
-    Revision, RowVisitor, TableId, TableOp, Term, Ticket,
+    Checkpoint, ClientId, Entry, EntryKind, Index, Instant, MemberId, OpId, Revision, TableId,
+    Term, Ticket,
 };
 
 use super::script::parse_request;
@@ -14,44 +13,6 @@ use crate::{
     Query, RangeRequest, RangeResponse, RemovalQueue, Request, RequestError, RequestOp, Requester,
     SessionOp, TxnRequest, Versions, WorkBudget,
 };
-
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Memory(pub(crate) BTreeMap<(TableId, Bytes), Bytes>);
-
-impl Memory {
-    pub(crate) fn commit(&mut self, checkpoint: Checkpoint) {
-        for op in checkpoint.ops {
-            match op {
-                TableOp::Put { table, key, value } => self.0.insert((table, key), value),
-                TableOp::Delete { table, key } => self.0.remove(&(table, key)),
-            };
-        }
-    }
-}
-
-impl Records for Memory {
-    fn read(&self, table: TableId, key: &[u8]) -> Result<Option<Bytes>, Damage> {
-        Ok(self.0.get(&(table, Bytes::copy_from_slice(key))).cloned())
-    }
-
-    fn scan(
-        &self,
-        table: TableId,
-        first: &[u8],
-        end: Option<&[u8]>,
-        visit: &mut RowVisitor<'_>,
-    ) -> Result<(), Damage> {
-        let rows = self.0.range((table, Bytes::copy_from_slice(first))..);
-        for ((_, key), value) in rows.take_while(|((other, key), _)| {
-            *other == table && end.is_none_or(|end| key.as_ref() < end)
-        }) {
-            if let ControlFlow::Break(()) = visit(key, value) {
-                break;
-            }
-        }
-        Ok(())
-    }
-}
 
 /// A state machine, its table, and every entry it was given.
 #[derive(Clone, Debug, Default)]

@@ -9,8 +9,8 @@ use kvraft_backup::{
     restore, write_backup,
 };
 use kvraft_base::{
-    Damage, Disk, Entry, EntryKind, Index, Instant, LeaseId, MemberId, Members, Records, Revision,
-    RowVisitor, TableId, TableOp, Term,
+    Disk, Entry, EntryKind, Index, Instant, LeaseId, MemberId, Members, MemoryTable, Records,
+    Revision, TableId, Term,
 };
 use kvraft_kv::{
     Answer, AuthAnswer, AuthQuery, AuthRequest, ChangesRequest, Command, Cursor, Feed, KeyValue,
@@ -70,32 +70,9 @@ fn query(kv: &Kv, records: &dyn Records, query: Query) -> Answer {
     kv.query(records, &query).expect("no damage").expect("root may read everything")
 }
 
-#[derive(Default)]
-struct Table(BTreeMap<(TableId, Bytes), Bytes>);
-
-impl Records for Table {
-    fn read(&self, table: TableId, key: &[u8]) -> Result<Option<Bytes>, Damage> {
-        Ok(self.0.get(&(table, Bytes::copy_from_slice(key))).cloned())
-    }
-
-    fn scan(
-        &self,
-        table: TableId,
-        first: &[u8],
-        end: Option<&[u8]>,
-        visit: &mut RowVisitor<'_>,
-    ) -> Result<(), Damage> {
-        let rows = self.0.range((table, Bytes::copy_from_slice(first))..);
-        let mut rows =
-            rows.take_while(|((of, key), _)| *of == table && end.is_none_or(|end| &key[..] < end));
-        _ = rows.try_for_each(|((_, key), row)| visit(key, row));
-        Ok(())
-    }
-}
-
 pub(crate) struct Cluster {
     pub(crate) kv: Kv,
-    table: Table,
+    table: MemoryTable,
     removing: RemovalQueue,
     pub(crate) now_ms: u64,
     /// Each state, with the time at which it began.
@@ -134,12 +111,7 @@ impl Cluster {
 
     fn checkpoint(&mut self) {
         let Some(pending) = self.kv.pending_checkpoint(usize::MAX) else { return };
-        for op in pending.checkpoint().ops {
-            match op {
-                TableOp::Put { table, key, value } => self.table.0.insert((table, key), value),
-                TableOp::Delete { table, key } => self.table.0.remove(&(table, key)),
-            };
-        }
+        self.table.commit(pending.checkpoint());
         self.kv.on_checkpointed(pending.applied());
         self.kv
             .take_removed()

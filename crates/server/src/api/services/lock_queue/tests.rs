@@ -8,10 +8,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures::{StreamExt as _, stream::FuturesUnordered};
-use kvraft_base::{
-    Damage, Entry, EntryKind, Index, LeaseId, MemberId, Prng, Records, RowVisitor, TableId, Term,
-    Ticket,
-};
+use kvraft_base::{Entry, EntryKind, Index, LeaseId, MemberId, MemoryTable, Prng, Term, Ticket};
 use kvraft_kv::{Command, Kv, Origin, VERSION_LEASES};
 use parking_lot::Mutex;
 use tokio::task::{JoinHandle, JoinSet, yield_now};
@@ -22,25 +19,6 @@ const SEED_COUNT: u64 = 200;
 const CLIENT_COUNT: i64 = 3;
 /// How many times each client acquires the lock.
 const ROUND_COUNT: u32 = 4;
-
-/// All state stays in memory.
-struct NoTable;
-
-impl Records for NoTable {
-    fn read(&self, _: TableId, _: &[u8]) -> Result<Option<Bytes>, Damage> {
-        Ok(None)
-    }
-
-    fn scan(
-        &self,
-        _: TableId,
-        _: &[u8],
-        _: Option<&[u8]>,
-        _: &mut RowVisitor<'_>,
-    ) -> Result<(), Damage> {
-        Ok(())
-    }
-}
 
 struct World {
     kv: Kv,
@@ -67,7 +45,7 @@ impl Cluster {
         let origin = Origin { member: MemberId(1), incarnation: 1, ticket: Ticket(index.0) };
         let command = Command::new(origin, 0, request).encode();
         let entry = Entry::new(Term(1), Index(index.0), EntryKind::Command, command);
-        let applied = kv.apply(&NoTable, &entry).unwrap().unwrap();
+        let applied = kv.apply(&MemoryTable::default(), &entry).unwrap().unwrap();
         applied.result.map_err(errors::refused)
     }
 
@@ -115,7 +93,7 @@ impl Store for Cluster {
 
     async fn read(&self, range: RangeRequest) -> Result<(Revision, Option<KeyValue>), Status> {
         let query = Query::Range(range);
-        let ask = |cluster: &Self| cluster.0.lock().kv.query(&NoTable, &query);
+        let ask = |cluster: &Self| cluster.0.lock().kv.query(&MemoryTable::default(), &query);
         match self.ask(ask).await?.unwrap().unwrap() {
             Answer::Range(mut range) => Ok((range.revision, range.kvs.pop())),
             other => panic!("{other:?}"),
@@ -230,7 +208,7 @@ async fn cancelled_waiter_does_not_block_the_queue() {
         // Longer than any request and its retries take.
         yield_times(10_000).await;
         let left = Query::Lease { lease: LeaseId(2) };
-        let left = cluster.0.lock().kv.query(&NoTable, &left).unwrap().unwrap();
+        let left = cluster.0.lock().kv.query(&MemoryTable::default(), &left).unwrap().unwrap();
         let Answer::Lease(left) = left else { panic!("{left:?}") };
         assert!(left.keys.is_empty(), "seed {seed}: {:?}", left.keys);
     }
@@ -248,7 +226,7 @@ async fn queue_entry_keeps_its_lease() {
     let value = Bytes::from_static(b"new");
     let proclaim = || rewrite(&cluster, &key, put.revision, LeaseId::NONE, Some(value.clone()));
     while proclaim().await.is_err() {}
-    let kept = cluster.0.lock().kv.query(&NoTable, &Query::Range(get(&key)));
+    let kept = cluster.0.lock().kv.query(&MemoryTable::default(), &Query::Range(get(&key)));
     let Answer::Range(kept) = kept.unwrap().unwrap() else { panic!() };
     assert_eq!((&kept.kvs[0].value, kept.kvs[0].lease), (&value, LeaseId(1)));
 }
