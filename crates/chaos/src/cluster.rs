@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeMap,
+    convert::Infallible,
     fs::{self, File},
     net::SocketAddr,
     path::PathBuf,
@@ -199,7 +200,7 @@ impl Cluster {
     }
 
     /// Records each server's term and role on the timeline, until the future is dropped.
-    pub(crate) async fn record_roles(&self) {
+    pub(crate) async fn record_roles(&self) -> Infallible {
         let mut known = BTreeMap::new();
         loop {
             let statuses = self.probe.statuses(&self.running()).await;

@@ -106,7 +106,7 @@ pub async fn run(options: &Options, plan: &Plan) -> Result<Report> {
     let mut report = Report::new(plan, &options.program, started.elapsed());
     let outcome = tokio::select! {
         outcome = drive(options, &cluster, routes, &mut report) => outcome,
-        () = cluster.record_roles(), if options.records_roles => unreachable!("polls forever"),
+        never = cluster.record_roles(), if options.records_roles => match never {},
     };
     let crashes = cluster.crashes().into_iter().map(|text| Violation::new(Check::NoPanic, text));
     report.violations.splice(..0, crashes);
