@@ -308,7 +308,10 @@ fn read_header(file: &Bytes) -> Result<(Header, usize), SegmentError> {
     }
     let version = reader.u32("format version").map_err(at(8))?;
     if version != FORMAT_VERSION {
-        let what = format!("unsupported format {version}; this program reads {FORMAT_VERSION}");
+        let what = format!(
+            "unsupported format {version} (this build reads {FORMAT_VERSION}); replay the file \
+             with the build that recorded it"
+        );
         return Err(SegmentError::new(8, what));
     }
     let inner = reader.bytes("header").map_err(at(12))?;
