@@ -76,11 +76,11 @@ pub struct Running {
     rejoiner: Option<Rejoiner>,
 }
 
-/// The reason why a server restarts within its process.
-enum Restart {
+/// The reason why a server restarts within its process, and the value that has detected it.
+enum Restart<'a> {
     /// The cluster already runs with this id, which differs from the one that this server derived.
-    OtherIds(ClusterId),
-    DataLost(DataLoss),
+    OtherIds(&'a Founder, ClusterId),
+    DataLost(&'a mut Rejoiner, DataLoss),
 }
 
 impl Running {
@@ -98,45 +98,47 @@ impl Running {
         let Self { mut server, mut config, mut founder, mut rejoiner } = self;
         let mut shutdown = pin!(shutdown);
         loop {
-            let other_ids = async { founder.as_ref()?.find_cluster(&server, &config).await };
-            let loss = async { Some(rejoiner.as_mut()?.monitor(&server, &config).await) };
+            let (first_start, running, settings) = (founder.take(), &server, &config);
+            let (finder, monitor) = (first_start.as_ref(), rejoiner.as_mut());
+            let other_ids = async move {
+                let founder = finder?;
+                Some(Restart::OtherIds(founder, founder.find_cluster(running, settings).await?))
+            };
+            let data_lost = async move {
+                let rejoiner = monitor?;
+                let loss = rejoiner.monitor(running, settings).await;
+                Some(Restart::DataLost(rejoiner, loss))
+            };
             let restart = tokio::select! {
-                Some(cluster) = other_ids => Some(Restart::OtherIds(cluster)),
-                Some(loss) = loss => Some(Restart::DataLost(loss)),
+                Some(restart) = other_ids => Some(restart),
+                Some(restart) = data_lost => Some(restart),
                 () = &mut shutdown => None,
             };
             server.stop().await;
             let Some(restart) = restart else { return Ok(()) };
-            let started = tokio::select! {
-                started = restart.run(&mut config, founder.take(), rejoiner.as_mut()) => started?,
-                () = &mut shutdown => None,
+            let is_member = tokio::select! {
+                is_member = restart.update_ids(&mut config) => is_member?,
+                () = &mut shutdown => false,
             };
-            let Some(started) = started else { return Ok(()) };
-            server = started;
+            if !is_member {
+                return Ok(());
+            }
+            server = tokio::select! {
+                started = start_server(&mut config, rejoiner.as_mut()) => started?,
+                () = &mut shutdown => return Ok(()),
+            };
         }
     }
 }
 
-impl Restart {
-    /// Gives the stopped server its new ids, and starts it again. Returns `None` if the server was
-    /// removed from the cluster.
-    async fn run(
-        self,
-        config: &mut ServerConfig,
-        founder: Option<Founder>,
-        mut rejoiner: Option<&mut Rejoiner>,
-    ) -> Result<Option<Server>, Error> {
-        let is_member = match (self, founder, &mut rejoiner) {
-            (Self::OtherIds(cluster), Some(founder), _) => {
-                founder.adopt(config, cluster).map(|()| true)
-            }
-            (Self::DataLost(loss), _, Some(rejoiner)) => rejoiner.recover(loss, config).await,
-            _ => unreachable!("`OtherIds` implies a `Founder`, and `DataLost` a `Rejoiner`"),
+impl Restart<'_> {
+    /// Gives the stopped server its new ids. Returns false if it was removed from the cluster.
+    async fn update_ids(self, config: &mut ServerConfig) -> Result<bool, Error> {
+        let is_member = match self {
+            Self::OtherIds(founder, cluster) => founder.adopt(config, cluster).map(|()| true),
+            Self::DataLost(rejoiner, loss) => rejoiner.recover(loss, config).await,
         };
-        if !is_member.map_err(|error| Error::in_data_dir(error, &config.data_dir))? {
-            return Ok(None);
-        }
-        start_server(config, rejoiner).await.map(Some)
+        is_member.map_err(|error| Error::in_data_dir(error, &config.data_dir))
     }
 }
 

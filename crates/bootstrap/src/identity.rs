@@ -54,9 +54,9 @@ pub(super) fn complete(file: &mut ConfigFile, flags: &Flags, identity: Option<&I
     }
 }
 
-/// Overrides the configured ids with the stored ones if `auto-rejoin` has replaced this server's
-/// member. The stored member must have this server's peer address, so that another server's data
-/// directory is still rejected.
+/// Overrides the configured member id with the stored one if `auto-rejoin` has replaced this
+/// server's member. The stored member must have this server's peer address, and a configured cluster
+/// id or token still applies, so that another server's data directory is rejected.
 fn follow_replacement(file: &mut ConfigFile, flags: &Flags, identity: &Identity) {
     let id = identity.member.0;
     let is_own = |member: &MemberEntry| {
@@ -73,7 +73,10 @@ fn follow_replacement(file: &mut ConfigFile, flags: &Flags, identity: &Identity)
         let own = MemberEntry { id: Some(id), ..file.members.remove(at) };
         file.members.retain(|member| member.id != Some(id));
         file.members.push(own);
-        (file.member, file.cluster) = (Some(id), Some(identity.cluster.0));
+        file.member = Some(id);
+        if file.cluster_token.is_none() {
+            file.cluster.get_or_insert(identity.cluster.0);
+        }
     }
 }
 
@@ -203,6 +206,9 @@ mod tests {
             ("member = 1\nauto-rejoin = true", true),
             ("member = 1\nname = 'a'\nauto-rejoin = true", true),
             ("member = 2\nauto-rejoin = true", false),
+            ("member = 1\ncluster = 9\nauto-rejoin = true", true),
+            ("member = 1\ncluster = 8\nauto-rejoin = true", false),
+            ("member = 1\ncluster-token = 'other'\nauto-rejoin = true", false),
             ("member = 1", false),
         ] {
             let text = format!(

@@ -108,13 +108,10 @@ impl Bootstrap {
         config.validate()?;
         let is_founder = matches!(origin, Origin::Settings | Origin::Data);
         let founder = Founder::new(&file).filter(|_| is_founder);
-        if config.auto_rejoin && matches!(origin, Origin::Coordinator(_)) {
-            return Err(Error::Settings(anyhow!(
-                "auto-rejoin needs `members` or `join`, because a coordinator cannot replace \
-                 a member that has lost its data"
-            )));
-        }
         let rejoiner = config.auto_rejoin.then(|| Rejoiner::new(&file, &config));
+        if let Some(rejoiner) = &rejoiner {
+            check_rejoin(rejoiner, &origin)?;
+        }
         Ok(Self { config, origin, file, founder, rejoiner, login: Login::default() })
     }
 
@@ -135,8 +132,11 @@ impl Bootstrap {
     /// it.
     pub fn to_toml(&self) -> Result<String, Error> {
         let mut file = ConfigFile::from(&self.config);
+        if self.origin == Origin::Cluster || self.config.auto_rejoin {
+            file.join_peers.clone_from(&self.file.join_peers);
+        }
         if self.origin == Origin::Cluster {
-            (file.join, file.join_peers) = (self.file.join.clone(), self.file.join_peers.clone());
+            file.join.clone_from(&self.file.join);
             (file.learner, file.cluster) = (self.file.learner, None);
             let placeholder = file.member.take();
             if let Some(own) = file.members.iter_mut().find(|member| member.id == placeholder) {
@@ -186,6 +186,23 @@ impl Bootstrap {
             id_text(member.0),
             id_text(cluster.0)
         )))
+    }
+}
+
+/// Rejects settings with which a new server cannot tell its first start from a lost disk.
+fn check_rejoin(rejoiner: &Rejoiner, origin: &Origin) -> Result<(), Error> {
+    match origin {
+        Origin::Coordinator(_) => Err(Error::Settings(anyhow!(
+            "auto-rejoin needs `members` or `join`, because a coordinator cannot replace \
+             a member that has lost its data"
+        ))),
+        Origin::Settings if !rejoiner.has_peer_settings() => Err(Error::Settings(anyhow!(
+            "auto-rejoin needs the address of another server: the data directory is empty, and a \
+             sole initial member could found a second cluster. If the cluster exists, set \
+             `join-peers` (with etcd's flags: list all members, and set \
+             --initial-cluster-state=existing). To create it, start once without auto-rejoin"
+        ))),
+        Origin::Settings | Origin::Data | Origin::Cluster => Ok(()),
     }
 }
 

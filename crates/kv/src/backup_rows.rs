@@ -36,6 +36,14 @@ impl StateHeader {
         Ok(Self { applied: meta.applied, revision, compacted })
     }
 
+    /// Reads a table's founding id, which is 0 if it has none yet.
+    ///
+    /// # Errors
+    /// [`StateError`].
+    pub fn read_founding(records: &dyn Records) -> Result<u64, StateError> {
+        Ok(Meta::load(records, Versions::OF_BUILD)?.map_or(0, |meta| meta.founding))
+    }
+
     /// The rows for a new state at the newest cluster version. `seed` determines the founding id
     /// and must be the same on all servers of the cluster.
     #[must_use]

@@ -21,5 +21,8 @@ pub use membership::{
     MemberRejection, MemberRequest, MemberView, TransferStep, first_version_delay, is_in_effect,
     retry_delay,
 };
-pub use rejoin::{LocalData, PeerReport, RejoinStep, ReplaceRefusal, Replacement, share_address};
+pub use rejoin::{
+    ForeignData, LocalData, PeerReport, Provenance, RejoinStep, ReplaceRefusal, Replacement,
+    share_address,
+};
 pub use upkeep_pace::UpkeepPace;

@@ -39,24 +39,35 @@ pub(crate) fn write_peers(
 
 /// Reads the file. If it is missing, corrupt or from another cluster, all peers are treated as new.
 pub(crate) fn read_peers(disk: &dyn Disk, cluster: ClusterId) -> Result<Directories, DiskError> {
-    let Some(file) = found(disk.open(PEERS_PATH))? else { return Ok(Directories::new()) };
+    Ok(decode(&read_bytes(disk)?, cluster).unwrap_or_default())
+}
+
+/// Reads the file, whichever cluster owns it. Returns `None` unless it is intact.
+pub(crate) fn read_with_owner(disk: &dyn Disk) -> Option<(ClusterId, Directories)> {
+    decode_with_owner(&read_bytes(disk).ok()?)
+}
+
+fn read_bytes(disk: &dyn Disk) -> Result<Vec<u8>, DiskError> {
+    let Some(file) = found(disk.open(PEERS_PATH))? else { return Ok(Vec::new()) };
     let size = usize::try_from(file.size()?).unwrap_or(usize::MAX).min(PEERS_SIZE_BYTES_MAX);
-    let bytes = file.read_vec(0, size)?;
-    Ok(decode(&bytes, cluster).unwrap_or_default())
+    file.read_vec(0, size)
 }
 
 pub(crate) fn decode(bytes: &[u8], cluster: ClusterId) -> Option<Directories> {
+    decode_with_owner(bytes).filter(|(owner, _)| *owner == cluster).map(|(_, peers)| peers)
+}
+
+fn decode_with_owner(bytes: &[u8]) -> Option<(ClusterId, Directories)> {
     let mut reader = small_file::checked_reader(bytes, PEERS_MAGIC)?;
-    let version = reader.u32("peers version").ok()?;
-    let owner = reader.u64("peers cluster").ok()?;
-    if (version, owner) != (PEERS_VERSION, cluster.0) {
+    if reader.u32("peers version").ok()? != PEERS_VERSION {
         return None;
     }
+    let owner = ClusterId(reader.u64("peers cluster").ok()?);
     let count = reader.count("peers", 16).ok()?;
     let peer = |reader: &mut Reader| {
         Some((MemberId(reader.u64("member").ok()?), reader.u64("directory").ok()?))
     };
-    (0..count).map(|_| peer(&mut reader)).collect()
+    Some((owner, (0..count).map(|_| peer(&mut reader)).collect::<Option<_>>()?))
 }
 
 /// The maximum size to read, in case the file is corrupt or not ours. Far above the size needed for

@@ -90,9 +90,9 @@ pub(crate) struct ServerArgs {
         conflicts_with = "initial_cluster"
     )]
     join: Vec<String>,
-    /// With --join: the peer addresses of that cluster, if only those are known, as with etcd's
-    /// flags
-    #[arg(long, hide = true, value_delimiter = ',', requires = "join")]
+    /// Peer addresses of the cluster, for --join or --auto-rejoin. A sole initial member needs them
+    /// to rejoin
+    #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',')]
     join_peers: Vec<String>,
     /// Start with only the address of a coordinator, which sends the member list once all servers
     /// have joined. Unless configured otherwise, this server uses the first free ports from 2379
@@ -238,6 +238,8 @@ pub(super) fn resolve(args: &ServerArgs) -> Result<Bootstrap> {
     file.cluster_token = args.initial_cluster_token.clone().or(file.cluster_token);
     if !args.join.is_empty() {
         (file.join, file.join_peers) = (args.join.clone(), args.join_peers.clone());
+    } else if !args.join_peers.is_empty() {
+        file.join_peers.clone_from(&args.join_peers);
     }
     file.learner |= args.learner;
     file.auto_rejoin |= args.auto_rejoin;

@@ -26,6 +26,18 @@ fn run(test: &str, containers: Vec<(String, Launch)>) -> Vec<(Process, String)> 
 
 /// Like `run`, but reuses the volumes in `folder`.
 fn run_in(folder: &Path, containers: Vec<(String, Launch)>) -> Vec<(Process, String)> {
+    let start = |it: Placed| (it.launch.start(folder, &it.host), it.client);
+    place(folder, containers).into_iter().map(start).collect()
+}
+
+/// A container with local addresses, and a volume named after its host.
+struct Placed {
+    host: String,
+    launch: Launch,
+    client: String,
+}
+
+fn place(folder: &Path, containers: Vec<(String, Launch)>) -> Vec<Placed> {
     let first = free_ports(2 * u16::try_from(containers.len()).unwrap()).unwrap();
     let address = |port| format!("127.0.0.1:{port}");
     let ports = || (first..).step_by(2);
@@ -34,7 +46,7 @@ fn run_in(folder: &Path, containers: Vec<(String, Launch)>) -> Vec<(Process, Str
         names.push((format!("//{host}:2379"), format!("//{}", address(port))));
         names.push((format!("//{host}:2380"), format!("//{}", address(port + 1))));
     }
-    let start = |((host, container), port): ((String, Launch), u16)| {
+    let place = |((host, container), port): ((String, Launch), u16)| {
         let volume = folder.join(&host);
         fs::create_dir_all(&volume).unwrap();
         let own = [
@@ -43,9 +55,31 @@ fn run_in(folder: &Path, containers: Vec<(String, Launch)>) -> Vec<(Process, Str
             ("/var/lib/kvraft", volume.to_str().unwrap().to_owned()),
         ];
         let own = own.map(|(there, here)| (there.to_owned(), here));
-        (container.at(&[&own[..], &names].concat()).start(folder, &host), address(port))
+        Placed { host, launch: container.at(&[&own[..], &names].concat()), client: address(port) }
     };
-    containers.into_iter().zip(ports()).map(start).collect()
+    containers.into_iter().zip(ports()).map(place).collect()
+}
+
+/// Like `run`, but then restarts one container twice with its unchanged settings: on an empty
+/// volume, and on the volume with which it has rejoined.
+fn run_and_lose_a_volume(test: &str, containers: Vec<(String, Launch)>) -> Vec<(Process, String)> {
+    let folder = folder(test);
+    let placed = place(&folder, containers);
+    let start = |it: &Placed| (it.launch.start(&folder, &it.host), it.client.clone());
+    let mut servers: Vec<_> = placed.iter().map(start).collect();
+    let last = placed.last().unwrap();
+    for is_lost in [true, false] {
+        assert_is_a_cluster(&servers);
+        servers.pop();
+        if is_lost {
+            fs::remove_dir_all(folder.join(&last.host)).unwrap();
+        }
+        let (server, client) = start(last);
+        server.wait_for(|| crate::launch::get(&client, "/readyz"));
+        assert_eq!(server.log().contains("rejoining the cluster"), is_lost);
+        servers.push((server, client));
+    }
+    servers
 }
 
 /// Asserts that a write to one server is readable on all.
@@ -78,7 +112,7 @@ fn the_compose_file_makes_a_cluster() {
         variables.extend(own.map(|(name, it)| (name.clone(), it.as_str().unwrap().to_owned())));
         (name.clone(), Launch { command: texts(&service["command"]), variables })
     };
-    let mut servers = run("compose", services.iter().map(container).collect());
+    let mut servers = run_and_lose_a_volume("compose", services.iter().map(container).collect());
     assert_eq!(servers.len(), 3);
     assert_is_a_cluster(&servers);
 
@@ -114,7 +148,10 @@ fn the_kubernetes_manifest_makes_a_cluster() {
         let launch = Launch { command: texts(&container["command"]), variables: Vec::new() };
         (format!("{name}.{service}"), launch.at(&[("$(POD_NAME)".to_owned(), name)]))
     };
-    let servers = run("kubernetes", (0..spec["replicas"].as_u64().unwrap()).map(pod).collect());
+    let servers = run_and_lose_a_volume(
+        "kubernetes",
+        (0..spec["replicas"].as_u64().unwrap()).map(pod).collect(),
+    );
     assert_is_a_cluster(&servers);
     for probe in ["livenessProbe", "readinessProbe", "startupProbe"] {
         let path = container[probe]["httpGet"]["path"].as_str().unwrap();

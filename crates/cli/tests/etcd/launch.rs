@@ -65,10 +65,7 @@ impl Launch {
 
     /// Starts the process with its log in `folder`.
     pub(crate) fn start(&self, folder: &Path, name: &str) -> Process {
-        let log = folder.join(format!("{name}.log"));
-        let mut command = self.to_command(folder);
-        command.stdout(Stdio::null()).stderr(File::create(&log).unwrap());
-        Process { child: command.spawn().unwrap(), log }
+        Process::spawn(self.to_command(folder), folder, name)
     }
 }
 
@@ -95,6 +92,13 @@ pub(crate) struct Process {
 }
 
 impl Process {
+    /// Starts `command` with its log in `folder`.
+    pub(crate) fn spawn(mut command: Command, folder: &Path, name: &str) -> Self {
+        let log = folder.join(format!("{name}.log"));
+        command.stdout(Stdio::null()).stderr(File::create(&log).unwrap());
+        Self { child: command.spawn().unwrap(), log }
+    }
+
     /// Retries `attempt` until it succeeds.
     pub(crate) fn wait_for<T>(&self, attempt: impl FnMut() -> Result<T, String>) -> T {
         retry(TEST_TIME_MAX, attempt).unwrap_or_else(|error| panic!("{error}\n{}", self.log()))

@@ -3,6 +3,7 @@
 use std::{
     fs,
     path::PathBuf,
+    process::{Command, Stdio},
     sync::{
         Mutex,
         atomic::{AtomicBool, Ordering},
@@ -44,7 +45,7 @@ impl Client {
 }
 
 impl Cluster {
-    fn start(test: &str, has_tls: bool) -> Self {
+    fn new(test: &str, has_tls: bool) -> Self {
         let (folder, first) = (folder(test), free_ports(6).unwrap());
         let scheme = if has_tls { "https" } else { "http" };
         let url = |port: u16| format!("{scheme}://127.0.0.1:{port}");
@@ -70,7 +71,11 @@ impl Cluster {
         };
         let client = Client { endpoints: servers().map(|(_, port)| url(port)).collect(), flags };
         let launches = servers().map(launch).collect();
-        let mut cluster = Self { folder, launches, running: [None, None, None], client };
+        Self { folder, launches, running: [None, None, None], client }
+    }
+
+    fn start(test: &str, has_tls: bool) -> Self {
+        let mut cluster = Self::new(test, has_tls);
         (0..3).for_each(|at| cluster.restart(at, |_| {}));
         cluster.process(0).wait_for(|| cluster.client.run("put first 1"));
         // Wait until each server has joined the cluster and serves reads.
@@ -83,6 +88,21 @@ impl Cluster {
         self.running[at] = None;
         change(self.folder.join(NAMES[at]));
         self.running[at] = Some(self.launches[at].start(&self.folder, NAMES[at]));
+    }
+
+    /// Kills a server, and starts it as `kvraft server` with its name, its addresses and `flags`.
+    fn serve(&mut self, at: usize, flags: &str) {
+        self.running[at] = None;
+        let (name, launch) = (NAMES[at], &self.launches[at]);
+        let line = format!(
+            "server --name {name} --data-dir {name} --listen-client {} --listen-peer {} \
+             --heartbeat-interval 50ms --election-timeout 500ms {flags}",
+            flag(launch, "--listen-client-urls"),
+            flag(launch, "--listen-peer-urls")
+        );
+        let mut command = Command::new(env!("CARGO_BIN_EXE_kvraft"));
+        command.current_dir(&self.folder).args(line.split_whitespace()).stdin(Stdio::null());
+        self.running[at] = Some(Process::spawn(command, &self.folder, name));
     }
 
     fn process(&self, at: usize) -> &Process {
@@ -111,6 +131,12 @@ impl Cluster {
         process
             .wait_for(|| process.log().contains(text).then_some(()).ok_or_else(|| text.to_owned()));
     }
+}
+
+/// The address in a flag, without its scheme.
+fn flag(launch: &Launch, name: &str) -> String {
+    let url = launch.command.iter().skip_while(|word| *word != name).nth(1).unwrap();
+    url.trim_start_matches("http://").to_owned()
 }
 
 fn wipe(data_dir: PathBuf) {
@@ -199,6 +225,80 @@ fn damaged_directory_and_returning_volume_are_set_aside() {
     // A server that an operator removes does not add itself again.
     cluster.client.run_at(&cluster.client.endpoints[1], &format!("member remove {id}")).unwrap();
     cluster.await_log(0, "no member has its address; exiting");
+}
+
+/// Both clusters have the same ids and addresses, like two deployments of one manifest.
+#[test]
+fn damaged_volume_of_another_cluster_is_refused() {
+    let mut cluster = Cluster::start("rejoin-foreign", false);
+    let (data_dir, foreign) = (cluster.folder.join("a"), cluster.folder.join("foreign"));
+    cluster.running = [None, None, None];
+    fs::rename(&data_dir, &foreign).unwrap();
+    cluster.restart(0, |_| {});
+    (1..3).for_each(|at| cluster.restart(at, wipe));
+    cluster.process(0).wait_for(|| cluster.client.run("put first 2"));
+    (0..3).for_each(|at| assert_eq!(cluster.get(at, "first"), "2\n"));
+    let id = cluster.await_voter(0, "");
+    cluster.running[0] = None;
+    wipe(data_dir.clone());
+    fs::rename(&foreign, &data_dir).unwrap();
+
+    let lose_journal = |data_dir: PathBuf| wipe(data_dir.join("journal"));
+    let damage_identity = |data_dir: PathBuf| fs::write(data_dir.join("identity"), "x").unwrap();
+    let lose_identity = |data_dir: PathBuf| fs::remove_file(data_dir.join("identity")).unwrap();
+    let changes: [&dyn Fn(PathBuf); 3] = [&lose_journal, &damage_identity, &lose_identity];
+    let peers = fs::read(data_dir.join("peers")).unwrap();
+    for change in changes {
+        cluster.restart(0, change);
+        cluster.await_log(0, "auto-rejoin does not replace it");
+        assert_eq!(fs::read(data_dir.join("peers")).unwrap(), peers);
+        assert!(data_dir.join("table").exists() && !data_dir.join("replaced").exists());
+    }
+    let list = cluster.client.run_at(&cluster.client.endpoints[1], "member list -w simple");
+    assert!(list.unwrap().contains(&id));
+}
+
+/// The reserve exceeds any disk, so the disk always counts as nearly full.
+#[test]
+fn old_data_is_deleted_when_the_disk_is_nearly_full() {
+    let mut cluster = Cluster::start("rejoin-full", false);
+    cluster.running[0] = None;
+    fs::write(cluster.folder.join("a/identity"), "x").unwrap();
+    let flags = "--auto-rejoin --set limits.disk-reserve=1000000GiB";
+    let peers = cluster.launches.iter().map(|it| flag(it, "--listen-peer-urls"));
+    let members: Vec<_> =
+        NAMES.iter().zip(peers).map(|(name, it)| format!("{name}={it}")).collect();
+    let flags =
+        format!("{flags} --initial-cluster-token t --initial-cluster {}", members.join(","));
+    cluster.serve(0, &flags);
+    cluster.await_log(0, "deleted the old data");
+    assert!(!cluster.folder.join("a/replaced").exists());
+}
+
+#[test]
+fn sole_initial_member_rejoins_and_never_founds_a_cluster() {
+    let mut cluster = Cluster::new("rejoin-sole", false);
+    cluster.serve(0, "--auto-rejoin");
+    cluster.await_log(0, "auto-rejoin needs the address of another server");
+    let peer = flag(&cluster.launches[1], "--listen-peer-urls");
+    let flags = format!("--auto-rejoin --join-peers {peer}");
+    cluster.serve(0, &flags);
+    cluster.await_log(0, "start it once without auto-rejoin");
+
+    cluster.serve(0, "");
+    cluster.process(0).wait_for(|| cluster.client.run("put first 1"));
+    let join = format!("--join {}", flag(&cluster.launches[0], "--listen-client-urls"));
+    (1..3).for_each(|at| cluster.serve(at, &join));
+    let mut id = String::new();
+    for at in [2, 1, 0] {
+        id = cluster.await_voter(at, "");
+    }
+    cluster.running[0] = None;
+    wipe(cluster.folder.join("a"));
+    cluster.serve(0, &flags);
+    let new = cluster.await_voter(0, &id);
+    cluster.serve(0, &flags);
+    assert_eq!((cluster.await_voter(0, ""), cluster.get(0, "first")), (new, "1\n".to_owned()));
 }
 
 #[test]

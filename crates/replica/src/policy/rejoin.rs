@@ -10,10 +10,11 @@
 //!   have voted since, so after a lost response the new member is replaced again;
 //! - a request names the member to replace, so a late duplicate has no effect;
 //! - only a listed member is replaced, so a server that an operator has removed stays removed;
-//! - old data is set aside only after its member's removal is committed, and never if it is known
-//!   to belong to another cluster;
+//! - old data is set aside only after its member's removal is committed, and only if it is proven
+//!   to belong to that cluster;
 //! - a server that has found a cluster never starts as an initial member.
 
+mod provenance;
 #[cfg(test)]
 mod tests;
 
@@ -21,23 +22,25 @@ use std::collections::BTreeSet;
 
 use kvraft_base::{ClusterId, MemberId, MemberInfo};
 use kvraft_raft::{Change, PeerStatus, RoleName, Status};
+use kvraft_store::Directories;
+
+pub use self::provenance::{ForeignData, Provenance};
 
 /// The state of a server's data directory.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LocalData {
     /// The directory is empty, as it is before the first start.
     Empty,
-    /// The directory is unusable, or a peer has rejected it.
-    Lost,
+    /// The directory is unusable, a peer has rejected it, or it is empty although the server must
+    /// not found a cluster.
+    Lost(Provenance),
     /// The directory is intact, but may be obsolete: while it was unmounted, the server may have
     /// rejoined as a new member with another directory.
     Intact {
         /// The member that owns the directory.
         member: MemberId,
-        /// The id of the cluster that the directory belongs to.
-        cluster: ClusterId,
-        /// The founding id stored in the directory, or 0 if it has none yet.
-        founding: u64,
+        /// The ids of the directory's cluster.
+        provenance: Provenance,
         /// Whether the server has stopped because the member was removed.
         is_removed: bool,
     },
@@ -46,10 +49,14 @@ pub enum LocalData {
 /// A peer's response to a request for its member list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerReport {
+    /// The peer's member id.
+    pub member: MemberId,
     /// The id of the peer's cluster.
     pub cluster: ClusterId,
     /// The peer's founding id, which distinguishes clusters with equal ids; 0 if it has none yet.
     pub founding: u64,
+    /// The data directory ids that the peer has recorded, including its own.
+    pub directories: Directories,
     /// Whether the peer is an initial member with an empty log.
     pub is_new_founder: bool,
     /// The ids in the peer's member list.
@@ -70,6 +77,8 @@ pub enum RejoinStep {
     AwaitCluster,
     /// The cluster has no member with this server's address.
     AwaitListing,
+    /// A cluster lists this server's address, but must not replace the data in its directory.
+    Refuse(ForeignData),
     /// An operator has removed this server.
     Exit,
 }
@@ -77,39 +86,64 @@ pub enum RejoinStep {
 impl LocalData {
     /// Decides on the next action, given the reports of the peers that have responded.
     #[must_use]
-    pub fn next_step(self, reports: &[PeerReport]) -> RejoinStep {
+    pub fn next_step(&self, reports: &[PeerReport]) -> RejoinStep {
         let relevant = || reports.iter().enumerate().filter(|(_, it)| self.is_relevant(it));
-        let targets = relevant().filter_map(|(at, report)| Some((at, self.target_in(report)?)));
+        let own = || relevant().filter(|(_, it)| self.check_owner(it, reports).is_ok());
+        let targets = own().filter_map(|(at, report)| Some((at, self.target_in(report)?)));
         let targets: Vec<_> = targets.collect();
-        let is_cluster_found = relevant().next().is_some();
+        if !targets.is_empty() {
+            return RejoinStep::Replace(targets);
+        }
+        if let Some(foreign) = relevant().find_map(|(_, it)| self.refusal(it, reports)) {
+            return RejoinStep::Refuse(foreign);
+        }
+        let is_cluster_found = own().next().is_some();
         match self {
-            _ if !targets.is_empty() => RejoinStep::Replace(targets),
-            Self::Empty | Self::Lost if is_cluster_found => RejoinStep::AwaitListing,
+            Self::Empty | Self::Lost(_) if is_cluster_found => RejoinStep::AwaitListing,
             Self::Empty | Self::Intact { is_removed: false, .. } => RejoinStep::Run,
             Self::Intact { .. } if is_cluster_found => RejoinStep::Exit,
-            Self::Lost | Self::Intact { .. } => RejoinStep::AwaitCluster,
+            Self::Lost(_) | Self::Intact { .. } => RejoinStep::AwaitCluster,
         }
     }
 
-    /// Whether the peer belongs to a running cluster. If the local directory is intact, the cluster
-    /// must also be the directory's own, and must no longer list the directory's member.
-    fn is_relevant(self, report: &PeerReport) -> bool {
-        let Self::Intact { member, cluster, founding, .. } = self else {
-            return !report.is_new_founder;
-        };
-        !report.is_new_founder
-            && report.cluster == cluster
-            && (founding == 0 || report.founding == founding)
-            && !report.members.contains(&member)
+    /// Whether the peer belongs to a running cluster. If the local directory is intact, that
+    /// cluster must no longer list the directory's member.
+    fn is_relevant(&self, report: &PeerReport) -> bool {
+        let is_listed =
+            matches!(self, Self::Intact { member, .. } if report.members.contains(member));
+        !report.is_new_founder && !is_listed
     }
 
-    fn target_in(self, report: &PeerReport) -> Option<MemberId> {
+    fn check_owner(&self, report: &PeerReport, all: &[PeerReport]) -> Result<(), ForeignData> {
+        match self {
+            Self::Empty => Ok(()),
+            // An intact server keeps its cluster even while its log is empty.
+            Self::Intact { provenance: Provenance { cluster: Some(stored), .. }, .. }
+                if *stored != report.cluster =>
+            {
+                Err(ForeignData::Cluster { stored: *stored, listed: report.cluster })
+            }
+            Self::Lost(provenance) | Self::Intact { provenance, .. } => {
+                provenance.check(report, all)
+            }
+        }
+    }
+
+    /// The reason not to replace the member that `report` lists at this server's address.
+    fn refusal(&self, report: &PeerReport, all: &[PeerReport]) -> Option<ForeignData> {
+        self.target_in(report)?;
+        // A peer without state may merely lack the proof, so wait for the others.
+        let is_conclusive = |it: &ForeignData| *it != ForeignData::Unproven || report.founding != 0;
+        self.check_owner(report, all).err().filter(is_conclusive)
+    }
+
+    fn target_in(&self, report: &PeerReport) -> Option<MemberId> {
         let listed = report.own_member?;
         match self {
             // Member ids only increase. If the peer lists a lower id at this server's address, its
             // list is older than this directory, so nothing needs replacing.
-            Self::Intact { member, .. } => (listed > member).then_some(listed),
-            Self::Empty | Self::Lost => Some(listed),
+            Self::Intact { member, .. } => (listed > *member).then_some(listed),
+            Self::Empty | Self::Lost(_) => Some(listed),
         }
     }
 }

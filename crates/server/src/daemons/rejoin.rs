@@ -6,9 +6,12 @@
 //! Invariants:
 //! - a server with intact data keeps running until its member is known to be removed, since the
 //!   quorum may need it;
-//! - the data directory is unchanged until the leader has committed the replacement.
+//! - the data directory is unchanged until the leader has committed the replacement;
+//! - a sole initial member never founds a cluster, since it cannot tell its first start from a lost
+//!   disk while the members that joined later are unreachable.
 
 mod old_data;
+mod reclaim;
 
 use std::{
     collections::BTreeSet,
@@ -18,19 +21,20 @@ use std::{
 };
 
 use futures::future::join_all;
-use kvraft_base::{
-    ClusterId, DiskError, DiskErrorKind, MemberId, Members, limits::MEMBER_ADDRESSES_MAX,
-};
+use kvraft_base::{ClusterId, MemberId, Members, Position, limits::MEMBER_ADDRESSES_MAX};
 use kvraft_proto::etcdserverpb::Member;
 use kvraft_replica::{
     Fatal,
-    policy::{LocalData, PeerReport, RejoinStep, share_address},
+    policy::{LocalData, PeerReport, Provenance, RejoinStep, share_address},
 };
 use tokio::{sync::watch, time};
 
 pub use self::old_data::REPLACED_DIRECTORY;
-use self::old_data::{OldData, set_aside};
-use super::server::{Server, check_start, exit_process, read_identity};
+use self::old_data::{Fingerprint, failure, read_provenance, set_aside};
+use super::{
+    founder::Founder,
+    server::{Server, check_start, exit_process, read_identity},
+};
 use crate::{
     config::{ConfigFile, JoinInfo, ServerConfig, strip_http_scheme},
     observe::logs::hex,
@@ -56,9 +60,11 @@ pub struct DataLoss(Stage);
 
 #[derive(Debug)]
 enum Stage {
-    /// The member has not been replaced yet.
-    Detected(LocalData),
-    Replaced(Replaced),
+    /// A peer has rejected the directory.
+    Lost,
+    /// The member was removed, and has not been replaced yet.
+    Removed(LocalData),
+    Replaced(Replaced, Fingerprint),
 }
 
 /// A fatal error from which the server can recover by rejoining under a new member id.
@@ -74,14 +80,20 @@ enum Rejection {
 pub struct Rejoiner {
     /// This server's configured name; may be empty.
     name: String,
+    /// The cluster id in the settings, unless it is derived from the token.
+    stated_cluster: Option<ClusterId>,
     /// The peer addresses by which the cluster may list this server.
     own: Vec<String>,
     /// Other servers' peer addresses from the settings and the data directory.
     configured: BTreeSet<String>,
     /// Additional peer addresses, learned from the latest member lists.
     discovered: BTreeSet<String>,
+    /// Whether the settings alone suffice to find the cluster.
+    has_peer_settings: bool,
     tls: Option<Arc<PeerTls>>,
     request_timeout: Duration,
+    /// When the old data was last examined for deletion.
+    reclaim_tried_at: Option<Instant>,
     /// Receives a `Rejection` when the most recently started server hits such a fatal error.
     rejection: watch::Receiver<Option<Rejection>>,
 }
@@ -90,6 +102,8 @@ pub struct Rejoiner {
 enum NotReplaced {
     Unnecessary,
     RemovedByOperator,
+    /// The data or the settings are those of another cluster.
+    Refused(String),
     Waiting(String),
 }
 
@@ -110,20 +124,31 @@ impl Rejoiner {
         own.truncate(MEMBER_ADDRESSES_MAX);
         let mut rejoiner = Self {
             name: info.name,
+            stated_cluster: file.cluster.filter(|_| Founder::new(file).is_none()).map(ClusterId),
             own,
             configured: BTreeSet::new(),
             discovered: BTreeSet::new(),
+            has_peer_settings: false,
             tls: None,
             request_timeout: config.request_time_max() + CONNECT_TIME_MAX,
+            reclaim_tried_at: None,
             rejection: watch::channel(None).1,
         };
         let others = config.members.iter().filter(|member| member.id != config.member);
         rejoiner.add_peers(others.flat_map(|member| member.info().peer_addresses));
         rejoiner.add_peers(file.join_peers.iter().cloned());
+        rejoiner.has_peer_settings = !rejoiner.configured.is_empty() || !file.join.is_empty();
         if let Ok(Some(stored)) = read_identity(&config.data_dir) {
             rejoiner.add_peers(addresses_except(&stored.members, stored.member));
         }
         rejoiner
+    }
+
+    /// Whether the settings name another server, through which a server with an empty data
+    /// directory can find its cluster.
+    #[must_use]
+    pub fn has_peer_settings(&self) -> bool {
+        self.has_peer_settings
     }
 
     /// Adds peer addresses of the cluster's other servers.
@@ -143,12 +168,22 @@ impl Rejoiner {
     /// # Errors
     /// [`StartError`], as for [`Server::start`].
     pub async fn start(&mut self, config: &mut ServerConfig) -> Result<Server, StartError> {
+        if !self.has_peer_settings {
+            tracing::warn!(
+                "auto-rejoin cannot replace a lost disk, because the settings name no other \
+                 server; set `join-peers`"
+            );
+        }
         if config.join.is_none() && matches!(read_identity(&config.data_dir), Ok(None)) {
-            self.recover_from(LocalData::Empty, config).await?;
+            let may_found = config.members.len() > 1;
+            let classify = |found: Provenance| {
+                if may_found && !found.has_data { LocalData::Empty } else { LocalData::Lost(found) }
+            };
+            self.recover_from(classify, config).await?;
         }
         match self.start_server(config).await {
             Err(error) if error.is_data_unusable() && !self.configured.is_empty() => {
-                tracing::error!(%error, "data directory is unusable; auto-rejoin will replace it");
+                tracing::error!(%error, "data directory is unusable; trying to rejoin the cluster");
                 self.replace(config).await?;
                 self.start_server(config).await
             }
@@ -174,14 +209,13 @@ impl Rejoiner {
             rejection
         };
         let status_cache = &server.edge().status_cache;
+        let volume = Fingerprint::of(&config.data_dir);
         let intact = |is_removed| {
-            let (founding, _) = status_cache.lineage();
-            LocalData::Intact {
-                member: config.member,
-                cluster: config.cluster,
-                founding,
-                is_removed,
-            }
+            let (founding, directories) = status_cache.lineage();
+            let has_data = status_cache.snapshot().raft.last != Position::ZERO;
+            let cluster = Some(config.cluster);
+            let provenance = Provenance { cluster, founding, directories, has_data };
+            LocalData::Intact { member: config.member, provenance, is_removed }
         };
         let peers =
             || addresses_except(&status_cache.snapshot().raft.membership.members, config.member);
@@ -189,22 +223,29 @@ impl Rejoiner {
         // all their ids have changed, they refuse this server's connections, and so cannot report
         // that.
         let replaced = async {
+            let mut logged = None;
             loop {
-                time::sleep(CHECK_INTERVAL).await;
-                if !status_cache.has_leader() {
-                    self.discovered.extend(self.others(peers()));
-                    if let Ok(replaced) = self.attempt(intact(false)).await {
-                        return replaced;
+                self.discovered.extend(self.others(peers()));
+                self.wait_and_reclaim(CHECK_INTERVAL, config, || status_cache.has_leader()).await;
+                if status_cache.has_leader() {
+                    continue;
+                }
+                match self.attempt(&intact(false)).await {
+                    Ok(replaced) => return replaced,
+                    Err(NotReplaced::Refused(reason)) if logged.as_ref() != Some(&reason) => {
+                        tracing::error!(%reason, "cannot rejoin with this data directory");
+                        logged = Some(reason);
                     }
+                    Err(_) => {}
                 }
             }
         };
         let stage = tokio::select! {
-            replaced = replaced => Stage::Replaced(replaced),
-            rejection = rejected => Stage::Detected(match rejection {
-                Rejection::Lost => LocalData::Lost,
-                Rejection::Removed => intact(true),
-            }),
+            replaced = replaced => Stage::Replaced(replaced, volume),
+            rejection = rejected => match rejection {
+                Rejection::Lost => Stage::Lost,
+                Rejection::Removed => Stage::Removed(intact(true)),
+            },
         };
         self.discovered.extend(self.others(peers()));
         DataLoss(stage)
@@ -221,8 +262,11 @@ impl Rejoiner {
         config: &mut ServerConfig,
     ) -> Result<bool, StartError> {
         match loss.0 {
-            Stage::Detected(data) => self.recover_from(data, config).await,
-            Stage::Replaced(replaced) => adopt(&replaced, config).await.map(|()| true),
+            Stage::Lost => self.recover_from(LocalData::Lost, config).await,
+            Stage::Removed(data) => self.recover_from(|_| data, config).await,
+            Stage::Replaced(replaced, volume) => {
+                self.adopt(&replaced, volume, config).await.map(|()| true)
+            }
         }
     }
 
@@ -246,20 +290,26 @@ impl Rejoiner {
         Ok(())
     }
 
+    /// Replaces this server's member if that is due. `classify` receives the ids that are readable
+    /// in the data directory.
     async fn recover_from(
         &mut self,
-        mut data: LocalData,
+        classify: impl FnOnce(Provenance) -> LocalData,
         config: &mut ServerConfig,
     ) -> Result<bool, StartError> {
         self.load_tls(config)?;
         // Check first that the server can start. One that cannot would otherwise change the
         // membership again at each restart.
         check_start(config).await?;
-        let directory = directory_id(config);
+        let (volume, data_dir) = (Fingerprint::of(&config.data_dir), config.data_dir.clone());
+        let mut data = classify(blocking(move || read_provenance(&data_dir)).await?);
         let mut logged: Option<(String, Instant)> = None;
         loop {
-            let reason = match self.attempt(data).await {
-                Ok(replaced) => return adopt(&replaced, config).await.map(|()| true),
+            let reason = match self.attempt(&data).await {
+                Ok(replaced) => return self.adopt(&replaced, volume, config).await.map(|()| true),
+                Err(NotReplaced::Refused(reason)) => {
+                    return Err(failure("rejoin with", &config.data_dir, &reason).into());
+                }
                 Err(NotReplaced::Unnecessary) => return Ok(true),
                 Err(NotReplaced::RemovedByOperator) => {
                     tracing::warn!(
@@ -271,7 +321,7 @@ impl Rejoiner {
                 Err(NotReplaced::Waiting(reason)) => reason,
             };
             if data == LocalData::Empty {
-                data = LocalData::Lost;
+                data = LocalData::Lost(Provenance::default());
             }
             let is_repeated = |(last, at): &(String, Instant)| {
                 *last == reason && at.elapsed() < REMINDER_INTERVAL
@@ -281,21 +331,28 @@ impl Rejoiner {
                 logged = Some((reason, Instant::now()));
             }
             time::sleep(RETRY_INTERVAL).await;
-            check_unchanged(directory, config)?;
+            volume.check(&config.data_dir)?;
         }
     }
 
     /// Queries all known peers once, and requests a replacement if one is due.
-    async fn attempt(&mut self, data: LocalData) -> Result<Replaced, NotReplaced> {
+    async fn attempt(&mut self, data: &LocalData) -> Result<Replaced, NotReplaced> {
         let (addresses, reports) = self.query_peers().await;
         let targets = match data.next_step(&reports) {
             RejoinStep::Replace(targets) => targets,
             RejoinStep::Run => return Err(NotReplaced::Unnecessary),
             RejoinStep::Exit => return Err(NotReplaced::RemovedByOperator),
+            RejoinStep::Refuse(foreign) => {
+                return Err(NotReplaced::Refused(format!(
+                    "{foreign}, so auto-rejoin does not replace it. Mount this server's own \
+                     volume, or empty the directory if its data is not needed"
+                )));
+            }
             RejoinStep::AwaitCluster => {
                 let peers: Vec<_> = self.configured.union(&self.discovered).cloned().collect();
                 return Err(NotReplaced::Waiting(format!(
-                    "no server with the cluster's data responds at {}. {QUORUM_ADVICE}",
+                    "no server with the cluster's data responds at {}. {QUORUM_ADVICE}. To \
+                     create a new cluster of one, start it once without auto-rejoin",
                     peers.join(", ")
                 )));
             }
@@ -310,6 +367,13 @@ impl Rejoiner {
         let mut reasons = Vec::new();
         for (at, member) in targets {
             let (address, ids) = (&addresses[at], (reports[at].cluster, member));
+            if let Some(stated) = self.stated_cluster.filter(|stated| *stated != ids.0) {
+                return Err(NotReplaced::Refused(format!(
+                    "the settings specify cluster {stated:x}, but {address} lists this server in \
+                     cluster {:x}. Correct the cluster id or the peer addresses",
+                    ids.0
+                )));
+            }
             let (tls, timeout) = (self.tls.as_deref(), self.request_timeout);
             match request_replacement(address, tls, ids, &self.own, timeout).await {
                 Ok(replaced) => return Ok(replaced),
@@ -340,63 +404,55 @@ impl Rejoiner {
                 && (self.name.is_empty() || member.name.is_empty() || member.name == self.name)
         };
         PeerReport {
+            member: peer.identity.member,
             cluster: peer.cluster,
             founding: peer.identity.founding,
+            directories: peer.identity.directories.clone(),
             is_new_founder: peer.identity.is_founder && peer.identity.is_empty,
             members: members.iter().map(|member| MemberId(member.id)).collect(),
             own_member: members.iter().find(is_own).map(|member| MemberId(member.id)),
         }
+    }
+
+    /// Sets the old data aside, and gives `config` the new member's ids.
+    async fn adopt(
+        &mut self,
+        replaced: &Replaced,
+        volume: Fingerprint,
+        config: &mut ServerConfig,
+    ) -> Result<(), StartError> {
+        let (member, list) = (replaced.member, &replaced.introduction.list);
+        let join = JoinInfo::from_list(&list.members)?;
+        let data_dir = config.data_dir.clone();
+        if blocking(move || set_aside(&data_dir, volume)).await? {
+            tracing::warn!(
+                path = %config.data_dir.join(REPLACED_DIRECTORY).display(),
+                "moved the old data aside; delete it once this server is a voter again"
+            );
+        }
+        let old = config.member;
+        config.members.retain(|listed| listed.id == old || listed.id != member);
+        config.members.iter_mut().filter(|own| own.id == old).for_each(|own| own.id = member);
+        config.cluster = list.header.map_or(config.cluster, |header| ClusterId(header.cluster_id));
+        (config.member, config.join) = (member, Some(join));
+        // On a full disk, the new member could not even start. A quorum has just committed the
+        // replacement.
+        self.reclaim_tried_at = None;
+        self.reclaim_space(config, || true).await;
+        tracing::info!(member = %hex(member), "rejoining the cluster as a new member");
+        Ok(())
     }
 }
 
 const QUORUM_ADVICE: &str = "Rejoining needs a quorum of the other members; if that is permanently \
                              lost, see 'kvraft recover --help'";
 
-fn directory_id(config: &ServerConfig) -> Option<u64> {
-    Some(read_identity(&config.data_dir).ok()??.directory)
-}
-
-/// Fails if the data directory no longer has the id `before`. The new contents must not be
-/// replaced, because the quorum may need them, and using them requires resolving the settings
-/// again.
-fn check_unchanged(before: Option<u64>, config: &ServerConfig) -> Result<(), DiskError> {
-    if directory_id(config) == before {
-        return Ok(());
-    }
-    Err(DiskError {
-        kind: DiskErrorKind::Failed,
-        operation: "rejoin with",
-        path: config.data_dir.display().to_string(),
-        detail: "its contents changed during the rejoin, perhaps because a volume was mounted; \
-                 start this server again"
-            .to_owned(),
-    })
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    let result = tokio::task::spawn_blocking(work).await;
+    result.expect("file operations return an error instead of panicking")
 }
 
 fn addresses_except(members: &Members, own: MemberId) -> Vec<String> {
     let others = members.ids().into_iter().filter(|id| *id != own);
     others.filter_map(|id| members.info(id)).flat_map(|it| it.peer_addresses.clone()).collect()
-}
-
-/// Sets the old data aside, and gives `config` the new member's ids.
-async fn adopt(replaced: &Replaced, config: &mut ServerConfig) -> Result<(), StartError> {
-    let (member, list) = (replaced.member, &replaced.introduction.list);
-    let join = JoinInfo::from_list(&list.members)?;
-    let data_dir = config.data_dir.clone();
-    let old_data = tokio::task::spawn_blocking(move || set_aside(&data_dir)).await;
-    match old_data.expect("moving files returns an error instead of panicking")? {
-        OldData::None => {}
-        OldData::Kept(path) => tracing::warn!(
-            path = %path.display(),
-            "moved the old data aside; delete it once this server is a voter again"
-        ),
-        OldData::Deleted => tracing::warn!("deleted the old data to make room for the new copy"),
-    }
-    let old = config.member;
-    config.members.retain(|listed| listed.id == old || listed.id != member);
-    config.members.iter_mut().filter(|own| own.id == old).for_each(|own| own.id = member);
-    config.cluster = list.header.map_or(config.cluster, |header| ClusterId(header.cluster_id));
-    (config.member, config.join) = (member, Some(join));
-    tracing::info!(member = %hex(member), "rejoining the cluster as a new member");
-    Ok(())
 }

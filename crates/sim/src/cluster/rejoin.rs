@@ -17,7 +17,7 @@ use kvraft_base::{MemberId, MemberInfo, Members, Prng, Ticket};
 use kvraft_raft::{Membership, Status};
 use kvraft_replica::{
     ClientRequest, Outcome, Reply,
-    policy::{LocalData, PeerReport, RejoinStep, Replacement},
+    policy::{ForeignData, LocalData, PeerReport, Provenance, RejoinStep, Replacement},
 };
 use kvraft_simdisk::SimDisk;
 
@@ -40,6 +40,8 @@ pub(crate) struct Machines {
     all: BTreeMap<MemberId, Machine>,
     /// Maps each server that joined as a replacement to the machine on which it runs.
     of_server: BTreeMap<MemberId, MemberId>,
+    /// The ids in each server's data directory, as last seen while it was running.
+    provenances: BTreeMap<MemberId, Provenance>,
     prng: Prng,
 }
 
@@ -57,9 +59,8 @@ struct Machine {
 /// The contents of a machine's mounted volume.
 #[derive(Debug)]
 enum Volume {
-    /// The volume holds the data of `Machine::server`. The number is that server's last known
-    /// founding id, which distinguishes clusters with equal cluster ids.
-    Data(u64),
+    /// The volume holds the data of `Machine::server`.
+    Data,
     Empty,
     /// The volume was empty, and the machine's initial member was started on it as if for the first
     /// time. The fields save that member's original disk and lifecycle, to be restored later.
@@ -80,10 +81,15 @@ struct Request {
 impl Machines {
     pub(crate) fn new(count: u64, root: &Prng) -> Self {
         let machine = |server| {
-            (server, Machine { volume: Volume::Data(0), server, unmounted: None, request: None })
+            (server, Machine { volume: Volume::Data, server, unmounted: None, request: None })
         };
         let all = (1..=count).map(MemberId).map(machine).collect();
-        Self { all, of_server: BTreeMap::new(), prng: root.fork("machines") }
+        Self {
+            all,
+            of_server: BTreeMap::new(),
+            provenances: BTreeMap::new(),
+            prng: root.fork("machines"),
+        }
     }
 
     fn of(&self, server: MemberId) -> MemberId {
@@ -132,7 +138,7 @@ impl World {
     fn server_with_data(&self, machine: MemberId) -> Option<MemberId> {
         let Machine { volume, server, .. } = &self.machines.all[&machine];
         let has_data = self.checks.has_log(*server) && self.is_healthy(*server);
-        (matches!(volume, Volume::Data(_)) && has_data).then_some(*server)
+        (matches!(volume, Volume::Data) && has_data).then_some(*server)
     }
 
     /// Whether a quorum remains without this server, even if the learners are promoted.
@@ -174,14 +180,14 @@ impl World {
     fn remount(&mut self, machine: MemberId) -> Result<(), &'static str> {
         let Machine { volume, server, unmounted, .. } = &self.machines.all[&machine];
         let (hidden, id) = (*server, unmounted.ok_or("had no effect: no volume is unmounted")?);
-        if matches!(volume, Volume::Data(_)) {
+        if matches!(volume, Volume::Data) {
             if !self.may_wipe(hidden) {
                 return Err("had no effect: no quorum would be left without the new volume");
             }
             self.sometimes.volumes_outdated += 1;
             self.destroy(hidden);
         }
-        self.set_volume(machine, Volume::Data(0));
+        self.set_volume(machine, Volume::Data);
         let it = self.machines.get(machine);
         (it.server, it.unmounted) = (id, None);
         self.server(id).lifecycle = Lifecycle::InUse;
@@ -194,7 +200,7 @@ impl World {
     pub(crate) fn end_volume_faults(&mut self) {
         for machine in self.machines.all.keys().copied().collect::<Vec<_>>() {
             let Machine { volume, server, .. } = &self.machines.all[&machine];
-            if !matches!(volume, Volume::Data(_)) {
+            if !matches!(volume, Volume::Data) {
                 self.network.reconnect(Endpoint::Server(*server));
                 // `remount` fails only if the volume was wiped. The machine then starts again with
                 // an empty volume.
@@ -241,6 +247,9 @@ impl World {
             if data == LocalData::Empty {
                 self.set_volume(machine, Volume::Lost);
             }
+            if let RejoinStep::Refuse(foreign) = step {
+                self.on_data_refused(machine, foreign);
+            }
             if let RejoinStep::Replace(targets) = step {
                 let mut requests = targets.into_iter().map(|(at, member)| (peers[at], member));
                 let request =
@@ -250,33 +259,56 @@ impl World {
         }
     }
 
+    /// Acts as the operator, who empties an outdated volume whose origin cannot be proven. All
+    /// volumes belong to the one simulated cluster, so any other refusal is a bug.
+    fn on_data_refused(&mut self, machine: MemberId, foreign: ForeignData) {
+        let old = self.machines.all[&machine].server;
+        if foreign != ForeignData::Unproven {
+            let detail = format!("server {old} refuses its own volume: {foreign}");
+            return self.checks.fail(Check::RejoinIsSafe, detail);
+        }
+        if !self.checks.committed_members().1.contains(old) {
+            self.retire(old);
+            self.set_volume(machine, Volume::Lost);
+        }
+    }
+
+    fn retire(&mut self, id: MemberId) {
+        if self.servers[&id].lifecycle == Lifecycle::InUse {
+            self.kill(id);
+            self.server(id).lifecycle = Lifecycle::Retired;
+        }
+    }
+
     /// Returns whether the machine's data is empty, lost or intact. Returns `None` if the machine
     /// need not query its peers about rejoining, for example because its server knows a leader.
     fn local_data(&mut self, machine: MemberId) -> Option<LocalData> {
-        let it = self.machines.get(machine);
+        let it = &self.machines.all[&machine];
         let (member, server) = (it.server, &self.servers[&it.server]);
-        match &mut it.volume {
+        match it.volume {
             Volume::Empty => Some(LocalData::Empty),
-            Volume::Lost => Some(LocalData::Lost),
+            Volume::Lost => Some(LocalData::Lost(Provenance::default())),
             Volume::Founder(..) => {
                 if self.servers[&machine].lifecycle != Lifecycle::DataLost {
                     self.set_volume(machine, Volume::Lost);
                 }
                 None
             }
-            Volume::Data(founding) => {
+            Volume::Data => {
                 let node = server.lanes.as_ref().map(|lanes| &lanes.node);
-                *founding = node.map_or(*founding, |node| node.lineage().0);
+                let provenance = self.machines.provenances.entry(member).or_default();
+                if let Some(node) = node {
+                    let (founding, directories) = node.lineage();
+                    let (cluster, directories) = (Some(CLUSTER), directories.clone());
+                    let has_data = node.raft().last().index.0 > 0;
+                    *provenance = Provenance { cluster, founding, directories, has_data };
+                }
                 let is_removed = server.lifecycle == Lifecycle::Retired;
                 let is_leaderless =
                     !server.paused && node.is_some_and(|it| !it.raft().knows_leader());
-                let (cluster, founding) = (CLUSTER, *founding);
-                (is_removed || is_leaderless).then_some(LocalData::Intact {
-                    member,
-                    cluster,
-                    founding,
-                    is_removed,
-                })
+                let intact =
+                    || LocalData::Intact { member, provenance: provenance.clone(), is_removed };
+                (is_removed || is_leaderless).then(intact)
             }
         }
     }
@@ -295,8 +327,10 @@ impl World {
         let reports = peers.map(|(id, lanes)| {
             let Status { membership, last, .. } = lanes.node.raft().own_status();
             let report = PeerReport {
+                member: id,
                 cluster: CLUSTER,
                 founding: lanes.node.lineage().0,
+                directories: lanes.node.lineage().1.clone(),
                 is_new_founder: id.0 <= self.config.servers && last.index.0 == 0,
                 members: membership.members.ids(),
                 own_member: member_at(&membership.members, machine),
@@ -392,11 +426,8 @@ impl World {
             return self.checks.fail(Check::RejoinIsSafe, detail);
         }
         self.sometimes.rejoins += 1;
-        if self.servers[&old].lifecycle == Lifecycle::InUse {
-            self.kill(old);
-            self.server(old).lifecycle = Lifecycle::Retired;
-        }
-        self.set_volume(machine, Volume::Data(0));
+        self.retire(old);
+        self.set_volume(machine, Volume::Data);
         self.machines.get(machine).server = new;
         self.machines.of_server.insert(new, machine);
         self.set_up(new, members);
@@ -415,7 +446,7 @@ impl World {
     pub(crate) fn have_all_rejoined(&self) -> bool {
         let (_, members) = self.checks.committed_members();
         let is_voter =
-            |it: &Machine| matches!(it.volume, Volume::Data(_)) && members.is_voter(it.server);
+            |it: &Machine| matches!(it.volume, Volume::Data) && members.is_voter(it.server);
         self.machines.all.values().all(is_voter)
     }
 }

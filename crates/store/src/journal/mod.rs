@@ -50,7 +50,7 @@ pub(crate) use self::{
     new_cluster::{NewLog, check_log, publish_new_cluster_segment},
     recover::{accept_loss, end_lost, list_segments, recover},
     scan::{Part, Scan, scan},
-    segment_files::{check_unused, clear_unused, create_first},
+    segment_files::{check_unused, clear_unused, create_first, find_cluster, may_hold_entries},
 };
 pub use self::{release::RetentionBounds, verify::JournalFindings};
 use crate::{

@@ -1,12 +1,12 @@
 //! Creates segment files. Each is complete and durable before it is renamed into place.
 
-use kvraft_base::{Disk, DiskError, DiskFile, HardState, Position};
+use kvraft_base::{ClusterId, Disk, DiskError, DiskFile, HardState, Position};
 
 use super::{
     layout::{DIR, SECTOR, SegmentHeader, SegmentKind, segment_path, temp_path},
     newest,
     recover::{clear_leftovers, list_segments},
-    scan::scan,
+    scan::{Part, scan},
 };
 use crate::{Identity, OpenError};
 
@@ -52,6 +52,22 @@ pub(crate) fn check_unused(disk: &dyn Disk) -> Result<(), OpenError> {
         }
     }
     Ok(())
+}
+
+/// False if `segments` are provably those of a journal that has never held an entry.
+pub(crate) fn may_hold_entries(disk: &dyn Disk, segments: &[u64]) -> bool {
+    let is_blank = |part: &Part| matches!(part, Part::Batch { entries, .. } if entries.is_empty());
+    segments != [1]
+        || !scan(disk, 1).is_ok_and(|found| {
+            found.header.is_ok_and(|header| header.prev == Position::ZERO)
+                && found.parts.iter().all(is_blank)
+        })
+}
+
+/// The cluster id in the newest intact segment header.
+pub(crate) fn find_cluster(disk: &dyn Disk) -> Option<ClusterId> {
+    let cluster = |number| Some(scan(disk, number).ok()?.header.ok()?.cluster);
+    list_segments(disk).ok()?.into_iter().rev().find_map(cluster)
 }
 
 /// Writes a segment to a temporary file, syncs it, and renames it into place.

@@ -10,8 +10,10 @@ const FOUNDING: u64 = 70;
 
 fn report(members: &[u64], own_member: Option<u64>) -> PeerReport {
     PeerReport {
+        member: MemberId(2),
         cluster: CLUSTER,
         founding: FOUNDING,
+        directories: [(MemberId(2), 20)].into(),
         is_new_founder: false,
         members: members.iter().copied().map(MemberId).collect(),
         own_member: own_member.map(MemberId),
@@ -19,7 +21,17 @@ fn report(members: &[u64], own_member: Option<u64>) -> PeerReport {
 }
 
 fn intact(member: u64, is_removed: bool) -> LocalData {
-    LocalData::Intact { member: MemberId(member), cluster: CLUSTER, founding: FOUNDING, is_removed }
+    LocalData::Intact { member: MemberId(member), provenance: data(FOUNDING, &[]), is_removed }
+}
+
+/// Data with this founding id, which has recorded these members' directories.
+fn data(founding: u64, directories: &[(u64, u64)]) -> Provenance {
+    let directories = directories.iter().map(|(id, it)| (MemberId(*id), *it)).collect();
+    Provenance { cluster: Some(CLUSTER), founding, directories, has_data: true }
+}
+
+fn lost() -> LocalData {
+    LocalData::Lost(Provenance::default())
 }
 
 fn replace(at: usize, member: u64) -> RejoinStep {
@@ -35,8 +47,8 @@ fn empty_server_starts_as_initial_member_only_if_no_cluster_is_found() {
         (LocalData::Empty, vec![founder.clone()], RejoinStep::Run),
         (LocalData::Empty, vec![founder.clone(), listing.clone()], replace(1, 1)),
         (LocalData::Empty, vec![other.clone()], RejoinStep::AwaitListing),
-        (LocalData::Lost, vec![founder], RejoinStep::AwaitCluster),
-        (LocalData::Lost, vec![listing, other], replace(0, 1)),
+        (lost(), vec![founder], RejoinStep::AwaitCluster),
+        (lost(), vec![listing, other], replace(0, 1)),
     ] {
         assert_eq!(data.next_step(&reports), expected, "{data:?}, {reports:?}");
     }
@@ -45,19 +57,62 @@ fn empty_server_starts_as_initial_member_only_if_no_cluster_is_found() {
 #[test]
 fn intact_data_is_replaced_only_by_a_later_member_of_its_own_cluster() {
     let later = report(&[2, 3, 5], Some(5));
+    let twin = RejoinStep::Refuse(ForeignData::Founding);
+    let other = RejoinStep::Refuse(ForeignData::Cluster { stored: CLUSTER, listed: ClusterId(8) });
     for (report, if_running, if_removed) in [
         (later.clone(), replace(0, 5), replace(0, 5)),
         (report(&[2, 3], None), RejoinStep::Run, RejoinStep::Exit),
         (report(&[2, 3, 4], Some(4)), RejoinStep::Run, RejoinStep::AwaitCluster),
         (report(&[2, 3, 4, 5], Some(5)), RejoinStep::Run, RejoinStep::AwaitCluster),
-        (PeerReport { founding: 71, ..later.clone() }, RejoinStep::Run, RejoinStep::AwaitCluster),
-        (PeerReport { cluster: ClusterId(8), ..later }, RejoinStep::Run, RejoinStep::AwaitCluster),
+        (PeerReport { founding: 71, ..later.clone() }, twin.clone(), twin),
+        (PeerReport { cluster: ClusterId(8), ..later }, other.clone(), other),
     ] {
         let reports = [report];
         assert_eq!(intact(4, false).next_step(&reports), if_running, "{reports:?}");
         assert_eq!(intact(4, true).next_step(&reports), if_removed, "{reports:?}");
     }
     assert_eq!(intact(4, false).next_step(&[report(&[1, 2, 3], Some(1))]), RejoinStep::Run);
+}
+
+#[test]
+fn damaged_data_is_replaced_only_if_it_provably_belongs_to_the_cluster() {
+    let reports = [report(&[1, 2, 3], Some(1))];
+    let foreign = Provenance { cluster: Some(ClusterId(8)), ..data(FOUNDING, &[(2, 20)]) };
+    for (provenance, expected) in [
+        (data(0, &[(2, 20)]), None),
+        (data(FOUNDING, &[(9, 90)]), None),
+        (Provenance { has_data: false, ..foreign.clone() }, None),
+        (foreign, Some(ForeignData::Cluster { stored: ClusterId(8), listed: CLUSTER })),
+        (data(71, &[]), Some(ForeignData::Founding)),
+        (data(FOUNDING, &[(2, 21)]), Some(ForeignData::Unproven)),
+        (data(0, &[]), Some(ForeignData::Unproven)),
+    ] {
+        let is_own = expected.is_none() && provenance.has_data;
+        assert_eq!(provenance.belongs_to(CLUSTER, &reports), is_own, "{provenance:?}");
+        let (local, expected) = (LocalData::Lost(provenance), expected.map(RejoinStep::Refuse));
+        assert_eq!(local.next_step(&reports), expected.unwrap_or(replace(0, 1)), "{local:?}");
+    }
+}
+
+#[test]
+fn proof_of_one_peer_counts_for_its_whole_cluster() {
+    let (local, witness) = (LocalData::Lost(data(0, &[(2, 20)])), report(&[1, 2, 3], Some(1)));
+    let leader = PeerReport { member: MemberId(3), directories: [].into(), ..witness.clone() };
+    let stateless = PeerReport { founding: 0, ..leader.clone() };
+    assert_eq!(local.next_step(&[stateless]), RejoinStep::AwaitCluster);
+    let both = RejoinStep::Replace(vec![(0, MemberId(1)), (1, MemberId(1))]);
+    assert_eq!(local.next_step(&[witness, leader]), both);
+}
+
+#[test]
+fn intact_data_without_a_founding_id_needs_a_shared_directory() {
+    let reports = [report(&[2, 3, 5], Some(5))];
+    for (directory, step) in [(20, replace(0, 5)), (21, RejoinStep::Refuse(ForeignData::Unproven))]
+    {
+        let provenance = data(0, &[(2, directory)]);
+        let local = LocalData::Intact { member: MemberId(4), provenance, is_removed: false };
+        assert_eq!(local.next_step(&reports), step);
+    }
 }
 
 /// The status of leader 1 with the voters 1, 2 and 3 and these learners, all up to date.

@@ -4,21 +4,23 @@
 //! kvraft has not created stay where they are.
 //!
 //! Invariants:
-//! - the caller knows that the member's removal is committed, so a quorum has the whole log;
+//! - the caller knows that the member's removal is committed, so a quorum has the whole log, and
+//!   that the data belongs to that cluster;
 //! - the journal moves first and the identity last. After a crash, the directory is therefore
 //!   unchanged, unusable or empty, and the next start replaces the member again.
 //!
-//! Limitation: data that leaves no room for the new copy is deleted. If a record is damaged on all
+//! Limitation: old data is deleted once the disk is nearly full. If a record is damaged on all
 //! other members, this may have been its last intact copy.
 
-use std::{
-    fs, io,
-    path::{Path, PathBuf},
-};
+use std::{fs, io, os::unix::fs::MetadataExt as _, path::Path};
 
 use kvraft_base::{Disk as _, DiskError, DiskErrorKind};
+use kvraft_replica::policy::Provenance;
 
-use crate::disk::{FLIGHT_DIRECTORY, RealDisk};
+use crate::{
+    daemons::server::read_identity,
+    disk::{FLIGHT_DIRECTORY, RealDisk},
+};
 
 /// The folder in a data directory that holds the data of the last replaced member.
 pub const REPLACED_DIRECTORY: &str = "replaced";
@@ -32,70 +34,108 @@ const NAMES: [&str; 8] =
     ["journal", "records", "table", "install", "refound", "peers", FLIGHT_DIRECTORY, "identity"];
 const SUFFIXES: [&str; 5] = [".new", ".part", ".damaged", ".rebuild", ""];
 
-/// The outcome of [`set_aside`].
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum OldData {
-    /// The directory had no data.
-    None,
-    /// The data is in this folder.
-    Kept(PathBuf),
-    /// The data was deleted, because the disk has no space for a second copy.
-    Deleted,
+/// Old data is deleted this far above `disk-reserve`, so that an incoming snapshot does not run out
+/// of space between two checks.
+const MARGIN_BYTES: u64 = 256 << 20;
+
+/// Identifies the contents of a data directory, to detect that another volume was mounted there.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Fingerprint {
+    directory: Option<u64>,
+    /// The device and inode of the journal's folder, for a volume without a readable identity.
+    journal: Option<(u64, u64)>,
+}
+
+impl Fingerprint {
+    pub(super) fn of(data_dir: &Path) -> Self {
+        let directory = read_identity(data_dir).ok().flatten().map(|it| it.directory);
+        let journal = data_dir.join("journal").metadata().ok().map(|it| (it.dev(), it.ino()));
+        Self { directory, journal }
+    }
+
+    /// Fails if the directory has other contents now. They must not be replaced, because the quorum
+    /// or another cluster may need them, and using them requires resolving the settings again.
+    pub(super) fn check(self, data_dir: &Path) -> Result<(), DiskError> {
+        if Self::of(data_dir) == self {
+            return Ok(());
+        }
+        let detail = "its contents changed during the rejoin, perhaps because a volume was \
+                      mounted; start this server again";
+        Err(failure("rejoin with", data_dir, &detail))
+    }
+}
+
+pub(super) fn failure(operation: &'static str, path: &Path, detail: &dyn ToString) -> DiskError {
+    let (path, detail) = (path.display().to_string(), detail.to_string());
+    DiskError { kind: DiskErrorKind::Failed, operation, path, detail }
+}
+
+/// Reads the ids in a directory. One that does not exist has no data.
+pub(super) fn read_provenance(path: &Path) -> Result<Provenance, DiskError> {
+    match RealDisk::inspect(path) {
+        Err(error) if error.kind == DiskErrorKind::NotFound => Ok(Provenance::default()),
+        disk => Ok(Provenance::read(&disk?)),
+    }
 }
 
 /// Moves the member's files into [`REPLACED_DIRECTORY`], overwriting any earlier member's files
-/// there. If they are larger than the free disk space, they are deleted instead.
-pub(super) fn set_aside(data_dir: &Path) -> Result<OldData, DiskError> {
+/// there, and returns whether it did so. The files of a member that never had data are deleted
+/// instead, so that they do not overwrite real data.
+pub(super) fn set_aside(data_dir: &Path, expected: Fingerprint) -> Result<bool, DiskError> {
+    expected.check(data_dir)?;
     let disk = RealDisk::open(data_dir)?;
-    // A file system that reports no size is not considered full.
-    let free_bytes = || disk.free_bytes().unwrap_or(u64::MAX);
-    move_files(data_dir, free_bytes).map_err(|error| DiskError {
-        kind: DiskErrorKind::Failed,
-        operation: "move the old data in",
-        path: data_dir.display().to_string(),
-        detail: error.to_string(),
-    })
+    let is_kept = data_dir.join(STAGING_DIRECTORY).exists() || Provenance::read(&disk).has_data;
+    let result = if is_kept { move_files(data_dir) } else { delete_files(data_dir) };
+    result.map_err(|error| failure("move the old data in", data_dir, &error))?;
+    Ok(is_kept)
 }
 
-fn move_files(data_dir: &Path, free_bytes: impl Fn() -> u64) -> io::Result<OldData> {
-    let (staging, kept) = (data_dir.join(STAGING_DIRECTORY), data_dir.join(REPLACED_DIRECTORY));
+/// Whether the server needs the space of its old data. A file system that reports no size is not
+/// considered full.
+pub(super) fn is_space_needed(data_dir: &Path, reserve_bytes: u64) -> bool {
+    let free_bytes = RealDisk::inspect(data_dir).and_then(|disk| disk.free_bytes());
+    free_bytes.is_ok_and(|free| free < reserve_bytes.saturating_add(MARGIN_BYTES))
+}
+
+/// Deletes [`REPLACED_DIRECTORY`]. The files with its ids go last, so that an interrupted deletion
+/// can be verified and repeated.
+pub(super) fn delete_replaced(data_dir: &Path) -> Result<(), DiskError> {
+    let kept = data_dir.join(REPLACED_DIRECTORY);
+    let result = delete_files(&kept).and_then(|()| remove(&kept)).and_then(|()| sync(data_dir));
+    result.map_err(|error| failure("delete", &kept, &error))
+}
+
+fn member_files(folder: &Path) -> impl Iterator<Item = String> {
     let names = NAMES.iter().flat_map(|name| SUFFIXES.map(|suffix| format!("{name}{suffix}")));
-    for name in names.filter(|name| data_dir.join(name).symlink_metadata().is_ok()) {
-        fs::create_dir_all(&staging)?;
-        remove_folder(&staging.join(&name))?;
+    names.filter(move |name| folder.join(name).symlink_metadata().is_ok())
+}
+
+fn move_files(data_dir: &Path) -> io::Result<()> {
+    let (staging, kept) = (data_dir.join(STAGING_DIRECTORY), data_dir.join(REPLACED_DIRECTORY));
+    fs::create_dir_all(&staging)?;
+    for name in member_files(data_dir) {
+        remove(&staging.join(&name))?;
         fs::rename(data_dir.join(&name), staging.join(&name))?;
         sync(&staging)?;
         sync(data_dir)?;
     }
-    if !staging.exists() {
-        return Ok(OldData::None);
-    }
-    remove_folder(&kept)?;
-    let old_data = if size_bytes(&staging)? <= free_bytes() {
-        fs::rename(&staging, &kept)?;
-        OldData::Kept(kept)
-    } else {
-        remove_folder(&staging)?;
-        OldData::Deleted
-    };
-    sync(data_dir)?;
-    Ok(old_data)
+    remove(&kept)?;
+    fs::rename(&staging, &kept)?;
+    sync(data_dir)
 }
 
-fn remove_folder(path: &Path) -> io::Result<()> {
-    if path.is_dir() { fs::remove_dir_all(path) } else { Ok(()) }
+fn delete_files(folder: &Path) -> io::Result<()> {
+    member_files(folder).try_for_each(|name| remove(&folder.join(name)).and_then(|()| sync(folder)))
+}
+
+fn remove(path: &Path) -> io::Result<()> {
+    let removed = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
+    removed
+        .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
 fn sync(folder: &Path) -> io::Result<()> {
     fs::File::open(folder)?.sync_all()
-}
-
-fn size_bytes(path: &Path) -> io::Result<u64> {
-    let metadata = path.symlink_metadata()?;
-    if !metadata.is_dir() {
-        return Ok(metadata.len());
-    }
-    fs::read_dir(path)?.map(|entry| size_bytes(&entry?.path())).sum()
 }
 
 #[cfg(test)]
@@ -104,7 +144,6 @@ mod tests {
     use kvraft_store::Identity;
 
     use super::*;
-    use crate::daemons::server::read_identity;
 
     fn format(data_dir: &Path, member: MemberId) {
         let members = Members::new([member]).unwrap();
@@ -116,15 +155,27 @@ mod tests {
         read_identity(data_dir).unwrap().map(|identity| identity.member)
     }
 
+    /// Creates a directory whose table is damaged, so that it counts as holding data.
+    fn format_with_data(data_dir: &Path, member: MemberId) {
+        format(data_dir, member);
+        fs::write(data_dir.join("table"), "damaged").unwrap();
+    }
+
+    fn is_set_aside(data_dir: &Path) -> bool {
+        set_aside(data_dir, Fingerprint::of(data_dir)).unwrap()
+    }
+
     #[test]
-    fn only_the_files_of_the_last_member_are_kept() {
+    fn only_the_files_of_the_last_member_with_data_are_kept() {
         let folder = tempfile::tempdir().unwrap();
         let (data_dir, kept) = (folder.path(), folder.path().join(REPLACED_DIRECTORY));
         fs::write(data_dir.join("peers.pem"), "key").unwrap();
         for member in [1, 2].map(MemberId) {
-            format(data_dir, member);
-            assert_eq!(set_aside(data_dir).unwrap(), OldData::Kept(kept.clone()));
-            assert_eq!(set_aside(data_dir).unwrap(), OldData::None);
+            format_with_data(data_dir, member);
+            assert!(is_set_aside(data_dir));
+            assert!(!is_set_aside(data_dir));
+            format(data_dir, MemberId(9));
+            assert!(!is_set_aside(data_dir));
             assert_eq!((owner(data_dir), owner(&kept)), (None, Some(member)));
             let left = RealDisk::inspect(data_dir).unwrap().list("").unwrap();
             assert_eq!(left, ["peers.pem", REPLACED_DIRECTORY]);
@@ -138,15 +189,35 @@ mod tests {
         format(data_dir, MemberId(1));
         fs::create_dir(&staging).unwrap();
         fs::rename(data_dir.join("journal"), staging.join("journal")).unwrap();
-        let OldData::Kept(kept) = set_aside(data_dir).unwrap() else { panic!("data was dropped") };
+        assert!(is_set_aside(data_dir));
+        let kept = data_dir.join(REPLACED_DIRECTORY);
         assert!(kept.join("journal").is_dir() && owner(&kept).is_some() && !staging.exists());
     }
 
     #[test]
-    fn old_data_is_deleted_if_the_new_copy_needs_its_space() {
+    fn volume_that_is_mounted_during_the_request_is_not_moved() {
         let folder = tempfile::tempdir().unwrap();
-        format(folder.path(), MemberId(1));
-        assert_eq!(move_files(folder.path(), || 100).unwrap(), OldData::Deleted);
-        assert!(RealDisk::inspect(folder.path()).unwrap().list("").unwrap().is_empty());
+        let empty = Fingerprint::of(folder.path());
+        format_with_data(folder.path(), MemberId(1));
+        fs::remove_file(folder.path().join("identity")).unwrap();
+        set_aside(folder.path(), empty).unwrap_err();
+        assert!(folder.path().join("table").exists());
+        let provenance = read_provenance(folder.path()).unwrap();
+        assert_eq!((provenance.has_data, provenance.cluster), (true, Some(ClusterId(1))));
+    }
+
+    #[test]
+    fn old_data_that_exceeds_the_free_space_is_kept() {
+        let folder = tempfile::tempdir().unwrap();
+        let (data_dir, kept) = (folder.path(), folder.path().join(REPLACED_DIRECTORY));
+        format_with_data(data_dir, MemberId(1));
+        let free_bytes = RealDisk::inspect(data_dir).unwrap().free_bytes().unwrap();
+        // The file is sparse, so it takes no space.
+        let large = fs::File::create(data_dir.join("table.part")).unwrap();
+        large.set_len(free_bytes + (1 << 30)).unwrap();
+        assert!(is_set_aside(data_dir) && kept.join("table.part").exists());
+        assert!(is_space_needed(data_dir, u64::MAX));
+        delete_replaced(data_dir).unwrap();
+        assert!(RealDisk::inspect(data_dir).unwrap().list("").unwrap().is_empty());
     }
 }
