@@ -254,8 +254,8 @@ fn damaged_volume_of_another_cluster_is_refused() {
         assert_eq!(fs::read(data_dir.join("peers")).unwrap(), peers);
         assert!(data_dir.join("table").exists() && !data_dir.join("replaced").exists());
     }
-    let list = cluster.client.run_at(&cluster.client.endpoints[1], "member list -w simple");
-    assert!(list.unwrap().contains(&id));
+    let list = || cluster.client.run_at(&cluster.client.endpoints[1], "member list -w simple");
+    assert!(cluster.process(1).wait_for(list).contains(&id));
 }
 
 /// The reserve exceeds any disk, so the disk always counts as nearly full.
