@@ -32,6 +32,8 @@
 //! disk has no peer to ask. It waits two election timeouts for a peer that knows it, and otherwise
 //! founds another cluster.
 
+mod first_start;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -308,11 +310,17 @@ impl Node {
         // A disk that was replaced and then restored from the cluster's backup is not empty, but
         // has no record of any peer's data directory.
         let is_restored = self.greetings.met.is_empty() && !is_other_state;
+        if knows_another && self.may_be_forgotten_by(greeting) {
+            // `tick_greetings` asks this peer again.
+            self.greetings.strangers.insert(from);
+            return;
+        }
         let is_rejected = knows_another && (self.greetings.admission.is_some() || is_restored);
         if is_rejected || self.is_later_member(from) {
             let fatal = Fatal::DiskReplaced { member: self.me, peer: from };
             return self.fail_greetings(fatal, out);
         }
+        self.forget_unused_directory(from, greeting);
         let noted = self.greetings.noted.get(&from).copied();
         let is_replaced = noted.is_some_and(|noted| noted != greeting.directory);
         self.greetings.connected.entry(from).and_modify(|greeted| *greeted = true);
@@ -410,8 +418,8 @@ impl Node {
     /// Responds to the peers whose directory ids have just become durable.
     pub(super) fn on_remembered(&mut self, met: Directories, out: &mut Vec<LaneOutput>) {
         let before = std::mem::replace(&mut self.greetings.met, met);
-        let new = self.greetings.met.keys().filter(|id| !before.contains_key(id));
-        for peer in new.copied().filter(|id| *id != self.me).collect::<Vec<_>>() {
+        let new = self.greetings.met.iter().filter(|(id, it)| before.get(*id) != Some(*it));
+        for peer in new.map(|(id, _)| *id).filter(|id| *id != self.me).collect::<Vec<_>>() {
             self.greet(peer, false, out);
         }
     }

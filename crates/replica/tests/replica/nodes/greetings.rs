@@ -112,6 +112,43 @@ fn auto_rejoin_founds_no_cluster_if_a_later_member_connects() {
     assert!(![A, B, C].iter().any(|id| is_admitted(&group, *id)));
 }
 
+fn recreate_volume(group: &mut Group, id: MemberId) {
+    for peer in [A, B, C].into_iter().filter(|peer| *peer != id) {
+        group.input(peer, vec![NodeIn::Disconnected(id)]);
+    }
+    start_empty(group, id, 20 + id.0);
+}
+
+#[test]
+fn first_start_completes_after_one_volume_is_recreated() {
+    let all = [(A, B), (A, C), (B, C)];
+    for (started, pairs) in [(&[A, B][..], &all[..1]), (&[A, B, C][..], &all[..])] {
+        let mut group = empty_with_auto_rejoin(started);
+        connect(&mut group, pairs);
+        recreate_volume(&mut group, B);
+        if !started.contains(&C) {
+            start_empty(&mut group, C, 13);
+        }
+        connect(&mut group, &all);
+        group.advance(Duration::from_secs(8));
+        assert!([A, B, C].iter().all(|id| is_admitted(&group, *id)), "{:?}", group.ended);
+        assert!(group.status(B).leader.is_some());
+    }
+}
+
+/// B and C may have elected a leader without A, and their volumes may be only unmounted.
+#[test]
+fn first_start_stays_blocked_after_a_majority_of_volumes_is_recreated() {
+    let (mut group, all) = (empty_with_auto_rejoin(&[A, B, C]), [(A, B), (A, C), (B, C)]);
+    connect(&mut group, &all);
+    recreate_volume(&mut group, B);
+    recreate_volume(&mut group, C);
+    connect(&mut group, &all);
+    group.advance(Duration::from_secs(30));
+    assert!(![A, B, C].iter().any(|id| is_admitted(&group, *id)));
+    assert!(group.events.contains(&(B, Event::AdmissionAwaited { silent: vec![A] })));
+}
+
 /// B returns with an empty disk or a newly restored backup. One peer that remembers the old disk is
 /// enough to stop it.
 #[test]
