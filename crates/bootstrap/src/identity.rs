@@ -55,8 +55,8 @@ pub(super) fn complete(file: &mut ConfigFile, flags: &Flags, identity: Option<&I
 }
 
 /// Overrides the configured member id with the stored one if `auto-rejoin` has replaced this
-/// server's member. The stored member must have this server's peer address, and a configured cluster
-/// id or token still applies, so that another server's data directory is rejected.
+/// server's member. The stored member must have this server's peer address, and a configured
+/// cluster id or token still applies, so that another server's data directory is rejected.
 fn follow_replacement(file: &mut ConfigFile, flags: &Flags, identity: &Identity) {
     let id = identity.member.0;
     let is_own = |member: &MemberEntry| {

@@ -189,7 +189,7 @@ impl Bootstrap {
     }
 }
 
-/// Rejects settings with which a new server cannot tell its first start from a lost disk.
+/// Rejects settings with which a new server cannot distinguish its first start from a lost disk.
 fn check_rejoin(rejoiner: &Rejoiner, origin: &Origin) -> Result<(), Error> {
     match origin {
         Origin::Coordinator(_) => Err(Error::Settings(anyhow!(

@@ -7,8 +7,8 @@
 //! - a server with intact data keeps running until its member is known to be removed, since the
 //!   quorum may need it;
 //! - the data directory is unchanged until the leader has committed the replacement;
-//! - a sole initial member never founds a cluster, since it cannot tell its first start from a lost
-//!   disk while the members that joined later are unreachable.
+//! - a sole initial member never founds a cluster, since it cannot distinguish its first start from
+//!   a lost disk while the members that joined later are unreachable.
 
 mod old_data;
 mod reclaim;
