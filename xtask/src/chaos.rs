@@ -30,8 +30,8 @@ pub(crate) fn find_bugs(root: &Path, bugs: &[Bug], from: u64) -> Result<()> {
     for bug in bugs {
         println!("\n── {}", bug.name);
         scratch.plant(bug)?;
-        // Rename the binary with the planted bug, so that it cannot be mistaken for a release
-        // build.
+        // Rename the binary with the planted bug, so that it cannot be mistaken for the build
+        // without it.
         fs::rename(scratch.build("kvraft", "kvraft")?, &servers)?;
         end = end.max(find(&kvraft, &servers, bug, from)? + 1);
     }

@@ -13,7 +13,7 @@
 //! | 5 | users and roles; earlier versions reject their commands as undecodable |
 //! | 6 | transactions check leases before keys, and the size limit counts only returned pairs |
 //! | 7 | request limits and alarms are part of the state; entries may exceed the default size; writes may return more than 256 MiB |
-//! | 8 | members may write the storage formats that older builds cannot read |
+//! | 8 | storage formats that older builds cannot read, prefix quotas, a new state hash |
 //!
 //! In version 1 a leader whose wall clock is ahead expires all sessions, and one whose clock is
 //! behind keeps them alive. From version 2 on, the time between two leaders does not count, so

@@ -214,3 +214,9 @@ fn _generic<M: Model<Op = u64>, T: Shrink>(model: &M, heap: &mut EventHeap<u64>,
     let _ = |_: (&dyn Disk, &dyn DiskFile, Run)| ();
     let _ = page;
 }
+
+/// Programs share replayed turns between threads.
+const _: fn() = || {
+    fn is_send_and_sync<T: Send + Sync>() {}
+    is_send_and_sync::<kvraft_sim::replay::Viewed>();
+};

@@ -5,7 +5,7 @@
 //!
 //! Invariant: the log has every creation and deletion after `covers_from`.
 
-use std::{cell::OnceCell, collections::VecDeque};
+use std::{collections::VecDeque, sync::OnceLock};
 
 use super::Count;
 use crate::{span::Interval, work_budget::WorkBudget};
@@ -30,7 +30,7 @@ struct Chunk {
     keys: Vec<u8>,
     entries: Vec<Entry>,
     /// The entries' indexes in key order, each with the sum of the deltas up to and including it.
-    sorted: OnceCell<Vec<(u16, i16)>>,
+    sorted: OnceLock<Vec<(u16, i16)>>,
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -3,7 +3,10 @@
 //! Invariants: rows never change and run ids are not reused, so nothing needs invalidation. The
 //! cached rows total at most the configured size.
 
-use std::{cell::RefCell, fmt};
+use std::{
+    fmt,
+    sync::{Mutex, MutexGuard, PoisonError},
+};
 
 use bytes::Bytes;
 use kvraft_base::mix;
@@ -14,10 +17,12 @@ const WAY_COUNT: usize = 8;
 /// The cache starts empty and grows by this factor, so that a small index allocates little.
 const GROWTH_FACTOR: usize = 8;
 
-#[derive(Clone, Default)]
+#[derive(Default)]
 pub(crate) struct BlockCache {
     set_count_max: usize,
-    sets: RefCell<Vec<Set>>,
+    /// Only one thread uses the cache. It has a mutex so that the public types that contain an index
+    /// are `Sync`.
+    sets: Mutex<Vec<Set>>,
 }
 
 /// The rows of one set, most recently used first.
@@ -25,11 +30,15 @@ type Set = [Option<((u64, u32), Bytes)>; WAY_COUNT];
 
 impl BlockCache {
     pub(crate) fn new(size_bytes: usize) -> Self {
-        Self { set_count_max: size_bytes / BLOCK_SIZE_BYTES / WAY_COUNT, sets: RefCell::default() }
+        Self { set_count_max: size_bytes / BLOCK_SIZE_BYTES / WAY_COUNT, sets: Mutex::default() }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Vec<Set>> {
+        self.sets.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn get(&self, run: u64, number: u32) -> Option<Bytes> {
-        let mut sets = self.sets.borrow_mut();
+        let mut sets = self.lock();
         let set = set_of(&mut sets, (run, number))?;
         let way = set.iter().position(|it| it.as_ref().is_some_and(|it| it.0 == (run, number)))?;
         set[..=way].rotate_right(1);
@@ -41,7 +50,7 @@ impl BlockCache {
         if row.len() > BLOCK_SIZE_BYTES {
             return;
         }
-        let mut sets = self.sets.borrow_mut();
+        let mut sets = self.lock();
         let is_full = set_of(&mut sets, (run, number)).is_none_or(|it| it[WAY_COUNT - 1].is_some());
         if is_full && sets.len() < self.set_count_max {
             let count = (sets.len() * GROWTH_FACTOR).clamp(1, self.set_count_max);
@@ -62,6 +71,12 @@ fn put(sets: &mut [Set], id: (u64, u32), row: Bytes) {
 fn set_of(sets: &mut [Set], (run, number): (u64, u32)) -> Option<&mut Set> {
     let place = mix(run << 32 ^ u64::from(number)).checked_rem(sets.len() as u64)?;
     sets.get_mut(usize::try_from(place).ok()?)
+}
+
+impl Clone for BlockCache {
+    fn clone(&self) -> Self {
+        Self { set_count_max: self.set_count_max, sets: Mutex::new(self.lock().clone()) }
+    }
 }
 
 impl fmt::Debug for BlockCache {

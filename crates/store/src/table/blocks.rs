@@ -39,9 +39,8 @@
 //!   written, so its seal covers them;
 //! - after the first failure, every operation returns that failure and performs no IO.
 //!
-//! The two mutexes exist because redb's trait takes `&self`. They are the only mutexes in the
-//! crates below `server`. No write or sync happens under the mutex that readers need, because reads
-//! run on the thread that sends heartbeats.
+//! The two mutexes exist because redb's trait takes `&self`. No write or sync happens under the
+//! mutex that readers need, because reads run on the thread that sends heartbeats.
 
 mod damaged_file;
 #[cfg(test)]
