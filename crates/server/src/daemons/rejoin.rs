@@ -444,8 +444,9 @@ impl Rejoiner {
     }
 }
 
-const QUORUM_ADVICE: &str = "Rejoining needs a quorum of the other members; if that is permanently \
-                             lost, see 'kvraft recover --help'";
+const QUORUM_ADVICE: &str = "Rejoining needs a quorum of the other members, on a release that has \
+                             auto-rejoin. Only if the quorum is permanently lost, see 'kvraft \
+                             recover --help'";
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     let result = tokio::task::spawn_blocking(work).await;

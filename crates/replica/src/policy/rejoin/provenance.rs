@@ -76,11 +76,13 @@ impl Provenance {
         if have_founding && self.founding != report.founding {
             return Err(ForeignData::Founding);
         }
-        let mut recorded = self.directories.iter();
-        let shares_directory = recorded.any(|(id, it)| report.directories.get(id) == Some(it));
+        let is_equal = |(id, own)| report.directories.get(id).map(|reported| reported == own);
+        let comparisons: Vec<bool> = self.directories.iter().filter_map(is_equal).collect();
+        let shares_directory = comparisons.contains(&true);
         // Clusters that were restored from one backup have equal founding ids. The data of such a
-        // twin has recorded another directory for the peer's member id.
-        let shares_founding = have_founding && !self.directories.contains_key(&report.member);
+        // twin has recorded other directories for the same member ids.
+        let is_twin = comparisons.contains(&false) || self.directories.contains_key(&report.member);
+        let shares_founding = have_founding && !is_twin;
         if shares_directory || shares_founding { Ok(()) } else { Err(ForeignData::Unproven) }
     }
 }

@@ -95,6 +95,14 @@ fn damaged_data_is_replaced_only_if_it_provably_belongs_to_the_cluster() {
 }
 
 #[test]
+fn newer_member_of_a_twin_cluster_is_no_proof() {
+    let directories = [(MemberId(3), 31), (MemberId(4), 41)].into();
+    let twin = PeerReport { member: MemberId(4), directories, ..report(&[1, 3, 4], Some(1)) };
+    let local = LocalData::Lost(data(FOUNDING, &[(1, 10), (2, 20), (3, 30)]));
+    assert_eq!(local.next_step(&[twin]), RejoinStep::Refuse(ForeignData::Unproven));
+}
+
+#[test]
 fn proof_of_one_peer_counts_for_its_whole_cluster() {
     let (local, witness) = (LocalData::Lost(data(0, &[(2, 20)])), report(&[1, 2, 3], Some(1)));
     let leader = PeerReport { member: MemberId(3), directories: [].into(), ..witness.clone() };
