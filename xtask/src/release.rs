@@ -77,7 +77,8 @@ pub(crate) fn check_crates(root: &Path) -> Result<()> {
     cluster.stop()?;
     let page = folder.path().join("run.html");
     run(Command::new(&kvraft).args(["sim", "--seed", "1", "--html"]).arg(&page))?;
-    ensure!(fs::read_to_string(&page)?.contains("<script"), "the page has no viewer");
+    let script = fs::read_to_string(root.join("viewer/base.js"))?;
+    ensure!(fs::read_to_string(&page)?.contains(&script), "the page lacks the viewer's code");
     Ok(())
 }
 

@@ -74,9 +74,18 @@ pub(crate) fn bench_fairness(root: &Path, options: &FairnessOptions) -> Result<(
     println!("|---|---|--:|--:|--:|---|--:|");
     for greedy in &options.beside {
         let starts = [Setup::start_etcd, Setup::start_kvraft];
-        let rows = medians(&starts, options.rounds, |start| {
-            measure_light(&setup.kvraft, &start(&setup)?, *greedy, options.seconds)
+        let mut failures = [[0.0; 2]; 2];
+        let mut rows = medians(&[0, 1], options.rounds, |&system| {
+            let servers = starts[system](&setup)?;
+            let row = measure_light(&setup.kvraft, &servers, *greedy, options.seconds)?;
+            failures[system][0] += row[2];
+            failures[system][1] += row[3];
+            Ok(row)
         })?;
+        // Report the totals of errors and lost leases, because a median would hide a rare one.
+        for (row, totals) in rows.iter_mut().zip(failures) {
+            row[2..4].copy_from_slice(&totals);
+        }
         for (name, [put, get, errors, lost, rate]) in ["etcd", "kvraft"].into_iter().zip(&rows) {
             let lease = if *lost > 0.0 { "lost" } else { "kept" };
             println!(
@@ -196,6 +205,9 @@ fn compare_alone(setup: &mut Setup, options: &FairnessOptions) -> Result<bool> {
     println!("\n| the writer alone | puts per second |\n|---|--:|");
     for ((name, _), [rate]) in systems.iter().zip(&rows) {
         println!("| {name} | {rate:.0} |");
+    }
+    if options.baseline.is_none() {
+        println!("\nThe cost of the scheduler is not checked without --baseline.");
     }
     Ok(rows.get(2).is_none_or(|[baseline]| rows[1][0] >= baseline * THROUGHPUT_RATIO_MIN))
 }
