@@ -71,5 +71,6 @@ pub use open::{OpenOptions, Replica, ReplicaError, open};
 pub use operation_counts::OperationCounts;
 pub use peer_identity::{Contact, Mismatch, PeerIdentity, Verdict};
 pub use router::{Host, Inboxes, LaneId, LaneIn, route};
+pub use snapshots::SEQ_HELD;
 pub use table_lane::{BACKUP_PATH, Migration, SNAPSHOT_CHUNK_BYTES, TableLane};
 pub use ticket::first_client_ticket;

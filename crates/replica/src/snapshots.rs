@@ -32,7 +32,7 @@ mod pace;
 /// acknowledgement. The other bits are a revision: the receiver still holds all records below it
 /// from an interrupted transfer. Sent only to a leader whose first chunk shows that it can resume
 /// transfers.
-pub(crate) const SEQ_HELD: u64 = 1 << 63;
+pub const SEQ_HELD: u64 = 1 << 63;
 
 /// The time without an acknowledgement after which chunks are retransmitted.
 const RESEND_INTERVAL: Duration = Duration::from_millis(500);

@@ -76,6 +76,12 @@ impl TableLane {
         Some(Migration { remaining_count: remaining_count.ok()?, obstacle })
     }
 
+    /// Whether a migration is in progress. Unlike [`TableLane::migration`], it reads nothing.
+    #[must_use]
+    pub fn is_migrating(&self) -> bool {
+        self.table.is_migrating()
+    }
+
     /// The number of record segment files.
     #[must_use]
     pub fn segment_count(&self) -> usize {

@@ -116,6 +116,11 @@ impl World {
     }
 
     fn flip_record(&mut self, server: MemberId, revision: i64, value: &[u8], prng: &mut Prng) {
+        // Spare a server with an unfinished snapshot. Its segments are not the table's yet, so
+        // damage to them would count as repaired, and then reappear with the install.
+        if self.servers[&server].disk.peek_size("table.part").is_some() {
+            return;
+        }
         let offset = usize::try_from(prng.below(value.len() as u64)).unwrap_or(0);
         let mask = 1 << prng.below(8);
         if flip_all(&self.servers[&server].disk, value, offset, mask) {

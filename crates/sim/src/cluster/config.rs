@@ -14,10 +14,12 @@ use kvraft_replica::{
 use kvraft_simdisk::DiskCosts;
 use kvraft_store::Options;
 
-use super::workload::Workload;
+use super::{churn, workload::Workload};
 use crate::{
     network::NetworkConfig,
-    plan::{DISK_RESERVE_BYTES, DRIFT_PPM_MAX, FaultChoice, FaultKind, FaultKinds, RATE_PPM},
+    plan::{
+        DISK_RESERVE_BYTES, DRIFT_PPM_MAX, FaultChoice, FaultKind, FaultKinds, Policy, RATE_PPM,
+    },
 };
 
 /// The approximate time to persist one batch of writes on the slowest simulated disk: two syncs
@@ -141,6 +143,10 @@ pub struct ClusterConfig {
     /// The key index writes its in-memory changes to the disk once it has this many. 0 selects the
     /// production thresholds, which no simulation reaches, so the index stays in memory.
     pub index_run_changes: u64,
+    /// The maximum delay before the state machine receives a new list of the key index's runs.
+    pub index_lag: Duration,
+    /// Whether servers lose power while they receive a snapshot, during the fault phase.
+    pub interrupts_snapshots: bool,
     /// The number of log entries kept from before the last checkpoint, for lagging followers.
     pub retain_count: u64,
     /// The disk space that a server keeps free, in bytes. 0 disables the reserve.
@@ -223,10 +229,22 @@ pub(crate) struct Draft {
     pub(crate) newcomers: u64,
     /// The slowest and fastest clock rates.
     pub(crate) drift_ppm: (u64, u64),
+    /// The enabled server policies.
+    pub(crate) policies: Vec<Policy>,
 }
 
 impl Draft {
     pub(crate) fn draw(seed: u64, choices: Choices) -> Self {
+        let has_churn = churn::is_drawn(seed);
+        let servers = choices.servers.or(has_churn.then_some(churn::SERVER_COUNT));
+        let mut draft = Self::draw_independently(seed, Choices { servers, ..choices });
+        if has_churn {
+            draft.add_churn(seed, choices);
+        }
+        draft
+    }
+
+    fn draw_independently(seed: u64, choices: Choices) -> Self {
         let mut prng = Prng::new(seed).fork("configuration");
         let mut workload_prng = prng.fork("workload");
         let (servers, clients) = (prng.between(1, 7), prng.between(1, 8));
@@ -236,8 +254,7 @@ impl Draft {
         let network = NetworkConfig::draw(&mut prng.fork("network"), kinds);
         let free_disks = prng.chance(1, 4);
         let election_timeout = election_timeout.max(election_timeout_min(&network, free_disks));
-        let mut repair_prng = prng.fork("repair");
-        let mut bound_prng = prng.fork("bounds");
+        let (mut repair_prng, mut bound_prng) = (prng.fork("repair"), prng.fork("bounds"));
         let (lease, drift_ppm) = draw_lease(&mut prng.fork("lease"));
         let kinds = if lease.is_some() { draw_usurp(choices.faults, kinds, &prng) } else { kinds };
         let faults_until = draw_first_phase(&mut prng, kinds, election_timeout);
@@ -286,6 +303,7 @@ impl Draft {
             leader_priorities: draw_priorities(seed, servers),
             lease,
             trace_line_count: choices.trace_line_count,
+            ..ClusterConfig::plain()
         };
         Self {
             workload: Workload::draw(&mut workload_prng, &config),
@@ -296,6 +314,7 @@ impl Draft {
             fault_pause,
             newcomers: if change_members(kinds) { NEWCOMER_COUNT } else { 0 },
             drift_ppm,
+            policies: Policy::draw(seed),
         }
     }
 }
@@ -333,6 +352,8 @@ impl ClusterConfig {
             scrub_interval: Duration::ZERO,
             diverges: false,
             index_run_changes: 0,
+            index_lag: Duration::ZERO,
+            interrupts_snapshots: false,
             retain_count: 1_000,
             disk_reserve: 0,
             quota: 0,
@@ -537,7 +558,7 @@ fn draw_disk_reserve(seed: u64, kinds: FaultKinds) -> u64 {
     if is_kept || kinds.has(FaultKind::NearlyFull) { DISK_RESERVE_BYTES } else { 0 }
 }
 
-fn draw_quota(seed: u64) -> u64 {
+pub(super) fn draw_quota(seed: u64) -> u64 {
     let mut prng = Prng::new(seed).fork("quota");
     let is_kept = prng.chance(1, QUOTA_ONE_IN);
     if is_kept { prng.one_of(&QUOTAS) } else { 0 }
@@ -567,11 +588,14 @@ fn draw_scrub_interval(seed: u64, kinds: FaultKinds) -> Duration {
     Duration::from_secs(if is_scrubbed { prng.one_of(&[2, 10]) } else { 0 })
 }
 
-/// Draws `index_run_changes`. Only one run in four moves the key index to the disk, because that
-/// needs more table commits.
+/// Draws `index_run_changes`. Most runs that stress the storage move the key index to the disk.
+/// Only one in six of the others does, because that needs more table commits.
 fn draw_index_run_changes(seed: u64) -> u64 {
     let mut prng = Prng::new(seed).fork("index runs");
-    if prng.chance(1, 4) { prng.one_of(&[4, 16, 48]) } else { 0 }
+    if churn::is_drawn(seed) {
+        return prng.one_of(&[0, 4, 4, 16]);
+    }
+    if prng.chance(1, 6) { prng.one_of(&[4, 16, 48]) } else { 0 }
 }
 
 /// In one of four runs, a table is rewritten as soon as more than half of its file is free. In the

@@ -11,6 +11,7 @@
 //! Not covered: damaged disks that are not yet repaired, because their losses are unpredictable.
 
 use kvraft_base::{MemberId, Position, Prng};
+use kvraft_replica::TableIn;
 use kvraft_simdisk::{ContentLoss, CopyCounts, CrashPolicy, NameLoss, SimDisk};
 use kvraft_store::Note;
 
@@ -33,6 +34,10 @@ const JOURNAL_COPIES_MAX: usize = 6;
 const TABLE_NAME_COPIES_MAX: usize = 8;
 const TABLE_SIZE_COPIES_MAX: usize = 12;
 const START_COPIES_MAX: usize = 2;
+
+/// The part of [`TABLE_SIZE_COPIES_MAX`] that is reserved for upkeep, such as removing a record
+/// segment. Otherwise the first checkpoints would use all copies.
+const UPKEEP_COPIES_MIN: usize = 6;
 
 /// The maximum number of disk copies per recovery, counted separately for changes of file names and
 /// of file sizes.
@@ -98,9 +103,13 @@ impl World {
     /// keeps copies of its intermediate states.
     pub(crate) fn start_copies(&mut self, id: MemberId, lane: LaneId) {
         let Some(left) = self.processes.trials.left(lane).copied() else { return };
+        let is_upkeep = self.servers.lanes(id).is_some_and(|lanes| {
+            lane == LaneId::Table && matches!(lanes.inboxes.table[..], [TableIn::GoOn])
+        });
+        let reserved = if is_upkeep { 0 } else { UPKEEP_COPIES_MIN };
         let turn = CopyCounts {
             names: left.names.min(TURN_COPIES_MAX),
-            sizes: left.sizes.min(TURN_COPIES_MAX),
+            sizes: left.sizes.saturating_sub(reserved).min(TURN_COPIES_MAX),
         };
         if !self.config.is_rehearsed || turn == CopyCounts::default() || self.disks.is_damaged(id) {
             return;

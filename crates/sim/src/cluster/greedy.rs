@@ -148,12 +148,21 @@ impl World {
         for prefix in PREFIXES {
             (0..BURST_SIZE).for_each(|_| _ = self.send_load(id, sender(prefix), kind));
         }
+        // A single check would count as a light flow, which never waits. So send enough of them to
+        // form a heavy flow when they compete with the burst, which only local reads do.
+        let competes = matches!(kind, Kind::Read { linearizable: false });
+        for _ in 0..if competes { 2 * BURST_SIZE } else { 1 } {
+            self.send_keep_alive(id, sender(""));
+        }
+    }
+
+    fn send_keep_alive(&mut self, id: MemberId, sender: Sender) {
         let query =
             Box::new(as_server(Query::CheckAccess(Action::KeepAlive { lease: LeaseId(1) })));
         let ticket = self.server(id).ticket(Waiter::Administrator);
         self.schedule_edge_timeout(id, self.servers[&id].incarnation, ticket);
         let request = ClientRequest::Query { query, linearizable: false };
-        if !self.schedule_request(id, ticket, sender(""), request) {
+        if !self.schedule_request(id, ticket, sender, request) {
             let detail = format!("server {id}: a keep-alive waits behind other requests");
             self.checks.fail(Check::LightClientsDoNotWait, detail);
         }

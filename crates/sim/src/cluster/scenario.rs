@@ -34,8 +34,8 @@ use super::{
     world::CLUSTER,
 };
 use crate::plan::{
-    ClientPlan, Fault, Plan, PlanError, PlanLine, PlanReader, Policy, RATE_PPM, TimedFault,
-    header_error, read_lines, seconds,
+    ClientPlan, Fault, Plan, PlanError, PlanLine, PlanReader, RATE_PPM, TimedFault, header_error,
+    read_lines, seconds,
 };
 
 /// All inputs that determine a run.
@@ -57,7 +57,7 @@ impl Scenario {
     pub fn draw(seed: u64, choices: Choices) -> Self {
         let draft = Draft::draw(seed, choices);
         let plan = Plan::new(draw_clients::draw(seed, &draft), faults::draw(seed, &draft));
-        let plan = plan.with_policies(Policy::draw(seed));
+        let plan = plan.with_policies(draft.policies);
         Self { seed, check: None, config: draft.config, plan }
     }
 

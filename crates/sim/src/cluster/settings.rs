@@ -73,6 +73,9 @@ settings! {
         |time: &Duration| time.is_zero() || (100..=60_000).contains(&time.as_millis());
     "diverge": (diverges), "yes or no", |_| true;
     "index-run-changes": (index_run_changes), "up to a million", |count| *count <= 1_000_000;
+    "index-lag": (index_lag), "a time such as 0.050s, up to 0.1s",
+        |time: &Duration| time.as_millis() <= 100;
+    "interrupt-snapshots": (interrupts_snapshots), "yes or no", |_| true;
     "retain-entries": (retain_count), "up to a million", |count| *count <= 1_000_000;
     "disk-reserve": (disk_reserve), "up to 2^30", |size| *size <= 1 << 30;
     "quota": (quota), "up to 2^30", |size| *size <= 1 << 30;

@@ -45,6 +45,8 @@ sometimes! {
     snapshot_needed: "snapshot needed",
     /// A snapshot was installed.
     snapshot_installed: "snapshot installed",
+    /// A follower reported how far its records from an interrupted snapshot transfer reach.
+    resume_points: "snapshot resume point sent",
     /// A scheduler queued a request.
     queued_fairly: "request queued for its share",
     /// A scheduler started a queued request while it kept its in-flight limit low to protect a
@@ -171,6 +173,10 @@ sometimes! {
     tables_rewritten: "table written anew",
     /// A state machine switched to a new list of the on-disk runs that make up its key index.
     index_updates: "index runs changed",
+    /// A table was compared with the log after a change of its key index.
+    indexes_checked: "index checked on a copy",
+    /// A power loss or a full disk interrupted a migration to record segments, on a copy of a disk.
+    migrations_interrupted: "migration interrupted on a copy",
     /// A server started with an unfinished compaction: its table still held compacted records.
     compactions_resumed: "compaction resumed",
     /// A run included an idle period in which leadership had to stay stable.

@@ -63,6 +63,25 @@ pub(crate) fn replayed(agreed: &[CommittedEntry], upto: Index) -> Result<Kv, Str
     Ok(kv)
 }
 
+/// Checks that a state counts and hashes its records like `replayed`, at the newest revision and at
+/// the oldest.
+pub(crate) fn compare_answers(kv: &Kv, table: &dyn Records, replayed: &Kv) -> Result<(), String> {
+    let all = Bytes::from_static(b"\0");
+    let page = |revision| {
+        let (key, range_end) = (all.clone(), all.clone());
+        Query::Range(RangeRequest { key, range_end, limit: 1, revision, ..Default::default() })
+    };
+    let queries = [kv.revision(), kv.compacted().max(Revision(1))]
+        .map(|revision| [page(revision), Query::HashKv { revision }]);
+    for query in queries.into_iter().flatten().chain([Query::Hash]).map(as_server) {
+        let (found, expected) = (kv.query(table, &query), replayed.query(&NoTable, &query));
+        if found != expected {
+            return Err(format!("{query:?} returns {found:?}, but the log gives {expected:?}"));
+        }
+    }
+    Ok(())
+}
+
 /// The log, replayed up to the highest index that any server has applied.
 #[derive(Debug, Default)]
 pub(crate) struct States {
@@ -124,27 +143,12 @@ impl States {
         ))
     }
 
-    /// Checks that an up-to-date server with an index on disk answers like the replayed state, at
-    /// the newest revision and at the oldest.
+    /// Checks that an up-to-date server with an index on disk answers like the replayed state.
     pub(crate) fn check_index(&self, kv: &Kv, table: &dyn Records) -> Result<(), String> {
         if !kv.is_index_on_disk() || kv.applied() != self.replayed.applied() {
             return Ok(());
         }
-        let all = Bytes::from_static(b"\0");
-        let page = |revision| {
-            let (key, range_end) = (all.clone(), all.clone());
-            Query::Range(RangeRequest { key, range_end, limit: 1, revision, ..Default::default() })
-        };
-        let queries = [kv.revision(), kv.compacted().max(Revision(1))]
-            .map(|revision| [page(revision), Query::HashKv { revision }]);
-        for query in queries.into_iter().flatten().chain([Query::Hash]).map(as_server) {
-            let (found, expected) =
-                (kv.query(table, &query), self.replayed.query(&NoTable, &query));
-            if found != expected {
-                return Err(format!("{query:?} returns {found:?}, but the log gives {expected:?}"));
-            }
-        }
-        Ok(())
+        compare_answers(kv, table, &self.replayed)
     }
 
     fn note_events(&mut self, revision: i64) -> Result<(), String> {

@@ -2,7 +2,7 @@
 //! raising the cluster version was allowed.
 
 use kvraft_base::MemberId;
-use kvraft_kv::Unsupported;
+use kvraft_kv::{Unsupported, VERSION_STORAGE};
 
 use super::{
     server::{Lifecycle, versions_of},
@@ -98,7 +98,8 @@ impl World {
         })
     }
 
-    /// Checks that a server's build supports the cluster version in its applied state.
+    /// Checks that a server's build supports the cluster version in its applied state, and that its
+    /// table is still readable by the older builds that the cluster version allows.
     pub(crate) fn check_version(&mut self, id: MemberId) {
         let server = &self.servers[&id];
         let Some(lanes) = &server.lanes else { return };
@@ -106,6 +107,11 @@ impl World {
         if !known.supports(version) {
             let detail =
                 format!("server {id} supports {known:?}, but runs at cluster version {version}");
+            self.checks.fail(Check::VersionsAreSupported, detail);
+        }
+        let agreed = self.checks.cluster_version();
+        if agreed < VERSION_STORAGE && lanes.table.segment_count() > 0 {
+            let detail = format!("server {id} has record segments at cluster version {agreed}");
             self.checks.fail(Check::VersionsAreSupported, detail);
         }
     }

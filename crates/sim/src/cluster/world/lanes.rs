@@ -132,12 +132,15 @@ impl World {
         self.check_bounds(id, lane);
         if lane == LaneId::Machine {
             self.check_state(id);
+        } else if lane == LaneId::Table {
+            self.try_table(id, &outputs);
         }
         let incarnation = self.servers[&id].incarnation;
         for output in outputs.drain(..) {
             // Discard the remaining outputs of a process that has exited.
             if self.servers[&id].incarnation == incarnation && self.servers[&id].is_up() {
-                route(output, &mut StepHost { world: self, id, delay: cost + LANE_DELAY });
+                let delay = self.delay_output((id, lane), cost, &output);
+                route(output, &mut StepHost { world: self, id, delay });
             }
         }
         self.outputs = outputs;
