@@ -77,8 +77,8 @@ pub(crate) fn check_crates(root: &Path) -> Result<()> {
     cluster.stop()?;
     let page = folder.path().join("run.html");
     run(Command::new(&kvraft).args(["sim", "--seed", "1", "--html"]).arg(&page))?;
-    let script = fs::read_to_string(root.join("viewer/base.js"))?;
-    ensure!(fs::read_to_string(&page)?.contains(&script), "the page lacks the viewer's code");
+    let module = r#""viewer/main.js":"data:text/javascript;base64,"#;
+    ensure!(fs::read_to_string(&page)?.contains(module), "the page lacks the viewer's code");
     Ok(())
 }
 
