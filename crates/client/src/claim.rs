@@ -158,7 +158,7 @@ impl Claim {
         }
     }
 
-    /// A comparison that succeeds as long as the key exists.
+    /// A comparison that succeeds while the key exists with this claim's create revision.
     pub(crate) fn holds(&self) -> Compare {
         created_at(self.key.clone(), self.created)
     }

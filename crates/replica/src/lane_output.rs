@@ -35,7 +35,7 @@ pub struct Now {
 pub enum ConnectionKind {
     /// Votes, heartbeats, fresh appends, forwarded requests.
     Control,
-    /// Snapshot chunks and catch-up entries.
+    /// Large transfers, such as snapshot chunks, catch-up entries and repair records.
     Bulk,
 }
 

@@ -34,8 +34,8 @@ pub use read_ahead::ReadAhead;
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct MachineOptions {
     /// The size, in bytes, of the changes held in memory (the overlay) that triggers a checkpoint.
-    /// It is also the maximum checkpoint size. It is small because a large commit stalls the
-    /// journal's fsync on the same disk.
+    /// It also limits a checkpoint's size, unless one large entry exceeds it. It is small because a
+    /// large commit stalls the journal's fsync on the same disk.
     pub checkpoint_size_bytes: usize,
     /// The time after which in-memory changes are checkpointed even if they are smaller than
     /// `checkpoint_size_bytes`.

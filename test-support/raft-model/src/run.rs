@@ -51,7 +51,7 @@ impl fmt::Display for Verdict {
         writeln!(f, "bounded: {}", self.bounds)?;
         writeln!(
             f,
-            "{how}: {} states, {} unique, depth {}, {:.1} s; one server: {nodes} states, \
+            "{how}: {} states, {} unique, depth {}, {:.1} s; distinct per server: {nodes} states, \
              {messages} messages, {steps} steps",
             self.state_count,
             self.unique_count,
@@ -139,7 +139,7 @@ fn format_progress(checker: &impl Checker<Group>, start: Instant) -> String {
     let rate = states as u128 * 1000 / elapsed.as_millis().max(1);
     let [nodes, messages, _] = checker.model().counts();
     format!(
-        "{:6} s  {states} states, {unique} unique, {rate}/s, depth {}; one server: {nodes} \
+        "{:6} s  {states} states, {unique} unique, {rate}/s, depth {}; distinct per server: {nodes} \
          states, {messages} messages",
         elapsed.as_secs(),
         checker.max_depth()

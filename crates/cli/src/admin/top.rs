@@ -155,7 +155,7 @@ pub(crate) async fn who(args: WhoArgs) -> Result<()> {
     Ok(())
 }
 
-/// Reads the key's current metadata, without its value.
+/// Reads the key's metadata, without its value. The read is serializable, so it may be stale.
 async fn read_metadata(client: &Client, key: &Bytes) -> Result<RangeResponse, Error> {
     let key = key.clone();
     let range = RangeRequest { key, keys_only: true, serializable: true, ..Default::default() };

@@ -120,8 +120,8 @@ pub(crate) async fn run(args: LeaseArgs) -> Result<()> {
     print(&reply.render(output.write_out)?)
 }
 
-/// Keeps renewing a lease, and prints each response. Keeps retrying during an outage: even after
-/// the TTL has passed, the lease may still exist because a new leader extended it.
+/// Keeps renewing a lease, and prints each response. After the first renewal, keeps retrying during
+/// an outage: even after the TTL has passed, a new leader may have extended the lease.
 async fn keep_alive(client: &Client, id: i64, once: bool, write_out: WriteOut) -> Result<()> {
     let mut has_renewed = false;
     loop {

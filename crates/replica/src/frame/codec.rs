@@ -223,8 +223,8 @@ impl Frame {
         }
     }
 
-    /// The encoded response to a received frame that is dropped because the inbox is full. `None`
-    /// if no response is needed, because the sender retransmits such frames.
+    /// Encodes a `Busy` rejection for a forwarded request that is dropped because the inbox is
+    /// full. Returns `None` for any other frame.
     #[must_use]
     pub fn answer_to_dropped(encoded: &Bytes) -> Option<Bytes> {
         if !Self::is_forward(encoded) {

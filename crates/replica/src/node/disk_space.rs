@@ -169,7 +169,8 @@ impl Node {
         self.disk_space.on_measured(left);
     }
 
-    /// Whether a command must be rejected because some member is short of space.
+    /// Whether a command must be rejected because it writes values while a voter is over its quota,
+    /// or while a member that the quorum needs is low on disk space.
     pub(super) fn lacks_room_for(&self, command: &bytes::Bytes) -> bool {
         let is_refused = self.refuses_growth() || !self.disk_space.peers.is_empty();
         is_refused && Footprint::of(command) == Footprint::Grows
