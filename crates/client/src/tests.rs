@@ -480,7 +480,7 @@ async fn invalid_endpoints_are_rejected() {
     let refused =
         |endpoint: &str| Client::builder().endpoints([endpoint]).build().unwrap_err().to_string();
     assert!(refused("ftp://127.0.0.1:2379").contains("ftp is not supported"));
-    assert!(refused("127.0.0.1").contains("is missing"));
+    assert!(refused("127.0.0.1").contains("expected a port"));
     assert!(refused("two words:1").contains("two words:1"));
     let none = Client::builder().build().unwrap_err().to_string();
     assert_eq!(none, "no endpoint is given");

@@ -28,7 +28,8 @@ impl Remains {
     #[must_use]
     pub fn read(disk: &dyn Disk) -> Self {
         let (identity, peers) = (read_identity(disk).ok(), peers::read_with_owner(disk));
-        let cluster = identity.as_ref().map(|it| it.cluster).or(peers.as_ref().map(|it| it.0));
+        let cluster =
+            identity.as_ref().map(|it| it.cluster).or_else(|| peers.as_ref().map(|it| it.0));
         let cluster = cluster.or_else(|| journal::find_cluster(disk));
         let has_log = match journal::list_segments(disk) {
             Ok(segments) if !segments.is_empty() => journal::may_hold_entries(disk, &segments),

@@ -218,5 +218,5 @@ fn _generic<M: Model<Op = u64>, T: Shrink>(model: &M, heap: &mut EventHeap<u64>,
 /// Programs share replayed turns between threads.
 const _: fn() = || {
     fn is_send_and_sync<T: Send + Sync>() {}
-    is_send_and_sync::<kvraft_sim::replay::Viewed>();
+    is_send_and_sync::<Viewed>();
 };

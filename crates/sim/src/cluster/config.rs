@@ -236,8 +236,9 @@ pub(crate) struct Draft {
 impl Draft {
     pub(crate) fn draw(seed: u64, choices: Choices) -> Self {
         let has_churn = churn::is_drawn(seed);
-        let servers = choices.servers.or(has_churn.then_some(churn::SERVER_COUNT));
+        let servers = choices.servers.or_else(|| has_churn.then_some(churn::SERVER_COUNT));
         let mut draft = Self::draw_independently(seed, Choices { servers, ..choices });
+        draft.config.trace_line_count = choices.trace_line_count;
         if has_churn {
             draft.add_churn(seed, choices);
         }
@@ -302,7 +303,6 @@ impl Draft {
             auto_rejoin: kinds.has(FaultKind::Wipe),
             leader_priorities: draw_priorities(seed, servers),
             lease,
-            trace_line_count: choices.trace_line_count,
             ..ClusterConfig::plain()
         };
         Self {

@@ -90,7 +90,11 @@ fn damaged_data_is_replaced_only_if_it_provably_belongs_to_the_cluster() {
         let is_own = expected.is_none() && provenance.has_data;
         assert_eq!(provenance.belongs_to(CLUSTER, &reports), is_own, "{provenance:?}");
         let (local, expected) = (LocalData::Lost(provenance), expected.map(RejoinStep::Refuse));
-        assert_eq!(local.next_step(&reports), expected.unwrap_or(replace(0, 1)), "{local:?}");
+        assert_eq!(
+            local.next_step(&reports),
+            expected.unwrap_or_else(|| replace(0, 1)),
+            "{local:?}"
+        );
     }
 }
 

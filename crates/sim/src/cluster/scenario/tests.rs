@@ -92,7 +92,7 @@ fn errors_name_line_and_word() {
     assert!(error("\ncheck x").starts_with("line 2: no such check: x: check x\nexpected one of "));
     assert!(error("set servers = 3").contains("\nexpected: set NAME VALUE"));
     let swap = "set lock-holders 1\nclient 1 home 1\nclient 1 after 1s swap lock-1 v";
-    assert!(error(swap).starts_with("line 3: with lock-holders"));
+    assert!(error(swap).starts_with("line 3: with `lock-holders`"));
     assert_eq!(error("set servers 9"), "line 1: servers must be 1 to 7, not 9: set servers 9");
     assert!(error("set cake 9").starts_with("line 1: no such setting: cake; there are servers,"));
     assert_eq!(
