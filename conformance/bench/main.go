@@ -9,8 +9,10 @@ import (
 	"encoding/json"
 	"flag"
 	"fmt"
+	"io"
 	"log"
 	"math/rand/v2"
+	"net/http"
 	"os"
 	"slices"
 	"strings"
@@ -28,15 +30,18 @@ const (
 	pageSize       = 50
 	// Bounds the setup and the last requests, so that a dead server cannot hang the run.
 	grace = time.Minute
+
+	compactionCountMetric  = "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds_count"
+	compactionPollInterval = 250 * time.Millisecond
 )
 
 var (
 	operation = flag.String("operation", "put", "put, range (a linearizable get), update (a compare-and-swap), page or fill")
 	keyCount  = flag.Int("keys", 10000, "number of distinct keys")
-	compact   = flag.Bool("compact", false, "compact the history after a tenth of the duration")
+	compact   = flag.Bool("compact", false, "compact the history, and send requests only until that has ended")
 	endpoints = flag.String("endpoints", "127.0.0.1:2379", "servers; connections are assigned round-robin")
 	clients   = flag.Int("clients", 16, "number of requests in flight")
-	duration  = flag.Duration("duration", 10*time.Second, "how long to send requests; for fill, the time limit")
+	duration  = flag.Duration("duration", 10*time.Second, "how long to send requests; for fill and -compact, the time limit")
 	valueSize = flag.Int("value-size", 256, "size of each value in bytes")
 	cacert    = flag.String("cacert", "", "use TLS, and trust the CAs in this file")
 )
@@ -134,10 +139,10 @@ func requester(ctx context.Context, client *clientv3.Client, number int, value s
 	return nil
 }
 
-// send issues one request at a time until the deadline, and returns the latencies.
-func send(request func(), deadline time.Time) []time.Duration {
+// send issues one request at a time until the run ends, and returns the latencies.
+func send(run context.Context, request func()) []time.Duration {
 	var latencies []time.Duration
-	for time.Now().Before(deadline) {
+	for run.Err() == nil {
 		sent := time.Now()
 		request()
 		latencies = append(latencies, time.Since(sent))
@@ -145,12 +150,35 @@ func send(request func(), deadline time.Time) []time.Duration {
 	return latencies
 }
 
-// compactAll compacts the whole history.
-func compactAll(ctx context.Context, client *clientv3.Client) {
-	got, err := client.Get(ctx, key(0))
+// compactionCount returns the number of compactions that a server has completed.
+func compactionCount(endpoint string) float64 {
+	response, err := (&http.Client{Timeout: grace}).Get("http://" + endpoint + "/metrics")
 	check(err)
-	_, err = client.Compact(ctx, got.Header.Revision)
+	defer response.Body.Close()
+	metrics, err := io.ReadAll(response.Body)
 	check(err)
+	_, rest, _ := strings.Cut(string(metrics), "\n"+compactionCountMetric+" ")
+	var count float64
+	if _, err := fmt.Sscan(rest, &count); err != nil {
+		log.Fatalf("%s does not report %s", endpoint, compactionCountMetric)
+	}
+	return count
+}
+
+// compactAll compacts the whole history, and waits until the server has removed it. It does not ask
+// for a physical compaction, because that would change the server's pace.
+func compactAll(run context.Context, endpoint string) {
+	client, before := connect(run, endpoint), compactionCount(endpoint)
+	got, err := client.Get(run, key(0))
+	check(err)
+	_, err = client.Compact(run, got.Header.Revision)
+	check(err)
+	for compactionCount(endpoint) <= before {
+		if run.Err() != nil {
+			log.Fatal("the compaction did not end in time: increase -duration")
+		}
+		time.Sleep(compactionPollInterval)
+	}
 }
 
 func main() {
@@ -175,14 +203,16 @@ func main() {
 
 	results := make([][]time.Duration, *clients)
 	start := time.Now()
+	run, stop := context.WithTimeout(ctx, *duration)
+	defer stop()
 	var running sync.WaitGroup
 	for i := range results {
 		request := requester(ctx, connections[i%len(connections)], i, value)
-		running.Go(func() { results[i] = send(request, start.Add(*duration)) })
+		running.Go(func() { results[i] = send(run, request) })
 	}
 	if *compact {
-		time.Sleep(*duration / 10)
-		compactAll(ctx, connect(ctx, servers[0]))
+		compactAll(run, servers[0])
+		stop()
 	}
 	running.Wait()
 	elapsed := time.Since(start)

@@ -118,7 +118,8 @@ impl Bench<'_> {
         let empty = run(&start(&self.setup)?, put, rate)?;
         let pages = run(servers, "--operation=page --clients=16", rate)?;
         let puts = run(servers, put, rate)?;
-        let slowest_us = run(servers, "--operation=put --clients=1 --compact", "/latency_us/max")?;
+        let compact = "--operation=put --clients=1 --compact --duration=10m";
+        let slowest_us = run(servers, compact, "/latency_us/max")?;
         let memory = Usage::of(&servers.cluster.pids())?.resident_mib;
         Ok([pages, puts, empty, slowest_us / 1_000.0, memory, servers.restart(0, "KILL")?])
     }
