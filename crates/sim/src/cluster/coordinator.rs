@@ -381,8 +381,13 @@ impl World {
     pub(crate) fn note_leader_frame(&mut self, to: MemberId, frame: &Bytes) {
         let Some(coordinator) = &mut self.coordinator else { return };
         let Ok(Frame::Raft(messages)) = Frame::decode(frame.clone()) else { return };
-        let is_of_leader =
-            |body: &Body| matches!(body, Body::Append { .. } | Body::Heartbeat { .. });
+        // A server whose disk is nearly full may drop entries before Raft sees their message.
+        let lanes = self.servers[&to].lanes.as_ref();
+        let may_drop = lanes.is_some_and(|lanes| lanes.node.is_disk_scarce());
+        let is_of_leader = |body: &Body| match body {
+            Body::Append { entries, .. } => entries.is_empty() || !may_drop,
+            _ => matches!(body, Body::Heartbeat { .. }),
+        };
         if let Some(message) = messages.iter().rfind(|message| is_of_leader(&message.body)) {
             let at = self.servers[&to].clock.monotonic(self.now);
             coordinator.last_frames.insert(to, (message.from, message.term, at));
