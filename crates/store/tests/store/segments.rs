@@ -266,6 +266,19 @@ fn values_just_over_a_page_take_little_extra_space_and_are_written_once() {
 }
 
 #[test]
+fn large_checkpoint_is_synced_once_per_mebibyte() {
+    let sync_count = |record_count: u64| {
+        let disk = formatted();
+        let mut table = Table::open(&disk, &Options::default()).unwrap();
+        table.enable_segments().unwrap();
+        let (before, value) = (disk.stats().sync_count, value(0, 4096));
+        commit(&mut table, (1..=record_count).map(|it| put(it, &value)).collect()).unwrap();
+        disk.stats().sync_count - before
+    };
+    assert_eq!(sync_count(4 * 256), sync_count(256) + 3);
+}
+
+#[test]
 fn damage_affects_single_records_and_is_repaired_from_copies() {
     let (disk, table) = filled();
     drop(table);

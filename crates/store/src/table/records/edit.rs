@@ -24,6 +24,10 @@ use crate::table::{
 /// Values are collected into writes of this size. A larger value is written without a copy.
 const BUFFER_BYTES: usize = 64 << 10;
 
+/// A large append is synced in pieces of this size. The journal shares the disk, and its syncs
+/// would otherwise wait until a whole checkpoint has been written.
+const SYNC_BYTES: u64 = 1 << 20;
+
 /// The content of one commit.
 #[derive(Debug, Default)]
 pub(in crate::table) struct Plan {
@@ -48,10 +52,17 @@ struct Output {
     /// The file offset at which the next value goes, counting the unwritten bytes in `buffer`.
     end: u64,
     buffer: Vec<u8>,
+    /// The value of `end` at the last sync.
+    synced_end: u64,
 }
 
 impl Output {
     fn write(&mut self, value: &[u8]) -> Result<(), DiskError> {
+        if self.end - self.synced_end >= SYNC_BYTES {
+            self.flush()?;
+            self.file.sync()?;
+            self.synced_end = self.end;
+        }
         if self.buffer.len() + value.len() > BUFFER_BYTES {
             self.flush()?;
         }
@@ -194,7 +205,8 @@ impl<'a> Edit<'a> {
             }
         };
         self.target = Some(number);
-        self.output = Some(Output { number, file, end, buffer: Vec::with_capacity(BUFFER_BYTES) });
+        let buffer = Vec::with_capacity(BUFFER_BYTES);
+        self.output = Some(Output { number, file, end, buffer, synced_end: end });
         Ok(())
     }
 
