@@ -66,8 +66,6 @@ pub struct TableLane {
     rejection: Option<Damage>,
     removing: RemovalQueue,
     indexer: Indexer,
-    /// Whether the indexer's last step needed a damaged record.
-    is_index_blocked: bool,
     /// Whether the last step of background work was the indexer's.
     was_indexing: bool,
     segments: SegmentUpkeep,
@@ -115,7 +113,6 @@ impl TableLane {
             has_room: has_room(&options, &table),
             removing: RemovalQueue::from_table(table.applied()),
             indexer: Indexer::from_table(table.applied()),
-            is_index_blocked: false,
             was_indexing: false,
             suspended: table.found_import().then_some(Suspended::FOUND),
             disk,

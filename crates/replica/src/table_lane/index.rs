@@ -24,7 +24,7 @@ impl TableLane {
     }
 
     pub(super) fn has_index_work(&self, now: Instant) -> bool {
-        if self.is_index_blocked && self.has_damaged_records() {
+        if self.repair.is_index_blocked && self.has_damaged_records() {
             return false;
         }
         let room_bytes = &|| room_bytes(&*self.disk, &self.options, &self.table);
@@ -44,12 +44,12 @@ impl TableLane {
         let reader = self.table.reader();
         let step =
             self.indexer.step(&reader.view().map_err(TableError::from)?, context, size_bytes);
-        self.is_index_blocked =
+        self.repair.is_index_blocked =
             matches!(&step, Err(StateError::Damage(it)) if is_record_damage(it));
         let IndexStep { ops, update, removed } = match step {
             Ok(step) => step,
             // The table has noted the damaged record for repair. This step is retried afterwards.
-            Err(_) if self.is_index_blocked => return Ok(()),
+            Err(_) if self.repair.is_index_blocked => return Ok(()),
             Err(StateError::Damage(damage)) => {
                 // Mark the table as damaged so that the next start rebuilds it. Startup reads
                 // little of the index, so it might not detect this damage itself.

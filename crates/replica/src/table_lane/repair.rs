@@ -36,6 +36,8 @@ pub(super) struct Repair {
     is_journal_damaged: bool,
     /// Whether the machine waits for its state, which cannot be loaded until records are repaired.
     pub(super) is_load_pending: bool,
+    /// Whether the indexer's last step needed a damaged record, and nothing was repaired since.
+    pub(super) is_index_blocked: bool,
     /// When the machine last failed to apply an entry.
     blocked_at: Option<Instant>,
     rebuild: Option<RebuildRequest>,
@@ -70,6 +72,7 @@ impl Repair {
             blocks: None,
             is_journal_damaged: false,
             is_load_pending: false,
+            is_index_blocked: false,
             blocked_at: None,
             rebuild: None,
             grants: RebuildGrants::default(),
@@ -82,15 +85,17 @@ impl Repair {
         ids.filter(|id| *id != self.me).for_each(|id| message.send(id, out));
     }
 
-    /// Whether the machine cannot continue without a damaged record.
+    /// Whether the machine or the indexer cannot continue without a damaged record. A compaction
+    /// cannot remove that record either, because it waits for both.
     fn is_blocked(&self, now: Instant) -> bool {
         let is_recent = |at| now < at + self.options.query_timeout();
-        self.is_load_pending || self.blocked_at.is_some_and(is_recent)
+        self.is_load_pending || self.is_index_blocked || self.blocked_at.is_some_and(is_recent)
     }
 
     /// Returns the damage that only a rebuild can remove, and whether the rebuild may use a peer's
-    /// snapshot. For a damaged record, that is allowed only if the record blocks the state machine.
-    /// A snapshot would not recover the record: a peer that had it would already have sent a copy.
+    /// snapshot. For a damaged record, that is allowed only if the record blocks the state machine
+    /// or the indexer. A snapshot would not recover the record: a peer that had it would already
+    /// have sent a copy.
     fn rebuild_cause(&self, now: Instant) -> Option<(Damage, bool)> {
         let blocks = self.blocks.as_ref().filter(|blocks| !blocks.is_rewriting);
         if let Some(damage) = blocks.and_then(|blocks| blocks.damage.first()) {
@@ -260,6 +265,7 @@ impl TableLane {
             }
         }
         if damaged.len() < count {
+            self.repair.is_index_blocked = false;
             out.push(repaired(StoredPart::Records, count - damaged.len(), from));
             // `Checkpointed` makes `MachineLane` open a new view of the table and retry the work
             // that waits for these records.
