@@ -6,7 +6,9 @@
 //! Invariants:
 //! - until the damage is repaired, no server counts as healthy, so no other fault and no
 //!   membership change removes the last intact copy;
-//! - a compaction may remove that copy, so it also undoes the damage on all servers but one.
+//! - a compaction may remove that copy, so it also undoes the damage on all servers but one;
+//! - damage also hits an unfinished snapshot, and counts as outstanding while that snapshot may
+//!   still replace the table.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,6 +30,9 @@ use super::{
 /// The most records that one fault damages.
 const RECORD_COUNT_MAX: u64 = 12;
 
+/// The table of an incoming or interrupted snapshot. Its segments are beside the table's.
+const UNFINISHED_SNAPSHOT: &str = "table.part";
+
 /// The damage that is not known to be repaired.
 #[derive(Debug, Default)]
 pub(crate) struct ColdRot {
@@ -46,10 +51,20 @@ pub(crate) struct ColdRot {
 struct Flip {
     server: MemberId,
     revision: i64,
-    /// The record with the bit flipped.
+    /// The record with the bit flipped. Empty once the flip is undone.
     damaged: Vec<u8>,
     offset: usize,
     mask: u8,
+}
+
+impl Flip {
+    /// Restores the bit wherever the disk still has the damaged record.
+    fn undo(&mut self, disk: &SimDisk) {
+        let damaged = std::mem::take(&mut self.damaged);
+        if !damaged.is_empty() {
+            flip_all(disk, &damaged, self.offset, self.mask);
+        }
+    }
 }
 
 impl ColdRot {
@@ -116,11 +131,6 @@ impl World {
     }
 
     fn flip_record(&mut self, server: MemberId, revision: i64, value: &[u8], prng: &mut Prng) {
-        // Spare a server with an unfinished snapshot. Its segments are not the table's yet, so
-        // damage to them would count as repaired, and then reappear with the install.
-        if self.servers[&server].disk.peek_size("table.part").is_some() {
-            return;
-        }
         let offset = usize::try_from(prng.below(value.len() as u64)).unwrap_or(0);
         let mask = 1 << prng.below(8);
         if flip_all(&self.servers[&server].disk, value, offset, mask) {
@@ -138,14 +148,32 @@ impl World {
         let (it, compacted) = (&mut self.cold_rot, self.states.compacted());
         for flip in it.flips.iter_mut().filter(|flip| flip.revision <= compacted) {
             if flip.server != it.keeps_compacted && !flip.damaged.is_empty() {
-                let damaged = std::mem::take(&mut flip.damaged);
-                flip_all(&self.servers[&flip.server].disk, &damaged, flip.offset, flip.mask);
+                flip.undo(&self.servers[&flip.server].disk);
                 it.changed.insert(flip.server);
             }
         }
         for id in std::mem::take(&mut it.changed) {
-            if it.flips.iter().any(|flip| flip.server == id) && is_intact(&self.servers[&id].disk) {
-                it.flips.retain(|flip| flip.server != id);
+            if self.cold_rot.flips.iter().any(|flip| flip.server == id) {
+                self.forget_if_repaired(id);
+            }
+        }
+    }
+
+    fn forget_if_repaired(&mut self, id: MemberId) {
+        let (it, disk) = (&mut self.cold_rot, &self.servers[&id].disk);
+        let has_snapshot = disk.peek_size(UNFINISHED_SNAPSHOT).is_some();
+        let applied = self.servers.lanes(id).map(|lanes| lanes.machine.kv().applied().index.0);
+        if has_snapshot && applied != Some(self.checks.agreed().len() as u64) {
+            // An intact table proves nothing yet, because the snapshot may replace it.
+            return it.on_changed(id);
+        }
+        if is_intact(disk) {
+            // A server that has caught up keeps an interrupted snapshot for up to an hour, and does
+            // not scrub it. Undo that damage, which would otherwise stay outstanding.
+            for mut flip in it.flips.extract_if(.., |flip| flip.server == id) {
+                if has_snapshot {
+                    flip.undo(disk);
+                }
             }
         }
     }
