@@ -3,7 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use kvraft_base::{Index, MemberId, Members};
+use kvraft_base::{Index, MemberId, Members, majority};
 use kvraft_raft::{Membership, RoleName};
 use kvraft_replica::{ClientRequest, NodeIn};
 use kvraft_store::Identity;
@@ -98,6 +98,30 @@ impl World {
         self.server(id).lifecycle = Lifecycle::Destroyed;
         self.checks.on_destroyed(id);
         self.repoint_clients();
+    }
+
+    /// Acts as the operator, who gives up an initial member that cannot be admitted to the running
+    /// cluster. Too few other initial members are left to confirm that it has never voted with
+    /// another disk, so it is right to keep waiting. With `auto-rejoin`, it must replace itself.
+    pub(crate) fn abandon_stranded_founders(&mut self) {
+        if self.config.auto_rejoin || self.checks.agreed().is_empty() {
+            return;
+        }
+        let founders: Vec<_> = (1..=self.config.servers).map(MemberId).collect();
+        let awaits_admission =
+            |id| self.servers.lanes(id).is_some_and(|it| it.node.raft().awaits_admission());
+        let waiting: Vec<_> = founders.iter().copied().filter(|id| awaits_admission(*id)).collect();
+        for id in waiting {
+            let members = self.members_in_use();
+            let can_confirm = |peer: &&MemberId| {
+                **peer != id && members.contains(peer) && self.second_phase.is_repaired(**peer)
+            };
+            let witness_count = founders.iter().filter(can_confirm).count();
+            if members.contains(&id) && witness_count <= founders.len() - majority(founders.len()) {
+                self.trace_server(id, "abandon", id.0, String::new);
+                self.destroy(id);
+            }
+        }
     }
 
     /// Handles a server that exits because it was removed. A supervisor may restart it a few times.

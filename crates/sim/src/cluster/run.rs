@@ -229,6 +229,7 @@ impl World {
     }
 
     pub(crate) fn on_tick(&mut self) {
+        self.abandon_stranded_founders();
         self.check_syncing();
         self.find_repaired();
         self.track_cold_rot();
