@@ -140,7 +140,7 @@ fn exit_with(error: clap::Error, words: &[OsString]) -> ! {
 
 /// Commands of etcdctl that kvraft does not have, and what to use instead.
 const ETCDCTL_COMMANDS: [(&str, &str); 7] = [
-    ("alarm", "`kvraft status` shows alarms, which clear automatically"),
+    ("alarm", "`kvraft status` shows alarms, and `etcdctl alarm disarm` clears them"),
     ("compaction", "use `kvraft compact`"),
     ("defrag", "servers defragment automatically"),
     ("endpoint", "`kvraft status` shows the state of all servers"),

@@ -128,8 +128,8 @@ fn log_divergence(kind: HashKind, index: u64, member: MemberId) {
             member = %hex(member),
             hash,
             index,
-            "member has diverged from the majority; raising the CORRUPT alarm. Stop it, move its \
-             file 'table' away, start it, and run 'etcdctl alarm disarm'"
+            "member has diverged from the majority; raising the CORRUPT alarm. Replace it with a \
+             new member on an empty data directory, then run 'etcdctl alarm disarm'"
         );
     }
 }

@@ -70,7 +70,7 @@ fn log_alarms(before: &[Alarm], after: &[Alarm]) {
         tracing::warn!(
             member = %hex(alarm.member),
             alarm = alarm.kind.name(),
-            "alarm raised through the API; writes are rejected until `etcdctl alarm disarm`"
+            "alarm raised; writes are rejected until `etcdctl alarm disarm`"
         );
     }
     for alarm in before.iter().filter(|alarm| !after.contains(alarm)) {
