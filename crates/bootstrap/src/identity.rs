@@ -15,6 +15,12 @@ pub(super) fn uses_coordinator(file: &ConfigFile, flags: &Flags) -> bool {
     file.join.is_empty() && (flags.has_coord || file.coord.is_some() && !is_listed)
 }
 
+/// Whether a start with data requires the stored cluster id to match the configured id or token.
+/// Otherwise the stored id overrides them.
+pub(super) fn checks_cluster_at_restart(file: &ConfigFile, flags: &Flags) -> bool {
+    !flags.is_from_etcd && (flags.has_cluster || file.join.is_empty())
+}
+
 /// Fills in unconfigured ids from the data directory, or with placeholders until the cluster
 /// assigns them.
 pub(super) fn complete(file: &mut ConfigFile, flags: &Flags, identity: Option<&Identity>) {

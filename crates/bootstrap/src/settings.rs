@@ -22,6 +22,8 @@ pub struct Flags {
     pub member: Option<u64>,
     /// Whether a flag sets the cluster id or token.
     pub has_cluster: bool,
+    /// Whether the flags were translated from etcd's, whose token applies only to a new cluster.
+    pub is_from_etcd: bool,
     /// Whether a flag sets the member list.
     pub has_members: bool,
     /// Whether a flag sets the coordinator.
@@ -108,8 +110,11 @@ impl Bootstrap {
         config.validate()?;
         let is_founder = matches!(origin, Origin::Settings | Origin::Data);
         let founder = Founder::new(&file).filter(|_| is_founder);
-        let rejoiner = config.auto_rejoin.then(|| Rejoiner::new(&file, &config));
-        if let Some(rejoiner) = &rejoiner {
+        let mut rejoiner = config.auto_rejoin.then(|| Rejoiner::new(&file, &config));
+        if let Some(rejoiner) = &mut rejoiner {
+            if identity::checks_cluster_at_restart(&file, flags) {
+                rejoiner.require_configured_cluster(&file);
+            }
             check_rejoin(rejoiner, &origin)?;
         }
         Ok(Self { config, origin, file, founder, rejoiner, login: Login::default() })

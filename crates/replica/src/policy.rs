@@ -22,7 +22,7 @@ pub use membership::{
     retry_delay,
 };
 pub use rejoin::{
-    ForeignData, LocalData, PeerReport, Provenance, RejoinStep, ReplaceRefusal, Replacement,
-    share_address,
+    ForeignData, LocalData, PeerReport, Provenance, ReclaimConditions, ReclaimStep, Reclaimer,
+    RejoinStep, ReplaceRefusal, Replacement, share_address,
 };
 pub use upkeep_pace::UpkeepPace;

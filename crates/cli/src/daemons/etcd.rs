@@ -59,11 +59,14 @@ pub(crate) async fn run(args: EtcdArgs) -> Result<ExitCode> {
 }
 
 fn parse(flags: Vec<String>) -> Result<ServerArgs> {
-    ServerArgs::try_parse_from(["server".to_owned()].into_iter().chain(flags)).map_err(|error| {
+    let parsed = ServerArgs::try_parse_from(["server".to_owned()].into_iter().chain(flags));
+    let mut args = parsed.map_err(|error| {
         // Keep only the first line. The rest shows the usage of `kvraft server`, which would
         // confuse a user who typed etcd's flags.
         let text = error.to_string();
         let reason = text.lines().next().unwrap_or_default();
         anyhow!("{}", reason.trim_start_matches("error: "))
-    })
+    })?;
+    args.is_from_etcd = true;
+    Ok(args)
 }

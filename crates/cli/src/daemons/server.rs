@@ -147,6 +147,9 @@ pub(crate) struct ServerArgs {
     join_tls: ClientTls,
     #[command(flatten, next_help_heading = "Login with --join, where authentication is on")]
     join_user: ClientUser,
+    /// Whether these flags were translated from etcd's.
+    #[arg(skip)]
+    pub(super) is_from_etcd: bool,
 }
 
 /// Runs until a signal arrives. Exits with 0 after a clean stop.
@@ -255,6 +258,7 @@ pub(super) fn resolve(args: &ServerArgs) -> Result<Bootstrap> {
         config_path: args.config.clone(),
         member: args.member,
         has_cluster: args.cluster_id.is_some() || args.initial_cluster_token.is_some(),
+        is_from_etcd: args.is_from_etcd,
         has_members: !args.initial_cluster.is_empty(),
         has_coord: args.coord.is_some(),
         advertise_peer: args.advertise_peer.clone(),

@@ -105,6 +105,15 @@ impl Cluster {
         self.running[at] = Some(Process::spawn(command, &self.folder, name));
     }
 
+    /// The flags with which `kvraft server` runs as an initial member with `auto-rejoin`.
+    fn rejoin_flags(&self, token: &str) -> String {
+        let peers = self.launches.iter().map(|it| flag(it, "--listen-peer-urls"));
+        let members: Vec<_> =
+            NAMES.iter().zip(peers).map(|(name, it)| format!("{name}={it}")).collect();
+        let members = members.join(",");
+        format!("--auto-rejoin --initial-cluster-token {token} --initial-cluster {members}")
+    }
+
     fn process(&self, at: usize) -> &Process {
         self.running[at].as_ref().unwrap()
     }
@@ -264,15 +273,43 @@ fn old_data_is_deleted_when_the_disk_is_nearly_full() {
     let mut cluster = Cluster::start("rejoin-full", false);
     cluster.running[0] = None;
     fs::write(cluster.folder.join("a/identity"), "x").unwrap();
-    let flags = "--auto-rejoin --set limits.disk-reserve=1000000GiB";
-    let peers = cluster.launches.iter().map(|it| flag(it, "--listen-peer-urls"));
-    let members: Vec<_> =
-        NAMES.iter().zip(peers).map(|(name, it)| format!("{name}={it}")).collect();
-    let flags =
-        format!("{flags} --initial-cluster-token t --initial-cluster {}", members.join(","));
-    cluster.serve(0, &flags);
+    let flags = cluster.rejoin_flags("etcd-cluster");
+    cluster.serve(0, &format!("{flags} --set limits.disk-reserve=1000000GiB"));
     cluster.await_log(0, "deleted the old data");
     assert!(!cluster.folder.join("a/replaced").exists());
+}
+
+#[test]
+fn empty_server_rejoins_only_if_its_next_start_accepts_the_token() {
+    let mut cluster = Cluster::start("rejoin-token", false);
+    let mut id = cluster.await_voter(0, "");
+    cluster.running[0] = None;
+    wipe(cluster.folder.join("a"));
+    let wrong = cluster.rejoin_flags("wrong");
+    cluster.serve(0, &wrong);
+    let log = cluster.process(0).wait_for(|| {
+        let log = cluster.process(0).log();
+        let has_decided = log.contains("token mismatch") || log.contains("as a new member");
+        if has_decided && log.ends_with('\n') { Ok(log) } else { Err(log) }
+    });
+    assert!(log.contains("cluster token mismatch"), "{log}");
+    let list = || cluster.client.run_at(&cluster.client.endpoints[1], "member list -w simple");
+    assert!(cluster.process(1).wait_for(list).contains(&id));
+
+    // The suggested flag overrides the token, also at the next start.
+    let suggested = &log[log.find("--cluster-id").unwrap()..];
+    let flags = format!("{wrong} {}", suggested.lines().next().unwrap());
+    cluster.serve(0, &flags);
+    id = cluster.await_voter(0, &id);
+    cluster.serve(0, &flags);
+    assert_eq!(cluster.await_voter(0, ""), id);
+
+    // With etcd's flags, a start with data ignores the token. A restored cluster relies on that.
+    cluster.launches[0].command.push("--initial-cluster-token=wrong".to_owned());
+    cluster.restart(0, wipe);
+    id = cluster.await_voter(0, &id);
+    cluster.restart(0, |_| {});
+    assert_eq!(cluster.await_voter(0, ""), id);
 }
 
 #[test]

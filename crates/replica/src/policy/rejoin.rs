@@ -15,6 +15,7 @@
 //! - a server that has found a cluster never starts as an initial member.
 
 mod provenance;
+mod reclaim;
 #[cfg(test)]
 mod tests;
 
@@ -24,7 +25,10 @@ use kvraft_base::{ClusterId, MemberId, MemberInfo};
 use kvraft_raft::{Change, PeerStatus, RoleName, Status};
 use kvraft_store::Directories;
 
-pub use self::provenance::{ForeignData, Provenance};
+pub use self::{
+    provenance::{ForeignData, Provenance},
+    reclaim::{ReclaimConditions, ReclaimStep, Reclaimer},
+};
 
 /// The state of a server's data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -25,7 +25,7 @@ use kvraft_base::{ClusterId, MemberId, Members, Position, limits::MEMBER_ADDRESS
 use kvraft_proto::etcdserverpb::Member;
 use kvraft_replica::{
     Fatal,
-    policy::{LocalData, PeerReport, Provenance, RejoinStep, share_address},
+    policy::{LocalData, PeerReport, Provenance, Reclaimer, RejoinStep, share_address},
 };
 use tokio::{sync::watch, time};
 
@@ -36,7 +36,7 @@ use super::{
     server::{Server, check_start, exit_process, read_identity},
 };
 use crate::{
-    config::{ConfigFile, JoinInfo, ServerConfig, strip_http_scheme},
+    config::{ConfigFile, IdSalt, JoinInfo, ServerConfig, strip_http_scheme, unsalted_cluster_id},
     observe::logs::hex,
     peers::{Description, PeerTls, Replaced, request_replacement, try_describe},
     runtime::start_error::StartError,
@@ -80,8 +80,7 @@ enum Rejection {
 pub struct Rejoiner {
     /// This server's configured name; may be empty.
     name: String,
-    /// The cluster id in the settings, unless it is derived from the token.
-    stated_cluster: Option<ClusterId>,
+    expected_cluster: ExpectedCluster,
     /// The peer addresses by which the cluster may list this server.
     own: Vec<String>,
     /// Other servers' peer addresses from the settings and the data directory.
@@ -92,10 +91,41 @@ pub struct Rejoiner {
     has_peer_settings: bool,
     tls: Option<Arc<PeerTls>>,
     request_timeout: Duration,
-    /// When the old data was last examined for deletion.
-    reclaim_tried_at: Option<Instant>,
+    reclaimer: Reclaimer,
+    /// The origin of the times that `reclaimer` receives.
+    created_at: Instant,
     /// Receives a `Rejection` when the most recently started server hits such a fatal error.
     rejection: watch::Receiver<Option<Rejection>>,
+}
+
+/// The ids of the clusters that the settings allow this server to join.
+#[derive(Clone, Copy, Debug)]
+enum ExpectedCluster {
+    Any,
+    Id(ClusterId),
+    /// The id that the cluster token gives, with any [`IdSalt`].
+    OfToken(u64),
+}
+
+impl ExpectedCluster {
+    /// Checks the id of the cluster in which the peer at `address` lists this server.
+    fn check(self, listed: ClusterId, address: &str) -> Result<(), NotReplaced> {
+        match self {
+            Self::Id(stated) if stated != listed => Err(NotReplaced::Refused(format!(
+                "the settings specify cluster {stated:x}, but {address} lists this server in \
+                 cluster {listed:x}. Correct the cluster id or the peer addresses"
+            ))),
+            Self::OfToken(id) if IdSalt::between(id, listed.0).is_none() => {
+                Err(NotReplaced::Refused(format!(
+                    "cluster token mismatch: {address} lists this server in cluster {listed:x}, \
+                     whose id is not derived from the configured token. Correct the token or the \
+                     peer addresses. If that cluster was restored or recovered, add --cluster-id \
+                     0x{listed:x}"
+                )))
+            }
+            Self::Any | Self::Id(_) | Self::OfToken(_) => Ok(()),
+        }
+    }
 }
 
 /// The result of one attempt that did not end in a replacement.
@@ -122,16 +152,18 @@ impl Rejoiner {
         own.retain(|address| !address.starts_with("0.0.0.0:") && !address.starts_with("[::]:"));
         own.dedup();
         own.truncate(MEMBER_ADDRESSES_MAX);
+        let stated = file.cluster.filter(|_| Founder::new(file).is_none()).map(ClusterId);
         let mut rejoiner = Self {
             name: info.name,
-            stated_cluster: file.cluster.filter(|_| Founder::new(file).is_none()).map(ClusterId),
+            expected_cluster: stated.map_or(ExpectedCluster::Any, ExpectedCluster::Id),
             own,
             configured: BTreeSet::new(),
             discovered: BTreeSet::new(),
             has_peer_settings: false,
             tls: None,
             request_timeout: config.request_time_max() + CONNECT_TIME_MAX,
-            reclaim_tried_at: None,
+            reclaimer: Reclaimer::default(),
+            created_at: Instant::now(),
             rejection: watch::channel(None).1,
         };
         let others = config.members.iter().filter(|member| member.id != config.member);
@@ -142,6 +174,16 @@ impl Rejoiner {
             rejoiner.add_peers(addresses_except(&stored.members, stored.member));
         }
         rejoiner
+    }
+
+    /// Refuses to join a cluster whose id does not match the cluster id or token in `file`. Call
+    /// this if the next start will compare them with the id in the data directory.
+    pub fn require_configured_cluster(&mut self, file: &ConfigFile) {
+        self.expected_cluster = match (file.cluster, &file.cluster_token) {
+            (Some(id), _) => ExpectedCluster::Id(ClusterId(id)),
+            (None, Some(_)) => ExpectedCluster::OfToken(unsalted_cluster_id(file)),
+            (None, None) => ExpectedCluster::Any,
+        };
     }
 
     /// Whether the settings name another server, through which a server with an empty data
@@ -367,13 +409,7 @@ impl Rejoiner {
         let mut reasons = Vec::new();
         for (at, member) in targets {
             let (address, ids) = (&addresses[at], (reports[at].cluster, member));
-            if let Some(stated) = self.stated_cluster.filter(|stated| *stated != ids.0) {
-                return Err(NotReplaced::Refused(format!(
-                    "the settings specify cluster {stated:x}, but {address} lists this server in \
-                     cluster {:x}. Correct the cluster id or the peer addresses",
-                    ids.0
-                )));
-            }
+            self.expected_cluster.check(ids.0, address)?;
             let (tls, timeout) = (self.tls.as_deref(), self.request_timeout);
             match request_replacement(address, tls, ids, &self.own, timeout).await {
                 Ok(replaced) => return Ok(replaced),
@@ -437,7 +473,7 @@ impl Rejoiner {
         (config.member, config.join) = (member, Some(join));
         // On a full disk, the new member could not even start. A quorum has just committed the
         // replacement.
-        self.reclaim_tried_at = None;
+        self.reclaimer = Reclaimer::default();
         self.reclaim_space(config, || true).await;
         tracing::info!(member = %hex(member), "rejoining the cluster as a new member");
         Ok(())

@@ -1,4 +1,4 @@
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use kvraft_base::{Index, Instant, Members, MembersDraft};
 use kvraft_raft::{Config, Membership, PeerState, Raft, Start};
@@ -125,6 +125,48 @@ fn intact_data_without_a_founding_id_needs_a_shared_directory() {
         let local = LocalData::Intact { member: MemberId(4), provenance, is_removed: false };
         assert_eq!(local.next_step(&reports), step);
     }
+}
+
+const NEARLY_FULL: ReclaimConditions =
+    ReclaimConditions { has_leader: true, free_bytes: Some(256 << 20), reserve_bytes: 1 };
+
+#[test]
+fn old_data_is_deleted_only_on_a_nearly_full_disk_with_a_leader() {
+    let (own, reports) = (data(FOUNDING, &[]), [report(&[2, 3, 5], Some(5))]);
+    for (conditions, step) in [
+        (NEARLY_FULL, ReclaimStep::Delete),
+        (ReclaimConditions { reserve_bytes: u64::MAX, ..NEARLY_FULL }, ReclaimStep::Delete),
+        (ReclaimConditions { reserve_bytes: 0, ..NEARLY_FULL }, ReclaimStep::Keep),
+        (ReclaimConditions { free_bytes: None, ..NEARLY_FULL }, ReclaimStep::Keep),
+        (ReclaimConditions { has_leader: false, ..NEARLY_FULL }, ReclaimStep::Keep),
+    ] {
+        let is_due = Reclaimer::default().begin_attempt(Instant::ZERO, conditions);
+        assert_eq!(is_due, step == ReclaimStep::Delete, "{conditions:?}");
+        assert_eq!(conditions.decide(&own, CLUSTER, &reports), step, "{conditions:?}");
+    }
+}
+
+#[test]
+fn old_data_is_kept_without_proof_of_its_cluster() {
+    let (own, peer) = (data(FOUNDING, &[]), report(&[2, 3, 5], Some(5)));
+    for (old_data, cluster, reports) in [
+        (own.clone(), CLUSTER, vec![]),
+        (own, ClusterId(8), vec![peer.clone()]),
+        (data(71, &[]), CLUSTER, vec![peer.clone()]),
+        (Provenance::default(), CLUSTER, vec![peer]),
+    ] {
+        let step = NEARLY_FULL.decide(&old_data, cluster, &reports);
+        assert_eq!(step, ReclaimStep::Unproven, "{old_data:?}, {reports:?}");
+    }
+}
+
+#[test]
+fn attempts_to_delete_old_data_are_ten_seconds_apart() {
+    let (mut reclaimer, at) = (Reclaimer::default(), |s| Instant::ZERO + Duration::from_secs(s));
+    let leaderless = ReclaimConditions { has_leader: false, ..NEARLY_FULL };
+    assert!(!reclaimer.begin_attempt(at(0), leaderless));
+    let attempts = (1..30).filter(|second| reclaimer.begin_attempt(at(*second), NEARLY_FULL));
+    assert_eq!(attempts.collect::<Vec<_>>(), [1, 11, 21]);
 }
 
 /// The status of leader 1 with the voters 1, 2 and 3 and these learners, all up to date.

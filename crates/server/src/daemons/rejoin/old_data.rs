@@ -8,9 +8,6 @@
 //!   that the data belongs to that cluster;
 //! - the journal moves first and the identity last. After a crash, the directory is therefore
 //!   unchanged, unusable or empty, and the next start replaces the member again.
-//!
-//! Limitation: old data is deleted once the disk is nearly full. If a record is damaged on all
-//! other members, this may have been its last intact copy.
 
 use std::{fs, io, os::unix::fs::MetadataExt as _, path::Path};
 
@@ -33,10 +30,6 @@ const STAGING_DIRECTORY: &str = "replaced.new";
 const NAMES: [&str; 8] =
     ["journal", "records", "table", "install", "refound", "peers", FLIGHT_DIRECTORY, "identity"];
 const SUFFIXES: [&str; 5] = [".new", ".part", ".damaged", ".rebuild", ""];
-
-/// Old data is deleted this far above `disk-reserve`, so that an incoming snapshot does not run out
-/// of space between two checks.
-const MARGIN_BYTES: u64 = 256 << 20;
 
 /// Identifies the contents of a data directory, to detect that another volume was mounted there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,11 +83,9 @@ pub(super) fn set_aside(data_dir: &Path, expected: Fingerprint) -> Result<bool, 
     Ok(is_kept)
 }
 
-/// Whether the server needs the space of its old data. A file system that reports no size is not
-/// considered full.
-pub(super) fn is_space_needed(data_dir: &Path, reserve_bytes: u64) -> bool {
-    let free_bytes = RealDisk::inspect(data_dir).and_then(|disk| disk.free_bytes());
-    free_bytes.is_ok_and(|free| free < reserve_bytes.saturating_add(MARGIN_BYTES))
+/// The free space on the directory's file system, if that reports one.
+pub(super) fn free_bytes(data_dir: &Path) -> Option<u64> {
+    RealDisk::inspect(data_dir).and_then(|disk| disk.free_bytes()).ok()
 }
 
 /// Deletes [`REPLACED_DIRECTORY`]. The files with its ids go last, so that an interrupted deletion
@@ -211,12 +202,10 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let (data_dir, kept) = (folder.path(), folder.path().join(REPLACED_DIRECTORY));
         format_with_data(data_dir, MemberId(1));
-        let free_bytes = RealDisk::inspect(data_dir).unwrap().free_bytes().unwrap();
         // The file is sparse, so it takes no space.
         let large = fs::File::create(data_dir.join("table.part")).unwrap();
-        large.set_len(free_bytes + (1 << 30)).unwrap();
+        large.set_len(free_bytes(data_dir).unwrap() + (1 << 30)).unwrap();
         assert!(is_set_aside(data_dir) && kept.join("table.part").exists());
-        assert!(is_space_needed(data_dir, u64::MAX));
         delete_replaced(data_dir).unwrap();
         assert!(RealDisk::inspect(data_dir).unwrap().list("").unwrap().is_empty());
     }

@@ -1,15 +1,13 @@
-//! Deletes a replaced member's data when the new member needs its space.
-//!
-//! Invariant: data is deleted only while the disk is nearly full and the cluster has a leader, and
-//! after a peer has proven that the data belongs to this cluster.
+//! Deletes a replaced member's data when [`ReclaimConditions::decide`] decides to.
 
 use std::time::{Duration, Instant};
 
+use kvraft_replica::policy::{ReclaimConditions, ReclaimStep};
 use tokio::time;
 
 use super::{
-    REMINDER_INTERVAL, REPLACED_DIRECTORY, Rejoiner, blocking,
-    old_data::{delete_replaced, is_space_needed, read_provenance},
+    REPLACED_DIRECTORY, Rejoiner, blocking,
+    old_data::{delete_replaced, free_bytes, read_provenance},
 };
 use crate::config::ServerConfig;
 
@@ -41,26 +39,30 @@ impl Rejoiner {
         has_leader: impl Fn() -> bool,
     ) {
         let (data_dir, kept) = (config.data_dir.clone(), config.data_dir.join(REPLACED_DIRECTORY));
-        let is_due = self.reclaim_tried_at.is_none_or(|at| at.elapsed() >= REMINDER_INTERVAL);
-        let reserve_bytes = config.limits.store().reserve_size_bytes;
-        if !(is_due && has_leader() && kept.is_dir() && is_space_needed(&data_dir, reserve_bytes)) {
+        let conditions = || ReclaimConditions {
+            has_leader: has_leader(),
+            free_bytes: free_bytes(&config.data_dir),
+            reserve_bytes: config.limits.store().reserve_size_bytes,
+        };
+        let now = kvraft_base::Instant::ZERO + self.created_at.elapsed();
+        if !kept.is_dir() || !self.reclaimer.begin_attempt(now, conditions()) {
             return;
         }
-        self.reclaim_tried_at = Some(Instant::now());
         let path = kept.display().to_string();
-        let provenance = blocking(move || read_provenance(&kept)).await;
+        // An unreadable directory has no ids, so it is kept.
+        let old_data = blocking(move || read_provenance(&kept)).await.unwrap_or_default();
         let (_, reports) = self.query_peers().await;
-        if !provenance.is_ok_and(|it| it.belongs_to(config.cluster, &reports)) {
-            tracing::warn!(
+        match conditions().decide(&old_data, config.cluster, &reports) {
+            ReclaimStep::Keep => {}
+            ReclaimStep::Unproven => tracing::warn!(
                 path,
                 "the disk is nearly full, but the old data cannot be shown to belong to this \
                  cluster; delete it if it is not needed"
-            );
-        } else if has_leader() {
-            match blocking(move || delete_replaced(&data_dir)).await {
+            ),
+            ReclaimStep::Delete => match blocking(move || delete_replaced(&data_dir)).await {
                 Ok(()) => tracing::warn!(path, "the disk is nearly full; deleted the old data"),
                 Err(error) => tracing::error!(%error, "cannot delete the old data"),
-            }
+            },
         }
     }
 }

@@ -1,0 +1,86 @@
+//! Decides when a server deletes the data of the member that it has replaced.
+//!
+//! Invariant: that data is deleted only while the disk is nearly full and the cluster has a leader,
+//! and after a peer has proven that the data belongs to this cluster.
+//!
+//! Limitation: if a record is damaged on all other members, this may have been its last intact
+//! copy.
+
+use std::time::Duration;
+
+use kvraft_base::{ClusterId, Instant};
+
+use super::{PeerReport, Provenance};
+
+/// Old data is deleted this far above the disk reserve, so that an incoming snapshot does not run
+/// out of space between two measurements.
+const MARGIN_BYTES: u64 = 256 << 20;
+
+/// The minimum time between two attempts, each of which reads the old data and queries all peers.
+const ATTEMPT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The current state of a server that keeps old data.
+#[derive(Clone, Copy, Debug)]
+pub struct ReclaimConditions {
+    /// Whether the server knows a leader, or a quorum has just committed its replacement.
+    pub has_leader: bool,
+    /// The free disk space, or `None` if it cannot be measured.
+    pub free_bytes: Option<u64>,
+    /// The setting `disk-reserve`.
+    pub reserve_bytes: u64,
+}
+
+/// The result of an attempt to delete the old data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReclaimStep {
+    /// Delete the data.
+    Delete,
+    /// Keep the data: its space is no longer needed, or the cluster has lost its leader.
+    Keep,
+    /// Keep the data although its space is needed, because no peer proves its origin.
+    Unproven,
+}
+
+/// Schedules the attempts to delete one member's old data.
+#[derive(Debug, Default)]
+pub struct Reclaimer {
+    attempted_at: Option<Instant>,
+}
+
+impl Reclaimer {
+    /// Begins an attempt if one is due. The caller then reads the old data's ids, queries its
+    /// peers, and calls [`ReclaimConditions::decide`].
+    pub fn begin_attempt(&mut self, now: Instant, conditions: ReclaimConditions) -> bool {
+        let is_due = conditions.allow_deletion()
+            && self.attempted_at.is_none_or(|at| now >= at + ATTEMPT_INTERVAL);
+        if is_due {
+            self.attempted_at = Some(now);
+        }
+        is_due
+    }
+}
+
+impl ReclaimConditions {
+    /// Ends an attempt by a member of `cluster`. The conditions must be newer than `reports`, since
+    /// querying the peers takes time.
+    #[must_use]
+    pub fn decide(
+        self,
+        old_data: &Provenance,
+        cluster: ClusterId,
+        reports: &[PeerReport],
+    ) -> ReclaimStep {
+        if !self.allow_deletion() {
+            ReclaimStep::Keep
+        } else if old_data.belongs_to(cluster, reports) {
+            ReclaimStep::Delete
+        } else {
+            ReclaimStep::Unproven
+        }
+    }
+
+    fn allow_deletion(self) -> bool {
+        let needed_bytes = self.reserve_bytes.saturating_add(MARGIN_BYTES);
+        self.has_leader && self.free_bytes.is_some_and(|free| free < needed_bytes)
+    }
+}
