@@ -109,6 +109,12 @@ impl SimDisk {
         lock(&self.state).image(path).map(|image| image.size() as u64)
     }
 
+    /// Returns the free space, at no cost in virtual time; `None` if the capacity is unlimited.
+    pub fn peek_free_bytes(&self) -> Option<u64> {
+        let state = lock(&self.state);
+        state.capacity_bytes.map(|capacity| capacity.saturating_sub(state.size_bytes()))
+    }
+
     /// Returns one byte of a file, at no cost in virtual time.
     pub fn peek_byte(&self, path: &str, offset: u64) -> Option<u8> {
         let mut byte = [0];

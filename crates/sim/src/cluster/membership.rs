@@ -18,6 +18,11 @@ use super::{
 /// A removed server is not restarted once it has been started this many times.
 const REMOVED_START_COUNT_MAX: u64 = 3;
 
+/// The id of the data directory with which a server first starts.
+pub(super) fn first_directory(id: MemberId) -> u64 {
+    (id.0 << 32) + 1
+}
+
 impl World {
     /// A new server with a formatted disk, not started yet.
     pub(crate) fn format_server(
@@ -39,7 +44,7 @@ impl World {
 
     /// A unique id for a data directory created now.
     pub(crate) fn directory(&self, id: MemberId) -> u64 {
-        (id.0 << 32) + self.servers[&id].incarnation + 1
+        first_directory(id) + self.servers[&id].incarnation
     }
 
     pub(crate) fn add_server(&mut self, id: MemberId, members: Members) {

@@ -11,18 +11,22 @@
 //!   servers would be right to bootstrap a new cluster;
 //! - at the end of the fault phase, each machine without data gets its unmounted volume back.
 
+mod old_data;
+
 use std::collections::BTreeMap;
 
 use kvraft_base::{MemberId, MemberInfo, Members, Prng, Ticket};
 use kvraft_raft::{Membership, Status};
 use kvraft_replica::{
     ClientRequest, Outcome, Reply,
-    policy::{ForeignData, LocalData, PeerReport, Provenance, RejoinStep, Replacement},
+    policy::{LocalData, PeerReport, Provenance, RejoinStep, Replacement},
 };
 use kvraft_simdisk::SimDisk;
 
+use self::old_data::OldData;
 use super::{
     change_requests::ConfigStep,
+    membership::first_directory,
     server::{Lifecycle, Waiter},
     violation::Check,
     world::{CLUSTER, World},
@@ -40,9 +44,18 @@ pub(crate) struct Machines {
     all: BTreeMap<MemberId, Machine>,
     /// Maps each server that joined as a replacement to the machine on which it runs.
     of_server: BTreeMap<MemberId, MemberId>,
-    /// The ids in each server's data directory, as last seen while it was running.
-    provenances: BTreeMap<MemberId, Provenance>,
+    observed: BTreeMap<MemberId, Observed>,
+    /// The old data on each server's volume.
+    old_data: BTreeMap<MemberId, OldData>,
     prng: Prng,
+}
+
+/// A server's data, as last seen while the server was running.
+#[derive(Debug, Default)]
+struct Observed {
+    provenance: Provenance,
+    /// Whether its applied state has the cluster's founding id.
+    has_founding: bool,
 }
 
 #[derive(Debug)]
@@ -87,7 +100,8 @@ impl Machines {
         Self {
             all,
             of_server: BTreeMap::new(),
-            provenances: BTreeMap::new(),
+            observed: BTreeMap::new(),
+            old_data: BTreeMap::new(),
             prng: root.fork("machines"),
         }
     }
@@ -232,6 +246,7 @@ impl World {
 
     pub(crate) fn step_machines(&mut self) {
         for machine in self.machines.all.keys().copied().collect::<Vec<_>>() {
+            self.reclaim_space(machine);
             let Some(data) = self.local_data(machine) else { continue };
             let is_pending =
                 |it: Request| self.servers[&it.leader].tickets.contains_key(&it.ticket);
@@ -248,7 +263,7 @@ impl World {
                 self.set_volume(machine, Volume::Lost);
             }
             if let RejoinStep::Refuse(foreign) = step {
-                self.on_data_refused(machine, foreign);
+                self.on_data_refused(machine, foreign, &reports);
             }
             if let RejoinStep::Replace(targets) = step {
                 let mut requests = targets.into_iter().map(|(at, member)| (peers[at], member));
@@ -256,20 +271,6 @@ impl World {
                     requests.find_map(|(to, old)| self.request_replacement(machine, to, old));
                 self.machines.get(machine).request = request;
             }
-        }
-    }
-
-    /// Acts as the operator, who empties an outdated volume whose origin cannot be proven. All
-    /// volumes belong to the one simulated cluster, so any other refusal is a bug.
-    fn on_data_refused(&mut self, machine: MemberId, foreign: ForeignData) {
-        let old = self.machines.all[&machine].server;
-        if foreign != ForeignData::Unproven {
-            let detail = format!("server {old} refuses its own volume: {foreign}");
-            return self.checks.fail(Check::RejoinIsSafe, detail);
-        }
-        if !self.checks.committed_members().1.contains(old) {
-            self.retire(old);
-            self.set_volume(machine, Volume::Lost);
         }
     }
 
@@ -296,12 +297,14 @@ impl World {
             }
             Volume::Data => {
                 let node = server.lanes.as_ref().map(|lanes| &lanes.node);
-                let provenance = self.machines.provenances.entry(member).or_default();
-                if let Some(node) = node {
-                    let (founding, directories) = node.lineage();
+                let Observed { provenance, has_founding } =
+                    self.machines.observed.entry(member).or_default();
+                if let Some(lanes) = &server.lanes {
+                    let (founding, directories) = lanes.node.lineage();
                     let (cluster, directories) = (Some(CLUSTER), directories.clone());
-                    let has_data = node.raft().last().index.0 > 0;
+                    let has_data = lanes.node.raft().last().index.0 > 0;
                     *provenance = Provenance { cluster, founding, directories, has_data };
+                    *has_founding = lanes.machine.kv().founding() != 0;
                 }
                 let is_removed = server.lifecycle == Lifecycle::Retired;
                 let is_leaderless =
@@ -326,11 +329,15 @@ impl World {
         let peers = self.servers.running().filter(|(id, _)| self.can_reach(machine, *id));
         let reports = peers.map(|(id, lanes)| {
             let Status { membership, last, .. } = lanes.node.raft().own_status();
+            let mut directories = lanes.node.lineage().1.clone();
+            if self.servers[&id].lifecycle != Lifecycle::DataLost {
+                directories.insert(id, first_directory(id));
+            }
             let report = PeerReport {
                 member: id,
                 cluster: CLUSTER,
                 founding: lanes.node.lineage().0,
-                directories: lanes.node.lineage().1.clone(),
+                directories,
                 is_new_founder: id.0 <= self.config.servers && last.index.0 == 0,
                 members: membership.members.ids(),
                 own_member: member_at(&membership.members, machine),
@@ -412,7 +419,7 @@ impl World {
         }
     }
 
-    /// Discards the machine's data, and starts the new member.
+    /// Sets the machine's data aside, and starts the new member.
     fn rejoin(&mut self, machine: MemberId, new: MemberId, membership: &Membership) {
         let old = self.machines.all[&machine].server;
         // There is no need to check here that this membership is committed, because
@@ -427,6 +434,9 @@ impl World {
         }
         self.sometimes.rejoins += 1;
         self.retire(old);
+        if matches!(self.machines.all[&machine].volume, Volume::Data) {
+            self.set_aside(old, new);
+        }
         self.set_volume(machine, Volume::Data);
         self.machines.get(machine).server = new;
         self.machines.of_server.insert(new, machine);

@@ -228,6 +228,10 @@ sometimes! {
     volumes_unmounted: "volume unmounted",
     /// An old volume was mounted again after its machine had already rejoined as a new member.
     volumes_outdated: "outdated volume mounted",
+    /// An outdated volume was emptied, because no peer could prove that it belongs to the cluster.
+    volumes_unproven: "volume of unproven origin",
+    /// A server with a nearly full disk deleted the data of the member that it had replaced.
+    old_data_deleted: "old data deleted",
     /// A server without its data found no cluster, and started as an initial member.
     empty_founders: "empty server started as founder",
     /// A process was asked to stop.

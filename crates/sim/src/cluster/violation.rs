@@ -64,7 +64,8 @@ checks! {
     /// Raft messages.
     LostDiskIsSilent: "lost-disk-is-silent",
     /// A member is replaced automatically only while the others have a quorum and no other member
-    /// is joining. Its server gets an unused id, once the removal of the old one is committed.
+    /// is joining. Its server gets an unused id, once the removal of the old one is committed. Old
+    /// data is refused only without proof of its origin, and deleted only for lack of space.
     RejoinIsSafe: "rejoin-is-safe",
     /// After the faults end, no voter has a higher leader priority than the leader.
     PreferredVoterLeads: "preferred-voter-leads",

@@ -19,7 +19,27 @@ fn each_server_is_wiped_in_turn() {
 #[test]
 fn volume_that_comes_back_replaces_its_successor() {
     let report = run_clean("set auto-rejoin yes\nat 3s unmount 1\nat 8s remount 1");
-    assert_eq!((report.sometimes.volumes_outdated, report.sometimes.rejoins), (1, 2));
+    let seen = report.sometimes;
+    assert_eq!((seen.volumes_outdated, seen.rejoins, seen.old_data_deleted), (1, 2, 0));
+}
+
+#[test]
+fn old_data_is_deleted_once_the_disk_is_nearly_full() {
+    let faults = "at 3s unmount 1\nat 6s remount 1\nat 11s full all 100000000";
+    let report = run_clean(&format!("set auto-rejoin yes\n{faults}"));
+    assert_eq!(report.sometimes.old_data_deleted, 1);
+}
+
+/// No member that the volume has met is left, so only a founding id can prove its origin. The
+/// volume has that id only after a checkpoint.
+#[test]
+fn volume_that_outlasts_all_members_is_refused_only_without_a_founding_id() {
+    for (interval, unproven) in [("60s", 1), ("0.1s", 0)] {
+        let faults = "at 2s unmount 1\nat 5s wipe 2\nat 8s wipe 3\nat 11s remount 1";
+        let settings = format!("set auto-rejoin yes\nset checkpoint-interval {interval}");
+        let report = run_clean(&format!("{settings}\n{faults}"));
+        assert_eq!((report.sometimes.volumes_unproven, report.sometimes.rejoins), (unproven, 4));
+    }
 }
 
 #[test]
