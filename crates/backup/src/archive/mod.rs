@@ -93,7 +93,7 @@ impl fmt::Display for Broken {
         match kind {
             BrokenKind::Damaged => write!(f, "{file} is damaged at byte {at}"),
             BrokenKind::Truncated => write!(f, "{file} is truncated after byte {at}"),
-            BrokenKind::TornOrTruncated => write!(f, "{file} is cut off at byte {at}"),
+            BrokenKind::TornOrTruncated => write!(f, "{file} has an incomplete frame at byte {at}"),
             BrokenKind::SuccessorMissing => write!(f, "the changes file after {file} is missing"),
         }
     }

@@ -237,8 +237,8 @@ impl Comparison {
         let current = schedule.round.as_mut().filter(|it| it.began.0 == round);
         let (Some(members), Some(round)) = (&self.led, current) else { return };
         round.hashes.insert(from, hash);
-        // Require two matching hashes as well as a quorum. A sole voter is a quorum by itself, but
-        // is no more likely to be right than a learner that disagrees with it.
+        // Require two matching hashes as well as a quorum. A single voter forms a quorum, but is no
+        // more likely to be right than a learner that disagrees with it.
         let is_majority = |hash: &u64| {
             members.is_quorum(|id| round.hashes.get(&id) == Some(hash))
                 && round.hashes.values().filter(|other| *other == hash).count() >= 2

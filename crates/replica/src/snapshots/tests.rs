@@ -154,8 +154,8 @@ fn pin_expires_without_progress() {
     assert_eq!(transfers.pin(), None);
 }
 
-/// The journal is no longer retained for a follower once it has grown so much that another snapshot
-/// would be cheaper, whether or not the snapshot has arrived.
+/// The leader stops retaining the journal for a follower when a new snapshot would be cheaper than
+/// the retained entries, whether or not the first snapshot has arrived.
 #[test]
 fn pin_is_released_after_excessive_growth() {
     let size_bytes = 1 << 20;

@@ -1,8 +1,8 @@
 //! The connection and the progress of the call that the current task serves.
 //!
-//! The dispatcher sets this task-local. The services use it to tell the fair scheduler which client
-//! sent a request, and to record the time of each stage. Work without a context, such as a health
-//! check, bypasses the scheduler.
+//! The dispatcher sets this task-local. The services use it to identify the client to the fair
+//! scheduler, and to record the time of each stage. Work without a context, such as a health check,
+//! bypasses the scheduler.
 
 use std::{cell::RefCell, sync::Arc, time::Instant};
 
