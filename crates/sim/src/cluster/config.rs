@@ -137,6 +137,9 @@ pub struct ClusterConfig {
     pub record_segment_size_bytes: u64,
     /// The interval of scrubbing and of hash comparisons. 0 disables both.
     pub scrub_interval: Duration,
+    /// Whether members compare their hashes at the scrub interval. A comparison reads every record,
+    /// so it finds damage even if the scrubber does not.
+    pub compares_hashes: bool,
     /// Whether a server's state is made to diverge after the history check, to test the `CORRUPT`
     /// alarm.
     pub diverges: bool,
@@ -239,6 +242,9 @@ impl Draft {
         let servers = choices.servers.or_else(|| has_churn.then_some(churn::SERVER_COUNT));
         let mut draft = Self::draw_independently(seed, Choices { servers, ..choices });
         draft.config.trace_line_count = choices.trace_line_count;
+        // In half of the runs with `cold-rot`, only the scrubber reads old records.
+        draft.config.compares_hashes =
+            draft.config.diverges || !draft.kinds.has(FaultKind::ColdRot);
         if has_churn {
             draft.add_churn(seed, choices);
         }
@@ -350,6 +356,7 @@ impl ClusterConfig {
             segment_size_bytes: 1 << 20,
             record_segment_size_bytes: Options::default().record_segment_size_bytes,
             scrub_interval: Duration::ZERO,
+            compares_hashes: true,
             diverges: false,
             index_run_changes: 0,
             index_lag: Duration::ZERO,
@@ -415,7 +422,7 @@ impl ClusterConfig {
         let interval = Some(self.scrub_interval).filter(|interval| !interval.is_zero());
         IntegrityOptions {
             scrub_interval: interval,
-            comparison_interval: interval,
+            comparison_interval: interval.filter(|_| self.compares_hashes),
             retry_interval: self.election_timeout / 2,
             // Process little data per step, so that scrubbing and hashing interleave with other
             // work.

@@ -38,7 +38,8 @@ impl World {
     /// deadline for the `CORRUPT` alarm.
     pub(crate) fn begin_divergence(&mut self) -> Option<Instant> {
         let ids = self.members_in_use();
-        let is_compared = !self.config.scrub_interval.is_zero()
+        let is_compared = self.config.compares_hashes
+            && !self.config.scrub_interval.is_zero()
             && self.checks.cluster_version() >= VERSION_STORAGE
             && ids.len() >= 2;
         if !self.config.diverges || !is_compared {

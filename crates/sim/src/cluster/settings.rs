@@ -71,6 +71,7 @@ settings! {
         |size| (1..=1 << 30).contains(size);
     "scrub-interval": (scrub_interval), "a time such as 2.000s, from 0.1s to 60s, or 0s",
         |time: &Duration| time.is_zero() || (100..=60_000).contains(&time.as_millis());
+    "compare-hashes": (compares_hashes), "yes or no", |_| true;
     "diverge": (diverges), "yes or no", |_| true;
     "index-run-changes": (index_run_changes), "up to a million", |count| *count <= 1_000_000;
     "index-lag": (index_lag), "a time such as 0.050s, up to 0.1s",

@@ -64,7 +64,7 @@ pub(crate) fn replayed(agreed: &[CommittedEntry], upto: Index) -> Result<Kv, Str
 }
 
 /// Checks that a state counts and hashes its records like `replayed`, at the newest revision and at
-/// the oldest.
+/// the oldest, and that its leases have the same keys. The state hash covers none of these.
 pub(crate) fn compare_answers(kv: &Kv, table: &dyn Records, replayed: &Kv) -> Result<(), String> {
     let all = Bytes::from_static(b"\0");
     let page = |revision| {
@@ -73,7 +73,8 @@ pub(crate) fn compare_answers(kv: &Kv, table: &dyn Records, replayed: &Kv) -> Re
     };
     let queries = [kv.revision(), kv.compacted().max(Revision(1))]
         .map(|revision| [page(revision), Query::HashKv { revision }]);
-    for query in queries.into_iter().flatten().chain([Query::Hash]).map(as_server) {
+    let leases = replayed.leases().map(|(lease, _)| Query::Lease { lease });
+    for query in queries.into_iter().flatten().chain([Query::Hash]).chain(leases).map(as_server) {
         let (found, expected) = (kv.query(table, &query), replayed.query(&NoTable, &query));
         if found != expected {
             return Err(format!("{query:?} returns {found:?}, but the log gives {expected:?}"));

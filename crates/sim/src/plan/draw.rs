@@ -74,6 +74,9 @@ pub(super) fn draw_kind(
                 push(at + Duration::from_nanos(1), Fault::Kill(Target::All));
                 push(repaired_at, Fault::Restart(Target::All));
             }
+        } else if kind == FaultKind::Wipe && prng.chance(1, OUTAGE_ONE_IN) {
+            outage(at).into_iter().for_each(|(at, it)| push(at, it));
+            at = at + OUTAGE_TIME;
         } else if kind == FaultKind::ClientCut {
             for (fault, repair) in draw_client_cut(config, prng) {
                 push(at, fault);
@@ -368,17 +371,30 @@ fn break_members(prng: &mut Prng) -> FaultWithRepair {
     (Fault::Change((0..count).map(|_| MemberChange::draw(prng)).collect()), None)
 }
 
-/// Wipes a volume, or unmounts one or nearly all for a while.
+/// Wipes one volume or as many as the quorum allows, or unmounts one or nearly all for a while.
 fn break_volume(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
     let target = match draw_target(config, prng) {
         Target::Server(id) => Target::Server(MemberId(1 + id.0 % config.server_count)),
         other => other,
     };
-    match prng.below(5) {
+    match prng.below(6) {
         0 | 1 => (Fault::Wipe(target), None),
         2 | 3 => (Fault::Unmount(target), Some(Fault::Remount(repair_target(target)))),
-        _ => (Fault::Unmount(Target::All), Some(Fault::Remount(Target::All))),
+        4 => (Fault::Unmount(Target::All), Some(Fault::Remount(Target::All))),
+        _ => (Fault::Wipe(Target::All), None),
     }
+}
+
+/// Kills all servers, and starts all but one on empty volumes. They find no peer with data, so they
+/// must not found a second cluster although they are a majority.
+fn outage(at: Instant) -> [(Instant, Fault); 4] {
+    let (next, end) = (Duration::from_nanos(1), at + OUTAGE_TIME);
+    [
+        (at, Fault::Kill(Target::All)),
+        (at + next, Fault::Unmount(Target::All)),
+        (end, Fault::Remount(Target::All)),
+        (end + next, Fault::Restart(Target::All)),
+    ]
 }
 
 /// Draws a coordinator fault. False reports are as likely as all other coordinator faults together.
@@ -458,6 +474,12 @@ fn draw_upgrade(config: &RunConfig, prng: &mut Prng, from: Instant) -> Vec<Timed
     }
     faults
 }
+
+/// One in this many volume faults is an [`outage`].
+const OUTAGE_ONE_IN: u64 = 8;
+
+/// The length of an [`outage`]. In most runs, it is long enough to found a cluster.
+const OUTAGE_TIME: Duration = Duration::from_secs(3);
 
 const LAG_MAX: Duration = Duration::from_millis(500);
 
