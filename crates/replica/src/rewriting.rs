@@ -14,7 +14,7 @@
 use std::time::Duration;
 
 use kvraft_base::{Damage, Disk, DiskError, DiskErrorKind, Instant};
-use kvraft_store::{Options, Rewrite, RowChange, Space, Table, TableError};
+use kvraft_store::{Options, Rewrite, RowChange, Space, Table, TableError, TableReader};
 
 /// The delay before the next automatic rewrite after one failed for lack of space.
 const RETRY_INTERVAL: Duration = Duration::from_secs(600);
@@ -32,6 +32,11 @@ pub(crate) struct RewriteScheduler {
     /// The reason why the last rewrite was abandoned.
     refusal: Option<DiskError>,
     not_before: Instant,
+    /// The number of readers that are on their way to the machine. For each, the machine returns
+    /// its previous reader.
+    readers_in_flight: usize,
+    /// Whether one of those readers belongs to an installed snapshot.
+    is_snapshot_in_flight: bool,
 }
 
 impl RewriteScheduler {
@@ -56,14 +61,14 @@ impl RewriteScheduler {
         self.rewrite.is_some()
     }
 
-    /// Whether a rewrite is in progress, requested or due.
+    /// Whether a rewrite is in progress, requested or due, and need not wait for the machine.
     pub(crate) fn is_wanted(&self, now: Instant, space: Space, options: &Options) -> bool {
         let free = space.free_bytes().saturating_sub(self.residue_bytes);
         let is_due = options.rewrite_from_bytes <= free
             && space.size_bytes < 2 * free
             && !self.is_fresh
             && self.not_before <= now;
-        self.rewrite.is_some() || self.is_asked || is_due
+        !self.is_snapshot_in_flight && (self.rewrite.is_some() || self.is_asked || is_due)
     }
 
     /// Copies about `size_bytes`. Returns true when the copy is complete and ready for
@@ -144,10 +149,30 @@ impl RewriteScheduler {
         self.rewrite.take().map_or(Ok(()), Rewrite::abandon)
     }
 
-    /// Records that the table was replaced with a freshly written one.
-    pub(crate) fn on_installed(&mut self) {
+    /// Records that a snapshot has replaced the table. Its reader reaches the machine through the
+    /// node, perhaps only after a journal reset, so the reader of a rewrite could overtake it.
+    pub(crate) fn on_snapshot_installed(&mut self) {
+        self.on_installed();
+        self.is_snapshot_in_flight = true;
+    }
+
+    /// Records that the table was replaced with a freshly written one, whose reader is sent to the
+    /// machine.
+    fn on_installed(&mut self) {
         (self.is_asked, self.is_fresh, self.refusal) = (false, true, None);
         self.residue_bytes = 0;
+        self.on_reader_sent();
+    }
+
+    pub(crate) fn on_reader_sent(&mut self) {
+        self.readers_in_flight += 1;
+    }
+
+    /// Closes the reader that the machine has replaced with a newer one.
+    pub(crate) fn close_reader(&mut self, reader: TableReader) {
+        drop(reader);
+        self.readers_in_flight = self.readers_in_flight.saturating_sub(1);
+        self.is_snapshot_in_flight &= self.readers_in_flight > 0;
     }
 }
 

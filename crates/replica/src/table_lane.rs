@@ -229,7 +229,7 @@ impl TableLane {
                 self.rewriting.ask();
             }
             TableIn::GoOn => self.run_slice(now, out)?,
-            TableIn::Close(reader) => drop(reader),
+            TableIn::Close(reader) => self.rewriting.close_reader(reader),
             TableIn::Repair(input) => self.on_repair_input(now.instant, input, out)?,
         }
         self.expire_suspended(now.instant)
@@ -460,7 +460,7 @@ impl TableLane {
         self.removing = RemovalQueue::from_table(position);
         self.indexer = Indexer::from_table(position);
         self.segments = SegmentUpkeep::default();
-        self.rewriting.on_installed();
+        self.rewriting.on_snapshot_installed();
         self.repair.is_load_pending = false;
         self.report_space(out);
         assert_eq!(self.table.applied(), position, "the installed table has the expected position");

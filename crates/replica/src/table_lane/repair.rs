@@ -363,6 +363,7 @@ impl TableLane {
         match Kv::load(&reader, self.versions) {
             Ok(kv) => {
                 self.repair.is_load_pending = false;
+                self.rewriting.on_reader_sent();
                 out.push(LaneOutput::Machine(MachineIn::Reload { reader, kv: Box::new(kv) }));
             }
             Err(StateError::Damage(damage)) if is_record_damage(&damage) => {}

@@ -448,6 +448,27 @@ fn defragmentation_waits_for_an_import() {
     assert_eq!(receiver.defragmented(), Some(Ok(())));
 }
 
+/// The machine receives a snapshot's table through the node, and a rewritten table directly. If the
+/// rewritten table arrived first, the machine would go on to read a replaced file.
+#[test]
+fn defragmentation_waits_until_the_machine_has_loaded_a_snapshot() {
+    let mut receiver = lane(C);
+    for part in all_parts(A, 9) {
+        import(&mut receiver, A, &part);
+    }
+    let install = TableIn::Install { position: position(9), keeps_log: false };
+    let emitted = step(&mut receiver, install);
+    assert!(matches!(emitted[..], [.., NodeIn::Installed { .. }]), "{emitted:?}");
+    // Any write makes the table eligible for a rewrite, as segment cleaning does after an install.
+    run(&mut receiver, removal(11));
+    assert_eq!(moves(&run(&mut receiver, vec![TableIn::Defragment])), 0);
+    assert_eq!(receiver.defragmented(), None);
+
+    let previous = table_on(&SimDisk::new("previous", DiskCosts::FREE), C).reader();
+    assert_eq!(moves(&run(&mut receiver, vec![TableIn::Close(previous)])), 1);
+    assert_eq!(receiver.defragmented(), Some(Ok(())));
+}
+
 /// Without space for a second table, the first stays in use and the defragmentation returns an
 /// error.
 #[test]
