@@ -80,9 +80,13 @@ impl ColdRot {
         self.changed.insert(id);
     }
 
-    /// Reports a progress or convergence violation as `DamageIsRepaired` if damaged records remain.
+    /// Reports a liveness violation as `DamageIsRepaired` if damaged records remain. A follower that
+    /// waits for a damaged record stops applying entries, and eventually stops accepting them.
     pub(crate) fn explain(&self, violation: Violation) -> Violation {
-        let is_stuck = matches!(violation.check, Check::Progress | Check::Convergence);
+        let is_stuck = matches!(
+            violation.check,
+            Check::Progress | Check::Convergence | Check::LogsKeepSyncing
+        );
         let Some(Flip { server, .. }) = self.flips.first().filter(|_| is_stuck) else {
             return violation;
         };
