@@ -462,6 +462,7 @@ impl TableLane {
         self.segments = SegmentUpkeep::default();
         self.rewriting.on_snapshot_installed();
         self.repair.is_load_pending = false;
+        self.repair.is_index_blocked = false;
         self.report_space(out);
         assert_eq!(self.table.applied(), position, "the installed table has the expected position");
         let reader = self.table.reader();
