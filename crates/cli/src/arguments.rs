@@ -140,7 +140,11 @@ fn exit_with(error: clap::Error, words: &[OsString]) -> ! {
 
 /// Commands of etcdctl that kvraft does not have, and what to use instead.
 const ETCDCTL_COMMANDS: [(&str, &str); 7] = [
-    ("alarm", "`kvraft status` shows alarms, and `etcdctl alarm disarm` clears them"),
+    (
+        "alarm",
+        "`kvraft status` shows alarms; NOSPACE for a full disk or quota clears automatically, and \
+         `etcdctl alarm disarm` clears the others",
+    ),
     ("compaction", "use `kvraft compact`"),
     ("defrag", "servers defragment automatically"),
     ("endpoint", "`kvraft status` shows the state of all servers"),

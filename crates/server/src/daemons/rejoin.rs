@@ -103,7 +103,7 @@ pub struct Rejoiner {
 enum ExpectedCluster {
     Any,
     Id(ClusterId),
-    /// The id that the cluster token gives, with any [`IdSalt`].
+    /// Any id that is derived from the cluster token and an [`IdSalt`]. Holds the unsalted id.
     OfToken(u64),
 }
 

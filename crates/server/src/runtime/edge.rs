@@ -357,9 +357,9 @@ fn log_event(event: &Event) {
             "data directory is new; waiting for members {} to confirm that they do not know this \
              member with a different one. Start them, and check that the right volume is mounted. \
              If they were removed or lost, remove this member too, and start it with --join on an \
-             empty directory. If they are running and the cluster has never served a request, a \
-             volume was recreated during the first start: empty the data directories of all \
-             initial members",
+             empty directory; without a quorum, see 'kvraft recover --help'. If they are running \
+             and the cluster has never served a request, a volume was recreated during the first \
+             start: empty the data directories of all initial members",
             silent.iter().map(hex).collect::<Vec<_>>().join(", ")
         ),
         Event::StrangerMet { peer, is_other_state } => log_foreign_peer(*peer, *is_other_state),

@@ -65,7 +65,8 @@ checks! {
     LostDiskIsSilent: "lost-disk-is-silent",
     /// A member is replaced automatically only while the others have a quorum and no other member
     /// is joining. Its server gets an unused id, once the removal of the old one is committed. Old
-    /// data is refused only without proof of its origin, and deleted only for lack of space.
+    /// data is refused only without proof of its origin. It is deleted only on a disk of limited
+    /// capacity, while the server knows a leader and a peer responds.
     RejoinIsSafe: "rejoin-is-safe",
     /// After the faults end, no voter has a higher leader priority than the leader.
     PreferredVoterLeads: "preferred-voter-leads",
