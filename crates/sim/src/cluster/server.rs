@@ -43,6 +43,8 @@ pub(crate) struct Lanes {
     /// For each state machine, whether the virtual time of its last call of `step` has yet to
     /// elapse. Inputs accumulate meanwhile, which models group commit.
     pub(crate) busy: [bool; LANE_COUNT],
+    /// The end of the last step that began on a slowed disk. A repair does not shorten that step.
+    pub(crate) slowed_until: Instant,
     /// For each state machine, the time at which the simulator next checks its timer.
     pub(crate) wake_at: [Option<Instant>; LANE_COUNT],
 }
@@ -195,6 +197,7 @@ impl Server {
             backlog: Backlog::default(),
             stale_term: None,
             busy: [false; LANE_COUNT],
+            slowed_until: Instant::ZERO,
             wake_at: [None; LANE_COUNT],
         });
         Ok(found)

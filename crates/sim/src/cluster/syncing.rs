@@ -52,12 +52,13 @@ impl World {
         };
         let open = is_good(ends) && is_good((ends.1, ends.0));
         let lanes = |id: &MemberId| self.servers.lanes(*id);
-        // A paused or permanently broken server does not count as connected.
+        // A paused, slowed or permanently broken server does not count as connected.
         let is_healthy = |id: &MemberId| {
             let server = &self.servers[id];
             !server.paused
                 && !server.disk_hangs
                 && server.hung_lane.is_none()
+                && lanes(id).is_some_and(|lanes| lanes.slowed_until <= self.now)
                 && self.second_phase.is_repaired(*id)
         };
         let open = open && is_healthy(&leader) && is_healthy(&follower);

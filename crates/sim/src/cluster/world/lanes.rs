@@ -146,8 +146,12 @@ impl World {
         self.outputs = outputs;
         if cost != Duration::ZERO && self.servers[&id].is_up() {
             let incarnation = self.servers[&id].incarnation;
+            let is_slowed = self.servers[&id].disk.trouble().slowness > 1;
             if let Some(lanes) = self.server(id).lanes.as_mut() {
                 lanes.busy[lane as usize] = true;
+                if is_slowed {
+                    lanes.slowed_until = lanes.slowed_until.max(now + cost);
+                }
             }
             self.after(cost, Event::Free { server: id, incarnation, lane });
         }
