@@ -114,8 +114,13 @@ impl World {
         let may_hit = match part {
             Part::Journal => self.may_lose(id),
             // A server with a damaged table still votes, but cannot lead. The damage is thus
-            // tolerable even in a cluster of two, if the other server can lead.
-            Part::Table => self.may_lose(id) || self.can_others_lead(id),
+            // tolerable even in a cluster of two, if the other server can lead. The journal must be
+            // intact: without the table, a gap in it leaves the log incomplete, and the server
+            // cannot vote.
+            Part::Table => {
+                self.may_lose(id)
+                    || self.can_others_lead(id) && !has_journal_damage(&self.servers[&id].disk)
+            }
         };
         if !may_hit {
             return Err("had no effect: no quorum would be left without this server's data");
@@ -194,9 +199,14 @@ pub(super) fn record_segments(disk: &SimDisk) -> Vec<String> {
     paths
 }
 
+fn has_journal_damage(disk: &SimDisk) -> bool {
+    segments(disk).iter().any(|path| disk.has_damage(path))
+}
+
 fn has_damage(disk: &SimDisk) -> bool {
-    let mut paths = segments(disk).into_iter().chain(record_segments(disk));
-    disk.has_damage("table") || paths.any(|path| disk.has_damage(&path))
+    disk.has_damage("table")
+        || has_journal_damage(disk)
+        || record_segments(disk).iter().any(|path| disk.has_damage(path))
 }
 
 /// Picks the table file, a record segment or a journal segment, with its whole byte range.
