@@ -87,7 +87,9 @@ impl World {
         let (rotted, has_lost_data) = (self.disks.is_damaged(id), lifecycle == Lifecycle::DataLost);
         match started {
             Ok(found) if has_lost_data => self.on_start_without_data(id, &found),
-            Err(error) if has_lost_data => return self.on_data_loss_refused(id, &error),
+            Err(error) if has_lost_data && !self.servers[&id].disk.has_lost_power() => {
+                return self.on_data_loss_refused(id, &error);
+            }
             Ok(found) => {
                 self.checks.on_recovered(id, &found, found.log_incomplete && rotted);
                 if !rotted {
