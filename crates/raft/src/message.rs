@@ -117,7 +117,8 @@ pub enum Body {
     },
     /// Asks the receiver to campaign immediately, for a leadership transfer. It has no response.
     TimeoutNow,
-    /// Accompanies a snapshot chunk, and asserts leadership like a heartbeat.
+    /// Asserts leadership like a heartbeat. Never sent: the receiver of a snapshot chunk creates it
+    /// from that chunk.
     SnapshotNotice {
         /// The last entry in the snapshot.
         position: Position,

@@ -64,7 +64,7 @@ struct Holder {
     since: Instant,
     /// Whether the holder has abandoned the lock by stopping its keep-alives.
     is_silent: bool,
-    /// Whether its next keep-alive is late.
+    /// Whether the holder delays its next keep-alive until most of the TTL has passed.
     is_late: bool,
     /// The pending requests, with their send times.
     sent: BTreeMap<u64, (Instant, HolderRequest)>,

@@ -186,8 +186,8 @@ fn damage_below_the_table_does_not_reset_the_journal() {
     assert!(whole > 0 && refused > 0, "{whole} whole, {refused} refused");
 }
 
-/// A journal that is damaged at the table's position restarts there, but still records how far the
-/// log was once durable.
+/// If the last entry that the table has applied is damaged in the journal, recovery resets the log
+/// to begin after that entry. The journal still records how far the log was once durable.
 #[test]
 fn restarted_journal_still_attests_later_entries() {
     let (disk, log) = checkpointed();
