@@ -52,13 +52,16 @@ impl World {
         };
         let open = is_good(ends) && is_good((ends.1, ends.0));
         let lanes = |id: &MemberId| self.servers.lanes(*id);
-        // A paused, slowed or permanently broken server does not count as connected.
+        // A paused or permanently broken server does not count as connected. Neither does one whose
+        // disk was repaired during a slowed step, until that step ends.
         let is_healthy = |id: &MemberId| {
             let server = &self.servers[id];
+            let is_ending_slowed_step = server.disk.trouble().slowness == 1
+                && lanes(id).is_some_and(|lanes| self.now < lanes.slowed_until);
             !server.paused
                 && !server.disk_hangs
                 && server.hung_lane.is_none()
-                && lanes(id).is_some_and(|lanes| lanes.slowed_until <= self.now)
+                && !is_ending_slowed_step
                 && self.second_phase.is_repaired(*id)
         };
         let open = open && is_healthy(&leader) && is_healthy(&follower);
