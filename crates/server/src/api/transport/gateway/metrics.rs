@@ -70,11 +70,12 @@ fn collect_store(r: &mut Registry, status: &ServerStatus, edge: &ServerEdge) {
     let space = edge.status_cache.space();
     // The second name is from before etcd 3.4, and popular dashboards still use it.
     for name in ["etcd_mvcc_db_total_size_in_bytes", "etcd_debugging_mvcc_db_total_size_in_bytes"] {
-        r.gauge(name, "Size of the table file", space.size_bytes);
+        r.gauge(name, "Size of the table, including its record segments", space.size_bytes);
     }
     r.gauge("etcd_mvcc_db_total_size_in_use_in_bytes", "Table bytes in use", space.in_use_bytes);
     let size_max = edge.metrics.size_bytes_max(space);
-    r.gauge("etcd_server_quota_backend_bytes", "Maximum size of the table file", size_max);
+    let help = "Size that the table can reach within its quota or, without one, on its disk";
+    r.gauge("etcd_server_quota_backend_bytes", help, size_max);
     let free = edge.metrics.free_size_bytes();
     r.gauge("kvraft_disk_free_bytes", "Free space on the data directory's disk", free);
     let counts = status.operation_counts;
