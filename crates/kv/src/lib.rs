@@ -27,6 +27,7 @@ mod check;
 mod codec;
 mod command;
 mod damage;
+#[path = "api/deferred.rs"]
 mod deferred;
 mod describe;
 mod footprint;
@@ -45,6 +46,7 @@ mod metadata;
 mod overlay;
 mod pending_checkpoint;
 mod prefetch;
+#[path = "state/quotas.rs"]
 mod quotas;
 mod range_cursor;
 mod read_cursor;
