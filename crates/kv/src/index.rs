@@ -3,7 +3,7 @@
 //!
 //! A small store has one memtable with all changes, and a compaction drops changes from it at once.
 //! From [`VERSION_STORAGE`](crate::VERSION_STORAGE), an index that outgrows that memtable moves to
-//! the disk permanently. It then consists of [runs](crate::runs), frozen memtables that wait to
+//! the disk permanently. It then consists of [runs], frozen memtables that wait to
 //! become runs, and the active memtable. A compaction then only raises the oldest readable
 //! revision.
 //!
@@ -16,47 +16,34 @@
 mod batch;
 mod count_log;
 mod handover;
+mod history;
+pub(crate) mod indexer;
+mod key_map;
 mod load;
 mod memtable;
+pub(crate) mod removed;
+pub(crate) mod runs;
 mod walk;
 
 use std::{collections::VecDeque, ops::Bound};
 
-use kvraft_base::{Damage, LeaseId, Records, mix};
+use kvraft_base::{Damage, LeaseId, Records};
 use serde::{Deserialize, Serialize};
 
-use self::count_log::CountLog;
 pub use self::handover::{IndexOptions, IndexRequest, IndexUpdate};
 pub(crate) use self::{
     batch::EntryBatch, handover::RequestKind, load::LoadedIndex, memtable::Memtable, walk::Walk,
 };
-use crate::{
+use self::{
+    count_log::CountLog,
     history::History,
-    rev_key::RevKey,
     runs::{BlockCache, Manifest, Run, RunEntry, RunReader, Target},
+};
+use crate::types::{
+    indexed_change::IndexedChange,
     span::{Interval, Span},
     work_budget::WorkBudget,
 };
-
-/// One change to one key, with the expected size and checksum of its record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct IndexedChange {
-    /// The change's revision and sub-revision.
-    pub(crate) rev: RevKey,
-    /// Size of the record's value in the table.
-    pub(crate) size_bytes: u32,
-    /// CRC-32C of the record's value in the table.
-    pub(crate) checksum: u32,
-}
-
-impl IndexedChange {
-    /// A per-change digest. These are summed, so the total does not depend on the order of changes.
-    fn digest(&self) -> u64 {
-        let place = u64::from(self.rev.sub) << 1 | u64::from(self.rev.tombstone);
-        let row = u64::from(self.size_bytes) << 32 | u64::from(self.checksum);
-        mix(mix(mix(self.rev.main.cast_unsigned()) ^ place) ^ row)
-    }
-}
 
 /// The creation revision and version of a key's newest generation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

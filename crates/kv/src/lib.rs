@@ -17,114 +17,81 @@
 //! - permissions are checked at apply time, against the state at that entry.
 //!
 //! The table's quota and free disk space are local to a member, and are checked before a proposal.
+//!
+//! Each folder uses only those before it: `types`, `api`, `index`, `state`, `read`, `machine`,
+//! `watch`.
 
-mod alarms;
-mod applying;
-mod auth;
-mod backup_rows;
-mod changes;
-mod check;
-mod codec;
-mod command;
-mod damage;
-#[path = "api/deferred.rs"]
-mod deferred;
-mod describe;
-mod footprint;
-mod hash;
-mod history;
+mod api;
 mod index;
-mod indexer;
-mod key_map;
-mod key_value;
-mod kv;
-mod leases;
-mod limits;
-mod load;
-mod meta;
-mod metadata;
-mod overlay;
-mod pending_checkpoint;
-mod prefetch;
-#[path = "state/quotas.rs"]
-mod quotas;
-mod range_cursor;
-mod read_cursor;
-mod redact;
-mod removed;
-mod request;
-mod request_codec;
-mod request_error;
-mod response;
-mod response_codec;
-mod rev_key;
-mod revocation;
-mod rows;
-mod runs;
-mod sessions;
-mod sorted_pairs;
-mod span;
-mod span_set;
-mod txn;
-mod version;
-mod view;
+mod machine;
+mod read;
+mod state;
+mod types;
 mod watch;
-mod work_budget;
 
 #[cfg(test)]
 mod tests;
 
-pub use alarms::{Alarm, AlarmKind};
-pub use applying::Progress;
-pub use auth::{
-    AUTH_SIZE_BYTES_MAX, Accounts, Action, AuthAnswer, AuthQuery, AuthRequest, AuthStatus, Login,
-    Password, Permission, PermissionKind, Requester,
+pub use api::{
+    alarm::{Alarm, AlarmKind},
+    auth::{
+        Accounts, Action, AuthAnswer, AuthQuery, AuthRequest, AuthStatus, Login, Password,
+        Permission, PermissionKind, Requester,
+    },
+    changes::{ChangePage, ChangesError, ChangesRequest, ChangesResponse, Cursor, Feed, KeyChange},
+    command::{Command, Origin, SessionOp, set_time},
+    deferred::{DeferredPairs, DeferredSizes, PairBatch},
+    describe::describe,
+    footprint::Footprint,
+    limits::RequestLimits,
+    metadata::{Metadata, MetadataChange, MetadataContent, MetadataEdit, MetadataUpdate},
+    quota::{QUOTA_COUNT_MAX, QUOTA_PREFIX_SIZE_BYTES_MAX, Quota},
+    redact::Redaction,
+    request::{
+        CompactRequest, Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest,
+        Query, RangeRequest, Request, RequestOp, SortOrder, SortTarget, TxnRequest,
+    },
+    request_error::{Code, RequestError},
+    response::{
+        Answer, CompactResponse, DeleteRangeResponse, HashKvResponse, LeaseAnswer, PutResponse,
+        RangeResponse, Response, ResponseOp, TxnResponse,
+    },
 };
-pub use backup_rows::{
-    DamagedRecordName, Record, StateHeader, lease_row, read_lease_row, record_key,
+pub use index::{
+    IndexOptions, IndexRequest, IndexUpdate,
+    indexer::{IndexContext, IndexStatus, IndexStep, Indexer},
+    removed::{CompactedRecords, RemovalQueue},
 };
-pub use changes::{
-    ChangePage, ChangesError, ChangesRequest, ChangesResponse, Cursor, Feed, KeyChange,
+pub use machine::{
+    applying::Progress,
+    kv::{Applied, Kv, Stats},
+    prefetch::Prefetch,
+    read_cursor::{ANSWER_SIZE_BYTES_MAX, ReadCursor},
 };
-pub use command::{Command, Origin, SessionOp, set_time};
-pub use deferred::{DeferredPairs, DeferredSizes, INLINE_SIZE_BYTES_MAX, PairBatch};
-pub use describe::describe;
-pub use footprint::Footprint;
-pub use index::{IndexOptions, IndexRequest, IndexUpdate};
-pub use indexer::{IndexContext, IndexStatus, IndexStep, Indexer};
-pub use key_value::KeyValue;
-pub use kv::{Applied, Kv, Stats};
-pub use leases::{LEASE_COUNT_MAX, LEASE_TTL_S_MAX, LeaseTime};
-pub use limits::RequestLimits;
-pub use meta::META_STATE;
-pub use metadata::{Metadata, MetadataChange, MetadataContent, MetadataEdit, MetadataUpdate};
-pub use pending_checkpoint::PendingCheckpoint;
-pub use prefetch::Prefetch;
-pub use quotas::{QUOTA_COUNT_MAX, QUOTA_PREFIX_SIZE_BYTES_MAX, Quota, Quotas};
-pub use range_cursor::PART_SIZE_BYTES;
-pub use read_cursor::{ANSWER_SIZE_BYTES_MAX, ReadCursor};
-pub use redact::Redaction;
-pub use removed::{CompactedRecords, RemovalQueue};
-pub use request::{
-    CompactRequest, Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest, Query,
-    RangeRequest, Request, RequestOp, SortOrder, SortTarget, TxnRequest,
+pub use read::{pair_loader::INLINE_SIZE_BYTES_MAX, range_cursor::PART_SIZE_BYTES};
+pub use state::{
+    auth::AUTH_SIZE_BYTES_MAX,
+    backup_rows::{DamagedRecordName, Record, StateHeader, lease_row, read_lease_row, record_key},
+    leases::{LEASE_COUNT_MAX, LEASE_TTL_S_MAX, LeaseTime},
+    pending_checkpoint::PendingCheckpoint,
+    quotas::Quotas,
+    sessions::{
+        RESULT_SIZE_BYTES_MAX, RESULTS_SIZE_BYTES_MAX, SESSION_COUNT_MAX,
+        SESSION_RESULTS_SIZE_BYTES_MAX, SESSION_TTL_MS_DEFAULT, SESSION_TTL_MS_MAX,
+        SESSION_TTL_MS_MIN,
+    },
 };
-pub use request_error::{Code, RequestError};
-pub use response::{
-    Answer, CompactResponse, DeleteRangeResponse, HashKvResponse, LeaseAnswer, PutResponse,
-    RangeResponse, Response, ResponseOp, TxnResponse,
-};
-pub use sessions::{
-    RESULT_SIZE_BYTES_MAX, RESULTS_SIZE_BYTES_MAX, SESSION_COUNT_MAX,
-    SESSION_RESULTS_SIZE_BYTES_MAX, SESSION_TTL_MS_DEFAULT, SESSION_TTL_MS_MAX, SESSION_TTL_MS_MIN,
-};
-pub use span_set::SpanSet;
-pub use version::{
-    StateError, Unsupported, VERSION_AUTH, VERSION_LEASES, VERSION_LIMITS, VERSION_STORAGE,
-    Versions,
+pub use types::{
+    key_value::KeyValue,
+    meta::META_STATE,
+    span_set::SpanSet,
+    version::{
+        StateError, Unsupported, VERSION_AUTH, VERSION_LEASES, VERSION_LIMITS, VERSION_STORAGE,
+        Versions,
+    },
+    work_budget::WorkBudget,
 };
 pub use watch::{
     Event, EvictionCause, WATCHER_COUNT_MAX, WatchHub, WatchIn, WatchOptions, WatchOut,
     WatchRequest, WatchResponse, decode_events,
 };
-pub use work_budget::WorkBudget;

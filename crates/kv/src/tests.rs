@@ -9,6 +9,7 @@ pub(crate) mod harness;
 mod index;
 mod leases;
 mod limits;
+mod metadata;
 mod model;
 mod quotas;
 mod random;

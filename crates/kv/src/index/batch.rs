@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use crate::runs::RunEntry;
+use crate::index::runs::RunEntry;
 
 #[derive(Debug, Default)]
 pub(crate) struct EntryBatch {

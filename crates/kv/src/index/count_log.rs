@@ -8,7 +8,7 @@
 use std::{collections::VecDeque, sync::OnceLock};
 
 use super::Count;
-use crate::{span::Interval, work_budget::WorkBudget};
+use crate::types::{span::Interval, work_budget::WorkBudget};
 
 const CHUNK_COUNT_MAX: usize = if cfg!(test) { 4 } else { 1024 };
 const CHUNK_KEYS_SIZE_BYTES_MAX: usize = 64 << 10;

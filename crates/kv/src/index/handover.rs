@@ -13,11 +13,10 @@ use std::{collections::VecDeque, sync::Weak};
 
 use kvraft_base::{Index as LogIndex, Position};
 
-use super::{DiskIndex, Memtable};
+use super::{DiskIndex, Index, Memtable};
 use crate::{
-    kv::{Kv, Summary},
-    runs::{BLOCK_SIZE_BYTES, BlockCache, Manifest},
-    version::VERSION_STORAGE,
+    index::runs::{BLOCK_SIZE_BYTES, BlockCache, Manifest},
+    types::{meta::Meta, record_pin::PinSource, version::VERSION_STORAGE},
 };
 
 /// The sizes of the key index's parts. They are local to a member and never affect a result.
@@ -122,73 +121,49 @@ impl DiskIndex {
     }
 }
 
-impl Kv {
-    /// Sets the sizes of the index's parts. Call it before applying entries.
-    pub fn set_index_options(&mut self, options: IndexOptions) {
-        self.index.options = options;
-        if let Some(disk) = &mut self.index.disk {
+impl Index {
+    pub(crate) fn set_options(&mut self, options: IndexOptions) {
+        self.options = options;
+        if let Some(disk) = &mut self.disk {
             disk.cache = BlockCache::new(options.cache_size_bytes);
         }
-        self.request_index_work();
     }
 
-    /// Whether the index has moved to the disk, so that a lookup may read the table.
-    #[must_use]
-    pub fn is_index_on_disk(&self) -> bool {
-        self.index.disk.is_some()
+    pub(crate) fn has_requests(&self) -> bool {
+        !self.requests.is_empty()
     }
 
-    /// Whether [`Kv::take_index_requests`] has anything to return.
-    #[must_use]
-    pub fn has_index_requests(&self) -> bool {
-        !self.index.requests.is_empty()
+    /// Takes the messages for the indexer of the table that was loaded at `loaded`.
+    pub(crate) fn take_requests(&mut self, loaded: Position) -> Vec<IndexRequest> {
+        let options = self.options;
+        self.requests.drain(..).map(|kind| IndexRequest { loaded, options, kind }).collect()
     }
 
-    /// Takes the messages for the indexer. It must receive them in order, after the results of
-    /// [`Kv::take_removed`], and before the next checkpoint.
-    #[must_use]
-    pub fn take_index_requests(&mut self) -> Vec<IndexRequest> {
-        let (loaded, options) = (self.loaded, self.index.options);
-        self.index.requests.drain(..).map(|kind| IndexRequest { loaded, options, kind }).collect()
-    }
-
-    /// Switches to a new list of runs. Later calls must be passed a view of the table that has
-    /// them. An update for a table that a snapshot has replaced is ignored.
-    pub fn on_index_update(&mut self, update: IndexUpdate) {
-        let IndexUpdate { loaded, number, manifest } = update;
-        if loaded != self.loaded {
-            return;
-        }
-        let index = &mut self.index;
+    /// Switches to the runs of update `number`, and confirms that to the indexer.
+    pub(crate) fn adopt(&mut self, number: u64, manifest: Manifest) {
         let disk =
-            index.disk.get_or_insert_with(|| DiskIndex::new(Manifest::default(), &index.options));
+            self.disk.get_or_insert_with(|| DiskIndex::new(Manifest::default(), &self.options));
         let (mut replaced, mut indexed) = (Vec::new(), disk.manifest.indexed);
         while let Some((last, memtable)) = disk.frozen.pop_front_if(|it| it.0 <= manifest.indexed) {
             replaced.extend(disk.flushed.replace(memtable));
             indexed = last;
         }
         assert_eq!(indexed, manifest.indexed, "the runs end where a memtable begins");
-        replaced.extend(disk.flushed.take_if(|it| it.is_full(&index.options, 2)));
+        replaced.extend(disk.flushed.take_if(|it| it.is_full(&self.options, 2)));
         disk.manifest = manifest;
-        index.requests.push(RequestKind::Adopted { number, _replaced: replaced });
-        if !self.is_applying() {
-            self.request_index_work();
-            self.summary = Summary::of(self.meta, &self.index, &self.sessions, &self.leases);
-        }
+        self.requests.push(RequestKind::Adopted { number, _replaced: replaced });
     }
 
     /// Requests the flush and the purge that are due. Call only between entries.
-    pub(crate) fn request_index_work(&mut self) {
-        let Self { index, meta, pins, .. } = self;
+    pub(crate) fn request_work(&mut self, meta: &Meta, pins: &mut PinSource) {
         let (at, revision, compacted) = (meta.applied.index, meta.revision, meta.compacted);
-        index.count_log.drop_upto(compacted);
-        let is_full = index.active.is_full(&index.options, 1);
-        let Some(disk) = &mut index.disk else {
-            if is_full && meta.cluster_version >= VERSION_STORAGE && !index.is_disk_requested {
-                index.is_disk_requested = true;
-                index
-                    .requests
-                    .push(RequestKind::Create { size_bytes: index.active.run_size_bytes() });
+        self.count_log.drop_upto(compacted);
+        let is_full = self.active.is_full(&self.options, 1);
+        let Some(disk) = &mut self.disk else {
+            if is_full && meta.cluster_version >= VERSION_STORAGE && !self.is_disk_requested {
+                self.is_disk_requested = true;
+                self.requests
+                    .push(RequestKind::Create { size_bytes: self.active.run_size_bytes() });
             }
             return;
         };
@@ -196,17 +171,13 @@ impl Kv {
         // compaction revision, flush the active memtable even though it is not full.
         let is_needed = disk.frozen_upto < compacted.max(1);
         if (is_full || is_needed) && disk.frozen_upto < revision {
-            disk.frozen.push_back((revision, std::mem::take(&mut index.active)));
+            disk.frozen.push_back((revision, std::mem::take(&mut self.active)));
             disk.frozen_upto = revision;
-            index.requests.push(RequestKind::Flush { at, revision });
+            self.requests.push(RequestKind::Flush { at, revision });
         }
         if disk.purge_requested < compacted {
             disk.purge_requested = compacted;
-            index.requests.push(RequestKind::Purge {
-                at,
-                revision: compacted,
-                pins: pins.rotate(),
-            });
+            self.requests.push(RequestKind::Purge { at, revision: compacted, pins: pins.rotate() });
         }
     }
 }

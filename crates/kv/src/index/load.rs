@@ -9,12 +9,8 @@ use super::{
     CountLog, DiskIndex, EntryBatch, Generation, Index, IndexOptions, Memtable, RequestKind,
 };
 use crate::{
-    codec::unknown,
-    damage::undecodable,
-    leases::Leases,
-    meta::Meta,
-    rev_key::RevKey,
-    runs::{BlockCache, Manifest, RunCursor, RunEntry, RunReader, Target, Wanted},
+    index::runs::{BlockCache, Manifest, RunCursor, RunEntry, RunReader, Target, Wanted},
+    types::{codec::unknown, damage::undecodable, meta::Meta, rev_key::RevKey},
 };
 
 /// A batch is inserted when it has this many entries (25 MiB), or when its keys reach
@@ -47,10 +43,12 @@ struct Loader<'a> {
 }
 
 impl LoadedIndex {
+    /// Loads the index of a state with `lease_count` leases, for which `is_granted` is true.
     pub(crate) fn load(
         records: &dyn Records,
         meta: &Meta,
-        leases: &Leases,
+        lease_count: usize,
+        is_granted: impl Fn(LeaseId) -> bool,
     ) -> Result<Self, Damage> {
         let (manifest, options) = (Manifest::load(records, meta)?, IndexOptions::default());
         let indexed = manifest.as_ref().map(|manifest| manifest.indexed);
@@ -73,7 +71,7 @@ impl LoadedIndex {
         })?;
         outcome?;
         loader.insert_batch()?;
-        loader.attach_from_runs(leases)?;
+        loader.attach_from_runs(lease_count, is_granted)?;
         let Loader { memtable, counted_from, attached, removed, .. } = loader;
         let index = Index {
             active: memtable,
@@ -143,15 +141,18 @@ impl Loader<'_> {
     }
 
     /// Adds the leased keys whose newest change is in a run. Reads only blocks with leased entries.
-    fn attach_from_runs(&mut self, leases: &Leases) -> Result<(), Damage> {
-        let Some(Manifest { runs, .. }) = self.manifest.filter(|_| leases.totals().count > 0)
-        else {
+    fn attach_from_runs(
+        &mut self,
+        lease_count: usize,
+        is_granted: impl Fn(LeaseId) -> bool,
+    ) -> Result<(), Damage> {
+        let Some(Manifest { runs, .. }) = self.manifest.filter(|_| lease_count > 0) else {
             return Ok(());
         };
         for (at, run) in runs.iter().enumerate() {
             let mut cursor = RunCursor::first(self.reader, run, Wanted::Leased)?;
             while let Some((key, entry)) = cursor.current() {
-                if leases.contains(entry.lease)
+                if is_granted(entry.lease)
                     && !self.memtable.contains(key)
                     && self.reader.find(&runs[at..], Target::at(key, i64::MAX))? == Some(*entry)
                 {

@@ -9,9 +9,12 @@ use std::{collections::BTreeMap, ops::Bound};
 
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::{Generation, IndexOptions, IndexedChange, Totals};
+use super::{Generation, IndexOptions, Totals};
 use crate::{
-    history::History, key_map::KeyMap, rev_key::RevKey, span::Interval, work_budget::WorkBudget,
+    index::{history::History, key_map::KeyMap},
+    types::{
+        indexed_change::IndexedChange, rev_key::RevKey, span::Interval, work_budget::WorkBudget,
+    },
 };
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -6,10 +6,12 @@ use kvraft_base::Damage;
 
 use super::{Found, Memtable};
 use crate::{
-    history::History,
-    key_map,
-    runs::{Run, RunCursor, RunReader, Target},
-    span::Interval,
+    index::{
+        history::History,
+        key_map,
+        runs::{Run, RunCursor, RunReader, Target},
+    },
+    types::span::Interval,
 };
 
 /// A key, and its change at the walk's revision if it is live then.

@@ -7,7 +7,8 @@ use super::{
     script::parse_query,
 };
 use crate::{
-    Alarm, AlarmKind, Request, RequestError, Response, VERSION_LIMITS, alarms::ALARM_COUNT_MAX,
+    Alarm, AlarmKind, Request, RequestError, Response, VERSION_LIMITS,
+    state::alarms::ALARM_COUNT_MAX,
 };
 
 fn set(member: u64, kind: AlarmKind, is_raised: bool) -> Request {

@@ -16,10 +16,10 @@ use super::{
 use crate::{
     Command, CompactRequest, Footprint, KeyValue, Origin, PutRequest, PutResponse, Query,
     RangeResponse, Redaction, Request, RequestError, RequestOp, Response, ResponseOp, SessionOp,
-    TxnRequest, TxnResponse, decode_events, describe,
-    response_codec::{decode_result, encode_result},
-    rev_key::RevKey,
-    set_time,
+    TxnRequest, TxnResponse,
+    api::response_codec::{decode_result, encode_result},
+    decode_events, describe, set_time,
+    types::rev_key::RevKey,
 };
 
 fn command(request: Request) -> Command {

@@ -6,7 +6,7 @@ use kvraft_base::{ClientId, Damage, Instant, OpId, Revision, TableId};
 use super::harness::{Machine, compact, delete_all, put, range_all, session};
 use crate::{
     Answer, DeferredPairs, INLINE_SIZE_BYTES_MAX, KeyValue, Query, RangeRequest, Request,
-    RequestError, Response, SortOrder, SortTarget, removed::PIN_TIME_MAX,
+    RequestError, Response, SortOrder, SortTarget, types::record_pin::PIN_TIME_MAX,
 };
 
 const KEY_COUNT: u8 = 6;
@@ -35,7 +35,7 @@ pub(super) fn read_all(
     while let Some(batch) = pairs.next_batch(1 << 20) {
         let Answer::Pairs(rows) = machine.query(&Query::Pairs(batch))? else { panic!("no pairs") };
         for row in rows {
-            crate::key_value::put_bytes(&mut encoded, 2, &row);
+            crate::types::key_value::put_bytes(&mut encoded, 2, &row);
             kvs.push(KeyValue::decode(row).unwrap());
         }
     }

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     AuthRequest, Command, KeyValue, Kv, Origin, Password, Query, Request, Requester, StateError,
-    VERSION_AUTH, Versions, rev_key::RevKey,
+    VERSION_AUTH, Versions, types::rev_key::RevKey,
 };
 
 fn filled() -> Machine {

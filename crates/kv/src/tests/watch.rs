@@ -15,7 +15,7 @@ use self::fixture::{Fixture, PAGE_SIZE_BYTES, Responses, watch_key};
 use super::{harness::Machine, random};
 use crate::{
     Event, Feed, KeyValue, RangeRequest, Request, WatchIn, WatchOptions, WatchRequest,
-    WatchResponse, decode_events, rev_key::RevKey,
+    WatchResponse, decode_events, types::rev_key::RevKey,
 };
 
 /// All events of an uncompacted store, derived from the rows in its table.

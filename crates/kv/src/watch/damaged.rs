@@ -5,7 +5,7 @@
 //! where it stopped.
 
 use super::{EvictionCause, WatchHub, WatchOut, source::Source, stream::State};
-use crate::changes::{ChangesRequest, Feed};
+use crate::api::changes::{ChangesRequest, Feed};
 
 impl WatchHub {
     /// Evicts the streams that wait for the unreadable changes, so that the feed can serve the

@@ -3,7 +3,7 @@
 use kvraft_base::Instant;
 
 use super::{WatchHub, WatchOut, WatchResponse, messages::WATCH_ID_SIZE_BYTES, stream::State};
-use crate::changes::{Feed, KeyChange};
+use crate::api::changes::{Feed, KeyChange};
 
 impl WatchHub {
     /// Sends `changes`, the revisions `begin..end`, to the watchers of `feed`. If there is no

@@ -5,9 +5,8 @@ use kvraft_base::{DecodeError, Writer};
 
 use super::{WatchOptions, large::BufferId};
 use crate::{
-    KeyValue,
-    changes::KeyChange,
-    key_value::{put_bytes, put_varint, take_bytes, take_varint},
+    api::changes::KeyChange,
+    types::key_value::{KeyValue, put_bytes, put_varint, take_bytes, take_varint},
 };
 
 /// Field numbers of `WatchResponse` and of `Event`.

@@ -10,7 +10,10 @@ use std::{
 use bytes::Bytes;
 
 use super::{WatcherId, encode::Events, ranges::Ranges};
-use crate::{changes::KeyChange, span::Span, span_set::SpanSet};
+use crate::{
+    api::changes::KeyChange,
+    types::{span::Span, span_set::SpanSet},
+};
 
 /// A watcher's key range and filters.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

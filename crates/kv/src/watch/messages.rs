@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kvraft_base::Revision;
 
-use crate::changes::{ChangesRequest, ChangesResponse};
+use crate::api::changes::{ChangesRequest, ChangesResponse};
 
 const RESPONSE_OVERHEAD_BYTES: usize = 128;
 pub(super) const WATCH_ID_SIZE_BYTES: usize = size_of::<i64>();

@@ -42,7 +42,7 @@ use self::{
     source::Source,
     stream::{State, Stream, Watcher},
 };
-use crate::changes::{ChangesError, ChangesRequest, ChangesResponse, Cursor, Feed};
+use crate::api::changes::{ChangesError, ChangesRequest, ChangesResponse, Cursor, Feed};
 
 /// The maximum number of watchers per server.
 pub const WATCHER_COUNT_MAX: usize = 1 << 20;

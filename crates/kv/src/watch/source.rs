@@ -5,7 +5,7 @@
 //! buffered. A watcher added later must not receive that revision from this buffer.
 
 use super::interests::Interests;
-use crate::changes::{ChangePage, Cursor, KeyChange};
+use crate::api::changes::{ChangePage, Cursor, KeyChange};
 
 /// The read state of one change feed.
 #[derive(Clone, Debug, Default)]

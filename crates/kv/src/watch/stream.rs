@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use kvraft_base::Instant;
 
 use super::{WatchOptions, WatchResponse, interests::Interest};
-use crate::changes::Feed;
+use crate::api::changes::Feed;
 
 /// One client's stream and its watchers.
 #[derive(Clone, Debug, Default)]

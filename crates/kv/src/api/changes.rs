@@ -1,0 +1,93 @@
+//! The requests with which the watch hub reads changes in revision order, and their responses.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kvraft_base::Revision;
+
+use crate::types::span_set::SpanSet;
+
+/// A position in the sequence of changes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Cursor {
+    /// The revision of the next change.
+    pub revision: i64,
+    /// The number of earlier changes in that revision.
+    pub sub: u32,
+}
+
+impl Cursor {
+    /// The position before the first change of `revision`.
+    #[must_use]
+    pub fn at(revision: i64) -> Self {
+        Self { revision, sub: 0 }
+    }
+}
+
+/// The consumer of a stream of changes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Feed {
+    /// Watchers that are up to date. They also receive changes that were compacted in the meantime,
+    /// as long as those are still available.
+    Live,
+    /// A watcher that is catching up from history. Its requests for compacted revisions are
+    /// rejected.
+    CatchUp,
+}
+
+/// A request for the changes starting at a position.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ChangesRequest {
+    /// The requesting feed.
+    pub feed: Feed,
+    /// The position of the first change.
+    pub from: Cursor,
+    /// The keys whose previous value a watcher needs. Previous values of other keys are not read,
+    /// because a large deletion could otherwise use unbounded memory.
+    pub with_prev: Arc<SpanSet<Bytes>>,
+}
+
+/// One change to one key, as sent to watchers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyChange {
+    /// The revision of the change.
+    pub revision: i64,
+    /// The key.
+    pub key: Bytes,
+    /// Whether the key was deleted.
+    pub is_delete: bool,
+    /// The encoded key-value pair, as sent to watchers.
+    pub kv: Bytes,
+    /// The encoded previous pair, if it was requested and is available.
+    pub prev_kv: Option<Bytes>,
+}
+
+/// The response to a [`ChangesRequest`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ChangesResponse {
+    /// The request.
+    pub wanted: ChangesRequest,
+    /// The changes, or the reason why they cannot be read.
+    pub found: Result<ChangePage, ChangesError>,
+}
+
+/// The reason why the requested changes cannot be read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ChangesError {
+    /// The requested position is before this compaction revision.
+    Compacted(Revision),
+    /// A record that the changes need is damaged on this server, and was not repaired in time.
+    Damaged {
+        /// The store's current revision.
+        newest: Revision,
+    },
+}
+
+/// A page of consecutive changes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ChangePage {
+    /// The changes, in order.
+    pub changes: Vec<KeyChange>,
+    /// The position to continue from. All changes before its revision have been read.
+    pub next: Cursor,
+}

@@ -1,0 +1,176 @@
+//! A purge: finds the records that a compaction drops.
+//!
+//! A record is dead if its key has a newer change up to the compaction revision, or if it is a
+//! tombstone before that revision. So a purge visits only the updates and deletions since the
+//! previous purge, and looks up their predecessors.
+//!
+//! Invariants:
+//! - each key's records are found oldest first, so that the table never has a put without the
+//!   tombstone that ended it;
+//! - after a crash, the purge starts over and finds the same records.
+
+use std::sync::Weak;
+
+use kvraft_base::{Damage, Index, Records};
+
+use super::{Compaction, IndexContext, IndexStep, Indexer};
+use crate::{
+    index::{
+        Totals,
+        removed::CompactedRecords,
+        runs::{Run, RunCursor, RunEntry, RunReader, Target, Wanted},
+    },
+    types::{indexed_change::IndexedChange, rev_key::RevKey, work_budget::WorkBudget},
+};
+
+/// A purge returns the records to remove in batches of `BATCH_FACTOR * memtable_count_max` (16 MiB
+/// by default). Batches are large so that many records are removed from each part of the table at
+/// once.
+const BATCH_FACTOR: u64 = 4;
+
+#[derive(Debug)]
+pub(super) struct Purge {
+    /// The revisions of the previous purge and of this one.
+    from: i64,
+    upto: i64,
+    /// The runs when the purge began.
+    runs: Vec<Run>,
+    /// The index of the current run, and the position in it.
+    at: usize,
+    cursor: Option<RunCursor>,
+    /// The entry before the cursor's, and its key.
+    previous: Option<RunEntry>,
+    previous_key: Vec<u8>,
+    batch: Vec<RevKey>,
+    dead: Totals,
+}
+
+impl Indexer {
+    /// The revision of the newest compaction whose records can be removed now. Compactions are
+    /// purged in order, so all earlier ones must be ready as well.
+    pub(super) fn next_purge(&self, context: IndexContext<'_>) -> Option<i64> {
+        let is_due = |it: &&Compaction| {
+            let is_pinned = it.pins.strong_count() > 0 && context.now < it.pins_expire;
+            it.at <= context.checkpointed && it.revision <= self.manifest.indexed && !is_pinned
+        };
+        self.compactions.iter().take_while(is_due).last().map(|it| it.revision)
+    }
+
+    pub(super) fn step_purge(
+        &mut self,
+        records: &dyn Records,
+        context: IndexContext<'_>,
+        budget: &mut WorkBudget,
+        step: &mut IndexStep,
+    ) -> Result<(), Damage> {
+        if self.purge.is_none() {
+            let (from, runs) = (self.manifest.purged, &self.manifest.runs);
+            self.purge = self.next_purge(context).map(|upto| Purge::new(from, upto, runs.clone()));
+        }
+        let Some(purge) = &mut self.purge else { return Ok(()) };
+        let count_max = self.options.memtable_count_max.saturating_mul(BATCH_FACTOR);
+        let is_done =
+            purge.advance(RunReader { records, cache: &self.cache }, count_max, budget)?;
+        if purge.batch.len() as u64 >= count_max || (is_done && !purge.batch.is_empty()) {
+            self.removed_count += purge.batch.len() as u64;
+            let (loaded, records) = (self.loaded, vec![std::mem::take(&mut purge.batch)]);
+            step.removed =
+                Some(CompactedRecords { loaded, at: Index::ZERO, records, pins: Weak::new() });
+            // The next step of the purge waits until these records are removed.
+            return Ok(());
+        }
+        if let Some(Purge { upto, dead, .. }) = self.purge.take_if(|_| is_done) {
+            (self.manifest.purged, self.manifest.totals) = (upto, self.manifest.totals.minus(dead));
+            self.compactions.retain(|it| it.revision > upto);
+            self.commit_manifest(step);
+        }
+        Ok(())
+    }
+}
+
+impl Purge {
+    fn new(from: i64, upto: i64, runs: Vec<Run>) -> Self {
+        let (cursor, previous, previous_key, batch, dead) = Default::default();
+        Self { from, upto, runs, at: 0, cursor, previous, previous_key, batch, dead }
+    }
+
+    pub(super) fn reads(&self, id: u64) -> bool {
+        self.runs.iter().any(|run| run.id == id)
+    }
+
+    /// Continues until the batch has `count_max` records. Returns true after the last run.
+    fn advance(
+        &mut self,
+        reader: RunReader<'_>,
+        count_max: u64,
+        budget: &mut WorkBudget,
+    ) -> Result<bool, Damage> {
+        while let Some(run) = self.runs.get(self.at).filter(|run| run.first_revision <= self.upto) {
+            let mut cursor = match self.cursor.take() {
+                Some(cursor) => cursor,
+                None => RunCursor::first(reader, run, Wanted::Superseding(self.from))?,
+            };
+            while let Some((key, &entry)) = cursor.current() {
+                self.visit(reader, (key, &entry), cursor.has_skipped(), budget)?;
+                self.previous = Some(entry);
+                key.clone_into(&mut self.previous_key);
+                budget.spend_entry(key.len());
+                cursor.advance(reader)?;
+                if budget.is_spent() || self.batch.len() as u64 >= count_max {
+                    self.cursor = Some(cursor);
+                    return Ok(false);
+                }
+            }
+            (self.at, self.previous) = (self.at + 1, None);
+        }
+        Ok(true)
+    }
+
+    /// Collects the records that the compaction drops because of one index entry: the record that
+    /// the entry supersedes, and the entry's own record if it is a tombstone that does not survive
+    /// the compaction.
+    fn visit(
+        &mut self,
+        reader: RunReader<'_>,
+        (key, entry): (&[u8], &RunEntry),
+        has_skipped: bool,
+        budget: &mut WorkBudget,
+    ) -> Result<(), Damage> {
+        let rev = entry.change.rev;
+        if rev.main < self.from || self.upto < rev.main {
+            return Ok(());
+        }
+        if rev.main > self.from && entry.has_predecessor() {
+            let mut previous = self.previous.filter(|_| !has_skipped && self.previous_key == key);
+            if previous.is_none() {
+                budget.spend_lookup();
+                let runs = &self.runs[..self.at + usize::from(has_skipped)];
+                previous = reader.find(runs, Target::preceding(key, rev))?;
+            }
+            if let Some(previous) = previous.filter(RunEntry::is_live) {
+                self.collect(&previous.change);
+            }
+        }
+        if !rev.tombstone {
+            return Ok(());
+        }
+        // A tombstone survives a compaction at its own revision, if it is the key's last change.
+        let mut survives = |compacted: i64| -> Result<bool, Damage> {
+            if rev.main != compacted {
+                return Ok(rev.main > compacted);
+            }
+            budget.spend_lookup();
+            let last = reader.find(&self.runs[self.at..=self.at], Target::at(key, compacted))?;
+            Ok(last.is_some_and(|last| last.change.rev == rev))
+        };
+        if survives(self.from)? && !survives(self.upto)? {
+            self.collect(&entry.change);
+        }
+        Ok(())
+    }
+
+    fn collect(&mut self, change: &IndexedChange) {
+        self.batch.push(change.rev);
+        self.dead.add(change, 0);
+    }
+}

@@ -1,0 +1,481 @@
+//! A sorted map from keys to values, for millions of keys: a B+ tree with weights.
+//!
+//! It uses less memory per entry than a `BTreeMap<Box<[u8]>, V>`. Entries are stored in blocks,
+//! which are full after sequential inserts and nearly full after random ones. Each entry has a
+//! weight, and the total weight of any range is found in logarithmic time.
+//!
+//! Invariants:
+//! - a block's entries ascend, and only the root may be empty;
+//! - `bound <= key < next child's bound` holds for each key under a child, except that the bound of
+//!   a first child is ignored;
+//! - a child's weight is the sum of the weights under it.
+
+use std::{
+    ops::{Bound, Range},
+    slice,
+};
+
+use kvraft_base::checksum;
+use serde::{Serialize, Serializer, ser::SerializeMap as _};
+
+use crate::types::span::Bounds;
+
+/// The maximum number of entries per block. Larger blocks would slow down inserts.
+const BLOCK_COUNT_MAX: usize = 64;
+/// The maximum number of children per branch. Tests use few, to get deep trees.
+const CHILD_COUNT_MAX: usize = if cfg!(test) { 3 } else { 64 };
+
+#[derive(Clone, Debug)]
+pub(crate) struct KeyMap<V> {
+    root: Node<V>,
+}
+
+#[derive(Clone, Debug)]
+enum Node<V> {
+    Block(Box<Block<V>>),
+    Branch(Vec<Child<V>>),
+}
+
+#[derive(Clone, Debug)]
+struct Child<V> {
+    bound: Box<[u8]>,
+    weight: i64,
+    node: Node<V>,
+}
+
+/// A run of consecutive entries.
+#[derive(Clone, Debug)]
+struct Block<V> {
+    entries: Vec<Entry<V>>,
+    /// One hash byte per key, in entry order. A lookup compares only the keys whose byte matches,
+    /// usually one, because each comparison of a separately allocated key risks a cache miss.
+    marks: [u8; BLOCK_COUNT_MAX],
+    weights: [i8; BLOCK_COUNT_MAX],
+}
+
+type Entry<V> = (Box<[u8]>, V);
+
+impl<V> Default for KeyMap<V> {
+    fn default() -> Self {
+        Self { root: Node::Block(Box::default()) }
+    }
+}
+
+impl<V> Default for Block<V> {
+    fn default() -> Self {
+        Self { entries: Vec::new(), marks: [0; BLOCK_COUNT_MAX], weights: [0; BLOCK_COUNT_MAX] }
+    }
+}
+
+impl<V> KeyMap<V> {
+    pub(crate) fn get(&self, key: &[u8]) -> Option<&V> {
+        let block = self.descend(key, |_, _| ());
+        Some(&block.entries[block.find(key, mark(key))?].1)
+    }
+
+    /// Calls `change` with the key's value, if any. It returns the value to insert for a missing
+    /// key, and the amount to add to the key's weight.
+    pub(crate) fn update(
+        &mut self,
+        key: &[u8],
+        change: impl FnOnce(Option<&mut V>) -> (Option<V>, i8),
+    ) {
+        if let (_, Some(upper)) = self.root.update(key, change) {
+            let lower = std::mem::replace(&mut self.root, Node::Branch(Vec::new()));
+            self.root = Node::Branch(vec![Child::new(Box::default(), lower), upper]);
+        }
+    }
+
+    /// The entries from a lower bound on, in order.
+    pub(crate) fn iter_from(&self, first: Bound<&[u8]>) -> Iter<'_, V> {
+        let mut path = Vec::new();
+        let block =
+            self.descend(key_of(first), |children, at| path.push(children[at + 1..].iter()));
+        let within = within(&block.entries, (first, Bound::Unbounded));
+        Iter { path, entries: block.entries[within].iter() }
+    }
+
+    /// The total weight of the keys before `end`, or of all keys.
+    pub(crate) fn weight_before(&self, end: Option<&[u8]>) -> i64 {
+        let Some(end) = end else { return self.root.weight() };
+        let mut weight = 0;
+        let block = self.descend(end, |children, at| weight += weight_of(&children[..at]));
+        weight + block.weight_before(block.entries.partition_point(|(key, _)| **key < *end))
+    }
+
+    /// Removes the entries within bounds for which `keep` returns false.
+    pub(crate) fn retain(
+        &mut self,
+        bounds: Bounds<'_>,
+        mut keep: impl FnMut(&[u8], &mut V) -> bool,
+    ) {
+        self.root.retain(bounds, &mut keep);
+        if self.root.is_empty() {
+            *self = Self::default();
+        }
+    }
+
+    /// Finds the block for a key. `visit` receives each branch and the index of the child taken.
+    fn descend<'a>(
+        &'a self,
+        key: &[u8],
+        mut visit: impl FnMut(&'a [Child<V>], usize),
+    ) -> &'a Block<V> {
+        let mut node = &self.root;
+        loop {
+            match node {
+                Node::Block(block) => return block,
+                Node::Branch(children) => {
+                    let at = child_of(children, key);
+                    visit(children, at);
+                    node = &children[at].node;
+                }
+            }
+        }
+    }
+}
+
+impl<V> Node<V> {
+    /// Applies `change` to `key` in this subtree. Returns the amount added to the subtree's weight,
+    /// and the new right sibling if the node was split.
+    fn update(
+        &mut self,
+        key: &[u8],
+        change: impl FnOnce(Option<&mut V>) -> (Option<V>, i8),
+    ) -> (i8, Option<Child<V>>) {
+        let children = match self {
+            Self::Block(block) => return block.update(key, change),
+            Self::Branch(children) => children,
+        };
+        let at = child_of(children, key);
+        let (added, upper) = children[at].node.update(key, change);
+        children[at].weight += i64::from(added);
+        let Some(mut upper) = upper else { return (added, None) };
+        children[at].weight -= upper.weight;
+        if children.get_mut(at + 1).is_some_and(|next| next.absorb(&mut upper)) {
+            return (added, None);
+        }
+        children.insert(at + 1, upper);
+        if children.len() <= CHILD_COUNT_MAX {
+            return (added, None);
+        }
+        let upper = children.split_off(children.len() / 2);
+        children.shrink_to_fit();
+        (added, Some(Child::new(upper[0].bound.clone(), Self::Branch(upper))))
+    }
+
+    /// Removes the entries within `bounds` for which `keep` returns false, and returns their
+    /// weight.
+    fn retain(&mut self, bounds: Bounds<'_>, keep: &mut impl FnMut(&[u8], &mut V) -> bool) -> i64 {
+        let children = match self {
+            Self::Block(block) => return block.retain(bounds, keep),
+            Self::Branch(children) => children,
+        };
+        let first = child_of(children, key_of(bounds.0));
+        let last = match bounds.1 {
+            Bound::Included(end) | Bound::Excluded(end) => child_of(children, end).max(first),
+            Bound::Unbounded => children.len() - 1,
+        };
+        let mut removed = 0;
+        let emptied = children.extract_if(first..=last, |child| {
+            let weight = child.node.retain(bounds, keep);
+            child.weight -= weight;
+            removed += weight;
+            child.node.is_empty()
+        });
+        emptied.for_each(drop);
+        removed
+    }
+
+    fn weight(&self) -> i64 {
+        match self {
+            Self::Block(block) => block.weight_before(block.entries.len()),
+            Self::Branch(children) => weight_of(children),
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        match self {
+            Self::Block(block) => block.entries.is_empty(),
+            Self::Branch(children) => children.is_empty(),
+        }
+    }
+}
+
+impl<V> Child<V> {
+    fn new(bound: Box<[u8]>, node: Node<V>) -> Self {
+        Self { bound, weight: node.weight(), node }
+    }
+
+    /// If `lower`, the new block just before this one, has a single entry and this block has room,
+    /// moves that entry here and returns true. This keeps blocks full when keys are inserted in
+    /// descending order.
+    fn absorb(&mut self, lower: &mut Self) -> bool {
+        let (Node::Block(block), Node::Block(new)) = (&mut self.node, &mut lower.node) else {
+            return false;
+        };
+        if new.entries.len() > 1 || block.entries.len() == BLOCK_COUNT_MAX {
+            return false;
+        }
+        block.insert(0, new.entries.remove(0), new.marks[0], new.weights[0]);
+        self.bound = std::mem::take(&mut lower.bound);
+        self.weight += lower.weight;
+        true
+    }
+}
+
+impl<V> Block<V> {
+    /// The index of `key` in this block. `wanted` is the key's hash byte, from `mark`.
+    fn find(&self, key: &[u8], wanted: u8) -> Option<usize> {
+        let mut entries = self.entries.iter().zip(&self.marks);
+        entries.position(|((entry, _), mark)| *mark == wanted && **entry == *key)
+    }
+
+    fn update(
+        &mut self,
+        key: &[u8],
+        change: impl FnOnce(Option<&mut V>) -> (Option<V>, i8),
+    ) -> (i8, Option<Child<V>>) {
+        let mark = mark(key);
+        if let Some(at) = self.find(key, mark) {
+            let (_, added) = change(Some(&mut self.entries[at].1));
+            self.weights[at] += added;
+            return (added, None);
+        }
+        let (Some(value), weight) = change(None) else { return (0, None) };
+        let at = self.entries.partition_point(|(entry, _)| **entry < *key);
+        let entry = (key.into(), value);
+        if self.entries.len() < BLOCK_COUNT_MAX {
+            self.insert(at, entry, mark, weight);
+            return (weight, None);
+        }
+        // A key after all others starts a new block, so that ascending keys leave full blocks.
+        let middle = if at == BLOCK_COUNT_MAX { at } else { BLOCK_COUNT_MAX / 2 };
+        let mut upper = self.split_off(middle);
+        if at < middle {
+            self.insert(at, entry, mark, weight);
+        } else {
+            upper.insert(at - middle, entry, mark, weight);
+        }
+        (weight, Some(Child::new(upper.entries[0].0.clone(), Node::Block(Box::new(upper)))))
+    }
+
+    /// Inserts an entry at index `at` of a block that is not full.
+    fn insert(&mut self, at: usize, entry: Entry<V>, mark: u8, weight: i8) {
+        let len = self.entries.len();
+        if len == self.entries.capacity() {
+            // Grow in small steps, because doubling would leave a quarter of the memory unused.
+            self.entries.reserve_exact((len / 4).max(4).min(BLOCK_COUNT_MAX - len));
+        }
+        self.entries.insert(at, entry);
+        self.marks.copy_within(at..len, at + 1);
+        self.weights.copy_within(at..len, at + 1);
+        (self.marks[at], self.weights[at]) = (mark, weight);
+    }
+
+    fn split_off(&mut self, at: usize) -> Self {
+        let entries = self.entries.split_off(at);
+        let mut upper = Self { entries, marks: self.marks, weights: self.weights };
+        upper.marks.rotate_left(at);
+        upper.weights.rotate_left(at);
+        self.entries.shrink_to_fit();
+        upper
+    }
+
+    /// Removes the entries within bounds for which `keep` returns false, and returns their weight.
+    fn retain(&mut self, bounds: Bounds<'_>, keep: &mut impl FnMut(&[u8], &mut V) -> bool) -> i64 {
+        let Self { entries, marks, weights } = self;
+        let within = within(entries, bounds);
+        let (mut at, mut weight) = (within.start, 0);
+        let removed = entries.extract_if(within, |(key, value)| {
+            let stays = keep(key, value);
+            if stays {
+                at += 1;
+            } else {
+                weight += i64::from(weights[at]);
+                marks.copy_within(at + 1.., at);
+                weights.copy_within(at + 1.., at);
+            }
+            !stays
+        });
+        removed.for_each(drop);
+        if 2 * entries.len() < entries.capacity() {
+            entries.shrink_to_fit();
+        }
+        weight
+    }
+
+    fn weight_before(&self, at: usize) -> i64 {
+        self.weights[..at].iter().map(|weight| i64::from(*weight)).sum()
+    }
+}
+
+/// An iterator over the entries of a [`KeyMap`], in order.
+pub(crate) struct Iter<'a, V> {
+    /// The children not yet visited at each level, from the root down.
+    path: Vec<slice::Iter<'a, Child<V>>>,
+    entries: slice::Iter<'a, Entry<V>>,
+}
+
+impl<'a, V> Iterator for Iter<'a, V> {
+    type Item = (&'a [u8], &'a V);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        loop {
+            if let Some((key, value)) = self.entries.next() {
+                return Some((key, value));
+            }
+            match self.path.last_mut()?.next().map(|child| &child.node) {
+                Some(Node::Block(block)) => self.entries = block.entries.iter(),
+                Some(Node::Branch(children)) => self.path.push(children.iter()),
+                None => _ = self.path.pop(),
+            }
+        }
+    }
+}
+
+/// The index of the child that holds a key.
+fn child_of<V>(children: &[Child<V>], key: &[u8]) -> usize {
+    children[1..].partition_point(|child| *child.bound <= *key)
+}
+
+fn weight_of<V>(children: &[Child<V>]) -> i64 {
+    children.iter().map(|child| child.weight).sum()
+}
+
+/// A byte of a key's hash.
+fn mark(key: &[u8]) -> u8 {
+    checksum(key).to_le_bytes()[0]
+}
+
+fn key_of(first: Bound<&[u8]>) -> &[u8] {
+    match first {
+        Bound::Included(key) | Bound::Excluded(key) => key,
+        Bound::Unbounded => &[],
+    }
+}
+
+/// The index range of a block's entries that are within bounds.
+fn within<V>(block: &[Entry<V>], (first, end): Bounds<'_>) -> Range<usize> {
+    let before = |key: &[u8]| block.partition_point(|(entry, _)| entry.as_ref() < key);
+    let upto = |key: &[u8]| block.partition_point(|(entry, _)| entry.as_ref() <= key);
+    let first = match first {
+        Bound::Included(key) => before(key),
+        Bound::Excluded(key) => upto(key),
+        Bound::Unbounded => 0,
+    };
+    let end = match end {
+        Bound::Included(key) => upto(key),
+        Bound::Excluded(key) => before(key),
+        Bound::Unbounded => block.len(),
+    };
+    first..end.max(first)
+}
+
+/// Omits the weights and the shape of the tree.
+impl<V: Serialize> Serialize for KeyMap<V> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut map = serializer.serialize_map(Some(self.iter_from(Bound::Unbounded).count()))?;
+        for (key, value) in self.iter_from(Bound::Unbounded) {
+            map.serialize_entry(key, value)?;
+        }
+        map.end()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use proptest::{collection::vec, prelude::*};
+
+    use super::*;
+
+    /// One step: the operation, the start key and the end key.
+    type Step = (u8, u16, u16);
+
+    fn bound(kind: u8, key: &[u8]) -> Bound<&[u8]> {
+        match kind % 3 {
+            0 => Bound::Unbounded,
+            1 => Bound::Included(key),
+            _ => Bound::Excluded(key),
+        }
+    }
+
+    /// Sets a key's value, which is also its weight.
+    fn set(map: &mut KeyMap<i8>, key: &[u8], value: i8) {
+        map.update(key, |old| match old {
+            Some(old) => (None, value - std::mem::replace(old, value)),
+            None => (Some(value), value),
+        });
+    }
+
+    /// Checks the invariants, and returns the number of blocks.
+    fn check(node: &Node<i8>) -> usize {
+        match node {
+            Node::Block(block) => {
+                for (at, (key, value)) in block.entries.iter().enumerate() {
+                    assert_eq!((mark(key), *value), (block.marks[at], block.weights[at]));
+                }
+                1
+            }
+            Node::Branch(children) => {
+                assert!(children.iter().all(|it| it.weight == it.node.weight()));
+                assert!(!children.iter().any(|it| it.node.is_empty()));
+                children.iter().map(|child| check(&child.node)).sum()
+            }
+        }
+    }
+
+    /// Applies the steps to both a `KeyMap` and a `BTreeMap`, and compares them.
+    fn agrees(steps: &[Step]) {
+        let (mut ours, mut theirs) = (KeyMap::default(), BTreeMap::<Box<[u8]>, i8>::new());
+        for (&(kind, one, other), value) in steps.iter().zip([1, 0, 1, -1].into_iter().cycle()) {
+            let (key, end) = (one.min(other).to_be_bytes(), one.max(other).to_be_bytes());
+            let bounds = (bound(kind, &key), bound(kind / 3, &end));
+            if kind < 255 {
+                set(&mut ours, &one.to_be_bytes(), value);
+                theirs.insert(one.to_be_bytes().into(), value);
+            } else if key < end {
+                let bounds = (bound(key[1], &key), bound(end[1], &end));
+                ours.retain(bounds, |_, it| *it < value);
+                let bounds = (bounds.0.map(Box::from), bounds.1.map(Box::from));
+                theirs.extract_if(bounds, |_, it| *it >= value).for_each(drop);
+            }
+            assert_eq!(ours.get(&key), theirs.get(&key[..]));
+            if kind % 16 == 15 {
+                let rest = theirs.range::<[u8], _>((bounds.0, Bound::Unbounded));
+                assert!(ours.iter_from(bounds.0).eq(rest.map(|(key, value)| (&**key, value))));
+                let before = theirs.iter().filter(|(key, _)| ***key < end[..]);
+                let weight: i64 = before.map(|(_, value)| i64::from(*value)).sum();
+                assert_eq!(ours.weight_before(Some(&end)), weight);
+            }
+        }
+        assert_eq!(ours.weight_before(None), theirs.values().map(|it| i64::from(*it)).sum::<i64>());
+        check(&ours.root);
+    }
+
+    proptest! {
+        #[test]
+        fn behaves_like_a_btree_map(steps in vec((any::<u8>(), 0..1_000_u16, 0..1_000_u16), 0..1_500)) {
+            agrees(&steps);
+        }
+    }
+
+    #[test]
+    fn sequential_inserts_fill_their_blocks() {
+        let mut map = KeyMap::default();
+        (0..10_000_u32).for_each(|number| set(&mut map, &number.to_be_bytes(), 1));
+        assert_eq!(check(&map.root), 10_000_usize.div_ceil(BLOCK_COUNT_MAX));
+    }
+
+    /// Inserts keys in descending order, all of which sort after an already full block.
+    #[test]
+    fn blocks_of_descending_keys_are_half_full() {
+        let mut map = KeyMap::default();
+        for number in (0..64).chain((64..10_064).rev()) {
+            set(&mut map, &u32::to_be_bytes(number), 1);
+        }
+        assert!(check(&map.root) <= 10_000 / (BLOCK_COUNT_MAX / 2) + 2, "{}", check(&map.root));
+    }
+}

@@ -1,0 +1,143 @@
+//! The key index on disk: immutable sorted runs in [`TableId::Index`].
+//!
+//! A run holds one [`RunEntry`] for each record in an interval of revisions, ordered by key and
+//! then by revision. It is a B+ tree of blocks, followed by a Bloom filter. An entry has a delta of
+//! +1 if it creates its key and -1 if it deletes it, and the tree keeps sums of the deltas. The
+//! number of keys in a range is thus a difference of two prefix sums in each run.
+//!
+//! A row's key is the run's id and the block's number, both big-endian. The [`Manifest`] lists the
+//! complete runs.
+//!
+//! Invariants:
+//! - the runs are derived from the records, and differ between members;
+//! - a missing or malformed block is damage, and never causes a panic.
+//!
+//! [`TableId::Index`]: kvraft_base::TableId::Index
+
+mod block;
+mod cache;
+mod cursor;
+mod entry;
+mod filter;
+mod manifest;
+#[cfg(test)]
+mod tests;
+mod writer;
+
+use bytes::Bytes;
+use kvraft_base::{Damage, Records, TableId};
+
+use self::{block::Block, entry::ChildRef};
+pub(crate) use self::{
+    block::Target,
+    cache::BlockCache,
+    cursor::{RunCursor, Wanted},
+    entry::RunEntry,
+    manifest::{Manifest, Run},
+    writer::RunWriter,
+};
+use crate::types::{damage::lost, span::Interval};
+
+/// The largest value that fits in one 4 KiB page of the table together with its row key.
+pub(crate) const BLOCK_SIZE_BYTES: usize = 4072;
+
+pub(crate) fn row_key(run: u64, number: u32) -> [u8; 12] {
+    let mut key = [0; 12];
+    key[..8].copy_from_slice(&run.to_be_bytes());
+    key[8..].copy_from_slice(&number.to_be_bytes());
+    key
+}
+
+/// Reads runs from the table through a cache.
+#[derive(Clone, Copy)]
+pub(crate) struct RunReader<'a> {
+    pub(crate) records: &'a dyn Records,
+    pub(crate) cache: &'a BlockCache,
+}
+
+impl RunReader<'_> {
+    /// The newest entry of `target.key` that is not after `target`. `runs` are ordered oldest
+    /// first.
+    pub(crate) fn find(self, runs: &[Run], target: Target<'_>) -> Result<Option<RunEntry>, Damage> {
+        if runs.is_empty() {
+            return Ok(None);
+        }
+        let hash = filter::hash(target.key);
+        for run in runs.iter().rev().filter(|run| run.first_revision <= target.main) {
+            if self.may_contain(run, hash)?
+                && let (_, Some(entry)) = self.descend(run, target)?
+            {
+                return Ok(Some(entry));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The number of keys in `keys` that the entries of `runs` create, minus the number that they
+    /// delete.
+    pub(crate) fn sum(self, runs: &[Run], keys: &Interval<'_>) -> Result<i64, Damage> {
+        let mut sum = 0_i64;
+        // Skip runs that only update existing keys, because they do not change the number of keys.
+        for run in runs.iter().filter(|run| run.changes_count) {
+            let before = |key| Ok::<_, Damage>(self.descend(run, Target::before(key))?.0);
+            let upper = keys.end.map_or(Ok(run.sum), before)?;
+            sum = sum.wrapping_add(upper.wrapping_sub(before(&keys.first)?));
+        }
+        Ok(sum)
+    }
+
+    /// Searches a run for `target`. Returns the sum of the key count deltas of all entries up to
+    /// `target`, and the last of those entries if its key is `target.key`.
+    fn descend(self, run: &Run, target: Target<'_>) -> Result<(i64, Option<RunEntry>), Damage> {
+        let (mut number, mut sum) = (run.root, 0_i64);
+        for _ in 1..run.height {
+            let block = self.block(run.id, number, true)?;
+            let hit = block.seek(target).ok().flatten();
+            let child =
+                hit.and_then(|hit| Some((hit.sum_before, ChildRef::decode(hit.body).ok()?)));
+            let (sum_before, child) = child.ok_or_else(|| malformed(run.id, number))?;
+            (number, sum) = (child.number, sum.wrapping_add(sum_before));
+        }
+        let block = self.block(run.id, number, true)?;
+        let Some(hit) = block.seek(target).map_err(|_| malformed(run.id, number))? else {
+            return Ok((sum, None));
+        };
+        let entry = hit.has_key.then(|| RunEntry::decode(hit.delta, hit.body)).transpose();
+        let sum = sum.wrapping_add(hit.sum_before).wrapping_add(hit.delta);
+        Ok((sum, entry.map_err(|_| malformed(run.id, number))?))
+    }
+
+    fn may_contain(self, run: &Run, hash: u64) -> Result<bool, Damage> {
+        let Some((row, offset)) = filter::locate(hash, run.filter_line_count) else {
+            return Ok(true);
+        };
+        let number = run.root.saturating_add(1).saturating_add(row);
+        let bytes = self.row(run.id, number, true)?;
+        filter::contains(&bytes, offset, hash).ok_or_else(|| malformed(run.id, number))
+    }
+
+    fn block(self, run: u64, number: u32, is_cached: bool) -> Result<Block, Damage> {
+        Block::new(self.row(run, number, is_cached)?).map_err(|_| malformed(run, number))
+    }
+
+    /// Reads a row, and adds it to the cache if `is_cached`.
+    fn row(self, run: u64, number: u32, is_cached: bool) -> Result<Bytes, Damage> {
+        if let Some(row) = self.cache.get(run, number) {
+            return Ok(row);
+        }
+        let row = self.records.read(TableId::Index, &row_key(run, number))?;
+        let row = row.ok_or_else(|| lost(block_name(run, number), "missing"))?;
+        if is_cached {
+            self.cache.insert(run, number, &row);
+        }
+        Ok(row)
+    }
+}
+
+fn malformed(run: u64, number: u32) -> Damage {
+    lost(block_name(run, number), "malformed")
+}
+
+fn block_name(run: u64, number: u32) -> String {
+    format!("key index, run {run}, block {number}")
+}

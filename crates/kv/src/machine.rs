@@ -1,0 +1,14 @@
+//! The state machine [`Kv`](kv::Kv), which owns the index and the state. It loads them, applies
+//! entries and answers queries.
+
+pub(crate) mod applying;
+mod changes;
+mod index_work;
+pub(crate) mod kv;
+mod load;
+mod metadata;
+pub(crate) mod prefetch;
+mod quotas;
+pub(crate) mod read_cursor;
+mod revocation;
+mod txn;

@@ -1,0 +1,396 @@
+//! Applies log entries in order. A large entry is applied in slices: steps that each do a bounded
+//! amount of work.
+//!
+//! Slicing is necessary because the applying thread also sends heartbeats, and one entry may delete
+//! or compact millions of records.
+//!
+//! Invariants:
+//! - an entry's effects and response do not depend on how it was sliced;
+//! - an entry becomes visible only when it is complete. Between slices, the applied position,
+//!   revision, totals and changes queued for the table are those from before the entry;
+//! - a slice that fails to read a record can be repeated;
+//! - a crash between slices leaves no trace: the whole entry is reapplied to the last checkpoint.
+
+use bytes::Bytes;
+use kvraft_base::{Damage, Entry, EntryKind, Index, Members, Position, Reader, Records};
+
+use crate::{
+    api::{
+        auth::Requester,
+        command::{Command, Header, Origin, SessionOp},
+        request::{CompactRequest, PutRequest, Request, RequestOp},
+        request_error::RequestError,
+        response::{CompactResponse, Response, ResponseOp},
+    },
+    index::removed::CompactedRecords,
+    machine::{
+        kv::{Applied, Kv, Summary},
+        quotas::QuotaChange,
+        revocation::Revocation,
+        txn::{RevisionWriter, TxnExecution},
+    },
+    read::view::ReadError,
+    state::{auth::Operation, sessions::OpState},
+    types::{
+        damage::undecodable,
+        rev_key::RevKey,
+        version::{StateError, VERSION_STORAGE},
+        work_budget::WorkBudget,
+    },
+};
+
+type Outcome = Result<Response, RequestError>;
+
+/// The progress of applying an entry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Progress {
+    /// The budget is exhausted. The caller must pass the same entry again.
+    Unfinished,
+    /// The entry is fully applied. `None` for no-ops and configurations, which have no waiting
+    /// client.
+    Done(Option<Applied>),
+}
+
+/// A partially applied command.
+#[derive(Clone, Debug)]
+pub(crate) struct EntryInProgress {
+    position: Position,
+    origin: Origin,
+    /// The client session and operation id under which the result is stored for retries.
+    session: Option<SessionOp>,
+    duplicate: bool,
+    work: Work,
+}
+
+/// The remaining work of a command.
+#[derive(Clone, Debug)]
+enum Work {
+    Put(PutRequest),
+    Txn(TxnExecution),
+    Compact(Compaction),
+    Revoke(Revocation, Response),
+    Quota(QuotaChange),
+    Finished(Outcome),
+}
+
+impl Kv {
+    /// Applies the next entry in full. See [`Kv::apply_within`].
+    ///
+    /// # Errors
+    /// As [`Kv::apply_within`].
+    ///
+    /// # Panics
+    /// As [`Kv::apply_within`].
+    pub fn apply(
+        &mut self,
+        records: &dyn Records,
+        entry: &Entry,
+    ) -> Result<Option<Applied>, StateError> {
+        match self.apply_within(records, entry, &mut WorkBudget::UNLIMITED.clone())? {
+            Progress::Done(applied) => Ok(applied),
+            Progress::Unfinished => unreachable!("an unlimited budget is never exhausted"),
+        }
+    }
+
+    /// Starts or continues applying the next entry, until it is done or the budget is exhausted.
+    /// Always makes at least one step.
+    ///
+    /// # Errors
+    /// [`StateError::Damage`] if a required record is missing or corrupt in the table. The call can
+    /// be repeated once that record is repaired. After damage to any other row, `self` must be
+    /// dropped. [`StateError::Unsupported`] if the entry raises the cluster version to one that
+    /// this build does not support. Nothing is changed in that case.
+    ///
+    /// # Panics
+    /// If entries are not contiguous, or a different entry is passed before the current one is
+    /// done.
+    pub fn apply_within(
+        &mut self,
+        records: &dyn Records,
+        entry: &Entry,
+        budget: &mut WorkBudget,
+    ) -> Result<Progress, StateError> {
+        let mut applying = match self.applying.take() {
+            Some(applying) => applying,
+            None => {
+                let before = self.meta.applied;
+                assert!(before.index.next() == entry.index, "entries are applied in order");
+                assert!(before.term <= entry.term, "terms never decrease along the log");
+                budget.spend_changes(1);
+                match entry.kind {
+                    EntryKind::Noop => return Ok(self.finish(entry, None, None)),
+                    EntryKind::Config => return Ok(self.apply_members(entry)?),
+                    EntryKind::Command => self.begin_command(records, entry)?,
+                }
+            }
+        };
+        assert!(applying.position == entry.position(), "the previous entry is unfinished");
+        let result = match self.advance_work(records, entry.index, &mut applying.work, budget) {
+            Ok(Some(result)) => result,
+            unfinished => {
+                self.applying = Some(applying);
+                return Ok(unfinished.map(|_| Progress::Unfinished)?);
+            }
+        };
+        if let Some(op) = applying.session {
+            self.sessions.keep(entry.index, op, &result, &mut self.overlay);
+        }
+        let EntryInProgress { position, origin, duplicate, .. } = applying;
+        Ok(self.finish(entry, None, Some(Applied { origin, position, result, duplicate })))
+    }
+
+    /// Continues a command. Returns its result once it is done.
+    fn advance_work(
+        &mut self,
+        records: &dyn Records,
+        at: Index,
+        work: &mut Work,
+        budget: &mut WorkBudget,
+    ) -> Result<Option<Outcome>, Damage> {
+        Ok(match work {
+            Work::Finished(result) => {
+                Some(std::mem::replace(result, Err(RequestError::Undecodable)))
+            }
+            Work::Put(put) => {
+                let done = RevisionWriter::begin(self, records).put_standalone(put, budget);
+                Some(ReadError::split(done.map(Response::Put))?)
+            }
+            Work::Txn(execution) => {
+                ReadError::split(execution.advance(self, records, budget))?.transpose().map(answer)
+            }
+            Work::Compact(compacting) => compacting.advance(self, at, budget).map(Ok),
+            Work::Revoke(revoking, response) => {
+                let done = revoking.advance(self, records, at, budget)?;
+                done.map(|revision| Ok(response.at(revision)))
+            }
+            Work::Quota(change) => change.advance(self, records, at, budget)?,
+        })
+    }
+
+    /// Whether an entry is partially applied.
+    #[must_use]
+    pub fn is_applying(&self) -> bool {
+        self.applying.is_some()
+    }
+
+    /// The revision of the compaction in progress, if any.
+    pub(crate) fn compacting(&self) -> Option<i64> {
+        match &self.applying.as_ref()?.work {
+            Work::Compact(compacting) => Some(compacting.revision),
+            Work::Put(_) | Work::Txn(_) | Work::Revoke(..) | Work::Quota(_) | Work::Finished(_) => {
+                None
+            }
+        }
+    }
+
+    fn apply_members(&mut self, entry: &Entry) -> Result<Progress, Damage> {
+        let decoded = Members::decode(entry.payload.clone());
+        let what = || format!("configuration at {}", entry.position());
+        self.members = Some(decoded.map_err(|error| undecodable(what(), &error))?);
+        Ok(self.finish(entry, Some(entry.payload.clone()), None))
+    }
+
+    /// Completes the entry and makes its effects visible.
+    fn finish(
+        &mut self,
+        entry: &Entry,
+        members: Option<Bytes>,
+        applied: Option<Applied>,
+    ) -> Progress {
+        let before = self.summary.meta.revision;
+        assert!(self.meta.revision - before <= 1, "an entry creates at most one revision");
+        self.meta.applied = entry.position();
+        let added = self.index.take_added_digest();
+        if self.summary.meta.cluster_version >= VERSION_STORAGE {
+            self.meta.changes_digest = self.meta.changes_digest.wrapping_add(added);
+        } else if self.meta.cluster_version >= VERSION_STORAGE {
+            self.meta.changes_digest = self.index.totals().digest;
+        }
+        self.request_index_work();
+        self.quotas.commit(entry.index, &mut self.overlay);
+        self.metadata_log.record(entry.index, self.revision(), self.overlay.open_ops());
+        self.overlay.seal(self.meta, members);
+        self.summary = Summary::of(self.meta, &self.index, &self.sessions, &self.leases);
+        Progress::Done(applied)
+    }
+
+    fn begin_command(
+        &mut self,
+        records: &dyn Records,
+        entry: &Entry,
+    ) -> Result<EntryInProgress, StateError> {
+        let position = entry.position();
+        // Treat commands of a later cluster version as undecodable on all servers, as older builds
+        // do.
+        let command = Command::decode(entry.payload.clone()).ok();
+        let version = self.meta.cluster_version;
+        let command = command.filter(|command| command.request.version_min() <= version);
+        let Some(command) = command else {
+            let header = Header::decode(&mut Reader::new(entry.payload.clone()));
+            let origin = header.map(|header| header.origin).unwrap_or_default();
+            let work = Work::Finished(Err(RequestError::Undecodable));
+            return Ok(EntryInProgress { position, origin, session: None, duplicate: false, work });
+        };
+        if let Request::RaiseVersion { version } = command.request
+            && self.meta.cluster_version < version
+        {
+            self.versions.check(version)?;
+        }
+        self.meta.advance_clock(entry.term, command.time_ms);
+        self.sessions.expire(entry.index, self.meta.clock_ms, &mut self.overlay);
+        let origin = command.origin;
+        let known = |result, duplicate| {
+            let work = Work::Finished(result);
+            Ok(EntryInProgress { position, origin, session: None, duplicate, work })
+        };
+        let by = Requester { user: command.user.clone(), auth_revision: command.auth_revision };
+        let owner = self.auth.status().enabled.then_some(&by.user);
+        if let Some(op) = command.session {
+            let clock_ms = self.meta.clock_ms;
+            match self.sessions.admit(entry.index, op, owner, clock_ms, &mut self.overlay) {
+                Err(rejected) => return known(Err(rejected), false),
+                Ok(OpState::Done(kept)) => {
+                    return known(self.sessions.result(&self.overlay, records, op, kept)?, true);
+                }
+                Ok(OpState::New) => {}
+            }
+        }
+        if let Err(rejected) =
+            self.auth.permit(&self.leases, &by, Operation::Request(&command.request))
+        {
+            // Do not store the result, so that the client can retry the operation after
+            // authenticating again.
+            return known(Err(rejected), false);
+        }
+        let session = command.session;
+        let work = self.execute(entry, command);
+        Ok(EntryInProgress { position, origin, session, duplicate: false, work })
+    }
+
+    /// Executes a command that reads nothing from the table. For any other, returns the work that
+    /// remains to be done.
+    fn execute(&mut self, entry: &Entry, command: Command) -> Work {
+        let checked = command.request.check(self.limits.txn_ops_max);
+        if let Err(rejected) = checked.and_then(|()| self.alarms.check(&command.request)) {
+            return Work::Finished(Err(rejected));
+        }
+        let (at, clock_ms, revision) = (entry.index, self.meta.clock_ms, self.revision());
+        let owner = self.auth.status().enabled.then_some(&command.user);
+        let result = match command.request {
+            Request::Put(put) => return Work::Put(put),
+            Request::DeleteRange(delete) => {
+                return Work::Txn(TxnExecution::new(RequestOp::DeleteRange(delete)));
+            }
+            Request::Txn(txn) => return Work::Txn(TxnExecution::new(RequestOp::Txn(txn))),
+            Request::Compact(compact) => match self.admit_compaction(&compact) {
+                // With the index on the disk, only record the compaction revision. The `Indexer`
+                // finds the compacted records later.
+                Ok(compacting) if self.is_index_on_disk() => {
+                    self.meta.compacted = compacting.revision;
+                    Ok(Response::Compact(CompactResponse { revision }))
+                }
+                Ok(compacting) => return Work::Compact(compacting),
+                Err(rejected) => Err(rejected),
+            },
+            Request::GrantLease { lease, ttl_s } => {
+                let granted = self.leases.grant(at, lease, ttl_s, &mut self.overlay);
+                granted.map(|ttl_s| Response::LeaseGranted { revision, lease, ttl_s })
+            }
+            Request::RevokeLease { lease } if self.leases.contains(lease) => {
+                let response = Response::LeaseRevoked { revision, lease };
+                return Work::Revoke(Revocation::new(vec![lease]), response);
+            }
+            Request::RevokeLease { .. } => Err(RequestError::LeaseNotFound),
+            Request::TendLeases { left, ended } => {
+                for (lease, left_ms) in &left {
+                    self.leases.set_left(at, *lease, *left_ms, &mut self.overlay);
+                }
+                let leases = left.iter().map(|(lease, _)| *lease).chain(ended.iter().copied());
+                let response = Response::LeasesTended { revision, leases: leases.collect() };
+                return Work::Revoke(Revocation::new(ended), response);
+            }
+            Request::OpenSession { ttl_ms } => self
+                .sessions
+                .open(at, ttl_ms, owner, clock_ms, &mut self.overlay)
+                .map(|client| Response::SessionOpened { revision, client }),
+            Request::CloseSession { client } => self
+                .sessions
+                .close(at, client, owner, clock_ms, &mut self.overlay)
+                .map(|()| Response::SessionClosed { revision }),
+            Request::Auth(request) => {
+                let done = self.auth.apply(at, request, &mut self.overlay);
+                done.map(|()| Response::Auth { revision })
+            }
+            Request::RaiseVersion { version } => {
+                self.meta.raise(version, entry.term, command.time_ms);
+                let version = self.meta.cluster_version;
+                Ok(Response::VersionRaised { revision, version })
+            }
+            Request::SetLimits(limits) => {
+                limits.store(at, &mut self.overlay);
+                let has_changed = std::mem::replace(&mut self.limits, limits) != limits;
+                Ok(Response::Set { revision, has_changed })
+            }
+            Request::SetQuota { prefix, size_bytes_max } => {
+                return Work::Quota(QuotaChange::new(prefix, size_bytes_max));
+            }
+            Request::SetAlarm { alarm, is_raised } => self
+                .alarms
+                .set(at, alarm, is_raised, &mut self.overlay)
+                .map(|was_raised| Response::Set { revision, has_changed: was_raised != is_raised }),
+        };
+        Work::Finished(result)
+    }
+
+    fn admit_compaction(&self, compact: &CompactRequest) -> Result<Compaction, RequestError> {
+        let revision = compact.revision.0;
+        if revision <= self.meta.compacted {
+            return Err(RequestError::Compacted);
+        }
+        if self.meta.revision < revision {
+            return Err(RequestError::FutureRevision);
+        }
+        Ok(Compaction { revision, after: None, removed: Vec::new() })
+    }
+}
+
+fn answer(result: Result<ResponseOp, RequestError>) -> Outcome {
+    result.map(|response| match response {
+        ResponseOp::DeleteRange(response) => Response::DeleteRange(response),
+        ResponseOp::Txn(response) => Response::Txn(response),
+        ResponseOp::Range(_) | ResponseOp::Put(_) => {
+            unreachable!("only deletes and transactions run incrementally")
+        }
+    })
+}
+
+/// A compaction of an index in memory. It visits every key and collects the records that it drops.
+#[derive(Clone, Debug)]
+struct Compaction {
+    revision: i64,
+    /// The last key visited.
+    after: Option<Box<[u8]>>,
+    removed: Vec<Vec<RevKey>>,
+}
+
+impl Compaction {
+    fn advance(&mut self, kv: &mut Kv, at: Index, budget: &mut WorkBudget) -> Option<Response> {
+        let (after, mut removed) = (self.after.take(), Vec::new());
+        self.after = kv.index.active.compact(self.revision, after, budget, &mut removed);
+        self.removed.extend((!removed.is_empty()).then_some(removed));
+        if self.after.is_some() {
+            return None;
+        }
+        if !self.removed.is_empty() {
+            let records = std::mem::take(&mut self.removed);
+            kv.removed.push(CompactedRecords {
+                loaded: kv.loaded,
+                at,
+                records,
+                pins: kv.pins.rotate(),
+            });
+        }
+        kv.meta.compacted = self.revision;
+        Some(Response::Compact(CompactResponse { revision: kv.revision() }))
+    }
+}

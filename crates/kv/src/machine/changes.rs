@@ -1,0 +1,128 @@
+//! Reads changes in revision order for watchers.
+//!
+//! Invariants:
+//! - changes are returned in order and without gaps, excluding those of a partially applied entry;
+//! - one call does a bounded amount of work, and may stop within a revision.
+
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use kvraft_base::{Damage, Records, Revision, Writer};
+
+use crate::{
+    api::changes::{
+        ChangePage, ChangesError, ChangesRequest, ChangesResponse, Cursor, Feed, KeyChange,
+    },
+    machine::kv::Kv,
+    types::{
+        damage::undecodable,
+        key_value::{Fields, encode_deleted},
+        rev_key::RevKey,
+        span_set::SpanSet,
+        work_budget::WorkBudget,
+    },
+};
+
+impl Kv {
+    /// Reads the requested changes within the budget. Returns `None` if there are none yet.
+    ///
+    /// # Errors
+    /// [`Damage`] if a required record is missing or corrupt in the table.
+    pub fn changes(
+        &self,
+        records: &dyn Records,
+        wanted: &ChangesRequest,
+        budget: &mut WorkBudget,
+    ) -> Result<Option<ChangesResponse>, Damage> {
+        let from = wanted.from;
+        let revision = self.summary.meta.revision;
+        if revision < from.revision {
+            return Ok(None);
+        }
+        let queued = self.overlay.queued_from(from.revision, from.sub);
+        if from.revision < self.meta.compacted && (queued.is_none() || wanted.feed == Feed::CatchUp)
+        {
+            let found = Err(ChangesError::Compacted(Revision(self.meta.compacted)));
+            return Ok(Some(ChangesResponse { wanted: wanted.clone(), found }));
+        }
+        let mut changes = Vec::new();
+        let mut next = Cursor::at(revision + 1);
+        let mut add = |rev: RevKey, row: Bytes| {
+            budget.spend_put(row.len());
+            let change = self.change(records, &wanted.with_prev, (rev, row), budget)?;
+            if let Some(prev_kv) = &change.prev_kv {
+                budget.spend_record(prev_kv.len());
+            }
+            changes.push(change);
+            if budget.is_spent() {
+                next = Cursor { revision: rev.main, sub: rev.sub + 1 };
+                return Ok(ControlFlow::Break(()));
+            }
+            Ok::<_, Damage>(ControlFlow::Continue(()))
+        };
+        match queued {
+            Some(rows) => {
+                for (rev, row) in rows {
+                    if add(rev, row)?.is_break() {
+                        break;
+                    }
+                }
+            }
+            None => self.scan_from(records, from, &mut add)?,
+        }
+        Ok(Some(ChangesResponse {
+            wanted: wanted.clone(),
+            found: Ok(ChangePage { changes, next }),
+        }))
+    }
+
+    fn scan_from(
+        &self,
+        records: &dyn Records,
+        from: Cursor,
+        add: &mut dyn FnMut(RevKey, Bytes) -> Result<ControlFlow<()>, Damage>,
+    ) -> Result<(), Damage> {
+        let mut outcome = Ok(());
+        let first = (from.revision, from.sub);
+        self.overlay.scan_records(records, first, &mut |key, row| {
+            let added = RevKey::decode(key)
+                .map_err(|error| undecodable("key of a record", &error))
+                .and_then(|rev| add(rev, Bytes::copy_from_slice(row)));
+            added.unwrap_or_else(|damage| {
+                outcome = Err(damage);
+                ControlFlow::Break(())
+            })
+        })?;
+        outcome
+    }
+
+    fn change(
+        &self,
+        records: &dyn Records,
+        with_prev: &SpanSet<Bytes>,
+        (rev, row): (RevKey, Bytes),
+        budget: &mut WorkBudget,
+    ) -> Result<KeyChange, Damage> {
+        let fields = Fields::decode(&row).map_err(|error| undecodable("record", &error))?;
+        let key = row.slice_ref(fields.key);
+        // Look up the previous value only if a watcher wants it, because few do and the lookup
+        // dominates the cost here. A change at or before the compaction revision gets no previous
+        // value, because that value has been compacted.
+        let mut prev_kv = None;
+        if rev.main > self.meta.compacted
+            && with_prev.contains(&key)
+            && let Some(before) =
+                self.view_at(records, rev.main).find(&key, rev.main - 1, budget)?
+        {
+            prev_kv = self.overlay.read_record(records, before.change.rev)?;
+        }
+        let kv = if rev.tombstone {
+            let mut writer = Writer::new();
+            encode_deleted(&key, rev.main, &mut writer);
+            writer.finish()
+        } else {
+            row
+        };
+        Ok(KeyChange { revision: rev.main, key, is_delete: rev.tombstone, kv, prev_kv })
+    }
+}

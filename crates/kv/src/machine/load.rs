@@ -1,0 +1,84 @@
+//! Rebuilds the state from the table after a restart or a snapshot.
+//!
+//! Loading reads the records that the index's runs do not cover, which is all of them in a small
+//! store. Any inconsistency is damage, because only atomic checkpoints write to the table. The one
+//! exception is compacted records that the table had not removed yet.
+
+use std::sync::Weak;
+
+use kvraft_base::{Damage, DecodeError, META_MEMBERS, Members, Records, TableId};
+
+use crate::{
+    api::limits::RequestLimits,
+    index::{LoadedIndex, removed::CompactedRecords},
+    machine::kv::{Kv, Summary},
+    state::{alarms::Alarms, auth::Auth, leases::Leases, quotas::Quotas, sessions::Sessions},
+    types::{
+        damage::{lost, scan, undecodable},
+        meta::Meta,
+        version::{StateError, VERSION_FIRST, Versions},
+    },
+};
+
+impl Kv {
+    /// Loads the state of the last checkpoint. An empty table yields an empty store.
+    ///
+    /// # Errors
+    /// [`StateError::Damage`] if rows are missing, unreadable or inconsistent.
+    /// [`StateError::Unsupported`] if the state's cluster version is not in `versions`.
+    pub fn load(records: &dyn Records, versions: Versions) -> Result<Self, StateError> {
+        let Some(meta) = Meta::load(records, versions)? else {
+            check_empty(records)?;
+            versions.check(VERSION_FIRST)?;
+            return Ok(Self::with_versions(versions));
+        };
+        let members = match records.read(TableId::Meta, META_MEMBERS)? {
+            Some(row) => {
+                Some(Members::decode(row).map_err(|error| undecodable("configuration", &error))?)
+            }
+            None => None,
+        };
+        let mut leases = Leases::default();
+        scan(records, TableId::Leases, &mut |key, value| leases.load(key, value))?;
+        let LoadedIndex { index, attached, removed } =
+            LoadedIndex::load(records, &meta, leases.totals().count, |id| leases.contains(id))?;
+        let loaded = meta.applied;
+        let removed = Vec::from_iter((!removed.is_empty()).then(|| CompactedRecords {
+            loaded,
+            at: loaded.index,
+            records: vec![removed],
+            pins: Weak::new(),
+        }));
+        leases.load_attached(attached)?;
+        let mut sessions = Sessions::default();
+        scan(records, TableId::Sessions, &mut |key, value| sessions.load(key, value))?;
+        let summary = Summary::of(meta, &index, &sessions, &leases);
+        let mut auth = Auth::default();
+        scan(records, TableId::Auth, &mut |key, row| auth.load(key, row))?;
+        Ok(Self {
+            meta,
+            members,
+            index,
+            sessions,
+            leases,
+            auth,
+            limits: RequestLimits::load(records)?,
+            alarms: Alarms::load(records)?,
+            quotas: Quotas::load(records)?,
+            summary,
+            loaded,
+            removed,
+            ..Self::with_versions(versions)
+        })
+    }
+}
+
+/// Checks that a table without state rows has no other rows either.
+fn check_empty(records: &dyn Records) -> Result<(), Damage> {
+    for table in TableId::ALL {
+        let what = format!("table {table:?}");
+        scan(records, table, &mut |_, _| Err(DecodeError::Trailing { count: 1 }))
+            .map_err(|_| lost(what, "the table has rows but no applied position"))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,8 @@
+//! Ranges, comparisons and hashes over a [`View`](view::View) of one revision, in slices. Queries
+//! and transactions share them.
+
+pub(crate) mod hash;
+pub(crate) mod pair_loader;
+pub(crate) mod range_cursor;
+mod sorted_pairs;
+pub(crate) mod view;

@@ -1,0 +1,97 @@
+//! The contents of a future checkpoint.
+//!
+//! One entry may delete millions of keys, so building rows can be slow. `MachineLane` therefore
+//! hands over its queued batches unchanged, and `TableLane` converts them to rows.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use bytes::{Bytes, BytesMut};
+use kvraft_base::{Checkpoint, META_MEMBERS, Position, TableId, TableOp};
+
+use crate::state::overlay::{Batch, TableChanges};
+
+/// The changes of whole entries that will be checkpointed together. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct PendingCheckpoint {
+    /// Invariant: at least one.
+    batches: Vec<Arc<Batch>>,
+}
+
+impl PendingCheckpoint {
+    /// Returns `None` if `batches` is empty.
+    pub(crate) fn new(batches: Vec<Arc<Batch>>) -> Option<Self> {
+        (!batches.is_empty()).then_some(Self { batches })
+    }
+
+    /// The last entry included.
+    #[must_use]
+    pub fn applied(&self) -> Position {
+        self.last().meta.applied
+    }
+
+    /// The cluster version after the last entry.
+    #[must_use]
+    pub fn cluster_version(&self) -> u32 {
+        self.last().meta.cluster_version
+    }
+
+    /// The number of changes.
+    #[must_use]
+    pub fn change_count(&self) -> usize {
+        self.changes().map(TableChanges::count).sum()
+    }
+
+    /// The bytes that these changes occupy in the overlay.
+    #[must_use]
+    pub fn size_bytes(&self) -> usize {
+        self.batches.iter().map(|batch| batch.size_bytes).sum()
+    }
+
+    /// Builds the checkpoint's rows. A row that changed several times appears once.
+    #[must_use]
+    pub fn checkpoint(&self) -> Checkpoint {
+        let mut ops = Vec::with_capacity(self.change_count() + META_OPS_MAX);
+        self.add_records(&mut ops);
+        let mut rows: BTreeMap<(TableId, &Bytes), &TableOp> = BTreeMap::new();
+        let mut members = None;
+        for batch in &self.batches {
+            for op in &batch.changes.ops {
+                let (TableOp::Put { table, key, .. } | TableOp::Delete { table, key }) = op;
+                rows.insert((*table, key), op);
+            }
+            members = batch.members.as_ref().or(members);
+        }
+        let meta = self.last().meta;
+        ops.extend(rows.into_values().cloned());
+        ops.extend(meta.ops());
+        ops.extend(members.map(|value| TableOp::Put {
+            table: TableId::Meta,
+            key: Bytes::from_static(META_MEMBERS),
+            value: value.clone(),
+        }));
+        Checkpoint { applied: meta.applied, ops }
+    }
+
+    /// Adds the written records in row key order.
+    fn add_records(&self, ops: &mut Vec<TableOp>) {
+        // Share one allocation among many keys.
+        let mut keys = BytesMut::with_capacity(KEYS_SIZE_BYTES);
+        for (rev, value) in self.changes().flat_map(|changed| changed.records.iter_from(0)) {
+            rev.encode_to(&mut keys);
+            let (table, key) = (TableId::Records, keys.split().freeze());
+            ops.push(TableOp::Put { table, key, value });
+        }
+    }
+
+    fn changes(&self) -> impl Iterator<Item = &TableChanges> {
+        self.batches.iter().map(|batch| &batch.changes)
+    }
+
+    fn last(&self) -> &Batch {
+        self.batches.last().expect("a checkpoint has at least one batch")
+    }
+}
+
+/// The number of rows for the scalar values and the configuration.
+const META_OPS_MAX: usize = 3;
+const KEYS_SIZE_BYTES: usize = 16 << 10;
