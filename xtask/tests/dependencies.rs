@@ -1,4 +1,4 @@
-//! Enforces the dependency rules between crates, and between the folders of `server` and `cli`.
+//! Enforces the dependency rules between crates, and the folder order in `kv`, `server` and `cli`.
 //!
 //! `raft`, `store` and `kv` must not depend on each other, so that each can be read, tested and
 //! replaced alone. No core crate may reach a clock, socket, thread or randomness, even through a
@@ -97,7 +97,8 @@ fn cores_depend_on_what_they_may() {
 }
 
 /// The top-level modules of a crate, lowest first. Each may use only itself and earlier ones.
-const LAYERS: [(&str, &str); 2] = [
+const LAYERS: [(&str, &str); 3] = [
+    ("kv", "types api index state read machine watch"),
     ("server", "os config disk observe net peers runtime api daemons"),
     ("cli", "output common keys access admin data testing prompt daemons arguments"),
 ];
@@ -147,7 +148,7 @@ fn folders_depend_only_on_earlier_folders() {
             }
             let file = path.strip_prefix(&root).unwrap().to_str().unwrap();
             let module = file.split(['/', '.']).next().unwrap();
-            if !file.ends_with(".rs") || ["lib", "main", "fuzzing"].contains(&module) {
+            if !file.ends_with(".rs") || ["lib", "main", "tests", "fuzzing"].contains(&module) {
                 continue;
             }
             let rank = layers.iter().position(|layer| *layer == module);
