@@ -9,6 +9,8 @@ use crate::{
     api::{
         auth::{AuthAnswer, AuthStatus},
         deferred::DeferredPairs,
+        metadata::MetadataUpdate,
+        quota::Quota,
     },
     types::key_value::KeyValue,
 };
@@ -278,9 +280,9 @@ pub enum Answer {
         leases: Vec<LeaseId>,
     },
     /// All storage quotas, ordered by prefix.
-    Quotas(Vec<(Bytes, crate::Quota)>),
+    Quotas(Vec<(Bytes, Quota)>),
     /// Changes of users, roles and leases.
-    Metadata(crate::MetadataUpdate),
+    Metadata(MetadataUpdate),
     /// The response to a query about users and roles.
     Auth {
         /// The store's revision.
