@@ -1,21 +1,17 @@
-//! A local cluster of `kvraft server` processes that can be started and stopped individually. For
-//! comparisons it can run etcd instead, which is detected from the binary's file name.
-//!
-//! Each server has its own log, whose tail is shown when a wait times out. No server outlives its
-//! [`Cluster`].
+//! A local cluster of kvraft or etcd, which is detected from the binary's file name, and the
+//! queries that check it through `etcdctl`.
 
-use std::fs::OpenOptions;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Error, Result, ensure};
+use kvraft_launcher::{Program, members};
 use kvraft_ports::free_ports;
 use serde_json::Value;
 
 use crate::certificate::Certificate;
-use crate::processes::Guard;
-use crate::run::{json_output, output, signal, wait_for};
+use crate::run::{json_output, output, wait_for};
 
 /// Timeout for a cluster to start, elect a leader or converge.
 pub(crate) const WAIT_TIME_MAX: Duration = Duration::from_secs(20);
@@ -23,22 +19,8 @@ pub(crate) const WAIT_TIME_MAX: Duration = Duration::from_secs(20);
 /// The usual number of initial members.
 const FOUNDER_COUNT: usize = 3;
 
-/// The number of log lines shown when a wait times out.
-const LOG_LINE_COUNT: usize = 12;
-
 /// Name and password of the root user when authentication is enabled.
 pub(crate) const USER: (&str, &str) = ("root", "secret");
-
-pub(crate) struct Server {
-    pub(crate) name: String,
-    /// `host:port` for clients.
-    pub(crate) client: String,
-    /// `host:port` for peers.
-    pub(crate) peer: String,
-    data: PathBuf,
-    log: PathBuf,
-    running: Option<Guard>,
-}
 
 #[derive(Clone, Debug)]
 pub(crate) struct Member {
@@ -56,8 +38,6 @@ pub(crate) struct Status {
 
 pub(crate) struct Cluster {
     binary: PathBuf,
-    /// Extra arguments for every server.
-    arguments: Vec<String>,
     /// The certificate presented to clients, if TLS is enabled.
     pub(crate) certificate: Option<Certificate>,
     /// Whether clients need [`USER`].
@@ -66,7 +46,7 @@ pub(crate) struct Cluster {
     is_imported: bool,
     /// The number of initial members. They come first in `servers`.
     founder_count: usize,
-    pub(crate) servers: Vec<Server>,
+    pub(crate) servers: Vec<kvraft_launcher::Member>,
     /// Indexes of the servers that clients use as endpoints.
     pub(crate) known: Vec<usize>,
 }
@@ -95,9 +75,11 @@ impl Cluster {
         let mut cluster = Self::new(binary, folder, 0, arguments)?;
         if has_tls {
             let files = Certificate::make(folder)?;
-            let path = |file: &Path| file.display().to_string();
-            let (certificate, key) = (path(&files.certificate), path(&files.key));
-            cluster.arguments.extend(["--cert-file".into(), certificate, "--key-file".into(), key]);
+            for server in &mut cluster.servers {
+                server.has_client_tls = true;
+                server.flags.push(format!("--cert-file={}", files.certificate.display()));
+                server.flags.push(format!("--key-file={}", files.key.display()));
+            }
             cluster.certificate = Some(files);
         }
         cluster.start_all()?;
@@ -138,26 +120,18 @@ impl Cluster {
 
     fn new(binary: &Path, folder: &Path, spare_count: usize, arguments: &[&str]) -> Result<Self> {
         let count = u16::try_from(FOUNDER_COUNT + spare_count)?;
-        let first_port = free_ports(2 * count)?;
-        let server = |number: u16| {
-            let name = format!("s{}", number + 1);
-            Server {
-                client: format!("127.0.0.1:{}", first_port + 2 * number),
-                peer: format!("127.0.0.1:{}", first_port + 2 * number + 1),
-                data: folder.join(&name),
-                log: folder.join(format!("{name}.log")),
-                name,
-                running: None,
-            }
-        };
+        let names = (1..=count).map(|number| format!("s{number}"));
+        let mut servers = members(&program(binary), folder, names, free_ports(2 * count)?)?;
+        for server in &mut servers {
+            server.flags.extend(arguments.iter().map(ToString::to_string));
+        }
         Ok(Self {
             binary: binary.to_path_buf(),
-            arguments: arguments.iter().map(|text| (*text).to_owned()).collect(),
             certificate: None,
             requires_password: false,
             is_imported: false,
             founder_count: FOUNDER_COUNT,
-            servers: (0..count).map(server).collect(),
+            servers,
             known: (0..FOUNDER_COUNT).collect(),
         })
     }
@@ -174,84 +148,59 @@ impl Cluster {
     /// Starts or restarts one of the initial members.
     pub(crate) fn start_founder(&mut self, at: usize) -> Result<()> {
         if self.is_imported {
-            return self.spawn(at, &[]);
+            return self.servers[at].start(&[]);
         }
         let founders = self.founders();
-        self.spawn(at, &["--initial-cluster-token", "xtask", "--initial-cluster", &founders])
+        self.servers[at].start(&[
+            "--initial-cluster-token",
+            "xtask",
+            "--initial-cluster",
+            &founders,
+        ])
     }
 
     /// Returns the value for `--initial-cluster`.
     fn founders(&self) -> String {
-        let scheme = if self.is_etcd() { "http://" } else { "" };
-        let member = |server: &Server| format!("{}={scheme}{}", server.name, server.peer);
-        self.servers[..self.founder_count].iter().map(member).collect::<Vec<_>>().join(",")
+        self.servers[0].program.initial_cluster(&self.servers[..self.founder_count])
     }
 
     /// Starts a server that adds itself to the cluster.
     pub(crate) fn join(&mut self, at: usize) -> Result<()> {
         let endpoints = self.endpoints();
-        self.spawn(at, &["--join", &endpoints])
+        self.servers[at].start(&["--join", &endpoints])
     }
 
-    fn is_etcd(&self) -> bool {
-        self.binary.file_name().is_some_and(|name| name.to_string_lossy().contains("etcd"))
-    }
-
-    fn spawn(&mut self, at: usize, more: &[&str]) -> Result<()> {
-        let is_etcd = self.is_etcd();
-        let scheme = if self.certificate.is_some() { "https" } else { "http" };
-        let server = &mut self.servers[at];
-        let log = OpenOptions::new().create(true).append(true).open(&server.log)?;
-        let mut command = Command::new(&self.binary);
-        if is_etcd {
-            for side in ["--listen-client-urls", "--advertise-client-urls"] {
-                command.arg(format!("{side}={scheme}://{}", server.client));
-            }
-            for side in ["--listen-peer-urls", "--initial-advertise-peer-urls"] {
-                command.arg(format!("{side}=http://{}", server.peer));
-            }
-        } else {
-            command.args(["server", "--listen-client", &server.client]);
-            command.args(["--listen-peer", &server.peer]);
-        }
-        command.args(["--name", &server.name, "--data-dir"]).arg(&server.data);
-        server.running = Some(Guard::logged(command.args(&self.arguments).args(more), log)?);
-        Ok(())
-    }
-
-    /// Restarts an initial member with another binary, which the cluster uses from then on.
+    /// Restarts an initial member with another binary, which also runs later `kvraft` commands.
     pub(crate) fn restart_as(&mut self, at: usize, binary: &Path) -> Result<()> {
         self.end_with(at, "TERM")?;
         binary.clone_into(&mut self.binary);
+        self.servers[at].program = program(binary);
         self.start_founder(at)?;
         self.caught_up(at).map_err(|error| self.explain(error))
     }
 
     pub(crate) fn kill(&mut self, at: usize) {
-        self.servers[at].running = None;
+        self.servers[at].kill();
     }
 
     /// Sends a server a signal and waits until it exits, with any status.
     pub(crate) fn end_with(&mut self, at: usize, name: &str) -> Result<()> {
-        let mut running = self.servers[at].running.take().context("the server is not running")?;
-        signal(running.pid(), name)?;
-        running.wait_for_end(WAIT_TIME_MAX).map(drop)
+        let mut process = self.servers[at].take_process()?;
+        process.signal(name)?;
+        process.wait_for_end(WAIT_TIME_MAX).map(drop)
     }
 
     /// Kills all servers at once, to simulate a power loss.
     pub(crate) fn kill_all(&mut self) -> Result<()> {
-        for server in self.servers.iter_mut().filter_map(|server| server.running.as_mut()) {
-            server.child.kill()?;
-        }
-        (0..self.servers.len()).for_each(|at| self.kill(at));
-        Ok(())
+        let processes: Vec<_> = self.servers.iter_mut().flat_map(|it| it.take_process()).collect();
+        processes.iter().try_for_each(|process| process.signal("KILL"))
     }
 
     /// Stops all servers gracefully with SIGTERM.
     pub(crate) fn stop(&mut self) -> Result<()> {
         for server in &mut self.servers {
-            if let Some(mut running) = server.running.take() {
-                running.stop("TERM", WAIT_TIME_MAX).with_context(|| server.name.clone())?;
+            if let Ok(mut process) = server.take_process() {
+                process.stop("TERM", WAIT_TIME_MAX).with_context(|| server.name.clone())?;
             }
         }
         Ok(())
@@ -259,19 +208,15 @@ impl Cluster {
 
     /// Waits until a server exits on its own.
     pub(crate) fn wait_for_end(&mut self, at: usize) -> Result<()> {
-        let running = self.servers[at].running.as_mut().context("the server is not running")?;
-        let ended = running.wait(WAIT_TIME_MAX);
-        ended.map_err(|error| self.explain(error))?;
-        self.kill(at);
-        Ok(())
+        self.servers[at].take_process()?.wait(WAIT_TIME_MAX).map_err(|error| self.explain(error))
     }
 
     pub(crate) fn pid(&self, at: usize) -> Result<u32> {
-        Ok(self.servers[at].running.as_ref().context("the server is not running")?.pid())
+        Ok(self.servers[at].process()?.pid())
     }
 
     pub(crate) fn pids(&self) -> Vec<u32> {
-        self.servers.iter().filter_map(|server| Some(server.running.as_ref()?.pid())).collect()
+        (0..self.servers.len()).flat_map(|at| self.pid(at)).collect()
     }
 
     /// Returns the known servers as `host:port,host:port`.
@@ -381,17 +326,17 @@ impl Cluster {
 
     /// Adds the tail of each server's log to `error`.
     fn explain(&self, error: Error) -> Error {
-        let end =
-            |server: &Server| format!("{}'s log ends with\n{}", server.name, log_tail(&server.log));
-        error.context(self.servers.iter().map(end).collect::<Vec<_>>().join("\n"))
+        let ends =
+            self.servers.iter().map(|it| format!("{}'s log ends with\n{}", it.name, it.log.tail()));
+        error.context(ends.collect::<Vec<_>>().join("\n"))
     }
 }
 
-pub(crate) fn log_tail(log: &Path) -> String {
-    let text = std::fs::read(log).unwrap_or_default();
-    let text = String::from_utf8_lossy(&text);
-    let lines: Vec<&str> = text.lines().collect();
-    lines[lines.len().saturating_sub(LOG_LINE_COUNT)..].join("\n")
+fn program(binary: &Path) -> Program {
+    match binary.file_name().is_some_and(|name| name.to_string_lossy().contains("etcd")) {
+        true => Program::Etcd(binary.into()),
+        false => Program::Kvraft(binary.into()),
+    }
 }
 
 pub(crate) fn etcdctl(endpoints: &str) -> Command {

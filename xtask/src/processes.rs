@@ -1,81 +1,12 @@
 //! Child processes that are killed on drop, and their resource usage.
 
 use std::fs;
-use std::io::Read as _;
-use std::process::{Child, Command, ExitStatus, Stdio};
-use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-
-use crate::run::{signal, wait_for};
+use anyhow::{Context, Result};
+pub(crate) use kvraft_launcher::Guard;
 
 /// Clock ticks per second in `/proc/PID/stat`: fixed at 100 for user space on Linux.
 const TICKS_PER_SECOND: u64 = 100;
-
-/// A process that does not outlive its owner.
-#[derive(Debug)]
-pub(crate) struct Guard {
-    pub(crate) child: Child,
-}
-
-impl Guard {
-    /// Starts `command` and discards its output.
-    pub(crate) fn quiet(command: &mut Command) -> Result<Self> {
-        Self::spawn(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()))
-    }
-
-    /// Starts `command` and writes its stdout and stderr to `log`.
-    pub(crate) fn logged(command: &mut Command, log: fs::File) -> Result<Self> {
-        Self::spawn(command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log))
-    }
-
-    /// Starts `command` without changing its standard streams.
-    pub(crate) fn spawn(command: &mut Command) -> Result<Self> {
-        let name = command.get_program().to_string_lossy().into_owned();
-        Ok(Self { child: command.spawn().with_context(|| format!("starting {name}"))? })
-    }
-
-    pub(crate) fn pid(&self) -> u32 {
-        self.child.id()
-    }
-
-    /// Waits until the process exits, with any status.
-    pub(crate) fn wait_for_end(&mut self, timeout: Duration) -> Result<ExitStatus> {
-        wait_for("a process to exit", timeout, || {
-            self.child.try_wait()?.context("the process is still running")
-        })
-    }
-
-    /// Waits until the process exits successfully.
-    pub(crate) fn wait(&mut self, timeout: Duration) -> Result<()> {
-        let status = self.wait_for_end(timeout)?;
-        ensure!(status.success(), "the process exited with {status}");
-        Ok(())
-    }
-
-    /// Sends the signal `name` and waits for a successful exit.
-    pub(crate) fn stop(&mut self, name: &str, timeout: Duration) -> Result<()> {
-        signal(self.pid(), name)?;
-        self.wait(timeout).with_context(|| format!("after SIG{name}"))
-    }
-
-    /// Sends SIGINT and returns the process's stdout, which must be piped.
-    pub(crate) fn interrupt(mut self) -> Result<String> {
-        signal(self.pid(), "INT")?;
-        let mut text = String::new();
-        let mut stdout = self.child.stdout.take().context("stdout is not piped")?;
-        stdout.read_to_string(&mut text).context("reading the output of a process")?;
-        Ok(text)
-    }
-}
-
-impl Drop for Guard {
-    fn drop(&mut self) {
-        // Ignore errors: the process may have exited already.
-        drop(self.child.kill());
-        drop(self.child.wait());
-    }
-}
 
 /// Returns a process's CPU time in microseconds and its resident memory in KiB.
 pub(crate) fn usage(pid: u32) -> Result<(u64, u64)> {

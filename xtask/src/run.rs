@@ -5,6 +5,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+pub(crate) use kvraft_launcher::signal;
 
 pub(crate) struct Step<'a> {
     /// The property that the step verifies.
@@ -31,6 +32,14 @@ pub(crate) fn run_steps(steps: Vec<Step<'_>>) -> Result<()> {
         result.with_context(|| format!("step {number}/{count}, {}", step.name))?;
     }
     println!("\n{count} steps passed in {}", seconds(start.elapsed()));
+    Ok(())
+}
+
+/// Runs every step even if an earlier one fails, and then reports all failures.
+pub(crate) fn run_all_steps(steps: Vec<Step<'_>>) -> Result<()> {
+    let errors = steps.into_iter().filter_map(|step| run_steps(vec![step]).err());
+    let errors: Vec<_> = errors.map(|error| format!("{error:#}")).collect();
+    ensure!(errors.is_empty(), "{}", errors.join("\n"));
     Ok(())
 }
 
@@ -131,11 +140,6 @@ pub(crate) fn need(program: &str, package: &str) -> Result<()> {
         .is_some_and(|path| std::env::split_paths(&path).any(|dir| dir.join(program).is_file()));
     ensure!(found, "{program} is not on PATH: install the Debian package {package}");
     Ok(())
-}
-
-/// Sends `signal` (a name such as `INT`) to a process.
-pub(crate) fn signal(pid: u32, signal: &str) -> Result<()> {
-    output(Command::new("sh").args(["-c", &format!("kill -{signal} {pid}")])).map(drop)
 }
 
 /// The root of the workspace that this tool was built from.

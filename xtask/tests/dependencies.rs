@@ -96,6 +96,24 @@ fn cores_depend_on_what_they_may() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
+/// Packages, and dependencies that would make their builds wait for most of the workspace.
+const UNWANTED: [(&str, &[&str]); 4] = [
+    ("kvraft-ui", &["kvraft-chaos", "kvraft-server", "kvraft-sim"]),
+    ("kvraft-chaos", &["kvraft-server"]),
+    ("kvraft-replica", &["kvraft-sim"]),
+    ("kvraft-launcher", &["kvraft-server", "kvraft-sim", "tokio", "tonic"]),
+];
+
+#[test]
+fn crates_and_their_tests_avoid_heavy_dependencies() {
+    for (package, unwanted) in UNWANTED {
+        let used = libraries(&["--package", package, "--edges=normal,dev"]);
+        let names = used.iter().filter_map(|line| line.split(' ').next());
+        let found: Vec<_> = names.filter(|name| unwanted.contains(name)).collect();
+        assert!(found.is_empty(), "{package} and its tests must not depend on {found:?}");
+    }
+}
+
 /// The top-level modules of a crate, lowest first. Each may use only itself and earlier ones.
 const LAYERS: [(&str, &str); 3] = [
     ("kv", "types api index state read machine watch"),
@@ -148,7 +166,9 @@ fn folders_depend_only_on_earlier_folders() {
             }
             let file = path.strip_prefix(&root).unwrap().to_str().unwrap();
             let module = file.split(['/', '.']).next().unwrap();
-            if !file.ends_with(".rs") || ["lib", "main", "tests", "fuzzing"].contains(&module) {
+            if !file.ends_with(".rs")
+                || ["lib", "main", "tests", "fuzzing", "compat"].contains(&module)
+            {
                 continue;
             }
             let rank = layers.iter().position(|layer| *layer == module);

@@ -1,53 +1,30 @@
 //! A temporary cluster of real server processes behind link proxies.
 
 use std::{
-    collections::BTreeMap,
-    convert::Infallible,
-    fs::{self, File},
-    net::SocketAddr,
-    path::PathBuf,
-    sync::Arc,
+    collections::BTreeMap, convert::Infallible, net::SocketAddr, path::PathBuf, sync::Arc,
     time::Duration,
 };
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use kvraft_base::MemberId;
+use kvraft_launcher::{Janitor, Member};
 use kvraft_sim::{Fault, MemberChoice, Target};
 use parking_lot::Mutex;
-use rustix::process::Signal;
-use serde::{Deserialize, Serialize};
-use tokio::{
-    process::Child,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 
 use crate::{
-    ReservedPort, Route, ServerProgram, Timeline,
-    janitor::{Janitor, signal_group},
+    ReservedPort, Route, ServerProgram, ServerState, Timeline,
     links::{Links, Processes},
     plan::{check_fault, check_servers, target_of},
     ports::listen,
     probe::Probe,
     program::{Addresses, Tuning},
-    report::last_lines,
     timeline::TimelineEvent,
 };
 
 const START_TIME_MAX: Duration = Duration::from_secs(60);
 const START_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const ROLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-/// The state of a server's process.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum ServerState {
-    /// The process runs.
-    Running,
-    /// The process is stopped by SIGSTOP.
-    Paused,
-    /// There is no process.
-    Down,
-}
 
 /// The listeners and addresses of a cluster whose servers have not started yet.
 #[derive(Default)]
@@ -78,18 +55,15 @@ impl Wiring {
     }
 }
 
-struct Process {
-    child: Child,
-    pid: u32,
+struct Server {
+    member: Member,
     is_paused: bool,
 }
 
 /// The servers of one run, numbered from 1.
 pub(crate) struct Cluster {
-    program: ServerProgram,
-    tuning: Tuning,
     addresses: Vec<Addresses>,
-    processes: Arc<Mutex<BTreeMap<u64, Process>>>,
+    servers: Arc<Mutex<BTreeMap<u64, Server>>>,
     /// Held while a fault changes processes, so that a restart waits for the preceding kill.
     change: tokio::sync::Mutex<()>,
     /// Descriptions of the servers that exited on their own.
@@ -97,7 +71,7 @@ pub(crate) struct Cluster {
     links: Links,
     probe: Probe,
     timeline: Timeline,
-    janitor: Janitor,
+    janitor: Arc<Janitor>,
     _reserved: Vec<ReservedPort>,
 }
 
@@ -114,21 +88,28 @@ impl Cluster {
         for server in 1..=server_count {
             wiring.add_server(server, has_request_proxy).await?;
         }
-        let processes = Arc::new(Mutex::new(BTreeMap::<u64, Process>::new()));
-        let shared = Arc::clone(&processes);
-        let pids = Box::new(move || shared.lock().iter().map(|(n, it)| (*n, it.pid)).collect());
+        let directory = tempfile::Builder::new().prefix("kvraft-chaos-").tempdir();
+        let directory = directory.context("cannot create a temporary directory; check TMPDIR")?;
+        let janitor = Janitor::start(Some(directory.path()))?;
+        let members = program.members(&directory.keep(), &wiring.addresses, tuning)?;
+        let servers = members.into_iter().map(|mut member| {
+            member.janitor = Some(Arc::clone(&janitor));
+            Server { member, is_paused: false }
+        });
+        let servers = Arc::new(Mutex::new((1..).zip(servers).collect::<BTreeMap<u64, _>>()));
+        let shared = Arc::clone(&servers);
+        let pid = |(n, it): (&u64, &Server)| Some((*n, it.member.process().ok()?.pid()));
+        let pids = Box::new(move || shared.lock().iter().filter_map(pid).collect());
         let owners = Processes { pids, admits_others: false };
         let mut cluster = Self {
-            program: program.clone(),
-            tuning,
             probe: Probe::new((1..).zip(wiring.addresses.iter().map(|it| it.listen_client)))?,
             addresses: wiring.addresses,
-            processes,
+            servers,
             change: tokio::sync::Mutex::default(),
             crashes: Mutex::default(),
             links: Links::start(wiring.peers, wiring.clients, owners),
             timeline: Timeline::new(),
-            janitor: Janitor::start()?,
+            janitor,
             _reserved: wiring.reserved,
         };
         cluster.servers().into_iter().try_for_each(|server| cluster.restart(server))?;
@@ -224,7 +205,7 @@ impl Cluster {
 
     /// The path of each server's log.
     pub(crate) fn logs(&self) -> Vec<PathBuf> {
-        self.servers().into_iter().map(|server| self.log(server)).collect()
+        self.servers.lock().values().map(|server| server.member.log.path.clone()).collect()
     }
 
     /// Kills all processes of the run, and removes its files.
@@ -257,41 +238,36 @@ impl Cluster {
         self.links.time_until_healthy().filter(|_| self.running() == self.servers())
     }
 
-    async fn kill(&self, servers: &[u64]) {
+    async fn kill(&self, numbers: &[u64]) {
         let mut killed = Vec::new();
-        for &server in servers {
-            if let Some(process) = self.processes.lock().remove(&server) {
-                self.janitor.kill(process.pid);
+        for (&server, it) in self.servers.lock().iter_mut().filter(|it| numbers.contains(it.0)) {
+            if let Ok(process) = it.member.take_process() {
+                drop(process.signal("KILL"));
                 self.timeline.record(TimelineEvent::Process { server, state: ServerState::Down });
-                killed.push(process.child);
+                killed.push(process);
             }
         }
-        for mut child in killed {
-            // The data directory stays locked until the process is gone.
-            drop(child.wait().await);
-        }
+        // The data directory stays locked until the process is gone, and the drop waits for that.
+        drop(tokio::task::spawn_blocking(|| drop(killed)).await);
     }
 
     fn restart(&self, server: u64) -> Result<()> {
-        let mut processes = self.processes.lock();
-        if processes.contains_key(&server) {
-            return Ok(());
+        let mut servers = self.servers.lock();
+        if let Some(it) = servers.get_mut(&server).filter(|it| it.member.process().is_err()) {
+            it.member.start(&[]).with_context(|| format!("cannot start server {server}"))?;
+            it.is_paused = false;
+            self.timeline.record(TimelineEvent::Process { server, state: ServerState::Running });
         }
-        let (root, index) = (self.janitor.directory(), usize::try_from(server - 1)?);
-        let mut command = self.program.command(root, &self.addresses, index, self.tuning)?;
-        let log = File::options().append(true).create(true).open(self.log(server))?;
-        let spawned = self.janitor.spawn(command.stdout(log.try_clone()?).stderr(log));
-        let (child, pid) = spawned.with_context(|| format!("cannot start server {server}"))?;
-        processes.insert(server, Process { child, pid, is_paused: false });
-        self.timeline.record(TimelineEvent::Process { server, state: ServerState::Running });
         Ok(())
     }
 
     fn set_paused(&self, server: u64, is_paused: bool) {
-        let mut processes = self.processes.lock();
-        if let Some(process) = processes.get_mut(&server).filter(|it| it.is_paused != is_paused) {
-            process.is_paused = is_paused;
-            signal_group(process.pid, if is_paused { Signal::STOP } else { Signal::CONT });
+        let mut servers = self.servers.lock();
+        if let Some(it) = servers.get_mut(&server).filter(|it| it.is_paused != is_paused)
+            && let Ok(process) = it.member.process()
+        {
+            it.is_paused = is_paused;
+            drop(process.signal(if is_paused { "STOP" } else { "CONT" }));
             let state = if is_paused { ServerState::Paused } else { ServerState::Running };
             self.timeline.record(TimelineEvent::Process { server, state });
         }
@@ -314,16 +290,14 @@ impl Cluster {
     /// Forgets the processes that have exited, and records those that failed. A removed member
     /// exits successfully.
     fn reap(&self) {
-        self.processes.lock().retain(|&server, process| {
-            let Ok(Some(status)) = process.child.try_wait() else { return true };
-            self.janitor.kill(process.pid);
+        for (&server, Server { member, .. }) in self.servers.lock().iter_mut() {
+            let Some(status) = member.reap() else { continue };
             self.timeline.record(TimelineEvent::Process { server, state: ServerState::Down });
             if !status.success() {
-                let log = self.log_tail(server);
+                let log = member.log.tail();
                 self.crashes.lock().push(format!("server {server} failed ({status}):\n{log}"));
             }
-            false
-        });
+        }
     }
 
     async fn wait_until_ready(&self) -> Result<()> {
@@ -341,7 +315,7 @@ impl Cluster {
                 Instant::now() < deadline,
                 "the cluster elected no leader within {START_TIME_MAX:?}; a script that is used as \
                  the server program must `exec` the server. The log of server 1 ends with:\n{}",
-                self.log_tail(1)
+                self.servers.lock()[&1].member.log.tail()
             );
         }
     }
@@ -351,15 +325,8 @@ impl Cluster {
     }
 
     fn running(&self) -> Vec<u64> {
-        let processes = self.processes.lock();
-        processes.iter().filter(|(_, it)| !it.is_paused).map(|(server, _)| *server).collect()
-    }
-
-    fn log(&self, server: u64) -> PathBuf {
-        self.janitor.directory().join(format!("server-{server}.log"))
-    }
-
-    fn log_tail(&self, server: u64) -> String {
-        last_lines(&String::from_utf8_lossy(&fs::read(self.log(server)).unwrap_or_default()))
+        let servers = self.servers.lock();
+        let running = servers.iter().filter(|(_, it)| !it.is_paused && it.member.process().is_ok());
+        running.map(|(server, _)| *server).collect()
     }
 }

@@ -13,8 +13,9 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, anyhow};
+use kvraft_launcher::Janitor;
 use parking_lot::Mutex;
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process_group, test_kill_process_group};
 use serde::Serialize;
 use tokio::{
     io::AsyncReadExt as _,
@@ -23,8 +24,6 @@ use tokio::{
     task::JoinSet,
     time::{sleep, timeout},
 };
-
-use crate::janitor::{Janitor, group_exists, signal_group};
 
 /// The text in a command's arguments that is replaced with the comma-separated endpoints.
 pub const ENDPOINTS_PLACEHOLDER: &str = "{endpoints}";
@@ -169,10 +168,14 @@ impl<'a> UserCommand<'a> {
                 reader.spawn(keep_tail(receiver, Arc::clone(&output)));
             }
         }
-        let (child, group) = janitor.spawn(&mut command).map_err(|error| match error.kind() {
+        // A process group of its own also shields the command from the terminal's Ctrl-C.
+        let spawned = command.process_group(0).kill_on_drop(true).spawn();
+        let child = spawned.map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => anyhow!("command not found: {}", program.display()),
             _ => anyhow!("cannot start the command {}: {error}", program.display()),
         })?;
+        let group = child.id().expect("a process has an id until it is awaited");
+        janitor.adopt(group);
         Ok(Self { child, group, janitor, output, reader })
     }
 
@@ -187,13 +190,15 @@ impl<'a> UserCommand<'a> {
 
     /// Stops the command if it still runs, kills its descendants, and returns the captured output.
     pub(crate) async fn stop(mut self) -> String {
-        if matches!(self.child.try_wait(), Ok(None)) {
-            signal_group(self.group, Signal::TERM);
+        if matches!(self.child.try_wait(), Ok(None))
+            && let Some(group) = Pid::from_raw(self.group.cast_signed())
+        {
+            let _gone = kill_process_group(group, Signal::TERM);
             let stopped = async {
                 drop(self.child.wait().await);
                 // Wait for the whole process group: if the command is a shell, it exits at once,
                 // while the program that it started is still shutting down.
-                while group_exists(self.group) {
+                while test_kill_process_group(group).is_ok() {
                     sleep(STOP_POLL_INTERVAL).await;
                 }
             };

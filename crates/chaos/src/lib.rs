@@ -7,7 +7,7 @@
 //! command ──▶ request proxy ──▶ link proxy ──▶ server ◀──▶ link proxies ◀──▶ peers
 //! ```
 //!
-//! [`control`] injects faults into a running `kvraft cluster`, with the same link proxies.
+//! [`LocalCluster`] injects faults into a running `kvraft cluster`, with the same link proxies.
 //!
 //! Invariants:
 //! - a seed determines the faults, but not the run, because processes use real clocks;
@@ -19,10 +19,9 @@
 mod builtin;
 mod cluster;
 mod command;
-pub mod control;
 mod findings;
-mod janitor;
 mod links;
+mod local;
 mod page;
 mod plan;
 mod ports;
@@ -34,8 +33,8 @@ mod runner;
 mod shrinking;
 mod timeline;
 
-pub use cluster::ServerState;
 pub use command::{CommandOutput, CommandReport, ENDPOINTS_PLACEHOLDER, Ending};
+pub use local::{LocalCluster, LocalServer, RestartRequest};
 pub use plan::{DURATION_DEFAULT, DURATION_MAX, FaultSelection, Plan, SERVER_COUNT_MAX};
 pub use ports::ReservedPort;
 pub use program::ServerProgram;
@@ -45,5 +44,6 @@ pub use runner::{Interrupted, Options, run};
 pub use shrinking::shrink;
 
 pub(crate) use cluster::Cluster;
+pub(crate) use kvraft_control::ServerState;
 pub(crate) use links::Route;
 pub(crate) use timeline::Timeline;

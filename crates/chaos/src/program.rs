@@ -1,7 +1,6 @@
 //! The server program, kvraft or etcd, and its command line.
 
 use std::{
-    ffi::OsStr,
     net::SocketAddr,
     path::{Path, PathBuf},
     process::Stdio,
@@ -9,6 +8,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail};
+use kvraft_launcher::{Member, Program, without_settings};
 use tokio::{process::Command, time::timeout};
 
 /// The heartbeat interval and election timeout are shorter than in production, so that a run of a
@@ -53,7 +53,8 @@ impl ServerProgram {
     pub async fn detect(path: impl Into<PathBuf>) -> Result<Self> {
         let path = path.into();
         let name = path.display();
-        let mut command = without_settings(&path);
+        let mut command = Command::from(without_settings(path.as_os_str()));
+        command.stdin(Stdio::null());
         let output =
             timeout(VERSION_TIME_MAX, command.arg("--version").kill_on_drop(true).output());
         let output = output.await.with_context(|| format!("`{name} --version` timed out"))?;
@@ -78,56 +79,42 @@ impl ServerProgram {
         self.is_etcd
     }
 
-    /// Returns the command that starts the server at `index` of `all`, with its files in `root`.
-    pub(crate) fn command(
+    /// Prepares a server for each of `all`, with its files in `root`.
+    pub(crate) fn members(
         &self,
         root: &Path,
         all: &[Addresses],
-        index: usize,
         tuning: Tuning,
-    ) -> Result<Command> {
-        let name = format!("server-{}", index + 1);
-        let mut command = without_settings(&self.path);
-        if self.is_etcd {
-            command.arg("--data-dir").arg(root.join(&name));
-            command.args(etcd_flags(&name, all, all[index]));
-            // The directory's name is random, so that concurrent clusters have different ids.
-            command.arg("--initial-cluster-token").arg(root.file_name().unwrap_or_default());
-        } else {
-            let path = root.join(format!("{name}.toml"));
-            std::fs::write(&path, kvraft_config(&name, all, all[index], tuning))
-                .with_context(|| format!("cannot write {}", path.display()))?;
-            command.args(["server", "--config"]).arg(path);
+    ) -> Result<Vec<Member>> {
+        let mut members = Vec::new();
+        for (number, own) in (1..).zip(all) {
+            let name = format!("server-{number}");
+            let program = if self.is_etcd {
+                Program::Etcd(self.path.clone())
+            } else {
+                let path = root.join(format!("{name}.toml"));
+                std::fs::write(&path, kvraft_config(&name, all, *own, tuning))
+                    .with_context(|| format!("cannot write {}", path.display()))?;
+                Program::KvraftWithFile(self.path.clone(), path)
+            };
+            let mut member = Member::new(program, root, name, [own.listen_client, own.listen_peer]);
+            member.advertised_client = Some(own.client.to_string());
+            member.advertised_peer = Some(own.peer.to_string());
+            members.push(member);
         }
-        Ok(command)
+        if self.is_etcd {
+            // The directory's name is random, so that concurrent clusters have different ids.
+            let token = root.file_name().unwrap_or_default().display();
+            let flags = [
+                format!("--initial-cluster={}", members[0].program.initial_cluster(&members)),
+                format!("--initial-cluster-token={token}"),
+                format!("--heartbeat-interval={HEARTBEAT_INTERVAL_MS}"),
+                format!("--election-timeout={ELECTION_TIMEOUT_MS}"),
+            ];
+            members.iter_mut().for_each(|member| member.flags = flags.to_vec());
+        }
+        Ok(members)
     }
-}
-
-/// Creates a command that inherits no server settings, which could point to another cluster.
-fn without_settings(program: &Path) -> Command {
-    let mut command = Command::new(program);
-    let is_setting = |name: &OsStr| {
-        ["ETCD_", "KVRAFT_"].iter().any(|it| name.as_encoded_bytes().starts_with(it.as_bytes()))
-    };
-    for (name, _) in std::env::vars_os().filter(|(name, _)| is_setting(name)) {
-        command.env_remove(name);
-    }
-    command.env_remove("NOTIFY_SOCKET").stdin(Stdio::null());
-    command
-}
-
-fn etcd_flags(name: &str, all: &[Addresses], own: Addresses) -> [String; 8] {
-    let members = (1..).zip(all).map(|(number, it)| format!("server-{number}=http://{}", it.peer));
-    [
-        format!("--name={name}"),
-        format!("--listen-client-urls=http://{}", own.listen_client),
-        format!("--listen-peer-urls=http://{}", own.listen_peer),
-        format!("--advertise-client-urls=http://{}", own.client),
-        format!("--initial-advertise-peer-urls=http://{}", own.peer),
-        format!("--initial-cluster={}", members.collect::<Vec<_>>().join(",")),
-        format!("--heartbeat-interval={HEARTBEAT_INTERVAL_MS}"),
-        format!("--election-timeout={ELECTION_TIMEOUT_MS}"),
-    ]
 }
 
 fn kvraft_config(name: &str, all: &[Addresses], own: Addresses, tuning: Tuning) -> String {

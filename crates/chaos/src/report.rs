@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use kvraft_history::{History, OpName};
+use kvraft_launcher::last_lines;
 use kvraft_sim::Check;
 use serde::{Serialize, Serializer};
 
 use crate::{CommandReport, Finding, Plan, ServerProgram, Timeline, timeline::TimelineEvent};
-
-const TAIL_LINE_COUNT: usize = 15;
 
 /// A fault or repair as it happened.
 #[derive(Clone, Debug, Serialize)]
@@ -158,12 +157,6 @@ impl Report {
         let failed = self.command.as_ref().filter(|it| it.failure().is_some())?;
         Some(last_lines(&failed.output)).filter(|tail| !tail.is_empty())
     }
-}
-
-/// The last lines of a log, indented.
-pub(crate) fn last_lines(text: &str) -> String {
-    let lines = text.lines().rev().take(TAIL_LINE_COUNT).map(|line| format!("    {line}"));
-    lines.collect::<Vec<_>>().into_iter().rev().collect::<Vec<_>>().join("\n")
 }
 
 pub(crate) fn as_seconds<S: Serializer>(time: &Duration, serializer: S) -> Result<S::Ok, S::Error> {

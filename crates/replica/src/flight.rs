@@ -9,6 +9,7 @@
 //! - [`Image`] is the initial state of a recording.
 //! - [`Segment`] is one file of a recording: an image and the turns that followed.
 //! - [`Replay`] runs a segment's turns through the lanes and compares digests.
+//! - [`replay()`] does that for all segments of a server.
 //! - [`redacted`] produces a segment that is safe to share.
 //!
 //! Invariants:
@@ -16,17 +17,19 @@
 //! - a replay needs only the recording: opaque payloads are replaced with zeroes of the same length
 //!   ([`kvraft_base::blank`]), and rows read while applying are recorded as inputs;
 //! - malformed data yields an error with an offset. A forged file may decode to an impossible state
-//!   that fails one of a lane's assertions. The caller of the replay catches that panic.
+//!   that fails one of a lane's assertions. [`replay()`] catches that panic.
 //!
 //! The disk lanes are not replayed. Their responses are recorded as inputs of the other lanes.
 
 mod digest;
 mod inputs;
+mod playback;
 mod redact;
 mod replay;
 mod segment;
 mod turns;
 
+pub use playback::{Divergence, NamedSegment, Outcome, SeenTurn, owner, replay, text_of_panic};
 pub use redact::redacted;
 pub use replay::{Difference, Played, Replay};
 pub use segment::{

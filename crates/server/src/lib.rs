@@ -10,6 +10,7 @@
 #![warn(missing_docs)]
 
 mod api;
+mod compat;
 mod config;
 mod daemons;
 mod disk;
@@ -21,13 +22,14 @@ mod os;
 mod peers;
 mod runtime;
 
-pub use api::transport::authority::AuthorityRewriter;
 pub use api::transport::connections::CLIENT_STREAMS_MAX;
+pub use compat::Lane;
 pub use config::{
     AddressError, AuthToken, AuthTokenError, ConfigError, ConfigFile, IdSalt, JoinInfo,
     JwtSettings, LISTEN_OFF, Limits, LogError, LogFormat, MemberConfig, MemberEntry, MetricsDetail,
-    Retention, RetentionError, ServerConfig, UnitError, UnixUrl, derived_id, describe_listen,
-    parse_listen_address, parse_size, parse_size_or_off, parse_time, read_settings,
+    OptionInfo, OptionKind, Retention, RetentionError, ServerConfig, ServerOptions, UnitError,
+    UnixUrl, derived_id, describe_listen, parse_listen_address, parse_size, parse_size_or_off,
+    parse_time, read_settings,
 };
 pub use daemons::collector::{Collector, CollectorConfig, CollectorError};
 pub use daemons::coord::{
@@ -41,6 +43,7 @@ pub use daemons::server::{
 pub use disk::volatile::VolatileDisk;
 pub use disk::{FLIGHT_DIRECTORY, LOCK_FILE, RealDisk, create_file};
 /// Certificates and keys of a port.
+pub use kvraft_authority::AuthorityRewriter;
 pub use kvraft_tls::{TlsError, TlsSettings};
 pub use observe::logs::{LOG_COLOUR_VARIABLE, start_logs};
 pub use os::memory::use_small_pages;
@@ -54,10 +57,6 @@ pub use peers::{
 pub use runtime::edge::FatalHandler;
 pub use runtime::flight::{flight_file_name, flight_files, flush_flight_recorders};
 pub use runtime::start_error::StartError;
-
-/// The former name of [`ConnectionKind`].
-#[deprecated(note = "it is called `ConnectionKind` now")]
-pub type Lane = ConnectionKind;
 
 /// The version of etcd whose API is served.
 pub const ETCD_VERSION: &str = api::services::ETCD_VERSION;

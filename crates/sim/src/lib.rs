@@ -17,6 +17,7 @@
 
 mod clock;
 mod cluster;
+mod compat;
 mod heap;
 mod network;
 mod plan;
@@ -35,6 +36,7 @@ pub use cluster::{
     Check, Choices, ClusterConfig, Ending, Live, PlanRun, Report, Scenario, Sometimes, Trial,
     Violation, first_difference, record_scenario, run, run_bounded, run_plan, run_scenario,
 };
+pub use compat::{Whom, Wish};
 pub use heap::EventHeap;
 pub use kvraft_history::{
     self as history, Call, History, Judgement, KeyModel, KeyState, LinearVerdict, Model, PastModel,
@@ -53,16 +55,3 @@ pub use plan::{
 };
 pub use shrink::{Judged, Shrink, ShrinkStep, Shrunk, shrink};
 pub use trace::{Trace, TraceHash, TraceLine, digest};
-
-/// The former name of [`MemberChange`].
-#[deprecated(note = "it is called `MemberChange` now")]
-pub type Wish = MemberChange;
-
-/// The former name of [`MemberChoice`].
-#[deprecated(note = "it is called `MemberChoice` now")]
-pub type Whom = MemberChoice;
-
-fn text_of_panic(panic: &(dyn std::any::Any + Send)) -> &str {
-    let text = panic.downcast_ref::<String>().map(String::as_str);
-    text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message")
-}

@@ -183,7 +183,7 @@ const clusterFaults = ({ has_proxies, servers, blocked }, hasLeader) => [
   ),
   has_proxies
     ? fault("Heal partitions", "heal", blocked.length > 0)
-    : hint("Partitions need kvraft cluster --proxy"),
+    : hint("Partitions need Linux and kvraft cluster --proxy"),
 ];
 
 /** A button that injects a fault into the local cluster. @type {(label: string, words: string, isEnabled?: boolean) => Element} */

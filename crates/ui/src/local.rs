@@ -2,8 +2,8 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
-use kvraft_chaos::control::{self, ClusterStatus};
 use kvraft_client::diagnosis::without_scheme;
+use kvraft_control::ClusterStatus;
 use tokio::time::timeout;
 
 const STATUS_TIME_MAX: Duration = Duration::from_secs(1);
@@ -13,7 +13,7 @@ const STATUS_TIME_MAX: Duration = Duration::from_secs(1);
 pub(crate) async fn find(ids: &BTreeMap<String, u64>) -> Option<(u16, ClusterStatus)> {
     for (name, id) in ids {
         if let Some((address, port)) = base_port(name, *id)
-            && let Ok(Ok(status)) = timeout(STATUS_TIME_MAX, control::status(port)).await
+            && let Ok(Ok(status)) = timeout(STATUS_TIME_MAX, kvraft_control::status(port)).await
             && status.servers.iter().any(|server| server.client == address)
         {
             return Some((port, status));

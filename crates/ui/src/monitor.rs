@@ -12,8 +12,8 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use futures::future::join_all;
-use kvraft_chaos::control::{self, ClusterStatus};
 use kvraft_client::{Client, diagnosis::without_scheme, proto::etcdserverpb::Member};
+use kvraft_control::ClusterStatus;
 use parking_lot::Mutex;
 
 use crate::{
@@ -94,7 +94,7 @@ impl Monitor {
         let ids = self.state.lock().await.ids.clone();
         let found = local::find(&ids).await;
         let (port, _) = found.context("no `kvraft cluster` on this machine runs these servers")?;
-        control::inject(port, fault).await
+        kvraft_control::inject(port, fault).await
     }
 
     fn update_client(&self, state: &State) {

@@ -3,7 +3,6 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use kvraft_chaos::control::ClusterStatus;
 use kvraft_client::{
     diagnosis::without_scheme,
     proto::{
@@ -11,6 +10,7 @@ use kvraft_client::{
         kvraft::v1::{Busy, TopResponse},
     },
 };
+use kvraft_control::ClusterStatus;
 use serde::Serialize;
 
 use crate::{data::Base64, metrics::Load, probe::Probe};

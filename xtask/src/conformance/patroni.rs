@@ -15,11 +15,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use kvraft_launcher::Log;
 use kvraft_ports::free_ports;
 use serde_json::{Value, json};
 
 use super::clients::{BOTH, install_python, on_each};
-use crate::cluster::{Cluster, USER, log_tail};
+use crate::cluster::{Cluster, USER};
 use crate::processes::Guard;
 use crate::run::{Step, need, output, signal, wait_for};
 
@@ -251,8 +252,9 @@ fn primary(cluster: &Cluster) -> Result<String> {
 }
 
 fn logs(nodes: &[Node]) -> String {
-    let end =
-        |node: &Node| format!("{}:\n{}", node.name, log_tail(&node.folder.join("patroni.log")));
+    let end = |node: &Node| {
+        format!("{}:\n{}", node.name, Log::new(node.folder.join("patroni.log")).tail())
+    };
     nodes.iter().map(end).collect::<Vec<_>>().join("\n")
 }
 

@@ -10,7 +10,7 @@
 //!   server exits.
 
 mod advice;
-mod child;
+mod children;
 mod directory;
 mod faults;
 mod page;
@@ -19,7 +19,7 @@ mod watchers;
 
 use std::{
     collections::BTreeSet,
-    net::{Ipv4Addr, SocketAddr, TcpListener},
+    net::{SocketAddr, TcpListener},
     path::PathBuf,
     process::ExitCode,
     sync::Arc,
@@ -28,19 +28,13 @@ use std::{
 
 use anyhow::{Context as _, Result, bail};
 use kvraft_base::{ClusterId, MemberId};
-use kvraft_chaos::{
-    ReservedPort,
-    control::{self, LocalCluster, LocalServer, RestartRequest},
-};
-use kvraft_server::{ConfigFile, LogFormat, MemberConfig, ServerConfig};
-use tokio::{
-    sync::{mpsc, watch},
-    task::JoinSet,
-    time::sleep,
-};
+use kvraft_chaos::{LocalCluster, LocalServer, ReservedPort, RestartRequest};
+use kvraft_launcher::addresses;
+use kvraft_server::{ConfigFile, LogFormat, MemberConfig, ServerConfig, ServerOptions};
+use tokio::{sync::mpsc, task::JoinSet, time::sleep};
 
 use self::{
-    child::{Exit, Request},
+    children::Children,
     directory::{ClusterDirectory, SIZE_DEFAULT, ServerFiles},
     faults::FaultCommand,
     page::PageArgs,
@@ -128,24 +122,6 @@ impl Member {
     }
 }
 
-/// The server processes that this process has started.
-struct Children {
-    running: JoinSet<Exit>,
-    requests: watch::Sender<Request>,
-    /// The requests of `kvraft cluster restart`.
-    restarts: mpsc::Receiver<RestartRequest>,
-}
-
-impl Children {
-    /// Starts a server, and returns its process id.
-    fn start(&mut self, member: &Member, screen: Screen) -> Result<u32> {
-        let (pid, end) =
-            child::start(member.number, &member.files.config, screen, self.requests.subscribe())?;
-        self.running.spawn(end);
-        Ok(pid)
-    }
-}
-
 /// Runs until it is interrupted.
 pub(crate) async fn run(args: ClusterArgs) -> Result<ExitCode> {
     if let Some(fault) = &args.fault {
@@ -192,10 +168,11 @@ pub(crate) async fn run(args: ClusterArgs) -> Result<ExitCode> {
 /// Returns the initial members that have not been removed, after checking that their ports are
 /// free.
 fn members(directory: &ClusterDirectory, args: &ClusterArgs) -> Result<Vec<Member>> {
-    let (base, has_proxies) = (args.base_port, args.proxy || args.page.ui);
+    let has_proxies = args.proxy || args.page.ui && kvraft_control::is_linux();
+    let base = args.base_port;
     let numbers = (1..=directory.size()).filter(|number| !directory.is_removed(*number));
     let member = |number| {
-        let [client, peer] = addresses(base, number)
+        let [client, peer] = addresses(base, number - 1)
             .with_context(|| format!("not enough ports from {base} up: change --base-port"))?;
         for (role, address) in [("client", client), ("peer", peer)] {
             TcpListener::bind(address).map(drop).with_context(|| {
@@ -218,14 +195,6 @@ fn members(directory: &ClusterDirectory, args: &ClusterArgs) -> Result<Vec<Membe
     Ok(members)
 }
 
-/// The client and peer addresses of server `number`, or `None` if a port is out of range.
-fn addresses(base: u16, number: u64) -> Option<[SocketAddr; 2]> {
-    let offset = u16::try_from(2 * (number - 1)).ok()?;
-    let client = base.checked_add(offset).filter(|port| *port != 0)?;
-    let address = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-    Some([address(client), address(client.checked_add(1)?)])
-}
-
 /// Writes a server's configuration. Called at each start, because ports may have changed.
 fn write_config(
     member: &Member,
@@ -246,11 +215,11 @@ fn write_config(
             client: member.client.to_string(),
         })
         .collect();
-    let mut file = ConfigFile::from(&config);
-    args.tuning.apply(&mut file)?;
+    let (mut file, mut options) = (ConfigFile::from(&config), ServerOptions::default());
+    args.tuning.apply(&mut file, &mut options)?;
     let config = file.resolve()?;
     let path = &member.files.config;
-    let text = format!("# Written by `kvraft cluster`.\n{}", config.to_toml());
+    let text = format!("# Written by `kvraft cluster`.\n{}{}", options.to_toml(), config.to_toml());
     std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
 }
 
@@ -265,16 +234,22 @@ async fn serve(
     let (sender, restarts) = mpsc::channel(1);
     let servers = members.iter().map(Member::local_server).collect();
     let cluster = Arc::new(LocalCluster::new(servers, sender).await?);
-    let log = move |fault: &str| screen.print(&format!("injected: {fault}"));
+    let shared = Arc::clone(&cluster);
+    let respond = move |fault: String| async move {
+        let status = shared.respond(&fault).await?;
+        if !status.message.is_empty() {
+            screen.print(&format!("injected: {}", status.message));
+        }
+        Ok(status)
+    };
     let mut control = JoinSet::new();
-    match control::serve(args.base_port, Arc::clone(&cluster), log) {
+    match kvraft_control::serve(args.base_port, respond) {
         Ok(requests) => drop(control.spawn(requests)),
         Err(error) => screen.print(&format!("{error:#}")),
     }
     let page = args.page.serve(members, screen, &mut control).await?;
-    let requests = watch::Sender::new(Request::Run);
-    let mut children = Children { running: JoinSet::new(), requests, restarts };
-    let pids = members.iter().map(|member| children.start(member, screen));
+    let mut children = Children::new()?;
+    let pids = members.iter().map(|member| children.start(member, directory.root(), screen));
     let pids = pids.collect::<Result<Vec<_>>>()?;
     screen.print(&advice::text(members, &pids, args.base_port, directory));
     if directory.used {
@@ -283,13 +258,12 @@ async fn serve(
     if let Some(message) = &page {
         screen.print(message);
     }
-    let mut watchers = Watchers::new(members, screen, page);
+    let watchers = Watchers::new(members, screen, page);
     let watched =
-        watch_members(members, directory, &mut children, &mut watchers, screen, stop).await;
-    drop(watchers);
+        watch_members(members, directory, &mut children, restarts, watchers, screen, stop).await;
     control.shutdown().await;
     cluster.repair();
-    stop_all(&mut children.running, &children.requests, screen, stop).await?;
+    stop_all(&mut children, screen, stop).await?;
     watched
 }
 
@@ -298,7 +272,8 @@ async fn watch_members(
     members: &[Member],
     directory: &mut ClusterDirectory,
     children: &mut Children,
-    watchers: &mut Watchers,
+    mut restarts: mpsc::Receiver<RestartRequest>,
+    mut watchers: Watchers,
     screen: Screen,
     stop: &mut Stop,
 ) -> Result<()> {
@@ -316,31 +291,29 @@ async fn watch_members(
                 }
                 known = now;
             }
-            Some((number, result)) = children.restarts.recv() => {
+            Some((number, result)) = restarts.recv() => {
                 let member = members.iter().find(|member| member.number == number);
                 let member = member.filter(|_| !directory.is_removed(number));
                 let member = member.with_context(|| format!("server-{number} was removed"));
                 watchers.stop_watching(number);
-                let pid = member.and_then(|member| children.start(member, screen));
+                let pid = member.and_then(|member| children.start(member, directory.root(), screen));
                 let report = |pid| screen.print(&format!("server-{number} restarted (pid {pid})"));
                 // The requester may have disconnected.
                 drop(result.send(pid.map(report)));
             }
-            Some(Ok(ended)) = children.running.join_next() => {
-                let member = members.iter().find(|member| member.number == ended.number);
+            (number, status) = children.next_exit() => {
+                let member = members.iter().find(|member| member.number == number);
                 let member = member.expect("every awaited process belongs to a member");
                 if directory.is_removed(member.number) {
                     screen.print(&format!("server-{} exited", member.number));
                     continue;
                 }
-                let unless = if ended.clean { "unless it was removed, " } else { "" };
+                let unless = if status.success() { "unless it was removed, " } else { "" };
                 screen.print(&format!(
-                    "server-{} exited: {}; {unless}start it again with\n  {}",
-                    ended.number,
-                    ended.status,
+                    "server-{number} exited: {status}; {unless}start it again with\n  {}",
                     advice::start_command(&member.files.config)
                 ));
-                if children.running.is_empty() && !watchers.is_ready() {
+                if children.is_empty() && !watchers.is_ready() {
                     bail!("no server could be started");
                 }
                 watchers.watch_for_restart(member.clone());
@@ -349,27 +322,22 @@ async fn watch_members(
     }
 }
 
-async fn stop_all(
-    running: &mut JoinSet<Exit>,
-    requests: &watch::Sender<Request>,
-    screen: Screen,
-    stop: &mut Stop,
-) -> Result<()> {
-    requests.send_replace(Request::Stop);
+async fn stop_all(children: &mut Children, screen: Screen, stop: &mut Stop) -> Result<()> {
+    children.stop();
     let mut failed = Vec::new();
-    while !running.is_empty() {
+    while !children.is_empty() {
         tokio::select! {
             _ = stop.recv() => {
                 screen.print("killing");
-                requests.send_replace(Request::Kill);
+                children.kill();
             }
             () = sleep(STOP_TIME_MAX) => {
                 screen.print("shutdown timed out: killing the servers");
-                requests.send_replace(Request::Kill);
+                children.kill();
             }
-            Some(joined) = running.join_next() => {
-                if let Ok(ended) = joined && !ended.clean {
-                    failed.push(format!("server-{}: {}", ended.number, ended.status));
+            (number, status) = children.next_exit() => {
+                if !status.success() {
+                    failed.push(format!("server-{number}: {status}"));
                 }
             }
         }

@@ -9,7 +9,7 @@ use std::{
 };
 
 use crate::nodes::{
-    KVRAFT, Node, Running, assert_fails, assert_succeeds, found, nodes, run, signal, success, text,
+    KVRAFT, assert_fails, assert_succeeds, found, nodes, run, signal, spawn, success, text,
 };
 
 /// Runs `restore` or `import`.
@@ -43,7 +43,7 @@ fn backup_restores_to_a_new_cluster() {
     let (data, new) = (nodes[0].data.clone(), nodes[3].data.clone());
     let export = ["export", text(&file), "--data-dir", text(&data), "--overwrite"];
     assert_fails(&run(&export), &["another process"]);
-    nodes[..3].iter_mut().for_each(Node::kill);
+    nodes[..3].iter_mut().for_each(|node| node.kill());
     let damaged = file.with_extension("damaged");
     let mut bytes = fs::read(&file).unwrap();
     bytes[9000] ^= 1;
@@ -202,7 +202,7 @@ fn restore_killed_while_reading_its_source_leaves_no_usable_directory() {
     assert!(Command::new("mkfifo").arg(pipe).status().unwrap().success());
     let mut restore = Command::new(KVRAFT);
     restore.args(["restore", text(&source), "--data-dir", text(data)]);
-    let restore = Running::start(&mut restore, &data.with_extension("log"));
+    let restore = spawn(&mut restore, &data.with_extension("log"));
     nodes[0].wait_for(|| fs::metadata(data).map_err(|error| error.to_string()));
     drop(restore);
     let error = kvraft_server::read_identity(data).unwrap_err();

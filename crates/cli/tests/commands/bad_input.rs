@@ -9,13 +9,14 @@ use std::{
     process::{Command, Output, Stdio},
 };
 
+use kvraft_launcher::Guard;
 use serde_json::Value;
 
-use crate::nodes::{KVRAFT, Running, folder, run, success};
+use crate::nodes::{KVRAFT, folder, run, success};
 
 /// A server on OS-assigned ports, killed on drop.
 struct Server {
-    running: Running,
+    running: Guard,
     clients: String,
 }
 
@@ -25,15 +26,17 @@ impl Server {
     }
 
     fn start_command(command: &mut Command) -> Self {
-        let mut child = command.stderr(Stdio::piped()).spawn().unwrap();
-        let mut log = BufReader::new(child.stderr.take().unwrap()).lines();
+        let mut running = Guard::spawn(command.stderr(Stdio::piped())).unwrap();
+        let mut copy = fs::File::create(folder("bad-input-server").join("log")).unwrap();
+        let log = BufReader::new(running.child.stderr.take().unwrap()).lines().map(Result::unwrap);
+        let mut log = log.inspect(move |line| writeln!(copy, "{line}").unwrap());
         let clients = log.find_map(|line| {
-            let line: Value = serde_json::from_str(&line.unwrap()).unwrap();
+            let line: Value = serde_json::from_str(&line).unwrap();
             (line["message"] == "serving").then(|| line["clients"].as_str().unwrap().to_owned())
         });
         // Drain the log, or the server's logging blocks.
         std::thread::spawn(move || log.for_each(drop));
-        Self { running: Running(child), clients: clients.unwrap() }
+        Self { running, clients: clients.unwrap() }
     }
 
     fn run(&self, arguments: &[&str]) -> Output {
@@ -274,7 +277,7 @@ fn full_disk_stops_the_server_without_data_loss() {
         assert!(acknowledged < 5_000, "the limit was never reached");
     };
     assert_rejected(&failure, &["error:"]);
-    let ended = server.running.0.wait().unwrap();
+    let ended = server.running.child.wait().unwrap();
     assert_eq!(ended.code(), Some(1), "a server that cannot write must exit");
 
     let server = Server::start(&data);

@@ -2,6 +2,8 @@
 
 use std::{
     fs,
+    io::Write as _,
+    net::TcpStream,
     os::unix::fs::PermissionsExt as _,
     path::Path,
     process::{Command, Output, Stdio},
@@ -11,7 +13,7 @@ use kvraft_wait::retry;
 use serde_json::Value;
 
 use crate::nodes::{
-    KVRAFT, Running, TEST_TIME_MAX, assert_fails, assert_succeeds, combined, folder, run, signal,
+    KVRAFT, TEST_TIME_MAX, assert_fails, assert_succeeds, combined, folder, run, signal, spawn,
     stdout, success, text,
 };
 
@@ -57,7 +59,7 @@ fn built_in_test_follows_a_plan_and_writes_a_page() {
     let root = folder("chaos-built-in");
     let plan = "set first-phase 1500ms\nat 200ms isolate 1\nat 400ms crash 2\nat 600ms restart 2";
     fs::write(root.join("plan"), plan).unwrap();
-    let output = finish(&root, "--plan plan --json --html page", None, 0);
+    let output = finish(&root, "--plan plan --json --html page --out out", None, 0);
     let report: Value = serde_json::from_str(&stdout(&output)).unwrap();
     assert_eq!(report["verdict"], "clean");
     assert_eq!(report["faults"][1]["text"], "crash 2");
@@ -132,10 +134,10 @@ fn no_process_or_file_outlives_a_signal() {
         let script = "sleep 600 & echo $! $$ >>pids; touch started; wait";
         let mut command =
             chaos(&root, "-n 1 --faults none --server-program ./server", Some(script));
-        let mut running = Running::start(&mut command, &root.join("log"));
+        let mut running = spawn(&mut command, &root.join("log"));
         wait_until("the command starts", || root.join("started").exists());
-        signal(&running.0, name);
-        assert_eq!(running.0.wait().unwrap().code(), (name == "INT").then_some(130));
+        signal(&running.child, name);
+        assert_eq!(running.child.wait().unwrap().code(), (name == "INT").then_some(130));
         wait_until("the files are removed", || is_cleaned_up(&root));
         for pid in fs::read_to_string(root.join("pids")).unwrap().split_whitespace() {
             // Check `/proc/PID/exe`, not `/proc/PID`: the link disappears when the process exits,
@@ -159,7 +161,7 @@ fn local_cluster_is_partitioned_killed_and_repaired() {
     let mut command = Command::new(KVRAFT);
     command.args(["cluster", "--proxy", "--base-port", &port, "--election-timeout", "500ms"]);
     command.args(["--data-dir", text(&root.join("data"))]);
-    let mut cluster = Running::start(&mut command, &root.join("log"));
+    let mut cluster = spawn(&mut command, &root.join("log"));
     wait_until("the cluster starts", || on(1, &["put", "k", "old"]).status.success());
 
     let printed = success(&fault(&["partition", "leader"]));
@@ -177,6 +179,61 @@ fn local_cluster_is_partitioned_killed_and_repaired() {
     success(&fault(&["restart", "all"]));
     wait_until("the restarted server serves", || stdout(&on(2, &["get", "k"])) == "k\nnew\n");
     assert_succeeds(&fault(&["pause", "3"]), &["paused"]);
-    signal(&cluster.0, "INT");
-    assert!(cluster.0.wait().unwrap().success(), "{:?}", fs::read_to_string(root.join("log")));
+    signal(&cluster.child, "INT");
+    assert!(cluster.child.wait().unwrap().success(), "{:?}", fs::read_to_string(root.join("log")));
+}
+
+/// Sends a request to the API of the page at `url`, and returns the response's body.
+fn call_page(url: &str, name: &str, body: &str) -> Value {
+    let (host, token) = url.strip_prefix("http://").unwrap().split_once('/').unwrap();
+    let mut stream = TcpStream::connect(host).unwrap();
+    stream.set_read_timeout(Some(TEST_TIME_MAX)).unwrap();
+    let head = format!("POST /{token}api/{name} HTTP/1.1\r\nHost: {host}\r\nConnection: close");
+    write!(stream, "{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
+    let response = std::io::read_to_string(stream).unwrap();
+    serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap()
+}
+
+#[test]
+fn page_kills_and_restarts_servers_without_linux() {
+    let root = folder("chaos-not-linux");
+    // The path of a socket has at most 107 bytes, which the test's own folder may exceed.
+    let sockets = tempfile::tempdir().unwrap();
+    let port = kvraft_ports::free_ports(6).unwrap().to_string();
+    let cluster = |flags: &str| {
+        let mut command = Command::new(KVRAFT);
+        command.current_dir(&root).env("KVRAFT_TEST_NOT_LINUX", "1").env("TMPDIR", sockets.path());
+        command.arg("cluster").args(flags.split(' ')).args(["--base-port", &port]);
+        command
+    };
+    let refused = cluster("--proxy").output().unwrap();
+    assert_fails(&refused, &["servers can run behind proxies only on Linux"]);
+
+    // A cluster that was killed leaves this file behind.
+    let socket = sockets.path().join(format!("kvraft-{port}.sock"));
+    fs::write(&socket, "").unwrap();
+    let mut running = spawn(&mut cluster("-n 3 --data-dir data --ui"), &root.join("log"));
+    let log = || fs::read_to_string(root.join("log")).unwrap();
+    wait_until("the cluster starts", || log().contains("ready: "));
+    let printed = log();
+    let line = printed.lines().find(|line| line.ends_with("; partitions need Linux")).unwrap();
+    let url = line.split(' ').nth(1).unwrap();
+    let local = || call_page(url, "cluster", "null")["local"].take();
+    wait_until("the page finds the servers", || {
+        let local = local();
+        (0..3).all(|at| local["servers"][at]["state"] == "running")
+    });
+    assert_eq!(local()["has_proxies"], false);
+    for (fault, state) in
+        [("pause", "paused"), ("resume", "running"), ("kill", "down"), ("restart", "running")]
+    {
+        let status = call_page(url, "fault", &format!("\"{fault} 2\""));
+        assert_eq!(status["servers"][1]["state"], state, "{status}");
+    }
+    let error = call_page(url, "fault", "\"isolate 2\"").to_string();
+    assert!(error.contains("only on Linux"), "{error}");
+    assert_succeeds(&cluster("kill 3").output().unwrap(), &["down"]);
+    signal(&running.child, "INT");
+    assert!(running.child.wait().unwrap().success(), "{}", log());
+    assert!(!socket.exists());
 }

@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     fs,
     path::{Path, PathBuf},
-    process::{Command, Stdio},
+    process::Command,
 };
 
 use kvraft_backup::archive::Archive;
@@ -17,15 +17,16 @@ use kvraft_client::{
         mvccpb::KeyValue,
     },
 };
+use kvraft_launcher::Guard;
 use kvraft_server::RealDisk;
 
 use crate::nodes::{
-    KVRAFT, Node, Running, assert_fails, assert_succeeds, combined, found, nodes, run, text,
+    KVRAFT, Node, assert_fails, assert_succeeds, combined, found, nodes, run, spawn, text,
 };
 
 struct Backup {
     folder: PathBuf,
-    running: Running,
+    running: Guard,
 }
 
 impl Backup {
@@ -34,19 +35,15 @@ impl Backup {
     }
 
     fn start_with(folder: &Path, server: &Node, more: &[&str]) -> Self {
-        let log =
-            fs::File::options().create(true).append(true).open(folder.with_extension("backup-log"));
         let mut command = Command::new(KVRAFT);
         command.args(["backup", "--continuous", text(folder), "--endpoints", &server.client]);
-        command.args(more);
-        let log = log.unwrap();
-        command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
-        Self { folder: folder.to_path_buf(), running: Running(command.spawn().unwrap()) }
+        let running = spawn(command.args(more), &folder.with_extension("backup-log"));
+        Self { folder: folder.to_path_buf(), running }
     }
 
     fn wait(&mut self, server: &Node, until: impl Fn(&Archive) -> bool) {
         server.wait_for(|| {
-            if self.running.0.try_wait().unwrap().is_some() {
+            if self.running.child.try_wait().unwrap().is_some() {
                 panic!("the backup exited: {}", self.log());
             }
             let disk = RealDisk::inspect(&self.folder).map_err(|error| error.to_string())?;
@@ -176,7 +173,7 @@ async fn any_saved_revision_can_be_restored() {
     // Make saving the next base (full backup) fail. Changes must still be saved in the meantime.
     let in_the_way = folder.join("base.part");
     fs::create_dir(&in_the_way).unwrap();
-    assert!(!Backup::start(&folder, server).running.0.wait().unwrap().success());
+    assert!(!Backup::start(&folder, server).running.child.wait().unwrap().success());
     assert!(folder.join(format!("changes-{gone:020}.log")).exists());
     fs::remove_dir(&in_the_way).unwrap();
     let mut backup = Backup::start(&folder, server);

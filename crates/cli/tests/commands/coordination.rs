@@ -14,8 +14,9 @@ use std::{
 
 use futures::TryStreamExt as _;
 use kvraft_client::{Client, Error};
+use kvraft_launcher::Guard;
 
-use crate::nodes::{KVRAFT, Node, Running, TEST_TIME_MAX, cluster, signal, stderr, success};
+use crate::nodes::{KVRAFT, Node, TEST_TIME_MAX, cluster, signal, stderr, success};
 
 /// A server, with helpers that run commands against it.
 struct Store(Node);
@@ -44,15 +45,15 @@ impl Store {
     /// Starts a long-running command.
     fn follow(&self, arguments: &[&str]) -> Streaming {
         let mut command = self.command(arguments);
-        let mut child = command.stdin(Stdio::piped()).spawn().unwrap();
-        let lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        Streaming { running: Running(child), lines }
+        let mut running = Guard::spawn(command.stdin(Stdio::piped())).unwrap();
+        let lines = BufReader::new(running.child.stdout.take().unwrap()).lines();
+        Streaming { running, lines }
     }
 }
 
 /// A running command whose output is read line by line.
 struct Streaming {
-    running: Running,
+    running: Guard,
     lines: Lines<BufReader<ChildStdout>>,
 }
 
@@ -62,14 +63,14 @@ impl Streaming {
         let lines: Vec<_> = self.lines.by_ref().take(count).map(Result::unwrap).collect();
         if lines.len() < count {
             let mut errors = String::new();
-            self.running.0.stderr.take().unwrap().read_to_string(&mut errors).unwrap();
+            self.running.child.stderr.take().unwrap().read_to_string(&mut errors).unwrap();
             panic!("the command exited after {lines:?}: {errors}");
         }
         lines
     }
 
     fn signal(&self, name: &str) {
-        signal(&self.running.0, name);
+        signal(&self.running.child, name);
     }
 }
 
@@ -109,13 +110,13 @@ fn watch_prints_events_and_runs_commands() {
     assert_eq!(output.status.code(), Some(1));
 
     let mut watches = store.follow(&["watch", "-i"]);
-    let mut stdin = watches.running.0.stdin.take().unwrap();
+    let mut stdin = watches.running.child.stdin.take().unwrap();
     stdin.write_all(b"watch a --rev 2\nwatch\nwatch b --prefix --rev 2\n").unwrap();
     assert_eq!(watches.next(3), ["PUT", "a", "1"]);
     store.succeed(&["put", "bb", "3"]);
     assert_eq!(watches.next(9)[6..], ["PUT", "bb", "3"]);
     drop(stdin);
-    assert!(watches.running.0.wait().unwrap().success());
+    assert!(watches.running.child.wait().unwrap().success());
 }
 
 /// A watch that starts in compacted history reports the earliest available revision.
@@ -196,7 +197,7 @@ fn lock_forwards_signals_to_its_command() {
         assert_eq!(lock.next(1), ["up"]);
         lock.signal(signal);
         assert_eq!(lock.next(1), ["signalled"]);
-        assert_eq!(lock.running.0.wait().unwrap().code(), Some(7));
+        assert_eq!(lock.running.child.wait().unwrap().code(), Some(7));
     }
 }
 
@@ -210,11 +211,11 @@ fn losing_the_lock_terminates_the_command() {
     let lease = revoked.next(2)[0].replace("l/", "");
     store.succeed(&["lease", "revoke", &lease]);
     assert_eq!(revoked.next(1), ["signalled"]);
-    assert_eq!(revoked.running.0.wait().unwrap().code(), Some(125));
+    assert_eq!(revoked.running.child.wait().unwrap().code(), Some(125));
 
     let mut killed = store.follow(&arguments);
     killed.next(2);
-    killed.running.0.kill().unwrap();
+    killed.running.child.kill().unwrap();
     assert_eq!(killed.next(1), ["signalled"]);
 }
 
@@ -224,9 +225,9 @@ fn losing_the_lock_terminates_the_command() {
 fn a_command_under_a_lock_has_its_input_and_exit_code() {
     let store = store("input");
     let mut lock = store.follow(&["lock", "l", "cat"]);
-    lock.running.0.stdin.take().unwrap().write_all(b"in\n").unwrap();
+    lock.running.child.stdin.take().unwrap().write_all(b"in\n").unwrap();
     assert_eq!(lock.next(1), ["in"]);
-    assert!(lock.running.0.wait().unwrap().success());
+    assert!(lock.running.child.wait().unwrap().success());
     let code = |arguments: &[&str]| store.execute(arguments).status.code();
     assert_eq!(code(&["lock", "l", "/no/such/program"]), Some(127));
     assert_eq!(code(&["lock", "l", "/dev/null"]), Some(126));
@@ -243,7 +244,7 @@ fn sighup_releases_lock_and_leadership() {
         // Send SIGTERM and SIGHUP back to back, as systemd does.
         holder.signal("TERM");
         holder.signal("HUP");
-        assert!(holder.running.0.wait().unwrap().success());
+        assert!(holder.running.child.wait().unwrap().success());
         assert_eq!(store.succeed(&["get", "l/", "--prefix"]), "");
     }
 }
@@ -256,12 +257,12 @@ fn waiter_reports_the_current_holder() {
     for arguments in [&["lock", "l"][..], &["elect", "l", "me"]] {
         store.succeed(&["put", "l/data", "1"]);
         let mut waiting = store.follow(arguments);
-        let mut errors = BufReader::new(waiting.running.0.stderr.take().unwrap()).lines();
+        let mut errors = BufReader::new(waiting.running.child.stderr.take().unwrap()).lines();
         assert_eq!(errors.next().unwrap().unwrap(), "waiting for the current holder l/data");
         store.succeed(&["del", "l/data"]);
         assert!(waiting.next(1)[0].starts_with("l/"));
         waiting.signal("TERM");
-        assert!(waiting.running.0.wait().unwrap().success());
+        assert!(waiting.running.child.wait().unwrap().success());
     }
 }
 

@@ -9,10 +9,17 @@ mod chaos;
 mod continuous;
 mod coordination;
 mod environment;
+#[path = "../support/evidence.rs"]
+mod evidence;
+mod interfaces;
 #[cfg(target_os = "linux")]
 mod memory;
 mod nodes;
 mod operating;
+mod options;
+mod production;
+#[path = "../support/promises.rs"]
+mod promises;
 mod readme;
 mod recover;
 mod reference;
@@ -22,6 +29,7 @@ mod replay;
 mod request_faults;
 mod scenarios;
 mod secure;
+mod shell;
 mod sim;
 mod startup_log;
 mod trace;

@@ -1,7 +1,5 @@
 //! A server stays within its documented memory bounds while many clients request large responses.
 
-use std::process::{Command, Stdio};
-
 use bytes::Bytes;
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use kvraft_client::Client;
@@ -9,10 +7,7 @@ use kvraft_wait::{apply, bounded_test};
 use tokio::net::TcpStream;
 use tonic::codegen::http::Request;
 
-use crate::{
-    environment::Server,
-    nodes::{KVRAFT, TEST_TIME_MAX},
-};
+use crate::nodes::{TEST_TIME_MAX, nodes};
 
 /// The kernel refuses the server any writable memory beyond this, including its thread stacks.
 const DATA_LIMIT_MIB: usize = 384;
@@ -67,21 +62,19 @@ fn peak_resident_mib(process: u32) -> usize {
 #[apply(bounded_test)]
 async fn large_responses_stay_within_the_memory_limit() {
     let capped = format!("ulimit -d {} && exec \"$@\"", DATA_LIMIT_MIB << 10);
-    let mut command = Command::new("sh");
-    command.args(["-c", &capped, "sh", KVRAFT, "server"]);
-    command.args(["--set", "limits.unread-size=64MiB", "--set", "limits.table-cache-size=8MiB"]);
-
+    let mut node = nodes("memory", 1).remove(0);
+    node.wrapper = ["sh", "-c", &capped, "sh"].map(String::from).into();
     // Fix the thread count, so that the memory for stacks does not depend on the machine.
-    command.env("TOKIO_WORKER_THREADS", "2");
-    let Server { running, clients } = Server::start("memory", command, Stdio::null());
+    node.environment.push(("TOKIO_WORKER_THREADS".to_owned(), "2".to_owned()));
+    node.start(&["--set", "limits.unread-size=64MiB", "--set", "limits.table-cache-size=8MiB"]);
 
-    let client = Client::builder().endpoints([&clients]).request_timeout(TEST_TIME_MAX);
+    let client = Client::builder().endpoints([&node.client]).request_timeout(TEST_TIME_MAX);
     let client = client.build().unwrap();
     for number in 0..VALUE_COUNT {
         client.put(format!("k{number}"), vec![7; VALUE_SIZE_BYTES]).await.unwrap();
     }
     let mut waiting: FuturesUnordered<_> =
-        (0..CLIENT_COUNT).map(|number| begin_response(&clients, number)).collect();
+        (0..CLIENT_COUNT).map(|number| begin_response(&node.client, number)).collect();
     // Keep eight responses unread. Dropping the oldest frees memory for the next response.
     let mut stalled = Vec::new();
     while let Some(body) = waiting.next().await {
@@ -90,6 +83,6 @@ async fn large_responses_stay_within_the_memory_limit() {
     }
     client.put("small", "requests are still served").await.unwrap();
 
-    let peak = peak_resident_mib(running.0.id());
+    let peak = peak_resident_mib(node.process().unwrap().pid());
     assert!(peak <= RESIDENT_MIB_MAX, "the server used {peak} MiB");
 }

@@ -1,63 +1,52 @@
 //! Servers and other processes, which do not outlive their test.
 
 use std::{
-    fs,
-    path::{Path, PathBuf},
+    ops::{Deref, DerefMut},
+    path::Path,
     process::{Child, Command, Output, Stdio},
 };
 
+use kvraft_launcher::{Guard, Log, Member, Program};
 pub(crate) use kvraft_wait::TEST_TIME_MAX;
-use kvraft_wait::retry;
+
+pub(crate) use crate::evidence::folder;
 
 pub(crate) const KVRAFT: &str = env!("CARGO_BIN_EXE_kvraft");
 
-/// A process that does not outlive its test.
-pub(crate) struct Running(pub(crate) Child);
-
-impl Running {
-    pub(crate) fn start(command: &mut Command, log: &Path) -> Self {
-        let log = fs::File::create(log).unwrap();
-        let command = command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
-        Self(command.spawn().unwrap())
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        drop(self.0.kill());
-        drop(self.0.wait());
-    }
+/// Starts a process that does not outlive its test, and appends its output to `log`.
+pub(crate) fn spawn(command: &mut Command, log: &Path) -> Guard {
+    Guard::logged(command, Log::new(log).open().unwrap()).unwrap()
 }
 
 /// Sends the signal `name` to `process` only, not to its process group.
 pub(crate) fn signal(process: &Child, name: &str) {
-    let pid = process.id().to_string();
-    assert!(Command::new("kill").args(["-s", name, &pid]).status().unwrap().success());
+    kvraft_launcher::signal(process.id(), name).unwrap();
 }
 
-/// A server's name, directory and addresses, and its process while running.
-pub(crate) struct Node {
-    pub(crate) name: String,
-    pub(crate) data: PathBuf,
-    pub(crate) client: String,
-    pub(crate) peer: String,
-    running: Option<Running>,
+/// A server, with helpers that run commands against it.
+pub(crate) struct Node(Member);
+
+impl Deref for Node {
+    type Target = Member;
+
+    fn deref(&self) -> &Member {
+        &self.0
+    }
+}
+
+impl DerefMut for Node {
+    fn deref_mut(&mut self) -> &mut Member {
+        &mut self.0
+    }
 }
 
 impl Node {
     pub(crate) fn start(&mut self, more: &[&str]) {
-        let mut command = Command::new(KVRAFT);
-        command.args(["server", "--name", &self.name, "--data-dir", text(&self.data)]);
-        command.args(["--listen-client", &self.client, "--listen-peer", &self.peer]).args(more);
-        self.running = Some(Running::start(&mut command, &self.data.with_extension("log")));
+        self.0.start(more).unwrap();
     }
 
     pub(crate) fn signal(&self, name: &str) {
-        signal(&self.running.as_ref().unwrap().0, name);
-    }
-
-    pub(crate) fn kill(&mut self) {
-        self.running = None;
+        self.process().unwrap().signal(name).unwrap();
     }
 
     /// Runs `kvraft` against this server.
@@ -83,7 +72,7 @@ impl Node {
     }
 
     pub(crate) fn log(&self) -> String {
-        fs::read_to_string(self.data.with_extension("log")).unwrap()
+        self.log.read()
     }
 
     /// Waits until the text that `read` returns contains `expected`.
@@ -96,8 +85,7 @@ impl Node {
 
     /// Retries `attempt` until it succeeds.
     pub(crate) fn wait_for<T>(&self, attempt: impl FnMut() -> Result<T, String>) -> T {
-        retry(TEST_TIME_MAX, attempt)
-            .unwrap_or_else(|error| panic!("{error}\nlog:\n{}", self.log()))
+        crate::evidence::wait_for(&self.log, attempt)
     }
 }
 
@@ -147,31 +135,18 @@ pub(crate) fn assert_fails(output: &Output, texts: &[&str]) {
     assert!(texts.iter().all(|text| all.contains(text)), "expected {texts:?} in {all}");
 }
 
-/// Creates an empty directory for a test.
-pub(crate) fn folder(name: &str) -> PathBuf {
-    let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
-    drop(fs::remove_dir_all(&path));
-    fs::create_dir_all(&path).unwrap();
-    path
-}
-
 /// Prepares `count` nodes in an empty directory, with unique ports.
 pub(crate) fn nodes(name: &str, count: usize) -> Vec<Node> {
-    let root = folder(name);
-    let first = usize::from(kvraft_ports::free_ports(u16::try_from(2 * count).unwrap()).unwrap());
-    let address = |at: usize| format!("127.0.0.1:{}", first + at);
-    let node = |at: usize| {
-        let name = format!("s{at}");
-        let data = root.join(&name);
-        Node { name, data, client: address(2 * at), peer: address(2 * at + 1), running: None }
-    };
-    (0..count).map(node).collect()
+    let names = (0..count).map(|at| format!("s{at}"));
+    let first = kvraft_ports::free_ports(u16::try_from(2 * count).unwrap()).unwrap();
+    let program = Program::Kvraft(KVRAFT.into());
+    let members = kvraft_launcher::members(&program, &folder(name), names, first).unwrap();
+    members.into_iter().map(Node).collect()
 }
 
 /// Returns the `--initial-cluster` value for these nodes.
 pub(crate) fn first_members(nodes: &[Node]) -> String {
-    let member = |node: &Node| format!("{}={}", node.name, node.peer);
-    nodes.iter().map(member).collect::<Vec<_>>().join(",")
+    nodes[0].program.initial_cluster(nodes.iter().map(Deref::deref))
 }
 
 /// Starts the nodes as a new cluster.

@@ -180,7 +180,8 @@ fn who_reports_changes_from_all_servers() {
 fn who_uses_the_given_endpoints() {
     let mut nodes = nodes("who-endpoints", 1);
     // Port 1 is never allocated, so nothing listens there.
-    found(&mut nodes, &["--advertise-client", "127.0.0.1:1"]);
+    nodes[0].advertised_client = Some("127.0.0.1:1".to_owned());
+    found(&mut nodes, &[]);
     let node = &nodes[0];
     let granted = node.wait(&["lease", "grant", "60"], |_| true);
     let lease = granted.split(' ').nth(1).unwrap();

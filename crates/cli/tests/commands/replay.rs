@@ -108,7 +108,7 @@ fn incident(nodes: &mut [Node]) {
     }
     let last = applied(&nodes[2]);
     nodes.iter().for_each(|node| wait_applied(node, last));
-    nodes.iter_mut().for_each(Node::kill);
+    nodes.iter_mut().for_each(|node| node.kill());
 }
 
 #[test]

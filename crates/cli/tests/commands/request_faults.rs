@@ -12,17 +12,18 @@ use std::{
 
 use futures::TryStreamExt as _;
 use kvraft_client::{Client, Error, proto::etcdserverpb::RangeRequest};
+use kvraft_launcher::Guard;
 use kvraft_wait::retry;
 use serde_json::Value;
 
-use crate::nodes::{KVRAFT, Running, TEST_TIME_MAX, assert_fails, block_on, folder, run, text};
+use crate::nodes::{KVRAFT, TEST_TIME_MAX, assert_fails, block_on, folder, run, spawn, text};
 
 /// A running `kvraft chaos`. Its command only waits for the test to finish, which keeps the cluster
 /// up for the test's own requests.
 struct Chaos {
     root: PathBuf,
     endpoints: Vec<String>,
-    _process: Running,
+    _process: Guard,
 }
 
 impl Chaos {
@@ -33,7 +34,8 @@ impl Chaos {
             "echo {endpoints} >new; mv new endpoints; until [ -e done ]; do sleep .1; done";
         let mut command = Command::new(KVRAFT);
         command.current_dir(&root).args(["chaos", "--plan=plan", "--json", "--allow-writes=a"]);
-        let process = Running::start(command.args(["--", "sh", "-c", script]), &root.join("log"));
+        command.arg("--out=out");
+        let process = spawn(command.args(["--", "sh", "-c", script]), &root.join("log"));
         let read = || fs::read_to_string(root.join("endpoints"));
         let endpoints = retry(TEST_TIME_MAX, read).unwrap();
         let endpoints = endpoints.trim().split(',').map(str::to_owned).collect();

@@ -3,7 +3,6 @@
 use std::{
     fs,
     num::NonZeroUsize,
-    path::PathBuf,
     process::Command,
     sync::{
         Arc,
@@ -22,69 +21,33 @@ use tokio::{
     },
 };
 
-use crate::nodes::{self, KVRAFT, Running, TEST_TIME_MAX, signal, success};
+use crate::nodes::{self, KVRAFT, Node, TEST_TIME_MAX, first_members, nodes, spawn, success, text};
 
 /// The servers of one cluster, by index. Server 1 has index 0.
 struct Cluster {
-    root: PathBuf,
-    first_port: u16,
-    servers: Vec<Option<Running>>,
-    tracing: Option<String>,
+    servers: Vec<Node>,
 }
 
 impl Cluster {
-    fn new(folder: &str, count: usize, tracing: Option<String>) -> Self {
-        let root = nodes::folder(&format!("scenarios-{folder}"));
-        let first_port = kvraft_ports::free_ports(u16::try_from(2 * count).unwrap()).unwrap();
-        Self { root, first_port, servers: (0..count).map(|_| None).collect(), tracing }
+    fn new(folder: &str, count: usize) -> Self {
+        let mut servers = nodes(&format!("scenarios-{folder}"), count);
+        (1..).zip(&mut servers).for_each(|(id, server)| server.name = format!("{id}"));
+        Self { servers }
     }
 
-    fn all(folder: &str, count: usize, tracing: Option<String>) -> Self {
-        let mut cluster = Self::new(folder, count, tracing);
+    fn all(folder: &str, count: usize) -> Self {
+        let mut cluster = Self::new(folder, count);
         (0..count).for_each(|at| cluster.start(at));
         cluster
     }
 
-    fn client_address(&self, at: usize) -> String {
-        format!("127.0.0.1:{}", usize::from(self.first_port) + 2 * at)
-    }
-
-    fn peer_address(&self, at: usize) -> String {
-        format!("127.0.0.1:{}", usize::from(self.first_port) + 2 * at + 1)
-    }
-
     fn endpoints(&self) -> Vec<String> {
-        (0..self.servers.len()).map(|at| self.client_address(at)).collect()
-    }
-
-    fn data(&self, at: usize) -> PathBuf {
-        self.root.join(format!("s{}", at + 1))
+        self.servers.iter().map(|server| server.client.clone()).collect()
     }
 
     fn start(&mut self, at: usize) {
-        let member = |at: usize| format!("{}={}", at + 1, self.peer_address(at));
-        let members: Vec<String> = (0..self.servers.len()).map(member).collect();
-        let mut command = Command::new(KVRAFT);
-        command.args(["server", "--member", &(at + 1).to_string()]);
-        command
-            .args(["--initial-cluster", &members.join(",")])
-            .arg("--data-dir")
-            .arg(self.data(at));
-        command.args(["--listen-client", &self.client_address(at)]);
-        command.args(["--listen-peer", &self.peer_address(at)]);
-        if let Some(tracing) = &self.tracing {
-            command.args(["--set", &format!("tracing-server={tracing}")]);
-        }
-        let log = self.root.join(format!("s{}.log", at + 1));
-        self.servers[at] = Some(Running::start(&mut command, &log));
-    }
-
-    fn kill(&mut self, at: usize) {
-        self.servers[at] = None;
-    }
-
-    fn signal(&self, at: usize, name: &str) {
-        signal(&self.servers[at].as_ref().unwrap().0, name);
+        let members = first_members(&self.servers);
+        self.servers[at].start(&["--initial-cluster", &members]);
     }
 
     fn builder(&self) -> Builder {
@@ -105,16 +68,11 @@ impl Cluster {
 
     /// Stops all running servers and returns one server's log: `INDEX. Term=…, Index=…, Entry=…`.
     fn log_of(&mut self, at: usize) -> Vec<String> {
-        self.servers.iter_mut().filter_map(Option::take).for_each(stop);
-        let output = run(&["log", self.data(at).to_str().unwrap()]);
-        output.lines().map(str::to_owned).collect()
+        for mut process in self.servers.iter_mut().flat_map(|server| server.take_process()) {
+            process.stop("TERM", TEST_TIME_MAX).unwrap();
+        }
+        run(&["log", text(&self.servers[at].data)]).lines().map(str::to_owned).collect()
     }
-}
-
-/// Stops a process gracefully.
-fn stop(mut running: Running) {
-    signal(&running.0, "TERM");
-    assert!(running.0.wait().unwrap().success());
 }
 
 /// Asserts that `kvraft trace check` finds no violation. It may report the rules about client
@@ -152,7 +110,7 @@ async fn put_and_get(client: &Client, number: usize) {
 /// With `wait_for_all`, a client waits until all three servers have joined.
 #[apply(bounded_test)]
 async fn a_client_waits_until_all_have_joined() {
-    let mut cluster = Cluster::new("join", 3, None);
+    let mut cluster = Cluster::new("join", 3);
     cluster.start(0);
     cluster.start(1);
     let other = cluster.builder().connect().await.unwrap();
@@ -174,12 +132,15 @@ async fn a_client_waits_until_all_have_joined() {
 #[apply(bounded_test)]
 async fn operations_survive_leader_failure() {
     let tracing = format!("127.0.0.1:{}", kvraft_ports::free_ports(1).unwrap());
-    let mut cluster = Cluster::new("leader", 3, Some(tracing.clone()));
-    let trace = cluster.root.join("trace_output.log");
+    let mut cluster = Cluster::new("leader", 3);
+    let setting = format!("--set=tracing-server={tracing}");
+    cluster.servers.iter_mut().for_each(|server| server.flags.push(setting.clone()));
+    let root = cluster.servers[0].data.parent().unwrap();
+    let trace = root.join("trace_output.log");
     let mut command = Command::new(KVRAFT);
     command.args(["tracing-server", "--listen", &tracing, "--output-file"]).arg(&trace);
-    command.arg("--shiviz-output-file").arg(cluster.root.join("shiviz_output.log"));
-    let tracing_server = Running::start(&mut command, &cluster.root.join("tracing.log"));
+    command.arg("--shiviz-output-file").arg(root.join("shiviz_output.log"));
+    let mut tracing_server = spawn(&mut command, &root.join("tracing.log"));
     (0..3).for_each(|at| cluster.start(at));
     let builder = cluster.builder().trace_to(tracing, "client1").wait_for_all();
     let client = builder.connect().await.unwrap();
@@ -189,7 +150,7 @@ async fn operations_survive_leader_failure() {
     }
     let late = client.clone();
     let put = tokio::spawn(async move { put_and_get(&late, 13).await });
-    cluster.kill(leader);
+    cluster.servers[leader].kill();
     put.await.unwrap();
     for number in 14..20 {
         put_and_get(&client, number).await;
@@ -208,7 +169,7 @@ async fn operations_survive_leader_failure() {
     }
     let noops = logs[0].iter().filter(|line| line.contains("Entry=No-Op")).count();
     assert!(noops >= 2, "{:#?}", logs[0]);
-    stop(tracing_server);
+    tracing_server.stop("TERM", TEST_TIME_MAX).unwrap();
     let trace = trace.to_str().unwrap();
     run(&["trace", "verify", trace]);
     assert_rules(trace, &format!("server{}", leader + 1));
@@ -229,13 +190,13 @@ async fn operations_survive_leader_failure() {
 /// With two of three servers down, operations stay pending. They complete when one restarts.
 #[apply(bounded_test)]
 async fn operations_stay_pending_without_quorum() {
-    let mut cluster = Cluster::all("quorum", 3, None);
+    let mut cluster = Cluster::all("quorum", 3);
     let client = cluster.client().await;
     put_and_get(&client, 0).await;
     let leader = cluster.leader(&client).await;
     let (one, other) = ((leader + 1) % 3, (leader + 2) % 3);
-    cluster.kill(one);
-    cluster.kill(other);
+    cluster.servers[one].kill();
+    cluster.servers[other].kill();
     let capacity = NonZeroUsize::new(4).unwrap();
     let (pipeline, mut results) = client.pipeline(capacity).await.unwrap();
     let put = pipeline.put(key(1), value(1)).await.unwrap();
@@ -264,24 +225,26 @@ async fn operations_stay_pending_without_quorum() {
 /// acknowledged writes. The two resume as followers and catch up.
 #[apply(bounded_test)]
 async fn cluster_survives_two_paused_servers_of_five() {
-    let cluster = Cluster::all("partition", 5, None);
+    let cluster = Cluster::all("partition", 5);
     let client = cluster.client().await;
     for number in 0..10 {
         put_and_get(&client, number).await;
     }
     let leader = cluster.leader(&client).await;
     let silent = [leader, (leader + 1) % 5];
-    silent.iter().for_each(|at| cluster.signal(*at, "STOP"));
-    let others: Vec<_> =
-        (0..5).filter(|at| !silent.contains(at)).map(|at| cluster.client_address(at)).collect();
+    silent.iter().for_each(|at| cluster.servers[*at].signal("STOP"));
+    let others: Vec<_> = (0..5)
+        .filter(|at| !silent.contains(at))
+        .map(|at| cluster.servers[at].client.clone())
+        .collect();
     let beside = cluster.builder().endpoints(others.clone()).connect().await.unwrap();
     for number in 10..20 {
         put_and_get(&beside, number).await;
     }
     let next = beside.find_leader().await.unwrap();
-    assert_ne!(others[next.0], cluster.client_address(leader));
-    silent.iter().for_each(|at| cluster.signal(*at, "CONT"));
-    let old = cluster.builder().endpoints([cluster.client_address(leader)]);
+    assert_ne!(others[next.0], cluster.servers[leader].client);
+    silent.iter().for_each(|at| cluster.servers[*at].signal("CONT"));
+    let old = cluster.builder().endpoints([cluster.servers[leader].client.clone()]);
     let old = old.connect().await.unwrap();
     for number in 0..20 {
         let found = old.get(key(number)).await.unwrap().unwrap();
@@ -315,13 +278,13 @@ async fn copy_unless_cut(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, is_cut
 /// response, and the put takes effect once.
 #[apply(bounded_test)]
 async fn retried_put_is_applied_once() {
-    let mut cluster = Cluster::all("duplicate", 3, None);
+    let mut cluster = Cluster::all("duplicate", 3);
     let outside = cluster.client().await;
     let leader = cluster.leader(&outside).await;
     let is_mute = Arc::new(AtomicBool::new(false));
     let port = kvraft_ports::free_ports(1).unwrap();
     let listener = TcpListener::bind(("127.0.0.1", port)).await.unwrap();
-    let to = cluster.client_address(leader);
+    let to = cluster.servers[leader].client.clone();
     tokio::spawn(relay(listener, to, Arc::clone(&is_mute)));
     let mut endpoints = cluster.endpoints();
     endpoints[leader] = format!("127.0.0.1:{port}");
@@ -332,7 +295,7 @@ async fn retried_put_is_applied_once() {
     let writer = client.clone();
     let put = tokio::spawn(async move { writer.put("k", "v").await });
     let committed = soon(async || outside.get("k").await.unwrap()).await.mod_revision;
-    cluster.kill(leader);
+    cluster.servers[leader].kill();
     let response = put.await.unwrap().unwrap();
     assert_eq!(response.header.unwrap().revision, committed, "the retry returns the same response");
     let found = client.get("k").await.unwrap().unwrap();
@@ -342,7 +305,7 @@ async fn retried_put_is_applied_once() {
 /// `kvraft replication-test` prints the same output as the replication test of KVRaft (Go).
 #[apply(bounded_test)]
 async fn logs_are_replicated() {
-    let cluster = Cluster::all("replication", 3, None);
+    let cluster = Cluster::all("replication", 3);
     let endpoints = cluster.endpoints().join(",");
     // Run twice, to check that leftovers of the first run do not interfere.
     for _ in 0..2 {

@@ -4,14 +4,16 @@ use std::{fs, path::Path, process::Command};
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, KeyUsagePurpose};
 
+use kvraft_launcher::Guard;
+
 use crate::nodes::{
-    KVRAFT, Node, Running, combined, first_members, found, nodes, run, success, text,
+    KVRAFT, Node, combined, first_members, found, nodes, run, spawn, success, text,
 };
 
 /// Starts an auxiliary process. The first argument names its log file.
-fn start(arguments: &[&str], directory: &Path) -> Running {
+fn start(arguments: &[&str], directory: &Path) -> Guard {
     let log = directory.join(arguments[0]).with_extension("log");
-    Running::start(Command::new(KVRAFT).args(arguments).current_dir(directory), &log)
+    spawn(Command::new(KVRAFT).args(arguments).current_dir(directory), &log)
 }
 
 /// The files of a CA and of a certificate that it issued for 127.0.0.1.

@@ -2,7 +2,7 @@
 
 use std::{fs, process::Command};
 
-use crate::nodes::{KVRAFT, Running, first_members, nodes, text};
+use crate::nodes::{KVRAFT, first_members, nodes, spawn, text};
 
 #[test]
 fn a_healthy_local_cluster_starts_without_warnings() {
@@ -13,7 +13,7 @@ fn a_healthy_local_cluster_starts_without_warnings() {
     command.args(["--data-dir", text(&nodes[0].data)]);
     let log = nodes[0].data.with_extension("log");
     // The servers exit when their parent does.
-    let _cluster = Running::start(&mut command, &log);
+    let _cluster = spawn(&mut command, &log);
     for node in &nodes {
         nodes[0].wait_for(|| {
             node.execute(&["put", "k", "v"]).status.success().then_some(()).ok_or_else(String::new)

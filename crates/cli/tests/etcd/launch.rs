@@ -1,22 +1,23 @@
 //! Runs kvraft under the name `etcd`, in processes that do not outlive their test.
 
 use std::{
-    fs::{self, File},
+    fs,
     io::{Read as _, Write as _},
     net::TcpStream,
     os::unix::fs::symlink,
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
 };
 
+use kvraft_launcher::{Guard, Log};
 pub(crate) use kvraft_ports::free_ports;
-use kvraft_wait::{TEST_TIME_MAX, retry};
+use kvraft_wait::TEST_TIME_MAX;
+
+use crate::evidence;
 
 /// Creates a test directory with a symlink named `etcd` to the binary.
 pub(crate) fn folder(name: &str) -> PathBuf {
-    let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("etcd-{name}"));
-    drop(fs::remove_dir_all(&path));
-    fs::create_dir_all(&path).unwrap();
+    let path = evidence::folder(&format!("etcd-{name}"));
     symlink(env!("CARGO_BIN_EXE_kvraft"), path.join("etcd")).unwrap();
     path
 }
@@ -65,7 +66,9 @@ impl Launch {
 
     /// Starts the process with its log in `folder`.
     pub(crate) fn start(&self, folder: &Path, name: &str) -> Process {
-        Process::spawn(self.to_command(folder), folder, name)
+        let mut log = Log::new(folder.join(format!("{name}.log")));
+        let guard = Guard::logged(&mut self.to_command(folder), log.open().unwrap()).unwrap();
+        Process { _guard: guard, log }
     }
 }
 
@@ -87,32 +90,19 @@ fn replaced(mut text: &str, places: &[(String, String)]) -> String {
 }
 
 pub(crate) struct Process {
-    child: Child,
-    log: PathBuf,
+    _guard: Guard,
+    log: Log,
 }
 
 impl Process {
-    /// Starts `command` with its log in `folder`.
-    pub(crate) fn spawn(mut command: Command, folder: &Path, name: &str) -> Self {
-        let log = folder.join(format!("{name}.log"));
-        command.stdout(Stdio::null()).stderr(File::create(&log).unwrap());
-        Self { child: command.spawn().unwrap(), log }
-    }
-
     /// Retries `attempt` until it succeeds.
     pub(crate) fn wait_for<T>(&self, attempt: impl FnMut() -> Result<T, String>) -> T {
-        retry(TEST_TIME_MAX, attempt).unwrap_or_else(|error| panic!("{error}\n{}", self.log()))
+        evidence::wait_for(&self.log, attempt)
     }
 
+    /// The output of this process, without that of earlier ones of the same name.
     pub(crate) fn log(&self) -> String {
-        fs::read_to_string(&self.log).unwrap()
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        drop(self.child.kill());
-        drop(self.child.wait());
+        self.log.read()
     }
 }
 

@@ -3,6 +3,8 @@
 #![expect(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod containers;
+#[path = "../support/evidence.rs"]
+mod evidence;
 mod file;
 mod identity;
 mod joining;

@@ -3,7 +3,6 @@
 use std::{
     fs,
     path::PathBuf,
-    process::{Command, Stdio},
     sync::{
         Mutex,
         atomic::{AtomicBool, Ordering},
@@ -12,8 +11,11 @@ use std::{
     time::Duration,
 };
 
+use kvraft_launcher::{Member, Program, members};
+
 use crate::{
-    launch::{Launch, Process, folder, free_ports, kvraft},
+    evidence,
+    launch::{folder, free_ports, kvraft},
     manifests::certify,
 };
 
@@ -22,8 +24,9 @@ const NAMES: [&str; 3] = ["a", "b", "c"];
 /// Three servers, each of which always starts with the same command.
 struct Cluster {
     folder: PathBuf,
-    launches: Vec<Launch>,
-    running: [Option<Process>; 3],
+    members: Vec<Member>,
+    /// The flags of each server for a start under the name `etcd`.
+    etcd_flags: [String; 3],
     client: Client,
 }
 
@@ -46,38 +49,40 @@ impl Client {
 
 impl Cluster {
     fn new(test: &str, has_tls: bool) -> Self {
-        let (folder, first) = (folder(test), free_ports(6).unwrap());
-        let scheme = if has_tls { "https" } else { "http" };
-        let url = |port: u16| format!("{scheme}://127.0.0.1:{port}");
-        let servers = || NAMES.into_iter().zip((first..).step_by(2));
-        let members = servers().map(|(name, port)| format!("{name}={}", url(port + 1)));
-        let members = members.collect::<Vec<_>>().join(",");
-        let (mut tls, mut flags) = ("", String::new());
+        let folder = folder(test);
+        let etcd = Program::Etcd(folder.join("etcd"));
+        let mut members = members(&etcd, &folder, NAMES, free_ports(6).unwrap()).unwrap();
+        let mut flags = String::new();
         if has_tls {
             certify(&folder, &["server"]);
-            tls = "--cert-file server.crt --key-file server.key --peer-cert-file server.crt \
-                   --peer-key-file server.key --peer-trusted-ca-file ca.crt --bcrypt-cost 4";
+            let files = [
+                ("cert", "server.crt"),
+                ("key", "server.key"),
+                ("peer-cert", "server.crt"),
+                ("peer-key", "server.key"),
+                ("peer-trusted-ca", "ca.crt"),
+            ];
+            let files = files.map(|(of, it)| format!("--{of}-file={}", folder.join(it).display()));
+            for member in &mut members {
+                (member.has_client_tls, member.has_peer_tls) = (true, true);
+                member.flags = [&files[..], &["--bcrypt-cost=4".to_owned()]].concat();
+            }
             flags = format!("--cacert {}", folder.join("ca.crt").display());
         }
-        let launch = |(name, port): (&str, u16)| {
-            let line = format!(
-                "etcd --auto-rejoin --name {name} --data-dir {name} --listen-client-urls {} \
-                 --listen-peer-urls {} --initial-cluster {members} --heartbeat-interval 50 \
-                 --election-timeout 500 {tls}",
-                url(port),
-                url(port + 1)
-            );
-            Launch::new(&line, &[])
-        };
-        let client = Client { endpoints: servers().map(|(_, port)| url(port)).collect(), flags };
-        let launches = servers().map(launch).collect();
-        Self { folder, launches, running: [None, None, None], client }
+        let scheme = if has_tls { "https" } else { "http" };
+        let endpoints = members.iter().map(|it| format!("{scheme}://{}", it.client)).collect();
+        let etcd_flags = NAMES.map(|_| {
+            let list = etcd.initial_cluster(&members);
+            let timing = "--heartbeat-interval 50 --election-timeout 500";
+            format!("--auto-rejoin --initial-cluster {list} {timing}")
+        });
+        Self { folder, members, etcd_flags, client: Client { endpoints, flags } }
     }
 
     fn start(test: &str, has_tls: bool) -> Self {
         let mut cluster = Self::new(test, has_tls);
         (0..3).for_each(|at| cluster.restart(at, |_| {}));
-        cluster.process(0).wait_for(|| cluster.client.run("put first 1"));
+        cluster.wait_for(0, || cluster.client.run("put first 1"));
         // Wait until each server has joined the cluster and serves reads.
         (0..3).for_each(|at| assert_eq!(cluster.get(at, "first"), "1\n"));
         cluster
@@ -85,47 +90,38 @@ impl Cluster {
 
     /// Kills a server, lets `change` modify its data directory, and starts it again.
     fn restart(&mut self, at: usize, change: impl FnOnce(PathBuf)) {
-        self.running[at] = None;
-        change(self.folder.join(NAMES[at]));
-        self.running[at] = Some(self.launches[at].start(&self.folder, NAMES[at]));
+        let member = &mut self.members[at];
+        member.kill();
+        change(member.data.clone());
+        member.program = Program::Etcd(self.folder.join("etcd"));
+        member.start(&self.etcd_flags[at].split_whitespace().collect::<Vec<_>>()).unwrap();
     }
 
     /// Kills a server, and starts it as `kvraft server` with its name, its addresses and `flags`.
     fn serve(&mut self, at: usize, flags: &str) {
-        self.running[at] = None;
-        let (name, launch) = (NAMES[at], &self.launches[at]);
-        let line = format!(
-            "server --name {name} --data-dir {name} --listen-client {} --listen-peer {} \
-             --heartbeat-interval 50ms --election-timeout 500ms {flags}",
-            flag(launch, "--listen-client-urls"),
-            flag(launch, "--listen-peer-urls")
-        );
-        let mut command = Command::new(env!("CARGO_BIN_EXE_kvraft"));
-        command.current_dir(&self.folder).args(line.split_whitespace()).stdin(Stdio::null());
-        self.running[at] = Some(Process::spawn(command, &self.folder, name));
+        let flags = format!("--heartbeat-interval 50ms --election-timeout 500ms {flags}");
+        self.members[at].program = kvraft_server();
+        self.members[at].start(&flags.split_whitespace().collect::<Vec<_>>()).unwrap();
     }
 
     /// The flags with which `kvraft server` runs as an initial member with `auto-rejoin`.
     fn rejoin_flags(&self, token: &str) -> String {
-        let peers = self.launches.iter().map(|it| flag(it, "--listen-peer-urls"));
-        let members: Vec<_> =
-            NAMES.iter().zip(peers).map(|(name, it)| format!("{name}={it}")).collect();
-        let members = members.join(",");
+        let members = kvraft_server().initial_cluster(&self.members);
         format!("--auto-rejoin --initial-cluster-token {token} --initial-cluster {members}")
     }
 
-    fn process(&self, at: usize) -> &Process {
-        self.running[at].as_ref().unwrap()
+    fn wait_for<T>(&self, at: usize, attempt: impl FnMut() -> Result<T, String>) -> T {
+        evidence::wait_for(&self.members[at].log, attempt)
     }
 
     fn get(&self, at: usize, arguments: &str) -> String {
         let command = format!("get {arguments} --print-value-only");
-        self.process(at).wait_for(|| self.client.run_at(&self.client.endpoints[at], &command))
+        self.wait_for(at, || self.client.run_at(&self.client.endpoints[at], &command))
     }
 
     /// Waits until the server is one of three voters, with an id other than `old`. Returns that id.
     fn await_voter(&self, at: usize, old: &str) -> String {
-        self.process(at).wait_for(|| {
+        self.wait_for(at, || {
             let list = self.client.run_at(&self.client.endpoints[at], "member list -w simple")?;
             let voters = list.lines().filter(|line| line.ends_with(", false"));
             let own = voters.clone().find(|line| line.contains(&format!(", {}, ", NAMES[at])));
@@ -136,16 +132,13 @@ impl Cluster {
     }
 
     fn await_log(&self, at: usize, text: &str) {
-        let process = self.process(at);
-        process
-            .wait_for(|| process.log().contains(text).then_some(()).ok_or_else(|| text.to_owned()));
+        let is_logged = || self.members[at].log.read().contains(text);
+        self.wait_for(at, || is_logged().then_some(()).ok_or_else(|| text.to_owned()));
     }
 }
 
-/// The address in a flag, without its scheme.
-fn flag(launch: &Launch, name: &str) -> String {
-    let url = launch.command.iter().skip_while(|word| *word != name).nth(1).unwrap();
-    url.trim_start_matches("http://").to_owned()
+fn kvraft_server() -> Program {
+    Program::Kvraft(env!("CARGO_BIN_EXE_kvraft").into())
 }
 
 fn wipe(data_dir: PathBuf) {
@@ -184,7 +177,7 @@ fn each_server_is_wiped_in_turn_under_load_with_tls_and_authentication() {
         for at in 0..3 {
             let old = cluster.await_voter(at, "");
             let count = acknowledged.lock().unwrap().len();
-            cluster.process(at).wait_for(|| {
+            cluster.wait_for(at, || {
                 let has_written = acknowledged.lock().unwrap().len() >= count + 5;
                 has_written.then_some(()).ok_or_else(|| "no write succeeds".to_owned())
             });
@@ -227,7 +220,7 @@ fn damaged_directory_and_returning_volume_are_set_aside() {
         assert_eq!(cluster.folder.join("a/replaced/table").exists(), step > 0, "step {step}");
     }
 
-    cluster.launches[0].command.push("--initial-cluster-state=existing".to_owned());
+    cluster.etcd_flags[0] += " --initial-cluster-state=existing";
     cluster.restart(0, wipe);
     id = cluster.await_voter(0, &id);
 
@@ -241,15 +234,14 @@ fn damaged_directory_and_returning_volume_are_set_aside() {
 fn damaged_volume_of_another_cluster_is_refused() {
     let mut cluster = Cluster::start("rejoin-foreign", false);
     let (data_dir, foreign) = (cluster.folder.join("a"), cluster.folder.join("foreign"));
-    cluster.running = [None, None, None];
+    cluster.members.iter_mut().for_each(Member::kill);
     fs::rename(&data_dir, &foreign).unwrap();
     cluster.restart(0, |_| {});
     (1..3).for_each(|at| cluster.restart(at, wipe));
-    cluster.process(0).wait_for(|| cluster.client.run("put first 2"));
+    cluster.wait_for(0, || cluster.client.run("put first 2"));
     (0..3).for_each(|at| assert_eq!(cluster.get(at, "first"), "2\n"));
     let id = cluster.await_voter(0, "");
-    cluster.running[0] = None;
-    wipe(data_dir.clone());
+    cluster.members[0].wipe().unwrap();
     fs::rename(&foreign, &data_dir).unwrap();
 
     let lose_journal = |data_dir: PathBuf| wipe(data_dir.join("journal"));
@@ -264,14 +256,37 @@ fn damaged_volume_of_another_cluster_is_refused() {
         assert!(data_dir.join("table").exists() && !data_dir.join("replaced").exists());
     }
     let list = || cluster.client.run_at(&cluster.client.endpoints[1], "member list -w simple");
-    assert!(cluster.process(1).wait_for(list).contains(&id));
+    assert!(cluster.wait_for(1, list).contains(&id));
+}
+
+/// The other initial members wait for this one, so no leader exists that could replace it.
+#[test]
+fn volume_that_is_damaged_before_the_first_election_does_not_block_it() {
+    let damage_identity = |data_dir: PathBuf| fs::write(data_dir.join("identity"), "x").unwrap();
+    let lose_journal = |data_dir: PathBuf| wipe(data_dir.join("journal"));
+    for change in [&damage_identity as &dyn Fn(PathBuf), &lose_journal] {
+        let mut cluster = Cluster::new("rejoin-unfounded", false);
+        (0..2).for_each(|at| cluster.restart(at, |_| {}));
+        let has_met = |at: usize| cluster.members[at].data.join("peers").exists();
+        cluster.wait_for(0, || (has_met(0) && has_met(1)).then_some(()).ok_or_else(String::new));
+        cluster.restart(0, change);
+        let (second, third) = (&cluster.members[1].peer, &cluster.members[2].peer);
+        cluster.await_log(0, &format!("{second} responded, but not {third}"));
+
+        cluster.restart(2, |_| {});
+        cluster.await_log(0, "the cluster was never founded");
+        cluster.wait_for(0, || cluster.client.run("put first 1"));
+        let id = cluster.await_voter(0, "");
+        cluster.restart(0, |_| {});
+        assert_eq!((cluster.await_voter(0, ""), cluster.get(0, "first")), (id, "1\n".to_owned()));
+    }
 }
 
 /// The reserve exceeds any disk, so the disk always counts as nearly full.
 #[test]
 fn old_data_is_deleted_when_the_disk_is_nearly_full() {
     let mut cluster = Cluster::start("rejoin-full", false);
-    cluster.running[0] = None;
+    cluster.members[0].kill();
     fs::write(cluster.folder.join("a/identity"), "x").unwrap();
     let flags = cluster.rejoin_flags("etcd-cluster");
     cluster.serve(0, &format!("{flags} --set limits.disk-reserve=1000000GiB"));
@@ -283,18 +298,17 @@ fn old_data_is_deleted_when_the_disk_is_nearly_full() {
 fn empty_server_rejoins_only_if_its_next_start_accepts_the_token() {
     let mut cluster = Cluster::start("rejoin-token", false);
     let mut id = cluster.await_voter(0, "");
-    cluster.running[0] = None;
-    wipe(cluster.folder.join("a"));
+    cluster.members[0].wipe().unwrap();
     let wrong = cluster.rejoin_flags("wrong");
     cluster.serve(0, &wrong);
-    let log = cluster.process(0).wait_for(|| {
-        let log = cluster.process(0).log();
+    let log = cluster.wait_for(0, || {
+        let log = cluster.members[0].log.read();
         let has_decided = log.contains("token mismatch") || log.contains("as a new member");
         if has_decided && log.ends_with('\n') { Ok(log) } else { Err(log) }
     });
     assert!(log.contains("cluster token mismatch"), "{log}");
     let list = || cluster.client.run_at(&cluster.client.endpoints[1], "member list -w simple");
-    assert!(cluster.process(1).wait_for(list).contains(&id));
+    assert!(cluster.wait_for(1, list).contains(&id));
 
     // The suggested flag overrides the token, also at the next start.
     let suggested = &log[log.find("--cluster-id").unwrap()..];
@@ -305,7 +319,7 @@ fn empty_server_rejoins_only_if_its_next_start_accepts_the_token() {
     assert_eq!(cluster.await_voter(0, ""), id);
 
     // With etcd's flags, a start with data ignores the token. A restored cluster relies on that.
-    cluster.launches[0].command.push("--initial-cluster-token=wrong".to_owned());
+    cluster.etcd_flags[0] += " --initial-cluster-token=wrong";
     cluster.restart(0, wipe);
     id = cluster.await_voter(0, &id);
     cluster.restart(0, |_| {});
@@ -317,21 +331,19 @@ fn sole_initial_member_rejoins_and_never_founds_a_cluster() {
     let mut cluster = Cluster::new("rejoin-sole", false);
     cluster.serve(0, "--auto-rejoin");
     cluster.await_log(0, "auto-rejoin needs the address of another server");
-    let peer = flag(&cluster.launches[1], "--listen-peer-urls");
-    let flags = format!("--auto-rejoin --join-peers {peer}");
+    let flags = format!("--auto-rejoin --join-peers {}", cluster.members[1].peer);
     cluster.serve(0, &flags);
     cluster.await_log(0, "start it once without auto-rejoin");
 
     cluster.serve(0, "");
-    cluster.process(0).wait_for(|| cluster.client.run("put first 1"));
-    let join = format!("--join {}", flag(&cluster.launches[0], "--listen-client-urls"));
+    cluster.wait_for(0, || cluster.client.run("put first 1"));
+    let join = format!("--join {}", cluster.members[0].client);
     (1..3).for_each(|at| cluster.serve(at, &join));
     let mut id = String::new();
     for at in [2, 1, 0] {
         id = cluster.await_voter(at, "");
     }
-    cluster.running[0] = None;
-    wipe(cluster.folder.join("a"));
+    cluster.members[0].wipe().unwrap();
     cluster.serve(0, &flags);
     let new = cluster.await_voter(0, &id);
     cluster.serve(0, &flags);
@@ -342,7 +354,7 @@ fn sole_initial_member_rejoins_and_never_founds_a_cluster() {
 fn empty_majority_founds_no_cluster_and_waits_for_its_volumes() {
     let mut cluster = Cluster::start("rejoin-majority", false);
     let old = cluster.await_voter(1, "");
-    cluster.running = [None, None, None];
+    cluster.members.iter_mut().for_each(Member::kill);
     let volume = cluster.folder.join("volume");
     cluster.restart(0, |data_dir| fs::rename(data_dir, &volume).unwrap());
     cluster.restart(1, wipe);
@@ -356,7 +368,7 @@ fn empty_majority_founds_no_cluster_and_waits_for_its_volumes() {
     cluster.restart(2, |_| {});
     for at in [0, 1] {
         cluster.await_log(at, "Rejoining needs a quorum");
-        assert!(!cluster.process(at).log().contains("joined the cluster"));
+        assert!(!cluster.members[at].log.read().contains("joined the cluster"));
     }
     // Simulate mounting the original volume while server `a` is waiting to rejoin.
     wipe(cluster.folder.join("a"));
@@ -371,7 +383,7 @@ fn empty_majority_founds_no_cluster_and_waits_for_its_volumes() {
 fn leadership_moves_to_the_server_with_the_highest_priority() {
     let mut cluster = Cluster::start("priority", false);
     for (at, priority) in [(1, 2), (2, 3)] {
-        cluster.launches[at].command.push(format!("--leader-priority={priority}"));
+        cluster.etcd_flags[at] += &format!(" --leader-priority={priority}");
         cluster.restart(at, |_| {});
         cluster.await_log(at, "became leader");
     }

@@ -3,7 +3,6 @@
 //! Transports only convert between the network and the [`Dispatcher`], which checks every call.
 
 pub(super) mod accept;
-pub(crate) mod authority;
 pub(crate) mod connections;
 pub(crate) mod gateway;
 
@@ -21,6 +20,7 @@ use crate::api::dispatch::Dispatcher;
 pub(super) struct Endpoint {
     pub(super) dispatcher: Dispatcher,
     pub(super) gateway: Arc<gateway::Settings>,
+    pub(super) keep_alive: Option<connections::KeepAlive>,
 }
 
 impl Endpoint {

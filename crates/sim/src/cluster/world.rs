@@ -56,7 +56,6 @@ use crate::{
     heap::EventHeap,
     network::{Endpoint, Network},
     plan::Plan,
-    text_of_panic,
     trace::Trace,
 };
 
@@ -365,7 +364,7 @@ impl World {
 
     /// Converts a panic to a violation that names the server whose code was running.
     pub(crate) fn on_panic(&mut self, panic: &(dyn std::any::Any + Send)) -> Violation {
-        let said = text_of_panic(panic);
+        let said = kvraft_replica::flight::text_of_panic(panic);
         let Some((id, part)) = self.running.take() else {
             return Violation::new(Check::NoPanic, said);
         };

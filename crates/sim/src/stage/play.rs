@@ -13,6 +13,7 @@ use std::{
 
 use kvraft_base::{Instant, MemberId, Prng};
 use kvraft_history::Call;
+use kvraft_replica::flight::text_of_panic;
 use kvraft_simdisk::{CrashPolicy, DiskCosts, SimDisk};
 
 use super::{
@@ -25,7 +26,6 @@ use crate::{
     heap::EventHeap,
     network::{Endpoint, Network, Partition},
     plan::{Fault, RATE_PPM, Target, TimedFault},
-    text_of_panic,
     trace::{Trace, digest},
 };
 

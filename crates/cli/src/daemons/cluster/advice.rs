@@ -2,8 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
+use kvraft_launcher::addresses;
+
 use super::{
-    BASE_PORT_DEFAULT, Member, addresses,
+    BASE_PORT_DEFAULT, Member,
     directory::{Added, ClusterDirectory},
 };
 use crate::common::{connection::quote, tables::table};
@@ -59,7 +61,7 @@ fn more_servers(base_port: u16, endpoints: &str, directory: &ClusterDirectory) -
     let mut text = String::new();
     for number in directory.size() + 1.. {
         let added = directory.added(number);
-        let Some([client, peer]) = addresses(base_port, number) else { break };
+        let Some([client, peer]) = addresses(base_port, number - 1) else { break };
         let name = format!("server-{number}");
         let title = match added {
             Added::Nothing => "add a server".to_owned(),

@@ -1,7 +1,7 @@
 //! The subcommands of `kvraft cluster`, which inject faults into a running cluster.
 
 use anyhow::Result;
-use kvraft_chaos::control::{self, ServerState, ServerStatus};
+use kvraft_control::{ServerState, ServerStatus};
 
 use crate::common::tables::table;
 
@@ -50,7 +50,7 @@ pub(super) async fn inject(base_port: u16, command: &FaultCommand) -> Result<()>
         FaultCommand::Disconnect(Server { server }) => format!("disconnect {server}"),
         FaultCommand::Reconnect(Server { server }) => format!("reconnect {server}"),
     };
-    let status = control::inject(base_port, &fault).await?;
+    let status = kvraft_control::inject(base_port, &fault).await?;
     let row = |server: &ServerStatus| {
         let state = match server.state {
             ServerState::Running => "running",

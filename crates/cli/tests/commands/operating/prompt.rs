@@ -6,12 +6,14 @@ use std::{
     process::{Command, Stdio},
 };
 
-use crate::nodes::{KVRAFT, Node, Running, nodes, text};
+use kvraft_launcher::Guard;
+
+use crate::nodes::{KVRAFT, Node, nodes, text};
 
 /// A prompt on a pseudo-terminal.
 struct Terminal<'a> {
     node: &'a Node,
-    script: Running,
+    script: Guard,
 }
 
 impl<'a> Terminal<'a> {
@@ -23,13 +25,13 @@ impl<'a> Terminal<'a> {
         script.env("TERM", "xterm").env("SHELL", "/bin/sh");
         script.env("HOME", text(node.data.parent().unwrap())).stdin(Stdio::piped());
         script.stdout(File::create(node.data.with_extension("screen")).unwrap());
-        let terminal = Self { node, script: Running(script.spawn().unwrap()) };
+        let terminal = Self { node, script: Guard::spawn(&mut script).unwrap() };
         terminal.wait_for("kvraft> ");
         terminal
     }
 
     fn send(&mut self, input: &str) {
-        self.script.0.stdin.as_mut().unwrap().write_all(input.as_bytes()).unwrap();
+        self.script.child.stdin.as_mut().unwrap().write_all(input.as_bytes()).unwrap();
     }
 
     fn wait_for(&self, expected: &str) {

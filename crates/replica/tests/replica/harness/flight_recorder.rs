@@ -11,11 +11,10 @@ use kvraft_base::{Instant, MemberId};
 use kvraft_replica::{
     LaneOutput, NodeIn, Now, Replica,
     flight::{
-        Cut, Follows, Header, Image, Replay, Segment, TurnWriter, append_block, end_block,
-        header_bytes, image_block, records_block,
+        Cut, Follows, Header, Image, NamedSegment, Outcome, Replay, Segment, TurnWriter,
+        append_block, end_block, header_bytes, image_block, records_block, replay,
     },
 };
-use kvraft_sim::replay::{NamedSegment, Outcome, replay};
 
 use super::CLUSTER;
 

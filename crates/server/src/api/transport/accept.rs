@@ -6,6 +6,7 @@
 
 use std::{io, pin::Pin, sync::Arc, time::Duration};
 
+use kvraft_authority::AuthorityRewriter;
 use kvraft_tls::{Acceptor, Stream};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{
@@ -16,7 +17,7 @@ use tokio::{
 use tokio_io_timeout::TimeoutWriter;
 
 use crate::{
-    api::{auth::ClientIdentity, transport::authority::AuthorityRewriter},
+    api::auth::ClientIdentity,
     config::TlsMode,
     net::listener::{Listener, LogThrottle, Port, RejectionLog, Remote, Socket},
     os::open_files::{PROBES_MAX, clients_max, open_files_max},

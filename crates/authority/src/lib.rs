@@ -6,7 +6,7 @@
 //! value. These are invalid (RFC 9113 §8.3.1), so the HTTP/2 library resets the stream, and has no
 //! setting to allow them.
 //!
-//! Like etcd, this server ignores the authority, so it changes a malformed one before the library
+//! Like etcd, kvraft ignores the authority, so it changes a malformed one before the library
 //! sees it. A plain-text value is overwritten. An empty or Huffman-coded one is renamed to a
 //! regular header, since a request may omit its authority.
 //!
@@ -21,6 +21,8 @@
 //! is followed by other pseudo-headers, which must not follow a regular header. No etcd client
 //! sends either.
 
+#![warn(missing_docs)]
+
 use std::{
     future::poll_fn,
     io::{self, ErrorKind},
@@ -30,11 +32,11 @@ use std::{
     time::Duration,
 };
 
+use http::uri::Authority;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     time::{Sleep, sleep},
 };
-use tonic::codegen::http::uri::Authority;
 
 /// A reader that rewrites a malformed `:authority`.
 #[derive(Debug)]

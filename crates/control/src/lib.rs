@@ -1,14 +1,14 @@
 //! Injects faults into a running `kvraft cluster` from another process.
 //!
-//! The cluster listens on an abstract Unix socket that is named after its base port. Like a port,
-//! the name needs no cleanup. A request is one fault in plan syntax, or empty for the status, and
-//! the response is JSON.
+//! The cluster listens on a Unix socket that is named after its base port. On Linux the name is
+//! abstract, so it needs no cleanup; elsewhere it is a file in the temporary directory. A request is
+//! one fault in plan syntax, or empty for the status, and the response is JSON.
 //!
 //! Invariant: both ends reject a process of another user.
 
-mod local;
+#![warn(missing_docs)]
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{env, fs, net::SocketAddr, path::PathBuf, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use serde::{Deserialize, Serialize};
@@ -18,9 +18,6 @@ use tokio::{
     task::JoinSet,
     time::{sleep, timeout},
 };
-
-pub use self::local::{LocalCluster, LocalServer, RestartRequest};
-pub use crate::ServerState;
 
 const MESSAGE_SIZE_BYTES_MAX: u64 = 64 * 1024;
 const EXCHANGE_TIME_MAX: Duration = Duration::from_secs(60);
@@ -48,6 +45,25 @@ pub struct ServerStatus {
     pub client: SocketAddr,
     /// The state of its process.
     pub state: ServerState,
+}
+
+/// The state of a server's process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ServerState {
+    /// The process runs.
+    Running,
+    /// The process is stopped by SIGSTOP.
+    Paused,
+    /// There is no process.
+    Down,
+}
+
+/// Whether a local cluster may use `/proc`, abstract sockets and proxies. Tests set the variable
+/// `KVRAFT_TEST_NOT_LINUX` to run the code for other systems.
+#[must_use]
+pub fn is_linux() -> bool {
+    cfg!(target_os = "linux") && env::var_os("KVRAFT_TEST_NOT_LINUX").is_none()
 }
 
 /// Returns the state of the local cluster with this base port.
@@ -80,27 +96,34 @@ pub async fn inject(base_port: u16, fault: &str) -> Result<ClusterStatus> {
     response.context("the cluster did not respond")?.map_err(anyhow::Error::msg)
 }
 
-/// Starts listening, and returns the future that serves requests. It passes each injected fault to
-/// `log`.
+/// Starts listening, and returns the future that passes each request to `handle`. The caller must
+/// have checked that the base port is free, because an existing socket file is replaced.
 ///
 /// # Errors
-/// If the socket's name is in use, or the system is not Linux.
-pub fn serve<L: Fn(&str) + Copy + Send + 'static>(
-    base_port: u16,
-    cluster: Arc<LocalCluster>,
-    log: L,
-) -> Result<impl Future<Output = ()> + use<L>> {
-    ensure!(cfg!(target_os = "linux"), "commands such as `kvraft cluster kill` need Linux");
-    let listener = UnixListener::bind(socket_name(base_port));
+/// If the socket's name is in use.
+pub fn serve<H, R>(base_port: u16, handle: H) -> Result<impl Future<Output = ()> + use<H, R>>
+where
+    H: FnOnce(String) -> R + Clone + Send + 'static,
+    R: Future<Output = Result<ClusterStatus>> + Send + 'static,
+{
+    let name = socket_name(base_port);
+    // A cluster that was killed has left its file behind.
+    drop(fs::remove_file(&name));
+    let listener = UnixListener::bind(&name);
     let listener = listener.context("cannot listen for commands such as `kvraft cluster kill`")?;
+    let socket = Socket { listener, name };
     Ok(async move {
         let mut requests = JoinSet::new();
         loop {
-            match listener.accept().await {
-                Ok((stream, _)) if is_same_user(&stream) => {
+            match socket.listener.accept().await {
+                Ok((mut stream, _)) if is_same_user(&stream) => {
                     while requests.try_join_next().is_some() {}
-                    let response = respond(stream, Arc::clone(&cluster), log);
-                    requests.spawn(timeout(EXCHANGE_TIME_MAX, response));
+                    let handle = handle.clone();
+                    requests.spawn(timeout(EXCHANGE_TIME_MAX, async move {
+                        let request = receive(&mut stream).await?;
+                        let response = handle(request).await.map_err(|it| format!("{it:#}"));
+                        send(&mut stream, &serde_json::to_string(&response)?).await
+                    }));
                 }
                 Ok(_) => {}
                 Err(_) => sleep(ACCEPT_RETRY_INTERVAL).await,
@@ -109,18 +132,16 @@ pub fn serve<L: Fn(&str) + Copy + Send + 'static>(
     })
 }
 
-async fn respond(
-    mut stream: UnixStream,
-    cluster: Arc<LocalCluster>,
-    log: impl Fn(&str) + Send,
-) -> Result<()> {
-    let request = receive(&mut stream).await?;
-    let message = if request.is_empty() { Ok(request) } else { cluster.inject(&request).await };
-    if let Some(message) = message.as_ref().ok().filter(|message| !message.is_empty()) {
-        log(message);
+/// A listener whose file, if any, is removed on drop.
+struct Socket {
+    listener: UnixListener,
+    name: PathBuf,
+}
+
+impl Drop for Socket {
+    fn drop(&mut self) {
+        drop(fs::remove_file(&self.name));
     }
-    let response = message.map(|message| cluster.status(message)).map_err(|it| format!("{it:#}"));
-    send(&mut stream, &serde_json::to_string(&response)?).await
 }
 
 async fn send(stream: &mut UnixStream, text: &str) -> Result<()> {
@@ -134,8 +155,11 @@ async fn receive(stream: &mut UnixStream) -> Result<String> {
     Ok(text)
 }
 
-fn socket_name(base_port: u16) -> String {
-    format!("\0kvraft-cluster-{base_port}")
+fn socket_name(base_port: u16) -> PathBuf {
+    match is_linux() {
+        true => format!("\0kvraft-cluster-{base_port}").into(),
+        false => env::temp_dir().join(format!("kvraft-{base_port}.sock")),
+    }
 }
 
 fn is_same_user(stream: &UnixStream) -> bool {

@@ -2,19 +2,22 @@
 //!
 //! Destructors do not run after SIGKILL, and neither etcd nor a user's command notices that its
 //! parent has died. So a small shell process reads the current process groups from a pipe. When the
-//! pipe closes, it kills them and removes the run's directory.
+//! pipe closes, it kills them and removes the run's directory, if any.
 
 use std::{
     collections::BTreeSet,
     io::Write as _,
     os::unix::process::CommandExt as _,
-    path::{Path, PathBuf},
+    path::Path,
     process::{Child, Command, Stdio},
+    sync::Arc,
 };
 
 use anyhow::{Context as _, Result};
 use parking_lot::Mutex;
-use rustix::process::{Pid, Signal, kill_process_group, test_kill_process_group};
+use rustix::process::kill_process_group;
+
+use crate::guard::send;
 
 /// The cleanup script. It retries `rm` once, because a server that is being killed may still create
 /// a file during the first attempt.
@@ -22,56 +25,43 @@ const SCRIPT: &str = r#"trap '' HUP INT TERM
 groups=
 while read -r line; do groups=$line; done
 for group in $groups; do kill -s KILL -- "-$group"; done
-rm -rf -- "$1" || { sleep 1; rm -rf -- "$1"; }"#;
+[ -z "$1" ] || rm -rf -- "$1" || { sleep 1; rm -rf -- "$1"; }"#;
 
 /// The owner of a run's directory and process groups.
 #[derive(Debug)]
-pub(crate) struct Janitor {
-    directory: PathBuf,
+pub struct Janitor {
     state: Mutex<(Child, BTreeSet<u32>)>,
 }
 
 impl Janitor {
-    /// Creates a temporary directory, and starts the process that removes it.
-    pub(crate) fn start() -> Result<Self> {
-        let directory = tempfile::Builder::new().prefix("kvraft-chaos-").tempdir();
-        let directory = directory.context("cannot create a temporary directory; check TMPDIR")?;
+    /// Starts the cleanup process, which finally removes `directory`.
+    pub fn start(directory: Option<&Path>) -> Result<Arc<Self>> {
         let shell = Command::new("/bin/sh")
-            .args(["-c", SCRIPT, "kvraft-chaos-cleanup"])
-            .arg(directory.path())
+            .args(["-c", SCRIPT, "kvraft-cleanup"])
+            .args(directory)
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .process_group(0)
             .spawn()
             .context("cannot start /bin/sh, which cleans up after a run")?;
-        Ok(Self { directory: directory.keep(), state: Mutex::new((shell, BTreeSet::new())) })
+        Ok(Arc::new(Self { state: Mutex::new((shell, BTreeSet::new())) }))
     }
 
-    pub(crate) fn directory(&self) -> &Path {
-        &self.directory
-    }
-
-    /// Starts `command` in a new process group, which also shields it from the terminal's Ctrl-C.
-    /// Returns the process and the group's id.
-    pub(crate) fn spawn(
-        &self,
-        command: &mut tokio::process::Command,
-    ) -> std::io::Result<(tokio::process::Child, u32)> {
-        let child = command.process_group(0).kill_on_drop(true).spawn()?;
-        let group = child.id().expect("a process has an id until it is awaited");
+    /// Adds a process group to those that are finally killed.
+    pub fn adopt(&self, group: u32) {
         self.update(|groups| groups.insert(group));
-        Ok((child, group))
     }
 
     /// Kills a process group, and forgets it, because its id may be reused.
-    pub(crate) fn kill(&self, group: u32) {
-        signal_group(group, Signal::KILL);
+    pub fn kill(&self, group: u32) {
+        // Ignore errors: the group may have no processes left.
+        drop(send(kill_process_group, group, "KILL"));
         self.update(|groups| groups.remove(&group));
     }
 
     /// Kills all remaining groups, and waits until the directory is removed.
-    pub(crate) fn finish(&self) {
+    pub fn finish(&self) {
         // `wait` closes the pipe first. It fails only if there is no process to wait for.
         drop(self.state.lock().0.wait());
     }
@@ -91,16 +81,4 @@ impl Drop for Janitor {
     fn drop(&mut self) {
         self.finish();
     }
-}
-
-/// Sends a signal to a process group. Does nothing if the group has no processes left.
-pub(crate) fn signal_group(group: u32, signal: Signal) {
-    if let Some(group) = Pid::from_raw(group.cast_signed()) {
-        let _gone = kill_process_group(group, signal);
-    }
-}
-
-/// Whether a process group has any process left.
-pub(crate) fn group_exists(group: u32) -> bool {
-    Pid::from_raw(group.cast_signed()).is_some_and(|group| test_kill_process_group(group).is_ok())
 }

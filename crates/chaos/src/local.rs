@@ -1,20 +1,19 @@
 //! The faults of a `kvraft cluster`, whose servers may also be started by hand.
 //!
-//! Invariant: a process is signalled only if it has the lock file of a server's data directory
-//! open, so a stale process id is harmless.
+//! Invariant: a process is signalled only if a server's lock file names it and is in use, so a
+//! stale process id is harmless.
 
-use std::{fs, net::SocketAddr, path::PathBuf, time::Duration};
+use std::{fs, net::SocketAddr, path::PathBuf, process::Command, time::Duration};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use kvraft_control::{ClusterStatus, ServerState, ServerStatus, is_linux};
 use kvraft_sim::{Fault, Target};
-use rustix::process::{Pid, Signal, kill_process};
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::{Mutex, mpsc, oneshot},
     time::{Instant, sleep},
 };
 
-use super::{ClusterStatus, ServerState, ServerStatus};
 use crate::{
     Route,
     links::{Links, Processes, has_open},
@@ -49,26 +48,33 @@ impl LocalServer {
         fs::read_to_string(&self.lock_file).ok()?.trim().parse().ok()
     }
 
-    fn pid(&self) -> Option<u32> {
+    /// The id of the server's current process, and whether it is paused.
+    fn process(&self) -> Option<(u32, bool)> {
         let pid = self.last_pid()?;
-        has_open(pid, &self.lock_file.canonicalize().ok()?).then_some(pid)
+        if is_linux() {
+            let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+            let is_server = has_open(pid, &self.lock_file.canonicalize().ok()?);
+            return is_server.then(|| (pid, status.contains("\nState:\tT")));
+        }
+        let ps = Command::new("ps").args(["-o", "state=", "-p", &pid.to_string()]).output().ok()?;
+        // Test the lock only if the process is alive, because a server that is starting exits if
+        // the test holds the lock at that moment.
+        let state = ps.stdout.trim_ascii().first().copied().filter(|state| *state != b'Z')?;
+        let is_locked = fs::File::open(&self.lock_file).ok()?.try_lock_shared().is_err();
+        is_locked.then_some((pid, state == b'T'))
     }
 
     fn state(&self) -> ServerState {
-        let status =
-            self.pid().and_then(|it| fs::read_to_string(format!("/proc/{it}/status")).ok());
-        match status {
-            Some(status) if status.contains("\nState:\tT") => ServerState::Paused,
-            Some(_) => ServerState::Running,
+        match self.process() {
+            Some((_, true)) => ServerState::Paused,
+            Some((_, false)) => ServerState::Running,
             None => ServerState::Down,
         }
     }
 
     /// Sends a signal, unless the server is down.
-    fn signal(&self, signal: Signal) {
-        if let Some(pid) = self.pid().and_then(|pid| Pid::from_raw(pid.cast_signed())) {
-            let _gone = kill_process(pid, signal);
-        }
+    fn signal(&self, name: &str) {
+        drop(self.process().map(|(pid, _)| kvraft_launcher::signal(pid, name)));
     }
 
     /// Whether the server is in `state`, and its client port is closed for `Down` and open
@@ -119,25 +125,30 @@ impl LocalCluster {
     /// Repairs all links and resumes paused servers, so that they can stop cleanly.
     pub fn repair(&self) {
         self.links.iter().for_each(Links::repair);
-        self.servers.iter().for_each(|server| server.signal(Signal::CONT));
+        self.servers.iter().for_each(|server| server.signal("CONT"));
     }
 
-    pub(super) fn status(&self, message: String) -> ClusterStatus {
+    /// Injects a fault in plan syntax, unless `fault` is empty, and returns the resulting status.
+    ///
+    /// # Errors
+    /// If the fault is invalid, has no effect, or does not take effect in time.
+    pub async fn respond(&self, fault: &str) -> Result<ClusterStatus> {
+        let message = if fault.is_empty() { String::new() } else { self.inject(fault).await? };
         let status = |it: &LocalServer| ServerStatus {
             number: it.number,
             client: it.client,
             state: it.state(),
         };
-        ClusterStatus {
+        Ok(ClusterStatus {
             has_proxies: self.links.is_some(),
             servers: self.servers.iter().map(status).collect(),
             blocked: self.links.as_ref().map(Links::blocked).unwrap_or_default(),
             message,
-        }
+        })
     }
 
     /// Injects a fault, waits until it has taken effect, and returns it with server numbers.
-    pub(super) async fn inject(&self, text: &str) -> Result<String> {
+    async fn inject(&self, text: &str) -> Result<String> {
         let restarts = self.restarts.lock().await;
         let all: Vec<u64> = self.servers.iter().map(|server| server.number).collect();
         let fault: Fault = self.resolve_roles(text).await?.parse().map_err(anyhow::Error::msg)?;
@@ -149,15 +160,16 @@ impl LocalCluster {
             _ => all,
         };
         let (signal, state) = match fault {
-            Fault::Kill(_) | Fault::Crash(_) => (Some(Signal::KILL), ServerState::Down),
-            Fault::Pause(_) => (Some(Signal::STOP), ServerState::Paused),
-            Fault::Resume(_) => (Some(Signal::CONT), ServerState::Running),
+            Fault::Kill(_) | Fault::Crash(_) => (Some("KILL"), ServerState::Down),
+            Fault::Pause(_) => (Some("STOP"), ServerState::Paused),
+            Fault::Resume(_) => (Some("CONT"), ServerState::Running),
             Fault::Restart(_) => (None, ServerState::Running),
             Fault::Transfer(_) => bail!("use `kvraft move-leader` to transfer the leadership"),
             Fault::Disconnect(_) if self.servers.iter().all(|it| it.client == it.listen_client) => {
                 bail!("disconnecting clients needs `kvraft cluster --proxy`")
             }
             _ => {
+                ensure!(is_linux(), "network faults need proxies, which work only on Linux");
                 let links = self.links.as_ref();
                 let links = links.context("network faults need `kvraft cluster --proxy`")?;
                 links.apply(&fault, &targets);
@@ -166,7 +178,7 @@ impl LocalCluster {
         };
         // Signal only servers that have a process, and restart only those that have none.
         let is_affected = |it: &&LocalServer| {
-            targets.contains(&it.number) && it.pid().is_some() == signal.is_some()
+            targets.contains(&it.number) && it.process().is_some() == signal.is_some()
         };
         let affected: Vec<&LocalServer> = self.servers.iter().filter(is_affected).collect();
         let cause = if signal.is_some() { "is down" } else { "is not down" };

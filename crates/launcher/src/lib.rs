@@ -1,0 +1,21 @@
+//! Runs the kvraft or etcd processes of a cluster on this machine, for `kvraft cluster`,
+//! `kvraft chaos`, the tests and `xtask`.
+//!
+//! Invariant: a server does not outlive its [`Member`], even if this process is killed.
+//!
+//! This crate sends no requests and has no async code, so that `xtask` builds quickly. Callers
+//! wait for readiness with their own client.
+
+#![warn(missing_docs)]
+
+mod guard;
+mod janitor;
+mod log;
+mod member;
+mod program;
+
+pub use guard::{Guard, signal};
+pub use janitor::Janitor;
+pub use log::{Log, last_lines};
+pub use member::{Member, addresses, members};
+pub use program::{Program, without_settings};
