@@ -1,0 +1,85 @@
+//! Runs the shell blocks of a document, as a reader who pastes them does.
+
+use std::{
+    fs,
+    os::unix::process::CommandExt as _,
+    path::{Path, PathBuf},
+    process::{Child, Command, Stdio},
+};
+
+use kvraft_wait::{TEST_TIME_MAX, retry};
+use rustix::process::{Pid, Signal, kill_process_group};
+
+/// Puts `kvraft` on the `PATH`. Client commands get a long timeout, so that a busy machine does not
+/// fail them.
+const PRELUDE: &str = r#"
+mkdir -p bin
+cat >bin/kvraft <<'END'
+#!/bin/sh
+case $1 in
+put | get | client | status | user | role | auth) set -- --command-timeout 4m "$@" ;;
+esac
+exec "$PROGRAM" "$@"
+END
+chmod +x bin/kvraft
+PATH=$PWD/bin:$PATH
+"#;
+
+/// Returns the path of a file in the repository.
+pub(crate) fn repository_path(path: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap().join(path)
+}
+
+/// Returns the code blocks of a document that are in `language`, without their list indentation.
+pub(crate) fn code_blocks(document: &str, language: &str) -> Vec<String> {
+    let text = fs::read_to_string(repository_path(document)).unwrap();
+    let (mut lines, mut blocks) = (text.lines(), Vec::new());
+    while let Some(line) = lines.next() {
+        let Some((indent, tag)) = line.split_once("```") else { continue };
+        let body = lines.by_ref().take_while(|line| line.trim() != "```");
+        let body = body.map(|line| format!("{}\n", line.strip_prefix(indent).unwrap_or(line)));
+        let body: String = body.collect();
+        if tag == language {
+            blocks.push(body);
+        }
+    }
+    blocks
+}
+
+/// Applies the replacements in order. Each must match, because a script that keeps a fixed port or
+/// path of the document would disturb other programs.
+#[track_caller]
+pub(crate) fn substitute(script: &str, replacements: &[(&str, &str)]) -> String {
+    let mut script = script.to_owned();
+    for (old, new) in replacements {
+        assert!(script.contains(old), "{old:?} is not in:\n{script}");
+        script = script.replace(old, new);
+    }
+    script
+}
+
+/// A shell that leads its own process group, so that its background jobs do not outlive the test.
+struct Shell(Child);
+
+impl Drop for Shell {
+    fn drop(&mut self) {
+        _ = kill_process_group(Pid::from_child(&self.0), Signal::KILL);
+        drop(self.0.wait());
+    }
+}
+
+/// Runs `script` in `directory`, asserts that all its commands succeed, and returns its output.
+#[track_caller]
+pub(crate) fn run_script(directory: &Path, script: &str) -> String {
+    let (output, trace) = (directory.join("script.out"), directory.join("script.err"));
+    let mut command = Command::new("sh");
+    command.args(["-exc", &format!("{PRELUDE}{script}")]).current_dir(directory);
+    command.env_clear().env("PATH", std::env::var_os("PATH").unwrap());
+    command.env("PROGRAM", env!("CARGO_BIN_EXE_kvraft")).stdin(Stdio::null()).process_group(0);
+    command.stdout(fs::File::create(&output).unwrap()).stderr(fs::File::create(&trace).unwrap());
+    let mut shell = Shell(command.spawn().unwrap());
+    let status = retry(TEST_TIME_MAX, || shell.0.try_wait().unwrap().ok_or("timed out"));
+    let [output, trace] = [output, trace].map(|path| fs::read_to_string(path).unwrap());
+    assert!(status.is_ok_and(|it| it.success()), "{status:?}\n{output}\n{trace}");
+    output
+}
