@@ -1,20 +1,86 @@
-//! Checks that the README's commands exist and that its simulation sample matches the real output.
-//!
-//! Without this test, nothing would reveal that the sample is out of date.
+//! Runs the README's recipes on free ports, and compares its samples with the real output.
 
-use std::path::Path;
+use std::fs;
 
-use crate::nodes::{run, success};
+use kvraft_ports::free_ports;
 
-fn readme() -> String {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap();
-    std::fs::read_to_string(root.join("README.md")).unwrap()
+use crate::{
+    nodes::{folder, run},
+    shell::{code_blocks, repository_path, run_script, substitute},
+};
+
+/// A part of each shell block of the README, in order.
+const RECIPES: [&str; 8] =
+    [START, "cargo test", FIRST_STEPS, CHAOS, SIMULATION, SWEEP, FAILOVER, PARTITION];
+const START: &str = "cargo run --";
+const FIRST_STEPS: &str = "kvraft put greeting";
+const CHAOS: &str = "kvraft chaos";
+const SIMULATION: &str = "--seed ";
+const SWEEP: &str = "--seeds ";
+const FAILOVER: &str = "kvraft coord";
+const PARTITION: &str = "kvraft cluster partition";
+
+fn recipe(name: &str) -> String {
+    let position = RECIPES.iter().position(|it| *it == name).unwrap();
+    code_blocks("README.md", "sh").swap_remove(position)
 }
 
-/// The lines after `prompt`, up to the end of its block or the next prompt.
-fn sample<'a>(readme: &'a str, prompt: &str) -> Vec<&'a str> {
-    let after = readme.lines().skip_while(|line| *line != prompt).skip(1);
-    after.take_while(|line| *line != "```" && !line.starts_with("$ ")).collect()
+/// Returns the sample output that contains `part`.
+fn sample(part: &str) -> String {
+    code_blocks("README.md", "text").into_iter().find(|block| block.contains(part)).unwrap()
+}
+
+/// Returns the client addresses of a `kvraft cluster`.
+fn endpoints(base_port: u16, count: u16) -> String {
+    let addresses = (0..count).map(|at| format!("127.0.0.1:{}", base_port + 2 * at));
+    addresses.collect::<Vec<_>>().join(",")
+}
+
+/// Moves a recipe's tracing server to a free port, and makes the recipe check its trace.
+fn with_free_tracing_port(recipe: &str, folder: &str) -> String {
+    let address = kvraft_ports::free_address().to_string();
+    let listen = format!("kvraft tracing-server --listen {address}");
+    substitute(recipe, &[("127.0.0.1:23000", &address), ("kvraft tracing-server", &listen)])
+        + &format!("kvraft trace check {folder}/trace_output.log\n")
+}
+
+#[test]
+fn every_recipe_is_known_to_these_tests() {
+    let blocks = code_blocks("README.md", "sh");
+    assert_eq!(blocks.len(), RECIPES.len(), "add a test for the new recipe");
+    for (block, part) in blocks.iter().zip(RECIPES) {
+        assert!(block.contains(part), "{part:?} is not in:\n{block}");
+    }
+}
+
+#[test]
+fn first_steps_match_their_sample() {
+    let port = free_ports(6).unwrap();
+    let start = substitute(&recipe(START), &[(START, "kvraft")]);
+    let steps = substitute(&recipe(FIRST_STEPS), &[(&endpoints(2379, 3), &endpoints(port, 3))]);
+    let script = format!(
+        "{} --base-port {port} >cluster.log 2>&1 & cluster=$!\n{steps}kill $cluster\nwait $cluster",
+        start.trim_end()
+    );
+    assert_eq!(run_script(&folder("readme-first-steps"), &script), sample("hello"));
+}
+
+/// The proof of the mistake depends on the timing of real processes, so this test requires only the
+/// fault that provokes it. `cargo xtask mistakes` requires the finding, for a program in Go.
+#[cfg(target_os = "linux")]
+#[test]
+fn chaos_recipe_expires_a_lock_of_its_program() {
+    let root = folder("readme-chaos");
+    std::os::unix::fs::symlink(repository_path("crates"), root.join("crates")).unwrap();
+    let recipe = substitute(&recipe(CHAOS), &[(" -- ", " --json -- ")]);
+    let output = run_script(&root, &format!("{} || [ $? = 100 ]", recipe.trim_end()));
+    let report: serde_json::Value = serde_json::from_str(&output).unwrap();
+    let fault = report["faults"][0]["text"].as_str().unwrap();
+    assert!(fault.contains("expire-lease"), "{report}");
+    let sample = sample("unfenced-lock");
+    for finding in report["findings"].as_array().unwrap() {
+        assert!(sample.contains(finding["fix"].as_str().unwrap()), "{finding}");
+    }
 }
 
 /// Strips the elapsed time, which depends on the machine.
@@ -24,42 +90,66 @@ fn without_duration(line: &str) -> &str {
 
 #[test]
 fn simulation_sample_matches_output() {
-    let readme = readme();
-    let prompt = readme.lines().find(|line| line.starts_with("$ kvraft sim "));
-    let prompt = prompt.expect("README.md has a sample");
-    let shown = sample(&readme, prompt);
-    let printed = success(&run(&prompt.split(' ').skip(2).collect::<Vec<_>>()));
+    let printed = run_script(&folder("readme-simulation"), &recipe(SIMULATION));
     let faults = printed.split(" faults").next().and_then(|text| text.rsplit(' ').next());
     let fault_count: u64 = faults.unwrap().parse().unwrap();
     assert!(fault_count <= 40, "{fault_count} faults make an unreadable page: choose another seed");
+    let shown = sample("trace hash");
     let printed: Vec<&str> = printed.lines().map(without_duration).collect();
-    let shown: Vec<&str> = shown.into_iter().map(without_duration).collect();
+    let shown: Vec<&str> = shown.lines().map(without_duration).collect();
     assert_eq!(printed, shown, "copy the new sample into README.md");
 }
 
 #[test]
-fn every_mentioned_command_exists() {
-    let readme = readme();
-    let named = readme.split("kvraft ").skip(1).filter_map(|after| after.split_whitespace().next());
-    let named = named.map(|word| word.trim_matches(|c: char| !c.is_ascii_alphanumeric()));
-    let mut count = 0;
-    for command in named {
-        // Skip `put|range|mixed` and ordinary prose, which are not commands.
-        let Some(first) = command.split('|').next().filter(|word| is_command(&readme, word)) else {
-            continue;
-        };
-        count += 1;
-        let output = run(&["help", first]);
-        assert!(output.status.success(), "README.md mentions the unknown command `kvraft {first}`");
-    }
-    assert!(count > 10, "found only {count} commands in README.md");
+fn sweep_and_plan_are_clean() {
+    let root = folder("readme-sweep");
+    std::os::unix::fs::symlink(repository_path("testdata"), root.join("testdata")).unwrap();
+    run_script(&root, &substitute(&recipe(SWEEP), &[("0..20", "1..2")]));
+    assert!(root.join("run.html").exists());
 }
 
-/// Whether the README has `kvraft WORD` in inline code or a code block, and not just in prose.
-fn is_command(readme: &str, word: &str) -> bool {
-    !word.is_empty()
-        && word.chars().all(|c| c.is_ascii_lowercase() || c == '-')
-        && [format!("`kvraft {word}"), format!("$ kvraft {word}"), format!("  kvraft {word}")]
-            .iter()
-            .any(|code| readme.contains(code))
+#[test]
+fn failover_recipe_reads_its_value_from_the_new_leader() {
+    let port = free_ports(8).unwrap();
+    let [servers, clients] = [port + 6, port + 7].map(|port| format!("127.0.0.1:{port}"));
+    let coord = format!("kvraft coord --listen-servers {servers} --listen-clients {clients}");
+    let replacements = [
+        ("127.0.0.1:23002", &*servers),
+        ("127.0.0.1:23009", &clients),
+        ("kvraft coord", &coord),
+        (":2310$n", &format!(":$(({port} + n - 1))")),
+        (":2320$n", &format!(":$(({port} + n + 2))")),
+    ];
+    let script = with_free_tracing_port(&substitute(&recipe(FAILOVER), &replacements), "traced");
+    let root = folder("readme-failover");
+    let output = run_script(&root, &script);
+    assert!(output.contains("color\nblue\n"), "{output}");
+    let trace = fs::read_to_string(root.join("traced/shiviz_output.log")).unwrap();
+    assert!(trace.contains("BecameLeader"));
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn partition_recipe_commits_without_the_old_leader() {
+    let port = free_ports(10).unwrap();
+    let (addresses, flag) = (endpoints(port, 5), format!("--base-port {port}"));
+    let replacements = [(&*endpoints(3379, 5), &*addresses), ("--base-port 3379", &flag)];
+    let script = substitute(&recipe(PARTITION), &replacements);
+    let root = folder("readme-partition");
+    let output = run_script(&root, &with_free_tracing_port(&script, "partitioned"));
+    assert!(output.contains("color\ngreen\n"), "{output}");
+    let trace = fs::read_to_string(root.join("partitioned/shiviz_output.log")).unwrap();
+    assert!(trace.matches("BecameLeader").count() >= 2);
+}
+
+#[test]
+fn every_mentioned_command_exists() {
+    let readme = fs::read_to_string(repository_path("README.md")).unwrap();
+    let mentions = readme.split("`kvraft ").skip(1);
+    let commands: Vec<_> = mentions.filter_map(|after| after.split([' ', '`']).next()).collect();
+    assert!(commands.len() > 10, "found only {commands:?} in README.md");
+    for command in commands {
+        let output = run(&["help", command]);
+        assert!(output.status.success(), "README.md mentions the unknown `kvraft {command}`");
+    }
 }
