@@ -1,48 +1,152 @@
 //! The command and metric references match the program. `UPDATE_EXPECT=1` regenerates them.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     io::{Read as _, Write as _},
     net::TcpStream,
-    path::Path,
     process::Command,
 };
 
 use expect_test::expect_file;
 
-use crate::nodes::{KVRAFT, found, nodes, success};
+use crate::{
+    nodes::{KVRAFT, found, nodes, success},
+    shell::repository_path,
+};
 
 fn assert_page(name: &str, text: &str) {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap();
-    expect_file![root.join("docs/reference").join(name)].assert_eq(text);
+    expect_file![repository_path("docs/reference").join(name)].assert_eq(text);
 }
 
-/// Appends the help of a command and of all its subcommands.
-fn append_help(command: &[&str], page: &mut String) {
+/// Returns the help of a command as items: a flag with its description, or any other line.
+fn help_items(command: &[&str]) -> Vec<String> {
     // Clear the environment to get reproducible output: the help shows the values of environment
     // variables, and wraps at `COLUMNS`.
     let output = Command::new(KVRAFT).args(command).arg("--help").env_clear().output().unwrap();
-    let help = success(&output);
-    let lines: Vec<_> = help.lines().map(str::trim_end).filter(|line| !line.is_empty()).collect();
+    let mut items: Vec<String> = Vec::new();
+    for line in success(&output).lines().map(str::trim_end).filter(|line| !line.is_empty()) {
+        match items.last_mut() {
+            Some(item) if is_flag(item) && line.starts_with("       ") => {
+                *item += &format!("\n{line}");
+            }
+            _ => items.push(line.to_owned()),
+        }
+    }
+    items
+}
+
+fn is_flag(item: &str) -> bool {
+    item.starts_with("  -") || item.starts_with("      --")
+}
+
+/// Flags that many commands have, and that the reference therefore prints once.
+struct SharedFlags {
+    title: &'static str,
+    items: Vec<String>,
+}
+
+impl SharedFlags {
+    /// Takes them from the help of `kvraft put`.
+    fn all() -> [Self; 2] {
+        let put = help_items(&["put"]);
+        let section = put.iter().skip_while(|item| *item != "Connection:");
+        let connection = section.take_while(|item| *item == "Connection:" || is_flag(item));
+        let output = put.iter().filter(|item| item.starts_with("  -w, "));
+        [
+            Self { title: "Connection flags", items: connection.cloned().collect() },
+            Self { title: "Output flag", items: output.cloned().collect() },
+        ]
+    }
+
+    /// Removes these flags from a command's help, if it has all of them with the same descriptions.
+    /// Returns a link to their section.
+    fn remove_from(&self, items: &mut Vec<String>) -> Option<String> {
+        // The layout differs between commands.
+        let words = |items: &[String]| items.join(" ").split_whitespace().collect::<String>();
+        let start =
+            items.windows(self.items.len()).position(|it| words(it) == words(&self.items))?;
+        items.drain(start..start + self.items.len());
+        let name = self.title.to_lowercase();
+        Some(format!("the [{name}](#{})", name.replace(' ', "-")))
+    }
+}
+
+/// Appends the help of a command and of all its subcommands.
+fn append_help(command: &[&str], shared: &[SharedFlags], page: &mut String) {
+    let mut items = help_items(command);
+    let links: Vec<_> = shared.iter().filter_map(|flags| flags.remove_from(&mut items)).collect();
+    items.retain(|item| !item.starts_with("  -h, --help") && !item.starts_with("  -V, --version"));
+    if let Some(at) = items.iter().position(|item| item == "Options:")
+        && !items.get(at + 1).is_some_and(|next| is_flag(next))
+    {
+        items.remove(at);
+    }
     let title = [&["kvraft"], command].concat().join(" ");
-    page.push_str(&format!("\n## {title}\n\n```text\n{}\n```\n", lines.join("\n")));
-    let listed = lines.iter().skip_while(|line| **line != "Commands:").skip(1);
-    for line in listed.map_while(|line| line.strip_prefix("  ")) {
+    page.push_str(&format!("\n## {title}\n\n```text\n{}\n```\n", items.join("\n")));
+    if !links.is_empty() {
+        page.push_str(&format!("\nAlso takes {}.\n", links.join(" and ")));
+    }
+    let listed = items.iter().skip_while(|item| *item != "Commands:").skip(1);
+    for line in listed.map_while(|item| item.strip_prefix("  ")) {
         let name = line.split(' ').next().unwrap();
         if !name.is_empty() && name != "help" {
-            append_help(&[command, &[name]].concat(), page);
+            append_help(&[command, &[name]].concat(), shared, page);
         }
     }
 }
 
 #[test]
 fn command_reference_matches_help() {
-    let mut page = "# Commands\n\nGenerated from `kvraft --help`.\n".to_owned();
-    append_help(&[], &mut page);
+    let mut page = "# Commands\n\n\
+        Generated from `kvraft --help`.\n\
+        Every command takes `-h` or `--help`, and all but `kvraft etcd` take `-V` or `--version`.\n\
+        The [connection flags](#connection-flags) and the [output flag](#output-flag) are listed \
+        once, at the end.\n"
+        .to_owned();
+    let shared = SharedFlags::all();
+    append_help(&[], &shared, &mut page);
+    for SharedFlags { title, items } in shared {
+        page.push_str(&format!("\n## {title}\n\n```text\n{}\n```\n", items.join("\n")));
+    }
     assert_page("commands.md", &page);
 }
 
-fn fetch_metrics(address: &str) -> std::io::Result<String> {
+/// The meaning of each label.
+const LABELS: [(&str, &str); 19] = [
+    ("alarm_type", "`NOSPACE` or `CORRUPT`"),
+    ("class", "the queue: `write`, `linearizable_read` or `local_read`"),
+    ("client", "the address of a client's connection"),
+    ("client_api_version", "the version that the client reports, or `unknown`"),
+    ("cluster_version", "the major and minor version of the etcd API"),
+    ("From", "the sending peer's member id"),
+    ("grpc_code", "the status code, such as `OK` or `Unavailable`"),
+    ("grpc_method", "the method, such as `Put`"),
+    ("grpc_service", "the service, such as `etcdserverpb.KV`"),
+    ("grpc_type", "`unary`, `client_stream`, `server_stream` or `bidi_stream`"),
+    ("Local", "this server's member id"),
+    ("part", "the kind of stored data: `records`, `table` or `journal`"),
+    ("prefix", "a key prefix"),
+    ("Remote", "the peer's member id"),
+    ("server_id", "a member id"),
+    ("server_version", "the etcd version whose API is served"),
+    ("success", "`true` or `false`"),
+    ("To", "the receiving peer's member id"),
+    ("type", "`unary` or `stream`"),
+];
+
+/// Metrics that have series only while requests are queued, and their label.
+const QUEUE_LABELS: [(&str, &str); 2] =
+    [("kvraft_client_queued_requests", "client"), ("kvraft_prefix_queued_requests", "prefix")];
+
+#[derive(Default)]
+struct Metric {
+    help: String,
+    kind: String,
+    /// `None` until a series has been seen.
+    labels: Option<BTreeSet<String>>,
+}
+
+pub(crate) fn fetch_metrics(address: &str) -> std::io::Result<String> {
     let mut connection = TcpStream::connect(address)?;
     connection.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")?;
     let mut response = String::new();
@@ -50,24 +154,65 @@ fn fetch_metrics(address: &str) -> std::io::Result<String> {
     Ok(response)
 }
 
+/// Adds the metrics and labels of one `/metrics` page.
+fn collect_metrics(page: &str, metrics: &mut BTreeMap<String, Metric>) {
+    for family in page.split("# HELP ").skip(1) {
+        let mut lines = family.lines();
+        let (name, help) = lines.next().unwrap().split_once(' ').unwrap();
+        let metric = metrics.entry(name.to_owned()).or_default();
+        metric.help = help.to_owned();
+        metric.kind = lines.next().unwrap().rsplit(' ').next().unwrap().to_owned();
+        for series in lines.filter(|line| line.starts_with(name)) {
+            let pairs = series.split(['{', ',']).skip(1).filter_map(|pair| pair.split_once('='));
+            let names = pairs.map(|(label, _)| label.to_owned()).filter(|label| label != "le");
+            metric.labels.get_or_insert_default().extend(names);
+        }
+    }
+}
+
+/// Scrapes a cluster until every metric has had a series. Some have one only with a peer, on the
+/// leader, or with a quota.
+fn scrape_cluster() -> BTreeMap<String, Metric> {
+    let mut nodes = nodes("metric-reference", 2);
+    found(&mut nodes, &["--set", "metrics=extensive"]);
+    nodes[0].wait(&["quota", "set", "k", "1MiB"], |_| true);
+    let mut metrics = BTreeMap::new();
+    for (name, label) in QUEUE_LABELS {
+        let labels = Some(BTreeSet::from([label.to_owned()]));
+        metrics.insert(name.to_owned(), Metric { labels, ..Metric::default() });
+    }
+    nodes[0].wait_for(|| {
+        for node in &nodes {
+            let page = fetch_metrics(&node.client).map_err(|error| error.to_string())?;
+            collect_metrics(&page, &mut metrics);
+        }
+        let empty = metrics.iter().find(|(_, it)| it.labels.is_none() || it.help.is_empty());
+        empty.map_or(Ok(()), |(name, _)| Err(format!("{name} has no series")))
+    });
+    metrics
+}
+
 #[test]
 fn metric_reference_matches_server() {
-    let mut nodes = nodes("metric-reference", 1);
-    found(&mut nodes, &["--set", "metrics=extensive"]);
-    let node = &nodes[0];
-    node.wait(&["put", "k", "v"], |_| true);
-    let metrics = node.wait_for(|| fetch_metrics(&node.client).map_err(|error| error.to_string()));
-    let lines: Vec<_> = metrics.lines().collect();
-    let rows = lines.windows(2).filter_map(|pair| {
-        let (name, help) = pair[0].strip_prefix("# HELP ")?.split_once(' ')?;
-        let kind = pair[1].rsplit(' ').next()?;
-        Some(format!("| `{name}` | {kind} | {help} |\n"))
-    });
-    let rows: String = rows.collect::<BTreeSet<_>>().into_iter().collect();
-    let header = "# Metrics\n\n\
+    let mut page = "# Metrics\n\n\
         Generated from `/metrics`.\n\
         Names that start with `kvraft_` do not exist in etcd.\n\
         `grpc_server_handling_seconds` requires `metrics = \"extensive\"`.\n\n\
-        | metric | type | meaning |\n|---|---|---|\n";
-    assert_page("metrics.md", &format!("{header}{rows}"));
+        | metric | type | [labels](#labels) | meaning |\n|---|---|---|---|\n"
+        .to_owned();
+    let mut used = BTreeSet::new();
+    for (name, Metric { help, kind, labels }) in scrape_cluster() {
+        let labels = labels.unwrap();
+        let cell = labels.iter().map(|label| format!("`{label}`")).collect::<Vec<_>>().join(", ");
+        page.push_str(&format!("| `{name}` | {kind} | {cell} | {help} |\n"));
+        used.extend(labels);
+    }
+    assert_eq!(used, LABELS.map(|(label, _)| label.to_owned()).into(), "update `LABELS`");
+    page.push_str(
+        "\n## Labels\n\n\
+         Member ids are hexadecimal, and the buckets of a histogram also have the label `le`.\n\n\
+         | label | value |\n|---|---|\n",
+    );
+    page.extend(LABELS.map(|(label, meaning)| format!("| `{label}` | {meaning} |\n")));
+    assert_page("metrics.md", &page);
 }
