@@ -48,13 +48,6 @@ impl DiskError {
     pub fn is_out_of_space(&self) -> bool {
         self.kind == DiskErrorKind::Full && !self.operation.starts_with("sync")
     }
-
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `is_out_of_space`")]
-    #[must_use]
-    pub fn is_want_of_room(&self) -> bool {
-        self.is_out_of_space()
-    }
 }
 
 /// A directory of files. Paths are relative, `/`-separated, and at most two levels deep. Handles

@@ -12,6 +12,7 @@
 pub mod blank;
 mod checksum;
 mod codec;
+mod compat;
 mod disk;
 mod entry;
 mod escaped;

@@ -22,6 +22,7 @@
 //! `watch`.
 
 mod api;
+mod compat;
 mod index;
 mod machine;
 mod read;

@@ -65,6 +65,7 @@ mod log;
 #[cfg(test)]
 mod tables;
 
+mod compat;
 mod config;
 mod input;
 mod message;

@@ -39,6 +39,8 @@ use kvraft_trace::run::Run;
 
 use crate::network::Endpoint;
 
+#[expect(deprecated, reason = "the former names stay exported")]
+pub use crate::compat::{Asked, Broken, Casting, Heard, Played, judge_linear};
 pub use script::{DrawOptions, Line, Script, StageConfig};
 pub use smaller::shrink_script;
 pub use step::Step;
@@ -194,36 +196,4 @@ pub fn check_linearizable<M: Model>(
             Err(BrokenRule::new("linearizable", detail))
         }
     }
-}
-
-/// The former name of [`Input`].
-#[deprecated(note = "it is called `Input` now")]
-pub type Heard<S> = Input<S>;
-
-/// The former name of [`DrawOptions`].
-#[deprecated(note = "it is called `DrawOptions` now")]
-pub type Casting = DrawOptions;
-
-/// The former name of [`Report`].
-#[deprecated(note = "it is called `Report` now")]
-pub type Played<S> = Report<S>;
-
-/// The former name of [`BrokenRule`].
-#[deprecated(note = "it is called `BrokenRule` now")]
-pub type Broken = BrokenRule;
-
-/// The former name of [`ClientCall`].
-#[doc(hidden)]
-#[deprecated(note = "it is called `ClientCall` now")]
-pub type Asked<S> = ClientCall<S>;
-
-/// The former name of [`check_linearizable`].
-#[doc(hidden)]
-#[deprecated(note = "it is called `check_linearizable` now")]
-pub fn judge_linear<M: Model>(
-    model: &M,
-    calls: &[Call<M::Op>],
-    step_count_max: u64,
-) -> Result<(), BrokenRule> {
-    check_linearizable(model, calls, step_count_max)
 }

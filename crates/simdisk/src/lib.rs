@@ -18,11 +18,11 @@
 
 #![warn(missing_docs)]
 
+mod compat;
 mod copies;
 mod costs;
 mod decay;
 mod files;
-mod former_names;
 mod image;
 mod names;
 mod operations;

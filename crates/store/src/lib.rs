@@ -30,6 +30,7 @@
 //!
 //! The crate deliberately has no threads and no clock, and treats entries and rows as opaque.
 
+mod compat;
 mod dump;
 mod error;
 mod identity;

@@ -1,14 +1,9 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use kvraft_sim::{
-    DiskError, Endpoint, MemberId, Prng, StoreModel,
-    stage::{
-        Asked, Broken, Casting, Heard, Line, Played, Script, StageConfig, Step, System,
-        judge_linear, play, play_and_record, shrink_script,
-    },
+    DiskError, Endpoint, MemberId, Prng,
+    stage::{Asked, Broken, Heard, Line, Played, Script, StageConfig, Step, System, play},
 };
-
-use crate::{fields, members};
 
 /// A server that echoes each message.
 struct Echo;
@@ -69,23 +64,4 @@ fn system_of_that_time_is_played() {
     let played: Played<Echo> = play(&Echo, &script);
     assert_eq!(played.broken, None);
     assert_eq!(played.calls[0].op, (7, Some(7)));
-}
-
-fn _names(step: &mut Step<'_, Echo>) {
-    fields! {
-        Broken: check detail;
-        Casting: servers clients_max operations_max faults;
-        Line<u64>: client after operation;
-        Played<Echo>: broken trace_hash event_count virtual_time calls lines recorded;
-        Script<u64>: seed check config lines faults;
-        StageConfig: servers faults_until free_disks network;
-    }
-    members! { StageConfig: plain; }
-    let _ = (step.me(), step.now(), step.wall_ms(), step.servers(), step.disk());
-    step.prng().next_u64();
-    step.send_to_all(&1);
-    step.wake_after(Duration::ZERO);
-    drop(Broken::new("rule", "detail"));
-    let _ = (play_and_record::<Echo>, shrink_script::<Echo>, judge_linear::<StoreModel>);
-    drop(Script::draw(&Echo, 1, Casting::default()));
 }
