@@ -1,6 +1,6 @@
 //! Opens what is readable of a damaged data directory.
 
-use kvraft_base::{Disk, DiskError, Entry, Index, Position};
+use kvraft_base::{Disk, Entry, Index, Position};
 
 use crate::{Identity, Journal, OpenError, Options, SalvagedTable, journal, read_identity};
 
@@ -20,8 +20,8 @@ pub struct Salvaged {
 /// Opens a stopped server's directory for salvage. Only the journal's usual recovery writes to it.
 ///
 /// # Errors
-/// If the directory cannot be listed, or a file cannot be opened.
-pub fn salvage(disk: &dyn Disk) -> Result<Salvaged, DiskError> {
+/// If the directory cannot be listed, a file cannot be opened, or the table has an unknown format.
+pub fn salvage(disk: &dyn Disk) -> Result<Salvaged, OpenError> {
     let table = SalvagedTable::open_newest(disk)?;
     let identity = read_identity(disk);
     let applied = table.applied();

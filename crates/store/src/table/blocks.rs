@@ -58,9 +58,12 @@ use kvraft_base::{Damage, DiskFile, checksum_seeded};
 pub(super) use self::damaged_file::DamagedFile;
 use self::verify::AccessedBlocks;
 pub use self::verify::{BlockFindings, BlockScan};
-use super::sums::{
-    BLOCK_SIZE, GROUP_BLOCKS, SECTOR_BYTES, Seal, Sums, block_count, logical_len, physical_len,
-    physical_offset,
+use super::{
+    pages,
+    sums::{
+        BLOCK_SIZE, GROUP_BLOCKS, SECTOR_BYTES, Seal, Sums, block_count, logical_len, physical_len,
+        physical_offset,
+    },
 };
 use crate::TableError;
 
@@ -242,7 +245,7 @@ impl Blocks {
         if sector.iter().all(|byte| *byte == 0) {
             return Ok(sector);
         }
-        if sector[SECTOR_BYTES - 4..] != header_sum(&sector).to_le_bytes() {
+        if !is_header_intact(&sector) {
             return Err(self.lost(0, "header checksum mismatch").into());
         }
         if sector[HEADER_MAGIC_AT] != HEADER_MAGIC {
@@ -253,6 +256,7 @@ impl Blocks {
             let (path, supported) = (self.path.clone(), FORMAT_VERSION);
             return Err(TableError::Format { path, format, supported });
         }
+        pages::check_format(&sector, &self.path)?;
         Ok(sector)
     }
 
@@ -452,6 +456,10 @@ impl redb::StorageBackend for Backend {
 
 fn header_sum(sector: &[u8; SECTOR_BYTES]) -> u32 {
     checksum_seeded(0, &sector[..SECTOR_BYTES - 4])
+}
+
+fn is_header_intact(sector: &[u8; SECTOR_BYTES]) -> bool {
+    sector[SECTOR_BYTES - 4..] == header_sum(sector).to_le_bytes()
 }
 
 /// The checksum of a block. Never 0, which means "never written".

@@ -5,17 +5,26 @@
 //!
 //! | structure | layout |
 //! |---|---|
-//! | header | flags at 9, region geometry at 16, two 128-byte commit slots at 64 |
-//! | commit slot | two presence flags at 1, the root of the user tables at 8, of redb's own at 40 |
+//! | header | magic, flags at 9, region geometry at 16, two 128-byte commit slots at 64 |
+//! | commit slot | version, two presence flags at 1, the user tables' root at 8, redb's own at 40 |
 //! | branch | kind, key count at 2, a 16-byte checksum per child at 8, then the child pages |
 //! | leaf | kind, row count at 2, end offsets of keys and values at 4, then keys and values |
 //! | table definition | presence flag at 9, root at 10 |
 //!
-//! Invariant: malformed input yields `None` or fewer rows, never a panic.
+//! Invariants:
+//! - malformed input yields `None` or fewer rows, never a panic;
+//! - a file whose intact header fails [`check_format`] is neither opened nor salvaged.
 
 use std::ops::Range;
 
 use super::sums::BLOCK_SIZE;
+use crate::TableError;
+
+/// The only file format of redb that this module can read.
+const FORMAT_VERSION: u8 = 3;
+const MAGIC: &[u8] = b"redb\x1a\n\xa9\r\n";
+/// The offsets of the commit slots in the header. Each starts with its format version.
+pub(super) const SLOT_OFFSETS: [usize; 2] = [64, 192];
 
 const LEAF: u8 = 1;
 const BRANCH: u8 = 2;
@@ -40,7 +49,7 @@ pub(super) struct Header {
 
 impl Header {
     pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
-        let slot = bytes.get(64 + 128 * usize::from(bytes.get(9)? & 1)..)?;
+        let slot = bytes.get(SLOT_OFFSETS[usize::from(bytes.get(9)? & 1)]..)?;
         Some(Self {
             region_header_blocks: u32::from_le_bytes(field(bytes, 16)?).into(),
             region_data_blocks: u32::from_le_bytes(field(bytes, 20)?).into(),
@@ -57,6 +66,20 @@ impl Header {
         let region_start = region * (self.region_header_blocks + self.region_data_blocks);
         let first = region_start + self.region_header_blocks + (index << order);
         first..first + (1 << order)
+    }
+}
+
+/// Rejects an intact header with another format version. redb would report it as corruption, and
+/// the table would then be rebuilt. A header without the magic has no format yet.
+pub(super) fn check_format(header: &[u8], path: &str) -> Result<(), TableError> {
+    let mut versions = SLOT_OFFSETS.iter().filter_map(|at| header.get(*at).copied());
+    match versions.find(|version| *version != FORMAT_VERSION) {
+        Some(format) if header.starts_with(MAGIC) => Err(TableError::Format {
+            path: format!("{path} (redb's pages)"),
+            format: format.into(),
+            supported: FORMAT_VERSION.into(),
+        }),
+        _ => Ok(()),
     }
 }
 

@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, iter::Peekable, ops::ControlFlow};
 
 use bytes::Bytes;
 use kvraft_base::{
-    Damage, Disk, DiskError, DiskFile, META_APPLIED, Position, Reader, Records, RowVisitor, TableId,
+    Damage, Disk, DiskFile, META_APPLIED, Position, Reader, Records, RowVisitor, TableId,
 };
 use redb::TableHandle as _;
 
@@ -20,7 +20,7 @@ use super::{
     pages::{self, DEPTH_MAX, PageNumber},
     records::{files, salvage_block},
 };
-use crate::{error::found, rebuild::DAMAGED_TABLE_PATH};
+use crate::{TableError, error::found, rebuild::DAMAGED_TABLE_PATH};
 
 /// A part of a table that cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,7 +66,7 @@ pub struct SalvagedTable {
 impl SalvagedTable {
     /// Opens whichever has the newer state: `table`, or the `table.damaged` that an earlier rebuild
     /// moved aside.
-    pub(crate) fn open_newest(disk: &dyn Disk) -> Result<Self, DiskError> {
+    pub(crate) fn open_newest(disk: &dyn Disk) -> Result<Self, TableError> {
         let current = Self::open(disk, TABLE_PATH)?;
         if found(disk.open(DAMAGED_TABLE_PATH))?.is_none() {
             return Ok(current);
@@ -78,9 +78,10 @@ impl SalvagedTable {
         Ok(if is_empty || is_older { set_aside } else { current })
     }
 
-    fn open(disk: &dyn Disk, path: &str) -> Result<Self, DiskError> {
+    fn open(disk: &dyn Disk, path: &str) -> Result<Self, TableError> {
+        let file = found(disk.open(path))?.map(|file| DamagedFile::open(file, path));
         let mut table = Self {
-            file: found(disk.open(path))?.and_then(DamagedFile::open),
+            file: file.transpose()?.flatten(),
             segments: files::open_all(disk, path == DAMAGED_TABLE_PATH)?,
             ..Self::default()
         };

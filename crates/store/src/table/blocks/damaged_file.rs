@@ -3,10 +3,13 @@
 use bytes::Bytes;
 use kvraft_base::DiskFile;
 
-use super::{BLOCK_BYTES, block_sum};
-use crate::table::{
-    pages::{Header, PageNumber},
-    sums::{SECTOR_BYTES, block_count, logical_len, physical_offset, read_both_sums},
+use super::{BLOCK_BYTES, block_sum, is_header_intact};
+use crate::{
+    TableError,
+    table::{
+        pages::{self, Header, PageNumber},
+        sums::{SECTOR_BYTES, block_count, logical_len, physical_offset, read_both_sums},
+    },
 };
 
 /// An open file, and its header as found.
@@ -18,11 +21,21 @@ pub(in crate::table) struct DamagedFile {
 }
 
 impl DamagedFile {
-    /// Returns `None` if the header cannot be read.
-    pub(in crate::table) fn open(file: Box<dyn DiskFile>) -> Option<Self> {
-        let header = Header::parse(&file.read_vec(0, SECTOR_BYTES).ok()?)?;
-        let block_count = block_count(logical_len(file.size().ok()?));
-        Some(Self { file, block_count, header })
+    /// Returns `None` if the header cannot be read. Fails if the pages have an unknown format.
+    pub(in crate::table) fn open(
+        file: Box<dyn DiskFile>,
+        path: &str,
+    ) -> Result<Option<Self>, TableError> {
+        let mut sector = [0; SECTOR_BYTES];
+        let Ok(size) = file.read_at(0, &mut sector).and_then(|()| file.size()) else {
+            return Ok(None);
+        };
+        // In a damaged header, an unknown version is probably the damage.
+        if is_header_intact(&sector) {
+            pages::check_format(&sector, path)?;
+        }
+        let block_count = block_count(logical_len(size));
+        Ok(Header::parse(&sector).map(|header| Self { file, block_count, header }))
     }
 
     pub(in crate::table) fn block_count(&self) -> u64 {

@@ -3,7 +3,7 @@ use std::{
     sync::{Arc, OnceLock, Weak, mpsc},
 };
 
-use kvraft_base::{Disk, DiskError, DiskFile};
+use kvraft_base::{ClusterId, Disk, DiskError, DiskFile, MemberId, Members};
 use kvraft_simdisk::SimDisk;
 use redb::StorageBackend;
 
@@ -11,6 +11,7 @@ use super::{
     BLOCK_SIZE, Backend, Blocks, GROUP_BLOCKS, HEADER_FORMAT, SECTOR_BYTES, header_sum,
     logical_len, physical_len,
 };
+use crate::{Identity, Options, table::pages::SLOT_OFFSETS};
 
 /// A simulated file that reports each modification before it is made.
 struct Observed<F>(Box<dyn DiskFile>, F);
@@ -220,6 +221,50 @@ fn other_format_version_is_rejected() {
     sector[SECTOR_BYTES - 4..].copy_from_slice(&sum);
     let text = opened(&table).unwrap_err();
     assert!(text.contains("table: has format version 1, but this build supports 2"), "{text}");
+}
+
+/// A formatted directory whose table claims version 4 of redb's format in one commit slot.
+fn with_unknown_page_format(slot_offset: usize, is_header_intact: bool) -> SimDisk {
+    let (disk, member) = (SimDisk::default(), MemberId(1));
+    let members = Members::new([member]).unwrap();
+    let identity = Identity { cluster: ClusterId(1), member, members, directory: 1 };
+    crate::format(&disk, &identity).unwrap();
+    let mut table = disk.contents("table");
+    let sector: &mut [u8; SECTOR_BYTES] = (&mut table[..SECTOR_BYTES]).try_into().unwrap();
+    assert_eq!(std::mem::replace(&mut sector[slot_offset], 4), 3, "redb writes version 3");
+    if is_header_intact {
+        let sum = header_sum(sector).to_le_bytes();
+        sector[SECTOR_BYTES - 4..].copy_from_slice(&sum);
+    }
+    disk.open("table").unwrap().write_at(0, sector).unwrap();
+    disk
+}
+
+#[test]
+fn unknown_page_format_is_rejected_and_is_not_damage() {
+    for offset in SLOT_OFFSETS {
+        let disk = with_unknown_page_format(offset, true);
+        let before = disk.contents("table");
+        // A second start would find a damage marker, if the first one had left any.
+        let open = || crate::open(&disk, &Options::default(), None).unwrap_err();
+        for error in [open(), open(), crate::salvage(&disk).unwrap_err()] {
+            let expected = "table (redb's pages): has format version 4, but this build supports 3";
+            assert!(error.to_string().starts_with(expected), "{error}");
+            assert_eq!(error.table_damage(), None);
+        }
+        assert!(disk.contents("table") == before);
+    }
+}
+
+#[test]
+fn corrupt_page_format_version_is_damage_and_can_be_salvaged() {
+    for offset in SLOT_OFFSETS {
+        let disk = with_unknown_page_format(offset, false);
+        let error = crate::open(&disk, &Options::default(), None).unwrap_err();
+        assert!(error.table_damage().is_some(), "{error}");
+        let table = crate::salvage(&disk).unwrap().table;
+        table.for_each_loss(&mut |loss| panic!("{loss:?}"));
+    }
 }
 
 /// The minimum length in the header excludes unsynced growth of the file, because a crash may lose
