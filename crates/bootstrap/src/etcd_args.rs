@@ -15,7 +15,7 @@ use std::{collections::BTreeMap, path::Path, time::Duration};
 
 use anyhow::{Result, bail};
 use kvraft_base::limits::{REQUEST_SIZE_BYTES_CEILING, TXN_OPS_CEILING};
-use kvraft_server::{TlsSettings, UnixUrl};
+use kvraft_server::{OptionKind, ServerOptions, TlsSettings, UnixUrl};
 use kvraft_store::Identity;
 
 use self::{
@@ -89,6 +89,7 @@ pub fn translate(
     translation.logging();
     translation.attempt(Translation::compaction);
     translation.attempt(Translation::corruption_check);
+    translation.options();
     translation.rest();
     Ok(translation.out)
 }
@@ -455,6 +456,20 @@ impl Translation {
         Ok(ceiling.to_string())
     }
 
+    /// Translates the flags that [`ServerOptions`] declares.
+    fn options(&mut self) {
+        for option in ServerOptions::all() {
+            let Some(given) = option.etcd_flag.and_then(|flag| self.take(flag)) else { continue };
+            let value = match option.kind {
+                OptionKind::Time => option_time(given),
+                _ => Ok(given.value),
+            };
+            if let Some(value) = self.record(value) {
+                self.add("set", format!("{}={value}", option.key));
+            }
+        }
+    }
+
     fn rest(&mut self) {
         // kvraft uses one peer certificate for both directions, so etcd's separate files for
         // outgoing connections are redundant if they are the same.
@@ -500,6 +515,14 @@ impl Translation {
             }
         }
     }
+}
+
+/// Converts a duration from Go's syntax. A negative one becomes 0, since etcd disables a feature
+/// for both. A positive one is rounded up, so that it does not become 0.
+fn option_time(Given { value, label }: Given) -> Result<String> {
+    let magnitude = value.strip_prefix('-').filter(|rest| !rest.is_empty());
+    let time = duration(&Given { value: magnitude.unwrap_or(&value).to_owned(), label })?;
+    Ok(format!("{}ms", if magnitude.is_some() { 0 } else { time.as_nanos().div_ceil(1_000_000) }))
 }
 
 /// Each member's name, and its peer addresses separated by commas.

@@ -3,7 +3,9 @@
 use std::pin::pin;
 
 use kvraft_base::ClusterId;
-use kvraft_server::{ConfigFile, DataLoss, Founder, IdSalt, Rejoiner, Server, ServerConfig};
+use kvraft_server::{
+    ConfigFile, DataLoss, Founder, IdSalt, Rejoiner, Server, ServerConfig, ServerOptions,
+};
 use kvraft_store::Identity;
 
 use crate::{Bootstrap, Error, Flags, Origin, join};
@@ -57,13 +59,13 @@ impl Bootstrap {
     pub async fn start(mut self) -> Result<Running, Error> {
         self.join().await?;
         let is_new = !self.check_data_dir()?;
-        let Self { mut config, founder, mut rejoiner, .. } = self;
+        let Self { mut config, founder, mut rejoiner, options, .. } = self;
         if let Some(founder) = founder.as_ref().filter(|_| is_new) {
             let prepared = founder.prepare(&mut config).await;
             prepared.map_err(|error| Error::in_data_dir(error, &config.data_dir))?;
         }
-        let server = start_server(&mut config, rejoiner.as_mut()).await?;
-        Ok(Running { server, config, founder, rejoiner })
+        let server = start_server(&mut config, &options, rejoiner.as_mut()).await?;
+        Ok(Running { server, config, options, founder, rejoiner })
     }
 }
 
@@ -72,6 +74,7 @@ impl Bootstrap {
 pub struct Running {
     server: Server,
     config: ServerConfig,
+    options: ServerOptions,
     founder: Option<Founder>,
     rejoiner: Option<Rejoiner>,
 }
@@ -95,7 +98,7 @@ impl Running {
     /// and restarts once. With `auto-rejoin`, it restarts as a new member if its data turns out to
     /// be lost or replaced, and returns if an operator has removed it. Fails if a restart fails.
     pub async fn run_until(self, shutdown: impl Future<Output = ()>) -> Result<(), Error> {
-        let Self { mut server, mut config, mut founder, mut rejoiner } = self;
+        let Self { mut server, mut config, options, mut founder, mut rejoiner } = self;
         let mut shutdown = pin!(shutdown);
         loop {
             let (first_start, running, settings) = (founder.take(), &server, &config);
@@ -124,7 +127,7 @@ impl Running {
                 return Ok(());
             }
             server = tokio::select! {
-                started = start_server(&mut config, rejoiner.as_mut()) => started?,
+                started = start_server(&mut config, &options, rejoiner.as_mut()) => started?,
                 () = &mut shutdown => return Ok(()),
             };
         }
@@ -144,11 +147,15 @@ impl Restart<'_> {
 
 async fn start_server(
     config: &mut ServerConfig,
+    options: &ServerOptions,
     rejoiner: Option<&mut Rejoiner>,
 ) -> Result<Server, Error> {
     let started = match rejoiner {
-        Some(rejoiner) => rejoiner.start(config).await,
-        None => Server::start(config.clone()).await,
+        Some(rejoiner) => {
+            rejoiner.options.clone_from(options);
+            rejoiner.start(config).await
+        }
+        None => Server::start_with_options(config.clone(), options, None).await,
     };
     started.map_err(|error| Error::in_data_dir(error, &config.data_dir))
 }

@@ -4,7 +4,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::anyhow;
 use kvraft_base::{MemberId, id_text};
-use kvraft_server::{ConfigError, ConfigFile, Founder, Rejoiner, ServerConfig, StartError};
+use kvraft_server::{
+    ConfigError, ConfigFile, Founder, Rejoiner, ServerConfig, ServerOptions, StartError,
+};
 
 use crate::{Error, Login, advertise, data_dir::refuse_folder_above, founding, identity};
 
@@ -61,6 +63,8 @@ pub struct Bootstrap {
     pub(crate) rejoiner: Option<Rejoiner>,
     /// Credentials for joining a cluster.
     pub login: Login,
+    /// The settings that a [`ConfigFile`] lacks. Initially they have their defaults.
+    pub options: ServerOptions,
 }
 
 impl Bootstrap {
@@ -117,7 +121,8 @@ impl Bootstrap {
             }
             check_rejoin(rejoiner, &origin)?;
         }
-        Ok(Self { config, origin, file, founder, rejoiner, login: Login::default() })
+        let (login, options) = (Login::default(), ServerOptions::default());
+        Ok(Self { config, origin, file, founder, rejoiner, login, options })
     }
 
     /// The configuration. Its ids are placeholders until a cluster or coordinator assigns them.
@@ -152,7 +157,7 @@ impl Bootstrap {
                 (own.id, file.name) = (None, Some(own.name.clone()));
             }
         }
-        Ok(file.to_toml())
+        Ok(self.options.to_toml() + &file.to_toml())
     }
 
     /// Checks the sockets, certificates and keys that the settings name.

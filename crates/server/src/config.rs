@@ -14,6 +14,7 @@ mod ids;
 mod join;
 mod listen;
 mod log_filter;
+mod options;
 mod problems;
 mod retention;
 mod text;
@@ -38,6 +39,7 @@ pub use self::{
     join::JoinInfo,
     listen::{LISTEN_OFF, describe_listen},
     log_filter::LogError,
+    options::{OptionInfo, OptionKind, ServerOptions},
     retention::{Retention, RetentionError},
     text::read_settings,
     units::{UnitError, parse_size, parse_size_or_off, parse_time},
@@ -51,7 +53,7 @@ pub(crate) use self::{
     log_filter::parse_filter,
 };
 
-/// The complete, resolved configuration of a server.
+/// The resolved configuration of a server. Further settings are in [`ServerOptions`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerConfig {
     /// This server's id among the members.

@@ -11,7 +11,10 @@ use kvraft_input::Limit;
 use serde_json::{Map, Value};
 use serde_saphyr::DuplicateKeyPolicy;
 
-use super::{Given, KVRAFT_FLAGS, Settings, Translated, flags::is_known};
+use super::{
+    Given, KVRAFT_FLAGS, Settings, Translated,
+    flags::{is_duration, is_known},
+};
 
 /// Keys of the TLS sections, with the corresponding client and peer flags.
 const SECURITY: &[(&str, &str, &str)] = &[
@@ -142,10 +145,8 @@ fn hint_in_section(key: &str) -> Option<String> {
 fn add(settings: &mut Settings, flag: String, label: String, value: &Value) {
     let mut value = text(value);
     // In etcd's file, durations are numbers of nanoseconds.
-    if (flag.ends_with("watch-progress-notify-interval") || flag.ends_with("corrupt-check-time"))
-        && let Ok(ns) = value.parse::<u64>()
-    {
-        value = format!("{}ms", ns / 1_000_000);
+    if is_duration(&flag) && value.parse::<i128>().is_ok() {
+        value.push_str("ns");
     }
     settings.insert(flag, Given { value, label });
 }
@@ -197,7 +198,7 @@ mod tests {
             "name=two",
             "peer-cert-allowed-cn=x,y",
             "peer-cert-file=b.crt",
-            "watch-progress-notify-interval=600000ms",
+            "watch-progress-notify-interval=600000000000ns",
         ];
         assert_eq!(of(text).unwrap(), expected);
         for empty in ["", "# nothing\n", "---\n", "{}\n---\n"] {

@@ -1,4 +1,8 @@
 //! Tables of etcd's flags, and the handling of those without a dedicated translation.
+//!
+//! The flags of [`ServerOptions`] are declared with those options, and take precedence.
+
+use kvraft_server::{OptionKind, ServerOptions};
 
 /// Boolean flags, which need no value.
 const SWITCHES: &[&str] = &[
@@ -112,7 +116,7 @@ const IGNORED: &[(&str, &str)] = &[
     ("enable-pprof", "there is no profiling endpoint"),
     ("experimental-*", "it configures etcd internals"),
     ("feature-gates", "feature gates configure etcd internals"),
-    ("grpc-keepalive-*", "kvraft always uses etcd's default gRPC keep-alive settings"),
+    ("grpc-keepalive-*", "kvraft does not limit how often clients send pings"),
     (
         "initial-corrupt-check",
         "kvraft checks for corruption by comparing the servers' state hashes every minute",
@@ -201,6 +205,11 @@ pub(super) const SETTINGS: &[(&str, &str)] = &[
     ("watch-progress-notify-interval", "limits.watch-progress-notify-interval"),
 ];
 
+/// The flags in [`TRANSLATED`] and [`SETTINGS`] whose value is a duration in Go's syntax, without
+/// the prefix `experimental-`.
+const DURATIONS: &[&str] =
+    &["corrupt-check-time", "warning-unary-request-duration", "watch-progress-notify-interval"];
+
 /// Prefix of `ETCD_ROOT_PASSWORD` and `ETCD_ROOT_PASSWORD_FILE`, which enable authentication in
 /// Bitnami's image.
 const ROOT_PASSWORD: &str = "root-password";
@@ -253,11 +262,27 @@ pub(super) fn classify(name: &str, value: &str) -> Handling {
 pub(super) fn is_known(name: &str) -> bool {
     let tables = [SETTINGS, IGNORED, UNSUPPORTED, UNSUPPORTED_WHEN_NEW].into_iter().flatten();
     let patterns = tables.map(|(pattern, _)| pattern).chain(TRANSLATED).chain(OBSOLETE);
-    name.starts_with(ROOT_PASSWORD) || patterns.into_iter().any(|pattern| matches(pattern, name))
+    name.starts_with(ROOT_PASSWORD)
+        || option_kind(name).is_some()
+        || patterns.into_iter().any(|pattern| matches(pattern, name))
+}
+
+/// The type of the option that a flag sets, if it sets one of the [`ServerOptions`].
+fn option_kind(name: &str) -> Option<OptionKind> {
+    Some(ServerOptions::all().iter().find(|option| option.etcd_flag == Some(name))?.kind)
+}
+
+/// Whether kvraft reads this flag as a duration in Go's syntax.
+pub(super) fn is_duration(name: &str) -> bool {
+    option_kind(name) == Some(OptionKind::Time)
+        || DURATIONS.contains(&name.strip_prefix("experimental-").unwrap_or(name))
 }
 
 /// Whether this is a boolean flag.
 pub(super) fn is_switch(name: &str) -> bool {
+    if let Some(kind) = option_kind(name) {
+        return kind == OptionKind::Switch;
+    }
     let takes_prefix = name == "experimental-enable-v2v3";
     !takes_prefix && SWITCHES.iter().chain(OBSOLETE).any(|pattern| matches(pattern, name))
 }

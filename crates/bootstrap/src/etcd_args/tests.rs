@@ -184,12 +184,39 @@ fn numbers_keep_their_meaning() {
         ("--auto-compaction-mode revision --auto-compaction-retention 1s", "=1000000000 revisions"),
         ("--auth-token simple,ttl=5m", "auth-token=simple"),
         ("--watch-progress-notify-interval=0", "etcd-cluster"),
+        ("--grpc-keepalive-interval 2h0m0s", "grpc-keepalive-interval=7200000ms"),
+        ("--grpc-keepalive-interval 0", "grpc-keepalive-interval=0ms"),
+        ("--grpc-keepalive-interval -1s", "grpc-keepalive-interval=0ms"),
+        ("--grpc-keepalive-timeout 1us", "grpc-keepalive-timeout=1ms"),
         ("--auth-token-ttl 0", "etcd-cluster"),
         ("--enable-grpc-gateway=f", "enable-grpc-gateway=false"),
         ("--host-whitelist a,b", "host-whitelist=[\"a\", \"b\"]"),
     ] {
         let flags = of(line, &[]).unwrap().flags;
         assert!(flags.last().is_some_and(|flag| flag.ends_with(expected)), "{flags:?}");
+    }
+}
+
+#[test]
+fn durations_in_a_file_may_be_nanoseconds() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("etcd.yml");
+    let options = ServerOptions::all().iter().filter(|option| option.kind == OptionKind::Time);
+    let others = [
+        "corrupt-check-time",
+        "experimental-corrupt-check-time",
+        "experimental-watch-progress-notify-interval",
+        "warning-unary-request-duration",
+        "watch-progress-notify-interval",
+    ];
+    for key in options.filter_map(|option| option.etcd_flag).chain(others) {
+        let expected = of(&format!("--{key} 1500ms"), &[]).unwrap();
+        assert!(expected.flags.last().unwrap().ends_with("=1500ms"), "{key}: {expected:?}");
+        for value in ["1500000000", "1.5e9", "1.5s"] {
+            std::fs::write(&path, format!("{key}: {value}")).unwrap();
+            let found = of(&format!("--config-file {}", path.display()), &[]).unwrap();
+            assert_eq!(found, expected, "{key}: {value}");
+        }
     }
 }
 
@@ -231,6 +258,7 @@ fn errors_name_the_unsupported_flag() {
         ("--auth-token jwt,ttl=soon", "--auth-token: ttl must be a duration such as 8h"),
         ("--auto-compaction-mode=x --auto-compaction-retention 1", "'periodic' or 'revision'"),
         ("--listen-peer-urls https://a:2380", "set 'peer-cert-file' or 'peer-auto-tls'"),
+        ("--grpc-keepalive-timeout 20", "--grpc-keepalive-timeout must be a duration such as"),
         ("--nonsense=1", "etcd has no flag --nonsense"),
         ("--config-file /none", "cannot read /none"),
     ] {
@@ -244,6 +272,7 @@ fn harmless_flags_are_accepted_with_a_warning() {
     for line in [
         "--wal-dir /wal",
         "--memory-mlock",
+        "--grpc-keepalive-min-time 5s",
         "--enable-distributed-tracing",
         "--bcrypt-cost 0",
         "--metrics all",

@@ -11,8 +11,8 @@ use anyhow::{Context as _, Result, bail};
 use kvraft_base::id_text;
 use kvraft_bootstrap::{Bootstrap, Flags, Login, Origin, group_members, parse_id, parse_member};
 use kvraft_server::{
-    ConfigFile, MemberEntry, ServerConfig, UnixUrl, describe_listen, parse_listen_address,
-    parse_time, stderr,
+    ConfigFile, MemberEntry, ServerConfig, ServerOptions, UnixUrl, describe_listen,
+    parse_listen_address, parse_time, stderr,
 };
 use sd_notify::NotifyState;
 use tokio::io::AsyncReadExt as _;
@@ -231,9 +231,9 @@ fn notify_systemd(state: NotifyState<'_>) {
 /// Builds the startup configuration. Flags override the `--config` file, or the defaults if no file
 /// is given.
 pub(super) fn resolve(args: &ServerArgs) -> Result<Bootstrap> {
-    let mut file = match &args.config {
-        Some(path) => ConfigFile::read(path)?,
-        None => default_settings(args),
+    let (mut file, mut options) = match &args.config {
+        Some(path) => ConfigFile::read_with_options(path)?,
+        None => (default_settings(args), ServerOptions::default()),
     };
     overlay!(file, args; member, name, data_dir, listen_client, listen_peer);
     overlay!(file, args; request_timeout, coord, tracing_identity, leader_priority);
@@ -252,7 +252,7 @@ pub(super) fn resolve(args: &ServerArgs) -> Result<Bootstrap> {
         let own_name = args.name.as_deref().filter(|_| args.member.is_none());
         file.members = group_members(&args.initial_cluster, own_name);
     }
-    args.tuning.apply(&mut file)?;
+    args.tuning.apply(&mut file, &mut options)?;
     let flags = Flags {
         uses_defaults: args.config.is_none(),
         config_path: args.config.clone(),
@@ -265,7 +265,9 @@ pub(super) fn resolve(args: &ServerArgs) -> Result<Bootstrap> {
         advertise_client: args.advertise_client.clone(),
         is_print_only: args.print_config,
     };
-    Ok(Bootstrap::with_flags(file, &flags)?)
+    let mut bootstrap = Bootstrap::with_flags(file, &flags)?;
+    bootstrap.options = options;
+    Ok(bootstrap)
 }
 
 /// The defaults: a single server on etcd's ports.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use kvraft_server::{ConfigFile, LogFormat, parse_size_or_off, parse_time};
+use kvraft_server::{ConfigFile, LogFormat, ServerOptions, parse_size_or_off, parse_time};
 
 use crate::common::{config_file::overlay, connection::parse_service};
 
@@ -40,12 +40,12 @@ pub(super) struct Tuning {
 }
 
 impl Tuning {
-    /// Applies the flags to `file`. Call this last, so that `--set` overrides all other flags.
-    pub(super) fn apply(&self, file: &mut ConfigFile) -> Result<()> {
+    /// Applies the flags. Call this last, so that `--set` overrides all other flags.
+    pub(super) fn apply(&self, file: &mut ConfigFile, options: &mut ServerOptions) -> Result<()> {
         overlay!(file, self; heartbeat_interval, election_timeout);
         overlay!(file, self; tracing_server, log_format, log_level, flight_recorder);
         file.volatile_disk |= self.volatile_disk;
-        let errors = self.set.iter().filter_map(|set| file.set(set).err());
+        let errors = self.set.iter().filter_map(|set| file.set_with_options(set, options).err());
         let errors: Vec<_> = errors.map(|error| format!("--set: {error}")).collect();
         ensure!(errors.is_empty(), "{}", errors.join("\n"));
         Ok(())

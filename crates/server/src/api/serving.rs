@@ -20,10 +20,11 @@ use crate::{
         transport::{
             Endpoint,
             accept::{self, ClientGate, ConnectionPermits},
-            connections, gateway,
+            connections::{self, KeepAlive},
+            gateway,
         },
     },
-    config::{ListenAddress, ServerConfig, TlsMode},
+    config::{ListenAddress, ServerConfig, ServerOptions, TlsMode},
     net::listener::Port,
     runtime::{driver::Driver, edge::ServerEdge, start_error::StartError},
 };
@@ -59,7 +60,7 @@ impl Ports {
     /// Serves until the server stops.
     pub(crate) fn serve(
         self,
-        config: &ServerConfig,
+        (config, options): (&ServerConfig, &ServerOptions),
         incarnation: u64,
         tls: Option<Acceptor>,
         driver: &Arc<Driver>,
@@ -119,7 +120,7 @@ impl Ports {
             is_enabled: config.enable_grpc_gateway,
             hosts: config.host_whitelist.clone(),
         });
-        let endpoint = Endpoint { dispatcher, gateway };
+        let endpoint = Endpoint { dispatcher, gateway, keep_alive: KeepAlive::new(options) };
         tokio::spawn(connections::serve(clients, endpoint, stopping.clone()))
     }
 }

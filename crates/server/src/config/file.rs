@@ -18,10 +18,10 @@ use strsim::levenshtein;
 
 use super::{
     AuthToken, ConfigError, Limits, LogFormat, MemberConfig, MetricsDetail, Retention,
-    ServerConfig, UnixUrl,
+    ServerConfig, ServerOptions, UnixUrl,
     address::{address_or_off, listen_address_option, listen_addresses},
     composed::normalize,
-    problems,
+    options, problems,
     text::read_settings,
     tls, units,
 };
@@ -269,14 +269,29 @@ macro_rules! with_shared_fields {
 }
 
 impl ConfigFile {
-    /// Reads a file.
+    /// Reads a file that sets none of the [`ServerOptions`].
     ///
     /// # Errors
     /// [`ConfigError`], which names the file, the line and the key.
     pub fn read(path: &Path) -> Result<Self, ConfigError> {
+        Ok(Self::read_by(path, |text| Ok((Self::parse(text)?, ())))?.0)
+    }
+
+    /// Reads a file with any keys, as `kvraft server` does.
+    ///
+    /// # Errors
+    /// As [`Self::read`].
+    pub fn read_with_options(path: &Path) -> Result<(Self, ServerOptions), ConfigError> {
+        Self::read_by(path, options::parse_file)
+    }
+
+    fn read_by<T>(
+        path: &Path,
+        parse: fn(&str) -> Result<(Self, T), toml::de::Error>,
+    ) -> Result<(Self, T), ConfigError> {
         let text = read_settings(path)
             .map_err(|error| ConfigError::Read { path: path.to_path_buf(), error })?;
-        let mut file = Self::parse(&text).map_err(|error| ConfigError::Parse {
+        let (mut file, options) = parse(&text).map_err(|error| ConfigError::Parse {
             path: path.to_path_buf(),
             hint: lookalike(&text, &error).unwrap_or_else(|| hint(error.message()))
                 + &problems::summary(&text),
@@ -291,7 +306,7 @@ impl ConfigFile {
                 url.path = parent.join(&url.path);
             }
         }
-        Ok(file)
+        Ok((file, options))
     }
 
     /// Parses the text of a file.
@@ -324,11 +339,9 @@ impl ConfigFile {
         let (key, value) =
             key_and_value.split_once('=').ok_or_else(|| failed("expected KEY=VALUE"))?;
         let (key, value) = (key.trim(), value.trim());
-        let document = toml::from_str::<toml::Table>(&format!("value = {value}"));
-        let value = document.ok().and_then(|mut table| table.remove("value"));
         let text =
             || toml::Value::String(key_and_value.split_once('=').map_or("", |(_, v)| v).into());
-        let value = value.unwrap_or_else(text);
+        let value = parse_value(value).unwrap_or_else(text);
         let mut table =
             toml::Table::try_from(&*self).map_err(|error| failed(&error.to_string()))?;
         let mut parts = key.split('.');
@@ -341,6 +354,24 @@ impl ConfigFile {
         parent.insert(name.to_owned(), value);
         *self = table.try_into().map_err(|error: toml::de::Error| failed(error.message()))?;
         Ok(())
+    }
+
+    /// As [`Self::set`], but a key of the [`ServerOptions`] changes `options`.
+    ///
+    /// # Errors
+    /// [`ConfigError::Set`], which names key and value.
+    pub fn set_with_options(
+        &mut self,
+        key_and_value: &str,
+        options: &mut ServerOptions,
+    ) -> Result<(), ConfigError> {
+        match key_and_value.split_once('=').map(|(key, value)| (key.trim(), value.trim())) {
+            Some((key, value)) if options::find(key).is_some() => {
+                let unquoted = parse_value(value).map(units::text_of);
+                options.set(key, unquoted.as_deref().unwrap_or(value))
+            }
+            _ => self.set(key_and_value),
+        }
     }
 
     /// Fills in the defaults and validates the result. `stored` is the data directory's identity.
@@ -471,6 +502,11 @@ pub fn derived_id(token: &str, name: &str) -> u64 {
     (hash & (u64::MAX >> 1)).max(1)
 }
 
+/// Parses the value of an override. Returns `None` for text that is not TOML.
+fn parse_value(text: &str) -> Option<toml::Value> {
+    toml::from_str::<toml::Table>(&format!("value = {text}")).ok()?.remove("value")
+}
+
 /// Returns a hint if the failing line has a typographic quote or space, as pasted from word
 /// processors and web pages.
 fn lookalike(text: &str, error: &toml::de::Error) -> Option<String> {
@@ -491,9 +527,22 @@ pub(super) fn hint(message: &str) -> String {
     else {
         return String::new();
     };
+    let is_top_level = known.contains(&"data-dir");
+    match (options::find(unknown), is_top_level) {
+        (Some(_), true) => "\nthis key needs a program that uses `ConfigFile::read_with_options` \
+                            or `ServerOptions`"
+            .to_owned(),
+        (Some(_), false) => "\nmove this key before the first table".to_owned(),
+        (None, true) => suggest(unknown, known.iter().copied().chain(options::keys())),
+        (None, false) => suggest(unknown, known.iter().copied()),
+    }
+}
+
+/// Names the one of the `known` keys that is closest to `unknown`, if it is close enough.
+pub(super) fn suggest<'a>(unknown: &str, known: impl Iterator<Item = &'a str>) -> String {
     // If the unknown key is a prefix of a known one, their edit distance counts as 1.
     let distance = |key: &str| if key.starts_with(unknown) { 1 } else { levenshtein(unknown, key) };
-    let near = known.iter().map(|key| (distance(key), key)).min();
+    let near = known.map(|key| (distance(key), key)).min();
     match near {
         Some((distance, key)) if distance <= unknown.len() / 2 => {
             format!("\ndid you mean `{key}`?")

@@ -2,7 +2,7 @@
 
 use toml::{Table, Value};
 
-use super::{ConfigFile, file::hint};
+use super::{file::hint, options};
 
 /// The required keys, with placeholder values that let any other key be parsed on its own.
 const REQUIRED: [(&str, &str); 3] =
@@ -35,7 +35,7 @@ pub(super) fn summary(text: &str) -> String {
 fn check(label: &str, key: &str, value: Value) -> Option<String> {
     let mut file = Table::from_iter(REQUIRED.map(|(key, value)| (key.to_owned(), value.into())));
     file.insert(key.to_owned(), value);
-    let error = file.try_into::<ConfigFile>().err()?;
+    let error = options::parse_file(&file.to_string()).err()?;
     let message = error.message().trim_end();
     let cause = message.split(", expected one of").next().unwrap_or(message);
     Some(format!("{label}: {cause}{}", hint(message).replace('\n', "; ")))

@@ -68,11 +68,15 @@ pub(super) fn deserialize_text<'de, D: Deserializer<'de>, T, E: Display>(
     from: D,
     parse: impl FnOnce(&str) -> Result<T, E>,
 ) -> Result<T, D::Error> {
-    let text = match toml::Value::deserialize(from)? {
+    parse(&text_of(toml::Value::deserialize(from)?)).map_err(D::Error::custom)
+}
+
+/// Formats a TOML value, without quotes if it is a string.
+pub(super) fn text_of(value: toml::Value) -> String {
+    match value {
         toml::Value::String(text) => text,
         other => other.to_string(),
-    };
-    parse(&text).map_err(D::Error::custom)
+    }
 }
 
 /// For `#[serde(with)]`: a time.

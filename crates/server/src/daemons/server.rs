@@ -21,7 +21,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::{
     api::{auth::Tokens, serving::Ports},
-    config::{ServerConfig, describe_listen},
+    config::{ServerConfig, ServerOptions, describe_listen},
     daemons::{coord::CoordinatorLink, peer_events::PeerEvents, security_check},
     disk::{FLIGHT_DIRECTORY, RealDisk, guard::write_etcd_guard, volatile::VolatileDisk},
     net::{
@@ -73,7 +73,7 @@ impl Server {
     /// # Errors
     /// [`StartError`].
     pub async fn start(config: ServerConfig) -> Result<Self, StartError> {
-        Self::start_with(config, Arc::new(exit_process)).await
+        Self::start_with_options(config, &ServerOptions::default(), None).await
     }
 
     /// Starts a server with a custom fatal error handler, for tests. The handler is called from a
@@ -84,6 +84,19 @@ impl Server {
     pub async fn start_with(
         config: ServerConfig,
         on_fatal: FatalHandler,
+    ) -> Result<Self, StartError> {
+        Self::start_with_options(config, &ServerOptions::default(), Some(on_fatal)).await
+    }
+
+    /// As [`Self::start`], with options other than the defaults. `on_fatal` replaces the fatal
+    /// error handler, as in [`Self::start_with`].
+    ///
+    /// # Errors
+    /// [`StartError`].
+    pub async fn start_with_options(
+        config: ServerConfig,
+        options: &ServerOptions,
+        on_fatal: Option<FatalHandler>,
     ) -> Result<Self, StartError> {
         config.validate()?;
         let tls = start_tls(&config)?;
@@ -101,6 +114,7 @@ impl Server {
             let trace_id = random_u64() >> 1;
             Tracer::new(&config.tracing_identity(), config.cluster, config.member, trace_id)
         });
+        let on_fatal = on_fatal.unwrap_or_else(|| Arc::new(exit_process));
         let edge = Arc::new(ServerEdge::new(&config, tracer, on_fatal));
         let identity = replica.identity.clone();
         let driver = start_driver(replica, &config, incarnation, &edge)?;
@@ -111,7 +125,8 @@ impl Server {
         }
         let client_address = ports.client_address;
         let stopping = CancellationToken::new();
-        let serving = ports.serve(&config, incarnation, tls.clients, &driver, &edge, &stopping);
+        let serving =
+            ports.serve((&config, options), incarnation, tls.clients, &driver, &edge, &stopping);
         tracing::info!(
             member = %hex(config.member),
             cluster = format_args!("{:x}", config.cluster),

@@ -25,6 +25,7 @@ use tonic::{
 };
 
 pub use http2::CLIENT_STREAMS_MAX;
+pub(in crate::api) use http2::KeepAlive;
 
 use self::half_close::EofGate;
 use super::{Endpoint, accept::Connection, gateway};

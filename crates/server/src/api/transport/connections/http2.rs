@@ -23,10 +23,13 @@ use super::{
     streamed::{self, RequestBody},
     write_buffer::buffered,
 };
-use crate::api::{
-    dispatch::{Dispatcher, KvMethod, Reply},
-    message::{GRPC_ENCODING, ok_trailers},
-    transport::{Endpoint, is_grpc},
+use crate::{
+    api::{
+        dispatch::{Dispatcher, KvMethod, Reply},
+        message::{GRPC_ENCODING, ok_trailers},
+        transport::{Endpoint, is_grpc},
+    },
+    config::ServerOptions,
 };
 
 /// Maximum concurrent requests per client connection. It is far above the usual hundreds, because a
@@ -48,10 +51,27 @@ const CONNECTION_WINDOW_SIZE_BYTES: u32 = 16 << 20;
 /// bytes each, fit into a stream's flow control window.
 const SMALL_FRAMES_SIZE_BYTES: usize = 32 << 20;
 
-/// Pings detect a client that is suspended or gone, whose unsent responses hold memory or disk
-/// space. TCP cannot detect this once the flow control window is full, as nothing is sent.
-const PING_INTERVAL: Duration = Duration::from_secs(60);
-const PING_TIME_MAX: Duration = Duration::from_secs(60);
+/// The shortest interval between pings, as in gRPC for Go.
+const PING_INTERVAL_MIN: Duration = Duration::from_secs(1);
+
+/// The timing of pings, which detect a client that is suspended or gone, and whose unsent responses
+/// hold memory or disk space. TCP cannot detect this once the flow control window is full, as
+/// nothing is sent.
+#[derive(Clone, Copy)]
+pub(in crate::api) struct KeepAlive {
+    interval: Duration,
+    timeout: Duration,
+}
+
+impl KeepAlive {
+    /// Returns `None` if pings are disabled. As in etcd, either value disables them if it is zero.
+    pub(in crate::api) fn new(options: &ServerOptions) -> Option<Self> {
+        let interval = options.0.grpc_keepalive_interval;
+        let timeout = options.0.grpc_keepalive_timeout;
+        let is_enabled = !interval.is_zero() && !timeout.is_zero();
+        is_enabled.then_some(Self { interval: interval.max(PING_INTERVAL_MIN), timeout })
+    }
+}
 
 /// A connection event other than a request.
 enum Signal {
@@ -67,9 +87,11 @@ pub(super) async fn serve(
 ) -> Result<(), h2::Error> {
     let (socket, flusher) = buffered(socket);
     let mut connection: Connection<_, Bytes> = settings().handshake(socket).await?;
-    let pings = connection.ping_pong().expect("the ping handle is taken only here");
     let mut signals = FuturesUnordered::<BoxFuture<'_, Signal>>::new();
-    signals.push(ping_timeout(pings).boxed());
+    if let Some(keep_alive) = endpoint.keep_alive {
+        let pings = connection.ping_pong().expect("the ping handle is taken only here");
+        signals.push(ping_timeout(pings, keep_alive).boxed());
+    }
     signals.push(stopping.cancelled().map(|()| Signal::Stop).boxed());
     let mut calls = FuturesUnordered::new();
     poll_fn(|context| {
@@ -123,10 +145,10 @@ fn settings() -> Builder {
 }
 
 /// Returns when the client stops answering pings.
-async fn ping_timeout(mut pings: PingPong) -> Signal {
+async fn ping_timeout(mut pings: PingPong, keep_alive: KeepAlive) -> Signal {
     loop {
-        sleep(PING_INTERVAL).await;
-        match timeout(PING_TIME_MAX, pings.ping(Ping::opaque())).await {
+        sleep(keep_alive.interval).await;
+        match timeout(keep_alive.timeout, pings.ping(Ping::opaque())).await {
             Ok(Ok(_pong)) => {}
             Ok(Err(_)) | Err(_) => return Signal::PingTimeout,
         }

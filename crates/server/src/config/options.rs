@@ -1,0 +1,158 @@
+//! The settings that are not fields of [`ServerConfig`](super::ServerConfig), which cannot gain a
+//! field without breaking the programs that construct it.
+//!
+//! Each option is declared once, at the end of this file. The configuration file, `--set`,
+//! `--print-config`, etcd's flags and the reference all derive from that declaration.
+//!
+//! Invariant: a [`ServerOptions`] holds only valid values, because each type's parser checks them.
+
+#[cfg(test)]
+mod tests;
+mod value;
+
+use std::time::Duration;
+
+use serde::Deserialize;
+use toml::de::{DeTable, Deserializer};
+
+pub use self::value::OptionKind;
+use self::value::Value;
+use super::{ConfigError, ConfigFile, file::suggest, units::text_of};
+
+/// The server settings that [`ConfigFile`] and [`ServerConfig`](super::ServerConfig) lack, by their
+/// keys in the configuration file.
+///
+/// Pass them to [`Server::start_with_options`](crate::Server::start_with_options), or set the field
+/// `options` of `kvraft_bootstrap::Bootstrap`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ServerOptions(pub(crate) Values);
+
+/// The declaration of one of the [`ServerOptions`].
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct OptionInfo {
+    /// The key in the configuration file.
+    pub key: &'static str,
+    /// The type of the value.
+    pub kind: OptionKind,
+    /// The default, as [`ServerOptions::set`] accepts it.
+    pub default: &'static str,
+    /// The meaning, in Markdown.
+    pub help: &'static str,
+    /// The name of etcd's flag, without dashes in front.
+    pub etcd_flag: Option<&'static str>,
+    get: fn(&Values) -> toml::Value,
+    set: fn(&mut Values, &str) -> Result<(), String>,
+}
+
+impl ServerOptions {
+    /// The declarations of all options.
+    #[must_use]
+    pub fn all() -> &'static [OptionInfo] {
+        ALL
+    }
+
+    /// Sets an option, as in `set("grpc-keepalive-interval", "30s")`.
+    ///
+    /// # Errors
+    /// [`ConfigError::Set`] if the key is unknown or the value is invalid.
+    pub fn set(&mut self, key: &str, value: &str) -> Result<(), ConfigError> {
+        let failed = |why, hint| ConfigError::Set { given: format!("{key}={value}"), why, hint };
+        let Some(option) = find(key) else {
+            return Err(failed("unknown option".to_owned(), suggest(key, keys())));
+        };
+        (option.set)(&mut self.0, value).map_err(|why| failed(why, String::new()))
+    }
+
+    /// Returns an option's value as [`Self::set`] accepts it, or `None` if the key is unknown.
+    #[must_use]
+    pub fn get(&self, key: &str) -> Option<String> {
+        find(key).map(|option| text_of((option.get)(&self.0)))
+    }
+
+    /// Formats the options as lines of a configuration file, which belong before its first table.
+    /// Defaults are written as comments, so that an older build can still read the file.
+    #[must_use]
+    pub fn to_toml(&self) -> String {
+        let defaults = Values::default();
+        let line = |option: &OptionInfo| {
+            let value = (option.get)(&self.0);
+            let comment = if value == (option.get)(&defaults) { "# " } else { "" };
+            format!("{comment}{} = {value}\n", option.key)
+        };
+        ALL.iter().map(line).collect()
+    }
+}
+
+/// Parses a configuration file that may contain options.
+pub(super) fn parse_file(text: &str) -> Result<(ConfigFile, ServerOptions), toml::de::Error> {
+    // `DeTable` keeps the positions of the other keys, so that their errors name a line.
+    let mut others = DeTable::parse(text)?;
+    for key in keys() {
+        others.get_mut().remove(key);
+    }
+    let file = ConfigFile::deserialize(Deserializer::from(others)).map_err(|mut error| {
+        error.set_input(Some(text));
+        error
+    })?;
+    Ok((file, ServerOptions(toml::from_str(text)?)))
+}
+
+pub(super) fn find(key: &str) -> Option<&'static OptionInfo> {
+    ALL.iter().find(|option| option.key == key)
+}
+
+pub(super) fn keys<'a>() -> impl Iterator<Item = &'a str> {
+    ALL.iter().map(|option| option.key)
+}
+
+/// Generates `Values`, with a field for each option, and the table `ALL`.
+macro_rules! declare_options {
+    ($($field:ident: $type:ty {
+        key: $key:literal,
+        default: $default:literal,
+        etcd_flag: $etcd_flag:expr,
+        help: $help:literal,
+    })+) => {
+        /// The parsed options. Deserializing ignores other keys, which [`ConfigFile`] checks.
+        #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+        #[serde(default)]
+        pub(crate) struct Values {
+            $(#[serde(rename = $key, deserialize_with = "value::deserialize")]
+            pub(crate) $field: $type,)+
+        }
+
+        impl Default for Values {
+            fn default() -> Self {
+                Self { $($field: Value::parse($default).expect("a test parses the defaults"),)+ }
+            }
+        }
+
+        static ALL: &[OptionInfo] = &[$(OptionInfo {
+            key: $key,
+            kind: <$type as Value>::KIND,
+            default: $default,
+            help: $help,
+            etcd_flag: $etcd_flag,
+            get: |values| values.$field.to_toml(),
+            set: |values, text| Value::parse(text).map(|value| values.$field = value),
+        },)+];
+    };
+}
+
+declare_options! {
+    grpc_keepalive_interval: Duration {
+        key: "grpc-keepalive-interval",
+        default: "1m",
+        etcd_flag: Some("grpc-keepalive-interval"),
+        help: "time between pings on each HTTP/2 client connection, raised to at least 1s; 0 \
+               disables the pings",
+    }
+    grpc_keepalive_timeout: Duration {
+        key: "grpc-keepalive-timeout",
+        default: "1m",
+        etcd_flag: Some("grpc-keepalive-timeout"),
+        help: "a connection is closed if its client does not answer a ping within this time; 0 \
+               disables the pings",
+    }
+}

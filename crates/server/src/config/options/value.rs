@@ -1,0 +1,71 @@
+//! The types that an option can have. An option with a restricted range gets a type of its own.
+
+use std::time::Duration;
+
+use serde::Deserializer;
+
+use crate::config::units;
+
+/// The type of an option's value, which determines the syntax of its etcd flag.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum OptionKind {
+    /// A duration, such as `30s`.
+    Time,
+    /// A count, or a size such as `64MiB`.
+    Number,
+    /// `true` or `false`.
+    Switch,
+}
+
+/// The type of an option. `parse` accepts the text of every value that `to_toml` returns.
+pub(super) trait Value: Sized {
+    const KIND: OptionKind;
+
+    /// Parses and validates a value. The error quotes `text`, and lists the valid forms.
+    fn parse(text: &str) -> Result<Self, String>;
+
+    fn to_toml(&self) -> toml::Value;
+}
+
+/// For `#[serde(deserialize_with)]`.
+pub(super) fn deserialize<'de, D: Deserializer<'de>, T: Value>(from: D) -> Result<T, D::Error> {
+    units::deserialize_text(from, T::parse)
+}
+
+impl Value for Duration {
+    const KIND: OptionKind = OptionKind::Time;
+
+    fn parse(text: &str) -> Result<Self, String> {
+        units::parse_time(text).map_err(|error| error.to_string())
+    }
+
+    fn to_toml(&self) -> toml::Value {
+        units::time_text(*self).into()
+    }
+}
+
+impl Value for u64 {
+    const KIND: OptionKind = OptionKind::Number;
+
+    fn parse(text: &str) -> Result<Self, String> {
+        units::parse_size(text).map_err(|error| error.to_string())
+    }
+
+    fn to_toml(&self) -> toml::Value {
+        // TOML integers are signed.
+        i64::try_from(*self).map_or_else(|_| self.to_string().into(), toml::Value::from)
+    }
+}
+
+impl Value for bool {
+    const KIND: OptionKind = OptionKind::Switch;
+
+    fn parse(text: &str) -> Result<Self, String> {
+        text.trim().parse().map_err(|_| format!("{text:?} is not true or false"))
+    }
+
+    fn to_toml(&self) -> toml::Value {
+        (*self).into()
+    }
+}
