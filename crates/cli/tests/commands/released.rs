@@ -1,9 +1,10 @@
-//! Data written by release 3c798cb8 opens with the results that the release returned.
+//! Data written by a release opens with the results that the release returned.
 //!
-//! `testdata/released/3c798cb8.tar.gz` holds three data directories as SIGKILL left them, a backup
-//! and a continuous backup. Its README lists the expected results, which the constants repeat.
+//! `testdata/released/COMMIT.tar.gz` holds three data directories as SIGKILL left them, a backup
+//! and a continuous backup. Its README lists the expected results, which `RELEASES` repeats.
 
 use std::{
+    fs,
     path::{Path, PathBuf},
     process::Command,
 };
@@ -13,75 +14,145 @@ use kvraft_client::{
     Client, Error,
     proto::{etcdserverpb::RangeRequest, mvccpb::KeyValue},
 };
+use kvraft_launcher::Guard;
 use sha2::{Digest as _, Sha256};
 use tokio::net::TcpSocket;
 
-use crate::nodes::{KVRAFT, Node, Running, first_members, nodes, run, success, text};
+use crate::{
+    nodes::{KVRAFT, Node, first_members, nodes, run, spawn, success, text},
+    reference::fetch_metrics,
+};
 
-const REVISION: i64 = 109;
-const KEY_COUNT: usize = 32;
-const KEYS_SHA256: &str = "47b56a053112bf0c52c5b2bd0924d60c6eb681dcce10f80ec98c4ee32430c449";
-const KEYS_AT_70_SHA256: &str = "8ae751232c2cc47d1165a7244feb4dac9be7a1c068603fca35bbb9de52fc9c7c";
-const HASH_KV: u32 = 4_089_305_214;
-const CLUSTER_ID: u64 = 5_016_244_598_139_353_948;
-const MEMBER_IDS: [u64; 3] =
-    [1_539_128_472_313_231_952, 1_539_129_571_824_860_163, 1_539_130_671_336_488_374];
-const LEASE_ID: i64 = 0x1463_d57e_f1a9_edcb;
+/// An archive, and the results that its release returned.
+struct Release {
+    commit: &'static str,
+    /// The folder in the archive.
+    folder: &'static str,
+    /// The newest revision, and the digest of its keys.
+    newest: (i64, &'static str),
+    key_count: usize,
+    /// An earlier revision that the continuous backup covers, and the digest of its keys.
+    earlier: (i64, &'static str),
+    /// The oldest revision that is not compacted.
+    oldest_revision: i64,
+    hash_kv: u32,
+    cluster_id: u64,
+    member_ids: [u64; 3],
+    /// Each lease, and its only key.
+    leases: &'static [(i64, &'static str)],
+    /// The users who may access only `app/`. Each one's password is its name.
+    users: &'static [&'static str],
+    /// The prefix, limit and usage of each quota. Backups do not contain quotas.
+    quotas: &'static [(&'static str, u64, u64)],
+    /// Whether the data directories have record segments and an index on disk.
+    has_segments_and_index: bool,
+    /// The peer ports stored in the data directories. Servers started on those directories still
+    /// dial these ports, so the test binds them to keep other programs from listening there.
+    stored_peer_ports: [u16; 3],
+}
 
-/// The peer ports stored in the archived data directories. Servers started on those directories
-/// still dial these ports, so the test binds them to keep other programs from listening there.
-const STORED_PEER_PORTS: [u16; 3] = [26_111, 26_121, 26_131];
+const RELEASES: [Release; 2] = [
+    Release {
+        commit: "3c798cb8",
+        folder: "released-2",
+        newest: (109, "47b56a053112bf0c52c5b2bd0924d60c6eb681dcce10f80ec98c4ee32430c449"),
+        key_count: 32,
+        earlier: (70, "8ae751232c2cc47d1165a7244feb4dac9be7a1c068603fca35bbb9de52fc9c7c"),
+        oldest_revision: 30,
+        hash_kv: 4_089_305_214,
+        cluster_id: 5_016_244_598_139_353_948,
+        member_ids: [
+            1_539_128_472_313_231_952,
+            1_539_129_571_824_860_163,
+            1_539_130_671_336_488_374,
+        ],
+        leases: &[(0x1463_d57e_f1a9_edcb, "app/leased")],
+        users: &["app"],
+        quotas: &[],
+        has_segments_and_index: false,
+        stored_peer_ports: [26_111, 26_121, 26_131],
+    },
+    Release {
+        commit: "9baac237",
+        folder: "9baac237",
+        newest: (357, "2b560764846085097f149f6c6da186b4838e9d303cbc460070daf7be6a1f364b"),
+        key_count: 42,
+        earlier: (355, "18fcc670ab8e14ef5f177f605b79a8e344efc0d9cef877701f5f2ae67e8ab7a3"),
+        oldest_revision: 311,
+        hash_kv: 2_062_874_243,
+        cluster_id: 8_960_976_011_438_160_732,
+        member_ids: [
+            3_214_049_401_448_922_550,
+            3_214_050_500_960_549_891,
+            3_214_051_600_472_177_232,
+        ],
+        leases: &[(0x602a_a86d_f1aa_f4e6, "app/leased"), (0x218b_f16b_4d47_8349, "app/late")],
+        users: &["app", "late"],
+        quotas: &[("app/", 1 << 20, 70_895)],
+        has_segments_and_index: true,
+        stored_peer_ports: [26_311, 26_321, 26_331],
+    },
+];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn data_directories_keep_their_ids_and_contents() {
-    let mut nodes = nodes("released-directories", 3);
-    let released = unpack(&nodes[0]);
-    for (number, node) in (1..).zip(&mut nodes) {
-        node.name = format!("m{number}");
-        node.data = released.join(&node.name);
-    }
-    let _reserved = STORED_PEER_PORTS.map(|port| nodes[0].wait_for(|| reserve(port)));
-    let members = first_members(&nodes);
+    for release in &RELEASES {
+        let mut nodes = nodes(&format!("released-directories-{}", release.commit), 3);
+        let released = unpack(release, &nodes[0]);
+        for (number, node) in (1..).zip(&mut nodes) {
+            node.name = format!("m{number}");
+            node.data = released.join(&node.name);
+            let has_segments =
+                fs::read_dir(node.data.join("records")).is_ok_and(|it| it.count() > 0);
+            assert_eq!(has_segments, release.has_segments_and_index);
+        }
+        let _reserved = release.stored_peer_ports.map(|port| nodes[0].wait_for(|| reserve(port)));
+        let members = first_members(&nodes);
 
-    let running: Vec<_> = nodes.iter().map(|node| start_as_etcd(node, &members)).collect();
-    check_cluster(&nodes).await;
-    drop(running);
+        let running: Vec<_> = nodes.iter().map(|node| start_as_etcd(node, &members)).collect();
+        check_cluster(release, &nodes).await;
+        drop(running);
 
-    // Restart the servers, to check that the directories are still readable after this build has
-    // written to them.
-    for node in &mut nodes {
-        node.start(&["--initial-cluster-token", "etcd-cluster", "--initial-cluster", &members]);
+        // Restart the servers, to check that the directories are still readable after this build
+        // has written to them.
+        for node in &mut nodes {
+            node.start(&["--initial-cluster-token", "etcd-cluster", "--initial-cluster", &members]);
+        }
+        check_cluster(release, &nodes).await;
+        nodes[0].wait(&["put", "app/new", "value", "--user", "app:app"], |output| output == "OK\n");
     }
-    check_cluster(&nodes).await;
-    nodes[0].wait(&["put", "app/new", "value", "--user", "app:app"], |output| output == "OK\n");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn backup_and_continuous_backup_restore_completely() {
-    let mut nodes = nodes("released-backups", 2);
-    let released = unpack(&nodes[0]);
-    for (node, source) in nodes.iter_mut().zip(["backup.db", "continuous"]) {
-        restore(&released.join(source), &[], node);
-        check_contents(node).await;
+    for release in &RELEASES {
+        let mut nodes = nodes(&format!("released-backups-{}", release.commit), 2);
+        let released = unpack(release, &nodes[0]);
+        for (node, source) in nodes.iter_mut().zip(["backup.db", "continuous"]) {
+            restore(&released.join(source), &[], node);
+            check_contents(release, node).await;
+        }
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn continuous_backup_restores_an_earlier_revision() {
-    let mut nodes = nodes("released-revision", 1);
-    let node = &mut nodes[0];
-    restore(&unpack(node).join("continuous"), &["--revision", "70"], node);
-    let range = ready_client(node).range(all_keys(0)).await.unwrap();
-    assert_eq!(range.header.unwrap().revision, 70);
-    assert_eq!(digest(&range.kvs), KEYS_AT_70_SHA256);
+    for release in &RELEASES {
+        let mut nodes = nodes(&format!("released-revision-{}", release.commit), 1);
+        let (node, revision) = (&mut nodes[0], release.earlier.0.to_string());
+        restore(&unpack(release, node).join("continuous"), &["--revision", &revision], node);
+        let range = ready_client(node).range(all_keys(0)).await.unwrap();
+        assert_eq!((range.header.unwrap().revision, &*digest(&range.kvs)), release.earlier);
+    }
 }
 
 /// Unpacks the archive beside the node's data directory.
-fn unpack(node: &Node) -> PathBuf {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../testdata/released/3c798cb8.tar.gz");
+fn unpack(release: &Release, node: &Node) -> PathBuf {
+    let archives = concat!(env!("CARGO_MANIFEST_DIR"), "/../../testdata/released");
+    let path = format!("{archives}/{}.tar.gz", release.commit);
     let folder = node.data.parent().unwrap();
-    success(&Command::new("tar").args(["-xzf", path, "-C", text(folder)]).output().unwrap());
-    folder.join("released-2")
+    success(&Command::new("tar").args(["-xzf", &path, "-C", text(folder)]).output().unwrap());
+    folder.join(release.folder)
 }
 
 /// Binds a port without listening. Fails while another program listens there.
@@ -92,14 +163,14 @@ fn reserve(port: u16) -> Result<TcpSocket, String> {
     Ok(socket)
 }
 
-fn start_as_etcd(node: &Node, members: &str) -> Running {
+fn start_as_etcd(node: &Node, members: &str) -> Guard {
     let (client, peer) = (format!("http://{}", node.client), format!("http://{}", node.peer));
     let mut command = Command::new(KVRAFT);
     command.args(["etcd", "--name", &node.name, "--data-dir", text(&node.data)]);
     command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
     command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
     command.args(["--initial-cluster", &members.replace('=', "=http://")]);
-    Running::start(&mut command, &node.data.with_extension("log"))
+    spawn(&mut command, &node.data.with_extension("log"))
 }
 
 fn restore(source: &Path, flags: &[&str], node: &mut Node) {
@@ -113,37 +184,51 @@ fn ready_client(node: &Node) -> Client {
     Client::builder().endpoints([&node.client]).user("root", "secret").build().unwrap()
 }
 
-async fn check_cluster(nodes: &[Node]) {
+async fn check_cluster(release: &Release, nodes: &[Node]) {
     for node in nodes {
-        check_contents(node).await;
+        check_contents(release, node).await;
         let list = ready_client(node).member_list().await.unwrap();
-        assert_eq!(list.header.unwrap().cluster_id, CLUSTER_ID);
+        assert_eq!(list.header.unwrap().cluster_id, release.cluster_id);
         let mut ids: Vec<_> = list.members.iter().map(|member| member.id).collect();
         ids.sort_unstable();
-        assert_eq!(ids, MEMBER_IDS);
+        assert_eq!(ids, release.member_ids);
+        let quotas = ready_client(node).quotas().await.unwrap();
+        let quotas = quotas
+            .iter()
+            .map(|it| (str::from_utf8(&it.prefix).unwrap(), it.size_bytes_max, it.used_bytes));
+        assert_eq!(quotas.collect::<Vec<_>>(), release.quotas);
         // Check that the server read the old table file. If it had rebuilt the table instead, the
         // checks above would still pass.
         assert!(!node.data.join("table.damaged").exists());
+        // A store this small has runs only if it has read them from the archive.
+        let metrics = fetch_metrics(&node.client).unwrap();
+        let runs = metrics.lines().find_map(|line| line.strip_prefix("kvraft_index_runs "));
+        assert_eq!(runs.unwrap() != "0", release.has_segments_and_index);
     }
 }
 
-async fn check_contents(node: &Node) {
+async fn check_contents(release: &Release, node: &Node) {
     let root = ready_client(node);
     let range = root.range(all_keys(0)).await.unwrap();
-    assert_eq!((range.header.unwrap().revision, range.kvs.len()), (REVISION, KEY_COUNT));
-    assert_eq!(digest(&range.kvs), KEYS_SHA256);
-    assert_eq!(digest(&root.range(all_keys(70)).await.unwrap().kvs), KEYS_AT_70_SHA256);
-    assert_refused(root.range(all_keys(29)).await, "compacted");
-    root.range(all_keys(30)).await.unwrap();
+    assert_eq!(range.kvs.len(), release.key_count);
+    assert_eq!((range.header.unwrap().revision, &*digest(&range.kvs)), release.newest);
+    let (revision, expected) = release.earlier;
+    assert_eq!(digest(&root.range(all_keys(revision)).await.unwrap().kvs), expected);
+    assert_refused(root.range(all_keys(release.oldest_revision - 1)).await, "compacted");
+    root.range(all_keys(release.oldest_revision)).await.unwrap();
     let endpoint = root.endpoints().next().unwrap().0;
-    assert_eq!(root.hash_kv(endpoint, 0).await.unwrap().hash, HASH_KV);
-    let lease = root.lease_time_to_live(LEASE_ID, true).await.unwrap();
-    assert!(lease.ttl > 0 && lease.keys == ["app/leased"], "{lease:?}");
+    assert_eq!(root.hash_kv(endpoint, 0).await.unwrap().hash, release.hash_kv);
+    for (id, key) in release.leases {
+        let lease = root.lease_time_to_live(*id, true).await.unwrap();
+        assert!(lease.ttl > 0 && lease.keys == [*key], "{lease:?}");
+    }
 
     let builder = || Client::builder().endpoints([&node.client]);
-    let app = builder().user("app", "app").build().unwrap();
-    assert_eq!(app.get("app/leased").await.unwrap().unwrap().lease, LEASE_ID);
-    assert_refused(app.get("other").await, "permission denied");
+    for name in release.users {
+        let user = builder().user(*name, *name).build().unwrap();
+        assert_eq!(user.get("app/leased").await.unwrap().unwrap().lease, release.leases[0].0);
+        assert_refused(user.get("other").await, "permission denied");
+    }
     assert_refused(builder().build().unwrap().get("app/leased").await, "user name is empty");
 }
 

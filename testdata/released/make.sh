@@ -1,0 +1,114 @@
+#!/usr/bin/env bash
+# make.sh PROGRAM COMMIT: writes COMMIT.tar.gz into the current folder, with data that PROGRAM wrote.
+# It needs etcdctl, curl and Python, and the ports 26310 to 26331.
+set -euo pipefail
+kvraft=$(realpath "$1") commit=$2 archive=$PWD/$2.tar.gz
+work=$(mktemp -d) pids=()
+trap 'kill -9 "${pids[@]}" 2>/dev/null || true; rm -rf "$work"' EXIT
+mkdir "$work/$commit" && cd "$work/$commit"
+export KVRAFT_ENDPOINTS=127.0.0.1:26310 ETCDCTL_ENDPOINTS=127.0.0.1:26310
+
+k() { "$kvraft" "$@" --command-timeout 60s >/dev/null; }
+field() { python3 -c "import hashlib, json, sys; it = json.load(sys.stdin); print($1)"; }
+revision() { etcdctl get x -w json | field 'it["header"]["revision"]'; }
+grant() { etcdctl lease grant 100000 | cut -d' ' -f2; }
+digest() {
+  etcdctl get '' --prefix -w json --rev "$1" |
+    field 'len(it["kvs"]), hashlib.sha256(json.dumps(it["kvs"], sort_keys=True).encode()).hexdigest()'
+}
+# put_many PREFIX COUNT KEY_PADDING VALUE_PADDING
+put_many() {
+  for number in $(seq "$2"); do k put "$(printf "$1$number%$3s")" "$(printf "$number%$4s")"; done
+}
+# await_metric NAME CONDITION: waits for at most 2 minutes on each server.
+await_metric() {
+  for n in 1 2 3; do
+    for _ in $(seq 240); do
+      curl -s "127.0.0.1:263${n}0/metrics" | awk "\$1 == \"$1\" && \$2 $2 { ok = 1 } END { exit !ok }" &&
+        continue 2
+      sleep 0.5
+    done
+    echo "server $n: timed out waiting for $1 $2" >&2 && return 1
+  done
+}
+# A small journal and reserve keep the archive small.
+start() {
+  pids=()
+  for n in 1 2 3; do
+    "$kvraft" server --name m$n --data-dir m$n --initial-cluster-token etcd-cluster \
+      --initial-cluster m1=127.0.0.1:26311,m2=127.0.0.1:26321,m3=127.0.0.1:26331 \
+      --listen-client 127.0.0.1:263${n}0 --listen-peer 127.0.0.1:263${n}1 --flight-recorder off \
+      --log-level error --set bcrypt-cost=4 --set limits.disk-reserve=1MiB \
+      --set limits.journal-segment-size=128KiB --set limits.retained-entries=10 "$@" &
+    pids+=($!)
+  done
+  k get x
+}
+
+start
+put_many app/ 40 0 2000
+k put other value
+k put app/empty ''
+k quota set app/ 1MiB
+lease=$(grant)
+k put app/leased value --lease "$lease"
+
+# 32 MiB of keys move the index to the disk, where it stays after they are gone.
+put_many bulk/ 265 128000 0
+await_metric kvraft_index_runs '> 0'
+k del bulk/ --prefix
+# A compaction keeps the deletions of its own revision.
+k put other newer
+compacted=$(revision)
+k compact "$compacted" --physical
+await_metric kvraft_index_size_bytes '< 1000000'
+put_many app/ 40 0 2001
+k del app/7
+for n in 1 2 3; do ETCDCTL_ENDPOINTS=127.0.0.1:263${n}0 etcdctl defrag --command-timeout 60s; done
+
+k user add root:secret
+k user grant-role root root
+k role add app
+k role grant-permission app readwrite app/ --prefix
+k user add app:app
+k user grant-role app app
+k auth enable
+export KVRAFT_USER=root:secret ETCDCTL_USER=root:secret
+# Wait for a checkpoint. Everything after the restart is only in the journal.
+sleep 3 && kill "${pids[@]}" && wait
+start --set limits.checkpoint-interval=1h
+
+"$kvraft" backup --continuous continuous &
+pids+=($!)
+until compgen -G 'continuous/base-*.db' >/dev/null; do kill -0 $! && sleep 0.1; done
+put_many app/ 3 0 10
+earlier=$(revision)
+k user add late:late
+k user grant-role late app
+sleep 2
+late_lease=$(grant)
+k put app/late value --lease "$late_lease"
+k del app/9
+k backup backup.db
+sleep 2
+
+cat >README.md <<END
+Data as commit $commit left it after \`kill -9\`, made by \`testdata/released/make.sh\`.
+The users are \`root:secret\`, and \`app:app\` and \`late:late\`, who may read and write \`app/\`.
+That prefix has a quota of 1 MiB. History before revision $compacted is compacted.
+A digest is the SHA-256 of Python's \`json.dumps(kvs, sort_keys=True)\` over etcdctl's JSON.
+
+| what | expected |
+|---|---|
+| count and digest of all keys at revision $(revision), the newest | $(digest 0) |
+| the same at revision $earlier | $(digest "$earlier") |
+| \`etcdctl endpoint hashkv\` | $(etcdctl endpoint hashkv | cut -d' ' -f2) |
+| cluster id and member ids | $(etcdctl member list -w json |
+  field 'it["header"]["cluster_id"], sorted(member["ID"] for member in it["members"])') |
+| leases of \`app/leased\` and \`app/late\` | $lease $late_lease |
+| bytes used of the quota | $(curl -s 127.0.0.1:26310/metrics | awk '/^kvraft_prefix_used_bytes/ { print $2 }') |
+END
+kill -9 "${pids[@]}" && wait
+pids=()
+cat README.md
+tar -C "$work" -cf - "$commit" | gzip -9 >"$archive"
