@@ -57,13 +57,13 @@ pub(crate) struct ConformanceOptions {
     /// Use this kvraft binary instead of building with the `quick` profile
     #[arg(long, value_name = "FILE")]
     binary: Option<PathBuf>,
-    /// The kvraft to upgrade from [default: a build of the oldest supported commit]
+    /// The kvraft to upgrade from [default: a build of each release]
     #[arg(long, value_name = "FILE")]
     older: Option<PathBuf>,
     /// Additional etcdctl binaries to test with
     #[arg(long, value_name = "PROGRAM")]
     etcdctl: Vec<PathBuf>,
-    /// Skip the upgrade, etcd's programs and tests, Kubernetes, Patroni, and the Node and Java
+    /// Skip the upgrades, etcd's programs and tests, Kubernetes, Patroni, and the Node and Java
     /// clients
     #[arg(long)]
     quick: bool,
@@ -77,6 +77,11 @@ impl ConformanceOptions {
     pub(crate) fn quick(binary: PathBuf) -> Self {
         Self { quick: true, binary: Some(binary), ..Self::default() }
     }
+}
+
+/// Runs every check with a build of the `quick` profile, including an upgrade from each release.
+pub(crate) fn full_conformance(root: &Path) -> Result<()> {
+    conformance(root, &ConformanceOptions::default())
 }
 
 pub(crate) fn conformance(root: &Path, options: &ConformanceOptions) -> Result<()> {
@@ -98,7 +103,7 @@ pub(crate) fn conformance(root: &Path, options: &ConformanceOptions) -> Result<(
     steps.push(go_suites::certificates(&go, &binary));
     steps.push(clients::python(root, &servers, options.quick));
     if !options.quick {
-        steps.push(upgrade::step(root, &binary, options.older.as_deref()));
+        steps.extend(upgrade::steps(root, &binary, options.older.as_deref()));
         steps.push(backups::round_trip(&go, &binary));
         steps.push(following::step(&go, &binary));
         let build = || go.tool("etcdctl", "go.etcd.io/etcd/etcdctl/v3");

@@ -1,4 +1,4 @@
-//! Tests a rolling upgrade from an older build under load, and the rollback.
+//! Tests a rolling upgrade from each release under load, and the rollback.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,23 +10,39 @@ use crate::cluster::Cluster;
 use crate::load::{Load, Writer, check};
 use crate::run::{Step, cargo, run, target_folder};
 
-/// The oldest build whose data and peer protocol all later builds must support.
-const OLDEST_COMMIT: &str = "47c66c8ac7ee635c849ddb8995730cd08fdc1ef9";
+/// The released commits, oldest first. Every later build must support their data and peer protocol.
+const RELEASES: [&str; 3] = [
+    "47c66c8ac7ee635c849ddb8995730cd08fdc1ef9",
+    "3c798cb88fd5d3f26d1ccfbcecd8726d7d89094b",
+    "9baac237ae77915797048f4e5c3092a4b60f3828",
+];
 
-/// Upgrades from `older`, or else from a build of the oldest supported commit.
-pub(super) fn step<'a>(root: &'a Path, binary: &'a Path, older: Option<&'a Path>) -> Step<'a> {
-    Step::new("a rolling upgrade under load, and back", move || {
-        let older = older.map_or_else(|| build_oldest(root), |path| Ok(path.to_owned()))?;
-        on_cluster(&older, 0, &[], |cluster| roll(cluster, &older, binary))
-    })
+/// Upgrades from `older`, or else from a build of each release.
+pub(super) fn steps<'a>(
+    root: &'a Path,
+    binary: &'a Path,
+    older: Option<&'a Path>,
+) -> Vec<Step<'a>> {
+    let name = |from: &str| format!("a rolling upgrade from {from} under load, and back");
+    let upgrade =
+        move |older: &Path| on_cluster(older, 0, &[], |cluster| roll(cluster, older, binary));
+    if let Some(older) = older {
+        return vec![Step::new(name(&older.to_string_lossy()), move || upgrade(older))];
+    }
+    let step = |commit: &'static str| {
+        Step::new(name(&commit[..8]), move || upgrade(&build_release(root, commit)?))
+    };
+    RELEASES.map(step).into()
 }
 
-fn build_oldest(root: &Path) -> Result<PathBuf> {
-    let folder = target_folder(root)?.join("oldest");
+/// Each release has its own target folder, because cargo would take the files of an earlier commit
+/// for unchanged.
+fn build_release(root: &Path, commit: &str) -> Result<PathBuf> {
+    let folder = target_folder(root)?.join("releases").join(commit);
     std::fs::create_dir_all(&folder)?;
     let archive = folder.join("source.tar");
     let mut git = Command::new("git");
-    run(git.current_dir(root).args(["archive", OLDEST_COMMIT, "--output"]).arg(&archive))?;
+    run(git.current_dir(root).args(["archive", commit, "--output"]).arg(&archive))?;
     run(Command::new("tar").current_dir(&folder).arg("-xf").arg(&archive))?;
     run(cargo(&folder).args("build --locked --package kvraft --target-dir target".split(' ')))?;
     Ok(folder.join("target/debug/kvraft"))
