@@ -15,6 +15,8 @@ mod data;
 mod keys;
 mod prompt;
 mod testing;
+#[cfg(test)]
+mod tests;
 
 use std::{path::Path, process::ExitCode};
 

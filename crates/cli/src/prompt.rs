@@ -95,7 +95,7 @@ pub(crate) struct ClientArgs {
 /// One line at the prompt.
 #[derive(clap::Parser, Debug)]
 #[command(no_binary_name = true, name = "", help_template = "{subcommands}")]
-enum Command {
+pub(crate) enum Command {
     /// Write a key: put KEY VALUE
     Put(PutOptions),
     /// Read a key or a range: `get KEY [RANGE_END]`

@@ -1,0 +1,243 @@
+//! Checks that the released settings, etcd flags, routes, metrics and JSON keys still exist.
+//!
+//! `KVRAFT_PROGRAM` selects another build, so that a release's facts can be recorded from it.
+
+use std::{
+    ffi::OsString,
+    fs,
+    io::{BufRead as _, BufReader, Read as _, Write as _},
+    net::TcpStream,
+    path::Path,
+    process::{Command, Stdio},
+};
+
+use kvraft_launcher::{Guard, Program};
+use serde_json::Value;
+
+use crate::{
+    nodes::{KVRAFT, Node, TEST_TIME_MAX, folder, found, nodes, stderr, stdout},
+    promises::{Facts, assert_kept},
+};
+
+/// JSON objects whose keys depend on the run.
+const MAPS: [&str; 3] = [".broken", ".errors", ".faults"];
+
+fn program() -> OsString {
+    std::env::var_os("KVRAFT_PROGRAM").unwrap_or_else(|| KVRAFT.into())
+}
+
+fn kvraft(directory: &Path, arguments: &str) -> Command {
+    let mut command = kvraft_launcher::without_settings(&program());
+    command.current_dir(directory).args(arguments.split_whitespace()).stdin(Stdio::null());
+    command
+}
+
+/// The lines of `--print-config`.
+fn printed_config(command: &mut Command) -> Facts {
+    let output = command.arg("--print-config").output().unwrap();
+    assert!(output.status.success(), "{command:?} is rejected: {}", stderr(&output));
+    stdout(&output).lines().map(str::to_owned).collect()
+}
+
+/// The lines that a probe changes in the configuration. An ignored flag may gain an effect.
+fn changes(defaults: &Facts, mut config: Facts) -> Facts {
+    config.retain(|line| !defaults.contains(line));
+    config.insert("accepted".to_owned());
+    config
+}
+
+#[test]
+fn released_settings_take_effect() {
+    let root = folder("interfaces-settings");
+    let file = "name = 'a'\ndata-dir = 'data'\nmembers = [{ id = 1, name = 'a', peer = 'a:1' }]\n\
+                listen-client = '127.0.0.1:2379'\nlisten-peer = '127.0.0.1:2380'";
+    fs::write(root.join("server.toml"), file).unwrap();
+    let config = |settings: &str| {
+        let flags = settings.split_whitespace().flat_map(|setting| ["--set", setting]);
+        printed_config(kvraft(&root, "server --config server.toml").args(flags))
+    };
+    let defaults = config("");
+    assert_kept("settings.txt", |settings, _| changes(&defaults, config(settings)));
+}
+
+#[test]
+fn released_etcd_flags_and_variables_take_effect() {
+    let root = folder("interfaces-etcd");
+    let defaults = printed_config(&mut kvraft(&root, "etcd"));
+    assert_kept("etcd-flags.txt", |flags, _| {
+        let variables = flags.split(' ').map(|flag| {
+            let (name, value) = flag.trim_start_matches('-').split_once('=').unwrap();
+            (format!("ETCD_{}", name.to_uppercase().replace('-', "_")), value)
+        });
+        let config = printed_config(kvraft(&root, "etcd").args(flags.split(' ')));
+        assert_eq!(printed_config(kvraft(&root, "etcd").envs(variables)), config, "{flags}");
+        changes(&defaults, config)
+    });
+}
+
+/// Adds the path and the type of each value.
+fn add_keys(path: &str, value: &Value, facts: &mut Facts) {
+    let kind = match value {
+        Value::Null => "null",
+        Value::Bool(_) => "boolean",
+        Value::Number(_) => "number",
+        Value::String(_) => "string",
+        Value::Array(items) => {
+            items.iter().for_each(|item| add_keys(&format!("{path}[]"), item, facts));
+            "array"
+        }
+        Value::Object(fields) => {
+            let is_map = MAPS.iter().any(|name| path.ends_with(name));
+            for (key, value) in fields {
+                add_keys(&format!("{path}.{}", if is_map { "*" } else { key }), value, facts);
+            }
+            "object"
+        }
+    };
+    if !path.is_empty() {
+        facts.insert(format!("{path}: {kind}"));
+    }
+}
+
+/// The keys of the JSON values at the start of `text`.
+fn keys(text: &str) -> Facts {
+    let mut facts = Facts::new();
+    for value in serde_json::Deserializer::from_str(text).into_iter().map_while(Result::ok) {
+        add_keys("", &value, &mut facts);
+    }
+    facts
+}
+
+/// The exit code and the JSON keys of a command.
+fn json_facts(command: &mut Command) -> Facts {
+    let output = command.output().unwrap();
+    let mut facts = keys(&stdout(&output));
+    assert!(output.status.success() || !facts.is_empty(), "{command:?}: {}", stderr(&output));
+    facts.insert(format!("exit code {}", output.status.code().unwrap_or(-1)));
+    facts
+}
+
+/// Repeats an observation that depends on timing until it shows the released facts.
+fn settled(released: &Facts, mut observe: impl FnMut() -> Facts) -> Facts {
+    let attempt = || match observe() {
+        facts if facts.is_superset(released) => Ok(facts),
+        facts => Err(facts),
+    };
+    kvraft_wait::retry(TEST_TIME_MAX, attempt).unwrap_or_else(|last| last)
+}
+
+/// Starts a cluster, and waits until each server serves reads.
+fn cluster(name: &str, count: usize) -> Vec<Node> {
+    let mut nodes = nodes(name, count);
+    nodes.iter_mut().for_each(|node| node.program = Program::Kvraft(program().into()));
+    let settings = ["metrics=extensive", "log-format=json", "bcrypt-cost=4"];
+    found(&mut nodes, &settings.map(|setting| ["--set", setting]).concat());
+    nodes.iter().for_each(|node| drop(node.wait(&["get", "k"], |_| true)));
+    nodes
+}
+
+#[test]
+fn released_json_of_client_commands_keeps_its_keys() {
+    let spare = nodes("interfaces-json-spare", 1).remove(0);
+    let nodes = cluster("interfaces-json", 1);
+    let (node, root) = (&nodes[0], nodes[0].data.parent().unwrap());
+    let client = |arguments: &str| {
+        let mut command = kvraft(root, arguments);
+        command.env("KVRAFT_ENDPOINTS", &node.client);
+        command
+    };
+    let granted = node.wait(&["lease", "grant", "3600"], |_| true);
+    let lease = granted.split(' ').nth(1).unwrap();
+    let txn = "mod(\"k\") > \"0\"\n\nput t v\nget t\ndel u\n\n\n";
+    fs::write(root.join("txn"), txn).unwrap();
+    assert_kept("json.txt", |probe, released| {
+        let probe = probe.replace("PEER", &spare.peer).replace("CLIENT", &spare.client);
+        let mut command = client(&probe.replace("LEASE", lease));
+        match probe.split(' ').next().unwrap() {
+            "log" => keys(node.log().lines().find(|it| it.contains("\"serving\"")).unwrap()),
+            "txn" => json_facts(command.stdin(fs::File::open(root.join("txn")).unwrap())),
+            // These run until they are stopped.
+            "watch" | "lock" | "elect" => {
+                let mut process = Guard::spawn(command.stdout(Stdio::piped())).unwrap();
+                let mut lines = BufReader::new(process.child.stdout.take().unwrap()).lines();
+                keys(&lines.next().unwrap_or_else(|| Ok(String::new())).unwrap())
+            }
+            "status" | "bench" => settled(released, || json_facts(&mut command)),
+            // It reports a sample of the recent requests.
+            "top" => settled(released, || {
+                client("bench put --duration 200ms").output().unwrap();
+                json_facts(&mut command)
+            }),
+            _ => json_facts(&mut command),
+        }
+    });
+}
+
+// The memory statistics need `/proc`.
+#[cfg(target_os = "linux")]
+#[test]
+fn released_json_of_the_simulator_keeps_its_keys() {
+    let root = folder("interfaces-sim");
+    assert_kept("json-sim.txt", |probe, _| json_facts(&mut kvraft(&root, probe)));
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn released_json_of_chaos_keeps_its_keys() {
+    let root = folder("interfaces-chaos");
+    fs::write(root.join("plan"), "set servers 1\nset first-phase 300ms\nat 100ms heal").unwrap();
+    assert_kept("json-chaos.txt", |probe, _| json_facts(&mut kvraft(&root, probe)));
+}
+
+/// Sends `METHOD PATH [BODY]`, and returns the status code and the body of the response.
+fn request(node: &Node, probe: &str) -> (String, String) {
+    let mut words = probe.splitn(3, ' ');
+    let [method, path, body] = [(); 3].map(|()| words.next().unwrap_or_default());
+    let mut stream = TcpStream::connect(&node.client).unwrap();
+    stream.set_read_timeout(Some(TEST_TIME_MAX)).unwrap();
+    let text = format!("{method} {path} HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+    stream.write_all(text.as_bytes()).unwrap();
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).unwrap();
+    let response = String::from_utf8_lossy(&response);
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
+    (head.split(' ').nth(1).unwrap().to_owned(), body.to_owned())
+}
+
+#[test]
+fn released_routes_respond() {
+    let nodes = cluster("interfaces-routes", 1);
+    assert_kept("routes.txt", |probe, _| {
+        let (status, body) = request(&nodes[0], probe);
+        let mut facts = if status == "200" { keys(&body) } else { Facts::new() };
+        facts.insert(format!("status {status}"));
+        facts
+    });
+}
+
+/// Returns `NAME TYPE` for a metric's declaration, and `NAME{LABEL,…}` for a sample.
+#[cfg(target_os = "linux")]
+fn metric_fact(line: &str) -> Option<String> {
+    if let Some(comment) = line.strip_prefix('#') {
+        return comment.strip_prefix(" TYPE ").map(str::to_owned);
+    }
+    let (name, rest) = line.split_once('{').or_else(|| line.split_once(' '))?;
+    let labels = rest.split("\",").filter_map(|pair| Some(pair.split_once('=')?.0.to_owned()));
+    let labels = Vec::from_iter(labels.collect::<Facts>());
+    Some(format!("{name}{{{}}}", labels.join(",")))
+}
+
+// The process metrics need `/proc`.
+#[cfg(target_os = "linux")]
+#[test]
+fn released_metrics_keep_their_names_and_labels() {
+    let nodes = cluster("interfaces-metrics", 2);
+    nodes.iter().for_each(|node| node.put("k", "v"));
+    assert_kept("metrics.txt", |probe, released| {
+        settled(released, || {
+            // Some metrics exist only on the leader.
+            let pages: Vec<_> = nodes.iter().map(|node| request(node, probe).1).collect();
+            pages.iter().flat_map(|page| page.lines()).filter_map(metric_fact).collect()
+        })
+    });
+}
