@@ -111,6 +111,12 @@ impl crate::Raft {
         self.core.is_state_missing()
     }
 
+    /// Whether the state machine has applied an entry of the current term.
+    #[must_use]
+    pub fn has_applied_in_term(&self) -> bool {
+        !self.is_state_missing() && self.term_at(self.core.applied) == Some(self.hard_state().term)
+    }
+
     /// How many entries are committed and not applied here.
     #[must_use]
     pub fn unapplied_count(&self) -> u64 {

@@ -44,6 +44,8 @@ pub struct PeerIdentity {
     pub is_founder: bool,
     /// Whether the server's log is empty.
     pub is_empty: bool,
+    /// See [`Node::is_current_leader`](crate::Node::is_current_leader). Earlier builds omit it.
+    pub is_current_leader: bool,
     /// The current members.
     pub members: BTreeSet<MemberId>,
     /// The directory ids of this server and of the peers that it has connected to. Empty for a
@@ -113,6 +115,7 @@ impl PeerIdentity {
             founding,
             is_founder: stored.founding_members().is_some(),
             is_empty,
+            is_current_leader: false,
             members: current.ids(),
             directories: directories.clone(),
             addresses: BTreeMap::new(),

@@ -22,7 +22,7 @@ pub use membership::{
     retry_delay,
 };
 pub use rejoin::{
-    ForeignData, LocalData, PeerReport, Provenance, ReclaimConditions, ReclaimStep, Reclaimer,
-    RejoinStep, ReplaceRefusal, Replacement, share_address,
+    ForeignData, LocalData, Missing, PeerReport, Provenance, ReclaimConditions, ReclaimStep,
+    Reclaimer, RejoinStep, ReplaceRefusal, Replacement, is_quorum_responding, share_address,
 };
 pub use upkeep_pace::UpkeepPace;

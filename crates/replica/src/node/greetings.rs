@@ -203,6 +203,13 @@ impl Node {
         (self.greetings.founding, &self.greetings.noted)
     }
 
+    /// Whether this server leads and has applied an entry of its own term. It has then applied all
+    /// earlier entries, so it has the cluster's founding id if there is one.
+    #[must_use]
+    pub fn is_current_leader(&self) -> bool {
+        self.is_leading() && self.raft.has_applied_in_term()
+    }
+
     /// Sends a greeting to a newly connected peer.
     pub(super) fn on_peer_reached(
         &mut self,

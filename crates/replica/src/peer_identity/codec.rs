@@ -5,6 +5,7 @@
 //! | u32 count | count times: u64 member
 //! | u32 count | count times: u64 member | u64 directory
 //! | u32 count | count times: u64 member | u32 count | count times: u32 length | address
+//! | u8 is current leader                    absent in earlier builds, which ignore it
 //! ```
 
 use kvraft_base::{DecodeError, MemberId, Reader, Writer};
@@ -33,9 +34,10 @@ impl PeerIdentity {
                 writer.bytes(address.as_bytes());
             }
         }
+        writer.bool(self.is_current_leader);
     }
 
-    /// Decodes an identity.
+    /// Decodes an identity, which must be the last item of its message.
     ///
     /// # Errors
     /// Any [`DecodeError`].
@@ -52,6 +54,7 @@ impl PeerIdentity {
             addresses: decode_list(reader, |reader| {
                 Ok((decode_id(reader)?, decode_list(reader, decode_address)?))
             })?,
+            is_current_leader: reader.remaining() > 0 && reader.bool("is current leader")?,
         })
     }
 }

@@ -154,3 +154,14 @@ fn an_identity_survives_its_encoding() {
     identity.encode(&mut writer);
     assert_eq!(PeerIdentity::decode(&mut Reader::new(writer.finish())), Ok(identity));
 }
+
+#[test]
+fn identity_of_an_earlier_build_is_not_that_of_a_leader() {
+    let (follower, mut writer) = (joiner(4, 40, "abcd"), Writer::new());
+    let leader = PeerIdentity { is_current_leader: true, ..follower.clone() };
+    leader.encode(&mut writer);
+    let bytes = writer.finish();
+    let earlier = bytes.slice(..bytes.len() - 1);
+    assert_eq!(PeerIdentity::decode(&mut Reader::new(bytes)), Ok(leader));
+    assert_eq!(PeerIdentity::decode(&mut Reader::new(earlier)), Ok(follower));
+}

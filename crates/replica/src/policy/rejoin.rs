@@ -11,8 +11,9 @@
 //! - a request names the member to replace, so a late duplicate has no effect;
 //! - only a listed member is replaced, so a server that an operator has removed stays removed;
 //! - old data is set aside only after its member's removal is committed, and only if it is proven
-//!   to belong to that cluster;
-//! - a server that has found a cluster never starts as an initial member.
+//!   to belong to that cluster. The exception is data that provably holds no committed entry;
+//! - a server that has found a cluster never starts as an initial member;
+//! - a server that reaches a leader never waits for proof of its data's origin.
 
 mod provenance;
 mod reclaim;
@@ -21,7 +22,7 @@ mod tests;
 
 use std::collections::BTreeSet;
 
-use kvraft_base::{ClusterId, MemberId, MemberInfo};
+use kvraft_base::{ClusterId, MemberId, MemberInfo, majority};
 use kvraft_raft::{Change, PeerStatus, RoleName, Status};
 use kvraft_store::Directories;
 
@@ -35,8 +36,10 @@ pub use self::{
 pub enum LocalData {
     /// The directory is empty, as it is before the first start.
     Empty,
-    /// The directory is unusable, a peer has rejected it, or it is empty although the server must
-    /// not found a cluster.
+    /// The directory of an initial member is unusable, and its cluster may not be founded yet.
+    Unusable(Provenance),
+    /// The directory is empty, unusable or rejected by a peer, and the server must not found a
+    /// cluster.
     Lost(Provenance),
     /// The directory is intact, but may be obsolete: while it was unmounted, the server may have
     /// rejoined as a new member with another directory.
@@ -63,8 +66,12 @@ pub struct PeerReport {
     pub directories: Directories,
     /// Whether the peer is an initial member with an empty log.
     pub is_new_founder: bool,
+    /// See [`Node::is_current_leader`](crate::Node::is_current_leader).
+    pub is_current_leader: bool,
     /// The ids in the peer's member list.
     pub members: BTreeSet<MemberId>,
+    /// The voters among `members`.
+    pub voters: BTreeSet<MemberId>,
     /// The member in the peer's member list that has the requesting server's peer address.
     pub own_member: Option<MemberId>,
 }
@@ -77,17 +84,61 @@ pub enum RejoinStep {
     /// Ask these peers, one after another, to replace this server's old member, until one agrees.
     /// Each element holds the index of the peer's [`PeerReport`] and the member to replace.
     Replace(Vec<(usize, MemberId)>),
-    /// No peer with the cluster's data has responded.
-    AwaitCluster,
-    /// The cluster has no member with this server's address.
-    AwaitListing,
+    /// The other initial members cannot found the cluster without this one. Set the directory
+    /// aside, and start as this member in the list of the [`PeerReport`] with this index.
+    StartOver(usize, MemberId),
+    /// Ask the peers again later.
+    Wait(Missing),
     /// A cluster lists this server's address, but must not replace the data in its directory.
     Refuse(ForeignData),
     /// An operator has removed this server.
     Exit,
 }
 
+/// The reason why a server cannot decide yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Missing {
+    /// No peer with a log has responded.
+    Cluster,
+    /// The cluster has no member with this server's address.
+    Listing,
+    /// No peer has proven the origin of the data, and no leader has responded.
+    Proof,
+    /// No peer of the directory's cluster has confirmed that its member was removed.
+    Removal,
+}
+
+/// Whether the peers that have responded form a quorum of the voters that one of them lists.
+#[must_use]
+pub fn is_quorum_responding(reports: &[PeerReport]) -> bool {
+    reports.iter().any(|list| count_voters(list, reports, |_| true) >= majority(list.voters.len()))
+}
+
+/// Counts the voters in `list` that have a matching report. A peer with several addresses has
+/// several reports.
+fn count_voters(
+    list: &PeerReport,
+    reports: &[PeerReport],
+    matches: impl Fn(&PeerReport) -> bool,
+) -> usize {
+    let is_match =
+        |id, it: &PeerReport| (it.cluster, it.member) == (list.cluster, id) && matches(it);
+    list.voters.iter().filter(|id| reports.iter().any(|it| is_match(**id, it))).count()
+}
+
 impl LocalData {
+    /// Rules out a start as an initial member once `reports` show that a cluster exists.
+    pub fn observe(&mut self, reports: &[PeerReport]) {
+        if reports.iter().all(|report| report.is_new_founder) {
+            return;
+        }
+        match self {
+            Self::Empty => *self = Self::Lost(Provenance::default()),
+            Self::Unusable(provenance) => *self = Self::Lost(std::mem::take(provenance)),
+            Self::Lost(_) | Self::Intact { .. } => {}
+        }
+    }
+
     /// Decides on the next action, given the reports of the peers that have responded.
     #[must_use]
     pub fn next_step(&self, reports: &[PeerReport]) -> RejoinStep {
@@ -102,11 +153,18 @@ impl LocalData {
             return RejoinStep::Refuse(foreign);
         }
         let is_cluster_found = own().next().is_some();
+        let is_listed = relevant().any(|(_, it)| it.own_member.is_some());
         match self {
-            Self::Empty | Self::Lost(_) if is_cluster_found => RejoinStep::AwaitListing,
-            Self::Empty | Self::Intact { is_removed: false, .. } => RejoinStep::Run,
+            Self::Intact { is_removed: false, .. } => RejoinStep::Run,
             Self::Intact { .. } if is_cluster_found => RejoinStep::Exit,
-            Self::Lost(_) | Self::Intact { .. } => RejoinStep::AwaitCluster,
+            Self::Intact { .. } => RejoinStep::Wait(Missing::Removal),
+            _ if is_listed && !is_cluster_found => RejoinStep::Wait(Missing::Proof),
+            _ if relevant().next().is_some() => RejoinStep::Wait(Missing::Listing),
+            Self::Empty => RejoinStep::Run,
+            Self::Unusable(provenance) => {
+                start_over(provenance, reports).unwrap_or(RejoinStep::Wait(Missing::Cluster))
+            }
+            Self::Lost(_) => RejoinStep::Wait(Missing::Cluster),
         }
     }
 
@@ -127,17 +185,19 @@ impl LocalData {
             {
                 Err(ForeignData::Cluster { stored: *stored, listed: report.cluster })
             }
-            Self::Lost(provenance) | Self::Intact { provenance, .. } => {
-                provenance.check(report, all)
-            }
+            Self::Unusable(provenance)
+            | Self::Lost(provenance)
+            | Self::Intact { provenance, .. } => provenance.check(report, all),
         }
     }
 
     /// The reason not to replace the member that `report` lists at this server's address.
     fn refusal(&self, report: &PeerReport, all: &[PeerReport]) -> Option<ForeignData> {
         self.target_in(report)?;
-        // A peer without state may merely lack the proof, so wait for the others.
-        let is_conclusive = |it: &ForeignData| *it != ForeignData::Unproven || report.founding != 0;
+        // A peer without a founding id may merely lag behind, so wait for the others. If the leader
+        // has none, the cluster has none, and gets none while this server's member is down.
+        let has_state = report.founding != 0 || report.is_current_leader;
+        let is_conclusive = |it: &ForeignData| *it != ForeignData::Unproven || has_state;
         self.check_owner(report, all).err().filter(is_conclusive)
     }
 
@@ -147,9 +207,26 @@ impl LocalData {
             // Member ids only increase. If the peer lists a lower id at this server's address, its
             // list is older than this directory, so nothing needs replacing.
             Self::Intact { member, .. } => (listed > *member).then_some(listed),
-            Self::Empty | Self::Lost(_) => Some(listed),
+            Self::Empty | Self::Unusable(_) | Self::Lost(_) => Some(listed),
         }
     }
+}
+
+/// Decides whether an unusable directory can be given up, when all `reports` are from initial
+/// members with empty logs. No entry was ever committed if every majority includes one of them that
+/// still has its first directory.
+fn start_over(provenance: &Provenance, reports: &[PeerReport]) -> Option<RejoinStep> {
+    let is_witness = |peer: &PeerReport| {
+        let records = reports.iter().map(|it| &it.directories).chain([&provenance.directories]);
+        let mut recorded = records.filter_map(|directories| directories.get(&peer.member));
+        !provenance.has_data || recorded.all(|it| Some(it) == peer.directories.get(&peer.member))
+    };
+    reports.iter().enumerate().find_map(|(at, list)| {
+        let (member, size) = (list.own_member?, list.voters.len());
+        let is_unfounded = count_voters(list, reports, is_witness) + majority(size) > size;
+        let is_own = provenance.check(list, reports).is_ok();
+        (is_unfounded && is_own).then_some(RejoinStep::StartOver(at, member))
+    })
 }
 
 /// The reason why a server does not replace a member now.

@@ -6,12 +6,14 @@
 //! Invariants:
 //! - a server with intact data keeps running until its member is known to be removed, since the
 //!   quorum may need it;
-//! - the data directory is unchanged until the leader has committed the replacement;
+//! - the data directory is unchanged until the leader has committed the replacement, or the peers
+//!   have shown that the cluster was never founded;
 //! - a sole initial member never founds a cluster, since it cannot distinguish its first start from
 //!   a lost disk while the members that joined later are unreachable.
 
 mod old_data;
 mod reclaim;
+mod waiting;
 
 use std::{
     collections::BTreeSet,
@@ -22,23 +24,32 @@ use std::{
 
 use futures::future::join_all;
 use kvraft_base::{ClusterId, MemberId, Members, Position, limits::MEMBER_ADDRESSES_MAX};
-use kvraft_proto::etcdserverpb::Member;
+use kvraft_proto::etcdserverpb::{Member, MemberListResponse};
 use kvraft_replica::{
     Fatal,
-    policy::{LocalData, PeerReport, Provenance, Reclaimer, RejoinStep, share_address},
+    policy::{
+        LocalData, PeerReport, Provenance, Reclaimer, RejoinStep, is_quorum_responding,
+        share_address,
+    },
 };
 use tokio::{sync::watch, time};
 
 pub use self::old_data::REPLACED_DIRECTORY;
-use self::old_data::{Fingerprint, failure, read_provenance, set_aside};
+use self::{
+    old_data::{Fingerprint, failure, read_provenance, set_aside},
+    waiting::{Obstacle, Waiting},
+};
 use super::{
     founder::Founder,
     server::{Server, check_start, exit_process, read_identity},
 };
 use crate::{
-    config::{ConfigFile, IdSalt, JoinInfo, ServerConfig, strip_http_scheme, unsalted_cluster_id},
+    config::{
+        ConfigFile, IdSalt, JoinInfo, MemberConfig, ServerConfig, ServerOptions, strip_http_scheme,
+        unsalted_cluster_id,
+    },
     observe::logs::hex,
-    peers::{Description, PeerTls, Replaced, request_replacement, try_describe},
+    peers::{Description, Introduction, PeerTls, Replaced, request_replacement, try_describe},
     runtime::start_error::StartError,
 };
 
@@ -78,6 +89,8 @@ enum Rejection {
 /// Starts a server with `auto-rejoin`, and replaces its member whenever its data is lost.
 #[derive(Debug)]
 pub struct Rejoiner {
+    /// The options of every server that [`Self::start`] starts.
+    pub options: ServerOptions,
     /// This server's configured name; may be empty.
     name: String,
     expected_cluster: ExpectedCluster,
@@ -89,6 +102,7 @@ pub struct Rejoiner {
     discovered: BTreeSet<String>,
     /// Whether the settings alone suffice to find the cluster.
     has_peer_settings: bool,
+    founder_role: FounderRole,
     tls: Option<Arc<PeerTls>>,
     request_timeout: Duration,
     reclaimer: Reclaimer,
@@ -96,6 +110,27 @@ pub struct Rejoiner {
     created_at: Instant,
     /// Receives a `Rejection` when the most recently started server hits such a fatal error.
     rejection: watch::Receiver<Option<Rejection>>,
+}
+
+/// This server's part in founding its cluster, according to its settings and its data directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum FounderRole {
+    /// The server joins a running cluster.
+    Joiner,
+    /// The server is the only initial member.
+    Sole,
+    /// The server is one of several initial members.
+    OneOfSeveral,
+}
+
+/// The result of querying all known peers once.
+struct Responses {
+    /// The addresses that have responded, and their member lists.
+    peers: Vec<(String, Introduction)>,
+    /// One report for each element of `peers`.
+    reports: Vec<PeerReport>,
+    /// The addresses that have not responded.
+    silent: Vec<String>,
 }
 
 /// The ids of the clusters that the settings allow this server to join.
@@ -132,6 +167,8 @@ impl ExpectedCluster {
 enum NotReplaced {
     Unnecessary,
     RemovedByOperator,
+    /// The cluster is not founded yet, and has this server as this initial member.
+    Unfounded(MemberId, Introduction),
     /// The data or the settings are those of another cluster.
     Refused(String),
     Waiting(String),
@@ -153,13 +190,25 @@ impl Rejoiner {
         own.dedup();
         own.truncate(MEMBER_ADDRESSES_MAX);
         let stated = file.cluster.filter(|_| Founder::new(file).is_none()).map(ClusterId);
+        let stored = read_identity(&config.data_dir).ok().flatten();
+        let founder_count = match &stored {
+            _ if !file.join.is_empty() => 0,
+            Some(stored) => stored.founding_members().map_or(0, |it| it.voters().len()),
+            None => config.members.len(),
+        };
         let mut rejoiner = Self {
+            options: ServerOptions::default(),
             name: info.name,
             expected_cluster: stated.map_or(ExpectedCluster::Any, ExpectedCluster::Id),
             own,
             configured: BTreeSet::new(),
             discovered: BTreeSet::new(),
             has_peer_settings: false,
+            founder_role: match founder_count {
+                0 => FounderRole::Joiner,
+                1 => FounderRole::Sole,
+                _ => FounderRole::OneOfSeveral,
+            },
             tls: None,
             request_timeout: config.request_time_max() + CONNECT_TIME_MAX,
             reclaimer: Reclaimer::default(),
@@ -170,7 +219,7 @@ impl Rejoiner {
         rejoiner.add_peers(others.flat_map(|member| member.info().peer_addresses));
         rejoiner.add_peers(file.join_peers.iter().cloned());
         rejoiner.has_peer_settings = !rejoiner.configured.is_empty() || !file.join.is_empty();
-        if let Ok(Some(stored)) = read_identity(&config.data_dir) {
+        if let Some(stored) = stored {
             rejoiner.add_peers(addresses_except(&stored.members, stored.member));
         }
         rejoiner
@@ -216,17 +265,18 @@ impl Rejoiner {
                  server; set `join-peers`"
             );
         }
+        let may_found = config.join.is_none() && self.founder_role == FounderRole::OneOfSeveral;
+        let unusable = if may_found { LocalData::Unusable } else { LocalData::Lost };
         if config.join.is_none() && matches!(read_identity(&config.data_dir), Ok(None)) {
-            let may_found = config.members.len() > 1;
             let classify = |found: Provenance| {
-                if may_found && !found.has_data { LocalData::Empty } else { LocalData::Lost(found) }
+                if may_found && !found.has_data { LocalData::Empty } else { unusable(found) }
             };
             self.recover_from(classify, config).await?;
         }
         match self.start_server(config).await {
             Err(error) if error.is_data_unusable() && !self.configured.is_empty() => {
                 tracing::error!(%error, "data directory is unusable; trying to rejoin the cluster");
-                self.replace(config).await?;
+                self.recover_from(unusable, config).await?;
                 self.start_server(config).await
             }
             started => started,
@@ -272,7 +322,7 @@ impl Rejoiner {
                 if status_cache.has_leader() {
                     continue;
                 }
-                match self.attempt(&intact(false)).await {
+                match self.attempt(&mut intact(false)).await {
                     Ok(replaced) => return replaced,
                     Err(NotReplaced::Refused(reason)) if logged.as_ref() != Some(&reason) => {
                         tracing::error!(%reason, "cannot rejoin with this data directory");
@@ -321,7 +371,7 @@ impl Rejoiner {
             Fatal::Removed { .. } => _ = sender.send_replace(Some(Rejection::Removed)),
             _ => _ = sender.send_replace(Some(Rejection::Lost)),
         };
-        Server::start_with(config.clone(), Arc::new(on_fatal)).await
+        Server::start_with_options(config.clone(), &self.options, Some(Arc::new(on_fatal))).await
     }
 
     fn load_tls(&mut self, config: &ServerConfig) -> Result<(), StartError> {
@@ -347,12 +397,18 @@ impl Rejoiner {
         let mut data = classify(blocking(move || read_provenance(&data_dir)).await?);
         let mut logged: Option<(String, Instant)> = None;
         loop {
-            let reason = match self.attempt(&data).await {
+            let reason = match self.attempt(&mut data).await {
                 Ok(replaced) => return self.adopt(&replaced, volume, config).await.map(|()| true),
                 Err(NotReplaced::Refused(reason)) => {
                     return Err(failure("rejoin with", &config.data_dir, &reason).into());
                 }
                 Err(NotReplaced::Unnecessary) => return Ok(true),
+                Err(NotReplaced::Unfounded(member, Introduction { list, .. })) => {
+                    clear_directory(config, volume).await?;
+                    take_initial_members(config, member, &list);
+                    tracing::warn!("the cluster was never founded; starting as an initial member");
+                    return Ok(true);
+                }
                 Err(NotReplaced::RemovedByOperator) => {
                     tracing::warn!(
                         "this server was removed from the cluster, and no member has its address; \
@@ -362,9 +418,6 @@ impl Rejoiner {
                 }
                 Err(NotReplaced::Waiting(reason)) => reason,
             };
-            if data == LocalData::Empty {
-                data = LocalData::Lost(Provenance::default());
-            }
             let is_repeated = |(last, at): &(String, Instant)| {
                 *last == reason && at.elapsed() < REMINDER_INTERVAL
             };
@@ -378,9 +431,11 @@ impl Rejoiner {
     }
 
     /// Queries all known peers once, and requests a replacement if one is due.
-    async fn attempt(&mut self, data: &LocalData) -> Result<Replaced, NotReplaced> {
-        let (addresses, reports) = self.query_peers().await;
-        let targets = match data.next_step(&reports) {
+    async fn attempt(&mut self, data: &mut LocalData) -> Result<Replaced, NotReplaced> {
+        let responses = self.query_peers().await;
+        let Responses { peers, reports, .. } = &responses;
+        data.observe(reports);
+        let targets = match data.next_step(reports) {
             RejoinStep::Replace(targets) => targets,
             RejoinStep::Run => return Err(NotReplaced::Unnecessary),
             RejoinStep::Exit => return Err(NotReplaced::RemovedByOperator),
@@ -390,25 +445,18 @@ impl Rejoiner {
                      volume, or empty the directory if its data is not needed"
                 )));
             }
-            RejoinStep::AwaitCluster => {
-                let peers: Vec<_> = self.configured.union(&self.discovered).cloned().collect();
-                return Err(NotReplaced::Waiting(format!(
-                    "no server with the cluster's data responds at {}. {QUORUM_ADVICE}. To \
-                     create a new cluster of one, start it once without auto-rejoin",
-                    peers.join(", ")
-                )));
+            RejoinStep::StartOver(at, member) => {
+                let (address, introduction) = &peers[at];
+                self.expected_cluster.check(reports[at].cluster, address)?;
+                return Err(NotReplaced::Unfounded(member, introduction.clone()));
             }
-            RejoinStep::AwaitListing => {
-                return Err(NotReplaced::Waiting(format!(
-                    "the cluster has no member with this server's name and peer address ({}). \
-                     Check both, or add one with 'kvraft member add'",
-                    self.own.join(", ")
-                )));
+            RejoinStep::Wait(missing) => {
+                return Err(self.waiting(&Obstacle::Missing(missing), &responses));
             }
         };
         let mut reasons = Vec::new();
         for (at, member) in targets {
-            let (address, ids) = (&addresses[at], (reports[at].cluster, member));
+            let (address, ids) = (&peers[at].0, (reports[at].cluster, member));
             self.expected_cluster.check(ids.0, address)?;
             let (tls, timeout) = (self.tls.as_deref(), self.request_timeout);
             match request_replacement(address, tls, ids, &self.own, timeout).await {
@@ -416,13 +464,25 @@ impl Rejoiner {
                 Err(reason) => reasons.push(format!("{address}: {reason}")),
             }
         }
-        Err(NotReplaced::Waiting(format!("{}. {QUORUM_ADVICE}", reasons.join("; "))))
+        Err(self.waiting(&Obstacle::Rejections(reasons), &responses))
     }
 
-    /// Returns the addresses that have responded, and their reports.
-    async fn query_peers(&mut self) -> (Vec<String>, Vec<PeerReport>) {
+    fn waiting(&self, obstacle: &Obstacle, responses: &Responses) -> NotReplaced {
+        let waiting = Waiting {
+            obstacle,
+            responded: responses.peers.iter().map(|(address, _)| address.as_str()).collect(),
+            silent: &responses.silent,
+            is_quorum_responding: is_quorum_responding(&responses.reports),
+            own_addresses: &self.own,
+            is_sole_founder: self.founder_role == FounderRole::Sole,
+        };
+        NotReplaced::Waiting(waiting.to_string())
+    }
+
+    async fn query_peers(&mut self) -> Responses {
         let tls = self.tls.as_deref();
-        let queries = self.configured.union(&self.discovered).map(|address| async move {
+        let mut silent: Vec<_> = self.configured.union(&self.discovered).cloned().collect();
+        let queries = silent.iter().map(|address| async move {
             Some((address.clone(), try_describe(address, MemberId::ZERO, tls).await?))
         });
         let responses: Vec<_> = join_all(queries).await.into_iter().flatten().collect();
@@ -430,7 +490,10 @@ impl Rejoiner {
             let members = responses.iter().flat_map(|(_, peer)| &peer.introduction.list.members);
             self.discovered = self.others(members.flat_map(|member| member.peer_ur_ls.clone()));
         }
-        responses.into_iter().map(|(address, peer)| (address, self.report_of(&peer))).unzip()
+        silent.retain(|address| responses.iter().all(|(responder, _)| responder != address));
+        let reports = responses.iter().map(|(_, peer)| self.report_of(peer)).collect();
+        let peers = responses.into_iter().map(|(address, peer)| (address, peer.introduction));
+        Responses { peers: peers.collect(), reports, silent }
     }
 
     fn report_of(&self, peer: &Description) -> PeerReport {
@@ -445,7 +508,9 @@ impl Rejoiner {
             founding: peer.identity.founding,
             directories: peer.identity.directories.clone(),
             is_new_founder: peer.identity.is_founder && peer.identity.is_empty,
+            is_current_leader: peer.identity.is_current_leader,
             members: members.iter().map(|member| MemberId(member.id)).collect(),
+            voters: members.iter().filter(|it| !it.is_learner).map(|it| MemberId(it.id)).collect(),
             own_member: members.iter().find(is_own).map(|member| MemberId(member.id)),
         }
     }
@@ -459,13 +524,7 @@ impl Rejoiner {
     ) -> Result<(), StartError> {
         let (member, list) = (replaced.member, &replaced.introduction.list);
         let join = JoinInfo::from_list(&list.members)?;
-        let data_dir = config.data_dir.clone();
-        if blocking(move || set_aside(&data_dir, volume)).await? {
-            tracing::warn!(
-                path = %config.data_dir.join(REPLACED_DIRECTORY).display(),
-                "moved the old data aside; delete it once this server is a voter again"
-            );
-        }
+        clear_directory(config, volume).await?;
         let old = config.member;
         config.members.retain(|listed| listed.id == old || listed.id != member);
         config.members.iter_mut().filter(|own| own.id == old).for_each(|own| own.id = member);
@@ -480,9 +539,38 @@ impl Rejoiner {
     }
 }
 
-const QUORUM_ADVICE: &str = "Rejoining needs a quorum of the other members, on a release that has \
-                             auto-rejoin. Only if the quorum is permanently lost, see 'kvraft \
-                             recover --help'";
+/// Moves the old member's files out of the way.
+async fn clear_directory(config: &ServerConfig, volume: Fingerprint) -> Result<(), StartError> {
+    let data_dir = config.data_dir.clone();
+    if blocking(move || set_aside(&data_dir, volume)).await? {
+        tracing::warn!(
+            path = %config.data_dir.join(REPLACED_DIRECTORY).display(),
+            "moved the old data aside; delete it once this server is a voter again"
+        );
+    }
+    Ok(())
+}
+
+/// Gives `config` the ids and members of a cluster that is not founded yet. The settings may lack
+/// them, because they were resolved for a directory with data.
+fn take_initial_members(config: &mut ServerConfig, member: MemberId, list: &MemberListResponse) {
+    let joined = |urls: &[String]| {
+        urls.iter().map(|url| strip_http_scheme(url)).collect::<Vec<_>>().join(",")
+    };
+    let own = config.members.iter().find(|it| it.id == config.member).cloned();
+    let convert = |listed: &Member| match &own {
+        Some(own) if listed.id == member.0 => MemberConfig { id: member, ..own.clone() },
+        _ => MemberConfig {
+            id: MemberId(listed.id),
+            name: listed.name.clone(),
+            peer: joined(&listed.peer_ur_ls),
+            client: joined(&listed.client_ur_ls),
+        },
+    };
+    config.members = list.members.iter().map(convert).collect();
+    config.cluster = list.header.map_or(config.cluster, |header| ClusterId(header.cluster_id));
+    config.member = member;
+}
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     let result = tokio::task::spawn_blocking(work).await;

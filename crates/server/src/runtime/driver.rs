@@ -71,6 +71,8 @@ use crate::{
 #[derive(Clone, Debug)]
 pub(crate) struct ServerStatus {
     pub(crate) raft: Status,
+    /// See [`kvraft_replica::Node::is_current_leader`].
+    pub(crate) is_current_leader: bool,
     pub(crate) revision: i64,
     /// The revision of the last compaction.
     pub(crate) compacted: i64,

@@ -127,10 +127,13 @@ impl ServerEdge {
     /// stored in the data directory.
     pub(crate) fn peer_identity(&self, stored: &Identity) -> PeerIdentity {
         let known = self.status_cache.members().borrow().clone();
-        let is_empty = self.status_cache.snapshot().raft.last == Position::ZERO;
+        // Read the status first, so that the founding id is at least as recent.
+        let status = self.status_cache.snapshot();
+        let is_empty = status.raft.last == Position::ZERO;
         let (founding, directories) = self.status_cache.lineage();
         let members = &known.in_force().members;
         let mut identity = PeerIdentity::new(stored, members, is_empty, (founding, &directories));
+        identity.is_current_leader = status.is_current_leader;
         for (id, addresses) in self.peers_of(&known).addresses {
             identity.add_addresses(id, addresses);
         }

@@ -11,6 +11,8 @@
 //!   servers would be right to bootstrap a new cluster;
 //! - at the end of the fault phase, each machine without data gets its unmounted volume back.
 
+#[cfg(test)]
+mod founding_tests;
 mod old_data;
 
 use std::collections::BTreeMap;
@@ -339,7 +341,9 @@ impl World {
                 founding: lanes.node.lineage().0,
                 directories,
                 is_new_founder: id.0 <= self.config.servers && last.index.0 == 0,
+                is_current_leader: lanes.node.is_current_leader(),
                 members: membership.members.ids(),
+                voters: membership.members.voters().iter().copied().collect(),
                 own_member: member_at(&membership.members, machine),
             };
             (id, report)

@@ -15,7 +15,9 @@ fn report(members: &[u64], own_member: Option<u64>) -> PeerReport {
         founding: FOUNDING,
         directories: [(MemberId(2), 20)].into(),
         is_new_founder: false,
+        is_current_leader: false,
         members: members.iter().copied().map(MemberId).collect(),
+        voters: members.iter().copied().map(MemberId).collect(),
         own_member: own_member.map(MemberId),
     }
 }
@@ -46,8 +48,8 @@ fn empty_server_starts_as_initial_member_only_if_no_cluster_is_found() {
         (LocalData::Empty, vec![], RejoinStep::Run),
         (LocalData::Empty, vec![founder.clone()], RejoinStep::Run),
         (LocalData::Empty, vec![founder.clone(), listing.clone()], replace(1, 1)),
-        (LocalData::Empty, vec![other.clone()], RejoinStep::AwaitListing),
-        (lost(), vec![founder], RejoinStep::AwaitCluster),
+        (LocalData::Empty, vec![other.clone()], RejoinStep::Wait(Missing::Listing)),
+        (lost(), vec![founder], RejoinStep::Wait(Missing::Cluster)),
         (lost(), vec![listing, other], replace(0, 1)),
     ] {
         assert_eq!(data.next_step(&reports), expected, "{data:?}, {reports:?}");
@@ -62,8 +64,8 @@ fn intact_data_is_replaced_only_by_a_later_member_of_its_own_cluster() {
     for (report, if_running, if_removed) in [
         (later.clone(), replace(0, 5), replace(0, 5)),
         (report(&[2, 3], None), RejoinStep::Run, RejoinStep::Exit),
-        (report(&[2, 3, 4], Some(4)), RejoinStep::Run, RejoinStep::AwaitCluster),
-        (report(&[2, 3, 4, 5], Some(5)), RejoinStep::Run, RejoinStep::AwaitCluster),
+        (report(&[2, 3, 4], Some(4)), RejoinStep::Run, RejoinStep::Wait(Missing::Removal)),
+        (report(&[2, 3, 4, 5], Some(5)), RejoinStep::Run, RejoinStep::Wait(Missing::Removal)),
         (PeerReport { founding: 71, ..later.clone() }, twin.clone(), twin),
         (PeerReport { cluster: ClusterId(8), ..later }, other.clone(), other),
     ] {
@@ -111,7 +113,7 @@ fn proof_of_one_peer_counts_for_its_whole_cluster() {
     let (local, witness) = (LocalData::Lost(data(0, &[(2, 20)])), report(&[1, 2, 3], Some(1)));
     let leader = PeerReport { member: MemberId(3), directories: [].into(), ..witness.clone() };
     let stateless = PeerReport { founding: 0, ..leader.clone() };
-    assert_eq!(local.next_step(&[stateless]), RejoinStep::AwaitCluster);
+    assert_eq!(local.next_step(&[stateless]), RejoinStep::Wait(Missing::Proof));
     let both = RejoinStep::Replace(vec![(0, MemberId(1)), (1, MemberId(1))]);
     assert_eq!(local.next_step(&[witness, leader]), both);
 }
@@ -125,6 +127,74 @@ fn intact_data_without_a_founding_id_needs_a_shared_directory() {
         let local = LocalData::Intact { member: MemberId(4), provenance, is_removed: false };
         assert_eq!(local.next_step(&reports), step);
     }
+}
+
+#[test]
+fn leader_without_a_founding_id_settles_that_data_is_unproven() {
+    let follower = PeerReport { founding: 0, ..report(&[1, 2, 3], Some(1)) };
+    let leader = PeerReport { member: MemberId(3), is_current_leader: true, ..follower.clone() };
+    for provenance in [data(0, &[(2, 21)]), data(71, &[(2, 21)]), data(71, &[])] {
+        let (local, reports) = (LocalData::Lost(provenance), [follower.clone(), leader.clone()]);
+        assert_eq!(local.next_step(&reports[..1]), RejoinStep::Wait(Missing::Proof));
+        assert_eq!(local.next_step(&reports), RejoinStep::Refuse(ForeignData::Unproven));
+    }
+}
+
+#[test]
+fn foreign_data_at_an_unlisted_address_waits_for_a_listing() {
+    let step = LocalData::Lost(data(71, &[])).next_step(&[report(&[2, 3], None)]);
+    assert_eq!(step, RejoinStep::Wait(Missing::Listing));
+}
+
+/// An initial member with an empty log, which has recorded these directories.
+fn new_founder(member: u64, directories: &[(u64, u64)]) -> PeerReport {
+    let (member, directories) = (MemberId(member), data(0, directories).directories);
+    let listing = report(&[1, 2, 3], Some(1));
+    PeerReport { member, directories, founding: 0, is_new_founder: true, ..listing }
+}
+
+#[test]
+fn unusable_data_is_given_up_only_if_no_entry_was_ever_committed() {
+    let (second, third) =
+        (new_founder(2, &[(1, 10), (2, 20), (3, 30)]), new_founder(3, &[(3, 30)]));
+    let wiped = new_founder(3, &[(3, 31)]);
+    let (own, blank) = (data(0, &[(1, 10), (2, 20), (3, 30)]), Provenance::default());
+    for (provenance, reports, is_given_up) in [
+        (own.clone(), vec![second.clone(), third.clone()], true),
+        (blank.clone(), vec![second.clone(), wiped.clone()], true),
+        (blank, vec![second.clone(), second.clone()], false),
+        (own.clone(), vec![second.clone()], false),
+        (own, vec![second.clone(), wiped.clone()], false),
+        (data(0, &[(1, 10)]), vec![second.clone(), wiped], false),
+        (data(71, &[]), vec![second, third], false),
+    ] {
+        let wait = RejoinStep::Wait(Missing::Cluster);
+        assert_eq!(LocalData::Lost(provenance.clone()).next_step(&reports), wait);
+        let expected = if is_given_up { RejoinStep::StartOver(0, MemberId(1)) } else { wait };
+        let local = LocalData::Unusable(provenance);
+        assert_eq!(local.next_step(&reports), expected, "{local:?}, {reports:?}");
+    }
+}
+
+#[test]
+fn server_that_has_found_a_cluster_never_starts_as_an_initial_member() {
+    let founders = [new_founder(2, &[(2, 20)]), new_founder(3, &[(3, 30)])];
+    for mut local in [LocalData::Empty, LocalData::Unusable(Provenance::default())] {
+        local.observe(&founders);
+        assert_ne!(local, lost());
+        local.observe(&[report(&[2, 3], None)]);
+        assert_eq!(local.next_step(&founders), RejoinStep::Wait(Missing::Cluster));
+    }
+}
+
+#[test]
+fn quorum_counts_each_voter_of_one_cluster_once() {
+    let second = report(&[1, 2, 3], Some(1));
+    let third = PeerReport { member: MemberId(3), ..second.clone() };
+    let learner = PeerReport { member: MemberId(4), ..second.clone() };
+    let foreign = PeerReport { cluster: ClusterId(8), ..third.clone() };
+    assert!(!is_quorum_responding(&[second.clone(), second.clone(), learner, foreign]));
+    assert!(is_quorum_responding(&[second, third]));
 }
 
 const NEARLY_FULL: ReclaimConditions =

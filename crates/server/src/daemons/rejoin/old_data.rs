@@ -5,7 +5,7 @@
 //!
 //! Invariants:
 //! - the caller knows that the member's removal is committed, so a quorum has the whole log, and
-//!   that the data belongs to that cluster;
+//!   that the data belongs to that cluster; or else that the data holds no committed entry;
 //! - the journal moves first and the identity last. After a crash, the directory is therefore
 //!   unchanged, unusable or empty, and the next start replaces the member again.
 

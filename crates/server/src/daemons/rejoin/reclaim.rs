@@ -51,7 +51,7 @@ impl Rejoiner {
         let path = kept.display().to_string();
         // An unreadable directory has no ids, so it is kept.
         let old_data = blocking(move || read_provenance(&kept)).await.unwrap_or_default();
-        let (_, reports) = self.query_peers().await;
+        let reports = self.query_peers().await.reports;
         match conditions().decide(&old_data, config.cluster, &reports) {
             ReclaimStep::Keep => {}
             ReclaimStep::Unproven => tracing::warn!(

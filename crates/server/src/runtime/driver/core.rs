@@ -201,6 +201,7 @@ impl Core {
         self.edge.status_cache.set_lineage(self.node.lineage());
         self.edge.on_status(ServerStatus {
             raft,
+            is_current_leader: self.node.is_current_leader(),
             revision: kv.revision().0,
             compacted: kv.compacted().0,
             key_count: kv.stats().key_count,

@@ -1,0 +1,127 @@
+//! The log message of a server that cannot rejoin yet.
+//!
+//! Invariant: it mentions `kvraft recover` only if no quorum responds, since a recovery would split
+//! a working cluster.
+
+use std::fmt;
+
+use kvraft_replica::policy::Missing;
+
+/// The reason why an attempt to rejoin has failed.
+pub(super) enum Obstacle {
+    Missing(Missing),
+    /// Each peer's reason for not replacing the member.
+    Rejections(Vec<String>),
+}
+
+/// The facts of one failed attempt. Displays the peers, the obstacle and the next step.
+pub(super) struct Waiting<'a> {
+    pub(super) obstacle: &'a Obstacle,
+    pub(super) responded: Vec<&'a str>,
+    pub(super) silent: &'a [String],
+    pub(super) is_quorum_responding: bool,
+    pub(super) own_addresses: &'a [String],
+    pub(super) is_sole_founder: bool,
+}
+
+impl Waiting<'_> {
+    fn describe_obstacle(&self) -> String {
+        let text = match self.obstacle {
+            Obstacle::Rejections(reasons) => {
+                return format!("No peer has replaced the old member ({})", reasons.join("; "));
+            }
+            Obstacle::Missing(Missing::Listing) => {
+                return format!(
+                    "The cluster has no member with this server's name and peer address ({}). \
+                     Check both, or add one with 'kvraft member add'",
+                    self.own_addresses.join(", ")
+                );
+            }
+            Obstacle::Missing(Missing::Cluster) if self.responded.is_empty() => {
+                "Start the other servers, or check their addresses"
+            }
+            Obstacle::Missing(Missing::Cluster) => {
+                "The peers that responded have empty logs. If they once had data, mount their \
+                 volumes. To found a new cluster, start all initial members on empty data \
+                 directories"
+            }
+            Obstacle::Missing(Missing::Proof) => {
+                "No peer has confirmed that this data belongs to its cluster, and no leader has \
+                 responded that could rule it out"
+            }
+            Obstacle::Missing(Missing::Removal) => {
+                "No peer of this data directory's cluster has confirmed the removal of its member"
+            }
+        };
+        text.to_owned()
+    }
+}
+
+impl fmt::Display for Waiting<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.responded[..] {
+            [] => write!(f, "no peer responded")?,
+            responded => write!(f, "{} responded", responded.join(", "))?,
+        }
+        match (&self.responded[..], self.silent) {
+            (_, []) => {}
+            ([], silent) => write!(f, " at {}", silent.join(", "))?,
+            (_, silent) => write!(f, ", but not {}", silent.join(", "))?,
+        }
+        write!(f, ". {}", self.describe_obstacle())?;
+        if !self.is_quorum_responding {
+            f.write_str(
+                ". Rejoining needs a quorum of the other members. Only if the quorum is \
+                 permanently lost, see 'kvraft recover --help'",
+            )?;
+        }
+        if self.is_sole_founder && self.responded.is_empty() {
+            f.write_str(". To create a new cluster of one, start it once without auto-rejoin")?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn waiting<'a>(obstacle: &'a Obstacle, responded: &[&'a str]) -> Waiting<'a> {
+        Waiting {
+            obstacle,
+            responded: responded.to_vec(),
+            silent: &[],
+            is_quorum_responding: responded.len() > 1,
+            own_addresses: &[],
+            is_sole_founder: false,
+        }
+    }
+
+    #[test]
+    fn message_names_the_peers_and_mentions_recovery_only_without_a_quorum() {
+        let missing = [Missing::Cluster, Missing::Listing, Missing::Proof, Missing::Removal];
+        let rejections = Obstacle::Rejections(vec!["b:1: it knows no leader".to_owned()]);
+        let silent = ["c:1".to_owned()];
+        for obstacle in missing.map(Obstacle::Missing).iter().chain([&rejections]) {
+            let text = waiting(obstacle, &["b:1", "c:1"]).to_string();
+            assert!(
+                text.starts_with("b:1, c:1 responded. ") && !text.contains("recover"),
+                "{text}"
+            );
+            let text = Waiting { silent: &silent, ..waiting(obstacle, &["b:1"]) }.to_string();
+            assert!(text.starts_with("b:1 responded, but not c:1. "), "{text}");
+            assert!(text.contains("kvraft recover"), "{text}");
+        }
+    }
+
+    #[test]
+    fn only_a_sole_initial_member_without_peers_is_advised_to_found_a_cluster() {
+        let obstacle = Obstacle::Missing(Missing::Cluster);
+        for (is_sole_founder, responded, is_advised) in
+            [(true, &[][..], true), (true, &["b:1"], false), (false, &[], false)]
+        {
+            let text = Waiting { is_sole_founder, ..waiting(&obstacle, responded) }.to_string();
+            assert_eq!(text.contains("cluster of one"), is_advised, "{text}");
+        }
+    }
+}
