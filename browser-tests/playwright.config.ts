@@ -7,7 +7,7 @@ export default defineConfig({
   outputDir: "../target/browser-tests/results",
   reporter: "list",
   forbidOnly: true,
-  workers: 1,
+  workers: 2,
   // The timeouts only catch hangs.
   timeout: 600_000,
   expect: { timeout: 60_000 },

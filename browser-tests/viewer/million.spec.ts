@@ -1,40 +1,41 @@
-// Checks a run with a million events: page size, visibility of rare events, and speed.
+// Checks large runs: page size, visibility of rare events, and speed. Recording a million events
+// takes minutes, so only the nightly run does that.
 
 import { spawnSync } from "node:child_process";
 import { statSync } from "node:fs";
 import { expect } from "@playwright/test";
 import { KVRAFT, scratch } from "../fixtures";
-import { test } from "./page";
+import { test, type Viewer } from "./page";
 
-/** Five servers under every kind of fault, with enough load for a million events. */
+/** Five servers under every kind of fault. */
 const RUN =
-  "sim -n 5 --clients 64 --ops-max 1200 --seconds 600 --faults=crash,power,kill,rolling," +
+  "sim -n 5 --seconds 600 --faults=crash,power,kill,rolling," +
   "fuse,pause,suspend,jump,drift,slow,stall,sync-error,write-error,full,disconnect,partition," +
   "block,clog,loss,duplicate,reorder,corrupt,rot,members,regrow,transfer,replace,stop,usurp";
 
 // Recording the run takes minutes on a busy machine.
 test.describe.configure({ timeout: 1_800_000 });
 
-let file: string;
-
-test.beforeEach(async ({ viewer }) => {
-  file = scratch("million.html");
+/** Records and opens a run with at least `eventCount` events, and returns its file. */
+async function openRun(viewer: Viewer, load: string, eventCount: number) {
+  const file = scratch("large.html");
+  const words = `${RUN} ${load}`.split(" ");
   // A cluster that is slow or ends early records too few events.
   for (const seed of ["7", "11", "12", "13", "5"]) {
     // The verdict is ignored: under this load, the clients of some seeds do not finish in time.
-    const { stderr } = spawnSync(KVRAFT, [...RUN.split(" "), "--seed", seed, "--html", file]);
+    const { stderr } = spawnSync(KVRAFT, [...words, "--seed", seed, "--html", file]);
     expect(statSync(file, { throwIfNoEntry: false }), String(stderr)).toBeDefined();
     await viewer.open(file);
-    if (await viewer.run(() => app.stage.run.count >= 1_000_000)) return;
+    if ((await viewer.run(() => app.stage.run.count)) >= eventCount) return file;
   }
-  throw new Error("no seed records a million events");
-});
+  throw new Error(`no seed records ${eventCount} events`);
+}
 
-test("a million events fit in 15 MB and hide no fault, election or violation", async ({
-  viewer,
-}) => {
-  expect(statSync(file).size).toBeLessThanOrEqual(15_000_000);
-  const { count, hidden } = await viewer.run(() => {
+const openMillion = (viewer: Viewer) => openRun(viewer, "--clients 64 --ops-max 1200", 1_000_000);
+
+/** Looks for each fault, election and violation at four zoom levels. */
+function findMarks(viewer: Viewer) {
+  return viewer.run(() => {
     const { painter, history, run, scroll } = app.stage;
     const colors: Untyped = {
       leader: app.colors.leader,
@@ -75,12 +76,27 @@ test("a million events fit in 15 MB and hide no fault, election or violation", a
     }
     return result;
   });
+}
+
+test("50,000 events hide no fault, election or violation", async ({ viewer }) => {
+  await openRun(viewer, "--clients 8 --ops-max 200", 50_000);
+  const { count, hidden } = await findMarks(viewer);
+  expect(hidden).toEqual([]);
+  expect(count).toBeGreaterThan(20);
+});
+
+test("a million events fit in 15 MB and hide no fault, election or violation @nightly", async ({
+  viewer,
+}) => {
+  expect(statSync(await openMillion(viewer)).size).toBeLessThanOrEqual(15_000_000);
+  const { count, hidden } = await findMarks(viewer);
   expect(hidden).toEqual([]);
   expect(count).toBeGreaterThan(100);
 });
 
 // The limits are three times the usual values on an idle machine.
-test("a million events open in 9 s and move at 100 ms per frame @speed", async ({ viewer }) => {
+test("a million events open in 9 s and move at 100 ms per frame @nightly", async ({ viewer }) => {
+  const file = await openMillion(viewer);
   let [openMs, frameMs] = [Infinity, Infinity];
   // The best attempt counts, because other load can only slow the viewer down.
   for (let attempt = 0; attempt < 8 && (openMs > 9000 || frameMs > 100); attempt++) {

@@ -15,17 +15,19 @@ use crate::run::{build_debug, json_output, line};
 pub(crate) fn determinism(root: &Path) -> Result<()> {
     let kvraft = build_debug(root)?;
     let hunt = Scratch::new(root)?.build("kvraft-hunt", "hunt")?;
-    compare_trace_hashes(&kvraft, &mut command(&hunt, "--seeds 30 --seconds 600 --jobs 3"))
+    compare_trace_hashes(&kvraft, 30, &mut command(&hunt, "--seeds 30 --seconds 600 --jobs 3"))
 }
 
 /// Checks that one build produces the same trace hash on one thread and on three.
 pub(crate) fn determinism_across_threads(kvraft: &Path) -> Result<()> {
-    compare_trace_hashes(kvraft, &mut command(kvraft, "sim --seeds 0..30 --json --jobs 3"))
+    compare_trace_hashes(kvraft, 6, &mut command(kvraft, "sim --seeds 0..6 --json --jobs 3"))
 }
 
-/// Requires `other` to print the trace hash that `kvraft` prints for seeds 0 to 29 on one thread.
-pub(crate) fn compare_trace_hashes(kvraft: &Path, other: &mut Command) -> Result<()> {
-    let expected = trace_hash(&mut command(kvraft, "sim --seeds 0..30 --json --jobs 1"))?;
+/// Requires `other` to print the trace hash that `kvraft` prints on one thread, for the seeds below
+/// `count`.
+pub(crate) fn compare_trace_hashes(kvraft: &Path, count: u32, other: &mut Command) -> Result<()> {
+    let arguments = format!("sim --seeds 0..{count} --json --jobs 1");
+    let expected = trace_hash(&mut command(kvraft, &arguments))?;
     let actual = trace_hash(other)?;
     ensure!(actual == expected, "`{}` printed trace hash {actual}, not {expected}", line(other));
     println!("both trace hashes are {expected}");

@@ -62,7 +62,7 @@ pub(crate) fn check_arm(root: &Path, kvraft: &Path) -> Result<()> {
     run(build.arg("--target-dir").arg(&folder))?;
     let mut emulated = Command::new("qemu-aarch64");
     emulated.args(["-L", "/usr/aarch64-linux-gnu"]).arg(folder.join(ARM).join("debug/hunt"));
-    compare_trace_hashes(kvraft, emulated.args(["--seeds", "30", "--seconds", "3600"]))
+    compare_trace_hashes(kvraft, 30, emulated.args(["--seeds", "30", "--seconds", "3600"]))
 }
 
 /// Fails unless Rust's standard library for `target` is installed.

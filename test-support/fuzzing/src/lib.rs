@@ -1,4 +1,4 @@
-//! Mutated input for all decoders of untrusted bytes.
+//! Mutated input for all decoders of untrusted bytes, and the number of seeds in randomized tests.
 //!
 //! The property tests of all crates and the fuzz targets in `fuzz/` share these mutations and one
 //! memory bound: usage must depend on the size of the input, not on a length field in it.
@@ -8,8 +8,10 @@
 #![warn(missing_docs)]
 
 mod mutate;
+mod seeds;
 
 pub use mutate::mutated;
+pub use seeds::seed_count;
 
 use kvraft_base::Prng;
 

@@ -27,7 +27,7 @@ enum Fault {
 const FAULTS: [Fault; 5] = [Fault::Deaf, Fault::Mute, Fault::OneWay, Fault::Flapping, Fault::Hung];
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(150))]
+    #![proptest_config(ProptestConfig::with_cases(kvraft_fuzzing::seed_count(150)))]
 
     /// After any history, and with any permanent faults in a minority, a leader commits within ten
     /// seconds. It remains leader unless a server is flapping.

@@ -38,7 +38,7 @@ fn params() -> impl Strategy<Value = RunConfig> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(300))]
+    #![proptest_config(ProptestConfig::with_cases(kvraft_fuzzing::seed_count(300)))]
 
     /// Election safety, log matching, leader completeness, state machine safety, durability of
     /// committed entries and linearizable read indexes hold under all faults, and a healed group
@@ -50,7 +50,7 @@ proptest! {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(120))]
+    #![proptest_config(ProptestConfig::with_cases(kvraft_fuzzing::seed_count(120)))]
 
     /// The invariants hold while any number of servers are added, removed, promoted and demoted.
     #[test]

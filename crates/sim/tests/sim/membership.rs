@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use kvraft_fuzzing::seed_count;
 use kvraft_sim::{
     Choices, ClusterConfig, FaultChoice, NetworkConfig, Plan, Profile, Scenario, run_scenario,
 };
@@ -11,7 +12,7 @@ use kvraft_sim::{
 #[test]
 fn cluster_moves_to_other_servers() {
     let plan: Plan = include_str!("../../testdata/grow-and-shrink.plan").parse().unwrap();
-    for seed in 0..30 {
+    for seed in 0..seed_count(30) {
         let faults = FaultChoice { profile: Profile::Quiet, ..FaultChoice::default() };
         let choices = Choices { servers: Some(3), ops_max: 400, faults, ..Choices::default() };
         let mut scenario = Scenario::draw(seed, choices);
@@ -36,24 +37,23 @@ fn cluster_moves_to_other_servers() {
 #[test]
 fn every_membership_event_occurs() {
     let faults = FaultChoice { profile: Profile::Membership, ..FaultChoice::default() };
-    let seen = crate::run_clean(60, |_| Choices { faults, ..Choices::default() });
-    let happened = [
-        ("members changed", seen.members_changed),
-        ("joint configuration", seen.joint_entered),
-        ("learner promoted", seen.learner_promoted),
-        ("leader removed", seen.leader_removed),
-        ("removed server ended", seen.removed_stopped),
-        ("removed server disturbed", seen.removed_disturbed),
-        ("disk lost for ever", seen.disks_lost),
-        ("change done", seen.change_done),
-        ("change refused", seen.change_refused),
-        ("change unknown", seen.change_unknown),
-        ("transfer done", seen.transfer_done),
-        ("transfer failed", seen.transfer_failed),
-        ("stop of a leader", seen.stops_of_leaders),
-        ("read by lease", seen.lease_reads),
-    ];
-    for (name, count) in happened {
-        assert!(count > 0, "{name} never occurred");
-    }
+    let choices = |_| Choices { faults, ..Choices::default() };
+    crate::run_clean(60, choices, |seen| {
+        [
+            ("members changed", seen.members_changed),
+            ("joint configuration", seen.joint_entered),
+            ("learner promoted", seen.learner_promoted),
+            ("leader removed", seen.leader_removed),
+            ("removed server ended", seen.removed_stopped),
+            ("removed server disturbed", seen.removed_disturbed),
+            ("disk lost for ever", seen.disks_lost),
+            ("change done", seen.change_done),
+            ("change refused", seen.change_refused),
+            ("change unknown", seen.change_unknown),
+            ("transfer done", seen.transfer_done),
+            ("transfer failed", seen.transfer_failed),
+            ("stop of a leader", seen.stops_of_leaders),
+            ("read by lease", seen.lease_reads),
+        ]
+    });
 }

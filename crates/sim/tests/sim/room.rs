@@ -28,7 +28,7 @@ fn only_puts_wait_for_space() {
 fn nearly_full_disk_stops_no_server() {
     let on = FaultKinds::NONE.with(FaultKind::NearlyFull);
     let faults = FaultChoice { profile: Profile::Quiet, on, ..FaultChoice::default() };
-    let seen = crate::run_clean(40, |_| Choices { faults, ..Choices::default() });
+    let choices = |_| Choices { faults, ..Choices::default() };
+    let seen = crate::run_clean(40, choices, |seen| [("write rejected", seen.no_room)]);
     assert_eq!(seen.disk_failures, 0, "a server exited");
-    assert!(seen.no_room > 0, "no write was rejected");
 }

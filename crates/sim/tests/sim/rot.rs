@@ -8,16 +8,15 @@ use kvraft_sim::{Choices, FaultChoice, Profile};
 fn corrupted_disks_are_repaired() {
     let faults = FaultChoice::default().switch("rot,crash").expect("kinds of fault");
     let choices = |seed| Choices { servers: Some(2 + seed % 4), faults, ..Choices::default() };
-    let seen = crate::run_clean(120, choices);
-    let rows = seen.rows();
-    let happened = [
-        seen.table_rotted,
-        seen.journal_rotted,
-        seen.table_set_aside,
-        seen.hollow_start,
-        seen.muted_start,
-    ];
-    assert!(happened.iter().all(|count| *count > 0), "{rows:?}");
+    crate::run_clean(120, choices, |seen| {
+        [
+            ("table corrupted", seen.table_rotted),
+            ("journal corrupted", seen.journal_rotted),
+            ("table set aside", seen.table_set_aside),
+            ("start without state", seen.hollow_start),
+            ("start with an incomplete log", seen.muted_start),
+        ]
+    });
 }
 
 /// Records that are damaged on all servers at once are fetched from their one intact copy, and a
@@ -27,7 +26,11 @@ fn cold_damage_on_all_servers_is_repaired() {
     let quiet = FaultChoice { profile: Profile::Quiet, ..FaultChoice::default() };
     let faults = quiet.switch("cold-rot,crash,partition").expect("kinds of fault");
     let choices = |seed| Choices { servers: Some(2 + seed % 2), faults, ..Choices::default() };
-    let seen = crate::run_clean(16, choices);
-    let happened = [seen.cold_rots_everywhere, seen.records_fetched, seen.divergences_detected];
-    assert!(happened.iter().all(|count| *count > 0), "{:?}", seen.rows());
+    crate::run_clean(16, choices, |seen| {
+        [
+            ("damage on all servers", seen.cold_rots_everywhere),
+            ("record fetched", seen.records_fetched),
+            ("divergence detected", seen.divergences_detected),
+        ]
+    });
 }

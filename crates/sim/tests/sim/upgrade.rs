@@ -107,19 +107,18 @@ set segment-bytes 4096
 #[test]
 fn everything_about_builds_happens() {
     let on: FaultKinds = [FaultKind::Upgrade].into_iter().collect();
-    let seen = crate::run_clean(60, |seed| {
+    let choices = |seed| {
         let profile = if seed % 2 == 0 { Profile::Membership } else { Profile::Everything };
         let faults = FaultChoice { profile, on, ..FaultChoice::default() };
         Choices { faults, ..Choices::default() }
+    };
+    crate::run_clean(60, choices, |seen| {
+        [
+            ("raised", seen.versions_raised),
+            ("raised by an upgrade", seen.raised_by_upgrade),
+            ("upgraded", seen.upgrades),
+            ("downgraded", seen.downgrades),
+            ("turned away", seen.builds_refused),
+        ]
     });
-    let happened = [
-        ("raised", seen.versions_raised),
-        ("raised by an upgrade", seen.raised_by_upgrade),
-        ("upgraded", seen.upgrades),
-        ("downgraded", seen.downgrades),
-        ("turned away", seen.builds_refused),
-    ];
-    for (name, count) in happened {
-        assert!(count > 0, "{name} never occurred");
-    }
 }

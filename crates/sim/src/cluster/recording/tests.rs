@@ -15,7 +15,7 @@ fn record(seed: u64) -> (crate::Report, Run) {
 
 #[test]
 fn recording_does_not_change_the_trace() {
-    for seed in 0..20 {
+    for seed in 0..kvraft_fuzzing::seed_count(20) {
         let (report, recorded) = record(seed);
         assert_eq!(report.trace_hash, run(seed, choices()).trace_hash, "seed {seed}");
         assert_eq!(recorded.check(), Ok(()), "seed {seed}");
@@ -24,7 +24,7 @@ fn recording_does_not_change_the_trace() {
 
 #[test]
 fn recorded_changes_reproduce_the_final_logs() {
-    for seed in 0..20 {
+    for seed in 0..kvraft_fuzzing::seed_count(20) {
         let (report, recorded) = record(seed);
         let mut longest = 0;
         let is_server = |node: &usize| recorded.nodes[*node].kind == NodeKind::Server;
@@ -89,9 +89,11 @@ fn faults_and_lost_messages_are_recorded() {
         let (_, run) = record(seed);
         kinds.extend(run.bands.iter().map(|band| band.kind));
         lost += run.events.iter().filter(|event| event.fate == Some(Fate::Lost)).count();
+        if kinds.len() == 6 && lost > 100 {
+            return;
+        }
     }
-    assert_eq!(kinds.len(), 6, "a kind of fault band is missing: {kinds:?}");
-    assert!(lost > 100);
+    panic!("only {lost} lost messages, or a kind of fault band is missing: {kinds:?}");
 }
 
 #[test]
