@@ -23,7 +23,7 @@ jobs:
       image: rust:1.95-bookworm
       # An init process reaps orphans, and Chromium needs more shared memory.
       options: --init --shm-size=1g
-    timeout-minutes: ${{ github.event_name == 'schedule' && 300 || 60 }}
+    timeout-minutes: ${{ github.event_name == 'schedule' && 360 || 60 }}
     steps:
       - uses: actions/checkout@v5
         with:
@@ -41,3 +41,11 @@ jobs:
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           rustup component add clippy rustfmt
       - run: .ci/run ${{ github.event_name == 'schedule' && 'nightly' || 'ci' }}
+      - name: keep the logs of failed tests
+        if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: logs
+          path: |
+            target/tmp/**/*.log*
+            target/conformance/*.log

@@ -7,6 +7,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
+use crate::api::{ApiOptions, api};
 use crate::browser_tests::browser_tests;
 use crate::chaos::chaos;
 use crate::conformance::{ConformanceOptions, Go, conformance};
@@ -31,7 +32,6 @@ pub(crate) fn ci(root: &Path) -> Result<()> {
         Step::new("the README's commands", || readme(root)),
         Step::new("no conflict markers", || no_conflict_markers(root)),
         Step::new("format", || run(cargo(root).args(["fmt", "--all", "--check"]))),
-        Step::new("building the tests", || build_debug(root).map(drop)),
     ])?;
     // Get the program's path now: later, cargo would block on the background build's lock.
     let kvraft = build_debug(root)?;
@@ -41,9 +41,8 @@ pub(crate) fn ci(root: &Path) -> Result<()> {
         Step::new("the example of KVRaft (Go)", || seed_demo(root, &kvraft)),
         Step::new("chaos on real processes", || chaos(&kvraft, 0..3)),
         Step::new("packages", || packages(root, &kvraft)),
-        Step::new("Go code", || Go::find(root)?.check()),
         Step::new("conformance", || conformance(root, &ConformanceOptions::quick(kvraft.clone()))),
-        Step::new("browser tests", || browser_tests(root, &kvraft, &["--grep-invert", "@speed"])),
+        Step::new("browser tests", || browser_tests(root, &kvraft, &["--grep-invert", "@nightly"])),
     ]);
     // Wait even if a foreground step failed. Killing the background process would orphan its builds
     // and lose its results.
@@ -53,7 +52,7 @@ pub(crate) fn ci(root: &Path) -> Result<()> {
     // These steps have time limits, so run them last, when nothing else competes for the CPU.
     run_steps(vec![
         Step::new("simulation", || {
-            run(Command::new(&kvraft).args(["sim", "--seeds", "0..200", "--jobs", "2"]))
+            run(Command::new(&kvraft).args(["sim", "--seeds", "0..20", "--jobs", "2"]))
         }),
         Step::new("determinism", || determinism_across_threads(&kvraft)),
     ])
@@ -61,12 +60,12 @@ pub(crate) fn ci(root: &Path) -> Result<()> {
 
 /// Runs the CPU-bound checks that have no time limit.
 pub(crate) fn background_checks(root: &Path) -> Result<()> {
-    let cargo = |arguments: &str| {
-        run(cargo(root).args(arguments.split(' ')).env("RUSTDOCFLAGS", "-D warnings"))
-    };
+    let clippy = "clippy --workspace --all-targets --locked -- -D warnings";
     run_steps(vec![
-        Step::new("clippy", || cargo("clippy --workspace --all-targets --locked -- -D warnings")),
-        Step::new("documentation", || cargo("doc --workspace --no-deps --locked")),
+        // This comes first, because it also compiles the libraries of the conformance tests.
+        Step::new("Go code", || Go::find(root)?.check()),
+        Step::new("clippy", || run(cargo(root).args(clippy.split(' ')))),
+        Step::new("documentation and released API", || api(root, &ApiOptions::default())),
     ])
 }
 

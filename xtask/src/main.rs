@@ -1,5 +1,6 @@
 //! `cargo xtask`: maintainer commands. A step that cannot run fails instead of being skipped.
 
+mod api;
 mod bench;
 mod browser_tests;
 mod bugs;
@@ -19,6 +20,7 @@ mod planted;
 mod platforms;
 mod processes;
 mod release;
+mod repeat;
 mod run;
 mod seed_demo;
 
@@ -40,7 +42,7 @@ use conformance::ConformanceOptions;
 enum Job {
     /// Run every check that a change must pass
     Ci,
-    /// Run the background part of `ci`: clippy and rustdoc
+    /// Run the background part of `ci`: linters and the API check
     CiBackground,
     /// Run the slow checks, and the searches whose seeds change daily
     Nightly {
@@ -48,6 +50,10 @@ enum Job {
         #[arg(long)]
         seed: Option<u32>,
     },
+    /// Run rustdoc's lints, and check that the Rust API keeps everything that was released
+    Api(api::ApiOptions),
+    /// Repeat the tests that run real servers, to find intermittent failures
+    Repeat(repeat::RepeatOptions),
     /// Test the viewer in Chromium
     BrowserTests {
         /// Arguments for `playwright test`
@@ -131,11 +137,14 @@ enum Job {
 }
 
 fn main() -> Result<()> {
+    api::act_as_rustdoc()?;
     let root = run::workspace_root();
     match Job::parse() {
         Job::Ci => ci::ci(&root),
         Job::CiBackground => ci::background_checks(&root),
         Job::Nightly { seed } => nightly::nightly(&root, seed.map(u64::from)),
+        Job::Api(options) => api::api(&root, &options),
+        Job::Repeat(options) => repeat::repeat(&root, &options),
         Job::BrowserTests { arguments } => {
             let arguments: Vec<_> = arguments.iter().map(String::as_str).collect();
             browser_tests::browser_tests(&root, &run::build_debug(&root)?, &arguments)

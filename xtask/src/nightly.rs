@@ -8,10 +8,15 @@ use anyhow::Result;
 
 use crate::browser_tests::browser_tests;
 use crate::bugs::{BugOptions, bugs};
+use crate::conformance::full_conformance;
 use crate::determinism::determinism;
-use crate::run::{Step, build_debug, cargo, run, run_steps};
+use crate::repeat::{RepeatOptions, repeat};
+use crate::run::{Step, build_debug, cargo, run, run_all_steps};
 
 const SEED_COUNT: u64 = 2000;
+
+/// The number of times that the tests with real servers are repeated.
+const ROUND_COUNT: u32 = 10;
 
 /// Runs every check. All seeds derive from `seed`, which defaults to the number of days since 1970.
 pub(crate) fn nightly(root: &Path, seed: Option<u64>) -> Result<()> {
@@ -20,16 +25,21 @@ pub(crate) fn nightly(root: &Path, seed: Option<u64>) -> Result<()> {
     println!("to repeat this run: cargo xtask nightly --seed {seed}");
     let first = seed * SEED_COUNT;
     let kvraft = build_debug(root)?;
-    run_steps(vec![
-        Step::new("tests with new property test cases", || {
+    run_all_steps(vec![
+        Step::new("tests with all their seeds, and new property test cases", || {
             let mut test = cargo(root);
-            run(test.args(["test", "--workspace"]).env("PROPTEST_RNG_SEED", seed.to_string()))
+            test.args(["test", "--workspace"]).env("KVRAFT_ALL_SEEDS", "1");
+            run(test.env("PROPTEST_RNG_SEED", seed.to_string()))
+        }),
+        Step::new("repeated tests with real servers", || {
+            repeat(root, &RepeatOptions { names: Vec::new(), rounds: ROUND_COUNT })
         }),
         Step::new("simulation of new seeds", || {
             let seeds = format!("{first}..{}", first + SEED_COUNT);
             run(Command::new(&kvraft).args(["sim", "--seeds", &seeds]))
         }),
-        Step::new("the viewer's speed", || browser_tests(root, &kvraft, &["--grep", "@speed"])),
+        Step::new("the viewer at full size", || browser_tests(root, &kvraft, &["--grep", "@nightly"])),
+        Step::new("full conformance, and an upgrade from each release", || full_conformance(root)),
         Step::new("determinism across build profiles", || determinism(root)),
         Step::new("planted bugs", || bugs(root, &BugOptions::nightly(first))),
     ])

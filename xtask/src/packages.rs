@@ -23,7 +23,9 @@ pub(crate) fn packages(root: &Path, kvraft: &Path) -> Result<()> {
     need("objdump", "binutils")?;
     need("systemd-analyze", "systemd")?;
     let folder = tempfile::tempdir()?;
-    run(Command::new(root.join("packaging/debian/build")).arg(kvraft).arg(folder.path()))?;
+    let mut build = Command::new(root.join("packaging/debian/build"));
+    // The default level takes most of this check's time.
+    run(build.arg(kvraft).arg(folder.path()).env("DPKG_DEB_COMPRESSOR_LEVEL", "1"))?;
     let package = fs::read_dir(folder.path())?.next().context("no package was built")??.path();
 
     let system = System::new(folder.path().join("root"))?;

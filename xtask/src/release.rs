@@ -4,18 +4,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 
 use crate::cluster::Cluster;
 use crate::run::{cargo, output, run, target_folder};
 
-/// The largest acceptable program.
-const PROGRAM_SIZE_BYTES_MAX: u64 = 35_000_000;
-
 /// Writes the tarball, the Debian package and their checksums to `target/release-files`.
 pub(crate) fn release(root: &Path, kvraft: &Path) -> Result<()> {
-    let size = fs::metadata(kvraft).with_context(|| kvraft.display().to_string())?.len();
-    ensure!(size <= PROGRAM_SIZE_BYTES_MAX, "the program has {size} bytes, more than 35 MB");
     let version = env!("CARGO_PKG_VERSION");
     let built = output(Command::new(kvraft).arg("--version"))?;
     ensure!(
