@@ -105,7 +105,7 @@ fn setup() -> impl Strategy<Value = Setup> {
 #[test]
 fn no_interleaving_violates_an_invariant() {
     let config = ProptestConfig {
-        cases: kvraft_fuzzing::seed_count(1000),
+        cases: 1000,
         failure_persistence: None,
         max_shrink_iters: 20_000,
         ..ProptestConfig::default()
