@@ -41,6 +41,8 @@ jobs:
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           rustup component add clippy rustfmt
       - run: .ci/run ${{ github.event_name == 'schedule' && 'nightly' || 'ci' }}
+        # Below the job's limit, so that a run that hangs still keeps its logs.
+        timeout-minutes: ${{ github.event_name == 'schedule' && 350 || 55 }}
       - name: keep the logs of failed tests
         if: failure()
         uses: actions/upload-artifact@v4

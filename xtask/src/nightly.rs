@@ -38,7 +38,9 @@ pub(crate) fn nightly(root: &Path, seed: Option<u64>) -> Result<()> {
             let seeds = format!("{first}..{}", first + SEED_COUNT);
             run(Command::new(&kvraft).args(["sim", "--seeds", &seeds]))
         }),
-        Step::new("the viewer at full size", || browser_tests(root, &kvraft, &["--grep", "@nightly"])),
+        Step::new("the viewer at full size", || {
+            browser_tests(root, &kvraft, &["--grep", "@nightly"])
+        }),
         Step::new("full conformance, and an upgrade from each release", || full_conformance(root)),
         Step::new("determinism across build profiles", || determinism(root)),
         Step::new("planted bugs", || bugs(root, &BugOptions::nightly(first))),

@@ -12,8 +12,8 @@
 //! - only a listed member is replaced, so a server that an operator has removed stays removed;
 //! - old data is set aside only after its member's removal is committed, and only if it is proven
 //!   to belong to that cluster. The exception is data that provably holds no committed entry;
-//! - a server that has found a cluster never starts as an initial member;
-//! - a server that reaches a leader never waits for proof of its data's origin.
+//! - a server that has discovered an existing cluster never starts as an initial member;
+//! - a server that reaches a leader of this build never waits for proof of its data's origin.
 
 mod provenance;
 mod reclaim;
@@ -216,6 +216,10 @@ impl LocalData {
 /// members with empty logs. No entry was ever committed if every majority includes one of them that
 /// still has its first directory.
 fn start_over(provenance: &Provenance, reports: &[PeerReport]) -> Option<RejoinStep> {
+    // A founding id is applied state, so it proves a commit whatever the peers have recorded.
+    if provenance.founding != 0 {
+        return None;
+    }
     let is_witness = |peer: &PeerReport| {
         let records = reports.iter().map(|it| &it.directories).chain([&provenance.directories]);
         let mut recorded = records.filter_map(|directories| directories.get(&peer.member));

@@ -164,6 +164,7 @@ fn unusable_data_is_given_up_only_if_no_entry_was_ever_committed() {
         (blank.clone(), vec![second.clone(), wiped.clone()], true),
         (blank, vec![second.clone(), second.clone()], false),
         (own.clone(), vec![second.clone()], false),
+        (data(71, &[(1, 10)]), vec![second.clone(), third.clone()], false),
         (own, vec![second.clone(), wiped.clone()], false),
         (data(0, &[(1, 10)]), vec![second.clone(), wiped], false),
         (data(71, &[]), vec![second, third], false),

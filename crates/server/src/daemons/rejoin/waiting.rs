@@ -33,7 +33,7 @@ impl Waiting<'_> {
             Obstacle::Missing(Missing::Listing) => {
                 return format!(
                     "The cluster has no member with this server's name and peer address ({}). \
-                     Check both, or add one with 'kvraft member add'",
+                     Check both, or add the member with 'kvraft member add'",
                     self.own_addresses.join(", ")
                 );
             }
@@ -46,8 +46,9 @@ impl Waiting<'_> {
                  directories"
             }
             Obstacle::Missing(Missing::Proof) => {
-                "No peer has confirmed that this data belongs to its cluster, and no leader has \
-                 responded that could rule it out"
+                "No peer has confirmed that this data belongs to its cluster, and none has \
+                 identified itself as the leader, which earlier releases never do. If this \
+                 persists, mount this server's own volume, or empty the directory"
             }
             Obstacle::Missing(Missing::Removal) => {
                 "No peer of this data directory's cluster has confirmed the removal of its member"
