@@ -87,8 +87,8 @@ pub use types::{
     meta::META_STATE,
     span_set::SpanSet,
     version::{
-        StateError, Unsupported, VERSION_AUTH, VERSION_LEASES, VERSION_LIMITS, VERSION_STORAGE,
-        Versions,
+        StateError, Unsupported, VERSION_AUTH, VERSION_DELETION_LIMITS, VERSION_LEASES,
+        VERSION_LIMITS, VERSION_STORAGE, Versions,
     },
     work_budget::WorkBudget,
 };

@@ -14,6 +14,7 @@
 //! | 6 | transactions check leases before keys, and the size limit counts only returned pairs |
 //! | 7 | request limits and alarms are part of the state; entries may exceed the default size; writes may return more than 256 MiB |
 //! | 8 | storage formats that older builds cannot read, prefix quotas, a new state hash |
+//! | 9 | a deletion may carry a limit on the disk space that it uses |
 //!
 //! In version 1 a leader whose wall clock is ahead expires all sessions, and one whose clock is
 //! behind keeps them alive. From version 2 on, the time between two leaders does not count, so
@@ -38,7 +39,7 @@ pub struct Versions {
 
 impl Versions {
     /// The versions that this build supports.
-    pub const OF_BUILD: Self = Self { oldest: 1, newest: VERSION_STORAGE };
+    pub const OF_BUILD: Self = Self { oldest: 1, newest: VERSION_DELETION_LIMITS };
 
     /// Whether `version` is in the range.
     #[must_use]
@@ -112,3 +113,6 @@ pub const VERSION_LIMITS: u32 = 7;
 
 /// The first version in which members may write storage formats that older builds cannot read.
 pub const VERSION_STORAGE: u32 = 8;
+
+/// The first version in which a deletion may carry a limit on the disk space that it uses.
+pub const VERSION_DELETION_LIMITS: u32 = 9;
