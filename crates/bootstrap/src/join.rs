@@ -108,16 +108,17 @@ pub(super) async fn join(
     kvraft_server::check_ports(config)?;
     let own_tls = Some(&config.client_tls).filter(|tls| tls.is_server_secure());
     let own_tls = own_tls.map(|tls| as_client(tls, &config.peer_tls));
-    let cluster = Cluster {
+    let mut cluster = Cluster {
         endpoints: file.join.clone(),
         login: Login { tls: login.tls.clone().or(own_tls), user: login.user.clone() },
         peers: file.join_peers.clone(),
         peer_tls: config.peer_tls.clone(),
         own_peer: peer.clone(),
+        failure_count: 0,
     };
     let kind = if file.learner { NewMember::Learner } else { NewMember::LearnerToPromote };
     let own = Joiner { name: info.name, peer, kind, may_rejoin: rejoiner.is_some() };
-    let membership = match obtain_membership(&cluster, &own).await? {
+    let membership = match obtain_membership(&mut cluster, &own).await? {
         Place::Member(membership) => membership,
         Place::Lost(peers) => {
             let rejoiner =
@@ -167,9 +168,10 @@ impl Joiner {
 }
 
 /// Retries until this server is a member or the timeout expires.
-async fn obtain_membership(cluster: &Cluster, own: &Joiner) -> Result<Place, crate::Error> {
+async fn obtain_membership(cluster: &mut Cluster, own: &Joiner) -> Result<Place, crate::Error> {
     let start = Instant::now();
-    let context = || format!("joining the cluster at {} as {}", cluster.addresses(), own.peer);
+    let addresses = cluster.addresses();
+    let context = || format!("joining the cluster at {addresses} as {}", own.peer);
     loop {
         let error = match attempt(cluster, own).await {
             Ok(place) => return Ok(place),
@@ -185,6 +187,7 @@ async fn obtain_membership(cluster: &Cluster, own: &Joiner) -> Result<Place, cra
         let error = format!("{error:#}");
         let (hint, seconds_left) = (connection_hint(&error), left.as_secs());
         tracing::warn!(%error, hint, seconds_left, "cannot join the cluster yet; retrying");
+        cluster.failure_count += 1;
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }

@@ -1,4 +1,8 @@
-//! Opens connections to one server, with a connect timeout.
+//! Opens connections to one server.
+//!
+//! The connect timeout limits how long a request waits, so that it can try another server. The
+//! attempt continues in the background, and a later request uses it. A slow name lookup or a
+//! distant server therefore delays the first requests, but never prevents the connection.
 
 use std::{
     error::Error,
@@ -15,6 +19,7 @@ use kvraft_tls::{Connector, Stream};
 use parking_lot::Mutex;
 use tokio::{
     net::UnixStream,
+    task::JoinHandle,
     time::{Instant, timeout},
 };
 use tonic::codegen::{Service, http::Uri};
@@ -24,6 +29,13 @@ use crate::preface::PrefaceSent;
 /// The maximum time for which a connection failure is cached.
 const FAILURE_CACHE_TIME_MAX: Duration = Duration::from_millis(100);
 
+/// The minimum timeout for establishing a TCP connection, after the name lookup.
+const TCP_TIMEOUT_MIN: Duration = Duration::from_secs(4);
+
+/// The age at which a connection that no request has used is discarded. Servers close such
+/// connections eventually.
+const UNUSED_TIME_MAX: Duration = Duration::from_secs(60);
+
 /// The idle time before the kernel sends TCP keep-alive probes. After `KEEP_ALIVE_RETRIES`
 /// unanswered probes it closes the connection, which takes a minute in total.
 const KEEP_ALIVE_TIME: Duration = Duration::from_secs(30);
@@ -32,6 +44,20 @@ const KEEP_ALIVE_RETRIES: u32 = 3;
 
 /// The last connection failure, if cached: when the cache entry expires, and the error text.
 pub(crate) type LastFailure = Mutex<Option<(Instant, String)>>;
+
+/// A connection attempt that runs in the background.
+#[derive(Debug)]
+struct Attempt {
+    task: JoinHandle<io::Result<Stream>>,
+    began: Instant,
+    progress: Arc<Mutex<Progress>>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Progress {
+    has_socket: bool,
+    has_failed: bool,
+}
 
 /// Connects over TLS or in plain text.
 ///
@@ -47,6 +73,8 @@ pub(crate) struct Dialer {
     tls: Option<Arc<Connector>>,
     time_max: Duration,
     last_failure: Arc<LastFailure>,
+    /// The attempt that outlasted the previous request's connect timeout.
+    unfinished: Arc<Mutex<Option<Attempt>>>,
 }
 
 impl Dialer {
@@ -55,13 +83,14 @@ impl Dialer {
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
         // The timeout is divided among all addresses of a host name.
-        tcp.set_connect_timeout(Some(time_max));
+        tcp.set_connect_timeout(Some(time_max.max(TCP_TIMEOUT_MIN)));
         // HTTP/2 pings are sent only while requests are in flight. Without TCP keep-alive, only the
         // next request would detect a dead server, and its outcome would be unknown.
         tcp.set_keepalive(Some(KEEP_ALIVE_TIME));
         tcp.set_keepalive_interval(Some(KEEP_ALIVE_INTERVAL));
         tcp.set_keepalive_retries(Some(KEEP_ALIVE_RETRIES));
-        Self { tcp, socket: None, tls, time_max, last_failure: Arc::default() }
+        let (last_failure, unfinished) = Default::default();
+        Self { tcp, socket: None, tls, time_max, last_failure, unfinished }
     }
 
     pub(crate) fn with_socket(self, socket: Option<Arc<Path>>) -> Self {
@@ -78,11 +107,16 @@ impl Dialer {
         if let Some(error) = self.cached_failure(began) {
             return Err(error);
         }
-        let error = match timeout(self.time_max, self.open(uri)).await {
-            Ok(Ok(stream)) => return Ok(TokioIo::new(stream)),
-            Ok(Err(error)) if began.elapsed() < self.time_max => error,
-            _ => {
-                let text = format!("connect timed out after {:?}", self.time_max);
+        let mut attempt = self.resume().unwrap_or_else(|| self.start(uri));
+        let error = match timeout(self.time_max, &mut attempt.task).await {
+            Ok(Ok(Ok(stream))) => return Ok(TokioIo::new(stream)),
+            Ok(Ok(Err(error))) => error,
+            Ok(Err(cancelled)) => io::Error::other(cancelled),
+            Err(_) => {
+                let (time_max, progress) = (self.time_max, *attempt.progress.lock());
+                let step = if progress.has_socket { "TLS" } else { "name lookup or TCP" };
+                *self.unfinished.lock() = Some(attempt);
+                let text = format!("connect timed out after {time_max:?}, waiting for {step}");
                 io::Error::new(ErrorKind::TimedOut, text)
             }
         };
@@ -90,16 +124,34 @@ impl Dialer {
         Err(error)
     }
 
-    async fn open(&self, uri: Uri) -> io::Result<Stream> {
+    /// Takes the unfinished attempt, unless it has failed in the meantime or is too old.
+    fn resume(&self) -> Option<Attempt> {
+        let attempt = self.unfinished.lock().take()?;
+        let has_failed = attempt.progress.lock().has_failed;
+        (!has_failed && attempt.began.elapsed() < UNUSED_TIME_MAX).then_some(attempt)
+    }
+
+    fn start(&self, uri: Uri) -> Attempt {
+        let progress = Arc::<Mutex<Progress>>::default();
+        let (dialer, shared) = (self.clone(), Arc::clone(&progress));
+        let task = tokio::spawn(async move {
+            dialer.open(uri, &shared).await.inspect_err(|_| shared.lock().has_failed = true)
+        });
+        Attempt { task, began: Instant::now(), progress }
+    }
+
+    async fn open(&self, uri: Uri, progress: &Mutex<Progress>) -> io::Result<Stream> {
         if let Some(path) = &self.socket {
             let socket = UnixStream::connect(path).await?;
             let Some(tls) = &self.tls else { return Ok(Stream::open(socket)) };
+            progress.lock().has_socket = true;
             // As in etcd's client, the certificate must match the socket's file name.
             let name = path.file_name().unwrap_or_default().to_string_lossy();
             return Ok(Stream::open(PrefaceSent::new(tls.connect(&name, socket).await?).await?));
         }
         let tcp = self.tcp.clone().call(uri.clone()).await.map_err(io::Error::other)?.into_inner();
         let Some(tls) = &self.tls else { return Ok(Stream::open(tcp)) };
+        progress.lock().has_socket = true;
         let address = uri.authority().map_or("", |authority| authority.as_str());
         Ok(Stream::open(PrefaceSent::new(tls.connect(address, tcp).await?).await?))
     }
@@ -147,6 +199,28 @@ mod tests {
     use socket2::SockRef;
 
     use super::*;
+
+    /// The lookup waits for the only blocking thread, as it would for a silent name server.
+    #[test]
+    fn attempt_outlasts_the_connect_timeout() {
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        runtime.enable_all().max_blocking_threads(1).build().unwrap().block_on(async {
+            let listener = tokio::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+            let port = listener.local_addr().unwrap().port();
+            let uri: Uri = format!("http://localhost:{port}").parse().unwrap();
+            let (release, released) = std::sync::mpsc::channel::<()>();
+            tokio::task::spawn_blocking(move || released.recv());
+            let mut dialer = Dialer::new(Duration::from_millis(1), None);
+            let error = dialer.call(uri.clone()).await.unwrap_err();
+            assert!(error.to_string().contains("name lookup"), "{error}");
+            drop(release);
+            let accepted = timeout(kvraft_wait::TEST_TIME_MAX, listener.accept()).await;
+            let _connection = accepted.expect("the attempt continues").unwrap();
+            // A new attempt would now be refused.
+            drop(listener);
+            kvraft_wait::until(async || dialer.clone().call(uri.clone()).await.is_ok()).await;
+        });
+    }
 
     /// Without TCP keep-alive, a dead server is not detected until the next request.
     #[tokio::test]

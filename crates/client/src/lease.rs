@@ -290,18 +290,23 @@ fn extend_deadline(until: &watch::Sender<Instant>, renewed: Option<Instant>) -> 
 
 /// Renews a lease that expires at `deadline`. Returns the new deadline, or `None` if it is lost.
 async fn renew(client: &Client, id: i64, ttl: Duration, deadline: Instant) -> Option<Instant> {
+    // The short timeout leaves time to try several servers. It grows, because a distant cluster
+    // may need longer at every server.
+    let mut attempt_timeout = ttl / 6;
     while Instant::now() < deadline {
         let endpoint = client.inner.session().preferred();
         let sent_at = Instant::now();
-        // The short timeout leaves time to try several servers.
-        match timeout(ttl / 6, client.lease_keep_alive(id)).await {
+        match timeout(attempt_timeout, client.lease_keep_alive(id)).await {
             Ok(Ok(response)) => return Some(sent_at + duration_of(response.ttl)),
             Ok(Err(Error::Refused { code: Code::NotFound, .. })) => return None,
             // Back off: a rejection is likely to persist, and each login is expensive for the
             // server.
             Ok(Err(Error::Refused { .. })) => sleep(ttl / 6).await,
             Ok(Err(_)) => sleep(RETRY_INTERVAL).await,
-            Err(_elapsed) => client.inner.session().avoid(endpoint),
+            Err(_elapsed) => {
+                client.inner.session().avoid(endpoint);
+                attempt_timeout += ttl / 12;
+            }
         }
     }
     None

@@ -11,11 +11,14 @@ use tokio::{
     io::{
         AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, ReadHalf, WriteHalf,
     },
-    net::TcpStream,
+    net::{TcpStream, lookup_host},
+    time::timeout,
 };
 
 use crate::wire::invalid_data;
 
+/// The timeout for connecting to one address. It excludes the name lookup, which only the resolver
+/// limits.
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Interval between TCP keepalive probes. Linux drops the connection after nine unanswered probes.
@@ -29,7 +32,7 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 pub async fn connect(address: &str, tls: &TlsSettings) -> io::Result<Stream> {
     let secure = address.strip_prefix("https://");
     let address = secure.unwrap_or(address);
-    let stream = tokio::time::timeout(CONNECT_TIME_MAX, TcpStream::connect(address)).await??;
+    let stream = connect_tcp(address).await?;
     stream.set_nodelay(true)?;
     let probes = TcpKeepalive::new().with_time(KEEP_ALIVE_INTERVAL);
     SockRef::from(&stream).set_tcp_keepalive(&probes.with_interval(KEEP_ALIVE_INTERVAL))?;
@@ -39,6 +42,29 @@ pub async fn connect(address: &str, tls: &TlsSettings) -> io::Result<Stream> {
     // Create a connector for each connection, so that renewed certificates take effect.
     let connector = Connector::new(tls, &[]).map_err(io::Error::other)?;
     connector.connect(address, stream).await
+}
+
+/// Tries the addresses of a host in order.
+async fn connect_tcp(address: &str) -> io::Result<TcpStream> {
+    let mut problem = io::Error::other("the name has no address");
+    for address in lookup_host(address).await? {
+        problem = match run_step("connect", CONNECT_TIME_MAX, TcpStream::connect(address)).await {
+            Ok(stream) => return Ok(stream),
+            Err(error) => error,
+        };
+    }
+    Err(problem)
+}
+
+/// Runs `step` with a timeout, whose error contains `name`.
+pub(crate) async fn run_step<T>(
+    name: &str,
+    time_max: Duration,
+    step: impl Future<Output = io::Result<T>>,
+) -> io::Result<T> {
+    timeout(time_max, step).await.unwrap_or_else(|_| {
+        Err(io::Error::new(io::ErrorKind::TimedOut, format!("{name} timed out after {time_max:?}")))
+    })
 }
 
 /// A message and its optional trace token.
@@ -136,7 +162,7 @@ mod tests {
         let (mut reader, mut writer) = pair().await;
         write_line(&mut writer, "@a b").await.unwrap();
         let soon = Duration::from_millis(50);
-        tokio::time::timeout(soon, reader.read(text)).await.unwrap_err();
+        timeout(soon, reader.read(text)).await.unwrap_err();
         write_line(&mut writer, "c\n").await.unwrap();
         let line = reader.read(text).await.unwrap().unwrap();
         assert_eq!((line.token.as_deref(), line.content.as_str()), (Some("a"), "bc"));
@@ -147,7 +173,7 @@ mod tests {
         let (mut reader, mut writer) = pair().await;
         write_line(&mut writer, "0123456789").await.unwrap();
         let soon = Duration::from_millis(50);
-        tokio::time::timeout(soon, reader.read(text)).await.unwrap_err();
+        timeout(soon, reader.read(text)).await.unwrap_err();
         write_line(&mut writer, "0123456789\n").await.unwrap();
         let error = reader.read(text).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::InvalidData);

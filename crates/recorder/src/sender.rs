@@ -14,18 +14,17 @@ use tokio::{
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::{
-    lines,
+    lines::{self, run_step},
     outbox::{Buffer, Outbox},
     wire::{Frame, PAYLOAD_SIZE_BYTES_MAX, REPLACED, Reader, Writer},
 };
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Timeout for connecting and completing the handshake.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Timeout for the acknowledgement of a batch, after which the connection is considered dead.
-const ACK_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for the response to a greeting or a batch, after which the connection is considered
+/// dead. It doubles after each timeout, because a batch may need longer on a slow link.
+const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT_MAX: Duration = Duration::from_secs(160);
 
 /// Time limit for flushing the remaining records at shutdown.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -92,8 +91,9 @@ async fn send_records(
 /// Sends records and reconnects. Returns only if another process takes over this node's name.
 async fn reconnect_loop(outbox: &Outbox, address: &str, tls: &TlsSettings, drops: &mut DropLog) {
     let mut is_logged = false;
+    let mut response_timeout = RESPONSE_TIMEOUT_MIN;
     loop {
-        let Err(error) = match connect(outbox, address, tls).await {
+        let Err(error) = match connect(outbox, address, tls, response_timeout).await {
             Ok(link) => {
                 is_logged = false;
                 send_until_error(outbox, link, drops).await
@@ -102,6 +102,9 @@ async fn reconnect_loop(outbox: &Outbox, address: &str, tls: &TlsSettings, drops
         };
         if error.to_string() == REPLACED {
             return;
+        }
+        if error.kind() == io::ErrorKind::TimedOut {
+            response_timeout = (response_timeout * 2).min(RESPONSE_TIMEOUT_MAX);
         }
         if !std::mem::replace(&mut is_logged, true) {
             tracing::warn!(%address, %error, "cannot reach the tracing server; retrying");
@@ -115,25 +118,28 @@ async fn reconnect_loop(outbox: &Outbox, address: &str, tls: &TlsSettings, drops
 struct Link {
     reader: Reader<ReadHalf<Stream>>,
     writer: Writer<WriteHalf<Stream>>,
+    response_timeout: Duration,
 }
 
-async fn connect(outbox: &Outbox, address: &str, tls: &TlsSettings) -> io::Result<Link> {
-    let handshake = async {
-        let (reader, writer) = split(lines::connect(address, tls).await?);
-        let (mut reader, mut writer) = (Reader::new(reader), Writer::new(writer));
-        let identity = outbox.buffer().tracer.identity().to_string();
-        writer.write(&Frame::Hello(identity)).await?;
-        match reader.read().await? {
-            Some(Frame::Welcome(clock)) => {
-                outbox.start(&clock);
-                tracing::info!(%address, "connected to the tracing server");
-                Ok(Link { reader, writer })
-            }
-            Some(Frame::Refused(why)) => Err(io::Error::other(why)),
-            _ => Err(io::Error::other("the remote end is not a tracing server")),
+async fn connect(
+    outbox: &Outbox,
+    address: &str,
+    tls: &TlsSettings,
+    response_timeout: Duration,
+) -> io::Result<Link> {
+    let (reader, writer) = split(lines::connect(address, tls).await?);
+    let (mut reader, mut writer) = (Reader::new(reader), Writer::new(writer));
+    let identity = outbox.buffer().tracer.identity().to_string();
+    writer.write(&Frame::Hello(identity)).await?;
+    match run_step("greeting", response_timeout, reader.read()).await? {
+        Some(Frame::Welcome(clock)) => {
+            outbox.start(&clock);
+            tracing::info!(%address, "connected to the tracing server");
+            Ok(Link { reader, writer, response_timeout })
         }
-    };
-    timeout(HANDSHAKE_TIMEOUT, handshake).await?
+        Some(Frame::Refused(why)) => Err(io::Error::other(why)),
+        _ => Err(io::Error::other("the remote end is not a tracing server")),
+    }
 }
 
 /// Sends records in batches until the connection fails.
@@ -157,7 +163,7 @@ async fn send_all(outbox: &Outbox, link: &mut Link) -> io::Result<()> {
             return Ok(());
         }
         link.writer.write(&Frame::Records(lines)).await?;
-        match timeout(ACK_TIMEOUT, link.reader.read()).await?? {
+        match run_step("sending records", link.response_timeout, link.reader.read()).await? {
             Some(Frame::Taken(acked)) if acked >= own => outbox.buffer().acknowledge(own),
             Some(Frame::Refused(why)) => return Err(io::Error::other(why)),
             _ => return Err(io::Error::other("the connection to the tracing server ended")),
@@ -182,7 +188,7 @@ fn batch(buffer: &Buffer) -> (String, u64) {
 }
 
 async fn flush_and_close(outbox: &Outbox, address: &str, tls: &TlsSettings) -> io::Result<()> {
-    let mut link = connect(outbox, address, tls).await?;
+    let mut link = connect(outbox, address, tls, RESPONSE_TIMEOUT_MIN).await?;
     send_all(outbox, &mut link).await?;
     link.writer.write(&Frame::Bye).await
 }

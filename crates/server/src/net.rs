@@ -2,4 +2,5 @@
 
 pub(crate) mod late_address;
 pub(crate) mod listener;
+pub(crate) mod lookup;
 pub(crate) mod service_port;

@@ -15,8 +15,10 @@ use kvraft_server::ask_members;
 
 use super::{Failure, Login, classify, selection::select};
 
-/// Timeout for one request, including its retries at all endpoints.
-const REQUEST_TIME_MAX: Duration = Duration::from_secs(5);
+/// The timeout for one request, including its name lookups and its retries at all endpoints. It
+/// doubles after a failed attempt to join, up to the maximum.
+const REQUEST_TIMEOUT_MIN: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(20);
 
 #[derive(Default)]
 pub(super) struct Cluster {
@@ -29,6 +31,8 @@ pub(super) struct Cluster {
     pub(super) peer_tls: TlsSettings,
     /// The joining server's peer addresses, separated by commas.
     pub(super) own_peer: String,
+    /// The number of failed attempts to join.
+    pub(super) failure_count: u32,
 }
 
 impl Cluster {
@@ -110,7 +114,9 @@ impl Cluster {
         &self,
         endpoints: impl IntoIterator<Item = &'a String>,
     ) -> Result<Client, Failure> {
-        let mut builder = Client::builder().endpoints(endpoints).request_timeout(REQUEST_TIME_MAX);
+        let factor = 2_u32.saturating_pow(self.failure_count);
+        let timeout = REQUEST_TIMEOUT_MIN.saturating_mul(factor).min(REQUEST_TIMEOUT_MAX);
+        let mut builder = Client::builder().endpoints(endpoints).request_timeout(timeout);
         if let Some(tls) = &self.login.tls {
             builder = builder.tls(tls.clone());
         }

@@ -62,8 +62,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval at which an unchanged reason for waiting is logged again.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Extra time for connecting, added to the request timeout of a request to replace a member.
-const CONNECT_TIME_MAX: Duration = Duration::from_secs(2);
+/// Extra time for the round trip, added to the request timeout of a request to replace a member.
+const ROUND_TRIP_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// The reason why a running server must stop, from [`Rejoiner::monitor`].
 #[derive(Debug)]
@@ -210,7 +210,7 @@ impl Rejoiner {
                 _ => FounderRole::OneOfSeveral,
             },
             tls: None,
-            request_timeout: config.request_time_max() + CONNECT_TIME_MAX,
+            request_timeout: config.request_time_max() + ROUND_TRIP_TIME_MAX,
             reclaimer: Reclaimer::default(),
             created_at: Instant::now(),
             rejection: watch::channel(None).1,

@@ -19,7 +19,7 @@ use std::{
 
 use parking_lot::Mutex;
 
-pub(crate) use self::port::{BindError, Port, Remote, Socket, check_socket_path, connect};
+pub(crate) use self::port::{BindError, Port, Remote, Socket, check_socket_path};
 use crate::os::open_files::open_files_max;
 
 /// Delay after a failed accept. The usual reason, too many open files, does not go away at once.

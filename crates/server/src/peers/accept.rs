@@ -6,7 +6,11 @@ use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
 use kvraft_base::{DecodeError, Index, MemberId};
 use kvraft_tls::Stream;
-use tokio::{sync::Semaphore, task::JoinSet, time};
+use tokio::{
+    sync::{Notify, Semaphore},
+    task::JoinSet,
+    time,
+};
 use tokio_tungstenite::{
     WebSocketStream,
     tungstenite::{
@@ -16,7 +20,8 @@ use tokio_tungstenite::{
 };
 
 use super::{
-    CLOSE_TIMEOUT, HANDSHAKE_TIMEOUT, Net,
+    CLOSE_TIMEOUT, Net,
+    connect::{STEP_TIMEOUT_MAX, STEP_TIMEOUT_MIN, Step, StepTimeout},
     frame::{
         ConnectionKind, FEATURE_REPLACE, FEATURES, Hello, HelloError, HelloResponse, LeaseTerms,
         MESSAGE_SIZE_BYTES_MAX, PROTOCOL_LEASE, PROTOCOL_MAX, PROTOCOL_MEMBERS, seal, unseal,
@@ -48,8 +53,10 @@ enum AcceptError {
     Tls(std::io::Error),
     #[error("{0}")]
     Refused(String),
-    #[error("handshake timed out after {HANDSHAKE_TIMEOUT:?}")]
-    HandshakeTimeout,
+    #[error(transparent)]
+    Timeout(#[from] StepTimeout),
+    #[error("closed a slow handshake, because too many are pending")]
+    Evicted,
     #[error("closed before the handshake")]
     NoHandshake,
     #[error("served a joining server")]
@@ -74,6 +81,7 @@ enum AcceptError {
 pub(super) async fn accept(net: Arc<Net>, ports: Vec<Port>) {
     let mut listener = Listener::new(ports, "peers");
     let handshake_permits = Arc::new(Semaphore::new(peer_handshakes_max(open_files_max())));
+    let permit_wanted = Arc::new(Notify::new());
     let rejections = Arc::new(RejectionLog::new("peer"));
     let mut connections = JoinSet::new();
     loop {
@@ -83,11 +91,17 @@ pub(super) async fn accept(net: Arc<Net>, ports: Vec<Port>) {
             (stream, address) = listener.accept() => {
                 let Ok(permit) = Arc::clone(&handshake_permits).try_acquire_owned() else {
                     tracing::debug!(%address, "too many pending peer handshakes");
+                    permit_wanted.notify_waiters();
                     continue;
                 };
                 let (net, log) = (Arc::clone(&net), Arc::clone(&rejections));
+                let permit_wanted = Arc::clone(&permit_wanted);
                 connections.spawn(async move {
-                    let accepted = admit(&net, stream).await;
+                    let accepted = tokio::select! {
+                        accepted = admit(&net, stream) => accepted,
+                        () = evicted(&permit_wanted) => Err(AcceptError::Evicted),
+                        () = net.stop.cancelled() => return,
+                    };
                     drop(permit);
                     match accepted {
                         Ok(accepted) => serve(&net, accepted).await,
@@ -109,6 +123,13 @@ pub(super) async fn accept(net: Arc<Net>, ports: Vec<Port>) {
     while connections.join_next().await.is_some() {}
 }
 
+/// Returns when a slow handshake must release its permit, so that idle connections cannot use the
+/// long timeouts to keep peers out.
+async fn evicted(permit_wanted: &Notify) {
+    time::sleep(STEP_TIMEOUT_MIN).await;
+    permit_wanted.notified().await;
+}
+
 /// Whether the connection was closed before the handshake, as a TCP health check does.
 fn is_port_probe(error: &tungstenite::Error) -> bool {
     match error {
@@ -126,29 +147,30 @@ struct Connection {
     incarnation: u64,
 }
 
-/// Reads the greeting and responds to it.
+/// Reads the greeting and responds to it. Each step gets the dialer's longest timeout, so that the
+/// dialer decides when to give up.
 async fn admit(net: &Arc<Net>, stream: listener::Socket) -> Result<Connection, AcceptError> {
-    let deadline = time::Instant::now() + HANDSHAKE_TIMEOUT;
-    let timed_out = |_| AcceptError::HandshakeTimeout;
-    let greeted = time::timeout_at(deadline, read_hello(net, stream)).await;
-    let (socket, hello) = greeted.map_err(timed_out)??;
+    let (socket, hello) = read_hello(net, stream).await?;
     if hello.to == MemberId::ZERO && hello.features & FEATURE_REPLACE != 0 {
-        // Do not apply the handshake deadline here: committing the replacement may take longer.
         let answer = replace::respond(net, &hello).await;
-        let sent = answer_and_close(socket, &answer, AcceptError::MembersServed);
-        return time::timeout(HANDSHAKE_TIMEOUT, sent).await.map_err(timed_out)?;
+        return answer_and_close(socket, &answer, AcceptError::MembersServed).await;
     }
-    time::timeout_at(deadline, handshake(net, socket, hello)).await.map_err(timed_out)?
+    handshake(net, socket, hello).await
 }
 
 async fn read_hello(net: &Net, stream: listener::Socket) -> Result<(Socket, Hello), AcceptError> {
     let stream = match &net.config.tls {
-        Some(tls) => tls.acceptor.accept(stream).await.map_err(AcceptError::Tls)?,
+        Some(tls) => {
+            let secured = Step::Tls.run(STEP_TIMEOUT_MAX, tls.acceptor.accept(stream));
+            secured.await?.map_err(AcceptError::Tls)?
+        }
         None => Stream::open(stream),
     };
     let config = Some(web_socket_config());
-    let mut socket = tokio_tungstenite::accept_async_with_config(stream, config).await?;
-    let Some(Message::Binary(frame)) = socket.next().await.transpose()? else {
+    let upgrade = tokio_tungstenite::accept_async_with_config(stream, config);
+    let mut socket = Step::Upgrade.run(STEP_TIMEOUT_MAX, upgrade).await??;
+    let first = Step::Greeting.run(STEP_TIMEOUT_MAX, socket.next()).await?;
+    let Some(Message::Binary(frame)) = first.transpose()? else {
         return Err(AcceptError::NoHandshake);
     };
     match unseal(0, frame).map_err(HelloError::from).and_then(Hello::decode) {
@@ -230,7 +252,8 @@ async fn answer_and_close<T>(
 }
 
 async fn send_answer(socket: &mut Socket, answer: &HelloResponse) -> Result<(), AcceptError> {
-    Ok(socket.send(Message::Binary(seal(0, &answer.encode()))).await?)
+    let send = socket.send(Message::Binary(seal(0, &answer.encode())));
+    Ok(Step::Greeting.run(STEP_TIMEOUT_MAX, send).await??)
 }
 
 /// Checks that a greeting is addressed to this server.

@@ -23,15 +23,15 @@ use tokio_tungstenite::{
 };
 
 use super::{
-    HANDSHAKE_TIMEOUT, Net, PeerEvent, PeerTls,
-    frame::{ConnectionKind, Hello, HelloResponse, PROTOCOL_LEASE, seal, unseal},
+    Net, PeerEvent,
+    connect::{STEP_TIMEOUT_MAX, STEP_TIMEOUT_MIN, StepTimeout, Timeouts, exchange_hello},
+    frame::{ConnectionKind, Hello, HelloResponse, PROTOCOL_LEASE, seal},
     identity::check_callee,
-    is_tls_response,
     link::Peer,
     problem_log::ProblemLog,
-    timeout_without_progress, web_socket_config,
+    timeout_without_progress,
 };
-use crate::{net::listener::connect, observe::logs::hex};
+use crate::observe::logs::hex;
 
 pub(super) type Socket = WebSocketStream<Stream>;
 
@@ -61,8 +61,8 @@ pub(super) enum DialError {
     Refused(String),
     #[error("malformed handshake response: {0}")]
     HelloResponse(#[from] DecodeError),
-    #[error("handshake timed out after {HANDSHAKE_TIMEOUT:?}")]
-    HandshakeTimeout,
+    #[error(transparent)]
+    Timeout(#[from] StepTimeout),
     #[error("peer was unresponsive for {0:?}")]
     Unresponsive(Duration),
     #[error("closed by the peer")]
@@ -108,19 +108,21 @@ async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
     let mut claims = Claims::default();
     // The index of the address to try.
     let mut attempt = 0;
+    let mut step_timeout = STEP_TIMEOUT_MIN;
     loop {
         let aborted = peer.aborted.notified();
         let mut addresses_changed = peer.addresses_changed.subscribe();
         let addresses = peer.addresses();
         let address = addresses.get(attempt % addresses.len().max(1)).map_or("", String::as_str);
         let mut has_more_addresses = false;
-        let problem = match connect_with_timeout(net, peer, kind, address).await {
+        let problem = match handshake(net, peer, kind, address, step_timeout).await {
             Ok((mut socket, incarnation)) => {
                 tracing::info!(
                     peer = %hex(peer.id), lane = kind.name(), %address, incarnation,
                     "connected to peer"
                 );
                 backoff.reset();
+                step_timeout = STEP_TIMEOUT_MIN;
                 problems.on_connected();
                 claims = Claims::default();
                 peer.outgoing_up(kind);
@@ -135,6 +137,9 @@ async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
                 if problem.is_permanent() {
                     // A quick retry would fail again, so use the maximum backoff.
                     backoff.next = backoff.max;
+                }
+                if matches!(problem, DialError::Timeout(_)) {
+                    step_timeout = (step_timeout * 2).min(STEP_TIMEOUT_MAX);
                 }
                 attempt += 1;
                 has_more_addresses = !attempt.is_multiple_of(addresses.len().max(1));
@@ -189,28 +194,19 @@ impl Claims {
     }
 }
 
-async fn connect_with_timeout(
-    net: &Net,
-    peer: &Peer,
-    kind: ConnectionKind,
-    address: &str,
-) -> Result<(Socket, u64), DialError> {
-    if address.is_empty() {
-        return Err(DialError::NoAddress);
-    }
-    let checked = time::timeout(HANDSHAKE_TIMEOUT, check_callee(net, peer.id, address)).await;
-    checked.unwrap_or(Err(DialError::HandshakeTimeout))?;
-    let greeted = time::timeout(HANDSHAKE_TIMEOUT, handshake(net, peer, kind, address)).await;
-    greeted.unwrap_or(Err(DialError::HandshakeTimeout))
-}
-
-/// Connects and sends the greeting. Also returns the peer's incarnation.
+/// Checks the server at `address`, connects and sends the greeting. Also returns the peer's
+/// incarnation.
 async fn handshake(
     net: &Net,
     peer: &Peer,
     kind: ConnectionKind,
     address: &str,
+    step_timeout: Duration,
 ) -> Result<(Socket, u64), DialError> {
+    if address.is_empty() {
+        return Err(DialError::NoAddress);
+    }
+    check_callee(net, peer.id, address, step_timeout).await?;
     let addresses = net.roster.read().own.clone();
     let hello = Hello {
         incarnation: net.config.incarnation,
@@ -220,7 +216,8 @@ async fn handshake(
         identity: net.events.identity().map(Box::new),
         ..Hello::new(net.config.cluster, net.config.me, peer.id)
     };
-    let (socket, answer) = exchange_hello(address, net.config.tls.as_deref(), &hello).await?;
+    let (tls, timeouts) = (net.config.tls.as_deref(), Timeouts::with_dial_back(step_timeout));
+    let (socket, answer) = exchange_hello(address, tls, &hello, timeouts).await?;
     match answer {
         HelloResponse::Welcome { protocol, .. }
             if protocol < PROTOCOL_LEASE && net.config.lease.is_some() =>
@@ -235,34 +232,6 @@ async fn handshake(
         HelloResponse::Removed { index } => Err(DialError::Removed(index)),
         HelloResponse::Members(..) => Err(DecodeError::Unknown { what: "answer", value: 5 }.into()),
         HelloResponse::Replaced(_) => Err(DecodeError::Unknown { what: "answer", value: 6 }.into()),
-    }
-}
-
-/// Connects to a peer port, sends `hello`, and reads the answer.
-pub(super) async fn exchange_hello(
-    address: &str,
-    tls: Option<&PeerTls>,
-    hello: &Hello,
-) -> Result<(Socket, HelloResponse), DialError> {
-    let (stream, name) = connect(address).await.map_err(DialError::Connect)?;
-    // A Unix socket's path is not a valid host in a URL.
-    let host =
-        if matches!(stream, crate::net::listener::Socket::Left(_)) { address } else { "localhost" };
-    let stream = match tls {
-        Some(tls) => tls.connector.connect(&name, stream).await.map_err(DialError::Tls)?,
-        None => Stream::open(stream),
-    };
-    let url = format!("ws://{host}/kvraft/peer");
-    let config = Some(web_socket_config());
-    let connected = tokio_tungstenite::client_async_with_config(url, stream, config).await;
-    let (mut socket, _) = connected.map_err(|error| match tls {
-        None if is_tls_response(&error) => DialError::NeedsTls,
-        _ => error.into(),
-    })?;
-    socket.send(Message::Binary(seal(0, &hello.encode()))).await?;
-    match socket.next().await.transpose()? {
-        Some(Message::Binary(frame)) => Ok((socket, HelloResponse::decode(unseal(0, frame)?)?)),
-        _ => Err(DialError::Closed),
     }
 }
 

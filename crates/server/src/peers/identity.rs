@@ -2,16 +2,23 @@
 //!
 //! Older builds send no identity, so their member list is checked instead.
 
+use std::time::Duration;
+
 use futures::{StreamExt, stream::FuturesUnordered};
 use kvraft_base::{ClusterId, Index, MemberId};
 use kvraft_replica::{Contact, Mismatch, PeerIdentity, Verdict};
 
 use super::{
     Introduction, Net, PeerTls,
+    connect::{STEP_TIMEOUT_MIN, Timeouts},
     dial::DialError,
     frame::{Hello, HelloResponse},
     probe::{ask, members_request},
 };
+
+/// The time for the addresses in the greeting of a build without a `PeerIdentity`. Such a build
+/// abandons its handshake after twice this time, and the listed addresses need the rest.
+const OLDER_CALLER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A server's response to a member list request.
 pub(crate) struct Description {
@@ -26,9 +33,10 @@ async fn describe(
     address: &str,
     member: MemberId,
     tls: Option<&PeerTls>,
+    step_timeout: Duration,
 ) -> Result<Option<Description>, DialError> {
     let HelloResponse::Members(introduction, identity) =
-        ask(address, tls, &members_request()).await?
+        ask(address, tls, &members_request(), Timeouts::each(step_timeout)).await?
     else {
         return Ok(None);
     };
@@ -37,14 +45,13 @@ async fn describe(
     Ok(Some(Description { cluster, identity, introduction }))
 }
 
-/// Like [`describe`], but with a timeout, and returns `None` on any failure.
+/// Like [`describe`], but returns `None` on any failure.
 pub(crate) async fn try_describe(
     address: &str,
     member: MemberId,
     tls: Option<&PeerTls>,
 ) -> Option<Description> {
-    let described = tokio::time::timeout(super::HANDSHAKE_TIMEOUT, describe(address, member, tls));
-    described.await.ok()?.ok()?
+    describe(address, member, tls, STEP_TIMEOUT_MIN).await.ok()?
 }
 
 fn identity_from_list(
@@ -73,9 +80,10 @@ pub(super) async fn check_callee(
     net: &Net,
     member: MemberId,
     address: &str,
+    step_timeout: Duration,
 ) -> Result<(), DialError> {
     let Some(own) = net.events.identity() else { return Ok(()) };
-    let described = describe(address, member, net.config.tls.as_deref()).await?;
+    let described = describe(address, member, net.config.tls.as_deref(), step_timeout).await?;
     // Check only a server with the expected cluster id and member id. Any other server rejects the
     // handshake itself, and logs the reason.
     let has_same_ids =
@@ -133,7 +141,7 @@ async fn check_caller(net: &Net, hello: &Hello) -> Verdict {
     }
     let tls = net.config.tls.as_deref();
     let mut answers: FuturesUnordered<_> =
-        known.iter().map(|address| describe(address, hello.from, tls)).collect();
+        known.iter().map(|address| describe(address, hello.from, tls, STEP_TIMEOUT_MIN)).collect();
     while let Some(answer) = answers.next().await {
         let Ok(Some(answer)) = answer else { continue };
         let verdict = own.confirm(caller, &answer.identity);
@@ -158,13 +166,11 @@ async fn check_older_caller(
         return Verdict::Accept;
     }
     let tls = net.config.tls.as_deref();
-    // Use half the handshake timeout, so that there is time to try the `known` addresses if the
-    // caller's addresses do not respond.
-    let timeout = super::HANDSHAKE_TIMEOUT / 2;
     for addresses in [&hello.addresses[..], known] {
         let mut answers: FuturesUnordered<_> = addresses
             .iter()
-            .map(|address| tokio::time::timeout(timeout, describe(address, hello.from, tls)))
+            .map(|address| describe(address, hello.from, tls, STEP_TIMEOUT_MIN))
+            .map(|described| tokio::time::timeout(OLDER_CALLER_TIMEOUT, described))
             .collect();
         while let Some(answer) = answers.next().await {
             let Ok(answer) = answer else { continue };

@@ -44,6 +44,7 @@ use tokio_tungstenite::tungstenite::{self, protocol::WebSocketConfig};
 use tokio_util::sync::CancellationToken;
 
 mod accept;
+mod connect;
 mod dial;
 mod frame;
 mod identity;
@@ -528,9 +529,6 @@ const LINK_RATE_MIN: u64 = 125;
 
 /// Timeout for connections to close at shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Timeout for connecting, the handshake and the greeting.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Timeout for closing a WebSocket gracefully.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);

@@ -19,14 +19,15 @@ use kvraft_tls::TlsSettings;
 use tokio::time;
 
 use super::{
-    HANDSHAKE_TIMEOUT, Introduction, Net, PeerEvent, PeerTls,
-    dial::{DialError, exchange_hello},
+    CLOSE_TIMEOUT, Introduction, Net, PeerEvent, PeerTls,
+    connect::{STEP_TIMEOUT_MIN, Timeouts, exchange_hello},
+    dial::DialError,
     frame::{Hello, HelloResponse},
     identity::is_foreign_cluster,
 };
 
-/// Whether member `to` of `cluster` answers a greeting from member `from` at `address` within
-/// `patience`.
+/// Whether member `to` of `cluster` answers a greeting from member `from` at `address`. `patience`
+/// limits each step of the handshake after the name lookup.
 pub async fn probe_peer(
     address: &str,
     cluster: ClusterId,
@@ -34,19 +35,18 @@ pub async fn probe_peer(
     to: MemberId,
     patience: Duration,
 ) -> bool {
-    let answer = time::timeout(patience, ask(address, None, &Hello::new(cluster, from, to))).await;
-    match answer {
+    match ask(address, None, &Hello::new(cluster, from, to), Timeouts::each(patience)).await {
         // `Superseded`, `Removed` and `OtherTerms` also prove that the member is alive: a server
         // sends them only if the cluster id and member id match.
-        Ok(Ok(
+        Ok(
             HelloResponse::Welcome { .. }
             | HelloResponse::Superseded { .. }
             | HelloResponse::Removed { .. }
             | HelloResponse::OtherTerms { .. },
-        )) => true,
+        ) => true,
         // Without certificates, the probe cannot identify a TLS server. Assume that it is the
         // member, which is safer than abandoning a live cluster.
-        Ok(Err(DialError::NeedsTls)) => true,
+        Err(DialError::NeedsTls) => true,
         Ok(_) | Err(_) => false,
     }
 }
@@ -60,11 +60,10 @@ pub async fn ask_members(address: &str, tls: &TlsSettings) -> Result<Option<Intr
     let tls = tls.is_server_secure().then(|| PeerTls::new(tls)).transpose();
     let tls = tls.map_err(|error| error.to_string())?;
     let hello = members_request();
-    match time::timeout(HANDSHAKE_TIMEOUT, ask(address, tls.as_ref(), &hello)).await {
-        Ok(Ok(HelloResponse::Members(introduction, _))) => Ok(Some(introduction)),
-        Ok(Ok(_)) => Ok(None),
-        Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err(format!("no response within {HANDSHAKE_TIMEOUT:?}")),
+    match ask(address, tls.as_ref(), &hello, Timeouts::each(STEP_TIMEOUT_MIN)).await {
+        Ok(HelloResponse::Members(introduction, _)) => Ok(Some(introduction)),
+        Ok(_) => Ok(None),
+        Err(error) => Err(error.to_string()),
     }
 }
 
@@ -76,9 +75,9 @@ pub(super) async fn ask_if_replaced(net: &Net, greeting: &Hello) {
     if greeting.cluster != config.cluster || !net.events.is_new_founder() {
         return;
     }
-    let request = members_request();
+    let (request, timeouts) = (members_request(), Timeouts::each(STEP_TIMEOUT_MIN));
     for address in &greeting.addresses {
-        let answer = ask(address, config.tls.as_deref(), &request).await;
+        let answer = ask(address, config.tls.as_deref(), &request, timeouts).await;
         if let Ok(HelloResponse::Members(introduction, identity)) = answer
             && let Introduction { index, list } = &introduction
             && let index = *index
@@ -102,9 +101,10 @@ pub(super) async fn ask(
     address: &str,
     tls: Option<&PeerTls>,
     hello: &Hello,
+    timeouts: Timeouts,
 ) -> Result<HelloResponse, DialError> {
-    let (mut socket, answer) = exchange_hello(address, tls, hello).await?;
+    let (mut socket, answer) = exchange_hello(address, tls, hello, timeouts).await?;
     // The answer is received, so a close error does not matter.
-    drop(socket.close(None).await);
+    drop(time::timeout(CLOSE_TIMEOUT, socket.close(None)).await);
     Ok(answer)
 }

@@ -40,9 +40,8 @@ impl ProblemLog {
     ) {
         // A handshake timeout can also mean that the peer is starting, because a server binds its
         // port before it opens its data directory.
-        let may_be_starting =
-            matches!(problem, DialError::Connect(_) | DialError::HandshakeTimeout)
-                && self.grace_until.is_some_and(|until| Instant::now() < until);
+        let may_be_starting = matches!(problem, DialError::Connect(_) | DialError::Timeout(_))
+            && self.grace_until.is_some_and(|until| Instant::now() < until);
         let entry = (problem.to_string(), !may_be_starting);
         let (peer, lane) = (hex(peer), kind.name());
         if self.last.get(address) == Some(&entry) {

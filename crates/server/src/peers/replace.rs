@@ -7,10 +7,10 @@
 use std::time::Duration;
 
 use kvraft_base::{ClusterId, MemberId};
-use tokio::time;
 
 use super::{
     Introduction, Net, PeerTls,
+    connect::{STEP_TIMEOUT_MIN, Timeouts},
     frame::{FEATURE_REPLACE, Hello, HelloResponse},
     probe::ask,
 };
@@ -25,6 +25,7 @@ pub(crate) struct Replaced {
 }
 
 /// Asks the server at `address` to replace `member`, which has the peer addresses `own`.
+/// `timeout` limits the wait for the response, once the request is sent.
 ///
 /// # Errors
 /// The reason for the rejection, or why there was no response. The member may still be replaced.
@@ -37,12 +38,11 @@ pub(crate) async fn request_replacement(
 ) -> Result<Replaced, String> {
     let hello = Hello::new(cluster, member, MemberId::ZERO);
     let hello = Hello { features: FEATURE_REPLACE, addresses: own.to_vec(), ..hello };
-    match time::timeout(timeout, ask(address, tls, &hello)).await {
-        Ok(Ok(HelloResponse::Replaced(replaced))) => Ok(replaced),
-        Ok(Ok(HelloResponse::Refused { reason })) => Err(reason),
-        Ok(Ok(_)) => Err("its build does not support auto-rejoin".to_owned()),
-        Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err(format!("no response within {timeout:?}")),
+    match ask(address, tls, &hello, Timeouts { step: STEP_TIMEOUT_MIN, response: timeout }).await {
+        Ok(HelloResponse::Replaced(replaced)) => Ok(replaced),
+        Ok(HelloResponse::Refused { reason }) => Err(reason),
+        Ok(_) => Err("its build does not support auto-rejoin".to_owned()),
+        Err(error) => Err(error.to_string()),
     }
 }
 

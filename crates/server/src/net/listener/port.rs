@@ -94,18 +94,6 @@ impl Port {
     }
 }
 
-/// Connects to `host:port` or `unix://PATH`. Also returns the address that the server's certificate
-/// must match. As in etcd's client, that is the file name of a Unix socket.
-pub(crate) async fn connect(address: &str) -> io::Result<(Socket, String)> {
-    if let Ok(url) = address.parse::<UnixUrl>() {
-        let name = url.path().file_name().unwrap_or_default().to_string_lossy().into_owned();
-        return Ok((Either::Right(UnixStream::connect(url.path()).await?), name));
-    }
-    let stream = TcpStream::connect(address).await?;
-    stream.set_nodelay(true)?;
-    Ok((Either::Left(stream), address.to_owned()))
-}
-
 /// Checks that a Unix socket can be created at `url`.
 pub(crate) fn check_socket_path(url: &UnixUrl) -> Result<(), BindError> {
     check_path(url.path()).map(drop).map_err(|error| BindError::Unix(url.clone(), error))

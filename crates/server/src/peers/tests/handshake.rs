@@ -17,10 +17,11 @@ use tokio_tungstenite::{MaybeTlsStream, WebSocketStream, tungstenite::Message};
 
 use super::{
     A, B, C, CLUSTER, ConnectionKind, PeerEvent, TEST_TIME_MAX, closed_port, config, frame,
-    listener, pair, start, until,
+    listener, pair, proxy::Proxy, start, until,
 };
 use crate::peers::{
     Introduction, PeerListener, PeerNet, ask_members,
+    connect::{Timeouts, exchange_hello},
     frame::{Hello, HelloError, HelloResponse, LeaseTerms, seal, unseal},
 };
 
@@ -91,6 +92,30 @@ async fn member_list_is_served_without_a_cluster_id() {
     let _a = start(a, config);
     let received = ask_members(&at.to_string(), &TlsSettings::default()).await;
     assert_eq!(received, Ok(Some(introduction)));
+}
+
+/// The handshake needs longer than the initial timeout of a step, as it does between continents.
+#[tokio::test]
+async fn distant_peer_connects() {
+    let ((a, a_at), (b, b_at)) = (listener(), listener());
+    let proxy = Proxy::start(b_at).await;
+    proxy.slow_down(Duration::from_millis(550));
+    let mut a = start(a, config(A, &[(B, proxy.address)]));
+    let _b = start(b, config(B, &[(A, a_at)]));
+    a.connected(B).await;
+}
+
+#[tokio::test]
+async fn timeout_names_the_step() {
+    let (_silent, at) = listener();
+    let at = at.to_string();
+    // Connecting times out first if the machine stalls.
+    until(async || {
+        let timeouts = Timeouts::each(Duration::from_millis(50));
+        let error = exchange_hello(&at, None, &hello(), timeouts).await.unwrap_err();
+        error.to_string() == "WebSocket handshake timed out after 50ms"
+    })
+    .await;
 }
 
 /// A `PeerListener` that supplies an identity, so that its server checks the identity of its peers.
