@@ -48,6 +48,12 @@ impl DiskError {
     pub fn is_out_of_space(&self) -> bool {
         self.kind == DiskErrorKind::Full && !self.operation.starts_with("sync")
     }
+
+    /// Whether a read has failed, as on a bad sector.
+    #[must_use]
+    pub fn is_read_failure(&self) -> bool {
+        self.kind == DiskErrorKind::Failed && self.operation == "read"
+    }
 }
 
 /// A directory of files. Paths are relative, `/`-separated, and at most two levels deep. Handles
@@ -168,6 +174,21 @@ pub trait DiskFile: fmt::Debug + Send + Sync {
     /// [`DiskErrorKind::Severed`]. Only a simulated disk returns true.
     fn is_severed(&self) -> bool {
         false
+    }
+
+    /// Whether the path at which this file was opened no longer names it, because it was removed,
+    /// renamed or replaced. False if that cannot be determined.
+    fn is_detached(&self) -> bool {
+        false
+    }
+
+    /// Writes the data so far to the device, so that a later sync has less to write and delays
+    /// other files less. Guarantees no durability: a disk with slow syncs skips it.
+    ///
+    /// # Errors
+    /// The same as [`DiskFile::sync`].
+    fn write_back(&self) -> Result<(), DiskError> {
+        self.sync()
     }
 
     /// Makes everything written to this file, and its size, durable.

@@ -3,17 +3,21 @@
 mod check;
 
 use kvraft_base::{Entry, Index, WriteId};
-use kvraft_store::{Journal, SpaceMonitor};
+use kvraft_store::{Directories, Journal, RetentionBounds, SpaceMonitor};
 
 use self::check::Checks;
 use crate::{
     fatal::Fatal,
+    integrity::JournalCheck,
     lane_output::{JournalIn, LaneOutput, NodeIn, Now},
 };
 
 /// Persists the log. It acknowledges `Write` inputs with `Durable`, asynchronously and in order.
 ///
-/// Invariant: `Durable(id)` is sent only after an fsync that covers every write up to `id`.
+/// Invariants:
+/// - `Durable(id)` is sent only after an fsync that covers every write up to `id`;
+/// - the number of fsyncs per batch does not grow with the number of its inputs. Otherwise each
+///   batch on a slow disk would leave a longer backlog than the one before.
 #[derive(Debug)]
 pub struct JournalLane {
     journal: Journal,
@@ -25,8 +29,18 @@ pub struct JournalLane {
     /// The last index in the newest checkpoint.
     checkpointed: Index,
     checks: Checks,
+    deferred: Deferred,
     /// Set at the first failure. The lane does no IO afterwards.
     failed: bool,
+}
+
+/// The inputs of a batch that wait until its writes are durable. A `Release` or `Remember`
+/// supersedes the previous one.
+#[derive(Debug, Default)]
+struct Deferred {
+    release: Option<(RetentionBounds, Index)>,
+    peers: Option<Directories>,
+    checks: Vec<JournalCheck>,
 }
 
 impl JournalLane {
@@ -42,6 +56,7 @@ impl JournalLane {
             unsampled_bytes: 0,
             checkpointed,
             checks: Checks::default(),
+            deferred: Deferred::default(),
             failed: false,
         }
     }
@@ -59,8 +74,14 @@ impl JournalLane {
         out.extend(self.room().map(|left| LaneOutput::Node(NodeIn::Room(left))));
     }
 
-    /// Processes all inputs in `inbox` as one batch. Consecutive writes share one fsync.
+    /// Processes all inputs in `inbox` as one batch: [`Self::persist`], then [`Self::maintain`].
     pub fn step(&mut self, _now: Now, inbox: &mut Vec<JournalIn>, out: &mut Vec<LaneOutput>) {
+        self.persist(inbox, out);
+        self.maintain(out);
+    }
+
+    /// Takes all inputs from `inbox`, and makes their writes durable with one fsync.
+    pub fn persist(&mut self, inbox: &mut Vec<JournalIn>, out: &mut Vec<LaneOutput>) {
         let mut unsynced: Option<WriteId> = None;
         for input in inbox.drain(..) {
             if self.failed {
@@ -72,6 +93,15 @@ impl JournalLane {
         }
         if !self.failed
             && let Err(fatal) = self.sync(&mut unsynced, out)
+        {
+            self.fail(fatal, out);
+        }
+    }
+
+    /// Processes the inputs that [`Self::persist`] has deferred. No client waits for them.
+    pub fn maintain(&mut self, out: &mut Vec<LaneOutput>) {
+        if !self.failed
+            && let Err(fatal) = self.handle_deferred(out)
         {
             self.fail(fatal, out);
         }
@@ -96,34 +126,18 @@ impl JournalLane {
                 *unsynced = Some(write.id);
             }
             JournalIn::Release { needs, checkpointed } => {
-                self.sync(unsynced, out)?;
-                self.checkpointed = checkpointed;
-                self.report_covered_damage(out);
-                let released = match self.checks.retains_all {
-                    true => self.journal.released(),
-                    false => self.journal.trim(needs).map_err(Fatal::Journal)?,
-                };
-                out.push(LaneOutput::Node(NodeIn::Released(released)));
-                if needs.is_scarce {
-                    self.room.remove_damaged_table();
-                }
-                self.sample_free_space(out);
+                self.deferred.release = Some((needs, checkpointed));
             }
             JournalIn::Reset { position, members } => {
+                // The deferred inputs refer to the log that the reset discards.
                 self.sync(unsynced, out)?;
+                self.handle_deferred(out)?;
                 let hard_state = self.journal.hard_state();
                 self.journal.reset(position, hard_state, members).map_err(Fatal::Journal)?;
                 out.push(LaneOutput::Node(NodeIn::ResetDone(position)));
             }
-            JournalIn::Remember(met) => {
-                self.journal.remember(&met).map_err(Fatal::Journal)?;
-                self.checks.peers.clone_from(&met);
-                out.push(LaneOutput::Node(NodeIn::Remembered(met)));
-            }
-            JournalIn::Check(check) => {
-                self.sync(unsynced, out)?;
-                self.check(check, out).map_err(Fatal::Journal)?;
-            }
+            JournalIn::Remember(met) => self.deferred.peers = Some(met),
+            JournalIn::Check(check) => self.deferred.checks.push(check),
             JournalIn::Fetch(fetch) => {
                 let read =
                     self.journal.read(fetch.prev, fetch.first, fetch.last, fetch.size_bytes_max);
@@ -131,6 +145,32 @@ impl JournalLane {
                 let entries = read.unwrap_or_default();
                 out.push(LaneOutput::Node(NodeIn::Fetched { id: fetch.id, entries }));
             }
+        }
+        Ok(())
+    }
+
+    fn handle_deferred(&mut self, out: &mut Vec<LaneOutput>) -> Result<(), Fatal> {
+        let Deferred { release, peers, checks } = std::mem::take(&mut self.deferred);
+        if let Some(met) = peers {
+            self.journal.remember(&met).map_err(Fatal::Journal)?;
+            self.checks.peers.clone_from(&met);
+            out.push(LaneOutput::Node(NodeIn::Remembered(met)));
+        }
+        for check in checks {
+            self.check(check, out).map_err(Fatal::Journal)?;
+        }
+        if let Some((needs, checkpointed)) = release {
+            self.checkpointed = checkpointed;
+            self.report_covered_damage(out);
+            let released = match self.checks.retains_all {
+                true => self.journal.released(),
+                false => self.journal.trim(needs).map_err(Fatal::Journal)?,
+            };
+            out.push(LaneOutput::Node(NodeIn::Released(released)));
+            if needs.is_scarce {
+                self.room.remove_damaged_table();
+            }
+            self.sample_free_space(out);
         }
         Ok(())
     }

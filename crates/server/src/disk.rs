@@ -16,6 +16,7 @@ pub(crate) mod identity;
 pub(crate) mod page_cache;
 mod uncached;
 pub(crate) mod volatile;
+mod write_back;
 
 use std::{
     fs::{self, DirBuilder, File, OpenOptions, TryLockError},
@@ -23,11 +24,13 @@ use std::{
     os::unix::fs::{DirBuilderExt, FileExt, MetadataExt as _, OpenOptionsExt, lchown},
     path::{Component, Path, PathBuf},
     sync::Arc,
+    time::Instant,
 };
 
 use kvraft_base::{Disk, DiskError, DiskErrorKind, DiskFile, write_zeroes};
 
-use crate::{disk::guard::GUARD_FILE, os::blocking::run_blocking};
+use self::{guard::GUARD_FILE, write_back::WriteBackPause};
+use crate::os::blocking::run_blocking;
 
 /// The name of the data directory's lock file. It contains the holder's process id.
 pub const LOCK_FILE: &str = "LOCK";
@@ -127,7 +130,7 @@ impl Disk for RealDisk {
             .write(writable)
             .open(&full)
             .map_err(|error| failure("open", &full, &error))?;
-        Ok(Box::new(RealFile { file, path: full }))
+        Ok(Box::new(RealFile::new(file, full)))
     }
 
     fn create(&self, path: &str) -> Result<Box<dyn DiskFile>, DiskError> {
@@ -212,14 +215,19 @@ pub fn create_file(path: &Path) -> Result<Box<dyn DiskFile>, DiskError> {
 pub(crate) struct RealFile {
     file: File,
     path: PathBuf,
+    pause: WriteBackPause,
 }
 
 impl RealFile {
+    fn new(file: File, path: PathBuf) -> Self {
+        Self { file, path, pause: WriteBackPause::default() }
+    }
+
     /// Opens an existing file for reading and writing.
     pub(crate) fn open(path: PathBuf) -> Result<Self, DiskError> {
         let opened = OpenOptions::new().read(true).write(true).open(&path);
         let file = opened.map_err(|error| failure("open", &path, &error))?;
-        Ok(Self { file, path })
+        Ok(Self::new(file, path))
     }
 
     /// Creates an empty file, readable by its owner only.
@@ -227,7 +235,7 @@ impl RealFile {
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(true).mode(0o600);
         let file = options.open(&path).map_err(|error| failure("create", &path, &error))?;
-        Ok(Self { file, path })
+        Ok(Self::new(file, path))
     }
 
     /// The path at the time the file was opened.
@@ -301,6 +309,15 @@ impl DiskFile for RealFile {
             }
             Err(error) => Err(failure("allocate", &self.path, &error.into())),
         }
+    }
+
+    fn write_back(&self) -> Result<(), DiskError> {
+        let began = Instant::now();
+        if !self.pause.is_active(began) {
+            self.sync()?;
+            self.pause.on_finished(began, began.elapsed());
+        }
+        Ok(())
     }
 
     fn sync(&self) -> Result<(), DiskError> {

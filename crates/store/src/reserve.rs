@@ -182,6 +182,10 @@ impl DiskFile for ReservedFile {
         self.file.is_severed()
     }
 
+    fn write_back(&self) -> Result<(), DiskError> {
+        self.file.write_back()
+    }
+
     fn sync(&self) -> Result<(), DiskError> {
         self.file.sync()
     }

@@ -2,6 +2,7 @@
 
 mod damaged;
 mod harness;
+mod journal_lane;
 mod nodes;
 mod replicas;
 mod table_lane;

@@ -16,7 +16,7 @@ use kvraft_base::{Damage, DiskError, Index, MemberId};
 use kvraft_raft::Event;
 use kvraft_replica::{
     ConnectionKind, Fatal, Host, IntegrityEvent, JournalIn, JournalLane, LaneIn, LaneOutput,
-    MachineIn, NotSent, TableIn, TableLane, policy::UpkeepPace, route,
+    MachineIn, NodeIn, NotSent, TableIn, TableLane, policy::UpkeepPace, route,
 };
 use kvraft_store::TableView;
 use tokio::sync::oneshot;
@@ -88,7 +88,6 @@ pub(super) fn run_journal(
     inputs: &Receiver<JournalMsg>,
     host: &DiskLaneHost,
 ) {
-    let DiskLaneHost { edge, clock, .. } = host;
     let (mut inbox, mut outputs) = (Vec::new(), Vec::new());
     let mut running = true;
     while running {
@@ -101,13 +100,17 @@ pub(super) fn run_journal(
                 JournalMsg::Stop => running = false,
             }
         }
-        let only_writes = inbox.iter().all(|input| matches!(input, JournalIn::Write(_)));
         let began = StdInstant::now();
-        lane.step(clock.now(), &mut inbox, &mut outputs);
-        if only_writes {
-            edge.metrics.on_journal_synced(began.elapsed());
+        lane.persist(&mut inbox, &mut outputs);
+        if outputs.iter().any(|output| matches!(output, LaneOutput::Node(NodeIn::Durable(_)))) {
+            host.edge.metrics.on_journal_synced(began.elapsed());
         }
+        // Acknowledge the writes first, because releasing a segment takes further syncs.
         host.route(&mut outputs);
+        lane.maintain(&mut outputs);
+        if !outputs.is_empty() {
+            host.route(&mut outputs);
+        }
     }
 }
 

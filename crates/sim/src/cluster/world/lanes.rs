@@ -129,7 +129,7 @@ impl World {
             return;
         }
         self.check_turn(id, lane, clock, &outputs);
-        self.check_bounds(id, lane);
+        self.check_bounds(id, lane, &outputs);
         if lane == LaneId::Machine {
             self.check_state(id);
         } else if lane == LaneId::Table {
@@ -197,7 +197,7 @@ impl World {
         self.on_leases_ended(&ended);
     }
 
-    fn check_bounds(&mut self, id: MemberId, lane: LaneId) {
+    fn check_bounds(&mut self, id: MemberId, lane: LaneId, outputs: &[LaneOutput]) {
         let Some(lanes) = self.servers.lanes(id) else { return };
         let checked = match lane {
             LaneId::Node => {
@@ -211,7 +211,8 @@ impl World {
                 let most = most + ENTRY_EFFECT_SIZE_BYTES_MAX;
                 bounded("bytes of applied changes that await a checkpoint", size, most)
             }
-            LaneId::Journal | LaneId::Table | LaneId::Watch => Ok(()),
+            LaneId::Journal => check_group_commit(outputs),
+            LaneId::Table | LaneId::Watch => Ok(()),
         };
         if let Err(detail) = checked {
             self.checks.fail(Check::QueuesAreBounded, format!("server {id}: {detail}"));
@@ -370,6 +371,15 @@ fn is_disk_error(fatal: &Fatal) -> bool {
 /// The most that one log entry adds to the applied changes that await a checkpoint: a transaction
 /// of a few small puts, the values that it replaces, and the result cached by its session.
 const ENTRY_EFFECT_SIZE_BYTES_MAX: usize = 16 << 10;
+
+/// Checks that the writes of a batch shared one sync, unless a reset separated them. Otherwise the
+/// journal's queue grows without bound on a slow disk.
+fn check_group_commit(outputs: &[LaneOutput]) -> Result<(), String> {
+    let is_sync = |it: &&LaneOutput| matches!(it, LaneOutput::Node(NodeIn::Durable(_)));
+    let is_reset = |it: &&LaneOutput| matches!(it, LaneOutput::Node(NodeIn::ResetDone(_)));
+    let most = 1 + outputs.iter().filter(is_reset).count();
+    bounded("syncs for one batch of journal writes", outputs.iter().filter(is_sync).count(), most)
+}
 
 fn bounded(what: &str, count: usize, most: usize) -> Result<(), String> {
     if count <= most { Ok(()) } else { Err(format!("{count} {what} exceed the limit of {most}")) }

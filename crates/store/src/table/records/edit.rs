@@ -60,7 +60,7 @@ impl Output {
     fn write(&mut self, value: &[u8]) -> Result<(), DiskError> {
         if self.end - self.synced_end >= SYNC_BYTES {
             self.flush()?;
-            self.file.sync()?;
+            self.file.write_back()?;
             self.synced_end = self.end;
         }
         if self.buffer.len() + value.len() > BUFFER_BYTES {
