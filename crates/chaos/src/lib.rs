@@ -34,6 +34,7 @@ mod shrinking;
 mod timeline;
 
 pub use command::{CommandOutput, CommandReport, ENDPOINTS_PLACEHOLDER, Ending};
+pub use links::Links;
 pub use local::{LocalCluster, LocalServer, RestartRequest};
 pub use plan::{DURATION_DEFAULT, DURATION_MAX, FaultSelection, Plan, SERVER_COUNT_MAX};
 pub use ports::ReservedPort;

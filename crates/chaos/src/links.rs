@@ -1,4 +1,4 @@
-//! TCP proxies that block and delay the links between servers, and between clients and servers.
+//! TCP proxies that block, delay and throttle the links of servers and clients.
 //!
 //! A proxy does not parse the traffic, so it works for kvraft and etcd alike.
 //! Each direction of a connection follows the rules of its own link.
@@ -9,6 +9,7 @@
 //! - a connection is established only while both of its directions are open.
 
 mod owner;
+mod pipe;
 #[cfg(test)]
 mod tests;
 
@@ -26,17 +27,15 @@ use std::{
 use kvraft_base::MemberId;
 use kvraft_sim::{Endpoint, Fault, Partition};
 use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::{
-        TcpListener, TcpStream,
-        tcp::{ReadHalf, WriteHalf},
-    },
+    net::{TcpListener, TcpStream},
     sync::watch,
     task::JoinSet,
-    time::{Instant, sleep, sleep_until, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 pub(crate) use self::owner::has_open;
+use self::pipe::{Pipe, Throttle};
+use crate::ports::listen;
 
 /// The endpoint that stands for all clients.
 pub(crate) const CLIENTS: Endpoint = Endpoint::Client(1);
@@ -44,8 +43,6 @@ pub(crate) const CLIENTS: Endpoint = Endpoint::Client(1);
 /// A connection that is blocked for this long is closed. This bounds the open files during a long
 /// partition, in which servers keep redialling.
 const BLOCKED_TIME_MAX: Duration = Duration::from_secs(15);
-
-const BUFFER_SIZE_BYTES: usize = 32 * 1024;
 
 /// The pause after a failed `accept`, such as for lack of file descriptors.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -77,9 +74,14 @@ struct Rules {
     disconnected: BTreeSet<Endpoint>,
     clogged_until: BTreeMap<Link, Instant>,
     lags: BTreeMap<Link, Duration>,
+    throttles: BTreeMap<Link, Throttle>,
 }
 
 impl Rules {
+    fn lag(&self, link: Link) -> Duration {
+        self.lags.get(&link).copied().unwrap_or_default()
+    }
+
     fn is_open(&self, link: Link) -> bool {
         !self.blocked.contains(&link)
             && !self.disconnected.contains(&link.0)
@@ -94,13 +96,46 @@ struct Shared {
 }
 
 /// The link proxies of one cluster. Dropping them closes all connections.
-pub(crate) struct Links {
+pub struct Links {
     servers: Vec<MemberId>,
     shared: Arc<Shared>,
     _listeners: JoinSet<()>,
 }
 
 impl Links {
+    /// Starts a proxy in front of each peer address, and returns the addresses that the servers
+    /// must advertise. `pids` returns the process id of each server, by its number from 1.
+    ///
+    /// # Errors
+    /// If no loopback port is free.
+    pub async fn between_peers(
+        peers: &[SocketAddr],
+        pids: impl Fn() -> BTreeMap<u64, u32> + Send + Sync + 'static,
+    ) -> anyhow::Result<(Self, Vec<SocketAddr>)> {
+        let (mut routes, mut addresses) = (Vec::new(), Vec::new());
+        for (server, &upstream) in (1..).zip(peers) {
+            let (listener, address) = listen().await?;
+            routes.push(Route { server, listener, upstream });
+            addresses.push(address);
+        }
+        let processes = Processes { pids: Box::new(pids), admits_others: false };
+        Ok((Self::start(routes, Vec::new(), processes), addresses))
+    }
+
+    /// Sets the one-way delay of every link between servers.
+    pub fn delay_peers(&self, mean: Duration) {
+        for (from, to) in self.pairs().map(peer_link) {
+            self.apply(&Fault::Lag { from, to, mean }, &[]);
+        }
+    }
+
+    /// Limits every link between servers to `rate_bytes` per second in each direction.
+    pub fn throttle_peers(&self, rate_bytes: u64) {
+        for (from, to) in self.pairs().map(peer_link) {
+            self.apply(&Fault::Throttle { from, to, rate_bytes, queue_bytes: 0 }, &[]);
+        }
+    }
+
     pub(crate) fn start(peers: Vec<Route>, clients: Vec<Route>, processes: Processes) -> Self {
         let servers = peers.iter().map(|route| MemberId(route.server)).collect();
         let shared = Arc::new(Shared {
@@ -134,6 +169,10 @@ impl Links {
                 rules.clogged_until.insert((from, to), Instant::now() + lasts);
             }
             Fault::Lag { from, to, mean } => rules.lags.extend([((from, to), mean)]),
+            Fault::Throttle { from, to, rate_bytes, queue_bytes } => {
+                rules.throttles.insert((from, to), Throttle::new(rate_bytes, queue_bytes));
+            }
+            Fault::Unthrottle { from, to } => rules.throttles.retain(|link, _| *link != (from, to)),
             Fault::Heal => {
                 let disconnected = std::mem::take(&mut rules.disconnected);
                 *rules = Rules { disconnected, ..Rules::default() };
@@ -143,7 +182,7 @@ impl Links {
     }
 
     /// Repairs all links, including those of disconnected servers.
-    pub(crate) fn repair(&self) {
+    pub fn repair(&self) {
         self.shared.rules.send_replace(Rules::default());
     }
 
@@ -159,6 +198,7 @@ impl Links {
         let rules = self.shared.rules.borrow();
         let is_healing = rules.blocked.is_empty()
             && rules.disconnected.is_empty()
+            && rules.throttles.is_empty()
             && rules.lags.values().all(Duration::is_zero);
         let clogs = rules.clogged_until.values().map(|until| *until - Instant::now());
         is_healing.then(|| clogs.max().unwrap_or_default())
@@ -215,59 +255,25 @@ impl Shared {
 
     async fn relay(&self, mut near: TcpStream, upstream: SocketAddr, link: Link) -> io::Result<()> {
         let reverse = (link.1, link.0);
-        self.wait_until_open(&[link, reverse]).await?;
+        let [there, back] = [link, reverse].map(|link| Pipe { rules: &self.rules, link });
+        // The kernel has completed TCP's handshake with the proxy at once, so add its round trip.
+        let accepted = Instant::now();
+        there.wait(|rules| Some(accepted + rules.lag(link) + rules.lag(reverse))).await?;
+        wait_until_open(&self.rules, &[link, reverse]).await?;
         let mut far = TcpStream::connect(upstream).await?;
         near.set_nodelay(true)?;
         far.set_nodelay(true)?;
         let ((near_reader, near_writer), (far_reader, far_writer)) = (near.split(), far.split());
         tokio::try_join!(
-            self.forward(near_reader, far_writer, link),
-            self.forward(far_reader, near_writer, reverse)
+            there.forward(near_reader, far_writer),
+            back.forward(far_reader, near_writer)
         )?;
         Ok(())
     }
+}
 
-    async fn forward(
-        &self,
-        mut reader: ReadHalf<'_>,
-        mut writer: WriteHalf<'_>,
-        link: Link,
-    ) -> io::Result<()> {
-        let mut buffer = vec![0; BUFFER_SIZE_BYTES];
-        loop {
-            let read = reader.read(&mut buffer).await;
-            self.delay(link).await;
-            self.wait_until_open(&[link]).await?;
-            match read? {
-                0 => return writer.shutdown().await,
-                size => writer.write_all(&buffer[..size]).await?,
-            }
-        }
-    }
-
-    /// Waits for the link's added latency (`lag`), and until any temporary stall (`clog`) is over.
-    /// A repair ends the wait early.
-    async fn delay(&self, link: Link) {
-        let (start, mut changes) = (Instant::now(), self.rules.subscribe());
-        loop {
-            let until = {
-                let rules = changes.borrow_and_update();
-                let lagged = start + rules.lags.get(&link).copied().unwrap_or_default();
-                rules.clogged_until.get(&link).map_or(lagged, |until| lagged.max(*until))
-            };
-            if until <= Instant::now() {
-                return;
-            }
-            tokio::select! {
-                () = sleep_until(until) => return,
-                _ = changes.changed() => {}
-            }
-        }
-    }
-
-    async fn wait_until_open(&self, links: &[Link]) -> io::Result<()> {
-        let mut rules = self.rules.subscribe();
-        let opened = rules.wait_for(|rules| links.iter().all(|link| rules.is_open(*link)));
-        timeout(BLOCKED_TIME_MAX, opened).await?.map(drop).map_err(io::Error::other)
-    }
+async fn wait_until_open(rules: &watch::Sender<Rules>, links: &[Link]) -> io::Result<()> {
+    let mut rules = rules.subscribe();
+    let opened = rules.wait_for(|rules| links.iter().all(|link| rules.is_open(*link)));
+    timeout(BLOCKED_TIME_MAX, opened).await?.map(drop).map_err(io::Error::other)
 }

@@ -263,8 +263,8 @@ pub(crate) fn check_fault(fault: &Fault) -> Result<(), String> {
         return Ok(());
     }
     Err("only the simulator has this fault; real processes support kill, crash, restart, pause, \
-         resume, disconnect, reconnect, isolate, partition, block, unblock, clog, lag, heal and \
-         transfer"
+         resume, disconnect, reconnect, isolate, partition, block, unblock, clog, lag, throttle, \
+         unthrottle, heal and transfer"
         .to_owned())
 }
 
@@ -311,7 +311,9 @@ fn link_of(fault: &Fault) -> Option<[Endpoint; 2]> {
         Fault::Block { from, to }
         | Fault::Unblock { from, to }
         | Fault::Clog { from, to, .. }
-        | Fault::Lag { from, to, .. } => Some([from, to]),
+        | Fault::Lag { from, to, .. }
+        | Fault::Throttle { from, to, .. }
+        | Fault::Unthrottle { from, to } => Some([from, to]),
         _ => None,
     }
 }

@@ -1,7 +1,7 @@
 use kvraft_sim::Target;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
-use crate::ports::listen;
 
 /// The time for which a test watches a blocked link. A slow machine cannot make that check fail.
 const QUIET_TIME: Duration = Duration::from_millis(50);
@@ -85,6 +85,51 @@ async fn heal_ends_delays_early() {
         fixture.apply("heal");
         assert_eq!(served.read_u8().await.unwrap(), 2);
     }
+}
+
+/// The write exceeds the kernel's buffers, so it ends only if the proxy reads during the delay.
+#[tokio::test]
+async fn lag_does_not_limit_the_rate() {
+    let fixture = Fixture::new(true).await;
+    let (mut client, mut served) = fixture.connect(fixture.client).await;
+    fixture.apply("lag c1 s2 600m");
+    let data = vec![7; 15_000_000];
+    timeout(Duration::from_secs(120), client.write_all(&data)).await.unwrap().unwrap();
+    fixture.apply("heal");
+    client.shutdown().await.unwrap();
+    let mut received = Vec::new();
+    served.read_to_end(&mut received).await.unwrap();
+    assert!(received == data);
+}
+
+#[tokio::test]
+async fn connections_share_the_rate_of_a_link_and_lag_adds_to_it() {
+    let fixture = Fixture::new(true).await;
+    let connections = [fixture.connect(fixture.peer).await, fixture.connect(fixture.peer).await];
+    fixture.apply("throttle s1 s2 100000 0");
+    fixture.apply("lag s1 s2 100ms");
+    assert_eq!(fixture.links.time_until_healthy(), None);
+    let start = Instant::now();
+    let transfers = connections.map(|(mut one, mut two)| async move {
+        one.write_all(&[7; 5000]).await.unwrap();
+        two.read_exact(&mut [0; 5000]).await.unwrap();
+    });
+    futures::future::join_all(transfers).await;
+    assert!(start.elapsed() >= Duration::from_millis(200), "{:?}", start.elapsed());
+}
+
+#[tokio::test]
+async fn unthrottle_releases_queued_data() {
+    let fixture = Fixture::new(true).await;
+    let (mut client, mut served) = fixture.connect(fixture.client).await;
+    fixture.apply("throttle c1 s2 1 0");
+    client.write_all(&[7; 10_000]).await.unwrap();
+    let mut received = [0; 10_000];
+    let mut read = std::pin::pin!(served.read_exact(&mut received));
+    assert!(timeout(QUIET_TIME, &mut read).await.is_err());
+    fixture.apply("unthrottle c1 s2");
+    read.await.unwrap();
+    assert_eq!(fixture.links.time_until_healthy(), Some(Duration::ZERO));
 }
 
 #[tokio::test]
