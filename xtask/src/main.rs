@@ -8,6 +8,7 @@ mod certificate;
 mod chaos;
 mod ci;
 mod cluster;
+mod conditions;
 mod conformance;
 mod determinism;
 mod example;
@@ -62,6 +63,8 @@ enum Job {
     },
     /// Test with etcd's clients and Kubernetes while servers are killed, added and removed
     Conformance(ConformanceOptions),
+    /// Compare kvraft with etcd on slow disks, full disks and bad networks
+    Conditions(conditions::ConditionsOptions),
     /// Check that `kvraft chaos` reports faulty programs and libraries, and no corrected ones
     Mistakes(mistakes::MistakeOptions),
     /// Check that seeds give identical runs in debug on one thread and in release on three
@@ -150,6 +153,7 @@ fn main() -> Result<()> {
             browser_tests::browser_tests(&root, &run::build_debug(&root)?, &arguments)
         }
         Job::Conformance(options) => conformance::conformance(&root, &options),
+        Job::Conditions(options) => conditions::conditions(&root, &options),
         Job::Mistakes(options) => mistakes::mistakes(&root, &options),
         Job::Determinism => determinism::determinism(&root),
         Job::Bugs(options) => bugs::bugs(&root, &options),

@@ -129,10 +129,12 @@ impl Links {
         }
     }
 
-    /// Limits every link between servers to `rate_bytes` per second in each direction.
+    /// Limits every link between servers to `rate_bytes` per second in each direction, with a
+    /// queue of 100 ms.
     pub fn throttle_peers(&self, rate_bytes: u64) {
+        let queue_bytes = rate_bytes / 10;
         for (from, to) in self.pairs().map(peer_link) {
-            self.apply(&Fault::Throttle { from, to, rate_bytes, queue_bytes: 0 }, &[]);
+            self.apply(&Fault::Throttle { from, to, rate_bytes, queue_bytes }, &[]);
         }
     }
 

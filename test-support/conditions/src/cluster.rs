@@ -1,0 +1,219 @@
+//! A cluster behind link proxies. kvraft runs under the name `etcd`, so both get the same flags.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use futures::future::join_all;
+use kvraft_chaos::Links;
+use kvraft_launcher::{Member, Program, members};
+use kvraft_proto::etcdserverpb::{
+    MoveLeaderRequest, RangeRequest, StatusRequest, StatusResponse, kv_client::KvClient,
+    maintenance_client::MaintenanceClient,
+};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::transport::{Channel, Endpoint};
+
+/// The timeout of a request. It exceeds the servers' own.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The longest wait for a cluster to form, or for a member to catch up or to resume.
+pub(crate) const WAIT_TIME_MAX: Duration = Duration::from_secs(60);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The process id of each running member, by its number from 1. An id is removed before its process
+/// is reaped, so signals that are sent under the lock cannot reach another process.
+pub(crate) type Pids = Arc<Mutex<BTreeMap<u64, u32>>>;
+
+pub(crate) struct Cluster {
+    /// The directory for logs.
+    pub(crate) directory: PathBuf,
+    pub(crate) members: Vec<Member>,
+    /// A connection to each member. Requests bypass the proxies.
+    pub(crate) channels: Vec<Channel>,
+    pub(crate) links: Links,
+    pub(crate) pids: Pids,
+    /// Descriptions of the members that exited on their own.
+    pub(crate) exits: Vec<String>,
+}
+
+impl Cluster {
+    /// Prepares the members without starting them.
+    pub(crate) async fn new(program: &Path, directory: &Path, count: u16) -> Result<Self> {
+        let alias = directory.join("data/etcd");
+        std::os::unix::fs::symlink(program, &alias)?;
+        let names = (1..=count).map(|number| format!("m{number}"));
+        let first_port = kvraft_ports::free_ports(2 * count)?;
+        let mut members = members(&Program::Etcd(alias), directory, names, first_port)?;
+        let peers = members.iter().map(|it| it.peer.parse()).collect::<Result<Vec<_>, _>>()?;
+        let pids = Pids::default();
+        let shared = Arc::clone(&pids);
+        let (links, proxies) = Links::between_peers(&peers, move || shared.lock().clone()).await?;
+        let mut channels = Vec::new();
+        for (member, proxy) in members.iter_mut().zip(proxies) {
+            member.advertised_peer = Some(proxy.to_string());
+            member.data = directory.join("data").join(&member.name).join("store");
+            fs::create_dir(volume(member))?;
+            channels.push(Endpoint::new(format!("http://{}", member.client))?.connect_lazy());
+        }
+        Ok(Self { directory: directory.into(), members, channels, links, pids, exits: Vec::new() })
+    }
+
+    pub(crate) fn indexes(&self) -> Vec<usize> {
+        (0..self.members.len()).collect()
+    }
+
+    pub(crate) fn add_flag(&mut self, flag: &str) {
+        self.members.iter_mut().for_each(|member| member.flags.push(flag.to_owned()));
+    }
+
+    /// Starts the members that are not running.
+    pub(crate) fn start(&mut self) -> Result<()> {
+        self.reap();
+        let list = self.members[0].program.initial_cluster(&self.members);
+        let mut pids = self.pids.lock();
+        for (number, member) in (1..).zip(&mut self.members).filter(|it| it.1.process().is_err()) {
+            member.start(&["--initial-cluster", &list])?;
+            pids.insert(number, member.process()?.pid());
+        }
+        Ok(())
+    }
+
+    pub(crate) fn kill(&mut self, index: usize) {
+        self.reap();
+        self.pids.lock().remove(&(index as u64 + 1));
+        self.members[index].kill();
+    }
+
+    /// Records the members that have exited.
+    pub(crate) fn reap(&mut self) {
+        let mut pids = self.pids.lock();
+        for (number, member) in (1..).zip(&mut self.members) {
+            if let Some(status) = member.reap() {
+                pids.remove(&number);
+                self.exits.push(format!("{} exited ({status})", member.name));
+            }
+        }
+    }
+
+    pub(crate) fn running(&mut self) -> Vec<usize> {
+        self.reap();
+        self.indexes().into_iter().filter(|it| self.members[*it].process().is_ok()).collect()
+    }
+
+    /// Repeats `attempt` until it succeeds, a member is down, or [`WAIT_TIME_MAX`] has passed.
+    pub(crate) async fn retry<T>(
+        &mut self,
+        attempt: impl AsyncFn(&Self) -> Result<T>,
+    ) -> Result<T> {
+        let deadline = Instant::now() + WAIT_TIME_MAX;
+        loop {
+            match attempt(self).await {
+                Ok(value) => return Ok(value),
+                Err(error) if Instant::now() > deadline => return Err(error),
+                Err(error) if self.running() != self.indexes() => {
+                    return Err(error.context("a member has exited"));
+                }
+                Err(_) => sleep(POLL_INTERVAL).await,
+            }
+        }
+    }
+
+    /// Starts the members that are not running, and returns the time until each of `indexes` has
+    /// served a linearizable read.
+    pub(crate) async fn start_and_wait(&mut self, indexes: &[usize]) -> Result<Result<Duration>> {
+        let start = Instant::now();
+        self.start()?;
+        let read_all = async |cluster: &Self| {
+            let reads = indexes.iter().map(|index| async {
+                let request = RangeRequest { key: "ready".into(), ..RangeRequest::default() };
+                call(cluster.kv(*index).range(request)).await
+            });
+            join_all(reads).await.into_iter().collect::<Result<Vec<_>>>()
+        };
+        Ok(self.retry(read_all).await.map(|_| start.elapsed()))
+    }
+
+    pub(crate) fn kv(&self, index: usize) -> KvClient<Channel> {
+        KvClient::new(self.channels[index].clone())
+    }
+
+    pub(crate) fn maintenance(&self, index: usize) -> MaintenanceClient<Channel> {
+        MaintenanceClient::new(self.channels[index].clone())
+    }
+
+    async fn statuses(&self) -> Vec<Option<StatusResponse>> {
+        let status =
+            async |index| call(self.maintenance(index).status(StatusRequest {})).await.ok();
+        join_all(self.indexes().into_iter().map(status)).await
+    }
+
+    /// The highest term that a member reports.
+    pub(crate) async fn term(&self) -> Option<u64> {
+        self.statuses().await.into_iter().flatten().map(|status| status.raft_term).max()
+    }
+
+    pub(crate) async fn followers(&self) -> Vec<usize> {
+        let leader = leader(&self.statuses().await);
+        self.indexes().into_iter().filter(|index| Some(*index) != leader).collect()
+    }
+
+    /// Transfers the leadership to the first member.
+    pub(crate) async fn make_first_leader(&mut self) -> Result<()> {
+        let transfer = async |cluster: &Self| {
+            let statuses = cluster.statuses().await;
+            let leader = leader(&statuses).context("there is no leader")?;
+            if leader == 0 {
+                return Ok(());
+            }
+            let header = statuses[0].as_ref().and_then(|status| status.header.as_ref());
+            let target_id = header.context("the member does not respond")?.member_id;
+            call(cluster.maintenance(leader).move_leader(MoveLeaderRequest { target_id })).await?;
+            bail!("the member does not keep the leadership")
+        };
+        self.retry(transfer).await.context("cannot make m1 the leader")
+    }
+}
+
+/// The parent of a member's data directory, on which a small disk may be mounted.
+pub(crate) fn volume(member: &Member) -> &Path {
+    member.data.parent().expect("`Cluster::new` sets a nested path")
+}
+
+fn leader(statuses: &[Option<StatusResponse>]) -> Option<usize> {
+    let term = |(index, status): (usize, &Option<StatusResponse>)| {
+        let status = status.as_ref()?;
+        (status.header.as_ref()?.member_id == status.leader).then_some((status.raft_term, index))
+    };
+    statuses.iter().enumerate().filter_map(term).max().map(|(_, index)| index)
+}
+
+/// Waits for a response, for at most [`REQUEST_TIMEOUT`].
+pub(crate) async fn call<T>(
+    request: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+) -> Result<T> {
+    call_within(REQUEST_TIMEOUT, request).await
+}
+
+pub(crate) async fn call_within<T>(
+    time: Duration,
+    request: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+) -> Result<T> {
+    let response = timeout(time, request).await.map_err(|_| anyhow!("no response in {time:?}"))?;
+    Ok(response.map_err(|status| anyhow!("{}", status.message()))?.into_inner())
+}
+
+/// Runs a program to its end, and fails with its error output.
+pub(crate) fn run(command: &mut std::process::Command) -> Result<()> {
+    let output = command.output().with_context(|| format!("cannot start {command:?}"))?;
+    let error = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{command:?} failed: {}", error.trim());
+    Ok(())
+}

@@ -1,0 +1,203 @@
+//! Fills disks or quotas, and frees them as each system's guide describes.
+
+use std::{fs, path::Path, process::Command, time::Duration};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use bytes::Bytes;
+use kvraft_base::Prng;
+use kvraft_launcher::Member;
+use kvraft_proto::etcdserverpb::{
+    AlarmRequest, CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest, RequestOp,
+    StatusRequest, TxnRequest, alarm_request::AlarmAction, request_op::Request,
+};
+use rustix::fs::{FallocateFlags, fallocate, statvfs};
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    System,
+    cluster::{Cluster, call, call_within, run, volume},
+    table::{Filler, Scope},
+    workload::Workload,
+};
+
+const MIB: u64 = 1 << 20;
+const DISK_SIZE_BYTES: u64 = 256 * MIB;
+const QUOTA_BYTES: u64 = 40 * MIB;
+
+/// The space that another program's file leaves. A failed write ends either system.
+const REMAINDER_BYTES: u64 = 16 * MIB;
+
+/// The duration of the load on a full disk. It covers several of kvraft's measurements.
+const FULL_TIME: Duration = Duration::from_secs(4);
+
+const QUOTA_KEY_SIZE_BYTES: usize = 4000;
+const BATCH_KEY_COUNT: usize = 100;
+/// The keys are spread evenly over this many prefixes.
+const PREFIX_COUNT: u32 = 0x10000;
+
+/// The longest time for filling, and for each step of freeing.
+const STEP_TIME_MAX: Duration = Duration::from_secs(300);
+
+/// Mounts small disks, or sets the quota.
+pub(crate) fn limit(filler: Filler, cluster: &mut Cluster) -> Result<()> {
+    match filler {
+        Filler::OtherFiles(_) => mount_all(cluster, &format!("size={DISK_SIZE_BYTES}")),
+        Filler::Keys { disk_mib, .. } => mount_all(cluster, &format!("size={disk_mib}m")),
+        Filler::Quota => {
+            cluster.add_flag(&format!("--quota-backend-bytes={QUOTA_BYTES}"));
+            Ok(())
+        }
+    }
+}
+
+/// Enlarges the disks, so that members that could not start on them can be checked.
+pub(crate) fn lift(filler: Filler, cluster: &Cluster) -> Result<()> {
+    match filler {
+        Filler::Quota => Ok(()),
+        _ => mount_all(cluster, "remount,size=2g"),
+    }
+}
+
+fn mount_all(cluster: &Cluster, options: &str) -> Result<()> {
+    cluster.members.iter().try_for_each(|member| {
+        run(Command::new("mount").args(["-t", "tmpfs", "-o", options, "tmpfs"]).arg(volume(member)))
+    })
+}
+
+/// Uses up the space, runs the load, frees the space, and waits until all members accept puts.
+/// Members that exit are restarted once. The inner error means that puts do not resume.
+pub(crate) async fn fill_and_free(
+    filler: Filler,
+    system: System,
+    cluster: &mut Cluster,
+    workload: &Workload,
+) -> Result<Result<()>> {
+    match filler {
+        Filler::OtherFiles(scope) => fill_with_files(cluster, scope)?,
+        Filler::Keys { key_size_bytes, .. } => fill_with_keys(cluster, key_size_bytes).await?,
+        Filler::Quota => fill_with_keys(cluster, QUOTA_KEY_SIZE_BYTES).await?,
+    }
+    // kvraft rejects puts while it still has its reserve, and etcd continues until a write fails.
+    workload.run_uncounted(&cluster.channels, FULL_TIME).await;
+    if let Filler::OtherFiles(scope) = filler {
+        affected(cluster, scope).try_for_each(|it| fs::remove_file(volume(it).join("other")))?;
+    }
+    let started = cluster.start_and_wait(&cluster.indexes()).await?;
+    let resume = async {
+        started?;
+        if !matches!(filler, Filler::OtherFiles(_)) {
+            delete_and_compact(cluster).await?;
+            if system == System::Etcd {
+                cluster.retry(defragment_and_disarm).await?;
+            }
+        }
+        cluster.retry(put_to_all).await
+    };
+    Ok(resume.await.context("puts do not resume after following the guide"))
+}
+
+fn affected(cluster: &Cluster, scope: Scope) -> impl Iterator<Item = &Member> {
+    cluster.members.iter().enumerate().filter(move |it| scope.includes(it.0)).map(|it| it.1)
+}
+
+fn free_bytes(path: &Path) -> Result<u64> {
+    Ok(statvfs(path).map(|disk| disk.f_bavail * disk.f_frsize)?)
+}
+
+fn fill_with_files(cluster: &Cluster, scope: Scope) -> Result<()> {
+    for path in affected(cluster, scope).map(volume) {
+        let free = free_bytes(path)?;
+        ensure!(free <= DISK_SIZE_BYTES, "{} is not on a small disk", path.display());
+        let size = free.saturating_sub(REMAINDER_BYTES);
+        fallocate(fs::File::create(path.join("other"))?, FallocateFlags::empty(), 0, size)?;
+    }
+    Ok(())
+}
+
+/// Writes keys until a put is rejected for lack of space, or a member exits.
+async fn fill_with_keys(cluster: &mut Cluster, key_size_bytes: usize) -> Result<()> {
+    let (mut prng, deadline) = (Prng::new(0), Instant::now() + STEP_TIME_MAX);
+    while Instant::now() < deadline {
+        let success = (0..BATCH_KEY_COUNT).map(|_| random_put(&mut prng, key_size_bytes)).collect();
+        let request = TxnRequest { success, ..TxnRequest::default() };
+        let Err(error) = call(cluster.kv(0).txn(request)).await else { continue };
+        if error.to_string().contains("space exceeded") || cluster.running() != cluster.indexes() {
+            return Ok(());
+        }
+        sleep(Duration::from_millis(100)).await;
+    }
+    bail!("puts were not rejected for lack of space within {STEP_TIME_MAX:?}")
+}
+
+fn prefix(number: u32) -> Bytes {
+    format!("fill/{number:05x}").into()
+}
+
+fn random_put(prng: &mut Prng, key_size_bytes: usize) -> RequestOp {
+    let mut key = prefix(u32::try_from(prng.below(PREFIX_COUNT.into())).unwrap_or(0)).to_vec();
+    let start = key.len();
+    key.resize(key_size_bytes, 0);
+    prng.fill(&mut key[start..]);
+    let put = PutRequest { key: key.into(), value: "done".into(), ..PutRequest::default() };
+    RequestOp { request: Some(Request::RequestPut(put)) }
+}
+
+/// Deletes all keys at once if the cluster has space for that, and otherwise in smaller ranges.
+async fn delete_and_compact(cluster: &mut Cluster) -> Result<()> {
+    let (mut start, mut span) = (0, PREFIX_COUNT);
+    while start < PREFIX_COUNT {
+        let (key, range_end) = (prefix(start), prefix(start + span));
+        let request = DeleteRangeRequest { key, range_end, prev_kv: false };
+        let delete = async |cluster: &Cluster| match call_within(
+            STEP_TIME_MAX,
+            cluster.kv(0).delete_range(request.clone()),
+        )
+        .await
+        {
+            Err(error) if span > 1 && error.to_string().contains("space") => Ok(None),
+            deleted => Ok(Some(deleted?.header.context("no header")?.revision)),
+        };
+        let Some(revision) = cluster.retry(delete).await.context("deletion")? else {
+            span /= 2;
+            continue;
+        };
+        let request = CompactionRequest { revision, physical: true };
+        let compact = async |cluster: &Cluster| match call_within(
+            STEP_TIME_MAX,
+            cluster.kv(0).compact(request),
+        )
+        .await
+        {
+            Err(error) if !error.to_string().contains("has been compacted") => Err(error),
+            _ => Ok(()),
+        };
+        cluster.retry(compact).await.context("compaction")?;
+        start += span;
+    }
+    Ok(())
+}
+
+/// Fails while a member has not finished its compaction.
+async fn defragment_and_disarm(cluster: &Cluster) -> Result<()> {
+    for index in cluster.indexes() {
+        let mut member = cluster.maintenance(index);
+        call_within(STEP_TIME_MAX, member.defragment(DefragmentRequest {})).await?;
+        let size = call(member.status(StatusRequest {})).await?.db_size.unsigned_abs();
+        ensure!(size < QUOTA_BYTES / 4, "a defragmented database has {size} bytes");
+    }
+    let mut first = cluster.maintenance(0);
+    for raised in call(first.alarm(AlarmRequest::default())).await?.alarms {
+        let action = AlarmAction::Deactivate.into();
+        let request = AlarmRequest { action, member_id: raised.member_id, alarm: raised.alarm };
+        call(first.alarm(request)).await?;
+    }
+    Ok(())
+}
+
+async fn put_to_all(cluster: &Cluster) -> Result<()> {
+    for index in cluster.indexes() {
+        let request = PutRequest { key: "resumed".into(), ..PutRequest::default() };
+        call(cluster.kv(index).put(request)).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,57 @@
+//! Builds and runs `test-support/conditions`, which compares kvraft with etcd on slow disks, full
+//! disks and bad networks.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::Result;
+
+use crate::conformance::Go;
+use crate::run::{build_kvraft, cargo, need, run, target_folder};
+
+/// The programs that impose and verify conditions, with their Debian packages.
+const PROGRAMS: [(&str, &str); 6] = [
+    ("unshare", "util-linux"),
+    ("prlimit", "util-linux"),
+    ("mount", "mount"),
+    ("ip", "iproute2"),
+    ("strace", "strace"),
+    ("openssl", "openssl"),
+];
+
+const JOB_COUNT_DEFAULT: u16 = 2;
+
+#[derive(clap::Args, Default)]
+pub(crate) struct ConditionsOptions {
+    /// Run only the rows whose name contains one of these, such as `sync` or `rtt-400ms+tls`
+    rows: Vec<String>,
+    /// Use this kvraft binary instead of building with the `release` profile
+    #[arg(long, value_name = "FILE")]
+    kvraft: Option<PathBuf>,
+    /// Use this etcd binary instead of building it
+    #[arg(long, value_name = "FILE")]
+    etcd: Option<PathBuf>,
+    /// Number of rows that run at once, each with six servers [default: 2]
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
+    jobs: Option<u16>,
+    /// Keep the logs of clean runs too
+    #[arg(long)]
+    keep_logs: bool,
+}
+
+/// Runs the rows, and writes their table and the logs of failed runs to `target/conditions`.
+pub(crate) fn conditions(root: &Path, options: &ConditionsOptions) -> Result<()> {
+    PROGRAMS.iter().try_for_each(|(program, package)| need(program, package))?;
+    let kvraft = options.kvraft.clone().map_or_else(|| build_kvraft(root, "release"), Ok)?;
+    let etcd = options.etcd.clone().map_or_else(|| Go::find(root)?.etcd(), Ok)?;
+    // Selecting a test enables the same features as `cargo test`, so that its libraries are reused.
+    run(
+        cargo(root).args("build --workspace --locked --bin conditions --test documents".split(' '))
+    )?;
+    let target = target_folder(root)?;
+    let mut command = Command::new(target.join("debug/conditions"));
+    command.args(["table", "--jobs", &options.jobs.unwrap_or(JOB_COUNT_DEFAULT).to_string()]);
+    command.arg("--kvraft").arg(kvraft).arg("--etcd").arg(etcd);
+    command.arg("--out").arg(target.join("conditions"));
+    run(command.args(options.keep_logs.then_some("--keep-logs")).args(&options.rows))
+}
