@@ -106,6 +106,14 @@ pub(crate) fn message_too_large() -> Status {
     Status::resource_exhausted("grpc: received message larger than max (see max-request-bytes)")
 }
 
+/// The request would not fit even into an idle server, so the code must not invite a retry.
+pub(crate) fn exceeds_request_memory() -> Status {
+    Status::invalid_argument(
+        "kvraft: the request needs more memory than limits.waiting-size allows; send a smaller \
+         request, or raise that limit",
+    )
+}
+
 /// This server is shutting down.
 pub(crate) fn stopped(certainty: Certainty) -> Status {
     with_certainty(Status::unavailable("etcdserver: server stopped"), certainty)

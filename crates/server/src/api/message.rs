@@ -26,7 +26,7 @@ use tonic::{
 use crate::{
     api::errors::{self, message_too_large},
     observe::metrics::MessageCounter,
-    runtime::request_memory::{MemoryPermit, RequestMemory},
+    runtime::request_memory::{MemoryPermit, RequestMemory, Shortage},
 };
 
 // Static, so that the header names are not parsed on every call.
@@ -38,6 +38,10 @@ pub(crate) const PREFIX_SIZE: usize = 5;
 
 /// Memory overhead of each header, in addition to its text.
 const HEADER_OVERHEAD_BYTES: usize = 100;
+
+/// As an extension of an HTTP response, marks a single message whose request changed nothing.
+#[derive(Clone, Copy)]
+pub(crate) struct Repeatable;
 
 /// Returns the message size declared in `prefix`.
 pub(crate) fn declared_size(prefix: &[u8; PREFIX_SIZE]) -> usize {
@@ -65,6 +69,10 @@ pub(crate) fn ok_trailers() -> HeaderMap {
     let mut trailers = HeaderMap::with_capacity(1);
     trailers.insert(&GRPC_STATUS, HeaderValue::from_static("0"));
     trailers
+}
+
+pub(crate) fn is_ok(trailers: &HeaderMap) -> bool {
+    trailers.get(&GRPC_STATUS).is_some_and(|status| status == "0")
 }
 
 /// Returns the first message of `body`. Like tonic, ignores later ones unless one is incomplete.
@@ -101,8 +109,10 @@ pub(crate) fn reserve(
     size_bytes: usize,
     permit: &mut MemoryPermit,
 ) -> Result<(), Status> {
-    let has_room = memory.reserve_part(size_bytes, permit);
-    has_room.then_some(()).ok_or_else(|| errors::failed(Failure::Busy))
+    memory.reserve_part(size_bytes, permit).map_err(|shortage| match shortage {
+        Shortage::Temporary => errors::failed(Failure::Busy),
+        Shortage::Permanent => errors::exceeds_request_memory(),
+    })
 }
 
 /// Reads a body to its end.
@@ -229,8 +239,11 @@ mod tests {
         assert_eq!(size, 6000);
         assert_eq!(receive(&[&[1; 5000]]).await.unwrap_err(), tonic::Code::ResourceExhausted);
         assert_eq!(receive(&[&[1; 2000], &[2; 2000]]).await.unwrap().0, 4000);
+        assert_eq!(receive(&[&[1; 11_000]]).await.unwrap_err(), tonic::Code::InvalidArgument);
         drop(first);
         assert_eq!(receive(&[&[1; 5000]]).await.unwrap().0, 5000);
+        let never_fits = receive(&[&[1; 6000], &[2; 6000]]).await;
+        assert_eq!(never_fits.unwrap_err(), tonic::Code::InvalidArgument);
     }
 
     /// Only an incomplete message is charged, however the stream is fragmented.

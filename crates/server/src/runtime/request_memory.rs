@@ -56,6 +56,8 @@ pub(crate) struct RequestMemory {
     /// The remaining budget for large requests that are still arriving, in bytes. It is separate,
     /// so that clients that stall mid-request do not block others.
     arriving: Arc<Semaphore>,
+    /// The size of the whole `arriving` budget.
+    arriving_size_bytes_max: Arc<AtomicUsize>,
     /// The remaining budget for large writes, in bytes.
     large_writes: Arc<Semaphore>,
     /// The current size limit for decoding a message.
@@ -69,6 +71,15 @@ pub(crate) enum Urgency {
     /// A small, infrequent request whose rejection would cost a client its lease or watch, or would
     /// make this server skip an internal task.
     Urgent,
+}
+
+/// The reason why memory could not be reserved.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Shortage {
+    /// Other requests use the memory.
+    Temporary,
+    /// The request alone exceeds the budget.
+    Permanent,
 }
 
 /// The memory reservation of one request.
@@ -89,6 +100,7 @@ impl RequestMemory {
             all: Arc::new(Semaphore::new(size_bytes_max)),
             urgent: Arc::new(Semaphore::new(URGENT_SIZE_BYTES_MAX)),
             arriving: Arc::new(Semaphore::new(size_bytes_max)),
+            arriving_size_bytes_max: Arc::new(AtomicUsize::new(size_bytes_max)),
             large_writes: Arc::new(Semaphore::new(LARGE_WRITES_SIZE_BYTES_MAX)),
             message_size_bytes_max: Arc::new(AtomicUsize::new(
                 limits::REQUEST_SIZE_BYTES_MAX + MESSAGE_MARGIN_BYTES,
@@ -112,7 +124,9 @@ impl RequestMemory {
         let (before, after) = (before.above_default(), after.above_default());
         let (size_bytes, ops) = (after.0 - before.0, after.1 - before.1);
         self.all.add_permits(size_bytes);
-        self.arriving.add_permits(size_bytes * ARRIVING_GROWTH_FACTOR + ops * TXN_OP_SIZE_BYTES);
+        let growth = size_bytes * ARRIVING_GROWTH_FACTOR + ops * TXN_OP_SIZE_BYTES;
+        self.arriving_size_bytes_max.fetch_add(growth, Ordering::Relaxed);
+        self.arriving.add_permits(growth);
     }
 
     /// Reserves memory for a request of approximately `size_bytes`, if available.
@@ -124,23 +138,30 @@ impl RequestMemory {
         })
     }
 
-    /// Reserves memory for another part of a request. Returns false if none is available.
-    pub(crate) fn reserve_part(&self, size_bytes: usize, permit: &mut MemoryPermit) -> bool {
+    /// Reserves memory for another part of a request.
+    pub(crate) fn reserve_part(
+        &self,
+        size_bytes: usize,
+        permit: &mut MemoryPermit,
+    ) -> Result<(), Shortage> {
         let size = permit.uncounted_size.saturating_add(size_bytes);
         if permit.memory.is_none() && size <= SMALL_SIZE_BYTES {
             permit.uncounted_size = size;
-            return true;
+            return Ok(());
         }
-        let size = u32::try_from(size).unwrap_or(u32::MAX);
-        let Ok(more) = Arc::clone(&self.arriving).try_acquire_many_owned(size) else {
-            return false;
-        };
+        let held_size = permit.memory.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
+        if held_size.saturating_add(size) > self.arriving_size_bytes_max.load(Ordering::Relaxed) {
+            return Err(Shortage::Permanent);
+        }
+        let size = u32::try_from(size).map_err(|_| Shortage::Permanent)?;
+        let more = Arc::clone(&self.arriving).try_acquire_many_owned(size);
+        let more = more.map_err(|_| Shortage::Temporary)?;
         permit.uncounted_size = 0;
         match &mut permit.memory {
             Some(memory) => memory.merge(more),
             none => *none = Some(more),
         }
-        true
+        Ok(())
     }
 
     /// Reserves memory for a fully received request while it waits to be submitted to the core.

@@ -114,6 +114,14 @@ async fn json_encoding_matches_etcd() {
 }
 
 #[apply(bounded_test)]
+async fn body_that_can_never_fit_does_not_invite_a_retry() {
+    let (server, _directory) = start().await;
+    let (status, body) = fetch(&server, "POST /v3/kv/put", &"[".repeat(100_000)).await;
+    assert!(status == 400 && body.contains("limits.waiting-size"), "{status} {body}");
+    server.stop().await;
+}
+
+#[apply(bounded_test)]
 async fn watch_sends_one_chunk_per_message() {
     let (server, _directory) = start().await;
     let mut watch = send(&server, "POST /v3/watch", r#"{"create_request":{"key":"YQ=="}}"#).await;

@@ -34,7 +34,10 @@ use super::{
     errors::{self, Certainty},
 };
 use crate::{
-    api::{message::put_prefix, response_budget::Reservation},
+    api::{
+        message::{Repeatable, put_prefix},
+        response_budget::Reservation,
+    },
     runtime::request_memory::Urgency,
 };
 
@@ -170,6 +173,8 @@ pub(crate) struct LargeResponse {
     service: Service,
     segments: VecDeque<Segment>,
     reservation: Reservation,
+    /// Set if the request was a read.
+    repeatable: Option<Repeatable>,
     /// Frames that are sent before `joined` and the remaining segments.
     ready: VecDeque<Bytes>,
     /// Small pieces of the encoded message, joined so that they are sent as one frame.
@@ -181,12 +186,16 @@ impl LargeResponse {
         let mut joined = BytesMut::new();
         put_prefix(layout.size_bytes, &mut joined)?;
         let (service, segments) = (service.clone(), layout.segments);
-        Ok(Self { service, segments, reservation, ready: VecDeque::new(), joined })
+        let ready = VecDeque::new();
+        Ok(Self { service, segments, reservation, repeatable: None, ready, joined })
     }
 
     /// Builds an HTTP response from `head`, with this response streamed as its body.
     pub(crate) fn into_http<T>(self, mut head: http::Response<T>) -> http::Response<Body> {
         head.extensions_mut().insert(self.reservation.clone());
+        if let Some(repeatable) = self.repeatable {
+            head.extensions_mut().insert(repeatable);
+        }
         let frames = stream::unfold(Some(self), |large| async {
             let mut large = large?;
             let status = match large.next_frame().await {
@@ -254,7 +263,8 @@ impl Service {
             let size = layout.working_size();
             let reservation = reserved.filter(|reserved| budget.covers(reserved, size));
             if let Some(reservation) = reservation.or_else(|| budget.try_reserve_streamed(size)) {
-                let large = LargeResponse::new(self, layout, reservation)?;
+                let mut large = LargeResponse::new(self, layout, reservation)?;
+                large.repeatable = Some(Repeatable);
                 return Ok(with_large(T::default(), Some(large)));
             }
             drop(layout);
@@ -365,6 +375,8 @@ impl Service {
                 }
                 Err(status) => status.message().to_owned(),
             };
+            // Logged, because most clients do not read a status that follows a partial message.
+            tracing::warn!(cause, "aborted a large response");
             // The original status is not returned, as it could report an applied write as failed.
             return Err(Status::unavailable(format!("kvraft: the response was aborted: {cause}")));
         }

@@ -23,6 +23,7 @@ use tonic::{
 
 use crate::api::{
     errors,
+    message::{Repeatable, is_ok},
     response_budget::{Reservation, ResponseBudget},
     transport::Endpoint,
 };
@@ -106,10 +107,15 @@ pub(super) async fn send(
         head.headers.entry(header::CONTENT_LENGTH).or_insert_with(|| HeaderValue::from(size));
     }
     let is_grpc = head.headers.get(header::CONTENT_TYPE).is_some_and(|it| it == "application/grpc");
+    let is_repeatable = head.extensions.remove::<Repeatable>().is_some();
+    // gRPC clients report only `REFUSED_STREAM` as `Unavailable`, and they retry the request after
+    // it. `CANCEL` would make etcd's Go client retry even a write.
+    let abort = if is_repeatable { Reason::REFUSED_STREAM } else { Reason::INTERNAL_ERROR };
     let mut stream = respond.send_response(Response::from_parts(head, ()), is_end)?;
     if is_end {
         return Ok(());
     }
+    let mut has_sent_data = false;
     loop {
         let frame = tokio::select! {
             biased;
@@ -121,8 +127,9 @@ pub(super) async fn send(
             stream.send_reset(Reason::INTERNAL_ERROR);
             return Ok(());
         };
+        has_sent_data |= frame.is_data();
         match frame.into_data() {
-            Ok(data) if is_reserved => send_or_reset(&mut stream, data).await?,
+            Ok(data) if is_reserved => send_or_reset(&mut stream, data, abort).await?,
             Ok(data) => {
                 let kept = match &budget {
                     Some(budget) => budget.keep(data),
@@ -138,21 +145,28 @@ pub(super) async fn send(
                 send_data(&mut stream, data).await?;
             }
             Err(frame) => {
-                if let Ok(trailers) = frame.into_trailers() {
-                    return stream.send_trailers(trailers);
+                let Ok(trailers) = frame.into_trailers() else { continue };
+                // After a partial message, gRPC for Go ignores the status and reports `Internal`.
+                if is_repeatable && has_sent_data && !is_ok(&trailers) {
+                    stream.send_reset(abort);
+                    return Ok(());
                 }
+                return stream.send_trailers(trailers);
             }
         }
     }
 }
 
-async fn send_or_reset(stream: &mut SendStream<Bytes>, mut data: Bytes) -> Result<(), h2::Error> {
+async fn send_or_reset(
+    stream: &mut SendStream<Bytes>,
+    mut data: Bytes,
+    reason: Reason,
+) -> Result<(), h2::Error> {
     while !data.is_empty() {
         let piece = data.split_to(data.len().min(PIECE_SIZE_BYTES));
         let Ok(sent) = timeout(STALL_TIME_MAX, send_data(stream, piece)).await else {
-            // Not `CANCEL`, which would make etcd's Go client retry even a write.
-            stream.send_reset(Reason::INTERNAL_ERROR);
-            return Err(Reason::INTERNAL_ERROR.into());
+            stream.send_reset(reason);
+            return Err(reason.into());
         };
         sent?;
     }
@@ -171,4 +185,60 @@ async fn send_data(stream: &mut SendStream<Bytes>, data: Bytes) -> Result<(), h2
         }
     }
     stream.send_data(data, false)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+
+    use http_body_util::StreamBody;
+    use tonic::Code;
+
+    use super::*;
+    use crate::api::message::grpc_response;
+
+    /// Sends a response that fails after `data`. Returns the reason if the client sees a reset, and
+    /// `None` if it sees the status.
+    async fn reset_after(data: Option<&'static [u8]>, is_read: bool) -> Option<Reason> {
+        let (near, far) = tokio::io::duplex(1 << 16);
+        tokio::spawn(async move {
+            let mut connection = h2::server::handshake(far).await.unwrap();
+            let (_, respond) = connection.accept().await.unwrap().unwrap();
+            let trailers = errors::trailers(&Status::unavailable("aborted")).unwrap();
+            let frames = data.map(|data| Frame::data(Bytes::from_static(data)));
+            let frames = frames.into_iter().chain([Frame::trailers(trailers)]);
+            let body = StreamBody::new(futures::stream::iter(frames.map(Ok::<_, Infallible>)));
+            let mut response = grpc_response(Default::default(), Body::new(body));
+            if is_read {
+                response.extensions_mut().insert(Repeatable);
+            }
+            tokio::spawn(send(response, respond, false, None));
+            connection.accept().await;
+        });
+        let (mut client, connection) = h2::client::handshake(near).await.unwrap();
+        tokio::spawn(connection);
+        let request = Request::post("http://x/").body(()).unwrap();
+        let (response, _sending) = client.send_request(request, true).unwrap();
+        let trailers = async {
+            let mut body = response.await?.into_body();
+            while body.data().await.transpose()?.is_some() {}
+            body.trailers().await
+        };
+        match trailers.await {
+            Ok(trailers) => {
+                let status = Status::from_header_map(&trailers.unwrap()).unwrap();
+                assert_eq!(status.code(), Code::Unavailable);
+                None
+            }
+            Err(error) => Some(error.reason().unwrap()),
+        }
+    }
+
+    #[tokio::test]
+    async fn only_a_read_that_fails_within_its_message_invites_a_retry() {
+        let partial = Some(&b"\0\0\0\0\x09part"[..]);
+        assert_eq!(reset_after(partial, true).await, Some(Reason::REFUSED_STREAM));
+        assert_eq!(reset_after(partial, false).await, None);
+        assert_eq!(reset_after(None, true).await, None);
+    }
 }
