@@ -21,8 +21,9 @@ jobs:
     container:
       # A newer compiler has new lints, which would change the verdict on an old commit.
       image: rust:1.95-bookworm
-      # An init process reaps orphans, and Chromium needs more shared memory.
-      options: --init --shm-size=1g
+      # An init process reaps orphans, and Chromium needs more shared memory. The nightly run
+      # creates network namespaces and mounts file systems.
+      options: --init --shm-size=1g ${{ github.event_name == 'schedule' && '--privileged' || '' }}
     timeout-minutes: ${{ github.event_name == 'schedule' && 360 || 60 }}
     steps:
       - uses: actions/checkout@v5

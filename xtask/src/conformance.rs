@@ -28,7 +28,9 @@ use kvraft_ports::free_ports;
 use crate::cluster::{Cluster, WAIT_TIME_MAX, etcdctl};
 use crate::load::{Load, Writer, check, verify_writes};
 use crate::processes::Guard;
-use crate::run::{Step, build_kvraft, need, output, run_steps, wait_for};
+use crate::run::{
+    Step, build_kvraft, need, output, run_steps, target_folder, wait_for, workspace_root,
+};
 
 pub(crate) use go::Go;
 
@@ -176,7 +178,27 @@ fn on_cluster<T>(
     work: impl FnOnce(&mut Cluster) -> Result<T>,
 ) -> Result<T> {
     let folder = tempfile::tempdir()?;
-    work(&mut Cluster::start(binary, folder.path(), spare_count, arguments)?)
+    let cluster = Cluster::start(binary, folder.path(), spare_count, arguments);
+    cluster.and_then(|mut cluster| work(&mut cluster)).inspect_err(|_| {
+        match keep_logs(folder.path()) {
+            Ok(kept) => println!("the servers' logs are in {}", kept.display()),
+            Err(error) => println!("cannot keep the servers' logs: {error:#}"),
+        }
+    })
+}
+
+/// Copies the logs in `folder` to a new folder in `target/tmp`, and returns that.
+fn keep_logs(folder: &Path) -> Result<PathBuf> {
+    let name = folder.file_name().context("the folder has no name")?.to_string_lossy();
+    let kept = target_folder(&workspace_root())?.join(format!("tmp/conformance{name}"));
+    std::fs::create_dir_all(&kept)?;
+    for entry in std::fs::read_dir(folder)? {
+        let entry = entry?;
+        if entry.path().extension().is_some_and(|it| it == "log") {
+            std::fs::copy(entry.path(), kept.join(entry.file_name()))?;
+        }
+    }
+    Ok(kept)
 }
 
 /// `kvraft cluster`, as the README starts it.

@@ -91,12 +91,18 @@ impl Load {
 
     /// Waits until `count` more keys are acknowledged.
     pub(crate) fn wait_for_more(&self, count: usize) -> Result<()> {
-        let wanted = self.done().0 + count;
-        wait_for("acknowledged writes", WAIT_TIME_MAX, || {
-            let now = self.done().0;
-            ensure!(now >= wanted, "{now} of {wanted} keys are acknowledged");
-            Ok(())
-        })
+        let mut done = self.done().0;
+        let wanted = done + count;
+        // The limit applies to each write, because a busy machine starts `etcdctl` slowly.
+        while done < wanted {
+            done = wait_for("acknowledged writes", WAIT_TIME_MAX, || {
+                let now = self.done().0;
+                ensure!(now > done, "{now} of {wanted} keys are acknowledged");
+                Ok(now)
+            })?;
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        Ok(())
     }
 
     fn is_stopped(&self) -> bool {

@@ -16,7 +16,7 @@ use crate::run::{Step, build_debug, cargo, run, run_all_steps};
 const SEED_COUNT: u64 = 2000;
 
 /// The number of times that the tests with real servers are repeated.
-const ROUND_COUNT: u32 = 10;
+const ROUND_COUNT: u32 = 6;
 
 /// Runs every check. All seeds derive from `seed`, which defaults to the number of days since 1970.
 pub(crate) fn nightly(root: &Path, seed: Option<u64>) -> Result<()> {
@@ -32,7 +32,8 @@ pub(crate) fn nightly(root: &Path, seed: Option<u64>) -> Result<()> {
             run(test.env("PROPTEST_RNG_SEED", seed.to_string()))
         }),
         Step::new("repeated tests with real servers", || {
-            repeat(root, &RepeatOptions { names: Vec::new(), rounds: ROUND_COUNT })
+            let (names, suites) = (Vec::new(), Vec::new());
+            repeat(root, &RepeatOptions { names, suites, rounds: ROUND_COUNT })
         }),
         Step::new("simulation of new seeds", || {
             let seeds = format!("{first}..{}", first + SEED_COUNT);

@@ -6,55 +6,106 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use anyhow::{Result, ensure};
+use clap::ValueEnum;
 
+use crate::browser_tests::browser_tests;
+use crate::chaos::chaos;
+use crate::conformance::{ConformanceOptions, conformance};
+use crate::packages::packages;
 use crate::run::{build_debug, cargo, target_folder};
+use crate::seed_demo::seed_demo;
 
 /// The integration tests that start servers.
-const SUITES: [&str; 4] = ["commands", "etcd", "servers", "embedded"];
+const TEST_TARGETS: [&str; 4] = ["commands", "etcd", "servers", "embedded"];
+
+/// A part of CI that runs real servers.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(crate) enum Suite {
+    Tests,
+    SeedDemo,
+    Chaos,
+    Packages,
+    Conformance,
+    Browser,
+}
 
 /// The tests to repeat.
 #[derive(clap::Args)]
 pub(crate) struct RepeatOptions {
-    /// Only tests whose name contains one of these [default: all]
+    /// Only Rust tests whose name contains one of these
+    #[arg(conflicts_with = "suites")]
     pub(crate) names: Vec<String>,
-    /// Number of rounds; every second one runs beside a load on all cores
+    /// Only these suites [default: all]
+    #[arg(long, value_delimiter = ',')]
+    pub(crate) suites: Vec<Suite>,
+    /// Number of rounds; even rounds run while all cores are busy
     #[arg(long, default_value_t = 20)]
     pub(crate) rounds: u32,
 }
 
-/// Runs all rounds. The output and the servers' logs of failed ones stay in `target/tmp`.
+/// Runs all rounds, even after a failure. The servers' logs of failed ones stay in `target/tmp`.
 pub(crate) fn repeat(root: &Path, options: &RepeatOptions) -> Result<()> {
-    build_debug(root)?;
+    let kvraft = build_debug(root)?;
     let folder = target_folder(root)?.join("tmp");
     fs::create_dir_all(&folder)?;
-    let mut failed_count = 0;
+    let suites = match (&options.suites[..], &options.names[..]) {
+        ([], []) => Suite::value_variants(),
+        ([], _) => &[Suite::Tests],
+        (suites, _) => suites,
+    };
+    let mut failed = Vec::new();
     for round in 1..=options.rounds {
-        let path = folder.join(format!("round-{round}.log"));
-        let log = File::create(&path)?;
-        let mut test = cargo(root);
-        test.args(["test", "--workspace", "--no-fail-fast"]);
-        test.args(SUITES.map(|suite| format!("--test={suite}"))).arg("--").args(&options.names);
-        test.stdout(log.try_clone()?).stderr(log);
-        let status = if round % 2 == 0 { beside_load(|| test.status()) } else { test.status() }?;
-        if status.success() {
-            let has_run = fs::read_to_string(&path)?.contains(" ... ok");
-            ensure!(has_run, "no test's name contains any of {:?}", options.names);
-            fs::remove_file(&path)?;
-            println!("round {round} passed");
-        } else {
-            failed_count += 1;
-            println!("round {round} FAILED: see {}", path.display());
+        for suite in suites {
+            let log = folder.join(format!("round-{round}.log"));
+            let work = || match suite {
+                Suite::Tests => rust_tests(root, &options.names, &log),
+                Suite::SeedDemo => seed_demo(root, &kvraft),
+                Suite::Chaos => chaos(&kvraft, 0..3),
+                Suite::Packages => packages(root, &kvraft),
+                Suite::Conformance => conformance(root, &ConformanceOptions::quick(kvraft.clone())),
+                // The other browser tests only open recorded pages.
+                Suite::Browser => browser_tests(root, &kvraft, &["ui/", "viewer/live"]),
+            };
+            match if round % 2 == 0 { with_cpu_load(work) } else { work() } {
+                Ok(()) => println!("round {round} of {suite:?} passed"),
+                Err(error) => {
+                    println!("round {round} of {suite:?} FAILED: {error:#}");
+                    failed.push(format!("round {round} of {suite:?}"));
+                }
+            }
         }
     }
-    let (rounds, folder) = (options.rounds, folder.display());
-    ensure!(failed_count == 0, "{failed_count} of {rounds} rounds failed; logs are in {folder}");
+    ensure!(failed.is_empty(), "failed: {}; logs are in {}", failed.join(", "), folder.display());
     Ok(())
 }
 
+/// Runs the tests, and keeps their output in `log` if they fail.
+fn rust_tests(root: &Path, names: &[String], log: &Path) -> Result<()> {
+    let file = File::create(log)?;
+    let mut test = cargo(root);
+    test.args(["test", "--workspace", "--no-fail-fast"]);
+    test.args(TEST_TARGETS.map(|target| format!("--test={target}"))).arg("--").args(names);
+    let status = test.stdout(file.try_clone()?).stderr(file).status()?;
+    ensure!(status.success(), "see {}", log.display());
+    let has_run = fs::read_to_string(log)?.contains(" ... ok");
+    ensure!(has_run, "no test's name contains any of {names:?}");
+    Ok(fs::remove_file(log)?)
+}
+
 /// Runs `work` while one thread per core spins.
-fn beside_load<T>(work: impl FnOnce() -> T) -> T {
+fn with_cpu_load<T>(work: impl FnOnce() -> T) -> T {
+    /// Stops the threads even if `work` panics, because the scope waits for them.
+    struct Stop<'a>(&'a AtomicBool);
+
+    impl Drop for Stop<'_> {
+        fn drop(&mut self) {
+            self.0.store(true, Ordering::Relaxed);
+        }
+    }
+
     let is_done = AtomicBool::new(false);
     thread::scope(|scope| {
+        let _stop = Stop(&is_done);
         for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
             scope.spawn(|| {
                 while !is_done.load(Ordering::Relaxed) {
@@ -62,8 +113,6 @@ fn beside_load<T>(work: impl FnOnce() -> T) -> T {
                 }
             });
         }
-        let result = work();
-        is_done.store(true, Ordering::Relaxed);
-        result
+        work()
     })
 }

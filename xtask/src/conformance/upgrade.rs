@@ -35,8 +35,8 @@ pub(super) fn steps<'a>(
     RELEASES.map(step).into()
 }
 
-/// Each release has its own target folder, because cargo would take the files of an earlier commit
-/// for unchanged.
+/// Builds a release in a target folder of its own. In a shared one, cargo would reuse a newer
+/// build, because the sources of an earlier commit have older timestamps.
 fn build_release(root: &Path, commit: &str) -> Result<PathBuf> {
     let folder = target_folder(root)?.join("releases").join(commit);
     std::fs::create_dir_all(&folder)?;
