@@ -110,7 +110,10 @@ where
     // A cluster that was killed has left its file behind.
     drop(fs::remove_file(&name));
     let listener = UnixListener::bind(&name);
-    let listener = listener.context("cannot listen for commands such as `kvraft cluster kill`")?;
+    let listener = listener.with_context(|| {
+        let name = name.display().to_string().replace('\0', "@");
+        format!("cannot listen at {name} for commands such as `kvraft cluster kill`")
+    })?;
     let socket = Socket { listener, name };
     Ok(async move {
         let mut requests = JoinSet::new();
@@ -158,7 +161,11 @@ async fn receive(stream: &mut UnixStream) -> Result<String> {
 fn socket_name(base_port: u16) -> PathBuf {
     match is_linux() {
         true => format!("\0kvraft-cluster-{base_port}").into(),
-        false => env::temp_dir().join(format!("kvraft-{base_port}.sock")),
+        false => {
+            // The folder may be shared, and another user's leftover file could not be replaced.
+            let user = rustix::process::geteuid().as_raw();
+            env::temp_dir().join(format!("kvraft-{user}-{base_port}.sock"))
+        }
     }
 }
 
