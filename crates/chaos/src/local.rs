@@ -1,6 +1,6 @@
 //! The faults of a `kvraft cluster`, whose servers may also be started by hand.
 //!
-//! Invariant: a process is signalled only if a server's lock file names it and is in use, so a
+//! Invariant: a process is signalled only while the lock file that holds its id is locked, so a
 //! stale process id is harmless.
 
 use std::{fs, net::SocketAddr, path::PathBuf, process::Command, time::Duration};

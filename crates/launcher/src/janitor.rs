@@ -34,7 +34,7 @@ pub struct Janitor {
 }
 
 impl Janitor {
-    /// Starts the cleanup process, which finally removes `directory`.
+    /// Starts the cleanup process, which removes `directory` when the run ends.
     pub fn start(directory: Option<&Path>) -> Result<Arc<Self>> {
         let shell = Command::new("/bin/sh")
             .args(["-c", SCRIPT, "kvraft-cleanup"])
@@ -48,7 +48,7 @@ impl Janitor {
         Ok(Arc::new(Self { state: Mutex::new((shell, BTreeSet::new())) }))
     }
 
-    /// Adds a process group to those that are finally killed.
+    /// Adds a process group to those that are killed when the run ends.
     pub fn adopt(&self, group: u32) {
         self.update(|groups| groups.insert(group));
     }

@@ -538,7 +538,7 @@ pub(super) fn hint(message: &str) -> String {
     }
 }
 
-/// Names the one of the `known` keys that is closest to `unknown`, if it is close enough.
+/// Suggests the closest of the `known` keys, if it is similar enough to `unknown`.
 pub(super) fn suggest<'a>(unknown: &str, known: impl Iterator<Item = &'a str>) -> String {
     // If the unknown key is a prefix of a known one, their edit distance counts as 1.
     let distance = |key: &str| if key.starts_with(unknown) { 1 } else { levenshtein(unknown, key) };

@@ -167,7 +167,7 @@ impl ExpectedCluster {
 enum NotReplaced {
     Unnecessary,
     RemovedByOperator,
-    /// The cluster is not founded yet, and has this server as this initial member.
+    /// The cluster is not founded yet. Holds this server's initial member id and a peer's response.
     Unfounded(MemberId, Introduction),
     /// The data or the settings are those of another cluster.
     Refused(String),

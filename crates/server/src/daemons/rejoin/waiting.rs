@@ -14,7 +14,7 @@ pub(super) enum Obstacle {
     Rejections(Vec<String>),
 }
 
-/// The facts of one failed attempt. Displays the peers, the obstacle and the next step.
+/// The log message after a failed attempt: the peers, the obstacle and the next step.
 pub(super) struct Waiting<'a> {
     pub(super) obstacle: &'a Obstacle,
     pub(super) responded: Vec<&'a str>,
