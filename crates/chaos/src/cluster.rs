@@ -75,6 +75,13 @@ pub(crate) struct Cluster {
     _reserved: Vec<ReservedPort>,
 }
 
+impl Drop for Cluster {
+    /// Cleans up after a failed start. The proxies' tasks share the janitor, and may outlive this.
+    fn drop(&mut self) {
+        self.janitor.finish();
+    }
+}
+
 impl Cluster {
     /// Starts the servers, and waits until each knows a leader. With `has_request_proxy`, also
     /// returns the routes that the request proxy must serve.
