@@ -264,9 +264,11 @@ impl Builder {
             address: address.clone(),
             tls: self.tls.clone().unwrap_or_default(),
         };
-        let query = coordinator::query(&coordinator, &name, tracer.as_ref(), self.waits_for_all);
+        let (waits_for_all, timeout) = (self.waits_for_all, self.request_timeout);
+        let query =
+            coordinator::query(&coordinator, &name, tracer.as_ref(), waits_for_all, timeout);
         // Waiting for all servers has no timeout.
-        let time_max = if self.waits_for_all { Duration::MAX } else { self.request_timeout };
+        let time_max = if waits_for_all { Duration::MAX } else { timeout };
         let answer = tokio::time::timeout(time_max, query).await;
         let late =
             || io::Error::new(io::ErrorKind::TimedOut, format!("no leader after {time_max:?}"));

@@ -17,6 +17,9 @@ use crate::{
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The interval between connection attempts while a coordinator may be starting.
+const START_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
 /// How long to wait for running servers to register with a coordinator that has just started.
 /// Servers that register later are not among the endpoints.
 const GATHER_TIME_MAX: Duration = Duration::from_secs(1);
@@ -119,12 +122,14 @@ impl CoordinatorAddress {
 }
 
 /// Waits until the coordinator reports a leader and, with `waits_for_all`, until all servers have
-/// joined. The returned watch stays open.
+/// joined. Such a client may be started together with the coordinator, so it retries a refused
+/// connection for `start_time_max`. The returned watch stays open.
 pub(crate) async fn query(
     coordinator: &CoordinatorAddress,
     name: &str,
     tracer: Option<&Tracer>,
     waits_for_all: bool,
+    start_time_max: Duration,
 ) -> io::Result<(LeaderInfo, LeaderWatch)> {
     if let Some(tracer) = tracer {
         // Ignore a timeout, because the trace token is optional.
@@ -132,7 +137,16 @@ pub(crate) async fn query(
         tracer.on_leader_request();
     }
     let token = tracer.and_then(Tracer::token);
-    let mut watch = coordinator.open(name, token).await?;
+    let started = tokio::time::Instant::now();
+    let mut watch = loop {
+        let opened = coordinator.open(name, token.clone()).await;
+        let is_refused =
+            matches!(&opened, Err(it) if it.kind() == io::ErrorKind::ConnectionRefused);
+        if !(is_refused && waits_for_all && started.elapsed() < start_time_max) {
+            break opened?;
+        }
+        tokio::time::sleep(START_POLL_INTERVAL).await;
+    };
     let mut info = next_update(&mut watch, tracer).await?;
     let time_max = if waits_for_all { Duration::MAX } else { GATHER_TIME_MAX };
     let gathered = async {

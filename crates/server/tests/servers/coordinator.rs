@@ -118,6 +118,20 @@ fn assert_leaders_announced_after_election(log: &Log) {
     }
 }
 
+#[apply(bounded_test)]
+async fn client_that_waits_for_all_may_start_before_the_coordinator() {
+    let (directory, config) = (tempfile::tempdir().unwrap(), coord_config(None));
+    let client = Client::builder().coordinator(config.listen_clients.to_string()).wait_for_all();
+    let mut connecting = Box::pin(client.request_timeout(TEST_TIME_MAX).connect());
+    let early = tokio::time::timeout(Duration::from_millis(200), &mut connecting).await;
+    assert!(early.is_err(), "the client did not wait");
+    let coordinator = CoordServer::start(config.clone(), "t".into(), |_| {}).await.unwrap();
+    let servers = start_all(directory.path(), &config).await;
+    connecting.await.unwrap().put("k", "v").await.unwrap();
+    stop_all(servers).await;
+    coordinator.stop().await;
+}
+
 /// Messages between the coordinator and the servers and clients are traced with consistent clocks.
 #[apply(bounded_test)]
 async fn joins_and_hints_are_in_the_trace() {
