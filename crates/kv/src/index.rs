@@ -19,6 +19,7 @@ mod handover;
 mod history;
 pub(crate) mod indexer;
 mod key_map;
+mod key_sizes;
 mod load;
 mod memtable;
 pub(crate) mod removed;
@@ -37,6 +38,7 @@ pub(crate) use self::{
 use self::{
     count_log::CountLog,
     history::History,
+    key_sizes::KeySizes,
     runs::{BlockCache, Manifest, Run, RunEntry, RunReader, Target},
 };
 use crate::types::{
@@ -155,6 +157,8 @@ pub(crate) struct Index {
     disk: Option<DiskIndex>,
     #[serde(skip)]
     count_log: CountLog,
+    #[serde(skip)]
+    pub(crate) key_sizes: KeySizes,
     /// The digest of the changes since [`Index::take_added_digest`].
     #[serde(skip)]
     added_digest: u64,
@@ -216,6 +220,7 @@ impl Index {
         self.added_digest = self.added_digest.wrapping_add(recorded.change.digest());
         if recorded.delta != 0 {
             self.count_log.push(key, recorded.change.rev.main, recorded.delta);
+            self.key_sizes.on_change(key, recorded.delta);
         }
     }
 

@@ -65,6 +65,7 @@ pub use index::{
 };
 pub use machine::{
     applying::Progress,
+    disk_demand::DiskDemand,
     kv::{Applied, Kv, Stats},
     prefetch::Prefetch,
     read_cursor::{ANSWER_SIZE_BYTES_MAX, ReadCursor},

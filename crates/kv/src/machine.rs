@@ -3,6 +3,8 @@
 
 pub(crate) mod applying;
 mod changes;
+mod deletion_limit;
+pub(crate) mod disk_demand;
 mod index_work;
 pub(crate) mod kv;
 mod load;

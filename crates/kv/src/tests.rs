@@ -5,6 +5,7 @@ mod applying;
 mod auth;
 mod codec;
 mod deferred;
+mod disk_space;
 pub(crate) mod harness;
 mod index;
 mod leases;

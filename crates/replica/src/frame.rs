@@ -84,6 +84,9 @@ pub enum Frame {
         /// voter over its quota, or if its disk is nearly full and the quorum depends on it.
         refuses_growth: bool,
     },
+    /// The disk space that the sender has for one deletion, or `None` once it has enough to delete
+    /// all keys again. Repeated while it is short of space. Earlier builds drop it.
+    DeletionLimit(Option<DeletionLimit>),
     /// The sender's health, repeated while any member is degraded. Earlier builds drop it.
     Health(Health),
     /// A follower's report of its configured request limits to the leader.
@@ -148,6 +151,15 @@ pub struct DiskIdentity {
     pub confirmed: Position,
     /// Whether the sender expects a greeting in return.
     pub wants_answer: bool,
+}
+
+/// The disk space that a member has for one deletion.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeletionLimit {
+    /// The space, in bytes.
+    pub size_bytes: u64,
+    /// The last entry whose deletions are accounted for.
+    pub applied: Index,
 }
 
 /// Identifies one round of a leader's version queries. Responses to earlier rounds are ignored.

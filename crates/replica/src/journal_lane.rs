@@ -3,6 +3,7 @@
 mod check;
 
 use kvraft_base::{Entry, Index, WriteId};
+use kvraft_kv::DiskDemand;
 use kvraft_store::{Directories, Journal, RetentionBounds, SpaceMonitor};
 
 use self::check::Checks;
@@ -22,6 +23,7 @@ use crate::{
 pub struct JournalLane {
     journal: Journal,
     room: SpaceMonitor,
+    demand: DiskDemand,
     /// Free space is sampled again after this many bytes are written.
     sample_interval_bytes: u64,
     /// Bytes written since the last sample.
@@ -52,6 +54,7 @@ impl JournalLane {
         Self {
             journal,
             room,
+            demand: DiskDemand::default(),
             sample_interval_bytes,
             unsampled_bytes: 0,
             checkpointed,
@@ -66,7 +69,15 @@ impl JournalLane {
     /// overhead.
     pub(crate) fn room(&self) -> Option<u64> {
         let pending_size_bytes = self.journal.size_after(self.checkpointed);
-        Some(self.room.measure()?.saturating_sub(pending_size_bytes.saturating_mul(2)))
+        let left = self.room.measure(pending_size_bytes, self.demand.pending_bytes)?;
+        Some(left.saturating_sub(pending_size_bytes.saturating_mul(2)))
+    }
+
+    /// Probes for free space if the disk has a limit that the system does not report.
+    pub(crate) fn probe(&self) {
+        let DiskDemand { pending_bytes, deletion_bytes, .. } = self.demand;
+        let entries_bytes = 2 * self.journal.size_after(self.checkpointed);
+        self.room.probe(entries_bytes + pending_bytes + deletion_bytes);
     }
 
     fn sample_free_space(&mut self, out: &mut Vec<LaneOutput>) {
@@ -138,6 +149,7 @@ impl JournalLane {
             }
             JournalIn::Remember(met) => self.deferred.peers = Some(met),
             JournalIn::Check(check) => self.deferred.checks.push(check),
+            JournalIn::Demand(demand) => self.demand = demand,
             JournalIn::Fetch(fetch) => {
                 let read =
                     self.journal.read(fetch.prev, fetch.first, fetch.last, fetch.size_bytes_max);
@@ -170,6 +182,7 @@ impl JournalLane {
             if needs.is_scarce {
                 self.room.remove_damaged_table();
             }
+            self.probe();
             self.sample_free_space(out);
         }
         Ok(())

@@ -5,9 +5,9 @@ use kvraft_base::{
     Entry, Index, Instant, LeaseId, MemberId, Members, Position, Term, Ticket, Write, WriteId,
 };
 use kvraft_kv::{
-    Answer, ChangesRequest, ChangesResponse, CompactedRecords, EvictionCause, IndexRequest,
-    IndexUpdate, Kv, LeaseTime, PendingCheckpoint, Query, RequestError, RequestLimits, Response,
-    WatchOut, WatchResponse,
+    Answer, ChangesRequest, ChangesResponse, CompactedRecords, DiskDemand, EvictionCause,
+    IndexRequest, IndexUpdate, Kv, LeaseTime, PendingCheckpoint, Query, RequestError,
+    RequestLimits, Response, WatchOut, WatchResponse,
 };
 use kvraft_raft::{Change, Fetch, Membership, Refusal};
 use kvraft_store::{Directories, RetentionBounds, TableReader};
@@ -178,6 +178,8 @@ pub enum NodeIn {
     Released(Position),
     /// The bytes of disk space available for new entries.
     Room(u64),
+    /// The disk space that the state needs. Sent on change, before the `Applied` that it reflects.
+    Demand(DiskDemand),
     /// Whether the table's rows exceed the storage quota. Sent when this changes.
     OverQuota(bool),
     /// Whether the free pages in the table's file add up to at least the disk reserve. Sent on
@@ -278,6 +280,8 @@ pub enum JournalIn {
         /// The last index in the newest checkpoint.
         checkpointed: Index,
     },
+    /// The disk space that the state needs, which sizes the reserve file.
+    Demand(DiskDemand),
     /// Resets the journal after a snapshot was installed.
     Reset {
         position: Position,
@@ -316,6 +320,8 @@ pub enum MachineIn {
     Checkpointed(Position),
     /// Starts the next checkpoint as soon as possible, because a caller is waiting for it.
     Checkpoint,
+    /// Starts measuring the live keys, to complete the [`DiskDemand`].
+    MeasureKeys,
     /// The on-disk key index has a new list of sorted runs.
     Indexed(Box<IndexUpdate>),
     /// The prefetch that [`crate::ReadAhead::start`] began has finished.
@@ -345,6 +351,8 @@ pub enum TableIn {
     Remove(CompactedRecords),
     /// Work on the key index.
     Index(Box<IndexRequest>),
+    /// The disk space that the state needs, which optional work must leave free.
+    Demand(DiskDemand),
     /// Opens a consistent view of the table and streams it to a follower as a snapshot.
     Export {
         to: MemberId,

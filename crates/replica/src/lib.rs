@@ -54,7 +54,8 @@ mod ticket;
 
 pub use fatal::Fatal;
 pub use frame::{
-    Attempt, DiskIdentity, ForwardRefusal, Frame, Health, LeaseRequest, Round, SnapshotChunk,
+    Attempt, DeletionLimit, DiskIdentity, ForwardRefusal, Frame, Health, LeaseRequest, Round,
+    SnapshotChunk,
 };
 pub use integrity::{
     ComparisonIn, DamageStatus, HashKind, IntegrityEvent, IntegrityOptions, JournalCheck, RepairIn,

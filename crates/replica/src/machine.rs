@@ -21,11 +21,13 @@ use crate::{
 };
 
 mod damage;
+mod demand;
 mod image;
 mod prefetch;
 mod read_ahead;
 
 use damage::Suspended;
+use demand::DemandReport;
 pub(crate) use image::MachineImage;
 use prefetch::Prefetching;
 pub use read_ahead::ReadAhead;
@@ -125,6 +127,7 @@ pub struct MachineLane {
     is_recorded: bool,
     operation_counts: OperationCounts,
     suspended: Suspended,
+    demand: DemandReport,
     /// `None` in a replay.
     comparison: Option<Comparison>,
 }
@@ -145,6 +148,7 @@ impl MachineLane {
         kv.set_index_options(options.index);
         let checkpointed_upto = kv.applied();
         Ok(Self {
+            demand: DemandReport::new(kv.disk_demand()),
             me,
             incarnation,
             options,
@@ -204,7 +208,7 @@ impl MachineLane {
         let revision = self.kv.revision().0;
         let has_changes = self.wanted.iter().any(|wanted| wanted.from.revision <= revision);
         let has_work = self.can_apply() || !self.readings.is_empty() || self.kv.has_removed();
-        if has_work || has_changes || self.kv.has_index_requests() {
+        if has_work || has_changes || self.demand.is_measuring || self.kv.has_index_requests() {
             return Instant::ZERO;
         }
         let checkpoint = self.checkpoint_due.filter(|_| self.pending_checkpoint_at.is_none());
@@ -288,6 +292,7 @@ impl MachineLane {
             }
             MachineIn::Checkpointed(position) => self.on_checkpointed(position),
             MachineIn::Checkpoint => self.checkpoint_due = Some(Instant::ZERO),
+            MachineIn::MeasureKeys => self.demand.is_measuring = true,
             MachineIn::Indexed(update) => {
                 self.table.refresh();
                 self.kv.on_index_update(*update);
@@ -402,6 +407,7 @@ impl MachineLane {
             self.note_misses();
         }
         self.table.set_recording(false);
+        self.report_demand(out)?;
         if !leases.is_empty() {
             out.push(LaneOutput::Node(NodeIn::Leases { all: false, leases }));
         }

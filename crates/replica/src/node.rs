@@ -21,6 +21,7 @@ use crate::{
     ticket::Proposer,
 };
 
+use deletions::DeletionLimits;
 use disk_space::DiskSpace;
 use greetings::Greetings;
 use health::ClusterHealth;
@@ -34,6 +35,7 @@ use stall::StallDetector;
 use version::VersionRounds;
 
 mod clients;
+mod deletions;
 mod disk_space;
 mod greetings;
 mod health;
@@ -148,6 +150,7 @@ pub struct Node {
     checkpoint: Position,
     checkpoint_previous: Position,
     disk_space: DiskSpace,
+    deletion_limits: DeletionLimits,
     stalls: StallDetector,
     health: ClusterHealth,
     placement: Placement,
@@ -194,6 +197,7 @@ impl Node {
             checkpoint,
             checkpoint_previous: Position::ZERO,
             disk_space: DiskSpace::new(options.reserve_size_bytes),
+            deletion_limits: DeletionLimits::default(),
             stalls: StallDetector::default(),
             health: ClusterHealth::default(),
             placement: Placement::default(),
@@ -239,7 +243,7 @@ impl Node {
         let removed = self.membership_state.removal_deadline(self.is_leading());
         let snapshots = self.outgoing_snapshots.deadline().min(self.pace.deadline());
         let others = self.version_rounds.deadline().min(self.disk_space.deadline());
-        let others = others.min(self.lease_timers.deadline()).min(self.health.deadline());
+        let others = others.min(self.lease_deadline()).min(self.health.deadline());
         let greetings = self.greetings.deadline();
         self.raft.deadline().min(parked).min(snapshots).min(removed).min(others).min(greetings)
     }
@@ -263,6 +267,7 @@ impl Node {
         self.raft.finish(now.instant, &mut output);
         self.emit(now, &mut output, out);
         self.output = output;
+        self.clamp_deletion_barrier();
         self.drop_unwanted_import(out);
         self.release(now.instant, out);
         self.stop_if_removed(now.instant, out);
@@ -296,7 +301,7 @@ impl Node {
                 self.raft.step(instant, Input::Fetched { id, entries });
             }
             NodeIn::Released(position) => {
-                self.on_disk_space_sampled(out);
+                self.on_disk_space_sampled(instant, out);
                 // During a snapshot install, the journal may already have been reset to a position
                 // beyond Raft's log.
                 if self.installing.is_none() {
@@ -309,8 +314,9 @@ impl Node {
                 self.raft.step(instant, Input::Applied { index });
             }
             NodeIn::Room(left) => self.disk_space.on_measured(left),
-            NodeIn::OverQuota(is_over) => self.disk_space.is_over_quota = is_over,
-            NodeIn::TableRoom(has_room) => self.disk_space.has_table_room = has_room,
+            NodeIn::Demand(demand) => self.disk_space.on_demand(demand),
+            NodeIn::OverQuota(is_over) => self.disk_space.table_mut().is_over_quota = is_over,
+            NodeIn::TableRoom(has_room) => self.disk_space.table_mut().has_room = has_room,
             NodeIn::Leases { all, leases } => self.on_leases(instant, all, leases, out),
             NodeIn::Version { version, founding } => {
                 self.version_rounds.on_version(version);
@@ -412,6 +418,7 @@ impl Node {
             Frame::Room { refuses_growth } => {
                 self.on_peer_room(now.instant, from, refuses_growth);
             }
+            Frame::DeletionLimit(limit) => self.on_deletion_limit(now.instant, from, limit),
             Frame::Health(health) => self.on_peer_health(now.instant, from, health),
             Frame::Integrity(message) => self.on_integrity(from, message, out),
             Frame::Priority { priority, is_ready } => {
@@ -442,6 +449,7 @@ impl Node {
     /// Proposes a command that no client waits for.
     fn propose_as_leader(&mut self, now: Now, proposer: Proposer, request: Request) {
         let payload = Command::new(Origin::default(), now.wall_ms, request).encode();
+        let payload = self.limit_deletion(payload).expect("no lease expires while deletions wait");
         let (ticket, kind) = (proposer.ticket(), EntryKind::Command);
         self.raft.step(now.instant, Input::Propose { ticket, kind, payload });
     }

@@ -6,7 +6,7 @@ use kvraft_base::{
 use kvraft_kv::{StateError, Unsupported, Versions, WatchHub, WatchOptions};
 use kvraft_raft::{Config, Raft, Start, StartError};
 use kvraft_store::{
-    Identity, Note, OpenError, Opened, Options, ReservedDisk, SpaceMonitor, TableError,
+    Identity, Note, OpenError, Opened, Options, ProbedDisk, ReservedDisk, SpaceMonitor, TableError,
 };
 
 use crate::{
@@ -192,6 +192,7 @@ impl Replica {
 /// # Errors
 /// [`ReplicaError`]. The server must not run.
 pub fn open(disk: &dyn Disk, options: OpenOptions, now: Now) -> Result<Replica, ReplicaError> {
+    let disk = &ProbedDisk::new(disk);
     let (opened, mut machine, mut notes) =
         open_rebuilt(&ReservedDisk::new(disk), &options).map_err(ReplicaError::advised)?;
     let recovered = opened.recovered;
@@ -228,9 +229,8 @@ pub fn open(disk: &dyn Disk, options: OpenOptions, now: Now) -> Result<Replica, 
     let room = SpaceMonitor::new(disk, reserve);
     let mut journal = JournalLane::new(opened.journal, room, reserve, applied.index);
     journal.set_small_files(opened.identity.clone(), recovered.peers);
-    if let Some(left) = journal.room() {
-        node.init_free_space(left);
-    }
+    journal.probe();
+    node.init_disk_space(journal.room(), machine.kv().disk_demand());
     let mut table = TableLane::new(
         disk.handle(),
         options.store,

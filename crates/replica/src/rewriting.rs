@@ -78,10 +78,10 @@ impl RewriteScheduler {
         now: Instant,
         disk: &dyn Disk,
         options: &Options,
-        table: &Table,
+        (table, set_aside_bytes): (&Table, u64),
         size_bytes: usize,
     ) -> Result<bool, TableError> {
-        let copied = self.copy_slice(disk, options, table, size_bytes);
+        let copied = self.copy_slice(disk, options, (table, set_aside_bytes), size_bytes);
         self.unless_full(now, copied)
     }
 
@@ -89,13 +89,13 @@ impl RewriteScheduler {
         &mut self,
         disk: &dyn Disk,
         options: &Options,
-        table: &Table,
+        (table, set_aside_bytes): (&Table, u64),
         size_bytes: usize,
     ) -> Result<bool, TableError> {
         let rewrite = match &mut self.rewrite {
             Some(rewrite) => rewrite,
             none => {
-                check_room(disk, options, table.file_space())?;
+                check_room(disk, options, table.file_space(), set_aside_bytes)?;
                 none.insert(Rewrite::begin(disk)?)
             }
         };
@@ -176,14 +176,16 @@ impl RewriteScheduler {
     }
 }
 
-/// Checks that a copy of the table fits without using the disk reserve, which would make the server
-/// reject puts.
+/// Checks that a copy of the table fits without using the disk reserve or the space that is set
+/// aside for deletions, which would make the server reject puts.
 pub(crate) fn check_room(
     disk: &dyn Disk,
     options: &Options,
     space: Space,
+    set_aside_bytes: u64,
 ) -> Result<(), DiskError> {
     let needed = space.in_use_bytes.saturating_add(options.reserve_size_bytes.saturating_mul(2));
+    let needed = needed.saturating_add(set_aside_bytes);
     let free = disk.free_bytes()?;
     if needed <= free || options.reserve_size_bytes == 0 {
         return Ok(());

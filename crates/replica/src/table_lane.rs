@@ -3,6 +3,7 @@
 mod incoming;
 mod index;
 mod outgoing;
+mod postponed;
 mod repair;
 mod segments;
 mod upkeep;
@@ -21,6 +22,7 @@ pub use self::segments::Migration;
 use self::{
     incoming::{ImportBackoff, Incoming, Suspended},
     outgoing::Outgoing,
+    postponed::Postponed,
     repair::Repair,
     segments::SegmentUpkeep,
 };
@@ -71,6 +73,9 @@ pub struct TableLane {
     segments: SegmentUpkeep,
     rewriting: RewriteScheduler,
     repair: Repair,
+    postponed: Postponed,
+    /// The free space that is set aside for deletions.
+    set_aside_bytes: u64,
     /// Whether the lane has sent itself a `GoOn` that it has not yet received.
     is_upkeep_queued: bool,
     /// Whether background work runs in small steps, to limit its effect on client latency.
@@ -127,6 +132,8 @@ impl TableLane {
             segments: SegmentUpkeep::default(),
             rewriting: RewriteScheduler::default(),
             repair: Repair::idle(),
+            postponed: Postponed::default(),
+            set_aside_bytes: 0,
             is_upkeep_queued: false,
             is_gentle: false,
             failed: false,
@@ -195,7 +202,8 @@ impl TableLane {
             }
         }
         if !self.failed
-            && let Err(fatal) = self.tick_repair(now.instant, out)
+            && let Err(fatal) =
+                self.retry_checkpoint(now, out).and_then(|()| self.tick_repair(now.instant, out))
         {
             self.failed = true;
             out.push(LaneOutput::Fatal(fatal));
@@ -211,6 +219,7 @@ impl TableLane {
             TableIn::Commit(pending) => self.commit(now, &pending, out)?,
             TableIn::Remove(removed) => self.removing.add(now.instant, removed),
             TableIn::Index(request) => self.indexer.on_request(now.instant, *request),
+            TableIn::Demand(demand) => self.set_aside_bytes = demand.deletion_bytes,
             TableIn::Export { to, term } => self.open_export(to, term, out)?,
             TableIn::ExportTaken { to, position, seq } => {
                 self.on_export_taken(to, position, seq, out)?;
@@ -246,13 +255,20 @@ impl TableLane {
         // replaced the table. It is not acknowledged, and `MachineLane` drops it when it loads the
         // snapshot.
         if self.table.applied().index < applied.index {
-            let checkpoint = pending.checkpoint();
+            if !self.fits(pending.disk_bytes())? {
+                self.postpone_checkpoint(now.instant, pending);
+                return Ok(());
+            }
+            let had_segments = self.table.has_segments();
             // Older builds cannot read record segments. Enable them only with the commit that
             // stores a cluster version which those builds refuse to open.
             if pending.cluster_version() >= VERSION_STORAGE {
                 self.table.enable_segments()?;
             }
-            self.table.commit(&checkpoint)?;
+            if !self.try_commit(pending, had_segments)? {
+                self.postpone_checkpoint(now.instant, pending);
+                return Ok(());
+            }
             out.push(LaneOutput::Machine(MachineIn::Checkpointed(applied)));
             out.push(LaneOutput::Node(NodeIn::Checkpointed(applied)));
             self.on_table_written(now.instant, out)?;
@@ -461,6 +477,7 @@ impl TableLane {
         self.indexer = Indexer::from_table(position);
         self.segments = SegmentUpkeep::default();
         self.rewriting.on_snapshot_installed();
+        self.postponed = Postponed::default();
         self.repair.is_load_pending = false;
         self.repair.is_index_blocked = false;
         self.report_space(out);

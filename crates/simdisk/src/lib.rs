@@ -148,6 +148,8 @@ struct DiskState {
     /// Extra latency of the next operation.
     stall_ns: u64,
     capacity_bytes: Option<u64>,
+    /// Whether the capacity is a quota, which the reported free space does not reflect.
+    is_quota: bool,
     costs: DiskCosts,
     cost_ns: u64,
     stats: DiskStats,
@@ -335,7 +337,14 @@ impl SimDisk {
     /// Limits the total size of all files. Growth beyond it fails with
     /// [`kvraft_base::DiskErrorKind::Full`].
     pub fn set_capacity(&self, capacity_bytes: Option<u64>) {
-        lock(&self.state).capacity_bytes = capacity_bytes;
+        let mut state = lock(&self.state);
+        (state.capacity_bytes, state.is_quota) = (capacity_bytes, false);
+    }
+
+    /// Like [`SimDisk::set_capacity`], but the disk keeps reporting unlimited free space.
+    pub fn set_quota(&self, quota_bytes: u64) {
+        let mut state = lock(&self.state);
+        (state.capacity_bytes, state.is_quota) = (Some(quota_bytes), true);
     }
 
     /// Virtual time spent in operations since the last call.

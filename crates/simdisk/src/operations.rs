@@ -309,7 +309,8 @@ impl Disk for SimDisk {
         self.act("measure", "", |state| {
             state.admit(self.cycle, 0)?;
             let used = state.size_bytes();
-            Ok(state.capacity_bytes.map_or(u64::MAX, |capacity| capacity.saturating_sub(used)))
+            let reported = state.capacity_bytes.filter(|_| !state.is_quota);
+            Ok(reported.map_or(u64::MAX, |capacity| capacity.saturating_sub(used)))
         })
     }
 }

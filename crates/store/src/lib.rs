@@ -11,6 +11,8 @@
 //!   ([`Table`]);
 //! - `records/`: the values of the table's records, in append-only segments;
 //! - `peers`: the data directory ids of known peers;
+//! - `reserve`: space for the table's pending writes, and for recovery from a full disk;
+//! - `probe`: a marker, while space is short under a quota of the file system ([`ProbedDisk`]);
 //! - `install`: the position of a received snapshot, while it replaces the table and the journal;
 //! - `restore`: a marker, while a new directory is populated with rows ([`RestoreWriter`]);
 //! - `refound`: the new identity, while the directory is converted to a new cluster
@@ -39,6 +41,7 @@ mod journal;
 mod new_cluster;
 mod open;
 mod peers;
+mod probe;
 mod rebuild;
 mod remains;
 mod reserve;
@@ -55,9 +58,10 @@ pub use journal::{Journal, JournalFindings, RetentionBounds};
 pub use new_cluster::form_new_cluster;
 pub use open::{Note, Opened, Options, Recovered, open};
 pub use peers::Directories;
+pub use probe::ProbedDisk;
 pub use rebuild::rebuild;
 pub use remains::Remains;
-pub use reserve::{ReservedDisk, SpaceMonitor};
+pub use reserve::{ReservedDisk, SpaceMonitor, make_room};
 pub use restore::{RESTORE_MARKER_PATH, RestoreWriter, refuse_unfinished};
 pub use salvage::{Salvaged, salvage};
 pub use table::{

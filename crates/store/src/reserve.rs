@@ -11,43 +11,61 @@
 
 use kvraft_base::{Disk, DiskError, DiskFile};
 
-use crate::{error::found, rebuild::DAMAGED_TABLE_PATH, table::records::files};
+use crate::{error::found, probe::ProbedDisk, rebuild::DAMAGED_TABLE_PATH, table::records::files};
 
 pub(crate) const RESERVE_PATH: &str = "reserve";
 
-/// The reserve file's size is `Options::reserve_size_bytes` divided by this number.
+/// The reserve file's size is a multiple of `Options::reserve_size_bytes` divided by this number.
 const FILE_SIZE_DIVISOR: u64 = 4;
 
 /// Measures a server's free disk space and maintains its reserve file.
 #[derive(Debug)]
 pub struct SpaceMonitor {
-    disk: Box<dyn Disk>,
-    /// The full size of the reserve file in bytes, or 0 if the reserve is disabled.
-    file_size: u64,
+    disk: ProbedDisk,
+    /// The free space below which the disk is nearly full, or 0 if the reserve is disabled.
+    reserve: u64,
 }
 
 impl SpaceMonitor {
     /// Creates a monitor for a disk that is nearly full below `reserve` free bytes. 0 disables the
     /// reserve.
     #[must_use]
-    pub fn new(disk: &dyn Disk, reserve: u64) -> Self {
-        Self { disk: disk.handle(), file_size: reserve / FILE_SIZE_DIVISOR }
+    pub fn new(disk: &ProbedDisk, reserve: u64) -> Self {
+        Self { disk: disk.clone(), reserve }
+    }
+
+    /// Probes for free space if the disk has hit a limit that the system does not report. The
+    /// server needs `needed_bytes` in addition to the reserve.
+    pub fn probe(&self, needed_bytes: u64) {
+        // After an error, the last estimate stays, and the next call retries.
+        drop(self.disk.probe(self.reserve.saturating_mul(2).saturating_add(needed_bytes)));
     }
 
     /// Returns the number of bytes that this server can still write, including the reserve. Returns
     /// `None` if the system does not report it or the reserve is disabled.
     ///
-    /// Also recreates a consumed reserve once there is enough space. If that fails, the server
-    /// still works, and the next call retries.
+    /// Also sizes the reserve file, so that it covers what the table has yet to write: the
+    /// `entries_bytes` after its checkpoint, and `other_bytes`. If that fails, the server still
+    /// works, and the next call retries.
     #[must_use]
-    pub fn measure(&self) -> Option<u64> {
-        if self.file_size == 0 {
+    pub fn measure(&self, entries_bytes: u64, other_bytes: u64) -> Option<u64> {
+        let step = self.reserve / FILE_SIZE_DIVISOR;
+        if step == 0 {
             return None;
         }
-        let reserved = self.reserved();
+        let reserved = reserved_bytes(&self.disk);
         let left = self.disk.free_bytes().ok()?.saturating_add(reserved);
-        if reserved < self.file_size && self.file_size.saturating_mul(2) < left {
-            drop(self.refill());
+        let step_count = (entries_bytes + other_bytes + step / 2).div_ceil(step);
+        let wanted = step * step_count.clamp(1, FILE_SIZE_DIVISOR);
+        let size = wanted.min(left / 2 / step * step);
+        if reserved < size {
+            drop(self.resize(|file| file.allocate(size)));
+            // A failure may have revealed a limit.
+            return Some(self.disk.free_bytes().ok()?.saturating_add(reserved_bytes(&self.disk)));
+        }
+        // Shrink only when idle or short of space, so that a steady load does not resize the file.
+        if reserved > wanted && (entries_bytes == 0 || reserved > left / 2) {
+            drop(self.resize(|file| file.set_len(wanted)));
         }
         Some(left)
     }
@@ -57,16 +75,44 @@ impl SpaceMonitor {
     pub fn remove_damaged_table(&self) {
         // Ignore errors: the file usually does not exist, and leaving it in place is harmless.
         drop(self.disk.remove(DAMAGED_TABLE_PATH));
-        drop(files::remove_set_aside(&*self.disk));
+        drop(files::remove_set_aside(&self.disk));
     }
 
-    fn reserved(&self) -> u64 {
-        self.disk.open(RESERVE_PATH).and_then(|file| file.size()).unwrap_or(0)
+    fn resize(
+        &self,
+        resize: impl FnOnce(&dyn DiskFile) -> Result<(), DiskError>,
+    ) -> Result<(), DiskError> {
+        let file = found(self.disk.open(RESERVE_PATH))?;
+        resize(&*file.map_or_else(|| self.disk.create(RESERVE_PATH), Ok)?)
     }
+}
 
-    fn refill(&self) -> Result<(), DiskError> {
-        self.disk.create(RESERVE_PATH)?.allocate(self.file_size)
+fn reserved_bytes(disk: &dyn Disk) -> u64 {
+    disk.open(RESERVE_PATH).and_then(|file| file.size()).unwrap_or(0)
+}
+
+/// Whether `size_bytes` can be written. Removes the reserve if they fit only without it.
+///
+/// # Errors
+/// When removing the reserve fails.
+pub fn make_room(disk: &dyn Disk, size_bytes: u64) -> Result<bool, DiskError> {
+    let lacking = size_bytes.saturating_sub(disk.free_bytes().unwrap_or(u64::MAX));
+    if lacking == 0 {
+        return Ok(true);
     }
+    let fits = lacking <= reserved_bytes(disk);
+    if fits {
+        remove_reserve(disk)?;
+    }
+    Ok(fits)
+}
+
+fn remove_reserve(disk: &dyn Disk) -> Result<(), DiskError> {
+    if found(disk.remove(RESERVE_PATH))?.is_some() {
+        // Some file systems free the space only after this sync.
+        disk.sync_dir("")?;
+    }
+    Ok(())
 }
 
 /// A disk that releases its reserve before reporting that it is full.
@@ -98,10 +144,7 @@ fn retry_when_full<T>(
     }
     // Retry even if the reserve file is gone: another thread may have just removed it and freed
     // space.
-    if found(disk.remove(RESERVE_PATH))?.is_some() {
-        // Some file systems free the space only after this sync.
-        disk.sync_dir("")?;
-    }
+    remove_reserve(disk)?;
     act()
 }
 

@@ -13,6 +13,7 @@
 //!      …   4+n  user
 //!      …     8  auth_revision
 //!      …     …  request
+//!      …     9  optional: 1, then deletion_bytes_max
 //! ```
 //! Little-endian, fixed width. `time_ms` has a fixed offset so that [`set_time`] can replace it.
 
@@ -22,10 +23,14 @@ use kvraft_base::{ClientId, DecodeError, MemberId, OpId, Reader, Ticket, Writer}
 use crate::{
     api::{
         auth::Requester,
+        footprint::Footprint,
         request::{CompareTarget, Request, RequestOp, TxnRequest},
         request_codec::{KIND_RAISE_VERSION, KIND_SET_LIMITS, KIND_TEND_LEASES},
     },
-    types::codec::{check_version, unknown},
+    types::{
+        codec::{check_version, unknown},
+        version::VERSION_DELETION_LIMITS,
+    },
 };
 pub use kvraft_base::SessionOp;
 
@@ -61,6 +66,9 @@ pub struct Command {
     pub auth_revision: u64,
     /// The request to execute.
     pub request: Request,
+    /// The disk space that the request's deletions may take. The leader sets it if a quorum lacks
+    /// the space to delete all keys.
+    pub deletion_bytes_max: Option<u64>,
 }
 
 /// The fixed part of the envelope, readable even if the request is not.
@@ -89,7 +97,21 @@ impl Command {
     /// A command without session, user and auth.
     #[must_use]
     pub fn new(origin: Origin, time_ms: u64, request: Request) -> Self {
-        Self { origin, time_ms, session: None, user: Bytes::new(), auth_revision: 0, request }
+        let (session, user, deletion_bytes_max) = (None, Bytes::new(), None);
+        Self { origin, time_ms, session, user, auth_revision: 0, request, deletion_bytes_max }
+    }
+
+    /// The oldest cluster version in which the command is valid.
+    pub(crate) fn version_min(&self) -> u32 {
+        let of_limit = self.deletion_bytes_max.map_or(0, |_| VERSION_DELETION_LIMITS);
+        self.request.version_min().max(of_limit)
+    }
+
+    /// Whether the command may delete keys, and writes no value.
+    #[must_use]
+    pub fn is_deletion(&self) -> bool {
+        !matches!(self.request, Request::Compact(_))
+            && Footprint::of_request(&self.request) == Footprint::Shrinks
     }
 
     /// Sets the identity that the command runs as.
@@ -121,6 +143,9 @@ impl Command {
         }
         writer.bytes(&self.user).u64(self.auth_revision);
         self.request.encode_body(&mut writer);
+        if let Some(size_bytes) = self.deletion_bytes_max {
+            writer.u8(TAG_DELETION_LIMIT).u64(size_bytes);
+        }
         writer.finish()
     }
 
@@ -143,9 +168,14 @@ impl Command {
         let user = reader.bytes("user")?;
         let auth_revision = reader.u64("auth revision")?;
         let request = Request::decode_body(header.kind, &mut reader)?;
+        let mut deletion_bytes_max = None;
+        if reader.remaining() == 1 + size_of::<u64>() {
+            check_version(&mut reader, "deletion limit tag", TAG_DELETION_LIMIT)?;
+            deletion_bytes_max = Some(reader.u64("deletion limit")?);
+        }
         reader.finish()?;
         let Header { time_ms, origin, .. } = header;
-        Ok(Self { origin, time_ms, session, user, auth_revision, request })
+        Ok(Self { origin, time_ms, session, user, auth_revision, request, deletion_bytes_max })
     }
 }
 
@@ -184,6 +214,7 @@ pub fn set_time(payload: &Bytes, time_ms: u64) -> Result<Bytes, DecodeError> {
 }
 
 const VERSION: u8 = 1;
+const TAG_DELETION_LIMIT: u8 = 1;
 const TIME_OFFSET: usize = 2;
 /// The size of [`Header`]: everything before the session.
 pub(crate) const ENVELOPE_SIZE_BYTES: usize = 34;

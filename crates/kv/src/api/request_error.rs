@@ -196,6 +196,31 @@ pub enum RequestError {
     /// The number of quotas is at its limit.
     #[error("kvraft: the limit of {QUOTA_COUNT_MAX} quotas is reached; remove some")]
     TooManyQuotas,
+    /// The disks lack the space for the tombstones of a deletion. The fields name a part that fits.
+    #[error(
+        "kvraft: not enough disk space for this deletion; delete a part with \"del '{}' '{}'\", \
+         compact, and retry",
+        Escaped(key),
+        Escaped(range_end)
+    )]
+    DeletionTooLarge {
+        /// The first key of the part.
+        key: Bytes,
+        /// The end of the part.
+        range_end: Bytes,
+    },
+    /// The disks lack the space for the tombstones of a lease's keys.
+    #[error(
+        "kvraft: not enough disk space to revoke this lease; delete the first {key_count} keys \
+         that 'lease timetolive --keys' lists, compact, and retry"
+    )]
+    RevocationTooLarge {
+        /// The number of the lease's keys, in key order, whose deletion fits.
+        key_count: u64,
+    },
+    /// The disks lack the space for even the first tombstone of a deletion.
+    #[error("kvraft: no disk space for deletions; compact, or free other space on the disk")]
+    NoSpaceToDelete,
     /// The command in the log cannot be decoded by this version.
     #[error("kvraft: command cannot be decoded")]
     Undecodable,
@@ -245,6 +270,9 @@ impl RequestError {
             | Self::TooManyAlarms
             | Self::QuotaExceeded { .. }
             | Self::TooManyQuotas
+            | Self::DeletionTooLarge { .. }
+            | Self::RevocationTooLarge { .. }
+            | Self::NoSpaceToDelete
             | Self::AuthFull => Code::ResourceExhausted,
             Self::Corrupt => Code::DataLoss,
             Self::NotReadonly => Code::Unimplemented,
@@ -253,7 +281,7 @@ impl RequestError {
     }
 
     /// The variants without fields, indexed by their tag in the encoding.
-    const PLAIN: [Self; 41] = [
+    const PLAIN: [Self; 42] = [
         Self::EmptyKey,
         Self::KeyNotFound,
         Self::ValueProvided,
@@ -295,6 +323,7 @@ impl RequestError {
         Self::TooManyAlarms,
         Self::InvalidQuotaPrefix,
         Self::TooManyQuotas,
+        Self::NoSpaceToDelete,
     ];
 
     /// Appends the encoding: a tag, followed by any fields.
@@ -309,6 +338,12 @@ impl RequestError {
             }
             Self::QuotaExceeded { prefix, size_bytes_max } => {
                 writer.u8(TAG_QUOTA_EXCEEDED).bytes(prefix).u64(*size_bytes_max);
+            }
+            Self::DeletionTooLarge { key, range_end } => {
+                writer.u8(TAG_DELETION_TOO_LARGE).bytes(key).bytes(range_end);
+            }
+            Self::RevocationTooLarge { key_count } => {
+                writer.u8(TAG_REVOCATION_TOO_LARGE).u64(*key_count);
             }
             plain => {
                 let tag = Self::PLAIN.iter().position(|other| other == plain);
@@ -338,6 +373,13 @@ impl RequestError {
                 prefix: reader.bytes("quota prefix")?,
                 size_bytes_max: reader.u64("quota")?,
             }),
+            TAG_DELETION_TOO_LARGE => Ok(Self::DeletionTooLarge {
+                key: reader.bytes("key")?,
+                range_end: reader.bytes("range end")?,
+            }),
+            TAG_REVOCATION_TOO_LARGE => {
+                Ok(Self::RevocationTooLarge { key_count: reader.u64("key count")? })
+            }
             plain => Self::PLAIN
                 .get(usize::from(plain))
                 .cloned()
@@ -350,3 +392,5 @@ const TAG_OP_ACKNOWLEDGED: u8 = 128;
 const TAG_WINDOW_FULL: u8 = 129;
 const TAG_RESULT_DROPPED: u8 = 130;
 const TAG_QUOTA_EXCEEDED: u8 = 131;
+const TAG_DELETION_TOO_LARGE: u8 = 132;
+const TAG_REVOCATION_TOO_LARGE: u8 = 133;

@@ -23,7 +23,7 @@ pub(crate) struct Memtable {
     pub(super) keys: KeyMap<History>,
     pub(super) totals: Totals,
     #[serde(skip)]
-    keys_size_bytes: usize,
+    pub(super) keys_size_bytes: usize,
 }
 
 /// The effect of adding a change.

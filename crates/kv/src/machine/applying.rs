@@ -12,7 +12,7 @@
 //! - a crash between slices leaves no trace: the whole entry is reapplied to the last checkpoint.
 
 use bytes::Bytes;
-use kvraft_base::{Damage, Entry, EntryKind, Index, Members, Position, Reader, Records};
+use kvraft_base::{Damage, Entry, EntryKind, Index, LeaseId, Members, Position, Reader, Records};
 
 use crate::{
     api::{
@@ -24,6 +24,7 @@ use crate::{
     },
     index::removed::CompactedRecords,
     machine::{
+        deletion_limit::DeletionLimit,
         kv::{Applied, Kv, Summary},
         quotas::QuotaChange,
         revocation::Revocation,
@@ -224,7 +225,7 @@ impl Kv {
         // do.
         let command = Command::decode(entry.payload.clone()).ok();
         let version = self.meta.cluster_version;
-        let command = command.filter(|command| command.request.version_min() <= version);
+        let command = command.filter(|command| command.version_min() <= version);
         let Some(command) = command else {
             let header = Header::decode(&mut Reader::new(entry.payload.clone()));
             let origin = header.map(|header| header.origin).unwrap_or_default();
@@ -276,12 +277,13 @@ impl Kv {
         }
         let (at, clock_ms, revision) = (entry.index, self.meta.clock_ms, self.revision());
         let owner = self.auth.status().enabled.then_some(&command.user);
+        let limit = command.deletion_bytes_max.map(DeletionLimit::new);
         let result = match command.request {
             Request::Put(put) => return Work::Put(put),
             Request::DeleteRange(delete) => {
-                return Work::Txn(TxnExecution::new(RequestOp::DeleteRange(delete)));
+                return Work::Txn(TxnExecution::new(RequestOp::DeleteRange(delete), limit));
             }
-            Request::Txn(txn) => return Work::Txn(TxnExecution::new(RequestOp::Txn(txn))),
+            Request::Txn(txn) => return Work::Txn(TxnExecution::new(RequestOp::Txn(txn), limit)),
             Request::Compact(compact) => match self.admit_compaction(&compact) {
                 // With the index on the disk, only record the compaction revision. The `Indexer`
                 // finds the compacted records later.
@@ -296,19 +298,8 @@ impl Kv {
                 let granted = self.leases.grant(at, lease, ttl_s, &mut self.overlay);
                 granted.map(|ttl_s| Response::LeaseGranted { revision, lease, ttl_s })
             }
-            Request::RevokeLease { lease } if self.leases.contains(lease) => {
-                let response = Response::LeaseRevoked { revision, lease };
-                return Work::Revoke(Revocation::new(vec![lease]), response);
-            }
-            Request::RevokeLease { .. } => Err(RequestError::LeaseNotFound),
-            Request::TendLeases { left, ended } => {
-                for (lease, left_ms) in &left {
-                    self.leases.set_left(at, *lease, *left_ms, &mut self.overlay);
-                }
-                let leases = left.iter().map(|(lease, _)| *lease).chain(ended.iter().copied());
-                let response = Response::LeasesTended { revision, leases: leases.collect() };
-                return Work::Revoke(Revocation::new(ended), response);
-            }
+            Request::RevokeLease { lease } => return self.revoke(lease, limit),
+            Request::TendLeases { left, ended } => return self.tend(at, &left, ended, limit),
             Request::OpenSession { ttl_ms } => self
                 .sessions
                 .open(at, ttl_ms, owner, clock_ms, &mut self.overlay)
@@ -340,6 +331,37 @@ impl Kv {
                 .map(|was_raised| Response::Set { revision, has_changed: was_raised != is_raised }),
         };
         Work::Finished(result)
+    }
+
+    fn revoke(&self, lease: LeaseId, limit: Option<DeletionLimit>) -> Work {
+        if !self.leases.contains(lease) {
+            return Work::Finished(Err(RequestError::LeaseNotFound));
+        }
+        if let Some(Err(rejected)) = limit.map(|mut limit| limit.add_lease(&self.leases, lease)) {
+            return Work::Finished(Err(rejected));
+        }
+        let response = Response::LeaseRevoked { revision: self.revision(), lease };
+        Work::Revoke(Revocation::new(vec![lease]), response)
+    }
+
+    /// Records the remaining time of leases and revokes expired ones. An expired lease whose keys
+    /// exceed the limit stays. The response lists it, so that the leader proposes its expiry again.
+    fn tend(
+        &mut self,
+        at: Index,
+        left: &[(LeaseId, u64)],
+        mut ended: Vec<LeaseId>,
+        limit: Option<DeletionLimit>,
+    ) -> Work {
+        for (lease, left_ms) in left {
+            self.leases.set_left(at, *lease, *left_ms, &mut self.overlay);
+        }
+        let leases = left.iter().map(|(lease, _)| *lease).chain(ended.iter().copied()).collect();
+        if let Some(mut limit) = limit {
+            ended.retain(|lease| limit.add_lease(&self.leases, *lease).is_ok());
+        }
+        let response = Response::LeasesTended { revision: self.revision(), leases };
+        Work::Revoke(Revocation::new(ended), response)
     }
 
     fn admit_compaction(&self, compact: &CompactRequest) -> Result<Compaction, RequestError> {

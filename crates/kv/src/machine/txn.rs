@@ -24,7 +24,7 @@ use crate::{
         response::{DeleteRangeResponse, PutResponse, ResponseOp, TxnResponse},
     },
     index::{Found, Generation},
-    machine::{kv::Kv, read_cursor::ANSWER_SIZE_BYTES_MAX},
+    machine::{deletion_limit::DeletionLimit, kv::Kv, read_cursor::ANSWER_SIZE_BYTES_MAX},
     read::{
         pair_loader::{InlineAllowance, PairLoader},
         range_cursor::{CompareCursor, PAIR_OVERHEAD_BYTES, RangeCursor, pair_size},
@@ -54,6 +54,8 @@ pub(crate) struct TxnExecution {
     place: usize,
     /// The number of changes so far.
     count: u32,
+    /// The limit on the deletes, until they have been checked against it.
+    limit: Option<Box<DeletionLimit>>,
 }
 
 #[derive(Clone, Debug)]
@@ -246,9 +248,9 @@ struct DeleteProgress {
 
 impl TxnExecution {
     /// Creates an unstarted delete or transaction.
-    pub(crate) fn new(op: RequestOp) -> Self {
+    pub(crate) fn new(op: RequestOp, limit: Option<DeletionLimit>) -> Self {
         let stage = Stage::PickBranches(BranchPicker { todo: vec![Step::Do(op)], comparing: None });
-        Self { stage, steps: Vec::new(), place: 0, count: 0 }
+        Self { stage, steps: Vec::new(), place: 0, count: 0, limit: limit.map(Box::new) }
     }
 
     /// Continues until done, or returns `None` when the budget is spent. A rejected request changes
@@ -267,6 +269,17 @@ impl TxnExecution {
             }
             let (left, read) = (ANSWER_SIZE_BYTES_MAX, PairsRead::default());
             self.stage = Stage::Check(StepChecker { left, from: Vec::new(), read });
+        }
+        if let Some(limit) = &mut self.limit {
+            while let Some(step) = self.steps.get(self.place) {
+                if let Step::Do(RequestOp::DeleteRange(delete)) = step
+                    && !limit.add_range(&writer.view(), delete, budget)?
+                {
+                    return Ok(None);
+                }
+                self.place += 1;
+            }
+            (self.place, self.limit) = (0, None);
         }
         if let Stage::Check(checker) = &mut self.stage {
             while let Some(step) = self.steps.get(self.place) {

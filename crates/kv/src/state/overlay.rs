@@ -77,6 +77,9 @@ pub(crate) struct Overlay {
     /// The changes that the entry being applied has made so far.
     open: TableChanges,
     size_bytes: usize,
+    /// The disk space that the tombstones in `batches` will take.
+    #[serde(skip)]
+    tombstones_disk_bytes: u64,
 }
 
 impl Overlay {
@@ -118,6 +121,7 @@ impl Overlay {
         let members_size = members.as_ref().map_or(0, Bytes::len);
         let size_bytes = BATCH_OVERHEAD_BYTES + members_size + changes.size_bytes();
         self.size_bytes += size_bytes;
+        self.tombstones_disk_bytes += changes.records.tombstones_disk_bytes;
         self.batches.push_back(Arc::new(Batch { meta, members, changes, size_bytes }));
     }
 
@@ -135,6 +139,7 @@ impl Overlay {
         while let Some(batch) = self.batches.pop_front_if(|b| b.meta.applied.index <= applied.index)
         {
             self.size_bytes -= batch.size_bytes;
+            self.tombstones_disk_bytes -= batch.changes.records.tombstones_disk_bytes;
             for op in &batch.changes.ops {
                 let (TableOp::Put { table, key, .. } | TableOp::Delete { table, key }) = op;
                 let rows = self.view.get_mut(table).expect("a queued row is in the view");
@@ -234,6 +239,12 @@ impl Overlay {
             Some(batch) if main <= batch.meta.revision => least,
             _ => self.batches.partition_point(|batch| batch.meta.revision < main),
         }
+    }
+
+    /// The disk space that the queued tombstones will take, including those of the entry that is
+    /// being applied.
+    pub(crate) fn tombstones_disk_bytes(&self) -> u64 {
+        self.tombstones_disk_bytes + self.open.records.tombstones_disk_bytes
     }
 
     /// The bytes queued, including bookkeeping overhead.

@@ -47,6 +47,16 @@ impl PendingCheckpoint {
         self.batches.iter().map(|batch| batch.size_bytes).sum()
     }
 
+    /// An estimate of the disk space that the checkpoint takes.
+    #[must_use]
+    pub fn disk_bytes(&self) -> u64 {
+        let size_bytes = |changes: &TableChanges| {
+            let ops: usize = changes.ops.iter().map(TableOp::size_bytes).sum();
+            changes.records.size_bytes() + ops + changes.count() * ROW_OVERHEAD_BYTES
+        };
+        self.changes().map(size_bytes).sum::<usize>() as u64
+    }
+
     /// Builds the checkpoint's rows. A row that changed several times appears once.
     #[must_use]
     pub fn checkpoint(&self) -> Checkpoint {
@@ -94,4 +104,5 @@ impl PendingCheckpoint {
 
 /// The number of rows for the scalar values and the configuration.
 const META_OPS_MAX: usize = 3;
+const ROW_OVERHEAD_BYTES: usize = 16;
 const KEYS_SIZE_BYTES: usize = 16 << 10;

@@ -9,7 +9,9 @@ use bytes::Bytes;
 use kvraft_base::{Writer, checksum};
 use serde::{Deserialize, Serialize};
 
-use crate::types::{indexed_change::IndexedChange, key_value::encode_tombstone, rev_key::RevKey};
+use crate::types::{
+    disk_cost, indexed_change::IndexedChange, key_value::encode_tombstone, rev_key::RevKey,
+};
 
 /// The records at one main revision.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -22,6 +24,9 @@ pub(crate) struct Rows {
     /// being applied.
     #[serde(skip)]
     tail: Tail,
+    /// The disk space that the tombstones will take.
+    #[serde(skip)]
+    pub(super) tombstones_disk_bytes: u64,
 }
 
 /// One buffer of encoded records: either a single put, or several consecutive tombstones.
@@ -68,6 +73,7 @@ impl Rows {
         let end = tail.writer.len();
         tail.ends.push(u32::try_from(end).expect("a run of tombstones is below 4 GiB"));
         self.tail = tail;
+        self.tombstones_disk_bytes += disk_cost::tombstones(1, key.len() as u64);
         if end >= PIECE_SIZE_BYTES {
             self.close();
         }

@@ -25,7 +25,7 @@ use crate::{
 fn command(request: Request) -> Command {
     let origin = Origin { member: MemberId(3), incarnation: 4, ticket: Ticket(5) };
     let session = Some(SessionOp { client: ClientId(6), op: OpId(7), acked: OpId(5) });
-    Command { origin, time_ms: 8, session, user: "root".into(), auth_revision: 9, request }
+    Command { session, user: "root".into(), auth_revision: 9, ..Command::new(origin, 8, request) }
 }
 
 proptest! {
@@ -192,7 +192,7 @@ fn errors_round_trip() {
         RequestError::decode(&mut Reader::new(Bytes::copy_from_slice(&[tag]))).ok()
     });
     with_fields.extend(plain);
-    assert_eq!(with_fields.len(), 44);
+    assert_eq!(with_fields.len(), 45);
     let mut text = String::new();
     for rejected in with_fields {
         let mut writer = Writer::new();
@@ -245,6 +245,7 @@ fn errors_round_trip() {
         8 kvraft: too many alarms are raised; disarm some
         3 kvraft: the prefix of a quota must have 1 to 1024 bytes
         8 kvraft: the limit of 1024 quotas is reached; remove some
+        8 kvraft: no disk space for deletions; compact, or free other space on the disk
     "#]]
     .assert_eq(&text);
 }

@@ -96,6 +96,7 @@ fn add_output(digest: &mut Digest, output: &LaneOutput) {
         LaneOutput::Machine(
             MachineIn::Checkpointed(_)
             | MachineIn::Checkpoint
+            | MachineIn::MeasureKeys
             | MachineIn::Indexed(_)
             | MachineIn::Prefetched { .. }
             | MachineIn::Moved(_)
@@ -115,7 +116,7 @@ fn add_output(digest: &mut Digest, output: &LaneOutput) {
         | LaneOutput::Journal(JournalIn::Check(_))
         | LaneOutput::Machine(MachineIn::Comparison(_))
         | LaneOutput::Integrity(_) => {}
-        LaneOutput::Table(_) => digest.add(10),
+        LaneOutput::Table(_) | LaneOutput::Journal(JournalIn::Demand(_)) => digest.add(10),
         LaneOutput::Peer { to, kind, frame } => {
             let bulk = u64::from(*kind == ConnectionKind::Bulk);
             let head = checksum(Frame::head(frame));

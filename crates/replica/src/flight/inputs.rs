@@ -5,7 +5,7 @@ use kvraft_base::{
     DecodeError, Entry, EntryKind, Index, LeaseId, MemberId, Members, Position, Reader, Term,
     Ticket, WriteId, Writer, blank,
 };
-use kvraft_kv::{LeaseTime, Query, RequestLimits};
+use kvraft_kv::{DiskDemand, LeaseTime, Query, RequestLimits};
 
 use crate::{
     frame::{
@@ -74,6 +74,9 @@ pub(super) fn encode_node(input: &NodeIn, writer: &mut Writer) -> bool {
         NodeIn::Limits(limits) => limits.encode(writer.u8(40)),
         NodeIn::Diverged(member) => _ = writer.u8(50).u64(member.0),
         NodeIn::Room(left) => _ = writer.u8(28).u64(*left),
+        NodeIn::Demand(it) => {
+            writer.u8(33).u64(it.pending_bytes).u64(it.deletion_bytes).u64(it.unmeasured_bytes);
+        }
         NodeIn::OverQuota(is_over) => _ = writer.u8(31).bool(*is_over),
         NodeIn::TableRoom(has_room) => _ = writer.u8(32).bool(*has_room),
         NodeIn::CheckpointStarted { index, size_bytes } => {
@@ -230,6 +233,11 @@ fn decode_later(kind: u8, reader: &mut Reader) -> Result<NodeIn, DecodeError> {
         },
         31 => NodeIn::OverQuota(reader.bool("over quota")?),
         32 => NodeIn::TableRoom(reader.bool("room in the table")?),
+        33 => NodeIn::Demand(DiskDemand::new(
+            reader.u64("pending bytes")?,
+            reader.u64("deletion bytes")?,
+            reader.u64("unmeasured bytes")?,
+        )),
         41 => NodeIn::CheckpointStarted {
             index: Index(reader.u64("checkpoint")?),
             size_bytes: reader.u64("checkpoint size")?,
@@ -294,6 +302,7 @@ pub(super) fn encode_machine(input: &MachineIn, writer: &mut Writer) -> bool {
         | MachineIn::Cancel(_)
         | MachineIn::Changes(_)
         | MachineIn::Comparison(_)
+        | MachineIn::MeasureKeys
         | MachineIn::Prefetched { .. }
         | MachineIn::Moved(_) => _ = writer.u8(2),
         // The on-disk key index is not recorded, so `MachineLane` cannot be replayed past this

@@ -107,6 +107,7 @@ fn redact_input(input: NodeIn, redaction: Redaction) -> NodeIn {
         | NodeIn::Remembered(_)
         | NodeIn::Leases { .. }
         | NodeIn::Room(_)
+        | NodeIn::Demand(_)
         | NodeIn::OverQuota(_)
         | NodeIn::TableRoom(_) => input,
         NodeIn::Installed { .. } => unreachable!("an install is never recorded"),
@@ -163,6 +164,7 @@ fn redact_frame(bytes: &Bytes, redaction: Redaction) -> Bytes {
         | Frame::DiskIdentity(_)
         | Frame::Limits(_)
         | Frame::Health(_)
+        | Frame::DeletionLimit(_)
         | Frame::Priority { .. }
         | Frame::Room { .. } => bytes.clone(),
     };

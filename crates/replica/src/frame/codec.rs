@@ -8,10 +8,11 @@ use kvraft_kv::{LeaseTime, RequestLimits, Versions};
 use kvraft_raft::{CHANGES_MAX, Change, Message};
 
 use super::{
-    Attempt, DiskIdentity, ForwardRefusal, Frame, Health, LeaseRequest, Round, SnapshotChunk,
+    Attempt, DeletionLimit, DiskIdentity, ForwardRefusal, Frame, Health, LeaseRequest, Round,
+    SnapshotChunk,
 };
 
-// Kinds of frames. The next free one is 19.
+// Kinds of frames. The next free one is 20.
 const KIND_RAFT: u8 = 1;
 const KIND_FORWARD: u8 = 2;
 const KIND_FORWARD_REFUSED: u8 = 3;
@@ -31,6 +32,7 @@ const KIND_LIMITS: u8 = 16;
 const KIND_HEALTH: u8 = 17;
 const KIND_INTEGRITY: u8 = 31;
 const KIND_PRIORITY: u8 = 18;
+const KIND_DELETION_LIMIT: u8 = 19;
 
 impl Frame {
     /// Encodes the frame for the transport.
@@ -78,6 +80,7 @@ impl Frame {
             }
             Self::DiskIdentity(greeting) => greeting.encode(writer.u8(KIND_GREETING)),
             Self::Room { refuses_growth } => _ = writer.u8(KIND_ROOM).bool(*refuses_growth),
+            Self::DeletionLimit(limit) => encode_limit(*limit, writer.u8(KIND_DELETION_LIMIT)),
             Self::Health(health) => _ = writer.u8(KIND_HEALTH).u8(*health as u8),
             Self::Integrity(message) => _ = writer.u8(KIND_INTEGRITY).bytes(message),
             Self::Limits(limits) => limits.encode(writer.u8(KIND_LIMITS)),
@@ -157,15 +160,10 @@ impl Frame {
                 members: Members::decode(reader.bytes("members")?)?,
             },
             KIND_VERSIONS_WANTED => Self::VersionsWanted { round: Round::decode(&mut reader)? },
-            KIND_VERSIONS => Self::Versions {
-                round: Round::decode(&mut reader)?,
-                versions: Versions {
-                    oldest: reader.u32("oldest version")?,
-                    newest: reader.u32("newest version")?,
-                },
-            },
+            KIND_VERSIONS => decode_versions(&mut reader)?,
             KIND_GREETING => Self::DiskIdentity(DiskIdentity::decode(&mut reader)?),
             KIND_ROOM => Self::Room { refuses_growth: reader.bool("nearly full")? },
+            KIND_DELETION_LIMIT => Self::DeletionLimit(decode_limit(&mut reader)?),
             KIND_HEALTH => Self::Health(decode_health(&mut reader)?),
             KIND_INTEGRITY => Self::Integrity(reader.bytes("integrity message")?),
             KIND_LIMITS => Self::Limits(RequestLimits::decode(&mut reader)?),
@@ -335,6 +333,25 @@ pub(crate) fn decode_lease_time(reader: &mut Reader) -> Result<Option<LeaseTime>
     let exists = reader.bool("lease exists")?;
     let time = LeaseTime { ttl_s: reader.i64("ttl")?, left_ms: reader.u64("time left")? };
     Ok(exists.then_some(time))
+}
+
+fn encode_limit(limit: Option<DeletionLimit>, writer: &mut Writer) {
+    writer.bool(limit.is_some());
+    limit.iter().for_each(|limit| _ = writer.u64(limit.size_bytes).u64(limit.applied.0));
+}
+
+fn decode_limit(reader: &mut Reader) -> Result<Option<DeletionLimit>, DecodeError> {
+    if !reader.bool("has deletion limit")? {
+        return Ok(None);
+    }
+    let size_bytes = reader.u64("deletion limit")?;
+    Ok(Some(DeletionLimit { size_bytes, applied: Index(reader.u64("applied index")?) }))
+}
+
+fn decode_versions(reader: &mut Reader) -> Result<Frame, DecodeError> {
+    let round = Round::decode(reader)?;
+    let (oldest, newest) = (reader.u32("oldest version")?, reader.u32("newest version")?);
+    Ok(Frame::Versions { round, versions: Versions { oldest, newest } })
 }
 
 fn decode_priority(reader: &mut Reader) -> Result<Frame, DecodeError> {

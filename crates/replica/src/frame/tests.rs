@@ -110,6 +110,8 @@ fn frames() -> Vec<Frame> {
         Frame::Versions { round, versions },
         Frame::DiskIdentity(greeting),
         Frame::Room { refuses_growth: true },
+        Frame::DeletionLimit(None),
+        Frame::DeletionLimit(Some(DeletionLimit { size_bytes: 5, applied: Index(9) })),
         Frame::Health(Health::DiskLow),
         Frame::Priority { priority: 7, is_ready: true },
         Frame::Limits(RequestLimits::DEFAULT),

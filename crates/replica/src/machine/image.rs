@@ -7,7 +7,8 @@ use kvraft_kv::Kv;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    MachineLane, MachineOptions, OperationCounts, Prefetching, Row, Suspended, TableReads,
+    DemandReport, MachineLane, MachineOptions, OperationCounts, Prefetching, Row, Suspended,
+    TableReads,
 };
 
 /// All state that determines how the machine applies future entries. Queries are omitted because
@@ -83,6 +84,7 @@ impl MachineLane {
             is_recorded: false,
             operation_counts: OperationCounts::default(),
             suspended: Suspended::default(),
+            demand: DemandReport::default(),
             comparison: None,
         }
     }

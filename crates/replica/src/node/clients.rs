@@ -126,6 +126,9 @@ impl Node {
                 // always well-formed.
                 let stamped = self.is_leading().then(|| kvraft_kv::set_time(command, now.wall_ms));
                 let payload = stamped.and_then(Result::ok).unwrap_or_else(|| command.clone());
+                let Some(payload) = self.limit_deletion(payload) else {
+                    return reply(ticket, Outcome::Failed(Failure::Busy), out);
+                };
                 Input::Propose { ticket, kind: EntryKind::Command, payload }
             }
             LeaderRequest::Members(changes) => {
@@ -245,6 +248,7 @@ impl Node {
             send(to, ConnectionKind::Control, &frame, out);
         }
         self.parked_retry_at = Instant::ZERO;
+        self.deletion_limits.barrier = self.raft.last().index;
     }
 
     /// Handles forwarded requests and their responses. Ignores responses to an earlier incarnation.
@@ -309,6 +313,9 @@ impl Node {
         }
         let Ok(payload) = kvraft_kv::set_time(command, now.wall_ms) else {
             return refuse_forward(remote, ForwardRefusal::Malformed, out);
+        };
+        let Some(payload) = self.limit_deletion(payload) else {
+            return refuse_forward(remote, ForwardRefusal::Busy, out);
         };
         let ticket = self.forwards.on_propose(Kind::Command, remote);
         let kind = EntryKind::Command;

@@ -92,6 +92,11 @@ impl Node {
         members.is_voter(self.me) && !members.is_quorum(is_available)
     }
 
+    /// Whether a peer is connected and has recently reported its health.
+    pub(super) fn reports_health(&self, peer: MemberId) -> bool {
+        self.health.of(peer).is_some() && !self.unreachable.contains(&peer)
+    }
+
     fn healthy_voters(&self) -> impl Iterator<Item = MemberId> {
         let is_healthy = |voter: &MemberId| self.health.of(*voter) == Some(Health::Healthy);
         self.raft.members().voters().iter().copied().filter(is_healthy)
@@ -105,7 +110,7 @@ impl Node {
 
     pub(super) fn tick_health(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
         self.health.peers.retain(|_, (_, expires_at)| now < *expires_at);
-        self.update_disk_policy(out);
+        self.update_disk_policy(now, out);
         self.detect_stall(now);
         let own = self.update_own_health(now);
         self.report_health(now, own, out);

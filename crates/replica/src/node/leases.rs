@@ -28,7 +28,7 @@ use kvraft_kv::{LeaseTime, Request};
 use kvraft_raft::Input;
 use serde::{Deserialize, Serialize};
 
-use super::{Node, clients::refuse_forward};
+use super::{Node, clients::refuse_forward, deletions::Admission};
 use crate::{
     forwards::Remote,
     frame::{Attempt, ForwardRefusal, Frame, LeaseRequest},
@@ -106,7 +106,7 @@ impl LeaseTimers {
         Self { drift_ppm_max, ticket_next, ..Self::default() }
     }
 
-    pub(super) fn deadline(&self) -> Instant {
+    fn deadline(&self) -> Instant {
         if self.has_pending_entry() || self.term.is_none() {
             return Instant::NEVER;
         }
@@ -225,8 +225,8 @@ impl LeaseTimers {
         Some(Some(LeaseTime { ttl_s: timer.time.ttl_s, left_ms }))
     }
 
-    /// Returns the lease entries to propose now.
-    fn next_entries(&mut self, now: Instant) -> Vec<Request> {
+    /// Returns the lease entries to propose now, with at most `ended_count_max` expiries.
+    fn next_entries(&mut self, now: Instant, ended_count_max: usize) -> Vec<Request> {
         let renewed: Vec<LeaseId> = self.renewing.keys().copied().take(LEFT_COUNT_MAX).collect();
         let full = |lease: &LeaseId| {
             let timer = self.timers.get(lease)?;
@@ -235,7 +235,7 @@ impl LeaseTimers {
         let mut left: Vec<(LeaseId, u64)> = renewed.iter().filter_map(full).collect();
         let mut ended = Vec::new();
         while let Some(&(due, lease)) = self.due.first().filter(|(due, _)| *due <= now) {
-            if ended.len() == ENDED_COUNT_MAX || left.len() == LEFT_COUNT_MAX {
+            if ended.len() == ended_count_max || left.len() == LEFT_COUNT_MAX {
                 break;
             }
             self.due.remove(&(due, lease));
@@ -290,6 +290,15 @@ impl Node {
     pub(crate) fn init_leases(&mut self, leases: impl IntoIterator<Item = (LeaseId, LeaseTime)>) {
         for (lease, time) in leases {
             self.lease_timers.record(Instant::ZERO, lease, Some(time));
+        }
+    }
+
+    /// While expiries wait for the members' deletion limits, their reports and heartbeats cause the
+    /// next call of `step`.
+    pub(super) fn lease_deadline(&self) -> Instant {
+        match self.deletion_admission() {
+            Admission::Wait => Instant::NEVER,
+            Admission::Unlimited | Admission::Limited(_) => self.lease_timers.deadline(),
         }
     }
 
@@ -462,7 +471,12 @@ impl Node {
         if it.has_pending_entry() || now.instant < it.retry_at {
             return;
         }
-        for request in it.next_entries(now.instant) {
+        let ended_count_max = match self.deletion_admission() {
+            Admission::Unlimited => ENDED_COUNT_MAX,
+            Admission::Limited(_) => 1,
+            Admission::Wait => 0,
+        };
+        for request in self.lease_timers.next_entries(now.instant, ended_count_max) {
             self.propose_as_leader(now, Proposer::Leases, request);
         }
     }

@@ -77,6 +77,11 @@ impl VersionRounds {
         }
     }
 
+    /// The cluster version of the applied state.
+    pub(super) fn current(&self) -> u32 {
+        self.current
+    }
+
     /// Records the cluster version of the applied state.
     pub(super) fn on_version(&mut self, version: u32) {
         self.current = version;

@@ -7,7 +7,7 @@ use kvraft_base::{Disk, Instant};
 use kvraft_kv::{IndexContext, IndexStatus, IndexStep, StateError};
 use kvraft_store::{Options, Table, TableError, is_record_damage};
 
-use super::{TableLane, has_room};
+use super::{TableLane, has_room, postponed::RETRY_INTERVAL};
 use crate::{
     fatal::Fatal,
     lane_output::{LaneOutput, MachineIn},
@@ -18,16 +18,21 @@ impl TableLane {
     #[must_use]
     pub fn index_status(&self) -> IndexStatus {
         let status = self.indexer.status();
-        let is_lacking =
-            |needed: &u64| *needed > room_bytes(&*self.disk, &self.options, &self.table);
+        let is_lacking = |needed: &u64| {
+            *needed > room_bytes(&*self.disk, &self.options, &self.table, self.set_aside_bytes)
+        };
         IndexStatus { needed_bytes: status.needed_bytes.filter(is_lacking), ..status }
     }
 
     pub(super) fn has_index_work(&self, now: Instant) -> bool {
+        if let Some((_, retry_at)) = self.postponed.index_step {
+            return retry_at <= now;
+        }
         if self.repair.is_index_blocked && self.has_damaged_records() {
             return false;
         }
-        let room_bytes = &|| room_bytes(&*self.disk, &self.options, &self.table);
+        let room_bytes =
+            &|| room_bytes(&*self.disk, &self.options, &self.table, self.set_aside_bytes);
         let (checkpointed, is_removing) = (self.checkpointed(), !self.removing.is_empty());
         self.indexer.has_work(IndexContext { now, checkpointed, is_removing, room_bytes })
     }
@@ -39,15 +44,24 @@ impl TableLane {
         out: &mut Vec<LaneOutput>,
     ) -> Result<(), Fatal> {
         let (checkpointed, is_removing) = (self.checkpointed(), !self.removing.is_empty());
-        let room_bytes = &|| room_bytes(&*self.disk, &self.options, &self.table);
+        let room_bytes =
+            &|| room_bytes(&*self.disk, &self.options, &self.table, self.set_aside_bytes);
         let context = IndexContext { now, checkpointed, is_removing, room_bytes };
         let reader = self.table.reader();
-        let step =
-            self.indexer.step(&reader.view().map_err(TableError::from)?, context, size_bytes);
+        let step = match self.postponed.index_step.take() {
+            Some((step, _)) => Ok(step),
+            None => {
+                self.indexer.step(&reader.view().map_err(TableError::from)?, context, size_bytes)
+            }
+        };
         self.repair.is_index_blocked =
             matches!(&step, Err(StateError::Damage(it)) if is_record_damage(it));
         let IndexStep { ops, update, removed } = match step {
-            Ok(step) => step,
+            Ok(step) if self.fits_index_step(&step)? => step,
+            Ok(step) => {
+                self.postponed.index_step = Some((step, now + RETRY_INTERVAL));
+                return Ok(());
+            }
             // The table has noted the damaged record for repair. This step is retried afterwards.
             Err(_) if self.repair.is_index_blocked => return Ok(()),
             Err(StateError::Damage(damage)) => {
@@ -73,10 +87,11 @@ impl TableLane {
     }
 }
 
-/// The free disk space beyond the reserve. Free pages in the table's file are included whenever
-/// puts may use them, so that index flushes do not stop for lack of space while puts continue.
-fn room_bytes(disk: &dyn Disk, options: &Options, table: &Table) -> u64 {
+/// The free disk space beyond the reserve and the space for deletions. Free pages in the table's
+/// file are included whenever puts may use them, so that index flushes do not stop for lack of
+/// space while puts continue.
+fn room_bytes(disk: &dyn Disk, options: &Options, table: &Table, set_aside_bytes: u64) -> u64 {
     let on_disk = disk.free_bytes().unwrap_or(u64::MAX).saturating_sub(options.reserve_size_bytes);
     let in_file = if has_room(options, table) { table.file_space().free_bytes() } else { 0 };
-    on_disk.saturating_add(in_file)
+    on_disk.saturating_sub(set_aside_bytes).saturating_add(in_file)
 }

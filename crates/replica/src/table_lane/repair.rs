@@ -146,7 +146,7 @@ impl TableLane {
         let scrub = if is_paused { Instant::NEVER } else { scrubber.deadline() };
         let blocks = blocks.as_ref().map_or(Instant::NEVER, |blocks| blocks.check_at);
         let rebuild = rebuild.map_or(Instant::NEVER, |request| request.repeat_at);
-        scrub.min(records.deadline()).min(blocks).min(rebuild)
+        scrub.min(records.deadline()).min(blocks).min(rebuild).min(self.postponed_deadline())
     }
 
     pub(super) fn on_repair_input(

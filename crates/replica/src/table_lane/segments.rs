@@ -99,7 +99,7 @@ impl TableLane {
     /// Checks that the disk has space for a second copy of the records that are still to be
     /// migrated. The table's file does not shrink until it is rewritten after the migration.
     fn check_migration_room(&self) -> Result<(), DiskError> {
-        check_room(&*self.disk, &self.options, self.table.file_space())
+        check_room(&*self.disk, &self.options, self.table.file_space(), self.set_aside_bytes)
     }
 
     /// The next step of work on the segments, if one can run now.

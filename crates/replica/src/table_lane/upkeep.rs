@@ -26,7 +26,8 @@ impl TableLane {
         let is_copy_paused = self.rewriting.is_running() && !self.removing.is_empty();
         // Clients can fill the disk faster than throttled upkeep frees it.
         let is_disk_tight =
-            check_room(&*self.disk, &self.options, self.table.file_space()).is_err();
+            check_room(&*self.disk, &self.options, self.table.file_space(), self.set_aside_bytes)
+                .is_err();
         self.removing.is_behind()
             || self.indexer.is_behind()
             || is_copy_paused
@@ -107,7 +108,8 @@ impl TableLane {
         out: &mut Vec<LaneOutput>,
     ) -> Result<(), Fatal> {
         let (disk, options) = (self.disk.as_ref(), &self.options);
-        if self.rewriting.run_slice(now.instant, disk, options, &self.table, size_bytes)? {
+        let table = (&self.table, self.set_aside_bytes);
+        if self.rewriting.run_slice(now.instant, disk, options, table, size_bytes)? {
             let table = self.rewriting.install(&ReservedDisk::new(disk), options)?;
             self.table.set_replaced();
             self.table = table;

@@ -8,4 +8,5 @@ mod redacted;
 mod repair;
 mod requests;
 mod snapshots;
+mod space;
 mod two_clusters;
