@@ -46,6 +46,7 @@ pub use disk::{FLIGHT_DIRECTORY, LOCK_FILE, RealDisk, create_file};
 pub use kvraft_authority::AuthorityRewriter;
 pub use kvraft_tls::{TlsError, TlsSettings};
 pub use observe::logs::{LOG_COLOUR_VARIABLE, start_logs};
+pub use os::contain::is_panic_contained;
 pub use os::memory::use_small_pages;
 pub use os::open_files::raise_open_files_limit;
 pub use os::output::{Output, flush_output, stderr, stdout};

@@ -1,6 +1,7 @@
-//! OS resources: threads, memory pages, open files, output, randomness and the wall clock.
+//! OS resources: threads, panics, memory pages, open files, output, randomness and the wall clock.
 
 pub(crate) mod blocking;
+pub(crate) mod contain;
 pub(crate) mod memory;
 pub(crate) mod open_files;
 pub(crate) mod output;

@@ -5,7 +5,7 @@ use std::{
     panic::PanicHookInfo,
 };
 
-use kvraft_server::{flush_flight_recorders, flush_output, stderr};
+use kvraft_server::{flush_flight_recorders, flush_output, is_panic_contained, stderr};
 
 /// Installs a non-blocking panic hook. The default hook blocks if standard error is not read.
 pub(crate) fn report() {
@@ -13,10 +13,13 @@ pub(crate) fn report() {
 }
 
 /// Installs a hook that reports a panic and aborts: after a bug, the server's state cannot be
-/// trusted.
+/// trusted. A panic in a diagnostic feature is only reported.
 pub(crate) fn end_process() {
     std::panic::set_hook(Box::new(|panic| {
         describe(panic);
+        if is_panic_contained() {
+            return;
+        }
         flush_flight_recorders();
         flush_output();
         std::process::abort();

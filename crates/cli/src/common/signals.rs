@@ -40,6 +40,13 @@ impl Display for Received {
     }
 }
 
+/// Makes a write beyond `ulimit -f` fail, instead of killing the process. A growing log file
+/// reaches that limit sooner or later.
+pub(crate) fn ignore_file_size_signal() {
+    // The handler stays installed after the listener is dropped.
+    drop(signal(SignalKind::from_raw(Signal::XFSZ.as_raw())));
+}
+
 impl Stop {
     /// Installs the handlers, so that the signals no longer terminate the process.
     pub(crate) fn listen() -> Self {

@@ -175,6 +175,7 @@ pub(crate) async fn run(mut args: ServerArgs) -> Result<ExitCode> {
         bootstrap.login = Login { tls: args.join_tls.settings(), user };
     }
     panics::end_process();
+    crate::common::signals::ignore_file_size_signal();
     kvraft_server::raise_open_files_limit();
     kvraft_server::use_small_pages();
     let mut stop = Stop::listen();

@@ -10,7 +10,13 @@
 
 mod describe;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
 
 use bytes::Bytes;
 use kvraft_base::{ClusterId, MemberId, limits};
@@ -21,6 +27,7 @@ use kvraft_trace::{action::Action, token::Token};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
+use crate::os::contain::contain;
 pub(crate) use describe::{TracedGet, TracedPut};
 
 /// The tracer of a server or a coordinator. Cheap to share.
@@ -30,6 +37,8 @@ pub(crate) struct Tracer {
     pub(crate) own_trace: u64,
     pub(crate) outbox: Arc<Outbox>,
     state: Mutex<State>,
+    /// Set after a panic, which ends the tracing of frames, events and requests.
+    has_failed: AtomicBool,
 }
 
 /// State for detecting changes since the last record.
@@ -68,7 +77,7 @@ impl Tracer {
 
     fn begin(identity: &str, me: MemberId, own_trace: u64, first: &Action) -> Arc<Self> {
         let (outbox, state) = (Arc::new(Outbox::new(identity)), Mutex::new(State::default()));
-        let tracer = Arc::new(Self { me, own_trace, outbox, state });
+        let tracer = Arc::new(Self { me, own_trace, outbox, state, has_failed: false.into() });
         tracer.outbox.with(|buffer| {
             buffer.create_trace(own_trace);
             buffer.record(own_trace, first);
@@ -81,8 +90,22 @@ impl Tracer {
         Sender::start(Arc::clone(&self.outbox), address, tls, &Handle::current())
     }
 
+    /// Runs `record`, unless an earlier call has panicked.
+    fn guarded<T>(&self, record: impl FnOnce() -> T) -> Option<T> {
+        if self.has_failed.load(Ordering::Relaxed) {
+            return None;
+        }
+        let result = contain("tracing", record);
+        self.has_failed.fetch_or(result.is_none(), Ordering::Relaxed);
+        result
+    }
+
     /// Records an outgoing frame, and returns the frame to send, with a token if it was recorded.
     pub(crate) fn on_frame_sent(&self, to: MemberId, frame: Bytes) -> Bytes {
+        self.guarded(|| self.record_sent(to, frame.clone())).unwrap_or(frame)
+    }
+
+    fn record_sent(&self, to: MemberId, frame: Bytes) -> Bytes {
         let actions = describe::sent(self.me, to, &frame, &mut self.state.lock().sent_matches);
         if actions.is_empty() {
             return frame;
@@ -102,7 +125,12 @@ impl Tracer {
 
     /// Records an incoming frame, if it has a token.
     pub(crate) fn on_frame_received(&self, from: MemberId, token: Option<Bytes>, frame: &Bytes) {
-        let Some(token) = token else { return };
+        if let Some(token) = token {
+            self.guarded(|| self.record_received(from, token, frame));
+        }
+    }
+
+    fn record_received(&self, from: MemberId, token: Bytes, frame: &Bytes) {
         // Peer input is untrusted too, so an invalid token is ignored.
         let Ok(read) = Token::decode(&token) else { return };
         let mut state = self.state.lock();
@@ -120,12 +148,11 @@ impl Tracer {
     }
 
     pub(crate) fn on_event(&self, event: &Event) {
-        let actions = describe::event(self.me, event);
-        if !actions.is_empty() {
-            self.outbox.with(|buffer| {
-                actions.iter().for_each(|action| buffer.record(self.own_trace, action));
-            });
-        }
+        self.guarded(|| {
+            for action in describe::event(self.me, event) {
+                self.outbox.record(self.own_trace, &action);
+            }
+        });
     }
 
     /// Records a membership change. The first call only sets the baseline.
@@ -137,13 +164,17 @@ impl Tracer {
         if *first != members {
             first.clone_from(&members);
             let action = Action::MembersChanged { server_id, index, members };
-            self.outbox.record(self.own_trace, &action);
+            self.guarded(|| self.outbox.record(self.own_trace, &action));
         }
     }
 
     /// Records a client request, with its base64 token if the client traces. Returns the trace that
     /// it belongs to.
     pub(crate) fn on_request(&self, token: Option<&str>, action: &Action) -> u64 {
+        self.guarded(|| self.record_request(token, action)).unwrap_or(self.own_trace)
+    }
+
+    fn record_request(&self, token: Option<&str>, action: &Action) -> u64 {
         let token = token.and_then(|token| Token::from_base64(token).ok());
         self.outbox.with(|buffer| {
             if let Some(token) = &token {
@@ -157,6 +188,10 @@ impl Tracer {
 
     /// Records a response, and returns the base64 trace token to attach to it.
     pub(crate) fn on_response(&self, trace: u64, action: &Action) -> Option<String> {
+        self.guarded(|| self.record_response(trace, action))?
+    }
+
+    fn record_response(&self, trace: u64, action: &Action) -> Option<String> {
         self.outbox.with(|buffer| {
             buffer.record(trace, action);
             // Return a trace token only if the client sent one, in which case `trace` is the

@@ -11,6 +11,7 @@
 //!   segment (the current file) ends. The next segment starts with an image of the core's state;
 //! - the ring never exceeds its size limit, and the oldest segment is evicted first;
 //! - while the disk is nearly full, recording pauses and the ring shrinks to a quarter;
+//! - files and their directory may be deleted at any time. Recording continues in the next file;
 //! - a write error stops only the recording. The ring then also shrinks to a quarter, since the
 //!   disk is probably full.
 //!
@@ -37,6 +38,7 @@ use kvraft_replica::{
 };
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
+use crate::os::contain::contain;
 use ring::Ring;
 pub(crate) use ring::make_private;
 pub use ring::{flight_file_name, flight_files};
@@ -421,7 +423,7 @@ impl Sink {
 /// The main loop of the writer thread.
 fn write(sink: &Sink, mut ring: Ring) {
     while let Some(items) = sink.take() {
-        let written = items.into_iter().try_for_each(|item| match item {
+        let write_item = |item| match item {
             Item::Image(image, follows) => ring.begin(&image, follows).map(|has_begun| {
                 sink.has_skipped_image.fetch_or(!has_begun, Ordering::Relaxed);
             }),
@@ -432,8 +434,10 @@ fn write(sink: &Sink, mut ring: Ring) {
             }
             Item::Cut(cut) => ring.end(cut),
             Item::Shrink => ring.shrink(),
-        });
-        if ring.is_full() {
+        };
+        let written = contain("flight recorder", || items.into_iter().try_for_each(write_item));
+        let written = written.unwrap_or_else(|| Err(std::io::Error::other("internal error")));
+        if written.is_ok() && ring.is_full() {
             sink.wants_image.store(true, Ordering::Relaxed);
         }
         if let Err(error) = &written {

@@ -37,10 +37,7 @@ pub(super) struct Ring {
 impl Ring {
     /// Opens the ring, including files from earlier runs.
     pub(super) fn open(config: FlightConfig) -> io::Result<Self> {
-        if !config.directory.exists() {
-            DirBuilder::new().recursive(true).mode(0o700).create(&config.directory)?;
-            give_to_owner(&config.directory);
-        }
+        create_directory(&config.directory)?;
         let kept: VecDeque<_> = flight_files(&config.directory)?
             .into_iter()
             .map(|(number, path)| Ok((number, fs::metadata(path)?.len())))
@@ -56,7 +53,7 @@ impl Ring {
     /// Whether the current file has reached the segment size. Recorded inputs must also fill at
     /// least half that size, so that a large state image alone does not fill a file.
     pub(super) fn is_full(&self) -> bool {
-        let turns = self.size_bytes - self.head_bytes;
+        let turns = self.size_bytes.saturating_sub(self.head_bytes);
         let full = self.segment_size_bytes();
         self.file.is_some() && full <= self.size_bytes && full / 2 <= turns
     }
@@ -82,6 +79,7 @@ impl Ring {
             follows,
             is_redacted: false,
         });
+        create_directory(&self.config.directory)?;
         let mut file = create(&path_of(&self.config.directory, self.number))?;
         file.write_all(&header)?;
         self.file = Some(file);
@@ -116,7 +114,7 @@ impl Ring {
         let mut kept: u64 = self.kept.iter().map(|(_, size)| *size).sum();
         while self.segment_size_bytes() < kept && self.kept.len() > 1 {
             let Some((number, size)) = self.kept.pop_front() else { break };
-            fs::remove_file(path_of(&self.config.directory, number))?;
+            self.remove(number)?;
             kept -= size;
         }
         Ok(())
@@ -141,11 +139,28 @@ impl Ring {
                 let why = "the server's state is larger than the whole ring";
                 return Err(io::Error::other(why));
             };
-            fs::remove_file(path_of(&self.config.directory, number))?;
+            self.remove(number)?;
             all -= size;
         }
         Ok(())
     }
+
+    /// Removes a file, unless an operator has already deleted it.
+    fn remove(&self, number: u64) -> io::Result<()> {
+        match fs::remove_file(path_of(&self.config.directory, number)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed,
+        }
+    }
+}
+
+/// Creates the directory if it is missing, but not its parent, the data directory.
+fn create_directory(directory: &Path) -> io::Result<()> {
+    if !directory.exists() {
+        DirBuilder::new().mode(0o700).create(directory)?;
+        give_to_owner(directory);
+    }
+    Ok(())
 }
 
 fn create(path: &Path) -> io::Result<File> {

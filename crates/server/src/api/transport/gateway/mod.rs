@@ -131,7 +131,11 @@ pub(super) async fn probe(dispatcher: &Dispatcher, request: Request<Body>) -> Re
         "/version" => respond(StatusCode::OK, JSON, version()),
         "/metrics" => {
             let scrape = load_metrics::collect(dispatcher).await;
-            respond(StatusCode::OK, METRICS, metrics::page(&dispatcher.state().edge, scrape))
+            let render = || metrics::page(&dispatcher.state().edge, scrape);
+            match crate::os::contain::contain("metrics", render) {
+                Some(page) => respond(StatusCode::OK, METRICS, page),
+                None => respond(StatusCode::INTERNAL_SERVER_ERROR, METRICS, String::new()),
+            }
         }
         "/health" => health::health(dispatcher, query).await,
         _ => match health::checks(path) {
