@@ -112,6 +112,9 @@ pub enum Fatal {
     /// Installing a received snapshot failed half-way.
     #[error("snapshot: {0}")]
     Import(#[from] ImportError),
+    /// The data directory's path no longer leads to the directory that this server has locked.
+    #[error(transparent)]
+    DirectoryLost(DiskError),
 }
 
 impl Fatal {

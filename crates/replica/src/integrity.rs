@@ -3,6 +3,7 @@
 //! | module | lane | job |
 //! |---|---|---|
 //! | [`scrub`] | table | verifies all stored data against its checksums, at a limited rate |
+//! | [`detached`] | table, journal | reports open files that were deleted or replaced |
 //! | [`fetch`] | table | fetches copies of damaged records from peers |
 //! | [`rebuild`] | table | decides when a table that cannot be repaired may be discarded |
 //! | [`comparison`] | machine | compares hashes between members, and raises the `CORRUPT` alarm |
@@ -15,6 +16,7 @@
 //! - a server does not discard its table while that may hold the only intact copy of a record.
 
 pub(crate) mod comparison;
+pub(crate) mod detached;
 pub(crate) mod fetch;
 mod message;
 pub(crate) mod rebuild;
@@ -62,6 +64,12 @@ impl IntegrityOptions {
     #[must_use]
     pub fn repair_timeout(&self) -> Duration {
         self.retry_interval * 20
+    }
+
+    /// The time between two checks for deleted or replaced files. It is much shorter than
+    /// `scrub_interval`, because their data is lost when the process ends.
+    pub(crate) fn file_check_interval(&self) -> Duration {
+        self.retry_interval * 5
     }
 
     /// The time for which a query or a watch waits for a repair, before it fails so that its client
@@ -175,19 +183,21 @@ pub enum RepairIn {
         /// The bytes read.
         size_bytes: u64,
     },
-    /// Whether the journal has damaged entries that no checkpoint covers yet. Sent on change.
+    /// Whether the journal has detached files, or damaged entries that no checkpoint covers yet.
     JournalDamaged(bool),
     /// The journal can rebuild the table, and releases no entries from now on.
     JournalRetained,
 }
 
 /// A request from the table lane to the journal lane.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JournalCheck {
     /// Verifies about `size_bytes` of the entries from `first` on.
     Verify { first: Index, size_bytes: u64 },
     /// Responds with [`RepairIn::JournalRetained`] if the journal can rebuild the table.
     RetainForRebuild,
+    /// Restores the files that were deleted or replaced.
+    Files,
 }
 
 /// An input to the machine lane's hash comparison.

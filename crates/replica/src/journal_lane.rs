@@ -148,6 +148,7 @@ impl JournalLane {
                 out.push(LaneOutput::Node(NodeIn::ResetDone(position)));
             }
             JournalIn::Remember(met) => self.deferred.peers = Some(met),
+            JournalIn::Check(check) if self.deferred.checks.contains(&check) => {}
             JournalIn::Check(check) => self.deferred.checks.push(check),
             JournalIn::Demand(demand) => self.demand = demand,
             JournalIn::Fetch(fetch) => {

@@ -1,12 +1,11 @@
 //! Opens a server's lanes from its disk. Production and the simulator share this recovery code.
 
-use kvraft_base::{
-    ClusterId, Damage, Disk, DiskError, DiskErrorKind, HardState, Instant, MemberId, Position,
-};
+use kvraft_base::{ClusterId, Damage, Disk, DiskError, HardState, Instant, MemberId, Position};
 use kvraft_kv::{StateError, Unsupported, Versions, WatchHub, WatchOptions};
 use kvraft_raft::{Config, Raft, Start, StartError};
 use kvraft_store::{
     Identity, Note, OpenError, Opened, Options, ProbedDisk, ReservedDisk, SpaceMonitor, TableError,
+    has_known_peers, is_table_unreadable,
 };
 
 use crate::{
@@ -77,7 +76,8 @@ pub enum ReplicaError {
     /// The table's contents are inconsistent.
     #[error("table: {0}")]
     Damage(#[from] Damage),
-    /// A file cannot be read. The error may be transient, so no data is discarded.
+    /// A file cannot be read, and peers cannot repair that. The error may be transient, so no data
+    /// is discarded.
     #[error("{error}. If this file stays unreadable, {advice}")]
     Unreadable {
         /// The failed read.
@@ -105,23 +105,24 @@ impl ReplicaError {
         }
     }
 
+    fn disk_error(&self) -> Option<&DiskError> {
+        match self {
+            Self::Store(
+                OpenError::Disk(error) | OpenError::Table(TableError::Damage(Damage::Disk(error))),
+            )
+            | Self::Damage(Damage::Disk(error)) => Some(error),
+            _ => None,
+        }
+    }
+
     /// Adds advice for the operator if this error is a failed read of the table or journal.
     fn advised(self) -> Self {
-        let (Self::Store(
-            OpenError::Disk(error) | OpenError::Table(TableError::Damage(Damage::Disk(error))),
-        )
-        | Self::Damage(Damage::Disk(error))) = &self
-        else {
-            return self;
-        };
+        let Some(error) = self.disk_error().filter(|it| it.is_read_failure()) else { return self };
         let advice = match error.path.rsplit('/').next() {
             Some("table") => TABLE_ADVICE,
             Some(name) if name.ends_with(".seg") => JOURNAL_ADVICE,
             Some(_) | None => return self,
         };
-        if (error.operation, error.kind) != ("read", DiskErrorKind::Failed) {
-            return self;
-        }
         Self::Unreadable { error: error.clone(), advice }
     }
 }
@@ -256,7 +257,7 @@ fn open_rebuilt(
 ) -> Result<(Opened, MachineLane, Vec<Note>), ReplicaError> {
     let mut notes = Vec::new();
     for _ in 0..REBUILD_COUNT_MAX {
-        let error = match open_state(disk, options) {
+        let error = match open_retrying(disk, options) {
             Ok((opened, machine)) => return Ok((opened, machine, notes)),
             Err(error) => error,
         };
@@ -265,6 +266,28 @@ fn open_rebuilt(
     }
     let (opened, machine) = open_state(disk, options)?;
     Ok((opened, machine, notes))
+}
+
+/// Opens the store and the machine, and retries once if a read of the table fails. A second
+/// failure counts as damage, unless no peer can have a copy.
+fn open_retrying(
+    disk: &dyn Disk,
+    options: &OpenOptions,
+) -> Result<(Opened, MachineLane), ReplicaError> {
+    let is_unreadable = |error: &ReplicaError| error.disk_error().is_some_and(is_table_unreadable);
+    let error = match open_state(disk, options) {
+        Err(error) if is_unreadable(&error) => match open_state(disk, options) {
+            Err(error) if is_unreadable(&error) => error,
+            opened => return opened,
+        },
+        opened => return opened,
+    };
+    let identity = kvraft_store::read_identity(disk)?;
+    if !has_known_peers(disk, &identity).map_err(OpenError::from)? {
+        return Err(error);
+    }
+    let detail = format!("repeated read error: {error}");
+    Err(Damage::Lost { what: "table".into(), detail }.into())
 }
 
 fn open_state(

@@ -1,5 +1,6 @@
 //! The table lane: writes checkpoints, and sends and receives snapshots.
 
+mod file_check;
 mod incoming;
 mod index;
 mod outgoing;

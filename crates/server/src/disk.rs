@@ -5,22 +5,25 @@
 //! Invariants:
 //! - at most one process has a data directory open for writing. An exclusive lock on the file
 //!   `LOCK` is held while any handle exists, and the OS releases it when the process dies;
+//! - all operations use the directory that was opened, even if its path leads elsewhere by now;
 //! - every error includes the full path;
 //! - files that do not belong to the store (`LOCK`, the etcd guard file, flight recordings, and the
 //!   volatile disk's hidden directory) are never listed.
 //!
 //! There is no caching or asynchronous IO, and only the scrubber uses direct IO.
 
+mod directory;
 pub(crate) mod guard;
 pub(crate) mod identity;
 pub(crate) mod page_cache;
+mod root;
 mod uncached;
 pub(crate) mod volatile;
 mod write_back;
 
 use std::{
-    fs::{self, DirBuilder, File, OpenOptions, TryLockError},
-    io::{self, Read, Write},
+    fs::{self, DirBuilder, File, OpenOptions},
+    io,
     os::unix::fs::{DirBuilderExt, FileExt, MetadataExt as _, OpenOptionsExt, lchown},
     path::{Component, Path, PathBuf},
     sync::Arc,
@@ -28,8 +31,14 @@ use std::{
 };
 
 use kvraft_base::{Disk, DiskError, DiskErrorKind, DiskFile, write_zeroes};
+use rustix::fs::{AtFlags, OFlags, renameat, unlinkat};
 
-use self::{guard::GUARD_FILE, write_back::WriteBackPause};
+use self::{
+    directory::{Directory, Lookup, look_up},
+    guard::GUARD_FILE,
+    root::Root,
+    write_back::WriteBackPause,
+};
 use crate::os::blocking::run_blocking;
 
 /// The name of the data directory's lock file. It contains the holder's process id.
@@ -56,13 +65,6 @@ pub struct RealDisk {
     root: Arc<Root>,
 }
 
-#[derive(Debug)]
-struct Root {
-    path: PathBuf,
-    /// Closing this file releases the lock. `None` in read-only mode.
-    lock: Option<File>,
-}
-
 impl RealDisk {
     /// Opens a data directory exclusively, and creates it (mode 0700) if it is missing.
     ///
@@ -71,9 +73,9 @@ impl RealDisk {
     /// not writable, or any other OS error.
     pub fn open(directory: &Path) -> Result<Self, DiskError> {
         make_directory(directory)?;
-        let lock = lock_directory(directory)?;
+        let root = Root::open(directory)?.locked()?;
         remove_hidden(directory)?;
-        Ok(Self { root: Arc::new(Root { path: directory.to_path_buf(), lock: Some(lock) }) })
+        Ok(Self { root: Arc::new(root) })
     }
 
     /// Opens an existing data directory read-only, without the lock. A running server may change
@@ -82,8 +84,7 @@ impl RealDisk {
     /// # Errors
     /// [`DiskErrorKind::NotFound`], or any other OS error.
     pub fn inspect(directory: &Path) -> Result<Self, DiskError> {
-        fs::read_dir(directory).map_err(|error| failure("open", directory, &error))?;
-        Ok(Self { root: Arc::new(Root { path: directory.to_path_buf(), lock: None }) })
+        Ok(Self { root: Arc::new(Root::open(directory)?) })
     }
 
     /// The directory.
@@ -103,18 +104,44 @@ impl RealDisk {
         self.root.path.join(relative)
     }
 
-    /// Fails if the directory was opened read-only.
-    fn writable(&self, operation: &'static str, path: &Path) -> Result<(), DiskError> {
-        if self.root.lock.is_some() {
-            return Ok(());
-        }
-        Err(DiskError {
-            kind: DiskErrorKind::Denied,
-            operation,
-            path: path.display().to_string(),
-            detail: "the data directory was opened read-only".to_owned(),
-        })
+    /// Fails if the directory's path, or that of a subdirectory, now leads elsewhere, or if another
+    /// process has replaced the lock file. Recreates a deleted lock file.
+    pub(crate) fn check_location(&self) -> Result<(), DiskError> {
+        self.root.check_location()
     }
+
+    /// Finds the directory that contains `path`.
+    fn entry(&self, path: &str) -> io::Result<Entry> {
+        let (parent, name) = path.rsplit_once('/').unwrap_or(("", path));
+        Ok(Entry { directory: self.root.child(parent)?, name: name.to_owned() })
+    }
+
+    fn open_file(&self, path: &str, flags: OFlags) -> io::Result<Box<dyn DiskFile>> {
+        let entry = self.entry(path)?;
+        let mut file =
+            RealFile::new(entry.directory.open_file(&entry.name, flags)?, self.full(path));
+        file.entry = Some(entry);
+        Ok(Box::new(file))
+    }
+
+    /// Runs an operation that changes the directory entry at `path`.
+    fn change<T>(
+        &self,
+        operation: &'static str,
+        path: &str,
+        run: impl FnOnce() -> io::Result<T>,
+    ) -> Result<T, DiskError> {
+        let full = self.full(path);
+        self.root.check_writable(operation, &full)?;
+        run().map_err(|error| failure(operation, &full, &error))
+    }
+}
+
+/// A name in an open directory.
+#[derive(Debug)]
+struct Entry {
+    directory: Arc<Directory>,
+    name: String,
 }
 
 impl Disk for RealDisk {
@@ -124,78 +151,65 @@ impl Disk for RealDisk {
 
     fn open(&self, path: &str) -> Result<Box<dyn DiskFile>, DiskError> {
         let full = self.full(path);
-        let writable = self.root.lock.is_some();
-        let file = OpenOptions::new()
-            .read(true)
-            .write(writable)
-            .open(&full)
-            .map_err(|error| failure("open", &full, &error))?;
-        Ok(Box::new(RealFile::new(file, full)))
+        let flags = if self.root.is_locked() { OFlags::RDWR } else { OFlags::RDONLY };
+        self.open_file(path, flags).map_err(|error| failure("open", &full, &error))
     }
 
     fn create(&self, path: &str) -> Result<Box<dyn DiskFile>, DiskError> {
-        let full = self.full(path);
-        self.writable("create", &full)?;
-        let file = RealFile::create(full)?;
-        give_to_owner(file.path());
-        Ok(Box::new(file))
+        let flags = OFlags::RDWR | OFlags::CREATE | OFlags::TRUNC;
+        self.change("create", path, || self.open_file(path, flags))
     }
 
     fn create_dir(&self, path: &str) -> Result<(), DiskError> {
-        let full = self.full(path);
-        self.writable("create directory", &full)?;
-        match DirBuilder::new().mode(0o700).create(&full) {
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists && full.is_dir() => Ok(()),
-            other => {
-                other.map_err(|error| failure("create directory", &full, &error))?;
-                give_to_owner(&full);
-                Ok(())
-            }
-        }
+        self.change("create directory", path, || self.root.create_child(path))
     }
 
     fn rename(&self, source: &str, target: &str) -> Result<(), DiskError> {
-        let (source, target) = (self.full(source), self.full(target));
-        self.writable("rename", &source)?;
-        rename(&source, &target)
+        let full_target = self.full(target);
+        let renamed = self.change("rename", source, || {
+            let (from, to) = (self.entry(source)?, self.entry(target)?);
+            Ok(renameat(&*from.directory, from.name, &*to.directory, to.name)?)
+        });
+        renamed.map_err(|error| with_target(error, &full_target))
     }
 
     fn remove(&self, path: &str) -> Result<(), DiskError> {
-        let full = self.full(path);
-        self.writable("remove", &full)?;
-        fs::remove_file(&full).map_err(|error| failure("remove", &full, &error))
+        self.change("remove", path, || {
+            let Entry { directory, name } = self.entry(path)?;
+            Ok(unlinkat(&*directory, name, AtFlags::empty())?)
+        })
     }
 
     fn list(&self, dir: &str) -> Result<Vec<String>, DiskError> {
         let full = self.full(dir);
-        let entries = fs::read_dir(&full).map_err(|error| failure("list", &full, &error))?;
-        let mut names = Vec::new();
-        for entry in entries {
-            let name = entry.map_err(|error| failure("list", &full, &error))?.file_name();
-            // Skip non-UTF-8 names: the store never creates them.
-            if let Ok(name) = name.into_string()
-                && !(dir.is_empty() && NON_STORE_NAMES.contains(&name.as_str()))
-            {
-                names.push(name);
-            }
-        }
-        names.sort();
+        let listed = self.root.child(dir).and_then(|directory| directory.list());
+        let mut names = listed.map_err(|error| failure("list", &full, &error))?;
+        names.retain(|name| !(dir.is_empty() && NON_STORE_NAMES.contains(&name.as_str())));
         Ok(names)
     }
 
     fn sync_dir(&self, dir: &str) -> Result<(), DiskError> {
-        sync_directory(&self.full(dir))
+        let full = self.full(dir);
+        let synced = self.root.child(dir).and_then(|directory| directory.sync());
+        synced.map_err(|error| failure("sync directory", &full, &error))
     }
 
     fn free_bytes(&self) -> Result<u64, DiskError> {
-        free_bytes(&self.root.path)
+        available_bytes(rustix::fs::fstatvfs(&*self.root.directory), &self.root.path)
     }
 }
 
 /// Free bytes on a directory's file system, without the blocks that are reserved for root.
 /// `u64::MAX` if the file system reports no size, as ramfs and many FUSE file systems do.
 pub(crate) fn free_bytes(directory: &Path) -> Result<u64, DiskError> {
-    match rustix::fs::statvfs(directory) {
+    available_bytes(rustix::fs::statvfs(directory), directory)
+}
+
+fn available_bytes(
+    stats: rustix::io::Result<rustix::fs::StatVfs>,
+    directory: &Path,
+) -> Result<u64, DiskError> {
+    match stats {
         Ok(stats) if stats.f_blocks == 0 || stats.f_frsize == 0 => Ok(u64::MAX),
         Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => Ok(u64::MAX),
         Ok(stats) => Ok(stats.f_bavail.saturating_mul(stats.f_frsize)),
@@ -215,12 +229,14 @@ pub fn create_file(path: &Path) -> Result<Box<dyn DiskFile>, DiskError> {
 pub(crate) struct RealFile {
     file: File,
     path: PathBuf,
+    /// The name by which the file was opened, if it is in a data directory.
+    entry: Option<Entry>,
     pause: WriteBackPause,
 }
 
 impl RealFile {
     fn new(file: File, path: PathBuf) -> Self {
-        Self { file, path, pause: WriteBackPause::default() }
+        Self { file, path, entry: None, pause: WriteBackPause::default() }
     }
 
     /// Opens an existing file for reading and writing.
@@ -311,6 +327,11 @@ impl DiskFile for RealFile {
         }
     }
 
+    fn is_detached(&self) -> bool {
+        let look_up = |entry: &Entry| look_up(&*entry.directory, &entry.name, &self.file);
+        self.entry.as_ref().is_some_and(|entry| look_up(entry) != Lookup::Same)
+    }
+
     fn write_back(&self) -> Result<(), DiskError> {
         let began = Instant::now();
         if !self.pause.is_active(began) {
@@ -344,11 +365,12 @@ pub(crate) fn failure(operation: &'static str, path: &Path, error: &io::Error) -
 }
 
 pub(crate) fn rename(source: &Path, target: &Path) -> Result<(), DiskError> {
-    fs::rename(source, target).map_err(|error| {
-        let mut failed = failure("rename", source, &error);
-        failed.detail = format!("to {}: {}", target.display(), failed.detail);
-        failed
-    })
+    let renamed = fs::rename(source, target);
+    renamed.map_err(|error| with_target(failure("rename", source, &error), target))
+}
+
+fn with_target(error: DiskError, target: &Path) -> DiskError {
+    DiskError { detail: format!("to {}: {}", target.display(), error.detail), ..error }
 }
 
 /// Syncs a directory, which makes its entries durable.
@@ -388,46 +410,6 @@ pub(crate) fn give_to_owner(path: &Path) {
     let owner = fs::metadata(parent_of(path));
     // If even root cannot change the owner, leave it.
     drop(owner.and_then(|owner| lchown(path, Some(owner.uid()), Some(owner.gid()))));
-}
-
-/// Locks a data directory. The error names the current holder.
-fn lock_directory(directory: &Path) -> Result<File, DiskError> {
-    let path = directory.join(LOCK_FILE);
-    let mut options = OpenOptions::new();
-    // Do not truncate: until this process has the lock, the file must keep the current holder's
-    // process id.
-    options.read(true).write(true).create(true).truncate(false).mode(0o600);
-    let mut lock = options.open(&path).map_err(|error| failure("lock", &path, &error))?;
-    give_to_owner(&path);
-    match lock.try_lock() {
-        Ok(()) => {}
-        Err(TryLockError::WouldBlock) => return Err(locked_error(directory, &mut lock)),
-        Err(TryLockError::Error(error)) => return Err(failure("lock", &path, &error)),
-    }
-    // Overwrite first and truncate afterwards, which needs no free space. On a full disk, a new
-    // file stays empty, but the lock still works.
-    let holder = format!("{}\n", std::process::id());
-    let named = lock.write_all(holder.as_bytes()).and_then(|()| lock.set_len(holder.len() as u64));
-    match named.map_err(|error| failure("lock", &path, &error)) {
-        Err(error) if error.kind != DiskErrorKind::Full => Err(error),
-        Ok(()) | Err(_) => Ok(lock),
-    }
-}
-
-/// Builds the error for a locked directory, with the holder's process id if known.
-fn locked_error(directory: &Path, lock: &mut File) -> DiskError {
-    let mut holder = String::new();
-    let known = lock.take(32).read_to_string(&mut holder).is_ok();
-    let holder = match holder.trim().parse::<u32>() {
-        Ok(pid) if known => format!(" (pid {pid})"),
-        _ => String::new(),
-    };
-    DiskError {
-        kind: DiskErrorKind::Locked,
-        operation: "lock",
-        path: directory.display().to_string(),
-        detail: format!("another process{holder} is using this data directory"),
-    }
 }
 
 /// Removes the files hidden by the volatile disk of a killed process. Their names were never

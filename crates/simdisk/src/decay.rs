@@ -40,8 +40,8 @@ impl SimDisk {
         state.file(id).plan_misread(sector_of(at), sector_of(from))
     }
 
-    /// Makes the sector at `offset` unreadable until it is fully overwritten or the disk is
-    /// repaired. Returns false if there is no such file.
+    /// Makes the sector at `offset` unreadable until it is fully overwritten, or until
+    /// [`SimDisk::mend_sectors`]. Returns false if there is no such file.
     pub fn break_sector(&self, path: &str, offset: u64) -> bool {
         self.change(path, |image| {
             image.break_sector(sector_of(offset));
@@ -96,6 +96,12 @@ impl SimDisk {
         let state = lock(&self.state);
         let file = state.names.lookup(path).and_then(|id| state.files.get(&id));
         file.is_some_and(|file| file.image.has_damage() || !file.misreads.is_empty())
+    }
+
+    /// Whether the file has an unreadable sector.
+    #[must_use]
+    pub fn has_broken_sectors(&self, path: &str) -> bool {
+        lock(&self.state).image(path).is_some_and(Image::has_broken_sectors)
     }
 
     /// Lists the paths of the files in a directory, at no cost in virtual time.

@@ -299,12 +299,12 @@ impl SimDisk {
         lock(&self.state).write_failure = Some(write_count);
     }
 
-    /// Clears armed failures, unreadable sectors, slowdowns and the capacity limit.
+    /// Clears armed failures, slowdowns and the capacity limit. Unreadable sectors remain, like
+    /// other damage; see [`SimDisk::mend_sectors`].
     pub fn mend(&self) {
         let mut state = lock(&self.state);
         (state.sync_failure, state.write_failure, state.read_failure) = (None, None, None);
         (state.capacity_bytes, state.slowness, state.stall_ns) = (None, 1, 0);
-        state.mend_sectors();
     }
 
     /// Returns the faults that last longer than one operation.

@@ -375,6 +375,11 @@ impl DiskFile for SimFile {
         lock(&self.state).is_severed(self.cycle)
     }
 
+    fn is_detached(&self) -> bool {
+        let state = lock(&self.state);
+        !state.is_severed(self.cycle) && state.names.lookup(&self.path) != Some(self.file)
+    }
+
     fn sync(&self) -> Result<(), DiskError> {
         self.act("sync", |state| state.sync(self))
     }

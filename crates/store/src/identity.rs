@@ -164,7 +164,12 @@ pub fn read_identity(disk: &dyn Disk) -> Result<Identity, OpenError> {
         let detail = "invalid file size".into();
         return Err(OpenError::IdentityLost { path: IDENTITY_PATH.into(), detail });
     };
-    parse(&file.read_vec(0, size)?, IDENTITY_PATH)
+    let read = crate::unreadable::read_around(&*file, 0, size)?;
+    if !read.bad_sectors.is_empty() {
+        let detail = "repeated read error".into();
+        return Err(OpenError::IdentityLost { path: IDENTITY_PATH.into(), detail });
+    }
+    parse(&read.bytes, IDENTITY_PATH)
 }
 
 /// Validates and decodes an identity file. Errors refer to `path`.

@@ -45,7 +45,8 @@ pub(crate) fn read_marker(disk: &dyn Disk) -> Result<InstallMarker, OpenError> {
     if file.size()? != MARKER_BYTES as u64 {
         return Ok(InstallMarker::Damaged);
     }
-    let reader = small_file::checked_reader(&file.read_vec(0, MARKER_BYTES)?, MARKER_MAGIC);
+    let bytes = crate::unreadable::read_around(&*file, 0, MARKER_BYTES)?.bytes;
+    let reader = small_file::checked_reader(&bytes, MARKER_MAGIC);
     let position = reader.and_then(|mut reader| Position::decode(&mut reader).ok());
     Ok(position.map_or(InstallMarker::Damaged, InstallMarker::At))
 }

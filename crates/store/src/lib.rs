@@ -19,6 +19,7 @@
 //!   ([`form_new_cluster`]);
 //! - `table.part`: an incoming snapshot, which is kept if the transfer is interrupted;
 //! - `table.rebuild`: a marker, once damage was detected in the table;
+//! - `table.unreadable`: the location of a failed read of the table, until a start repeats it;
 //! - `table.damaged`: a discarded table.
 //!
 //! Invariants:
@@ -33,6 +34,7 @@
 //! The crate deliberately has no threads and no clock, and treats entries and rows as opaque.
 
 mod compat;
+mod detached;
 mod dump;
 mod error;
 mod identity;
@@ -50,6 +52,7 @@ mod salvage;
 mod small_file;
 mod sole_voter;
 mod table;
+mod unreadable;
 
 pub use dump::{DumpItem, dump};
 pub use error::{ImportError, OpenError, TableError};
@@ -68,3 +71,4 @@ pub use table::{
     BlockFindings, BlockScan, CleaningGoal, DamagedRecord, Export, Import, Loss, Rewrite,
     RowChange, SalvagedTable, Space, Table, TableReader, TableView, Verified, is_record_damage,
 };
+pub use unreadable::{has_known_peers, is_table_unreadable};

@@ -294,7 +294,12 @@ pub fn open(
     // A killed process may have renamed a table without making the rename durable. The journal must
     // not be reset to that table until it is.
     disk.sync_dir("")?;
-    disk.open(TABLE_PATH).map_err(table_missing)?.sync()?;
+    let file = disk.open(TABLE_PATH).map_err(table_missing)?;
+    file.sync()?;
+    if !options.accepts_damaged_table {
+        crate::unreadable::retry_table(disk, &*file)?;
+    }
+    drop(file);
     let mut table = Table::open(disk, options)?;
     match recover(disk, options, &identity, &mut table, notes) {
         Ok((journal, recovered)) => Ok(Opened { identity, journal, table, recovered }),

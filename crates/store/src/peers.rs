@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 use kvraft_base::{ClusterId, Disk, DiskError, MemberId, Reader, Writer};
 
-use crate::{error::found, small_file};
+use crate::{error::found, small_file, unreadable::read_around};
 
 pub(crate) const PEERS_PATH: &str = "peers";
 pub(crate) const PEERS_TEMP_PATH: &str = "peers.new";
@@ -50,7 +50,7 @@ pub(crate) fn read_with_owner(disk: &dyn Disk) -> Option<(ClusterId, Directories
 fn read_bytes(disk: &dyn Disk) -> Result<Vec<u8>, DiskError> {
     let Some(file) = found(disk.open(PEERS_PATH))? else { return Ok(Vec::new()) };
     let size = usize::try_from(file.size()?).unwrap_or(usize::MAX).min(PEERS_SIZE_BYTES_MAX);
-    file.read_vec(0, size)
+    Ok(read_around(&*file, 0, size)?.bytes)
 }
 
 pub(crate) fn decode(bytes: &[u8], cluster: ClusterId) -> Option<Directories> {

@@ -17,6 +17,7 @@ use crate::{
     journal,
     sole_voter::is_sole_voter,
     table::{TABLE_PATH, create, create_over, records::files, resume::remove_partial},
+    unreadable::read_around,
 };
 
 /// Name of the marker file, which contains a description of the damage.
@@ -30,7 +31,7 @@ const TEXT_BYTES_MAX: u64 = 1024;
 pub(crate) fn marked_damage(disk: &dyn Disk) -> Result<Option<Damage>, DiskError> {
     let Some(file) = found(disk.open(REBUILD_PATH))? else { return Ok(None) };
     let size = usize::try_from(file.size()?.min(TEXT_BYTES_MAX)).expect("the size is bounded");
-    let text = file.read_vec(0, size)?;
+    let text = read_around(&*file, 0, size)?.bytes;
     let text = String::from_utf8_lossy(&text);
     // A crash or a full disk can leave the marker without its text.
     let detail = match text.trim_end_matches(['\0', '\n']) {
@@ -115,22 +116,24 @@ fn is_empty(disk: &dyn Disk, options: &Options) -> Result<bool, OpenError> {
     Ok(with_table(disk, options, is_empty)? && disk.open(DAMAGED_TABLE_PATH).is_ok())
 }
 
-/// Calls `with_table` with the table, or with `None` if it is missing or corrupt. A disk failure is
-/// fatal, because a process must not sync again after a failed sync.
+/// Calls `with_table` with the table, or with `None` if it is missing, corrupt or unreadable. Any
+/// other disk failure is fatal, because a process must not sync again after a failed sync.
 fn with_table<T>(
     disk: &dyn Disk,
     options: &Options,
     with_table: impl FnOnce(Option<&Table>) -> T,
 ) -> Result<T, OpenError> {
+    let is_lost =
+        |error: &DiskError| error.kind == DiskErrorKind::NotFound || error.is_read_failure();
     let table = match Table::open(disk, options) {
         Ok(table) => Some(table),
         Err(TableError::Damage(Damage::Lost { .. })) => None,
-        Err(TableError::Damage(Damage::Disk(error))) if error.kind == DiskErrorKind::NotFound => {
-            None
-        }
+        Err(TableError::Damage(Damage::Disk(error))) if is_lost(&error) => None,
         Err(error) => return Err(error.into()),
     };
     let seen = with_table(table.as_ref());
-    table.map_or(Ok(()), Table::close)?;
-    Ok(seen)
+    match table.map_or(Ok(()), Table::close) {
+        Err(error) if !is_lost(&error) => Err(error.into()),
+        Ok(()) | Err(_) => Ok(seen),
+    }
 }

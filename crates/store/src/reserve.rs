@@ -225,6 +225,10 @@ impl DiskFile for ReservedFile {
         self.file.is_severed()
     }
 
+    fn is_detached(&self) -> bool {
+        self.file.is_detached()
+    }
+
     fn write_back(&self) -> Result<(), DiskError> {
         self.file.write_back()
     }

@@ -5,7 +5,7 @@ use kvraft_store::{Directories, Identity};
 
 use super::JournalLane;
 use crate::{
-    integrity::{IntegrityEvent, JournalCheck, RepairIn, StoredPart},
+    integrity::{IntegrityEvent, JournalCheck, RepairIn, StoredPart, detached::DetachedFiles},
     lane_output::{LaneOutput, TableIn},
 };
 
@@ -18,6 +18,7 @@ pub(super) struct Checks {
     pub(super) peers: Directories,
     /// The number of damaged segments with entries that no checkpoint covers yet.
     uncovered_count: u64,
+    detached: DetachedFiles,
     /// Whether the table is about to be rebuilt from the journal, so that nothing may be released.
     pub(super) retains_all: bool,
 }
@@ -35,6 +36,7 @@ impl JournalLane {
     ) -> Result<(), DiskError> {
         let (first, size_bytes) = match check {
             JournalCheck::Verify { first, size_bytes } => (first, size_bytes),
+            JournalCheck::Files => return self.restore_files(out),
             JournalCheck::RetainForRebuild => {
                 if !self.checks.retains_all && self.journal.can_rebuild_table()? {
                     self.checks.retains_all = true;
@@ -59,12 +61,30 @@ impl JournalLane {
         Ok(())
     }
 
+    fn restore_files(&mut self, out: &mut Vec<LaneOutput>) -> Result<(), DiskError> {
+        let Checks { identity: Some(identity), peers, detached, uncovered_count, .. } =
+            &mut self.checks
+        else {
+            return Ok(());
+        };
+        let had_any = detached.count() > 0;
+        detached.update(StoredPart::Journal, self.journal.detached_files(peers), out);
+        if detached.count() > 0 {
+            self.journal.restore_files(identity, peers)?;
+            detached.update(StoredPart::Journal, self.journal.detached_files(peers), out);
+        }
+        if had_any != (detached.count() > 0) {
+            out.push(to_table(RepairIn::JournalDamaged(!had_any || *uncovered_count > 0)));
+        }
+        Ok(())
+    }
+
     /// Reports the damaged segments as repaired once a checkpoint covers their entries.
     pub(super) fn report_covered_damage(&mut self, out: &mut Vec<LaneOutput>) {
         let is_covered = || self.journal.damaged_until() <= Some(self.checkpointed);
         if self.checks.uncovered_count > 0 && is_covered() {
             out.push(repaired(std::mem::take(&mut self.checks.uncovered_count)));
-            out.push(to_table(RepairIn::JournalDamaged(false)));
+            out.push(to_table(RepairIn::JournalDamaged(self.checks.detached.count() > 0)));
         }
     }
 }

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | a record | a copy from a peer |
 //! | a block of the file `table` that is still cached | rewriting the block or the table |
+//! | a deleted or replaced file | a copy through its open handle |
 //! | any other block; a record that has no copy | a rebuild, once that is safe |
 
 use bytes::Bytes;
@@ -11,7 +12,7 @@ use kvraft_base::{Damage, Index, Instant, MemberId, Members};
 use kvraft_kv::{Kv, StateError};
 use kvraft_store::{BlockScan, DamagedRecord, is_record_damage};
 
-use super::TableLane;
+use super::{TableLane, file_check::FileCheck};
 use crate::{
     fatal::Fatal,
     integrity::{
@@ -33,6 +34,7 @@ pub(super) struct Repair {
     scrubber: Scrubber,
     records: DamagedRecords,
     blocks: Option<DamagedBlocks>,
+    pub(super) files: FileCheck,
     is_journal_damaged: bool,
     /// Whether the machine waits for its state, which cannot be loaded until records are repaired.
     pub(super) is_load_pending: bool,
@@ -59,10 +61,12 @@ impl Repair {
     /// The state of a lane that does not scrub and has no peers.
     pub(super) fn idle() -> Self {
         let options = IntegrityOptions { scrub_interval: None, ..IntegrityOptions::default() };
-        Self::new(MemberId::ZERO, options, Instant::ZERO)
+        let files = FileCheck::new(options.file_check_interval(), Instant::NEVER);
+        Self { files, ..Self::new(MemberId::ZERO, options, Instant::ZERO) }
     }
 
     fn new(me: MemberId, options: IntegrityOptions, now: Instant) -> Self {
+        let interval = options.file_check_interval();
         Self {
             me,
             options,
@@ -70,6 +74,7 @@ impl Repair {
             scrubber: Scrubber::new(&options, now),
             records: DamagedRecords::default(),
             blocks: None,
+            files: FileCheck::new(interval, now + interval),
             is_journal_damaged: false,
             is_load_pending: false,
             is_index_blocked: false,
@@ -105,11 +110,20 @@ impl Repair {
         Some((self.records.overdue_damage(now, is_blocked)?, is_blocked))
     }
 
+    fn detached_count(&self) -> u64 {
+        self.files.table.count() + self.files.segments.count()
+    }
+
     fn status(&self, now: Instant) -> DamageStatus {
         let block_count = self.blocks.as_ref().map_or(0, |blocks| blocks.damage.len());
-        let counts = [self.records.count(), block_count, self.is_journal_damaged.into()];
+        // Detached record segments count as pieces of the table, since their records are readable.
+        let table_count = block_count as u64 + self.detached_count();
         DamageStatus {
-            piece_counts: counts.map(|count| count as u64),
+            piece_counts: [
+                self.records.count() as u64,
+                table_count,
+                self.is_journal_damaged.into(),
+            ],
             lost_record_count: self.records.lost_count(now) as u64,
         }
     }
@@ -136,7 +150,7 @@ impl TableLane {
     /// The time at which the lane must be stepped even without input.
     #[must_use]
     pub fn deadline(&self) -> Instant {
-        let Repair { scrubber, records, blocks, rebuild, .. } = &self.repair;
+        let Repair { scrubber, records, blocks, rebuild, files, .. } = &self.repair;
         if self.failed {
             return Instant::NEVER;
         }
@@ -146,7 +160,8 @@ impl TableLane {
         let scrub = if is_paused { Instant::NEVER } else { scrubber.deadline() };
         let blocks = blocks.as_ref().map_or(Instant::NEVER, |blocks| blocks.check_at);
         let rebuild = rebuild.map_or(Instant::NEVER, |request| request.repeat_at);
-        scrub.min(records.deadline()).min(blocks).min(rebuild).min(self.postponed_deadline())
+        let others = files.due_at.min(self.postponed_deadline());
+        scrub.min(records.deadline()).min(blocks).min(rebuild).min(others)
     }
 
     pub(super) fn on_repair_input(
@@ -203,7 +218,8 @@ impl TableLane {
                 let is_new_enough = self.checkpointed() >= applied;
                 let it = &mut self.repair;
                 let is_voter = it.members.as_ref().is_some_and(|members| members.is_voter(it.me));
-                let is_clean = it.records.count() == 0 && it.blocks.is_none();
+                let is_clean =
+                    it.records.count() == 0 && it.blocks.is_none() && it.detached_count() == 0;
                 let is_intact = is_voter && is_new_enough && is_clean && !it.is_load_pending;
                 let (timing, scrubber) = ((now, &it.options), &mut it.scrubber);
                 if it.grants.on_request(timing, (from, round), is_intact, scrubber) {
@@ -285,6 +301,7 @@ impl TableLane {
         now: Instant,
         out: &mut Vec<LaneOutput>,
     ) -> Result<(), Fatal> {
+        self.check_files(now, out)?;
         self.request_records(now, out)?;
         self.load_for_machine(out)?;
         self.collect_read_failures(now, out)?;

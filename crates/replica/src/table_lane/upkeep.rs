@@ -111,6 +111,7 @@ impl TableLane {
         let table = (&self.table, self.set_aside_bytes);
         if self.rewriting.run_slice(now.instant, disk, options, table, size_bytes)? {
             let table = self.rewriting.install(&ReservedDisk::new(disk), options)?;
+            table.inherit_segments(&self.table);
             self.table.set_replaced();
             self.table = table;
             // `MachineLane` must receive `Moved` before any checkpoint in the new table is

@@ -6,3 +6,4 @@ mod journal_lane;
 mod nodes;
 mod replicas;
 mod table_lane;
+mod unreadable;

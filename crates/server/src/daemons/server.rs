@@ -37,6 +37,7 @@ use crate::{
         driver::Driver,
         edge::{FatalHandler, ServerEdge},
         flight::{self, Flight, FlightConfig},
+        location::LocationMonitor,
         start_error::StartError,
         status_cache::StatusCache,
     },
@@ -56,6 +57,7 @@ pub struct Server {
     client_address: SocketAddr,
     driver: Arc<Driver>,
     edge: Arc<ServerEdge>,
+    location: LocationMonitor,
     /// The timeout for the leadership transfer: one election timeout, since a new election would
     /// not be faster, capped so that it does not delay shutdown for long.
     transfer_timeout: Duration,
@@ -106,16 +108,16 @@ impl Server {
         let incarnation = new_incarnation();
         let opening = config.clone();
         let replica = tokio::task::spawn_blocking(move || open(&opening, incarnation));
-        let replica = replica.await.expect("opening returns an error for corrupt data")?;
-        for note in &replica.notes {
-            tracing::warn!("recovery: {note}");
-        }
+        let (replica, disk) = replica.await.expect("opening returns an error for corrupt data")?;
         let tracer = config.tracing_server.is_some().then(|| {
             let trace_id = random_u64() >> 1;
             Tracer::new(&config.tracing_identity(), config.cluster, config.member, trace_id)
         });
         let on_fatal = on_fatal.unwrap_or_else(|| Arc::new(exit_process));
         let edge = Arc::new(ServerEdge::new(&config, tracer, on_fatal));
+        edge.metrics.integrity.on_recovered(&replica.notes);
+        let location =
+            LocationMonitor::start(disk, Arc::clone(&edge)).map_err(StartError::Thread)?;
         let identity = replica.identity.clone();
         let driver = start_driver(replica, &config, incarnation, &edge)?;
         let events = PeerEvents::new(&driver, Arc::clone(&ports.tokens), &edge, identity);
@@ -154,12 +156,12 @@ impl Server {
         CoordinatorLink::new(&config, &driver, &edge).map(|link| tasks.spawn(link.run()));
         let traced = edge.tracer.as_deref().zip(config.tracing_server.clone());
         let traces = traced.map(|(tracer, at)| tracer.start_sender(at, config.outward_tls()));
-        let transfer_timeout = config.election_timeout.min(TRANSFER_TIMEOUT_MAX);
         Ok(Self {
             client_address,
             driver,
             edge,
-            transfer_timeout,
+            location,
+            transfer_timeout: config.election_timeout.min(TRANSFER_TIMEOUT_MAX),
             stopping: stopping.drop_guard(),
             serving,
             tasks,
@@ -199,8 +201,11 @@ impl Server {
             peers.shutdown().await;
         }
         let driver = Arc::clone(&self.driver);
-        let stopped = tokio::task::spawn_blocking(move || driver.stop()).await;
-        stopped.expect("stopping only joins threads, so it cannot panic");
+        let stopped = tokio::task::spawn_blocking(move || {
+            drop(self.location);
+            driver.stop();
+        });
+        stopped.await.expect("stopping only joins threads, so it cannot panic");
         if let Some(traces) = self.traces {
             traces.stop().await;
         }
@@ -263,12 +268,14 @@ pub fn read_identity(data_dir: &Path) -> Result<Option<Identity>, StartError> {
 }
 
 /// Opens the data directory, initializes it if necessary, and runs recovery.
-fn open(config: &ServerConfig, incarnation: u64) -> Result<Replica, StartError> {
-    let disk: Box<dyn Disk> = if config.volatile_disk {
+fn open(config: &ServerConfig, incarnation: u64) -> Result<(Replica, RealDisk), StartError> {
+    let (real, disk): (_, Box<dyn Disk>) = if config.volatile_disk {
         tracing::warn!("VOLATILE DISK: unsynced data is lost when this process is killed");
-        Box::new(VolatileDisk::open(&config.data_dir)?)
+        let volatile = VolatileDisk::open(&config.data_dir)?;
+        (volatile.real().clone(), Box::new(volatile))
     } else {
-        Box::new(RealDisk::open(&config.data_dir)?)
+        let real = RealDisk::open(&config.data_dir)?;
+        (real.clone(), Box::new(real))
     };
     match disk.remove(BACKUP_PATH) {
         Err(error) if error.kind != DiskErrorKind::NotFound => return Err(error.into()),
@@ -314,10 +321,10 @@ fn open(config: &ServerConfig, incarnation: u64) -> Result<Replica, StartError> 
         incarnation,
         seed: random_u64(),
     };
-    let wall_ms = wall_ms();
     // Pass `Instant::ZERO`, because the replica's monotonic clock starts only when the driver
     // starts.
-    Ok(kvraft_replica::open(disk.as_ref(), options, Now { instant: Instant::ZERO, wall_ms })?)
+    let now = Now { instant: Instant::ZERO, wall_ms: wall_ms() };
+    Ok((kvraft_replica::open(disk.as_ref(), options, now)?, real))
 }
 
 /// Starts the driver that runs the replica, and returns once the initial status is published.

@@ -142,3 +142,55 @@ fn file_system_without_size_is_not_full() {
     let disk = RealDisk::inspect(Path::new("/proc/self")).unwrap();
     assert_eq!(disk.free_bytes().unwrap(), u64::MAX);
 }
+
+/// Renaming the directory has the same effect as mounting a volume over it.
+#[test]
+fn operations_stay_in_the_opened_directory() {
+    for moved in ["data", "data/sub"] {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = RealDisk::open(&dir.path().join("data")).unwrap();
+        disk.create_dir("sub").unwrap();
+        let file = disk.create("sub/a").unwrap();
+        disk.check_location().unwrap();
+        fs::rename(dir.path().join(moved), dir.path().join("hidden")).unwrap();
+        let other = dir.path().join("data/sub");
+        fs::create_dir_all(&other).unwrap();
+        fs::write(other.join("a"), "other").unwrap();
+
+        assert!(!file.is_detached());
+        disk.create("sub/b").unwrap();
+        disk.rename("sub/b", "sub/a").unwrap();
+        disk.remove("sub/a").unwrap();
+        assert!(disk.list("sub").unwrap().is_empty());
+        assert_eq!(fs::read(other.join("a")).unwrap(), b"other");
+        let error = disk.check_location().unwrap_err();
+        assert!(error.path.ends_with(moved) && error.detail.contains("mounted"), "{error}");
+    }
+}
+
+#[test]
+fn deleted_and_replaced_files_are_detached() {
+    let dir = tempfile::tempdir().unwrap();
+    let disk = RealDisk::open(dir.path()).unwrap();
+    disk.create_dir("sub").unwrap();
+    let files = ["kept", "deleted", "replaced", "sub/a"].map(|path| disk.create(path).unwrap());
+    fs::rename(dir.path().join("deleted"), dir.path().join("replaced")).unwrap();
+    fs::remove_dir_all(dir.path().join("sub")).unwrap();
+    assert_eq!(files.each_ref().map(|file| file.is_detached()), [false, true, true, true]);
+    disk.check_location().unwrap();
+    disk.create_dir("sub").unwrap();
+    assert!(!disk.create("sub/a").unwrap().is_detached());
+}
+
+#[test]
+fn deleted_lock_is_retaken_unless_another_process_was_faster() {
+    let dir = tempfile::tempdir().unwrap();
+    let disk = RealDisk::open(dir.path()).unwrap();
+    fs::remove_file(dir.path().join(LOCK_FILE)).unwrap();
+    disk.check_location().unwrap();
+    assert_eq!(RealDisk::open(dir.path()).unwrap_err().kind, DiskErrorKind::Locked);
+    fs::remove_file(dir.path().join(LOCK_FILE)).unwrap();
+    drop(RealDisk::open(dir.path()).unwrap());
+    assert_eq!(disk.check_location().unwrap_err().kind, DiskErrorKind::Locked);
+    assert_eq!(disk.create("a").unwrap_err().kind, DiskErrorKind::Locked);
+}

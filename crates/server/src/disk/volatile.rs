@@ -66,6 +66,10 @@ impl VolatileDisk {
         Ok(Self { shared: Arc::new(Shared { real, names: Mutex::new(names) }) })
     }
 
+    pub(crate) fn real(&self) -> &RealDisk {
+        &self.shared.real
+    }
+
     fn missing(&self, operation: &'static str, path: &str) -> DiskError {
         DiskError {
             kind: DiskErrorKind::NotFound,

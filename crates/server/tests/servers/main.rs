@@ -4,6 +4,7 @@
 
 mod activity;
 mod backup;
+mod changed_files;
 mod cluster;
 mod coordinator;
 mod disk_space;

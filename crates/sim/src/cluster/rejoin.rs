@@ -158,7 +158,7 @@ impl World {
     }
 
     /// Whether a quorum remains without this server, even if the learners are promoted.
-    fn may_wipe(&self, id: MemberId) -> bool {
+    pub(super) fn may_wipe(&self, id: MemberId) -> bool {
         let counts = |it| it != id && self.servers.contains_key(&it) && self.is_healthy(it);
         self.reachable_members(None).iter().all(|members| {
             let mut promoted = members.draft();
@@ -244,6 +244,16 @@ impl World {
     pub(crate) fn on_founder_too_late(&mut self, id: MemberId) {
         self.destroy(id);
         self.set_volume(id, Volume::Lost);
+    }
+
+    /// Handles a server that cannot read its last vote. With `auto-rejoin`, its machine rejoins as a
+    /// new member. Otherwise the operator gives it up.
+    pub(crate) fn on_journal_end_unreadable(&mut self, id: MemberId) {
+        self.destroy(id);
+        let machine = self.machines.of(id);
+        if self.config.auto_rejoin && self.machines.all.contains_key(&machine) {
+            self.set_volume(machine, Volume::Lost);
+        }
     }
 
     pub(crate) fn step_machines(&mut self) {

@@ -89,6 +89,7 @@ impl Disks {
             | Fatal::DiskOlder { .. }
             | Fatal::OthersOlder { .. }
             | Fatal::Unsupported(_)
+            | Fatal::DirectoryLost(_)
             | Fatal::Import(_) => return false,
         };
         self.was_damaged(id) && matches!(damage, kvraft_base::Damage::Lost { .. })
@@ -96,17 +97,8 @@ impl Disks {
 }
 
 impl World {
-    /// Cuts a server's power and corrupts its disk. If nothing could be damaged, the error explains
-    /// why.
-    pub(crate) fn rot(
-        &mut self,
-        id: MemberId,
-        decay: Decay,
-        part: Part,
-        draw: u64,
-    ) -> Result<(), &'static str> {
-        const ONLY_CRASHED: &str =
-            "only crashed the server: the file has no data to damage in this way";
+    /// Checks that the cluster can do without this part of a server's data.
+    fn check_damage_is_tolerable(&mut self, id: MemberId, part: Part) -> Result<(), &'static str> {
         if self.servers.get(&id).is_none_or(|server| server.lifecycle != Lifecycle::InUse) {
             return Err("had no effect: the server is not in use");
         }
@@ -125,6 +117,21 @@ impl World {
         if !may_hit {
             return Err("had no effect: no quorum would be left without this server's data");
         }
+        Ok(())
+    }
+
+    /// Cuts a server's power and corrupts its disk. If nothing could be damaged, the error explains
+    /// why.
+    pub(crate) fn rot(
+        &mut self,
+        id: MemberId,
+        decay: Decay,
+        part: Part,
+        draw: u64,
+    ) -> Result<(), &'static str> {
+        const ONLY_CRASHED: &str =
+            "only crashed the server: the file has no data to damage in this way";
+        self.check_damage_is_tolerable(id, part)?;
         self.crash(id);
         let disk = self.servers[&id].disk.reboot();
         let mut prng = Prng::new(draw);
@@ -155,8 +162,8 @@ impl World {
         Ok(())
     }
 
-    /// Makes a sector unreadable. A process that reads it exits, and cannot start until the sector
-    /// is repaired. If no sector could be broken, the error explains why.
+    /// Makes a sector unreadable. The server may give up its data, so the limits of
+    /// [`World::rot`] apply. If no sector could be broken, the error explains why.
     pub(crate) fn break_sector(
         &mut self,
         id: MemberId,
@@ -164,13 +171,19 @@ impl World {
         draw: u64,
     ) -> Result<(), &'static str> {
         const NO_SECTOR: &str = "had no effect: the file has no sector to break";
-        let disk = self.servers.get(&id).ok_or(NO_SECTOR)?.disk.clone();
+        self.check_damage_is_tolerable(id, part)?;
+        // A bad sector at the end of the journal costs the whole volume.
+        if part == Part::Journal && self.config.auto_rejoin && !self.may_wipe(id) {
+            return Err("had no effect: no quorum would be left without this server's volume");
+        }
+        let disk = self.servers[&id].disk.clone();
         let mut prng = Prng::new(draw);
         let place = choose_whole(&disk, part, &mut prng).ok_or(NO_SECTOR)?;
         let offset = choose_byte(&disk, &place, &mut prng).ok_or(NO_SECTOR)?;
         if !disk.break_sector(&place.path, offset) {
             return Err(NO_SECTOR);
         }
+        self.disks.on_damaged(id);
         self.sometimes.bad_sectors += 1;
         Ok(())
     }
@@ -199,14 +212,23 @@ pub(super) fn record_segments(disk: &SimDisk) -> Vec<String> {
     paths
 }
 
+fn is_damaged(disk: &SimDisk, path: &str) -> bool {
+    disk.has_damage(path) || disk.has_broken_sectors(path)
+}
+
+/// Whether the segment with the end of the log has an unreadable sector.
+pub(super) fn is_newest_segment_unreadable(disk: &SimDisk) -> bool {
+    segments(disk).last().is_some_and(|path| disk.has_broken_sectors(path))
+}
+
 fn has_journal_damage(disk: &SimDisk) -> bool {
-    segments(disk).iter().any(|path| disk.has_damage(path))
+    segments(disk).iter().any(|path| is_damaged(disk, path))
 }
 
 fn has_damage(disk: &SimDisk) -> bool {
-    disk.has_damage("table")
+    is_damaged(disk, "table")
         || has_journal_damage(disk)
-        || record_segments(disk).iter().any(|path| disk.has_damage(path))
+        || record_segments(disk).iter().any(|path| is_damaged(disk, path))
 }
 
 /// Picks the table file, a record segment or a journal segment, with its whole byte range.

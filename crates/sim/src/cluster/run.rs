@@ -344,6 +344,12 @@ impl World {
         for id in self.members_in_use() {
             let server = &self.servers[&id];
             let Some(lanes) = &server.lanes else { continue };
+            // The run is over, and this check bypasses the server's repair. Let it read the bad
+            // sectors that the server never met. Records that it did meet must be repaired by now.
+            let [damaged_record_count, ..] = lanes.table.damage_status().piece_counts;
+            if damaged_record_count == 0 {
+                server.disk.mend_sectors();
+            }
             let kv = lanes.machine.kv();
             let damaged =
                 |damage| Violation::new(Check::Recovery, format!("server {}: {damage}", server.id));

@@ -360,8 +360,10 @@ fn break_read(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
         return (Fault::ReadError { target, read_count: prng.between(1, 10) }, None);
     }
     let (server, part) = (draw_server(config, prng), draw_part(prng));
-    let fault = Fault::BadSector { server, part, draw: prng.next_u64() };
-    (fault, Some(Fault::GoodSectors(Target::Server(server))))
+    let draw = prng.next_u64();
+    // Half of the bad sectors never recover.
+    let repair = draw.is_multiple_of(2).then_some(Fault::GoodSectors(Target::Server(server)));
+    (Fault::BadSector { server, part, draw }, repair)
 }
 
 /// Draws a membership request: usually one change, but sometimes several at once, which needs joint

@@ -87,7 +87,7 @@ fault_kinds! {
     /// A leader with a slow clock is cut off from its peers, whose clocks are fast, but stays
     /// reachable for clients. This stresses lease reads.
     Usurp: "usurp",
-    /// A read fails, once; or a sector cannot be read for a while.
+    /// A read fails, once; or a sector cannot be read, for a while or permanently.
     ReadError: "read-error",
     /// A write goes to the wrong location on the disk.
     Misdirect: "misdirect",

@@ -34,3 +34,14 @@ fn cold_damage_on_all_servers_is_repaired() {
         ]
     });
 }
+
+/// Half of the bad sectors never become readable again, and all servers still converge.
+#[test]
+fn unreadable_sectors_are_repaired() {
+    let quiet = FaultChoice { profile: Profile::Quiet, ..FaultChoice::default() };
+    let faults = quiet.switch("read-error,crash").expect("kinds of fault");
+    let choices = |_| Choices { servers: Some(3), faults, ..Choices::default() };
+    crate::run_clean(48, choices, |seen| {
+        [("bad sector", seen.bad_sectors), ("table set aside", seen.table_set_aside)]
+    });
+}

@@ -21,6 +21,7 @@
 //! until its segment is released, which [`Journal::verify`] brings forward.
 
 mod configurations;
+mod detached;
 pub(crate) mod layout;
 mod new_cluster;
 mod newest;
@@ -54,6 +55,8 @@ pub(crate) use self::{
 };
 pub use self::{release::RetentionBounds, verify::JournalFindings};
 use crate::{
+    detached::restore_dir,
+    error::found,
     install::clear_marker,
     peers::{Directories, write_peers},
 };
@@ -402,7 +405,11 @@ impl Journal {
             members,
             file_size: 0,
         };
-        let file = match self.spares.pop() {
+        // Another program may have deleted the directory or the spare.
+        if self.active().file.is_detached() {
+            restore_dir(&*self.disk, DIR)?;
+        }
+        let file = match self.spares.pop().filter(|spare| self.disk.open(spare).is_ok()) {
             Some(spare) => recycle_segment(&*self.disk, header, &spare)?,
             None => create_segment(&*self.disk, header, FILL_BYTES.min(self.segment_size))?,
         };
@@ -434,7 +441,7 @@ impl Journal {
             journal.clear_log(position, attested, hard_state, members);
             let old = journal.segments.len() - 1;
             for segment in journal.segments.drain(..old) {
-                journal.disk.remove(&segment_path(segment.number))?;
+                found(journal.disk.remove(&segment_path(segment.number)))?;
             }
             journal.disk.sync_dir(DIR)?;
             clear_marker(&*journal.disk)

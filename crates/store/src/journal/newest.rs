@@ -14,6 +14,7 @@ use super::DIR;
 use crate::{
     error::found,
     small_file::{checked_reader, finish_checked},
+    unreadable::read_around,
 };
 
 const NAME: &str = "newest";
@@ -43,7 +44,7 @@ pub(super) fn read(disk: &dyn Disk) -> Result<u64, DiskError> {
     if file.size()? != SIZE_BYTES as u64 {
         return Ok(0);
     }
-    Ok(decode(&file.read_vec(0, SIZE_BYTES)?).unwrap_or(0))
+    Ok(decode(&read_around(&*file, 0, SIZE_BYTES)?.bytes).unwrap_or(0))
 }
 
 pub(super) fn decode(bytes: &[u8]) -> Option<u64> {

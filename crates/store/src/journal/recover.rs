@@ -11,6 +11,9 @@
 //! Damage to entries that the table covers is harmless: the log then begins after the damage. The
 //! caller verifies that this is the right log by checking that it reaches the table's position.
 //!
+//! A sector that repeatedly fails to read counts as corrupt, but never as torn. After the last
+//! valid batch, it may hide an acknowledged one, so the tail counts as lost.
+//!
 //! For why torn tails and damage must be distinguished, see Alagappan et al., "Protocol-Aware
 //! Recovery for Consensus-Based Storage", FAST 2018.
 //!
@@ -30,7 +33,15 @@ use super::{
     replay::JournalReplay,
     scan,
 };
-use crate::{Identity, Note, OpenError, Options, identity::FORMAT_VERSION};
+use crate::{
+    Identity, Note, OpenError, Options,
+    identity::FORMAT_VERSION,
+    unreadable::{has_known_peers, read_around},
+};
+
+const NO_COPY_ADVICE: &str = "repeated read error, and no other member has these entries; if the \
+                              disk does not recover, 'kvraft recover --force-new-cluster' \
+                              continues with the remaining data";
 
 /// Opens the journal of a data directory whose table contains all entries up to `covered`.
 pub(crate) fn recover(
@@ -55,6 +66,7 @@ pub(crate) fn recover(
     let plan = plan(disk, identity)?;
     check_newest(disk, &plan, options, notes)?;
     let mut replay = JournalReplay::new(covered);
+    let mut unreadable_path = None;
     for (at, planned) in plan.iter().enumerate() {
         if !planned.void {
             let newest = at + 1 == plan.len();
@@ -62,13 +74,28 @@ pub(crate) fn recover(
             if newest {
                 check_size(&found, options, notes)?;
             }
+            let (path, last_bad) = (found.path.clone(), found.bad_sectors.last().copied());
             if let Err(error) = replay.replay_segment(found, planned.bound, newest) {
                 accept_loss(error, options, notes)?;
+            }
+            if let Some(offset) = last_bad.filter(|offset| newest && *offset >= replay.end) {
+                let detail = format!("repeated read error at offset {offset}");
+                accept_loss(end_lost(path.clone(), detail), options, notes)?;
+            }
+            if last_bad.is_some() {
+                unreadable_path.get_or_insert(path);
             }
         }
     }
     replay.finish();
     let mut journal = replay.open_journal(disk, identity, options, &plan)?;
+    if let Some(path) = unreadable_path
+        && journal.is_incomplete()
+        && !options.accepts_lost_end
+        && !has_known_peers(disk, identity)?
+    {
+        return Err(OpenError::Damaged { path, detail: NO_COPY_ADVICE.into() });
+    }
     rewrite_unattested(&journal, replay.unattested)?;
     journal.segments.last().map_or(Ok(()), |active| active.file.sync())?;
     journal.has_lost_end = notes.iter().any(|note| matches!(note, Note::EndLost { .. }));
@@ -207,7 +234,7 @@ fn read_header(
     if file.size()? < SECTOR {
         return Ok(None);
     }
-    let sector = file.read_vec(0, SECTOR_BYTES)?;
+    let sector = read_around(&*file, 0, SECTOR_BYTES)?.bytes;
     let header = match SegmentHeader::decode(number, &sector.into()) {
         Ok(header) => header,
         Err(HeaderFault::Damaged(_)) => return Ok(None),

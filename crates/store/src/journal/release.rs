@@ -13,6 +13,7 @@ use kvraft_base::{DiskError, Index, Position};
 use serde::{Deserialize, Serialize};
 
 use super::{Journal, Segment, layout::DIR, segment_path, spare_path};
+use crate::{detached::restore_dir, error::found};
 
 /// The log entries that must be retained, and those that are only useful to lagging followers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -121,7 +122,11 @@ impl Journal {
     fn retire(&mut self, segment: Segment) -> Result<(), DiskError> {
         let path = segment_path(segment.number);
         let is_wanted = !self.is_scarce && self.spares.len() < SPARES_MAX;
-        if is_wanted && segment.file.size()? <= self.segment_size {
+        if segment.file.is_detached() {
+            // Another program has deleted or replaced the file, and perhaps the directory.
+            restore_dir(&*self.disk, DIR)?;
+            found(self.disk.remove(&path))?;
+        } else if is_wanted && segment.file.size()? <= self.segment_size {
             let spare = spare_path(segment.number);
             self.disk.rename(&path, &spare)?;
             self.spares.push(spare);
@@ -144,9 +149,9 @@ impl Journal {
             return Ok(());
         }
         for spare in self.spares.drain(..) {
-            self.disk.remove(&spare)?;
+            found(self.disk.remove(&spare))?;
         }
-        self.disk.sync_dir(DIR)
+        found(self.disk.sync_dir(DIR)).map(drop)
     }
 
     pub(super) fn segment_size_limit(&self) -> u64 {

@@ -55,7 +55,7 @@ pub(super) struct JournalReplay {
     /// The damage that currently prevents replay from appending entries, if any.
     stop: Option<LogStop>,
     /// Offset of the log's end in the newest segment.
-    end: u64,
+    pub(super) end: u64,
     /// Offset in the newest segment of the first batch that no later batch records as durable.
     pub(super) unattested: Option<u64>,
     pub(super) needs_segment: bool,

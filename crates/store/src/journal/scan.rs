@@ -7,6 +7,7 @@ use super::layout::{
     BatchHeader, HeaderFault, Parsed, SECTOR, SECTOR_BYTES, SegmentHeader, parse_batch,
     segment_path,
 };
+use crate::unreadable::{Readable, read_around};
 
 /// A part of a segment after its header.
 #[derive(Debug)]
@@ -38,6 +39,8 @@ pub(crate) struct Scan {
     pub(crate) parts: Vec<Part>,
     /// Size of the file in bytes.
     pub(crate) size: u64,
+    /// The offsets of the sectors that cannot be read, ascending. They count as corrupt.
+    pub(crate) bad_sectors: Vec<u64>,
 }
 
 /// Scans one segment. The whole file is held in memory meanwhile.
@@ -45,11 +48,12 @@ pub(crate) fn scan(disk: &dyn Disk, segment: u64) -> Result<Scan, DiskError> {
     let path = segment_path(segment);
     let file = disk.open(&path)?;
     let size = file.size()?;
-    let bytes = file.read_vec(0, usize::try_from(size).expect("segments fit in memory"))?;
+    let Readable { bytes, bad_sectors } =
+        read_around(&*file, 0, usize::try_from(size).expect("segments fit in memory"))?;
     let bytes = Bytes::from(bytes);
     let header = SegmentHeader::decode(segment, &bytes);
     let parts = scan_parts(segment, &bytes);
-    Ok(Scan { segment, path, header, parts, size })
+    Ok(Scan { segment, path, header, parts, size, bad_sectors })
 }
 
 fn scan_parts(segment: u64, bytes: &Bytes) -> Vec<Part> {

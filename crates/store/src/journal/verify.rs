@@ -80,7 +80,7 @@ impl Journal {
     }
 
     /// Writes the files `identity`, `peers` and `journal/newest` again if they are damaged, and
-    /// returns that damage. A missing file is left alone: the directory may have been emptied.
+    /// returns that damage. [`Journal::restore_files`] handles missing files.
     ///
     /// # Errors
     /// If a write fails, after which the journal rejects all further use.
@@ -97,17 +97,24 @@ impl Journal {
                 let size = file.size().ok().and_then(|size| usize::try_from(size).ok());
                 let bytes = file.read_uncached(0, size.unwrap_or(0).min(IDENTITY_SIZE_BYTES_MAX));
                 let is_damaged = !bytes.is_ok_and(|bytes| is_valid(&bytes));
-                repaired.extend(is_damaged.then(|| lost(path.into(), "checksum mismatch")));
+                repaired.extend(is_damaged.then(|| lost(path.into(), "unexpected content")));
                 is_damaged
             };
-            if is_damaged(IDENTITY_PATH, &|bytes| identity::parse(bytes, IDENTITY_PATH).is_ok()) {
+            let is_own = |bytes: &[u8]| identity::parse(bytes, "").is_ok_and(|it| it == *own);
+            if is_damaged(IDENTITY_PATH, &is_own) {
                 identity::write_identity(disk, own)?;
             }
-            if is_damaged(PEERS_PATH, &|bytes| peers::decode(bytes, cluster).is_some()) {
+            if is_damaged(PEERS_PATH, &|bytes| {
+                peers::decode(bytes, cluster).as_ref() == Some(known)
+            }) {
                 peers::write_peers(disk, cluster, known)?;
             }
-            if is_damaged(&newest::path(), &|bytes| newest::decode(bytes).is_some()) {
-                newest::write(disk, journal.active().number)?;
+            let active = journal.active().number;
+            let exists = |bytes: &[u8]| newest::decode(bytes).is_some_and(|it| it <= active);
+            if is_damaged(&newest::path(), &exists) {
+                // Writing a part of a bad sector would not repair it.
+                disk.remove(&newest::path())?;
+                newest::write(disk, active)?;
             }
             Ok(repaired)
         })

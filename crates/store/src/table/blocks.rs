@@ -113,6 +113,8 @@ struct State {
     is_replaced: bool,
     accessed: AccessedBlocks,
     failure: Option<Damage>,
+    /// The physical offset and the size of the last failed read of blocks.
+    failed_read: Option<(u64, usize)>,
 }
 
 impl Blocks {
@@ -132,6 +134,7 @@ impl Blocks {
             is_replaced: false,
             accessed: AccessedBlocks::default(),
             failure: None,
+            failed_read: None,
         };
         let (writing, state) = (Mutex::default(), Mutex::new(state));
         let blocks = Self { file, path: path.into(), writing, state };
@@ -167,6 +170,16 @@ impl Blocks {
     /// The first failure, if there was one.
     pub(super) fn failure(&self) -> Option<Damage> {
         self.lock().failure.clone()
+    }
+
+    /// The physical offset and the size of the last failed read of blocks.
+    pub(super) fn failed_read(&self) -> Option<(u64, usize)> {
+        self.lock().failed_read
+    }
+
+    /// See [`DiskFile::is_detached`].
+    pub(super) fn is_detached(&self) -> bool {
+        self.file.is_detached()
     }
 
     /// Logical length in bytes.
@@ -317,7 +330,8 @@ impl Blocks {
     fn read_blocks(&self, offset: u64, out: &mut [u8]) -> Result<(), Damage> {
         self.for_each_run(offset, out.len(), |physical, first, range| {
             let out = &mut out[range];
-            self.file.read_at(physical, out)?;
+            let range = Some((physical, out.len()));
+            self.file.read_at(physical, out).inspect_err(|_| self.lock().failed_read = range)?;
             let state = self.lock();
             for (block, bytes) in (first..).zip(out.chunks_exact(BLOCK_BYTES)) {
                 let sum = state.sums.get(block);

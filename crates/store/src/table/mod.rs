@@ -18,6 +18,7 @@ mod blocks;
 mod changes;
 #[cfg(test)]
 mod crashes;
+mod detached;
 mod fill;
 mod pages;
 pub(crate) mod records;
@@ -118,9 +119,15 @@ impl Store {
     /// Records table damage, so that the next start rebuilds the table even if it does not detect
     /// the damage itself. Errors are ignored, because the process exits either way.
     fn mark_damaged(&self, damage: &Damage) {
-        let is_table = self.blocks.path() == TABLE_PATH && !self.blocks.is_replaced();
-        if matches!(damage, Damage::Lost { .. }) && is_table {
-            drop(mark_damaged(&*self.disk, damage));
+        if self.blocks.path() != TABLE_PATH || self.blocks.is_replaced() {
+            return;
+        }
+        match (damage, self.blocks.failed_read()) {
+            (Damage::Lost { .. }, _) => drop(mark_damaged(&*self.disk, damage)),
+            (Damage::Disk(error), Some((offset, size))) if error.is_read_failure() => {
+                drop(crate::unreadable::mark_table(&*self.disk, offset, size));
+            }
+            (Damage::Disk(_), _) => {}
         }
     }
 

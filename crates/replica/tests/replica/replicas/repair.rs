@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kvraft_base::MemberId;
+use kvraft_base::{Disk as _, MemberId};
 use kvraft_kv::{
     Answer, EvictionCause, PutRequest, Query, RangeRequest, Request, Response, Versions, WatchIn,
     WatchRequest, decode_events,
@@ -288,5 +288,69 @@ fn damaged_journals_and_identities_do_not_prevent_a_restart() {
     let ticket = group.put(A, 1);
     until(&mut group, |it| matches!(it.reply(ticket), Some(Outcome::Done(Ok(_)))));
     assert_eq!(get(&mut group, C, "recent".into()), Ok("<recent>".into()));
+    assert_intact(&mut group);
+}
+
+/// Every server loses the same files, so that only the open handles still have the data.
+#[test]
+fn deleted_or_replaced_files_are_restored() {
+    let cases = [("records/", true), ("journal/", true), ("table", true), ("", false)];
+    for (prefix, is_replaced) in cases {
+        let mut group = filled(only_reads);
+        let is_hit = |path: &String| path.starts_with(prefix) && path != "reserve";
+        for disk in group.disks.values() {
+            for path in disk.paths().into_iter().filter(is_hit) {
+                disk.remove(&path).unwrap();
+                if is_replaced && path != "journal/newest" {
+                    disk.set_contents(&path, b"another file");
+                }
+            }
+        }
+        // Segments are rotated and released before the next check, too.
+        push_out_of_journals(&mut group, &ALL);
+        group.advance(RETRY_INTERVAL * 10);
+        for id in ALL {
+            let parts = StoredPart::ALL.into_iter().filter(|it| it.name() != "journal");
+            for part in parts.filter(|part| is_hit(&format!("{}/", part.name()))) {
+                assert!(repaired_count(&group, id, part) > 0, "{prefix}: {part:?}");
+            }
+        }
+        group.pass = Box::new(|_| false);
+        restart_all(&mut group);
+        assert_intact(&mut group);
+    }
+}
+
+#[test]
+fn deleted_journal_keeps_its_last_entries() {
+    let mut group = filled(only_reads);
+    group.propose(A, put("recent".into(), "<recent>".into()));
+    group.rounds(10);
+    let (last, disk) = (group.status(B).last, group.disks[&B].clone());
+    let paths = disk.paths().into_iter().filter(|path| path.starts_with("journal/"));
+    paths.for_each(|path| disk.remove(&path).unwrap());
+    until(&mut group, |it| repaired_count(it, B, StoredPart::Journal) >= 2);
+    group.stop(B);
+    group.start(B);
+    assert!(group.status(B).last.index >= last.index && !group.status(B).log_incomplete);
+}
+
+#[test]
+fn restoration_waits_for_disk_space() {
+    let mut group = filled(|options| {
+        only_reads(options);
+        (options.store.reserve_size_bytes, options.node.reserve_size_bytes) = (0, 0);
+    });
+    group.advance(RETRY_INTERVAL * 20);
+    let disk = group.disks[&B].clone();
+    disk.set_capacity(Some(disk.size_bytes() + 512));
+    let paths = disk.paths().into_iter().filter(|path| path.starts_with("records/"));
+    paths.for_each(|path| disk.remove(&path).unwrap());
+    group.advance(RETRY_INTERVAL * 20);
+    assert!(group.replica(B).table.damage_status().piece_counts[1] > 0);
+    disk.set_capacity(None);
+    until(&mut group, |it| it.replica(B).table.damage_status().piece_counts == [0; 3]);
+    group.isolate(B);
+    restart_all(&mut group);
     assert_intact(&mut group);
 }

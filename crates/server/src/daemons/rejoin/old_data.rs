@@ -29,7 +29,7 @@ const STAGING_DIRECTORY: &str = "replaced.new";
 /// names that extend it with a dot and one of `SUFFIXES`.
 const NAMES: [&str; 8] =
     ["journal", "records", "table", "install", "refound", "peers", FLIGHT_DIRECTORY, "identity"];
-const SUFFIXES: [&str; 5] = [".new", ".part", ".damaged", ".rebuild", ""];
+const SUFFIXES: [&str; 6] = [".new", ".part", ".damaged", ".rebuild", ".unreadable", ""];
 
 /// Identifies the contents of a data directory, to detect that another volume was mounted there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,6 +4,7 @@ use std::sync::atomic::AtomicU64;
 
 use kvraft_base::MemberId;
 use kvraft_replica::{DamageStatus, HashKind, IntegrityEvent, StoredPart};
+use kvraft_store::Note;
 use prometheus_client::metrics::{TypedMetric, counter::Counter, gauge::Gauge};
 
 use super::Registry;
@@ -60,6 +61,20 @@ impl Integrity {
 
     pub(crate) fn has_damaged_records(&self) -> bool {
         self.damaged[StoredPart::Records as usize].get() > 0
+    }
+
+    /// Logs the findings of a start, and counts the damage among them. Damage that ends a process
+    /// is visible to alerts only here.
+    pub(crate) fn on_recovered(&self, notes: &[Note]) {
+        for note in notes {
+            tracing::warn!("recovery: {note}");
+            let part = match note {
+                Note::TableSetAside { .. } => StoredPart::Table,
+                Note::Damaged { .. } => StoredPart::Journal,
+                _ => continue,
+            };
+            self.found[part as usize].inc();
+        }
     }
 
     pub(crate) fn on_event(&self, event: &IntegrityEvent) {

@@ -14,6 +14,7 @@ use super::{CLUSTER, Event, NOTICE_MAX, RESTART_MIN, World};
 use crate::cluster::{
     clients::AttemptResult,
     crash_trials::CrashTrials,
+    rot::is_newest_segment_unreadable,
     server::{LaneId, Lifecycle, Waiter},
     violation::Check,
 };
@@ -118,6 +119,11 @@ impl World {
             self.lose_power(id);
             self.after(cost + Duration::from_millis(50), Event::Restart { server: id });
             return;
+        }
+        if matches!(error, ReplicaError::Store(OpenError::HardStateLost { .. }))
+            && is_newest_segment_unreadable(&self.servers[&id].disk)
+        {
+            return self.on_journal_end_unreadable(id);
         }
         if self.servers[&id].disk.has_failed() {
             return self.stop_on_failure(id);

@@ -17,7 +17,7 @@ const DAMAGED_EXTENSION: &str = "damaged";
 /// Open segment files by number. A missing file has no entry.
 pub(in crate::table) type Files = BTreeMap<u64, Arc<dyn DiskFile>>;
 
-pub(super) fn path(number: u64) -> String {
+pub(in crate::table) fn path(number: u64) -> String {
     path_with(number, EXTENSION)
 }
 
@@ -73,7 +73,8 @@ pub(super) fn create(
     number_min: u64,
     is_first: bool,
 ) -> Result<(u64, Arc<dyn DiskFile>), DiskError> {
-    if is_first {
+    // Another program may have deleted the directory.
+    if is_first || found(disk.list(DIR))?.is_none() {
         disk.create_dir(DIR)?;
         disk.sync_dir("")?;
     }

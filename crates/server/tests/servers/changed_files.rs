@@ -1,0 +1,58 @@
+//! Tests of a data directory that other programs change under a running server.
+
+use std::{fs, path::Path, sync::Arc};
+
+use kvraft_proto::etcdserverpb::kv_client::KvClient;
+use kvraft_replica::Fatal;
+use kvraft_server::{FLIGHT_DIRECTORY, Server, flight_files};
+
+use crate::{
+    apply, bounded_test, channel, http_get, put_request, range_request, run, single_config, soon,
+    start_single, until,
+};
+
+#[apply(bounded_test)]
+async fn server_stops_when_its_path_leads_elsewhere() {
+    let directory = tempfile::tempdir().unwrap();
+    let config = single_config(directory.path());
+    let (sender, mut fatals) = tokio::sync::mpsc::unbounded_channel();
+    let on_fatal = move |fatal: &Fatal| drop(sender.send(fatal.to_string()));
+    let server = Server::start_with(config.clone(), Arc::new(on_fatal)).await.unwrap();
+    fs::rename(&config.data_dir, directory.path().join("hidden")).unwrap();
+    fs::create_dir(&config.data_dir).unwrap();
+    let fatal = fatals.recv().await.unwrap();
+    assert!(fatal.contains("no longer leads to the directory"), "{fatal}");
+    server.stop().await;
+}
+
+#[apply(bounded_test)]
+async fn recording_continues_after_its_folder_is_deleted() {
+    let (server, config, _directory) = start_single(|it| it.flight_recorder = 1 << 20).await;
+    let flight = config.data_dir.join(FLIGHT_DIRECTORY);
+    let newest = |path: &Path| flight_files(path).ok()?.last().map(|(number, _)| *number);
+    let mut kv = KvClient::new(channel(&config));
+    let first = soon(async || newest(&flight)).await;
+    fs::remove_dir_all(&flight).unwrap();
+    // Continue until the ring has also evicted the deleted file.
+    until(async || {
+        drop(kv.put(put_request("k", vec![7; 100 << 10])).await);
+        newest(&flight) > Some(first + 5)
+    })
+    .await;
+    server.stop().await;
+}
+
+/// The start after the damage must raise the counter, since the process that found it has ended.
+#[apply(bounded_test)]
+async fn damage_found_at_a_start_is_counted() {
+    let (server, config, _directory) = start_single(|_| {}).await;
+    let mut kv = KvClient::new(channel(&config));
+    soon(async || kv.put(put_request("k", "v")).await.ok()).await;
+    server.stop().await;
+    fs::write(config.data_dir.join("table"), vec![7; 8192]).unwrap();
+    let server = run(&config).await;
+    let page = http_get(config.listen_client, "/metrics").await;
+    assert!(page.contains("kvraft_damage_found_total{part=\"table\"} 1"), "{page}");
+    assert_eq!(soon(async || kv.range(range_request("k")).await.ok()).await.get_ref().count, 1);
+    server.stop().await;
+}
