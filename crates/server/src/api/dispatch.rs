@@ -115,8 +115,8 @@ impl Dispatcher {
         B: HttpBody<Data = Bytes, Error = Status> + Send + Unpin + 'static,
     {
         let (path, headers) = (request.uri().path(), request.headers());
-        let call = Call::begin(&self.state().edge.metrics, path, headers);
         let (leader, timeout) = (self.check_leader(path, headers), timeout_of(headers));
+        let call = Call::begin(&self.state().edge.metrics, path, headers, timeout);
         let (method, reads_keys) = (quick_method(path), path.starts_with("/etcdserverpb.KV/"));
         let context = CallContext::new(self.client.connection(), Arc::clone(self.client.address()));
         // Pin `serving` here and pass it by reference, to keep the future of `dispatch` small: a

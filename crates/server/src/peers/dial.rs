@@ -251,17 +251,18 @@ async fn write_frames(
     let mut unanswered: Option<(Instant, u64)> = None;
     // The number of bytes that the peer is known to have received.
     let mut arrived = moved.load(Ordering::Relaxed);
-    let mut number = 0;
+    let (mut number, began) = (0, Instant::now());
     loop {
         // Biased: check for input before the timeout, and send pings before a busy queue.
         let written = tokio::select! {
             biased;
             message = socket.next() => match message {
-                Some(Ok(Message::Pong(_))) => {
+                Some(Ok(Message::Pong(pong))) => {
                     let answered = unanswered.take();
                     arrived = answered.map_or(arrived, |(_, written)| written);
                     if kind == ConnectionKind::Control {
-                        answered.inspect(|(sent, _)| peer.round_trips.observe(sent.elapsed()));
+                        let took = super::ping::round_trip(&pong, began.elapsed());
+                        took.inspect(|took| peer.round_trips.observe(*took));
                         peer.outgoing_alive(grace);
                     }
                     Ok(())
@@ -280,7 +281,8 @@ async fn write_frames(
                 _ => {
                     let written = moved.load(Ordering::Relaxed);
                     unanswered.get_or_insert_with(|| (Instant::now(), written));
-                    timed_write(timeout, &moved, socket.send(Message::Ping(Bytes::new()))).await
+                    let ping = Message::Ping(super::ping::payload(began.elapsed()));
+                    timed_write(timeout, &moved, socket.send(ping)).await
                 }
             },
             () = peer.queue(kind).arrived() => {

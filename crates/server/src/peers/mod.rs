@@ -49,6 +49,7 @@ mod dial;
 mod frame;
 mod identity;
 mod link;
+mod ping;
 mod probe;
 mod problem_log;
 mod queue;

@@ -135,26 +135,36 @@ fn kind(method: &MethodDescriptorProto) -> &'static str {
     }
 }
 
-/// A call in progress. Dropping it before it ends counts as a cancellation.
+/// A call in progress. Dropping it before it ends counts as a cancellation or a timeout.
 pub(crate) struct Call {
     metrics: Arc<Metrics>,
     /// `None` if the method is unknown or the call has ended.
     method: Option<usize>,
     /// The start time, if latencies are enabled.
     began: Option<Instant>,
+    /// From this time on, a cancellation of a unary call counts as `DeadlineExceeded`. A client
+    /// cancels at its deadline, just before the server's timer fires, and alerts ignore `Canceled`.
+    expires_at: Option<Instant>,
 }
 
 impl Call {
-    pub(crate) fn begin(metrics: &Arc<Metrics>, path: &str, headers: &HeaderMap) -> Self {
+    pub(crate) fn begin(
+        metrics: &Arc<Metrics>,
+        path: &str,
+        headers: &HeaderMap,
+        timeout: Option<Duration>,
+    ) -> Self {
         let calls = &metrics.calls;
         let method = calls.by_path.get(path).copied();
-        let mut began = None;
+        let (mut began, mut expires_at) = (None, None);
         if let Some(method) = method.map(|method| &calls.methods[method]) {
             method.started.inc();
             calls.versions.count(headers, method.kind == UNARY);
             began = method.times.is_some().then(Instant::now);
+            let timeout = timeout.filter(|_| method.kind == UNARY);
+            expires_at = timeout.and_then(|it| Instant::now().checked_add(it / 10 * 9));
         }
-        Self { metrics: Arc::clone(metrics), method, began }
+        Self { metrics: Arc::clone(metrics), method, began, expires_at }
     }
 
     /// Whether the client sends a single message, and nothing after it.
@@ -203,10 +213,33 @@ impl Call {
 
 impl Drop for Call {
     fn drop(&mut self) {
-        self.end(Code::Cancelled);
+        let has_expired = |at| self.method.is_some() && at <= Instant::now();
+        let has_expired = self.expires_at.is_some_and(has_expired);
+        self.end(if has_expired { Code::DeadlineExceeded } else { Code::Cancelled });
     }
 }
 
 fn code_of(headers: &HeaderMap) -> Option<Code> {
     headers.get("grpc-status").map(|code| Code::from_bytes(code.as_bytes()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::tests::metrics, *};
+
+    #[test]
+    fn cancellation_at_the_deadline_counts_as_a_timeout() {
+        let (metrics, path) = (metrics(), "/etcdserverpb.KV/Put");
+        for timeout_s in [None, Some(3600), Some(0)] {
+            drop(Call::begin(
+                &metrics,
+                path,
+                &HeaderMap::new(),
+                timeout_s.map(Duration::from_secs),
+            ));
+        }
+        let handled = &metrics.calls.methods[metrics.calls.by_path[path]].handled;
+        let counts = [Code::Cancelled, Code::DeadlineExceeded].map(|it| handled[it as usize].get());
+        assert_eq!(counts, [2, 1]);
+    }
 }
