@@ -20,6 +20,10 @@ use tonic::{
 
 use crate::dialer::{Dialer, LastFailure, root_cause};
 
+/// The flow control window of a response, and so the most that an unread watch buffers. It allows
+/// 200 Mbit/s at a round trip of 300 ms.
+const STREAM_WINDOW_SIZE_BYTES: u32 = 8 << 20;
+
 /// A configured server and its connections.
 #[derive(Debug)]
 pub(crate) struct Server {
@@ -73,6 +77,7 @@ impl Server {
             // Use the largest HTTP/2 connection window, so that unread watches do not block the
             // rest of the connection. Each stream has its own window.
             .initial_connection_window_size(Some((1 << 31) - 1))
+            .initial_stream_window_size(STREAM_WINDOW_SIZE_BYTES)
             // etcd disconnects clients that ping more often than every five seconds.
             .http2_keep_alive_interval(Duration::from_secs(10))
             .keep_alive_timeout(Duration::from_secs(5));

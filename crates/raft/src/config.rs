@@ -14,6 +14,10 @@ use crate::LeaseReads;
 /// The default of [`Config::leader_priority`].
 pub const LEADER_PRIORITY_DEFAULT: u8 = 1;
 
+/// The maximum size of unacknowledged entries or forwarded commands on a control connection, where
+/// they delay heartbeats. This is half a second at 1 Mbit/s.
+pub const CONTROL_BACKLOG_BYTES_MAX: usize = 64 << 10;
+
 /// Timeouts and limits of one server.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Config {
@@ -32,9 +36,9 @@ pub struct Config {
     pub inflight_count_max: usize,
     /// The maximum total size of the entries in unacknowledged Appends, per follower.
     pub inflight_bytes_max: usize,
-    /// A follower catches up on the separate bulk connection if it lags by more than this many
-    /// bytes, or needs entries that are no longer in memory. It switches back once the remaining
-    /// entries fit into one Append.
+    /// The maximum size of a follower's unacknowledged entries on the connection that carries
+    /// heartbeats. A larger backlog uses the separate bulk connection, and so do entries that are
+    /// no longer in memory.
     pub catch_up_bytes_min: usize,
     /// The target size of the in-memory log window. Applied entries may use a quarter of it.
     /// Entries that wait to be persisted or applied can grow the window to twice this size, at
@@ -64,9 +68,9 @@ impl Config {
             heartbeat_interval: Duration::from_millis(100),
             fail_over_jitter_max: Duration::from_millis(50),
             append_size_bytes_max: 512 * 1024,
-            inflight_count_max: 128,
+            inflight_count_max: 4096,
             inflight_bytes_max: 8 * 1024 * 1024,
-            catch_up_bytes_min: 4 * 1024 * 1024,
+            catch_up_bytes_min: CONTROL_BACKLOG_BYTES_MAX,
             window_bytes_max: 64 * 1024 * 1024,
             apply_bytes_max: 16 * 1024 * 1024,
             uncommitted_bytes_max: 32 * 1024 * 1024,

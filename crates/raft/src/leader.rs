@@ -23,7 +23,7 @@ use crate::{
     AppendOutcome, Body, Event, IgnoreReason, PeerStatus, Refusal, SnapshotRequest,
     core::Core,
     follower::entries_are_valid,
-    progress::{Next, Progress, State},
+    progress::{Delivery, Next, Progress, State},
     quorum,
     read_lease::ReadLease,
     reads::{LeaderReads, Reader},
@@ -159,12 +159,6 @@ impl Leader {
         self.progress.iter().map(status).collect()
     }
 
-    /// Whether this follower is being sent a backlog, rather than new entries.
-    pub(crate) fn is_catching_up(&self, peer: MemberId) -> bool {
-        let state = self.progress.get(&peer).map(|progress| &progress.state);
-        matches!(state, Some(State::Replicate { inflight, .. }) if inflight.is_catching_up())
-    }
-
     /// Commits the last entry that is durable on a majority, if it is of this term (Raft §5.4.2).
     pub(crate) fn advance_commit(&mut self, core: &mut Core) {
         let durable = core.disk_progress.durable();
@@ -296,7 +290,7 @@ impl Leader {
             return request_snapshot(core, *peer, progress);
         };
         let size_bytes = entries.iter().map(Entry::size_bytes).sum();
-        inflight.add(last.index, size_bytes, self.round, core.now);
+        inflight.add(last.index, size_bytes, self.round);
         progress.sent = last;
         core.send(*peer, Body::Append { prev, commit: core.commit, entries });
     }
@@ -344,11 +338,13 @@ impl Leader {
     }
 
     /// Handles a new connection: messages in flight on the old one are lost, and a failed snapshot
-    /// can be retried immediately.
+    /// can be retried immediately. The bulk connection may have survived, so its Appends are only
+    /// checked.
     pub(crate) fn on_connected(&mut self, core: &Core, peer: MemberId) {
         let Some(progress) = self.progress.get_mut(&peer) else { return };
         match &mut progress.state {
             State::Probe(search) => search.on_probe_lost(),
+            State::Replicate { inflight, .. } if inflight.uses_bulk() => inflight.check_soon(),
             State::Replicate { inflight, .. } if !inflight.is_empty() => progress.become_probing(),
             State::Snapshot { retry_at: Some(at) } => *at = (*at).min(core.now),
             State::Replicate { .. } | State::Snapshot { retry_at: None } => {}
@@ -442,20 +438,24 @@ impl Leader {
         // A restarted follower keeps its log, but forgets how much of it matches this leader's, so
         // it reports a `received` index below its match index.
         let restarted = progress.matched_round < round && received < matched;
-        let lost = match &mut progress.state {
-            State::Probe(search) => {
-                search.on_heartbeat_answer(round);
-                false
-            }
+        let delivery = match &mut progress.state {
+            State::Probe(search) => return search.on_heartbeat_answer(round),
+            State::Replicate { .. } if restarted => Delivery::Lost,
             State::Replicate { inflight, .. } => {
-                let timeout = core.config.election_timeout;
-                restarted || inflight.is_lost(round, received, core.now, timeout)
+                inflight.on_heartbeat_answer(round, received, core.now, &core.config)
             }
-            State::Snapshot { .. } => false,
+            State::Snapshot { .. } => return,
         };
-        if lost {
-            core.event(Event::AppendLost { peer: from, matched });
-            progress.become_probing();
+        match delivery {
+            Delivery::OnTime => {}
+            Delivery::Lost => {
+                core.event(Event::AppendLost { peer: from, matched });
+                progress.become_probing();
+            }
+            Delivery::NeedsCheck => {
+                let (prev, commit) = (progress.sent, core.commit);
+                core.send(from, Body::Append { prev, commit, entries: Vec::new() });
+            }
         }
     }
 

@@ -73,7 +73,9 @@ mod output;
 mod status;
 
 pub use change::{CHANGES_MAX, Change, ChangeError, InfoUpdate};
-pub use config::{Config, ConfigError, LEADER_PRIORITY_DEFAULT, Start, StartError};
+pub use config::{
+    CONTROL_BACKLOG_BYTES_MAX, Config, ConfigError, LEADER_PRIORITY_DEFAULT, Start, StartError,
+};
 pub use input::Input;
 pub use membership::Membership;
 pub use message::{AppendOutcome, Body, Message};

@@ -8,12 +8,13 @@
 //! - `matched` is durable at the follower and never past the leader's log;
 //! - `matched <= sent` outside of a search;
 //! - Appends in flight are bounded in count and in bytes;
-//! - the Appends in flight carry either only new entries or only old entries for catching up,
-//!   because the two kinds use different connections and must not overtake each other.
+//! - the Appends in flight all use the same connection, so that they do not overtake each other;
+//! - entries on the bulk connection are sent again only after the follower has rejected a later
+//!   Append, never because of a timeout: on a slow link, they may take arbitrarily long.
 //!
 //! The leader does the sending.
 
-use std::{collections::VecDeque, time::Duration};
+use std::collections::VecDeque;
 
 use kvraft_base::{Index, Instant, Position};
 use serde::{Deserialize, Serialize};
@@ -71,6 +72,11 @@ impl Progress {
             State::Replicate { .. } => PeerState::Replicate,
             State::Snapshot { .. } => PeerState::Snapshot,
         }
+    }
+
+    /// Whether Appends use the bulk connection.
+    pub(crate) fn uses_bulk(&self) -> bool {
+        matches!(&self.state, State::Replicate { inflight, .. } if inflight.uses_bulk())
     }
 
     /// Records that the follower has the log up to `matched`, as of heartbeat `round`.
@@ -235,10 +241,33 @@ impl Search {
 pub(crate) struct Inflight {
     appends: VecDeque<SentAppend>,
     size_bytes: usize,
-    /// Set while the follower catches up on the bulk connection, which is separate from the one for
-    /// heartbeats. Holds the last index that the follower received, and the time at which that
-    /// index last advanced.
-    catch_up: Option<(Index, Instant)>,
+    /// Set if the Appends use the bulk connection, which is separate from the one for heartbeats.
+    bulk: Option<BulkProgress>,
+    /// Whether only one entry may be in flight, until it is acknowledged. After a loss, the bulk
+    /// connection may still hold many Appends that the follower will reject. Their rejections then
+    /// lie beyond `sent`, and cause no further retransmissions.
+    is_recovering: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+struct BulkProgress {
+    /// The last index that the follower has received.
+    received: Index,
+    /// The time of the last progress or check.
+    since: Instant,
+    /// Whether a check was sent since the last progress.
+    is_checked: bool,
+}
+
+/// The conclusion from a heartbeat response about the oldest Append in flight.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Delivery {
+    /// The Append has arrived, or is not overdue.
+    OnTime,
+    Lost,
+    /// The Append is either lost or slow. An empty Append behind it decides that: the follower
+    /// rejects it if there is a gap.
+    NeedsCheck,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -252,36 +281,49 @@ struct SentAppend {
 
 impl Inflight {
     pub(crate) fn has_room(&self, config: &Config) -> bool {
-        self.appends.len() < config.inflight_count_max
-            && self.size_bytes < config.inflight_bytes_max
+        let count_max = if self.is_recovering { 1 } else { config.inflight_count_max };
+        self.appends.len() < count_max && self.size_bytes < config.inflight_bytes_max
+    }
+
+    /// The size limit of the next Append. One entry always fits.
+    pub(crate) fn append_size_bytes_max(&self, config: &Config) -> usize {
+        if self.is_recovering { 1 } else { config.append_size_bytes_max }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
         self.appends.is_empty()
     }
 
-    pub(crate) fn is_catching_up(&self) -> bool {
-        self.catch_up.is_some()
+    pub(crate) fn size_bytes(&self) -> usize {
+        self.size_bytes
+    }
+
+    pub(crate) fn uses_bulk(&self) -> bool {
+        self.bulk.is_some()
+    }
+
+    pub(crate) fn begin_recovery(&mut self) {
+        self.is_recovering = true;
     }
 
     /// Selects the connection for the next Append. Returns false while Appends are in flight on the
     /// other one, since a follower rejects Appends that arrive out of order.
-    pub(crate) fn select_connection(&mut self, catch_up: bool, now: Instant) -> bool {
-        if self.catch_up.is_some() == catch_up {
-            return true;
-        }
+    pub(crate) fn select_connection(&mut self, uses_bulk: bool, now: Instant) -> bool {
         if self.appends.is_empty() {
-            self.catch_up = catch_up.then_some((Index::ZERO, now));
+            let progress = BulkProgress { received: Index::ZERO, since: now, is_checked: false };
+            self.bulk = uses_bulk.then_some(progress);
         }
-        self.appends.is_empty()
+        self.uses_bulk() == uses_bulk
     }
 
-    pub(crate) fn add(&mut self, last: Index, size_bytes: usize, round: u64, now: Instant) {
-        if let Some((_, moved_at)) = &mut self.catch_up
-            && self.appends.is_empty()
-        {
-            *moved_at = now;
+    /// Makes the next heartbeat response trigger a check of overdue Appends on the bulk connection.
+    pub(crate) fn check_soon(&mut self) {
+        if let Some(bulk) = &mut self.bulk {
+            (bulk.since, bulk.is_checked) = (Instant::ZERO, false);
         }
+    }
+
+    pub(crate) fn add(&mut self, last: Index, size_bytes: usize, round: u64) {
         self.size_bytes += size_bytes;
         self.appends.push_back(SentAppend { last, size_bytes, round });
     }
@@ -290,40 +332,41 @@ impl Inflight {
     pub(crate) fn free(&mut self, matched: Index) {
         while let Some(flight) = self.appends.pop_front_if(|flight| flight.last <= matched) {
             self.size_bytes -= flight.size_bytes;
+            self.is_recovering = false;
         }
     }
 
-    /// Whether the oldest Append in flight is lost. It is if it was sent before heartbeat `round`,
-    /// yet the follower's response to that heartbeat shows (in `received`) that the Append's last
-    /// entry has not arrived. A lost acknowledgement needs no detection, since heartbeat responses
-    /// also carry the durable index.
+    /// Handles the follower's response to heartbeat `round`. The oldest Append is overdue if it was
+    /// sent before that heartbeat, yet `received` shows that its last entry has not arrived. A lost
+    /// acknowledgement needs no detection, since heartbeat responses also carry the durable index.
     ///
-    /// During catch-up, Appends use the separate bulk connection and heartbeats can overtake them.
-    /// An Append then counts as lost only after `timeout` without progress.
-    pub(crate) fn is_lost(
+    /// On the control connection, an overdue Append is lost. On the bulk connection, the heartbeat
+    /// may have overtaken it, so it is checked after a heartbeat interval without progress, and
+    /// then once per election timeout.
+    pub(crate) fn on_heartbeat_answer(
         &mut self,
         round: u64,
         received: Index,
         now: Instant,
-        timeout: Duration,
-    ) -> bool {
-        let Some(oldest) = self.appends.front() else { return false };
-        let missing = oldest.round < round && received < oldest.last;
-        let Some((seen, moved_at)) = &mut self.catch_up else { return missing };
-        if *seen < received {
-            (*seen, *moved_at) = (received, now);
+        config: &Config,
+    ) -> Delivery {
+        let is_overdue =
+            self.appends.front().is_some_and(|it| it.round < round && received < it.last);
+        let Some(bulk) = &mut self.bulk else {
+            return if is_overdue { Delivery::Lost } else { Delivery::OnTime };
+        };
+        if bulk.received < received {
+            *bulk = BulkProgress { received, since: now, is_checked: false };
         }
-        // Scale the timeout with the Append's size, because the follower reports no progress while
-        // a large Append is in transit.
-        let periods = 1 + oldest.size_bytes / TRANSFER_BYTES_PER_PERIOD;
-        let timeout = timeout.saturating_mul(u32::try_from(periods).unwrap_or(u32::MAX));
-        missing && timeout <= now.since(*moved_at)
+        let wait =
+            if bulk.is_checked { config.election_timeout } else { config.heartbeat_interval };
+        if !is_overdue || now.since(bulk.since) < wait {
+            return Delivery::OnTime;
+        }
+        (bulk.since, bulk.is_checked) = (now, true);
+        Delivery::NeedsCheck
     }
 }
-
-/// For every this many bytes in an Append, the leader waits one more election timeout before it
-/// considers the Append lost.
-const TRANSFER_BYTES_PER_PERIOD: usize = 4 << 20;
 
 /// Probing stops once the divergence point is narrowed to this many entries. They are resent
 /// instead.

@@ -1,7 +1,7 @@
 //! Replication to one follower: probing for the last matching entry, pipelining entries, and
 //! requesting a snapshot if the needed entries are compacted.
 
-use kvraft_base::{Entry, Index, MemberId, Position, limits};
+use kvraft_base::{Entry, Index, MemberId, Position};
 
 use crate::{
     Body, Event, Fetch, IgnoreReason, SnapshotRequest,
@@ -27,6 +27,7 @@ pub(crate) fn on_conflict(
     if !expected || rejected.index <= progress.matched.index || rejected.index <= commit {
         return core.ignore(from, "AppendAnswer", IgnoreReason::StaleAnswer);
     }
+    let was_bulk = progress.uses_bulk();
     if let State::Replicate { .. } = progress.state {
         progress.state = State::Probe(Search::new(progress.matched.index, rejected.index));
     }
@@ -36,6 +37,9 @@ pub(crate) fn on_conflict(
     let target = search.on_conflict(rejected.index, bound, commit, matched);
     core.event(Event::ConflictFound { rejected, hint });
     move_probe(core, from, progress, target);
+    if was_bulk && let State::Replicate { inflight, .. } = &mut progress.state {
+        inflight.begin_recovery();
+    }
 }
 
 /// Moves the probe to `target`, or the nearest earlier index with a known term. Requests a snapshot
@@ -79,14 +83,14 @@ fn send_probe(core: &mut Core, peer: MemberId, progress: &mut Progress, round: u
     let first = prev.index.next();
     let last = core.log.last().index;
     let with_entries = search.should_carry_entries(prev.index) && core.log.window_first() <= first;
+    // Probes share a connection with heartbeats, which a large entry would delay.
+    let size_bytes_max = core.config.catch_up_bytes_min;
     let mut entries = if with_entries {
-        core.log.slice(first, last, core.config.append_size_bytes_max)
+        core.log.slice(first, last, size_bytes_max.min(core.config.append_size_bytes_max))
     } else {
         Vec::new()
     };
-    // Send the probe without entries if one is oversized: probes share a connection with
-    // heartbeats, and that entry would delay them.
-    if entries.iter().any(|entry| entry.payload.len() > limits::ENTRY_SIZE_BYTES_MAX) {
+    if entries.first().is_some_and(|entry| entry.size_bytes() > size_bytes_max) {
         entries.clear();
     }
     search.wait(round);
@@ -98,11 +102,11 @@ fn send_probe(core: &mut Core, peer: MemberId, progress: &mut Progress, round: u
 fn send_pipelined(core: &mut Core, peer: MemberId, progress: &mut Progress, round: u64) {
     let State::Replicate { inflight, fetch } = &mut progress.state else { return };
     let last = core.log.last().index;
-    let size_bytes_max = core.config.append_size_bytes_max;
+    let size_bytes_max = inflight.append_size_bytes_max(&core.config);
     while progress.sent.index < last && inflight.has_room(&core.config) && fetch.is_none() {
         let prev = progress.sent;
         let first = prev.index.next();
-        if !inflight.select_connection(is_far_behind(core, inflight, first), core.now) {
+        if !inflight.select_connection(needs_bulk(core, inflight, first), core.now) {
             return;
         }
         if first < core.log.window_first() {
@@ -116,23 +120,20 @@ fn send_pipelined(core: &mut Core, peer: MemberId, progress: &mut Progress, roun
         let end =
             entries.last().map(Entry::position).expect("the entries to send must be in memory");
         let size_bytes = entries.iter().map(Entry::size_bytes).sum();
-        inflight.add(end.index, size_bytes, round, core.now);
+        inflight.add(end.index, size_bytes, round);
         progress.sent = end;
         progress.sent_commit = core.commit;
         core.send(peer, Body::Append { prev, commit: core.commit, entries });
     }
 }
 
-/// Whether a follower that needs the entries from `first` on is so far behind that they should be
-/// sent on the separate bulk connection.
-fn is_far_behind(core: &Core, inflight: &Inflight, first: Index) -> bool {
-    let config = &core.config;
-    let bound = if inflight.is_catching_up() {
-        config.append_size_bytes_max
-    } else {
-        config.catch_up_bytes_min
-    };
-    first < core.log.window_first() || core.log.exceeds(first, bound)
+/// Whether the entries from `first` on must use the bulk connection, so that they do not delay
+/// heartbeats. A busy bulk connection stays in use, because switching would drain the pipeline.
+fn needs_bulk(core: &Core, inflight: &Inflight, first: Index) -> bool {
+    let room = core.config.catch_up_bytes_min.saturating_sub(inflight.size_bytes());
+    (inflight.uses_bulk() && !inflight.is_empty())
+        || first < core.log.window_first()
+        || core.log.exceeds(first, room)
 }
 
 pub(crate) fn request_snapshot(core: &mut Core, peer: MemberId, progress: &mut Progress) {

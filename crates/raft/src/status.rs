@@ -90,11 +90,19 @@ impl crate::Raft {
         self.core.log.term_at(index)
     }
 
-    /// Whether this follower is catching up on old entries. Those Appends can use the separate bulk
-    /// connection, since they are never in flight together with new entries.
+    /// Whether this server leads and the follower lacks entries that are no longer in memory.
     #[must_use]
     pub fn is_catching_up(&self, peer: MemberId) -> bool {
-        self.as_leader().is_some_and(|leader| leader.is_catching_up(peer))
+        let progress = self.as_leader().and_then(|leader| leader.progress.get(&peer));
+        progress.is_some_and(|it| it.matched.index.next() < self.core.log.window_first())
+    }
+
+    /// Whether the Appends for this follower belong on the bulk connection. They are never in
+    /// flight together with Appends on the control connection.
+    #[must_use]
+    pub fn uses_bulk_connection(&self, peer: MemberId) -> bool {
+        let progress = self.as_leader().and_then(|leader| leader.progress.get(&peer));
+        progress.is_some_and(|progress| progress.uses_bulk())
     }
 
     /// Whether this server leads and the follower has durably stored the log as of a recent

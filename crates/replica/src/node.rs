@@ -335,10 +335,10 @@ impl Node {
                 self.outgoing_snapshots.on_opened(to, position)
             }
             NodeIn::ImportTaken { from, position, seq } => {
-                send(from, ConnectionKind::Bulk, &Frame::SnapshotTaken { position, seq }, out);
+                send(from, ConnectionKind::Control, &Frame::SnapshotTaken { position, seq }, out);
             }
             NodeIn::ImportUnknown { from, position } => {
-                send(from, ConnectionKind::Bulk, &Frame::SnapshotUnknown { position }, out);
+                send(from, ConnectionKind::Control, &Frame::SnapshotUnknown { position }, out);
             }
             NodeIn::ImportReady { from, term, position } => {
                 self.on_import_ready(instant, from, term, position, out);

@@ -20,8 +20,8 @@ struct Batch {
 }
 
 /// Batches the messages from one call of `Node::step` into one frame per connection, or several if
-/// one would be too large. Catch-up entries use the bulk connection, so that they delay neither
-/// heartbeats nor new entries.
+/// one would be too large. A large backlog of entries uses the bulk connection, so that it does not
+/// delay heartbeats.
 pub(crate) fn send_messages(messages: Vec<Message>, raft: &Raft, out: &mut Vec<LaneOutput>) {
     // With so few peers, a linear search is cheaper than a map.
     let mut batches: Vec<Batch> = Vec::new();
@@ -49,9 +49,7 @@ pub(crate) fn send_messages(messages: Vec<Message>, raft: &Raft, out: &mut Vec<L
 
 fn kind_of(message: &Message, raft: &Raft) -> ConnectionKind {
     match &message.body {
-        Body::Append { entries, .. } if !entries.is_empty() && raft.is_catching_up(message.to) => {
-            ConnectionKind::Bulk
-        }
+        Body::Append { .. } if raft.uses_bulk_connection(message.to) => ConnectionKind::Bulk,
         _ => ConnectionKind::Control,
     }
 }

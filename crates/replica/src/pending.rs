@@ -8,17 +8,20 @@
 //!   committed entry of another term;
 //! - all collections are bounded by the server's limits on concurrent requests.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
 
 use bytes::Bytes;
-use kvraft_base::{Entry, Index, Instant, MemberId, Position, Term, Ticket};
+use kvraft_base::{Entry, Index, Instant, MemberId, Position, Term, Ticket, limits};
 use kvraft_kv::{Query, Redaction};
-use kvraft_raft::{Change, Membership};
+use kvraft_raft::{CONTROL_BACKLOG_BYTES_MAX, Change, Membership};
 use serde::{Deserialize, Serialize};
 
 use crate::{
     frame::{LeaseRequest, changes_size_bytes},
-    lane_output::{Failure, LaneOutput, Outcome, Reply},
+    lane_output::{ConnectionKind, Failure, LaneOutput, Outcome, Reply},
     lost_forwards::LostForwards,
 };
 
@@ -108,6 +111,10 @@ pub(crate) struct PendingRequests {
     reads: BTreeMap<Ticket, (Instant, Box<Query>)>,
     /// Commands forwarded to a leader that has since been deposed or become unreachable.
     lost_forwards: LostForwards,
+    /// The commands that were forwarded on the control connection and may still be queued there,
+    /// with their sizes, oldest first.
+    control_backlog: VecDeque<(Ticket, usize)>,
+    control_backlog_bytes: usize,
 }
 
 pub(crate) fn reply(ticket: Ticket, outcome: Outcome, out: &mut Vec<LaneOutput>) {
@@ -121,7 +128,15 @@ impl PendingRequests {
 
     /// Removes client data from all pending requests.
     pub(crate) fn redact(&mut self, redaction: Redaction) {
-        let Self { parked, sent, appended: _, reads, lost_forwards: _ } = self;
+        let Self {
+            parked,
+            sent,
+            appended: _,
+            reads,
+            lost_forwards: _,
+            control_backlog: _,
+            control_backlog_bytes: _,
+        } = self;
         for (_, request) in parked.values_mut() {
             match request {
                 ParkedRequest::LeaderRequest(request) => request.redact(redaction),
@@ -185,6 +200,27 @@ impl PendingRequests {
         original: OriginalRequest,
     ) {
         self.sent.insert(ticket, Stage::Forwarded(to, original));
+    }
+
+    /// Selects the connection for a request that is about to be forwarded. Commands use the control
+    /// connection only while their backlog is too small to delay heartbeat responses.
+    pub(crate) fn select_connection(
+        &mut self,
+        ticket: Ticket,
+        request: &LeaderRequest,
+    ) -> ConnectionKind {
+        let LeaderRequest::Command(command) = request else { return ConnectionKind::Control };
+        let is_finished = |(ticket, _): &mut (Ticket, usize)| !self.sent.contains_key(ticket);
+        while let Some((_, size_bytes)) = self.control_backlog.pop_front_if(is_finished) {
+            self.control_backlog_bytes -= size_bytes;
+        }
+        let size_bytes = limits::peer_frame_cost(command.len());
+        if self.control_backlog_bytes + size_bytes > CONTROL_BACKLOG_BYTES_MAX {
+            return ConnectionKind::Bulk;
+        }
+        self.control_backlog.push_back((ticket, size_bytes));
+        self.control_backlog_bytes += size_bytes;
+        ConnectionKind::Control
     }
 
     /// Records that the local Raft instance appended the request.

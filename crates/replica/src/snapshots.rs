@@ -17,7 +17,10 @@
 //!   [`PINNED_GROWTH_BYTES_BASE`] plus twice the snapshot's size since the transfer began. Another
 //!   snapshot is then cheaper than reading those entries.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
 
 use kvraft_base::{Index, Instant, MemberId, Position};
 use serde::{Deserialize, Serialize};
@@ -38,11 +41,14 @@ pub const SEQ_HELD: u64 = 1 << 63;
 const RESEND_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A large chunk's retransmission timeout grows by one [`RESEND_INTERVAL`] per this many bytes.
-const TRANSFER_BYTES_PER_INTERVAL: usize = 2 << 20;
+/// This allows for a link of 1 Mbit/s, which retransmissions would only congest.
+const TRANSFER_BYTES_PER_INTERVAL: usize = 64 << 10;
 
-/// The number of unacknowledged retransmissions after which a transfer is abandoned, until Raft
-/// requests it again. The retransmissions take half a minute, so a transfer survives a shorter
-/// disconnection.
+/// The most that one timeout counts towards the limits below, so that a large chunk is retried too.
+const INTERVALS_PER_RESEND_MAX: u32 = 5;
+
+/// The number of [`RESEND_INTERVAL`]s without progress after which a transfer is abandoned, until
+/// Raft requests it again. They take half a minute, so a transfer survives a shorter disconnection.
 const RESEND_COUNT_MAX: u32 = 60;
 
 /// Like [`RESEND_COUNT_MAX`], for a follower that has the log but lacks the state. Until it has the
@@ -74,6 +80,8 @@ struct OutgoingSnapshot {
     resend_count: u32,
     /// The number of the last chunk sent.
     sent: Option<u64>,
+    /// The number and size of each unacknowledged chunk, in order. Bounded by the send window.
+    unacknowledged: VecDeque<(u64, usize)>,
     growth: Growth,
 }
 
@@ -112,6 +120,15 @@ impl OutgoingSnapshot {
         count_max < self.resend_count
     }
 
+    fn unacknowledged_sizes(&self) -> impl Iterator<Item = usize> {
+        self.unacknowledged.iter().map(|(_, size_bytes)| *size_bytes)
+    }
+
+    /// The number of [`RESEND_INTERVAL`]s that the next acknowledgement may take.
+    fn expected_intervals(&self) -> u32 {
+        intervals_for(self.unacknowledged_sizes().max().unwrap_or(0))
+    }
+
     /// Whether `seq` is a duplicate acknowledgement of the last chunk sent.
     fn has_all(&self, seq: u64) -> bool {
         self.taken == Some(seq) && self.sent == Some(seq)
@@ -122,6 +139,10 @@ impl OutgoingSnapshot {
         let held = !self.growth.is_excessive();
         self.position.filter(|_| held).map(|position| position.index)
     }
+}
+
+fn intervals_for(size_bytes: usize) -> u32 {
+    u32::try_from(1 + size_bytes / TRANSFER_BYTES_PER_INTERVAL).unwrap_or(u32::MAX)
 }
 
 /// The action for a transfer whose timer has expired.
@@ -169,7 +190,10 @@ impl OutgoingSnapshots {
     pub(crate) fn restart(&mut self, to: MemberId, position: Position, now: Instant) -> bool {
         let Some(transfer) = self.by_peer.get_mut(&to) else { return false };
         let fits = transfer.position == Some(position);
-        if !fits || now.since(transfer.begun_at) < RESEND_INTERVAL {
+        // Until the first acknowledgement, a window of earlier chunks may still be on the link.
+        let earlier_bytes =
+            if transfer.taken.is_none() { transfer.unacknowledged_sizes().sum() } else { 0 };
+        if !fits || now.since(transfer.begun_at) < RESEND_INTERVAL * intervals_for(earlier_bytes) {
             return false;
         }
         *transfer = OutgoingSnapshot::new(transfer.state_only, now);
@@ -183,16 +207,19 @@ impl OutgoingSnapshots {
     }
 
     /// Handles an acknowledgement. A duplicate does not count as progress unless it covers all
-    /// chunks, in which case the follower is installing.
+    /// chunks, in which case the follower is installing. It does postpone the retransmission,
+    /// because the link is still delivering earlier copies.
     pub(crate) fn on_taken(&mut self, to: MemberId, position: Position, seq: u64, now: Instant) {
         if let Some(transfer) = self.by_peer.get_mut(&to)
             && transfer.position == Some(position)
             && seq < SEQ_HELD
-            && (transfer.taken < Some(seq) || transfer.has_all(seq))
         {
-            transfer.taken = Some(seq);
-            transfer.resend_at = now + RESEND_INTERVAL;
-            transfer.resend_count = 0;
+            if transfer.taken < Some(seq) || transfer.has_all(seq) {
+                transfer.taken = Some(seq);
+                transfer.resend_count = 0;
+                while transfer.unacknowledged.pop_front_if(|(sent, _)| *sent <= seq).is_some() {}
+            }
+            transfer.resend_at = now + RESEND_INTERVAL * transfer.expected_intervals();
         }
     }
 
@@ -210,13 +237,13 @@ impl OutgoingSnapshots {
         if let Some(transfer) = self.by_peer.get_mut(&to)
             && transfer.position == Some(chunk.position)
         {
-            let periods = 1 + chunk.bytes.len() / TRANSFER_BYTES_PER_INTERVAL;
-            let wait = RESEND_INTERVAL.saturating_mul(u32::try_from(periods).unwrap_or(u32::MAX));
-            transfer.resend_at = transfer.resend_at.max(now + wait);
             if transfer.sent < Some(chunk.seq) {
                 transfer.sent = Some(chunk.seq);
                 transfer.growth.snapshot_bytes += chunk.bytes.len() as u64;
+                transfer.unacknowledged.push_back((chunk.seq, chunk.bytes.len()));
             }
+            let wait = RESEND_INTERVAL * transfer.expected_intervals();
+            transfer.resend_at = transfer.resend_at.max(now + wait);
         }
     }
 
@@ -297,7 +324,7 @@ impl OutgoingSnapshots {
             if is_waiting(*peer) {
                 continue;
             }
-            transfer.resend_count += 1;
+            transfer.resend_count += transfer.expected_intervals().min(INTERVALS_PER_RESEND_MAX);
             let is_exhausted = transfer.is_exhausted();
             due.push(if is_exhausted { Due::Abandon(*peer) } else { Due::Resend(*peer) });
         }

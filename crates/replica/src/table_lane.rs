@@ -221,11 +221,11 @@ impl TableLane {
             TableIn::Remove(removed) => self.removing.add(now.instant, removed),
             TableIn::Index(request) => self.indexer.on_request(now.instant, *request),
             TableIn::Demand(demand) => self.set_aside_bytes = demand.deletion_bytes,
-            TableIn::Export { to, term } => self.open_export(to, term, out)?,
+            TableIn::Export { to, term } => self.open_export(now.instant, to, term, out)?,
             TableIn::ExportTaken { to, position, seq } => {
-                self.on_export_taken(to, position, seq, out)?;
+                self.on_export_taken(now.instant, to, position, seq, out)?;
             }
-            TableIn::ExportResend { to } => self.resend(to, out)?,
+            TableIn::ExportResend { to } => self.resend(now.instant, to, out)?,
             TableIn::ExportClose { to } => {
                 self.outgoing.remove(&to);
             }

@@ -195,10 +195,7 @@ impl Node {
         self.attempt_count += 1;
         let number = self.attempt_count;
         let attempt = Attempt { incarnation: self.incarnation, ticket, number };
-        // An oversized command uses the bulk connection, so that it does not delay heartbeat
-        // responses.
-        let is_oversized = original.request.size_bytes() > limits::ENTRY_SIZE_BYTES_MAX;
-        let kind = if is_oversized { ConnectionKind::Bulk } else { ConnectionKind::Control };
+        let kind = self.pending.select_connection(ticket, &original.request);
         let frame = match original.request.clone() {
             LeaderRequest::Command(command) => Frame::Forward { attempt, command },
             LeaderRequest::Members(changes) => Frame::ForwardChange { attempt, changes },

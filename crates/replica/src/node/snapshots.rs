@@ -99,7 +99,7 @@ impl Node {
             // The resent chunk is a liveness check. All chunks have arrived, and the install is
             // still running.
             let taken = Frame::SnapshotTaken { position: chunk.position, seq: chunk.seq };
-            return send(from, ConnectionKind::Bulk, &taken, out);
+            return send(from, ConnectionKind::Control, &taken, out);
         }
         if self.installing.is_none() && chunk.position.index <= self.checkpoint.index {
             // The sender missed the acknowledgement that the snapshot is installed.
@@ -187,6 +187,6 @@ impl Node {
 
     fn report_installed(&self, leader: MemberId, position: Position, out: &mut Vec<LaneOutput>) {
         let installed = Frame::SnapshotTaken { position, seq: SEQ_INSTALLED };
-        send(leader, ConnectionKind::Bulk, &installed, out);
+        send(leader, ConnectionKind::Control, &installed, out);
     }
 }

@@ -7,7 +7,10 @@ use bytes::Bytes;
 use kvraft_base::{Disk, Index, Instant, MemberId, Position, Term};
 use kvraft_store::{Import, ImportError, TableError};
 
-use super::{TableLane, outgoing::CHUNKS_IN_FLIGHT_MAX};
+use super::{
+    TableLane,
+    outgoing::{CHUNKS_IN_FLIGHT_MAX, IN_FLIGHT_SIZE_BYTES_MAX},
+};
 use crate::{fatal::Fatal, frame::SEQ_INSTALLED, snapshots::SEQ_HELD};
 
 /// A repeated first chunk counts as a restart of the transfer only if no chunk has arrived for this
@@ -29,7 +32,8 @@ pub(super) struct Incoming {
     /// When the last chunk arrived.
     pub(super) received_at: Instant,
     /// Out-of-order chunks, by number. Invariant: there are fewer than [`CHUNKS_IN_FLIGHT_MAX`],
-    /// all after `next_seq`, and none once the import is complete.
+    /// all after `next_seq`, and none once the import is complete. None is added once they hold
+    /// [`IN_FLIGHT_SIZE_BYTES_MAX`].
     pub(super) early: BTreeMap<u64, Bytes>,
     pub(super) complete: bool,
 }
@@ -57,7 +61,8 @@ impl TableLane {
         Ok(())
     }
 
-    /// Removes the records of an interrupted transfer if they are obsolete or their space is needed.
+    /// Removes the records of an interrupted transfer if they are obsolete or their space is
+    /// needed.
     pub(super) fn expire_suspended(&mut self, now: Instant) -> Result<(), Fatal> {
         let Some(suspended) = &mut self.suspended else { return Ok(()) };
         let is_expired = *suspended.until.get_or_insert(now + SUSPENSION_TIME_MAX) <= now;
@@ -97,7 +102,10 @@ impl Incoming {
             // an endless loop.
             return Ok(Some(seq));
         }
-        if !self.complete && seq - self.next_seq < CHUNKS_IN_FLIGHT_MAX as u64 {
+        let early_bytes: usize = self.early.values().map(Bytes::len).sum();
+        let is_in_window = seq - self.next_seq < CHUNKS_IN_FLIGHT_MAX as u64
+            && (seq == self.next_seq || early_bytes < IN_FLIGHT_SIZE_BYTES_MAX);
+        if !self.complete && is_in_window {
             self.early.insert(seq, bytes);
         }
         while !self.complete

@@ -215,9 +215,13 @@ fn a_chunk_far_ahead_is_not_kept() {
     let parts = all_parts(A, 9);
     let mut receiver = lane(C);
     assert!(is_taken(&import(&mut receiver, A, &parts[0]), 0));
+    for seq in [129, u64::MAX] {
+        let far = SnapshotChunk { seq, ..parts[5].clone() };
+        assert!(is_taken(&import(&mut receiver, A, &far), 0));
+    }
+    let large = SnapshotChunk { seq: 100, bytes: vec![0; 8 << 20].into(), ..parts[5].clone() };
+    assert!(is_taken(&import(&mut receiver, A, &large), 0));
     assert!(is_taken(&import(&mut receiver, A, &parts[5]), 0));
-    let endless = SnapshotChunk { seq: u64::MAX, ..parts[5].clone() };
-    assert!(is_taken(&import(&mut receiver, A, &endless), 0));
     for chunk in &parts[1..=5] {
         assert!(is_taken(&import(&mut receiver, A, chunk), chunk.seq));
     }
@@ -242,13 +246,18 @@ fn corrupt_early_chunk_discards_the_import() {
 fn missing_chunk_is_retransmitted_once() {
     let mut sender = lane(A);
     assert_eq!(export(&mut sender, A, 9).len(), 4);
-    assert_eq!(numbers(acknowledge(&mut sender, 9, 0)), [4]);
+    assert_eq!(numbers(acknowledge(&mut sender, 9, 0)), [4, 5]);
     assert_eq!(numbers(acknowledge(&mut sender, 9, 0)), [1]);
     assert_eq!(numbers(acknowledge(&mut sender, 9, 0)), NONE);
-    assert_eq!(numbers(acknowledge(&mut sender, 9, 2)), [5, 6]);
+    assert_eq!(numbers(acknowledge(&mut sender, 9, 2)), [6, 7, 8, 9]);
     assert_eq!(numbers(acknowledge(&mut sender, 9, 1)), NONE, "it is old");
     assert_eq!(numbers(acknowledge(&mut sender, 9, 2)), [3]);
-    assert_eq!(numbers(step(&mut sender, TableIn::ExportResend { to: C })), [3, 4, 5, 6]);
+    assert_eq!(numbers(step(&mut sender, TableIn::ExportResend { to: C })), [3]);
+    assert_eq!(
+        numbers(acknowledge(&mut sender, 9, 3)),
+        [4, 5, 6, 7],
+        "the rest follows as room permits"
+    );
 }
 
 /// Acknowledgements never trigger a resend of the last chunk, because no later chunk can reveal a

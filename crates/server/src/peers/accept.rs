@@ -1,6 +1,10 @@
 //! Incoming peer connections: accepts them, checks the greeting (`Hello`), and reads frames.
 
-use std::{io::ErrorKind, sync::Arc, time::Duration};
+use std::{
+    io::ErrorKind,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
@@ -323,8 +327,15 @@ async fn read(
     let timeout = net.config.silence_timeout(kind);
     let moved = socket.get_ref().moved();
     let mut number = 0;
+    let mut pong_at = time::Instant::now() + net.config.ping_interval_on(kind);
     loop {
-        let Ok(message) = timeout_without_progress(&moved, timeout, socket.next()).await else {
+        let next = async {
+            match kind {
+                ConnectionKind::Control => socket.next().await,
+                ConnectionKind::Bulk => read_with_pongs(net, socket, &mut pong_at).await,
+            }
+        };
+        let Ok(message) = timeout_without_progress(&moved, timeout, next).await else {
             return AcceptError::Unresponsive(timeout);
         };
         match message {
@@ -345,6 +356,35 @@ async fn read(
                 return AcceptError::BadFrame { number: number + 1, error };
             }
             Some(Err(error)) => return classify_read_error(number + 1, error),
+        }
+    }
+}
+
+/// Reads the next message of a bulk connection, and sends unsolicited pongs while bytes arrive. The
+/// dialer's pings may be queued behind megabytes on a slow link, and it would otherwise drop a
+/// connection that is making progress.
+async fn read_with_pongs(
+    net: &Net,
+    socket: &mut Socket,
+    pong_at: &mut time::Instant,
+) -> Option<Result<Message, tungstenite::Error>> {
+    let interval = net.config.ping_interval_on(ConnectionKind::Bulk);
+    let moved = socket.get_ref().moved();
+    loop {
+        let before = moved.load(Ordering::Relaxed);
+        let message = time::timeout_at(*pong_at, socket.next()).await;
+        let now = time::Instant::now();
+        let is_ping = matches!(message, Ok(Some(Ok(Message::Ping(_)))));
+        let is_due = !is_ping && *pong_at <= now;
+        if is_ping || is_due {
+            *pong_at = now + interval;
+        }
+        if is_due && (message.is_ok() || moved.load(Ordering::Relaxed) != before) {
+            // The next read reports a broken connection.
+            socket.send(Message::Pong(Bytes::new())).await.ok();
+        }
+        if let Ok(message) = message {
+            return message;
         }
     }
 }

@@ -140,6 +140,11 @@ async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
                 }
                 if matches!(problem, DialError::Timeout(_)) {
                     step_timeout = (step_timeout * 2).min(STEP_TIMEOUT_MAX);
+                    if kind == ConnectionKind::Control {
+                        // The peer is unreachable. A bulk connection that is left in TCP's backoff
+                        // would hold up entries after the control connection has returned.
+                        peer.aborted.notify_waiters();
+                    }
                 }
                 attempt += 1;
                 has_more_addresses = !attempt.is_multiple_of(addresses.len().max(1));

@@ -4,6 +4,7 @@
 //! ([`NodeGroup`]) or whole replicas on simulated disks ([`ReplicaGroup`]).
 
 pub(crate) mod flight_recorder;
+mod links;
 mod nodes;
 mod replicas;
 
@@ -21,6 +22,7 @@ use kvraft_replica::{
     NotSent, Now, Outcome, Reply,
 };
 
+pub(crate) use links::SlowLinks;
 pub(crate) use nodes::{NodeGroup, incarnation};
 pub(crate) use replicas::{Process, ReplicaGroup, formatted_disk, small_options};
 

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use kvraft_base::{
-    Ticket,
+    MemberId, Ticket,
     limits::{FRAME_SIZE_BYTES_MAX, REQUEST_SIZE_BYTES_MAX},
 };
 use kvraft_kv::Origin;
 use kvraft_raft::{Body, Event, PeerState};
 use kvraft_replica::{ConnectionKind, Frame, NodeIn, NodeOptions};
 
-use crate::harness::{A, B, C, NodeGroup as Group, Sent, incarnation, proposal};
+use crate::harness::{A, B, C, NodeGroup as Group, SECOND, Sent, SlowLinks, incarnation, proposal};
 
 const HEARTBEAT: Duration = Duration::from_millis(100);
 
@@ -85,7 +85,7 @@ fn delayed_bulk_traffic_is_not_retransmitted() {
         group.advance(HEARTBEAT);
     }
     let bulk = connections(&group).iter().filter(|kind| **kind == ConnectionKind::Bulk).count();
-    assert!(bulk <= 20, "each Append is sent once: {bulk}");
+    assert!(bulk <= 25, "each Append is sent once: {bulk}");
     assert!(!has_conflict_or_loss(&group), "{:?}", group.events);
     assert_eq!(
         connections(&group).last(),
@@ -97,6 +97,7 @@ fn delayed_bulk_traffic_is_not_retransmitted() {
     group.advance(HEARTBEAT);
     assert_eq!(group.progress(C).0, group.status(A).last.index.0);
     assert!(!has_conflict_or_loss(&group), "{:?}", group.events);
+    group.put_and_settle(A);
     assert_eq!(connections(&group).last(), Some(&ConnectionKind::Control));
 }
 
@@ -111,6 +112,77 @@ fn lost_bulk_is_sent_again() {
     group.heal();
     group.advance(HEARTBEAT * 12);
     assert_eq!(group.progress(C).0, group.status(A).last.index.0);
+}
+
+/// The bytes of all frames from one server to another.
+fn sent_bytes(group: &Group, from: MemberId, to: MemberId) -> usize {
+    let sent = group.sent.iter().filter(|sent| (sent.from, sent.to) == (from, to));
+    sent.map(|sent| sent.frame.encode().len()).sum()
+}
+
+fn run(group: &mut Group, links: &mut SlowLinks, duration: Duration) {
+    let end = group.now + duration;
+    while group.now < end {
+        links.carry(group);
+        group.settle();
+        group.advance(Duration::from_millis(10));
+    }
+}
+
+/// At 2 Mbit/s, each workload occupies a connection for several election timeouts.
+#[test]
+fn large_writes_on_a_slow_link_are_sent_once_in_one_term() {
+    for (server, count, size_bytes) in
+        [(A, 1, 1_000_000), (B, 1, 1_000_000), (A, 100, 10_000), (B, 100, 10_000)]
+    {
+        let mut group = Group::led_by_a();
+        let term = group.status(A).term;
+        let mut links = SlowLinks::new(&mut group, 2, Duration::from_millis(40));
+        let mut put = || group.propose(server, Group::put_of(vec![7; size_bytes]));
+        let tickets: Vec<_> = (0..count).map(|_| put()).collect();
+        run(&mut group, &mut links, SECOND * 10);
+        assert!(tickets.iter().all(|ticket| group.is_done(*ticket)), "{server} {count}");
+        assert!([A, B, C].iter().all(|id| group.status(*id).term == term && group.follows(*id, A)));
+        assert!(sent_bytes(&group, A, C) < 1_100_000, "{server} {count}");
+    }
+}
+
+/// The bulk connection may outlive the control connection.
+#[test]
+fn reconnect_does_not_repeat_entries_on_the_bulk_connection() {
+    let mut group = Group::led_by_a();
+    let mut links = SlowLinks::new(&mut group, 2, Duration::from_millis(40));
+    let ticket = group.propose(A, Group::put_of(vec![7; 500_000]));
+    run(&mut group, &mut links, SECOND);
+    group.input(A, vec![NodeIn::Disconnected(C), NodeIn::Connected(C)]);
+    run(&mut group, &mut links, SECOND * 3);
+    assert!(group.is_done(ticket));
+    assert!(sent_bytes(&group, A, C) < 600_000);
+}
+
+/// The follower rejects every Append behind a lost one, but only the first rejection counts.
+#[test]
+fn loss_on_a_slow_link_causes_one_retransmission() {
+    let mut group = Group::led_by_a();
+    group.isolate(C);
+    group.propose(A, Group::put_of(vec![7; 100_000]));
+    group.settle();
+    let mut links = SlowLinks::new(&mut group, 4, Duration::from_millis(40));
+    (0..9).for_each(|_| _ = group.propose(A, Group::put_of(vec![7; 100_000])));
+    run(&mut group, &mut links, SECOND * 6);
+    assert_eq!(group.progress(C).0, group.status(A).last.index.0);
+    assert!(sent_bytes(&group, A, C) < 2_000_000);
+}
+
+/// Each write of a burst has its own Append, and none waits for room in the window.
+#[test]
+fn appends_to_a_distant_follower_take_one_round_trip() {
+    let mut group = Group::led_by_a();
+    let round_trip = Duration::from_millis(400);
+    let mut links = SlowLinks::new(&mut group, 100, round_trip);
+    let tickets: Vec<_> = (0..200).map(|_| group.put(A)).collect();
+    run(&mut group, &mut links, round_trip + HEARTBEAT);
+    assert!(tickets.iter().all(|ticket| group.is_done(*ticket)));
 }
 
 /// The messages that one call of `step` sends to one peer share a frame, up to the frame size

@@ -6,7 +6,7 @@ use kvraft_base::{Disk, MemberId, MemberInfo, Members, Position};
 use kvraft_raft::{Change, PeerState};
 use kvraft_replica::{Frame, NodeIn, NodeOptions};
 
-use crate::harness::{A, B, C, D, ReplicaGroup as Group, SECOND, Sent, frame_from};
+use crate::harness::{A, B, C, D, ReplicaGroup as Group, SECOND, Sent, SlowLinks, frame_from};
 
 /// Isolates C and writes until the leader's journal no longer has C's next entry.
 fn c_falls_behind(group: &mut Group) {
@@ -214,6 +214,48 @@ fn c_has_half_a_snapshot() -> Group {
         group.rounds(1);
     }
     panic!("no more than {} chunks", group.chunks(C).len());
+}
+
+/// Sends C a snapshot of `count` values over slow links. Returns the time from the first chunk
+/// until C has all of them.
+fn transfer_over(links: (u32, Duration), count: usize, value_size: usize) -> (Group, Duration) {
+    let mut group = Group::led_by_a();
+    for _ in 0..count {
+        group.put(A, value_size);
+        group.rounds(10);
+    }
+    c_falls_behind(&mut group);
+    let mut links = SlowLinks::new(&mut group, links.0, links.1);
+    let (mut elapsed, step) = (Duration::ZERO, Duration::from_millis(10));
+    for _ in 0..3000 {
+        if group.status(C).applied == group.status(A).commit {
+            return (group, elapsed);
+        }
+        links.carry(&mut group);
+        group.rounds(3);
+        group.now = group.now + step;
+        if group.sent.iter().any(is_chunk) {
+            elapsed += step;
+        }
+    }
+    let chunks: Vec<_> = group.chunks(C).iter().map(|it| (it.seq, it.bytes.len())).collect();
+    panic!("C did not catch up: {chunks:?}");
+}
+
+/// With a fixed window of four chunks, the transfer would take 16 round trips.
+#[test]
+fn window_grows_on_a_long_link() {
+    let round_trip = Duration::from_millis(300);
+    let (_, elapsed) = transfer_over((1000, round_trip), 64, 70_000);
+    assert!(elapsed < round_trip * 9, "{elapsed:?}");
+}
+
+/// Each chunk takes two seconds, and the first ones were lost while C was isolated.
+#[test]
+fn large_chunks_do_not_flood_a_slow_link() {
+    let (group, _) = transfer_over((2, Duration::from_millis(40)), 5, 500_000);
+    let large = group.chunks(C).iter().filter(|chunk| chunk.bytes.len() > 500_000).count();
+    assert!((5..=8).contains(&large), "{large}");
 }
 
 /// The rate limit holds even if the receiver keeps up.

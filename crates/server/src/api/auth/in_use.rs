@@ -107,9 +107,13 @@ impl PeerTokenUsage {
 /// Sends `frames` to all peers.
 pub(super) fn broadcast(peers: &PeerNet, frames: &[Bytes]) {
     for peer in peers.counts().into_keys() {
-        for frame in frames {
-            // A disconnected peer receives the tokens when it connects.
-            let _ = peers.send(peer, ConnectionKind::Control, frame.clone());
+        for (index, frame) in frames.iter().enumerate() {
+            // Further frames would delay heartbeats. The bulk connection may come up later than the
+            // control connection, though.
+            if index == 0 || peers.send(peer, ConnectionKind::Bulk, frame.clone()).is_err() {
+                // A disconnected peer receives the tokens when it connects.
+                let _ = peers.send(peer, ConnectionKind::Control, frame.clone());
+            }
         }
     }
 }

@@ -3,16 +3,21 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::StreamExt as _;
 use kvraft_base::limits::{
     FRAME_SIZE_BYTES_CEILING, PEER_FRAME_OVERHEAD_BYTES, PEER_QUEUE_SIZE_BYTES_MAX,
     PEER_RESERVE_SIZE_BYTES,
 };
+use tokio::io::AsyncWriteExt as _;
 
 use super::{
-    A, B, C, ConnectionKind, PeerConfig, PeerEvent, TEST_TIME_MAX, config, listener, pair,
-    proxy::Proxy, start,
+    A, B, C, ConnectionKind, PeerConfig, PeerEvent, TEST_TIME_MAX, config,
+    handshake::{greet, hello},
+    listener, pair,
+    proxy::Proxy,
+    start,
 };
-use crate::peers::SendError;
+use crate::peers::{SendError, frame::Hello};
 
 /// Both connections carry and count frames in both directions, including the largest size.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -102,6 +107,20 @@ async fn large_frame_on_a_slow_link_does_not_time_out() {
             _ => {}
         }
     }
+}
+
+/// A ping may be queued behind a large frame for longer than its timeout, so the acceptor reports
+/// its progress without one.
+#[tokio::test]
+async fn bulk_connection_sends_pongs_during_a_frame() {
+    let ((a, at), (_b, b_at)) = (listener(), listener());
+    let _a =
+        start(a, PeerConfig { ping_interval: Duration::from_millis(1), ..config(A, &[(B, b_at)]) });
+    let (mut socket, _) = greet(at, &Hello { kind: ConnectionKind::Bulk, ..hello() }).await;
+    // The head of a masked binary frame of 65,535 bytes, and its first byte.
+    socket.get_mut().write_all(&[0x82, 0xfe, 0xff, 0xff, 0, 0, 0, 0, 7]).await.unwrap();
+    let message = tokio::time::timeout(TEST_TIME_MAX, socket.next()).await.unwrap();
+    assert!(message.unwrap().unwrap().is_pong());
 }
 
 /// A peer that does not read fills only its own bounded queue, and delays no other peer.

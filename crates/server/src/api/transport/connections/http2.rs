@@ -12,6 +12,8 @@ use h2::{
     Ping, PingPong,
     server::{Builder, Connection, SendResponse},
 };
+use kvraft_base::limits::ENTRY_SIZE_BYTES_MAX;
+use kvraft_kv::RequestLimits;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     time::{sleep, timeout},
@@ -39,8 +41,9 @@ pub const CLIENT_STREAMS_MAX: u32 = 65_536;
 /// Maximum metadata size per request. Tokens can be long.
 const METADATA_SIZE_BYTES_MAX: u32 = 1 << 20;
 
-/// The flow control window of a stream.
-const WINDOW_SIZE_BYTES: u32 = 1 << 20;
+/// The largest flow control window of a stream. Below it, the window holds the largest permitted
+/// request, so that a distant client sends any request in one round trip.
+const WINDOW_SIZE_BYTES_MAX: u32 = 8 << 20;
 
 /// The flow control window of the connection. It exceeds the stream window, so that an unread
 /// stream does not block the others.
@@ -48,8 +51,8 @@ const CONNECTION_WINDOW_SIZE_BYTES: u32 = 16 << 20;
 
 /// Memory limit for the per-frame overhead of small frames that are received but not yet read. It
 /// is large because keep-alives pile up without a leader, and thousands of them, as small as 8
-/// bytes each, fit into a stream's flow control window.
-const SMALL_FRAMES_SIZE_BYTES: usize = 32 << 20;
+/// bytes each, fit into a stream's default flow control window.
+const SMALL_FRAMES_SIZE_BYTES: usize = 32 * ENTRY_SIZE_BYTES_MAX;
 
 /// The shortest interval between pings, as in gRPC for Go.
 const PING_INTERVAL_MIN: Duration = Duration::from_secs(1);
@@ -86,7 +89,8 @@ pub(super) async fn serve(
     stopping: CancellationToken,
 ) -> Result<(), h2::Error> {
     let (socket, flusher) = buffered(socket);
-    let mut connection: Connection<_, Bytes> = settings().handshake(socket).await?;
+    let limits = endpoint.dispatcher.state().edge.status_cache.request_limits();
+    let mut connection: Connection<_, Bytes> = settings(limits).handshake(socket).await?;
     let mut signals = FuturesUnordered::<BoxFuture<'_, Signal>>::new();
     if let Some(keep_alive) = endpoint.keep_alive {
         let pings = connection.ping_pong().expect("the ping handle is taken only here");
@@ -129,10 +133,11 @@ pub(super) async fn serve(
     .await
 }
 
-fn settings() -> Builder {
+fn settings(limits: RequestLimits) -> Builder {
+    let request_size_bytes = u32::try_from(limits.entry_size_bytes_max()).unwrap_or(u32::MAX);
     let mut settings = Builder::new();
     settings
-        .initial_window_size(WINDOW_SIZE_BYTES)
+        .initial_window_size(request_size_bytes.min(WINDOW_SIZE_BYTES_MAX))
         .initial_connection_window_size(CONNECTION_WINDOW_SIZE_BYTES)
         .max_concurrent_streams(CLIENT_STREAMS_MAX)
         .max_header_list_size(METADATA_SIZE_BYTES_MAX)
