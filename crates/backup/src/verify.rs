@@ -45,7 +45,13 @@ fn build_index(disk: &dyn Disk, table: &mut Table) -> Result<(), BackupError> {
     };
     let room_bytes = &|| disk.free_bytes().unwrap_or(u64::MAX);
     let (now, checkpointed) = (Instant::ZERO, Index::ZERO);
-    let context = IndexContext { now, checkpointed, is_removing: false, room_bytes };
+    let context = IndexContext {
+        now,
+        checkpointed,
+        is_removing: false,
+        room_bytes,
+        dead_bytes_max: u64::MAX,
+    };
     while indexer.has_work(context) {
         let ops = indexer.step(&reader.view()?, context, SLICE_SIZE_BYTES)?.ops;
         if !ops.is_empty() {

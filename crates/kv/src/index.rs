@@ -281,7 +281,7 @@ impl Index {
             return Ok(Walk::Memtable { keys: iter, end: keys.end, revision });
         };
         runs.1.iter().for_each(|_| budget.spend_lookup());
-        Walk::merged(self.memtables(), runs, &keys, revision)
+        Walk::merged(self.memtables(), runs, &keys, revision, self.block_size_bytes())
     }
 
     /// Counts the keys in an interval that are live at `revision`.
@@ -318,6 +318,10 @@ impl Index {
     ) -> Option<(RunReader<'a>, &'a [Run])> {
         let disk = self.disk.as_ref()?;
         Some((RunReader { records, cache: &disk.cache }, &disk.manifest.runs))
+    }
+
+    pub(crate) fn block_size_bytes(&self) -> usize {
+        self.options.block_size_bytes
     }
 
     pub(crate) fn manifest(&self) -> Option<&Manifest> {

@@ -1,5 +1,6 @@
 //! The table lane: writes checkpoints, and sends and receives snapshots.
 
+mod defragment;
 mod file_check;
 mod incoming;
 mod index;
@@ -11,7 +12,7 @@ mod upkeep;
 
 use std::collections::BTreeMap;
 
-use kvraft_base::{Damage, Disk, DiskError, Index, Instant, MemberId, Position, Term};
+use kvraft_base::{Damage, Disk, Index, Instant, MemberId, Position, Term};
 use kvraft_kv::{
     Indexer, Kv, PendingCheckpoint, RemovalQueue, StateError, VERSION_STORAGE, Versions,
 };
@@ -21,6 +22,7 @@ use kvraft_store::{
 
 pub use self::segments::Migration;
 use self::{
+    defragment::Defragmentation,
     incoming::{ImportBackoff, Incoming, Suspended},
     outgoing::Outgoing,
     postponed::Postponed,
@@ -69,10 +71,14 @@ pub struct TableLane {
     rejection: Option<Damage>,
     removing: RemovalQueue,
     indexer: Indexer,
+    /// The space in use that merges of the index have added, and will free when they delete their
+    /// inputs. It does not count towards the quota.
+    merge_bytes: u64,
     /// Whether the last step of background work was the indexer's.
     was_indexing: bool,
     segments: SegmentUpkeep,
     rewriting: RewriteScheduler,
+    defragmentation: Defragmentation,
     repair: Repair,
     postponed: Postponed,
     /// The free space that is set aside for deletions.
@@ -91,8 +97,12 @@ pub struct TableLane {
 /// have left an empty file with this name.
 pub const BACKUP_PATH: &str = "backup.new";
 
-fn is_over_quota(options: &Options, table: &Table) -> bool {
-    0 < options.quota_size_bytes && options.quota_size_bytes < table.space().in_use_bytes
+/// The bytes that remain of the quota, or `None` if it is exceeded.
+fn quota_left_bytes(options: &Options, table: &Table, merge_bytes: u64) -> Option<u64> {
+    match options.quota_size_bytes {
+        0 => Some(u64::MAX),
+        quota => quota.checked_sub(table.space().in_use_bytes.saturating_sub(merge_bytes)),
+    }
 }
 
 /// Whether new records go to the table's file, and its free pages add up to at least the disk
@@ -115,10 +125,11 @@ impl TableLane {
         table: Table,
     ) -> Self {
         Self {
-            is_over_quota: is_over_quota(&options, &table),
+            is_over_quota: quota_left_bytes(&options, &table, 0).is_none(),
             has_room: has_room(&options, &table),
             removing: RemovalQueue::from_table(table.applied()),
             indexer: Indexer::from_table(table.applied()),
+            merge_bytes: 0,
             was_indexing: false,
             suspended: table.found_import().then_some(Suspended::FOUND),
             disk,
@@ -132,6 +143,7 @@ impl TableLane {
             rejection: None,
             segments: SegmentUpkeep::default(),
             rewriting: RewriteScheduler::default(),
+            defragmentation: Defragmentation::default(),
             repair: Repair::idle(),
             postponed: Postponed::default(),
             set_aside_bytes: 0,
@@ -170,14 +182,6 @@ impl TableLane {
         self.has_room
     }
 
-    /// The result of [`TableIn::Defragment`], or `None` while it is in progress.
-    #[must_use]
-    pub fn defragmented(&self) -> Option<Result<(), &DiskError>> {
-        self.segments
-            .outcome()?
-            .map_or_else(|error| Some(Err(error)), |()| self.rewriting.outcome())
-    }
-
     /// Why a received snapshot was rejected as invalid, if one was since the last call.
     pub fn take_rejection(&mut self) -> Option<Damage> {
         self.rejection.take()
@@ -209,6 +213,7 @@ impl TableLane {
             self.failed = true;
             out.push(LaneOutput::Fatal(fatal));
         }
+        self.advance_defragmentation(now.instant);
         if !self.failed && !self.is_upkeep_queued && self.has_work(now.instant) {
             self.is_upkeep_queued = true;
             out.push(LaneOutput::Table(TableIn::GoOn));
@@ -218,8 +223,14 @@ impl TableLane {
     fn handle(&mut self, now: Now, input: TableIn, out: &mut Vec<LaneOutput>) -> Result<(), Fatal> {
         match input {
             TableIn::Commit(pending) => self.commit(now, &pending, out)?,
-            TableIn::Remove(removed) => self.removing.add(now.instant, removed),
-            TableIn::Index(request) => self.indexer.on_request(now.instant, *request),
+            TableIn::Remove(removed) => {
+                self.defragmentation.on_compaction(Some(removed.index()));
+                self.removing.add(now.instant, removed);
+            }
+            TableIn::Index(request) => {
+                self.defragmentation.on_compaction(request.compaction());
+                self.indexer.on_request(now.instant, *request);
+            }
             TableIn::Demand(demand) => self.set_aside_bytes = demand.deletion_bytes,
             TableIn::Export { to, term } => self.open_export(now.instant, to, term, out)?,
             TableIn::ExportTaken { to, position, seq } => {
@@ -234,10 +245,7 @@ impl TableLane {
                 self.install(now.instant, position, keeps_log, out)?;
             }
             TableIn::ImportDrop => self.suspend_incoming(now.instant)?,
-            TableIn::Defragment => {
-                self.segments.ask(&self.table);
-                self.rewriting.ask();
-            }
+            TableIn::Defragment => self.defragmentation.start(),
             TableIn::GoOn => self.run_slice(now, out)?,
             TableIn::Close(reader) => self.rewriting.close_reader(reader),
             TableIn::Repair(input) => self.on_repair_input(now.instant, input, out)?,
@@ -286,7 +294,7 @@ impl TableLane {
 
     /// Notifies the node when the table's quota or free space status changes.
     fn report_space(&mut self, out: &mut Vec<LaneOutput>) {
-        let is_over = is_over_quota(&self.options, &self.table);
+        let is_over = quota_left_bytes(&self.options, &self.table, self.merge_bytes).is_none();
         if self.is_over_quota != is_over {
             self.is_over_quota = is_over;
             out.push(LaneOutput::Node(NodeIn::OverQuota(is_over)));
@@ -475,7 +483,7 @@ impl TableLane {
         self.table = Table::open(&ReservedDisk::new(&*self.disk), &self.options)?;
         self.table.remove_unlisted_segments().map_err(TableError::from)?;
         self.removing = RemovalQueue::from_table(position);
-        self.indexer = Indexer::from_table(position);
+        (self.indexer, self.merge_bytes) = (Indexer::from_table(position), 0);
         self.segments = SegmentUpkeep::default();
         self.rewriting.on_snapshot_installed();
         self.postponed = Postponed::default();

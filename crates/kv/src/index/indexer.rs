@@ -16,18 +16,19 @@
 mod flush;
 mod merge;
 mod purge;
+mod reclaim;
 
 use std::{collections::VecDeque, ops::ControlFlow, sync::Weak};
 
 use bytes::Bytes;
 use kvraft_base::{Damage, Index, Instant, Position, Records, TableId, TableOp};
 
-use self::{flush::Flush, merge::Merge, purge::Purge};
+use self::{flush::Flush, merge::Merge, purge::Purge, reclaim::DeadEntries};
 use crate::{
     index::{
         IndexOptions, IndexRequest, IndexUpdate, RequestKind,
         removed::CompactedRecords,
-        runs::{BlockCache, Manifest, row_key},
+        runs::{BlockCache, Manifest, row_key, total_size_bytes},
     },
     types::{
         meta::Meta,
@@ -66,9 +67,7 @@ pub struct Indexer {
     /// The last revision of the newest memtable that has been completely written to runs.
     boundary: i64,
     last_run_id: u64,
-    /// The value of `manifest.purged` when the last merge of all runs began. Another such merge can
-    /// drop more dead entries only after a newer purge.
-    cleaned: i64,
+    dead: DeadEntries,
     was_last_flush: bool,
     removed_count: u64,
     cache: BlockCache,
@@ -122,6 +121,8 @@ pub struct IndexContext<'a> {
     pub is_removing: bool,
     /// Returns the disk space that optional work may use, in bytes.
     pub room_bytes: &'a dyn Fn() -> u64,
+    /// The size from which dead entries are dropped even if they are a small part of the index.
+    pub dead_bytes_max: u64,
 }
 
 /// The result of a step. The caller must handle the fields in order.
@@ -133,6 +134,9 @@ pub struct IndexStep {
     pub update: Option<IndexUpdate>,
     /// The records to remove from the table.
     pub removed: Option<CompactedRecords>,
+    /// Whether `ops` write the output of a merge or delete replaced runs, instead of indexing new
+    /// records.
+    pub is_merge: bool,
 }
 
 /// The size and progress of the index on disk.
@@ -191,6 +195,7 @@ impl Indexer {
                 self.published.push_back((0, manifest.runs.iter().map(|run| run.id).collect()));
                 (self.stage, self.boundary, self.manifest) =
                     (Stage::Opened, manifest.indexed, manifest);
+                self.dead.is_incomplete = self.has_dead_entries();
             }
             RequestKind::Create { size_bytes } => {
                 // Require free space of three times the index's size, so that its first runs can
@@ -210,6 +215,12 @@ impl Indexer {
     #[must_use]
     pub fn has_compacted(&self, upto: Index) -> bool {
         self.compactions.front().is_some_and(|first| first.at <= upto)
+    }
+
+    /// Whether the table has temporary rows: the output of an unfinished merge, or replaced runs.
+    #[must_use]
+    pub fn has_temporary_rows(&self) -> bool {
+        !self.merges.is_empty() || !self.obsolete.is_empty()
     }
 
     /// Whether work arrives faster than it is done.
@@ -235,7 +246,7 @@ impl Indexer {
             if let Stage::Requested { size_bytes } = self.stage { Some(size_bytes) } else { None };
         IndexStatus {
             run_count: runs.len(),
-            size_bytes: runs.iter().map(|run| run.size_bytes).sum(),
+            size_bytes: total_size_bytes(runs),
             indexed,
             building_upto: first_flush.filter(|_| self.boundary < created),
             needed_bytes,
@@ -299,6 +310,7 @@ impl Indexer {
         let Some(task) = self.next_task(context) else { return Ok(step) };
         let budget = &mut WorkBudget::of_bytes(size_bytes.saturating_mul(self.backlog()));
         self.was_last_flush = matches!(task, Task::Flush);
+        step.is_merge = matches!(task, Task::Merge | Task::Delete);
         match task {
             Task::Permit => {
                 self.stage = Stage::Permitted;

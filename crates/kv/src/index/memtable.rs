@@ -125,7 +125,7 @@ impl Memtable {
 }
 
 /// The approximate size of an entry in a run, without its key.
-const ENTRY_SIZE_BYTES: u64 = 24;
+pub(super) const ENTRY_SIZE_BYTES: u64 = 24;
 
 /// The key at which the budget runs out, or `None` if the budget covers all keys.
 fn last_within_budget<'a>(

@@ -20,6 +20,7 @@ mod cursor;
 mod entry;
 mod filter;
 mod manifest;
+mod skip;
 #[cfg(test)]
 mod tests;
 mod writer;
@@ -46,6 +47,10 @@ pub(crate) fn row_key(run: u64, number: u32) -> [u8; 12] {
     key[..8].copy_from_slice(&run.to_be_bytes());
     key[8..].copy_from_slice(&number.to_be_bytes());
     key
+}
+
+pub(crate) fn total_size_bytes(runs: &[Run]) -> u64 {
+    runs.iter().map(|run| run.size_bytes).sum()
 }
 
 /// Reads runs from the table through a cache.
@@ -76,12 +81,16 @@ impl RunReader<'_> {
     /// The number of keys in `keys` that the entries of `runs` create, minus the number that they
     /// delete.
     pub(crate) fn sum(self, runs: &[Run], keys: &Interval<'_>) -> Result<i64, Damage> {
+        Ok(self.sum_before(runs, keys.end)?.wrapping_sub(self.sum_before(runs, Some(&keys.first))?))
+    }
+
+    /// The sum of the deltas of the entries before `end`, or of all entries.
+    fn sum_before(self, runs: &[Run], end: Option<&[u8]>) -> Result<i64, Damage> {
         let mut sum = 0_i64;
         // Skip runs that only update existing keys, because they do not change the number of keys.
         for run in runs.iter().filter(|run| run.changes_count) {
             let before = |key| Ok::<_, Damage>(self.descend(run, Target::before(key))?.0);
-            let upper = keys.end.map_or(Ok(run.sum), before)?;
-            sum = sum.wrapping_add(upper.wrapping_sub(before(&keys.first)?));
+            sum = sum.wrapping_add(end.map_or(Ok(run.sum), before)?);
         }
         Ok(sum)
     }
@@ -102,7 +111,8 @@ impl RunReader<'_> {
         let Some(hit) = block.seek(target).map_err(|_| malformed(run.id, number))? else {
             return Ok((sum, None));
         };
-        let entry = hit.has_key.then(|| RunEntry::decode(hit.delta, hit.body)).transpose();
+        let entry =
+            hit.has_key.then(|| RunEntry::decode(hit.delta, hit.body, hit.size_bytes)).transpose();
         let sum = sum.wrapping_add(hit.sum_before).wrapping_add(hit.delta);
         Ok((sum, entry.map_err(|_| malformed(run.id, number))?))
     }

@@ -9,6 +9,7 @@ use crate::{
     index::{
         history::History,
         key_map,
+        memtable::ENTRY_SIZE_BYTES,
         runs::{Run, RunCursor, RunReader, Target},
     },
     types::span::Interval,
@@ -17,7 +18,7 @@ use crate::{
 /// A key, and its change at the walk's revision if it is live then.
 pub(crate) type Visit<'a> = (&'a [u8], Option<Found>);
 
-/// Visits the keys that have any change, in order. Keys that are not live at the revision are
+/// Visits the keys that are live at a revision, in order. Other keys that have a change may be
 /// visited too, so that the caller can bound its work.
 pub(crate) enum Walk<'a> {
     /// At most one key.
@@ -39,6 +40,10 @@ pub(crate) struct Merged<'a> {
     end: Option<&'a [u8]>,
     revision: i64,
     key: Vec<u8>,
+    /// The approximate size of the deleted keys in the runs since the last live one or the last
+    /// skip. Skipping costs about as much as visiting a block, so it starts at `block_size_bytes`.
+    deleted_bytes: u64,
+    block_size_bytes: u64,
 }
 
 impl<'a> Walk<'a> {
@@ -48,6 +53,7 @@ impl<'a> Walk<'a> {
         (reader, runs): (RunReader<'a>, &[Run]),
         keys: &Interval<'a>,
         revision: i64,
+        block_size_bytes: usize,
     ) -> Result<Self, Damage> {
         let first = Bound::Included(&*keys.first);
         let memtables = memtables.map(|it| it.keys.iter_from(first).peekable()).collect();
@@ -61,6 +67,8 @@ impl<'a> Walk<'a> {
             end: keys.end,
             revision,
             key: Vec::new(),
+            deleted_bytes: 0,
+            block_size_bytes: block_size_bytes as u64,
         }))
     }
 
@@ -80,7 +88,11 @@ impl<'a> Walk<'a> {
 
 impl Merged<'_> {
     fn next_key(&mut self) -> Result<Option<Visit<'_>>, Damage> {
-        let Self { reader, memtables, runs, end, revision, key } = self;
+        let Self { reader, memtables, runs, end, revision, key, deleted_bytes, .. } = self;
+        if *deleted_bytes >= self.block_size_bytes {
+            reader.skip_deleted(runs, *end, *revision)?;
+            *deleted_bytes = 0;
+        }
         let in_memory = memtables.iter_mut().filter_map(|keys| Some(keys.peek()?.0));
         let on_disk = runs.iter().filter_map(|run| Some(run.current()?.0));
         let least = on_disk.min().into_iter().chain(in_memory.min()).min();
@@ -96,10 +108,16 @@ impl Merged<'_> {
                 is_newest = false;
             }
         }
+        let mut entry = None;
         for run in runs {
-            let entry = run.take_key(*reader, key, *revision)?;
-            found = found.or_else(|| entry.map(Found::from));
+            entry = entry.or(run.take_key(*reader, key, *revision)?);
         }
+        match entry {
+            Some(entry) if entry.is_live() => *deleted_bytes = 0,
+            Some(_) => *deleted_bytes += key.len() as u64 + ENTRY_SIZE_BYTES,
+            None => {}
+        }
+        let found = found.or_else(|| entry.map(Found::from));
         Ok(Some((key, found.filter(Found::is_live))))
     }
 }

@@ -30,6 +30,7 @@ const CACHE_SIZE_BYTES: usize = 256 << 10;
 #[derive(Debug, Default)]
 pub struct Prefetch {
     runs: Vec<Run>,
+    block_size_bytes: usize,
     reads: Vec<Read>,
 }
 
@@ -47,7 +48,8 @@ impl Prefetch {
     #[must_use]
     pub fn new(kv: &Kv) -> Self {
         let runs = kv.index.manifest().map(|manifest| manifest.runs.clone());
-        Self { runs: runs.unwrap_or_default(), reads: Vec::new() }
+        let block_size_bytes = kv.index.block_size_bytes();
+        Self { runs: runs.unwrap_or_default(), block_size_bytes, reads: Vec::new() }
     }
 
     /// The number of reads.
@@ -154,7 +156,8 @@ impl Prefetch {
             }
             (None, Some(keys)) => {
                 reader.sum(&self.runs, &keys)?;
-                Walk::merged(std::iter::empty(), (reader, &self.runs), &keys, i64::MAX)?
+                let runs = (reader, &self.runs[..]);
+                Walk::merged(std::iter::empty(), runs, &keys, i64::MAX, self.block_size_bytes)?
             }
             (None, None) => return Ok(()),
         };

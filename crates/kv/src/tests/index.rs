@@ -1,11 +1,13 @@
 //! The index on disk, with tiny runs. A state machine whose index stays in memory is the oracle.
 
+mod dead_entries;
+
 use std::{cell::Cell, collections::VecDeque, ops::Bound, sync::Arc};
 
 use bytes::Bytes;
 use kvraft_base::{
     Checkpoint, Damage, Entry, EntryKind, Index, Instant, Position, Records, Revision, RowVisitor,
-    TableId, Term,
+    TableId, TableOp, Term,
 };
 use proptest::prelude::*;
 
@@ -32,6 +34,9 @@ struct Pair {
     /// The updates that have not reached the state machine.
     updates: VecDeque<IndexUpdate>,
     room_bytes: u64,
+    dead_bytes_max: u64,
+    /// The size of all rows that merges have written.
+    merged_bytes: u64,
 }
 
 impl Pair {
@@ -49,6 +54,8 @@ impl Pair {
             checkpointed: Index::ZERO,
             updates: VecDeque::new(),
             room_bytes: u64::MAX,
+            dead_bytes_max: u64::MAX,
+            merged_bytes: 0,
         };
         pair.kv.set_index_options(pair.options);
         pair.request(Request::RaiseVersion { version });
@@ -123,14 +130,18 @@ impl Pair {
     /// instead.
     fn work(&mut self, size_bytes: usize) -> bool {
         self.forward();
-        let room_bytes = self.room_bytes;
+        let Self { room_bytes, dead_bytes_max, .. } = *self;
         let context = context(self.checkpointed, !self.removing.is_empty());
-        let context = IndexContext { room_bytes: &|| room_bytes, ..context };
+        let context = IndexContext { room_bytes: &|| room_bytes, dead_bytes_max, ..context };
         if !self.indexer.has_work(context) {
             let key = self.removing.next_key(Instant::ZERO, self.checkpointed);
             return key.map(|key| self.memory.0.remove(&(TableId::Records, key))).is_some();
         }
         let step = self.indexer.step(&self.memory, context, size_bytes).unwrap();
+        for op in step.ops.iter().filter(|_| step.is_merge) {
+            self.merged_bytes +=
+                if let TableOp::Put { value, .. } = op { value.len() as u64 } else { 0 };
+        }
         self.memory.commit(Checkpoint { applied: Position::ZERO, ops: step.ops });
         self.updates.extend(step.update);
         step.removed.into_iter().for_each(|it| self.removing.add(Instant::ZERO, it));
@@ -183,7 +194,8 @@ impl Pair {
 }
 
 fn context(checkpointed: Index, is_removing: bool) -> IndexContext<'static> {
-    IndexContext { now: Instant::ZERO, checkpointed, is_removing, room_bytes: &|| u64::MAX }
+    let (now, dead_bytes_max) = (Instant::ZERO, u64::MAX);
+    IndexContext { now, checkpointed, is_removing, room_bytes: &|| u64::MAX, dead_bytes_max }
 }
 
 #[derive(Clone, Debug)]
@@ -201,6 +213,7 @@ enum Step {
     Deliver,
     Settle,
     Room(u64),
+    DeadBytesMax(u64),
     Crash,
 }
 
@@ -217,7 +230,8 @@ fn step() -> impl Strategy<Value = Step> {
             .prop_map(|(count, size_bytes)| Step::Work { count, size_bytes }),
         4 => Just(Step::Deliver),
         1 => Just(Step::Settle),
-        1 => prop_oneof![1 => Just(0), 3 => Just(u64::MAX)].prop_map(Step::Room),
+        1 => prop_oneof![1 => Just(0), 1 => 0..3_000_u64, 3 => Just(u64::MAX)].prop_map(Step::Room),
+        1 => prop_oneof![Just(0), Just(u64::MAX)].prop_map(Step::DeadBytesMax),
         2 => Just(Step::Crash),
     ]
 }
@@ -238,6 +252,7 @@ fn run(memtable_count_max: u64, version: u32, steps: Vec<Step>) {
             Step::Deliver => _ = pair.deliver(),
             Step::Settle => pair.settle(),
             Step::Room(room_bytes) => pair.room_bytes = room_bytes,
+            Step::DeadBytesMax(size_bytes) => pair.dead_bytes_max = size_bytes,
             Step::Crash => pair.crash(),
         }
     }

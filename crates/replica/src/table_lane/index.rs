@@ -3,11 +3,11 @@
 //! Invariant: `MachineLane` receives a new list of the key index's sorted runs only after that list
 //! is durable.
 
-use kvraft_base::{Disk, Instant};
+use kvraft_base::{Disk, DiskError, DiskErrorKind, Instant};
 use kvraft_kv::{IndexContext, IndexStatus, IndexStep, StateError};
 use kvraft_store::{Options, Table, TableError, is_record_damage};
 
-use super::{TableLane, has_room, postponed::RETRY_INTERVAL};
+use super::{TableLane, has_room, postponed::RETRY_INTERVAL, quota_left_bytes};
 use crate::{
     fatal::Fatal,
     lane_output::{LaneOutput, MachineIn},
@@ -33,8 +33,36 @@ impl TableLane {
         }
         let room_bytes =
             &|| room_bytes(&*self.disk, &self.options, &self.table, self.set_aside_bytes);
+        self.indexer.has_work(self.index_context(now, room_bytes))
+    }
+
+    /// The result of dropping the entries that were purged up to `purged`, once it is known.
+    pub(super) fn index_reclaimed(
+        &self,
+        now: Instant,
+        purged: i64,
+    ) -> Option<Result<(), DiskError>> {
+        let room_bytes =
+            &|| room_bytes(&*self.disk, &self.options, &self.table, self.set_aside_bytes);
+        let result = self.indexer.reclaimed(purged, self.index_context(now, room_bytes))?;
+        Some(result.map_err(|needed_bytes| DiskError {
+            kind: DiskErrorKind::Full,
+            operation: "merge",
+            path: "table".to_owned(),
+            detail: format!(
+                "no space to merge the key index: up to {needed_bytes} bytes beyond the disk \
+                 reserve are needed"
+            ),
+        }))
+    }
+
+    fn index_context<'a>(&self, now: Instant, room_bytes: &'a dyn Fn() -> u64) -> IndexContext<'a> {
+        // Dead entries count towards the quota, so they must go before they make puts fail.
+        let left_bytes = quota_left_bytes(&self.options, &self.table, self.merge_bytes);
+        let dead_bytes_max =
+            left_bytes.filter(|_| !self.defragmentation.is_merging_index()).unwrap_or(0);
         let (checkpointed, is_removing) = (self.checkpointed(), !self.removing.is_empty());
-        self.indexer.has_work(IndexContext { now, checkpointed, is_removing, room_bytes })
+        IndexContext { now, checkpointed, is_removing, room_bytes, dead_bytes_max }
     }
 
     pub(super) fn run_index_slice(
@@ -43,10 +71,9 @@ impl TableLane {
         size_bytes: usize,
         out: &mut Vec<LaneOutput>,
     ) -> Result<(), Fatal> {
-        let (checkpointed, is_removing) = (self.checkpointed(), !self.removing.is_empty());
         let room_bytes =
             &|| room_bytes(&*self.disk, &self.options, &self.table, self.set_aside_bytes);
-        let context = IndexContext { now, checkpointed, is_removing, room_bytes };
+        let context = self.index_context(now, room_bytes);
         let reader = self.table.reader();
         let step = match self.postponed.index_step.take() {
             Some((step, _)) => Ok(step),
@@ -56,7 +83,7 @@ impl TableLane {
         };
         self.repair.is_index_blocked =
             matches!(&step, Err(StateError::Damage(it)) if is_record_damage(it));
-        let IndexStep { ops, update, removed } = match step {
+        let IndexStep { ops, update, removed, is_merge } = match step {
             Ok(step) if self.fits_index_step(&step)? => step,
             Ok(step) => {
                 self.postponed.index_step = Some((step, now + RETRY_INTERVAL));
@@ -73,11 +100,20 @@ impl TableLane {
             Err(unsupported) => return Err(unsupported.into()),
         };
         if !ops.is_empty() {
+            let before_bytes = self.table.space().in_use_bytes;
             self.table.write_rows(&ops)?;
+            if is_merge {
+                let after_bytes = self.table.space().in_use_bytes;
+                self.merge_bytes = (self.merge_bytes + after_bytes).saturating_sub(before_bytes);
+            }
             // `Checkpointed` makes `MachineLane` drop its view of the table, which frees the pages
             // of deleted rows.
             out.push(LaneOutput::Machine(MachineIn::Checkpointed(self.table.applied())));
             self.on_table_written(now, out)?;
+        }
+        if !self.indexer.has_temporary_rows() {
+            self.merge_bytes = 0;
+            self.report_space(out);
         }
         out.extend(update.map(|update| LaneOutput::Machine(MachineIn::Indexed(Box::new(update)))));
         if let Some(removed) = removed {

@@ -1,52 +1,76 @@
 //! A merge: combines neighbouring runs into one.
 //!
 //! Merging is size-tiered: about four runs of equal size become one. The number of runs, and how
-//! often an entry is rewritten, are thus logarithmic in the number of entries. All runs are merged
-//! when most entries are dead.
+//! often an entry is rewritten, are thus logarithmic in the size of the index. All runs are merged
+//! to [reclaim](super::reclaim) dead entries.
 //!
-//! Invariant: a merge preserves each key's sum of deltas, and every read at the purged revision or
-//! later.
+//! Invariants:
+//! - a merge preserves each key's sum of deltas, and every read at the purged revision or later;
+//! - a merge is abandoned before it writes more than [`IndexContext::room_bytes`].
 
-use kvraft_base::{Damage, Records};
+use kvraft_base::{Damage, Records, TableOp};
 
 use super::{IndexContext, IndexStep, Indexer};
 use crate::{
-    index::runs::{Run, RunCursor, RunEntry, RunReader, RunWriter, Wanted},
+    index::{
+        memtable::ENTRY_SIZE_BYTES,
+        runs::{Run, RunCursor, RunEntry, RunReader, RunWriter, Wanted, total_size_bytes},
+    },
     types::work_budget::WorkBudget,
 };
 
+#[derive(Clone, Copy, Debug)]
+pub(super) struct MergePlan {
+    /// The index of the oldest input run. The merge takes all runs from there on.
+    pub(super) first: usize,
+    pub(super) output_bytes_max: u64,
+    /// Whether the output is only measured, and not written.
+    pub(super) is_trial: bool,
+}
+
 #[derive(Debug)]
 pub(super) struct Merge {
+    pub(super) plan: MergePlan,
     /// The ids of the input runs and their cursors, oldest first.
-    inputs: Vec<u64>,
+    pub(super) inputs: Vec<u64>,
     cursors: Vec<RunCursor>,
+    pub(super) input_bytes: u64,
     writer: RunWriter,
-    purged: i64,
+    pub(super) purged: i64,
+    /// The estimate of the whole index's dead bytes when the merge began.
+    pub(super) dead_bytes_before: u64,
+    /// The size in the inputs of the entries that were omitted so far.
+    pub(super) dropped_bytes: u64,
     /// The newest entry of `key` seen so far whose revision is at most `purged`. It replaces the
     /// key's older entries, so its `delta` includes theirs.
     survivor: Option<RunEntry>,
     key: Vec<u8>,
 }
 
+/// The free space that rows of `size_bytes` need, because the table rounds a row up to pages.
+pub(super) fn needed_bytes(size_bytes: u64) -> u64 {
+    size_bytes.saturating_mul(2)
+}
+
 impl Indexer {
-    /// The index of the oldest run of the next merge, which takes all runs from there on.
-    pub(super) fn next_merge(&self, context: IndexContext<'_>) -> Option<usize> {
+    pub(super) fn next_merge(&self, context: IndexContext<'_>) -> Option<MergePlan> {
+        self.next_reclaim(context).or_else(|| self.next_tier(context))
+    }
+
+    fn next_tier(&self, context: IndexContext<'_>) -> Option<MergePlan> {
         let runs = &self.manifest.runs;
         let is_busy = |run: &Run| self.merges.iter().any(|merge| merge.inputs.contains(&run.id));
         let first_free = runs.iter().rposition(is_busy).map_or(0, |at| at + 1);
         // Treat all tiny runs as equally large, so that they are merged together instead of forming
         // many size tiers.
-        let weight = |run: &Run| run.entry_count.max(self.options.memtable_count_max / 16);
-        let entry_count: u64 = runs.iter().map(|run| run.entry_count).sum();
-        let is_mostly_dead = entry_count > 2 * self.manifest.totals.change_count
-            && self.cleaned < self.manifest.purged;
-        (first_free..runs.len()).find(|at| {
-            let newer: u64 = runs[at + 1..].iter().map(weight).sum();
-            let is_due = 5 * weight(&runs[*at]) <= 2 * newer || (*at == 0 && is_mostly_dead);
-            // Require twice the free space that the merge needs, so that the merge does not fill
-            // the disk and cause puts to be rejected.
-            let size_bytes: u64 = runs[*at..].iter().map(|run| run.size_bytes).sum();
-            is_due && 2 * size_bytes < (context.room_bytes)()
+        let tiny_bytes = (self.options.memtable_count_max / 16).saturating_mul(ENTRY_SIZE_BYTES);
+        let weight = |run: &Run| u128::from(run.size_bytes.max(tiny_bytes));
+        (first_free..runs.len()).find_map(|first| {
+            let newer: u128 = runs[first + 1..].iter().map(weight).sum();
+            let output_bytes_max = total_size_bytes(&runs[first..]);
+            let is_due = 5 * weight(&runs[first]) <= 2 * newer
+                && needed_bytes(output_bytes_max) < (context.room_bytes)();
+            is_due.then_some(MergePlan { first, output_bytes_max, is_trial: false })
         })
     }
 
@@ -57,53 +81,67 @@ impl Indexer {
         budget: &mut WorkBudget,
         step: &mut IndexStep,
     ) -> Result<(), Damage> {
-        if let Some(first) = self.next_merge(context) {
-            let id = self.new_run_id();
-            let (runs, purged) = (&self.manifest.runs[first..], self.manifest.purged);
-            // A merge of all runs keeps only the keys that still have records, so the number of
-            // records bounds its number of keys.
-            let count_max = if first == 0 { self.manifest.totals.change_count } else { u64::MAX };
-            let key_count = runs.iter().map(|run| run.key_count).sum::<u64>().min(count_max);
-            let writer = RunWriter::new(id, key_count, self.options.block_size_bytes);
-            let reader = RunReader { records, cache: &self.cache };
-            self.merges.push(Merge::new(reader, runs, writer, purged)?);
-            self.cleaned = if first == 0 { purged } else { self.cleaned };
-        } else if (context.room_bytes)() == 0 {
-            self.obsolete.extend(self.merges.drain(..).map(|merge| merge.writer.id()));
-            self.cleaned = 0;
+        if let Some(plan) = self.next_merge(context) {
+            self.start_merge(records, plan)?;
         }
         let Some(merge) = self.merges.last_mut() else { return Ok(()) };
         let is_done = merge.advance(RunReader { records, cache: &self.cache }, budget)?;
-        step.ops = merge.writer.take_rows(if is_done { 0 } else { self.options.commit_size_bytes });
+        let rows = merge.writer.take_rows(if is_done { 0 } else { self.options.commit_size_bytes });
+        // With the plan's bound, a merge is abandoned only after the free space has shrunk.
+        // Otherwise it could start again at once, in an endless loop.
+        let size_bytes = rows.iter().map(row_size_bytes).sum::<u64>();
+        if needed_bytes(size_bytes.min(merge.plan.output_bytes_max)) >= (context.room_bytes)() {
+            self.obsolete.extend(self.merges.drain(..).map(|merge| merge.writer.id()));
+            return Ok(());
+        }
+        if !merge.plan.is_trial {
+            step.ops = rows;
+        }
         let Some(merge) = self.merges.pop_if(|_| is_done) else { return Ok(()) };
-        let runs = &mut self.manifest.runs;
-        let first = runs.iter().position(|run| run.id == merge.inputs[0]);
-        let first = first.expect("a run is the input of at most one merge");
-        runs.splice(first..first + merge.inputs.len(), merge.writer.run());
+        let output = merge.writer.run();
+        self.dead.on_merged(&merge, total_size_bytes(output.as_slice()));
+        if merge.plan.is_trial {
+            return Ok(());
+        }
+        // The inputs have not moved, because only merges of newer runs have completed meanwhile.
+        let inputs = merge.plan.first..merge.plan.first + merge.inputs.len();
+        let replaced = self.manifest.runs.splice(inputs, output).map(|run| run.id);
+        assert!(replaced.eq(merge.inputs.iter().copied()), "a merge replaces its inputs");
         self.obsolete.extend(merge.inputs);
         self.commit_manifest(step);
         Ok(())
     }
+
+    fn start_merge(&mut self, records: &dyn Records, plan: MergePlan) -> Result<(), Damage> {
+        let id = self.new_run_id();
+        let runs = &self.manifest.runs[plan.first..];
+        // A merge of all runs keeps only the keys that still have records, so the number of records
+        // bounds its number of keys.
+        let count_max = if plan.first == 0 { self.manifest.totals.change_count } else { u64::MAX };
+        let key_count = runs.iter().map(|run| run.key_count).sum::<u64>().min(count_max);
+        let reader = RunReader { records, cache: &self.cache };
+        let cursors = runs.iter().map(|run| RunCursor::first(reader, run, Wanted::All));
+        self.merges.push(Merge {
+            plan,
+            inputs: runs.iter().map(|run| run.id).collect(),
+            cursors: cursors.collect::<Result<_, _>>()?,
+            input_bytes: total_size_bytes(runs),
+            writer: RunWriter::new(id, key_count, self.options.block_size_bytes),
+            purged: self.manifest.purged,
+            dead_bytes_before: self.dead.size_bytes,
+            dropped_bytes: 0,
+            survivor: None,
+            key: Vec::new(),
+        });
+        Ok(())
+    }
+}
+
+fn row_size_bytes(op: &TableOp) -> u64 {
+    if let TableOp::Put { value, .. } = op { value.len() as u64 } else { 0 }
 }
 
 impl Merge {
-    fn new(
-        reader: RunReader<'_>,
-        runs: &[Run],
-        writer: RunWriter,
-        purged: i64,
-    ) -> Result<Self, Damage> {
-        let cursors = runs.iter().map(|run| RunCursor::first(reader, run, Wanted::All));
-        Ok(Self {
-            inputs: runs.iter().map(|run| run.id).collect(),
-            cursors: cursors.collect::<Result<_, _>>()?,
-            writer,
-            purged,
-            survivor: None,
-            key: Vec::new(),
-        })
-    }
-
     /// Continues merging. Returns true when the new run is complete.
     fn advance(&mut self, reader: RunReader<'_>, budget: &mut WorkBudget) -> Result<bool, Damage> {
         loop {
@@ -113,9 +151,11 @@ impl Merge {
             let Some((at, (key, &entry))) = heads.min_by_key(|(_, (key, _))| *key) else { break };
             let is_purged = entry.change.rev.main <= self.purged;
             if let Some(survivor) = self.survivor.take_if(|_| !is_purged || self.key != key) {
-                write_survivor(&mut self.writer, &self.key, &survivor, self.purged);
+                self.dropped_bytes +=
+                    write_survivor(&mut self.writer, &self.key, &survivor, self.purged);
             }
             if is_purged {
+                self.dropped_bytes += self.survivor.map_or(0, |it| u64::from(it.stored_bytes));
                 let delta = (entry.delta + self.survivor.map_or(0, |it| it.delta)).clamp(-1, 1);
                 self.survivor = Some(RunEntry { delta, ..entry });
                 key.clone_into(&mut self.key);
@@ -129,7 +169,8 @@ impl Merge {
             }
         }
         if let Some(survivor) = self.survivor.take() {
-            write_survivor(&mut self.writer, &self.key, &survivor, self.purged);
+            self.dropped_bytes +=
+                write_survivor(&mut self.writer, &self.key, &survivor, self.purged);
         }
         Ok(self.writer.finish(budget))
     }
@@ -137,9 +178,11 @@ impl Merge {
 
 /// Writes `entry`, the newest entry of `key` up to revision `purged`. A tombstone is omitted unless
 /// it hides a put in an older run, or is exactly at `purged`, in which case its record still
-/// exists.
-fn write_survivor(writer: &mut RunWriter, key: &[u8], entry: &RunEntry, purged: i64) {
+/// exists. Returns the size of the entry if it is omitted.
+fn write_survivor(writer: &mut RunWriter, key: &[u8], entry: &RunEntry, purged: i64) -> u64 {
     if entry.is_live() || entry.has_predecessor() || entry.change.rev.main == purged {
         writer.add(key, entry);
+        return 0;
     }
+    entry.stored_bytes.into()
 }

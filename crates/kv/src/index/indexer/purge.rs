@@ -20,7 +20,7 @@ use crate::{
         removed::CompactedRecords,
         runs::{Run, RunCursor, RunEntry, RunReader, Target, Wanted},
     },
-    types::{indexed_change::IndexedChange, rev_key::RevKey, work_budget::WorkBudget},
+    types::{rev_key::RevKey, work_budget::WorkBudget},
 };
 
 /// A purge returns the records to remove in batches of `BATCH_FACTOR * memtable_count_max` (16 MiB
@@ -43,6 +43,8 @@ pub(super) struct Purge {
     previous_key: Vec<u8>,
     batch: Vec<RevKey>,
     dead: Totals,
+    /// The size of the dead records' entries in the runs.
+    dead_bytes: u64,
 }
 
 impl Indexer {
@@ -79,8 +81,9 @@ impl Indexer {
             // The next step of the purge waits until these records are removed.
             return Ok(());
         }
-        if let Some(Purge { upto, dead, .. }) = self.purge.take_if(|_| is_done) {
+        if let Some(Purge { upto, dead, dead_bytes, .. }) = self.purge.take_if(|_| is_done) {
             (self.manifest.purged, self.manifest.totals) = (upto, self.manifest.totals.minus(dead));
+            self.dead.size_bytes += dead_bytes;
             self.compactions.retain(|it| it.revision > upto);
             self.commit_manifest(step);
         }
@@ -91,7 +94,7 @@ impl Indexer {
 impl Purge {
     fn new(from: i64, upto: i64, runs: Vec<Run>) -> Self {
         let (cursor, previous, previous_key, batch, dead) = Default::default();
-        Self { from, upto, runs, at: 0, cursor, previous, previous_key, batch, dead }
+        Self { from, upto, runs, at: 0, cursor, previous, previous_key, batch, dead, dead_bytes: 0 }
     }
 
     pub(super) fn reads(&self, id: u64) -> bool {
@@ -148,7 +151,7 @@ impl Purge {
                 previous = reader.find(runs, Target::preceding(key, rev))?;
             }
             if let Some(previous) = previous.filter(RunEntry::is_live) {
-                self.collect(&previous.change);
+                self.collect(&previous);
             }
         }
         if !rev.tombstone {
@@ -164,13 +167,14 @@ impl Purge {
             Ok(last.is_some_and(|last| last.change.rev == rev))
         };
         if survives(self.from)? && !survives(self.upto)? {
-            self.collect(&entry.change);
+            self.collect(entry);
         }
         Ok(())
     }
 
-    fn collect(&mut self, change: &IndexedChange) {
-        self.batch.push(change.rev);
-        self.dead.add(change, 0);
+    fn collect(&mut self, entry: &RunEntry) {
+        self.batch.push(entry.change.rev);
+        self.dead.add(&entry.change, 0);
+        self.dead_bytes += u64::from(entry.stored_bytes);
     }
 }

@@ -152,6 +152,8 @@ pub(super) struct Hit<'a> {
     pub(super) sum_before: i64,
     pub(super) delta: i64,
     pub(super) body: &'a [u8],
+    /// The size of the whole item.
+    pub(super) size_bytes: usize,
     /// The offsets of the preceding restart point (an item with an uncompressed key) and of the
     /// next item.
     restart: usize,
@@ -187,7 +189,8 @@ impl Block {
             }
             let Item { delta, body, end, .. } = item;
             let sum_before = item.sum_before.unwrap_or(sum);
-            hit = Some(Hit { has_key: order.is_eq(), sum_before, delta, body, restart, end });
+            let (has_key, size_bytes) = (order.is_eq(), end - offset);
+            hit = Some(Hit { has_key, sum_before, delta, body, size_bytes, restart, end });
             (offset, sum) = (end, sum_before.wrapping_add(delta));
         }
         Ok(hit)
@@ -224,6 +227,9 @@ impl Block {
     }
 }
 
+/// An item's delta, its body, and its whole size.
+pub(super) type Content<'a> = (i64, &'a [u8], usize);
+
 /// Iterates over a block's items.
 #[derive(Clone, Debug)]
 pub(super) struct BlockCursor {
@@ -239,16 +245,16 @@ impl BlockCursor {
         Self { number, block, offset: 0, key: Vec::new() }
     }
 
-    /// Returns the delta and the body of the next item.
-    pub(super) fn advance(&mut self) -> Result<Option<(i64, &[u8])>, Malformed> {
+    /// Moves to the next item.
+    pub(super) fn advance(&mut self) -> Result<Option<Content<'_>>, Malformed> {
         if self.offset == self.block.end {
             return Ok(None);
         }
         let item = self.block.item(self.offset)?;
         self.key.truncate(item.shared);
         self.key.extend_from_slice(item.suffix);
-        self.offset = item.end;
-        Ok(Some((item.delta, item.body)))
+        let start = std::mem::replace(&mut self.offset, item.end);
+        Ok(Some((item.delta, item.body, item.end - start)))
     }
 
     /// Skips the items that are not after `target`, and returns the body of the last one.

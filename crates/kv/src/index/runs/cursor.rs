@@ -80,6 +80,37 @@ impl RunCursor {
         Some((&self.path.last()?.key, self.entry.as_ref()?))
     }
 
+    pub(super) fn run(&self) -> &Run {
+        &self.run
+    }
+
+    /// Whether the cursor is at a key before `end`, where `None` is unbounded.
+    pub(super) fn is_before(&self, end: Option<&[u8]>) -> bool {
+        self.current().is_some_and(|(key, _)| end.is_none_or(|end| key < end))
+    }
+
+    /// Moves to the end of the run.
+    pub(super) fn finish(&mut self) {
+        self.path.clear();
+    }
+
+    /// The first key from the cursor on that the run updates or deletes after `revision`.
+    pub(super) fn next_superseded(
+        &self,
+        reader: RunReader<'_>,
+        revision: i64,
+    ) -> Result<Option<Vec<u8>>, Damage> {
+        let wanted = Wanted::Superseding(revision.saturating_add(1));
+        let mut ahead = Self { wanted, ..self.clone() };
+        while let Some((key, entry)) = ahead.current() {
+            if wanted.is_in(Summary::of(entry)) {
+                return Ok(Some(key.to_vec()));
+            }
+            ahead.advance(reader)?;
+        }
+        Ok(None)
+    }
+
     /// Whether the last step skipped any entries.
     pub(crate) fn has_skipped(&self) -> bool {
         self.has_skipped
@@ -95,12 +126,12 @@ impl RunCursor {
             let Some(block) = self.path.last_mut() else { return Ok(()) };
             let number = block.number;
             let damage = |_| malformed(run, number);
-            let Some((delta, body)) = block.advance().map_err(damage)? else {
+            let Some((delta, body, size_bytes)) = block.advance().map_err(damage)? else {
                 self.path.pop();
                 continue;
             };
             if is_leaf {
-                self.entry = Some(RunEntry::decode(delta, body).map_err(damage)?);
+                self.entry = Some(RunEntry::decode(delta, body, size_bytes).map_err(damage)?);
                 return Ok(());
             }
             let child = ChildRef::decode(body).map_err(damage)?;

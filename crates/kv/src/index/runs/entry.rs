@@ -27,6 +27,8 @@ pub(crate) struct RunEntry {
     pub(crate) lease: LeaseId,
     /// The change in the number of live keys: -1, 0 or 1.
     pub(crate) delta: i8,
+    /// The entry's size in the block that it was read from, with its compressed key; otherwise 0.
+    pub(crate) stored_bytes: u32,
 }
 
 impl RunEntry {
@@ -40,7 +42,7 @@ impl RunEntry {
         })?;
         let generation = (!rev.tombstone).then_some(Generation { create_revision, version });
         let change = IndexedChange { rev, size_bytes, checksum: checksum(row) };
-        Ok((key, Self { change, generation, lease, delta: 0 }))
+        Ok((key, Self { change, generation, lease, delta: 0, stored_bytes: 0 }))
     }
 
     pub(crate) fn is_live(&self) -> bool {
@@ -68,7 +70,11 @@ impl RunEntry {
         }
     }
 
-    pub(super) fn decode(delta: i64, mut body: &[u8]) -> Result<Self, Malformed> {
+    pub(super) fn decode(
+        delta: i64,
+        mut body: &[u8],
+        stored_bytes: usize,
+    ) -> Result<Self, Malformed> {
         let (main, sub) = take_revision(&mut body)?;
         let head: u64 = take(&mut body)?;
         let size_bytes = u32::try_from(head >> 2).map_err(|_| Malformed)?;
@@ -82,7 +88,8 @@ impl RunEntry {
         let lease = if head & 2 == 0 { LeaseId::NONE } else { LeaseId(take_signed(&mut body)?) };
         let change = IndexedChange { rev, size_bytes, checksum: u32::from_le_bytes(*checksum) };
         let delta = i8::try_from(delta).ok().filter(|it| (-1..=1).contains(it)).ok_or(Malformed)?;
-        Ok(Self { change, generation, lease, delta })
+        let stored_bytes = u32::try_from(stored_bytes).map_err(|_| Malformed)?;
+        Ok(Self { change, generation, lease, delta, stored_bytes })
     }
 }
 

@@ -26,6 +26,7 @@ fn entries(prng: &mut Prng, count: i64) -> Entries {
             generation: (!rev.tombstone).then_some(generation),
             lease: if prng.chance(1, 30) { LeaseId(-main) } else { LeaseId::NONE },
             delta: prng.one_of(&[-1, 0, 1, 1]),
+            stored_bytes: 0,
         };
         entries.push((key(prng), entry));
     }
@@ -42,10 +43,16 @@ fn write(entries: &Entries, block_size_bytes: usize) -> (Memory, Run) {
     (memory, writer.run().unwrap())
 }
 
+/// An entry as it was before it was written.
+fn unstored(entry: RunEntry) -> RunEntry {
+    assert!(entry.stored_bytes > 0);
+    RunEntry { stored_bytes: 0, ..entry }
+}
+
 fn drain(reader: RunReader<'_>, mut cursor: RunCursor) -> Result<Entries, Damage> {
     let mut found = Vec::new();
     while let Some((key, entry)) = cursor.current() {
-        found.push((key.to_vec(), *entry));
+        found.push((key.to_vec(), unstored(*entry)));
         cursor.advance(reader)?;
     }
     Ok(found)
@@ -71,11 +78,13 @@ fn run_agrees_with_a_sorted_list() {
             let is_visible =
                 |it: &&(_, RunEntry)| it.0 == first && it.1.change.rev.main <= revision;
             let expected = entries.iter().rfind(is_visible).map(|it| it.1);
-            assert_eq!(reader.find(&[run], Target::at(&first, revision)).unwrap(), expected);
+            let found = reader.find(&[run], Target::at(&first, revision)).unwrap();
+            assert_eq!(found.map(unstored), expected);
             let mut cursor = RunCursor::after(reader, &run, Target::before(&first)).unwrap();
-            assert_eq!(cursor.take_key(reader, &first, revision).unwrap(), expected);
+            assert_eq!(cursor.take_key(reader, &first, revision).unwrap().map(unstored), expected);
             let next = entries.iter().find(|it| it.0 > first);
-            assert_eq!(cursor.current(), next.map(|(key, entry)| (&key[..], entry)));
+            let current = cursor.current().map(|(key, entry)| (key.to_vec(), unstored(*entry)));
+            assert_eq!(current.as_ref(), next);
             let (first, end) = (first.clone().min(end.clone()), first.max(end));
             let inside = entries.iter().filter(|it| first <= it.0 && it.0 < end);
             let sum: i64 = inside.map(|it| i64::from(it.1.delta)).sum();
@@ -113,7 +122,9 @@ fn mutated_block_is_damage_or_readable() {
         let read = || {
             reader.find(&[run], Target::at(&first, 50))?;
             reader.sum(&[run], &Interval { first: Cow::Borrowed(&first), end: None })?;
-            drain(reader, RunCursor::after(reader, &run, Target::before(&first))?)
+            let cursor = RunCursor::after(reader, &run, Target::before(&first))?;
+            reader.skip_deleted(&mut [cursor.clone()], None, 58)?;
+            drain(reader, cursor)
         };
         damaged_count += u32::from(read().is_err());
     }

@@ -1,0 +1,166 @@
+//! The cost of compacted entries in the runs: space, reads and rewriting.
+
+use super::*;
+
+/// Enough free space for flushes and purges, but not for any merge.
+const NO_MERGE_BYTES: u64 = 1;
+
+impl Pair {
+    /// Compacts all history, including the newest tombstones.
+    fn compact_all(&mut self) {
+        self.request(put("last", "v"));
+        self.request(compact(self.kv.revision()));
+        self.settle();
+    }
+
+    fn index_size_bytes(&self) -> u64 {
+        self.indexer.status().size_bytes
+    }
+
+    /// Writes keys of 1 kB that share almost no prefix.
+    fn put_long_keys(&mut self, count: u32) {
+        for number in 0..count {
+            self.request(put(format!("long{number:03}{}", "x".repeat(1_000)), "v"));
+        }
+        self.settle();
+    }
+
+    /// The number of distinct index blocks that a range reads.
+    fn blocks_read(&mut self, range: RangeRequest) -> usize {
+        self.compare(Query::Range(range.clone()));
+        self.kv.set_index_options(IndexOptions { cache_size_bytes: 64 << 20, ..self.options });
+        let probe = Probe::new(&self.memory, false);
+        self.kv.query(&probe, &Query::Range(range)).unwrap().unwrap();
+        probe.reads.into_inner().iter().filter(|(table, _)| *table == TableId::Index).count()
+    }
+}
+
+#[test]
+fn range_reads_few_of_the_blocks_with_compacted_keys() {
+    let mut pair = filled(200, 2_000);
+    pair.room_bytes = NO_MERGE_BYTES;
+    for line in ["del k0001 k0900", "del k0901 k1990", "put k1995 w"] {
+        pair.request(parse_request(line));
+    }
+    let past = pair.kv.revision();
+    pair.request(parse_request("del k0900"));
+    pair.request(compact(past));
+    pair.settle();
+    let block_count = pair.memory.0.keys().filter(|(table, _)| *table == TableId::Index).count();
+    assert!(block_count > 600, "the compacted keys are still in the runs: {block_count}");
+    for revision in [Revision(0), past] {
+        for (key, range_end, limit) in
+            [("k0001", "l", 1), ("k0001", "k0900", 0), ("\0", "\0", 0), ("k0950", "\0", 0)]
+        {
+            let (key, range_end) = (key.into(), range_end.into());
+            let range = RangeRequest { key, range_end, limit, revision, ..range_all() };
+            let count = pair.blocks_read(range.clone());
+            assert!(count < block_count / 4, "{count} of {block_count} blocks for {range:?}");
+        }
+    }
+}
+
+/// Deletions are spread over several runs, and each read is compared with the index in memory.
+#[test]
+fn skipping_deleted_keys_misses_no_live_key() {
+    for seed in 0..4 {
+        let (mut prng, mut pair) = (kvraft_base::Prng::new(seed), filled(40, 300));
+        let first = pair.kv.revision().0;
+        for _ in 0..12 {
+            let from = prng.below(300);
+            pair.request(parse_request(&format!("del k{from:04} k{:04}", from + prng.below(90))));
+            (0..3).for_each(|_| pair.request(put(format!("k{:04}", prng.below(300)), "again")));
+            pair.settle();
+        }
+        for revision in (first..=pair.kv.revision().0).map(Revision) {
+            let key = format!("k{:04}", prng.below(100)).into();
+            pair.compare(Query::Range(RangeRequest { key, revision, ..range_all() }));
+        }
+    }
+}
+
+#[test]
+fn few_long_compacted_keys_are_reclaimed_also_after_a_restart() {
+    for restarts in [false, true] {
+        let mut pair = filled(50, 400);
+        let before_bytes = pair.index_size_bytes();
+        pair.put_long_keys(20);
+        pair.request(parse_request("del long lonh"));
+        if restarts {
+            pair.room_bytes = NO_MERGE_BYTES;
+            pair.compact_all();
+            assert!(pair.index_size_bytes() > 2 * before_bytes);
+            pair.crash();
+            pair.room_bytes = u64::MAX;
+        } else {
+            pair.compact_all();
+        }
+        pair.compare_tables();
+        assert!(pair.index_size_bytes() < before_bytes * 5 / 4, "{:?}", pair.indexer.status());
+    }
+}
+
+#[test]
+fn small_dead_share_is_reclaimed_only_when_its_space_is_needed() {
+    let mut pair = filled(50, 600);
+    pair.request(parse_request("del k0000 k0010"));
+    pair.merged_bytes = 0;
+    pair.compact_all();
+    pair.crash();
+    pair.settle();
+    let (size_bytes, purged) = (pair.index_size_bytes(), pair.indexer.purged());
+    assert!(pair.merged_bytes < size_bytes / 2, "{} of {size_bytes}", pair.merged_bytes);
+
+    let needed = IndexContext { dead_bytes_max: 0, ..context(pair.checkpointed, false) };
+    assert_eq!(pair.indexer.reclaimed(purged, needed), None);
+    let full = IndexContext { room_bytes: &|| 0, ..needed };
+    assert!(matches!(pair.indexer.reclaimed(purged, full), Some(Err(_))));
+    pair.dead_bytes_max = 0;
+    pair.compare_tables();
+    assert_eq!(pair.indexer.reclaimed(purged, needed), Some(Ok(())));
+    assert_eq!(pair.indexer.status().run_count, 1);
+    assert!(pair.index_size_bytes() < size_bytes);
+}
+
+#[test]
+fn merge_needs_space_only_for_the_live_entries() {
+    let mut pair = filled(50, 100);
+    let live_bytes = pair.index_size_bytes();
+    pair.put_long_keys(40);
+    pair.request(parse_request("del long lonh"));
+    (pair.room_bytes, pair.merged_bytes) = (live_bytes, 0);
+    pair.compact_all();
+    assert!(pair.index_size_bytes() > 10 * live_bytes);
+    assert_eq!(pair.merged_bytes, 0);
+
+    // The disk fills up during the merge, which then writes nothing more.
+    pair.room_bytes = 3 * live_bytes;
+    while pair.merged_bytes == 0 {
+        assert!(pair.work(300));
+    }
+    let written_bytes = pair.merged_bytes;
+    pair.room_bytes = 100;
+    pair.compare_tables();
+    assert_eq!(pair.merged_bytes, written_bytes);
+
+    pair.room_bytes = 3 * live_bytes;
+    pair.compare_tables();
+    assert!(pair.index_size_bytes() < 2 * live_bytes, "{:?}", pair.indexer.status());
+}
+
+/// Each compaction adds a tiny run and a few dead entries. Neither may rewrite the large old run,
+/// although that has few entries.
+#[test]
+fn frequent_compactions_do_not_rewrite_the_whole_index() {
+    let mut pair = filled(40, 0);
+    pair.put_long_keys(40);
+    let size_bytes = pair.index_size_bytes();
+    pair.merged_bytes = 0;
+    for number in 0..150 {
+        pair.request(put(format!("queue{number:04}"), "v"));
+        pair.request(parse_request(&format!("del queue queue{number:04}")));
+        pair.request(put(format!("kept{number:04}"), "v"));
+        pair.compact_all();
+    }
+    assert!(pair.merged_bytes < size_bytes, "{} bytes for {size_bytes}", pair.merged_bytes);
+}
