@@ -161,7 +161,8 @@ impl Builder {
 
     /// Sets the connect timeout. The default is half the request timeout, which leaves time to try
     /// another server, clamped to between 250 ms and 1 s. A connection attempt that takes longer
-    /// continues in the background, and serves the next retry or operation.
+    /// continues in the background, and serves the next retry or operation. A request to one
+    /// specific server waits for it until the request timeout.
     pub fn connect_timeout(mut self, timeout: Duration) -> Self {
         self.connect_timeout = Some(timeout);
         self

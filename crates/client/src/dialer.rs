@@ -27,7 +27,7 @@ use tonic::codegen::{Service, http::Uri};
 use crate::preface::PrefaceSent;
 
 /// The maximum time for which a connection failure is cached.
-const FAILURE_CACHE_TIME_MAX: Duration = Duration::from_millis(100);
+pub(crate) const FAILURE_CACHE_TIME_MAX: Duration = Duration::from_millis(100);
 
 /// The minimum timeout for establishing a TCP connection, after the name lookup.
 const TCP_TIMEOUT_MIN: Duration = Duration::from_secs(4);
@@ -171,6 +171,13 @@ impl Dialer {
     }
 }
 
+/// Whether a request failed because its connection did not open within the connect timeout.
+pub(crate) fn is_connect_timeout(error: &(dyn Error + 'static)) -> bool {
+    let mut causes = std::iter::successors(Some(error), |&error| error.source());
+    causes
+        .any(|it| it.downcast_ref::<io::Error>().is_some_and(|it| it.kind() == ErrorKind::TimedOut))
+}
+
 impl Service<Uri> for Dialer {
     type Response = TokioIo<Stream>;
     type Error = io::Error;
@@ -219,6 +226,22 @@ mod tests {
             // A new attempt would now be refused.
             drop(listener);
             kvraft_wait::until(async || dialer.clone().call(uri.clone()).await.is_ok()).await;
+        });
+    }
+
+    #[test]
+    fn request_to_one_server_waits_beyond_the_connect_timeout() {
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        runtime.enable_all().max_blocking_threads(1).build().unwrap().block_on(async {
+            let (_release, released) = std::sync::mpsc::channel::<()>();
+            tokio::task::spawn_blocking(move || released.recv());
+            let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+            let address = format!("localhost:{}", listener.local_addr().unwrap().port());
+            let client = crate::Client::builder().endpoints([address]);
+            let client = client.connect_timeout(Duration::from_millis(1));
+            let client = client.request_timeout(kvraft_wait::TEST_TIME_MAX).build().unwrap();
+            let status = client.status(crate::EndpointId(0));
+            assert!(timeout(Duration::from_millis(300), status).await.is_err(), "it gave up");
         });
     }
 

@@ -1,6 +1,6 @@
 //! Single requests to a specific server, without failover.
 
-use std::{error::Error as _, sync::Arc};
+use std::{error::Error as _, sync::Arc, time::Instant};
 
 use kvraft_session::{EndpointId, Failure, Kind};
 use tonic::{Request, Response, Status, transport::Channel};
@@ -8,14 +8,15 @@ use tonic::{Request, Response, Status, transport::Channel};
 use crate::{
     call::AttemptError,
     client::Inner,
+    dialer::{FAILURE_CACHE_TIME_MAX, is_connect_timeout},
     error::Error,
     login::AuthToken,
     transport::{classify, describe},
 };
 
 impl Inner {
-    /// Sends a request to `endpoint`, and retries only if the server requires a new token. Only
-    /// [`Kind::Once`] requests can have an unknown outcome.
+    /// Sends a request to `endpoint`, and retries only if the server requires a new token or the
+    /// connection is slow to open. Only [`Kind::Once`] requests can have an unknown outcome.
     pub(crate) async fn call_on<Q, R, F, Fut>(
         self: &Arc<Self>,
         kind: Kind,
@@ -40,6 +41,7 @@ impl Inner {
         let deadline = self.real(self.now() + self.request_timeout);
         let mut auth = AuthToken::new(self, false);
         let mut token = auth.cached().cloned();
+        let mut connect_failure = None;
         loop {
             let mut request = Request::new(message.clone());
             if let Some(token) = &token {
@@ -50,13 +52,18 @@ impl Inner {
                 Ok(Ok(response)) => return Ok(response.into_inner()),
                 Ok(Err(status)) => status,
                 Err(_elapsed) => {
-                    return Err(no_response(
-                        Failure::Unknown,
-                        "timed out waiting for a response".to_owned(),
-                    ));
+                    let cause = "timed out waiting for a response".to_owned();
+                    return Err(no_response(Failure::Unknown, connect_failure.unwrap_or(cause)));
                 }
             };
             let failure = classify(&status);
+            // The connect timeout leaves time for another server, but this request has none.
+            let can_retry = Instant::now() + FAILURE_CACHE_TIME_MAX < deadline;
+            if failure == Failure::NotSent && is_connect_timeout(&status) && can_retry {
+                connect_failure = Some(server.describe(&status));
+                tokio::time::sleep(FAILURE_CACHE_TIME_MAX).await;
+                continue;
+            }
             if status.source().is_some() || is_in_doubt(failure) {
                 return Err(no_response(failure, server.describe(&status)));
             }
