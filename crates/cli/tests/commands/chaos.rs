@@ -210,7 +210,8 @@ fn page_kills_and_restarts_servers_without_linux() {
     assert_fails(&refused, &["servers can run behind proxies only on Linux"]);
 
     // A cluster that was killed leaves this file behind.
-    let socket = sockets.path().join(format!("kvraft-{port}.sock"));
+    let user = std::os::unix::fs::MetadataExt::uid(&fs::metadata(&root).unwrap());
+    let socket = sockets.path().join(format!("kvraft-{user}-{port}.sock"));
     fs::write(&socket, "").unwrap();
     let mut running = spawn(&mut cluster("-n 3 --data-dir data --ui"), &root.join("log"));
     let log = || fs::read_to_string(root.join("log")).unwrap();

@@ -218,7 +218,7 @@ async fn keep_alive_succeeds_while_request_queue_is_full() {
     connection.write_all(&[head.as_bytes(), &[b' '; 5000]].concat()).await.unwrap();
     let mut response = [0; 12];
     connection.read_exact(&mut response).await.unwrap();
-    assert_eq!(&response, b"HTTP/1.1 429");
+    assert_eq!(&response, b"HTTP/1.1 400", "this request exceeds the whole budget");
     // The keep-alive succeeds, although the restarted server must first look up the token's user.
     let requests = with_token(futures::stream::iter([LeaseKeepAliveRequest { id: 7 }]), &token);
     let responses = LeaseClient::new(channel).lease_keep_alive(requests).await;
