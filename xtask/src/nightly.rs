@@ -8,6 +8,7 @@ use anyhow::Result;
 
 use crate::browser_tests::browser_tests;
 use crate::bugs::{BugOptions, bugs};
+use crate::conditions::{ConditionsOptions, conditions};
 use crate::conformance::full_conformance;
 use crate::determinism::determinism;
 use crate::repeat::{RepeatOptions, repeat};
@@ -43,6 +44,9 @@ pub(crate) fn nightly(root: &Path, seed: Option<u64>) -> Result<()> {
             browser_tests(root, &kvraft, &["--grep", "@nightly"])
         }),
         Step::new("full conformance, and an upgrade from each release", || full_conformance(root)),
+        Step::new("adverse conditions, beside etcd", || {
+            conditions(root, &ConditionsOptions::default())
+        }),
         Step::new("determinism across build profiles", || determinism(root)),
         Step::new("planted bugs", || bugs(root, &BugOptions::nightly(first))),
     ])
