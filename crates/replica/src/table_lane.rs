@@ -375,6 +375,12 @@ impl TableLane {
     ) -> Result<bool, Fatal> {
         self.suspend_incoming(now)?;
         self.rewriting.abandon()?;
+        // The import would reuse the number of a deleted segment, whose restoration would then
+        // overwrite the import's file.
+        while self.table.restore_segment()? {}
+        if !self.table.detached_segments().is_empty() {
+            return Ok(false);
+        }
         let free_bytes = self.disk.free_bytes().unwrap_or(u64::MAX);
         let start = (first.position, &first.bytes);
         self.suspended = None;

@@ -168,6 +168,10 @@ impl LeaseTimers {
             is_ending: false,
         });
         timer.time = time;
+        if timer.is_ending {
+            // The expiry exceeded the deletion limit. Without a pause, retries would fill the log.
+            self.retry_at = now + RETRY_INTERVAL;
+        }
         timer.is_shortened = !time.is_full();
         if self.term.is_some() {
             self.extend(now, lease, time.left_ms);
