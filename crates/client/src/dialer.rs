@@ -42,8 +42,8 @@ const KEEP_ALIVE_TIME: Duration = Duration::from_secs(30);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEP_ALIVE_RETRIES: u32 = 3;
 
-/// The last connection failure, if cached: when the cache entry expires, and the error text.
-pub(crate) type LastFailure = Mutex<Option<(Instant, String)>>;
+/// The last connection failure, if cached: its expiry time, kind and text.
+pub(crate) type LastFailure = Mutex<Option<(Instant, ErrorKind, String)>>;
 
 /// A connection attempt that runs in the background.
 #[derive(Debug)]
@@ -158,15 +158,16 @@ impl Dialer {
 
     fn cached_failure(&self, now: Instant) -> Option<io::Error> {
         let last_failure = self.last_failure.lock();
-        let (until, cause) = last_failure.as_ref()?;
-        (now < *until).then(|| io::Error::other(cause.clone()))
+        let (until, kind, cause) = last_failure.as_ref()?;
+        (now < *until).then(|| io::Error::new(*kind, cause.clone()))
     }
 
     /// Caches the failure for as long as the attempt took, up to a limit. An attempt that failed
     /// quickly is cheap to repeat, so it is retried soon.
     fn cache_failure(&self, began: Instant, error: &io::Error) {
         let until = Instant::now() + began.elapsed().min(FAILURE_CACHE_TIME_MAX);
-        let failure = Some((until, root_cause(error).to_string()));
+        let kind = if is_connect_timeout(error) { ErrorKind::TimedOut } else { ErrorKind::Other };
+        let failure = Some((until, kind, root_cause(error).to_string()));
         *self.last_failure.lock() = failure;
     }
 }

@@ -1,6 +1,10 @@
 //! Single requests to a specific server, without failover.
 
-use std::{error::Error as _, sync::Arc, time::Instant};
+use std::{
+    error::Error as _,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use kvraft_session::{EndpointId, Failure, Kind};
 use tonic::{Request, Response, Status, transport::Channel};
@@ -58,7 +62,10 @@ impl Inner {
             };
             let failure = classify(&status);
             // The connect timeout leaves time for another server, but this request has none.
-            let can_retry = Instant::now() + FAILURE_CACHE_TIME_MAX < deadline;
+            // An attempt that reached the deadline would make the outcome of a change unknown.
+            let margin = if kind == Kind::Once { server.connect_timeout } else { Duration::ZERO };
+            let can_retry = FAILURE_CACHE_TIME_MAX.saturating_add(margin)
+                < deadline.saturating_duration_since(Instant::now());
             if failure == Failure::NotSent && is_connect_timeout(&status) && can_retry {
                 connect_failure = Some(server.describe(&status));
                 tokio::time::sleep(FAILURE_CACHE_TIME_MAX).await;

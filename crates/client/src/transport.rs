@@ -32,7 +32,7 @@ pub(crate) struct Server {
     endpoint: Endpoint,
     /// The path of a `unix://` or `unixs://` endpoint.
     socket: Option<Arc<Path>>,
-    connect_timeout: Duration,
+    pub(crate) connect_timeout: Duration,
     tls: Option<Arc<Connector>>,
     /// One channel per runtime.
     channels: Mutex<Vec<RuntimeChannel>>,
