@@ -44,7 +44,7 @@ const RESEND_INTERVAL: Duration = Duration::from_millis(500);
 /// This allows for a link of 1 Mbit/s, which retransmissions would only congest.
 const TRANSFER_BYTES_PER_INTERVAL: usize = 64 << 10;
 
-/// The most that one timeout counts towards the limits below, so that a large chunk is retried too.
+/// The most intervals that one timeout counts as below, so that a large chunk is retransmitted too.
 const INTERVALS_PER_RESEND_MAX: u32 = 5;
 
 /// The number of [`RESEND_INTERVAL`]s without progress after which a transfer is abandoned, until

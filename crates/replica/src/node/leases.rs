@@ -297,8 +297,8 @@ impl Node {
         }
     }
 
-    /// While expiries wait for the members' deletion limits, their reports and heartbeats cause the
-    /// next call of `step`.
+    /// The next lease deadline, or `NEVER` while expiries wait for deletion limits. A limit report
+    /// or a heartbeat then triggers the next step.
     pub(super) fn lease_deadline(&self) -> Instant {
         match self.deletion_admission() {
             Admission::Wait => Instant::NEVER,

@@ -67,7 +67,7 @@ impl TableLane {
         }
     }
 
-    /// If the current phase has ended, starts the next. Returns that, and the result of the former.
+    /// Starts the next phase if the current one has ended. Returns it and the ended one's result.
     fn next_phase(&mut self, now: Instant) -> Option<(Phase, Result<(), DiskError>)> {
         match self.defragmentation.phase {
             Phase::Removing { upto } => {

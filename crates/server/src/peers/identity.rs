@@ -16,8 +16,8 @@ use super::{
     probe::{ask, members_request},
 };
 
-/// The time for the addresses in the greeting of a build without a `PeerIdentity`. Such a build
-/// abandons its handshake after twice this time, and the listed addresses need the rest.
+/// Timeout for querying the addresses in the greeting of a build without a `PeerIdentity`. That
+/// build abandons its handshake after 2 s, which leaves 1 s to query the known addresses.
 const OLDER_CALLER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A server's response to a member list request.

@@ -246,8 +246,8 @@ impl World {
         self.set_volume(id, Volume::Lost);
     }
 
-    /// Handles a server that cannot read its last vote. With `auto-rejoin`, its machine rejoins as a
-    /// new member. Otherwise the operator gives it up.
+    /// Destroys a server whose last vote is unreadable. With `auto-rejoin`, its machine rejoins as
+    /// a new member.
     pub(crate) fn on_journal_end_unreadable(&mut self, id: MemberId) {
         self.destroy(id);
         let machine = self.machines.of(id);

@@ -344,8 +344,8 @@ impl World {
         for id in self.members_in_use() {
             let server = &self.servers[&id];
             let Some(lanes) = &server.lanes else { continue };
-            // The run is over, and this check bypasses the server's repair. Let it read the bad
-            // sectors that the server never met. Records that it did meet must be repaired by now.
+            // This final check reads the disk without the server's repair, so mend the bad sectors
+            // that the server never read. Damage that it detected must already be repaired.
             let [damaged_record_count, ..] = lanes.table.damage_status().piece_counts;
             if damaged_record_count == 0 {
                 server.disk.mend_sectors();

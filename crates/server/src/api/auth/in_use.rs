@@ -108,8 +108,8 @@ impl PeerTokenUsage {
 pub(super) fn broadcast(peers: &PeerNet, frames: &[Bytes]) {
     for peer in peers.counts().into_keys() {
         for (index, frame) in frames.iter().enumerate() {
-            // Further frames would delay heartbeats. The bulk connection may come up later than the
-            // control connection, though.
+            // Send only the first frame on the control connection, since more would delay
+            // heartbeats. Fall back to it while the bulk connection is down.
             if index == 0 || peers.send(peer, ConnectionKind::Bulk, frame.clone()).is_err() {
                 // A disconnected peer receives the tokens when it connects.
                 let _ = peers.send(peer, ConnectionKind::Control, frame.clone());

@@ -14,7 +14,7 @@ impl Condition {
     pub(crate) fn log_change(self, before: Self) {
         if self.is_disk_low && !before.is_disk_low {
             tracing::warn!(
-                "free disk space is below limits.disk-reserve, not counting the space that is set \
+                "free disk space is below limits.disk-reserve after subtracting the space set \
                  aside for deleting keys; unless the quorum needs this server, it will stop \
                  replicating; free some space or enlarge the volume"
             );
