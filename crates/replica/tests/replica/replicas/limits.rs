@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use kvraft_base::{MemberId, limits::REQUEST_SIZE_BYTES_CEILING};
 use kvraft_kv::{Alarm, AlarmKind, Request, RequestError, RequestLimits, VERSION_LIMITS, Versions};
-use kvraft_replica::{Failure, Frame, NodeOptions, Outcome};
+use kvraft_replica::{Failure, Frame, NodeIn, NodeOptions, Outcome};
 
 use crate::harness::{A, B, C, ReplicaGroup as Group};
 
@@ -112,6 +112,8 @@ fn snapshot_carries_a_large_value_limits_and_alarms() {
     assert!(group.status(A).released.index >= raised_at);
 
     group.heal();
+    // Without the reconnection, the leader would allow half a minute for the lost large chunk.
+    group.input(A, NodeIn::Connected(C));
     settle(&mut group);
     assert!(!group.chunks(C).is_empty());
     assert_eq!(group.kv(C).alarms().collect::<Vec<_>>(), [alarm]);
