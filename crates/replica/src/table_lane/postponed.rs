@@ -22,6 +22,9 @@ pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Each write needs `reserve / MARGIN_PART` bytes beyond its rows, for the pages that it copies.
 const MARGIN_PART: u64 = 64;
 
+/// Caps that margin, so that a very large reserve does not stop checkpoints, and with them backups.
+const MARGIN_BYTES_MAX: u64 = 64 << 20;
+
 /// The writes that wait for space, and when to retry them.
 #[derive(Debug, Default)]
 pub(super) struct Postponed {
@@ -86,6 +89,7 @@ impl TableLane {
 
     pub(super) fn fits(&self, size_bytes: u64) -> Result<bool, TableError> {
         let reserve = self.options.reserve_size_bytes;
-        Ok(reserve == 0 || make_room(&*self.disk, size_bytes + reserve / MARGIN_PART)?)
+        let margin_bytes = (reserve / MARGIN_PART).min(MARGIN_BYTES_MAX);
+        Ok(reserve == 0 || make_room(&*self.disk, size_bytes + margin_bytes)?)
     }
 }
