@@ -100,7 +100,6 @@ impl Load {
                 ensure!(now > done, "{now} of {wanted} keys are acknowledged");
                 Ok(now)
             })?;
-            std::thread::sleep(Duration::from_millis(20));
         }
         Ok(())
     }
