@@ -19,10 +19,10 @@ pub(super) struct Directory(File);
 /// The result of looking up a path that once named an open file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Lookup {
-    /// It names that file, or the system cannot tell.
+    /// The path names that file, or the comparison failed.
     Same,
     Missing,
-    /// It names another file.
+    /// The path names another file.
     Other,
 }
 

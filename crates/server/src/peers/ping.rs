@@ -1,7 +1,7 @@
 //! The payload of a ping: its send time, which the pong echoes (RFC 6455, section 5.5.3).
 //!
 //! On a link whose round trip exceeds the ping interval, several pings are in flight, so only the
-//! payload tells which one a pong answers.
+//! payload matches a pong to its ping.
 
 use std::time::Duration;
 

@@ -87,8 +87,8 @@ impl Indexer {
         let Some(merge) = self.merges.last_mut() else { return Ok(()) };
         let is_done = merge.advance(RunReader { records, cache: &self.cache }, budget)?;
         let rows = merge.writer.take_rows(if is_done { 0 } else { self.options.commit_size_bytes });
-        // With the plan's bound, a merge is abandoned only after the free space has shrunk.
-        // Otherwise it could start again at once, in an endless loop.
+        // Cap the size at the planned output, so that this check is no stricter than the plan's.
+        // Otherwise the merge would be planned and abandoned repeatedly with unchanged free space.
         let size_bytes = rows.iter().map(row_size_bytes).sum::<u64>();
         if needed_bytes(size_bytes.min(merge.plan.output_bytes_max)) >= (context.room_bytes)() {
             self.obsolete.extend(self.merges.drain(..).map(|merge| merge.writer.id()));
