@@ -408,17 +408,22 @@ impl Core {
         self.log.release(position);
     }
 
-    /// Records that `write` and all earlier writes are durable.
-    pub(crate) fn on_durable(&mut self, write: WriteId) {
-        self.disk_silent_since = self.now;
+    /// Records that `write` and all earlier writes are durable. Returns the duration of that sync,
+    /// up to the stall timeout.
+    pub(crate) fn on_durable(&mut self, write: WriteId) -> Duration {
+        let began = std::mem::replace(&mut self.disk_silent_since, self.now);
         self.disk_progress.complete(write);
         self.check_repair();
+        self.now.since(began).min(self.stall_timeout())
+    }
+
+    fn stall_timeout(&self) -> Duration {
+        self.config.election_timeout * DISK_STALL_ELECTION_TIMEOUTS
     }
 
     /// Whether the disk has stalled. The server then applies nothing and cannot serve clients.
     pub(crate) fn disk_hangs(&self) -> bool {
-        let timeout = self.config.election_timeout * DISK_STALL_ELECTION_TIMEOUTS;
-        !self.is_disk_idle() && timeout <= self.now.since(self.disk_silent_since)
+        !self.is_disk_idle() && self.stall_timeout() <= self.now.since(self.disk_silent_since)
     }
 
     /// Ends the log repair once the lost entries are durable again.

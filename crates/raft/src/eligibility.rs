@@ -86,6 +86,8 @@ impl Raft {
     /// with a shorter log has requested its vote.
     pub(crate) fn decides_to_campaign(&mut self, is_leaderless: bool, is_asked: bool) -> bool {
         match self.core.eligibility() {
+            // The candidate of this term may still wait for this server's vote.
+            _ if !self.core.disk_progress.hard_state_is_durable() => false,
             // When its leader times out, a server with leader priority 0 waits for one more
             // election timeout, so that another voter can win.
             Eligibility::Always => is_leaderless || self.core.config.leader_priority > 0,

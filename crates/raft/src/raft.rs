@@ -9,7 +9,7 @@
 //! `membership`.
 
 use bytes::Bytes;
-use kvraft_base::{EntryKind, Index, Instant, MemberId, Members, Position, Term, Ticket};
+use kvraft_base::{EntryKind, Index, Instant, MemberId, Members, Position, Term, Ticket, WriteId};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -113,10 +113,7 @@ impl Raft {
                 self.core.outbox.proposed.push((ticket, result));
             }
             Input::Read { ticket } => self.on_read(ticket),
-            Input::Durable { write } => {
-                self.core.on_durable(write);
-                self.on_durable();
-            }
+            Input::Durable { write } => self.on_durable(write),
             Input::Applied { index } => self.core.on_applied(index),
             Input::Released { position } => self.core.on_released(position),
             Input::Fetched { id, entries } => {
@@ -375,7 +372,14 @@ impl Raft {
         self.core.outbox.reads.push((ticket, Err(refusal)));
     }
 
-    fn on_durable(&mut self) {
+    fn on_durable(&mut self, write: WriteId) {
+        let was_vote_pending = !self.core.disk_progress.hard_state_is_durable();
+        let sync_time = self.core.on_durable(write);
+        if was_vote_pending {
+            // An election takes two syncs in sequence, the candidate's and a voter's. Neither may
+            // count towards its timeout, and the other server's disk is probably as slow.
+            self.delay_election(sync_time * 2);
+        }
         match &mut self.role {
             Role::Leader(leader) => leader.advance_commit(&mut self.core),
             Role::Candidate(_) => self.count_own_vote(),

@@ -3,7 +3,7 @@
 //! They all pass through here, so that pending reads are rejected and timers are redrawn exactly
 //! once.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use kvraft_base::{Instant, MemberId, Term, Ticket};
 
@@ -52,6 +52,12 @@ impl Raft {
                 }
                 self.restart_timer();
             }
+            Role::Candidate(campaign)
+                if campaign.deadline <= now && !self.core.disk_progress.hard_state_is_durable() =>
+            {
+                // The vote requests are still unsent, and a later term would only delay them.
+                self.delay_election(self.core.config.heartbeat_interval);
+            }
             Role::PreCandidate(campaign) | Role::Candidate(campaign)
                 if campaign.deadline <= now =>
             {
@@ -96,6 +102,16 @@ impl Raft {
             Role::PreCandidate(campaign) | Role::Candidate(campaign) => Some(campaign.deadline),
             Role::Leader(_) => None,
         }
+    }
+
+    /// Postpones the next campaign, unless a leader is known.
+    pub(crate) fn delay_election(&mut self, delay: Duration) {
+        let deadline = match &mut self.role {
+            Role::Follower(Follower { leader: None, deadline, .. })
+            | Role::Candidate(Campaign { deadline, .. }) => deadline,
+            Role::Follower(_) | Role::PreCandidate(_) | Role::Leader(_) => return,
+        };
+        *deadline = (*deadline).max(self.core.now) + delay;
     }
 
     /// Starts a pre-vote. Changes neither term nor vote.

@@ -1,7 +1,7 @@
 //! Liveness under permanent faults: a connected majority makes progress, regardless of what the
 //! other servers send or receive.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kvraft_base::{MemberId, Prng};
 use kvraft_raft::{Input, RoleName};
@@ -40,6 +40,41 @@ proptest! {
         faults in proptest::collection::vec(prop::sample::select(FAULTS.to_vec()), 2),
     ) {
         run(servers, seed, steps, lease, &faults);
+    }
+
+    /// Syncs may take longer than the election timeout, as long as they do not count as stalls.
+    #[test]
+    fn slow_disks_elect_a_leader(servers in 3u64..=5, seed in any::<u64>(), sync_ms in 0u64..1900) {
+        let mut world = World::new(servers, seed, |_| {});
+        for id in world.ids() {
+            world.node(id).manual_disk = true;
+            world.start(id, 0).unwrap();
+        }
+        run_with_slow_disks(&mut world, sync_ms, 10_000 + 20 * sync_ms);
+        prop_assert!(world.history.commit_max.0 > 0, "no leader has committed an entry");
+    }
+}
+
+/// Advances time until an entry is committed. A sync covers the writes from before its start.
+fn run_with_slow_disks(world: &mut World, sync_ms: u64, duration_ms: u64) {
+    const STEP_MS: u64 = 20;
+    let mut syncs = BTreeMap::new();
+    for now_ms in (0..duration_ms / STEP_MS).map(|step| step * STEP_MS) {
+        for id in world.ids() {
+            let write_count = world.node(id).writes.len();
+            match syncs.get(&id) {
+                Some(&(end_ms, count)) if end_ms <= now_ms => {
+                    syncs.remove(&id);
+                    world.sync(id, count);
+                }
+                None if write_count > 0 => drop(syncs.insert(id, (now_ms + sync_ms, write_count))),
+                _ => {}
+            }
+        }
+        if world.history.commit_max.0 > 0 {
+            return;
+        }
+        world.run_for(STEP_MS);
     }
 }
 
