@@ -1,79 +1,114 @@
-//! Name lookups that concurrent and consecutive connections share.
+//! Name lookups that keep peers reachable while the name servers are slow or failing.
 //!
-//! With a silent name server, every lookup takes the resolver's timeout of several seconds, and
-//! reaching a peer takes several connections.
+//! Every connection asks the resolver, and falls back to the name's last known addresses if there
+//! is no response in time (RFC 8767).
 //!
 //! Invariants:
 //! - at most one lookup per name is running, so retries cannot exhaust the blocking threads;
-//! - a result is reused only for [`REUSE_FACTOR`] times as long as its lookup took, so a working
-//!   resolver is asked practically every time.
+//! - a response that the name does not exist ends the fallback, because the addresses may then
+//!   belong to another host.
 
-use std::{
-    collections::BTreeMap,
-    io,
-    net::{SocketAddr, ToSocketAddrs as _},
-    time::Instant,
-};
+use std::{collections::BTreeMap, io, net::SocketAddr, time::Duration};
 
+use dns_lookup::{AddrInfoHints, LookupErrorKind, SockType, getaddrinfo};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::{sync::watch, time};
 
-const REUSE_FACTOR: u32 = 2;
+/// The wait for the resolver before the last known addresses are used.
+const FALLBACK_DELAY: Duration = Duration::from_millis(250);
+
+/// Finished lookups are dropped when there are this many names. Callers of the peer port choose
+/// some of the names.
+const NAME_COUNT_MAX: usize = 256;
 
 /// The resolver is a resource of the process, so all of its servers share the lookups.
 static LOOKUPS: Lookups = Lookups(Mutex::new(BTreeMap::new()));
 
-/// Resolves a `host:port`. Only the resolver's own timeouts apply.
+/// Resolves a `host:port`. The first lookup of a name has only the resolver's own timeouts.
 pub(crate) async fn lookup(address: &str) -> io::Result<Vec<SocketAddr>> {
     if let Ok(address) = address.parse() {
         return Ok(vec![address]);
     }
-    LOOKUPS.share(address, |address| address.to_socket_addrs().map(Vec::from_iter)).await
+    LOOKUPS.share(address, resolve).await
 }
 
-/// The running and reusable lookups, by `host:port`.
-struct Lookups(Mutex<BTreeMap<String, watch::Receiver<Option<Resolved>>>>);
+type Resolved = Result<Vec<SocketAddr>, LookupError>;
 
-#[derive(Clone)]
-struct Resolved {
-    addresses: Result<Vec<SocketAddr>, String>,
-    expires_at: Instant,
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{message}")]
+struct LookupError {
+    message: String,
+    /// Whether the name servers have failed, so that nothing is known about the name.
+    is_temporary: bool,
 }
+
+impl LookupError {
+    fn new(message: &(impl ToString + ?Sized), is_temporary: bool) -> Self {
+        Self { message: message.to_string(), is_temporary }
+    }
+}
+
+/// Calls the system's resolver. The standard library's call does not expose the kind of error.
+fn resolve(address: &str) -> Resolved {
+    let (host, port) =
+        address.rsplit_once(':').ok_or_else(|| LookupError::new("address has no port", false))?;
+    let port = port.parse().map_err(|_| LookupError::new("invalid port", false))?;
+    let hints = AddrInfoHints { socktype: SockType::Stream.into(), ..AddrInfoHints::default() };
+    let found = getaddrinfo(Some(host), None, Some(hints)).map_err(|error| {
+        let is_temporary = matches!(error.kind(), LookupErrorKind::Again | LookupErrorKind::System);
+        LookupError::new(&io::Error::from(error), is_temporary)
+    })?;
+    let mut addresses: Vec<_> = found.flatten().map(|info| info.sockaddr).collect();
+    addresses.iter_mut().for_each(|address| address.set_port(port));
+    Ok(addresses)
+}
+
+/// The latest result for each `host:port`. Its channel is open while a lookup is running.
+struct Lookups(Mutex<BTreeMap<String, watch::Receiver<Resolved>>>);
 
 impl Lookups {
     async fn share(
         &self,
         address: &str,
-        resolve: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
+        resolve: impl FnOnce(&str) -> Resolved + Send + 'static,
     ) -> io::Result<Vec<SocketAddr>> {
-        let mut lookup = {
-            let (mut lookups, now) = (self.0.lock(), Instant::now());
-            lookups.retain(|_, lookup| {
-                let expires_at = lookup.borrow().as_ref().map(|it| it.expires_at);
-                expires_at.map_or_else(|| lookup.has_changed().is_ok(), |at| now < at)
-            });
-            lookups.entry(address.to_owned()).or_insert_with(|| start(address, resolve)).clone()
-        };
-        let resolved = lookup.wait_for(Option::is_some).await.map_err(io::Error::other)?.clone();
-        resolved.expect("the lookup has ended").addresses.map_err(io::Error::other)
+        let mut lookup = self.join_or_start(address, resolve);
+        let has_fallback = lookup.borrow().is_ok();
+        let finished = async { while lookup.changed().await.is_ok() {} };
+        if has_fallback {
+            drop(time::timeout(FALLBACK_DELAY, finished).await);
+        } else {
+            finished.await;
+        }
+        lookup.borrow().clone().map_err(io::Error::other)
     }
-}
 
-fn start(
-    address: &str,
-    resolve: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
-) -> watch::Receiver<Option<Resolved>> {
-    let (sender, receiver) = watch::channel(None);
-    let address = address.to_owned();
-    tokio::task::spawn_blocking(move || {
-        let began = Instant::now();
-        let addresses = resolve(&address).map_err(|error| error.to_string());
-        // A failure is not reused, because the name of a starting peer may appear at any time.
-        let factor = if addresses.is_ok() { REUSE_FACTOR } else { 0 };
-        let expires_at = Instant::now() + began.elapsed() * factor;
-        sender.send_replace(Some(Resolved { addresses, expires_at }));
-    });
-    receiver
+    fn join_or_start(
+        &self,
+        address: &str,
+        resolve: impl FnOnce(&str) -> Resolved + Send + 'static,
+    ) -> watch::Receiver<Resolved> {
+        let is_running = |lookup: &watch::Receiver<Resolved>| lookup.has_changed().is_ok();
+        let mut lookups = self.0.lock();
+        let last = match lookups.get(address) {
+            Some(lookup) if is_running(lookup) => return lookup.clone(),
+            Some(lookup) => lookup.borrow().clone(),
+            None => Err(LookupError::new("name lookup was cancelled", true)),
+        };
+        if lookups.len() >= NAME_COUNT_MAX {
+            lookups.retain(|_, lookup| is_running(lookup));
+        }
+        let (sender, lookup) = watch::channel(last);
+        let address = address.to_owned();
+        lookups.insert(address.clone(), lookup.clone());
+        tokio::task::spawn_blocking(move || match resolve(&address) {
+            Err(error) if error.is_temporary && sender.borrow().is_ok() => {
+                tracing::debug!(%address, %error, "name lookup failed; keeping the last addresses");
+            }
+            resolved => drop(sender.send_replace(resolved)),
+        });
+        lookup
+    }
 }
 
 #[cfg(test)]
@@ -84,23 +119,64 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
-    async fn retry_joins_the_running_lookup() {
-        let lookups = Lookups(Mutex::default());
-        let found = vec![SocketAddr::from(([127, 0, 0, 1], 1))];
-        let (respond, response) = mpsc::channel();
-        let abandoned = lookups.share("peer:1", move |_| Ok(response.recv().unwrap()));
-        assert!(abandoned.now_or_never().is_none());
-        let mut retry = Box::pin(lookups.share("peer:1", |_| Err(io::Error::other("repeated"))));
-        assert!(futures::poll!(&mut retry).is_pending());
-        respond.send(found.clone()).unwrap();
-        assert_eq!(retry.await.unwrap(), found);
+    fn addresses(port: u16) -> Vec<SocketAddr> {
+        vec![SocketAddr::from(([127, 0, 0, 1], port))]
+    }
+
+    /// Runs a lookup to its end, however long that takes, and returns the name's result.
+    async fn complete(lookups: &Lookups, response: Resolved) -> Option<Vec<SocketAddr>> {
+        let mut lookup = lookups.join_or_start("peer:1", move |_| response);
+        while lookup.changed().await.is_ok() {}
+        lookup.borrow().clone().ok()
     }
 
     #[tokio::test]
-    async fn failed_lookup_is_repeated() {
+    async fn retry_joins_the_running_lookup() {
         let lookups = Lookups(Mutex::default());
-        lookups.share("peer:1", |_| Err(io::Error::other("unknown name"))).await.unwrap_err();
-        lookups.share("peer:1", |_| Ok(Vec::new())).await.unwrap();
+        let (respond, response) = mpsc::channel();
+        let abandoned = lookups.share("peer:1", move |_| Ok(response.recv().unwrap()));
+        assert!(abandoned.now_or_never().is_none());
+        let mut retry = Box::pin(lookups.share("peer:1", |_| Ok(addresses(2))));
+        assert!(futures::poll!(&mut retry).is_pending());
+        respond.send(addresses(1)).unwrap();
+        assert_eq!(retry.await.unwrap(), addresses(1));
+    }
+
+    #[tokio::test]
+    async fn last_addresses_outlast_a_temporary_failure_but_not_an_unknown_name() {
+        let lookups = Lookups(Mutex::default());
+        let failure = |is_temporary| Err(LookupError::new("failed", is_temporary));
+        assert_eq!(complete(&lookups, failure(true)).await, None);
+        assert_eq!(complete(&lookups, Ok(addresses(1))).await, Some(addresses(1)));
+        assert_eq!(complete(&lookups, failure(true)).await, Some(addresses(1)));
+        assert_eq!(complete(&lookups, Ok(addresses(2))).await, Some(addresses(2)));
+        assert_eq!(complete(&lookups, failure(false)).await, None);
+        assert_eq!(complete(&lookups, failure(true)).await, None);
+    }
+
+    #[tokio::test]
+    async fn silent_resolver_does_not_block_a_known_name() {
+        let lookups = Lookups(Mutex::default());
+        complete(&lookups, Ok(addresses(1))).await;
+        let (respond, response) = mpsc::channel();
+        let found = lookups.share("peer:1", move |_| Ok(response.recv().unwrap())).await;
+        assert_eq!(found.unwrap(), addresses(1));
+        respond.send(addresses(2)).unwrap();
+    }
+
+    #[tokio::test]
+    async fn number_of_names_is_bounded() {
+        let lookups = Lookups(Mutex::default());
+        for number in 0..=NAME_COUNT_MAX {
+            lookups.share(&format!("peer{number}:1"), |_| Ok(addresses(1))).await.unwrap();
+        }
+        assert!(lookups.0.lock().len() <= NAME_COUNT_MAX);
+    }
+
+    #[test]
+    fn resolved_addresses_have_the_port() {
+        let found = resolve("localhost:2380").unwrap();
+        assert!(found.iter().all(|it| it.ip().is_loopback() && it.port() == 2380), "{found:?}");
+        assert!(!found.is_empty());
     }
 }
