@@ -123,11 +123,12 @@ impl TableLane {
     }
 }
 
-/// The free disk space beyond the reserve and the space for deletions. Free pages in the table's
-/// file are included whenever puts may use them, so that index flushes do not stop for lack of
-/// space while puts continue.
+/// The free space beyond the reserve and the space for deletions, on the disk and in the table's
+/// file. It is positive whenever puts may use that file, so that index flushes continue with them.
 fn room_bytes(disk: &dyn Disk, options: &Options, table: &Table, set_aside_bytes: u64) -> u64 {
     let on_disk = disk.free_bytes().unwrap_or(u64::MAX).saturating_sub(options.reserve_size_bytes);
-    let in_file = if has_room(options, table) { table.file_space().free_bytes() } else { 0 };
+    // A merge that used the file's own reserve would be abandoned, and then planned again.
+    let spare = table.file_space().free_bytes().saturating_sub(options.reserve_size_bytes);
+    let in_file = if has_room(options, table) { spare.max(1) } else { 0 };
     on_disk.saturating_sub(set_aside_bytes).saturating_add(in_file)
 }
