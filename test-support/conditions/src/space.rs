@@ -35,6 +35,9 @@ const BATCH_KEY_COUNT: usize = 100;
 /// The keys are spread evenly over this many prefixes.
 const PREFIX_COUNT: u32 = 0x10000;
 
+/// The key that is deleted last, because a compaction keeps the tombstones of its own revision.
+const LAST_KEY: &str = "last";
+
 /// The longest time for filling, and for each step of freeing.
 const STEP_TIME_MAX: Duration = Duration::from_secs(300);
 
@@ -116,6 +119,7 @@ fn fill_with_files(cluster: &Cluster, scope: Scope) -> Result<()> {
 
 /// Writes keys until a put is rejected for lack of space, or a member exits.
 async fn fill_with_keys(cluster: &mut Cluster, key_size_bytes: usize) -> Result<()> {
+    call(cluster.kv(0).put(PutRequest { key: LAST_KEY.into(), ..PutRequest::default() })).await?;
     let (mut prng, deadline) = (Prng::new(0), Instant::now() + STEP_TIME_MAX);
     while Instant::now() < deadline {
         let success = (0..BATCH_KEY_COUNT).map(|_| random_put(&mut prng, key_size_bytes)).collect();
@@ -161,20 +165,25 @@ async fn delete_and_compact(cluster: &mut Cluster) -> Result<()> {
             span /= 2;
             continue;
         };
-        let request = CompactionRequest { revision, physical: true };
-        let compact = async |cluster: &Cluster| match call_within(
-            STEP_TIME_MAX,
-            cluster.kv(0).compact(request),
-        )
-        .await
-        {
-            Err(error) if !error.to_string().contains("has been compacted") => Err(error),
-            _ => Ok(()),
-        };
-        cluster.retry(compact).await.context("compaction")?;
+        compact(cluster, revision).await?;
         start += span;
     }
-    Ok(())
+    let request = DeleteRangeRequest { key: LAST_KEY.into(), ..DeleteRangeRequest::default() };
+    let delete = async |cluster: &Cluster| call(cluster.kv(0).delete_range(request.clone())).await;
+    let deleted = cluster.retry(delete).await.context("deletion")?;
+    compact(cluster, deleted.header.context("no header")?.revision).await
+}
+
+async fn compact(cluster: &mut Cluster, revision: i64) -> Result<()> {
+    let request = CompactionRequest { revision, physical: true };
+    let compact = async |cluster: &Cluster| {
+        let compacted = call_within(STEP_TIME_MAX, cluster.kv(0).compact(request)).await;
+        match compacted {
+            Err(error) if !error.to_string().contains("has been compacted") => Err(error),
+            _ => Ok(()),
+        }
+    };
+    cluster.retry(compact).await.context("compaction")
 }
 
 /// Fails while a member has not finished its compaction.
