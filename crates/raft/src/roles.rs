@@ -137,7 +137,11 @@ impl Raft {
             transfer || !self.core.is_bound_by_read_lease(),
             "an election must wait until the read lease expires"
         );
-        let campaign = self.new_campaign();
+        let mut campaign = self.new_campaign();
+        if self.core.vote == Some(self.core.id()) {
+            // This server's last campaign may have timed out while slow voters were syncing.
+            campaign.deadline = campaign.deadline + self.core.config.election_timeout;
+        }
         self.core.set_term(self.core.term.next());
         self.core.set_vote(self.core.id());
         self.transition(Role::Candidate(campaign));

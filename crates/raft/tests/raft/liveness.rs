@@ -44,23 +44,32 @@ proptest! {
 
     /// Syncs may take longer than the election timeout, as long as they do not count as stalls.
     #[test]
-    fn slow_disks_elect_a_leader(servers in 3u64..=5, seed in any::<u64>(), sync_ms in 0u64..1900) {
-        let mut world = World::new(servers, seed, |_| {});
-        for id in world.ids() {
-            world.node(id).manual_disk = true;
-            world.start(id, 0).unwrap();
-        }
-        run_with_slow_disks(&mut world, sync_ms, 10_000 + 20 * sync_ms);
-        prop_assert!(world.history.commit_max.0 > 0, "no leader has committed an entry");
+    fn slow_disks_elect_a_leader(
+        seed in any::<u64>(),
+        sync_times_ms in proptest::collection::vec(0u64..1900, 3..=5),
+    ) {
+        prop_assert!(commits_in_time(seed, &sync_times_ms, 60_000));
+    }
+
+    /// The candidate's own sync does not show how slow the voter is.
+    #[test]
+    fn fast_candidate_waits_for_a_slow_voter(seed in any::<u64>()) {
+        prop_assert!(commits_in_time(seed, &[0, 1900], 20_000));
     }
 }
 
-/// Advances time until an entry is committed. A sync covers the writes from before its start.
-fn run_with_slow_disks(world: &mut World, sync_ms: u64, duration_ms: u64) {
+/// Whether a new cluster, with one server for each sync time, commits an entry within
+/// `duration_ms`. A sync covers the writes from before its start.
+fn commits_in_time(seed: u64, sync_times_ms: &[u64], duration_ms: u64) -> bool {
     const STEP_MS: u64 = 20;
+    let mut world = World::new(sync_times_ms.len() as u64, seed, |_| {});
+    for id in world.ids() {
+        world.node(id).manual_disk = true;
+        world.start(id, 0).unwrap();
+    }
     let mut syncs = BTreeMap::new();
     for now_ms in (0..duration_ms / STEP_MS).map(|step| step * STEP_MS) {
-        for id in world.ids() {
+        for (id, sync_ms) in world.ids().into_iter().zip(sync_times_ms) {
             let write_count = world.node(id).writes.len();
             match syncs.get(&id) {
                 Some(&(end_ms, count)) if end_ms <= now_ms => {
@@ -72,10 +81,11 @@ fn run_with_slow_disks(world: &mut World, sync_ms: u64, duration_ms: u64) {
             }
         }
         if world.history.commit_max.0 > 0 {
-            return;
+            return true;
         }
         world.run_for(STEP_MS);
     }
+    false
 }
 
 fn run(servers: u64, seed: u64, steps: u64, lease: bool, faults: &[Fault]) {
