@@ -112,9 +112,11 @@ impl<'a> Etcd<'a> {
 
     /// Fails if raising the NOSPACE alarm for the cutover would disable etcd's permission checks.
     pub(super) async fn check_permissions_enforced(&self) -> Result<()> {
+        let mut knows_version = false;
         for (endpoint, name) in self.client.endpoints() {
             let status = timeout(PROBE_TIMEOUT, self.client.status(endpoint)).await;
             let Ok(Ok(StatusResponse { version, .. })) = status else { continue };
+            knows_version = true;
             let is_unguarded = UNGUARDED.iter().any(|old| version.starts_with(old));
             ensure!(
                 !is_unguarded || !self.has_authentication().await?,
@@ -123,6 +125,11 @@ impl<'a> Etcd<'a> {
                  this risk, add --unguarded"
             );
         }
+        ensure!(
+            knows_version || !self.has_authentication().await?,
+            "no etcd member reported its version, and old versions skip permission checks while \
+             they reject puts. Try again, or add --unguarded to accept this risk"
+        );
         Ok(())
     }
 
