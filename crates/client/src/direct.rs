@@ -51,13 +51,17 @@ impl Inner {
             if let Some(token) = &token {
                 token.write(&mut request);
             }
+            // An attempt that outlasts the connect timeout has connected.
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let earlier_cause =
+                connect_failure.take().filter(|_| remaining <= server.connect_timeout);
             let answer = tokio::time::timeout_at(deadline.into(), rpc(server.channel(), request));
             let status = match answer.await {
                 Ok(Ok(response)) => return Ok(response.into_inner()),
                 Ok(Err(status)) => status,
                 Err(_elapsed) => {
                     let cause = "timed out waiting for a response".to_owned();
-                    return Err(no_response(Failure::Unknown, connect_failure.unwrap_or(cause)));
+                    return Err(no_response(Failure::Unknown, earlier_cause.unwrap_or(cause)));
                 }
             };
             let failure = classify(&status);
