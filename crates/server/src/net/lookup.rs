@@ -17,8 +17,8 @@ use tokio::{sync::watch, time};
 /// The wait for the resolver before the last known addresses are used.
 const FALLBACK_DELAY: Duration = Duration::from_millis(250);
 
-/// Finished lookups are dropped when there are this many names. Callers of the peer port choose
-/// some of the names.
+/// Finished lookups are dropped when there are this many names, failed ones first. Callers of the
+/// peer port choose some of the names.
 const NAME_COUNT_MAX: usize = 256;
 
 /// The resolver is a resource of the process, so all of its servers share the lookups.
@@ -95,6 +95,9 @@ impl Lookups {
             Some(lookup) => lookup.borrow().clone(),
             None => Err(LookupError::new("name lookup was cancelled", true)),
         };
+        if lookups.len() >= NAME_COUNT_MAX {
+            lookups.retain(|_, lookup| is_running(lookup) || lookup.borrow().is_ok());
+        }
         if lookups.len() >= NAME_COUNT_MAX {
             lookups.retain(|_, lookup| is_running(lookup));
         }
