@@ -1,7 +1,8 @@
 //! The state of one peer: addresses, connections, queues and counters.
 //!
 //! Invariants:
-//! - `Connected` and `Disconnected` alternate, starting with `Connected`;
+//! - `Connected` and `Disconnected` alternate, starting with `Connected`. The exception: if frames
+//!   arrive after `Disconnected`, it is repeated when an incoming connection closes;
 //! - frames of one kind are delivered in send order, possibly with gaps. A new incoming connection
 //!   disables the older one of its kind before it delivers its first frame.
 
@@ -84,6 +85,8 @@ struct State {
     /// The last reported connection state.
     connected: bool,
     disconnected_at: Option<Instant>,
+    /// A frame was delivered after the last report of the connection state.
+    has_delivered: bool,
 }
 
 impl State {
@@ -255,6 +258,10 @@ impl Peer {
         if kind == ConnectionKind::Control {
             self.report(&mut state, false);
         }
+        // Raft takes any frame as a sign of life, which cancels a failover that has begun.
+        if state.disconnected_at.is_some() && std::mem::take(&mut state.has_delivered) {
+            self.events.on_event(PeerEvent::Disconnected { peer: self.id });
+        }
     }
 
     /// Handles a pong on the outgoing control connection. If only the incoming connection was lost
@@ -269,10 +276,11 @@ impl Peer {
 
     /// Delivers a frame, unless its connection was replaced. Returns false if the inbox is full.
     pub(super) fn deliver(&self, kind: ConnectionKind, number: u64, payload: Bytes) -> bool {
-        let state = self.state.lock();
+        let mut state = self.state.lock();
         if !state.is_current(kind, number) {
             return true;
         }
+        state.has_delivered = true;
         let size = payload.len() as u64;
         let taken = self.events.on_event(PeerEvent::Frame { peer: self.id, lane: kind, payload });
         drop(state);
@@ -293,6 +301,7 @@ impl Peer {
             return;
         }
         state.connected = connected;
+        state.has_delivered = false;
         state.disconnected_at = (!connected).then(Instant::now);
         let peer = self.id;
         let event = match connected {

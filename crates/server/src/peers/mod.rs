@@ -186,6 +186,7 @@ pub enum PeerEvent {
         peer: MemberId,
     },
     /// A control connection to or from this peer has closed. This suggests that the peer has died.
+    /// Repeated after frames that were still in transit.
     Disconnected {
         /// The peer.
         peer: MemberId,

@@ -24,16 +24,21 @@ struct Observed {
     /// Last number received, by connection.
     last: [AtomicU64; 2],
     connected: AtomicBool,
+    /// The last event was a frame.
+    has_received: AtomicBool,
     /// The violated guarantees.
     violations: Mutex<BTreeSet<&'static str>>,
 }
 
 impl Observed {
     fn on_event(&self, event: PeerEvent) {
+        let is_frame = matches!(event, PeerEvent::Frame { .. });
+        let is_after_frame = self.has_received.swap(is_frame, Ordering::Relaxed);
         match event {
             PeerEvent::Connected { .. } | PeerEvent::Disconnected { .. } => {
                 let is_up = matches!(event, PeerEvent::Connected { .. });
-                self.check(self.connected.swap(is_up, Ordering::Relaxed) != is_up, "alternation");
+                let has_changed = self.connected.swap(is_up, Ordering::Relaxed) != is_up;
+                self.check(has_changed || (!is_up && is_after_frame), "alternation");
             }
             PeerEvent::Superseded { .. } | PeerEvent::Removed { .. } => self.check(false, "exit"),
             PeerEvent::Frame { lane: kind, payload: bytes, .. } => {

@@ -11,7 +11,7 @@ use kvraft_base::limits::{
 use tokio::io::AsyncWriteExt as _;
 
 use super::{
-    A, B, C, ConnectionKind, PeerConfig, PeerEvent, TEST_TIME_MAX, config,
+    A, B, C, ConnectionKind, PeerConfig, PeerEvent, TEST_TIME_MAX, config, frame,
     handshake::{greet, hello},
     listener, pair,
     proxy::Proxy,
@@ -66,6 +66,23 @@ async fn peer_exit_is_detected_immediately() {
     a.wait_for(&PeerEvent::Disconnected { peer: B }).await;
     let _second = start(again, config(B, &[(A, a_at)]));
     a.connected(B).await;
+}
+
+/// A killed leader's last frames can arrive after the outgoing connection has failed. They make the
+/// leader appear alive, so without another event, failover would wait for the election timeout.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn disconnection_is_reported_again_after_late_frames() {
+    let ((a, a_at), (b, b_at)) = (listener(), listener());
+    let proxy = Proxy::start(b_at).await;
+    let mut a = start(a, config(A, &[(B, proxy.address)]));
+    let b = start(b, config(B, &[(A, a_at)]));
+    a.connected(B).await;
+    drop(proxy);
+    a.wait_for(&PeerEvent::Disconnected { peer: B }).await;
+    b.send(A, b"late").await;
+    a.wait_for(&frame(B, b"late")).await;
+    drop(b);
+    a.wait_for(&PeerEvent::Disconnected { peer: B }).await;
 }
 
 /// A peer that accepts and then goes silent is disconnected after the silence timeout.
