@@ -98,7 +98,7 @@ impl Lookups {
         if lookups.len() >= NAME_COUNT_MAX {
             lookups.retain(|_, lookup| is_running(lookup) || lookup.borrow().is_ok());
         }
-        if lookups.len() >= NAME_COUNT_MAX {
+        if lookups.values().filter(|lookup| !is_running(lookup)).count() >= NAME_COUNT_MAX {
             lookups.retain(|_, lookup| is_running(lookup));
         }
         let (sender, lookup) = watch::channel(last);

@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! - `Connected` and `Disconnected` alternate, starting with `Connected`. The exception: if frames
-//!   arrive after `Disconnected`, it is repeated when an incoming connection closes;
+//!   arrive after `Disconnected`, it is repeated when an incoming connection closes, or a new
+//!   process replaces it;
 //! - frames of one kind are delivered in send order, possibly with gaps. A new incoming connection
 //!   disables the older one of its kind before it delivers its first frame.
 
@@ -230,6 +231,7 @@ impl Peer {
             let previous = std::mem::take(&mut state.incoming);
             previous.iter().flatten().for_each(|(_, token)| token.cancel());
             self.report(&mut state, false);
+            self.repeat_disconnected(&mut state);
         }
         state.incarnation = incarnation;
         state.incoming_count += 1;
@@ -258,7 +260,11 @@ impl Peer {
         if kind == ConnectionKind::Control {
             self.report(&mut state, false);
         }
-        // Raft takes any frame as a sign of life, which cancels a failover that has begun.
+        self.repeat_disconnected(&mut state);
+    }
+
+    /// Reports a disconnection again, because a leader's late messages cancel Raft's fast failover.
+    fn repeat_disconnected(&self, state: &mut State) {
         if state.disconnected_at.is_some() && std::mem::take(&mut state.has_delivered) {
             self.events.on_event(PeerEvent::Disconnected { peer: self.id });
         }

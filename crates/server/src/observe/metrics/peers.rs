@@ -47,6 +47,8 @@ struct Peer {
     sent_index: Option<Index>,
     received: Transfers,
     disconnects: u64,
+    /// Keeps a repeated `Disconnected` from being counted.
+    is_disconnected: bool,
 }
 
 #[derive(Default)]
@@ -79,7 +81,13 @@ pub(super) struct PeerMetrics(Mutex<State>);
 impl PeerMetrics {
     pub(super) fn on_input(&self, input: &NodeIn) {
         match input {
-            NodeIn::Disconnected(id) => self.0.lock().peer(*id).disconnects += 1,
+            NodeIn::Connected(id) => self.0.lock().peer(*id).is_disconnected = false,
+            NodeIn::Disconnected(id) => {
+                let mut state = self.0.lock();
+                let peer = state.peer(*id);
+                peer.disconnects += u64::from(!peer.is_disconnected);
+                peer.is_disconnected = true;
+            }
             NodeIn::InstallRefused(_) => self.0.lock().end_import(None),
             _ => {}
         }
