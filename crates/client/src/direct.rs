@@ -51,7 +51,8 @@ impl Inner {
             if let Some(token) = &token {
                 token.write(&mut request);
             }
-            // An attempt that outlasts the connect timeout has connected.
+            // A request that is still pending after the connect timeout has a connection, so an
+            // earlier connect failure is not the cause of its timeout.
             let remaining = deadline.saturating_duration_since(Instant::now());
             let earlier_cause =
                 connect_failure.take().filter(|_| remaining <= server.connect_timeout);

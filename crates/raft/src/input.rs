@@ -79,7 +79,7 @@ pub enum Input {
         /// The peer.
         peer: MemberId,
     },
-    /// The connection to this peer has closed.
+    /// The connection to this peer has closed. May be repeated without a `Connected` in between.
     Disconnected {
         /// The peer.
         peer: MemberId,

@@ -104,7 +104,7 @@ impl Raft {
         }
     }
 
-    /// Postpones the next campaign, unless a leader is known.
+    /// Postpones the next campaign of a candidate, or of a follower without a leader.
     pub(crate) fn delay_election(&mut self, delay: Duration) {
         let deadline = match &mut self.role {
             Role::Follower(Follower { leader: None, deadline, .. })

@@ -162,7 +162,7 @@ pub enum NodeIn {
     },
     /// A peer's connection came up.
     Connected(MemberId),
-    /// A peer's connection closed.
+    /// A peer's connection closed. May be repeated without a `Connected` in between.
     Disconnected(MemberId),
     /// An external report that the leader has failed. It may be wrong.
     LeaderSuspected,

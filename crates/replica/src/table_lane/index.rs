@@ -124,7 +124,7 @@ impl TableLane {
 }
 
 /// The free space beyond the reserve and the space for deletions, on the disk and in the table's
-/// file. It is positive whenever puts may use that file, so that index flushes continue with them.
+/// file. It is positive whenever puts may use that file, so index flushes do not stop before puts.
 fn room_bytes(disk: &dyn Disk, options: &Options, table: &Table, set_aside_bytes: u64) -> u64 {
     let on_disk = disk.free_bytes().unwrap_or(u64::MAX).saturating_sub(options.reserve_size_bytes);
     // A merge that used the file's own reserve would be abandoned, and then planned again.

@@ -1,7 +1,8 @@
 //! Simulated delivery of frames between servers, and of connection notifications.
 //!
-//! Invariants, as for real connections:
-//! - a process's notifications about a peer alternate, start with "connected", and stay in order;
+//! Invariants:
+//! - a process's notifications about a peer alternate, start with "connected", and stay in order.
+//!   Only real connections repeat "disconnected" after late frames;
 //! - two processes that can reach each other are both eventually notified that they are connected.
 
 use std::{collections::BTreeMap, time::Duration};
