@@ -9,14 +9,15 @@
 //!   loopback. Otherwise the operator decides on them;
 //! - an update holds only the fields that differ, because the server's view of the other fields may
 //!   be stale. As an exception, if any member's client addresses are missing, each server publishes
-//!   its own once, because each initial member may know only its own client addresses.
+//!   its own once, because each initial member may know only its own client addresses;
+//! - after a committed update, a server waits until its own configuration includes that update.
 //!
 //! If the server's configuration omits its name or an address, the last published one is kept.
 
 use std::time::Duration;
 
-use kvraft_base::{Instant, MemberId, MemberInfo, Members};
-use kvraft_raft::{Change, InfoUpdate};
+use kvraft_base::{Index, Instant, MemberId, MemberInfo, Members};
+use kvraft_raft::{Change, InfoUpdate, Membership};
 
 /// Delay after a rejection, which occurs during another change or just after an election.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -26,7 +27,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 pub struct Announcer {
     me: MemberId,
     is_local: fn(&str) -> bool,
-    has_announced: bool,
+    /// The index of the last committed announcement.
+    announced: Option<Index>,
     retry_at: Instant,
 }
 
@@ -34,22 +36,26 @@ impl Announcer {
     /// Creates an announcer. `is_local` returns whether other machines cannot reach an address.
     #[must_use]
     pub fn new(me: MemberId, is_local: fn(&str) -> bool) -> Self {
-        Self { me, is_local, has_announced: false, retry_at: Instant::ZERO }
+        Self { me, is_local, announced: None, retry_at: Instant::ZERO }
     }
 
     /// Returns the announcement to submit once a leader is known, if one is needed, and the
-    /// earliest time to submit it. `members` is the configuration in force.
+    /// earliest time to submit it.
     #[must_use]
-    pub fn next(&self, members: &Members, own: &MemberInfo) -> Option<(Change, Instant)> {
-        let info = update_to_announce(self, members, own)?;
+    pub fn next(&self, in_force: &Membership, own: &MemberInfo) -> Option<(Change, Instant)> {
+        // A lagging follower would otherwise repeat its update once per round trip.
+        if self.announced.is_some_and(|index| in_force.index < index) {
+            return None;
+        }
+        let info = update_to_announce(self, &in_force.members, own)?;
         Some((Change::Update { id: self.me, info }, self.retry_at))
     }
 
-    /// Records the outcome of an announcement.
-    pub fn on_outcome(&mut self, now: Instant, is_committed: bool) {
-        match is_committed {
-            true => self.has_announced = true,
-            false => self.retry_at = now + RETRY_INTERVAL,
+    /// Records the outcome of an announcement: its index if it was committed.
+    pub fn on_outcome(&mut self, now: Instant, committed: Option<Index>) {
+        match committed {
+            Some(_) => self.announced = committed,
+            None => self.retry_at = now + RETRY_INTERVAL,
         }
     }
 }
@@ -57,12 +63,12 @@ impl Announcer {
 /// Returns an update if this server's entry in `members` differs from `own`, or if other servers
 /// may lack its client addresses.
 fn update_to_announce(it: &Announcer, members: &Members, own: &MemberInfo) -> Option<InfoUpdate> {
-    let Announcer { me, is_local, has_announced, .. } = *it;
+    let Announcer { me, is_local, announced, .. } = *it;
     if !members.contains(me) {
         return None;
     }
     let has_clients = |id| members.info(id).is_some_and(|info| !info.client_addresses.is_empty());
-    let is_shared = has_announced || members.ids().into_iter().all(has_clients);
+    let is_shared = announced.is_some() || members.ids().into_iter().all(has_clients);
     let known = members.info(me).cloned().unwrap_or_default();
     let name = if !own.name.is_empty() {
         own.name.clone()
@@ -116,7 +122,7 @@ mod tests {
 
     fn next(members: &Members, own: &MemberInfo, has_announced: bool) -> Option<InfoUpdate> {
         let mut announcer = Announcer::new(ME, |address| address.starts_with("127."));
-        announcer.on_outcome(Instant::ZERO, has_announced);
+        announcer.on_outcome(Instant::ZERO, has_announced.then_some(Index(1)));
         update_to_announce(&announcer, members, own)
     }
 
@@ -163,6 +169,21 @@ mod tests {
         for (known, own, update) in cases {
             assert_eq!(next(&known, own, true), update, "{known:?}, {own:?}");
         }
+    }
+
+    #[test]
+    fn lagging_follower_does_not_repeat_a_committed_announcement() {
+        let own = info("b", "b:2380", "b:2379");
+        let outdated = |index| Membership {
+            index: Index(index),
+            members: known(info("", "b:2380", "")).into(),
+            committed: true,
+        };
+        let mut announcer = Announcer::new(ME, |_| false);
+        assert!(announcer.next(&outdated(3), &own).is_some());
+        announcer.on_outcome(Instant::ZERO, Some(Index(7)));
+        assert_eq!(announcer.next(&outdated(6), &own), None);
+        assert!(announcer.next(&outdated(8), &own).is_some(), "a later change is corrected");
     }
 
     /// If any member's client address is missing, the other servers may lack this server's too.

@@ -27,13 +27,16 @@ pub(crate) async fn announce(
         let membership = members.borrow_and_update().in_force().clone();
         let own = with_client_address(&own, membership.members.info(me), bound);
         let has_leader = *leader_known.borrow_and_update();
-        match announcer.next(&membership.members, &own) {
+        match announcer.next(&membership, &own) {
             Some((_, at)) if driver.now() < at => driver.sleep_until(at).await,
             Some((change, _)) if has_leader => {
                 let outcome = driver.ask(|_| ClientRequest::ChangeMembers(vec![change])).await;
-                let is_committed = matches!(outcome, Some(Outcome::Changed(Ok(_))));
-                announcer.on_outcome(driver.now(), is_committed);
-                if !is_committed {
+                let committed = match &outcome {
+                    Some(Outcome::Changed(Ok(membership))) => Some(membership.index),
+                    _ => None,
+                };
+                announcer.on_outcome(driver.now(), committed);
+                if committed.is_none() {
                     tracing::debug!(?outcome, "failed to publish this member's name and addresses");
                 }
             }

@@ -134,8 +134,11 @@ impl World {
                 self.policies_of(id).progress = CatchingUp::Done
             }
             (Policy::Announce, outcome) => {
-                let is_committed = matches!(outcome, Outcome::Changed(Ok(_)));
-                self.policies_of(id).announcer.on_outcome(now, is_committed);
+                let committed = match outcome {
+                    Outcome::Changed(Ok(membership)) => Some(membership.index),
+                    _ => None,
+                };
+                self.policies_of(id).announcer.on_outcome(now, committed);
                 self.record_decision(id, policy, || format!("{outcome:?}"));
             }
             _ => {}
@@ -155,8 +158,8 @@ impl World {
     fn announcement(&self, id: MemberId) -> Option<(Change, Instant)> {
         let server = &self.servers[&id];
         let lanes = server.lanes.as_ref().filter(|_| self.has_policy(Policy::Announce))?;
-        let members = lanes.node.raft().own_status().membership.members;
-        self.policies[&id].announcer.next(&members, &own_info(id, server.incarnation))
+        let membership = lanes.node.raft().own_status().membership;
+        self.policies[&id].announcer.next(&membership, &own_info(id, server.incarnation))
     }
 
     /// Checks that each member's client address is either unchanged or one that this member
