@@ -51,6 +51,10 @@ fn search(folder: &Path, depth: u32, found: &mut Vec<PathBuf>) {
         if path.file_stem().is_some_and(|name| name == kvraft_server::REPLACED_DIRECTORY) {
             continue;
         }
+        // The root of a file system has this directory, which only root can read.
+        if path.ends_with("lost+found") {
+            continue;
+        }
         if is_data_directory(&path) {
             found.push(path);
         } else if depth > 1 {
@@ -77,5 +81,16 @@ mod tests {
         std::fs::create_dir_all(folder.path().join("server-1/data")).unwrap();
         assert!(refuse_folder_above(folder.path()).is_ok());
         assert!(refuse_folder_above(&folder.path().join("missing")).is_ok());
+    }
+
+    /// A corrupt `identity` stands in for missing permissions, which would not stop root.
+    #[test]
+    fn unreadable_lost_and_found_is_not_a_data_directory() {
+        for (name, is_accepted) in [("lost+found", true), ("server-1", false)] {
+            let folder = tempfile::tempdir().unwrap();
+            std::fs::create_dir(folder.path().join(name)).unwrap();
+            std::fs::write(folder.path().join(name).join("identity"), "corrupt").unwrap();
+            assert_eq!(refuse_folder_above(folder.path()).is_ok(), is_accepted, "{name}");
+        }
     }
 }
