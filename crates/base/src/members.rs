@@ -326,17 +326,10 @@ impl Members {
         self.id_max
     }
 
-    /// The id for the next new member. It differs from all earlier ids even as an `f64`, which is
-    /// how JavaScript and jq read the numbers in JSON output.
+    /// The id for the next new member.
     #[must_use]
     pub fn next_id(&self) -> MemberId {
-        /// Twice the distance between adjacent `f64` values just below `u64::MAX`.
-        const GAP: u64 = 4096;
-        let is_rounded = self.id_max.0 >= 1 << f64::MANTISSA_DIGITS;
-        match is_rounded && self.id_max.0 < u64::MAX - GAP {
-            true => MemberId(self.id_max.0 + GAP),
-            false => self.id_max.next(),
-        }
+        self.id_max.next()
     }
 
     /// Whether the members for which `holds` is true form a quorum: a strict majority of the

@@ -41,16 +41,6 @@ fn members_round_trip() {
 }
 
 #[test]
-fn next_id_is_distinct_as_a_json_number() {
-    let next_id = |id| Members::new([MemberId(id)]).unwrap().next_id().0;
-    let as_double = |id: u64| id.to_string().parse::<f64>().unwrap();
-    for id in [3, (1 << 53) - 1, 1 << 53, (1 << 63) - 1, (1 << 63) + 3072, u64::MAX - 5000] {
-        assert!(as_double(id) < as_double(next_id(id)), "{id}");
-    }
-    assert_eq!(next_id(u64::MAX - 2), u64::MAX - 1);
-}
-
-#[test]
 fn version_1_encoding_is_still_decoded() {
     let mut writer = Writer::new();
     writer.u8(1).count(2).u64(1).u64(3).count(0).count(0);
