@@ -4,7 +4,9 @@
 //! Planted bugs show that the simulator can find bugs. Without that, a passing simulation would
 //! prove little.
 
-use std::collections::BTreeSet;
+pub(crate) mod switches;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -38,6 +40,16 @@ impl Bug {
         );
         Ok(Self { name, patch: patch.to_path_buf(), check, rule, chaos_check })
     }
+
+    /// Applies the patch to the files in `folder`.
+    fn apply(&self, folder: &Path) -> Result<()> {
+        let mut command = Command::new("git");
+        command.arg("apply").arg(&self.patch).current_dir(folder);
+        // The folder may be inside the repository. `GIT_CEILING_DIRECTORIES` stops git from finding
+        // that repository and resolving the patch's paths against its root.
+        let parent = folder.parent().context("the folder has no parent")?;
+        output(command.env("GIT_CEILING_DIRECTORIES", parent)).map(drop)
+    }
 }
 
 /// Returns all planted bugs, or the named ones.
@@ -55,6 +67,9 @@ pub(crate) fn planted(root: &Path, names: &[String]) -> Result<Vec<Bug>> {
     Ok(bugs)
 }
 
+/// The text of source files, by path from the root of the tree.
+pub(crate) type Sources = BTreeMap<String, String>;
+
 /// A copy of the tree in the target directory. It reuses the tree's compiled dependencies.
 pub(crate) struct Scratch {
     root: PathBuf,
@@ -65,24 +80,41 @@ pub(crate) struct Scratch {
 impl Scratch {
     /// Creates the copy and synchronizes it with the tree.
     pub(crate) fn new(root: &Path) -> Result<Self> {
+        Self::with_sources(root, &Sources::new())
+    }
+
+    /// Like [`Self::new`], with `sources` in place of the tree's files.
+    pub(crate) fn with_sources(root: &Path, sources: &Sources) -> Result<Self> {
         let target = target_folder(root)?;
         let scratch = Self { root: root.to_path_buf(), folder: target.join("planted"), target };
-        scratch.restore()?;
+        scratch.synchronize(sources)?;
         Ok(scratch)
     }
 
-    /// Synchronizes the copy with the tracked files. Writes only changed files, to keep rebuilds
-    /// short.
+    /// Resets the copy to the tracked files.
     pub(crate) fn restore(&self) -> Result<()> {
+        self.synchronize(&Sources::new())
+    }
+
+    /// Writes only changed files, to keep rebuilds short.
+    fn synchronize(&self, sources: &Sources) -> Result<()> {
         let git = ["-c", "safe.directory=*", "ls-files", "-z"];
         let listing = output(Command::new("git").args(git).current_dir(&self.root))?;
-        // Recreate the copy if a file was deleted from the tree, because the stale file would still
-        // be compiled.
         let files = self.folder.join("FILES");
         let copied = fs::read_to_string(&files).unwrap_or_default();
         let paths: BTreeSet<&str> = listing.split_terminator('\0').collect();
-        if copied.split_terminator('\0').any(|path| !paths.contains(path)) {
-            fs::remove_dir_all(&self.folder)?;
+        // A file that was deleted from the tree would still be compiled, and cargo rejects the
+        // empty folder of a deleted crate.
+        for stale in copied.split_terminator('\0').filter(|path| !paths.contains(path)) {
+            let stale = self.folder.join(stale);
+            if stale.symlink_metadata().is_ok() {
+                fs::remove_file(&stale)?;
+            }
+            for folder in stale.ancestors().skip(1) {
+                if fs::remove_dir(folder).is_err() {
+                    break;
+                }
+            }
         }
         fs::create_dir_all(&self.folder)?;
         fs::write(files, &listing)?;
@@ -97,7 +129,10 @@ impl Scratch {
                 }
                 continue;
             }
-            let contents = fs::read(&from).with_context(|| format!("reading {path}"))?;
+            let contents = match sources.get(path) {
+                Some(text) => text.clone().into_bytes(),
+                None => fs::read(&from).with_context(|| format!("reading {path}"))?,
+            };
             if fs::read(&to).ok().as_ref() != Some(&contents) {
                 fs::create_dir_all(to.parent().context("the path has no parent")?)?;
                 fs::write(&to, contents)?;
@@ -109,11 +144,7 @@ impl Scratch {
     /// Resets the copy and applies this bug's patch.
     pub(crate) fn plant(&self, bug: &Bug) -> Result<()> {
         self.restore()?;
-        let mut command = Command::new("git");
-        command.arg("apply").arg(&bug.patch).current_dir(&self.folder);
-        // The copy is inside the repository. `GIT_CEILING_DIRECTORIES` stops git from finding that
-        // repository and resolving the patch's paths against its root.
-        output(command.env("GIT_CEILING_DIRECTORIES", &self.target)).map(drop)
+        bug.apply(&self.folder)
     }
 
     /// Builds a binary from the copy and returns its path. The next build overwrites it.

@@ -1,28 +1,36 @@
 //! Simulates consecutive seeds until a named check fails, shrinks that run, and prints the result
-//! as one line of JSON. `cargo xtask bugs` rebuilds it for each planted bug.
+//! as one line of JSON. `cargo xtask bugs` builds it with the planted bugs.
 //!
 //! `kvraft sim` is slow to build, because it includes the server, the client and their
 //! dependencies. This binary contains little more than the simulator.
 //!
 //! Invariants:
 //! - only the named check counts; other failures are reported separately;
-//! - the program exits at its deadline, unless the bug makes a server's `step` function loop
-//!   forever.
+//! - all times are CPU time of the process, so results do not depend on the machine's load;
+//! - the program exits with an error if a server's `step` function loops forever.
 
 use std::{
     path::{Path, PathBuf},
     process::ExitCode,
     str::FromStr,
     sync::atomic::{AtomicU64, Ordering},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use clap::Parser;
+use cpu_time::ProcessTime;
 use kvraft_sim::{
     Check, Choices, Report, Scenario, Sometimes, page, record_scenario,
     sweep::{Executor, Minimized, Sweep, SweepOptions, Totals, minimize},
 };
 use serde_json::{Value, json};
+
+/// The allocator of `kvraft`, so that a search takes as long as in `kvraft sim`.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// The CPU time beyond its limits after which the program is considered stuck.
+const OVERRUN_SECONDS_MAX: u64 = 60;
 
 /// Searches consecutive seeds for a violation of one check.
 #[derive(Parser)]
@@ -41,10 +49,10 @@ struct Arguments {
     /// differ; or `happens:COUNTER`: this coverage counter must stay at zero
     #[arg(long, default_value = "any")]
     check: Goal,
-    /// Time limit for the search, in seconds
+    /// Time limit for the search, in CPU seconds
     #[arg(long, default_value_t = 60)]
     seconds: u64,
-    /// Time limit for shrinking the failing run, in seconds; 0 disables shrinking
+    /// Time limit for shrinking the failing run, in CPU seconds; 0 disables shrinking
     #[arg(long, default_value_t = 0)]
     shrink_seconds: u64,
     /// Number of threads
@@ -111,10 +119,10 @@ impl Goal {
     }
 }
 
-/// Worker threads that are cancelled after a time limit.
+/// Worker threads that are cancelled after a limit of CPU time.
 struct Threads {
     count: usize,
-    started: Instant,
+    started: ProcessTime,
     seconds_max: u64,
 }
 
@@ -134,12 +142,14 @@ impl Executor for Threads {
 
 impl Arguments {
     fn threads(&self, seconds_max: u64) -> Threads {
-        Threads { count: self.jobs, started: Instant::now(), seconds_max }
+        Threads { count: self.jobs, started: ProcessTime::now(), seconds_max }
     }
 }
 
 fn main() -> ExitCode {
-    match hunt(&Arguments::parse()) {
+    let arguments = Arguments::parse();
+    exit_when_stuck(arguments.seconds.saturating_add(arguments.shrink_seconds));
+    match hunt(&arguments) {
         Ok(line) => {
             println!("{line}");
             ExitCode::SUCCESS
@@ -149,6 +159,19 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// Starts a thread that exits the process once it has overrun its CPU time limit. A run can only be
+/// cancelled between events.
+fn exit_when_stuck(seconds_max: u64) {
+    let limit = Duration::from_secs(seconds_max.saturating_add(OVERRUN_SECONDS_MAX));
+    std::thread::spawn(move || {
+        while ProcessTime::now().as_duration() < limit {
+            std::thread::sleep(Duration::from_secs(1));
+        }
+        eprintln!("error: a run is stuck in one event after {limit:?} of CPU time");
+        std::process::exit(1);
+    });
 }
 
 /// Runs the search or replay, and returns the result as JSON.
@@ -197,6 +220,7 @@ fn hunt(arguments: &Arguments) -> Result<Value, String> {
         "seconds": seconds,
         "found": whole.map(|scenario| scenario.seed),
         "is_found": is_found,
+        "check": found.and_then(|report| Some(report.violation.as_ref()?.check.name())),
         "detail": detail,
         "others": others,
         "trace_hash": format!("{:016x}", totals.trace_hash),
