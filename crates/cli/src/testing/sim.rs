@@ -2,9 +2,11 @@
 
 mod counters;
 mod example;
+mod merge;
 mod panics;
 mod plan_files;
 mod report;
+mod shard;
 mod shrinking;
 mod sweep;
 mod threads;
@@ -54,6 +56,8 @@ const LAST_EVENT_COUNT: usize = 60;
         kvraft sim -n 5 --seed 42          the same run again\n  \
         kvraft sim --seeds 0..1000 --jobs 2   a sweep; each seed draws its own cluster size\n  \
         kvraft sim --seeds 0..1000 --profile disk --faults=-power   some faults only\n  \
+        kvraft sim --seeds 0..1000 --shard 1/2 --json > 1.json   half of a sweep\n  \
+        kvraft sim --merge 1.json 2.json   the summary of the whole sweep\n  \
         kvraft sim --seed 42 --write-plan run.plan   write the run as editable text\n  \
         kvraft sim --plan run.plan         run that plan\n  \
         kvraft sim --seed 42 --shrink      the smallest run that breaks the same rule\n  \
@@ -63,8 +67,8 @@ const LAST_EVENT_COUNT: usize = 60;
         During a sweep on a terminal, t and Enter print its status, and Ctrl-C stops it and\n\
         prints the results so far.\n\n\
         Exit codes: 0 clean, 100 a rule was broken, 101 two runs of one seed differed,\n\
-        130 interrupted without a violation, 2 invalid arguments or a file that cannot be read or\n\
-        written."
+        130 interrupted without a violation, 2 invalid arguments, a file that cannot be read or\n\
+        written, or a missing, duplicate or foreign shard."
 )]
 pub(crate) struct SimArgs {
     /// Number of servers, 1 to 7 [default: 3 for one run; derived from each seed in a sweep]
@@ -101,16 +105,29 @@ pub(crate) struct SimArgs {
     )]
     faults: Option<String>,
     /// Simulate only the I-th of N equal parts of the seeds, as in 1/4
-    #[arg(long, value_name = "I/N", requires = "seeds", value_parser = sweep::parse_shard)]
-    shard: Option<sweep::Shard>,
+    #[arg(long, value_name = "I/N", requires = "seeds", value_parser = shard::parse_shard)]
+    shard: Option<shard::Shard>,
+    /// Merge the --json summaries of all shards of a sweep, and exit as that sweep would. A file
+    /// may hold several summaries
+    #[arg(
+        long,
+        value_name = "FILE",
+        num_args = 1..,
+        conflicts_with_all = [
+            "seed", "seeds", "servers", "clients", "ops_max", "seconds", "profile", "faults",
+            "jobs", "shard", "seed_seconds_max", "slow_seconds", "stats", "history", "html",
+            "trace_dir", "plan", "write_plan", "shrink", "ui", "example", "max_fail", "trace"
+        ]
+    )]
+    merge: Vec<PathBuf>,
     /// Timeout for one seed of a sweep, in seconds of real time; a seed that exceeds it twice fails
     #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u64).range(1..))]
     seed_seconds_max: u64,
     /// Report seeds of a sweep that take longer than this, in seconds of real time
     #[arg(long, value_name = "SECONDS", default_value_t = 20)]
     slow_seconds: u64,
-    /// Print the speed of a sweep, as events, operations and virtual time per core-second, and its
-    /// memory usage
+    /// Print the speed of a sweep, as events and operations per second of CPU time and as virtual
+    /// time per real time, and its memory usage
     #[arg(long, requires = "seeds")]
     stats: bool,
     /// Print the outcome as one JSON object
@@ -236,13 +253,15 @@ impl SimArgs {
 pub(crate) fn main(args: &SimArgs) -> ExitCode {
     // Record panics instead of printing them, because they are reported as violations.
     panics::install_hook();
-    match &args.seeds {
-        Some(seeds) => sweep::sweep(args, seeds.clone()),
-        None => run_one_scenario(args).unwrap_or_else(|error| {
-            eprintln!("error: {error}");
-            ExitCode::from(EXIT_USAGE)
-        }),
-    }
+    let result = match &args.seeds {
+        Some(seeds) => Ok(sweep::sweep(args, seeds.clone())),
+        None if !args.merge.is_empty() => merge::merge(&args.merge, args.json),
+        None => run_one_scenario(args),
+    };
+    result.unwrap_or_else(|error| {
+        eprintln!("error: {error}");
+        ExitCode::from(EXIT_USAGE)
+    })
 }
 
 /// Builds the scenario for the arguments, and returns it with its origin.

@@ -32,6 +32,7 @@ mod request_faults;
 mod revert;
 mod scenarios;
 mod secure;
+mod shards;
 mod shell;
 mod sim;
 mod startup_log;

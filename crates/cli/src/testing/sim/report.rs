@@ -1,24 +1,70 @@
 //! The final report of a sweep, as text or JSON.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::Range, time::Duration};
 
 use kvraft_sim::{
     Choices,
     sweep::{Executor, FaultTotals, SweepOptions, Totals, Verdict},
 };
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::{SimArgs, counters::GROUPS, json_of, replay_command, threads::Threads};
+use super::{SimArgs, counters::GROUPS, json_of, replay_command, shard::Shard, threads::Threads};
 
 /// A finished sweep.
 pub(super) struct Summary<'a> {
     pub(super) args: &'a SimArgs,
+    /// The seeds of all shards.
+    pub(super) seeds: Range<u64>,
     pub(super) options: SweepOptions<'a>,
     pub(super) totals: &'a Totals,
     pub(super) threads: &'a Threads,
+    pub(super) cpu_time: Duration,
+    pub(super) is_interrupted: bool,
+}
+
+/// The figures of `--stats`.
+#[derive(Clone, Copy, Deserialize, Serialize)]
+pub(super) struct Stats {
+    events_per_core_second: f64,
+    operations_per_core_second: f64,
+    pub(super) times_real_time_median: f64,
+    pub(super) bytes_per_job: Option<u64>,
+}
+
+impl Stats {
+    pub(super) fn new(
+        events: u64,
+        operations: u64,
+        cpu_time: Duration,
+        times_real_time_median: f64,
+        bytes_per_job: Option<u64>,
+    ) -> Self {
+        let per_core_second = |count| count as f64 / cpu_time.as_secs_f64().max(1e-9);
+        Self {
+            events_per_core_second: per_core_second(events),
+            operations_per_core_second: per_core_second(operations),
+            times_real_time_median,
+            bytes_per_job,
+        }
+    }
+
+    pub(super) fn print(&self) {
+        println!(
+            "per core-second: {:.0} events, {:.0} checked operations",
+            self.events_per_core_second, self.operations_per_core_second,
+        );
+        let median = self.times_real_time_median;
+        println!("the median seed ran {median:.0} times as fast as real time");
+        if let Some(bytes) = self.bytes_per_job {
+            println!("peak memory: {} MB per job", bytes / 1_000_000);
+        }
+    }
 }
 
 impl Summary<'_> {
+    /// Returns the summary as JSON. `--merge` sums the numbers under keys that it does not know, so
+    /// any other new key needs a rule there.
     pub(super) fn json(&self) -> Value {
         let totals = self.totals;
         let failures = totals.failures.iter();
@@ -30,11 +76,20 @@ impl Summary<'_> {
             .iter()
             .map(|(name, fault)| (name, json!({"seeds": fault.seeds, "broken": fault.violations})));
         let mut value = json!({
+            "sweep": {
+                "seeds": format!("{:?}", self.seeds),
+                "servers": self.args.servers,
+                "replay": self.replay_template(),
+                "version": env!("CARGO_PKG_VERSION"),
+            },
+            "shard": self.args.shard.unwrap_or(Shard::WHOLE).to_string(),
+            "interrupted": self.is_interrupted,
             "seeds": totals.seeds,
             "operations": totals.operations,
             "events": totals.events,
             "virtual_seconds": totals.virtual_time.as_secs_f64(),
             "seconds": self.threads.elapsed().as_secs_f64(),
+            "cpu_seconds": self.cpu_time.as_secs_f64(),
             "trace_hash": format!("{:016x}", totals.trace_hash),
             "searched": totals.searched,
             "search_unknown": totals.search_unknown,
@@ -47,37 +102,23 @@ impl Summary<'_> {
             "failures": failures.collect::<Vec<_>>(),
         });
         if self.args.stats {
-            value["stats"] = json!({
-                "events_per_core_second": self.per_core_second(totals.events),
-                "operations_per_core_second": self.per_core_second(totals.operations),
-                "times_real_time_median": totals.median_speed().as_secs_f64(),
-                "bytes_per_job": self.peak_bytes_per_job(),
-            });
+            value["stats"] = json!(self.stats());
         }
         value
     }
 
     pub(super) fn print(&self) {
         let totals = self.totals;
-        if self.threads.is_cancelled() {
+        if self.is_interrupted {
             println!("interrupted after {} of {} seeds", totals.seeds, self.options.seed_count);
         }
-        let (failed, seeds) = (totals.failures.len(), seeds_of(totals.seeds));
-        match totals.verdict() {
-            Verdict::Clean => println!("clean: no rule was broken in {seeds}"),
-            Verdict::Nondeterministic => {
-                println!(
-                    "NOT DETERMINISTIC: no rule was broken, but two runs of one seed differed"
-                );
-            }
-            Verdict::Violated => println!("BROKEN: {failed} of {seeds} broke a rule"),
-        }
+        print_verdict(totals.verdict(), totals.failures.len(), totals.seeds);
         self.print_failures();
         self.print_counts();
         self.print_coverage();
         println!("\ntrace hash of all seeds: {:016x}", totals.trace_hash);
         if self.args.stats {
-            self.print_speed();
+            self.stats().print();
         }
     }
 
@@ -128,8 +169,7 @@ impl Summary<'_> {
     /// seed.
     fn print_coverage(&self) {
         let totals = self.totals;
-        let command = replay_command(Choices { servers: Some(0), ..self.options.choices }, 0);
-        let command = command.replacen("--seed 0 -n 0", "--seed SEED -n SERVERS", 1);
+        let command = self.replay_template();
         println!(
             "\neach line below ends with an example seed; to view its run: {command} --html \
              run.html"
@@ -153,25 +193,20 @@ impl Summary<'_> {
         }
     }
 
-    fn print_speed(&self) {
-        println!(
-            "per core-second: {:.0} events, {:.0} checked operations",
-            self.per_core_second(self.totals.events),
-            self.per_core_second(self.totals.operations),
-        );
+    fn stats(&self) -> Stats {
+        let Totals { events, operations, .. } = *self.totals;
         let median = self.totals.median_speed().as_secs_f64();
-        println!("the median seed ran {median:.0} times as fast as real time");
-        if let Some(bytes) = self.peak_bytes_per_job() {
-            println!("peak memory: {} MB per job", bytes / 1_000_000);
-        }
+        Stats::new(events, operations, self.cpu_time, median, self.peak_bytes_per_job())
     }
 
     fn replay(&self, seed: u64) -> String {
         replay_command(self.options.choices, seed)
     }
 
-    fn per_core_second(&self, count: u64) -> f64 {
-        count as f64 / self.totals.real_time.as_secs_f64().max(1e-9)
+    /// Returns the command that replays a seed, with placeholders for the seed and its servers.
+    fn replay_template(&self) -> String {
+        let command = replay_command(Choices { servers: Some(0), ..self.options.choices }, 0);
+        command.replacen("--seed 0 -n 0", "--seed SEED -n SERVERS", 1)
     }
 
     /// The peak resident memory of this process divided by the number of threads, if available.
@@ -180,6 +215,17 @@ impl Summary<'_> {
         let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
         let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
         Some(kib * 1_024 / self.threads.count)
+    }
+}
+
+pub(super) fn print_verdict(verdict: Verdict, failed_count: usize, seed_count: u64) {
+    let seeds = seeds_of(seed_count);
+    match verdict {
+        Verdict::Clean => println!("clean: no rule was broken in {seeds}"),
+        Verdict::Nondeterministic => {
+            println!("NOT DETERMINISTIC: no rule was broken, but two runs of one seed differed");
+        }
+        Verdict::Violated => println!("BROKEN: {failed_count} of {seeds} broke a rule"),
     }
 }
 

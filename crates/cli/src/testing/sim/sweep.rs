@@ -23,7 +23,7 @@ use kvraft_sim::{
 
 use super::{
     EXIT_DIFFERS, EXIT_INTERRUPTED, LAST_EVENT_COUNT, SimArgs, panics, print_violation,
-    replay_command, report::Summary, threads::Threads,
+    replay_command, report::Summary, shard::Shard, threads::Threads,
 };
 pub(super) use crate::common::seeds::parse_seeds;
 use crate::common::{exit_codes::EXIT_VIOLATION, progress, signals::Stop};
@@ -37,23 +37,6 @@ const REPEATED_ONE_IN: u64 = 20;
 /// After Ctrl-C, a seed that does not stop within this time is reported as stuck.
 const STOP_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// One of `count` equal parts of a sweep's seeds, selected by `--shard`. `index` starts at 1.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Shard {
-    index: u64,
-    count: u64,
-}
-
-pub(super) fn parse_shard(text: &str) -> Result<Shard, String> {
-    let parts = text.split_once('/').and_then(|(index, count)| {
-        Some(Shard { index: index.parse().ok()?, count: count.parse().ok()? })
-    });
-    match parts {
-        Some(shard) if 1 <= shard.index && shard.index <= shard.count => Ok(shard),
-        Some(_) | None => Err("expected I/N with I from 1 to N, as in 1/4".to_owned()),
-    }
-}
-
 /// A request to the thread that monitors a sweep.
 enum Request {
     PrintStatus,
@@ -62,12 +45,11 @@ enum Request {
 
 /// Runs the seeds, prints the results and returns the exit code.
 pub(super) fn sweep(args: &SimArgs, seeds: Range<u64>) -> ExitCode {
-    let Shard { index, count } = args.shard.unwrap_or(Shard { index: 1, count: 1 });
-    let first_seed = seeds.start.saturating_add(index - 1);
+    let shard = args.shard.unwrap_or(Shard::WHOLE);
     let options = SweepOptions {
-        first_seed,
-        seed_step: count,
-        seed_count: seeds.end.saturating_sub(first_seed).div_ceil(count),
+        first_seed: shard.first_seed(&seeds),
+        seed_step: shard.count,
+        seed_count: shard.seed_count(&seeds),
         choices: args.choices(args.servers, 0),
         timeout: Duration::from_secs(args.seed_seconds_max),
         repeat_one_in: Some(REPEATED_ONE_IN),
@@ -111,15 +93,28 @@ pub(super) fn sweep(args: &SimArgs, seeds: Range<u64>) -> ExitCode {
     bar.finish_and_clear();
 
     let totals = sweep.totals();
-    let summary = Summary { args, options, totals: &totals, threads: &threads };
+    let (cpu_time, is_interrupted) = (threads.cpu_time(), threads.is_cancelled());
+    let summary = Summary {
+        args,
+        seeds,
+        options,
+        totals: &totals,
+        threads: &threads,
+        cpu_time,
+        is_interrupted,
+    };
     if args.json {
         println!("{}", summary.json());
     } else {
         summary.print();
         print_shortest_failure(&totals, options);
     }
-    ExitCode::from(match totals.verdict() {
-        Verdict::Clean if threads.is_cancelled() => EXIT_INTERRUPTED,
+    exit_code(totals.verdict(), is_interrupted)
+}
+
+pub(super) fn exit_code(verdict: Verdict, is_interrupted: bool) -> ExitCode {
+    ExitCode::from(match verdict {
+        Verdict::Clean if is_interrupted => EXIT_INTERRUPTED,
         Verdict::Clean => 0,
         Verdict::Nondeterministic => EXIT_DIFFERS,
         Verdict::Violated => EXIT_VIOLATION,

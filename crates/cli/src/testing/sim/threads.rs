@@ -10,12 +10,14 @@ use std::{
     time::{Duration, Instant},
 };
 
+use cpu_time::ProcessTime;
 use kvraft_sim::sweep::Executor;
 
 pub(super) struct Threads {
     pub(super) count: u64,
     pub(super) is_interrupted: Arc<AtomicBool>,
     started: Instant,
+    cpu_started: ProcessTime,
     time_limit: Duration,
 }
 
@@ -25,7 +27,13 @@ impl Threads {
     pub(super) fn new(count: Option<u64>, time_limit: Duration) -> Self {
         let cores = || thread::available_parallelism().map_or(1, NonZero::get) as u64;
         let count = count.unwrap_or_else(cores);
-        Self { count, is_interrupted: Arc::default(), started: Instant::now(), time_limit }
+        let (started, cpu_started) = (Instant::now(), ProcessTime::now());
+        Self { count, is_interrupted: Arc::default(), started, cpu_started, time_limit }
+    }
+
+    /// Returns the CPU time that the whole process has used since the start.
+    pub(super) fn cpu_time(&self) -> Duration {
+        self.cpu_started.elapsed()
     }
 }
 
