@@ -14,6 +14,7 @@
 mod certificate;
 mod chain;
 mod credentials;
+mod expiry;
 mod files;
 mod profile;
 mod rejection;
@@ -42,6 +43,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, rustls::pki_types::ServerName};
 
 use self::{certificate::Certificate, credentials::Credentials, verifier::Verifier};
 pub use self::{
+    expiry::{EXPIRY_NOTICE, Expiry},
     profile::Purpose,
     rejection::{Reason, Rejection},
     reload::LOOK_INTERVAL,
@@ -118,10 +120,28 @@ impl Connector {
     where
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
+        Ok(self.connect_with_expiry(address, stream).await?.0)
+    }
+
+    /// Performs the handshake, and also returns the expiry of the server's certificate.
+    ///
+    /// # Errors
+    /// As [`Connector::connect`].
+    pub async fn connect_with_expiry<S>(
+        &self,
+        address: &str,
+        stream: S,
+    ) -> io::Result<(Stream, Option<Expiry>)>
+    where
+        S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    {
         let verifier = self.0.verifier(Some(host(address)));
         let config = self.0.client_config(Arc::clone(&verifier)).map_err(io::Error::other)?;
         let handshake = TlsConnector::from(Arc::new(config)).connect(server_name(address)?, stream);
-        Ok(Stream::open(complete(&verifier, handshake).await?))
+        let stream = complete(&verifier, handshake).await?;
+        let presented = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        let expiry = presented.and_then(|der| Certificate::parse(der)).as_ref().map(Expiry::of);
+        Ok((Stream::open(stream), expiry))
     }
 }
 

@@ -113,7 +113,7 @@ fn command_reference_matches_help() {
 }
 
 /// The meaning of each label.
-const LABELS: [(&str, &str); 19] = [
+const LABELS: [(&str, &str); 20] = [
     ("alarm_type", "`NOSPACE` or `CORRUPT`"),
     ("class", "the queue: `write`, `linearizable_read` or `local_read`"),
     ("client", "the address of a client's connection"),
@@ -130,14 +130,19 @@ const LABELS: [(&str, &str); 19] = [
     ("Remote", "the peer's member id"),
     ("server_id", "a member id"),
     ("server_version", "the etcd version whose API is served"),
+    ("setting", "the setting that names the file, such as `peer-cert-file`"),
     ("success", "`true` or `false`"),
     ("To", "the receiving peer's member id"),
     ("type", "`unary` or `stream`"),
 ];
 
-/// Metrics that have series only while requests are queued, and their label.
-const QUEUE_LABELS: [(&str, &str); 2] =
-    [("kvraft_client_queued_requests", "client"), ("kvraft_prefix_queued_requests", "prefix")];
+/// Metrics that have series only with TLS or while requests are queued, and their label.
+const CONDITIONAL_LABELS: [(&str, &str); 4] = [
+    ("kvraft_certificate_expiring", "setting"),
+    ("kvraft_certificate_expiry_timestamp_seconds", "setting"),
+    ("kvraft_client_queued_requests", "client"),
+    ("kvraft_prefix_queued_requests", "prefix"),
+];
 
 #[derive(Default)]
 struct Metric {
@@ -178,7 +183,7 @@ fn scrape_cluster() -> BTreeMap<String, Metric> {
     found(&mut nodes, &["--set", "metrics=extensive"]);
     nodes[0].wait(&["quota", "set", "k", "1MiB"], |_| true);
     let mut metrics = BTreeMap::new();
-    for (name, label) in QUEUE_LABELS {
+    for (name, label) in CONDITIONAL_LABELS {
         let labels = Some(BTreeSet::from([label.to_owned()]));
         metrics.insert(name.to_owned(), Metric { labels, ..Metric::default() });
     }

@@ -6,7 +6,7 @@
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use kvraft_tls::{
-    Purpose, Reason, TlsError, TlsSettings, TlsVersion, own_certificate_problems,
+    EXPIRY_NOTICE, Purpose, Reason, TlsError, TlsSettings, TlsVersion, own_certificate_problems,
     revocation_warnings,
 };
 
@@ -16,9 +16,6 @@ use crate::{
 };
 
 const AUTH_TOKEN_TTL_DEFAULT: Duration = Duration::from_secs(300);
-
-/// How long before a certificate expires the warnings start.
-const EXPIRY_NOTICE: Duration = Duration::from_hours(30 * 24);
 
 /// Logs all warnings, and returns the first problem with this server's certificates.
 pub(crate) fn check(config: &ServerConfig) -> Result<(), StartError> {

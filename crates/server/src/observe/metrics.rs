@@ -3,11 +3,12 @@
 //! Invariants:
 //! - every metric and label value exists from the start, because an alert on a missing series never
 //!   fires;
-//! - recording is an atomic addition, and never waits for a scrape.
+//! - recording never waits for a scrape.
 //!
 //! Metrics about etcd's internals are not provided.
 
 mod calls;
+mod certificates;
 mod client_versions;
 mod histogram;
 mod integrity;
@@ -15,6 +16,7 @@ mod messages;
 mod operations;
 mod peers;
 mod process;
+mod recent;
 mod registry;
 mod turns;
 mod watch;
@@ -25,12 +27,13 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use kvraft_base::MemberId;
 use kvraft_raft::Status;
 use kvraft_store::Space;
+use kvraft_tls::TlsSettings;
 use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::io::{InspectReader, InspectWriter};
@@ -40,6 +43,7 @@ pub(crate) use self::{
     histogram::Histogram,
     messages::MessageCounter,
     operations::{Operations, ReadTimer},
+    recent::RecentLatency,
     registry::{Labels, Registry},
     turns::{ApplyStep, TurnObserver},
     watch::{PendingEvents, WatchCounts},
@@ -79,6 +83,7 @@ pub(crate) struct Metrics {
     proposals_pending: Gauge,
     proposals_failed: Counter,
     journal_syncs: Histogram,
+    recent_journal_syncs: RecentLatency,
     checkpoints: Histogram,
     /// Latencies of failed ranges, then of successful ones.
     ranges: [Histogram; 2],
@@ -88,6 +93,8 @@ pub(crate) struct Metrics {
     health: [Counter; 2],
     received_size_bytes: Counter,
     sent_size_bytes: Counter,
+    client_tls: TlsSettings,
+    peer_tls: TlsSettings,
 }
 
 impl Metrics {
@@ -99,8 +106,7 @@ impl Metrics {
         let labels = [false, true].map(|success| vec![("success", success.to_string())]);
         let series = labels.into_iter().zip(ranges.clone());
         r.family("etcd_server_range_duration_seconds", "Latency of range requests", series);
-        let priority = u32::from(config.leader_priority);
-        r.gauge("kvraft_leader_priority", "The leader-priority setting", priority);
+        register_settings(&mut r, config);
         Self {
             activity: Activity::new(),
             calls: Calls::new(&mut r, config.metrics == MetricsDetail::Extensive),
@@ -136,6 +142,7 @@ impl Metrics {
                 "Latency of journal writes, including the sync",
                 disk(),
             ),
+            recent_journal_syncs: RecentLatency::default(),
             checkpoints: r.add(
                 "etcd_disk_backend_commit_duration_seconds",
                 "Latency of table checkpoints",
@@ -154,6 +161,8 @@ impl Metrics {
             ),
             sent_size_bytes: r
                 .create("etcd_network_client_grpc_sent_bytes_total", "Bytes sent to clients"),
+            client_tls: config.client_tls.clone(),
+            peer_tls: config.peer_tls.clone(),
             registry: r,
         }
     }
@@ -162,6 +171,11 @@ impl Metrics {
     pub(crate) fn encode(&self, mut scrape: Registry, raft: &Status) -> String {
         self.calls.versions.collect(&mut scrape);
         self.peers.collect(&mut scrape, raft);
+        self.integrity.collect(&mut scrape);
+        certificates::collect(&mut scrape, &self.client_tls, &self.peer_tls);
+        let help = "Median of the last 9 journal syncs; 0 with fewer than 5 in 5 minutes";
+        let median = self.recent_journal_syncs.median_seconds(Instant::now());
+        scrape.gauge("kvraft_recent_sync_seconds", help, median);
         process::collect(&mut scrape, self.started_at);
         self.registry.encode() + &scrape.encode()
     }
@@ -193,6 +207,7 @@ impl Metrics {
 
     pub(crate) fn on_journal_synced(&self, took: Duration) {
         self.journal_syncs.observe(took);
+        self.recent_journal_syncs.observe(took);
     }
 
     pub(crate) fn on_checkpoint(&self, took: Duration) {
@@ -233,6 +248,18 @@ impl Metrics {
             sending.sent_size_bytes.inc_by(bytes.len() as u64);
         })
     }
+}
+
+/// Registers the settings that alerts and `kvraft status` depend on.
+fn register_settings(r: &mut Registry, config: &ServerConfig) {
+    let priority = u32::from(config.leader_priority);
+    r.gauge("kvraft_leader_priority", "The leader-priority setting", priority);
+    let interval = config.heartbeat_interval.as_secs_f64();
+    r.gauge("kvraft_heartbeat_interval_seconds", "The heartbeat-interval setting", interval);
+    let reserve = config.limits.disk_reserve as f64;
+    r.gauge("kvraft_disk_reserve_bytes", "The limits.disk-reserve setting", reserve);
+    let is_set = config.auto_compaction.is_some();
+    r.flag("kvraft_auto_compaction_enabled", "1 if auto-compaction is set", is_set);
 }
 
 /// Builds labels whose values are member ids, in hexadecimal.

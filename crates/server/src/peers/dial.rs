@@ -298,8 +298,10 @@ async fn write_frames(
                     let answered = unanswered.take();
                     arrived = answered.map_or(arrived, |(_, written)| written);
                     if kind == ConnectionKind::Control {
-                        let took = super::ping::round_trip(&pong, began.elapsed());
-                        took.inspect(|took| peer.round_trips.observe(*took));
+                        if let Some(took) = super::ping::round_trip(&pong, began.elapsed()) {
+                            peer.round_trips.observe(took);
+                            peer.recent_round_trips.observe(took);
+                        }
                         peer.outgoing_alive(grace);
                     }
                     Ok(())

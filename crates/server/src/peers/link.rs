@@ -24,7 +24,10 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{Events, Net, PeerCounts, PeerEvent, frame::ConnectionKind, queue::Queue};
-use crate::observe::{logs::hex, metrics::Histogram};
+use crate::observe::{
+    logs::hex,
+    metrics::{Histogram, RecentLatency},
+};
 
 /// One peer, shared by the tasks of its connections.
 pub(super) struct Peer {
@@ -50,6 +53,7 @@ pub(super) struct Peer {
     pub(super) counts: Mutex<PeerCounts>,
     /// Ping round-trip times on the control connection.
     pub(super) round_trips: Histogram,
+    pub(super) recent_round_trips: RecentLatency,
 }
 
 /// The candidate addresses of a peer.
@@ -122,6 +126,7 @@ impl Peer {
             counts: Mutex::default(),
             // As etcd: up to 3 seconds.
             round_trips: Histogram::doubling(Duration::from_micros(100), 16),
+            recent_round_trips: RecentLatency::default(),
         }
     }
 

@@ -548,6 +548,16 @@ impl PeerNet {
             .collect()
     }
 
+    /// The median of the recent round-trip times to each peer, in seconds.
+    pub(crate) fn recent_round_trips(&self) -> Vec<(MemberId, f64)> {
+        let (roster, now) = (self.net.roster.read(), std::time::Instant::now());
+        roster
+            .peers
+            .iter()
+            .map(|(id, it)| (*id, it.recent_round_trips.median_seconds(now)))
+            .collect()
+    }
+
     /// Closes the listener and every connection, and waits until that is done.
     pub async fn shutdown(&self) {
         self.net.stop.cancel();

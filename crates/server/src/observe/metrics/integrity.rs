@@ -1,14 +1,21 @@
 //! Metrics and log lines of scrubbing, repair and hash comparison.
 
-use std::sync::atomic::AtomicU64;
+use std::{
+    sync::atomic::AtomicU64,
+    time::{Duration, Instant},
+};
 
 use kvraft_base::MemberId;
 use kvraft_replica::{DamageStatus, HashKind, IntegrityEvent, StoredPart};
 use kvraft_store::Note;
+use parking_lot::Mutex;
 use prometheus_client::metrics::{TypedMetric, counter::Counter, gauge::Gauge};
 
 use super::Registry;
 use crate::observe::logs::hex;
+
+/// How long damage counts as recent, even after its repair.
+const RECENT_DAMAGE_TIME: Duration = Duration::from_hours(1);
 
 /// One series for each of [`StoredPart::ALL`].
 type PerPart<M> = [M; StoredPart::ALL.len()];
@@ -16,6 +23,7 @@ type PerPart<M> = [M; StoredPart::ALL.len()];
 pub(crate) struct Integrity {
     damaged: PerPart<Gauge<u64, AtomicU64>>,
     found: PerPart<Counter>,
+    last_found_at: Mutex<Option<Instant>>,
     repaired: PerPart<Counter>,
     lost_records: Gauge<u64, AtomicU64>,
     scrubbed_bytes: Counter,
@@ -39,6 +47,7 @@ impl Integrity {
         Self {
             damaged: per_part(r, "kvraft_damaged_pieces", "Damaged records, blocks or segments"),
             found: per_part(r, "kvraft_damage_found_total", "Damaged pieces found"),
+            last_found_at: Mutex::default(),
             repaired: per_part(r, "kvraft_damage_repaired_total", "Damaged pieces repaired"),
             lost_records: r
                 .create("kvraft_lost_records", "Damaged records that no peer has supplied"),
@@ -51,6 +60,17 @@ impl Integrity {
             mismatches: r
                 .create("kvraft_hash_mismatches_total", "Divergences that this leader has found"),
         }
+    }
+
+    pub(super) fn collect(&self, scrape: &mut Registry) {
+        let last_found_at = *self.last_found_at.lock();
+        let is_recent = last_found_at.is_some_and(|at| at.elapsed() < RECENT_DAMAGE_TIME);
+        scrape.flag("kvraft_recent_damage", "1 if damage was found in the last hour", is_recent);
+    }
+
+    fn count_found(&self, part: StoredPart, count: u64) {
+        self.found[part as usize].inc_by(count);
+        *self.last_found_at.lock() = Some(Instant::now());
     }
 
     /// Describes the damaged records that no peer has supplied, if there are any.
@@ -73,7 +93,7 @@ impl Integrity {
                 Note::Damaged { .. } => StoredPart::Journal,
                 _ => continue,
             };
-            self.found[part as usize].inc();
+            self.count_found(part, 1);
         }
     }
 
@@ -85,7 +105,7 @@ impl Integrity {
                 tracing::info!(size_bytes, ?took, "scrub finished");
             }
             IntegrityEvent::Found { part, count, damage } => {
-                self.found[*part as usize].inc_by(*count);
+                self.count_found(*part, *count);
                 let part = part.name();
                 tracing::warn!(part, count, first = %damage, "found damaged data; check the disk");
             }

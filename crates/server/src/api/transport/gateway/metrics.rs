@@ -138,4 +138,8 @@ fn collect_peers(r: &mut Registry, me: MemberId, peers: &PeerNet) {
     r.family("kvraft_peer_waiting_bytes", "Bytes queued for a peer", queued);
     let times = peers.round_trips().into_iter().map(|(id, it)| (id_labels([("To", id)]), it));
     r.family("etcd_network_peer_round_trip_time_seconds", "Round-trip time to a peer", times);
+    let medians = peers.recent_round_trips().into_iter();
+    let medians = medians.map(|(id, it)| (id_labels([("To", id)]), ConstGauge::new(it)));
+    let help = "Median of the last 9 round trips to a peer; 0 with fewer than 5 in 5 minutes";
+    r.family("kvraft_recent_round_trip_seconds", help, medians);
 }
