@@ -1,5 +1,5 @@
 //! Builds the Debian package, installs it into a directory, starts it as its unit does, and purges
-//! it.
+//! it. Also tests the alert rules that it contains.
 //!
 //! A system-wide installation is avoided because it would start a server on the host.
 
@@ -22,6 +22,10 @@ pub(crate) fn packages(root: &Path, kvraft: &Path) -> Result<()> {
     need("dpkg-deb", "dpkg")?;
     need("objdump", "binutils")?;
     need("systemd-analyze", "systemd")?;
+    need("promtool", "promtool (in Debian 12: prometheus)")?;
+    run(Command::new("promtool")
+        .args(["test", "rules"])
+        .arg(root.join("packaging/alerts.test.yml")))?;
     let folder = tempfile::tempdir()?;
     let mut build = Command::new(root.join("packaging/debian/build"));
     // The default level takes most of this check's time.

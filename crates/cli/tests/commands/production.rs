@@ -104,24 +104,25 @@ fn guide_sets_up_a_secure_cluster_with_a_backup() {
     }
 }
 
-/// `reference.rs` checks that the metric reference matches a server.
+/// `reference.rs` checks that the metric reference matches a server, and `cargo xtask packages`
+/// evaluates the rules.
 #[test]
 fn alerts_use_existing_metrics() {
     let reference = fs::read_to_string(repository_path("docs/reference/metrics.md")).unwrap();
-    let [_, rules] = code_blocks(GUIDE, "yaml").try_into().unwrap();
+    let rules = fs::read_to_string(repository_path("packaging/alerts.yml")).unwrap();
     let rules: serde_json::Value = serde_saphyr::from_str(&rules).unwrap();
     let rules = rules["groups"][0]["rules"].as_array().unwrap();
     let words = rules.iter().flat_map(|rule| {
         rule["expr"].as_str().unwrap().split(|c: char| !c.is_ascii_alphanumeric() && c != '_')
     });
-    let metrics: BTreeSet<_> =
-        words.filter(|word| word.contains('_') && *word != "histogram_quantile").collect();
+    let is_metric = |word: &&str| word.starts_with("etcd_") || word.starts_with("kvraft_");
+    let metrics: BTreeSet<_> = words.filter(is_metric).collect();
     assert!(metrics.len() >= rules.len(), "{metrics:?}");
     for metric in metrics {
         let row = match metric.strip_suffix("_bucket") {
             Some(histogram) => format!("| `{histogram}` | histogram |"),
             None => format!("| `{metric}` |"),
         };
-        assert!(reference.contains(&row), "{GUIDE} uses the unknown metric {metric}");
+        assert!(reference.contains(&row), "an alert uses the unknown metric {metric}");
     }
 }
