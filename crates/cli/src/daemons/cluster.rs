@@ -15,6 +15,7 @@ mod directory;
 mod faults;
 mod page;
 mod screen;
+mod services;
 mod watchers;
 
 use std::{
@@ -39,6 +40,7 @@ use self::{
     faults::FaultCommand,
     page::PageArgs,
     screen::Screen,
+    services::{ServiceArgs, Services},
     watchers::Watchers,
 };
 use super::tuning::Tuning;
@@ -55,6 +57,7 @@ const BASE_PORT_DEFAULT: u16 = 2379;
 #[command(after_help = "Examples:
   kvraft cluster -n 3
   kvraft cluster -n 3 --ui
+  kvraft cluster -n 3 --coord --trace
   kvraft cluster -n 5 --data-dir ./data --base-port 3379
   kvraft cluster -n 3 --heartbeat-interval 3s --election-timeout 30s
   ETCDCTL_API=3 etcdctl --endpoints 127.0.0.1:2379,127.0.0.1:2381,127.0.0.1:2383 put k v
@@ -82,6 +85,8 @@ pub(crate) struct ClusterArgs {
     proxy: bool,
     #[command(flatten)]
     page: PageArgs,
+    #[command(flatten)]
+    services: ServiceArgs,
     #[command(flatten)]
     tuning: Tuning,
     #[command(subcommand)]
@@ -138,19 +143,7 @@ pub(crate) async fn run(args: ClusterArgs) -> Result<ExitCode> {
         Some(path) => ClusterDirectory::persistent(path, args.servers)?,
         None => ClusterDirectory::temporary(args.servers.unwrap_or(SIZE_DEFAULT))?,
     };
-    let members = match members(&directory, &args) {
-        Ok(members) => members,
-        Err(error) => {
-            directory.close()?;
-            return Err(error);
-        }
-    };
-    let written =
-        members.iter().try_for_each(|member| write_config(member, &members, &directory, &args));
-    let outcome = match written {
-        Ok(()) => serve(&members, &args, &mut directory, screen, &mut stop).await,
-        Err(error) => Err(error),
-    };
+    let outcome = launch(&args, &mut directory, screen, &mut stop).await;
     let root = directory.root().to_path_buf();
     let temporary = directory.is_temporary();
     match directory.close() {
@@ -163,6 +156,29 @@ pub(crate) async fn run(args: ClusterArgs) -> Result<ExitCode> {
         Err(error) => screen.print(&format!("{error:#}")),
     }
     outcome.map(|()| ExitCode::SUCCESS)
+}
+
+/// Runs the services and the servers. The services stop last, so that the trace is complete.
+async fn launch(
+    args: &ClusterArgs,
+    directory: &mut ClusterDirectory,
+    screen: Screen,
+    stop: &mut Stop,
+) -> Result<()> {
+    let members = members(directory, args)?;
+    let configure = |member| configure(member, &members, directory, args);
+    let mut configs = members.iter().map(configure).collect::<Result<Vec<_>>>()?;
+    let services = Services::start(&args.services, &configs[0].0, screen).await?;
+    for (member, (config, options)) in members.iter().zip(&mut configs) {
+        services.apply(config);
+        // Written at each start, because ports may have changed.
+        let path = &member.files.config;
+        let text =
+            format!("# Written by `kvraft cluster`.\n{}{}", options.to_toml(), config.to_toml());
+        std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))?;
+    }
+    let served = serve(&members, args, directory, screen, stop).await;
+    served.and(services.stop(screen).await)
 }
 
 /// Returns the initial members that have not been removed, after checking that their ports are
@@ -195,13 +211,13 @@ fn members(directory: &ClusterDirectory, args: &ClusterArgs) -> Result<Vec<Membe
     Ok(members)
 }
 
-/// Writes a server's configuration. Called at each start, because ports may have changed.
-fn write_config(
+/// Builds a server's configuration.
+fn configure(
     member: &Member,
     all: &[Member],
     directory: &ClusterDirectory,
     args: &ClusterArgs,
-) -> Result<()> {
+) -> Result<(ServerConfig, ServerOptions)> {
     let [client, peer] = member.listen_addresses();
     let mut config = ServerConfig::alone(member.files.data.clone(), client, peer);
     config.member = MemberId(member.number);
@@ -217,10 +233,7 @@ fn write_config(
         .collect();
     let (mut file, mut options) = (ConfigFile::from(&config), ServerOptions::default());
     args.tuning.apply(&mut file, &mut options)?;
-    let config = file.resolve()?;
-    let path = &member.files.config;
-    let text = format!("# Written by `kvraft cluster`.\n{}{}", options.to_toml(), config.to_toml());
-    std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
+    Ok((file.resolve()?, options))
 }
 
 /// Starts the servers, monitors them, and finally stops them.

@@ -1,11 +1,11 @@
 //! Runs the README's recipes on free ports, and compares its samples with the real output.
 
-use std::fs;
+use std::{fs, path::Path};
 
 use kvraft_ports::free_ports;
 
 use crate::{
-    nodes::{folder, run},
+    nodes::{folder, run, success, text},
     shell::{code_blocks, repository_path, run_script, substitute},
 };
 
@@ -17,7 +17,7 @@ const FIRST_STEPS: &str = "kvraft put greeting";
 const CHAOS: &str = "kvraft chaos";
 const SIMULATION: &str = "--seed ";
 const SWEEP: &str = "--seeds ";
-const FAILOVER: &str = "kvraft coord";
+const FAILOVER: &str = "kvraft cluster --coord";
 const PARTITION: &str = "kvraft cluster partition";
 
 fn recipe(name: &str) -> String {
@@ -36,12 +36,19 @@ fn endpoints(base_port: u16, count: u16) -> String {
     addresses.collect::<Vec<_>>().join(",")
 }
 
-/// Moves a recipe's tracing server to a free port, and makes the recipe check its trace.
-fn with_free_tracing_port(recipe: &str, folder: &str) -> String {
+/// Moves a recipe's tracing server, which `start` starts, to a free port. `flag` sets its address.
+fn with_free_tracing_port(recipe: &str, start: &str, flag: &str) -> String {
     let address = kvraft_ports::free_address().to_string();
-    let listen = format!("kvraft tracing-server --listen {address}");
-    substitute(recipe, &[("127.0.0.1:23000", &address), ("kvraft tracing-server", &listen)])
-        + &format!("kvraft trace check {folder}/trace_output.log\n")
+    substitute(
+        recipe,
+        &[("127.0.0.1:23000", &address), (start, &format!("{start} {flag}{address}"))],
+    )
+}
+
+/// Checks the trace in `directory`, and returns it in ShiViz's format.
+fn checked_trace(directory: &Path) -> String {
+    success(&run(&["trace", "check", text(&directory.join("trace_output.log"))]));
+    fs::read_to_string(directory.join("shiviz_output.log")).unwrap()
 }
 
 #[test]
@@ -109,7 +116,30 @@ fn sweep_and_plan_are_clean() {
 }
 
 #[test]
-fn failover_recipe_reads_its_value_from_the_new_leader() {
+fn failover_recipe_shows_the_coordinator_and_equal_logs() {
+    let port = free_ports(7).unwrap();
+    let coord = format!("127.0.0.1:{}", port + 6);
+    // The reads replace the pause, which a busy machine could outlast.
+    let reads = (0..3).map(|at| format!("kvraft get k --endpoints 127.0.0.1:{}", port + 2 * at));
+    let replacements = [
+        ("--base-port 4379", &*format!("--base-port {port}")),
+        ("127.0.0.1:23009", &coord),
+        ("cluster --coord", &format!("cluster --coord {coord}")),
+        ("sleep 1", &reads.collect::<Vec<_>>().join(" && ")),
+    ];
+    let script = substitute(&recipe(FAILOVER), &replacements);
+    let root = folder("readme-failover");
+    let output = run_script(&root, &with_free_tracing_port(&script, "--trace", ""));
+    assert!(output.contains("coord    | server failure detected"), "{output}");
+    let ends: Vec<_> = output.lines().filter(|line| line.contains(". Term=")).collect();
+    assert_eq!(ends, ends[..2].repeat(3), "{output}");
+    assert!(checked_trace(&root).matches("BecameLeader").count() >= 2);
+}
+
+#[test]
+fn separate_processes_of_the_guide_read_from_the_new_leader() {
+    let mut blocks = code_blocks("docs/guides/debugging.md", "sh").into_iter();
+    let recipe = blocks.find(|block| block.contains("kvraft coord")).unwrap();
     let port = free_ports(8).unwrap();
     let [servers, clients] = [port + 6, port + 7].map(|port| format!("127.0.0.1:{port}"));
     let coord = format!("kvraft coord --listen-servers {servers} --listen-clients {clients}");
@@ -120,12 +150,15 @@ fn failover_recipe_reads_its_value_from_the_new_leader() {
         (":2310$n", &format!(":$(({port} + n - 1))")),
         (":2320$n", &format!(":$(({port} + n + 2))")),
     ];
-    let script = with_free_tracing_port(&substitute(&recipe(FAILOVER), &replacements), "traced");
-    let root = folder("readme-failover");
+    let script = with_free_tracing_port(
+        &substitute(&recipe, &replacements),
+        "kvraft tracing-server",
+        "--listen ",
+    );
+    let root = folder("guide-failover");
     let output = run_script(&root, &script);
     assert!(output.contains("color\nblue\n"), "{output}");
-    let trace = fs::read_to_string(root.join("traced/shiviz_output.log")).unwrap();
-    assert!(trace.contains("BecameLeader"));
+    assert!(checked_trace(&root.join("traced")).contains("BecameLeader"));
 }
 
 #[cfg(target_os = "linux")]
@@ -136,10 +169,9 @@ fn partition_recipe_commits_without_the_old_leader() {
     let replacements = [(&*endpoints(3379, 5), &*addresses), ("--base-port 3379", &flag)];
     let script = substitute(&recipe(PARTITION), &replacements);
     let root = folder("readme-partition");
-    let output = run_script(&root, &with_free_tracing_port(&script, "partitioned"));
+    let output = run_script(&root, &with_free_tracing_port(&script, "--trace", ""));
     assert!(output.contains("color\ngreen\n"), "{output}");
-    let trace = fs::read_to_string(root.join("partitioned/shiviz_output.log")).unwrap();
-    assert!(trace.matches("BecameLeader").count() >= 2);
+    assert!(checked_trace(&root).matches("BecameLeader").count() >= 2);
 }
 
 #[test]

@@ -33,6 +33,14 @@ impl Screen {
         }
     }
 
+    /// Returns the function that prints the coordinator's messages.
+    pub(super) fn coordinator_printer(self) -> fn(&str) {
+        match self.json {
+            true => |text| stderr().line(&format!("coord    | {text}")),
+            false => |text| stdout().line(&format!("coord    | {text}")),
+        }
+    }
+
     /// Prints a server's log line.
     pub(super) fn relay(self, number: u64, line: &str) {
         // A local cluster creates its directories itself, so no volume can be missing.

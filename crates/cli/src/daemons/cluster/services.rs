@@ -1,0 +1,103 @@
+//! `kvraft cluster --coord --trace`: runs the coordinator and the tracing server in this process.
+
+use std::net::SocketAddr;
+
+use anyhow::{Context as _, Result};
+use kvraft_server::{
+    Collector, CollectorConfig, CoordConfig, CoordServer, ServerConfig, parse_listen_address,
+};
+
+use super::screen::Screen;
+
+#[derive(clap::Args, Debug)]
+pub(super) struct ServiceArgs {
+    /// Also run a coordinator, which serves clients at this address [default: 127.0.0.1:23009]
+    #[arg(
+        long,
+        value_name = "ADDRESS",
+        num_args = 0..=1,
+        default_missing_value = "127.0.0.1:23009",
+        value_parser = parse_listen_address
+    )]
+    coord: Option<SocketAddr>,
+    /// Also run a tracing server at this address, which overwrites trace_output.log and
+    /// shiviz_output.log in the current directory [default: 127.0.0.1:23000]
+    #[arg(
+        long,
+        value_name = "ADDRESS",
+        num_args = 0..=1,
+        default_missing_value = "127.0.0.1:23000",
+        value_parser = parse_listen_address,
+        conflicts_with = "tracing_server"
+    )]
+    trace: Option<SocketAddr>,
+}
+
+#[derive(Default)]
+pub(super) struct Services {
+    coordinator: Option<CoordServer>,
+    collector: Option<Collector>,
+}
+
+impl Services {
+    /// Starts the requested services for the cluster of `server`.
+    pub(super) async fn start(
+        args: &ServiceArgs,
+        server: &ServerConfig,
+        screen: Screen,
+    ) -> Result<Self> {
+        let (mut services, mut server) = (Self::default(), server.clone());
+        if let Some(listen) = args.trace {
+            let collector =
+                Collector::start(CollectorConfig { listen, ..Default::default() }).await;
+            let collector = collector.context("cannot start the tracing server of --trace")?;
+            screen.print(&format!("tracing server on {}", collector.local_address()));
+            services.collector = Some(collector);
+            services.apply(&mut server);
+        }
+        if let Some(listen_clients) = args.coord {
+            let config = CoordConfig {
+                num_servers: server.members.len(),
+                report_interval_ms: server.heartbeat_interval.as_millis().try_into()?,
+                // The servers learn this port from their files, so any free one will do.
+                listen_servers: ([127, 0, 0, 1], 0).into(),
+                listen_clients,
+                tracing_server: server.tracing_server,
+                ..CoordConfig::default()
+            };
+            config.validate().map_err(anyhow::Error::msg)?;
+            let token = server.cluster.0.to_string();
+            let coordinator = CoordServer::start(config, token, screen.coordinator_printer()).await;
+            let coordinator = coordinator.context("cannot start the coordinator of --coord")?;
+            let (servers, clients) = (coordinator.servers_address(), coordinator.clients_address());
+            screen
+                .print(&format!("coordinator for servers on {servers}, for clients on {clients}"));
+            services.coordinator = Some(coordinator);
+        }
+        Ok(services)
+    }
+
+    /// Points a server at the services.
+    pub(super) fn apply(&self, server: &mut ServerConfig) {
+        if let Some(collector) = &self.collector {
+            server.tracing_server = Some(collector.local_address().to_string());
+        }
+        if let Some(coordinator) = &self.coordinator {
+            server.coord = Some(coordinator.servers_address().to_string());
+        }
+    }
+
+    /// Stops the coordinator, and then the tracing server, which receives its last records.
+    pub(super) async fn stop(self, screen: Screen) -> Result<()> {
+        if let Some(coordinator) = self.coordinator {
+            coordinator.stop().await;
+        }
+        if let Some(collector) = self.collector {
+            let count = collector.stop().await?;
+            let CollectorConfig { output_file, shiviz_output_file, .. } = Default::default();
+            let (json, shiviz) = (output_file.display(), shiviz_output_file.display());
+            screen.print(&format!("wrote {count} records to {json} and {shiviz}"));
+        }
+        Ok(())
+    }
+}
