@@ -146,7 +146,7 @@ test("the page survives the kill of its only endpoint, the leader", async ({ pag
   await press(page, "Kill the leader");
   await expect(card.locator(".role")).toHaveText("down");
   await expect(page.locator(".role", { hasText: /^leader$/ })).toHaveCount(1);
-  await expect(health).toHaveText("1 member unavailable");
+  await expect(health).toHaveText(`member down: server-${leader}`);
   await expect(page.locator("#throughput text.election").first()).toContainText("leads term");
 
   // The sampling of `top` needs many requests.
@@ -167,6 +167,49 @@ test("the page survives the kill of its only endpoint, the leader", async ({ pag
   await expect(card.locator(".role")).toHaveText("no leader");
   await press(page, "Heal partitions");
   await expect(health).toHaveText("healthy");
+});
+
+test("findings name the member, the cause and the next command", async ({ page, clusterUrl }) => {
+  const inject = async (fault: string) => {
+    const options = { method: "POST", body: JSON.stringify(fault) };
+    expect(await (await fetch(`${clusterUrl}api/fault`, options)).json()).not.toHaveProperty(
+      "error",
+    );
+  };
+  const finding = (kind: string) => page.locator(`#findings [data-kind=${kind}]`);
+  const card = page.getByRole("article", { name: "server-3" });
+  await page.goto(clusterUrl);
+  await expect(page.locator("#health")).toHaveText("healthy");
+  await expect(page.locator("#findings")).toBeHidden();
+  await expect(async () => {
+    await put("synced", "");
+    await expect(card).toContainText(/Disk sync[\d.]+ ms/, { timeout: 200 });
+  }).toPass({ intervals: [0] });
+
+  kvraft("move-leader server-1 --command-timeout=60s", ENDPOINTS);
+  await inject("lag s1 s3 200ms");
+  await inject("lag s2 s3 200ms");
+  await expect(page.locator("#health")).toHaveText("slow link: server-3");
+  await expect(finding("slow-link")).toContainText("server-3 has slow links");
+  await expect(card).toContainText(/Round trip\d{3} ms to the leader.*slow link/);
+  await page.screenshot({ path: scratch("slow-link.png") });
+  await inject("heal");
+
+  await inject("kill 3");
+  await expect(finding("no-fault-tolerance")).toBeVisible();
+  await page.setViewportSize({ width: 390, height: 900 });
+  expect(await page.locator("#cluster").evaluate((main) => main.scrollWidth)).toBe(390);
+  await page.screenshot({ path: scratch("member-down-390.png") });
+  await page.setViewportSize({ width: 1440, height: 900 });
+
+  await inject("kill 2");
+  await expect(page.locator("#figures")).toContainText("LeadernoneTerm");
+  await expect(page.locator("#figures")).toContainText("Voters up1 of 3");
+  await expect(page.locator("#health")).toHaveText("no quorum: server-2, server-3");
+  await page.screenshot({ path: scratch("no-quorum.png") });
+  const command = await finding("no-quorum").locator("code").last().innerText();
+  kvraft(command.replace(/^kvraft /, ""));
+  await expect(page.locator("#health")).toHaveText("healthy");
 });
 
 test("the page has only its user's permissions", async ({ page, start, clusterUrl }) => {

@@ -59,7 +59,7 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::UnderLock(args) => keys::lock::run_under_lock(&args),
         Command::Elect(args) => block_on(done(keys::elect::run(args))),
         Command::Ui(args) => block_on(done(admin::ui::run(args))),
-        Command::Status(args) => block_on(done(admin::status::run(args))),
+        Command::Status(args) => block_on(admin::status::run(args)),
         Command::Top(args) => block_on(done(admin::top::top(args))),
         Command::Who(args) => block_on(done(admin::top::who(args))),
         Command::Quota(args) => block_on(done(admin::quota::run(args))),

@@ -4,8 +4,11 @@
  * @typedef {{ version: string, term: number, applied: number, hasLeader: boolean,
  *   sizeBytes: number, usedBytes: number, quotaBytes: number }} Status
  * @typedef {{ id: string, name: string, address: string, role: string, isVoter: boolean,
- *   error: string | null, status: Status | null, lag: number | null, alarms: string[],
+ *   error: string | null, status: Status | null, lag: number | null,
+ *   latency: { syncSeconds: number | null, roundTripSeconds: number | null },
  *   gauges: Partial<Record<string, number>> }} Member
+ * @typedef {{ kind: string, severity: "critical" | "warning", members: string[],
+ *   memberIds: string[], cause: string, advice: string, command: string }} Finding
  * @typedef {{ name: string, reads: number, writes: number, bytes: number }} Rate
  * @typedef {"reads" | "writes" | "readLatency" | "writeLatency" | "syncLatency"} Measure
  * @typedef {{ time: number, term: number, leader: string | null }
@@ -13,6 +16,7 @@
  * @typedef {{ has_proxies: boolean, servers: { number: number, state: string }[],
  *   blocked: [number, number][], message: string }} Local
  * @typedef {{ members: Member[], leader: string | null, term: number, revision: number,
+ *   findings: Finding[], unchecked: string[],
  *   top: { prefixes: Rate[], clients: Rate[], error: string | null } | null,
  *   metricsError: string | null, points: Point[], local: Local | null }} Overview
  * @typedef {{ key: string, isFolder: boolean, count: number, revision: number }} Entry

@@ -1,17 +1,10 @@
-// The Cluster tab: key figures, members, plots, and the busiest prefixes and clients.
+// The Cluster tab: key figures, findings, members, plots, and the busiest prefixes and clients.
 
-/** @import { Local, Member, Overview, Rate } from "./api.js" */
+/** @import { Finding, Local, Member, Overview, Rate } from "./api.js" */
 import { call, messageOf } from "./api.js";
 import { button, byId, fact, hint, make, meter, render } from "./dom.js";
 import { Plot } from "./plot.js";
 import { counted, formatBytes, formatCount, formatLatency, formatRate, showKey } from "./text.js";
-
-/** Gauges that are alarms while they are above zero. Other alarms are in the status. */
-const ALARM_GAUGES = {
-  kvraft_disk_nearly_full: "disk nearly full",
-  kvraft_log_incomplete: "log incomplete",
-  kvraft_damaged_pieces: "unrepaired corruption",
-};
 
 const throughput = new Plot(byId("throughput"), {
   title: "Throughput",
@@ -31,37 +24,35 @@ const latency = new Plot(byId("latency"), {
   series: [
     ["readLatency", "reads"],
     ["writeLatency", "writes"],
-    ["syncLatency", "disk sync"],
+    ["syncLatency", "slowest disk sync"],
   ],
 });
 
-/** @param {Member} member */
-const alarmsOf = ({ alarms, gauges }) => [
-  ...alarms,
-  ...Object.entries(ALARM_GAUGES).flatMap(([name, text]) => (gauges[name] ? [text] : [])),
-];
+/** @param {Finding} finding */
+const toneOf = ({ severity }) => (severity === "critical" ? "bad" : "warning");
+
+/** @param {Finding} finding */
+const titleOf = ({ kind }) => kind.replaceAll("-", " ");
 
 /** The cluster's state: a class name, and a few words. @param {Overview} overview */
-export function health({ members, leader }) {
+export function health({ members, findings: [first], unchecked }) {
   if (members.every(({ role }) => role === "unreachable")) return ["bad", "no server responds"];
+  if (first) {
+    const names = first.members.join(", ");
+    return [toneOf(first), names ? `${titleOf(first)}: ${names}` : titleOf(first)];
+  }
   if (members.every(({ status }) => !status)) return ["", "status not available"];
-  if (!members.some(({ name, role }) => name === leader && role === "leader"))
-    return ["bad", "no leader"];
-  const alarm = members.flatMap(alarmsOf)[0];
-  if (alarm) return ["bad", `alarm: ${alarm}`];
-  const count = members.filter(({ id, status }) => id && !status?.hasLeader).length;
-  return count ? ["warning", `${counted(count, "member")} unavailable`] : ["good", "healthy"];
+  return unchecked.length ? ["", "not fully checked"] : ["good", "healthy"];
 }
 
 /** @param {Overview} overview */
 export function showCluster(overview) {
-  const { members, leader, term, revision, points, top, local, metricsError } = overview;
+  const { members, leader, term, revision, findings, points, top, local, metricsError } = overview;
   const voters = members.filter(({ isVoter }) => isVoter);
-  const ready = voters.filter(({ status }) => status?.hasLeader).length;
+  const upCount = voters.filter(({ role }) => role !== "unreachable").length;
   const reporter =
     members.find(({ name }) => name === leader) ?? members.find(({ status }) => status);
   const keyCount = reporter?.gauges.etcd_debugging_mvcc_keys_total;
-  const alarmCount = members.flatMap(alarmsOf).length;
   const isKnown = members.some(({ status }) => status);
   /** @type {(name: string, value: string) => Element} */
   const figure = (name, value) => fact(name, isKnown ? value : "–");
@@ -69,11 +60,12 @@ export function showCluster(overview) {
     byId("figures"),
     figure("Leader", leader ?? "none"),
     figure("Term", formatCount(term)),
-    figure("Voters", `${ready} of ${voters.length}`),
+    figure("Voters up", `${upCount} of ${voters.length}`),
     figure("Revision", formatCount(revision)),
     figure("Keys", keyCount === undefined ? "–" : formatCount(keyCount)),
-    figure("Alarms", alarmCount ? String(alarmCount) : "none"),
+    figure("Findings", findings.length ? String(findings.length) : "none"),
   );
+  showFindings(overview);
   render(byId("members"), ...members.map((member) => card(member, overview)));
   render(byId("faults"), ...(local ? clusterFaults(local, leader !== null) : []));
   const noMetrics = metricsError && `cannot read /metrics: ${metricsError}`;
@@ -94,9 +86,33 @@ export function showCluster(overview) {
   render(byId("top"), ...tables);
 }
 
+/** @param {Overview} overview */
+function showFindings({ findings, unchecked }) {
+  /** @param {string} text Commands are between backticks. */
+  const withCode = (text) => text.split("`").map((it, at) => (at % 2 ? make("code", {}, it) : it));
+  const items = findings.map((finding) =>
+    make(
+      `li.${toneOf(finding)}`,
+      { "data-kind": finding.kind },
+      make(
+        "h2",
+        {},
+        `${finding.severity === "critical" ? "Critical" : "Warning"}: ${titleOf(finding)}`,
+      ),
+      make("p", {}, finding.cause, " ", ...withCode(finding.advice)),
+      make("p", {}, "Next: ", make("code", {}, finding.command)),
+    ),
+  );
+  items.push(...unchecked.map((text) => make("li.hint", {}, `Not checked: ${text}`)));
+  byId("findings").hidden = items.length === 0;
+  render(byId("findings"), ...items);
+}
+
 /** @type {(member: Member, overview: Overview) => Element} */
-function card(member, { members, local, term }) {
+function card(member, { members, local, term, findings }) {
   const { id, name, address, status, error, lag } = member;
+  const { syncSeconds, roundTripSeconds } = member.latency;
+  const own = findings.filter(({ memberIds }) => memberIds.includes(id));
   const process = local?.servers.find(({ number }) => number.toString(16) === id);
   const cutOff = members.filter((other) =>
     local?.blocked.some(
@@ -120,6 +136,9 @@ function card(member, { members, local, term }) {
       status && fact("Applied", `index ${formatCount(status.applied)}, term ${status.term}`),
       lag !== null &&
         fact("Lag", make(lag >= 1000 || (lag && !status) ? "span.warning" : "span", {}, lagText)),
+      status && fact("Disk sync", syncSeconds === null ? "–" : formatLatency(syncSeconds)),
+      roundTripSeconds !== null &&
+        fact("Round trip", `${formatLatency(roundTripSeconds)} to the leader`),
       status && diskUse(member, status),
       scrub(member),
     ),
@@ -128,7 +147,7 @@ function card(member, { members, local, term }) {
       {},
       error && make("li", {}, error),
       isCutOff && make("li.warning", {}, `cut off from ${cutOff.map((it) => it.name).join(", ")}`),
-      ...alarmsOf(member).map((text) => make("li", {}, text)),
+      ...(error ? [] : own).map((finding) => make(`li.${toneOf(finding)}`, {}, titleOf(finding))),
     ),
     local &&
       process &&

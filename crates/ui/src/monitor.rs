@@ -15,13 +15,14 @@ use kvraft_client::{
     proto::etcdserverpb::Member,
 };
 use kvraft_control::ClusterStatus;
+use kvraft_health::{Examiner, uses_tls};
 use parking_lot::Mutex;
 
 use crate::{
     Options, local,
     metrics::Load,
-    overview::{Overview, Point},
-    probe::{Probe, Server, uses_tls},
+    overview::{Overview, Point, probe_of},
+    probe::{Probe, Server, observation},
 };
 
 /// Requests within this time share one sample, however many pages are open.
@@ -39,6 +40,7 @@ pub(crate) struct Monitor {
     /// The client that reads and writes keys. It is replaced when the members' addresses change.
     client: Mutex<Client>,
     state: tokio::sync::Mutex<State>,
+    examiner: Mutex<Examiner>,
 }
 
 #[derive(Default)]
@@ -70,7 +72,8 @@ impl Monitor {
         let connect = |address: &String| Server::new(address, options.client.clone(), options);
         let servers = options.endpoints.iter().map(connect);
         let state = State { servers: servers.collect::<Result<_>>()?, ..State::default() };
-        Ok(Self { options: options.clone(), client: client.into(), state: state.into() })
+        let examiner = Examiner::new(options.endpoints.clone()).into();
+        Ok(Self { options: options.clone(), client: client.into(), state: state.into(), examiner })
     }
 
     pub(crate) fn client(&self) -> Client {
@@ -100,7 +103,10 @@ impl Monitor {
         state.learn(&probes);
         self.update_client(&state);
 
-        let mut overview = Overview::new(&state.members, &state.ids, &state.commits, &probes);
+        let State { members, ids, commits, .. } = &*state;
+        let observe = |member| observation(member, probe_of(member, ids, &probes));
+        let report = self.examiner.lock().examine(began, members.iter().map(observe).collect());
+        let mut overview = Overview::new(members, ids, commits, &probes, report);
         overview.local =
             local::find(&state.ids, SAMPLE_FIND_TIMEOUT).await.map(|(_, status)| status);
         state.add_point(began, &probes, &overview);
@@ -257,7 +263,7 @@ impl State {
     /// Adds a point to the plots, with the request rates and latencies since the previous sample.
     fn add_point(&mut self, now: Instant, probes: &[Probe], overview: &Overview) {
         let load_of =
-            |probe: &Probe| Some((probe.ids()?.1, probe.metrics.as_ref().ok()?.load.clone()));
+            |probe: &Probe| Some((probe.ids()?.1, Load::since_start(probe.metrics.as_ref().ok()?)));
         let before =
             std::mem::replace(&mut self.loads, probes.iter().filter_map(load_of).collect());
         let mut increase = None;
@@ -277,8 +283,9 @@ impl State {
 /// Returns a member's first address. If all configured endpoints use TLS, it must use TLS too, so
 /// that the password is never sent in plain text.
 fn choose_url<'a>(member: &'a Member, options: &Options) -> Option<&'a String> {
-    let needs_tls = options.endpoints.iter().all(|address| uses_tls(address, options));
-    member.client_ur_ls.iter().find(|url| !needs_tls || uses_tls(url, options))
+    let is_secure = |address: &String| uses_tls(address, options.tls.as_ref());
+    let needs_tls = options.endpoints.iter().all(is_secure);
+    member.client_ur_ls.iter().find(|url| !needs_tls || is_secure(url))
 }
 
 #[cfg(test)]

@@ -6,14 +6,19 @@ use bytes::Bytes;
 use kvraft_client::{
     diagnosis::without_scheme,
     proto::{
-        etcdserverpb::{Member, StatusResponse},
+        etcdserverpb::Member,
         kvraft::v1::{Busy, TopResponse},
     },
 };
 use kvraft_control::ClusterStatus;
+use kvraft_health::{Finding, Latency, Report};
 use serde::Serialize;
 
-use crate::{data::Base64, metrics::Load, probe::Probe};
+use crate::{
+    data::Base64,
+    metrics::{Load, gauges, p99},
+    probe::{NO_ADDRESS, Probe},
+};
 
 const TOP_ROW_COUNT: usize = 8;
 
@@ -25,6 +30,8 @@ pub(crate) struct Overview {
     leader: Option<String>,
     term: u64,
     revision: i64,
+    findings: Vec<Finding>,
+    unchecked: Vec<String>,
     /// The busiest prefixes and clients. `None` for etcd, which does not report them.
     top: Option<Top>,
     /// The reason why no server's metrics could be read.
@@ -47,8 +54,8 @@ struct MemberRow {
     status: Option<MemberStatus>,
     /// The number of entries by which the member is behind the leader.
     lag: Option<f64>,
-    alarms: Vec<String>,
-    gauges: BTreeMap<String, f64>,
+    latency: Latency,
+    gauges: BTreeMap<&'static str, f64>,
 }
 
 #[derive(Clone, Serialize)]
@@ -103,9 +110,9 @@ impl Point {
             leader: overview.leader.clone(),
             reads: load.map(|(load, interval)| load.reads / interval.as_secs_f64()),
             writes: load.map(|(load, interval)| load.writes / interval.as_secs_f64()),
-            read_latency: load.and_then(|(load, _)| load.read_latency.p99()),
-            write_latency: load.and_then(|(load, _)| load.write_latency.p99()),
-            sync_latency: load.and_then(|(load, _)| load.sync_latency.p99()),
+            read_latency: load.and_then(|(load, _)| p99(&load.read_latency)),
+            write_latency: load.and_then(|(load, _)| p99(&load.write_latency)),
+            sync_latency: load.and_then(|(load, _)| p99(&load.sync_latency)),
         }
     }
 }
@@ -118,14 +125,8 @@ impl Overview {
         ids: &BTreeMap<String, u64>,
         commits: &BTreeMap<u64, u64>,
         probes: &[Probe],
+        report: Report,
     ) -> Self {
-        let leads_to = |probe: &Probe, member: &Member| match ids.get(&probe.address) {
-            Some(id) => *id == member.id,
-            None => {
-                let address = without_scheme(&probe.address);
-                member.client_ur_ls.iter().any(|url| without_scheme(url) == address)
-            }
-        };
         let statuses = || probes.iter().filter_map(|probe| probe.status.as_ref().ok());
         // A deposed leader may still report itself as leader, in a lower term.
         let newest = statuses().filter(|it| it.leader != 0).max_by_key(|it| it.raft_term);
@@ -134,16 +135,16 @@ impl Overview {
 
         let (mut rows, mut distinct) = (Vec::new(), Vec::new());
         for member in members {
-            let own = probes.iter().filter(|probe| leads_to(probe, member));
-            let probe = own.min_by_key(|probe| probe.status.is_err());
+            let probe = probe_of(member, ids, probes);
             distinct.extend(probe);
             let mut row = MemberRow::new(Some(member), probe);
             row.lag = leader.and_then(|leader| lag(leader, member.id, commits.get(&member.id)));
-            row.alarms = alarms(member.id, probe, statuses());
+            row.latency = report.latencies.get(&member.id).copied().unwrap_or_default();
             rows.push(row);
         }
         rows.sort_by(|left, right| left.name.cmp(&right.name));
-        let strays = probes.iter().filter(|it| !members.iter().any(|member| leads_to(it, member)));
+        let strays =
+            probes.iter().filter(|it| !members.iter().any(|member| leads_to(it, member, ids)));
         rows.extend(strays.map(|probe| MemberRow::new(None, Some(probe))));
 
         let leader = leader_id.map(|id| {
@@ -162,6 +163,8 @@ impl Overview {
                 .filter_map(|it| Some(it.header.as_ref()?.revision))
                 .max()
                 .unwrap_or(0),
+            findings: report.findings,
+            unchecked: report.unchecked,
             top: Top::new(&distinct),
             metrics_error: metrics
                 .find_map(|it| it.as_ref().err().cloned())
@@ -187,7 +190,7 @@ impl MemberRow {
                 let role = if failure.is_rejected { "responding" } else { row.role };
                 return Self { role, error: Some(failure.cause.clone()), ..row };
             }
-            None => return Self { error: Some("advertises no usable address".to_owned()), ..row },
+            None => return Self { error: Some(NO_ADDRESS.to_owned()), ..row },
         };
         row.role = match status.is_learner {
             true => "learner",
@@ -195,7 +198,7 @@ impl MemberRow {
             false => "follower",
         };
         let metrics = probe.and_then(|probe| probe.metrics.as_ref().ok());
-        row.gauges = metrics.map(|metrics| metrics.gauges.clone()).unwrap_or_default();
+        row.gauges = metrics.map(|metrics| gauges(metrics)).unwrap_or_default();
         row.status = Some(MemberStatus {
             version: match &*status.kvraft_version {
                 "" => format!("etcd {}", status.version),
@@ -217,32 +220,32 @@ impl MemberRow {
 /// counts its whole log until the member responds, and the indexes were read at different times.
 fn lag(leader: &Probe, id: u64, commit: Option<&u64>) -> Option<f64> {
     let committed = leader.status.as_ref().ok()?.raft_index;
-    let counted = leader.metrics.as_ref().ok().and_then(|metrics| metrics.behind.get(&id).copied());
+    let metrics = leader.metrics.as_ref().ok();
+    let counted =
+        metrics.and_then(|it| it.find("kvraft_follower_behind_entries", "To", &format!("{id:x}")));
     let counted = counted.filter(|count| *count < committed as f64);
     let difference = commit.map(|commit| committed.saturating_sub(*commit) as f64);
     counted.into_iter().chain(difference).reduce(f64::min)
 }
 
-/// Returns a member's alarms, which every server reports as `memberID:7 alarm:NOSPACE`, and the
-/// other errors in its own status.
-fn alarms<'a>(
-    id: u64,
-    own: Option<&'a Probe>,
-    statuses: impl Iterator<Item = &'a StatusResponse>,
-) -> Vec<String> {
-    let prefix = format!("memberID:{id} ");
-    let raised = statuses.flat_map(|status| &status.errors);
-    let raised =
-        raised.filter_map(|text| text.strip_prefix(&prefix)?.trim().strip_prefix("alarm:"));
-    let others = own.and_then(|probe| probe.status.as_ref().ok()).into_iter();
-    let others = others.flat_map(|status| &status.errors).map(String::as_str);
-    let others =
-        others.filter(|text| !text.starts_with("memberID:") && !text.ends_with("no leader"));
-    let mut all: Vec<String> =
-        raised.chain(others).map(|text| text.trim_start_matches("kvraft: ").to_owned()).collect();
-    all.sort();
-    all.dedup();
-    all
+fn leads_to(probe: &Probe, member: &Member, ids: &BTreeMap<String, u64>) -> bool {
+    match ids.get(&probe.address) {
+        Some(id) => *id == member.id,
+        None => {
+            let address = without_scheme(&probe.address);
+            member.client_ur_ls.iter().any(|url| without_scheme(url) == address)
+        }
+    }
+}
+
+/// Returns a member's probe, preferring an address that has responded.
+pub(crate) fn probe_of<'a>(
+    member: &Member,
+    ids: &BTreeMap<String, u64>,
+    probes: &'a [Probe],
+) -> Option<&'a Probe> {
+    let own = probes.iter().filter(|probe| leads_to(probe, member, ids));
+    own.min_by_key(|probe| probe.status.is_err())
 }
 
 impl Top {
@@ -280,28 +283,24 @@ fn busiest(responses: &[&TopResponse], rows: impl Fn(&TopResponse) -> &Vec<Busy>
 
 #[cfg(test)]
 mod tests {
-    use kvraft_client::proto::etcdserverpb::ResponseHeader;
+    use std::sync::Arc;
+
+    use kvraft_client::proto::etcdserverpb::{ResponseHeader, StatusResponse};
+    use kvraft_health::Metrics;
 
     use super::*;
-    use crate::{metrics::Metrics, probe::Failure};
+    use crate::probe::Failure;
 
     fn probe(member_id: u64, leader: u64, raft_term: u64, raft_index: u64) -> Probe {
         let header = Some(ResponseHeader { member_id, ..ResponseHeader::default() });
-        let errors = vec!["memberID:4 alarm:NOSPACE ".to_owned()];
-        let status = Ok(StatusResponse {
-            header,
-            leader,
-            raft_term,
-            raft_index,
-            errors,
-            ..Default::default()
-        });
+        let status =
+            Ok(StatusResponse { header, leader, raft_term, raft_index, ..Default::default() });
         let address = format!("host:{member_id}");
-        Probe { address, status, discovery: None, metrics: Ok(Metrics::default()), top: None }
+        Probe { address, status, discovery: None, metrics: Ok(Arc::default()), top: None }
     }
 
     #[test]
-    fn newest_term_names_the_leader_and_alarms_reach_their_member() {
+    fn newest_term_names_the_leader_and_lag_is_the_lower_estimate() {
         let member = |id: u64| {
             let client_ur_ls = vec![format!("http://host:{id}")];
             Member { id, name: format!("s{id}"), client_ur_ls, ..Member::default() }
@@ -310,22 +309,29 @@ mod tests {
         let down = Probe { status, ..probe(4, 0, 0, 0) };
         // Members 1 and 4 have not responded to the new leader, so it reports them as lagging by
         // its whole log.
-        let behind = BTreeMap::from([(1, 100.0), (3, 2.0), (4, 100.0)]);
-        let leader =
-            Probe { metrics: Ok(Metrics { behind, ..Metrics::default() }), ..probe(2, 2, 6, 100) };
+        let behind = [(1, 100), (3, 2), (4, 100)];
+        let behind = behind
+            .map(|(id, count)| format!("kvraft_follower_behind_entries{{To=\"{id}\"}} {count}\n"));
+        let metrics = Ok(Arc::new(Metrics::parse(&behind.concat())));
+        let leader = Probe { metrics, ..probe(2, 2, 6, 100) };
         let probes = [probe(1, 1, 5, 70), leader, probe(3, 2, 6, 95), down];
         let commits = BTreeMap::from([(1, 70), (2, 100), (3, 95)]);
-        let overview =
-            Overview::new(&[1, 2, 3, 4].map(member), &BTreeMap::new(), &commits, &probes);
+        let overview = Overview::new(
+            &[1, 2, 3, 4].map(member),
+            &BTreeMap::new(),
+            &commits,
+            &probes,
+            Report::default(),
+        );
         assert_eq!((overview.leader.as_deref(), overview.term), (Some("s2"), 6));
-        let rows = overview.members.iter().map(|row| (row.role, row.lag, row.alarms.join(",")));
+        let rows: Vec<_> = overview.members.iter().map(|row| (row.role, row.lag)).collect();
         let expected = [
-            ("leader", Some(30.0), ""),
-            ("leader", Some(0.0), ""),
-            ("follower", Some(2.0), ""),
-            ("unreachable", None, "NOSPACE"),
+            ("leader", Some(30.0)),
+            ("leader", Some(0.0)),
+            ("follower", Some(2.0)),
+            ("unreachable", None),
         ];
-        assert!(rows.eq(expected.map(|(role, lag, alarms)| (role, lag, alarms.to_owned()))));
+        assert_eq!(rows, expected);
         assert!(overview.top.is_none());
     }
 }

@@ -2,24 +2,19 @@
 
 use std::{sync::Arc, time::Duration};
 
-use anyhow::{Context as _, Result, ensure};
-use axum::{
-    body::{Body, to_bytes},
-    http::{Request, header},
-};
-use hyper_util::rt::TokioIo;
+use anyhow::Result;
 use kvraft_client::{
     Builder, Client, Code, Discovery, EndpointId, Error,
-    diagnosis::{OTHER_CLUSTER, USER_NAME_EMPTY, connection_hint, without_scheme},
-    proto::{etcdserverpb::StatusResponse, kvraft::v1::TopResponse},
+    diagnosis::{OTHER_CLUSTER, USER_NAME_EMPTY, connection_hint},
+    proto::{
+        etcdserverpb::{Member, StatusResponse},
+        kvraft::v1::TopResponse,
+    },
 };
-use kvraft_tls::{Connector, Stream};
-use tokio::{
-    net::{TcpStream, UnixStream},
-    time::timeout,
-};
+use kvraft_health::{Metrics, Observation, Scraper};
+use tokio::time::timeout;
 
-use crate::{Options, metrics::Metrics};
+use crate::Options;
 
 /// The timeout of each request. One stalled server delays the whole overview by this much.
 const REQUEST_TIME_MAX: Duration = Duration::from_millis(1_500);
@@ -27,7 +22,8 @@ const REQUEST_TIME_MAX: Duration = Duration::from_millis(1_500);
 /// The timeout for comparing two servers, which takes ten requests.
 const CONFIRM_TIME_MAX: Duration = Duration::from_secs(4);
 
-const METRICS_SIZE_BYTES_MAX: usize = 8 << 20;
+/// The failure of a member that has no probe.
+pub(crate) const NO_ADDRESS: &str = "advertises no usable address";
 
 /// How many of its busiest prefixes and clients each server is asked for. This is more than the
 /// page shows, because the busiest across the cluster need not be the busiest on any one server.
@@ -38,7 +34,7 @@ const TOP_ROW_COUNT: u32 = 32;
 pub(crate) struct Server {
     pub(crate) address: String,
     client: Client,
-    tls: Option<Arc<Connector>>,
+    scraper: Scraper,
 }
 
 /// The responses of one server.
@@ -47,7 +43,7 @@ pub(crate) struct Probe {
     pub(crate) address: String,
     pub(crate) status: Result<StatusResponse, Failure>,
     pub(crate) discovery: Option<Discovery>,
-    pub(crate) metrics: Result<Metrics, String>,
+    pub(crate) metrics: Result<Arc<Metrics>, String>,
     pub(crate) top: Option<Result<TopResponse, Failure>>,
 }
 
@@ -61,9 +57,8 @@ pub(crate) struct Failure {
 impl Server {
     pub(crate) fn new(address: &str, builder: Builder, options: &Options) -> Result<Self> {
         let client = builder.endpoints([address]).build()?;
-        let connector = || Connector::new(&options.tls.clone().unwrap_or_default(), &["http/1.1"]);
-        let tls = uses_tls(address, options).then(connector).transpose()?.map(Arc::new);
-        Ok(Self { address: address.to_owned(), client, tls })
+        let scraper = Scraper::new(address, options.tls.as_ref())?;
+        Ok(Self { address: address.to_owned(), client, scraper })
     }
 
     pub(crate) async fn probe(&self) -> Probe {
@@ -85,45 +80,14 @@ impl Server {
             }
             Some(limited(client.top(only, TOP_ROW_COUNT)).await)
         };
-        let metrics = timeout(REQUEST_TIME_MAX, self.metrics());
+        let metrics = self.scraper.scrape(REQUEST_TIME_MAX);
         let (discovery, metrics, top) = tokio::join!(limited(client.discover(only)), metrics, top);
-        let metrics = metrics.context("timed out").flatten().map_err(|error| format!("{error:#}"));
         Probe { address, status, discovery: discovery.ok(), metrics, top }
     }
 
     /// Whether this server belongs to the cluster of `reference`, or `None` if that is unknown.
     pub(crate) async fn confirm(&self, reference: &Discovery) -> Option<bool> {
         timeout(CONFIRM_TIME_MAX, reference.confirm(&self.client, EndpointId(0))).await.ok()?
-    }
-
-    /// Uses HTTP/1, because etcd treats every plain-text HTTP/2 connection as gRPC.
-    async fn metrics(&self) -> Result<Metrics> {
-        let socket =
-            self.address.split_once("://").filter(|(scheme, _)| scheme.starts_with("unix"));
-        let (mut stream, name) = match socket {
-            Some((_, path)) => {
-                let name = path.rsplit('/').next().unwrap_or(path);
-                (Stream::open(UnixStream::connect(path).await?), name)
-            }
-            None => {
-                let name = without_scheme(&self.address);
-                (Stream::open(TcpStream::connect(name).await?), name)
-            }
-        };
-        if let Some(tls) = &self.tls {
-            stream = tls.connect(name, stream).await?;
-        }
-        let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-        let request = Request::get("/metrics").header(header::HOST, name).body(Body::empty())?;
-        // The connection ends once `sender` is dropped. Its errors also fail the request.
-        let fetch = async move {
-            let response = sender.send_request(request).await?;
-            ensure!(response.status().is_success(), "{}", response.status());
-            Ok(to_bytes(Body::new(response.into_body()), METRICS_SIZE_BYTES_MAX).await?)
-        };
-        let (text, _closed) = tokio::join!(fetch, connection);
-        Ok(Metrics::parse(&String::from_utf8_lossy(&text?)))
     }
 }
 
@@ -141,11 +105,13 @@ impl Probe {
     }
 }
 
-/// Whether connections to an address use TLS. The scheme decides, and otherwise the settings.
-pub(crate) fn uses_tls(address: &str, options: &Options) -> bool {
-    match address.split_once("://") {
-        Some((scheme, _)) => matches!(scheme, "https" | "unixs"),
-        None => options.tls.is_some(),
+/// Converts a member's responses to the input of the findings.
+pub(crate) fn observation(member: &Member, probe: Option<&Probe>) -> Observation {
+    let member = member.clone();
+    let Some(probe) = probe else { return Observation::failed(member, NO_ADDRESS, false) };
+    match &probe.status {
+        Ok(status) => Observation::new(member, status.clone(), probe.metrics.clone()),
+        Err(failure) => Observation::failed(member, &failure.cause, failure.is_rejected),
     }
 }
 

@@ -1,48 +1,71 @@
-//! `kvraft status`: shows the leader and the status of every member.
+//! `kvraft status`: shows the leader, the status of every member, and what is wrong.
 //!
 //! Invariant: the simple and JSON formats match etcdctl's, and list the servers that responded.
+//! JSON may have further keys.
 
-use std::time::Duration;
+mod examine;
 
-use anyhow::{Result, bail};
+use std::{process::ExitCode, time::Duration};
+
+use anyhow::{Result, bail, ensure};
 use kvraft_client::{Client, diagnosis::without_scheme};
+use kvraft_health::{Report, format_latency};
+use serde_json::json;
 
+use self::examine::examine;
 use crate::{
     common::{
         connection::Connection,
         diagnosis::{Probe, describe, leader, probe_all, probe_endpoints},
-        tables::{ListOutput, table},
+        exit_codes::exit_code,
+        json::{Json, plain},
+        tables::{ListFormat, ListOutput, table},
     },
     keys::kv::{MemberStatus, Reply, size},
     output::{WriteOut, print},
 };
 
-/// Show the leader and the status of each server
+/// No timeout, because the client already applies `--command-timeout`.
+const TIME_MAX: Duration = Duration::MAX;
+
+/// Show the status of each server, and what is wrong with the cluster
 ///
-/// Queries every member, including those not in --endpoints. With -w simple or -w json it queries
-/// only --endpoints, as etcdctl does, unless --cluster is given. The fields of a plain line are:
-/// endpoint, member id, etcd API version, table size, whether it is the leader, whether it is a
-/// learner, term, committed index, applied index, errors, and the cluster version.
+/// Queries every member, including those not in --endpoints, and prints findings, such as a slow
+/// disk or a nearly full quota. Each names the member, the cause and the next command. With -w
+/// simple or -w json it queries only --endpoints and has no findings, as etcdctl, unless --cluster
+/// or --check is given. The fields of a plain line are: endpoint, member id, etcd API version, table
+/// size, whether it is the leader, whether it is a learner, term, committed index, applied index,
+/// errors, and the cluster version. After plain lines, findings go to standard error.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft status
+  kvraft status --check
+  kvraft status --check -w json
   kvraft status --endpoints 10.0.0.1:2379 -w json
 
-Exit codes: 0 if all of --endpoints respond, even by rejecting this user; 1 otherwise.")]
+Exit codes: 0 if all of --endpoints respond, even by rejecting this user; 1 otherwise.
+With --check: 0 if the cluster is healthy; 100 with a finding; 1 if a member cannot be checked.")]
 pub(crate) struct StatusArgs {
     /// Query every member, whatever the output format
     #[arg(long)]
     cluster: bool,
+    /// For monitoring: print only the findings, unless -w is given, and fail if there is one
+    #[arg(long)]
+    check: bool,
     #[command(flatten)]
     output: ListOutput,
     #[command(flatten)]
     connection: Connection,
 }
 
-pub(crate) async fn run(args: StatusArgs) -> Result<()> {
+pub(crate) async fn run(args: StatusArgs) -> Result<ExitCode> {
     let client = args.connection.client()?;
+    if args.check {
+        return check(&client, &args.connection, args.output).await;
+    }
     let is_for_all = args.cluster || args.output.write_out.is_none();
-    show(&client, &args.connection, args.output.for_programs(), is_for_all).await
+    show(&client, &args.connection, args.output.for_programs(), is_for_all).await?;
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Requests and prints the status. Fails if one of the client's endpoints does not respond.
@@ -52,23 +75,18 @@ pub(crate) async fn show(
     for_programs: Option<WriteOut>,
     is_for_all: bool,
 ) -> Result<()> {
-    // Set no timeout here: the client already applies `--command-timeout`.
-    let time_max = Duration::MAX;
-    let probes = if is_for_all || for_programs.is_none() {
-        probe_all(client, connection, time_max).await
-    } else {
-        probe_endpoints(client, time_max).await
-    };
-    let failures = probes.iter().filter_map(|one| Some((one, one.status.as_ref().err()?)));
-    match for_programs {
-        Some(write_out) => {
-            print(&lines(&probes).render(write_out)?)?;
-            for (one, failure) in failures {
-                eprintln!("{}: {}", one.address(), failure.cause);
-            }
+    let probes = match for_programs {
+        Some(write_out) if !is_for_all => {
+            let probes = probe_endpoints(client, TIME_MAX).await;
+            print_lines(&probes, None, write_out)?;
+            probes
         }
-        None => print(format_table(&probes).as_bytes())?,
-    }
+        _ => {
+            let probes = probe_all(client, connection, TIME_MAX).await;
+            print_status(&probes, &examine(client, connection, &probes).await, for_programs)?;
+            probes
+        }
+    };
     let endpoint_count = client.endpoints().count();
     let listed = probes.iter().take(endpoint_count);
     // A server that rejects the request counts as healthy, so that health checks need no password.
@@ -78,29 +96,84 @@ pub(crate) async fn show(
     }
 }
 
-fn lines(probes: &[Probe]) -> Reply {
-    let answered = probes.iter().filter_map(|one| {
-        let (endpoint, status) = (one.endpoint.clone(), one.status.clone().ok()?);
-        Some(MemberStatus { endpoint, status })
-    });
-    Reply::Status(answered.collect())
+async fn check(client: &Client, connection: &Connection, output: ListOutput) -> Result<ExitCode> {
+    let probes = probe_all(client, connection, TIME_MAX).await;
+    let report = examine(client, connection, &probes).await;
+    let has_status = probes.iter().any(|one| one.status.is_ok());
+    match output.write_out {
+        Some(ListFormat::Table) | None if !has_status => {}
+        Some(_) => print_status(&probes, &report, output.for_programs())?,
+        None => print(format_findings(&report).as_bytes())?,
+    }
+    ensure!(has_status, "cannot check the cluster. {}", describe(&probes));
+    let has_findings = !report.findings.is_empty();
+    if let Some(first) = report.unchecked.first().filter(|_| !has_findings) {
+        bail!("cannot check the whole cluster: {first}");
+    }
+    Ok(exit_code(has_findings))
 }
 
-/// Formats a table of all servers, followed by the leader or the reason why there is none.
-fn format_table(probes: &[Probe]) -> String {
-    let header =
-        ["server", "endpoint", "role", "id", "version", "size", "term", "applied", "errors"];
-    let mut text = table(header, probes.iter().map(row));
-    match leader(probes) {
-        Some((id, term)) => {
-            let leads = |one: &&Probe| one.id() == Some(id);
-            let unknown = format!("member {id:x}");
-            let name = probes.iter().find(leads).map_or(unknown.as_str(), Probe::name);
-            text.push_str(&format!("{name} leads in term {term}.{}\n", cluster_version(probes)));
-        }
-        None => text.push_str(&format!("{}\n", describe(probes))),
+fn print_status(probes: &[Probe], report: &Report, for_programs: Option<WriteOut>) -> Result<()> {
+    let Some(write_out) = for_programs else {
+        return print(format_table(probes, report).as_bytes());
+    };
+    print_lines(probes, Some(report), write_out)?;
+    if write_out == WriteOut::Simple && !report.findings.is_empty() {
+        eprintln!("{}", format_findings(report).trim_end());
     }
-    text
+    Ok(())
+}
+
+fn print_lines(probes: &[Probe], report: Option<&Report>, write_out: WriteOut) -> Result<()> {
+    let answered = probes.iter().filter_map(|one| {
+        let (endpoint, status) = (one.endpoint.clone(), one.status.clone().ok()?);
+        let extra = report.map(|report| json_fields(one, report)).unwrap_or_default();
+        Some(MemberStatus { endpoint, status, extra })
+    });
+    print(&Reply::Status(answered.collect()).render(write_out)?)?;
+    for one in probes {
+        if let Err(failure) = &one.status {
+            eprintln!("{}: {}", one.address(), failure.cause);
+        }
+    }
+    Ok(())
+}
+
+/// Each entry repeats all findings, because a member that is down has no entry.
+fn json_fields(one: &Probe, report: &Report) -> Vec<(&'static str, Json)> {
+    let latency = one.id().and_then(|id| report.latencies.get(&id));
+    vec![
+        ("Latency", plain(json!(latency.copied().unwrap_or_default()))),
+        ("Findings", plain(json!(report.findings))),
+        ("Unchecked", plain(json!(report.unchecked))),
+    ]
+}
+
+fn format_findings(report: &Report) -> String {
+    let findings = report.findings.iter().map(|finding| format!("{finding}\n"));
+    let unchecked = report.unchecked.iter().map(|text| format!("Not checked: {text}\n"));
+    let text: String = findings.chain(unchecked).collect();
+    if text.is_empty() { "No findings: the cluster is healthy.\n".to_owned() } else { text }
+}
+
+/// Formats a table of all servers, followed by the leader, the revision and the findings.
+fn format_table(probes: &[Probe], report: &Report) -> String {
+    let header = [
+        "server", "endpoint", "role", "id", "version", "size", "term", "applied", "sync", "rtt",
+        "errors",
+    ];
+    let mut text = table(header, probes.iter().map(|one| row(one, report)));
+    let headers = probes.iter().filter_map(|one| one.status.as_ref().ok()?.header);
+    let Some(revision) = headers.map(|header| header.revision).max() else {
+        return format!("{text}{}\n", describe(probes));
+    };
+    if let Some((id, term)) = leader(probes) {
+        let unknown = format!("member {id:x}");
+        let name = probes.iter().find(|one| one.id() == Some(id)).map_or(&*unknown, Probe::name);
+        text += &format!("{name} leads in term {term}. ");
+    }
+    text += &format!("The revision is {revision}.{}\n", cluster_version(probes));
+    text + &format_findings(report)
 }
 
 /// Formats the cluster version, which only kvraft servers report.
@@ -112,17 +185,17 @@ fn cluster_version(probes: &[Probe]) -> String {
     }
 }
 
-fn row(one: &Probe) -> [String; 9] {
+fn row(one: &Probe, report: &Report) -> [String; 11] {
     let endpoint = without_scheme(&one.endpoint).to_owned();
     let name = one.member.as_ref().map_or_else(String::new, |member| member.name.clone());
     let id = one.id().map_or_else(String::new, |id| format!("{id:x}"));
     let status = match &one.status {
         Ok(status) => status,
         Err(failure) => {
-            let nothing = String::new;
             let role = if one.is_running() { "responding" } else { "not responding" }.to_owned();
+            let [version, size, term, applied, sync, rtt] = Default::default();
             let cause = failure.cause.clone();
-            return [name, endpoint, role, id, nothing(), nothing(), nothing(), nothing(), cause];
+            return [name, endpoint, role, id, version, size, term, applied, sync, rtt, cause];
         }
     };
     let role = match status.is_learner {
@@ -133,6 +206,7 @@ fn row(one: &Probe) -> [String; 9] {
     // Prefer `kvraft_version`, and fall back to `version`, the only one that etcd servers report.
     let versions = [&status.kvraft_version, &status.version];
     let version = versions.into_iter().find(|version| !version.is_empty());
+    let latency = one.id().and_then(|id| report.latencies.get(&id)).copied().unwrap_or_default();
     [
         name,
         endpoint,
@@ -142,6 +216,8 @@ fn row(one: &Probe) -> [String; 9] {
         size(u64::try_from(status.db_size).unwrap_or(0)),
         status.raft_term.to_string(),
         format!("{} of {}", status.raft_applied_index, status.raft_index),
+        latency.sync_seconds.map(format_latency).unwrap_or_default(),
+        latency.round_trip_seconds.map(format_latency).unwrap_or_default(),
         status.errors.join(", "),
     ]
 }
@@ -170,9 +246,11 @@ mod tests {
             ..StatusResponse::default()
         };
         let gone = Err("Connection refused".into());
-        let text =
-            format_table(&[probe(1, Ok(status(1))), probe(2, Ok(status(2))), probe(3, gone)]);
-        assert!(text.ends_with("\nserver-2 leads in term 7.\n"), "{text}");
+        let text = format_table(
+            &[probe(1, Ok(status(1))), probe(2, Ok(status(2))), probe(3, gone)],
+            &Report::default(),
+        );
+        assert!(text.contains("\nserver-2 leads in term 7. The revision is 0.\n"), "{text}");
         let line = |name| text.lines().find(|line| line.contains(name)).unwrap();
         assert!(line("server ").contains("role"), "{text}");
         assert!(line("server-1").contains("follower"), "{text}");

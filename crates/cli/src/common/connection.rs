@@ -176,14 +176,20 @@ impl Connection {
         self.coord().is_some()
     }
 
+    /// Whether a flag or a file sets the endpoints, so that another command would not inherit them.
+    pub(crate) fn has_explicit_endpoints(&self) -> bool {
+        !self.endpoints.is_empty() && !is_from("KVRAFT_ENDPOINTS", &self.endpoints.join(","))
+    }
+
     fn coord(&self) -> Option<&str> {
         let coord = self.coord.as_deref()?;
-        let is_from = |variable, value: &str| std::env::var(variable).is_ok_and(|it| it == value);
-        let names_servers =
-            !self.endpoints.is_empty() && !is_from("KVRAFT_ENDPOINTS", &self.endpoints.join(","));
         // An explicit `--endpoints` flag overrides a coordinator that only `KVRAFT_COORD` sets.
-        (!names_servers || !is_from("KVRAFT_COORD", coord)).then_some(coord)
+        (!self.has_explicit_endpoints() || !is_from("KVRAFT_COORD", coord)).then_some(coord)
     }
+}
+
+fn is_from(variable: &str, value: &str) -> bool {
+    std::env::var(variable).is_ok_and(|it| it == value)
 }
 
 /// Trims whitespace and drops empty entries, such as one after a trailing comma.

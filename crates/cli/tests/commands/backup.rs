@@ -107,6 +107,8 @@ fn salvage_saves_all_but_the_damaged_record() {
         connection.write_all(b"GET /readyz HTTP/1.0\r\n\r\n").unwrap();
         std::io::read_to_string(connection).unwrap()
     });
+    let checked = nodes[0].execute(&["status", "--check"]);
+    assert_fails(&checked, &["CRITICAL damage: s0 has damaged data", "kvraft export"]);
     nodes[0].put("recent", "2");
     nodes[0].kill();
 

@@ -190,7 +190,7 @@ fn released_json_of_chaos_keeps_its_keys() {
 }
 
 /// Sends `METHOD PATH [BODY]`, and returns the status code and the body of the response.
-fn request(node: &Node, probe: &str) -> (String, String) {
+pub(crate) fn request(node: &Node, probe: &str) -> (String, String) {
     let mut words = probe.splitn(3, ' ');
     let [method, path, body] = [(); 3].map(|()| words.next().unwrap_or_default());
     let mut stream = TcpStream::connect(&node.client).unwrap();

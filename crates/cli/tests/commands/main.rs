@@ -12,6 +12,7 @@ mod discovery;
 mod environment;
 #[path = "../support/evidence.rs"]
 mod evidence;
+mod findings;
 mod hints;
 mod interfaces;
 #[cfg(target_os = "linux")]

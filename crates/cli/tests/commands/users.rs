@@ -143,6 +143,8 @@ fn passwords_are_read_and_not_shown() {
     let status = execute(&node, &["status"], "");
     let errors = String::from_utf8_lossy(&status.stderr);
     assert!(status.status.success() && errors.contains("user name is empty"), "{errors}");
+    let error = refusal(&node, &["status", "--check"], "");
+    assert!(error.contains("cannot check") && error.contains("--user NAME"), "{error}");
     let error = refusal(&node, &["backup", text(&node.data.with_extension("db"))], "");
     assert!(error.contains("--user NAME"), "{error}");
     let error = refusal(&node, &["--user", "root", "get", "first"], "");

@@ -131,5 +131,6 @@ fn status(member: &MemberStatus) -> Json {
         ("kvraftClusterVersion", plain(status.kvraft_cluster_version)),
         ("kvraftVersion", plain(status.kvraft_version.as_str())),
     ]);
-    Json::Object(vec![("Endpoint", plain(member.endpoint.as_str())), ("Status", fields)])
+    let common = [("Endpoint", plain(member.endpoint.as_str())), ("Status", fields)];
+    Json::Object([&common, &member.extra[..]].concat())
 }

@@ -11,13 +11,15 @@ use kvraft_client::{
 };
 
 use super::{json, options::Show, simple};
-use crate::output::WriteOut;
+use crate::{common::json::Json, output::WriteOut};
 
 #[derive(Clone, Debug)]
 pub(crate) struct MemberStatus {
     /// The endpoint as given by the user.
     pub(crate) endpoint: String,
     pub(crate) status: StatusResponse,
+    /// JSON fields that etcdctl does not have.
+    pub(crate) extra: Vec<(&'static str, Json)>,
 }
 
 #[derive(Clone, Debug)]

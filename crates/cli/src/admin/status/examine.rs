@@ -1,0 +1,46 @@
+//! Reads the members' metrics for as long as the findings need.
+
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use kvraft_client::{Client, TlsSettings};
+use kvraft_health::{Examiner, Observation, Report, Scraper};
+
+use crate::common::{connection::Connection, diagnosis::Probe};
+
+const SCRAPE_TIME_MAX: Duration = Duration::from_secs(5);
+const SCRAPE_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Takes two seconds if a member lags or runs etcd, and otherwise usually one scrape.
+pub(super) async fn examine(client: &Client, connection: &Connection, probes: &[Probe]) -> Report {
+    // Several endpoints may lead to one member.
+    let mut members: Vec<&Probe> = probes.iter().filter(|one| one.member.is_some()).collect();
+    members.sort_by_key(|one| (one.id(), one.status.is_err()));
+    members.dedup_by_key(|one| one.id());
+    let is_explicit = connection.has_explicit_endpoints() || connection.has_coordinator();
+    let endpoints = client.endpoints().filter(|_| is_explicit).map(|(_, name)| name.to_owned());
+    let mut examiner = Examiner::new(endpoints.collect());
+    let tls = connection.tls_settings();
+    loop {
+        let began = Instant::now();
+        let observations = join_all(members.iter().map(|one| observe(one, tls.as_ref()))).await;
+        let report = examiner.examine(began, observations.into_iter().flatten().collect());
+        if !report.is_provisional {
+            return report;
+        }
+        tokio::time::sleep(SCRAPE_INTERVAL).await;
+    }
+}
+
+async fn observe(probe: &Probe, tls: Option<&TlsSettings>) -> Option<Observation> {
+    let member = probe.member.clone()?;
+    let status = match &probe.status {
+        Ok(status) => status.clone(),
+        Err(error) => return Some(Observation::failed(member, &error.cause, error.is_rejected)),
+    };
+    let metrics = match Scraper::new(&probe.endpoint, tls) {
+        Ok(scraper) => scraper.scrape(SCRAPE_TIME_MAX).await,
+        Err(error) => Err(format!("{error:#}")),
+    };
+    Some(Observation::new(member, status, metrics))
+}

@@ -1,0 +1,109 @@
+//! The rules, and the facts about the whole cluster that they share.
+
+mod availability;
+mod certificates;
+mod commands;
+mod damage;
+mod latency;
+mod space;
+
+use kvraft_base::Escaped;
+
+use crate::{Latency, Observation, Report};
+
+/// The input of the rules.
+pub(crate) struct Cluster<'a> {
+    members: &'a [Observation],
+    /// The oldest observations that are kept. At first these are `members`.
+    earlier: &'a [Observation],
+    /// Whether `earlier` is old enough for a comparison.
+    is_comparable: bool,
+    endpoints: &'a [String],
+    /// The leader of the highest term in which one is known, unless it is down.
+    leader: Option<&'a Observation>,
+}
+
+impl<'a> Cluster<'a> {
+    pub(crate) fn new(
+        members: &'a [Observation],
+        earlier: &'a [Observation],
+        is_comparable: bool,
+        endpoints: &'a [String],
+    ) -> Self {
+        let cluster = Self { members, earlier, is_comparable, endpoints, leader: None };
+        let statuses = members.iter().filter_map(|it| it.status.as_ref());
+        let newest = statuses.filter(|it| it.leader != 0).max_by_key(|it| it.raft_term);
+        let leader = members.iter().find(|it| newest.is_some_and(|new| new.leader == it.member.id));
+        Self { leader: leader.filter(|leader| !cluster.is_down(leader)), ..cluster }
+    }
+
+    pub(crate) fn report(&self) -> Report {
+        let mut findings = availability::findings(self);
+        findings.extend(latency::findings(self));
+        findings.extend(space::findings(self));
+        findings.extend(damage::findings(self));
+        findings.extend(self.members.iter().filter_map(certificates::finding));
+        findings.sort_by_key(|finding| (finding.severity, finding.kind));
+        let latency = |member| Latency {
+            sync_seconds: latency::sync(self, member),
+            round_trip_seconds: self.leader.and_then(|it| latency::round_trip(self, member, it)),
+        };
+        Report {
+            findings,
+            unchecked: self.unchecked(),
+            latencies: self.members.iter().map(|it| (it.member.id, latency(it))).collect(),
+            is_provisional: !self.is_comparable && latency::needs_comparison(self),
+        }
+    }
+
+    fn unchecked(&self) -> Vec<String> {
+        if self.members.is_empty() {
+            return vec!["no server returned the member list".to_owned()];
+        }
+        let describe = |member: &Observation| {
+            let (name, failure) = (member.name(), Escaped(member.failure.as_ref()?.as_bytes()));
+            let note = if member.is_reachable { "" } else { ", but its peers are connected to it" };
+            Some(format!("{name}: {failure}{note}"))
+        };
+        self.members.iter().filter(|it| !self.is_down(it)).filter_map(describe).collect()
+    }
+
+    /// Whether neither this process nor a peer reaches the member. Behind a tunnel or a firewall,
+    /// only the peers do.
+    fn is_down(&self, member: &Observation) -> bool {
+        let id = member.id();
+        let mut peers = self.members.iter().filter_map(|peer| peer.metrics.as_ref());
+        !member.is_reachable
+            && !peers.any(|it| it.find("etcd_network_active_peers", "Remote", &id) == Some(1.0))
+    }
+
+    /// Whether the member takes part in replication, as far as is known.
+    fn is_available(&self, member: &Observation) -> bool {
+        !self.is_down(member) && !member.lacks_leader() && member.stall().is_none()
+    }
+
+    fn voters(&self) -> impl Iterator<Item = &'a Observation> + use<'a> {
+        self.members.iter().filter(|member| member.is_voter())
+    }
+
+    fn quorum(&self) -> usize {
+        self.voters().count() / 2 + 1
+    }
+
+    fn is_leader(&self, member: &Observation) -> bool {
+        self.leader.is_some_and(|leader| leader.member.id == member.member.id)
+    }
+
+    /// Whether an alarm names this member id. Every server reports all alarms, in the form
+    /// `memberID:7 alarm:NOSPACE`, or without the id if that is 0.
+    fn has_alarm(&self, id: u64, kind: &str) -> bool {
+        let member = if id == 0 { String::new() } else { format!("memberID:{id}") };
+        let expected = format!("{member}alarm:{kind}");
+        // etcd's protobuf library varies the spaces.
+        self.members.iter().flat_map(Observation::errors).any(|it| it.replace(' ', "") == expected)
+    }
+}
+
+fn names(members: &[&Observation]) -> String {
+    members.iter().map(|member| member.name()).collect::<Vec<_>>().join(", ")
+}

@@ -1,0 +1,159 @@
+//! Rules about full disks, quotas, and the history that fills them.
+
+use super::{Cluster, commands::is_plain};
+use crate::{Finding, Kind, Observation};
+
+/// The share of a quota or a disk from which a finding warns, as the server's log does.
+const USED_SHARE_MAX: f64 = 0.8;
+
+/// A finding warns while a disk still has this multiple of its reserve free.
+const RESERVE_FACTOR: f64 = 4.0;
+
+/// History is reported only in a database of this size, with this many revisions for each key.
+const HISTORY_SIZE_BYTES_MIN: f64 = 64e6;
+const REVISIONS_PER_KEY_MIN: f64 = 10.0;
+
+const SIZE: &str = "etcd_mvcc_db_total_size_in_bytes";
+const IN_USE: &str = "etcd_mvcc_db_total_size_in_use_in_bytes";
+
+pub(super) fn findings(cluster: &Cluster<'_>) -> Vec<Finding> {
+    let mut findings: Vec<_> = cluster.members.iter().filter_map(|it| disk(cluster, it)).collect();
+    findings.extend(quota(cluster));
+    // All members store the same keys, and the leader's auto-compaction applies.
+    let readable = || cluster.leader.into_iter().chain(cluster.members);
+    if let Some(member) = readable().find(|member| member.metrics.is_some()) {
+        findings.extend(prefix_quotas(cluster, member));
+        findings.extend(history(cluster, member));
+    }
+    findings
+}
+
+/// The bytes that count towards the member's quota, and that quota. etcd counts free pages too.
+fn quota_use(member: &Observation) -> Option<(f64, f64)> {
+    let status = member.status.as_ref()?;
+    let (used, quota) = match member.is_etcd() {
+        // Only etcd 3.6 and later report the quota in the status.
+        true => (status.db_size, member.gauge("etcd_server_quota_backend_bytes")),
+        false => (status.db_size_in_use, None),
+    };
+    Some((used as f64, quota.unwrap_or(status.db_size_quota as f64))).filter(|it| it.1 > 0.0)
+}
+
+/// etcd does not report its free disk space.
+fn disk(cluster: &Cluster<'_>, member: &Observation) -> Option<Finding> {
+    let (free, size) = (member.gauge("kvraft_disk_free_bytes")?, member.gauge(SIZE)?);
+    let reserve = member.gauge("kvraft_disk_reserve_bytes").unwrap_or(0.0);
+    // An exceeded quota sets this gauge too.
+    let is_full = member.is_set("kvraft_disk_nearly_full")
+        && (free < reserve
+            || quota_use(member).is_none_or(|(used, quota)| used < quota * USED_SHARE_MAX));
+    // A disk that reports no size has 0 bytes free.
+    let is_low =
+        free > 0.0 && (free < reserve * RESERVE_FACTOR || size > (size + free) * USED_SHARE_MAX);
+    if !is_full && !is_low {
+        return None;
+    }
+    let is_rejecting = is_full && cluster.has_alarm(member.member.id, "NOSPACE");
+    let cause = format!(
+        "{}'s disk is {}: {} is free, {} is reserved, and the database takes {}.{}",
+        member.name(),
+        if is_full { "full" } else { "nearly full" },
+        format_size(free),
+        format_size(reserve),
+        format_size(size),
+        if is_rejecting { " Puts are rejected." } else { "" },
+    );
+    let advice = "Remove other files or enlarge the disk, or find keys to delete, and compact.";
+    let command = cluster.command("kvraft usage");
+    Some(Finding::new(Kind::DiskSpace, &[member], cause, advice, command).critical_if(is_full))
+}
+
+/// Reports only the fullest member, because all store the same keys.
+fn quota(cluster: &Cluster<'_>) -> Option<Finding> {
+    let has_alarm = |member: &Observation| cluster.has_alarm(member.member.id, "NOSPACE");
+    let uses = cluster.members.iter().filter_map(|member| Some((member, quota_use(member)?)));
+    let (member, (used, quota)) =
+        uses.max_by(|(_, a), (_, b)| (a.0 / a.1).total_cmp(&(b.0 / b.1)))?;
+    let (is_high, is_etcd) = (used >= quota * USED_SHARE_MAX, member.is_etcd());
+    // etcd's alarm outlasts its cause, and kvraft's may be about a disk.
+    let is_rejecting = (is_high || is_etcd) && cluster.members.iter().any(has_alarm);
+    if !is_high && !is_rejecting {
+        return None;
+    }
+    let cause = format!(
+        "{}'s database takes {}.{}",
+        member.name(),
+        format_share(used, quota),
+        if is_rejecting { " Puts are rejected." } else { "" },
+    );
+    let is_fragmented = is_etcd && member.gauge(IN_USE).is_some_and(|it| it < used / 2.0);
+    let (advice, command) = if !is_high {
+        ("There is space again, but the NOSPACE alarm is still raised.", "etcdctl alarm disarm")
+    } else if is_fragmented {
+        ("Most of it is free pages, which a defragmentation releases.", "etcdctl defrag --cluster")
+    } else if is_etcd {
+        ("Find keys to delete, compact, and defragment; or raise the quota.", "kvraft usage")
+    } else {
+        ("Find keys to delete, and compact; or raise the quota.", "kvraft usage")
+    };
+    let finding = Finding::new(Kind::Quota, &[member], cause, advice, cluster.command(command));
+    Some(finding.critical_if(is_rejecting))
+}
+
+fn prefix_quotas(cluster: &Cluster<'_>, member: &Observation) -> Vec<Finding> {
+    let Some(metrics) = &member.metrics else { return Vec::new() };
+    let pairs = metrics.series("kvraft_prefix_quota_bytes");
+    // Both metrics list the prefixes in the same order.
+    let pairs = pairs.zip(metrics.series("kvraft_prefix_used_bytes"));
+    let full = pairs
+        .filter(|(quota, used)| used.value > 0.0 && used.value >= quota.value * USED_SHARE_MAX);
+    full.filter_map(|(quota, used)| {
+        let prefix = quota.label("prefix")?;
+        let share = format_share(used.value, quota.value);
+        // The server has escaped the prefix for display, and then as a label.
+        let shown = prefix.replace("\\\"", "\"").replace(r"\\", r"\").replace(char::is_control, "");
+        let cause = format!("The keys under \"{shown}\" take {share}.");
+        let advice = "Find keys to delete, or raise the quota with `kvraft quota set`.";
+        let words = format!("kvraft usage {}", if is_plain(prefix) { prefix } else { "" });
+        Some(Finding::new(Kind::Quota, &[], cause, advice, cluster.command(words.trim_end())))
+    })
+    .collect()
+}
+
+/// A client such as Kubernetes may compact instead of the servers, so this also requires that most
+/// revisions ever written are still kept.
+fn history(cluster: &Cluster<'_>, member: &Observation) -> Option<Finding> {
+    let revision = member.gauge("etcd_debugging_mvcc_current_revision")?;
+    let compacted = member.gauge("etcd_debugging_mvcc_compact_revision")?.max(0.0);
+    let (keys, size) = (member.gauge("etcd_debugging_mvcc_keys_total")?, member.gauge(IN_USE)?);
+    let kept = revision - compacted;
+    let is_growing = !member.is_set("kvraft_auto_compaction_enabled") && kept > compacted;
+    (is_growing && size >= HISTORY_SIZE_BYTES_MIN && kept >= REVISIONS_PER_KEY_MIN * keys.max(1.0)).then(|| {
+        let cause = format!(
+            "History is not being compacted: the database takes {}, with {kept} revisions for \
+             {keys} {}.",
+            format_size(size),
+            if keys == 1.0 { "key" } else { "keys" },
+        );
+        let advice = format!(
+            "Set auto-compaction on all servers. `kvraft compact {revision}` discards all history \
+             now; first see how much space that frees."
+        );
+        Finding::new(Kind::UncompactedHistory, &[], cause, advice, cluster.command("kvraft usage"))
+    })
+}
+
+fn format_share(used: f64, quota: f64) -> String {
+    let percent = (100.0 * used / quota.max(1.0)).floor();
+    format!("{}, {percent} % of the quota of {}", format_size(used), format_size(quota))
+}
+
+/// Uses binary units, as the settings do.
+fn format_size(bytes: f64) -> String {
+    let units = (1..).zip(["KiB", "MiB", "GiB", "TiB", "PiB"]);
+    let scaled = units.map(|(power, unit)| (bytes / 1024_f64.powi(power), unit));
+    match scaled.take_while(|(number, _)| *number >= 1.0).last() {
+        Some((number, unit)) => format!("{} {unit}", (number * 10.0).round() / 10.0),
+        None => format!("{bytes} B"),
+    }
+}

@@ -1,0 +1,166 @@
+//! Tests the rules with invented responses. The tests of `kvraft status` cause real conditions.
+
+use std::{sync::Arc, time::Instant};
+
+use kvraft_client::proto::etcdserverpb::{Member, StatusResponse};
+
+use crate::{Examiner, Metrics, Observation, Report, examiner::COMPARISON_INTERVAL};
+
+fn member(id: u64) -> Member {
+    let peer_ur_ls = vec![format!("http://host{id}:2380")];
+    Member { id, name: format!("s{id}"), peer_ur_ls, ..Member::default() }
+}
+
+/// An etcd server that follows member 1.
+fn etcd(id: u64, metrics: &str) -> Observation {
+    let metrics = Metrics::parse(&format!("etcd_server_id{{server_id=\"{id}\"}} 1\n{metrics}"));
+    let status = StatusResponse { leader: 1, ..StatusResponse::default() };
+    Observation::new(member(id), status, Ok(Arc::new(metrics)))
+}
+
+fn kvraft(id: u64, metrics: &str) -> Observation {
+    let mut server = etcd(id, &format!("kvraft_recent_sync_seconds 0\n{metrics}"));
+    server.status.as_mut().unwrap().kvraft_version = "1".to_owned();
+    server
+}
+
+fn examine(members: impl Into<Vec<Observation>>) -> Report {
+    Examiner::new(Vec::new()).examine(Instant::now(), members.into())
+}
+
+fn compare(before: [Observation; 3], now: [Observation; 3]) -> Report {
+    let mut examiner = Examiner::new(Vec::new());
+    let first = examiner.examine(Instant::now(), before.into());
+    assert!(first.is_provisional && first.findings.is_empty(), "{first:?}");
+    let report = examiner.examine(Instant::now() + COMPARISON_INTERVAL, now.into());
+    assert!(!report.is_provisional);
+    report
+}
+
+/// The kind, the members and the command of each finding.
+fn summary(report: &Report) -> Vec<String> {
+    let findings = report.findings.iter();
+    findings
+        .map(|it| format!("{} [{}] {}", it.kind.name(), it.members.join(" "), it.command))
+        .collect()
+}
+
+#[test]
+fn member_lags_only_if_it_lacks_entries_that_were_committed_earlier() {
+    let at = |id, index| {
+        let metric = |name| format!("etcd_server_proposals_{name}_total {index}\n");
+        kvraft(id, &(metric("applied") + &metric("committed")))
+    };
+    let before = || [at(1, 1000), at(2, 1000), at(3, 10)];
+    let report = compare(before(), [at(1, 90_000), at(2, 1000), at(3, 999)]);
+    assert_eq!(summary(&report), ["lagging [s3] kvraft top"]);
+    assert_eq!(report.findings[0].cause, "s3 is 89001 entries and at least 2s behind.");
+    let recreated = compare(before(), [at(1, 5), at(2, 5), at(3, 5)]);
+    assert!(recreated.findings.is_empty());
+}
+
+#[test]
+fn recent_syncs_of_etcd_outweigh_its_uptime() {
+    let syncs = |id, slow: u32| {
+        let bucket = |le, count| {
+            format!("etcd_disk_wal_fsync_duration_seconds_bucket{{le=\"{le}\"}} {count}\n")
+        };
+        etcd(id, &(bucket(0.002, 9000) + &bucket(0.5, 9000) + &bucket(1.0, 9000 + slow)))
+    };
+    // One slow sync is an outlier.
+    let report = compare([1, 2, 3].map(|id| syncs(id, 0)), [syncs(1, 3), syncs(2, 1), syncs(3, 0)]);
+    assert_eq!(summary(&report), ["slow-disk [s1] ssh host1 sudo systemctl stop etcd"]);
+    assert_eq!(report.latencies[&1].sync_seconds, Some(0.75));
+}
+
+#[test]
+fn advice_stops_no_server_if_all_disks_are_slow() {
+    let report = examine([1, 2, 3].map(|id| kvraft(id, "kvraft_recent_sync_seconds 0.7")));
+    assert_eq!(
+        summary(&report),
+        [1, 2, 3].map(|id| format!("slow-disk [s{id}] ssh host{id} iostat -x 1 9"))
+    );
+}
+
+#[test]
+fn slow_links_name_their_common_member_unless_the_heartbeat_allows_them() {
+    let slow = |to: u64| format!("kvraft_recent_round_trip_seconds{{To=\"{to}\"}} 0.2\n");
+    let with =
+        |metrics: String| summary(&examine([kvraft(1, ""), kvraft(2, ""), kvraft(3, &metrics)]));
+    assert_eq!(with(slow(2)), ["slow-link [s2 s3] ping -c 9 host3"]);
+    assert_eq!(with(slow(1) + &slow(2)), ["slow-link [s3] ping -c 9 host3"]);
+    assert!(with(slow(2) + "kvraft_heartbeat_interval_seconds 0.3").is_empty());
+}
+
+#[test]
+fn members_that_cannot_be_examined_are_neither_down_nor_healthy() {
+    let report = examine([
+        kvraft(1, "etcd_network_active_peers{Local=\"1\",Remote=\"2\"} 1"),
+        Observation::failed(member(2), "no route", false),
+        Observation::failed(member(3), "permission denied", true),
+        Observation::new(member(4), etcd(4, "").status.unwrap(), Ok(Arc::default())),
+    ]);
+    assert!(report.findings.is_empty(), "{report:?}");
+    let expected = [
+        "s2: no route, but its peers are connected to it",
+        "s3: permission denied",
+        "s4: cannot read /metrics: a proxy or another member responded",
+    ];
+    assert_eq!(report.unchecked, expected);
+    assert_eq!(examine([]).unchecked.len(), 1);
+}
+
+#[test]
+fn commands_never_contain_unsafe_or_ambiguous_names() {
+    for name in ["a; reboot", "$(id)", "--help", "\x1b[2J", "", "s1", "2"] {
+        let mut diverged = kvraft(3, "");
+        diverged.member.name = name.to_owned();
+        diverged.status.as_mut().unwrap().errors = vec!["memberID:3 alarm:CORRUPT".to_owned()];
+        let mut examiner = Examiner::new(vec!["[::1]:1".to_owned()]);
+        let report = examiner.examine(Instant::now(), vec![kvraft(1, ""), kvraft(2, ""), diverged]);
+        let finding = &report.findings[0];
+        assert_eq!(finding.command, "kvraft member remove 0x3 --endpoints='[::1]:1'");
+        assert!(!finding.cause.contains(char::is_control), "{finding:?}");
+    }
+}
+
+#[test]
+fn unusual_prefix_is_shown_but_left_out_of_the_command() {
+    let metric = |name| format!(r#"kvraft_prefix_{name}_bytes{{prefix="\"$x\\x1b"}} 9"#);
+    let report = examine([kvraft(1, &[metric("used"), metric("quota")].join("\n"))]);
+    assert_eq!(summary(&report), ["quota [] kvraft usage"]);
+    assert!(report.findings[0].cause.contains(r#"under ""$x\x1b" take 9 B"#), "{report:?}");
+}
+
+#[test]
+fn advice_for_a_full_etcd_follows_the_steps_of_its_recovery() {
+    for (size, in_use, command) in [
+        (100, 90, "kvraft usage"),
+        (100, 10, "etcdctl defrag --cluster"),
+        (10, 10, "etcdctl alarm disarm"),
+    ] {
+        let metrics = format!(
+            "etcd_server_quota_backend_bytes 100\netcd_mvcc_db_total_size_in_use_in_bytes {in_use}"
+        );
+        let mut server = etcd(1, &metrics);
+        let status = server.status.as_mut().unwrap();
+        (status.db_size, status.errors) = (size, vec!["memberID:1  alarm:NOSPACE ".to_owned()]);
+        assert_eq!(summary(&examine([server])), [format!("quota [s1] {command}")]);
+    }
+}
+
+#[test]
+fn history_is_not_reported_if_a_client_or_the_leader_compacts_it() {
+    let count = |compacted: u32, more: &str| {
+        let metrics = format!(
+            "etcd_debugging_mvcc_current_revision 1e6\netcd_debugging_mvcc_keys_total 10\n\
+             etcd_debugging_mvcc_compact_revision {compacted}\n\
+             etcd_mvcc_db_total_size_in_use_in_bytes 1e9\n{more}"
+        );
+        examine([kvraft(1, &metrics)]).findings.len()
+    };
+    assert_eq!(
+        [count(5, ""), count(800_000, ""), count(5, "kvraft_auto_compaction_enabled 1")],
+        [1, 0, 0]
+    );
+}
