@@ -81,8 +81,12 @@ impl Observation {
         self.errors().find_map(|text| text.strip_prefix("kvraft: stalled: "))
     }
 
+    /// Prefers the metrics, which are newer than the status.
     pub(crate) fn lacks_leader(&self) -> bool {
-        self.status.as_ref().is_some_and(|status| status.leader == 0)
+        match self.gauge("etcd_server_has_leader") {
+            Some(value) => value == 0.0,
+            None => self.status.as_ref().is_some_and(|status| status.leader == 0),
+        }
     }
 
     pub(crate) fn applied(&self) -> Option<f64> {

@@ -19,7 +19,7 @@ pub(crate) struct Cluster<'a> {
     /// Whether `earlier` is old enough for a comparison.
     is_comparable: bool,
     endpoints: &'a [String],
-    /// The leader of the highest term in which one is known, unless it is down.
+    /// The leader of the highest term in which one is known or, if it is down, its successor.
     leader: Option<&'a Observation>,
 }
 
@@ -34,7 +34,10 @@ impl<'a> Cluster<'a> {
         let statuses = members.iter().filter_map(|it| it.status.as_ref());
         let newest = statuses.filter(|it| it.leader != 0).max_by_key(|it| it.raft_term);
         let leader = members.iter().find(|it| newest.is_some_and(|new| new.leader == it.member.id));
-        Self { leader: leader.filter(|leader| !cluster.is_down(leader)), ..cluster }
+        // While a frozen leader's status request times out, the others elect a successor. Only
+        // their metrics, which are read later, show it.
+        let successor = || members.iter().find(|it| it.is_set("etcd_server_is_leader"));
+        Self { leader: leader.filter(|it| !cluster.is_down(it)).or_else(successor), ..cluster }
     }
 
     pub(crate) fn report(&self) -> Report {

@@ -111,6 +111,17 @@ fn members_that_cannot_be_examined_are_neither_down_nor_healthy() {
 }
 
 #[test]
+fn election_after_the_status_requests_is_not_a_lost_quorum() {
+    let frozen = Observation::failed(member(1), "timed out", false);
+    let report = examine([frozen, kvraft(2, "etcd_server_is_leader 1"), kvraft(3, "")]);
+    let expected = [
+        "member-down [s1] ssh host1 sudo systemctl restart kvraft",
+        "no-fault-tolerance [] kvraft status",
+    ];
+    assert_eq!(summary(&report), expected);
+}
+
+#[test]
 fn commands_never_contain_unsafe_or_ambiguous_names() {
     for name in ["a; reboot", "$(id)", "--help", "\x1b[2J", "", "s1", "2"] {
         let mut diverged = kvraft(3, "");

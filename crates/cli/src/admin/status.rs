@@ -33,9 +33,9 @@ const TIME_MAX: Duration = Duration::MAX;
 /// Queries every member, including those not in --endpoints, and prints findings, such as a slow
 /// disk or a nearly full quota. Each names the member, the cause and the next command. With -w
 /// simple or -w json it queries only --endpoints and has no findings, as etcdctl, unless --cluster
-/// or --check is given. The fields of a plain line are: endpoint, member id, etcd API version, table
-/// size, whether it is the leader, whether it is a learner, term, committed index, applied index,
-/// errors, and the cluster version. After plain lines, findings go to standard error.
+/// or --check is given. The fields of a plain line are: endpoint, member id, etcd API version,
+/// table size, whether it is the leader, whether it is a learner, term, committed index, applied
+/// index, errors, and the cluster version. After plain lines, findings go to standard error.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft status

@@ -1,6 +1,6 @@
 //! Builds the commands that findings suggest.
 //!
-//! Servers are assumed to run under `kvraft cluster`, or under systemd as the packages install them.
+//! Servers are assumed to run under `kvraft cluster`, or as the packages' systemd unit.
 
 use std::net::{IpAddr, SocketAddr};
 

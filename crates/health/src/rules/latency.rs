@@ -159,7 +159,7 @@ fn lagging(cluster: &Cluster<'_>, member: &Observation) -> Option<Finding> {
     let (name, count) = (member.name(), lag(cluster, member)?);
     let entries = if count > 1.0 { "entries" } else { "entry" };
     let cause = format!("{name} is {count} {entries} and at least {COMPARISON_INTERVAL:?} behind.");
-    let advice = "A new or restarted member catches up by itself. If the lag does not shrink, check \
-                  its disk, its link, and the load on the cluster.";
+    let advice = "A new or restarted member catches up by itself. If the lag does not shrink, \
+                  check its disk, its link, and the load on the cluster.";
     Some(Finding::new(Kind::Lagging, &[member], cause, advice, cluster.command("kvraft top")))
 }

@@ -128,19 +128,27 @@ fn history(cluster: &Cluster<'_>, member: &Observation) -> Option<Finding> {
     let (keys, size) = (member.gauge("etcd_debugging_mvcc_keys_total")?, member.gauge(IN_USE)?);
     let kept = revision - compacted;
     let is_growing = !member.is_set("kvraft_auto_compaction_enabled") && kept > compacted;
-    (is_growing && size >= HISTORY_SIZE_BYTES_MIN && kept >= REVISIONS_PER_KEY_MIN * keys.max(1.0)).then(|| {
-        let cause = format!(
-            "History is not being compacted: the database takes {}, with {kept} revisions for \
-             {keys} {}.",
-            format_size(size),
-            if keys == 1.0 { "key" } else { "keys" },
-        );
-        let advice = format!(
-            "Set auto-compaction on all servers. `kvraft compact {revision}` discards all history \
-             now; first see how much space that frees."
-        );
-        Finding::new(Kind::UncompactedHistory, &[], cause, advice, cluster.command("kvraft usage"))
-    })
+    let is_large = size >= HISTORY_SIZE_BYTES_MIN && kept >= REVISIONS_PER_KEY_MIN * keys.max(1.0);
+    if !is_growing || !is_large {
+        return None;
+    }
+    let cause = format!(
+        "History is not being compacted: the database takes {}, with {kept} revisions for {keys} \
+         {}.",
+        format_size(size),
+        if keys == 1.0 { "key" } else { "keys" },
+    );
+    let advice = format!(
+        "Set auto-compaction on all servers. `kvraft compact {revision}` discards all history \
+         now; first see how much space that frees."
+    );
+    Some(Finding::new(
+        Kind::UncompactedHistory,
+        &[],
+        cause,
+        advice,
+        cluster.command("kvraft usage"),
+    ))
 }
 
 fn format_share(used: f64, quota: f64) -> String {
