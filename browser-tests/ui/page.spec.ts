@@ -10,6 +10,13 @@ const press = (page: Page, name: string | RegExp) =>
   page.getByRole("button", { name, exact: true }).click();
 const stored = async (key: string) => (await gateway("kv/range", { key: base64(key) })).kvs?.[0];
 
+/** Writes while it waits, because only new syncs replace those that a busy disk has made slow. */
+const becomesHealthy = (page: Page) =>
+  expect(async () => {
+    await put("tick", "");
+    await expect(page.locator("#health")).toHaveText("healthy", { timeout: 500 });
+  }).toPass({ intervals: [0] });
+
 test("a request needs the token, a loopback host and the same origin", async ({ clusterUrl }) => {
   const status = (url: string, headers = {}) =>
     new Promise((done) => get(url, { headers }, (response) => done(response.resume().statusCode)));
@@ -142,7 +149,7 @@ test("the page survives the kill of its only endpoint, the leader", async ({ pag
   await page.goto(await printed(start("ui --endpoints", endpoint(Number(leader)))));
   const card = page.getByRole("article", { name: `server-${leader}` });
   const health = page.locator("#health");
-  await expect(health).toHaveText("healthy");
+  await becomesHealthy(page);
   await press(page, "Kill the leader");
   await expect(card.locator(".role")).toHaveText("down");
   await expect(page.locator(".role", { hasText: /^leader$/ })).toHaveCount(1);
@@ -161,12 +168,12 @@ test("the page survives the kill of its only endpoint, the leader", async ({ pag
   await page.click("#tab-cluster");
 
   await card.getByRole("button", { name: "Restart" }).click();
-  await expect(health).toHaveText("healthy");
+  await becomesHealthy(page);
   await card.getByRole("button", { name: "Partition" }).click();
   await expect(card).toContainText("cut off from");
   await expect(card.locator(".role")).toHaveText("no leader");
   await press(page, "Heal partitions");
-  await expect(health).toHaveText("healthy");
+  await becomesHealthy(page);
 });
 
 test("findings name the member, the cause and the next command", async ({ page, clusterUrl }) => {
@@ -179,7 +186,7 @@ test("findings name the member, the cause and the next command", async ({ page, 
   const finding = (kind: string) => page.locator(`#findings [data-kind=${kind}]`);
   const card = page.getByRole("article", { name: "server-3" });
   await page.goto(clusterUrl);
-  await expect(page.locator("#health")).toHaveText("healthy");
+  await becomesHealthy(page);
   await expect(page.locator("#findings")).toBeHidden();
   await expect(async () => {
     await put("synced", "");
@@ -209,7 +216,7 @@ test("findings name the member, the cause and the next command", async ({ page, 
   await page.screenshot({ path: scratch("no-quorum.png") });
   const command = await finding("no-quorum").locator("code").last().innerText();
   kvraft(command.replace(/^kvraft /, ""));
-  await expect(page.locator("#health")).toHaveText("healthy");
+  await becomesHealthy(page);
 });
 
 test("the page has only its user's permissions", async ({ page, start, clusterUrl }) => {

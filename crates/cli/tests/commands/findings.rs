@@ -42,7 +42,13 @@ impl Monitor {
     fn wait_until_healthy(&self) {
         wait_for(&self.log, || match self.run("status --check") {
             output if output.status.success() && stdout(&output) == HEALTHY => Ok(()),
-            output => Err(combined(&output)),
+            output => {
+                // On a busy disk the last syncs may have been slow. Only new ones replace them.
+                if stdout(&output).contains("slow-disk") {
+                    self.run("put tick 1");
+                }
+                Err(combined(&output))
+            }
         });
     }
 
