@@ -261,7 +261,7 @@ impl Top {
     }
 }
 
-/// Sums the rates of all servers, busiest first.
+/// Sums the rates of all servers, and ranks them as `kvraft top` does.
 fn busiest(responses: &[&TopResponse], rows: impl Fn(&TopResponse) -> &Vec<Busy>) -> Vec<Rate> {
     let mut sums = BTreeMap::<&Bytes, Rate>::new();
     for response in responses {
@@ -275,8 +275,10 @@ fn busiest(responses: &[&TopResponse], rows: impl Fn(&TopResponse) -> &Vec<Busy>
         }
     }
     let mut rates: Vec<Rate> = sums.into_values().collect();
-    rates
-        .sort_by(|left, right| (right.reads + right.writes).total_cmp(&(left.reads + left.writes)));
+    let requests: f64 = rates.iter().map(|rate| rate.reads + rate.writes).sum();
+    let bytes: f64 = rates.iter().map(|rate| rate.bytes).sum();
+    let rank = |rate: &Rate| (rate.reads + rate.writes) / requests + rate.bytes / bytes.max(1.0);
+    rates.sort_by(|left, right| rank(right).total_cmp(&rank(left)));
     rates.truncate(TOP_ROW_COUNT);
     rates
 }

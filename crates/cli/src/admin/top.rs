@@ -50,9 +50,10 @@ enum Format {
 
 /// Show which keys and clients cause the load
 ///
-/// Queries every member. Rates are estimates over the last few seconds, from a sample of one
-/// request in 16. Under overload, a third table shows whose requests are queued. At a terminal the
-/// tables are refreshed until Ctrl-C.
+/// Queries every member. Rates are estimates over the last 5 to 10 seconds, from all requests of 8
+/// KiB or more and one in 16 of the others. Rows are ranked by their share of the requests plus
+/// their share of the bytes. Under overload, a third table shows whose requests are queued. At a
+/// terminal the tables are refreshed until Ctrl-C.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft top
@@ -272,7 +273,8 @@ struct Rate {
 impl Rate {
     fn row(self, name: String) -> [String; 4] {
         let Self { reads, writes, size_bytes } = self;
-        [name, format!("{reads:.0}"), format!("{writes:.0}"), format!("{:.1}", size_bytes / 1024.0)]
+        let count = |rate: f64| format!("{rate:.*}", usize::from(rate > 0.0 && rate < 10.0));
+        [name, count(reads), count(writes), format!("{:.1}", size_bytes / 1024.0)]
     }
 }
 
@@ -293,9 +295,11 @@ fn rates(
         }
     }
     let mut all: Vec<_> = all.into_iter().collect();
-    all.sort_by(|(_, one), (_, other)| {
-        (other.reads + other.writes).total_cmp(&(one.reads + one.writes))
-    });
+    let requests: f64 = all.iter().map(|(_, rate)| rate.reads + rate.writes).sum();
+    let size_bytes: f64 = all.iter().map(|(_, rate)| rate.size_bytes).sum();
+    let rank =
+        |rate: &Rate| (rate.reads + rate.writes) / requests + rate.size_bytes / size_bytes.max(1.0);
+    all.sort_by(|(_, one), (_, other)| rank(other).total_cmp(&rank(one)));
     all.truncate(usize::try_from(rows).unwrap_or(usize::MAX));
     all
 }
@@ -372,6 +376,20 @@ mod tests {
         let rates: Vec<_> =
             rates.iter().map(|(name, rate)| (&name[..], rate.reads, rate.writes)).collect();
         assert_eq!(rates, [(&b"b/"[..], 100.0, 30.0), (&b"a/"[..], 0.0, 100.0)]);
+    }
+
+    #[test]
+    fn few_large_writes_outrank_a_share_of_many_small_ones() {
+        let busy = |(name, writes, size_bytes): (&'static str, _, _)| Busy {
+            name: name.into(),
+            reads: 0,
+            writes,
+            size_bytes,
+        };
+        let folders = [("a/", 900, 9_000), ("b/", 900, 9_000), ("large/", 1, 1_000_000)];
+        let folders = folders.map(busy).into();
+        let responses = [TopResponse { period_ms: 1000, folders, clients: Vec::new() }];
+        assert_eq!(rates(&responses, 1, |response| &response.folders)[0].0, "large/");
     }
 
     /// `kvraft who` shows the extent of a range deletion, so that operators can see which keys it

@@ -3,9 +3,11 @@
 //! Invariants:
 //! - memory is bounded: [`NAME_COUNT_MAX`] folders and clients, and [`CHANGES_SIZE_BYTES_MAX`] of
 //!   changes;
-//! - to keep the cost low, one in [`SAMPLE`] requests is counted, with a weight of [`SAMPLE`].
-//!   Sampling is pseudo-random, because a fixed stride could always hit the same client if clients
-//!   take turns.
+//! - to keep the cost low, one in [`SAMPLE`] small requests is counted, with a weight of
+//!   [`SAMPLE`]. Sampling is pseudo-random, because a fixed stride could always hit the same client
+//!   if clients take turns;
+//! - every request of at least [`LARGE_SIZE_BYTES`] is counted, and is reported for at least one
+//!   [`PERIOD`].
 //!
 //! Not covered: `RangeStream`, and requests from before the server started.
 
@@ -27,14 +29,14 @@ use self::{changes::Changes, ranking::Ranking};
 const NAME_COUNT_MAX: usize = 256;
 /// Maximum length of a stored name. A key can be as large as a request.
 const NAME_SIZE_BYTES_MAX: usize = 256;
-/// The sampling rate: one in this many requests is counted.
+/// The sampling rate: one in this many small requests is counted.
 const SAMPLE: u64 = 16;
+/// Requests of this size are not sampled. Counting costs little compared with processing them.
+const LARGE_SIZE_BYTES: usize = 8 << 10;
 /// Memory limit for recorded changes.
 const CHANGES_SIZE_BYTES_MAX: usize = 4 << 20;
-/// Length of a counting period.
-const PERIOD: Duration = Duration::from_secs(10);
-/// Minimum length of a counting period that is reported. A shorter one has too few samples.
-const PERIOD_MIN: Duration = Duration::from_secs(1);
+/// Length of a counting period. A report covers the current period and the previous one.
+const PERIOD: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Access {
@@ -50,10 +52,10 @@ pub(crate) struct Activity {
 }
 
 struct Counted {
+    /// The start of the current period.
     began: Instant,
     now: Load,
-    /// The duration and the request counts of the previous counting period.
-    last: (Duration, Load),
+    last: Load,
 }
 
 #[derive(Default)]
@@ -65,7 +67,7 @@ struct Load {
 impl Activity {
     pub(crate) fn new() -> Self {
         let counted =
-            Counted { began: Instant::now(), now: Load::default(), last: Default::default() };
+            Counted { began: Instant::now(), now: Load::default(), last: Load::default() };
         Self {
             request_count: AtomicU64::new(0),
             counted: Mutex::new(counted),
@@ -73,21 +75,23 @@ impl Activity {
         }
     }
 
-    /// Counts a request if it is sampled. `describe` returns its access type, key and size.
+    /// Counts a request if it is large or sampled. `describe` returns its access type and key.
     pub(crate) fn count<'a>(
         &self,
         client: &str,
-        describe: impl FnOnce() -> (Access, &'a [u8], usize),
+        size_bytes: usize,
+        describe: impl FnOnce() -> (Access, &'a [u8]),
     ) {
+        let weight = if size_bytes < LARGE_SIZE_BYTES { SAMPLE } else { 1 };
         let number = self.request_count.fetch_add(1, Ordering::Relaxed);
-        if !kvraft_base::mix(number).is_multiple_of(SAMPLE) {
+        if !kvraft_base::mix(number).is_multiple_of(weight) {
             return;
         }
-        let (access, key, size_bytes) = describe();
+        let (access, key) = describe();
         let mut counted = self.counted.lock();
         counted.rotate();
-        counted.now.folders.add(folder(key), access, size_bytes, SAMPLE);
-        counted.now.clients.add(client.as_bytes(), access, size_bytes, SAMPLE);
+        counted.now.folders.add(folder(key), access, size_bytes, weight);
+        counted.now.clients.add(client.as_bytes(), access, size_bytes, weight);
     }
 
     /// Records changes, evicting the oldest.
@@ -100,15 +104,11 @@ impl Activity {
     pub(crate) fn top(&self, limit: usize) -> TopResponse {
         let mut counted = self.counted.lock();
         counted.rotate();
-        let period = counted.began.elapsed();
-        let (period, load) = match period < PERIOD_MIN {
-            true => (counted.last.0, &counted.last.1),
-            false => (period, &counted.now),
-        };
+        let Counted { began, now, last } = &*counted;
         TopResponse {
-            period_ms: u64::try_from(period.as_millis()).unwrap_or(u64::MAX),
-            folders: load.folders.busiest(limit),
-            clients: load.clients.busiest(limit),
+            period_ms: u64::try_from((PERIOD + began.elapsed()).as_millis()).unwrap_or(u64::MAX),
+            folders: Ranking::busiest([&last.folders, &now.folders], limit),
+            clients: Ranking::busiest([&last.clients, &now.clients], limit),
         }
     }
 
@@ -120,10 +120,12 @@ impl Activity {
 
 impl Counted {
     fn rotate(&mut self) {
-        let period = self.began.elapsed();
-        if period >= PERIOD {
-            self.last = (period, std::mem::take(&mut self.now));
-            self.began = Instant::now();
+        let elapsed = self.began.elapsed();
+        if elapsed >= 2 * PERIOD {
+            *self = Self { began: Instant::now(), now: Load::default(), last: Load::default() };
+        } else if elapsed >= PERIOD {
+            self.last = std::mem::take(&mut self.now);
+            self.began += PERIOD;
         }
     }
 }
@@ -161,9 +163,8 @@ mod tests {
             // Many clients with few requests, and one client with many.
             let other = format!("10.0.0.{number}:1");
             let client = if number.is_multiple_of(3) { &other } else { "10.0.0.9:2379" };
-            activity.count(client, || (Access::Write, b"/a/b", 10));
+            activity.count(client, 10, || (Access::Write, b"/a/b"));
         }
-        activity.counted.lock().began -= PERIOD_MIN;
         let top = activity.top(1);
         assert_eq!(top.clients.len(), 1);
         assert_eq!(top.clients[0].name.as_ref(), b"10.0.0.9:2379");
@@ -173,13 +174,28 @@ mod tests {
     }
 
     #[test]
+    fn single_large_write_is_reported_beside_many_small_ones() {
+        let activity = Activity::new();
+        activity.count("writer", 1_000_000, || (Access::Write, b"large/value"));
+        for number in 0..SAMPLE * 2000 {
+            let key = format!("small/{}/key", number % 1000);
+            activity.count("other", 20, || (Access::Write, key.as_bytes()));
+        }
+        let expected = [Busy { name: "large/".into(), reads: 0, writes: 1, size_bytes: 1_000_000 }];
+        assert_eq!(activity.top(1).folders, expected);
+        activity.counted.lock().began -= PERIOD;
+        assert_eq!(activity.top(1).folders, expected);
+        activity.counted.lock().began -= PERIOD;
+        assert_eq!(activity.top(1).folders, []);
+    }
+
+    #[test]
     fn alternating_clients_are_all_sampled() {
         let activity = Activity::new();
         for number in 0..SAMPLE * 1000 {
             let client = format!("10.0.0.{}:1", number % SAMPLE);
-            activity.count(&client, || (Access::Read, b"k", 0));
+            activity.count(&client, 0, || (Access::Read, b"k"));
         }
-        activity.counted.lock().began -= PERIOD_MIN;
         let clients = activity.top(NAME_COUNT_MAX).clients;
         let reads: Vec<u64> = clients.iter().map(|client| client.reads).collect();
         assert_eq!(reads.len() as u64, SAMPLE);

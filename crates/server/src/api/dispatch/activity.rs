@@ -13,10 +13,8 @@ use crate::{
 
 impl Dispatcher {
     pub(super) fn count_request(&self, request: &KvRequest, size_bytes: usize) {
-        self.state().edge.metrics.activity.count(self.client.address(), || {
-            let (access, key) = main_key(request);
-            (access, key, size_bytes)
-        });
+        let activity = &self.state().edge.metrics.activity;
+        activity.count(self.client.address(), size_bytes, || main_key(request));
     }
 
     /// Records changed keys for `kvraft who`, and attributes them to the current caller.
