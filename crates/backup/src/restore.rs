@@ -145,6 +145,20 @@ impl<'f> EtcdFile<'f> {
         self.bolt.size_bytes()
     }
 
+    /// Passes each record and its row to `take` in revision order, including the archived changes.
+    ///
+    /// # Errors
+    /// [`BackupError`] if the file is damaged, and the first error of `take`.
+    pub fn records(
+        &self,
+        take: &mut impl FnMut(Record<'_>, &[u8]) -> Result<(), BackupError>,
+    ) -> Result<(), BackupError> {
+        let mut last = (0, 0);
+        let mut take = |key: &[u8], row: &[u8]| take(decode_next(&mut last, key, row)?, row);
+        self.rows(KEY, &mut take)?;
+        self.changes.map_or(Ok(()), |changes| changes.records(&mut take))
+    }
+
     /// Passes each row of a bucket to `take`, and stops at the first error.
     pub(super) fn rows(&self, bucket: &str, take: &mut RowSink<'_>) -> Result<(), BackupError> {
         let mut outcome = Ok(());
@@ -156,6 +170,22 @@ impl<'f> EtcdFile<'f> {
         }
         outcome
     }
+}
+
+/// Decodes a record, and checks that it follows `last`, the previous revision and sub-revision.
+fn decode_next<'a>(
+    last: &mut (i64, u32),
+    key: &[u8],
+    row: &'a [u8],
+) -> Result<Record<'a>, BackupError> {
+    let record = Record::decode(key, row).map_err(row_error(KEY, key))?;
+    let place = (record.revision.0, record.sub);
+    if place <= *last {
+        let error = DecodeError::OutOfOrder { what: "revision", value: place.0.cast_unsigned() };
+        return Err(row_error(KEY, key)(error));
+    }
+    *last = place;
+    Ok(record)
 }
 
 /// An upper bound on the number of rows in a metadata bucket.
@@ -406,14 +436,7 @@ impl RestoreState {
     }
 
     fn record(&mut self, key: &[u8], row: &[u8]) -> Result<(), BackupError> {
-        let record = Record::decode(key, row).map_err(row_error(KEY, key))?;
-        let place = (record.revision.0, record.sub);
-        if place <= self.last {
-            let error =
-                DecodeError::OutOfOrder { what: "revision", value: place.0.cast_unsigned() };
-            return Err(row_error(KEY, key)(error));
-        }
-        self.last = place;
+        let record = decode_next(&mut self.last, key, row)?;
         if row.len() > limits::ENTRY_SIZE_BYTES_CEILING {
             return Err(BackupError::TooLarge {
                 key: kvraft_base::Escaped(record.key).to_string(),

@@ -51,6 +51,7 @@ pub(crate) enum Command {
     Status(admin::status::StatusArgs),
     Top(admin::top::TopArgs),
     Who(admin::top::WhoArgs),
+    Usage(data::usage::UsageArgs),
     Quota(admin::quota::QuotaArgs),
     Member(admin::member::MemberArgs),
     MoveLeader(admin::move_leader::MoveLeaderArgs),

@@ -7,6 +7,7 @@ pub(crate) mod log;
 pub(crate) mod recover;
 pub(crate) mod restore;
 pub(crate) mod revert;
+pub(crate) mod usage;
 
 use kvraft_migrate::{Progress, Reporter};
 

@@ -62,6 +62,7 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Status(args) => block_on(admin::status::run(args)),
         Command::Top(args) => block_on(done(admin::top::top(args))),
         Command::Who(args) => block_on(done(admin::top::who(args))),
+        Command::Usage(args) => block_on(done(data::usage::run(args))),
         Command::Quota(args) => block_on(done(admin::quota::run(args))),
         Command::Member(args) => block_on(done(admin::member::run(args))),
         Command::MoveLeader(args) => block_on(done(admin::move_leader::run(args))),

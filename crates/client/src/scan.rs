@@ -74,6 +74,21 @@ impl Client {
         });
         futures::TryStreamExt::try_flatten(pages)
     }
+
+    /// As [`Client::range`], but fails instead of receiving a response above `size_bytes_max`.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn range_within(
+        &self,
+        request: RangeRequest,
+        size_bytes_max: usize,
+    ) -> Result<RangeResponse, Error> {
+        let rpc = |channel, request| async move {
+            kv(channel).max_decoding_message_size(size_bytes_max).range(request).await
+        };
+        self.call(Kind::Repeatable, request, rpc).await
+    }
 }
 
 /// The unread remainder of a range.
@@ -130,20 +145,12 @@ impl Cursor {
     async fn read_large_page(&self) -> Result<RangeResponse, Error> {
         let request = self.request.clone();
         if !self.can_stream {
-            return self.client.call(Kind::Repeatable, request, read_unary).await;
+            return self.client.range_within(request, UNARY_SIZE_BYTES_MAX).await;
         }
         let size_bytes_max = 2 * self.page_size_bytes;
         let rpc = |channel, request| read_streamed(channel, request, size_bytes_max);
         self.client.call(Kind::Repeatable, request, rpc).await
     }
-}
-
-async fn read_unary(
-    channel: Channel,
-    request: Request<RangeRequest>,
-) -> Result<Response<RangeResponse>, Status> {
-    let mut client = kv(channel).max_decoding_message_size(UNARY_SIZE_BYTES_MAX);
-    client.range(request).await
 }
 
 /// Reads a streamed page. Stops early if the records are larger than expected, so that the page

@@ -12,6 +12,8 @@
 //!
 //! Limitations: watches do not share a gRPC stream, and callers cannot request progress on demand.
 
+mod past;
+
 use std::{
     fmt,
     pin::Pin,

@@ -9,9 +9,11 @@
 pub mod continuous;
 mod file;
 pub mod follow;
+mod records;
 pub mod restore;
 pub mod revert;
 pub mod snapshot;
+pub mod usage;
 
 use kvraft_client::{
     Client, Error,

@@ -4,8 +4,8 @@
 //! - the source is not modified, and the data directory must be empty;
 //! - anything in the source that is not restored is reported, and is an error if it could matter.
 
-mod point;
-mod source;
+pub(crate) mod point;
+pub(crate) mod source;
 mod target;
 
 use std::path::Path;
@@ -63,7 +63,8 @@ pub fn run(
         "--at and --revision need a directory of `kvraft backup --continuous`, which {} is not",
         path.display()
     );
-    let chosen = archive.as_ref().map(|archive| point::choose(archive, options));
+    let choose = |archive| point::choose(archive, options.point, options.approximate_auth);
+    let chosen = archive.as_ref().map(choose);
     let chosen = chosen.transpose().with_context(|| path.display().to_string())?;
     let base = chosen.as_ref().map(|(changes, _)| path.join(changes.base()));
     let source = Source::open(base.as_deref().unwrap_or(path))?;
@@ -92,11 +93,6 @@ pub fn run(
     let hash = kvraft_backup::verify(disk, &restored)?.hash;
     target.keep();
     Ok(RestoreReport { restored, hash, notes })
-}
-
-/// Whether `path` is a directory of `kvraft backup --continuous`.
-pub(crate) fn is_continuous(path: &Path) -> Result<bool> {
-    Ok(point::open_archive(path)?.is_some())
 }
 
 /// Resolves the membership by the same rules as `kvraft server`. `name` or `id` selects this server

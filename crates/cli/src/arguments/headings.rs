@@ -5,7 +5,7 @@ use clap::{Command, builder::StyledStr};
 const GROUPS: [(&str, &[&str]); 7] = [
     ("Server", &["cluster", "server", "etcd", "coord", "tracing-server"]),
     ("Key", &["put", "get", "del", "txn", "watch", "lease", "lock", "elect", "client"]),
-    ("Monitoring", &["status", "ui", "top", "who", "log"]),
+    ("Monitoring", &["status", "ui", "top", "who", "usage", "log"]),
     ("Administration", &["member", "move-leader", "compact", "quota", "auth", "user", "role"]),
     ("Backup and recovery", &["backup", "restore", "revert", "export", "follow", "recover"]),
     ("Testing", &["bench", "replication-test", "sim", "chaos", "check", "trace", "replay"]),

@@ -75,7 +75,7 @@ pub(crate) struct RevertArgs {
 }
 
 pub(crate) async fn run(args: RevertArgs) -> Result<ExitCode> {
-    // Handle signals, so that the temporary copy of a backup is deleted.
+    // Handle signals, so that the user learns how to finish an interrupted revert.
     let mut signals = Stop::listen().and_hangup();
     let stop = cancel_on(async move { signals.recv().await });
     let command = args.common.connection.ask(async |client| revert(client, &args, &stop).await);
@@ -93,7 +93,8 @@ async fn revert(client: &Client, args: &RevertArgs, stop: &CancellationToken) ->
             client.get(bounds.0.clone()).await?;
             let revision = args.to.map(|revision| RestorePoint::Revision(Revision(revision)));
             let point = revision.or_else(|| args.at.map(RestorePoint::Time));
-            backup = tokio::task::block_in_place(|| Backup::open(path, point, &Cancellable(stop)))?;
+            let open = || Backup::open_range(path, point, &bounds, &Cancellable(stop));
+            backup = tokio::task::block_in_place(open)?;
             Source::Backup(&backup)
         }
     };

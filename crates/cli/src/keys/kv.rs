@@ -17,6 +17,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail};
+use bytes::Bytes;
 use kvraft_client::{Client, proto::etcdserverpb::TxnRequest};
 use kvraft_input::Limit;
 
@@ -55,10 +56,14 @@ pub(crate) struct PutArgs {
   kvraft get user/ --prefix --keys-only --limit 10
   kvraft get a f                           all keys from a up to but not including f
   kvraft get '' --prefix --count-only      the number of keys
-  kvraft get color --rev 7 -w json         as it was at revision 7")]
+  kvraft get color --rev 7 -w json         as it was at revision 7
+  kvraft get /registry/namespaces/default --decode")]
 pub(crate) struct GetArgs {
     #[command(flatten)]
     options: GetOptions,
+    /// Print Kubernetes' protobuf values as YAML, including Secrets; other values are unchanged
+    #[arg(long)]
+    decode: bool,
     #[command(flatten)]
     common: Common,
 }
@@ -125,7 +130,27 @@ pub(crate) async fn put(args: PutArgs) -> Result<()> {
 }
 
 pub(crate) async fn get(args: GetArgs) -> Result<()> {
-    show(args.common, async |client| get_with(client, args.options).await).await
+    let read = async |client: &Client| {
+        let mut reply = get_with(client, args.options).await?;
+        if let Reply::Range(response, show) = &mut reply
+            && args.decode
+        {
+            let is_stream = *show == Show::Values && response.kvs.len() > 1;
+            response.kvs.iter_mut().for_each(|record| decode(&mut record.value, is_stream));
+        }
+        Ok(reply)
+    };
+    show(args.common, read).await
+}
+
+/// Replaces a Kubernetes object by its YAML, which in a stream of documents starts with `---`.
+fn decode(value: &mut Bytes, is_stream: bool) {
+    if let Some(object) = kvraft_kubernetes::Object::decode(value) {
+        let mut yaml = format!("{}{}", if is_stream { "---\n" } else { "" }, object.to_yaml());
+        // Each value is printed with a newline of its own.
+        yaml.pop();
+        *value = yaml.into();
+    }
 }
 
 pub(crate) async fn del(args: DelArgs) -> Result<()> {

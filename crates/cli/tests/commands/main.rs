@@ -38,4 +38,5 @@ mod shell;
 mod sim;
 mod startup_log;
 mod trace;
+mod usage;
 mod users;

@@ -11,8 +11,6 @@ use kvraft_base::Revision;
 use kvraft_server::RealDisk;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
-use super::Options;
-
 /// A state within a continuous backup.
 #[derive(Clone, Copy, Debug)]
 pub enum RestorePoint {
@@ -23,7 +21,7 @@ pub enum RestorePoint {
 }
 
 /// Opens `source` as an archive, if it is a continuous backup.
-pub(super) fn open_archive(source: &Path) -> Result<Option<Archive>> {
+pub(crate) fn open_archive(source: &Path) -> Result<Option<Archive>> {
     if !source.is_dir() {
         return Ok(None);
     }
@@ -32,13 +30,17 @@ pub(super) fn open_archive(source: &Path) -> Result<Option<Archive>> {
 }
 
 /// Returns the changes up to the restore point, and notes for the operator.
-pub(super) fn choose<'a>(archive: &'a Archive, options: &Options) -> Result<(Chosen<'a>, String)> {
-    let (mut changes, mut note) = match options.point {
+pub(crate) fn choose(
+    archive: &Archive,
+    point: Option<RestorePoint>,
+    approximate_auth: bool,
+) -> Result<(Chosen<'_>, String)> {
+    let (mut changes, mut note) = match point {
         Some(RestorePoint::Time(wall_ms)) => choose_at(archive, wall_ms)?,
         Some(RestorePoint::Revision(revision)) => (archive.choose(Some(revision))?, String::new()),
         None => (archive.choose(None)?, String::new()),
     };
-    if options.approximate_auth {
+    if approximate_auth {
         changes.accept_approximate_auth();
     }
     note.extend(accuracy_note(changes.accuracy()));

@@ -23,9 +23,9 @@ const NO_V2_IN_SNAPSHOT: &str = "Warning: this file is from etcd 3.5 or older, a
     keys of the v2 API. If that etcd ran with --enable-v2, import its data directory instead.\n";
 
 /// An opened backup or etcd database.
-pub(super) struct Source {
+pub(crate) struct Source {
     pub(super) path: PathBuf,
-    pub(super) file: Box<dyn DiskFile>,
+    pub(crate) file: Box<dyn DiskFile>,
     /// etcd's WAL directory, if this is a data directory or the database in one.
     wal: Option<PathBuf>,
     /// A shared file lock, which prevents etcd from starting on the database.
@@ -33,7 +33,7 @@ pub(super) struct Source {
 }
 
 impl Source {
-    pub(super) fn open(given: &Path) -> Result<Self> {
+    pub(crate) fn open(given: &Path) -> Result<Self> {
         let inside = given.join("member/snap/db");
         let (path, wal) = match given.is_dir() {
             true => (inside, Some(given.join("member/wal"))),
@@ -65,7 +65,7 @@ impl Source {
     }
 
     /// Verifies the checksum, and returns a warning if the file legitimately has none.
-    pub(super) fn verify_checksum(
+    pub(crate) fn verify_checksum(
         &self,
         file: &EtcdFile<'_>,
         reporter: &dyn Reporter,
@@ -111,7 +111,7 @@ impl Source {
     }
 
     /// Fails if the WAL has requests that the database lacks, as after etcd was killed.
-    pub(super) fn check_wal(&self, file: &EtcdFile<'_>) -> Result<()> {
+    pub(crate) fn check_wal(&self, file: &EtcdFile<'_>) -> Result<()> {
         let Some(wal) = &self.wal else { return Ok(()) };
         ensure!(
             wal.is_dir(),

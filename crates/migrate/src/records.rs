@@ -1,0 +1,97 @@
+//! Reads the records of a backup without restoring it.
+//!
+//! A restore would need the disk space of the whole backup, and memory for each key with a lease.
+
+mod sorted;
+
+use std::{ops::RangeInclusive, path::Path};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use kvraft_backup::{BackupError, EtcdFile};
+
+pub(crate) use self::sorted::{LatestRows, SortedRows};
+use crate::{
+    Reporter,
+    restore::{RestorePoint, point, source::Source},
+};
+
+/// The keys with `first <= key < end`.
+#[derive(Debug)]
+pub(crate) struct KeyRange {
+    first: Vec<u8>,
+    end: Option<Vec<u8>>,
+}
+
+impl KeyRange {
+    /// `key` and `range_end` work as in etcd.
+    pub(crate) fn new(key: &[u8], range_end: &[u8]) -> Self {
+        let end = match range_end {
+            b"" => Some([key, b"\0"].concat()),
+            b"\0" => None,
+            end => Some(end.to_vec()),
+        };
+        Self { first: key.to_vec(), end }
+    }
+
+    fn contains(&self, key: &[u8]) -> bool {
+        *self.first <= *key && self.end.as_deref().is_none_or(|end| key < end)
+    }
+
+    pub(crate) fn covers(&self, other: &Self) -> bool {
+        let covers_end = |end| other.end.as_ref().is_some_and(|other| other <= end);
+        self.first <= other.first && self.end.as_ref().is_none_or(covers_end)
+    }
+}
+
+/// A callback that receives a key and its encoded `KeyValue`, or `None` for a deletion.
+type Visitor<'a> = dyn FnMut(&[u8], Option<&[u8]>) -> Result<()> + 'a;
+
+/// Verifies a backup, and visits the range's records up to `point` in revision order. Returns the
+/// oldest retained revision and the revision of `point`.
+pub(crate) fn read(
+    path: &Path,
+    point: Option<RestorePoint>,
+    range: &KeyRange,
+    reporter: &dyn Reporter,
+    visit: &mut Visitor<'_>,
+) -> Result<RangeInclusive<i64>> {
+    let name = || path.display().to_string();
+    let archive = point::open_archive(path)?;
+    // Only keys are read, and they are exact even if users and roles are approximate.
+    let chosen = archive.as_ref().map(|archive| point::choose(archive, point, true));
+    let chosen = chosen.transpose().with_context(name)?;
+    let base = chosen.as_ref().map(|(changes, _)| path.join(changes.base()));
+    let source = Source::open(base.as_deref().unwrap_or(path))?;
+    let mut file = EtcdFile::open(&*source.file).with_context(name)?;
+    source.verify_checksum(&file, reporter)?.inspect(|note| reporter.warn(note.trim_end()));
+    source.check_wal(&file)?;
+    let (first, last) = (file.compacted.0.max(1), file.revision().with_context(name)?.0);
+    let wanted = match (&chosen, point) {
+        (Some((changes, note)), _) => {
+            note.lines().for_each(|line| reporter.warn(line));
+            file = file.with_changes(changes).with_context(name)?;
+            changes.revision().0
+        }
+        (None, None) => last,
+        (None, Some(RestorePoint::Revision(wanted))) => {
+            let is_held = (first..=last).contains(&wanted.0);
+            ensure!(is_held, "{} holds revisions {first} to {last}, but not {wanted}", name());
+            wanted.0
+        }
+        (None, Some(RestorePoint::Time(_))) => {
+            bail!("--at needs a directory of `kvraft backup --continuous`, which {} is not", name())
+        }
+    };
+    let mut progress = reporter.step("reading", file.size_bytes());
+    let mut visited = Ok(());
+    let outcome = file.records(&mut |record, row| {
+        if record.revision.0 <= wanted && range.contains(record.key) {
+            visited = visit(record.key, (!record.is_tombstone).then_some(row));
+        }
+        let is_continued = visited.is_ok() && progress(row.len() as u64);
+        is_continued.then_some(()).ok_or(BackupError::Cancelled)
+    });
+    visited?;
+    outcome.with_context(name)?;
+    Ok(first..=wanted)
+}
