@@ -1,7 +1,7 @@
 // A real cluster with its page, which the tests of `kvraft ui` share.
 
 import { type ChildProcess, spawn } from "node:child_process";
-import { expect } from "@playwright/test";
+import { type Page, expect } from "@playwright/test";
 import { KVRAFT, test as base, interrupt } from "../fixtures";
 
 /** The first of six ports that `cargo xtask browser-tests` has reserved. */
@@ -26,6 +26,14 @@ export async function gateway(path: string, request: object) {
 
 export const put = (key: string | Buffer, value: string | Buffer, lease?: string) =>
   gateway("kv/put", { key: base64(key), value: base64(value), lease });
+
+export const stored = async (key: string) =>
+  (await gateway("kv/range", { key: base64(key) })).kvs?.[0];
+
+export const row = (page: Page, name: string) => page.locator("#tree .row", { hasText: name });
+
+export const press = (page: Page, name: string | RegExp) =>
+  page.getByRole("button", { name, exact: true }).click();
 
 /** Waits for output that matches `pattern`, and returns its first group. Keeps draining the pipe. */
 export function printed(child: ChildProcess, pattern = /open (http:\S+) /) {

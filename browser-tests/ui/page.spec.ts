@@ -1,14 +1,22 @@
 // Checks the page of `kvraft ui` against real servers. The tests that disturb them come last.
 
 import { get } from "node:http";
-import { type Page, expect } from "@playwright/test";
+import { expect } from "@playwright/test";
 import { interrupt, kvraft, scratch } from "../fixtures";
-import { ENDPOINTS, base64, endpoint, gateway, keys, printed, put, test } from "./cluster";
-
-const row = (page: Page, name: string) => page.locator("#tree .row", { hasText: name });
-const press = (page: Page, name: string | RegExp) =>
-  page.getByRole("button", { name, exact: true }).click();
-const stored = async (key: string) => (await gateway("kv/range", { key: base64(key) })).kvs?.[0];
+import {
+  ENDPOINTS,
+  base64,
+  endpoint,
+  gateway,
+  keys,
+  press,
+  printed,
+  put,
+  row,
+  stored,
+  test,
+} from "./cluster";
+import "./values";
 
 /** Writes while it waits, because only new syncs replace those that a busy disk has made slow. */
 const becomesHealthy = (page: Page) =>
@@ -126,7 +134,7 @@ test("an edit keeps the lease, and never overwrites an unseen change", async ({ 
   await interrupt(ui);
 });
 
-test("an edit of an expired key warns before it makes it permanent", async ({ page, start }) => {
+test("an expired key becomes permanent only on request", async ({ page, start }) => {
   const lease = await gateway("lease/grant", { TTL: 3600 });
   const ui = start("ui --write", ENDPOINTS);
   await put("expiring/key", "first", lease.ID);
@@ -135,7 +143,9 @@ test("an edit of an expired key warns before it makes it permanent", async ({ pa
   await press(page, "Edit");
   await gateway("lease/revoke", { ID: lease.ID });
   await press(page, "Save");
-  await expect(page.locator("#editor-problem")).toContainText("never expires");
+  await press(page, "Create again");
+  await expect(page.locator("#editor-problem")).toContainText(/lease \w+ has ended/);
+  await page.screenshot({ path: scratch("lease-ended.png") });
   expect(await stored("expiring/key")).toBeUndefined();
   await press(page, "Create as a permanent key");
   await expect(page.locator("#editor")).toBeHidden();

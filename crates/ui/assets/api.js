@@ -19,11 +19,17 @@
  *   findings: Finding[], unchecked: string[],
  *   top: { prefixes: Rate[], clients: Rate[], error: string | null } | null,
  *   metricsError: string | null, points: Point[], local: Local | null }} Overview
- * @typedef {{ key: string, isFolder: boolean, count: number, revision: number }} Entry
+ * @typedef {{ liveBytes: number, historyBytes: number | null, isExact: boolean }} Size
+ * @typedef {{ key: string, isFolder: boolean, count: number, revision: number,
+ *   size: Size | null }} Entry
  * @typedef {{ entries: Entry[], count: number, next: string | null, revision: number,
- *   isStale: boolean }} Listing
+ *   isStale: boolean,
+ *   measured: { size: Size | null, revision: number, warning: string | null } | null }} Listing
+ * @typedef {{ step: string, done: number, total: number, isFinished: boolean }} Progress
+ * @typedef {{ keys: string[], searchedCount: number, next: string | null,
+ *   isStale: boolean }} Matches
  * @typedef {{ revision: number, createRevision: number, version: number, value: string,
- *   sizeBytes: number }} Version
+ *   sizeBytes: number, lease: string | null, yaml: string | null, isHidden: boolean }} Version
  * @typedef {{ revision: number, versions: Version[], isCompacted: boolean, isStale: boolean,
  *   lease: { id: string, ttl: [number, number] | null } | null }} KeyHistory
  * @typedef {{ revision: number, isDelete: boolean, timeMs: number, client: string,
@@ -31,6 +37,8 @@
  * @typedef {{ changes: Change[], isSupported: boolean, isDenied: boolean }} Writers
  * @typedef {{ session: { user: string | null, isWritable: boolean }, cluster: Overview,
  *   list: Listing, readable: { prefixes: string[], keys: string[] }, key: KeyHistory,
+ *   measure: Progress, search: Matches, value: { value: string },
+ *   recreate: { outcome: "created" | "leaseEnded" | "exists" },
  *   writers: Writers, write: { isWritten: boolean }, fault: Local }} Responses
  */
 

@@ -1,23 +1,14 @@
-// The selected key: its value, lease, writers and history, and the editor.
+// The selected key: its value, lease, writers and history.
 
 /** @import { Change, KeyHistory, Version, Writers } from "./api.js" */
 import { call, messageOf } from "./api.js";
-import { button, byId, fact, field, hint, make, render } from "./dom.js";
-import {
-  diff,
-  formatBytes,
-  formatCount,
-  readable,
-  showKey,
-  showText,
-  toBytes,
-  toText,
-} from "./text.js";
+import { showChanges, showLines } from "./changes.js";
+import { button, byId, fact, hint, make, render } from "./dom.js";
+import { openEditor } from "./editor.js";
+import { formatBytes, formatCount, readable, showKey, showText, toText } from "./text.js";
 
-/** Limits of the text that is shown, in characters and lines. */
+/** The limit of the text that is shown, in characters. */
 const VALUE_LENGTH_MAX = 50_000;
-const DIFF_LINES_MAX = 60;
-const DIFF_LINE_LENGTH_MAX = 2_000;
 const VERSIONS_PER_PAGE = 10;
 /** The server that recorded a writer may be slow, or may not have recorded it yet. */
 const WRITER_ATTEMPTS_MAX = 5;
@@ -25,10 +16,16 @@ const WRITER_ATTEMPTS_MAX = 5;
 /** Caches the readable form of each version. @type {WeakMap<Version, ReturnType<typeof readable>>} */
 const forms = new WeakMap();
 
+/** Whether the page has all bytes of the value. @param {Version} version */
+const isLoaded = ({ value, sizeBytes }) =>
+  (value.length / 4) * 3 - (value.slice(-2).split("=").length - 1) === sizeBytes;
+
 /** @param {Version} version */
 function formOf(version) {
-  const bytes = () => atob(version.value);
-  const form = forms.get(version) ?? readable(bytes(), bytes().length < version.sizeBytes);
+  const { yaml, isHidden, value } = version;
+  if (yaml !== null) return { kind: "Kubernetes protobuf", text: yaml, isWhole: true };
+  if (isHidden) return { kind: "Secret", text: "(hidden)", isWhole: true };
+  const form = forms.get(version) ?? readable(atob(value), !isLoaded(version));
   forms.set(version, form);
   return form;
 }
@@ -49,8 +46,10 @@ export class Detail {
   writerAttemptsLeft = 0;
   isCompacted = false;
   isClosed = false;
+  /** Whether the user has asked to see the data of a Secret. */
+  isRevealed = false;
   error = "";
-  /** The result of the last deletion, if it failed. */
+  /** The result of the last deletion or download, if it failed. */
   refusal = "";
   /** Runs loads one after another, because each continues from the versions of the last. */
   queue = Promise.resolve();
@@ -58,7 +57,6 @@ export class Detail {
   /** @type {(key: string | null, isWritable: boolean) => Detail} */
   static open = (key, isWritable) => {
     const detail = new Detail(key, isWritable);
-    closeEditor();
     detail.#render(true);
     void detail.refresh();
     return detail;
@@ -76,7 +74,12 @@ export class Detail {
   refresh() {
     return this.#enqueue(async (key) => {
       const newest = this.versions.at(0);
-      const latest = await call("key", { key, known: newest?.revision ?? 0 });
+      const latest = await call("key", {
+        key,
+        known: newest?.revision ?? 0,
+        knownLease: newest?.lease,
+        isRevealed: this.isRevealed,
+      });
       const isChanged = latest.revision !== this.latest?.revision || latest.versions.length > 0;
       // Revisions go back if the cluster was restored or recreated.
       if (newest && latest.revision > 0 && latest.revision < newest.revision) this.versions = [];
@@ -108,11 +111,25 @@ export class Detail {
 
   /** @type {(key: string, before: number) => Promise<boolean>} */
   async #loadBefore(key, before) {
-    const { versions, isCompacted } = await call("key", { key, before });
+    const { versions, isCompacted } = await call("key", {
+      key,
+      before,
+      isRevealed: this.isRevealed,
+    });
     this.versions.push(...versions);
     this.versionCountMax = Math.max(this.versionCountMax, this.versions.length);
     this.isCompacted = isCompacted;
     return true;
+  }
+
+  /** Loads all versions again, since the page receives a Secret's data only on request. @param {boolean} isRevealed */
+  #reveal(isRevealed) {
+    void this.#enqueue(async (key) => {
+      const deleted = this.latest?.revision === 0 && this.versions.at(0);
+      Object.assign(this, { isRevealed, versions: [], latest: null });
+      return deleted ? this.#loadBefore(key, deleted.revision + 1) : true;
+    });
+    return this.refresh();
   }
 
   /** `load` returns whether the versions or their writers have changed. @param {(key: string) => Promise<boolean>} load */
@@ -153,22 +170,19 @@ export class Detail {
     const ttl =
       lease?.ttl &&
       (lease.ttl[0] < 0 ? ", expired" : `, ${lease.ttl[0]} s of ${lease.ttl[1]} s left`);
-    const isWhole = current && atob(current.value).length === current.sizeBytes;
+    const isHidden = this.versions.some((version) => version.isHidden);
     return [
       make(
         "div.bar",
         {},
         make("h2", {}, showKey(key, 2000)),
-        this.isWritable &&
-          current &&
-          make(
-            "div.actions",
-            {},
-            button("Edit", () => openEditor(key, current, () => this.refresh(), lease?.id), {
-              disabled: !isWhole,
-            }),
-            button("Delete", () => this.#delete(key, current)),
-          ),
+        make(
+          "div.actions",
+          {},
+          (isHidden || this.isRevealed) &&
+            button(isHidden ? "Show secret" : "Hide secret", () => this.#reveal(isHidden)),
+          ...(current ? this.#actions(key, current) : []),
+        ),
       ),
       (error || refusal) && make("p.bad", { role: "alert" }, error || refusal),
       latest?.isStale && make("p.warning", {}, "The cluster has no quorum, so this may be stale."),
@@ -190,6 +204,37 @@ export class Detail {
             fact("Last writer", change ? writerOf(change) : unknown),
         ),
     ];
+  }
+
+  /** @type {(key: string, current: Version) => Element[]} */
+  #actions(key, current) {
+    const download = button("Download", () => this.#download(key, current), {
+      disabled: current.isHidden,
+    });
+    if (!this.isWritable) return [download];
+    const edit = () => openEditor(key, current, () => this.refresh());
+    return [
+      download,
+      button("Edit", edit, { disabled: !isLoaded(current) }),
+      button("Delete", () => this.#delete(key, current)),
+    ];
+  }
+
+  /** Saves the stored bytes under the last part of the key. @type {(key: string, seen: Version) => Promise<void>} */
+  async #download(key, { revision }) {
+    try {
+      const bytes = atob((await call("value", { key: btoa(key), revision })).value);
+      const content = Uint8Array.from(bytes, (byte) => byte.charCodeAt(0));
+      const link = document.createElement("a");
+      link.href = URL.createObjectURL(new Blob([content], { type: "application/octet-stream" }));
+      link.download = toText(key.slice(key.lastIndexOf("/") + 1))?.slice(0, 100) || "value";
+      link.click();
+      URL.revokeObjectURL(link.href);
+      this.refusal = "";
+    } catch (error) {
+      this.refusal = `Not downloaded: ${messageOf(error)}`;
+    }
+    this.#render(false);
   }
 
   #history() {
@@ -223,7 +268,7 @@ export class Detail {
           item(
             version.version === 1 ? "Created" : `Version ${formatCount(version.version)}`,
             version.revision,
-            ...changes(versions.at(index + 1), version),
+            changes(versions.at(index + 1), version),
           ),
         ),
       ),
@@ -255,110 +300,34 @@ export class Detail {
 function value(version) {
   const { kind, text, isWhole } = formOf(version);
   const isCut = !isWhole || text.length > VALUE_LENGTH_MAX;
+  const form = kind === "JSON" ? ", indented here" : version.yaml ? ", shown as YAML" : "";
   return [
     make(
       "div.bar",
       {},
       make("h3", {}, "Value"),
-      hint(`${formatBytes(version.sizeBytes)}, ${kind === "JSON" ? "JSON, indented here" : kind}`),
+      hint(`${formatBytes(version.sizeBytes)}, ${kind}${form}`),
     ),
     make("pre", { "data-kind": kind, tabindex: 0 }, ...showText(text.slice(0, VALUE_LENGTH_MAX))),
-    isCut && hint("Only the beginning is shown. kvraft get prints the whole value."),
+    isCut && hint("Only the beginning is shown. Download has the whole value."),
   ];
 }
 
-/** Shows the differences between two versions, or `after` alone if its predecessor is unknown. @type {(before: Version | undefined, after: Version) => Element[]} */
+/** Shows the differences between two versions, or `after` alone if its predecessor is unknown. @type {(before: Version | undefined, after: Version) => Element} */
 function changes(before, after) {
   /** @param {Version} version */
-  const linesOf = (version) => (version.sizeBytes ? formOf(version).text.split("\n") : []);
-  const kind = after.version === 1 ? "added" : "same";
-  const lines = before
-    ? diff(linesOf(before), linesOf(after))
-    : linesOf(after).map((text) => ({ kind, text }));
-  if (lines.every(({ kind }) => kind === "skipped")) {
-    if (!before) return [hint("Empty value.")];
-    const isSame = before.value === after.value && formOf(after).isWhole;
-    return [hint(isSame ? "Same value." : "No difference in the part that is shown.")];
+  const linesOf = (version) => {
+    const { text } = formOf(version);
+    return text ? (version.yaml ? text.slice(0, -1) : text).split("\n") : [];
+  };
+  if (!before) {
+    const kind = after.version === 1 ? "added" : "same";
+    const lines = linesOf(after).map((text) => ({ kind, text }));
+    return lines.length > 0 ? showLines(lines) : hint("Empty value.");
   }
-  const rows = lines
-    .slice(0, DIFF_LINES_MAX)
-    .map(({ kind, text }) =>
-      make(
-        `div.${kind}`,
-        {},
-        ...showText(text.slice(0, DIFF_LINE_LENGTH_MAX)),
-        text.length > DIFF_LINE_LENGTH_MAX && "…",
-      ),
-    );
-  const rest = lines.length - rows.length;
-  return [
-    make(
-      "pre.diff",
-      {},
-      ...rows,
-      rest > 0 && make("div.skipped", {}, `${formatCount(rest)} more lines`),
-    ),
-  ];
-}
-
-function closeEditor() {
-  byId("editor").hidden = true;
-  delete byId("detail").dataset.editing;
-}
-
-/**
- * Opens the editor for `seen`, or for a new key with the prefix `key` if that is null.
- * `leaseId` is the lease of `seen`, if it has one.
- * @type {(key: string, seen: Version | null, onSaved: (key: string) => unknown, leaseId?: string) => void}
- */
-export function openEditor(key, seen, onSaved, leaseId) {
-  const [name, input, save] = ["editor-key", "editor-value", "editor-save"].map(field);
-  const text = seen ? toText(atob(seen.value)) : "";
-  // A text area would turn \r into \n.
-  const isBase64 = text === null || /[\r\0]/.test(text);
-  let expected = seen?.revision ?? 0;
-  name.value = toText(key) ?? "";
-  name.hidden = seen !== null;
-  input.value = isBase64 ? (seen?.value ?? "") : text;
-  save.textContent = seen ? "Save" : "Create";
-  byId("editor-problem").textContent = "";
-  byId("editor-note").textContent =
-    `${isBase64 ? "Edited as base64. " : ""}Saved only if the key ${seen ? "is unchanged" : "does not exist"}.`;
-  byId("editor").hidden = false;
-  byId("detail").dataset.editing = seen ? "value" : "key";
-  (seen ? input : name).focus();
-
-  const submit = async () => {
-    const target = seen ? key : toBytes(name.value);
-    const put = btoa(isBase64 ? atob(input.value) : toBytes(input.value));
-    const { isWritten } = await call("write", { key: btoa(target), expected, action: { put } });
-    if (isWritten) {
-      closeEditor();
-      await onSaved(target);
-      return "";
-    }
-    if (!seen) return "Not created: this key already exists.";
-    const { revision, lease } = await call("key", {
-      key: btoa(key),
-      known: Number.MAX_SAFE_INTEGER,
-    });
-    expected = revision;
-    if (revision) leaseId = lease?.id;
-    if (!revision && leaseId) {
-      save.textContent = "Create as a permanent key";
-      return `Not saved: the key was deleted, or its lease ${leaseId} ended, while you were editing. If you create it again, it has no lease and never expires.`;
-    }
-    save.textContent = revision ? `Overwrite revision ${revision}` : "Create again";
-    return `Not saved: the key was ${revision ? `changed in revision ${revision}` : "deleted"} while you were editing. See its history below.`;
-  };
-  byId("editor-cancel").onclick = closeEditor;
-  byId("editor").onsubmit = async (event) => {
-    event.preventDefault();
-    // A double click must not overwrite the change that its first click has just reported.
-    save.disabled = true;
-    byId("editor-problem").textContent = await submit().catch((error) =>
-      error instanceof DOMException ? "Not saved: this is not valid base64." : messageOf(error),
-    );
-    setTimeout(() => (save.disabled = false), 500);
-  };
+  const isSame = before.value === after.value && isLoaded(before) && isLoaded(after);
+  return (
+    showChanges(linesOf(before), linesOf(after)) ??
+    hint(isSame ? "Same value." : "No difference in the part that is shown.")
+  );
 }

@@ -1,27 +1,31 @@
 // Connects the tabs to the address's fragment, and starts polling.
 //
-// The fragment is `#cluster` or `#keys?prefix=…&key=…`, with both parameters in base64.
+// The fragment is `#cluster` or `#keys?prefix=…&find=…&key=…`, with all parameters in base64.
 
 /** @import { Overview } from "./api.js" */
 import { call, messageOf, poll } from "./api.js";
 import { health, showCluster } from "./cluster.js";
-import { Detail, openEditor } from "./detail.js";
+import { Detail } from "./detail.js";
 import { byId, field } from "./dom.js";
+import { closeEditor, openEditor } from "./editor.js";
+import { Search } from "./search.js";
 import { Tree } from "./tree.js";
 import { toBytes, toText } from "./text.js";
 
 const { user, isWritable } = await call("session");
 const tree = new Tree(byId("tree"), navigate);
+const search = new Search(byId("matches"), navigate);
 let detail = Detail.open(null, isWritable);
 /** @type {Overview | null} */
 let overview = null;
 
-/** @type {(change: { prefix?: string, key?: string }) => void} */
-function navigate({ prefix = tree.root, key = detail.key ?? "" }) {
-  const parameters = Object.entries({ prefix, key }).filter(([, bytes]) => bytes);
+/** @type {(change: { prefix?: string, find?: string, key?: string }) => void} */
+function navigate({ prefix = tree.root, find = search.text, key = detail.key ?? "" }) {
+  if (key !== (detail.key ?? "") && !closeEditor()) return;
+  const parameters = Object.entries({ prefix, find, key }).filter(([, bytes]) => bytes);
   const hash = `#keys?${new URLSearchParams(parameters.map(([name, bytes]) => [name, btoa(bytes)]))}`;
-  // Typing a prefix must not add one history entry per letter.
-  if (document.activeElement === byId("prefix")) history.replaceState(null, "", hash);
+  // Typing must not add one history entry per letter.
+  if (document.activeElement?.matches("#prefix, #find")) history.replaceState(null, "", hash);
   else history.pushState(null, "", hash);
   route();
 }
@@ -34,15 +38,24 @@ function route() {
     byId(`tab-${name}`).ariaCurrent = name === shown ? "page" : null;
   }
   if (shown === "cluster") return overview && showCluster(overview);
-  byId("tab-keys").setAttribute("href", location.hash);
-  const [prefix, key] = ["prefix", "key"].map((name) => {
+  const [prefix, find, key] = ["prefix", "find", "key"].map((name) => {
     try {
       return atob(new URLSearchParams(query).get(name) ?? "");
     } catch {
       return "";
     }
   });
-  if (toBytes(field("prefix").value) !== prefix) field("prefix").value = toText(prefix) ?? "";
+  // The address can also change without `navigate`, as with the browser's back button.
+  if ((key || null) !== detail.key && !closeEditor()) {
+    return history.replaceState(null, "", byId("tab-keys").getAttribute("href"));
+  }
+  byId("tab-keys").setAttribute("href", location.hash);
+  for (const [name, bytes] of Object.entries({ prefix, find })) {
+    if (toBytes(field(name).value) !== bytes) field(name).value = toText(bytes) ?? "";
+  }
+  byId("tree").hidden = find !== "";
+  byId("matches").hidden = find === "";
+  search.show(prefix, find, key || null);
   tree.show(prefix, key || null);
   if ((key || null) === detail.key) return;
   detail.isClosed = true;
@@ -82,12 +95,16 @@ byId("theme").onclick = () => {
   dataset.theme = isDark ? "light" : "dark";
 };
 let typing = 0;
-byId("prefix").oninput = () => {
+byId("prefix").oninput = byId("find").oninput = () => {
   clearTimeout(typing);
-  typing = window.setTimeout(() => navigate({ prefix: toBytes(field("prefix").value) }), 200);
+  const [prefix, find] = ["prefix", "find"].map((name) => toBytes(field(name).value));
+  typing = window.setTimeout(() => navigate({ prefix, find }), 200);
 };
 addEventListener("hashchange", route);
 route();
 void poll(refreshCluster, 0);
-void poll(async () => byId("keys").hidden || tree.refresh(overview?.revision ?? 0), 3);
+void poll(
+  async () => byId("keys").hidden || search.text || tree.refresh(overview?.revision ?? 0),
+  3,
+);
 void poll(async () => byId("keys").hidden || detail.refresh(), 1);

@@ -6,9 +6,6 @@ import { make } from "./dom.js";
 const INVISIBLE = /([\p{C}\p{Zl}\p{Zp}]+)/u;
 const INVISIBLE_IN_VALUES = /((?:(?![\n\t])[\p{C}\p{Zl}\p{Zp}])+)/u;
 const HEX_DUMP_BYTES_MAX = 16_384;
-/** A diff of more pairs of lines than this shows all of them as replaced. */
-const DIFF_PAIRS_MAX = 1_000_000;
-const DIFF_CONTEXT_LINES = 2;
 
 /** @param {number} number */
 export const formatCount = (number) =>
@@ -46,6 +43,9 @@ export function toText(bytes) {
   }
 }
 
+/** Decodes a value that is shown and edited as text, or returns null if it is binary. @param {string} bytes */
+export const asText = (bytes) => (bytes.includes("\0") ? null : toText(bytes));
+
 /** @type {(letter: string, width?: number) => string} */
 const hex = (letter, width = 2) => (letter.codePointAt(0) ?? 0).toString(16).padStart(width, "0");
 
@@ -82,8 +82,8 @@ export const showText = (text) => withEscapes(text, INVISIBLE_IN_VALUES);
  */
 export function readable(bytes, isTruncated) {
   // Truncation may have split the last character.
-  const text = toText(isTruncated ? bytes.replace(/[\xc0-\xff][\x80-\xbf]{0,3}$/, "") : bytes);
-  if (text !== null && !text.includes("\0")) {
+  const text = asText(isTruncated ? bytes.replace(/[\xc0-\xff][\x80-\xbf]{0,3}$/, "") : bytes);
+  if (text !== null) {
     const json = indentJson(text);
     return { kind: json ? "JSON" : "text", text: json ?? text, isWhole: !isTruncated };
   }
@@ -115,57 +115,5 @@ function indentJson(text) {
     if (/^[{[,]$/.test(token)) return token + newline();
     if (/^[}\]]$/.test(token)) return newline() + token;
     return token === ":" ? ": " : token.trim();
-  });
-}
-
-/** @typedef {{ kind: "added" | "removed" | "same" | "skipped", text: string }} DiffLine */
-
-/**
- * Compares two lists of lines by their longest common subsequence. Unchanged lines far from a
- * change are folded.
- * @type {(before: string[], after: string[]) => DiffLine[]}
- */
-export function diff(before, after) {
-  const shorter = Math.min(before.length, after.length);
-  let [head, tail] = [0, 0];
-  while (head < shorter && before[head] === after[head]) head++;
-  while (head + tail < shorter && before.at(-1 - tail) === after.at(-1 - tail)) tail++;
-  const [old, now] = [before, after].map((lines) => lines.slice(head, lines.length - tail));
-  const width = now.length + 1;
-  const isCompared = old.length * now.length <= DIFF_PAIRS_MAX;
-  // The length of the longest common subsequence from each pair of positions on.
-  const common = new Uint16Array(isCompared ? (old.length + 1) * width : 0);
-  for (let row = isCompared ? old.length - 1 : -1; row >= 0; row--) {
-    for (let column = now.length - 1; column >= 0; column--) {
-      const at = row * width + column;
-      common[at] =
-        old[row] === now[column]
-          ? common[at + width + 1] + 1
-          : Math.max(common[at + width], common[at + 1]);
-    }
-  }
-  /** @type {DiffLine[]} */
-  const lines = before.slice(0, head).map((text) => ({ kind: "same", text }));
-  for (let [row, column] = [0, 0]; row < old.length || column < now.length;) {
-    const at = row * width + column;
-    if (old[row] === now[column]) {
-      lines.push({ kind: "same", text: old[row++] });
-      column++;
-    } else if (
-      row < old.length &&
-      (column === now.length || !(common[at + 1] > common[at + width]))
-    ) {
-      lines.push({ kind: "removed", text: old[row++] });
-    } else lines.push({ kind: "added", text: now[column++] });
-  }
-  for (const text of after.slice(after.length - tail)) lines.push({ kind: "same", text });
-  /** @param {number} index */
-  const isNear = (index) =>
-    lines
-      .slice(Math.max(index - DIFF_CONTEXT_LINES, 0), index + DIFF_CONTEXT_LINES + 1)
-      .some(({ kind }) => kind !== "same");
-  return lines.flatMap((line, index) => {
-    if (isNear(index)) return [line];
-    return index === 0 || isNear(index - 1) ? [{ kind: "skipped", text: "⋯" }] : [];
   });
 }

@@ -5,6 +5,7 @@
 /** @import { Child } from "./dom.js" */
 import { DeniedError, call, messageOf } from "./api.js";
 import { button, hint, make, render } from "./dom.js";
+import { Measurement, showSize } from "./sizes.js";
 import { counted, formatCount, showKey } from "./text.js";
 
 /**
@@ -19,6 +20,10 @@ export class Tree {
   root = "";
   /** @type {string | null} */
   selected = null;
+  measurement = new Measurement(
+    () => this.#render(),
+    () => this.#loadSizes(),
+  );
 
   /**
    * @param {HTMLElement} host
@@ -56,6 +61,11 @@ export class Tree {
     for (const { key, isFolder } of folder.listing?.entries ?? []) {
       if (isFolder) await this.refresh(revision, atob(key));
     }
+  }
+
+  /** Reloads all open folders, because their listings carry the sizes. */
+  async #loadSizes() {
+    for (const [prefix, folder] of this.folders) await this.#load(prefix, folder);
   }
 
   /** @type {(prefix: string, starts: string[]) => void} */
@@ -103,6 +113,7 @@ export class Tree {
         listing && `${total} at revision ${formatCount(listing.revision)}`,
         listing?.isStale && make("span.warning", {}, " · no quorum, possibly stale"),
       ),
+      listing && this.measurement.show(this.root, listing.measured),
       this.#list(this.root),
     );
   }
@@ -186,6 +197,7 @@ export class Tree {
         { ...attributes, "data-changed": parent.changed?.has(entry.key) },
         name ? showKey(name) : make("span.hint", {}, "(the prefix itself)"),
         entry.isFolder && make("span.count", {}, formatCount(entry.count)),
+        entry.size && showSize(entry.size),
       ),
       entry.isFolder && this.#list(key),
     );

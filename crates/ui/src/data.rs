@@ -25,6 +25,23 @@ impl<'de> Deserialize<'de> for Base64 {
     }
 }
 
+/// A lease id, which is hexadecimal in JSON, the format that command-line tools accept.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LeaseId(pub(crate) i64);
+
+impl Serialize for LeaseId {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(&format_args!("{:016x}", self.0))
+    }
+}
+
+impl<'de> Deserialize<'de> for LeaseId {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let id = u64::from_str_radix(&String::deserialize(deserializer)?, 16);
+        id.map(|id| Self(id.cast_signed())).map_err(de::Error::custom)
+    }
+}
+
 /// A series of reads that all see the revision of the first.
 pub(crate) struct Reader<'a> {
     client: &'a Client,

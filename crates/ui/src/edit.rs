@@ -1,17 +1,25 @@
 //! Creates, edits and deletes a key, but only if it is still as the user saw it.
 
-use anyhow::Result;
+use anyhow::{Result, bail};
+use bytes::Bytes;
 use kvraft_client::{
     Client,
-    proto::etcdserverpb::{
-        Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest,
-        compare::{CompareResult, CompareTarget, TargetUnion},
-        request_op::Request,
+    proto::{
+        etcdserverpb::{
+            Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest,
+            compare::{CompareResult, CompareTarget, TargetUnion},
+            request_op::Request,
+        },
+        mvccpb::KeyValue,
     },
+};
+use kvraft_keyspace::{
+    SavedState,
+    revert::{Options, Outcome, Revert, Source},
 };
 use serde::{Deserialize, Serialize};
 
-use crate::data::Base64;
+use crate::data::{Base64, LeaseId};
 
 #[derive(Deserialize)]
 pub(crate) struct WriteRequest {
@@ -60,4 +68,63 @@ pub(crate) async fn compare_and_swap(
     let success = vec![RequestOp { request: Some(request) }];
     let txn = TxnRequest { compare: vec![is_unchanged], success, ..TxnRequest::default() };
     Ok(WriteResponse { is_written: client.txn(txn).await?.succeeded })
+}
+
+/// The draft of a key that was deleted while the user was editing it.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Draft {
+    key: Base64,
+    value: Base64,
+    /// The modification revision and the lease of the last version that the user saw.
+    revision: i64,
+    lease: Option<LeaseId>,
+    /// Whether the user has agreed to a permanent key if that lease has ended.
+    may_be_permanent: bool,
+}
+
+/// A state whose only key is the draft.
+impl SavedState for Draft {
+    fn revision(&self) -> i64 {
+        self.revision
+    }
+
+    fn count(&self, _: &[u8], _: &[u8]) -> Result<u64> {
+        Ok(1)
+    }
+
+    fn page(&self, _: &[u8], _: &[u8]) -> Result<(Vec<KeyValue>, bool)> {
+        let (key, value) = (self.key.0.clone(), self.value.0.clone());
+        let lease = self.lease.map_or(0, |lease| lease.0);
+        Ok((vec![KeyValue { key, value, lease, ..KeyValue::default() }], false))
+    }
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) enum Recreation {
+    Created,
+    LeaseEnded,
+    /// Another client has created the key.
+    Exists,
+}
+
+/// Creates a deleted key again by reverting it to the draft, with the rules of `kvraft revert`.
+pub(crate) async fn recreate(client: &Client, draft: Draft) -> Result<Recreation> {
+    let mut options = Options::default();
+    options.fallback_lease = draft.may_be_permanent.then_some(0);
+    let bounds = (draft.key.0.clone(), Bytes::new());
+    let revert = Revert::new(client, bounds, Source::Backup(&draft), options).await?;
+    let mut recreation = Recreation::Exists;
+    let mut visit = |_: &[u8], outcome| {
+        recreation = match outcome {
+            Outcome::Restore | Outcome::Unchanged => Recreation::Created,
+            Outcome::LeaseEnded => Recreation::LeaseEnded,
+            Outcome::TooLarge => bail!("the value exceeds the server's request size limit"),
+            _ => Recreation::Exists,
+        };
+        Ok(())
+    };
+    revert.apply(&mut visit).await?;
+    Ok(recreation)
 }

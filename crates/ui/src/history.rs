@@ -5,20 +5,21 @@
 
 use std::{cmp::Reverse, time::Duration};
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use futures::future::join_all;
 use kvraft_client::{
     Client, Code, Error,
     proto::{etcdserverpb::RangeRequest, kvraft::v1::ChangesRequest, mvccpb::KeyValue},
 };
+use kvraft_kubernetes::{Object, is_secret};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use crate::data::{Base64, Reader};
+use crate::data::{Base64, LeaseId, Reader};
 
 const VERSION_COUNT_MAX: usize = 10;
 
-/// Longer values are truncated.
+/// Longer values are truncated, and are not decoded.
 const VALUE_SIZE_BYTES_MAX: usize = 2 << 20;
 
 /// No further versions are added to a key's history once their values total this size.
@@ -32,6 +33,7 @@ const WRITER_COUNT_MAX: u32 = 200;
 const EXTRAS_TIME_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub(crate) struct KeyRequest {
     key: Base64,
     /// Starts the history before this revision, instead of at the latest.
@@ -39,6 +41,11 @@ pub(crate) struct KeyRequest {
     /// Omits the versions up to this revision, which the page already has.
     #[serde(default)]
     known: i64,
+    /// The lease of the version `known`. Some servers omit leases from a read without values.
+    known_lease: Option<LeaseId>,
+    /// Whether the user has asked to see the data of a Secret.
+    #[serde(default)]
+    is_revealed: bool,
 }
 
 #[derive(Default, Serialize)]
@@ -60,15 +67,20 @@ struct Version {
     revision: i64,
     create_revision: i64,
     version: i64,
+    lease: Option<LeaseId>,
+    /// Empty for a hidden Secret.
     value: Base64,
     size_bytes: usize,
+    /// The value as YAML, if it is a Kubernetes object in protobuf.
+    yaml: Option<String>,
+    /// Whether the value is a Secret whose data is omitted.
+    is_hidden: bool,
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Lease {
-    /// The lease id in hexadecimal, the format that command-line tools accept.
-    id: String,
+    id: LeaseId,
     /// The remaining and the granted TTL in seconds, if a leader reported them.
     ttl: Option<(i64, i64)>,
 }
@@ -84,6 +96,12 @@ pub(crate) async fn read(client: &Client, request: KeyRequest) -> Result<KeyHist
         history.revision = latest.mod_revision;
     }
     history.is_stale = reader.is_stale;
+    if request.before.is_none() && history.revision == request.known {
+        if let Some(LeaseId(id)) = request.known_lease {
+            history.lease = Some(lease(client, id).await);
+        }
+        return Ok(history);
+    }
     let mut revision = request.before.map_or(reader.revision, |before| before.saturating_sub(1));
     let mut size_bytes = 0;
     while revision > 0
@@ -107,27 +125,55 @@ pub(crate) async fn read(client: &Client, request: KeyRequest) -> Result<KeyHist
             break;
         }
         revision = if record.version > 1 { record.mod_revision - 1 } else { 0 };
-        size_bytes += record.value.len();
-        history.versions.push(version(&record));
+        let version = version(&record, request.is_revealed);
+        size_bytes += version.size_bytes + version.yaml.as_ref().map_or(0, String::len);
+        history.versions.push(version);
     }
     Ok(history)
 }
 
-fn version(record: &KeyValue) -> Version {
+fn version(record: &KeyValue, is_revealed: bool) -> Version {
     let size_bytes = record.value.len();
+    let is_hidden = !is_revealed && is_secret(&record.key, &record.value);
+    let to_yaml = |mut object: Object| {
+        if is_hidden {
+            object.hide_data();
+        }
+        Some(object.to_yaml()).filter(|yaml| yaml.len() <= VALUES_SIZE_BYTES_MAX)
+    };
+    let object = (size_bytes <= VALUE_SIZE_BYTES_MAX).then(|| Object::decode(&record.value));
+    let shown_bytes = if is_hidden { 0 } else { size_bytes.min(VALUE_SIZE_BYTES_MAX) };
     Version {
         revision: record.mod_revision,
         create_revision: record.create_revision,
         version: record.version,
-        value: Base64(record.value.slice(..size_bytes.min(VALUE_SIZE_BYTES_MAX))),
+        lease: (record.lease != 0).then_some(LeaseId(record.lease)),
+        value: Base64(record.value.slice(..shown_bytes)),
         size_bytes,
+        yaml: object.flatten().and_then(to_yaml),
+        is_hidden,
     }
+}
+
+#[derive(Deserialize)]
+pub(crate) struct ValueRequest {
+    key: Base64,
+    /// The modification revision that the key must have.
+    revision: i64,
+}
+
+/// Reads a whole value for a download.
+pub(crate) async fn value(client: &Client, request: ValueRequest) -> Result<Base64> {
+    let range = RangeRequest { key: request.key.0, ..RangeRequest::default() };
+    let record = Reader::new(client).range(range).await?.kvs.pop();
+    let record = record.filter(|record| record.mod_revision == request.revision);
+    Ok(Base64(record.context("the key has changed in the meantime; try again")?.value))
 }
 
 async fn lease(client: &Client, id: i64) -> Lease {
     let response = timeout(EXTRAS_TIME_MAX, client.lease_time_to_live(id, false)).await;
     let ttl = response.ok().and_then(Result::ok).map(|lease| (lease.ttl, lease.granted_ttl));
-    Lease { id: format!("{id:016x}"), ttl }
+    Lease { id: LeaseId(id), ttl }
 }
 
 #[derive(Default, Serialize)]

@@ -21,6 +21,8 @@ mod monitor;
 mod overview;
 mod probe;
 mod routes;
+mod search;
+mod sizes;
 mod tree;
 
 use std::{net::Ipv4Addr, sync::Arc};
@@ -29,7 +31,7 @@ use anyhow::{Context as _, Result};
 use kvraft_client::{Builder, TlsSettings};
 use tokio::net::TcpListener;
 
-use self::{guard::Guard, monitor::Monitor, routes::App};
+use self::{guard::Guard, monitor::Monitor, routes::App, sizes::Sizes};
 
 /// The cluster to show, and how to serve its page.
 #[derive(Clone, Debug)]
@@ -65,7 +67,10 @@ impl Ui {
         let listener = listener.with_context(|| format!("cannot listen on 127.0.0.1:{port}"))?;
         let guard = Guard::new(listener.local_addr()?.port())?;
         let monitor = Monitor::new(&options)?;
-        Ok(Self { listener, app: Arc::new(App { guard, monitor, options }) })
+        Ok(Self {
+            listener,
+            app: Arc::new(App { guard, monitor, options, sizes: Sizes::default() }),
+        })
     }
 
     /// The page's address. It contains the token, which grants everything that the page can do.

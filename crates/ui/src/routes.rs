@@ -12,7 +12,7 @@ use axum::{
 use kvraft_client::{Code, Error, diagnosis::USER_NAME_EMPTY};
 use serde_json::{Value, from_slice, json, to_value};
 
-use crate::{Options, edit, guard::Guard, history, monitor::Monitor, tree};
+use crate::{Options, edit, guard::Guard, history, monitor::Monitor, search, sizes::Sizes, tree};
 
 /// Fits a key and a value of 32 MiB, the largest configurable request, in base64.
 const BODY_SIZE_BYTES_MAX: usize = 48 << 20;
@@ -20,7 +20,7 @@ const BODY_SIZE_BYTES_MAX: usize = 48 << 20;
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The path, content type and content of each asset.
-const ASSETS: [(&str, &str, &str); 11] = [
+const ASSETS: &[(&str, &str, &str)] = &[
     ("", "text/html; charset=utf-8", include_str!("../assets/index.html")),
     ("style.css", "text/css; charset=utf-8", include_str!("../assets/style.css")),
     ("icon.svg", "image/svg+xml", include_str!("../assets/icon.svg")),
@@ -32,6 +32,11 @@ const ASSETS: [(&str, &str, &str); 11] = [
     ("plot.js", SCRIPT, include_str!("../assets/plot.js")),
     ("tree.js", SCRIPT, include_str!("../assets/tree.js")),
     ("detail.js", SCRIPT, include_str!("../assets/detail.js")),
+    ("changes.js", SCRIPT, include_str!("../assets/changes.js")),
+    ("diff.js", SCRIPT, include_str!("../assets/diff.js")),
+    ("editor.js", SCRIPT, include_str!("../assets/editor.js")),
+    ("search.js", SCRIPT, include_str!("../assets/search.js")),
+    ("sizes.js", SCRIPT, include_str!("../assets/sizes.js")),
 ];
 
 /// Headers of every response. With Trusted Types required and no policy allowed, the browser
@@ -53,6 +58,7 @@ pub(crate) struct App {
     pub(crate) guard: Guard,
     pub(crate) monitor: Monitor,
     pub(crate) options: Options,
+    pub(crate) sizes: Sizes,
 }
 
 pub(crate) async fn handle(State(app): State<Arc<App>>, request: Request) -> Response {
@@ -88,19 +94,27 @@ async fn route(app: &App, request: Request) -> Response {
 
 impl App {
     async fn call(&self, name: &str, body: &[u8]) -> Result<Value> {
-        let Self { monitor, options, .. } = self;
+        let Self { monitor, options, sizes, .. } = self;
         let client = monitor.client();
         Ok(match name {
             "session" => json!({"user": options.user, "isWritable": options.is_writable}),
             "cluster" => to_value(monitor.overview().await)?,
-            "list" => to_value(tree::list(&client, from_slice(body)?).await?)?,
+            "list" => to_value(tree::list(&client, from_slice(body)?, sizes).await?)?,
+            "measure" => to_value(sizes.measure(&client, from_slice(body)?).await?)?,
+            "search" => to_value(search::search(&client, from_slice(body)?).await?)?,
             "readable" => to_value(tree::readable(&client, options.user.as_deref()).await?)?,
             "key" => to_value(history::read(&client, from_slice(body)?).await?)?,
+            "value" => json!({"value": history::value(&client, from_slice(body)?).await?}),
             "writers" => to_value(history::writers(&client, from_slice(body)?).await?)?,
             "write" if options.is_writable => {
                 to_value(edit::compare_and_swap(&client, from_slice(body)?).await?)?
             }
-            "write" => bail!("the page is read-only: start it with `kvraft ui --write`"),
+            "recreate" if options.is_writable => {
+                json!({"outcome": edit::recreate(&client, from_slice(body)?).await?})
+            }
+            "write" | "recreate" => {
+                bail!("the page is read-only: start it with `kvraft ui --write`")
+            }
             "fault" => to_value(monitor.inject(&from_slice::<String>(body)?).await?)?,
             _ => bail!("unknown request {name:?}"),
         })

@@ -14,7 +14,10 @@ use kvraft_client::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::data::{Base64, Reader};
+use crate::{
+    data::{Base64, Reader},
+    sizes::{Measured, Size, Sizes},
+};
 
 const ENTRY_COUNT_MAX: usize = 100;
 
@@ -45,6 +48,7 @@ pub(crate) struct Listing {
     next: Option<Base64>,
     revision: i64,
     is_stale: bool,
+    measured: Option<Measured>,
 }
 
 #[derive(Debug, Serialize)]
@@ -56,9 +60,10 @@ struct Entry {
     count: i64,
     /// The key's modification revision; 0 for a folder.
     revision: i64,
+    size: Option<Size>,
 }
 
-pub(crate) async fn list(client: &Client, request: ListRequest) -> Result<Listing> {
+pub(crate) async fn list(client: &Client, request: ListRequest, sizes: &Sizes) -> Result<Listing> {
     let began = Instant::now();
     let mut reader = Reader::new(client);
     let mut scan = Scan::new(request);
@@ -68,7 +73,15 @@ pub(crate) async fn list(client: &Client, request: ListRequest) -> Result<Listin
         let response = reader.range(range).await?;
         scan.add(&response.kvs, response.count, began.elapsed() > LIST_TIME_MAX);
     }
-    Ok(Listing { revision: reader.revision, is_stale: reader.is_stale, ..scan.listing })
+    let mut listing =
+        Listing { revision: reader.revision, is_stale: reader.is_stale, ..scan.listing };
+    if let Some(usage) = sizes.last() {
+        listing.measured = Measured::new(&usage, &scan.prefix);
+        for entry in &mut listing.entries {
+            entry.size = Size::new(&usage, &entry.key.0, entry.is_folder);
+        }
+    }
+    Ok(listing)
 }
 
 /// A listing in progress.
@@ -120,7 +133,7 @@ impl Scan {
             self.names_size_bytes += key.len();
             let (is_folder, key) = (slash.is_some(), Base64(Bytes::copy_from_slice(&key)));
             let revision = if is_folder { 0 } else { record.mod_revision };
-            entries.push(Entry { key, is_folder, count: 1, revision });
+            entries.push(Entry { key, is_folder, count: 1, revision, size: None });
         }
         let last = entries.last().filter(|_| self.remaining_count > 0 && !batch.is_empty());
         self.cursor = last.map(|Entry { key: Base64(key), is_folder, .. }| match is_folder {
