@@ -15,27 +15,29 @@
 
 #![warn(missing_docs)]
 
+mod checks;
 mod clock;
-mod cluster;
 mod compat;
+mod faults;
 mod heap;
+mod model;
 mod network;
 mod plan;
 pub mod replay;
+mod run;
+mod search;
 mod settings;
 mod shrink;
 pub mod stage;
-pub mod sweep;
 mod trace;
+mod types;
+mod workloads;
+mod world;
 
 // Re-exported so that a custom system that uses `stage` needs to depend only on this crate.
 pub use kvraft_base::{Disk, DiskError, DiskErrorKind, DiskFile, Instant, MemberId, Prng};
 pub use kvraft_trace::run::{Run, page};
 
-pub use cluster::{
-    Check, Choices, ClusterConfig, Ending, Live, PlanRun, Report, Scenario, Sometimes, Trial,
-    Violation, first_difference, record_scenario, run, run_bounded, run_plan, run_scenario,
-};
 pub use compat::{Whom, Wish};
 pub use heap::EventHeap;
 pub use kvraft_history::{
@@ -53,5 +55,17 @@ pub use plan::{
     FaultKind, FaultKinds, Intent, MemberChange, MemberChoice, PAUSE_MIN, Part, Plan, PlanError,
     PlannedOperation, Profile, RATE_PPM, RunConfig, Target, TimedFault,
 };
+pub use run::{
+    PlanRun, Report, first_difference,
+    live::{Ending, Live},
+    record_scenario, run, run_bounded, run_plan, run_scenario,
+    scenario::Scenario,
+};
+pub use search::{smaller::Trial, sweep};
 pub use shrink::{Judged, Shrink, ShrinkStep, Shrunk, shrink};
 pub use trace::{Trace, TraceHash, TraceLine, digest};
+pub use types::{
+    config::{Choices, ClusterConfig},
+    sometimes::Sometimes,
+    violation::{Check, Violation},
+};

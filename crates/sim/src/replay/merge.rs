@@ -17,7 +17,7 @@ use kvraft_replica::{ConnectionKind, Frame, LaneOutput};
 use kvraft_trace::run::Run;
 
 use super::SeenTurn;
-use crate::cluster::{EVENT_COUNT_MAX, Recording, RecordingSent};
+use crate::world::recording::{EVENT_COUNT_MAX, Recording, Sent as RecordingSent};
 
 /// One server's replayed turns (batches of inputs), prepared for the viewer.
 #[derive(Debug)]

@@ -1,0 +1,336 @@
+//! Violates each membership rule on purpose, to test that the checks detect it.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kvraft_base::{
+    Entry, EntryKind, HardState, Index, MemberId, Members, MembersDraft, Position, Term, Write,
+    WriteId,
+};
+use kvraft_raft::{Body, Membership, Message, RoleName, Status};
+
+use super::Checks;
+use crate::types::violation::Check;
+
+fn ids(ids: &[u64]) -> impl Iterator<Item = MemberId> {
+    ids.iter().copied().map(MemberId)
+}
+
+fn members(voters: &[u64], outgoing: &[u64], learners: &[u64]) -> Members {
+    let id_max = voters.iter().chain(outgoing).chain(learners).max().copied().unwrap();
+    let draft = MembersDraft {
+        voters: ids(voters).collect(),
+        voters_outgoing: ids(outgoing).collect(),
+        learners: ids(learners).map(|id| (id, false)).collect(),
+        id_max: MemberId(id_max.max(3)),
+        ..MembersDraft::default()
+    };
+    draft.finish().unwrap()
+}
+
+fn plain(voters: &[u64]) -> Members {
+    members(voters, &[], &[])
+}
+
+/// A scripted cluster of three servers. Server 1 leads in term 1.
+struct Fixture {
+    checks: Checks,
+    active: Members,
+}
+
+impl Fixture {
+    fn new() -> Self {
+        let mut checks = Checks::default();
+        for id in ids(&[1, 2, 3]) {
+            checks.add_server(id, plain(&[1, 2, 3]));
+        }
+        Self { checks, active: plain(&[1, 2, 3]) }
+    }
+
+    fn add(&mut self, id: u64) {
+        self.checks.add_server(MemberId(id), members(&[1, 2, 3], &[], &[id]));
+    }
+
+    /// Server 1 appends one entry in term 1.
+    fn append(&mut self, index: u64, members: Option<&Members>) {
+        let write = write(index, 1, members);
+        if let Some(members) = members {
+            self.active = members.clone();
+        }
+        let status = self.status(1, index, 0);
+        self.checks.on_turn(&status, None, &[&write]);
+    }
+
+    fn status(&self, id: u64, last: u64, commit: u64) -> Status {
+        Status {
+            id: MemberId(id),
+            term: Term(1),
+            vote: None,
+            role: RoleName::Leader,
+            leader: Some(MemberId(id)),
+            last: Position::new(Term(1), Index(last)),
+            commit: Index(commit),
+            durable: Index(commit),
+            applied: Index(0),
+            released: Position::ZERO,
+            state_missing: false,
+            log_incomplete: false,
+            membership: Membership {
+                index: Index(0),
+                members: Arc::new(self.active.clone()),
+                committed: false,
+            },
+            transfer: None,
+            lease_until: None,
+            peers: Vec::new(),
+        }
+    }
+
+    /// Makes the log durable up to `index` on these servers.
+    fn sync(&mut self, servers: &[u64], index: u64) {
+        for id in ids(servers) {
+            for index in 1..=index {
+                self.checks.on_synced(id, &write(index, 1, None));
+            }
+        }
+    }
+
+    /// Advances the commit index of server 1 to `commit`.
+    fn commit(&mut self, last: u64, commit: u64) {
+        let status = self.status(1, last, commit);
+        self.checks.on_turn(&status, Some(Term(1)), &[]);
+    }
+
+    /// A stable group of three in which entry 1 is committed.
+    fn settled() -> Self {
+        let mut scene = Self::new();
+        scene.append(1, None);
+        scene.sync(&[1, 2, 3], 1);
+        scene.commit(1, 1);
+        scene.assert_fails(None);
+        scene
+    }
+
+    #[track_caller]
+    fn assert_fails(&mut self, check: impl Into<Option<Check>>) {
+        let found = self.checks.first_violation();
+        assert_eq!(found.as_ref().map(|it| it.check), check.into(), "{found:?}");
+    }
+}
+
+fn write(index: u64, term: u64, members: Option<&Members>) -> Write {
+    let (kind, payload) = match members {
+        Some(members) => (EntryKind::Config, members.encode()),
+        None => (EntryKind::Noop, Bytes::new()),
+    };
+    Write {
+        id: WriteId(1),
+        hard_state: HardState { term: Term(term), ..HardState::default() },
+        truncate_from: None,
+        entries: vec![Entry::new(Term(term), Index(index), kind, payload)],
+    }
+}
+
+/// In a joint configuration, a majority of the new voters alone commits nothing.
+#[test]
+fn both_halves_of_a_joint_configuration_count() {
+    for (holders, is_quorum) in [(&[1, 4, 5][..], false), (&[1, 2, 4, 5], true)] {
+        let mut scene = Fixture::settled();
+        (4..=5).for_each(|id| scene.add(id));
+        scene.append(2, Some(&members(&[1, 4, 5], &[1, 2, 3], &[])));
+        scene.sync(holders, 2);
+        scene.commit(2, 2);
+        scene.assert_fails((!is_quorum).then_some(Check::CommittedIsDurable));
+    }
+}
+
+/// Two voters are a quorum of three, but no longer of four.
+#[test]
+fn quorum_grows_with_the_configuration() {
+    let mut scene = Fixture::settled();
+    scene.add(4);
+    scene.append(2, Some(&plain(&[1, 2, 3, 4])));
+    scene.append(3, None);
+    scene.sync(&[1, 2], 3);
+    scene.commit(3, 3);
+    scene.assert_fails(Check::CommittedIsDurable);
+}
+
+#[test]
+fn learners_do_not_count() {
+    let mut scene = Fixture::settled();
+    scene.add(4);
+    scene.append(2, Some(&members(&[1, 2, 3], &[], &[4])));
+    scene.sync(&[1, 4], 2);
+    scene.commit(2, 2);
+    scene.assert_fails(Check::CommittedIsDurable);
+}
+
+/// A configuration takes effect on append, and is reverted on truncation.
+#[test]
+fn truncation_reverts_a_configuration() {
+    let mut scene = Fixture::settled();
+    scene.add(4);
+    scene.append(2, Some(&plain(&[1, 2, 3, 4])));
+    assert_eq!(scene.checks.members_of(MemberId(1)).0, Index(2));
+    assert_eq!(scene.checks.possible_members().len(), 2);
+    let cut = Write { truncate_from: Some(Index(2)), ..write(2, 2, None) };
+    scene.active = plain(&[1, 2, 3]);
+    let last = Position::new(Term(2), Index(2));
+    let status = Status { role: RoleName::Follower, last, ..scene.status(1, 2, 1) };
+    scene.checks.on_turn(&status, Some(Term(1)), &[&cut]);
+    scene.assert_fails(None);
+    assert_eq!(*scene.checks.members_of(MemberId(1)).1, plain(&[1, 2, 3]));
+    assert_eq!(scene.checks.possible_members().len(), 1);
+}
+
+#[test]
+fn use_of_a_stale_configuration_is_detected() {
+    let mut scene = Fixture::settled();
+    let next = members(&[1, 2, 3], &[], &[4]);
+    scene.checks.on_turn(&scene.status(1, 2, 1), Some(Term(1)), &[&write(2, 1, Some(&next))]);
+    scene.assert_fails(Check::MembersWhenAppended);
+}
+
+#[test]
+fn change_during_an_uncommitted_change_is_detected() {
+    let mut scene = Fixture::settled();
+    scene.append(2, Some(&plain(&[1, 2, 3, 4])));
+    scene.append(3, Some(&plain(&[1, 2, 3, 4, 5])));
+    scene.assert_fails(Check::OneChangeAtATime);
+}
+
+#[test]
+fn joint_configuration_must_end_in_its_new_half() {
+    let mut scene = Fixture::settled();
+    scene.append(2, Some(&members(&[1, 4, 5], &[1, 2, 3], &[])));
+    scene.sync(&[1, 2, 3, 4, 5][..3], 2);
+    scene.checks.commit_max = Index(2);
+    scene.append(3, Some(&plain(&[1, 2, 4])));
+    scene.assert_fails(Check::OneChangeAtATime);
+}
+
+#[test]
+fn change_before_a_commit_in_the_term_is_detected() {
+    let mut scene = Fixture::new();
+    scene.append(1, Some(&plain(&[1, 2, 3, 4])));
+    scene.assert_fails(Check::ChangeAfterOwnCommit);
+}
+
+/// In one call of `step`, a leader may commit an entry of its term, change the members, and step
+/// down.
+#[test]
+fn leader_may_change_members_and_step_down_in_one_turn() {
+    let mut scene = Fixture::new();
+    scene.append(1, None);
+    scene.sync(&[1, 2, 3], 1);
+    scene.active = plain(&[1, 2, 3, 4]);
+    let status = Status { role: RoleName::Follower, ..scene.status(1, 2, 1) };
+    let change = write(2, 1, Some(&scene.active));
+    scene.checks.on_turn(&status, Some(Term(1)), &[&change]);
+    scene.assert_fails(None);
+}
+
+/// Adding or removing two voters requires joint consensus, and so does replacing one.
+#[test]
+fn larger_steps_are_joint() {
+    let wrong_old_half = members(&[4, 5, 6], &[1, 2], &[]);
+    for next in [plain(&[1, 2, 3, 4, 5]), plain(&[1, 2, 4]), plain(&[1]), wrong_old_half] {
+        let mut scene = Fixture::settled();
+        scene.append(2, Some(&next));
+        scene.assert_fails(Check::ConfigurationsOverlap);
+    }
+}
+
+/// A removed id is never added again, and the highest id never decreases.
+#[test]
+fn ids_are_used_once() {
+    for before in [plain(&[1, 2]), members(&[1, 2, 3], &[], &[7])] {
+        let mut scene = Fixture::settled();
+        scene.append(2, Some(&before));
+        scene.checks.commit_max = Index(2);
+        scene.append(3, Some(&plain(&[1, 2, 3])));
+        scene.assert_fails(Check::IdsNeverReused);
+    }
+}
+
+fn vote(scene: &mut Fixture, voter: u64, candidate: u64, term: u64) {
+    let (from, to) = (MemberId(voter), MemberId(candidate));
+    let body = Body::VoteAnswer { granted: true };
+    let hard_state = HardState { term: Term(term), vote: Some(to), commit: Index::ZERO };
+    let kept = Write { hard_state, entries: Vec::new(), ..write(1, term, None) };
+    scene.checks.on_synced(from, &kept);
+    scene.checks.on_message(&Message { from, to, term: Term(term), body });
+}
+
+#[test]
+fn joint_election_needs_a_quorum_of_both_halves() {
+    for (voters, is_elected) in [(&[4, 5][..], false), (&[2, 4], true)] {
+        let mut scene = Fixture::settled();
+        (4..=5).for_each(|id| scene.add(id));
+        scene.append(2, Some(&members(&[1, 4, 5], &[1, 2, 3], &[])));
+        for voter in voters {
+            vote(&mut scene, *voter, 1, 3);
+        }
+        let last = Position::new(Term(1), Index(2));
+        scene.checks.on_leader(MemberId(1), Term(3), Some(last));
+        scene.assert_fails((!is_elected).then_some(Check::ElectedByQuorum));
+    }
+}
+
+/// A removed member must not lead, regardless of votes. A learner may lead, to replicate its log.
+#[test]
+fn removed_leader_is_detected() {
+    for (learners, may_lead) in [(&[4][..], true), (&[][..], false)] {
+        let mut scene = Fixture::settled();
+        scene.add(4);
+        let next = members(&[1, 2, 3], &[], learners);
+        scene.append(2, Some(&next));
+        let hard_state = HardState { commit: Index(2), ..write(1, 1, None).hard_state };
+        let log = Write {
+            entries: [write(1, 1, None).entries, write(2, 1, Some(&next)).entries].concat(),
+            hard_state,
+            ..write(1, 1, None)
+        };
+        let status = Status { role: RoleName::Follower, ..scene.status(4, 2, 0) };
+        scene.checks.on_turn(&status, None, &[&log]);
+        scene.checks.on_synced(MemberId(4), &log);
+        for voter in [1, 2, 3] {
+            vote(&mut scene, voter, 4, 3);
+        }
+        let last = Position::new(Term(1), Index(2));
+        scene.checks.on_leader(MemberId(4), Term(3), Some(last));
+        scene.assert_fails((!may_lead).then_some(Check::RemovedNeverLeads));
+    }
+}
+
+/// An entry must not reach the state machine before a quorum has committed it.
+#[test]
+fn apply_before_commit_is_detected() {
+    let mut scene = Fixture::new();
+    scene.append(1, None);
+    scene.sync(&[1, 2, 3], 1);
+    scene.checks.on_committed(MemberId(2), Term(1), &write(1, 1, None).entries);
+    scene.assert_fails(Check::CommittedIsDurable);
+}
+
+/// The leader completeness check must compare terms, because a leader's log can reach a committed
+/// index and still hold a different entry there.
+#[test]
+fn leader_completeness_compares_terms() {
+    let lacks = |term_of_second: u64| {
+        let mut scene = Fixture::settled();
+        for (index, term) in [(1, 1), (2, 2)] {
+            let entries = write(index, term, None).entries;
+            scene.checks.on_committed(MemberId(1), Term(term), &entries);
+        }
+        let writes = [1, 2, 3].map(|index| write(index, term_of_second.min(index), None));
+        let status = scene.status(2, 3, 0);
+        scene.checks.on_turn(&status, None, &writes.each_ref());
+        let last = Position::new(Term(term_of_second), Index(3));
+        scene.checks.on_leader(MemberId(2), Term(3), Some(last));
+        let mut found = std::iter::from_fn(|| scene.checks.first_violation());
+        found.any(|violation| violation.check == Check::LeaderCompleteness)
+    };
+    assert_eq!([1, 2].map(lacks), [true, false]);
+}

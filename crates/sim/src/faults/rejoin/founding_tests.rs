@@ -1,0 +1,207 @@
+//! Loses or damages a member's volume at each step of a cluster's founding.
+//!
+//! A step is an event that changes what a server knows about the founding, from its first greeting
+//! until all servers have the founding id. Plans cannot express these moments.
+
+use std::time::Duration;
+
+use kvraft_base::{Disk as _, MemberId, Term};
+use kvraft_replica::startup::{
+    DiskState, ForeignData, Founding, Missing, Outcome, Provenance, Refusal, is_quorum_responding,
+};
+use kvraft_simdisk::SimDisk;
+
+use super::{Volume, new_startup};
+use crate::{
+    faults::rot::segments,
+    run::{
+        scenario::Scenario,
+        simulation::{Phase, TICK},
+    },
+    world::{CLUSTER, World, members::first_directory},
+};
+
+const MEMBERS: [MemberId; 3] = [MemberId(1), MemberId(2), MemberId(3)];
+
+/// The virtual time within which a server must decide, and the cluster must then be complete.
+const TIME_MAX: Duration = Duration::from_secs(20);
+
+struct Run {
+    world: World,
+    phase: Phase,
+}
+
+impl Run {
+    fn new() -> Self {
+        let scenario: Scenario = "set auto-rejoin yes\nset first-phase 600s".parse().unwrap();
+        let mut world = World::new(&scenario).unwrap();
+        let phase = Phase::begin(&mut world);
+        Self { world, phase }
+    }
+
+    /// Handles one event, under all safety checks.
+    fn step(&mut self) {
+        assert_eq!(self.phase.step(&mut self.world), Ok(true));
+    }
+
+    /// Runs until `condition` holds at a tick. Returns false after [`TIME_MAX`].
+    fn run_until(&mut self, mut condition: impl FnMut(&World) -> bool) -> bool {
+        let end = self.world.now + TIME_MAX;
+        while self.world.now < end {
+            if condition(&self.world) {
+                return true;
+            }
+            let next = self.world.now + TICK;
+            while self.world.now < next {
+                self.step();
+            }
+        }
+        false
+    }
+
+    /// Starts the member on an empty volume, as a real server does.
+    fn start_empty(&mut self, id: MemberId, has_term: bool) {
+        if has_term {
+            // The member may have made promises, so its peers must never admit it again.
+            self.world.destroy(id);
+            self.world.set_volume(id, Volume::Empty);
+        } else {
+            assert!(self.world.empty_disk(id));
+            self.world.start(id);
+        }
+    }
+
+    fn assert_completes(&mut self, case: &str) {
+        let is_complete = |world: &World| world.have_all_rejoined() && is_founded(world);
+        assert!(self.run_until(is_complete), "{case}: {}", self.world.describe_state(TIME_MAX));
+    }
+}
+
+impl Drop for Run {
+    fn drop(&mut self) {
+        self.world.sever_all();
+    }
+}
+
+fn is_founded(world: &World) -> bool {
+    world.servers.running().filter(|(_, lanes)| lanes.node.lineage().0 != 0).count() == 3
+}
+
+/// The number of events up to each step.
+fn steps() -> Vec<u64> {
+    let progress = |world: &World| -> Vec<_> {
+        let servers = world.servers.running().map(|(_, lanes)| {
+            let (raft, (founding, directories)) = (lanes.node.raft(), lanes.node.lineage());
+            let status = raft.own_status();
+            let log = (status.last, status.durable, status.applied);
+            (raft.awaits_admission(), directories.len(), status.role, status.term, log, founding)
+        });
+        servers.collect()
+    };
+    let (mut run, mut steps) = (Run::new(), vec![0]);
+    while !is_founded(&run.world) {
+        let before = progress(&run.world);
+        run.step();
+        if progress(&run.world) != before {
+            steps.push(run.world.event_count);
+        }
+    }
+    assert!(steps.len() > 20, "{steps:?}");
+    steps
+}
+
+/// Kills each member at each step. `test` receives the run, the member, whether the member has left
+/// term 0, and the name of the case.
+fn for_each_step(mut test: impl FnMut(Run, MemberId, bool, &str)) {
+    for event_count in steps() {
+        for id in MEMBERS {
+            let mut run = Run::new();
+            while run.world.event_count < event_count {
+                run.step();
+            }
+            let term = run.world.servers.lanes(id).unwrap().node.raft().hard_state().term;
+            run.world.kill(id);
+            test(run, id, term > Term::ZERO, &format!("server {id} after {event_count} events"));
+        }
+    }
+}
+
+/// The stopped member's own volume without its journal, and without its identity.
+fn own_volumes(world: &World, id: MemberId) -> [DiskState; 2] {
+    let files: [fn(&SimDisk) -> Vec<String>; 2] = [segments, |_| vec!["identity".to_owned()]];
+    files.map(|files| {
+        let copy = world.servers[&id].disk.copy();
+        copy.sever();
+        let disk = copy.reboot();
+        files(&disk).iter().for_each(|path| disk.remove(path).unwrap());
+        DiskState::Damaged(Provenance::read(&disk))
+    })
+}
+
+/// Damaged volumes of another cluster with the same ids: before and after its founding id was
+/// stored, and with no other id left.
+fn foreign_volumes() -> [DiskState; 3] {
+    let directories = MEMBERS.map(|id| (id, first_directory(id) + 1_000));
+    [(0, &directories[..]), (7, &directories[..]), (7, &[][..])].map(|(founding, directories)| {
+        let (cluster, directories) = (Some(CLUSTER), directories.iter().copied().collect());
+        DiskState::Damaged(Provenance { cluster, founding, directories, has_data: true })
+    })
+}
+
+fn next_step(world: &World, id: MemberId, data: &DiskState) -> Outcome {
+    new_startup(id, 3, data.clone()).decide(&world.query_peers(id))
+}
+
+#[test]
+fn member_that_is_wiped_at_any_step_returns() {
+    for_each_step(|mut run, id, has_term, case| {
+        run.start_empty(id, has_term);
+        run.assert_completes(case);
+    });
+}
+
+#[test]
+fn member_whose_volume_is_damaged_at_any_step_returns() {
+    let (mut replaced_count, mut started_over_count) = (0, 0);
+    for_each_step(|mut run, id, has_term, case| {
+        let volumes = own_volumes(&run.world, id);
+        let steps = |world: &World| volumes.each_ref().map(|data| next_step(world, id, data));
+        let is_waiting = |step: &Outcome| matches!(step, Outcome::Wait(_));
+        run.run_until(|world| !steps(world).iter().any(is_waiting));
+        match steps(&run.world) {
+            [Outcome::Replace(_), Outcome::Replace(_)] => {
+                replaced_count += 1;
+                run.world.destroy(id);
+                run.world.set_volume(id, Volume::Lost);
+            }
+            [Outcome::Found(Founding::Again(..)), Outcome::Found(Founding::Again(..))] => {
+                assert!(run.world.checks.agreed().is_empty(), "{case}");
+                started_over_count += 1;
+                run.start_empty(id, has_term);
+            }
+            other => panic!("{case}: {other:?}"),
+        }
+        run.assert_completes(case);
+    });
+    assert!(replaced_count > 0 && started_over_count > 0);
+}
+
+#[test]
+fn foreign_volume_is_refused_however_young_the_cluster_is() {
+    let (volumes, mut young_count) = (foreign_volumes(), 0);
+    for_each_step(|mut run, id, _, case| {
+        let steps = |world: &World| volumes.each_ref().map(|data| next_step(world, id, data));
+        let is_refused = |step: &Outcome| matches!(step, Outcome::Refuse(Refusal::Foreign(_)));
+        let has_refused = run.run_until(|world| steps(world).iter().all(is_refused));
+        let settings = &run.world.machines.all[&id].startup.settings;
+        let (steps, reports) = (steps(&run.world), run.world.query_peers(id).reports(settings));
+        assert!(is_quorum_responding(&reports), "{case}");
+        // The others may be unable to found the cluster without this member.
+        let is_unfounded = reports.iter().all(|report| report.is_new_founder)
+            && steps.iter().all(|step| *step == Outcome::Wait(Missing::Cluster));
+        assert!(has_refused || is_unfounded, "{case}: {steps:?}");
+        young_count +=
+            usize::from(steps[1] == Outcome::Refuse(Refusal::Foreign(ForeignData::Unproven)));
+    });
+    assert!(young_count > 0, "no cluster was left without a founding id");
+}

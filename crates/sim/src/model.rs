@@ -1,0 +1,3 @@
+//! Reference models.
+
+pub(crate) mod accounts;

@@ -1,0 +1,223 @@
+//! The complete description of a run: seed, settings, and the plan of operations and faults.
+//!
+//! ```text
+//! check linearizable
+//! seed 42
+//! set servers 5
+//! client 1 home 2
+//! client 1 after 0.001s put k0 v1
+//! at 1.250s crash 3
+//! ```
+//!
+//! The seed determines everything that the other lines leave open: the latency of each frame and
+//! disk operation, which data survives a crash, when elections start, and which servers stay broken
+//! in the second phase.
+//!
+//! Invariants:
+//! - equal scenarios give equal runs, to the last event;
+//! - a scenario round-trips through its text form;
+//! - every scenario that parses can be run.
+
+#[cfg(test)]
+mod tests;
+
+use std::{collections::BTreeMap, fmt, str::FromStr};
+
+use kvraft_base::{Instant, MemberId};
+use kvraft_kv::Versions;
+
+use crate::plan::{
+    ClientPlan, Fault, Plan, PlanError, PlanLine, PlanReader, RATE_PPM, TimedFault, header_error,
+    read_lines, seconds,
+};
+use crate::{
+    faults,
+    types::{
+        config::{Choices, ClusterConfig, Draft, election_timeout_min},
+        violation::Check,
+    },
+    workloads::clients::{client::Client, draw as draw_clients, leased_keys},
+    world::CLUSTER,
+};
+
+/// All inputs that determine a run.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Scenario {
+    /// The seed for everything that the other fields leave open.
+    pub seed: u64,
+    /// The check that this run fails, or failed before a bug was fixed.
+    pub check: Option<Check>,
+    /// Sizes, timings, delays, costs.
+    pub config: ClusterConfig,
+    /// The client operations and the faults.
+    pub plan: Plan,
+}
+
+impl Scenario {
+    /// Draws the scenario for a seed.
+    #[must_use]
+    pub fn draw(seed: u64, choices: Choices) -> Self {
+        let draft = Draft::draw(seed, choices);
+        let plan = Plan::new(draw_clients::draw(seed, &draft), faults::draw(seed, &draft));
+        let plan = plan.with_policies(draft.policies);
+        Self { seed, check: None, config: draft.config, plan }
+    }
+
+    /// Checks that the scenario can be run.
+    ///
+    /// # Errors
+    /// Returns a description of the inconsistency.
+    pub fn validate(&self) -> Result<(), String> {
+        validate_timing(&self.config)?;
+        self.plan.clients().iter().try_for_each(|client| validate_client(client, &self.config))?;
+        self.plan.faults().iter().try_for_each(|timed| validate_fault(timed, &self.config))
+    }
+
+    /// Describes where the scenario exceeds the simulator's assumptions. A violation in such a run
+    /// does not indicate a server bug.
+    #[must_use]
+    pub fn beyond_assumptions(&self) -> Vec<String> {
+        let ClusterConfig { election_timeout, network, free_disks, lease, .. } = &self.config;
+        let mut beyond = Vec::new();
+        let least = election_timeout_min(network, *free_disks);
+        if *election_timeout < least {
+            let (is, least) = (seconds(*election_timeout), seconds(least));
+            beyond.push(format!("the election timeout is {is}, but these delays need {least}"));
+        }
+        let rates = self.plan.faults().iter().filter_map(|timed| match timed.fault {
+            Fault::Drift { rate_ppm, .. } => Some(rate_ppm),
+            _ => None,
+        });
+        let extremes = |(slow, fast): (u64, u64), rate: u64| (slow.min(rate), fast.max(rate));
+        let (slowest, fastest) = rates.fold((RATE_PPM, RATE_PPM), extremes);
+        let drift = ((fastest - slowest) * RATE_PPM).div_ceil(fastest);
+        if let Some(lease) = lease.filter(|lease| u64::from(lease.drift_ppm_max) < drift) {
+            let most = lease.drift_ppm_max;
+            beyond.push(format!("clocks drift by {drift} ppm, but leases tolerate only {most}"));
+        }
+        beyond
+    }
+}
+
+fn validate_timing(config: &ClusterConfig) -> Result<(), String> {
+    let options = config.open_options(MemberId(1), CLUSTER, 1, Versions::OF_BUILD, 0);
+    options.raft.validate().map_err(|error| error.to_string())
+}
+
+fn validate_client(client: &ClientPlan, config: &ClusterConfig) -> Result<(), String> {
+    Client::new(client, config.servers, 0)?;
+    if config.has_leased_keys() {
+        client.operations.iter().try_for_each(|it| leased_keys::validate(&it.intent))?;
+    }
+    Ok(())
+}
+
+fn validate_fault(timed: &TimedFault, config: &ClusterConfig) -> Result<(), String> {
+    if timed.at < Instant::ZERO + config.faults_until {
+        return Ok(());
+    }
+    let end = seconds(config.faults_until);
+    Err(format!("faults must precede the end of the first phase at {end}: {timed}"))
+}
+
+impl fmt::Display for Scenario {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(check) = self.check {
+            writeln!(f, "check {check}")?;
+        }
+        writeln!(f, "seed {}", self.seed)?;
+        let plain = ClusterConfig::plain().settings();
+        for ((name, word), (_, plain)) in self.config.settings().into_iter().zip(plain) {
+            if word != plain {
+                writeln!(f, "set {name} {word}{}", unit_of(name))?;
+            }
+        }
+        write!(f, "{}", self.plan)
+    }
+}
+
+/// A trailing comment with the unit, for settings where it is not obvious.
+fn unit_of(setting: &str) -> &'static str {
+    match setting {
+        "network-loss" | "network-duplicate" | "network-corrupt" => "  # of a million frames",
+        _ => "",
+    }
+}
+
+impl FromStr for Scenario {
+    type Err = PlanError;
+
+    fn from_str(text: &str) -> Result<Self, PlanError> {
+        let mut scenario =
+            Self { seed: 0, check: None, config: ClusterConfig::plain(), plan: Plan::default() };
+        // Read all settings first, because the other lines are validated against them.
+        read_lines(text, |statement| scenario.read_header(statement).map(drop))?;
+        if let Err(reason) = validate_timing(&scenario.config) {
+            let is_timing = |statement: &str| TIMINGS.iter().any(|it| statement.starts_with(it));
+            return Err(PlanError::at(text, is_timing, reason));
+        }
+        let mut reader = PlanReader::default();
+        read_lines(text, |statement| {
+            if scenario.read_header(statement)? {
+                return Ok(());
+            }
+            match reader.read(statement)? {
+                PlanLine::Client(client) => validate_client(client, &scenario.config),
+                PlanLine::Operation(intent) if scenario.config.has_leased_keys() => {
+                    leased_keys::validate(intent)
+                }
+                PlanLine::Operation(_) | PlanLine::Policy => Ok(()),
+                PlanLine::Fault(timed) => validate_fault(timed, &scenario.config),
+            }
+        })?;
+        scenario.plan = reader.finish();
+        Ok(scenario)
+    }
+}
+
+/// Settings that must be consistent with each other.
+const TIMINGS: [&str; 3] = ["set election-timeout", "set heartbeat", "set lease-drift"];
+
+impl Scenario {
+    /// Describes each `seed`, `check` or `set` line of `text` that a later line overrides.
+    #[must_use]
+    pub fn overridden_lines(text: &str) -> Vec<String> {
+        let mut latest = BTreeMap::new();
+        let mut notes = Vec::new();
+        let read = read_lines(text, |statement| {
+            let words: Vec<&str> = statement.split_whitespace().collect();
+            if let [name @ ("seed" | "check"), _] | ["set", name, _] = words[..] {
+                let line = words.join(" ");
+                let earlier = latest.insert(name.to_owned(), line.clone());
+                if let Some(earlier) = earlier.filter(|earlier| *earlier != line) {
+                    notes.push(format!("\"{earlier}\" is overridden by \"{line}\""));
+                }
+            }
+            Ok(())
+        });
+        read.expect("the callback above never returns an error");
+        notes
+    }
+
+    /// Parses a `seed`, `check` or `set` line. Returns false for any other line.
+    fn read_header(&mut self, statement: &str) -> Result<bool, String> {
+        let words: Vec<&str> = statement.split_whitespace().collect();
+        match words[..] {
+            ["seed", word] => {
+                let wrong = |_| header_error(&format!("not a seed: {word}"), &words);
+                self.seed = word.parse().map_err(wrong)?;
+            }
+            ["check", word] => {
+                let names: Vec<_> = Check::ALL.iter().map(|check| check.name()).collect();
+                let wrong = |reason| format!("{reason}\nexpected one of {}", names.join(", "));
+                self.check = Some(word.parse().map_err(wrong)?);
+            }
+            ["set", name, word] => self.config.set(name, word)?,
+            ["seed" | "check" | "set", ..] => {
+                return Err(header_error("wrong number of words", &words));
+            }
+            _ => return Ok(false),
+        }
+        Ok(true)
+    }
+}

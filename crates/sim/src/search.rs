@@ -1,0 +1,4 @@
+//! The search for bugs.
+
+pub(crate) mod smaller;
+pub mod sweep;

@@ -1,0 +1,263 @@
+//! Shrinks a failing run while the same check still fails: fewer operations, faults, clients,
+//! servers and keys, default settings, and rounder times.
+
+use std::{cell::Cell, collections::BTreeSet, time::Duration};
+
+use bytes::Bytes;
+use kvraft_base::{Instant, MemberId};
+use kvraft_history::Action;
+
+use crate::{
+    plan::{ClientPlan, GRAINS, Plan, TimedFault, rounded},
+    shrink::Shrink,
+};
+use crate::{
+    run::{EVENTS_BETWEEN_POLLS, Report, run_scenario, scenario::Scenario},
+    types::{config::ClusterConfig, violation::Check},
+};
+
+/// Settings that are not reset to their defaults, because each has its own shrinking strategy.
+const SHRUNK_SEPARATELY: [&str; 2] = ["servers", "first-phase"];
+
+/// The criteria for deciding whether a smaller run reproduces a failure.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Trial {
+    /// The check that must fail.
+    pub check: Check,
+    /// A run with more events than this does not count as a reproduction.
+    pub event_count_max: u64,
+    /// The number of seeds tried besides the run's own. Removing an item shifts all later random
+    /// draws, so the same failure may need another seed.
+    pub seed_count: u64,
+}
+
+impl Trial {
+    /// Creates the criteria for shrinking this run. Returns `None` if it has no violation.
+    #[must_use]
+    pub fn of(report: &Report) -> Option<Self> {
+        let check = report.violation.as_ref()?.check;
+        // Allow more events than the original run had, because fewer faults may mean more traffic.
+        let event_count_max = report.event_count * 2 + 2 * EVENTS_BETWEEN_POLLS;
+        Some(Self { check, event_count_max, seed_count: 2 })
+    }
+
+    /// Returns the candidate if it fails the same check, possibly with another seed.
+    #[must_use]
+    pub fn fails(&self, candidate: &Scenario) -> Option<Scenario> {
+        let own = std::iter::once(candidate.seed);
+        let seeds = own.chain((0..self.seed_count).filter(|seed| *seed != candidate.seed));
+        let mut scenarios = seeds.map(|seed| Scenario { seed, ..candidate.clone() });
+        scenarios.find(|scenario| self.fails_with_own_seed(scenario))
+    }
+
+    fn fails_with_own_seed(&self, scenario: &Scenario) -> bool {
+        let polls_left = Cell::new(self.event_count_max / EVENTS_BETWEEN_POLLS);
+        let report = run_scenario(scenario.clone(), &|| {
+            polls_left.set(polls_left.get().saturating_sub(1));
+            polls_left.get() > 0
+        });
+        report.violation.is_some_and(|violation| violation.check == self.check)
+    }
+}
+
+impl Shrink for Scenario {
+    fn item_count(&self) -> usize {
+        self.plan.len()
+    }
+
+    /// Removes the items `first..end`. Items are numbered with the operations first, client by
+    /// client, and then the faults.
+    fn without(&self, first: usize, end: usize) -> Self {
+        let mut number = 0;
+        let mut is_kept = || {
+            number += 1;
+            !(first..end).contains(&(number - 1))
+        };
+        let mut clients = self.plan.clients().to_vec();
+        for client in &mut clients {
+            client.operations.retain(|_| is_kept());
+        }
+        clients.retain(|client| !client.operations.is_empty());
+        let faults = self.plan.faults().iter().filter(|_| is_kept()).cloned().collect();
+        self.with_plan(clients, faults)
+    }
+
+    fn simpler(&self) -> Vec<(String, Self)> {
+        let mut all = self.with_fewer_servers();
+        all.extend(self.with_fewer_clients());
+        all.extend(self.with_plainer_settings());
+        for (at, policy) in self.plan.policies.iter().enumerate() {
+            let mut without = self.clone();
+            without.plan.policies.remove(at);
+            all.push((policy.to_string(), without));
+        }
+        all.extend(self.with_fewer_keys());
+        all.extend(self.with_rounder_times());
+        all.extend(self.with_simpler_clients());
+        all.extend(self.with_simpler_faults());
+        // Outside the simulator's assumptions any check may fail, which would mask the original
+        // bug.
+        if self.beyond_assumptions().is_empty() {
+            all.retain(|(_, simpler)| simpler.beyond_assumptions().is_empty());
+        }
+        all
+    }
+}
+
+type Simpler = Vec<(String, Scenario)>;
+
+impl Scenario {
+    fn with_plan(&self, clients: Vec<ClientPlan>, faults: Vec<TimedFault>) -> Self {
+        let plan = Plan::new(clients, faults).with_policies(self.plan.policies.clone());
+        Self { plan, ..self.clone() }
+    }
+
+    fn with_clients(&self, clients: Vec<ClientPlan>) -> Self {
+        self.with_plan(clients, self.plan.faults().to_vec())
+    }
+
+    fn with_faults(&self, faults: Vec<TimedFault>) -> Self {
+        self.with_plan(self.plan.clients().to_vec(), faults)
+    }
+
+    fn with_config(&self, config: ClusterConfig) -> Self {
+        Self { config, ..self.clone() }
+    }
+
+    fn with_fewer_servers(&self) -> Simpler {
+        let with = |servers| {
+            let mut clients = self.plan.clients().to_vec();
+            for client in &mut clients {
+                client.home = MemberId(1 + (client.home.0 - 1) % servers);
+            }
+            let config = ClusterConfig { servers, ..self.config.clone() };
+            (format!("servers {servers}"), self.with_clients(clients).with_config(config))
+        };
+        (1..self.config.servers).map(with).collect()
+    }
+
+    fn with_fewer_clients(&self) -> Simpler {
+        let without = |gone: &ClientPlan| {
+            let kept = self.plan.clients().iter().filter(|client| client.id != gone.id);
+            (format!("client {}", gone.id), self.with_clients(kept.cloned().collect()))
+        };
+        self.plan.clients().iter().map(without).collect()
+    }
+
+    /// Resets all settings at once, and then each one individually.
+    fn with_plainer_settings(&self) -> Simpler {
+        let plain = ClusterConfig::plain().settings().into_iter();
+        let pairs = self.config.settings().into_iter().zip(plain);
+        let odd = pairs.filter(|((name, word), (_, plain))| {
+            word != plain && !SHRUNK_SEPARATELY.contains(name)
+        });
+        let odd: Vec<(&str, String)> = odd.map(|(_, plain)| plain).collect();
+        let with = |changes: &[(&str, String)]| {
+            let mut config = self.config.clone();
+            for (name, word) in changes {
+                config.set(name, word).expect("default settings are valid");
+            }
+            self.with_config(config)
+        };
+        let mut all = Vec::new();
+        if odd.len() > 1 {
+            all.push(("settings".to_owned(), with(&odd)));
+        }
+        // Also try resetting the timing settings together, because they must stay consistent with
+        // each other.
+        let timings: Vec<_> =
+            odd.iter().filter(|(name, _)| TIMINGS.contains(name)).cloned().collect();
+        if !timings.is_empty() {
+            all.push(("timings".to_owned(), with(&timings)));
+        }
+        let each =
+            odd.iter().map(|change| (change.0.to_owned(), with(std::slice::from_ref(change))));
+        all.extend(each);
+        all.retain(|(_, simpler)| simpler.validate().is_ok());
+        all
+    }
+
+    fn with_fewer_keys(&self) -> Simpler {
+        let mut keys = BTreeSet::new();
+        for operation in self.plan.clients().iter().flat_map(|client| &client.operations) {
+            for action in operation.intent.actions() {
+                let (Action::Put { key, .. }
+                | Action::Range { key, .. }
+                | Action::Delete { key, .. }) = action;
+                keys.insert(key);
+            }
+        }
+        let Some(first) = keys.pop_first() else { return Vec::new() };
+        let moved = |key: &Bytes| {
+            let mut clients = self.plan.clients().to_vec();
+            for operation in clients.iter_mut().flat_map(|client| &mut client.operations) {
+                operation.intent = operation.intent.moved(key, &first)?;
+            }
+            let smaller = self.with_clients(clients);
+            let name = format!("key {}", String::from_utf8_lossy(key));
+            (smaller != *self).then_some((name, smaller))
+        };
+        keys.iter().filter_map(moved).collect()
+    }
+
+    /// Rounds the end of the first phase and the times of all faults.
+    fn with_rounder_times(&self) -> Simpler {
+        let mut all = Vec::new();
+        let last = self.plan.faults().last().map_or(Instant::ZERO, |timed| timed.at);
+        let tenth = GRAINS[0];
+        let end = rounded(last, tenth).unwrap_or(last).since(Instant::ZERO) + tenth;
+        if end < self.config.faults_until {
+            let config = ClusterConfig { faults_until: end, ..self.config.clone() };
+            all.push(("first phase".to_owned(), self.with_config(config)));
+        }
+        for grain in GRAINS {
+            let round = |timed: &TimedFault| {
+                let at = rounded(timed.at, grain).unwrap_or(timed.at);
+                TimedFault { at, fault: timed.fault.clone() }
+            };
+            let faults = self.plan.faults().iter().map(round).collect();
+            all.push(("times".to_owned(), self.with_faults(faults)));
+        }
+        let mut clients = self.plan.clients().to_vec();
+        for operation in clients.iter_mut().flat_map(|client| &mut client.operations) {
+            operation.after = operation.after.min(Duration::from_millis(1));
+        }
+        all.push(("pauses".to_owned(), self.with_clients(clients)));
+        all.retain(|(_, smaller)| smaller != self);
+        all
+    }
+
+    fn with_simpler_clients(&self) -> Simpler {
+        let mut all = Vec::new();
+        for (at, client) in self.plan.clients().iter().enumerate() {
+            let mut push = |simpler: ClientPlan| {
+                let mut clients = self.plan.clients().to_vec();
+                clients[at] = simpler;
+                all.push((format!("client {}", client.id), self.with_clients(clients)));
+            };
+            client.simpler().into_iter().for_each(&mut push);
+            for (place, operation) in client.operations.iter().enumerate() {
+                for simpler in operation.simpler() {
+                    let mut client = client.clone();
+                    client.operations[place] = simpler;
+                    push(client);
+                }
+            }
+        }
+        all
+    }
+
+    fn with_simpler_faults(&self) -> Simpler {
+        let mut all = Vec::new();
+        for (at, timed) in self.plan.faults().iter().enumerate() {
+            for simpler in timed.simpler() {
+                let mut faults = self.plan.faults().to_vec();
+                faults[at] = simpler;
+                all.push((timed.fault.to_string(), self.with_faults(faults)));
+            }
+        }
+        all
+    }
+}
+
+const TIMINGS: [&str; 3] = ["election-timeout", "heartbeat", "lease-drift"];

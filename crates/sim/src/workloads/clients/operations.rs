@@ -1,0 +1,340 @@
+//! Converts between the types of plans and histories and those of the servers.
+//!
+//! Histories have their own types, so that the checkers share no code with the servers. This is the
+//! only module that uses both.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use kvraft_base::{Damage, Prng, Revision};
+use kvraft_history::{Action, Answer, Condition, Operand, Operation, Relation, Seen, Shown};
+use kvraft_kv::{
+    Answer as KvAnswer, CompactRequest, Compare, CompareResult, CompareTarget, DeleteRangeRequest,
+    INLINE_SIZE_BYTES_MAX, KeyValue, PutRequest, Query, RangeRequest, RangeResponse, Request,
+    RequestError, RequestOp, Requester, Response, ResponseOp, TxnRequest,
+};
+use kvraft_replica::MachineLane;
+
+use crate::plan::Intent;
+use crate::types::config::ClusterConfig;
+
+/// A client's request to a server.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum WorkloadRequest {
+    /// Opens a session for exactly-once semantics. This is not a store operation, and appears in no
+    /// history.
+    OpenSession {
+        /// See [`Request::OpenSession`].
+        ttl_ms: u64,
+    },
+    /// An operation on the store.
+    Do(Operation),
+}
+
+impl WorkloadRequest {
+    /// Whether the request goes through the log.
+    pub(crate) fn is_write(&self) -> bool {
+        match self {
+            Self::OpenSession { .. } => true,
+            Self::Do(operation) => operation.may_write(),
+        }
+    }
+}
+
+/// The kinds of operations that a run's clients send.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Workload {
+    /// The number of keys in use.
+    pub(crate) keys: u64,
+    /// Whether clients also use transactions and ranges. Without them, linearizability can be
+    /// checked for each key separately.
+    pub(crate) rich: bool,
+    /// Whether clients send serializable reads, which may be stale.
+    pub(crate) stale_reads: bool,
+    /// Whether clients send historical reads and compactions.
+    pub(crate) reads_history: bool,
+    /// Whether tables reach their quota. Each client then compacts at the end.
+    pub(crate) fills_tables: bool,
+    /// Whether some keys have leases.
+    pub(crate) has_leased_keys: bool,
+}
+
+impl Workload {
+    pub(crate) fn draw(prng: &mut Prng, config: &ClusterConfig) -> Self {
+        Self {
+            keys: prng.between(1, 6),
+            rich: prng.chance(2, 3),
+            stale_reads: prng.chance(2, 3),
+            reads_history: prng.chance(1, 2),
+            fills_tables: config.quota > 0,
+            has_leased_keys: config.has_leased_keys(),
+        }
+    }
+}
+
+/// A client's latest observations, which determine what a swap compares with.
+#[derive(Debug, Default)]
+pub(crate) struct Memory {
+    /// Mod revision by key.
+    seen: BTreeMap<Bytes, i64>,
+    /// The newest store revision that the client has seen.
+    revision: i64,
+}
+
+impl Memory {
+    /// Converts a planned request to an operation, filling in the revisions that the client has
+    /// seen.
+    pub(crate) fn resolve(&self, intent: &Intent) -> Operation {
+        match intent {
+            Intent::One(action) => Operation::One(action.clone()),
+            Intent::Stale(action) => Operation::Serializable(action.clone()),
+            Intent::Swap { key, value } => self.swap(key, value),
+            Intent::Past { key, end, back } => {
+                let (key, end) = (key.clone(), end.clone());
+                Operation::Past { key, end, revision: self.revision_before(*back) }
+            }
+            Intent::Compact { back } => {
+                Operation::Compact { revision: self.revision_before(*back) }
+            }
+            Intent::Together(actions) => {
+                let (conditions, otherwise) = (Vec::new(), Vec::new());
+                Operation::Txn { conditions, then: actions.clone(), otherwise }
+            }
+        }
+    }
+
+    /// The newest observed revision minus `back`, but at least 1.
+    fn revision_before(&self, back: u64) -> i64 {
+        self.revision.saturating_sub_unsigned(back).max(1)
+    }
+
+    /// A compare-and-swap on the key's mod revision, followed by a read of the result.
+    fn swap(&self, key: &Bytes, value: &Bytes) -> Operation {
+        let modified = self.seen.get(key).copied().unwrap_or(0);
+        let condition = Condition {
+            key: key.clone(),
+            relation: Relation::Equal,
+            operand: Operand::Mod(modified),
+        };
+        let get = Action::Range { key: key.clone(), end: None };
+        let put = Action::Put { key: key.clone(), value: value.clone() };
+        let then = vec![put, get.clone()];
+        Operation::Txn { conditions: vec![condition], then, otherwise: vec![get] }
+    }
+
+    /// Records the observations in a response.
+    pub(crate) fn learn(&mut self, seen: &Seen) {
+        self.revision = self.revision.max(seen.revision);
+        for answer in &seen.answers {
+            let Answer::Range(shown) = answer else { continue };
+            for shown in shown {
+                self.seen.insert(shown.key.clone(), shown.modified);
+            }
+        }
+    }
+}
+
+/// Converts a write to its log request.
+pub(crate) fn request(request: &WorkloadRequest) -> Request {
+    match request {
+        WorkloadRequest::OpenSession { ttl_ms } => Request::OpenSession { ttl_ms: *ttl_ms },
+        WorkloadRequest::Do(Operation::One(Action::Put { key, value })) => {
+            Request::Put(put(key, value))
+        }
+        WorkloadRequest::Do(Operation::One(Action::Delete { key, end })) => {
+            Request::DeleteRange(delete(key, end.as_ref()))
+        }
+        WorkloadRequest::Do(Operation::Txn { conditions, then, otherwise }) => {
+            Request::Txn(TxnRequest {
+                compare: conditions.iter().map(compare).collect(),
+                success: then.iter().map(request_op).collect(),
+                failure: otherwise.iter().map(request_op).collect(),
+            })
+        }
+        WorkloadRequest::Do(Operation::Compact { revision }) => {
+            Request::Compact(CompactRequest { revision: Revision(*revision), physical: false })
+        }
+        WorkloadRequest::Do(_) => unreachable!("reads do not go through the log"),
+    }
+}
+
+/// The padding byte of lengthened values. The workload's own values never contain it.
+const PADDING: u8 = 0;
+
+/// Pads values to at least `size_bytes`. Histories show them without the padding.
+pub(crate) fn pad_values(request: &mut Request, size_bytes: usize) {
+    let lengthen = |put: &mut PutRequest| {
+        if put.value.len() < size_bytes {
+            let mut value = put.value.to_vec();
+            value.resize(size_bytes, PADDING);
+            put.value = value.into();
+        }
+    };
+    match request {
+        Request::Put(put) => lengthen(put),
+        Request::Txn(TxnRequest { success, failure, .. }) => {
+            for op in success.iter_mut().chain(failure) {
+                if let RequestOp::Put(put) = op {
+                    lengthen(put);
+                }
+            }
+        }
+        _ => {}
+    }
+}
+
+/// Converts a read to its query, and returns whether it must be linearizable.
+pub(crate) fn query(operation: &Operation) -> (Query, bool) {
+    match operation {
+        Operation::One(Action::Range { key, end }) => {
+            (Query::Range(range(key, end.as_ref())), true)
+        }
+        Operation::Serializable(Action::Range { key, end }) => {
+            (Query::Range(range(key, end.as_ref())), false)
+        }
+        Operation::Past { key, end, revision } => {
+            let revision = Revision(*revision);
+            (Query::Range(RangeRequest { revision, ..range(key, end.as_ref()) }), true)
+        }
+        _ => unreachable!("only range reads are queries"),
+    }
+}
+
+fn put(key: &Bytes, value: &Bytes) -> PutRequest {
+    PutRequest { key: key.clone(), value: value.clone(), ..PutRequest::default() }
+}
+
+fn delete(key: &Bytes, end: Option<&Bytes>) -> DeleteRangeRequest {
+    let range_end = end.cloned().unwrap_or_default();
+    DeleteRangeRequest { key: key.clone(), range_end, ..DeleteRangeRequest::default() }
+}
+
+fn range(key: &Bytes, end: Option<&Bytes>) -> RangeRequest {
+    let range_end = end.cloned().unwrap_or_default();
+    RangeRequest { key: key.clone(), range_end, ..RangeRequest::default() }
+}
+
+fn request_op(action: &Action) -> RequestOp {
+    match action {
+        Action::Put { key, value } => RequestOp::Put(put(key, value)),
+        Action::Range { key, end } => RequestOp::Range(range(key, end.as_ref())),
+        Action::Delete { key, end } => RequestOp::DeleteRange(delete(key, end.as_ref())),
+    }
+}
+
+fn compare(condition: &Condition) -> Compare {
+    let target = match &condition.operand {
+        Operand::Version(version) => CompareTarget::Version(*version),
+        Operand::Create(revision) => CompareTarget::Create(Revision(*revision)),
+        Operand::Mod(revision) => CompareTarget::Mod(Revision(*revision)),
+        Operand::Value(value) => CompareTarget::Value(value.clone()),
+    };
+    let result = match condition.relation {
+        Relation::Equal => CompareResult::Equal,
+        Relation::NotEqual => CompareResult::NotEqual,
+        Relation::Greater => CompareResult::Greater,
+        Relation::Less => CompareResult::Less,
+    };
+    Compare { result, target, key: condition.key.clone(), range_end: Bytes::new() }
+}
+
+/// Wraps a query so that it runs with a server's permissions.
+pub(crate) fn as_server(query: Query) -> Query {
+    Query::OnBehalfOf { by: Requester::server(), query: Box::new(query) }
+}
+
+/// Loads the key-value pairs of a large range response. A real server defers reading them until it
+/// sends the response.
+pub(crate) fn load_deferred(
+    machine: &MachineLane,
+    range: &mut RangeResponse,
+) -> Result<(), Damage> {
+    let Some(mut pairs) = range.deferred.take() else { return Ok(()) };
+    while let Some(batch) = pairs.next_batch(INLINE_SIZE_BYTES_MAX / 4) {
+        let query = as_server(Query::Pairs(batch));
+        let Ok(KvAnswer::Pairs(rows)) = machine.kv().query(machine.reader(), &query)? else {
+            unreachable!("the records of a deferred range are kept until they are read");
+        };
+        let pairs =
+            rows.into_iter().map(|row| KeyValue::decode(row).expect("its checksum matches"));
+        range.kvs.extend(pairs);
+    }
+    Ok(())
+}
+
+/// Converts a write response to a client observation. Returns `None` if it is not a store
+/// operation.
+pub(crate) fn seen_of_response(response: &Response) -> Option<Seen> {
+    let (succeeded, answers) = match response {
+        Response::Put(_) => (true, vec![Answer::Put]),
+        Response::DeleteRange(delete) => (true, vec![Answer::Deleted(delete.deleted)]),
+        Response::Txn(txn) => {
+            (txn.succeeded, txn.responses.iter().map(answer_of).collect::<Option<_>>()?)
+        }
+        Response::Compact(_) => (true, vec![Answer::Compacted]),
+        _ => return None,
+    };
+    Some(Seen { revision: response.revision().0, succeeded, answers })
+}
+
+/// Converts a compacted-revision or future-revision error to a client observation. Returns `None`
+/// for other errors.
+pub(crate) fn seen_of_refused(refused: &RequestError) -> Option<Seen> {
+    match refused {
+        RequestError::Compacted => Some(Seen::refused(Answer::TooOld)),
+        RequestError::FutureRevision => Some(Seen::refused(Answer::TooNew)),
+        _ => None,
+    }
+}
+
+/// Converts a query response to a client observation. Returns `None` for queries outside the
+/// workload.
+pub(crate) fn seen_of_answer(answer: &KvAnswer) -> Option<Seen> {
+    let KvAnswer::Range(range) = answer else { return None };
+    let answers = vec![Answer::Range(shown_in(range))];
+    Some(Seen { revision: range.revision.0, succeeded: true, answers })
+}
+
+fn answer_of(response: &ResponseOp) -> Option<Answer> {
+    match response {
+        ResponseOp::Put(_) => Some(Answer::Put),
+        ResponseOp::Range(range) => Some(Answer::Range(shown_in(range))),
+        ResponseOp::DeleteRange(delete) => Some(Answer::Deleted(delete.deleted)),
+        ResponseOp::Txn(_) => None,
+    }
+}
+
+fn shown_in(range: &RangeResponse) -> Vec<Shown> {
+    range.kvs.iter().map(shown).collect()
+}
+
+/// Converts a key-value pair to its form in a history.
+pub(crate) fn shown(kv: &KeyValue) -> Shown {
+    let end = kv.value.iter().rposition(|byte| *byte != PADDING).map_or(0, |last| last + 1);
+    Shown {
+        key: kv.key.clone(),
+        value: kv.value.slice(..end),
+        create: kv.create_revision.0,
+        modified: kv.mod_revision.0,
+        version: kv.version,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn padded_value_is_unpadded_in_the_history() {
+        let with_value = |value: &'static [u8]| {
+            let put = PutRequest { value: value.into(), ..PutRequest::default() };
+            let success = vec![RequestOp::Put(put.clone())];
+            [Request::Put(put), Request::Txn(TxnRequest { success, ..TxnRequest::default() })]
+        };
+        let mut requests = with_value(b"v1");
+        requests.iter_mut().for_each(|request| pad_values(request, 4));
+        assert_eq!(requests, with_value(b"v1\0\0"));
+        let kv = KeyValue { value: "v1\0\0".into(), ..KeyValue::default() };
+        assert_eq!(shown(&kv).value, "v1");
+    }
+}

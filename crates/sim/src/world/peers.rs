@@ -1,0 +1,287 @@
+//! Simulated delivery of frames between servers, and of connection notifications.
+//!
+//! Invariants:
+//! - a process's notifications about a peer alternate, start with "connected", and stay in order.
+//!   Only real connections repeat "disconnected" after late frames;
+//! - two processes that can reach each other are both eventually notified that they are connected.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::Bytes;
+use kvraft_base::{Instant, MemberId, Prng};
+use kvraft_raft::{Body, Message};
+use kvraft_replica::{ConnectionKind, Frame, NodeIn};
+
+use super::{Event, LANE_DELAY, NOTICE_MAX, World};
+use crate::{
+    network::Endpoint,
+    types::violation::Check,
+    world::{
+        recording::Sent,
+        server::{LaneIn, Lifecycle},
+    },
+};
+
+#[derive(Debug)]
+pub(crate) struct Links {
+    /// The random generator for all network links, including those of clients.
+    pub(crate) prng: Prng,
+    /// For each running process and peer: the connection state in the last notification, and its
+    /// arrival time.
+    reported: BTreeMap<(MemberId, MemberId), (bool, Instant)>,
+}
+
+impl Links {
+    pub(super) fn new(prng: Prng) -> Self {
+        Self { prng, reported: BTreeMap::new() }
+    }
+
+    /// Records a notification that the connection to a peer is up or down. Returns its arrival
+    /// time, or `None` if the previous notification reported the same state.
+    fn on_notice(
+        &mut self,
+        at: MemberId,
+        peer: MemberId,
+        is_up: bool,
+        on: Instant,
+    ) -> Option<Instant> {
+        let (was_up, before) = self.reported.get(&(at, peer)).copied().unwrap_or_default();
+        if was_up == is_up {
+            return None;
+        }
+        let on = on.max(before + Duration::from_nanos(1));
+        self.reported.insert((at, peer), (is_up, on));
+        Some(on)
+    }
+
+    fn is_up(&self, at: MemberId, peer: MemberId) -> bool {
+        self.reported.get(&(at, peer)).is_some_and(|(is_up, _)| *is_up)
+    }
+
+    /// Whether server `at` has known of its connection to `peer` since before the time `by`.
+    fn is_up_since(&self, at: MemberId, peer: MemberId, by: Instant) -> bool {
+        self.reported.get(&(at, peer)).is_some_and(|(is_up, on)| *is_up && *on < by)
+    }
+
+    /// Discards the notification state of a process that has ended.
+    pub(super) fn forget(&mut self, at: MemberId) {
+        self.reported.retain(|(other, _), _| *other != at);
+    }
+}
+
+impl World {
+    /// Whether a process has known for longer than `span` that it is connected with a peer.
+    pub(crate) fn is_settled_link(&self, at: MemberId, peer: MemberId, span: Duration) -> bool {
+        let span = u64::try_from(span.as_nanos()).unwrap_or(u64::MAX);
+        self.links.is_up_since(at, peer, Instant(self.now.0.saturating_sub(span)))
+    }
+
+    pub(super) fn send_frame(
+        &mut self,
+        from: MemberId,
+        to: MemberId,
+        kind: ConnectionKind,
+        bytes: Bytes,
+    ) {
+        let frame = match Frame::decode(bytes.clone()) {
+            Ok(frame) => frame,
+            Err(error) => {
+                let detail = format!("server {from} sent an undecodable frame: {error}");
+                return self.checks.fail(Check::NoPanic, detail);
+            }
+        };
+        if let Frame::Raft(messages) = &frame {
+            messages.iter().for_each(|message| self.note_message(from, message));
+        }
+        if !self.servers.contains_key(&to) {
+            return; // The member's server has not been set up yet.
+        }
+        let ends = (Endpoint::Server(from), Endpoint::Server(to));
+        let prng = &mut self.links.prng;
+        let mut arrivals =
+            self.network.send_on(kind.number(), self.now, ends.0, ends.1, bytes.len(), prng);
+        // Never duplicate forwarded requests: they rely on a connection delivering each frame at
+        // most once. All other frames must tolerate duplication.
+        if matches!(frame, Frame::Forward { .. } | Frame::ForwardChange { .. }) {
+            arrivals.truncate(1);
+        }
+        let sent = self.recording.as_mut().map_or_else(Sent::default, |recording| {
+            recording.on_frame_sent(self.now, (from, to), &frame, arrivals.is_empty())
+        });
+        for at in arrivals {
+            let bytes = bytes.clone();
+            if self.network.draw_damage(&mut self.links.prng) {
+                self.heap.push(at, Event::Damaged { from, to, bytes, sent });
+            } else {
+                self.heap.push(at, Event::Frame { from, to, bytes, sent });
+            }
+        }
+    }
+
+    /// Handles a frame that arrives with flipped bits or truncated. The connection's checksum
+    /// detects it, and the connection is re-established. Other frames on that connection are not
+    /// dropped here, since frame loss is drawn separately. Damage that the checksum misses must
+    /// still not crash a server.
+    pub(super) fn on_damaged(&mut self, from: MemberId, to: MemberId, bytes: &Bytes, sent: Sent) {
+        if let Some(recording) = &mut self.recording {
+            recording.on_frame_arrived(self.now, to, sent, true);
+        }
+        if !self.network.is_open(Endpoint::Server(from), Endpoint::Server(to)) {
+            return;
+        }
+        self.sometimes.damaged_frames += 1;
+        let sealed = kvraft_base::checksum_seeded(self.event_count, bytes);
+        let mut damaged = bytes.to_vec();
+        if self.links.prng.chance(1, 4) {
+            let left = self.links.prng.below(damaged.len() as u64);
+            damaged.truncate(
+                usize::try_from(left).expect("the value is bounded by the size of a slice"),
+            );
+        } else {
+            for _ in 0..self.links.prng.between(1, 3) {
+                let bit = usize::try_from(self.links.prng.below(damaged.len() as u64 * 8));
+                let bit = bit.expect("the value is bounded by the size of a slice");
+                damaged[bit / 8] ^= 1 << (bit % 8);
+            }
+        }
+        let _must_not_panic = Frame::decode(Bytes::from(damaged.clone()));
+        let is_whole = damaged == *bytes;
+        let is_caught = kvraft_base::checksum_seeded(self.event_count, &damaged) != sealed;
+        if !is_whole && !is_caught {
+            let detail = format!(
+                "a frame from {from} to {to} was corrupted, but its checksum still matches"
+            );
+            self.checks.fail(Check::DamageIsCaught, detail);
+        }
+        for (at, peer) in [(from, to), (to, from)] {
+            self.notify_link(at, peer, false, LANE_DELAY);
+        }
+        let delay = self.links.prng.duration(LANE_DELAY * 2, NOTICE_MAX * 10);
+        for (at, peer) in [(from, to), (to, from)] {
+            self.notify_link(at, peer, true, delay);
+        }
+    }
+
+    fn note_message(&mut self, from: MemberId, message: &Message) {
+        if self.servers[&from].lifecycle == Lifecycle::DataLost {
+            let (name, to) = (message.body.name(), message.to);
+            let detail = format!("server {from} lost its disk, but sends {name} to {to}");
+            return self.checks.fail(Check::LostDiskIsSilent, detail);
+        }
+        self.checks.on_message(message);
+        if matches!(message.body, Body::PreVoteRequest { .. } | Body::VoteRequest { .. }) {
+            let (_, members) = self.checks.committed_members();
+            let is_removed = members.has_removed(from);
+            self.sometimes.removed_disturbed += u64::from(is_removed);
+        }
+        let digest = message.term.0 ^ (message.to.0 << 48);
+        let name = message.body.name();
+        self.trace_server(from, name, digest, || {
+            format!("to s{} term {} {:?}", message.to, message.term, message.body)
+        });
+    }
+
+    pub(super) fn on_frame(&mut self, from: MemberId, to: MemberId, frame: Bytes, sent: Sent) {
+        let is_open = self.network.is_open(Endpoint::Server(from), Endpoint::Server(to));
+        if let Some(recording) = &mut self.recording {
+            let is_lost = !is_open || !self.servers[&to].is_up();
+            recording.on_frame_arrived(self.now, to, sent, is_lost);
+        }
+        if !is_open {
+            return;
+        }
+        let incarnation = self.servers[&to].incarnation;
+        self.on_deliver(to, incarnation, LaneIn::Node(NodeIn::Frame { from, frame }));
+    }
+
+    /// Notifies a process that its connection to a peer came up or went down.
+    fn notify_link(&mut self, at: MemberId, peer: MemberId, is_up: bool, delay: Duration) {
+        if !self.servers[&at].is_up() {
+            return;
+        }
+        if let Some(on) = self.links.on_notice(at, peer, is_up, self.now + delay) {
+            let notice = if is_up { NodeIn::Connected(peer) } else { NodeIn::Disconnected(peer) };
+            self.deliver_to(at, on.since(self.now), LaneIn::Node(notice));
+        }
+    }
+
+    /// Promptly notifies the reachable peers that a process has ended or its machine was
+    /// disconnected.
+    pub(crate) fn on_links_broken(&mut self, id: MemberId) {
+        for peer in self.server_ids() {
+            if peer != id && self.network.is_open(Endpoint::Server(id), Endpoint::Server(peer)) {
+                let delay = self.links.prng.duration(Duration::ZERO, NOTICE_MAX);
+                self.notify_link(peer, id, false, delay);
+            }
+        }
+    }
+
+    /// Called when links are blocked. A server that is cut off from a peer in both directions
+    /// sometimes detects this after a long silence.
+    pub(crate) fn on_links_stopped(&mut self) {
+        if self.links.prng.chance(1, 2) {
+            self.after(self.config.election_timeout, Event::Silence);
+        }
+    }
+
+    pub(super) fn on_silence(&mut self) {
+        for (one, other) in self.pairs() {
+            let ends = (Endpoint::Server(one), Endpoint::Server(other));
+            if !self.network.is_open(ends.0, ends.1) && !self.network.is_open(ends.1, ends.0) {
+                for (at, peer) in [(one, other), (other, one)] {
+                    self.sometimes.silences += u64::from(self.links.is_up(at, peer));
+                    self.notify_link(at, peer, false, LANE_DELAY);
+                }
+            }
+        }
+    }
+
+    /// Connects all pairs that can connect, after links heal or a process starts. A connection that
+    /// one end has dropped is also re-established at the other end.
+    pub(crate) fn connect_all(&mut self) {
+        for (one, other) in self.pairs() {
+            let ends = (Endpoint::Server(one), Endpoint::Server(other));
+            let is_open =
+                self.network.is_open(ends.0, ends.1) && self.network.is_open(ends.1, ends.0);
+            let are_up = self.servers[&one].is_up() && self.servers[&other].is_up();
+            let are_notified = self.links.is_up(one, other) && self.links.is_up(other, one);
+            if !is_open || !are_up || are_notified {
+                continue;
+            }
+            let delay = self.links.prng.duration(Duration::ZERO, NOTICE_MAX);
+            for (at, peer) in [(one, other), (other, one)] {
+                self.notify_link(at, peer, false, delay);
+                self.notify_link(at, peer, true, delay);
+            }
+        }
+    }
+
+    /// All unordered pairs of servers.
+    fn pairs(&self) -> Vec<(MemberId, MemberId)> {
+        let ids = self.server_ids();
+        let after = |at: usize| ids[at + 1..].iter();
+        let pairs = ids.iter().enumerate();
+        pairs.flat_map(|(at, one)| after(at).map(|other| (*one, *other))).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Notifications stay in order regardless of their delays, even if a connection is restored
+    /// before its loss was reported.
+    #[test]
+    fn connection_notices_stay_in_order() {
+        let (one, other) = (MemberId(1), MemberId(2));
+        let mut links = Links::new(Prng::new(1));
+        assert_eq!(links.on_notice(one, other, false, Instant(5)), None, "the first state is up");
+        assert_eq!(links.on_notice(one, other, true, Instant(5)), Some(Instant(5)));
+        assert_eq!(links.on_notice(one, other, true, Instant(6)), None, "states alternate");
+        assert_eq!(links.on_notice(one, other, false, Instant(900)), Some(Instant(900)));
+        assert_eq!(links.on_notice(one, other, true, Instant(100)), Some(Instant(901)));
+        assert!(links.is_up(one, other) && !links.is_up(other, one));
+        links.forget(one);
+        assert_eq!(links.on_notice(one, other, true, Instant(7)), Some(Instant(7)));
+    }
+}

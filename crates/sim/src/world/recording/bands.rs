@@ -1,0 +1,197 @@
+//! Records bands: the time intervals during which a server has a fault. They are derived from the
+//! world's state, regardless of their cause.
+//!
+//! The plan is not used because it only states intent. The affected server and the duration depend
+//! on which server was the leader, which were up, and what repaired the fault.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kvraft_base::{Instant, MemberId};
+use kvraft_trace::run::{Band, BandKind, Change, Event, NodeId, Power};
+
+use super::Recording;
+use crate::{
+    network::{Endpoint, Network},
+    plan::RATE_PPM,
+    world::{World, server::Server},
+};
+
+/// A server and a kind of fault band.
+type Key = (Endpoint, BandKind);
+
+/// The faults that are still active. The viewer shows each as a band over its time interval.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Bands {
+    open: BTreeMap<Key, Open>,
+    paused: BTreeSet<MemberId>,
+    up: BTreeSet<MemberId>,
+}
+
+#[derive(Clone, Debug)]
+struct Open {
+    node: NodeId,
+    from: u64,
+    text: String,
+}
+
+impl Bands {
+    /// Sets the description of the active fault for `key`, ending its previous band (time interval)
+    /// if the text changes. `None` means that there is no fault.
+    fn set(&mut self, now: u64, key: Key, node: NodeId, text: Option<String>, to: &mut Vec<Band>) {
+        if self.open.get(&key).map(|open| &open.text) == text.as_ref() {
+            return;
+        }
+        if let Some(open) = self.open.remove(&key) {
+            to.push(open.close(key.1, now));
+        }
+        if let Some(text) = text {
+            self.open.insert(key, Open { node, from: now, text });
+        }
+    }
+
+    pub(super) fn close_all(&mut self, now: u64, to: &mut Vec<Band>) {
+        for (key, open) in std::mem::take(&mut self.open) {
+            to.push(open.close(key.1, now));
+        }
+        to.sort_by_key(|band| band.from);
+    }
+}
+
+impl Open {
+    fn close(self, kind: BandKind, now: u64) -> Band {
+        let Self { node, from, text } = self;
+        Band { nodes: vec![node], kind, from, to: now, text: text.into() }
+    }
+}
+
+impl Recording {
+    /// Records which processes are running or paused.
+    pub(super) fn record_processes(&mut self, world: &World) {
+        for server in world.servers.values() {
+            let id = server.id;
+            if server.is_up() != self.bands.up.contains(&id) {
+                self.process_changed(world.now, id, server.is_up());
+            }
+            let is_paused = server.paused && server.is_up();
+            if is_paused != self.bands.paused.contains(&id) {
+                self.pause_changed(world.now, id, is_paused);
+            }
+        }
+    }
+
+    pub(crate) fn process_changed(&mut self, now: Instant, id: MemberId, is_up: bool) {
+        if is_up {
+            self.bands.up.insert(id);
+        } else {
+            self.bands.up.remove(&id);
+        }
+        let text = (!is_up).then(|| "down".to_owned());
+        self.set(now, Endpoint::Server(id), BandKind::Crash, text);
+    }
+
+    pub(crate) fn pause_changed(&mut self, now: Instant, id: MemberId, is_paused: bool) {
+        let is_up = self.bands.up.contains(&id);
+        if is_paused {
+            self.bands.paused.insert(id);
+        } else {
+            self.bands.paused.remove(&id);
+        }
+        let node = self.server(id);
+        let (kind, power) =
+            if is_paused { ("Pause", Power::Paused) } else { ("Resume", Power::Up) };
+        // If the server is down, its exit ended the pause and is already recorded.
+        if is_up {
+            let changes = vec![Change::Power(power)];
+            self.push(Event { changes, ..Event::new(now.0, node, kind) });
+        }
+        let text = is_paused.then(|| "paused".to_owned());
+        self.set(now, Endpoint::Server(id), BandKind::Pause, text);
+    }
+
+    /// Records disk, clock and link faults.
+    pub(super) fn record_faults(&mut self, world: &World) {
+        for server in world.servers.values() {
+            let end = Endpoint::Server(server.id);
+            self.set(world.now, end, BandKind::Disk, describe_disk_faults(server));
+            self.set(world.now, end, BandKind::Clock, describe_clock_fault(server));
+        }
+        let mut cut = cuts(world);
+        for id in world.servers.keys() {
+            let end = Endpoint::Server(*id);
+            self.set(world.now, end, BandKind::Partition, cut.remove(&end));
+            self.set(world.now, end, BandKind::Link, clogs(&world.network, end, world.now));
+        }
+    }
+
+    fn set(&mut self, now: Instant, end: Endpoint, kind: BandKind, text: Option<String>) {
+        let node = self.node(end);
+        self.bands.set(now.0, (end, kind), node, text, &mut self.run.bands);
+    }
+}
+
+fn describe_disk_faults(server: &Server) -> Option<String> {
+    let trouble = server.disk.trouble();
+    let slow = format!("slow disk, {} times as long", trouble.slowness);
+    let faults = [
+        (trouble.slowness > 1, slow.as_str()),
+        (server.disk_hangs, "disk hangs"),
+        (trouble.is_bounded, "full disk"),
+        (trouble.is_armed, "disk about to fail"),
+    ];
+    let active: Vec<_> = faults.iter().filter(|it| it.0).map(|it| it.1).collect();
+    (!active.is_empty()).then(|| active.join(", "))
+}
+
+fn describe_clock_fault(server: &Server) -> Option<String> {
+    if server.clock.is_stopped() {
+        return Some("clock stopped".to_owned());
+    }
+    let rate = server.clock.rate_ppm();
+    (rate != RATE_PPM).then(|| format!("clock at {} %", rate / 10_000))
+}
+
+/// Describes the partitions while naming as few servers as possible. It repeatedly picks the server
+/// with the most blocked links that are not yet described.
+fn cuts(world: &World) -> BTreeMap<Endpoint, String> {
+    let ends: Vec<Endpoint> = world.servers.keys().map(|id| Endpoint::Server(*id)).collect();
+    let pairs = ends.iter().flat_map(|from| ends.iter().map(move |to| (*from, *to)));
+    let is_closed =
+        |(from, to): &(Endpoint, Endpoint)| from != to && world.network.is_blocked(*from, *to);
+    let mut closed: BTreeSet<(Endpoint, Endpoint)> = pairs.filter(is_closed).collect();
+    let mut named = BTreeMap::new();
+    while !closed.is_empty() {
+        let links = |end: &Endpoint| closed.iter().filter(|(f, t)| f == end || t == end).count();
+        let worst = ends.iter().rev().max_by_key(|end| links(end));
+        let worst = *worst.expect("a blocked link has endpoints");
+        let to: BTreeSet<_> = closed.iter().filter(|l| l.0 == worst).map(|l| l.1).collect();
+        let from: BTreeSet<_> = closed.iter().filter(|l| l.1 == worst).map(|l| l.0).collect();
+        closed.retain(|(f, t)| *f != worst && *t != worst);
+        named.insert(worst, describe_cut(&to, &from));
+    }
+    for end in ends {
+        if world.network.is_offline(end) {
+            named.insert(end, "cut off from all servers and clients".to_owned());
+        }
+    }
+    named
+}
+
+fn describe_cut(to: &BTreeSet<Endpoint>, from: &BTreeSet<Endpoint>) -> String {
+    let mut said = Vec::new();
+    let both: BTreeSet<_> = to & from;
+    let groups = [
+        ("cut off from", both.clone()),
+        ("cannot reach", to - &both),
+        ("receives nothing from", from - &both),
+    ];
+    for (what, group) in groups.into_iter().filter(|(_, group)| !group.is_empty()) {
+        let names: Vec<_> = group.iter().map(ToString::to_string).collect();
+        said.push(format!("{what} {}", names.join(" ")));
+    }
+    said.join(", ")
+}
+
+fn clogs(network: &Network, end: Endpoint, now: Instant) -> Option<String> {
+    let to: Vec<_> = network.clogged_from(end, now).map(|to| to.to_string()).collect();
+    (!to.is_empty()).then(|| format!("clogged to {}", to.join(" ")))
+}

@@ -1,0 +1,113 @@
+//! Client operations from request to response, with their linearization points.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use kvraft_history::{
+    Action, Condition, HistoryEvent, OpName, Operation, Outcome, Place,
+    words::{STALE, describe_operation, describe_seen, word},
+};
+use kvraft_trace::run::{NodeId, Operation as Shown, Outcome as ShownOutcome, Point};
+
+use crate::{
+    checks::history as verdict, network::Endpoint, workloads::clients::operations::WorkloadRequest,
+    world::World,
+};
+
+/// The operations of a run, in invocation order.
+pub(super) fn of(
+    world: &World,
+    nodes: &BTreeMap<Endpoint, NodeId>,
+    committed_at: &[u64],
+) -> Vec<Shown> {
+    let mut shown: Vec<Shown> = Vec::new();
+    let mut numbers: BTreeMap<OpName, usize> = BTreeMap::new();
+    let mut places = verdict::places(world.checks.agreed(), &world.evidence);
+    for event in world.evidence.history.events() {
+        match event {
+            HistoryEvent::Invoked { at, name, operation } => {
+                let Some(client) = nodes.get(&Endpoint::Client(name.client)) else { continue };
+                numbers.insert(*name, shown.len());
+                shown.push(invoked(*client, name.op, at.0, operation));
+            }
+            HistoryEvent::Completed { at, name, outcome } => {
+                if let Some(number) = numbers.get(name) {
+                    complete(&mut shown[*number], at.0, outcome);
+                }
+            }
+            HistoryEvent::Placed { name, place, .. } => {
+                places.entry(*name).or_insert(*place);
+            }
+        }
+    }
+    for (name, place) in places {
+        if let Some(number) = numbers.get(&name) {
+            shown[*number].point = point(&shown[*number], place, committed_at);
+        }
+    }
+    shown
+}
+
+fn invoked(client: NodeId, number: u64, from: u64, operation: &Operation) -> Shown {
+    Shown {
+        client,
+        number,
+        text: describe_operation(operation).into(),
+        keys: keys(operation),
+        from,
+        to: None,
+        outcome: ShownOutcome::Unknown,
+        answer: "".into(),
+        point: None,
+    }
+}
+
+fn complete(shown: &mut Shown, at: u64, outcome: &Outcome) {
+    let (outcome, answer) = match outcome {
+        Outcome::Ok(seen) => (ShownOutcome::Ok, describe_seen(seen)),
+        Outcome::Failed(why) => (ShownOutcome::Failed, why.clone()),
+        Outcome::Unknown(why) => (ShownOutcome::Unknown, why.clone()),
+    };
+    (shown.to, shown.outcome, shown.answer) = (Some(at), outcome, answer.into());
+}
+
+/// The linearization point: the time at which the operation's entry was first known to be
+/// committed, clamped between request and response. For a read, the entry is the last one that its
+/// server had applied.
+fn point(shown: &Shown, place: Place, committed_at: &[u64]) -> Option<Point> {
+    if shown.text.starts_with(STALE) {
+        return None; // A serializable read has no linearization point.
+    }
+    let slot = place.order.checked_sub(1).and_then(|slot| usize::try_from(slot).ok());
+    let committed = slot.map_or(Some(0), |slot| committed_at.get(slot).copied())?;
+    let at = committed.max(shown.from).min(shown.to.unwrap_or(u64::MAX));
+    Some(Point { at, index: place.order })
+}
+
+pub(super) fn describe_request(request: &WorkloadRequest) -> String {
+    match request {
+        WorkloadRequest::OpenSession { .. } => "open a session".to_owned(),
+        WorkloadRequest::Do(operation) => describe_operation(operation),
+    }
+}
+
+/// The distinct keys that an operation names. A range contributes its start key.
+fn keys(operation: &Operation) -> Vec<Arc<str>> {
+    let (actions, conditions): (Vec<&Action>, &[Condition]) = match operation {
+        Operation::One(action) | Operation::Serializable(action) => (vec![action], &[]),
+        Operation::Txn { conditions, then, otherwise } => {
+            (then.iter().chain(otherwise).collect(), conditions)
+        }
+        Operation::Past { key, .. } => return vec![word(key).into()],
+        Operation::Compact { .. } => return Vec::new(),
+    };
+    let of_action = |action: &Action| match action {
+        Action::Put { key, .. } | Action::Range { key, .. } | Action::Delete { key, .. } => {
+            word(key)
+        }
+    };
+    let mut keys: Vec<String> = actions.into_iter().map(of_action).collect();
+    keys.extend(conditions.iter().map(|condition| word(&condition.key)));
+    keys.sort();
+    keys.dedup();
+    keys.into_iter().map(Into::into).collect()
+}
