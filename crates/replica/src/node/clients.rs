@@ -10,7 +10,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use kvraft_base::{EntryKind, Index, Instant, MemberId, Ticket, limits};
+use kvraft_base::{Index, Instant, MemberId, Ticket, limits};
 use kvraft_kv::Query;
 use kvraft_raft::{CHANGES_MAX, Change, ChangeError, Input, Membership, Refusal};
 
@@ -129,7 +129,8 @@ impl Node {
                 let Some(payload) = self.limit_deletion(payload) else {
                     return reply(ticket, Outcome::Failed(Failure::Busy), out);
                 };
-                Input::Propose { ticket, kind: EntryKind::Command, payload }
+                self.pending.on_propose(ticket, original);
+                return self.propose_command(now.instant, ticket, payload);
             }
             LeaderRequest::Members(changes) => {
                 Input::ChangeMembers { ticket, changes: changes.clone() }
@@ -315,8 +316,7 @@ impl Node {
             return refuse_forward(remote, ForwardRefusal::Busy, out);
         };
         let ticket = self.forwards.on_propose(Kind::Command, remote);
-        let kind = EntryKind::Command;
-        self.raft.step(now.instant, Input::Propose { ticket, kind, payload });
+        self.propose_command(now.instant, ticket, payload);
     }
 
     pub(super) fn on_forward_change(&mut self, now: Now, remote: Remote, changes: Vec<Change>) {

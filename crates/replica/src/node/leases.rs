@@ -13,7 +13,9 @@
 //!   it, and an earlier leader can no longer expire a lease;
 //! - a keep-alive is answered only after a majority confirms that this server still leads. The next
 //!   leader starts its timers later, so the lease lasts at least as long as promised;
-//! - a lease is extended by twice the bound on clock drift.
+//! - a lease is extended by twice the bound on clock drift;
+//! - no entry about a lease follows an unapplied revocation of it. An entry names only the id, so it
+//!   would affect a new lease with that id.
 //!
 //! A leader that is unaware of being deposed therefore neither expires leases nor answers
 //! keep-alives.
@@ -23,8 +25,9 @@ use std::{
     time::Duration,
 };
 
-use kvraft_base::{Index, Instant, LeaseId, MemberId, Term, Ticket};
-use kvraft_kv::{LeaseTime, Request};
+use bytes::Bytes;
+use kvraft_base::{EntryKind, Index, Instant, LeaseId, MemberId, Term, Ticket};
+use kvraft_kv::{Command, LeaseTime, Request};
 use kvraft_raft::Input;
 use serde::{Deserialize, Serialize};
 
@@ -90,6 +93,8 @@ pub(super) struct LeaseTimers {
     confirmed: BTreeMap<(Index, Ticket), Vec<PendingRequest>>,
     /// Keep-alives waiting for the log to restore the full TTL.
     renewing: BTreeMap<LeaseId, Vec<Requester>>,
+    /// The leases with a revocation in the log, until that index is applied.
+    revoking: BTreeMap<LeaseId, Index>,
     /// For each proposal that Raft has not yet accepted or rejected, the leases that it affects.
     proposed: VecDeque<Vec<LeaseId>>,
     /// The last appended lease entry, until it is applied. No new entry is proposed before then.
@@ -231,7 +236,14 @@ impl LeaseTimers {
 
     /// Returns the lease entries to propose now, with at most `ended_count_max` expiries.
     fn next_entries(&mut self, now: Instant, ended_count_max: usize) -> Vec<Request> {
-        let renewed: Vec<LeaseId> = self.renewing.keys().copied().take(LEFT_COUNT_MAX).collect();
+        let (postponed, renewed): (Vec<LeaseId>, Vec<LeaseId>) = self
+            .renewing
+            .keys()
+            .take(LEFT_COUNT_MAX)
+            .partition(|it| self.revoking.contains_key(it));
+        if !postponed.is_empty() {
+            self.retry_at = now + RETRY_INTERVAL;
+        }
         let full = |lease: &LeaseId| {
             let timer = self.timers.get(lease)?;
             Some((*lease, LeaseTime::full(timer.time.ttl_s).left_ms))
@@ -244,7 +256,7 @@ impl LeaseTimers {
             }
             self.due.remove(&(due, lease));
             let timer = self.timers.get_mut(&lease).expect("a scheduled lease has a timer");
-            if self.renewing.contains_key(&lease) {
+            if self.renewing.contains_key(&lease) || self.revoking.contains_key(&lease) {
                 timer.due = timer.deadline.max(now + RETRY_INTERVAL);
                 self.due.insert((timer.due, lease));
             } else if timer.deadline <= now {
@@ -306,6 +318,19 @@ impl Node {
         }
     }
 
+    /// Proposes a client's command, and notes if it revokes a lease.
+    pub(super) fn propose_command(&mut self, now: Instant, ticket: Ticket, payload: Bytes) {
+        let input = Input::Propose { ticket, kind: EntryKind::Command, payload: payload.clone() };
+        self.raft.step(now, input);
+        if self.is_leading()
+            && let Ok(Command { request: Request::RevokeLease { lease }, .. }) =
+                Command::decode(payload)
+            && self.lease_timers.applied < self.raft.last().index
+        {
+            self.lease_timers.revoking.insert(lease, self.raft.last().index);
+        }
+    }
+
     pub(super) fn runs_lease_timers(&self) -> bool {
         self.lease_timers.term.is_some()
     }
@@ -361,6 +386,7 @@ impl Node {
     ) {
         let it = &mut self.lease_timers;
         it.applied = index;
+        it.revoking.retain(|_, at| index < *at);
         it.last_entry = it.last_entry.filter(|at| index < *at);
         while let Some(first) = self.lease_timers.confirmed.first_entry() {
             if index < first.key().0 {

@@ -137,6 +137,19 @@ fn regranted_lease_is_not_reported_missing() {
     assert_eq!(ask(&mut group, A, true), None);
 }
 
+/// A lease may be revoked and granted again just before its expiry. That expiry must not end the
+/// new lease.
+#[test]
+fn expiry_spares_a_new_lease_with_the_same_id() {
+    let mut group = group(10);
+    group.advance(SECOND * 19 / 2);
+    group.lazy.push(A);
+    group.propose(A, Request::RevokeLease { lease: LeaseId(7) });
+    grant(&mut group, LeaseId(7), 10);
+    group.advance(SECOND);
+    assert!(tended(&group).iter().all(|(_, ended)| ended.is_empty()));
+}
+
 /// Partitions A from the others, and returns the new leader.
 fn cut_off_a(group: &mut Group) -> MemberId {
     group.isolate(A);
