@@ -34,7 +34,7 @@ mod undo;
 mod versions;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fmt,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
@@ -108,6 +108,8 @@ struct File {
     sync_failed: bool,
     /// Maps a sector to the sector whose content its next read returns.
     misreads: BTreeMap<usize, usize>,
+    /// The pages that take no space, by their number. A power loss may leave some beyond the end.
+    holes: BTreeSet<usize>,
 }
 
 /// The state shared by all handles.
@@ -150,6 +152,8 @@ struct DiskState {
     capacity_bytes: Option<u64>,
     /// Whether the capacity is a quota, which the reported free space does not reflect.
     is_quota: bool,
+    /// Whether extending a file leaves a hole.
+    is_sparse: bool,
     costs: DiskCosts,
     cost_ns: u64,
     stats: DiskStats,
@@ -341,6 +345,12 @@ impl SimDisk {
         (state.capacity_bytes, state.is_quota) = (capacity_bytes, false);
     }
 
+    /// From now on, extending a file takes no space until the new part is written or allocated, as
+    /// on most file systems.
+    pub fn allow_sparse_files(&self) {
+        lock(&self.state).is_sparse = true;
+    }
+
     /// Like [`SimDisk::set_capacity`], but the disk keeps reporting unlimited free space.
     pub fn set_quota(&self, quota_bytes: u64) {
         let mut state = lock(&self.state);
@@ -371,6 +381,13 @@ impl SimDisk {
     #[must_use]
     pub fn size_bytes(&self) -> u64 {
         lock(&self.state).size_bytes()
+    }
+}
+
+impl File {
+    fn used_bytes(&self) -> usize {
+        let beyond_count = self.holes.range(self.image.size() / pages::PAGE_SIZE_BYTES..).count();
+        self.image.size() - (self.holes.len() - beyond_count) * pages::PAGE_SIZE_BYTES
     }
 }
 
@@ -407,7 +424,7 @@ impl DiskState {
     }
 
     fn size_bytes(&self) -> u64 {
-        self.files.values().map(|file| file.image.size() as u64).sum()
+        self.files.values().map(|file| file.used_bytes() as u64).sum()
     }
 
     fn file(&mut self, id: FileId) -> &mut File {

@@ -7,12 +7,16 @@
 
 use std::{
     fmt,
+    ops::Range,
     sync::{Arc, Mutex},
 };
 
 use kvraft_base::{Disk, DiskError, DiskErrorKind, DiskFile, Prng};
 
-use super::{ChangePoint, DiskState, File, Image, SECTOR_SIZE_BYTES, SimDisk, lock, names::FileId};
+use super::{
+    ChangePoint, DiskState, File, Image, SECTOR_SIZE_BYTES, SimDisk, lock, names::FileId,
+    pages::PAGE_SIZE_BYTES,
+};
 
 struct SimFile {
     state: Arc<Mutex<DiskState>>,
@@ -94,16 +98,19 @@ impl DiskState {
         Ok(())
     }
 
-    /// Fails if growing a file from `size` to `end` bytes would exceed the disk's capacity.
-    fn admit_growth(&mut self, size: usize, end: usize) -> Result<(), Failure> {
-        let growth = end.saturating_sub(size) as u64;
-        match self.capacity_bytes {
-            Some(capacity) if growth > 0 && capacity < self.size_bytes() + growth => {
-                self.has_failed = true;
-                Err(FULL)
-            }
-            _ => Ok(()),
+    /// Takes the space for these bytes of a file, and for any gap between its end and them.
+    fn take_space(&mut self, id: FileId, bytes: Range<usize>) -> Result<(), Failure> {
+        let pages = bytes.start / PAGE_SIZE_BYTES..bytes.end.div_ceil(PAGE_SIZE_BYTES);
+        let file = self.file(id);
+        let filled: Vec<usize> = file.holes.range(pages).copied().collect();
+        let growth =
+            (bytes.end.saturating_sub(file.image.size()) + filled.len() * PAGE_SIZE_BYTES) as u64;
+        if self.capacity_bytes.is_some_and(|it| growth > 0 && it < self.size_bytes() + growth) {
+            self.has_failed = true;
+            return Err(FULL);
         }
+        filled.iter().for_each(|page| _ = self.file(id).holes.remove(page));
+        Ok(())
     }
 
     fn open(&mut self, cycle: u64, path: &str) -> Result<FileId, Failure> {
@@ -202,8 +209,7 @@ impl DiskState {
         let offset = usize::try_from(offset).map_err(|_| too_far)?;
         let end = offset.checked_add(bytes.len()).ok_or(too_far)?;
         self.admit(handle.cycle, bytes.len())?;
-        let size = self.file(handle.file).image.size();
-        self.admit_growth(size, end)?;
+        self.take_space(handle.file, offset..end)?;
         if is_due(&mut self.write_failure) {
             self.has_failed = true;
             return Err(IO_ERROR);
@@ -226,11 +232,19 @@ impl DiskState {
         ((first + done) * SECTOR_SIZE_BYTES).clamp(offset, offset + size) - offset
     }
 
-    fn set_len(&mut self, handle: &SimFile, size: u64) -> Result<(), Failure> {
+    fn set_len(&mut self, handle: &SimFile, size: u64, allocates: bool) -> Result<(), Failure> {
         self.admit_change(handle.cycle, None)?;
         let size = usize::try_from(size).map_err(|_| FULL)?;
         let present = self.file(handle.file).image.size();
-        self.admit_growth(present, size)?;
+        if allocates || !self.is_sparse {
+            self.take_space(handle.file, 0..size)?;
+        }
+        let leaves_holes = self.is_sparse && !allocates;
+        let holes = &mut self.file(handle.file).holes;
+        drop(holes.split_off(&(size.min(present) / PAGE_SIZE_BYTES)));
+        holes.extend(
+            (present.div_ceil(PAGE_SIZE_BYTES)..size / PAGE_SIZE_BYTES).filter(|_| leaves_holes),
+        );
         self.image_mut(handle.file).set_len(size);
         drop(self.file(handle.file).take_misreads(size, usize::MAX));
         if size < present {
@@ -363,12 +377,11 @@ impl DiskFile for SimFile {
     }
 
     fn set_len(&self, size: u64) -> Result<(), DiskError> {
-        self.act("set_len", |state| state.set_len(self, size))
+        self.act("set_len", |state| state.set_len(self, size, false))
     }
 
     fn allocate(&self, size: u64) -> Result<(), DiskError> {
-        // This disk counts a file's full size as used, whether written or not.
-        self.set_len(size)
+        self.act("set_len", |state| state.set_len(self, size, true))
     }
 
     fn is_severed(&self) -> bool {
