@@ -115,7 +115,11 @@ fn crates_and_their_tests_avoid_heavy_dependencies() {
 }
 
 /// The top-level modules of a crate, lowest first. Each may use only itself and earlier ones.
-const LAYERS: [(&str, &str); 3] = [
+const LAYERS: [(&str, &str); 4] = [
+    (
+        "sim",
+        "time clock heap network trace shrink settings plan types model world checks workloads faults run search replay stage",
+    ),
     ("kv", "types api index state read machine watch"),
     ("server", "os config disk observe net peers runtime api daemons"),
     ("cli", "output common keys access admin data testing prompt daemons arguments"),
@@ -150,6 +154,21 @@ fn crate_paths_are_found_in_nested_use_trees() {
     assert_eq!(crate_paths(source), ["a", "b", "C", "d"]);
 }
 
+/// The path below `src`, and the text, of each Rust file of a crate.
+fn sources(name: &str) -> Vec<(String, String)> {
+    let root = PathBuf::from(format!("{}/../crates/{name}/src", env!("CARGO_MANIFEST_DIR")));
+    let (mut pending, mut found) = (vec![root.clone()], Vec::new());
+    while let Some(path) = pending.pop() {
+        if let Ok(entries) = fs::read_dir(&path) {
+            pending.extend(entries.map(|entry| entry.unwrap().path()));
+        } else if path.extension().is_some_and(|it| it == "rs") {
+            let file = path.strip_prefix(&root).unwrap().to_str().unwrap().to_owned();
+            found.push((file, fs::read_to_string(&path).unwrap()));
+        }
+    }
+    found
+}
+
 /// Checks the module order in `LAYERS`. An import through a re-export in the crate root also fails
 /// this test, because it hides which folder is used.
 #[test]
@@ -157,28 +176,27 @@ fn folders_depend_only_on_earlier_folders() {
     let mut wrong = Vec::new();
     for (name, layers) in LAYERS {
         let layers: Vec<_> = layers.split(' ').collect();
-        let root = PathBuf::from(format!("{}/../crates/{name}/src", env!("CARGO_MANIFEST_DIR")));
-        let mut pending = vec![root.clone()];
-        while let Some(path) = pending.pop() {
-            if let Ok(entries) = fs::read_dir(&path) {
-                pending.extend(entries.map(|entry| entry.unwrap().path()));
-                continue;
-            }
-            let file = path.strip_prefix(&root).unwrap().to_str().unwrap();
+        for (file, source) in sources(name) {
             let module = file.split(['/', '.']).next().unwrap();
-            if !file.ends_with(".rs")
-                || ["lib", "main", "tests", "fuzzing", "compat"].contains(&module)
-            {
+            if ["lib", "main", "tests", "fuzzing", "compat"].contains(&module) {
                 continue;
             }
             let rank = layers.iter().position(|layer| *layer == module);
             let allowed = &layers[..=rank.unwrap_or_else(|| panic!("add {module} to LAYERS"))];
-            let used = crate_paths(&fs::read_to_string(&path).unwrap());
+            let used = crate_paths(&source);
             let upward = used.iter().filter(|used| !allowed.contains(&used.as_str()));
             wrong.extend(upward.map(|used| format!("{name}/src/{file} uses crate::{used}")));
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+/// A workload, fault or check that extends `World` could keep its state there too.
+#[test]
+fn simulated_world_is_implemented_in_one_folder() {
+    for (file, source) in sources("sim") {
+        assert!(file.starts_with("world") || !source.contains("impl World"), "sim/src/{file}");
+    }
 }
 
 /// Lists the libraries of a build, each with its enabled features.

@@ -7,7 +7,8 @@
 
 use kvraft_base::Instant;
 
-use crate::plan::RATE_PPM;
+/// The rate of a clock that does not drift.
+pub const RATE_PPM: u64 = 1_000_000;
 
 /// Both clocks of a machine, as functions of simulation time.
 #[derive(Clone, Copy, Debug)]

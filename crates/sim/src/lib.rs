@@ -9,7 +9,8 @@
 //! - [`history`]: client requests and responses, and their linearizability checks;
 //! - `shrink`: minimizes failing runs.
 //!
-//! `cluster` runs the production lanes on top of them, and [`sweep`] runs many seeds in parallel.
+//! `world` runs the production lanes on top of them. `workloads` and `faults` act on it, and `checks`
+//! compare it with the `model`. `run` assembles one run, and [`sweep`] runs many seeds in parallel.
 //!
 //! Invariant: a run is a function of its seed and its plan.
 
@@ -29,6 +30,7 @@ mod search;
 mod settings;
 mod shrink;
 pub mod stage;
+mod time;
 mod trace;
 mod types;
 mod workloads;
@@ -38,6 +40,7 @@ mod world;
 pub use kvraft_base::{Disk, DiskError, DiskErrorKind, DiskFile, Instant, MemberId, Prng};
 pub use kvraft_trace::run::{Run, page};
 
+pub use clock::RATE_PPM;
 pub use compat::{Whom, Wish};
 pub use heap::EventHeap;
 pub use kvraft_history::{
@@ -53,19 +56,10 @@ pub use network::{Endpoint, EndpointError, Network, NetworkConfig, NetworkStats,
 pub use plan::{
     Build, CLIENT_MAX, ClientPlan, CoordinatorFault, DRIFT_PPM_MAX, Decay, Fault, FaultChoice,
     FaultKind, FaultKinds, Intent, MemberChange, MemberChoice, PAUSE_MIN, Part, Plan, PlanError,
-    PlannedOperation, Profile, RATE_PPM, RunConfig, Target, TimedFault,
+    PlannedOperation, Profile, RunConfig, Target, TimedFault,
 };
-pub use run::{
-    PlanRun, Report, first_difference,
-    live::{Ending, Live},
-    record_scenario, run, run_bounded, run_plan, run_scenario,
-    scenario::Scenario,
-};
-pub use search::{smaller::Trial, sweep};
+pub use run::{Ending, Live, PlanRun, Report, Scenario, record_scenario, run_plan, run_scenario};
+pub use search::{Trial, first_difference, run, run_bounded, sweep};
 pub use shrink::{Judged, Shrink, ShrinkStep, Shrunk, shrink};
 pub use trace::{Trace, TraceHash, TraceLine, digest};
-pub use types::{
-    config::{Choices, ClusterConfig},
-    sometimes::Sometimes,
-    violation::{Check, Violation},
-};
+pub use types::{Check, Choices, ClusterConfig, Sometimes, Violation};

@@ -25,8 +25,6 @@ use std::{
 
 use kvraft_base::{Instant, MemberId, Prng};
 
-use crate::plan::{FaultKind, FaultKinds};
-
 /// One end of a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Endpoint {
@@ -66,32 +64,6 @@ impl NetworkConfig {
         corrupt_ppm: 0,
         fifo: true,
     };
-
-    /// Draws the configuration for one run, including the intensity of each fault in `kinds`.
-    #[must_use]
-    pub fn draw(prng: &mut Prng, kinds: FaultKinds) -> Self {
-        let (min_us_max, extra_us_max) = match prng.below(3) {
-            0 => (300, 500),
-            1 => (3_000, 10_000),
-            _ => (30_000, 60_000),
-        };
-        let mut trouble = |kind, ppm_max| {
-            let drawn = prng.between(1, ppm_max);
-            if kinds.has(kind) { drawn } else { 0 }
-        };
-        let loss_ppm = trouble(FaultKind::Loss, 200_000);
-        let duplicate_ppm = trouble(FaultKind::Duplicate, 300_000);
-        let corrupt_ppm = trouble(FaultKind::Corrupt, 10_000);
-        Self {
-            delay_min: Duration::from_micros(prng.between(20, min_us_max)),
-            delay_extra_mean: Duration::from_micros(prng.between(10, extra_us_max)),
-            kib_ns: prng.between(100, 50_000),
-            loss_ppm,
-            duplicate_ppm,
-            corrupt_ppm,
-            fifo: !kinds.has(FaultKind::Reorder),
-        }
-    }
 }
 
 /// The shape of a partition between servers. Clients are unaffected, because the dangerous case is
@@ -130,6 +102,10 @@ pub struct Network {
     throttles: BTreeMap<(Endpoint, Endpoint), Throttle>,
     /// With FIFO links, the arrival time of each connection's last frame.
     last_arrival: BTreeMap<(Endpoint, Endpoint, u8), Instant>,
+    /// The bytes per second of every connection between servers, which no repair changes.
+    connection_rate_bytes: Option<u64>,
+    /// The queue of each connection with that rate.
+    connection_queues: BTreeMap<(Endpoint, Endpoint, u8), Throttle>,
     stats: NetworkStats,
 }
 
@@ -188,6 +164,8 @@ impl Network {
             lags: BTreeMap::new(),
             throttles: BTreeMap::new(),
             last_arrival: BTreeMap::new(),
+            connection_rate_bytes: None,
+            connection_queues: BTreeMap::new(),
             stats: NetworkStats::default(),
         }
     }
@@ -234,6 +212,11 @@ impl Network {
                 return Vec::new();
             };
             leaves = left;
+        }
+        if let Some(rate_bytes) = self.connection_rate_bytes.filter(|_| between_servers) {
+            let idle = Throttle { rate_bytes, queue_bytes: u64::MAX, free_at: Instant::ZERO };
+            let queue = self.connection_queues.entry((from, to, connection)).or_insert(idle);
+            leaves = queue.admit(leaves, size_bytes).unwrap_or(leaves);
         }
         let first = self.arrival(leaves, (from, to, connection), size_bytes, prng);
         if between_servers && self.is_hit(self.config.duplicate_ppm, prng) {
@@ -316,6 +299,22 @@ impl Network {
         let rate_bytes = rate_bytes.max(1);
         let throttle = Throttle { rate_bytes, queue_bytes, free_at: Instant::ZERO };
         self.throttles.insert((from, to), throttle);
+    }
+
+    /// Limits each connection between servers to `rate_bytes` per second. As with TCP, a frame waits
+    /// only for those on its own connection.
+    pub(crate) fn limit_connections(&mut self, rate_bytes: Option<u64>) {
+        self.connection_rate_bytes = rate_bytes;
+    }
+
+    /// Empties the queues of the connections between two endpoints, which have been closed.
+    pub(crate) fn close_connections(&mut self, one: Endpoint, other: Endpoint) {
+        let is_closed = |(from, to, _): &(Endpoint, Endpoint, u8)| {
+            [(one, other), (other, one)].contains(&(*from, *to))
+        };
+        for (connection, _) in self.connection_queues.extract_if(.., |it, _| is_closed(it)) {
+            self.last_arrival.remove(&connection);
+        }
     }
 
     /// Undoes [`Network::throttle`].

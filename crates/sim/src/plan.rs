@@ -14,6 +14,7 @@
 mod client_text;
 mod clients;
 mod draw;
+mod effects;
 mod fault_text;
 mod kinds;
 mod members;
@@ -27,24 +28,25 @@ mod text;
 use std::time::Duration;
 
 use kvraft_base::{Instant, MemberId, Prng};
-use kvraft_simdisk::{ChangePoint, SimDisk};
+use kvraft_simdisk::ChangePoint;
 
-use crate::network::{Endpoint, Partition};
+use crate::{
+    clock::RATE_PPM,
+    network::{Endpoint, Partition},
+};
 
 pub use clients::{CLIENT_MAX, ClientPlan, Intent, PAUSE_MIN, PlannedOperation};
 pub use kinds::{FaultChoice, FaultKind, FaultKinds, Profile};
 pub use members::{MemberChange, MemberChoice};
 pub(crate) use policy::Policy;
 pub(crate) use simpler::{GRAINS, rounded};
+pub(crate) use syntax::with_expected;
 pub use text::PlanError;
-pub(crate) use text::{PlanLine, PlanReader, header_error, parse_time, read_lines, seconds};
+pub(crate) use text::{PlanLine, PlanReader, Words, header_error, read_lines};
 
 /// The disk space that a simulated server keeps free, in runs with a reserve. It is a few times the
 /// increment by which the table file grows.
 pub(crate) const DISK_RESERVE_BYTES: u64 = 8 << 20;
-
-/// The rate of a clock that does not drift.
-pub const RATE_PPM: u64 = 1_000_000;
 
 /// The slowest and fastest clock rates ever drawn, from a starved machine to a runaway clock.
 pub const DRIFT_PPM_MAX: (u64, u64) = (250_000, 4_000_000);
@@ -327,31 +329,6 @@ impl Fault {
             _ => None,
         }
     }
-
-    /// Applies this fault or repair to a disk.
-    ///
-    /// # Panics
-    /// If it is not purely a disk fault.
-    pub(crate) fn apply_to_disk(&self, disk: &SimDisk) {
-        match self {
-            Self::Slow { factor, .. } => disk.set_slowness(*factor),
-            Self::Stall { lasts, .. } => disk.stall(*lasts),
-            Self::SyncError { sync_count, .. } => disk.arm_sync_failure(*sync_count, false),
-            Self::FalseClean { sync_count, .. } => disk.arm_sync_failure(*sync_count, true),
-            Self::Fuse { change_count, .. } => disk.set_crash_point((*change_count).max(1)),
-            Self::Ambush { point, change_count, .. } => {
-                disk.set_crash_point_at(*point, (*change_count).max(1));
-            }
-            Self::WriteError { write_count, .. } => disk.arm_write_failure(*write_count),
-            Self::ReadError { read_count, .. } => disk.arm_read_failure(*read_count),
-            Self::GoodSectors(_) => disk.mend_sectors(),
-            Self::Full { left_bytes, .. } => {
-                disk.set_capacity(Some(disk.size_bytes() + left_bytes));
-            }
-            Self::Space(_) => disk.set_capacity(None),
-            _ => unreachable!("not a disk fault: {self}"),
-        }
-    }
 }
 
 /// A coordinator fault or repair. Has no effect in a run without a coordinator.
@@ -447,6 +424,8 @@ pub struct Plan {
     clients: Vec<ClientPlan>,
     faults: Vec<TimedFault>,
     pub(crate) policies: Vec<Policy>,
+    /// The valid lines of workloads and faults that define their own syntax.
+    pub(crate) extras: Vec<String>,
 }
 
 impl RunConfig {
@@ -494,7 +473,7 @@ impl Plan {
     pub fn new(mut clients: Vec<ClientPlan>, mut faults: Vec<TimedFault>) -> Self {
         clients.sort_by_key(|client| client.id);
         faults.sort_by_key(|timed| timed.at);
-        Self { clients, faults, policies: Vec::new() }
+        Self { clients, faults, policies: Vec::new(), extras: Vec::new() }
     }
 
     /// Generates a run's faults from `config` and the state of `prng`, without advancing `prng`.
@@ -534,14 +513,29 @@ impl Plan {
         &self.clients
     }
 
-    /// Replaces the faults, keeping the clients.
+    /// Replaces the timed faults, and keeps everything else.
     #[must_use]
     pub fn with_faults(self, faults: Vec<TimedFault>) -> Self {
-        Self::new(self.clients, faults).with_policies(self.policies)
+        Self::new(self.clients, faults).with_private(self.policies, self.extras)
     }
 
-    pub(crate) fn with_policies(self, policies: Vec<Policy>) -> Self {
-        Self { policies, ..self }
+    pub(crate) fn with_private(self, policies: Vec<Policy>, extras: Vec<String>) -> Self {
+        Self { policies, extras, ..self }
+    }
+
+    /// The lines of a workload or fault that start with this word.
+    pub(crate) fn lines<'a>(&'a self, keyword: &'a str) -> impl Iterator<Item = &'a str> {
+        self.extras
+            .iter()
+            .map(String::as_str)
+            .filter(move |line| line.split(' ').next() == Some(keyword))
+    }
+
+    /// The number of lines besides policies, clients and timed faults, such as `api` requests and
+    /// faults that events trigger.
+    #[must_use]
+    pub fn other_line_count(&self) -> usize {
+        self.extras.len()
     }
 
     /// Number of operations of all clients.

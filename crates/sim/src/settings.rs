@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use crate::plan::{parse_time, seconds};
+use crate::time::{parse_time, seconds};
 
 /// A setting's value, written as one word.
 pub(crate) trait Setting: Sized {

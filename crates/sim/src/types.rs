@@ -1,6 +1,20 @@
 //! The values that describe a run and its outcome.
 
-pub(crate) mod config;
-pub(crate) mod settings;
-pub(crate) mod sometimes;
-pub(crate) mod violation;
+mod config;
+mod counts;
+mod draft;
+mod settings;
+mod sizes;
+mod sometimes;
+mod violation;
+
+pub use config::{Choices, ClusterConfig};
+pub(crate) use config::{
+    OVERLAY_SIZE_BYTES_MAX, UNAPPLIED_COUNT_MAX, WAITING_COUNT_MAX, broadcast_time,
+    election_timeout_min,
+};
+pub(crate) use counts::Counts;
+pub(crate) use draft::{ClientMix, Draft};
+pub(crate) use sizes::Sizes;
+pub use sometimes::Sometimes;
+pub use violation::{Check, Violation};

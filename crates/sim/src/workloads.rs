@@ -1,9 +1,76 @@
-//! The workloads.
+//! The workloads. Each owns its state, and acts through client requests.
+//!
+//! To add one, implement [`Actor`] in a new file, and list its [`Registration`] in [`ALL`].
 
-pub(crate) mod administrator;
-pub(crate) mod clients;
-pub(crate) mod greedy;
-pub(crate) mod late_renewals;
-pub(crate) mod locks;
-pub(crate) mod service;
-pub(crate) mod watchers;
+mod administrator;
+mod api;
+mod cleanup;
+mod clients;
+mod flood;
+mod greedy;
+mod large_values;
+mod late_renewals;
+mod locks;
+mod service;
+mod watchers;
+
+use bytes::Bytes;
+use kvraft_base::{MemberId, Prng};
+use kvraft_kv::{PutRequest, Response};
+use kvraft_replica::Outcome;
+
+use crate::world::{Ask, Call, Registration, Stage, World};
+
+pub(crate) use clients::{Clients, draw_clients, validate_client, validate_intent};
+
+/// The coverage counter of puts, deletions and transactions that a client saw succeed.
+pub(crate) const ACKNOWLEDGED: &str = "write acknowledged during faults";
+
+pub(crate) const ALL: &[Registration] = &[
+    clients::REGISTRATION,
+    flood::REGISTRATION,
+    large_values::REGISTRATION,
+    api::REGISTRATION,
+    watchers::REGISTRATION,
+    locks::REGISTRATION,
+    late_renewals::REGISTRATION,
+    administrator::REGISTRATION,
+    greedy::REGISTRATION,
+    cleanup::REGISTRATION,
+    service::REGISTRATION,
+];
+
+/// The first network endpoint of each workload. The plan's clients use those below, and operators
+/// those from 1,000.
+mod endpoints {
+    pub(super) const API: u64 = 100;
+    pub(super) const WATCHERS: u64 = 2_000;
+    pub(super) const LOCKS: u64 = 3_000;
+    pub(super) const ROOT: u64 = 4_000;
+}
+
+/// Counts a response that a client has received.
+fn count_response(world: &mut World, outcome: &Outcome) {
+    let is_write = matches!(
+        outcome,
+        Outcome::Done(Ok(Response::Put(_) | Response::DeleteRange(_) | Response::Txn(_)))
+    );
+    world.counts.add(ACKNOWLEDGED, u64::from(is_write && world.stage == Stage::Faults));
+}
+
+/// A request by root to a random member, which may take as long as a server allows.
+fn root_call(world: &World, prng: &mut Prng, ask: Ask) -> Call {
+    let server = prng.pick(&world.members_in_use()).copied().unwrap_or(MemberId(1));
+    Call {
+        client: endpoints::ROOT,
+        server,
+        user: None,
+        ask,
+        timeout: world.config.request_time_max(),
+    }
+}
+
+/// A put without options.
+fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> PutRequest {
+    PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() }
+}

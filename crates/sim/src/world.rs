@@ -1,79 +1,69 @@
-//! The deterministic event loop: pop an event, advance the clock, step a lane, deliver its outputs,
-//! and run the checks.
+//! The deterministic event loop, with its servers, network, disks and clocks.
+//!
+//! The world knows no specific workload, fault or check. Workloads and faults are [`Actor`]s, which
+//! change it. Checks are [`Observer`]s, which can only read it.
 //!
 //! Invariants: there is one thread; events are ordered by (time, number); only the seed, the
 //! configuration and the plan affect a run; the servers run the production code.
 
-pub(crate) mod members;
-pub(crate) mod policies;
-pub(crate) mod recording;
-pub(crate) mod scheduling;
-pub(crate) mod server;
-pub(crate) mod servers;
-pub(crate) mod shadow_log;
-
+mod actors;
 mod backlog;
+mod calls;
+mod controls;
+mod disks;
+mod exits;
 mod lanes;
+mod ledger;
+mod members;
+mod observers;
 mod peers;
+mod plan_notes;
+mod policies;
 mod processes;
+mod recording;
 mod requests;
+mod scheduling;
+mod server;
+mod servers;
+mod shadow_log;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use kvraft_base::{ClusterId, Instant, MemberId, Prng, Ticket};
+use kvraft_base::{ClusterId, Instant, MemberId, Prng};
+use kvraft_history::History;
 use kvraft_raft::RoleName;
-use kvraft_replica::LaneOutput;
+use kvraft_replica::{LaneId, LaneIn};
 
-pub(crate) use backlog::Backlog;
-use backlog::Source;
-use peers::Links;
-use processes::Processes;
-
-use crate::{
-    checks::{
-        backups::Backups, history::Evidence, placement::PriorityTransfers, states::States,
-        table_trials::TableTrials,
-    },
-    faults::{
-        cold_rot::ColdRot,
-        coordinator::{CoordinatorEvent, SimCoordinator},
-        divergence::Divergence,
-        notes::PlanNotes,
-        operator::{OperatorCommand, OperatorRequest, Operators},
-        rejoin::Machines,
-        repair::SecondPhase,
-        rot::Disks,
-        snapshots::Churn,
-    },
-    run::scenario::Scenario,
-    types::{
-        config::ClusterConfig,
-        sometimes::Sometimes,
-        violation::{Check, Violation},
-    },
-    workloads::{
-        administrator::Administrator,
-        clients::client::{Attempt, AttemptResult, Client},
-        greedy::{Greedy, LoadEvent},
-        locks::{HolderEvent, Holders},
-        watchers::{WatcherEvent, Watchers},
-    },
-    world::{
-        policies::Policies,
-        recording::{Recording, Sent},
-        server::{LaneId, LaneIn, Server, members},
-        servers::Servers,
-    },
+use self::{
+    actors::Actors, disks::Disks, observers::Observers, peers::Links, plan_notes::PlanNotes,
+    processes::Processes, servers::Servers,
 };
-
-use super::checks::Checks;
 use crate::{
     heap::EventHeap,
     network::{Endpoint, Network},
-    plan::Plan,
+    plan::{Plan, Target},
     trace::Trace,
+    types::{ClusterConfig, Counts, Sizes, Sometimes},
 };
+
+pub(crate) use actors::{Actor, Milestone, Registration, Signal};
+pub(crate) use calls::{Ask, Call};
+pub(crate) use disks::{
+    Conditions, has_journal_damage, has_table_damage, is_newest_segment_unreadable,
+    record_segments, segments,
+};
+pub(crate) use lanes::announces_rebuild;
+pub(crate) use ledger::{ConfigStep, Configured, Ledger, Turn};
+pub(crate) use members::{first_directory, has_same_roles};
+pub(crate) use observers::{Findings, Notice, Observer};
+pub(crate) use plan_notes::UNPLANNED;
+pub(crate) use policies::own_info;
+pub(crate) use recording::{EVENT_COUNT_MAX, Recording, Sent as RecordingSent};
+pub(crate) use requests::{Caller, DEFERRED, as_server, load_pairs};
+pub(crate) use scheduling::{LOW_LATENCY_COST_MAX, SchedulerEvent, Sender};
+pub(crate) use server::{Found, Lifecycle, Server, initial_members, versions_of};
+pub(crate) use shadow_log::ShadowLog;
 
 /// The cluster id of all simulated servers.
 pub(crate) const CLUSTER: ClusterId = ClusterId(0x5eed);
@@ -85,13 +75,38 @@ pub(crate) const LANE_DELAY: Duration = Duration::from_micros(2);
 pub(crate) const NOTICE_MAX: Duration = Duration::from_millis(5);
 
 /// The minimum delay before restarting a server that exited because of its disk.
-pub(crate) const RESTART_MIN: Duration = Duration::from_millis(50);
+const RESTART_MIN: Duration = Duration::from_millis(50);
 
-/// The assumed size of a message from a client or operator.
-const MESSAGE_SIZE_BYTES: usize = 100;
+/// The interval of background tasks and expensive checks.
+pub(crate) const TICK: Duration = Duration::from_millis(100);
 
-#[derive(Debug)]
-pub(crate) enum Event {
+/// The stages of a run, in order. A stage ends when no actor or observer waits for anything.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Stage {
+    /// The plan's faults are injected.
+    Faults,
+    /// A majority is repaired, and must make progress while the other servers stay broken.
+    Quorum,
+    /// In some runs, that majority must then stay stable while it is idle.
+    QuorumIdle,
+    /// All servers are repaired, and must converge. Lasting conditions remain.
+    Recovery,
+    /// Workloads that need a healthy cluster run, and the operator frees space.
+    Cleanup,
+    /// Each server must serve a write and a read.
+    Service,
+    /// In some runs, all servers must then stay stable while they are idle.
+    Idle,
+    /// Abandoned requests expire, and must leave no state behind.
+    Drain,
+    /// The history and the final states are checked.
+    Verdict,
+    /// In some runs, a server's state is made to diverge.
+    Divergence,
+    Done,
+}
+
+enum Event {
     /// Input arrives at a lane.
     Deliver { server: MemberId, incarnation: u64, input: LaneIn },
     /// A lane (one of a server's state machines) is no longer busy: the virtual time that its last
@@ -99,202 +114,115 @@ pub(crate) enum Event {
     Free { server: MemberId, incarnation: u64, lane: LaneId },
     /// A lane's timer fires. The lane runs only if its deadline has not been postponed.
     Wake { server: MemberId, incarnation: u64, lane: LaneId },
-    /// A sleeping machine resumes.
-    Awake { server: MemberId },
-    /// A resumed process reads from a connection.
-    Read { server: MemberId, incarnation: u64, source: Source },
-    /// A frame arrives.
-    Frame { from: MemberId, to: MemberId, bytes: Bytes, sent: Sent },
-    /// A corrupted frame arrives.
-    Damaged { from: MemberId, to: MemberId, bytes: Bytes, sent: Sent },
-    /// A client may act.
-    ClientWake { client: u64 },
-    /// An attempt arrives at its server.
-    Request(Attempt),
-    /// A client receives the result of an attempt.
-    Response { client: u64, attempt: u64, result: AttemptResult },
-    /// A server receives a client's cancellation.
-    Cancel { server: MemberId, incarnation: u64, ticket: Ticket },
-    /// A client's attempt times out.
-    Timeout { client: u64, attempt: u64 },
-    /// The fault or repair at this index in the plan is injected.
-    Fault(usize),
-    /// A crashed server restarts.
-    Restart { server: MemberId },
-    /// A server loses power, unless this incarnation of its process has already ended.
-    PowerLoss { server: MemberId, incarnation: u64 },
-    /// A process that was asked to stop exits.
-    Stop { server: MemberId, incarnation: u64 },
-    /// An operator may act.
-    OperatorWake { operator: usize },
-    /// An operator's request arrives at a server.
-    OperatorRequest { request: OperatorRequest, server: MemberId, command: OperatorCommand },
-    /// An operator receives the result of a request.
-    OperatorResponse { request: OperatorRequest, result: AttemptResult },
-    /// A new server is set up.
-    SetUp { server: MemberId },
-    /// An operator shuts down a removed server.
-    Retire { server: MemberId },
-    /// An event between the coordinator and the servers.
-    Coordinator(CoordinatorEvent),
-    /// An event of a watcher.
-    Watcher(WatcherEvent),
-    /// An event of a lock holder.
-    Holder(HolderEvent),
-    /// An event of the greedy clients or the schedulers.
-    Load(LoadEvent),
-    /// The simulated administrator may send a change to users or roles.
-    AdministratorWake,
-    /// A flapping server disconnects or reconnects.
-    Flap { server: MemberId },
-    /// Servers detect unresponsive peers.
-    Silence,
-    /// The periodic checks run.
-    Tick,
+    /// A frame arrives, intact or corrupted.
+    Frame { from: MemberId, to: MemberId, bytes: Bytes, sent: RecordingSent, is_damaged: bool },
+    /// Any other event.
+    Task(Task),
 }
 
-impl Event {
-    /// The link on which the event arrives, if it is a frame between servers.
-    pub(crate) fn frame_link(&self) -> Option<(Endpoint, Endpoint)> {
-        match self {
-            Self::Frame { from, to, .. } | Self::Damaged { from, to, .. } => {
-                Some((Endpoint::Server(*from), Endpoint::Server(*to)))
-            }
-            _ => None,
-        }
-    }
+type Task = Box<dyn FnOnce(&mut World) + Send>;
 
-    /// Whether the event may start or end a fault. False for frequent events, which affect only one
-    /// server's state and the messages in flight.
-    fn is_rare(&self) -> bool {
-        !matches!(
-            self,
-            Self::Deliver { .. }
-                | Self::Free { .. }
-                | Self::Wake { .. }
-                | Self::Read { .. }
-                | Self::Frame { .. }
-                | Self::ClientWake { .. }
-                | Self::Request(_)
-                | Self::Response { .. }
-                | Self::Timeout { .. }
-                | Self::Coordinator(_)
-                | Self::Watcher(_)
-                | Self::Holder(_)
-                | Self::Load(_)
-                | Self::AdministratorWake
-                | Self::Cancel { .. }
-        )
+/// The servers that are expected to work while the others stay broken.
+#[derive(Debug, Default)]
+pub(crate) struct Repairs {
+    /// Empty during the fault phase, and again once all servers are repaired.
+    pub(crate) repaired: BTreeSet<MemberId>,
+    /// Whether a broken server is reachable by only some of the others.
+    pub(crate) is_partial: bool,
+}
+
+impl Repairs {
+    pub(crate) fn is_repaired(&self, id: MemberId) -> bool {
+        self.repaired.is_empty() || self.repaired.contains(&id)
     }
 }
 
 pub(crate) struct World {
     pub(crate) config: ClusterConfig,
+    pub(crate) plan: Arc<Plan>,
+    /// The source of all random generators. Each part forks its own.
+    pub(crate) root: Prng,
     pub(crate) now: Instant,
-    pub(crate) heap: EventHeap<Event>,
+    pub(crate) stage: Stage,
+    heap: EventHeap<Event>,
     pub(crate) servers: Servers,
-    pub(crate) clients: BTreeMap<u64, Client>,
-    pub(crate) evidence: Evidence,
     pub(crate) network: Network,
-    pub(crate) links: Links,
-    pub(crate) checks: Checks,
-    pub(crate) states: States,
-    pub(crate) watchers: Watchers,
-    pub(crate) holders: Holders,
-    pub(crate) operators: Operators,
-    pub(crate) machines: Machines,
-    pub(crate) priority_transfers: PriorityTransfers,
-    /// The administrator, if the run has users and roles.
-    pub(crate) administrator: Option<Administrator>,
-    /// The greedy clients and the schedulers, if the run has any.
-    pub(crate) greedy: Option<Greedy>,
-    /// The coordinator, if there is one.
-    pub(crate) coordinator: Option<SimCoordinator>,
-    pub(crate) plan: Plan,
-    pub(crate) plan_notes: PlanNotes,
-    /// The policies of each server's latest process.
-    pub(crate) policies: BTreeMap<MemberId, Policies>,
-    pub(crate) second_phase: SecondPhase,
-    pub(crate) processes: Processes,
-    pub(crate) disks: Disks,
-    pub(crate) cold_rot: ColdRot,
-    /// The server whose state is made to diverge after the history check, to test the `CORRUPT`
-    /// alarm.
-    pub(crate) divergence: Option<Divergence>,
-    pub(crate) backups: Backups,
-    pub(crate) churn: Churn,
-    pub(crate) table_trials: TableTrials,
+    links: Links,
+    processes: Processes,
+    disks: Disks,
+    pub(crate) repairs: Repairs,
+    pub(crate) ledger: Ledger,
+    /// The requests and responses of the plan's clients.
+    pub(crate) history: History,
+    actors: Actors,
+    observers: Observers,
+    pub(crate) notes: PlanNotes,
     pub(crate) event_count: u64,
     pub(crate) trace: Trace,
     pub(crate) sometimes: Sometimes,
+    pub(crate) counts: Counts,
     /// The recording for the viewer, if enabled.
     pub(crate) recording: Option<Box<Recording>>,
-    /// The server and component whose code is running, to which a panic is attributed.
-    pub(crate) running: Option<(MemberId, &'static str)>,
-    /// A reusable buffer for lane outputs.
-    outputs: Vec<LaneOutput>,
 }
 
 impl World {
-    /// Creates a cluster whose servers are formatted but not started. Fails if the scenario cannot
-    /// be run.
-    pub(crate) fn new(scenario: &Scenario) -> Result<Self, Violation> {
-        let Scenario { seed, config, plan, .. } = scenario.clone();
+    /// Creates a cluster whose servers are formatted but not started.
+    pub(crate) fn new(seed: u64, config: ClusterConfig, plan: Plan) -> Self {
         let root = Prng::new(seed);
-        let client_prng = root.fork("sessions");
-        let mut clients = BTreeMap::new();
-        for client in plan.clients() {
-            let seed = client_prng.fork(&format!("client {}", client.id)).next_u64();
-            let made = Client::new(client, config.servers, seed);
-            let made = made.map_err(|error| Violation::new(Check::PlanIsSound, error))?;
-            clients.insert(client.id, made);
-        }
         let mut world = Self {
             now: Instant::ZERO,
+            stage: Stage::Faults,
             heap: EventHeap::new(),
             servers: Servers::default(),
-            clients,
-            evidence: Evidence::default(),
             network: Network::new(config.network),
             links: Links::new(root.fork("network")),
-            checks: Checks::default(),
-            states: States::default(),
-            watchers: Watchers::new(config.watchers, &root),
-            holders: Holders::new(config.holders, &root),
-            operators: Operators::new(config.operators, &root),
-            machines: Machines::new(if config.auto_rejoin { config.servers } else { 0 }, &root),
-            priority_transfers: PriorityTransfers::new(),
-            administrator: config.accounts.then(|| Administrator::new(&root)),
-            greedy: (config.greedy_clients > 0).then(|| Greedy::new(&root)),
-            coordinator: config.coordinator.then(|| SimCoordinator::new(&config, &root)),
-            plan,
-            plan_notes: PlanNotes::default(),
-            policies: BTreeMap::new(),
-            second_phase: SecondPhase::new(root.fork("core")),
-            processes: Processes::new(&root),
+            processes: Processes::new(&root, Sizes::of(&plan)),
             disks: Disks::new(root.fork("disk costs")),
-            cold_rot: ColdRot::default(),
-            divergence: None,
-            backups: Backups::new(&root),
-            churn: Churn::new(&root),
-            table_trials: TableTrials::new(&root),
+            repairs: Repairs::default(),
+            ledger: Ledger::new(initial_members(config.servers)),
+            history: History::new(),
+            actors: Actors::default(),
+            observers: Observers::default(),
+            notes: PlanNotes::default(),
             event_count: 0,
             trace: Trace::new(config.trace_line_count),
             sometimes: Sometimes::default(),
+            counts: Counts::default(),
             recording: None,
-            running: None,
-            outputs: Vec::new(),
+            plan: Arc::new(plan),
             config,
+            root,
         };
-        let membership = members(world.config.servers);
-        for id in membership.voters() {
-            world.format_server(*id, membership.clone())?;
+        let members = initial_members(world.config.servers);
+        for id in members.voters() {
+            world.format_server(*id, members.clone());
         }
-        Ok(world)
+        world
     }
 
-    pub(crate) fn after(&mut self, delay: Duration, event: Event) {
-        self.heap.push(self.now + delay, event);
+    /// Starts the servers and the fault phase.
+    pub(crate) fn begin(&mut self) {
+        self.server_ids().into_iter().for_each(|id| self.start(id));
+        self.after(TICK, Self::on_tick);
+        self.start_schedulers();
+        self.enter(Stage::Faults);
+    }
+
+    /// Begins a stage. The actors learn of it before the observers.
+    pub(crate) fn enter(&mut self, stage: Stage) {
+        self.stage = stage;
+        self.signal(Signal::Stage(stage));
+        self.run_actors();
+        self.publish(&Notice::Stage(stage));
+    }
+
+    /// Runs `task` after `delay`.
+    pub(crate) fn after(&mut self, delay: Duration, task: impl FnOnce(&mut Self) + Send + 'static) {
+        self.heap.push(self.now + delay, Event::Task(Box::new(task)));
+    }
+
+    pub(crate) fn next_at(&self) -> Option<Instant> {
+        self.heap.next_at()
     }
 
     pub(crate) fn trace_server(
@@ -307,23 +235,13 @@ impl World {
         self.trace.record(self.now, Some(Endpoint::Server(id)), kind, digest, detail);
     }
 
-    /// Sends a small message. Returns the arrival time of each copy: none if the message is lost,
-    /// several if it is duplicated.
-    pub(crate) fn send(&mut self, from: Endpoint, to: Endpoint) -> Vec<Instant> {
-        self.network.send(self.now, from, to, MESSAGE_SIZE_BYTES, &mut self.links.prng)
-    }
-
-    /// Handles the next event. False when there is none.
-    pub(crate) fn step(&mut self) -> bool {
-        let Some((at, event)) = self.heap.pop() else { return false };
+    /// Handles the next event.
+    pub(crate) fn step(&mut self) {
+        let (at, event) = self.heap.pop().expect("a tick is always scheduled");
         assert!(self.now <= at, "virtual time must be monotonic");
         self.now = at;
         self.event_count += 1;
-        if let Some(until) = self.idle_until(&event) {
-            self.heap.push(until, event);
-            return true;
-        }
-        let is_rare = event.is_rare();
+        let may_change_faults = matches!(event, Event::Task(_));
         self.record_step();
         match event {
             Event::Deliver { server, incarnation, input } => {
@@ -331,66 +249,32 @@ impl World {
             }
             Event::Free { server, incarnation, lane } => self.on_free(server, incarnation, lane),
             Event::Wake { server, incarnation, lane } => self.on_wake(server, incarnation, lane),
-            Event::Awake { server } => self.on_awake(server),
-            Event::Read { server, incarnation, source } => {
-                self.on_read(server, incarnation, source)
+            Event::Frame { from, to, bytes, sent, is_damaged: false } => {
+                self.on_frame(from, to, bytes, sent)
             }
-            Event::Frame { from, to, bytes, sent } => self.on_frame(from, to, bytes, sent),
-            Event::Damaged { from, to, bytes, sent } => self.on_damaged(from, to, &bytes, sent),
-            Event::ClientWake { client } => self.on_client_wake(client),
-            Event::Request(attempt) => self.on_request(attempt),
-            Event::Response { client, attempt, result } => {
-                self.on_response(client, attempt, &result);
+            Event::Frame { from, to, bytes, sent, is_damaged: true } => {
+                self.on_damaged(from, to, &bytes, sent)
             }
-            Event::Timeout { client, attempt } => self.on_timeout(client, attempt),
-            Event::Cancel { server, incarnation, ticket } => {
-                self.on_cancel(server, incarnation, ticket)
-            }
-            Event::Fault(item) => self.on_fault(item),
-            Event::Restart { server } => self.start(server),
-            Event::PowerLoss { server, incarnation } => {
-                if self.servers[&server].incarnation == incarnation
-                    && !self.second_phase.has_begun()
-                {
-                    self.crash(server);
-                }
-            }
-            Event::Stop { server, incarnation } => self.on_stop(server, incarnation),
-            Event::OperatorWake { operator } => self.on_operator_wake(operator),
-            Event::OperatorRequest { request, server, command } => {
-                self.on_operator_request(request, server, command);
-            }
-            Event::OperatorResponse { request, result } => {
-                self.on_operator_response(request, &result)
-            }
-            Event::SetUp { server } => self.on_set_up(server),
-            Event::Retire { server } => self.on_retire(server),
-            Event::Coordinator(event) => self.on_coordinator_event(event),
-            Event::Watcher(event) => self.on_watcher_event(event),
-            Event::Holder(event) => self.on_holder_event(event),
-            Event::Load(event) => self.on_load_event(event),
-            Event::AdministratorWake => self.on_administrator_wake(),
-            Event::Flap { server } => self.on_flap(server),
-            Event::Silence => self.on_silence(),
-            Event::Tick => self.on_tick(),
+            Event::Task(task) => task(self),
         }
-        self.record_state(is_rare);
-        true
+        self.run_actors();
+        self.record_state(may_change_faults);
     }
 
-    /// Converts a panic to a violation that names the server whose code was running.
-    pub(crate) fn on_panic(&mut self, panic: &(dyn std::any::Any + Send)) -> Violation {
-        let said = kvraft_replica::flight::text_of_panic(panic);
-        let Some((id, part)) = self.running.take() else {
-            return Violation::new(Check::NoPanic, said);
-        };
-        self.trace_server(id, "panic", id.0, || format!("{part}: {said}"));
-        self.record_down(id, "Panic");
-        Violation::new(Check::NoPanic, format!("server {id}, {part}: {said}"))
+    fn on_tick(&mut self) {
+        self.find_repaired();
+        self.step_policies();
+        self.publish(&Notice::Tick);
+        self.signal(Signal::Tick);
+        self.after(TICK, Self::on_tick);
     }
 
     pub(crate) fn server(&mut self, id: MemberId) -> &mut Server {
         self.servers.get_mut(&id).expect("the server exists")
+    }
+
+    pub(crate) fn server_ids(&self) -> Vec<MemberId> {
+        self.servers.keys().copied().collect()
     }
 
     /// The running leader with the highest term.
@@ -398,5 +282,32 @@ impl World {
         let rafts = self.servers.running().map(|(id, lanes)| (id, lanes.node.raft()));
         let leaders = rafts.filter(|(_, raft)| raft.role() == RoleName::Leader);
         leaders.max_by_key(|(_, raft)| raft.hard_state().term).map(|(id, _)| id)
+    }
+
+    pub(crate) fn targets(&self, target: Target) -> Vec<MemberId> {
+        match target {
+            Target::Server(id) => {
+                self.servers.contains_key(&id).then_some(id).into_iter().collect()
+            }
+            Target::Leader => self.leader().into_iter().collect(),
+            Target::All => self.server_ids(),
+        }
+    }
+
+    /// Calls `act` for each server of the target.
+    pub(crate) fn each(&mut self, target: Target, act: impl Fn(&mut Self, MemberId)) {
+        self.targets(target).into_iter().for_each(|id| act(self, id));
+    }
+
+    /// Describes the servers, for the report of a run that makes no progress.
+    pub(crate) fn describe(&self) -> String {
+        let (end, (_, members)) = (self.ledger.end(), self.ledger.committed_members());
+        let version = self.ledger.model.newest().version;
+        let mut text =
+            format!("{end} committed entries, members {members}, cluster version {version};");
+        for server in self.servers.values() {
+            text += &format!(" server {} {};", server.id, server.describe());
+        }
+        text
     }
 }

@@ -9,15 +9,27 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use kvraft_base::{MemberId, Members, Position};
 use kvraft_raft::{Change, Membership};
+use kvraft_replica::Outcome;
 
-use crate::types::violation::{Check, Violation};
+use crate::{
+    types::{Check, Violation},
+    world::{ConfigStep, Findings, Notice, Observer, Stage, World},
+};
 
-/// A transition from one configuration to the next in some server's log.
-#[derive(Clone, Debug)]
-pub(crate) struct ConfigStep {
-    pub(crate) position: Position,
-    pub(crate) before: Arc<Members>,
-    pub(crate) next: Arc<Members>,
+/// Reports a request for a membership change.
+#[derive(Debug)]
+pub(crate) enum ChangeReport {
+    Sent(Vec<Change>),
+    /// The outcome of the request with this number.
+    Ended(usize, Outcome),
+}
+
+impl ChangeReport {
+    /// Reports that a request is sent, and returns its number.
+    pub(crate) fn send(world: &World, changes: &[Change]) -> usize {
+        world.report(&Self::Sent(changes.to_vec()));
+        world.observer::<ChangeRequests>().0.len() - 1
+    }
 }
 
 /// The outcome of a request, as seen by the requester.
@@ -59,8 +71,36 @@ impl ChangeRequest {
 #[derive(Debug, Default)]
 pub(crate) struct ChangeRequests(Vec<ChangeRequest>);
 
+impl Observer for ChangeRequests {
+    fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
+        match (notice, notice.report()) {
+            (Notice::Turn(turn), _) => {
+                let requested =
+                    turn.steps.iter().filter(|it| !world.is_announcement(&it.before, &it.next));
+                requested.for_each(|step| out.report(self.on_step(step)));
+            }
+            (Notice::Stage(Stage::Verdict), _) => {
+                out.report(self.judge(|it| world.ledger.is_committed_at(it)))
+            }
+            (_, Some(ChangeReport::Sent(changes))) => _ = self.on_sent(changes),
+            (_, Some(ChangeReport::Ended(number, Outcome::Changed(Ok(membership))))) => {
+                out.sometimes.change_done += 1;
+                self.on_done(*number, membership);
+            }
+            (
+                _,
+                Some(ChangeReport::Ended(number, Outcome::Changed(Err(_)) | Outcome::Failed(_))),
+            ) => {
+                out.sometimes.change_refused += 1;
+                out.report(self.on_refused(*number));
+            }
+            _ => {}
+        }
+    }
+}
+
 impl ChangeRequests {
-    pub(crate) fn on_sent(&mut self, changes: &[Change]) -> usize {
+    fn on_sent(&mut self, changes: &[Change]) -> usize {
         let (changes, outcome) = (changes.to_vec(), ChangeState::Unknown);
         self.0.push(ChangeRequest { changes, outcome, step_caused: None, is_automatic: false });
         self.0.len() - 1
@@ -76,10 +116,10 @@ impl ChangeRequests {
     }
 
     /// Checks a configuration that was appended for the first time.
-    pub(crate) fn on_step(&mut self, step: &ConfigStep) -> Result<(), Violation> {
-        let ConfigStep { position, before, next } = step;
+    fn on_step(&mut self, step: &ConfigStep) -> Result<(), Violation> {
+        let ConfigStep { position, before, next, .. } = step;
         if before.is_joint() {
-            return Ok(()); // `check_step` checks the exit from a joint configuration.
+            return Ok(()); // `Configurations` checks the exit from a joint configuration.
         }
         let promoted = before.learners().iter().filter(|learner| learner.promote);
         let mut promotions = promoted.map(|learner| [Change::Promote { id: learner.id }]);
@@ -103,7 +143,7 @@ impl ChangeRequests {
         true
     }
 
-    pub(crate) fn on_refused(&mut self, number: usize) -> Result<(), Violation> {
+    fn on_refused(&mut self, number: usize) -> Result<(), Violation> {
         self.0[number].outcome = ChangeState::Refused;
         let Some(step) = self.0[number].step_caused.take() else { return Ok(()) };
         if self.attribute(&step, self.0[number].is_automatic) {
@@ -115,13 +155,13 @@ impl ChangeRequests {
     }
 
     /// Records that a server reported success with the given membership.
-    pub(crate) fn on_done(&mut self, number: usize, membership: &Membership) {
+    fn on_done(&mut self, number: usize, membership: &Membership) {
         self.0[number].outcome = ChangeState::Done(membership.clone());
     }
 
     /// Checks that every successful request is in the final committed log. `agreed` returns whether
     /// a position is in that log.
-    pub(crate) fn judge(&self, agreed: impl Fn(Position) -> bool) -> Result<(), Violation> {
+    fn judge(&self, agreed: impl Fn(Position) -> bool) -> Result<(), Violation> {
         for request in &self.0 {
             let ChangeState::Done(membership) = &request.outcome else { continue };
             let mut steps = self.0.iter().filter_map(|twin| twin.step_caused.as_ref());
@@ -148,10 +188,14 @@ pub(crate) fn reachable(first: Vec<Arc<Members>>, open: &[&[Change]]) -> Vec<Arc
     let mut found: Vec<Arc<Members>> = Vec::new();
     let mut work: Vec<(Arc<Members>, Vec<usize>)> =
         first.into_iter().map(|members| (members, Vec::new())).collect();
+    // Retries of one request lead nowhere new.
+    let is_first = |number: usize| !open[..number].contains(&open[number]);
     while let Some((members, used)) = work.pop() {
         let settled = settle(&members);
-        for (number, changes) in
-            open.iter().enumerate().filter(|(number, _)| !used.contains(number))
+        for (number, changes) in open
+            .iter()
+            .enumerate()
+            .filter(|(number, _)| !used.contains(number) && is_first(*number))
         {
             if let Some(next) = apply(&settled, changes) {
                 let used = used.iter().copied().chain([number]).collect();
@@ -174,7 +218,7 @@ fn settle(members: &Members) -> Members {
 }
 
 /// Applies `changes` to a non-joint configuration. Returns `None` if they are invalid.
-pub(crate) fn apply(before: &Members, changes: &[Change]) -> Option<Members> {
+fn apply(before: &Members, changes: &[Change]) -> Option<Members> {
     let mut draft = before.draft();
     for change in changes {
         let id = change.id();
@@ -240,7 +284,7 @@ mod tests {
     fn step(at: u64, before: &Arc<Members>, changes: &[Change]) -> ConfigStep {
         let next = Arc::new(apply(before, changes).unwrap());
         let position = Position::new(Term(1), Index(at));
-        ConfigStep { position, before: Arc::clone(before), next }
+        ConfigStep { position, before_index: Index::ZERO, before: Arc::clone(before), next }
     }
 
     /// A change needs a request, and a request cannot account for two changes.

@@ -11,17 +11,15 @@
 //! Not covered: damaged disks that are not yet repaired, because their losses are unpredictable.
 
 use kvraft_base::{MemberId, Position, Prng};
-use kvraft_replica::TableIn;
+use kvraft_replica::{LaneId, TableIn};
 use kvraft_simdisk::{ContentLoss, CopyCounts, CrashPolicy, NameLoss, SimDisk};
 use kvraft_store::Note;
 
+use super::durability::loss;
 use crate::{
-    checks::Checks,
-    types::violation::{Check, Violation},
+    types::{Check, Violation},
     world::{
-        CLUSTER, World,
-        server::{Found, LaneId, Lifecycle, Server},
-        shadow_log::ShadowLog,
+        Findings, Found, Lifecycle, Notice, Observer, Server, ShadowLog, World, announces_rebuild,
     },
 };
 
@@ -61,17 +59,20 @@ const LOSSES: [CrashPolicy; 5] = [
 
 /// The number of disk copies on which a run may still test power loss.
 #[derive(Debug)]
-pub(crate) struct CrashTrials {
+pub(super) struct CrashTrials {
     prng: Prng,
     journal_left: CopyCounts,
     table_left: CopyCounts,
     starts_left: usize,
+    /// The trials that are not yet counted in the findings.
+    trial_count: u64,
 }
 
 impl CrashTrials {
-    pub(crate) fn new(prng: Prng) -> Self {
+    pub(super) fn new(root: &Prng) -> Self {
         Self {
-            prng,
+            prng: root.fork("crash trials"),
+            trial_count: 0,
             journal_left: CopyCounts { names: JOURNAL_COPIES_MAX, sizes: 0 },
             table_left: CopyCounts { names: TABLE_NAME_COPIES_MAX, sizes: TABLE_SIZE_COPIES_MAX },
             starts_left: START_COPIES_MAX,
@@ -84,6 +85,20 @@ impl CrashTrials {
             LaneId::Table => Some(&mut self.table_left),
             LaneId::Node | LaneId::Machine | LaneId::Watch => None,
         }
+    }
+}
+
+impl Observer for CrashTrials {
+    fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
+        match *notice {
+            Notice::Stepping(id, lane) => self.start_copies(world, id, lane),
+            Notice::Wrote { id, lane, outputs, reset } => {
+                out.report(self.check_copies(world, id, lane, reset, announces_rebuild(outputs)))
+            }
+            Notice::Started(id) => out.report(self.try_crashes_after_start(world, id)),
+            _ => return,
+        }
+        out.sometimes.rehearsals += std::mem::take(&mut self.trial_count);
     }
 }
 
@@ -100,12 +115,12 @@ struct Expected<'a> {
     tried: Vec<SimDisk>,
 }
 
-impl World {
+impl CrashTrials {
     /// Called before each call of `step`. If the call is selected for power-loss testing, the disk
     /// keeps copies of its intermediate states.
-    pub(crate) fn start_copies(&mut self, id: MemberId, lane: LaneId) {
-        let Some(left) = self.processes.trials.left(lane).copied() else { return };
-        let is_upkeep = self.servers.lanes(id).is_some_and(|lanes| {
+    fn start_copies(&mut self, world: &World, id: MemberId, lane: LaneId) {
+        let Some(left) = self.left(lane).copied() else { return };
+        let is_upkeep = world.servers.lanes(id).is_some_and(|lanes| {
             lane == LaneId::Table && matches!(lanes.inboxes.table[..], [TableIn::GoOn])
         });
         let reserved = if is_upkeep { 0 } else { UPKEEP_COPIES_MIN };
@@ -113,66 +128,71 @@ impl World {
             names: left.names.min(TURN_COPIES_MAX),
             sizes: left.sizes.saturating_sub(reserved).min(TURN_COPIES_MAX),
         };
-        if !self.config.is_rehearsed || turn == CopyCounts::default() || self.disks.is_damaged(id) {
+        if turn == CopyCounts::default() || world.servers[&id].is_damaged {
             return;
         }
-        if lane != LaneId::Journal || self.processes.trials.prng.chance(1, JOURNAL_ONE_IN) {
-            self.servers[&id].disk.keep_copies(turn);
+        if lane != LaneId::Journal || self.prng.chance(1, JOURNAL_ONE_IN) {
+            world.servers[&id].disk.keep_copies(turn);
         }
     }
 
     /// Tests power loss on the disk copies made during one call of `step`: everything that was
-    /// durable before the call must survive. Must run before the shadow logs are updated. `reset`
+    /// durable before the call must survive. Must run before the ledger is updated. `reset`
     /// is the position at which the call reset the journal, if it did. With `is_rebuilding`, the
     /// call has marked the table to be rebuilt.
-    pub(crate) fn check_copies(
+    fn check_copies(
         &mut self,
+        world: &World,
         id: MemberId,
         lane: LaneId,
         reset: Option<Position>,
         is_rebuilding: bool,
-    ) {
-        let Some(left) = self.processes.trials.left(lane) else { return };
-        let (copies, made) = self.servers[&id].disk.take_copies();
+    ) -> Result<(), Violation> {
+        let Some(left) = self.left(lane) else { return Ok(()) };
+        let (copies, made) = world.servers[&id].disk.take_copies();
         if copies.is_empty() {
-            return;
+            return Ok(());
         }
         *left = CopyCounts { names: left.names - made.names, sizes: left.sizes - made.sizes };
         // A server that lost its data runs on an empty disk. The shadow log describes its original
         // disk, which may be mounted again.
-        let is_empty = self.servers[&id].lifecycle == Lifecycle::DataLost;
-        let before = if is_empty { ShadowLog::default() } else { self.checks.durable(id).clone() };
+        let is_empty = world.servers[&id].lifecycle == Lifecycle::DataLost;
+        let before = if is_empty { ShadowLog::default() } else { world.ledger.durable(id).clone() };
         let mut expected = Expected { durable: &before, reset, is_rebuilding, tried: Vec::new() };
-        for copy in &copies {
-            self.try_crashes(id, copy, &mut expected);
-        }
+        copies.iter().try_for_each(|copy| self.try_crashes(world, id, copy, &mut expected))
     }
 
     /// Checks that the state a server has just recovered is durable.
-    pub(crate) fn try_crashes_after_start(&mut self, id: MemberId) {
-        let is_first = self.servers[&id].incarnation == 1;
-        let is_tried = self.config.is_rehearsed && self.processes.trials.starts_left > 0;
-        if is_first || !is_tried || self.disks.is_damaged(id) {
-            return;
+    fn try_crashes_after_start(&mut self, world: &World, id: MemberId) -> Result<(), Violation> {
+        let is_first = world.servers[&id].incarnation == 1;
+        if is_first || self.starts_left == 0 || world.servers[&id].is_damaged {
+            return Ok(());
         }
-        self.processes.trials.starts_left -= 1;
-        let (copy, found) = (self.servers[&id].disk.copy(), self.checks.durable(id).clone());
+        self.starts_left -= 1;
+        let (copy, found) = (world.servers[&id].disk.copy(), world.ledger.durable(id).clone());
         let mut expected =
             Expected { durable: &found, reset: None, is_rebuilding: false, tried: Vec::new() };
-        self.try_crashes(id, &copy, &mut expected);
+        self.try_crashes(world, id, &copy, &mut expected)
     }
 
-    fn try_crashes(&mut self, id: MemberId, copy: &SimDisk, expected: &mut Expected<'_>) {
+    fn try_crashes(
+        &mut self,
+        world: &World,
+        id: MemberId,
+        copy: &SimDisk,
+        expected: &mut Expected<'_>,
+    ) -> Result<(), Violation> {
         let judged = self
-            .lose_power_on(id, copy, expected, &LOSSES)
-            .and_then(|()| self.kill_on(id, copy, expected));
-        if let Err(Violation { check, detail }) = judged {
-            self.checks.fail(check, format!("server {id}, in a crash trial: {detail}"));
-        }
+            .lose_power_on(world, id, copy, expected, &LOSSES)
+            .and_then(|()| self.kill_on(world, id, copy, expected));
+        judged.map_err(|Violation { check, detail }| {
+            Violation::new(check, format!("server {id}, in a crash trial: {detail}"))
+        })
     }
 
     fn lose_power_on(
         &mut self,
+        world: &World,
         id: MemberId,
         copy: &SimDisk,
         expected: &mut Expected<'_>,
@@ -180,13 +200,13 @@ impl World {
     ) -> Result<(), Violation> {
         for policy in losses {
             let disk = copy.copy();
-            disk.crash(&mut self.processes.trials.prng, *policy);
+            disk.crash(&mut self.prng, *policy);
             if expected.tried.iter().any(|tried| tried.is_same(&disk)) {
-                self.sometimes.rehearsals += 1;
+                self.trial_count += 1;
                 continue;
             }
             expected.tried.push(disk.copy());
-            let recovered = self.recover_on(id, &disk, expected, false).map(drop);
+            let recovered = self.recover_on(world, id, &disk, expected, false).map(drop);
             recovered.map_err(|Violation { check, detail }| {
                 Violation::new(check, format!("after a power loss with {policy:?}: {detail}"))
             })?;
@@ -198,6 +218,7 @@ impl World {
     /// entry, and then power fails.
     fn kill_on(
         &mut self,
+        world: &World,
         id: MemberId,
         copy: &SimDisk,
         expected: &mut Expected<'_>,
@@ -207,8 +228,9 @@ impl World {
         let disk = copy.copy();
         disk.sever();
         disk.keep_copies(CopyCounts { names: RECOVERY_COPIES_MAX, sizes: RECOVERY_COPIES_MAX });
-        let writes = self.processes.trials.prng.chance(1, 2);
-        let (relied_on, completed) = self.recover_on(id, &disk, expected, writes).map_err(told)?;
+        let writes = self.prng.chance(1, 2);
+        let (relied_on, completed) =
+            self.recover_on(world, id, &disk, expected, writes).map_err(told)?;
         // Also test power loss during the recovery.
         let reset = expected.reset.or(completed);
         let is_rebuilding = expected.is_rebuilding;
@@ -216,28 +238,28 @@ impl World {
             Expected { durable: expected.durable, reset, is_rebuilding, tried: Vec::new() };
         let anew = if reset == expected.reset { expected } else { &mut anew };
         for copy in disk.take_copies().0 {
-            self.lose_power_on(id, &copy, anew, &LOSSES[..1]).map_err(told)?;
+            self.lose_power_on(world, id, &copy, anew, &LOSSES[..1]).map_err(told)?;
         }
         let mut expected =
             Expected { durable: &relied_on, reset: None, is_rebuilding, tried: Vec::new() };
-        self.lose_power_on(id, &disk, &mut expected, &LOSSES[..1]).map_err(told)
+        self.lose_power_on(world, id, &disk, &mut expected, &LOSSES[..1]).map_err(told)
     }
 
     /// Runs recovery on a disk copy, optionally writes an entry, and stops. Returns the durable log
     /// and, if recovery completed an interrupted snapshot install, the snapshot's position.
     fn recover_on(
         &mut self,
+        world: &World,
         id: MemberId,
         disk: &SimDisk,
         expected: &Expected<'_>,
         writes: bool,
     ) -> Result<(ShadowLog, Option<Position>), Violation> {
-        self.sometimes.rehearsals += 1;
-        let server = &self.servers[&id];
-        let options =
-            self.config.open_options(id, CLUSTER, server.incarnation + 1, server.versions(), 0);
-        let was_damaged = self.disks.was_damaged(id) || self.cold_rot.has_hit(id);
-        let now = server.now(self.now);
+        self.trial_count += 1;
+        let server = &world.servers[&id];
+        let options = world.open_options(id, 0);
+        let was_damaged = server.has_flipped_records;
+        let now = server.now(world.now);
         let recovered = Server::recover(&disk.reboot(), options, now, writes, was_damaged);
         let (found, written) = recovered.map_err(|error| Violation::new(Check::Recovery, error))?;
         let (mut durable, completed) = judge(&found, expected)?;
@@ -260,7 +282,7 @@ fn judge(
     if is_rebuilding {
         notes.retain(|it| !matches!(it, Note::TableSetAside { .. } | Note::StateMissing { .. }));
     }
-    if let Some(note) = Checks::loss(&notes) {
+    if let Some(note) = loss(&notes) {
         return Err(Violation::new(Check::SyncedSurvives, note.to_string()));
     }
     let completed = found.notes.iter().find_map(|note| match note {

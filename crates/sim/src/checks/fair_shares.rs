@@ -1,19 +1,25 @@
-//! Checks the decisions of one server's scheduler against a model of its requests.
+//! Checks the decisions of each server's scheduler against a model of its requests.
 //!
 //! The model knows only when requests arrive, start and end. It shares none of the scheduler's
 //! internal state, such as client loads and in-flight limits.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use kvraft_base::{Instant, MemberId, Ticket};
-use kvraft_replica::policy::fairness::{Class, Job};
+use kvraft_kv::{Action as AuthAction, Query};
+use kvraft_replica::{
+    ClientRequest,
+    policy::fairness::{Class, Job},
+};
 
-use crate::types::violation::{Check, Violation};
-
-/// The scheduler's highest limit on the total cost of requests in flight while the cluster has a
-/// light client.
-pub(crate) const LOW_LATENCY_COST_MAX: u64 = 16 << 10;
+use crate::{
+    types::Check,
+    world::{Findings, LOW_LATENCY_COST_MAX, Notice, Observer, SchedulerEvent, Sender, World},
+};
 
 /// A client counts as heavy if its queued and running requests together cost at least this much.
 const HEAVY_COST: u64 = 64 << 10;
@@ -22,31 +28,18 @@ const HEAVY_COST: u64 = 64 << 10;
 /// client, or after a peer reports that it has such a client.
 const MEMORY_MIN: Duration = Duration::from_millis(900);
 
-/// The origin of a request.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Sender {
-    pub(crate) user: Bytes,
-    pub(crate) connection: u64,
-    /// The prefix of the request's key, if its client uses several.
-    pub(crate) prefix: &'static str,
-    /// Whether the sender is the light client, which sends one small request at a time.
-    pub(crate) is_light: bool,
-}
-
 /// A user, or a connection without a user.
 type ClientName = (Bytes, u64);
 
 /// A party that is owed an equal share: a client, or a connection and prefix of that client.
 type Party = (Class, ClientName, Option<(u64, &'static str)>);
 
-impl Sender {
-    fn client(&self) -> ClientName {
-        (self.user.clone(), if self.user.is_empty() { self.connection } else { 0 })
-    }
+fn client_of(sender: &Sender) -> ClientName {
+    (sender.user.clone(), if sender.user.is_empty() { sender.connection } else { 0 })
+}
 
-    fn parties(&self, class: Class) -> [Party; 2] {
-        [None, Some((self.connection, self.prefix))].map(|flow| (class, self.client(), flow))
-    }
+fn parties_of(sender: &Sender, class: Class) -> [Party; 2] {
+    [None, Some((sender.connection, sender.prefix))].map(|flow| (class, client_of(sender), flow))
 }
 
 /// Whether two parties compete for the same capacity. They do if they have the same request class,
@@ -69,16 +62,73 @@ enum State {
 
 /// A failed check, without the server's name.
 #[derive(Debug)]
-pub(crate) struct Unfair(Check, String);
+struct Unfair(Check, String);
 
-impl Unfair {
-    pub(crate) fn at(self, id: MemberId) -> Violation {
-        Violation::new(self.0, format!("server {id}: {}", self.1))
+#[derive(Debug, Default)]
+pub(super) struct Fairness {
+    servers: BTreeMap<MemberId, FairShares>,
+    /// The sender and time of each load report from a server with a light client.
+    light_reports: BTreeSet<(MemberId, Instant)>,
+    /// The last request that checks the permission for a keep-alive.
+    keep_alive: Option<(MemberId, Ticket)>,
+}
+
+impl Observer for Fairness {
+    fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
+        match *notice {
+            Notice::Ended(id) => drop(self.servers.remove(&id)),
+            Notice::Request { id, ticket, request: ClientRequest::Query { query, .. }, .. } => {
+                if let Query::OnBehalfOf { query, .. } = &**query
+                    && let Query::CheckAccess(AuthAction::KeepAlive { .. }) = **query
+                {
+                    self.keep_alive = Some((id, ticket));
+                }
+            }
+            Notice::Scheduler(id, now, event) => {
+                if let Err(Unfair(check, detail)) = self.on_event(world, (id, now), event) {
+                    out.fail(check, format!("server {id}: {detail}"));
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+impl Fairness {
+    fn on_event(
+        &mut self,
+        world: &World,
+        (id, now): (MemberId, Instant),
+        event: SchedulerEvent<'_>,
+    ) -> Result<(), Unfair> {
+        let shares = self.servers.entry(id).or_default();
+        match event {
+            SchedulerEvent::Submitted { ticket, is_started: false, .. }
+                if self.keep_alive == Some((id, ticket)) =>
+            {
+                let detail = "a keep-alive waits behind other requests";
+                return Err(Unfair(Check::LightClientsDoNotWait, detail.to_owned()));
+            }
+            SchedulerEvent::Submitted { ticket, sender, job: Some(job), is_started } => {
+                shares.on_submit(now, ticket, (sender.clone(), job), is_started)?;
+            }
+            SchedulerEvent::Started(ticket) => shares.on_start(now, ticket)?,
+            SchedulerEvent::Ended(ticket, cost) => shares.on_end(ticket, cost),
+            SchedulerEvent::Settled => shares.check_is_busy()?,
+            SchedulerEvent::Reporting if shares.has_light_client(now) => {
+                _ = self.light_reports.insert((id, world.now))
+            }
+            SchedulerEvent::Reported(peer, at) => {
+                shares.on_report(now, peer, self.light_reports.contains(&(peer, at)))
+            }
+            SchedulerEvent::Submitted { .. } | SchedulerEvent::Reporting => {}
+        }
+        Ok(())
     }
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct FairShares {
+struct FairShares {
     requests: BTreeMap<Ticket, (Sender, Job, State)>,
     /// For each party with queued requests: the number of those requests, and the total cost of the
     /// requests that each competing party has started since this party last started one.
@@ -93,7 +143,7 @@ pub(crate) struct FairShares {
 }
 
 impl FairShares {
-    pub(crate) fn on_submit(
+    fn on_submit(
         &mut self,
         now: Instant,
         ticket: Ticket,
@@ -104,7 +154,7 @@ impl FairShares {
         self.light_at = sender.is_light.then_some(now).or(self.light_at);
         self.cost_max = self.cost_max.max(job.cost);
         if !is_started {
-            for party in sender.parties(job.class) {
+            for party in parties_of(&sender, job.class) {
                 self.waiting.entry(party).or_default().0 += 1;
             }
         }
@@ -119,13 +169,13 @@ impl FairShares {
     }
 
     /// Checks a request that starts after it was queued.
-    pub(crate) fn on_start(&mut self, now: Instant, ticket: Ticket) -> Result<(), Unfair> {
+    fn on_start(&mut self, now: Instant, ticket: Ticket) -> Result<(), Unfair> {
         let Some((sender, job, State::Queued)) = self.requests.get(&ticket).cloned() else {
             let detail = format!("the scheduler dequeued request {ticket}, which was not queued");
             return Err(Unfair(Check::SharesAreFair, detail));
         };
         self.check_window(now, job.class)?;
-        for party in sender.parties(job.class) {
+        for party in parties_of(&sender, job.class) {
             self.check_turn(&party, job.cost)?;
             self.waiting.entry(party.clone()).or_default().1.clear();
             self.leave_queue(&party);
@@ -170,7 +220,7 @@ impl FairShares {
 
     /// Checks that a request stays queued only while another request of the same class is in
     /// flight.
-    pub(crate) fn check_is_busy(&self) -> Result<(), Unfair> {
+    fn check_is_busy(&self) -> Result<(), Unfair> {
         let is_busy = |class| {
             let mut requests = self.requests.values();
             requests.any(|(_, job, state)| job.class == class && *state != State::Queued)
@@ -183,9 +233,9 @@ impl FairShares {
 
     /// Removes a request that has ended. `cost` is its actual cost according to its result, which
     /// may exceed the estimate.
-    pub(crate) fn on_end(&mut self, ticket: Ticket, cost: Option<u64>) {
+    fn on_end(&mut self, ticket: Ticket, cost: Option<u64>) {
         let Some((sender, job, state)) = self.requests.remove(&ticket) else { return };
-        for party in sender.parties(job.class) {
+        for party in parties_of(&sender, job.class) {
             if state == State::Queued {
                 self.leave_queue(&party);
             }
@@ -201,18 +251,18 @@ impl FairShares {
         }
     }
 
-    pub(crate) fn on_report(&mut self, now: Instant, peer: MemberId, has_light: bool) {
+    fn on_report(&mut self, now: Instant, peer: MemberId, has_light: bool) {
         self.reported_at.insert(peer, has_light.then_some(now));
     }
 
-    pub(crate) fn has_light_client(&self, now: Instant) -> bool {
+    fn has_light_client(&self, now: Instant) -> bool {
         is_recent(self.light_at, now)
     }
 
     fn has_heavy_client(&self) -> bool {
         let mut costs = BTreeMap::<ClientName, u64>::new();
         for (sender, job, _) in self.requests.values() {
-            *costs.entry(sender.client()).or_default() += job.cost;
+            *costs.entry(client_of(sender)).or_default() += job.cost;
         }
         costs.values().any(|cost| *cost >= HEAVY_COST)
     }

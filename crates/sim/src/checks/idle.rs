@@ -1,18 +1,21 @@
-//! Checks for an idle cluster: leadership is stable, no request waits forever, and nothing leaks.
+//! Checks a cluster without new faults: leadership is stable, no request waits forever, and nothing
+//! leaks.
 //!
 //! A run that ends with the last client response cannot detect problems of an idle cluster. Some
 //! runs therefore continue idle, once with the permanently broken servers and once with all servers
-//! healthy. Terms may grow only slightly, all requests must be gone, and files left by interrupted
-//! steps must be removed.
+//! healthy.
 //!
 //! Terms are counted instead of won elections, because every campaign uses a term and a livelock
 //! consists of failed campaigns.
 
+use std::time::Duration;
+
 use kvraft_base::{Instant, MemberId, Term};
 
+use super::exemptions;
 use crate::{
-    types::violation::{Check, Violation},
-    world::World,
+    types::{Check, Violation},
+    world::{Findings, Notice, Observer, Stage, World},
 };
 
 /// The length of an idle period in which leadership must stay stable, in election timeouts.
@@ -21,96 +24,108 @@ const LENGTH_ELECTION_TIMEOUTS: u32 = 30;
 /// The maximum number of new terms while some servers are broken. Each election attempt uses a
 /// term. A flapping server may force an election each time it is disconnected, and elections may
 /// fail a few times, especially if a candidate needs every remaining vote on a lossy network.
-pub(crate) const TERM_COUNT_MAX_BROKEN: u64 = 12;
+const TERM_COUNT_MAX_BROKEN: u64 = 12;
 
 /// The maximum number of new terms if all servers are healthy, and the quorum has a spare voter
 /// despite any lost disks. It is not 0, because a leadership transfer requested earlier may still
 /// complete.
-pub(crate) const TERM_COUNT_MAX_HEALTHY: u64 = 3;
+const TERM_COUNT_MAX_HEALTHY: u64 = 3;
 
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Steady {
+/// Reports that a load begins on a healthy cluster. It must not cause elections.
+#[derive(Debug)]
+pub(crate) struct CalmLoad;
+
+#[derive(Debug, Default)]
+pub(super) struct Idle {
+    /// The end of the current period, if it has a fixed length.
     until: Instant,
-    /// The highest term at the start of the idle period.
-    term: Term,
+    /// The highest term at the start of the current period, and the number of terms allowed in it.
+    allowed: Option<(Term, u64)>,
 }
 
-impl Steady {
-    /// Starts an idle period in which leadership must stay stable, if this run has one.
-    pub(crate) fn begin(world: &World) -> Option<Self> {
-        let until = world.now + world.config.election_timeout * LENGTH_ELECTION_TIMEOUTS;
-        world.config.is_steady.then(|| Self { until, term: world.term_max() })
-    }
-
-    pub(crate) fn until(self) -> Instant {
-        self.until
-    }
-
-    /// Ends the idle period. Fails if more than `most` terms have started.
-    pub(crate) fn end(self, world: &mut World, most: u64) -> Result<(), Violation> {
-        world.sometimes.steady += 1;
-        check_terms(self.term, world.term_max(), most)
-    }
-}
-
-impl World {
-    /// Checks for leaks once all servers are healthy and no client is waiting. Fails if a server
-    /// has leftover requests or files.
-    pub(crate) fn check_leaks(&self) -> Result<(), Violation> {
-        let ids = self.members_in_use();
-        let found = ids.into_iter().find_map(|id| self.leak_of(id));
-        found.map_or(Ok(()), |detail| Err(Violation::new(Check::NothingLeaks, detail)))
-    }
-
-    fn term_max(&self) -> Term {
-        let terms = self.servers.running().map(|(_, lanes)| lanes.node.raft().hard_state().term);
-        terms.max().unwrap_or_default()
-    }
-
-    /// The length of the longest log among running servers.
-    pub(crate) fn log_length_max(&self) -> u64 {
-        self.servers.running().map(|(_, it)| it.node.status().last.index.0).max().unwrap_or(0)
-    }
-
-    /// Describes a server's leftover requests or files, if any.
-    fn leak_of(&self, id: MemberId) -> Option<String> {
-        let server = &self.servers[&id];
-        let lanes = server.lanes.as_ref()?;
-        let waiting = lanes.node.waiting_count();
-        if waiting > 0 {
-            return Some(format!("server {id} still has {waiting} pending requests"));
+impl Observer for Idle {
+    fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
+        match *notice {
+            Notice::Tick => out.report(self.check_terms(world)),
+            Notice::Report(report) if report.is::<CalmLoad>() => self.watch(world),
+            Notice::Stage(stage) => {
+                out.report(self.check_terms(world));
+                self.allowed = None;
+                match stage {
+                    _ if !world.config.is_steady => {}
+                    Stage::QuorumIdle | Stage::Idle => {
+                        out.sometimes.steady += 1;
+                        self.until =
+                            world.now + world.config.election_timeout * LENGTH_ELECTION_TIMEOUTS;
+                        self.watch(world);
+                    }
+                    Stage::Drain => self.until = world.now + world.config.request_time_max(),
+                    Stage::Verdict => world
+                        .members_in_use()
+                        .into_iter()
+                        .for_each(|id| check_leaks(world, id, out)),
+                    _ => {}
+                }
+            }
+            _ => {}
         }
-        if lanes.node.is_sending_snapshots() {
-            // A snapshot transfer to an unreachable server may keep an old table file until the
-            // transfer is abandoned. That is not a leak.
-            return None;
+    }
+
+    fn awaits(&self, world: &World) -> Option<(Check, &'static str)> {
+        (world.now < self.until).then_some((Check::RunEnds, "the idle period does not end"))
+    }
+
+    fn time_needed(&self, world: &World) -> Duration {
+        self.until.max(world.now).since(world.now)
+    }
+}
+
+impl Idle {
+    fn watch(&mut self, world: &World) {
+        let is_healthy = world.stage >= Stage::Recovery && has_spare_voters(world);
+        let most = if is_healthy { TERM_COUNT_MAX_HEALTHY } else { TERM_COUNT_MAX_BROKEN };
+        self.allowed = Some((term_max(world), most));
+    }
+
+    fn check_terms(&self, world: &World) -> Result<(), Violation> {
+        let Some((before, most)) = self.allowed else { return Ok(()) };
+        let after = term_max(world);
+        if after.0 <= before.0 + most {
+            return Ok(());
         }
-        let left = server.disk.leftover_files();
-        (!left.is_empty()).then(|| format!("server {id} has leftover files: {}", left.join(", ")))
+        let detail = format!(
+            "without new faults, the term rose from {before} to {after}; the limit is {most} terms"
+        );
+        Err(Violation::new(Check::ElectionsAreRare, detail))
     }
 }
 
-fn check_terms(before: Term, after: Term, most: u64) -> Result<(), Violation> {
-    let begun = after.0.saturating_sub(before.0);
-    if begun <= most {
-        return Ok(());
-    }
-    let detail = format!(
-        "the idle cluster started {begun} terms in {LENGTH_ELECTION_TIMEOUTS} election \
-         timeouts, reaching term {after}; the limit is {most}"
-    );
-    Err(Violation::new(Check::ElectionsAreRare, detail))
+fn term_max(world: &World) -> Term {
+    let terms = world.servers.running().map(|(_, lanes)| lanes.node.raft().hard_state().term);
+    terms.max().unwrap_or_default()
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// Returns false if some voter has permanently lost its disk and one more failure could cost the
+/// remaining voters their quorum.
+fn has_spare_voters(world: &World) -> bool {
+    let (_, members) = world.ledger.committed_members();
+    let without = |spared: MemberId| members.is_quorum(|id| id != spared && !world.is_lost(id));
+    members.voters().iter().all(|id| !world.is_lost(*id))
+        || members.voters().iter().all(|id| without(*id))
+}
 
-    /// A few campaigns are tolerated, but a livelock is not.
-    #[test]
-    fn too_many_terms_are_detected() {
-        assert_eq!(check_terms(Term(7), Term(10), TERM_COUNT_MAX_HEALTHY), Ok(()));
-        let violation = check_terms(Term(7), Term(11), TERM_COUNT_MAX_HEALTHY).unwrap_err();
-        assert_eq!(violation.check, Check::ElectionsAreRare);
+/// Checks a healthy server, for which no client waits, for leftover requests and files.
+fn check_leaks(world: &World, id: MemberId, out: &mut Findings) {
+    let Some(lanes) = world.servers.lanes(id) else { return };
+    let (waiting, left) = (lanes.node.waiting_count(), world.servers[&id].disk.leftover_files());
+    if waiting > 0 {
+        out.fail(Check::NothingLeaks, format!("server {id} still has {waiting} pending requests"));
+    } else if !left.is_empty() && lanes.node.is_sending_snapshots() {
+        out.counts.add(exemptions::OPEN_TRANSFER, 1);
+    } else if !left.is_empty() {
+        out.fail(
+            Check::NothingLeaks,
+            format!("server {id} has leftover files: {}", left.join(", ")),
+        );
     }
 }

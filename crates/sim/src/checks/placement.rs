@@ -4,10 +4,12 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use kvraft_base::{Instant, MemberId};
+use kvraft_raft::Event as RaftEvent;
 
+use super::exemptions;
 use crate::{
-    types::violation::{Check, Violation},
-    world::World,
+    types::Check,
+    world::{Findings, Notice, Observer, Stage, World},
 };
 
 /// The minimum wait before a server transfers leadership to the same voter a second time, in
@@ -22,63 +24,70 @@ const RESET_ELECTION_TIMEOUTS: u32 = 600;
 
 /// Maps (leader, its incarnation, target voter) to the minimum wait before the next leadership
 /// transfer, in election timeouts, and the leader's local time of the last transfer.
-pub(crate) type PriorityTransfers = BTreeMap<(MemberId, u64, MemberId), (u32, Instant)>;
+#[derive(Debug, Default)]
+pub(super) struct Placement(BTreeMap<(MemberId, u64, MemberId), (u32, Instant)>);
 
-impl World {
-    /// Checks a leader that transfers leadership because of priorities.
-    pub(crate) fn on_priority_transfer(&mut self, id: MemberId, to: MemberId) {
-        self.sometimes.priority_transfers += 1;
-        let (own, other) = (self.config.leader_priority(id), self.config.leader_priority(to));
+impl Observer for Placement {
+    fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
+        match *notice {
+            Notice::Raft(id, RaftEvent::HigherPriorityFound { peer, .. }) => {
+                self.on_transfer(world, id, *peer, out)
+            }
+            Notice::Stage(Stage::Cleanup) if is_misplaced(world) => {
+                out.counts.add(exemptions::BREAKING_CONNECTIONS, 1)
+            }
+            _ => {}
+        }
+    }
+
+    fn awaits(&self, world: &World) -> Option<(Check, &'static str)> {
+        // Corrupt frames keep closing connections, so a voter may never stay ready long enough.
+        let is_due = world.stage == Stage::Recovery
+            && world.config.network.corrupt_ppm == 0
+            && is_misplaced(world);
+        is_due.then_some((
+            Check::PreferredVoterLeads,
+            "a voter has a higher priority than the leader",
+        ))
+    }
+
+    fn time_needed(&self, world: &World) -> Duration {
+        // Allow for three leadership transfers: one may go to a voter of intermediate priority, and
+        // one may fail, before the last reaches the preferred voter.
+        let is_used = world.stage == Stage::Recovery && !world.config.leader_priorities.is_empty();
+        world.config.election_timeout * if is_used { WAIT_ELECTION_TIMEOUTS_MAX * 3 } else { 0 }
+    }
+}
+
+fn is_misplaced(world: &World) -> bool {
+    let Some(own) = world.leader().map(|id| world.config.leader_priority(id)) else { return false };
+    let is_better = |id: &MemberId| !world.is_lost(*id) && world.config.leader_priority(*id) > own;
+    world.ledger.committed_members().1.voters().iter().any(is_better)
+}
+
+impl Placement {
+    fn on_transfer(&mut self, world: &World, id: MemberId, to: MemberId, out: &mut Findings) {
+        out.sometimes.priority_transfers += 1;
+        let (own, other) = (world.config.leader_priority(id), world.config.leader_priority(to));
         if other <= own {
             let detail = format!("leader {id} with priority {own} yields to {to} with {other}");
-            self.checks.fail(Check::PrioritiesAreStable, detail);
+            out.fail(Check::PrioritiesAreStable, detail);
         }
-        let (server, timeout) = (&self.servers[&id], self.config.election_timeout);
-        let (key, now) = ((id, server.incarnation, to), server.clock.monotonic(self.now));
-        let last = self.priority_transfers.get(&key).map(|(wait, at)| (*wait, now.since(*at)));
-        let mut next = SECOND_WAIT_ELECTION_TIMEOUTS;
+        let (key, now) = ((id, world.servers[&id].incarnation, to), world.local_time(id));
+        let last = self.0.get(&key).map(|(wait, at)| (*wait, now.since(*at)));
+        let (mut next, timeout) = (SECOND_WAIT_ELECTION_TIMEOUTS, world.config.election_timeout);
         if let Some((wait, gap)) = last.filter(|(_, gap)| *gap < timeout * RESET_ELECTION_TIMEOUTS)
         {
-            self.sometimes.priority_transfers_repeated += 1;
+            out.sometimes.priority_transfers_repeated += 1;
             next = (wait * 2).min(WAIT_ELECTION_TIMEOUTS_MAX);
             if gap < timeout * wait {
                 let detail = format!(
                     "leader {id} yields to {to} again after {gap:?}, but must wait for {wait} \
                      election timeouts"
                 );
-                self.checks.fail(Check::PrioritiesAreStable, detail);
+                out.fail(Check::PrioritiesAreStable, detail);
             }
         }
-        self.priority_transfers.insert(key, (next, now));
-    }
-
-    /// The extra time that leadership may need to reach the preferred voter.
-    pub(crate) fn placement_time_max(&self) -> Duration {
-        if self.config.leader_priorities.is_empty() {
-            return Duration::ZERO;
-        }
-        // Allow for three leadership transfers: one may go to a voter of intermediate priority, and
-        // one may fail, before the last reaches the preferred voter.
-        self.config.election_timeout * WAIT_ELECTION_TIMEOUTS_MAX * 3
-    }
-
-    /// Fails if a voter has a higher priority than the leader. Runs with corrupt frames are exempt:
-    /// such frames keep closing connections, so a voter may never stay ready long enough to receive
-    /// leadership.
-    pub(crate) fn check_placement(&self) -> Result<(), Violation> {
-        let config = &self.config;
-        if config.leader_priorities.is_empty() || config.network.corrupt_ppm > 0 {
-            return Ok(());
-        }
-        let Some(leader) = self.leader() else { return Ok(()) };
-        let (_, members) = self.checks.committed_members();
-        let own = config.leader_priority(leader);
-        let mut voters = members.voters().iter().filter(|id| !self.is_lost(**id));
-        let Some(better) = voters.find(|id| config.leader_priority(**id) > own) else {
-            return Ok(());
-        };
-        let detail =
-            format!("server {leader} still leads, although {better} has a higher priority");
-        Err(Violation::new(Check::PreferredVoterLeads, detail))
+        self.0.insert(key, (next, now));
     }
 }

@@ -1,22 +1,24 @@
 //! Checks out-of-space rejections against the table sizes that the log implies.
 //!
 //! A server may reject requests that write a value while any table exceeds its quota or any disk is
-//! nearly full. Deletes, compactions and reads must always succeed, and so must all requests once
+//! nearly full. Deletes, compactions and reads are always admitted, and so are all requests once
 //! there is space again.
-//!
-//! The table size is an upper bound estimated from the log, without querying any server.
 //!
 //! Not covered: how soon rejections must start. A table may exceed its quota until a checkpoint.
 
-use kvraft_base::MemberId;
-use kvraft_history::{Action, OpName, Operation};
-use kvraft_kv::{Response, Stats};
-use kvraft_replica::{Failure, Outcome};
+use std::collections::BTreeMap;
 
+use bytes::Bytes;
+use kvraft_base::{MemberId, Ticket};
+use kvraft_kv::{Command, Response, Stats};
+use kvraft_replica::{ClientRequest, Failure, LaneId, Outcome};
+
+use super::states::States;
 use crate::{
-    checks::history::operation_of,
-    types::violation::{Check, Violation},
-    world::World,
+    model::adds_data,
+    trace::brief,
+    types::{Check, ClusterConfig},
+    world::{Findings, Notice, Observer, Server, Stage, World},
 };
 
 /// The maximum space that a table row takes in addition to its content.
@@ -27,66 +29,101 @@ const OTHER_ROWS_BYTES_MAX: u64 = 4 << 10;
 
 /// An upper bound on the table size for a store with these statistics. The content counts twice,
 /// because pages may be half empty.
-pub(crate) fn table_size_bytes_max(stats: &Stats) -> u64 {
+pub(super) fn table_size_bytes_max(stats: &Stats) -> u64 {
     let rows =
         stats.change_count + (stats.session_count + stats.result_count + stats.lease_count) as u64;
     let content = stats.records_size_bytes + stats.results_size_bytes;
     2 * content + rows * ROW_EXTRA_BYTES_MAX + OTHER_ROWS_BYTES_MAX
 }
 
-impl World {
-    /// If the response is an out-of-space rejection, checks that it is justified.
-    pub(crate) fn check_space_rejection(&mut self, id: MemberId, name: OpName, outcome: &Outcome) {
-        match outcome {
-            Outcome::Failed(Failure::NoRoom) => {
-                self.sometimes.no_room += 1;
-                if let Some(wrong) = self.rejection_error(name) {
-                    let detail =
-                        format!("server {id} rejected {name} as out of space, but {wrong}");
-                    self.checks.fail(Check::RoomIsUsed, detail);
+/// Whether the current data may exceed the run's quota.
+pub(crate) fn may_exceed_quota(world: &World) -> bool {
+    let size_bytes = table_size_bytes_max(&world.observer::<States>().stats());
+    (1..=size_bytes).contains(&world.config.quota)
+}
+
+#[derive(Debug, Default)]
+pub(super) struct SpaceRejections {
+    /// The pending proposals.
+    proposed: BTreeMap<(MemberId, Ticket), Bytes>,
+    /// Whether a disk or a table was full, and a server may not have noticed yet that it no longer
+    /// is.
+    was_full: bool,
+    has_rejected: bool,
+}
+
+impl Observer for SpaceRejections {
+    fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
+        match *notice {
+            Notice::Request { id, ticket, request: ClientRequest::Propose(payload), .. } => {
+                self.proposed.insert((id, ticket), payload.clone());
+            }
+            Notice::Reply(id, reply) => {
+                let proposed = self.proposed.remove(&(id, reply.ticket));
+                match reply.outcome {
+                    Outcome::Failed(Failure::NoRoom) => {
+                        self.check_rejection(world, id, proposed, out)
+                    }
+                    Outcome::Done(Ok(Response::Put(_))) => {
+                        out.sometimes.room_again += u64::from(self.has_rejected)
+                    }
+                    _ => {}
                 }
             }
-            Outcome::Done(Ok(Response::Put(_))) => {
-                self.sometimes.room_again += u64::from(self.sometimes.no_room > 0);
+            Notice::Stepped { lane: LaneId::Journal, .. }
+            | Notice::Committed(_)
+            | Notice::Started(_) => {
+                self.was_full = self.was_full || may_be_full(world);
+            }
+            // Every server has served a write.
+            Notice::Stage(Stage::Idle) => self.was_full = may_be_full(world),
+            Notice::Stage(Stage::Verdict) if world.config.is_steady && !may_exceed_quota(world) => {
+                let refuses = |id: &MemberId| {
+                    world
+                        .servers
+                        .lanes(*id)
+                        .is_some_and(|it| !it.node.members_refusing_growth().is_empty())
+                };
+                if let Some(id) = world.members_in_use().into_iter().find(refuses) {
+                    out.fail(
+                        Check::RoomIsUsed,
+                        format!("server {id} reports no space, although there is some"),
+                    );
+                }
             }
             _ => {}
         }
     }
-
-    fn rejection_error(&self, name: OpName) -> Option<&'static str> {
-        if !operation_of(&self.evidence, name).is_some_and(may_write_value) {
-            return Some("it writes no value");
-        }
-        let had_full_disk = self.config.disk_reserve > 0 && self.sometimes.full_disks > 0;
-        // Double the estimate, because a table may still hold records that a compaction just
-        // removed.
-        let size_bytes_max = 2 * self.states.table_size_bytes_max();
-        let had_full_table = 0 < self.config.quota && self.config.quota < size_bytes_max;
-        (!had_full_disk && !had_full_table).then_some("no disk or table was ever full")
-    }
-
-    /// Fails if a server still rejects writes although there is free space. Called after the
-    /// cluster has been healthy for a while.
-    pub(crate) fn check_space_is_used(&self) -> Result<(), Violation> {
-        let size = self.states.table_size_bytes();
-        if 0 < self.config.quota && self.config.quota <= size {
-            return Ok(());
-        }
-        let refuses = |id: &MemberId| {
-            let lanes = self.servers[id].lanes.as_ref();
-            lanes.is_some_and(|lanes| !lanes.node.members_refusing_growth().is_empty())
-        };
-        let Some(id) = self.members_in_use().into_iter().find(refuses) else { return Ok(()) };
-        let detail = format!("server {id} reports no space, but tables use at most {size} bytes");
-        Err(Violation::new(Check::RoomIsUsed, detail))
-    }
 }
 
-fn may_write_value(operation: &Operation) -> bool {
-    let is_put = |action: &Action| matches!(action, Action::Put { .. });
-    match operation {
-        Operation::One(action) => is_put(action),
-        Operation::Txn { then, otherwise, .. } => then.iter().chain(otherwise).any(is_put),
-        Operation::Serializable(_) | Operation::Past { .. } | Operation::Compact { .. } => false,
+fn may_be_full(world: &World) -> bool {
+    let ClusterConfig { quota, disk_reserve, .. } = world.config;
+    let is_bounded =
+        |server: &Server| server.is_filled || world.conditions().capacity_bytes.is_some();
+    // Double the estimate, because a table may still hold records that a compaction just removed.
+    (quota > 0 && quota < 2 * table_size_bytes_max(&world.observer::<States>().stats()))
+        || (disk_reserve > 0 && world.servers.values().any(is_bounded))
+}
+
+impl SpaceRejections {
+    fn check_rejection(
+        &mut self,
+        world: &World,
+        id: MemberId,
+        proposed: Option<Bytes>,
+        out: &mut Findings,
+    ) {
+        out.sometimes.no_room += 1;
+        self.has_rejected = true;
+        let request = proposed.and_then(|it| Command::decode(it).ok()).map(|it| it.request);
+        let wrong = match &request {
+            Some(request) if !adds_data(request) => "it writes no value",
+            _ if !self.was_full && !may_be_full(world) => "no disk or table is full",
+            _ => return,
+        };
+        out.fail(
+            Check::RoomIsUsed,
+            format!("server {id} rejected {} as out of space, but {wrong}", brief(&request)),
+        );
     }
 }

@@ -1,92 +1,78 @@
 //! Checks replication liveness: a follower that stays connected to a stable leader receives all of
-//! the leader's entries within a time bound.
+//! the leader's entries within the time that the run's conditions allow.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
 use kvraft_base::{Index, Instant, MemberId, Term};
+use kvraft_raft::Status;
 
-use crate::network::Endpoint;
-use crate::{types::violation::Check, world::World};
+use super::progress::time_limit;
+use crate::{
+    network::Endpoint,
+    types::Check,
+    world::{Findings, Notice, Observer, World},
+};
 
-/// A follower gets this many election timeouts, and at least [`BOUND_MIN`], to catch up.
-const BOUND_ELECTION_TIMEOUTS: u32 = 50;
-
-/// The minimum catch-up time. Slow disks and large snapshots take time regardless of the election
-/// timeout.
-const BOUND_MIN: Duration = Duration::from_secs(10);
-
-/// The log index that a follower must reach within the time bound. A fault, a restart or a leader
-/// change resets the goal.
+/// The log index that a follower must reach. A fault, a restart or a leader change resets the goal.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Goal {
-    leader: MemberId,
-    term: Term,
+struct Goal {
+    /// The leader, its term, and the incarnations of leader and follower.
+    epoch: (MemberId, Term, u64, u64),
     index: Index,
     since: Instant,
-    boots: (u64, u64),
 }
 
-/// For each follower, the log index that it must reach within the time bound.
-pub(crate) type Syncing = BTreeMap<MemberId, Goal>;
+#[derive(Debug, Default)]
+pub(super) struct Syncing(BTreeMap<MemberId, Goal>);
 
-impl World {
-    pub(crate) fn check_syncing(&mut self) {
-        let Some(leader) = self.leader() else {
-            self.checks.syncing.clear();
-            return;
-        };
-        for follower in self.server_ids() {
-            let is_sent_to = self.checks.members_of(leader).1.contains(follower);
-            if !is_sent_to {
-                self.checks.syncing.remove(&follower);
-            } else if follower != leader {
-                self.check_follower(leader, follower);
+impl Observer for Syncing {
+    fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
+        let Notice::Tick = notice else { return };
+        let before = std::mem::take(&mut self.0);
+        let Some(leader) = world.leader().filter(|id| is_healthy(world, *id)) else { return };
+        let status = |id| world.servers.lanes(id).expect("it is healthy").node.raft().own_status();
+        let Status { term, last, .. } = status(leader);
+        for id in world.ledger.members_of(leader).1.ids() {
+            if id == leader || !is_healthy(world, id) || !are_connected(world, leader, id) {
+                continue;
+            }
+            let epoch =
+                (leader, term, world.servers[&leader].incarnation, world.servers[&id].incarnation);
+            let durable = status(id).durable;
+            let open = before.get(&id).filter(|goal| goal.epoch == epoch && durable < goal.index);
+            let goal = open.copied().unwrap_or(Goal { epoch, index: last.index, since: world.now });
+            self.0.insert(id, goal);
+            if open.is_some() && time_limit(world) < world.now.since(goal.since) {
+                let detail = format!(
+                    "follower {id} has replicated only {durable} of {} entries from leader \
+                     {leader} after {:?}; {}",
+                    goal.index,
+                    world.now.since(goal.since),
+                    world.describe()
+                );
+                out.fail(Check::LogsKeepSyncing, detail);
             }
         }
     }
+}
 
-    fn check_follower(&mut self, leader: MemberId, follower: MemberId) {
-        let ends = (Endpoint::Server(leader), Endpoint::Server(follower));
-        let is_good = |(from, to)| {
-            self.network.is_open(from, to) && !self.network.is_slowed(from, to, self.now)
-        };
-        let open = is_good(ends) && is_good((ends.1, ends.0));
-        let lanes = |id: &MemberId| self.servers.lanes(*id);
-        // A paused or permanently broken server does not count as connected. Neither does one whose
-        // disk was repaired during a slowed step, until that step ends.
-        let is_healthy = |id: &MemberId| {
-            let server = &self.servers[id];
-            let is_ending_slowed_step = server.disk.trouble().slowness == 1
-                && lanes(id).is_some_and(|lanes| self.now < lanes.slowed_until);
-            !server.paused
-                && !server.disk_hangs
-                && server.hung_lane.is_none()
-                && !is_ending_slowed_step
-                && self.second_phase.is_repaired(*id)
-        };
-        let open = open && is_healthy(&leader) && is_healthy(&follower);
-        let (Some(leads), Some(follows), true) = (lanes(&leader), lanes(&follower), open) else {
-            self.checks.syncing.remove(&follower);
-            return;
-        };
-        let (status, durable) = (leads.node.status(), follows.node.status().durable);
-        let boots = (self.servers[&leader].incarnation, self.servers[&follower].incarnation);
-        let fresh =
-            Goal { leader, term: status.term, index: status.last.index, since: self.now, boots };
-        let goal = *self.checks.syncing.entry(follower).or_insert(fresh);
-        let same = (goal.leader, goal.term, goal.boots) == (leader, status.term, boots);
-        if !same || goal.index <= durable {
-            self.checks.syncing.insert(follower, fresh);
-            return;
-        }
-        let bound = (self.config.election_timeout * BOUND_ELECTION_TIMEOUTS).max(BOUND_MIN);
-        if bound < self.now.since(goal.since) {
-            let detail = format!(
-                "follower {follower} has replicated only {durable} of {} entries from leader \
-                 {leader} after {bound:?}; {status:?}",
-                goal.index
-            );
-            self.checks.fail(Check::LogsKeepSyncing, detail);
-        }
-    }
+/// Whether a server runs without a fault that slows it. A repair does not shorten a slowed step.
+fn is_healthy(world: &World, id: MemberId) -> bool {
+    let Some(lanes) = world.servers.lanes(id) else { return false };
+    let server = &world.servers[&id];
+    !server.paused
+        && !server.disk_hangs
+        && server.hung_lane.is_none()
+        && !server.is_filled
+        && !world.has_slow_fault(id)
+        && lanes.slowed_until <= world.now
+        && !lanes.node.is_disk_low()
+        && world.repairs.is_repaired(id)
+}
+
+fn are_connected(world: &World, one: MemberId, other: MemberId) -> bool {
+    let (one, other) = (Endpoint::Server(one), Endpoint::Server(other));
+    let is_good =
+        |from, to| world.network.is_open(from, to) && !world.network.is_slowed(from, to, world.now);
+    is_good(one, other) && is_good(other, one)
 }

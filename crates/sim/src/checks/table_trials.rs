@@ -1,4 +1,4 @@
-//! Compares copies of a server's table with the replayed log, while the server keeps running.
+//! Compares copies of a server's table with the model and the log, while the server keeps running.
 //!
 //! The state hash shows neither a wrong index entry nor a record that should have been removed, and
 //! later upkeep often hides both. So the table is checked right after some changes of its index.
@@ -14,23 +14,29 @@ use std::time::Duration;
 
 use kvraft_base::{Index, MemberId, Prng};
 use kvraft_kv::{Kv, Versions};
-use kvraft_replica::{LaneOutput, MachineIn, OpenOptions, TableIn};
+use kvraft_replica::{LaneId, LaneOutput, MachineIn, OpenOptions, TableIn};
 use kvraft_simdisk::{CrashPolicy, SimDisk};
 use kvraft_store::{Options, Table};
 
-use crate::{
-    types::violation::Check,
-    world::{CLUSTER, World, server::Lifecycle},
+use super::{
+    contents,
+    states::{States, compare_records},
 };
-
-use super::states::{compare_answers, replayed};
+use crate::{
+    types::Check,
+    world::{Findings, Lifecycle, Notice, Observer, Server, World},
+};
 
 /// The table is checked after one in this many changes of its index, up to a limit per run.
 const INDEX_ONE_IN: u64 = 4;
 const INDEX_TRIAL_COUNT_MAX: u64 = 8;
 
-/// No trial starts once the log is longer than this, because each replays the log.
+/// The number of steps of real migrations after which the rest is tried on copies.
+const MIGRATION_TRIAL_COUNT_MAX: u64 = 3;
+
+/// No trial starts once the log is larger than this, because each replays the log.
 const ENTRY_COUNT_MAX: usize = 1_000;
+const LOG_SIZE_BYTES_MAX: u64 = 1 << 20;
 
 /// The bytes that one step of a migration trial moves: one or two records.
 const SLICE_BYTES: usize = 128;
@@ -46,16 +52,28 @@ const STEP_CHANGE_COUNT: u64 = 24;
 
 /// The trials that a run may still make.
 #[derive(Debug)]
-pub(crate) struct TableTrials {
+pub(super) struct TableTrials {
     prng: Prng,
     index_trials_left: u64,
-    has_tried_migration: bool,
+    migration_trials_left: u64,
 }
 
 impl TableTrials {
-    pub(crate) fn new(root: &Prng) -> Self {
+    pub(super) fn new(root: &Prng) -> Self {
         let prng = root.fork("table trials");
-        Self { prng, index_trials_left: INDEX_TRIAL_COUNT_MAX, has_tried_migration: false }
+        Self {
+            prng,
+            index_trials_left: INDEX_TRIAL_COUNT_MAX,
+            migration_trials_left: MIGRATION_TRIAL_COUNT_MAX,
+        }
+    }
+}
+
+impl Observer for TableTrials {
+    fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
+        if let Notice::Stepped { id, lane: LaneId::Table, outputs } = *notice {
+            self.try_table(world, id, outputs, out);
+        }
     }
 }
 
@@ -65,63 +83,59 @@ enum Interruption {
     FullDisk,
 }
 
-impl World {
+impl TableTrials {
     /// Runs the trials that are due after a step of a server's `TableLane`.
-    pub(crate) fn try_table(&mut self, id: MemberId, outputs: &[LaneOutput]) {
-        let Some(lanes) = self.servers.lanes(id).filter(|_| self.can_try_table(id)) else { return };
-        let (applied, trials) = (lanes.table.checkpointed(), &mut self.table_trials);
+    fn try_table(
+        &mut self,
+        world: &World,
+        id: MemberId,
+        outputs: &[LaneOutput],
+        out: &mut Findings,
+    ) {
+        let Some(lanes) = world.servers.lanes(id).filter(|_| can_try(world, &world.servers[&id]))
+        else {
+            return;
+        };
+        let applied = lanes.table.checkpointed();
         let is_indexed = |it: &LaneOutput| matches!(it, LaneOutput::Machine(MachineIn::Indexed(_)));
-        if lanes.table.is_migrating() && !trials.has_tried_migration {
-            trials.has_tried_migration = true;
+        if lanes.table.is_migrating() && self.migration_trials_left > 0 {
+            self.migration_trials_left -= 1;
             for interruption in [Interruption::PowerLoss, Interruption::FullDisk] {
-                if let Err(detail) = self.try_migration(id, applied, interruption) {
+                if let Err(detail) = self.try_migration(world, id, applied, interruption, out) {
                     let detail =
                         format!("server {id}, in a migration with {interruption:?}: {detail}");
-                    return self.checks.fail(Check::SyncedSurvives, detail);
+                    out.fail(Check::SyncedSurvives, detail);
                 }
             }
-        } else if trials.index_trials_left > 0
+        } else if self.index_trials_left > 0
             && outputs.iter().any(is_indexed)
-            && trials.prng.chance(1, INDEX_ONE_IN)
+            && self.prng.chance(1, INDEX_ONE_IN)
         {
-            trials.index_trials_left -= 1;
-            self.sometimes.indexes_checked += 1;
-            let disk = self.copy_disk(id);
+            self.index_trials_left -= 1;
+            out.sometimes.indexes_checked += 1;
+            let disk = world.servers[&id].copy_disk();
             let table = Table::open(&disk, &Options::default()).map_err(|error| error.to_string());
-            if let Err(detail) = table.and_then(|table| self.check_table(&disk, table, applied)) {
-                let detail = format!("server {id}, in its table at index {applied}: {detail}");
-                self.checks.fail(Check::StateIsReplayed, detail);
+            if let Err(detail) = table.and_then(|table| check_table(world, &disk, table, applied)) {
+                out.fail(
+                    Check::StateIsReplayed,
+                    format!("server {id}, in its table at index {applied}: {detail}"),
+                );
             }
         }
-    }
-
-    fn can_try_table(&self, id: MemberId) -> bool {
-        let server = &self.servers[&id];
-        server.lifecycle == Lifecycle::InUse
-            && !self.disks.was_damaged(id)
-            && !self.cold_rot.has_hit(id)
-            && self.divergence.is_none()
-            && self.checks.agreed().len() <= ENTRY_COUNT_MAX
-            && !server.disk.has_failed()
-    }
-
-    /// Copies a server's disk, as a process killed now would leave it.
-    fn copy_disk(&self, id: MemberId) -> SimDisk {
-        let copy = self.servers[&id].disk.copy();
-        copy.sever();
-        copy.reboot()
     }
 
     /// Migrates a copy of a table that is at `applied`, cuts the power, and checks what is left.
     fn try_migration(
         &mut self,
+        world: &World,
         id: MemberId,
         applied: Index,
         interruption: Interruption,
+        out: &mut Findings,
     ) -> Result<(), String> {
-        let (disk, options) = (self.copy_disk(id), self.migration_options(id));
-        let (store, server) = (options.store.clone(), &self.servers[&id]);
-        let (prng, mut now) = (&mut self.table_trials.prng, server.now(self.now));
+        let (disk, options) = (world.servers[&id].copy_disk(), migration_options(world, id));
+        let (store, server) = (options.store.clone(), &world.servers[&id]);
+        let (prng, mut now) = (&mut self.prng, server.now(world.now));
         let mut replica =
             kvraft_replica::open(&disk, options, now).map_err(|error| error.to_string())?;
         replica.table.set_gentle(true);
@@ -140,7 +154,7 @@ impl World {
             now.instant = now.instant + STEP_INTERVAL;
         }
         let is_interrupted = disk.has_lost_power() || disk.has_failed();
-        self.sometimes.migrations_interrupted += u64::from(is_interrupted);
+        out.sometimes.migrations_interrupted += u64::from(is_interrupted);
         let policy = CrashPolicy::draw(prng);
         disk.crash(prng, policy);
         drop(replica);
@@ -150,37 +164,44 @@ impl World {
         let disk = disk.reboot();
         disk.mend();
         let opened = kvraft_store::open(&disk, &store, None).map_err(|error| error.to_string())?;
-        self.check_table(&disk, opened.table, applied)
+        check_table(world, &disk, opened.table, applied)
     }
+}
 
-    fn migration_options(&self, id: MemberId) -> OpenOptions {
-        let server = &self.servers[&id];
-        let mut options =
-            self.config.open_options(id, CLUSTER, server.incarnation + 1, server.versions(), 0);
-        options.snapshot_chunk_bytes = SLICE_BYTES;
-        options.integrity.scrub_interval = None;
-        // Without a reserve, a step does not check the free space first. This models a disk that
-        // fills up after the check.
-        options.store.reserve_size_bytes = 0;
-        options
-    }
+fn can_try(world: &World, server: &Server) -> bool {
+    server.lifecycle == Lifecycle::InUse
+        && !server.is_damaged
+        && !server.has_flipped_records
+        && server.tamper.is_none()
+        && !server.disk.has_failed()
+        && world.ledger.agreed().len() <= ENTRY_COUNT_MAX
+        && world.ledger.size_bytes <= LOG_SIZE_BYTES_MAX
+}
 
-    /// Checks that a table on a disk copy answers like the log replayed up to `applied`.
-    fn check_table(&self, disk: &SimDisk, table: Table, applied: Index) -> Result<(), String> {
-        let check = || {
-            let view = table.reader().view().map_err(|damage| damage.to_string())?;
-            let kv = Kv::load(&view, Versions::OF_BUILD).map_err(|error| error.to_string())?;
-            let expected = replayed(self.checks.agreed(), applied)?;
-            if kv.state_hash() != expected.state_hash() {
-                let (found, expected) = (kv.stats(), expected.stats());
-                return Err(format!("the state is {found:?}, but the log gives {expected:?}"));
-            }
-            compare_answers(&kv, &view, &expected)
-        };
-        let checked = check();
-        // Detach the disk, because dropping a table would write to it.
-        disk.sever();
-        drop(table);
-        checked
-    }
+fn migration_options(world: &World, id: MemberId) -> OpenOptions {
+    let mut options = world.open_options(id, 0);
+    options.snapshot_chunk_bytes = SLICE_BYTES;
+    options.integrity.scrub_interval = None;
+    // Without a reserve, a step does not check the free space first. This models a disk that fills
+    // up after the check.
+    options.store.reserve_size_bytes = 0;
+    options
+}
+
+/// Checks that a table on a disk copy holds the state after the entry at `applied`.
+fn check_table(world: &World, disk: &SimDisk, table: Table, applied: Index) -> Result<(), String> {
+    let check = || {
+        let view = table.reader().view().map_err(|damage| damage.to_string())?;
+        let kv = Kv::load(&view, Versions::OF_BUILD).map_err(|error| error.to_string())?;
+        let state = world.ledger.model.at(applied).filter(|_| kv.applied().index == applied);
+        let state = state.ok_or_else(|| format!("the state is at {}", kv.applied()))?;
+        world.observer::<States>().compare(&kv)?;
+        contents::compare(&kv, &view, &world.ledger.model, state)?;
+        compare_records(world, &kv, &view)
+    };
+    let checked = check();
+    // Detach the disk, because dropping a table would write to it.
+    disk.sever();
+    drop(table);
+    checked
 }

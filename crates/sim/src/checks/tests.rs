@@ -7,10 +7,14 @@ use kvraft_base::{
     Entry, EntryKind, HardState, Index, MemberId, Members, MembersDraft, Position, Term, Write,
     WriteId,
 };
-use kvraft_raft::{Body, Membership, Message, RoleName, Status};
+use kvraft_raft::{Body, Event as RaftEvent, Membership, Message, RoleName, Status};
 
-use super::Checks;
-use crate::types::violation::Check;
+use super::{commitment::Commitment, configurations::Configurations, elections::Elections};
+use crate::{
+    plan::Plan,
+    types::{Check, ClusterConfig},
+    world::{Notice, World},
+};
 
 fn ids(ids: &[u64]) -> impl Iterator<Item = MemberId> {
     ids.iter().copied().map(MemberId)
@@ -34,21 +38,21 @@ fn plain(voters: &[u64]) -> Members {
 
 /// A scripted cluster of three servers. Server 1 leads in term 1.
 struct Fixture {
-    checks: Checks,
+    world: World,
     active: Members,
 }
 
 impl Fixture {
     fn new() -> Self {
-        let mut checks = Checks::default();
-        for id in ids(&[1, 2, 3]) {
-            checks.add_server(id, plain(&[1, 2, 3]));
-        }
-        Self { checks, active: plain(&[1, 2, 3]) }
+        let mut world = World::new(0, ClusterConfig::plain(), Plan::default());
+        world.add_observer(Box::<Elections>::default());
+        world.add_observer(Box::<Commitment>::default());
+        world.add_observer(Box::<Configurations>::default());
+        Self { world, active: plain(&[1, 2, 3]) }
     }
 
     fn add(&mut self, id: u64) {
-        self.checks.add_server(MemberId(id), members(&[1, 2, 3], &[], &[id]));
+        self.world.ledger.add_server(MemberId(id), members(&[1, 2, 3], &[], &[id]));
     }
 
     /// Server 1 appends one entry in term 1.
@@ -58,7 +62,7 @@ impl Fixture {
             self.active = members.clone();
         }
         let status = self.status(1, index, 0);
-        self.checks.on_turn(&status, None, &[&write]);
+        self.world.record_turn(&status, None, &[&write]);
     }
 
     fn status(&self, id: u64, last: u64, commit: u64) -> Status {
@@ -90,7 +94,7 @@ impl Fixture {
     fn sync(&mut self, servers: &[u64], index: u64) {
         for id in ids(servers) {
             for index in 1..=index {
-                self.checks.on_synced(id, &write(index, 1, None));
+                self.world.ledger.on_synced(id, &write(index, 1, None));
             }
         }
     }
@@ -98,7 +102,14 @@ impl Fixture {
     /// Advances the commit index of server 1 to `commit`.
     fn commit(&mut self, last: u64, commit: u64) {
         let status = self.status(1, last, commit);
-        self.checks.on_turn(&status, Some(Term(1)), &[]);
+        self.world.record_turn(&status, Some(Term(1)), &[]);
+    }
+
+    /// A server whose log ends at `last` becomes the leader of term 3.
+    fn elect(&mut self, id: u64, last: Position) {
+        let status = Status { term: Term(3), last, ..self.status(id, 0, 0) };
+        self.world.record_turn(&status, None, &[]);
+        self.world.publish(&Notice::Raft(status.id, &RaftEvent::BecameLeader { term: Term(3) }));
     }
 
     /// A stable group of three in which entry 1 is committed.
@@ -113,7 +124,7 @@ impl Fixture {
 
     #[track_caller]
     fn assert_fails(&mut self, check: impl Into<Option<Check>>) {
-        let found = self.checks.first_violation();
+        let found = self.world.findings().violation.take();
         assert_eq!(found.as_ref().map(|it| it.check), check.into(), "{found:?}");
     }
 }
@@ -172,23 +183,23 @@ fn truncation_reverts_a_configuration() {
     let mut scene = Fixture::settled();
     scene.add(4);
     scene.append(2, Some(&plain(&[1, 2, 3, 4])));
-    assert_eq!(scene.checks.members_of(MemberId(1)).0, Index(2));
-    assert_eq!(scene.checks.possible_members().len(), 2);
+    assert_eq!(scene.world.ledger.members_of(MemberId(1)).0, Index(2));
+    assert_eq!(scene.world.ledger.possible_members().len(), 2);
     let cut = Write { truncate_from: Some(Index(2)), ..write(2, 2, None) };
     scene.active = plain(&[1, 2, 3]);
     let last = Position::new(Term(2), Index(2));
     let status = Status { role: RoleName::Follower, last, ..scene.status(1, 2, 1) };
-    scene.checks.on_turn(&status, Some(Term(1)), &[&cut]);
+    scene.world.record_turn(&status, Some(Term(1)), &[&cut]);
     scene.assert_fails(None);
-    assert_eq!(*scene.checks.members_of(MemberId(1)).1, plain(&[1, 2, 3]));
-    assert_eq!(scene.checks.possible_members().len(), 1);
+    assert_eq!(*scene.world.ledger.members_of(MemberId(1)).1, plain(&[1, 2, 3]));
+    assert_eq!(scene.world.ledger.possible_members().len(), 1);
 }
 
 #[test]
 fn use_of_a_stale_configuration_is_detected() {
     let mut scene = Fixture::settled();
     let next = members(&[1, 2, 3], &[], &[4]);
-    scene.checks.on_turn(&scene.status(1, 2, 1), Some(Term(1)), &[&write(2, 1, Some(&next))]);
+    scene.world.record_turn(&scene.status(1, 2, 1), Some(Term(1)), &[&write(2, 1, Some(&next))]);
     scene.assert_fails(Check::MembersWhenAppended);
 }
 
@@ -204,8 +215,9 @@ fn change_during_an_uncommitted_change_is_detected() {
 fn joint_configuration_must_end_in_its_new_half() {
     let mut scene = Fixture::settled();
     scene.append(2, Some(&members(&[1, 4, 5], &[1, 2, 3], &[])));
-    scene.sync(&[1, 2, 3, 4, 5][..3], 2);
-    scene.checks.commit_max = Index(2);
+    (4..=5).for_each(|id| scene.add(id));
+    scene.sync(&[1, 2, 3, 4, 5], 2);
+    scene.commit(2, 2);
     scene.append(3, Some(&plain(&[1, 2, 4])));
     scene.assert_fails(Check::OneChangeAtATime);
 }
@@ -227,7 +239,7 @@ fn leader_may_change_members_and_step_down_in_one_turn() {
     scene.active = plain(&[1, 2, 3, 4]);
     let status = Status { role: RoleName::Follower, ..scene.status(1, 2, 1) };
     let change = write(2, 1, Some(&scene.active));
-    scene.checks.on_turn(&status, Some(Term(1)), &[&change]);
+    scene.world.record_turn(&status, Some(Term(1)), &[&change]);
     scene.assert_fails(None);
 }
 
@@ -248,7 +260,8 @@ fn ids_are_used_once() {
     for before in [plain(&[1, 2]), members(&[1, 2, 3], &[], &[7])] {
         let mut scene = Fixture::settled();
         scene.append(2, Some(&before));
-        scene.checks.commit_max = Index(2);
+        scene.sync(&[1, 2, 3], 2);
+        scene.commit(2, 2);
         scene.append(3, Some(&plain(&[1, 2, 3])));
         scene.assert_fails(Check::IdsNeverReused);
     }
@@ -259,8 +272,8 @@ fn vote(scene: &mut Fixture, voter: u64, candidate: u64, term: u64) {
     let body = Body::VoteAnswer { granted: true };
     let hard_state = HardState { term: Term(term), vote: Some(to), commit: Index::ZERO };
     let kept = Write { hard_state, entries: Vec::new(), ..write(1, term, None) };
-    scene.checks.on_synced(from, &kept);
-    scene.checks.on_message(&Message { from, to, term: Term(term), body });
+    scene.world.ledger.on_synced(from, &kept);
+    scene.world.publish(&Notice::Message(&Message { from, to, term: Term(term), body }));
 }
 
 #[test]
@@ -272,8 +285,7 @@ fn joint_election_needs_a_quorum_of_both_halves() {
         for voter in voters {
             vote(&mut scene, *voter, 1, 3);
         }
-        let last = Position::new(Term(1), Index(2));
-        scene.checks.on_leader(MemberId(1), Term(3), Some(last));
+        scene.elect(1, Position::new(Term(1), Index(2)));
         scene.assert_fails((!is_elected).then_some(Check::ElectedByQuorum));
     }
 }
@@ -293,13 +305,12 @@ fn removed_leader_is_detected() {
             ..write(1, 1, None)
         };
         let status = Status { role: RoleName::Follower, ..scene.status(4, 2, 0) };
-        scene.checks.on_turn(&status, None, &[&log]);
-        scene.checks.on_synced(MemberId(4), &log);
+        scene.world.record_turn(&status, None, &[&log]);
+        scene.world.ledger.on_synced(MemberId(4), &log);
         for voter in [1, 2, 3] {
             vote(&mut scene, voter, 4, 3);
         }
-        let last = Position::new(Term(1), Index(2));
-        scene.checks.on_leader(MemberId(4), Term(3), Some(last));
+        scene.elect(4, Position::new(Term(1), Index(2)));
         scene.assert_fails((!may_lead).then_some(Check::RemovedNeverLeads));
     }
 }
@@ -310,7 +321,7 @@ fn apply_before_commit_is_detected() {
     let mut scene = Fixture::new();
     scene.append(1, None);
     scene.sync(&[1, 2, 3], 1);
-    scene.checks.on_committed(MemberId(2), Term(1), &write(1, 1, None).entries);
+    scene.world.record_commit(MemberId(2), &write(1, 1, None).entries);
     scene.assert_fails(Check::CommittedIsDurable);
 }
 
@@ -320,17 +331,18 @@ fn apply_before_commit_is_detected() {
 fn leader_completeness_compares_terms() {
     let lacks = |term_of_second: u64| {
         let mut scene = Fixture::settled();
-        for (index, term) in [(1, 1), (2, 2)] {
-            let entries = write(index, term, None).entries;
-            scene.checks.on_committed(MemberId(1), Term(term), &entries);
-        }
+        scene.world.record_commit(MemberId(1), &write(1, 1, None).entries);
+        let second = write(2, 2, None);
+        ids(&[1, 3]).for_each(|id| scene.world.ledger.on_synced(id, &second));
+        let status = Status { term: Term(2), ..scene.status(1, 2, 2) };
+        scene.world.record_turn(&status, Some(Term(2)), &[&second]);
+        scene.world.record_commit(MemberId(1), &second.entries);
         let writes = [1, 2, 3].map(|index| write(index, term_of_second.min(index), None));
         let status = scene.status(2, 3, 0);
-        scene.checks.on_turn(&status, None, &writes.each_ref());
-        let last = Position::new(Term(term_of_second), Index(3));
-        scene.checks.on_leader(MemberId(2), Term(3), Some(last));
-        let mut found = std::iter::from_fn(|| scene.checks.first_violation());
-        found.any(|violation| violation.check == Check::LeaderCompleteness)
+        scene.world.record_turn(&status, None, &writes.each_ref());
+        vote(&mut scene, 3, 2, 3);
+        scene.elect(2, Position::new(Term(term_of_second), Index(3)));
+        scene.world.findings().violation.take().map(|violation| violation.check)
     };
-    assert_eq!([1, 2].map(lacks), [true, false]);
+    assert_eq!([1, 2].map(lacks), [Some(Check::LeaderCompleteness), None]);
 }

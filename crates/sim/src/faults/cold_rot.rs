@@ -21,12 +21,15 @@ use kvraft_kv::{DamagedRecordName, VERSION_STORAGE};
 use kvraft_simdisk::SimDisk;
 use kvraft_store::{Options, TableView};
 
-use crate::faults::rot::record_segments;
-
+use super::tolerance::{is_healthy, reachable_members, spare};
 use crate::{
-    types::violation::{Check, Violation},
-    world::World,
+    checks::exemptions,
+    plan::Fault,
+    world::{Actor, Milestone, Registration, Signal, World, record_segments},
 };
+
+pub(super) const REGISTRATION: Registration =
+    Registration { create: |_| Some(Box::<ColdRot>::default()), ..Registration::EMPTY };
 
 /// The most records that one fault damages.
 const RECORD_COUNT_MAX: u64 = 12;
@@ -36,12 +39,10 @@ const UNFINISHED_SNAPSHOT: &str = "table.part";
 
 /// The damage that is not known to be repaired.
 #[derive(Debug, Default)]
-pub(crate) struct ColdRot {
+struct ColdRot {
     flips: Vec<Flip>,
     /// The servers that may have repaired their records since these were last verified.
     changed: BTreeSet<MemberId>,
-    /// The servers that were ever damaged, even if they are repaired.
-    hit: BTreeSet<MemberId>,
     /// The one server whose damaged records stay damaged after they are compacted. On all other
     /// servers, the simulator undoes that damage.
     keeps_compacted: MemberId,
@@ -68,55 +69,45 @@ impl Flip {
     }
 }
 
-impl ColdRot {
-    pub(crate) fn is_outstanding(&self) -> bool {
-        !self.flips.is_empty()
-    }
-
-    pub(crate) fn has_hit(&self, id: MemberId) -> bool {
-        self.hit.contains(&id)
-    }
-
-    pub(crate) fn on_changed(&mut self, id: MemberId) {
-        self.changed.insert(id);
-    }
-
-    /// Reports a liveness violation as `DamageIsRepaired` if damaged records remain. A follower that
-    /// waits for a damaged record stops applying entries, and eventually stops accepting them.
-    pub(crate) fn explain(&self, violation: Violation) -> Violation {
-        let is_stuck = matches!(
-            violation.check,
-            Check::Progress | Check::Convergence | Check::LogsKeepSyncing
-        );
-        let Some(Flip { server, .. }) = self.flips.first().filter(|_| is_stuck) else {
-            return violation;
-        };
-        let detail = format!("server {server} still has damaged records; {}", violation.detail);
-        Violation::new(Check::DamageIsRepaired, detail)
+impl Actor for ColdRot {
+    fn on_signal(&mut self, world: &mut World, signal: &Signal) {
+        match *signal {
+            Signal::Fault(item, Fault::ColdRot { draw }) => {
+                let result = self.inject(world, draw);
+                world.notes.add_error(item, result);
+            }
+            Signal::Milestone(id, Milestone::Repair | Milestone::Start | Milestone::Snapshot) => {
+                _ = self.changed.insert(id)
+            }
+            Signal::Tick => self.track(world),
+            _ => {}
+        }
     }
 }
 
-impl World {
+impl ColdRot {
     /// Injects a `cold-rot` fault, which flips bits in stored records. If nothing could be damaged,
     /// the error explains why.
-    pub(crate) fn rot_cold(&mut self, draw: u64) -> Result<(), &'static str> {
-        self.find_repaired();
-        let reachable = self.reachable_members(None);
+    fn inject(&mut self, world: &mut World, draw: u64) -> Result<(), &'static str> {
+        world.find_repaired();
+        let reachable = reachable_members(world, None);
         let [members] = &reachable[..] else {
             return Err("had no effect: a membership change is pending");
         };
-        if self.config.scrub_interval.is_zero() || self.checks.cluster_version() < VERSION_STORAGE {
+        if world.config.scrub_interval.is_zero()
+            || world.ledger.model.newest().version < VERSION_STORAGE
+        {
             return Err(
                 "had no effect: it needs the setting `scrub-interval` and the newest cluster \
                  version",
             );
         }
         let ids = members.ids();
-        if !ids.iter().all(|id| self.servers.contains_key(id) && self.is_healthy(*id)) {
-            return Err("had no effect: a member is missing or already damaged");
+        if !ids.iter().all(|id| world.servers.contains_key(id) && is_healthy(world, *id)) {
+            return Err(spare(world, "had no effect: a member is missing or already damaged"));
         }
         let mut prng = Prng::new(draw);
-        let stored = members.voters().iter().map(|id| records(&self.servers[id].disk));
+        let stored = members.voters().iter().map(|id| records(&world.servers[id].disk));
         let stored: Vec<_> = members.voters().iter().copied().zip(stored).collect();
         let mut chosen = BTreeSet::new();
         for _ in 0..prng.between(1, RECORD_COUNT_MAX) {
@@ -124,60 +115,71 @@ impl World {
             let Some((revision, value)) = prng.pick(records) else { continue };
             if chosen.insert(value) {
                 let others = ids.iter().filter(|id| *id != keeper);
-                others.for_each(|id| self.flip_record(*id, *revision, value, &mut prng));
+                others.for_each(|id| self.flip_record(world, *id, *revision, value, &mut prng));
             }
         }
-        let hit: BTreeSet<_> = self.cold_rot.flips.iter().map(|flip| flip.server).collect();
+        let hit: BTreeSet<_> = self.flips.iter().map(|flip| flip.server).collect();
         let first = hit.first().ok_or("had no effect: the servers share no record in a segment")?;
-        self.cold_rot.keeps_compacted = *first;
-        self.sometimes.cold_rots += 1;
-        self.sometimes.cold_rots_everywhere += u64::from(hit.len() == ids.len());
+        self.keeps_compacted = *first;
+        world.sometimes.cold_rots += 1;
+        world.sometimes.cold_rots_everywhere += u64::from(hit.len() == ids.len());
         Ok(())
     }
 
-    fn flip_record(&mut self, server: MemberId, revision: i64, value: &[u8], prng: &mut Prng) {
+    fn flip_record(
+        &mut self,
+        world: &mut World,
+        server: MemberId,
+        revision: i64,
+        value: &[u8],
+        prng: &mut Prng,
+    ) {
         let offset = usize::try_from(prng.below(value.len() as u64)).unwrap_or(0);
         let mask = 1 << prng.below(8);
-        if flip_all(&self.servers[&server].disk, value, offset, mask) {
+        if flip_all(&world.servers[&server].disk, value, offset, mask) {
             let mut damaged = value.to_vec();
             damaged[offset] ^= mask;
-            self.cold_rot.flips.push(Flip { server, revision, damaged, offset, mask });
-            self.cold_rot.hit.insert(server);
-            self.cold_rot.on_changed(server);
+            self.flips.push(Flip { server, revision, damaged, offset, mask });
+            world.server(server).has_flipped_records = true;
+            self.changed.insert(server);
         }
     }
 
     /// Stops tracking the damage that servers have repaired. Also undoes the damage to compacted
     /// records on all servers but one, because compaction may have removed the only intact copy.
-    pub(crate) fn track_cold_rot(&mut self) {
-        let (it, compacted) = (&mut self.cold_rot, self.states.compacted());
-        for flip in it.flips.iter_mut().filter(|flip| flip.revision <= compacted) {
-            if flip.server != it.keeps_compacted && !flip.damaged.is_empty() {
-                flip.undo(&self.servers[&flip.server].disk);
-                it.changed.insert(flip.server);
+    fn track(&mut self, world: &mut World) {
+        let compacted = world.ledger.model.newest().compacted;
+        for flip in self.flips.iter_mut().filter(|flip| flip.revision <= compacted) {
+            if flip.server != self.keeps_compacted && !flip.damaged.is_empty() {
+                flip.undo(&world.servers[&flip.server].disk);
+                self.changed.insert(flip.server);
+                world.counts.add(exemptions::COMPACTED_DAMAGE, 1);
             }
         }
-        for id in std::mem::take(&mut it.changed) {
-            if self.cold_rot.flips.iter().any(|flip| flip.server == id) {
-                self.forget_if_repaired(id);
+        for id in std::mem::take(&mut self.changed) {
+            if self.flips.iter().any(|flip| flip.server == id) {
+                self.forget_if_repaired(world, id);
             }
         }
     }
 
-    fn forget_if_repaired(&mut self, id: MemberId) {
-        let (it, disk) = (&mut self.cold_rot, &self.servers[&id].disk);
+    fn forget_if_repaired(&mut self, world: &mut World, id: MemberId) {
+        let disk = world.servers[&id].disk.clone();
         let has_snapshot = disk.peek_size(UNFINISHED_SNAPSHOT).is_some();
-        let applied = self.servers.lanes(id).map(|lanes| lanes.machine.kv().applied().index.0);
-        if has_snapshot && applied != Some(self.checks.agreed().len() as u64) {
+        let applied = world.servers.lanes(id).map(|lanes| lanes.machine.kv().applied().index.0);
+        if has_snapshot && applied != Some(world.ledger.agreed().len() as u64) {
             // An intact table proves nothing yet, because the snapshot may replace it.
-            return it.on_changed(id);
+            self.changed.insert(id);
+            return;
         }
-        if is_intact(disk) {
+        if is_intact(&disk) {
+            world.server(id).has_flipped_records = false;
             // A server that has caught up keeps an interrupted snapshot for up to an hour, and does
             // not scrub it. Undo that damage, which would otherwise stay outstanding.
-            for mut flip in it.flips.extract_if(.., |flip| flip.server == id) {
+            for mut flip in self.flips.extract_if(.., |flip| flip.server == id) {
                 if has_snapshot {
-                    flip.undo(disk);
+                    world.counts.add(exemptions::UNREAD_DAMAGE, 1);
+                    flip.undo(&disk);
                 }
             }
         }

@@ -1,22 +1,27 @@
-//! The second phase: some servers stay broken permanently, and the others must make progress.
+//! Ends the fault phase. First a majority is repaired while the other servers stay broken, and
+//! later all servers.
 //!
 //! Transient faults heal by chance and hide bugs that a permanent fault exposes: a server that
 //! receives nothing and forces repeated elections, or a leader that does not notice that its
 //! messages are lost.
 
-mod stalls;
-
 use std::{collections::BTreeSet, time::Duration};
 
-use kvraft_base::{Index, MemberId, Prng};
+use kvraft_base::{MemberId, Prng, majority};
+use kvraft_replica::LaneId;
 
-use crate::network::{Endpoint, Partition};
+use super::tolerance::{is_healthy, reachable_members};
 use crate::{
-    types::violation::{Check, Violation},
-    world::{
-        Event, World,
-        server::{LaneId, Lifecycle},
-    },
+    checks::exemptions,
+    clock::RATE_PPM,
+    network::{Endpoint, Partition},
+    workloads::Clients,
+    world::{Actor, Lifecycle, Registration, Repairs, Signal, Stage, World},
+};
+
+pub(super) const REGISTRATION: Registration = Registration {
+    create: |world| Some(Box::new(Repair(world.root.fork("repair")))),
+    ..Registration::EMPTY
 };
 
 /// The permanent fault of a server.
@@ -61,137 +66,72 @@ const FATES: [Fate; 10] = [
 /// The latency multiplier of a slow disk.
 const SLOWNESS: u64 = 50;
 
-/// Tracks the permanently repaired servers, which must make progress.
-#[derive(Debug)]
-pub(crate) struct SecondPhase {
-    has_begun: bool,
-    /// The repaired servers. Empty during the fault phase, and again once all servers are repaired.
-    repaired: BTreeSet<MemberId>,
-    /// Whether a broken server is reachable by only some of the others.
-    is_partial: bool,
-    prng: Prng,
-}
+struct Repair(Prng);
 
-impl SecondPhase {
-    pub(crate) fn new(prng: Prng) -> Self {
-        Self { has_begun: false, repaired: BTreeSet::new(), is_partial: false, prng }
-    }
-
-    pub(crate) fn has_begun(&self) -> bool {
-        self.has_begun
-    }
-
-    pub(crate) fn begin(&mut self) {
-        self.has_begun = true;
-    }
-
-    pub(crate) fn repair_all(&mut self) {
-        self.repaired.clear();
-    }
-
-    /// Whether the server is expected to work. False only for a server that is left broken after
-    /// the fault phase.
-    pub(crate) fn is_repaired(&self, id: MemberId) -> bool {
-        self.repaired.is_empty() || self.repaired.contains(&id)
+impl Actor for Repair {
+    fn on_signal(&mut self, world: &mut World, signal: &Signal) {
+        match signal {
+            Signal::Stage(Stage::Quorum) => self.repair_majority(world),
+            Signal::Stage(Stage::Recovery) => {
+                heal_links(world);
+                world.repairs = Repairs::default();
+                world.server_ids().into_iter().for_each(|id| mend(world, id));
+            }
+            Signal::Tick => abandon_stranded_founders(world),
+            _ => {}
+        }
     }
 }
 
-impl World {
-    /// Permanently repairs a majority and leaves the others broken.
-    pub(crate) fn begin_second_phase(&mut self) {
-        // Clone the generator, so that the number of draws here does not affect the faults of the
-        // broken servers.
-        let prng = &mut self.second_phase.prng.clone();
-        self.note_unfinished_items();
-        self.operators.dismiss();
-        self.end_volume_faults();
-        self.find_repaired();
-        let repaired = self.draw_repaired(prng);
-        let members = self.members_in_use();
-        let leader = self.leader();
-        self.end_plan();
-        for id in self.server_ids() {
-            if repaired.contains(&id) {
-                self.mend(id);
-            } else if members.contains(&id) {
-                let fate = prng.one_of(&FATES);
-                // Hang the leader's disk more often, because the cluster depends on it most.
-                let hangs = leader == Some(id) && prng.chance(1, 3);
-                self.leave(id, if hangs { Fate::Hung } else { fate });
-            }
-        }
-        for (id, client) in &mut self.clients {
-            if !client.contacts_only(&repaired) {
-                self.plan_notes.on_reserve_skipped(*id);
-            } else if let Some(pause) = client.grant() {
-                self.heap.push(self.now + pause, Event::ClientWake { client: *id });
-            }
-        }
-        self.second_phase.repaired = repaired;
-    }
-
-    /// Picks the servers to repair: all members or a majority, plus any others that may be needed.
-    fn draw_repaired(&self, prng: &mut Prng) -> BTreeSet<MemberId> {
-        let servers = self.members_in_use();
-        let able = servers.iter().filter(|id| !self.may_wait_for_others(**id)).count();
+impl Repair {
+    fn repair_majority(&mut self, world: &mut World) {
+        world.find_repaired();
+        let (members, leader) = (world.members_in_use(), world.leader());
+        let able = members.iter().filter(|id| !world.may_wait_for_others(**id)).count();
         // Leave no server broken while damaged records remain, because any server may have the only
         // intact copy of one.
-        let leaves_broken = self.config.leave_broken && !self.cold_rot.is_outstanding();
-        let mut repaired = if leaves_broken && servers.len() / 2 < able {
-            self.draw_majority(&servers, prng)
+        let mut repaired = if world.config.leave_broken
+            && !world.has_flipped_records()
+            && members.len() / 2 < able
+        {
+            self.draw_majority(world, &members)
         } else {
-            servers.into_iter().collect()
+            members.iter().copied().collect()
         };
-        self.add_needed(&mut repaired);
-        repaired
-    }
-
-    /// Adds the servers that must also be repaired after the fault phase: a quorum of every
-    /// configuration that may still become active, and the learners that may be promoted.
-    fn add_needed(&self, repaired: &mut BTreeSet<MemberId>) {
-        let reachable = self.reachable_members(None);
-        let is_there = |id: &MemberId| self.servers.contains_key(id) && self.is_healthy(*id);
-        // A server with a damaged table can still vote, so it is added to `repaired` too if the
-        // healthy servers alone do not form a quorum.
-        let is_able = |id: &MemberId| {
-            self.servers.get(id).is_some_and(|server| server.lifecycle == Lifecycle::InUse)
-        };
-        for members in &reachable {
-            let promoted = members.learners().iter().filter(|learner| learner.promote);
-            repaired.extend(promoted.map(|learner| learner.id).filter(is_able));
-        }
-        for members in &reachable {
-            let ids = members.ids();
-            let sound = ids.iter().filter(|id| is_there(id));
-            for id in sound.chain(ids.iter().filter(|id| is_able(id) && !self.is_healthy(**id))) {
-                let counts = |id: MemberId| repaired.contains(&id) && is_able(&id);
-                let has_healthy = members.is_quorum(|id| counts(id) && self.is_healthy(id));
-                if has_healthy || !self.is_healthy(*id) && members.is_quorum(counts) {
-                    break;
-                }
-                repaired.insert(*id);
+        add_needed(world, &mut repaired);
+        heal_links(world);
+        for id in world.server_ids() {
+            if repaired.contains(&id) {
+                mend(world, id);
+            } else if members.contains(&id) {
+                // Hang the leader's disk more often, because the cluster depends on it most.
+                let hangs = leader == Some(id) && self.0.chance(1, 3);
+                let fate = if hangs { Fate::Hung } else { self.0.one_of(&FATES) };
+                self.leave(world, id, fate);
             }
         }
+        world.repairs.repaired = repaired;
     }
 
     /// Picks a majority, if possible including a server to which a client is pinned.
-    fn draw_majority(&self, servers: &[MemberId], prng: &mut Prng) -> BTreeSet<MemberId> {
+    fn draw_majority(&mut self, world: &mut World, servers: &[MemberId]) -> BTreeSet<MemberId> {
         let count = servers.len() as u64;
-        let wanted = prng.between(count / 2 + 1, count);
-        let mut homes: Vec<MemberId> =
-            self.clients.values().filter_map(|c| c.pinned_to()).collect();
+        let wanted = self.0.between(count / 2 + 1, count);
+        let mut homes = world.with(|clients: &mut Clients, _| clients.homes());
         homes.retain(|home| servers.contains(home));
-        let mut repaired: BTreeSet<MemberId> = prng.pick(&homes).copied().into_iter().collect();
+        let mut repaired: BTreeSet<MemberId> = self.0.pick(&homes).copied().into_iter().collect();
         while (repaired.len() as u64) < wanted {
-            repaired.insert(*prng.pick(servers).expect("at least one server"));
+            repaired.extend(self.0.pick(servers));
         }
         // A server with a damaged disk may need its peers before it can count toward a quorum, so
         // also repair a majority of undamaged servers.
-        let majority = servers.len() / 2 + 1;
-        let is_able = |id: &MemberId| !self.disks.is_damaged(*id) && !self.may_wait_for_others(*id);
-        let sound = || servers.iter().filter(|id| is_able(id));
+        let sound = || {
+            servers
+                .iter()
+                .filter(|id| !world.servers[id].is_damaged && !world.may_wait_for_others(**id))
+        };
         for id in sound() {
-            if majority <= sound().filter(|id| repaired.contains(id)).count() {
+            if sound().filter(|id| repaired.contains(id)).count() > servers.len() / 2 {
                 break;
             }
             repaired.insert(*id);
@@ -199,96 +139,131 @@ impl World {
         repaired
     }
 
-    fn leave(&mut self, id: MemberId, fate: Fate) {
-        self.sometimes.left_behind += 1;
-        self.trace.record(self.now, None, "leave", id.0, || format!("s{id} {fate:?}"));
-        self.record_world("LeftBroken", format_args!("server{id} {fate:?}"));
-        let servers = self.server_ids();
+    fn leave(&mut self, world: &mut World, id: MemberId, fate: Fate) {
+        world.sometimes.left_behind += 1;
+        world.trace.record(world.now, None, "leave", id.0, || format!("s{id} {fate:?}"));
+        world.record_world("LeftBroken", format_args!("server{id} {fate:?}"));
+        let servers = world.server_ids();
         match fate {
-            Fate::Down => self.kill(id),
-            Fate::Paused => self.pause(id),
-            Fate::Cut => self.disconnect(id),
-            Fate::Deaf => self.network.partition(&Partition::Deaf(id), &servers),
-            Fate::Mute => self.network.partition(&Partition::Mute(id), &servers),
+            Fate::Down => world.kill(id),
+            Fate::Paused => world.pause(id),
+            Fate::Cut => world.disconnect(id),
+            Fate::Deaf => world.network.partition(&Partition::Deaf(id), &servers),
+            Fate::Mute => world.network.partition(&Partition::Mute(id), &servers),
             Fate::OneWay => {
-                self.second_phase.is_partial = true;
-                self.block_some(id, &servers);
+                world.repairs.is_partial = true;
+                for peer in servers.into_iter().filter(|peer| *peer != id) {
+                    let (here, there) = (Endpoint::Server(id), Endpoint::Server(peer));
+                    if let Some((from, to)) =
+                        self.0.one_of(&[Some((here, there)), Some((there, here)), None])
+                    {
+                        world.network.block(from, to);
+                    }
+                }
             }
-            Fate::Flapping => self.after(Duration::ZERO, Event::Flap { server: id }),
-            Fate::Slow => self.servers[&id].disk.set_slowness(SLOWNESS),
-            Fate::Hung => self.set_disk_hangs(id, true),
-            Fate::Left => {
-                let mut prng = self.second_phase.prng.fork(&format!("hung lane {id}"));
-                let lane = prng.one_of(&[None, Some(LaneId::Table), Some(LaneId::Machine)]);
-                self.set_hung_lane(id, lane);
-            }
+            Fate::Flapping => self.flap(world, id),
+            Fate::Slow => world.servers[&id].disk.set_slowness(SLOWNESS),
+            Fate::Hung => world.set_disk_hangs(id, true),
+            Fate::Left => world.set_hung_lane(
+                id,
+                self.0.one_of(&[None, Some(LaneId::Table), Some(LaneId::Machine)]),
+            ),
         }
     }
 
-    /// Toggles the connectivity of a flapping server and schedules the next toggle.
-    pub(crate) fn on_flap(&mut self, id: MemberId) {
-        if self.second_phase.repaired.is_empty() {
-            return; // The server was repaired.
+    /// Toggles the connectivity of a server, and schedules the next toggle.
+    fn flap(&mut self, world: &mut World, id: MemberId) {
+        if world.stage >= Stage::Recovery {
+            return;
         }
-        if self.network.is_offline(Endpoint::Server(id)) {
-            self.reconnect(id);
+        if world.network.is_offline(Endpoint::Server(id)) {
+            world.reconnect(id);
         } else {
-            self.disconnect(id);
+            world.disconnect(id);
         }
-        let pause =
-            self.second_phase.prng.duration(Duration::from_millis(20), Duration::from_secs(1));
-        self.after(pause, Event::Flap { server: id });
+        let pause = self.0.duration(Duration::from_millis(20), Duration::from_secs(1));
+        world.later(pause, move |it: &mut Self, world| it.flap(world, id));
     }
+}
 
-    /// Blocks one direction, or none, of each of the server's links.
-    fn block_some(&mut self, id: MemberId, servers: &[MemberId]) {
-        for peer in servers.iter().filter(|peer| **peer != id) {
-            let (here, there) = (Endpoint::Server(id), Endpoint::Server(*peer));
-            match self.second_phase.prng.below(3) {
-                0 => self.network.block(here, there),
-                1 => self.network.block(there, here),
-                _ => {}
+/// Adds the servers that must also be repaired after the fault phase: a quorum of every
+/// configuration that may still become active, and the learners that may be promoted.
+fn add_needed(world: &World, repaired: &mut BTreeSet<MemberId>) {
+    let reachable = reachable_members(world, None);
+    // A server with a damaged table can still vote, so it is added to `repaired` too if the healthy
+    // servers alone do not form a quorum.
+    let is_able =
+        |id: &MemberId| world.servers.get(id).is_some_and(|it| it.lifecycle == Lifecycle::InUse);
+    let is_sound = |id: &MemberId| is_able(id) && is_healthy(world, *id);
+    for members in &reachable {
+        let promoted = members.learners().iter().filter(|learner| learner.promote);
+        repaired.extend(promoted.map(|learner| learner.id).filter(is_able));
+    }
+    for members in &reachable {
+        let (sound, others): (Vec<_>, Vec<_>) =
+            members.ids().into_iter().filter(is_able).partition(is_sound);
+        for id in sound.into_iter().chain(others) {
+            let counts = |id: MemberId| repaired.contains(&id) && is_able(&id);
+            if members.is_quorum(|id| counts(id) && is_sound(&id))
+                || !is_sound(&id) && members.is_quorum(counts)
+            {
+                break;
             }
+            repaired.insert(id);
         }
     }
+}
 
-    /// Whether the repaired servers have served their clients and applied all committed entries.
-    /// The leader must have applied them too, since only it can renew leases. If a broken server
-    /// has one-way links, the condition is weaker: a leader must have a quorum and have committed
-    /// its whole log. The broken server may then be the leader, and its followers do not relay
-    /// entries to the servers that it cannot reach.
-    pub(crate) fn have_repaired_progressed(&self) -> bool {
-        if self.second_phase.is_partial {
-            return self.has_stable_leader();
+fn heal_links(world: &mut World) {
+    world.trace.record(world.now, None, "heal", 0, String::new);
+    world.record_world("Heal", "no more faults from the plan");
+    world.heal_links();
+}
+
+/// Clears all faults of a server and starts it. A server whose disk has lost acknowledged state is
+/// started too, to check that the cluster rejects it.
+fn mend(world: &mut World, id: MemberId) {
+    let (now, server) = (world.now, world.server(id));
+    if !matches!(server.lifecycle, Lifecycle::InUse | Lifecycle::DataLost) {
+        return;
+    }
+    server.disk.clear_crash_point();
+    server.disk.mend();
+    server.clock.set_rate(now, RATE_PPM);
+    let was_filled = std::mem::take(&mut server.is_filled);
+    world.counts.add(exemptions::FOREIGN_FILES, was_filled.into());
+    world.impose_conditions(id);
+    world.network.reconnect(Endpoint::Server(id));
+    world.set_disk_hangs(id, false);
+    world.set_hung_lane(id, None);
+    world.resume(id);
+    world.on_clock_changed(id);
+    world.start(id);
+    world.connect_all();
+}
+
+/// Acts as the operator, who gives up an initial member that cannot be admitted to the running
+/// cluster. Too few other initial members are left to confirm that it has never voted with another
+/// disk, so it is right to keep waiting. With `auto-rejoin`, it must replace itself.
+fn abandon_stranded_founders(world: &mut World) {
+    if world.config.auto_rejoin || world.ledger.agreed().is_empty() {
+        return;
+    }
+    let founders = (1..=world.config.servers).map(MemberId);
+    for id in founders.clone() {
+        if !world.servers.lanes(id).is_some_and(|it| it.node.raft().awaits_admission()) {
+            continue;
         }
-        let end = Index(self.checks.agreed().len() as u64);
-        let has_applied =
-            |id| self.servers.lanes(id).is_some_and(|it| it.machine.kv().applied().index == end);
-        let repaired = &self.second_phase.repaired;
-        self.leader().is_some_and(has_applied)
-            && self.have_stalled_stepped_aside()
-            && self.clients.values().all(|it| it.is_done() || !it.contacts_only(repaired))
-            && self.members_in_use().into_iter().filter(|id| repaired.contains(id)).all(has_applied)
-    }
-
-    fn has_stable_leader(&self) -> bool {
-        let Some(leader) = self.leader() else { return false };
-        let (_, members) = self.checks.members_of(leader);
-        let status = |id: &MemberId| Some(self.servers.lanes(*id)?.node.raft().own_status());
-        let has_all = status(&leader).is_some_and(|status| status.commit == status.last.index);
-        has_all
-            && members
-                .is_quorum(|id| status(&id).is_some_and(|status| status.leader == Some(leader)))
-    }
-
-    /// The violation for repaired servers that made no progress within `after`.
-    pub(crate) fn no_progress(&self, after: Duration) -> Violation {
-        let repaired: Vec<_> = self.second_phase.repaired.iter().map(ToString::to_string).collect();
-        let detail = format!(
-            "healthy servers {} made no progress {}",
-            repaired.join(", "),
-            self.describe_state(after)
-        );
-        Violation::new(Check::Progress, detail)
+        let (members, count) = (world.members_in_use(), founders.clone().count());
+        let can_confirm = |peer: &MemberId| {
+            *peer != id && members.contains(peer) && world.repairs.is_repaired(*peer)
+        };
+        if members.contains(&id)
+            && founders.clone().filter(can_confirm).count() <= count - majority(count)
+        {
+            world.trace_server(id, "abandon", id.0, String::new);
+            world.counts.add(exemptions::STRANDED_FOUNDER, 1);
+            world.destroy(id);
+        }
     }
 }

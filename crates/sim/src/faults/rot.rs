@@ -10,17 +10,19 @@
 //! - until a damaged server is repaired, the other servers form a quorum in every configuration
 //!   that may become active, so acknowledged data stays on a quorum.
 
-use std::{collections::BTreeSet, ops::Range};
+use std::ops::Range;
 
 use kvraft_base::{Disk, MemberId, Prng};
-use kvraft_replica::Fatal;
 use kvraft_simdisk::{SECTOR_SIZE_BYTES, SimDisk};
-use kvraft_store::{DumpItem, Note, TableError, dump};
+use kvraft_store::{DumpItem, dump};
 
-use crate::plan::{Decay, Part};
+use super::tolerance::{NEEDS_DATA, can_others_lead, may_lose, may_wipe, spare};
 use crate::{
-    types::{config::ClusterConfig, sometimes::Sometimes},
-    world::{World, server::Lifecycle, servers::Servers},
+    plan::{Decay, Fault, Part},
+    world::{
+        Actor, Lifecycle, Registration, Signal, World, has_journal_damage, record_segments,
+        segments,
+    },
 };
 
 const SECTOR: u64 = SECTOR_SIZE_BYTES as u64;
@@ -28,170 +30,119 @@ const SECTOR: u64 = SECTOR_SIZE_BYTES as u64;
 /// The maximum number of sectors in a faulty write.
 const SECTOR_COUNT_MAX: u64 = 8;
 
-/// Tracks the damage done to disks.
-#[derive(Debug)]
-pub(crate) struct Disks {
-    cost_prng: Prng,
-    /// Servers whose disk was ever damaged.
-    hit: BTreeSet<MemberId>,
-    /// The damaged servers that are not yet known to be repaired.
-    damaged: BTreeSet<MemberId>,
-}
+pub(super) const REGISTRATION: Registration =
+    Registration { create: |_| Some(Box::new(Rot)), ..Registration::EMPTY };
 
-impl Disks {
-    pub(crate) fn new(cost_prng: Prng) -> Self {
-        Self { cost_prng, hit: BTreeSet::new(), damaged: BTreeSet::new() }
-    }
+struct Rot;
 
-    /// Creates a disk with this run's latencies.
-    pub(crate) fn make(&mut self, id: MemberId, config: &ClusterConfig) -> SimDisk {
-        SimDisk::new(&format!("s{id}"), config.disk_costs(&mut self.cost_prng))
-    }
-
-    pub(crate) fn on_damaged(&mut self, id: MemberId) {
-        self.hit.insert(id);
-        self.damaged.insert(id);
-    }
-
-    pub(crate) fn was_damaged(&self, id: MemberId) -> bool {
-        self.hit.contains(&id)
-    }
-
-    pub(crate) fn is_damaged(&self, id: MemberId) -> bool {
-        self.damaged.contains(&id)
-    }
-
-    /// Marks as repaired the running servers that report no missing data and have no damaged sector
-    /// left. Returns how many were marked.
-    fn find_repaired(&mut self, servers: &Servers) -> u64 {
-        let before = self.damaged.len();
-        self.damaged.retain(|id| {
-            let Some(server) = servers.get(id) else { return false };
-            let is_whole = server.lanes.as_ref().is_some_and(|lanes| {
-                let status = lanes.node.status();
-                !status.log_incomplete && !status.state_missing
-            });
-            !is_whole || has_damage(&server.disk)
-        });
-        (before - self.damaged.len()) as u64
-    }
-
-    /// Whether injected damage explains a fatal error. A server may detect the damage while
-    /// running. It then exits, and must be able to restart.
-    pub(crate) fn explain(&self, id: MemberId, fatal: &Fatal) -> bool {
-        let damage = match fatal {
-            Fatal::Damage(damage) | Fatal::Table(TableError::Damage(damage)) => damage,
-            Fatal::Journal(_)
-            | Fatal::Table(TableError::Poisoned { .. } | TableError::Format { .. })
-            | Fatal::Superseded { .. }
-            | Fatal::Removed { .. }
-            | Fatal::FounderRemoved { .. }
-            | Fatal::DiskReplaced { .. }
-            | Fatal::DiskOlder { .. }
-            | Fatal::OthersOlder { .. }
-            | Fatal::Unsupported(_)
-            | Fatal::DirectoryLost(_)
-            | Fatal::Import(_) => return false,
-        };
-        self.was_damaged(id) && matches!(damage, kvraft_base::Damage::Lost { .. })
-    }
-}
-
-impl World {
-    /// Checks that the cluster can do without this part of a server's data.
-    fn check_damage_is_tolerable(&mut self, id: MemberId, part: Part) -> Result<(), &'static str> {
-        if self.servers.get(&id).is_none_or(|server| server.lifecycle != Lifecycle::InUse) {
-            return Err("had no effect: the server is not in use");
-        }
-        self.find_repaired();
-        let may_hit = match part {
-            Part::Journal => self.may_lose(id),
-            // A server with a damaged table still votes, but cannot lead. The damage is thus
-            // tolerable even in a cluster of two, if the other server can lead. The journal must be
-            // intact: without the table, a gap in it leaves the log incomplete, and the server
-            // cannot vote.
-            Part::Table => {
-                self.may_lose(id)
-                    || self.can_others_lead(id) && !has_journal_damage(&self.servers[&id].disk)
+impl Actor for Rot {
+    fn on_signal(&mut self, world: &mut World, signal: &Signal) {
+        let (item, result) = match *signal {
+            Signal::Fault(item, Fault::BadSector { server, part, draw }) => {
+                (item, break_sector(world, server, part, draw))
             }
+            Signal::Fault(item, Fault::Rot { decay, server, part, draw }) => {
+                (item, rot(world, server, decay, part, draw))
+            }
+            _ => return,
         };
-        if !may_hit {
-            return Err("had no effect: no quorum would be left without this server's data");
-        }
-        Ok(())
+        world.notes.add_error(item, result);
     }
+}
 
-    /// Cuts a server's power and corrupts its disk. If nothing could be damaged, the error explains
-    /// why.
-    pub(crate) fn rot(
-        &mut self,
-        id: MemberId,
-        decay: Decay,
-        part: Part,
-        draw: u64,
-    ) -> Result<(), &'static str> {
-        const ONLY_CRASHED: &str =
-            "only crashed the server: the file has no data to damage in this way";
-        self.check_damage_is_tolerable(id, part)?;
-        self.crash(id);
-        let disk = self.servers[&id].disk.reboot();
-        let mut prng = Prng::new(draw);
-        let place = choose(&disk, part, &mut prng).ok_or(ONLY_CRASHED)?;
-        let is_hit = match decay {
-            Decay::Flip => choose_byte(&disk, &place, &mut prng)
-                .is_some_and(|offset| disk.damage(&place.path, offset, 1 << prng.below(8))),
-            Decay::Misdirect => each_pair(&disk, &place, &mut prng, SimDisk::misdirect),
-            Decay::Lose => lose_writes(&disk, &place, &mut prng),
-            Decay::Misread => each_pair(&disk, &place, &mut prng, SimDisk::misread),
-        };
-        let _: std::time::Duration = disk.take_cost();
-        if !is_hit {
-            return Err(ONLY_CRASHED);
-        }
-        self.disks.on_damaged(id);
-        match part {
-            Part::Table => self.sometimes.table_rotted += 1,
-            Part::Journal => self.sometimes.journal_rotted += 1,
-        }
-        match decay {
-            Decay::Flip => {}
-            Decay::Misdirect => self.sometimes.misdirected += 1,
-            Decay::Lose => self.sometimes.writes_lost += 1,
-            Decay::Misread => self.sometimes.misreads += 1,
-        }
-        self.sometimes.newest_rotted += u64::from(place.is_newest);
-        Ok(())
+/// Checks that the cluster can do without this part of a server's data.
+fn check_damage_is_tolerable(
+    world: &mut World,
+    id: MemberId,
+    part: Part,
+) -> Result<(), &'static str> {
+    if world.servers.get(&id).is_none_or(|server| server.lifecycle != Lifecycle::InUse) {
+        return Err("had no effect: the server is not in use");
     }
+    world.find_repaired();
+    let may_hit = match part {
+        Part::Journal => may_lose(world, id),
+        // A server with a damaged table still votes, but cannot lead. The damage is thus
+        // tolerable even in a cluster of two, if the other server can lead. The journal must be
+        // intact: without the table, a gap in it leaves the log incomplete, and the server
+        // cannot vote.
+        Part::Table => {
+            may_lose(world, id)
+                || can_others_lead(world, id) && !has_journal_damage(&world.servers[&id].disk)
+        }
+    };
+    if !may_hit {
+        return Err(spare(world, NEEDS_DATA));
+    }
+    Ok(())
+}
 
-    /// Makes a sector unreadable. The server may give up its data, so the limits of
-    /// [`World::rot`] apply. If no sector could be broken, the error explains why.
-    pub(crate) fn break_sector(
-        &mut self,
-        id: MemberId,
-        part: Part,
-        draw: u64,
-    ) -> Result<(), &'static str> {
-        const NO_SECTOR: &str = "had no effect: the file has no sector to break";
-        self.check_damage_is_tolerable(id, part)?;
-        // A bad sector at the end of the journal costs the whole volume.
-        if part == Part::Journal && self.config.auto_rejoin && !self.may_wipe(id) {
-            return Err("had no effect: no quorum would be left without this server's volume");
-        }
-        let disk = self.servers[&id].disk.clone();
-        let mut prng = Prng::new(draw);
-        let place = choose_whole(&disk, part, &mut prng).ok_or(NO_SECTOR)?;
-        let offset = choose_byte(&disk, &place, &mut prng).ok_or(NO_SECTOR)?;
-        if !disk.break_sector(&place.path, offset) {
-            return Err(NO_SECTOR);
-        }
-        self.disks.on_damaged(id);
-        self.sometimes.bad_sectors += 1;
-        Ok(())
+/// Cuts a server's power and corrupts its disk. If nothing could be damaged, the error explains
+/// why.
+fn rot(
+    world: &mut World,
+    id: MemberId,
+    decay: Decay,
+    part: Part,
+    draw: u64,
+) -> Result<(), &'static str> {
+    const ONLY_CRASHED: &str =
+        "only crashed the server: the file has no data to damage in this way";
+    check_damage_is_tolerable(world, id, part)?;
+    world.crash(id);
+    let disk = world.servers[&id].disk.reboot();
+    let mut prng = Prng::new(draw);
+    let place = choose(&disk, part, &mut prng).ok_or(ONLY_CRASHED)?;
+    let is_hit = match decay {
+        Decay::Flip => choose_byte(&disk, &place, &mut prng)
+            .is_some_and(|offset| disk.damage(&place.path, offset, 1 << prng.below(8))),
+        Decay::Misdirect => each_pair(&disk, &place, &mut prng, SimDisk::misdirect),
+        Decay::Lose => lose_writes(&disk, &place, &mut prng),
+        Decay::Misread => each_pair(&disk, &place, &mut prng, SimDisk::misread),
+    };
+    let _: std::time::Duration = disk.take_cost();
+    if !is_hit {
+        return Err(ONLY_CRASHED);
     }
+    world.server(id).is_damaged = true;
+    match part {
+        Part::Table => world.sometimes.table_rotted += 1,
+        Part::Journal => world.sometimes.journal_rotted += 1,
+    }
+    match decay {
+        Decay::Flip => {}
+        Decay::Misdirect => world.sometimes.misdirected += 1,
+        Decay::Lose => world.sometimes.writes_lost += 1,
+        Decay::Misread => world.sometimes.misreads += 1,
+    }
+    world.sometimes.newest_rotted += u64::from(place.is_newest);
+    Ok(())
+}
 
-    pub(crate) fn find_repaired(&mut self) {
-        self.sometimes.healed += self.disks.find_repaired(&self.servers);
+/// Makes a sector unreadable. The server may give up its data, so the limits of
+/// [`rot`] apply. If no sector could be broken, the error explains why.
+fn break_sector(
+    world: &mut World,
+    id: MemberId,
+    part: Part,
+    draw: u64,
+) -> Result<(), &'static str> {
+    const NO_SECTOR: &str = "had no effect: the file has no sector to break";
+    check_damage_is_tolerable(world, id, part)?;
+    // A bad sector at the end of the journal costs the whole volume.
+    if part == Part::Journal && world.config.auto_rejoin && !may_wipe(world, id) {
+        return Err(spare(world, NEEDS_DATA));
     }
+    let disk = world.servers[&id].disk.clone();
+    let mut prng = Prng::new(draw);
+    let place = choose_whole(&disk, part, &mut prng).ok_or(NO_SECTOR)?;
+    let offset = choose_byte(&disk, &place, &mut prng).ok_or(NO_SECTOR)?;
+    if !disk.break_sector(&place.path, offset) {
+        return Err(NO_SECTOR);
+    }
+    world.server(id).is_damaged = true;
+    world.sometimes.bad_sectors += 1;
+    Ok(())
 }
 
 /// The byte range of a file that may be damaged.
@@ -199,37 +150,6 @@ struct Place {
     path: String,
     bytes: Range<u64>,
     is_newest: bool,
-}
-
-pub(crate) fn segments(disk: &SimDisk) -> Vec<String> {
-    let mut paths = disk.peek_files("journal");
-    paths.retain(|path| path.ends_with(".seg"));
-    paths
-}
-
-pub(crate) fn record_segments(disk: &SimDisk) -> Vec<String> {
-    let mut paths = disk.peek_files("records");
-    paths.retain(|path| path.ends_with(".rec"));
-    paths
-}
-
-fn is_damaged(disk: &SimDisk, path: &str) -> bool {
-    disk.has_damage(path) || disk.has_broken_sectors(path)
-}
-
-/// Whether the segment with the end of the log has an unreadable sector.
-pub(crate) fn is_newest_segment_unreadable(disk: &SimDisk) -> bool {
-    segments(disk).last().is_some_and(|path| disk.has_broken_sectors(path))
-}
-
-fn has_journal_damage(disk: &SimDisk) -> bool {
-    segments(disk).iter().any(|path| is_damaged(disk, path))
-}
-
-fn has_damage(disk: &SimDisk) -> bool {
-    is_damaged(disk, "table")
-        || has_journal_damage(disk)
-        || record_segments(disk).iter().any(|path| is_damaged(disk, path))
 }
 
 /// Picks the table file, a record segment or a journal segment, with its whole byte range.
@@ -339,18 +259,3 @@ fn lose_writes(disk: &SimDisk, place: &Place, prng: &mut Prng) -> bool {
 /// The maximum number of draws in the search for a non-zero byte. This usually finds a small
 /// table's data in a 1 MB file, but sometimes ends on a zero byte.
 const TRY_COUNT_MAX: u32 = 200;
-
-impl Sometimes {
-    pub(crate) fn on_notes(&mut self, notes: &[Note]) {
-        for note in notes {
-            match note {
-                Note::TableSetAside { .. } => self.table_set_aside += 1,
-                Note::StateMissing { .. } => self.hollow_start += 1,
-                Note::LogIncomplete { .. } => self.muted_start += 1,
-                Note::JournalCut { .. } => self.journal_cut += 1,
-                Note::InstallRolledForward { .. } => self.install_completed += 1,
-                _ => {}
-            }
-        }
-    }
-}

@@ -8,84 +8,71 @@ use kvraft_raft::Change;
 use kvraft_replica::DamageStatus;
 
 use crate::{
-    checks::change_requests::reachable,
-    world::{
-        World,
-        server::{Lifecycle, Server},
-    },
+    checks::{ChangeRequests, exemptions, reachable},
+    world::{Lifecycle, World},
 };
 
-/// No further change is requested once this many requests have an unknown outcome.
-const OPEN_COUNT_MAX: usize = 4;
+/// Every configuration that may become active, also if `command` is requested.
+pub(super) fn reachable_members(world: &World, command: Option<&[Change]>) -> Vec<Arc<Members>> {
+    let requests = world.observer::<ChangeRequests>();
+    let open: Vec<&[Change]> = requests.open().chain(command).collect();
+    reachable(world.ledger.possible_members(), &open)
+}
 
-impl World {
-    /// Every configuration that may become active.
-    pub(crate) fn reachable_members(&self, command: Option<&[Change]>) -> Vec<Arc<Members>> {
-        let open: Vec<&[Change]> = self.operators.change_requests.open().chain(command).collect();
-        reachable(self.checks.possible_members(), &open)
-    }
+/// Whether a server is healthy, now or as soon as it is set up.
+pub(super) fn is_healthy(world: &World, id: MemberId) -> bool {
+    // A server that has detected damage in its table is not healthy, because it may be about to
+    // discard that table.
+    let damage = world.servers.lanes(id).map(|lanes| lanes.table.damage_status());
+    !world.has_flipped_records()
+        && damage.is_none_or(|damage| damage == DamageStatus::default())
+        && !world.may_wait_for_others(id)
+        && world
+            .servers
+            .get(&id)
+            .is_none_or(|it| it.lifecycle == Lifecycle::InUse && !it.is_damaged)
+}
 
-    /// Whether a server is healthy, now or as soon as it is set up.
-    pub(crate) fn is_healthy(&self, id: MemberId) -> bool {
-        let is_in_use = |server: &Server| server.lifecycle == Lifecycle::InUse;
-        // A server that has detected damage in its table is not healthy, because it may be about to
-        // discard that table.
-        let damage = self.servers.lanes(id).map(|lanes| lanes.table.damage_status());
-        !self.disks.is_damaged(id)
-            && !self.cold_rot.is_outstanding()
-            && damage.is_none_or(|damage| damage == DamageStatus::default())
-            && !self.may_wait_for_others(id)
-            && self.servers.get(&id).is_none_or(is_in_use)
-    }
+pub(super) const NEEDS_DATA: &str =
+    "had no effect: no quorum would be left without this server's data";
 
-    /// Whether this is an initial member that has never had a log entry. Such a server may have to
-    /// contact most other initial members before it can vote.
-    pub(crate) fn may_wait_for_others(&self, id: MemberId) -> bool {
-        id.0 <= self.config.servers && !self.checks.has_log(id)
-    }
+/// Counts a fault that is skipped for the sake of the quorum, and returns its note.
+pub(super) fn spare(world: &mut World, note: &'static str) -> &'static str {
+    world.counts.add(exemptions::QUORUM_NEEDS_DATA, 1);
+    note
+}
 
-    pub(crate) fn may_request(&mut self, changes: &[Change]) -> bool {
-        let is_allowed = self.operators.change_requests.open().count() < OPEN_COUNT_MAX
-            && self.leaves_quorums(changes);
-        self.sometimes.change_forbidden += u64::from(!is_allowed);
-        is_allowed
-    }
+/// Whether a quorum of healthy servers remains under every outcome of these and the pending changes.
+pub(super) fn leaves_quorums(world: &World, changes: &[Change]) -> bool {
+    reachable_members(world, Some(changes))
+        .iter()
+        .all(|members| members.is_quorum(|id| is_healthy(world, id)))
+}
 
-    /// Whether a quorum of healthy servers remains under every outcome of these and the pending
-    /// changes.
-    pub(crate) fn leaves_quorums(&self, changes: &[Change]) -> bool {
-        let reachable = self.reachable_members(Some(changes));
-        reachable.iter().all(|members| members.is_quorum(|id| self.is_healthy(id)))
-    }
+/// Whether the cluster can tolerate the permanent loss of this server's disk under all pending
+/// changes.
+pub(super) fn may_lose(world: &World, id: MemberId) -> bool {
+    reachable_members(world, None).iter().all(|members| {
+        !members.learners().iter().any(|learner| learner.promote && learner.id == id)
+            && members.is_quorum(|other| other != id && is_healthy(world, other))
+    })
+}
 
-    /// Whether the cluster can tolerate the permanent loss of this server's disk under all pending
-    /// changes.
-    pub(crate) fn may_lose(&self, id: MemberId) -> bool {
-        let reachable = self.reachable_members(None);
-        let mut promoted = reachable.iter().flat_map(|members| members.learners());
-        !promoted.any(|learner| learner.promote && learner.id == id)
-            && reachable
-                .iter()
-                .all(|members| members.is_quorum(|other| other != id && self.is_healthy(other)))
-    }
+/// Whether a quorum remains without this server, even if the learners are promoted.
+pub(super) fn may_wipe(world: &World, id: MemberId) -> bool {
+    let counts = |it| it != id && world.servers.contains_key(&it) && is_healthy(world, it);
+    reachable_members(world, None).iter().all(|members| {
+        let mut promoted = members.draft();
+        promoted.voters.extend(std::mem::take(&mut promoted.learners).into_keys());
+        members.is_quorum(counts) && promoted.finish().is_ok_and(|it| it.is_quorum(counts))
+    })
+}
 
-    /// Whether every other voter is healthy, and at least one has a log as up to date as this
-    /// server's.
-    pub(crate) fn can_others_lead(&self, id: MemberId) -> bool {
-        self.reachable_members(None).iter().all(|members| {
-            let others = || members.voters().iter().filter(|other| **other != id);
-            others().all(|other| self.is_healthy(*other))
-                && others().any(|other| self.checks.is_as_up_to_date(*other, id))
-        })
-    }
-
-    /// Returns false if some voter has permanently lost its disk and one more failure could cost
-    /// the remaining voters their quorum.
-    pub(crate) fn has_spare_voters(&self) -> bool {
-        let (_, members) = self.checks.committed_members();
-        let voters = members.voters();
-        let is_there = |id: MemberId| !self.is_lost(id);
-        let without = |spared: MemberId| members.is_quorum(|id| id != spared && is_there(id));
-        voters.iter().all(|id| is_there(*id)) || voters.iter().all(|id| without(*id))
-    }
+/// Whether every other voter is healthy, and at least one has a log as up to date as this server's.
+pub(super) fn can_others_lead(world: &World, id: MemberId) -> bool {
+    reachable_members(world, None).iter().all(|members| {
+        let others = || members.voters().iter().filter(|other| **other != id);
+        others().all(|other| is_healthy(world, *other))
+            && others().any(|other| world.ledger.is_as_up_to_date(*other, id))
+    })
 }

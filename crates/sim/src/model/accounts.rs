@@ -1,12 +1,6 @@
-//! A reference model of users and roles, which change while clients send requests.
+//! Users, roles and permissions.
 //!
-//! The model authorizes each request independently, from the log alone. No request may be served at
-//! an index at which its user lacked permission, and none may be denied if the user had it.
-//!
-//! Invariant: the model shares only plain values with the state machine that it checks.
-//!
-//! Not covered: passwords and tokens, which the server's API layer handles, and the permissions of
-//! watchers.
+//! Not covered: passwords and tokens, which the server's API layer verifies.
 
 #[cfg(test)]
 mod tests;
@@ -14,155 +8,267 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use kvraft_history::{Action, Operation};
-use kvraft_kv::{AuthRequest, PermissionKind, RequestError, Requester};
+use kvraft_base::LeaseId;
+use kvraft_kv::{
+    Action as AuthAction, AuthAnswer, AuthQuery, AuthRequest, AuthStatus, DeleteRangeRequest,
+    Permission, PermissionKind, PutRequest, Query, Request, RequestError, RequestOp, Requester,
+    TxnRequest,
+};
+
+use super::{
+    State,
+    keys::{Keys, is_within},
+};
 
 /// The name of the superuser and of its role.
 const ROOT: &[u8] = b"root";
 
-/// Users and roles, as derived from the log.
+/// The permissions of a role, by start key and range end.
+pub(crate) type Grants = BTreeMap<(Bytes, Bytes), PermissionKind>;
+
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Accounts {
-    is_on: bool,
-    /// The number of changes to users and roles.
+    is_enabled: bool,
     change_count: u64,
     /// The roles of each user.
-    users: BTreeMap<Bytes, BTreeSet<Bytes>>,
-    /// The permissions of each role, by start key and range end.
-    roles: BTreeMap<Bytes, BTreeMap<(Bytes, Bytes), PermissionKind>>,
+    pub(crate) users: BTreeMap<Bytes, BTreeSet<Bytes>>,
+    pub(crate) roles: BTreeMap<Bytes, Grants>,
 }
 
-/// A key range that a request reads or writes. Without `end`, a single key.
-struct RangeAccess<'a> {
-    is_write: bool,
-    key: &'a Bytes,
-    end: Option<&'a Bytes>,
+fn require(condition: bool, error: RequestError) -> Result<(), RequestError> {
+    condition.then_some(()).ok_or(error)
 }
 
 impl Accounts {
-    pub(crate) fn is_on(&self) -> bool {
-        self.is_on
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.is_enabled
     }
 
-    /// The session owner for a request by user `by`. `None` if authentication is disabled, in which
-    /// case any user may use the session.
-    pub(crate) fn owner<'a>(&self, by: &'a Bytes) -> Option<&'a Bytes> {
-        self.is_on.then_some(by)
+    pub(super) fn status(&self) -> AuthStatus {
+        AuthStatus { enabled: self.is_enabled, revision: self.change_count + 1 }
     }
 
-    /// Applies a change. An invalid change has no effect.
-    pub(crate) fn apply(&mut self, request: &AuthRequest) {
-        let has_changed = match request {
+    fn user(&mut self, name: &Bytes) -> Result<&mut BTreeSet<Bytes>, RequestError> {
+        self.users.get_mut(name).ok_or(RequestError::UserNotFound)
+    }
+
+    fn role(&mut self, name: &Bytes) -> Result<&mut Grants, RequestError> {
+        self.roles.get_mut(name).ok_or(RequestError::RoleNotFound)
+    }
+
+    /// Applies a change. A rejected change has no effect.
+    pub(super) fn apply(&mut self, request: &AuthRequest) -> Result<(), RequestError> {
+        let is_enabled = self.is_enabled;
+        let spare_root =
+            |is_root| require(!(is_enabled && is_root), RequestError::InvalidAuthChange);
+        match request {
             AuthRequest::Enable { .. } => {
-                self.is_on |= self.users.get(ROOT).is_some_and(|roles| roles.contains(ROOT));
-                false
+                let roles = self.users.get(ROOT).ok_or(RequestError::RootUserMissing)?;
+                require(roles.contains(ROOT), RequestError::RootRoleMissing)?;
+                self.is_enabled = true;
+                return Ok(());
             }
-            AuthRequest::Disable => std::mem::take(&mut self.is_on),
+            AuthRequest::Disable if !is_enabled => return Ok(()),
+            AuthRequest::Disable => self.is_enabled = false,
             AuthRequest::AddUser { name, .. } => {
-                let is_new = !self.users.contains_key(name);
-                self.users.entry(name.clone()).or_default();
-                is_new
+                require(!self.users.contains_key(name), RequestError::UserExists)?;
+                self.users.insert(name.clone(), BTreeSet::new());
             }
-            AuthRequest::AddRole { name } => {
-                let is_new = !self.roles.contains_key(name);
-                self.roles.entry(name.clone()).or_default();
-                is_new
+            AuthRequest::DeleteUser { name } => {
+                spare_root(name == ROOT)?;
+                self.users.remove(name).ok_or(RequestError::UserNotFound)?;
             }
+            AuthRequest::ChangePassword { name, .. } => drop(self.user(name)?),
             AuthRequest::GrantRole { user, role } => {
                 let is_known = role == ROOT || self.roles.contains_key(role);
-                let roles = self.users.get_mut(user).filter(|_| is_known);
-                roles.is_some_and(|roles| roles.insert(role.clone()))
+                let roles = self.user(user)?;
+                require(is_known, RequestError::RoleNotFound)?;
+                if !roles.insert(role.clone()) {
+                    return Ok(());
+                }
             }
             AuthRequest::RevokeRole { user, role } => {
-                self.users.get_mut(user).is_some_and(|roles| roles.remove(role))
+                spare_root(user == ROOT && role == ROOT)?;
+                require(self.user(user)?.remove(role), RequestError::RoleNotGranted)?;
+            }
+            AuthRequest::AddRole { name } => {
+                require(!self.roles.contains_key(name), RequestError::RoleExists)?;
+                self.roles.insert(name.clone(), Grants::new());
+            }
+            AuthRequest::DeleteRole { name } => {
+                spare_root(name == ROOT)?;
+                self.roles.remove(name).ok_or(RequestError::RoleNotFound)?;
+                self.users.values_mut().for_each(|roles| _ = roles.remove(name));
             }
             AuthRequest::GrantPermission { role, permission } => {
-                let granted = self.roles.get_mut(role).zip(permission.as_ref());
-                granted.is_some_and(|(role, it)| {
-                    role.insert((it.key.clone(), it.range_end.clone()), it.kind);
-                    true
-                })
+                let granted = permission.clone().ok_or(RequestError::PermissionNotGiven)?;
+                self.role(role)?.insert((granted.key, granted.range_end), granted.kind);
             }
             AuthRequest::RevokePermission { role, key, range_end } => {
-                let range = (key.clone(), range_end.clone());
-                self.roles.get_mut(role).is_some_and(|role| role.remove(&range).is_some())
+                let revoked = self.role(role)?.remove(&(key.clone(), range_end.clone()));
+                revoked.ok_or(RequestError::PermissionNotGranted)?;
             }
-            AuthRequest::DeleteUser { .. }
-            | AuthRequest::DeleteRole { .. }
-            | AuthRequest::ChangePassword { .. } => {
-                unreachable!("the simulated administrator never sends {request:?}")
+        }
+        self.change_count += 1;
+        Ok(())
+    }
+
+    pub(super) fn answer(&self, query: &AuthQuery) -> Result<AuthAnswer, RequestError> {
+        Ok(match query {
+            AuthQuery::Status => AuthAnswer::Status(self.status()),
+            AuthQuery::Users => AuthAnswer::Names(self.users.keys().cloned().collect()),
+            AuthQuery::Roles => AuthAnswer::Names(self.roles.keys().cloned().collect()),
+            AuthQuery::User { name } => {
+                let roles = self.users.get(name).ok_or(RequestError::UserNotFound)?;
+                AuthAnswer::Names(roles.iter().cloned().collect())
             }
-        };
-        self.change_count += u64::from(has_changed);
+            AuthQuery::Role { name } => {
+                let grants = self.roles.get(name).ok_or(RequestError::RoleNotFound)?.clone();
+                let permission = |((key, range_end), kind)| Permission { kind, key, range_end };
+                AuthAnswer::Permissions(grants.into_iter().map(permission).collect())
+            }
+            AuthQuery::Login { .. } => unreachable!("no workload logs in"),
+        })
     }
 
-    /// Whether the requester is currently authorized for the operation.
-    pub(crate) fn allow(&self, by: &Requester, operation: &Operation) -> bool {
-        if !self.is_on {
-            return true;
-        }
-        let Some(roles) = self.users.get(&by.user) else { return false };
-        if let Operation::Compact { .. } = operation {
-            return roles.contains(ROOT);
-        }
-        // Auth revisions start at 1, so the current one is `change_count + 1`. The requester must
-        // have authenticated since the last change.
-        let is_known = self.change_count < by.auth_revision;
-        let may = |need: &RangeAccess<'_>| roles.contains(ROOT) || self.covers(roles, need);
-        is_known && accesses_of(operation).iter().all(may)
-    }
-
-    pub(crate) fn may_open_session(&self, user: &Bytes) -> bool {
-        !self.is_on || self.users.contains_key(user)
-    }
-
-    /// Whether the roles' permissions cover the whole range. A gap can only begin at the range's
+    /// Whether the roles' permissions cover a whole range. A gap can only begin at the range's
     /// first key or where a permission ends, so only those keys are checked.
-    fn covers(&self, roles: &BTreeSet<Bytes>, need: &RangeAccess<'_>) -> bool {
-        let missing = if need.is_write { PermissionKind::Read } else { PermissionKind::Write };
-        let granted = roles.iter().filter_map(|role| self.roles.get(role)).flatten();
-        let granted = granted.filter(|(_, kind)| **kind != missing).map(|(range, _)| range);
-        let ranges: Vec<(&Bytes, Bytes)> =
-            granted.map(|(key, end)| (key, end_of(key, Some(end)))).collect();
-        let end = end_of(need.key, need.end);
-        let is_in = |key: &Bytes| ranges.iter().any(|(first, end)| *first <= key && key < end);
-        let ends = ranges.iter().map(|(_, end)| end);
-        is_in(need.key) && ends.filter(|it| need.key < *it && **it < end).all(is_in)
+    fn covers(
+        &self,
+        roles: &BTreeSet<Bytes>,
+        wanted: PermissionKind,
+        key: &[u8],
+        end: &[u8],
+    ) -> bool {
+        let grants = roles.iter().filter_map(|role| self.roles.get(role)).flatten();
+        let grants = grants.filter(|(_, kind)| [wanted, PermissionKind::ReadWrite].contains(kind));
+        let ranges: Vec<_> = grants.map(|(range, _)| range).collect();
+        let is_granted = |key: &[u8]| ranges.iter().any(|(first, end)| is_within(key, first, end));
+        let ends = ranges.iter().map(|(first, end)| match end.is_empty() {
+            true => [first.as_ref(), b"\0"].concat(),
+            false => end.to_vec(),
+        });
+        is_granted(key) && ends.filter(|it| is_within(it, key, end)).all(|it| is_granted(&it))
     }
 }
 
-/// The exclusive end of a range. For a single key, this is the next possible key.
-fn end_of(key: &Bytes, end: Option<&Bytes>) -> Bytes {
-    let end = end.filter(|end| !end.is_empty()).cloned();
-    end.unwrap_or_else(|| [key.as_ref(), b"\0"].concat().into())
+/// Decides what one requester may do in one state.
+pub(super) struct Access<'a> {
+    pub(super) keys: &'a Keys,
+    pub(super) state: &'a State,
+    pub(super) by: &'a Requester,
 }
 
-fn accesses_of<'a>(operation: &'a Operation) -> Vec<RangeAccess<'a>> {
-    let read = |key, end| RangeAccess { is_write: false, key, end };
-    let of_action = |action: &'a Action| match action {
-        Action::Put { key, .. } => RangeAccess { is_write: true, key, end: None },
-        Action::Delete { key, end } => RangeAccess { is_write: true, key, end: end.as_ref() },
-        Action::Range { key, end } => read(key, end.as_ref()),
-    };
-    match operation {
-        Operation::One(action) | Operation::Serializable(action) => vec![of_action(action)],
-        Operation::Past { key, end, .. } => vec![read(key, end.as_ref())],
-        Operation::Compact { .. } => Vec::new(),
-        // Compared keys need read permission, because the branch taken reveals their state.
-        Operation::Txn { conditions, then, otherwise } => {
-            let compared = conditions.iter().map(|condition| read(&condition.key, None));
-            compared.chain(then.iter().chain(otherwise).map(of_action)).collect()
+impl Access<'_> {
+    pub(super) fn request(&self, request: &Request) -> Result<(), RequestError> {
+        match request {
+            _ if !self.state.accounts.is_enabled => Ok(()),
+            Request::Put(put) => self.put(put),
+            Request::DeleteRange(delete) => self.delete(delete),
+            Request::Txn(txn) => self.txn(txn),
+            Request::RevokeLease { lease } => {
+                self.known_user().and(self.lease(PermissionKind::Write, *lease))
+            }
+            Request::OpenSession { .. }
+            | Request::CloseSession { .. }
+            | Request::GrantLease { .. } => self.known_user(),
+            Request::Compact(_)
+            | Request::Auth(_)
+            | Request::SetAlarm { .. }
+            | Request::SetQuota { .. } => self.root(),
+            Request::TendLeases { .. } | Request::RaiseVersion { .. } | Request::SetLimits(_) => {
+                Ok(())
+            }
         }
     }
-}
 
-/// Whether the error is an authentication or permission failure.
-pub(crate) fn is_denial(refused: &RequestError) -> bool {
-    matches!(
-        refused,
-        RequestError::PermissionDenied
-            | RequestError::UserEmpty
-            | RequestError::UserNotFound
-            | RequestError::AuthRevisionOld
-    )
+    pub(super) fn query(&self, query: &Query) -> Result<(), RequestError> {
+        let roles = self.state.accounts.users.get(&self.by.user);
+        match query {
+            _ if !self.state.accounts.is_enabled => Ok(()),
+            Query::Range(range) | Query::RangePage(range) => {
+                self.read(&range.key, &range.range_end)
+            }
+            Query::Txn(txn) => self.txn(txn),
+            Query::Lease { lease } => {
+                self.known_user().and(self.lease(PermissionKind::Read, *lease))
+            }
+            Query::Leases => {
+                self.known_user()?;
+                self.state.leases.keys().try_for_each(|it| self.lease(PermissionKind::Read, *it))
+            }
+            Query::CheckAccess(AuthAction::KeepAlive { lease }) => {
+                self.known_user().and(self.lease(PermissionKind::Write, *lease))
+            }
+            Query::CheckAccess(AuthAction::Watch(_)) => self.current_roles().map(drop),
+            Query::Auth(AuthQuery::Status) => Ok(()),
+            Query::Auth(AuthQuery::User { name }) if roles.is_some() && *name == self.by.user => {
+                Ok(())
+            }
+            Query::Auth(AuthQuery::Role { name }) if roles.is_some_and(|it| it.contains(name)) => {
+                Ok(())
+            }
+            _ => self.root(),
+        }
+    }
+
+    fn known_user(&self) -> Result<(), RequestError> {
+        require(!self.by.user.is_empty(), RequestError::UserEmpty)?;
+        require(
+            self.state.accounts.users.contains_key(&self.by.user),
+            RequestError::PermissionDenied,
+        )
+    }
+
+    fn root(&self) -> Result<(), RequestError> {
+        require(!self.by.user.is_empty(), RequestError::UserEmpty)?;
+        let roles =
+            self.state.accounts.users.get(&self.by.user).ok_or(RequestError::UserNotFound)?;
+        require(roles.contains(ROOT), RequestError::PermissionDenied)
+    }
+
+    /// The requester's roles, if it has authenticated since the last change.
+    fn current_roles(&self) -> Result<&BTreeSet<Bytes>, RequestError> {
+        let accounts = &self.state.accounts;
+        require(!self.by.user.is_empty(), RequestError::UserEmpty)?;
+        require(self.by.auth_revision > accounts.change_count, RequestError::AuthRevisionOld)?;
+        accounts.users.get(&self.by.user).ok_or(RequestError::PermissionDenied)
+    }
+
+    fn range(&self, wanted: PermissionKind, key: &[u8], end: &[u8]) -> Result<(), RequestError> {
+        let roles = self.current_roles()?;
+        let may = roles.contains(ROOT) || self.state.accounts.covers(roles, wanted, key, end);
+        require(may, RequestError::PermissionDenied)
+    }
+
+    pub(super) fn read(&self, key: &[u8], end: &[u8]) -> Result<(), RequestError> {
+        self.range(PermissionKind::Read, key, end)
+    }
+
+    fn lease(&self, wanted: PermissionKind, lease: LeaseId) -> Result<(), RequestError> {
+        let keys = self.keys.of_lease(lease, self.state.revision);
+        keys.iter().try_for_each(|key| self.range(wanted, key, b""))
+    }
+
+    fn put(&self, put: &PutRequest) -> Result<(), RequestError> {
+        self.range(PermissionKind::Write, &put.key, b"")?;
+        self.lease(PermissionKind::Write, put.lease)?;
+        if put.prev_kv { self.read(&put.key, b"") } else { Ok(()) }
+    }
+
+    fn delete(&self, delete: &DeleteRangeRequest) -> Result<(), RequestError> {
+        self.range(PermissionKind::Write, &delete.key, &delete.range_end)?;
+        if delete.prev_kv { self.read(&delete.key, &delete.range_end) } else { Ok(()) }
+    }
+
+    /// Compared keys and both branches count, because the branch taken reveals the keys' state.
+    fn txn(&self, txn: &TxnRequest) -> Result<(), RequestError> {
+        txn.compare.iter().try_for_each(|it| self.read(&it.key, &it.range_end))?;
+        txn.success.iter().chain(&txn.failure).try_for_each(|op| match op {
+            RequestOp::Range(range) => self.read(&range.key, &range.range_end),
+            RequestOp::Put(put) => self.put(put),
+            RequestOp::DeleteRange(delete) => self.delete(delete),
+            RequestOp::Txn(inner) => self.txn(inner),
+        })
+    }
 }

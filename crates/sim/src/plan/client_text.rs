@@ -16,8 +16,9 @@ use kvraft_history::Action;
 use super::{
     ClientPlan, Intent, PlannedOperation,
     clients::{CLIENT_MAX, PAUSE_MIN},
-    text::{Words, seconds},
+    text::Words,
 };
+use crate::time::seconds;
 
 pub(super) enum ClientLine {
     /// The client's settings.

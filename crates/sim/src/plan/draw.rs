@@ -6,14 +6,16 @@ use std::time::Duration;
 
 use kvraft_base::{Instant, MemberId, Prng};
 use kvraft_simdisk::ChangePoint;
+use leaders::draw_usurp;
 
 use super::{
     Build, CoordinatorFault, DISK_RESERVE_BYTES, Decay, Fault, FaultKind, MemberChange,
-    MemberChoice, Part, RATE_PPM, RunConfig, Target, TimedFault,
+    MemberChoice, Part, RunConfig, Target, TimedFault,
 };
-use leaders::draw_usurp;
-
-use crate::network::{Endpoint, Partition};
+use crate::{
+    clock::RATE_PPM,
+    network::{Endpoint, Partition},
+};
 
 /// A fault and its repair, if it needs one.
 type FaultWithRepair = (Fault, Option<Fault>);

@@ -7,9 +7,12 @@ use kvraft_simdisk::ChangePoint;
 
 use super::{
     Build, CoordinatorFault, Decay, Fault, MemberChange, MemberChoice, Part, Target,
-    text::{NUMBER_MAX, Words, parse_time, seconds},
+    text::{NUMBER_MAX, Words},
 };
-use crate::network::{Endpoint, Partition};
+use crate::{
+    network::{Endpoint, Partition},
+    time::{parse_time, seconds},
+};
 
 const FACTOR_MAX: u64 = 1_000_000;
 

@@ -1,8 +1,10 @@
 //! Named fault kinds, sets of them, and profiles.
 
-use std::{fmt, str::FromStr};
+use std::{fmt, str::FromStr, time::Duration};
 
 use kvraft_base::Prng;
+
+use crate::network::NetworkConfig;
 
 macro_rules! fault_kinds {
     ($($(#[$doc:meta])* $kind:ident: $name:literal,)*) => {
@@ -368,5 +370,33 @@ impl FaultChoice {
         let on = self.on.iter().map(|kind| format!("+{kind}"));
         let off = self.off.iter().map(|kind| format!("-{kind}"));
         on.chain(off).collect::<Vec<_>>().join(",")
+    }
+}
+
+impl NetworkConfig {
+    /// Draws the configuration for one run, including the intensity of each fault in `kinds`.
+    #[must_use]
+    pub fn draw(prng: &mut Prng, kinds: FaultKinds) -> Self {
+        let (min_us_max, extra_us_max) = match prng.below(3) {
+            0 => (300, 500),
+            1 => (3_000, 10_000),
+            _ => (30_000, 60_000),
+        };
+        let mut trouble = |kind, ppm_max| {
+            let drawn = prng.between(1, ppm_max);
+            if kinds.has(kind) { drawn } else { 0 }
+        };
+        let loss_ppm = trouble(FaultKind::Loss, 200_000);
+        let duplicate_ppm = trouble(FaultKind::Duplicate, 300_000);
+        let corrupt_ppm = trouble(FaultKind::Corrupt, 10_000);
+        Self {
+            delay_min: Duration::from_micros(prng.between(20, min_us_max)),
+            delay_extra_mean: Duration::from_micros(prng.between(10, extra_us_max)),
+            kib_ns: prng.between(100, 50_000),
+            loss_ppm,
+            duplicate_ppm,
+            corrupt_ppm,
+            fifo: !kinds.has(FaultKind::Reorder),
+        }
     }
 }

@@ -5,7 +5,8 @@ use std::{fmt, str::FromStr, time::Duration};
 use kvraft_base::Prng;
 use kvraft_replica::policy::Retention;
 
-use super::{parse_time, seconds, syntax::with_expected};
+use super::syntax::with_expected;
+use crate::time::{parse_time, seconds};
 
 pub(super) const FORMS: &[&str] = &[
     "policy announce|catch-up|pace-upkeep|check-members",

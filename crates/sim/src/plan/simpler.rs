@@ -9,8 +9,8 @@ use bytes::Bytes;
 use kvraft_base::Instant;
 use kvraft_history::Action;
 
-use super::{ClientPlan, Fault, Intent, PlannedOperation, RATE_PPM, TimedFault, client_text::puts};
-use crate::network::Partition;
+use super::{ClientPlan, Fault, Intent, PlannedOperation, TimedFault, client_text::puts};
+use crate::{clock::RATE_PPM, network::Partition};
 
 /// The simplest delay between operations.
 const DELAY_MIN: Duration = Duration::from_millis(1);

@@ -49,9 +49,8 @@ const PLACEHOLDERS: &[(&str, &str)] = &[
 ];
 
 impl super::Plan {
-    /// The form of every line, operation and fault, such as `crash TARGET`.
-    #[must_use]
-    pub fn forms() -> Vec<&'static str> {
+    /// The forms of the lines that this module parses.
+    pub(crate) fn basic_forms() -> Vec<&'static str> {
         let lines = [FAULT_FORM, CLIENT_FORM, OPERATION_FORM];
         [HEADER_FORMS, super::policy::FORMS, &lines, OPERATION_FORMS, Fault::FORMS].concat()
     }

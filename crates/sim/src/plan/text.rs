@@ -27,6 +27,7 @@ use super::{
         with_expected,
     },
 };
+use crate::time::{parse_time, seconds};
 
 /// The maximum time in a plan, longer than any run.
 const TIME_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -63,36 +64,6 @@ impl fmt::Display for PlanError {
 }
 
 impl std::error::Error for PlanError {}
-
-/// Seconds with at least three decimals and no more than needed.
-pub(crate) fn seconds(time: Duration) -> String {
-    let decimals = format!("{:09}", time.subsec_nanos());
-    let used = decimals.trim_end_matches('0').len().max(3);
-    format!("{}.{}s", time.as_secs(), &decimals[..used])
-}
-
-/// Parses a number with a unit, such as `1.250s` or `500ms`, into nanoseconds. Never rounds.
-pub(crate) fn parse_time(text: &str) -> Result<u64, String> {
-    let wrong = || format!("not a time such as 1.250s or 500ms: {text}");
-    let unit = text.trim_start_matches(|it: char| it.is_ascii_digit() || it == '.');
-    let number = &text[..text.len() - unit.len()];
-    let unit_ns: u128 = match unit {
-        "ns" => 1,
-        "us" | "µs" => 1_000,
-        "ms" => 1_000_000,
-        "s" => 1_000_000_000,
-        "m" => 60_000_000_000,
-        _ => return Err(wrong()),
-    };
-    let (whole, decimals) = number.split_once('.').unwrap_or((number, ""));
-    let digits: u128 = format!("{whole}{decimals}").parse().map_err(|_| wrong())?;
-    let scale = u32::try_from(decimals.len()).ok().and_then(|count| 10_u128.checked_pow(count));
-    let (scaled, scale) = digits.checked_mul(unit_ns).zip(scale).ok_or_else(wrong)?;
-    if !scaled.is_multiple_of(scale) {
-        return Err(format!("not a whole number of nanoseconds: {text}"));
-    }
-    u64::try_from(scaled / scale).map_err(|_| wrong())
-}
 
 /// Appends the expected form of a `seed`, `check` or `set` line to an error.
 pub(crate) fn header_error(reason: &str, words: &[&str]) -> String {
@@ -132,22 +103,14 @@ impl fmt::Display for TimedFault {
     }
 }
 
-/// One line for each policy, client, operation and fault.
+/// One line for each policy, client, operation and fault, and the lines of other workloads and
+/// faults.
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.policies.iter().try_for_each(|policy| writeln!(f, "{policy}"))?;
         self.clients.iter().try_for_each(|client| write_client(f, client))?;
+        self.extras.iter().try_for_each(|line| writeln!(f, "{line}"))?;
         self.faults.iter().try_for_each(|timed| writeln!(f, "{timed}"))
-    }
-}
-
-impl FromStr for Plan {
-    type Err = PlanError;
-
-    fn from_str(text: &str) -> Result<Self, PlanError> {
-        let mut reader = PlanReader::default();
-        read_lines(text, |statement| reader.read(statement).map(drop))?;
-        Ok(reader.finish())
     }
 }
 
@@ -188,18 +151,28 @@ pub(crate) enum PlanLine<'a> {
     Operation(&'a Intent),
     /// A fault.
     Fault(&'a TimedFault),
-    /// A policy.
-    Policy,
+    /// A policy, or the line of a workload or fault with its own syntax.
+    Other,
 }
 
-#[derive(Debug, Default)]
+/// Checks the line of a workload or fault with its own syntax. Returns `None` for any other line.
+type Validate = fn(&str) -> Option<Result<(), String>>;
+
+#[derive(Debug)]
 pub(crate) struct PlanReader {
+    validate: Validate,
+    extras: Vec<String>,
     clients: BTreeMap<u64, ClientPlan>,
     faults: Vec<TimedFault>,
     policies: Vec<Policy>,
 }
 
 impl PlanReader {
+    pub(crate) fn new(validate: Validate) -> Self {
+        let (clients, faults, policies, extras) = Default::default();
+        Self { validate, extras, clients, faults, policies }
+    }
+
     /// Parses one line, from which comments have been stripped.
     ///
     /// # Errors
@@ -209,7 +182,11 @@ impl PlanReader {
         let first = words.next("line")?;
         if first == "policy" {
             self.policies.push(statement.parse()?);
-            return Ok(PlanLine::Policy);
+            return Ok(PlanLine::Other);
+        }
+        if (self.validate)(statement).transpose()?.is_some() {
+            self.extras.push(statement.split_whitespace().collect::<Vec<_>>().join(" "));
+            return Ok(PlanLine::Other);
         }
         if first != "client" {
             self.faults.push(statement.parse()?);
@@ -232,7 +209,8 @@ impl PlanReader {
     }
 
     pub(crate) fn finish(self) -> Plan {
-        Plan::new(self.clients.into_values().collect(), self.faults).with_policies(self.policies)
+        Plan::new(self.clients.into_values().collect(), self.faults)
+            .with_private(self.policies, self.extras)
     }
 }
 
@@ -263,14 +241,20 @@ impl FromStr for TimedFault {
 }
 
 /// The remaining words of a line.
-pub(super) struct Words<'a>(pub(super) std::str::SplitWhitespace<'a>);
+pub(crate) struct Words<'a>(pub(crate) std::str::SplitWhitespace<'a>);
 
 impl<'a> Words<'a> {
-    pub(super) fn next(&mut self, what: &str) -> Result<&'a str, String> {
+    pub(crate) fn after_keyword(line: &'a str) -> Self {
+        let mut words = line.split_whitespace();
+        words.next();
+        Self(words)
+    }
+
+    pub(crate) fn next(&mut self, what: &str) -> Result<&'a str, String> {
         self.0.next().ok_or_else(|| format!("missing: {what}"))
     }
 
-    fn end(&mut self) -> Result<(), String> {
+    pub(crate) fn end(&mut self) -> Result<(), String> {
         match self.0.next() {
             None => Ok(()),
             Some(word) => Err(format!("unexpected word: {word}")),
@@ -292,31 +276,31 @@ impl<'a> Words<'a> {
         }
     }
 
-    pub(super) fn duration(&mut self) -> Result<Duration, String> {
+    pub(crate) fn duration(&mut self) -> Result<Duration, String> {
         self.nanos().map(Duration::from_nanos)
     }
 
     /// Parses a size, count or factor of at most `most`. `what` names it in errors.
-    pub(super) fn bounded(&mut self, what: &str, most: u64) -> Result<u64, String> {
+    pub(crate) fn bounded(&mut self, what: &str, most: u64) -> Result<u64, String> {
         match self.number(what)? {
             number if number <= most => Ok(number),
             number => Err(format!("a {what} is at most {most}: {number}")),
         }
     }
 
-    pub(super) fn number(&mut self, what: &str) -> Result<u64, String> {
+    pub(crate) fn number(&mut self, what: &str) -> Result<u64, String> {
         let word = self.next(what)?;
         word.parse().map_err(|_| format!("not a {what}: {word}"))
     }
 
-    pub(super) fn positive(&mut self, what: &str) -> Result<u64, String> {
+    pub(crate) fn positive(&mut self, what: &str) -> Result<u64, String> {
         match self.bounded(what, NUMBER_MAX)? {
             0 => Err(format!("a {what} must be at least 1")),
             number => Ok(number),
         }
     }
 
-    pub(super) fn server(&mut self) -> Result<MemberId, String> {
+    pub(crate) fn server(&mut self) -> Result<MemberId, String> {
         self.number("server").map(MemberId)
     }
 }

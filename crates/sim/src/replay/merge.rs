@@ -13,11 +13,10 @@ use std::{
 
 use bytes::Bytes;
 use kvraft_base::{Index, Instant, MemberId, Term, checksum};
-use kvraft_replica::{ConnectionKind, Frame, LaneOutput};
+use kvraft_replica::{ConnectionKind, Frame, LaneOutput, flight::SeenTurn};
 use kvraft_trace::run::Run;
 
-use super::SeenTurn;
-use crate::world::recording::{EVENT_COUNT_MAX, Recording, Sent as RecordingSent};
+use crate::world::{EVENT_COUNT_MAX, Recording, RecordingSent};
 
 /// One server's replayed turns (batches of inputs), prepared for the viewer.
 #[derive(Debug)]

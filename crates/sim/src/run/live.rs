@@ -8,21 +8,20 @@
 //!
 //! Limitation: the duration of a replay is bounded only by the run's event limit.
 
-#[cfg(test)]
-mod tests;
-
 use std::{
-    panic::{AssertUnwindSafe, catch_unwind},
+    sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
 use kvraft_base::Instant;
 use kvraft_trace::run::Run;
 
-use crate::{run::simulation::Phase, types::violation::Violation, world::World};
-
-use super::scenario::Scenario;
-use crate::plan::{Fault, TimedFault};
+use super::{scenario::Scenario, simulation::Simulation};
+use crate::{
+    plan::{Fault, TimedFault},
+    types::Violation,
+    world::World,
+};
 
 /// The delay before an injected item takes effect, which orders it after all events shown so far.
 const ITEM_DELAY: Duration = Duration::from_nanos(1);
@@ -36,8 +35,8 @@ pub struct Live {
     scenario: Scenario,
     /// The injected faults, in time order.
     done: Vec<TimedFault>,
-    world: World,
-    phase: Phase,
+    /// The mutex makes this type `Sync`, which the world is not.
+    simulation: Mutex<Simulation>,
     ending: Option<Ending>,
 }
 
@@ -58,16 +57,18 @@ impl Live {
     /// # Errors
     /// Returns a description if the scenario cannot be run.
     pub fn new(scenario: Scenario) -> Result<Self, String> {
-        let mut world = World::new(&scenario).map_err(|violation| violation.to_string())?;
-        world.start_recording();
-        let phase = Phase::begin(&mut world);
-        Ok(Self { scenario, done: Vec::new(), world, phase, ending: None })
+        let simulation =
+            Simulation::new(&scenario, true).map_err(|violation| violation.to_string())?;
+        let mut live =
+            Self { scenario, done: Vec::new(), simulation: Mutex::new(simulation), ending: None };
+        live.go();
+        Ok(live)
     }
 
     /// The current virtual time.
     #[must_use]
     pub fn now(&self) -> Duration {
-        self.world.now.since(Instant::ZERO)
+        self.progress().1.since(Instant::ZERO)
     }
 
     /// The reason why the run has stopped, or `None` if it can continue.
@@ -94,9 +95,11 @@ impl Live {
     /// that time or ended.
     pub fn run_until(&mut self, time: Duration, event_count_max: u64) -> bool {
         let until = Instant::ZERO + time;
-        let count = self.world.event_count;
-        while self.ending.is_none() && self.world.heap.next_at().is_some_and(|at| at <= until) {
-            if event_count_max <= self.world.event_count - count {
+        let count = self.progress().0;
+        while self.ending.is_none()
+            && self.simulation().world.next_at().is_some_and(|at| at <= until)
+        {
+            if event_count_max <= self.progress().0 - count {
                 return false;
             }
             self.go();
@@ -112,14 +115,14 @@ impl Live {
         if self.ending.is_some() {
             return Err("the run has ended: branch from an earlier moment".to_owned());
         }
-        let timed = TimedFault { at: self.world.now + ITEM_DELAY, fault };
+        let timed = TimedFault { at: self.progress().1 + ITEM_DELAY, fault };
         let mut faults = self.scenario.plan.faults().to_vec();
         faults.push(timed.clone());
-        let (count, now) = (self.world.event_count, self.world.now);
+        let (count, now) = self.progress();
         let mut done = self.done.clone();
         done.push(timed);
         self.replay(faults, done, |world| world.event_count < count)?;
-        assert!(self.world.now == now, "the replay must reach the same time");
+        assert!(self.progress().1 == now, "the replay must reach the same time");
         Ok(())
     }
 
@@ -136,7 +139,7 @@ impl Live {
             let place = faults.iter().rposition(|one| *one == timed);
             faults.remove(place.expect("injected faults are in the plan"));
         }
-        let is_before = |world: &World| world.heap.next_at().is_some_and(|at| at <= until);
+        let is_before = |world: &World| world.next_at().is_some_and(|at| at <= until);
         self.replay(faults, kept, is_before)
     }
 
@@ -150,43 +153,48 @@ impl Live {
         let scenario = Scenario { plan: scenario.plan.with_faults(faults), ..scenario };
         scenario.validate()?;
         let mut again = Self::new(scenario)?;
-        while again.ending.is_none() && is_before(&again.world) {
+        while again.ending.is_none() && is_before(&again.simulation().world) {
             again.go();
         }
         again.done = done;
-        self.world.sever_all();
         *self = again;
         Ok(())
     }
 
+    fn simulation(&self) -> MutexGuard<'_, Simulation> {
+        self.simulation.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn go(&mut self) {
-        let (phase, world) = (&mut self.phase, &mut self.world);
-        let result = catch_unwind(AssertUnwindSafe(|| phase.step(world)));
-        let result = result.unwrap_or_else(|panic| Err(world.on_panic(panic.as_ref())));
+        let result = self.simulation().step();
         self.ending = match result {
             Ok(true) if self.recorded_count() >= RECORDED_COUNT_MAX => Some(Ending::Long),
             Ok(true) => None,
             Ok(false) => Some(Ending::Clean),
-            Err(violation) => {
-                self.world.sever_all();
-                Some(Ending::Broken(violation))
-            }
+            Err(violation) => Some(Ending::Broken(violation)),
         };
     }
 
+    /// The number of events handled, and the time of the last one.
+    fn progress(&self) -> (u64, Instant) {
+        let world = &self.simulation().world;
+        (world.event_count, world.now)
+    }
+
     fn recorded_count(&self) -> usize {
-        self.world.recording.as_ref().map_or(0, |recording| recording.event_count())
+        self.simulation().world.recording.as_ref().map_or(0, |recording| recording.event_count())
     }
 
     /// The recording of the run so far, for the viewer.
     #[must_use]
     pub fn recorded(&self) -> Run {
-        let recording = self.world.recording.as_deref().expect("a live run is recorded");
+        let world = &self.simulation().world;
+        let recording = world.recording.as_deref().expect("a live run is recorded");
         let violation = match &self.ending {
             Some(Ending::Broken(violation)) => Some(violation),
             Some(Ending::Clean | Ending::Long) | None => None,
         };
-        recording.clone().finish(&self.world, self.scenario.seed, violation)
+        recording.clone().finish(world, self.scenario.seed, violation)
     }
 
     /// The run so far as a reproducible scenario. Its fault phase ends now, and it then finishes
@@ -196,7 +204,7 @@ impl Live {
         let mut scenario = self.scenario.clone();
         let faults = scenario.plan.faults().iter();
         let last = faults.map(|timed| timed.at + ITEM_DELAY).max().unwrap_or(Instant::ZERO);
-        let end = last.max(self.world.now + ITEM_DELAY).since(Instant::ZERO);
+        let end = last.max(self.progress().1 + ITEM_DELAY).since(Instant::ZERO);
         scenario.config.faults_until = end.min(scenario.config.faults_until);
         scenario
     }

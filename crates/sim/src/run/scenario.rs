@@ -18,25 +18,19 @@
 //! - a scenario round-trips through its text form;
 //! - every scenario that parses can be run.
 
-#[cfg(test)]
-mod tests;
-
 use std::{collections::BTreeMap, fmt, str::FromStr};
 
 use kvraft_base::{Instant, MemberId};
 use kvraft_kv::Versions;
 
-use crate::plan::{
-    ClientPlan, Fault, Plan, PlanError, PlanLine, PlanReader, RATE_PPM, TimedFault, header_error,
-    read_lines, seconds,
-};
+use super::registry::validate_line;
 use crate::{
-    faults,
-    types::{
-        config::{Choices, ClusterConfig, Draft, election_timeout_min},
-        violation::Check,
-    },
-    workloads::clients::{client::Client, draw as draw_clients, leased_keys},
+    clock::RATE_PPM,
+    faults::conditions_of,
+    plan::{Fault, Plan, PlanError, PlanLine, PlanReader, TimedFault, header_error, read_lines},
+    time::seconds,
+    types::{Check, ClusterConfig, election_timeout_min},
+    workloads::{validate_client, validate_intent},
     world::CLUSTER,
 };
 
@@ -54,15 +48,6 @@ pub struct Scenario {
 }
 
 impl Scenario {
-    /// Draws the scenario for a seed.
-    #[must_use]
-    pub fn draw(seed: u64, choices: Choices) -> Self {
-        let draft = Draft::draw(seed, choices);
-        let plan = Plan::new(draw_clients::draw(seed, &draft), faults::draw(seed, &draft));
-        let plan = plan.with_policies(draft.policies);
-        Self { seed, check: None, config: draft.config, plan }
-    }
-
     /// Checks that the scenario can be run.
     ///
     /// # Errors
@@ -79,7 +64,8 @@ impl Scenario {
     pub fn beyond_assumptions(&self) -> Vec<String> {
         let ClusterConfig { election_timeout, network, free_disks, lease, .. } = &self.config;
         let mut beyond = Vec::new();
-        let least = election_timeout_min(network, *free_disks);
+        let least =
+            election_timeout_min(network, *free_disks, conditions_of(&self.plan).slowness_max());
         if *election_timeout < least {
             let (is, least) = (seconds(*election_timeout), seconds(least));
             beyond.push(format!("the election timeout is {is}, but these delays need {least}"));
@@ -102,14 +88,6 @@ impl Scenario {
 fn validate_timing(config: &ClusterConfig) -> Result<(), String> {
     let options = config.open_options(MemberId(1), CLUSTER, 1, Versions::OF_BUILD, 0);
     options.raft.validate().map_err(|error| error.to_string())
-}
-
-fn validate_client(client: &ClientPlan, config: &ClusterConfig) -> Result<(), String> {
-    Client::new(client, config.servers, 0)?;
-    if config.has_leased_keys() {
-        client.operations.iter().try_for_each(|it| leased_keys::validate(&it.intent))?;
-    }
-    Ok(())
 }
 
 fn validate_fault(timed: &TimedFault, config: &ClusterConfig) -> Result<(), String> {
@@ -156,17 +134,15 @@ impl FromStr for Scenario {
             let is_timing = |statement: &str| TIMINGS.iter().any(|it| statement.starts_with(it));
             return Err(PlanError::at(text, is_timing, reason));
         }
-        let mut reader = PlanReader::default();
+        let mut reader = PlanReader::new(validate_line);
         read_lines(text, |statement| {
             if scenario.read_header(statement)? {
                 return Ok(());
             }
             match reader.read(statement)? {
                 PlanLine::Client(client) => validate_client(client, &scenario.config),
-                PlanLine::Operation(intent) if scenario.config.has_leased_keys() => {
-                    leased_keys::validate(intent)
-                }
-                PlanLine::Operation(_) | PlanLine::Policy => Ok(()),
+                PlanLine::Operation(intent) => validate_intent(intent, &scenario.config),
+                PlanLine::Other => Ok(()),
                 PlanLine::Fault(timed) => validate_fault(timed, &scenario.config),
             }
         })?;

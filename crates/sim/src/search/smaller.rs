@@ -9,15 +9,16 @@ use kvraft_history::Action;
 
 use crate::{
     plan::{ClientPlan, GRAINS, Plan, TimedFault, rounded},
+    run::{EVENTS_BETWEEN_POLLS, Report, Scenario, run_scenario, validate_line},
     shrink::Shrink,
-};
-use crate::{
-    run::{EVENTS_BETWEEN_POLLS, Report, run_scenario, scenario::Scenario},
-    types::{config::ClusterConfig, violation::Check},
+    types::{Check, ClusterConfig},
 };
 
 /// Settings that are not reset to their defaults, because each has its own shrinking strategy.
 const SHRUNK_SEPARATELY: [&str; 2] = ["servers", "first-phase"];
+
+/// The most words that one step removes from a line. A comparison in a transaction has five.
+const WORD_COUNT_MAX: usize = 5;
 
 /// The criteria for deciding whether a smaller run reproduces a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,11 +63,11 @@ impl Trial {
 
 impl Shrink for Scenario {
     fn item_count(&self) -> usize {
-        self.plan.len()
+        self.plan.len() + self.plan.extras.len()
     }
 
     /// Removes the items `first..end`. Items are numbered with the operations first, client by
-    /// client, and then the faults.
+    /// client, then the faults, and then the other lines.
     fn without(&self, first: usize, end: usize) -> Self {
         let mut number = 0;
         let mut is_kept = || {
@@ -79,7 +80,9 @@ impl Shrink for Scenario {
         }
         clients.retain(|client| !client.operations.is_empty());
         let faults = self.plan.faults().iter().filter(|_| is_kept()).cloned().collect();
-        self.with_plan(clients, faults)
+        let mut smaller = self.with_plan(clients, faults);
+        smaller.plan.extras.retain(|_| is_kept());
+        smaller
     }
 
     fn simpler(&self) -> Vec<(String, Self)> {
@@ -95,6 +98,7 @@ impl Shrink for Scenario {
         all.extend(self.with_rounder_times());
         all.extend(self.with_simpler_clients());
         all.extend(self.with_simpler_faults());
+        all.extend(self.with_shorter_lines());
         // Outside the simulator's assumptions any check may fail, which would mask the original
         // bug.
         if self.beyond_assumptions().is_empty() {
@@ -108,7 +112,8 @@ type Simpler = Vec<(String, Scenario)>;
 
 impl Scenario {
     fn with_plan(&self, clients: Vec<ClientPlan>, faults: Vec<TimedFault>) -> Self {
-        let plan = Plan::new(clients, faults).with_policies(self.plan.policies.clone());
+        let plan = Plan::new(clients, faults)
+            .with_private(self.plan.policies.clone(), self.plan.extras.clone());
         Self { plan, ..self.clone() }
     }
 
@@ -241,6 +246,27 @@ impl Scenario {
                     let mut client = client.clone();
                     client.operations[place] = simpler;
                     push(client);
+                }
+            }
+        }
+        all
+    }
+
+    /// Removes a few consecutive words from one of the other lines, such as an option or a step of a
+    /// transaction, wherever that leaves a valid line.
+    fn with_shorter_lines(&self) -> Simpler {
+        let mut all = Vec::new();
+        for (at, line) in self.plan.extras.iter().enumerate() {
+            let words: Vec<_> = line.split(' ').collect();
+            let spans = (1..words.len()).flat_map(|first| {
+                (first + 1..=words.len().min(first + WORD_COUNT_MAX)).map(move |end| (first, end))
+            });
+            for (first, end) in spans {
+                let shorter = [&words[..first], &words[end..]].concat().join(" ");
+                if validate_line(&shorter) == Some(Ok(())) {
+                    let mut simpler = self.clone();
+                    simpler.plan.extras[at] = shorter;
+                    all.push((line.clone(), simpler));
                 }
             }
         }

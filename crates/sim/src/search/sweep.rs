@@ -21,10 +21,14 @@ use std::{
 
 use kvraft_base::Prng;
 
-use crate::{Check, Choices, Report, first_difference, run_bounded};
+use super::first_difference;
+use crate::{
+    run::{Report, Scenario, run_counted},
+    types::{Check, Choices, Counts},
+};
 
 pub use minimize::{Minimized, minimize};
-pub use totals::{Coverage, FaultTotals, Totals, Verdict};
+pub use totals::{Coverage, Distribution, FaultTotals, Totals, Verdict};
 
 /// The threads and the real clock of a sweep or a minimization.
 pub trait Executor: Sync {
@@ -73,6 +77,7 @@ pub struct SeedResult {
     pub report: Report,
     /// The real time of a single run.
     pub elapsed: Duration,
+    counts: Counts,
     is_repeated: bool,
     /// The first differing event, if the repeated run differed.
     difference: Option<String>,
@@ -150,17 +155,18 @@ impl<'a> Sweep<'a> {
         let SweepOptions { choices, timeout, repeat_one_in, .. } = self.options;
         let started = self.executor.elapsed();
         lock(&self.running).insert(seed, Running { started, idle_polls: 0 });
-        let (mut report, mut elapsed, has_timed_out) = self.run_once(seed, timeout);
+        let (mut run, mut elapsed, has_timed_out) = self.run_once(seed, timeout);
         if has_timed_out {
             // Retry once: the process may have been suspended, or the machine busy.
-            (report, elapsed, _) = self.run_once(seed, timeout);
+            (run, elapsed, _) = self.run_once(seed, timeout);
         }
+        let (report, counts) = run;
         // Use a hash to select the seeds that run twice. Selecting every nth seed could miss all
         // seeds of a shard.
         let is_drawn = |one_in| Prng::new(seed).fork("repeated").chance(1, one_in);
         let is_repeated = report.violation.is_none() && repeat_one_in.is_some_and(is_drawn);
         let differs = is_repeated
-            && self.run_once(seed, Duration::MAX).0.trace_hash != report.trace_hash
+            && self.run_once(seed, Duration::MAX).0.0.trace_hash != report.trace_hash
             && !self.executor.is_cancelled();
         // Stop tracking the seed first: `first_difference` never checks for cancellation, so
         // `poll_stuck` would report the seed as stuck.
@@ -169,18 +175,18 @@ impl<'a> Sweep<'a> {
             let found = first_difference(seed, choices);
             found.unwrap_or_else(|| "not reproduced: two more runs were identical".to_owned())
         });
-        SeedResult { report, elapsed, is_repeated, difference }
+        SeedResult { report, elapsed, counts, is_repeated, difference }
     }
 
-    /// Returns the run's report, its real time, and whether it timed out.
-    fn run_once(&self, seed: u64, timeout: Duration) -> (Report, Duration, bool) {
+    /// Returns the run's report and counters, its real time, and whether it timed out.
+    fn run_once(&self, seed: u64, timeout: Duration) -> ((Report, Counts), Duration, bool) {
         let (started, has_timed_out) = (self.executor.elapsed(), Cell::new(false));
         let elapsed = || self.executor.elapsed().saturating_sub(started);
-        let report = run_bounded(seed, self.options.choices, &|| {
+        let run = run_counted(Scenario::draw(seed, self.options.choices), &|| {
             lock(&self.running).entry(seed).and_modify(|run| run.idle_polls = 0);
             has_timed_out.set(elapsed() >= timeout);
             !has_timed_out.get() && !self.executor.is_cancelled()
         });
-        (report, elapsed(), has_timed_out.get())
+        (run, elapsed(), has_timed_out.get())
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! The cluster simulation has its own loop because it also handles idle clients, phases and a
 //! recording of every server's state, none of which applies to a user-defined system. The two share
-//! the event queue, network, disks, plan and trace.
+//! the event queue, network, disks, clocks, plan and trace, and the effects of faults.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -23,9 +23,10 @@ use super::{
     step::Effects,
 };
 use crate::{
+    clock::RATE_PPM,
     heap::EventHeap,
-    network::{Endpoint, Network, Partition},
-    plan::{Fault, RATE_PPM, Target, TimedFault},
+    network::{Endpoint, Network},
+    plan::{Fault, Target, TimedFault},
     trace::{Trace, digest},
 };
 
@@ -455,12 +456,16 @@ impl<'s, S: System> Stage<'s, S> {
 
     // Faults.
 
+    fn targets(&self, target: Target) -> Vec<MemberId> {
+        self.ids
+            .iter()
+            .copied()
+            .filter(|id| [Target::All, Target::Server(*id)].contains(&target))
+            .collect()
+    }
+
     fn each(&mut self, target: Target, act: impl Fn(&mut Self, MemberId)) {
-        match target {
-            Target::Server(id) if self.hosts.contains_key(&id) => act(self, id),
-            Target::Server(_) | Target::Leader => {}
-            Target::All => self.ids.clone().into_iter().for_each(|id| act(self, id)),
-        }
+        self.targets(target).into_iter().for_each(|id| act(self, id));
     }
 
     fn inject(&mut self, fault: &Fault) {
@@ -471,34 +476,17 @@ impl<'s, S: System> Stage<'s, S> {
             Fault::Pause(target) => self.each(*target, |stage, id| stage.pause(id, false)),
             Fault::Suspend(target) => self.each(*target, |stage, id| stage.pause(id, true)),
             Fault::Resume(target) => self.each(*target, Self::resume),
-            Fault::Jump { target, by_ms } => {
-                self.each(*target, |stage, id| stage.host(id).clock.jump(*by_ms));
-            }
-            Fault::Drift { target, rate_ppm } => {
-                self.each(*target, |stage, id| stage.set_rate(id, *rate_ppm));
-            }
-            Fault::Disconnect(target) => {
-                self.each(*target, |stage, id| stage.network.disconnect(Endpoint::Server(id)));
-            }
-            Fault::Reconnect(target) => {
-                self.each(*target, |stage, id| stage.network.reconnect(Endpoint::Server(id)));
-            }
-            Fault::Isolate(target) => self.each(*target, |stage, id| {
-                stage.network.partition(&Partition::Isolate(id), &stage.ids);
-            }),
-            Fault::Partition(partition) => self.network.partition(partition, &self.ids),
-            Fault::Block { from, to } => self.network.block(*from, *to),
-            Fault::Unblock { from, to } => self.network.unblock(*from, *to),
-            Fault::Clog { from, to, lasts } => self.network.clog(*from, *to, self.now + *lasts),
-            Fault::Lag { from, to, mean } => self.network.lag(*from, *to, *mean),
-            Fault::Throttle { from, to, rate_bytes, queue_bytes } => {
-                self.network.throttle(*from, *to, *rate_bytes, *queue_bytes);
-            }
-            Fault::Unthrottle { from, to } => self.network.unthrottle(*from, *to),
-            Fault::Heal => self.network.heal(),
             _ => {
-                let target = fault.target().expect("scripts reject unsupported faults");
-                self.each(target, |stage, id| fault.apply_to_disk(&stage.hosts[&id].disk));
+                let targets = fault.target().map(|target| self.targets(target)).unwrap_or_default();
+                fault.apply_to_network(&mut self.network, self.now, &self.ids, &targets);
+                for id in targets {
+                    let (now, host) = (self.now, self.host(id));
+                    if !fault.apply_to_disk(&host.disk)
+                        && fault.apply_to_clock(&mut host.clock, now)
+                    {
+                        self.schedule_wake(id);
+                    }
+                }
             }
         }
     }

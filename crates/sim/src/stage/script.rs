@@ -10,9 +10,10 @@ use crate::{
     network::NetworkConfig,
     plan::{
         CLIENT_MAX, Fault, FaultChoice, FaultKind, FaultKinds, Plan, PlanError, RunConfig, Target,
-        TimedFault, header_error, parse_time, read_lines, seconds,
+        TimedFault, header_error, read_lines,
     },
     settings::settings,
+    time::{parse_time, seconds},
 };
 
 /// The settings for simulating a user-defined system: servers, fault phase, disks and network.

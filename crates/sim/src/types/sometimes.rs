@@ -5,6 +5,8 @@ use std::ops::AddAssign;
 
 use kvraft_history::{History, HistoryEvent, Outcome};
 use kvraft_raft::Event;
+use kvraft_replica::IntegrityEvent;
+use kvraft_store::Note;
 
 macro_rules! sometimes {
     ($($(#[$doc:meta])* $field:ident: $name:literal,)*) => {
@@ -336,6 +338,32 @@ impl Sometimes {
             Event::LearnerPromoted { .. } => self.learner_promoted += 1,
             Event::TransferDone { .. } => self.transfer_done += 1,
             Event::TransferFailed { .. } => self.transfer_failed += 1,
+            _ => {}
+        }
+    }
+
+    pub(crate) fn on_notes(&mut self, notes: &[Note]) {
+        for note in notes {
+            match note {
+                Note::TableSetAside { .. } => self.table_set_aside += 1,
+                Note::StateMissing { .. } => self.hollow_start += 1,
+                Note::LogIncomplete { .. } => self.muted_start += 1,
+                Note::JournalCut { .. } => self.journal_cut += 1,
+                Note::InstallRolledForward { .. } => self.install_completed += 1,
+                _ => {}
+            }
+        }
+    }
+
+    pub(crate) fn on_integrity(&mut self, event: &IntegrityEvent) {
+        match *event {
+            IntegrityEvent::PassFinished { .. } => self.scrub_passes += 1,
+            IntegrityEvent::Found { count, .. } => self.damage_found += count,
+            IntegrityEvent::Repaired { count, from, .. } => {
+                self.records_fetched += from.map_or(0, |_| count)
+            }
+            IntegrityEvent::Rebuilding { .. } => self.rebuilds += 1,
+            IntegrityEvent::Compared(_) => self.hashes_compared += 1,
             _ => {}
         }
     }

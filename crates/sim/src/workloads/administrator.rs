@@ -1,133 +1,155 @@
-//! A simulated administrator that creates users and roles, enables authentication, and then keeps
-//! changing permissions.
-//!
-//! It does not wait for responses, because the log shows the outcome of each change.
+//! An administrator that creates users and roles, enables authentication, and then keeps changing
+//! them. It does not wait for responses, because the log shows the outcome of each change.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvraft_base::{MemberId, Prng};
-use kvraft_kv::{
-    AuthRequest, Password, Permission, PermissionKind, Request, Requester, VERSION_AUTH,
+use kvraft_base::Prng;
+use kvraft_kv::{AuthRequest, Password, Permission, PermissionKind, Request};
+
+use crate::{
+    model::Accounts,
+    world::{Actor, Registration, Signal, Stage, World},
 };
 
-use crate::world::{Event, LANE_DELAY, World, server::Waiter};
+pub(super) const REGISTRATION: Registration = Registration {
+    create: |world| {
+        world
+            .config
+            .accounts
+            .then(|| Box::new(Administrator(world.root.fork("administrator"))) as _)
+    },
+    ..Registration::EMPTY
+};
 
-/// The number of users. Clients are assigned to them round-robin.
+/// The number of users, and of roles.
 const USER_COUNT: u64 = 2;
 
-/// The key ranges on which permissions are granted: all client keys, overlapping subranges, and
-/// single keys.
-const RANGES: [(&str, &str); 6] =
-    [("k", "l"), ("k", "l"), ("k0", "k2"), ("k1", "l"), ("k0", ""), ("k1", "")];
+/// The key ranges on which permissions are granted: all keys of a workload, overlapping subranges,
+/// and single keys. Each role starts with the first two.
+const RANGES: [(&str, &str); 12] = [
+    ("k", "l"),
+    ("/a/", "/a0"),
+    ("k0", "k2"),
+    ("k1", "l"),
+    ("k0", ""),
+    ("k1", ""),
+    ("/", "0"),
+    ("/b/", "/b0"),
+    ("/a0", "/b/"),
+    ("/a/0001", "\0"),
+    ("/a/", "/a/0003"),
+    ("/a/0000", ""),
+];
 
-const PAUSE_MAX: Duration = Duration::from_millis(200);
+/// The user of one of the plan's clients, who are assigned to the users in turn.
+pub(super) fn user_of(client: u64) -> Bytes {
+    format!("u{}", client % USER_COUNT).into()
+}
 
-#[derive(Debug)]
-pub(crate) struct Administrator {
-    prng: Prng,
+fn role_of(number: u64) -> Bytes {
+    format!("r{}", number % USER_COUNT).into()
+}
+
+fn grant(
+    role: Bytes,
+    kind: PermissionKind,
+    (key, range_end): (&'static str, &'static str),
+) -> AuthRequest {
+    let permission = Permission { kind, key: key.into(), range_end: range_end.into() };
+    AuthRequest::GrantPermission { role, permission: Some(permission) }
+}
+
+fn add_user(name: Bytes) -> AuthRequest {
+    AuthRequest::AddUser { name, password: Password::default() }
+}
+
+/// The requests that create a user with its own role.
+fn account(number: u64) -> Vec<AuthRequest> {
+    let (user, role) = (user_of(number), role_of(number));
+    let grants =
+        RANGES[..2].iter().map(|range| grant(role.clone(), PermissionKind::ReadWrite, *range));
+    let names = [add_user(user.clone()), AuthRequest::AddRole { name: role.clone() }];
+    names
+        .into_iter()
+        .chain(grants)
+        .chain([AuthRequest::GrantRole { user, role: role.clone() }])
+        .collect()
+}
+
+struct Administrator(Prng);
+
+impl Actor for Administrator {
+    fn on_signal(&mut self, world: &mut World, signal: &Signal) {
+        if let Signal::Stage(Stage::Faults) = signal {
+            self.on_wake(world);
+        }
+    }
 }
 
 impl Administrator {
-    pub(crate) fn new(root: &Prng) -> Self {
-        Self { prng: root.fork("administrator") }
-    }
-
-    /// Draws a permission change. Grants are more frequent than revocations.
-    fn draw(&mut self) -> AuthRequest {
-        let prng = &mut self.prng;
-        let (user, role) = (user(prng.below(USER_COUNT)), role(prng.below(USER_COUNT)));
-        let (key, range_end) = prng.one_of(&RANGES);
-        let kinds = [PermissionKind::ReadWrite, PermissionKind::Read, PermissionKind::Write];
-        let kind = *prng.pick(&kinds).expect("the list is not empty");
-        match prng.below(16) {
-            0..=5 => grant(role, kind, (key, range_end)),
-            6..=9 => {
-                AuthRequest::RevokePermission { role, key: key.into(), range_end: range_end.into() }
-            }
-            10..=12 => AuthRequest::GrantRole { user, role },
-            13 => AuthRequest::RevokeRole { user, role },
-            14 => AuthRequest::GrantRole { user, role: "root".into() },
-            _ if prng.chance(1, 2) => AuthRequest::RevokeRole { user, role: "root".into() },
-            _ => AuthRequest::Disable,
-        }
-    }
-}
-
-fn user(number: u64) -> Bytes {
-    format!("u{number}").into()
-}
-
-fn role(number: u64) -> Bytes {
-    format!("r{number}").into()
-}
-
-fn grant(role: Bytes, kind: PermissionKind, (key, range_end): (&str, &str)) -> AuthRequest {
-    let (key, range_end) = (key.to_owned().into(), range_end.to_owned().into());
-    AuthRequest::GrantPermission { role, permission: Some(Permission { kind, key, range_end }) }
-}
-
-/// The requests that create the users and roles needed before authentication is enabled.
-fn setup_requests() -> Vec<AuthRequest> {
-    let add = |name: Bytes| AuthRequest::AddUser { name, password: Password::default() };
-    let root = Bytes::from_static(b"root");
-    let mut all =
-        vec![add(root.clone()), AuthRequest::GrantRole { user: root.clone(), role: root }];
-    for number in 0..USER_COUNT {
-        let (user, role) = (user(number), role(number));
-        let range = RANGES[0];
-        all.extend([add(user.clone()), AuthRequest::AddRole { name: role.clone() }]);
-        all.push(AuthRequest::GrantRole { user, role: role.clone() });
-        all.push(grant(role, PermissionKind::ReadWrite, range));
-    }
-    all
-}
-
-impl World {
-    pub(crate) fn start_administrator(&mut self) {
-        if self.administrator.is_some() {
-            self.after(LANE_DELAY, Event::AdministratorWake);
-        }
-    }
-
-    /// A client's identity according to this server. Anonymous if authentication is disabled.
-    pub(crate) fn identity_of(&self, client: u64, server: MemberId) -> Requester {
-        let lanes = self.servers[&server].lanes.as_ref();
-        let status = lanes.map(|lanes| lanes.machine.kv().auth_status());
-        status.filter(|status| status.enabled).map_or_else(Requester::default, |status| Requester {
-            user: user(client % USER_COUNT),
-            auth_revision: status.revision,
-        })
-    }
-
-    pub(crate) fn on_administrator_wake(&mut self) {
-        let servers = self.servers_in_use();
-        let is_active = !self.second_phase.has_begun();
-        let Some(administrator) = self.administrator.as_mut().filter(|_| is_active) else { return };
-        let server = administrator.prng.pick(&servers).copied();
-        let pause = administrator.prng.duration(Duration::from_millis(1), PAUSE_MAX);
-        let requests = if self.states.has_authentication() {
-            vec![administrator.draw()]
-        } else if self.states.user_count() <= USER_COUNT {
-            setup_requests()
-        } else {
-            vec![AuthRequest::Enable { token_key: "key".into() }]
-        };
-        for request in requests {
-            server.into_iter().for_each(|server| self.submit_auth_request(server, request.clone()));
-        }
-        self.after(pause, Event::AdministratorWake);
-    }
-
-    fn submit_auth_request(&mut self, id: MemberId, request: AuthRequest) {
-        let Some(lanes) = self.servers.lanes(id) else { return };
-        // Skip the request until the cluster version supports authentication. In production, the
-        // API layer makes this check.
-        if lanes.machine.kv().cluster_version() < VERSION_AUTH {
+    fn on_wake(&mut self, world: &mut World) {
+        if world.stage > Stage::Faults {
             return;
         }
-        let ticket = self.server(id).ticket(Waiter::Administrator);
-        self.trace.record(self.now, None, "accounts", ticket.0, || format!("s{id} {request:?}"));
-        self.submit_request(id, ticket, self.own_proposal(id, ticket, Request::Auth(request)));
+        let (accounts, root) = (&world.ledger.model.newest().accounts, Bytes::from_static(b"root"));
+        let is_missing = |number: &u64| {
+            !accounts.users.contains_key(&user_of(*number))
+                || !accounts.roles.contains_key(&role_of(*number))
+        };
+        let mut requests: Vec<_> = (0..USER_COUNT).filter(is_missing).flat_map(account).collect();
+        if !accounts.users.get(&root).is_some_and(|roles| roles.contains(&root)) {
+            requests.extend([
+                add_user(root.clone()),
+                AuthRequest::GrantRole { user: root.clone(), role: root },
+            ]);
+        }
+        requests.push(if accounts.is_enabled() {
+            self.draw(accounts)
+        } else {
+            AuthRequest::Enable { token_key: "key".into() }
+        });
+        if let Some(&id) =
+            self.0.pick(&world.servers_in_use()).filter(|id| world.servers[id].is_up())
+        {
+            for request in requests {
+                let ticket = world.ticket(id, |_, _| ());
+                world
+                    .trace
+                    .record(world.now, None, "accounts", ticket.0, || format!("s{id} {request:?}"));
+                world.propose(id, ticket, Request::Auth(request));
+            }
+        }
+        let pause = self.0.duration(Duration::from_millis(1), world.config.election_timeout);
+        world.later(pause, Self::on_wake);
+    }
+
+    /// Draws a change. Grants are more frequent than revocations.
+    fn draw(&mut self, accounts: &Accounts) -> AuthRequest {
+        let prng = &mut self.0;
+        let (user, role) = (user_of(prng.below(USER_COUNT)), role_of(prng.below(USER_COUNT)));
+        let (key, range_end) = prng.one_of(&RANGES);
+        let kind =
+            prng.one_of(&[PermissionKind::ReadWrite, PermissionKind::Read, PermissionKind::Write]);
+        match prng.below(32) {
+            0..=13 => grant(role, kind, (key, range_end)),
+            14..=19 => {
+                let granted: Vec<_> =
+                    accounts.roles.get(&role).into_iter().flat_map(|it| it.keys()).collect();
+                let (key, range_end) = prng
+                    .pick(&granted)
+                    .map_or_else(|| (key.into(), range_end.into()), |it| (*it).clone());
+                AuthRequest::RevokePermission { role, key, range_end }
+            }
+            20..=22 => AuthRequest::GrantRole { user, role },
+            23 => AuthRequest::RevokeRole { user, role },
+            24 => AuthRequest::GrantRole { user, role: "root".into() },
+            25 | 26 => AuthRequest::RevokeRole { user, role: "root".into() },
+            27 => AuthRequest::DeleteUser { name: user },
+            28 => AuthRequest::DeleteRole { name: role },
+            29 => AuthRequest::ChangePassword { name: user, hash: "hash".into() },
+            30 => AuthRequest::DeleteUser { name: "root".into() },
+            _ => AuthRequest::Disable,
+        }
     }
 }

@@ -1,153 +1,140 @@
-//! A client that renews a short lease at the moment of its expiry.
+//! Clients that renew or replace a short lease at the moment of its expiry.
 //!
 //! Lock holders renew in time or not at all, so their keep-alives almost never arrive while an
-//! expiry is being committed. This client aims at that window, with a lease of its own.
-//!
-//! Invariant that it checks: after a grant or keep-alive sent at `t` is acknowledged, the lease
-//! does not expire before `t + ttl`. The id is reused, but a later lease with the same id expires
-//! later still, so the check need not know which of these leases was renewed.
+//! expiry is being committed. These clients aim at that window, each with a lease of its own.
 
 use std::{collections::BTreeMap, time::Duration};
 
-use kvraft_base::{Instant, LeaseId, MemberId, Prng};
+use kvraft_base::{LeaseId, Prng};
+use kvraft_kv::Request;
+use kvraft_replica::{LeaseRequest, Outcome};
 
-use crate::workloads::locks::HolderRequest;
+use super::{endpoints, locks::LOCK_COUNT};
+use crate::world::{Actor, Ask, Call, Registration, Signal, Stage, World};
+
+pub(super) const REGISTRATION: Registration = Registration {
+    create: |world| (world.config.holders > 0).then(|| Box::new(LateRenewers::new(world)) as _),
+    ..Registration::EMPTY
+};
 
 /// The lease TTLs, in seconds. Most are 1 s, because the leader writes the remaining TTL of longer
 /// leases to the Raft log, which makes their keep-alives wait for a commit.
 const TTLS_S: [i64; 5] = [1, 1, 1, 2, 3];
+
 /// Keep-alives sent around one expiry.
 const KEEP_ALIVE_COUNT: usize = 3;
+
 /// Choices for the maximum time between a keep-alive and the expiry, in microseconds. They span the
 /// range of commit latencies.
 const SPREADS_US: [u64; 4] = [300, 2_000, 10_000, 50_000];
+
 /// Time between the expected expiry and the next grant.
 const GRANT_DELAY: Duration = Duration::from_millis(100);
+
 const GRANT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Renewal {
-    /// The round in which the request was scheduled. Each acknowledgement starts a new round, and
-    /// requests of earlier rounds are dropped.
-    round: u64,
-    is_grant: bool,
-}
-
-impl Renewal {
-    pub(crate) const FIRST: Self = Self { round: 0, is_grant: true };
-
-    /// Returns the retry of a lease grant, and its delay. Grants are retried until one is
-    /// acknowledged; keep-alives are not.
-    pub(crate) fn retry(self) -> Option<(Duration, Self)> {
-        self.is_grant.then_some((GRANT_RETRY_INTERVAL, self))
-    }
-}
-
-#[derive(Debug)]
-pub(crate) struct LateRenewer {
+struct LateRenewers {
     prng: Prng,
+    /// The round of each lease. Each acknowledgement starts a new round, and requests of earlier
+    /// rounds are dropped.
+    rounds: BTreeMap<LeaseId, u64>,
+}
+
+/// A request that is scheduled in some round.
+#[derive(Clone, Copy)]
+struct Renewal {
     lease: LeaseId,
-    /// The TTL of every lease that this client is granted. It never changes, because the lease id
-    /// is reused, and a delayed keep-alive must promise the same TTL whichever lease it renews.
     ttl_s: i64,
     round: u64,
-    /// Send times by request number.
-    sent: BTreeMap<u64, Instant>,
-    promised_until: Instant,
-    expired_at: Instant,
+    kind: Kind,
 }
 
-impl LateRenewer {
-    pub(crate) fn new(lease: LeaseId, prng: &Prng) -> Self {
-        let mut prng = prng.fork("late renewals");
-        Self {
-            ttl_s: prng.one_of(&TTLS_S),
-            prng,
-            lease,
-            round: 0,
-            sent: BTreeMap::new(),
-            promised_until: Instant::ZERO,
-            expired_at: Instant::ZERO,
+#[derive(Clone, Copy)]
+enum Kind {
+    Grant,
+    KeepAlive,
+    /// A revocation, directly followed by a grant of the same id.
+    Replace,
+}
+
+impl Actor for LateRenewers {
+    fn on_signal(&mut self, world: &mut World, signal: &Signal) {
+        if let Signal::Stage(Stage::Faults) = signal {
+            for number in 1..=world.config.holders.cast_signed() {
+                let (lease, ttl_s) = (LeaseId(LOCK_COUNT + number), self.prng.one_of(&TTLS_S));
+                schedule(
+                    world,
+                    Duration::ZERO,
+                    Renewal { lease, ttl_s, round: 0, kind: Kind::Grant },
+                );
+            }
         }
     }
+}
 
-    pub(crate) fn lease(&self) -> LeaseId {
-        self.lease
+fn schedule(world: &mut World, delay: Duration, renewal: Renewal) {
+    world.later(delay, move |it: &mut LateRenewers, world| it.send(world, renewal));
+}
+
+impl LateRenewers {
+    fn new(world: &World) -> Self {
+        Self { prng: world.root.fork("late renewals"), rounds: BTreeMap::new() }
     }
 
-    /// Builds a scheduled grant or keep-alive. Returns `None` if an acknowledgement has started a
-    /// new round since it was scheduled.
-    pub(crate) fn request(
-        &mut self,
-        renewal: Renewal,
-        number: u64,
-        now: Instant,
-    ) -> Option<HolderRequest> {
-        if renewal.round != self.round {
-            return None;
+    fn send(&mut self, world: &mut World, renewal: Renewal) {
+        let Renewal { lease, ttl_s, round, kind } = renewal;
+        if *self.rounds.entry(lease).or_default() != round || world.stage >= Stage::Recovery {
+            return;
         }
-        self.sent.insert(number, now);
-        let (lock, ttl_s) = (self.lease, self.ttl_s);
-        Some(match renewal.is_grant {
-            true => HolderRequest::Acquire { lock, ttl_s },
-            false => HolderRequest::Keep { lock, ttl_s },
-        })
+        // Prefer the leader, because forwarding makes the arrival time less predictable.
+        let leader = world.leader().filter(|_| self.prng.chance(1, 2));
+        let Some(server) = leader.or_else(|| self.prng.pick(&world.servers_in_use()).copied())
+        else {
+            return;
+        };
+        let grant = Ask::Write(Request::GrantLease { lease, ttl_s });
+        let ask = match kind {
+            Kind::Grant => {
+                schedule(world, GRANT_RETRY_INTERVAL, renewal);
+                grant
+            }
+            Kind::KeepAlive => Ask::Lease(LeaseRequest { lease, renew: true }),
+            Kind::Replace if world.servers[&server].is_up() => {
+                let ticket = world.ticket(server, |_, _| ());
+                world.propose(server, ticket, Request::RevokeLease { lease });
+                grant
+            }
+            Kind::Replace => return,
+        };
+        let (client, timeout) =
+            (endpoints::LOCKS + 100 + lease.0.unsigned_abs(), world.config.request_time_max());
+        world.call(
+            Call { client, server, user: None, ask, timeout },
+            move |it: &mut Self, world, outcome| {
+                if let Some(Outcome::Done(Ok(_)) | Outcome::Lease(Some(_))) = outcome {
+                    it.begin_round(world, renewal);
+                }
+            },
+        );
     }
 
-    /// Picks the server for a request. Prefers the leader, because forwarding makes the arrival
-    /// time less predictable.
-    pub(crate) fn pick_server(
-        &mut self,
-        servers: &[MemberId],
-        leader: Option<MemberId>,
-    ) -> Option<MemberId> {
-        leader.filter(|_| self.prng.chance(1, 2)).or_else(|| self.prng.pick(servers).copied())
-    }
-
-    /// Handles a successful response as it leaves the server, and returns the next requests with
-    /// their delays. Ignores requests of other clients. `exists` is true if the lease is in the
-    /// applied log. Fails if the lease has already expired, earlier than the response promises.
-    pub(crate) fn on_acknowledged(
-        &mut self,
-        number: u64,
-        exists: bool,
-        drift_ppm: u32,
-    ) -> Result<Vec<(Duration, Renewal)>, String> {
-        let Some(sent) = self.sent.remove(&number) else { return Ok(Vec::new()) };
-        let ttl = Duration::from_secs(self.ttl_s.unsigned_abs());
-        self.promised_until = self.promised_until.max(sent + ttl);
-        if !exists {
-            self.check_expiry()?;
-        }
-        self.round += 1;
-        let round = self.round;
-        // The leader adds twice the drift bound to a lease's TTL.
-        let expiry = ttl + ttl * drift_ppm * 2 / 1_000_000;
-        let mut steps = vec![(expiry + GRANT_DELAY, Renewal { round, is_grant: true })];
+    fn begin_round(&mut self, world: &mut World, Renewal { lease, ttl_s, .. }: Renewal) {
+        let round = *self.rounds.entry(lease).and_modify(|round| *round += 1).or_default();
+        let (ttl, network) = (Duration::from_secs(ttl_s.unsigned_abs()), world.config.network);
+        // The leader adds twice the drift bound to a lease's TTL, and the response took some time.
+        let expiry = ttl + ttl * world.config.clock_drift_ppm_max() * 2 / 1_000_000;
+        let expiry = expiry.saturating_sub(network.delay_min + network.delay_extra_mean);
+        schedule(world, expiry + GRANT_DELAY, Renewal { lease, ttl_s, round, kind: Kind::Grant });
+        let kind = if self.prng.chance(1, 4) { Kind::Replace } else { Kind::KeepAlive };
         for _ in 0..KEEP_ALIVE_COUNT {
             let spread = Duration::from_micros(self.prng.one_of(&SPREADS_US));
-            let delay = self.prng.duration(expiry - spread / 4, expiry + spread);
-            steps.push((delay, Renewal { round, is_grant: false }));
+            let delay = match kind {
+                Kind::Replace => self
+                    .prng
+                    .duration(expiry.saturating_sub(spread + network.delay_min * 3), expiry),
+                _ => self.prng.duration(expiry.saturating_sub(spread / 4), expiry + spread),
+            };
+            schedule(world, delay, Renewal { lease, ttl_s, round, kind });
         }
-        Ok(steps)
-    }
-
-    /// Fails if this client's lease expired earlier than a response promised.
-    pub(crate) fn on_expired(&mut self, lease: LeaseId, now: Instant) -> Result<(), String> {
-        if lease != self.lease {
-            return Ok(());
-        }
-        self.expired_at = now;
-        self.check_expiry()
-    }
-
-    fn check_expiry(&self) -> Result<(), String> {
-        if self.expired_at >= self.promised_until {
-            return Ok(());
-        }
-        let (lease, early) = (self.lease, self.promised_until.since(self.expired_at));
-        Err(format!(
-            "lease {lease} expired {early:?} earlier than an acknowledged keep-alive promised"
-        ))
     }
 }

@@ -1,110 +1,99 @@
-//! A final client that sends a write and a read to every server after all faults are repaired.
+//! A client that sends a write and a read to each repaired server: first while the other servers
+//! stay broken, and again at the end.
 //!
-//! The plan's clients eventually give up, as real ones do. Without this client, a cluster that
-//! elects and replicates but serves no requests would pass.
-//!
-//! Not covered: clusters with users, who may have lost their permissions. In runs with a table
-//! quota, the client only reads.
+//! Other clients eventually give up, as real ones do. Without this client, a cluster that elects
+//! and replicates but serves no requests would pass.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
-use bytes::Bytes;
 use kvraft_base::MemberId;
-use kvraft_history::{Action, HistoryEvent, OpName, Outcome, words::describe_operation};
+use kvraft_kv::{DeleteRangeRequest, Query, RangeRequest, Request};
+use kvraft_replica::Outcome;
 
-use crate::plan::{ClientPlan, Intent, Plan, PlannedOperation};
+use super::{endpoints, put};
 use crate::{
-    checks::history::operation_of,
-    types::violation::{Check, Violation},
-    workloads::clients::client::Client,
-    world::{Event, World},
+    checks::{exemptions, may_exceed_quota, round_time},
+    world::{Actor, Ask, Call, Registration, Signal, Stage, TICK, World},
 };
 
-/// The number of attempts per operation. Many may fail in a row: on a lossy network, up to one in
-/// three forwarded requests is lost.
-const ATTEMPT_COUNT: u32 = 9;
+pub(super) const REGISTRATION: Registration =
+    Registration { create: |_| Some(Box::<Service>::default()), ..Registration::EMPTY };
 
-/// The minimum timeout of the first attempt. It doubles with each retry.
-const ATTEMPT_TIME_MIN: Duration = Duration::from_millis(500);
+/// The number of attempts that the time limit allows for. Many may fail in a row: on a lossy
+/// network, up to one in three forwarded requests is lost.
+const ATTEMPT_COUNT: u32 = 16;
 
-/// The final client's id: one more than the highest client id in the plan.
-pub(crate) fn number(plan: &Plan) -> u64 {
-    1 + plan.clients().iter().map(|client| client.id).max().unwrap_or_default()
+#[derive(Default)]
+struct Service {
+    /// The servers that have yet to serve a request, and whether that is the write.
+    left: BTreeSet<(MemberId, bool)>,
+    last_failure: String,
 }
 
-impl World {
-    /// Queues the final client's requests for the server whose id follows `after`. Returns `None`
-    /// if no server is left.
-    pub(crate) fn probe_next_server(&mut self, after: Option<MemberId>) -> Option<MemberId> {
-        let servers = if self.config.accounts { Vec::new() } else { self.members_in_use() };
-        let server = servers.into_iter().find(|id| after < Some(*id))?;
-        let id = number(&self.plan);
-        if !self.clients.contains_key(&id) {
-            let client = self.new_final_client(id);
-            self.clients.insert(id, client);
-        }
-        let key = Bytes::from_static(b"last");
-        let mut wanted = vec![Intent::get(key.clone())];
-        if self.config.quota == 0 {
-            let value = format!("s{server}").into();
-            wanted.insert(0, Intent::One(Action::Put { key, value }));
-        }
-        let client = self.clients.get_mut(&id).expect("the client was created above");
-        client.redirect_to(server);
-        client.ask(wanted.into_iter().map(|intent| PlannedOperation::new(Duration::ZERO, intent)));
-        self.after(Duration::ZERO, Event::ClientWake { client: id });
-        Some(server)
-    }
-
-    fn new_final_client(&self, id: u64) -> Client {
-        let attempt_timeout = (self.config.election_timeout * 2).max(ATTEMPT_TIME_MIN);
-        let plan = ClientPlan {
-            is_pinned: true,
-            session: (self.config.quota == 0).then_some(Duration::from_secs(3_600)),
-            attempt_timeout,
-            operation_timeout: attempt_timeout * ((1 << ATTEMPT_COUNT) - 1),
-            ..ClientPlan::plain(id)
+impl Actor for Service {
+    fn on_signal(&mut self, world: &mut World, signal: &Signal) {
+        let writes = match signal {
+            Signal::Stage(Stage::Quorum) if !world.repairs.is_partial => true,
+            Signal::Stage(Stage::Service) => !may_exceed_quota(world),
+            _ => return,
         };
-        Client::new(&plan, self.config.servers, id).expect("the default client plan is valid")
+        world.counts.add(exemptions::TINY_QUOTA, u64::from(!writes));
+        for id in world.members_in_use() {
+            if world.repairs.is_repaired(id) {
+                self.left.extend([(id, false), (id, writes)]);
+                Self::send(world, id, writes);
+            }
+        }
     }
 
-    /// Fails if a server did not serve the final client. The failed operation is recorded in
-    /// `evidence.blamed`.
-    pub(crate) fn check_service(&mut self, server: MemberId) -> Result<(), Violation> {
-        let id = number(&self.plan);
-        let refused = self.evidence.history.events().iter().find_map(|event| match event {
-            HistoryEvent::Completed {
-                name: name @ OpName { client, .. },
-                outcome: Outcome::Failed(why) | Outcome::Unknown(why),
-                ..
-            } if *client == id => Some((*name, why.clone())),
-            _ => None,
-        });
-        let Some((name, why)) = refused else { return Ok(()) };
-        let what = operation_of(&self.evidence, name).map(describe_operation).unwrap_or_default();
-        self.evidence.blamed = vec![name];
-        let detail = format!("healthy server {server} failed a request: {what}: {why}");
-        Err(Violation::new(Check::Convergence, detail))
+    fn awaits(&self, _: &World) -> Option<&'static str> {
+        (!self.left.is_empty()).then_some("a healthy server does not serve a request")
+    }
+
+    fn time_needed(&self, world: &World) -> Duration {
+        timeout(world) * if world.config.network.loss_ppm > 0 { ATTEMPT_COUNT } else { 2 }
+    }
+
+    fn describe(&self) -> String {
+        self.last_failure.clone()
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use kvraft_base::{Instant, MemberId};
+fn timeout(world: &World) -> Duration {
+    world.config.election_timeout * 2 + round_time(world) * 4
+}
 
-    use super::{OpName, Outcome, World, number};
-    use crate::{Choices, Scenario};
-
-    /// An unanswered operation is recorded as the cause of the violation, so that reports and the
-    /// viewer show it instead of the last event.
-    #[test]
-    fn unanswered_operation_is_blamed() {
-        let mut world = World::new(&Scenario::draw(1, Choices::default())).unwrap();
-        let name = OpName { client: number(&world.plan), op: 1 };
-        assert_eq!(world.check_service(MemberId(1)), Ok(()));
-        let outcome = Outcome::Unknown("no answer".to_owned());
-        world.evidence.history.complete(Instant::ZERO, name, outcome);
-        assert!(world.check_service(MemberId(1)).is_err());
-        assert_eq!(world.evidence.blamed, [name]);
+impl Service {
+    fn send(world: &mut World, server: MemberId, is_write: bool) {
+        let ask = if is_write && world.stage == Stage::Quorum {
+            // The store may still be full, and then admits only deletions.
+            Ask::Write(Request::DeleteRange(DeleteRangeRequest {
+                key: "last".into(),
+                ..DeleteRangeRequest::default()
+            }))
+        } else if is_write {
+            Ask::Write(Request::Put(put("last", format!("s{server}"))))
+        } else {
+            Ask::Read {
+                query: Query::Range(RangeRequest { key: "last".into(), ..RangeRequest::default() }),
+                linearizable: true,
+            }
+        };
+        let call =
+            Call { client: endpoints::ROOT, server, user: None, ask, timeout: timeout(world) };
+        world.call(call, move |it: &mut Self, world, outcome| {
+            if let Some(Outcome::Done(Ok(_)) | Outcome::Answered(Ok(_))) = outcome {
+                it.left.remove(&(server, is_write));
+                if is_write {
+                    Self::send(world, server, false);
+                }
+            } else if world.members_in_use().contains(&server) {
+                let what = if is_write { "write" } else { "read" };
+                it.last_failure = format!("server {server} fails a {what} with {outcome:?}");
+                world.after(TICK, move |world| Self::send(world, server, is_write));
+            } else {
+                it.left.retain(|(id, _)| *id != server);
+            }
+        });
     }
 }

@@ -1,398 +1,347 @@
-//! Clients that watch despite faults. Each resumes on another server when its stream is lost.
-//!
-//! Their responses are checked against the log: every event arrives once, in order and in whole
-//! revisions, and no progress notification precedes the events that it covers.
+//! Clients that watch despite faults. Each has one stream with a changing set of watchers, and
+//! resumes them on another server when the stream is lost.
 //!
 //! A stream is modelled as a connection: messages arrive in order, and a loss closes it.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
-use bytes::Bytes;
 use kvraft_base::{Instant, MemberId, Prng, Revision};
-use kvraft_kv::{
-    Event as WatchEvent, KeyValue, WatchIn, WatchRequest, WatchResponse, decode_events,
-};
+use kvraft_kv::{WatchIn, WatchRequest, WatchResponse};
+use kvraft_replica::LaneIn;
 
-use crate::network::Endpoint;
+use super::endpoints;
 use crate::{
-    checks::states::States,
-    types::{sometimes::Sometimes, violation::Check},
-    world::{Event, World, server::LaneIn},
+    checks::round_time,
+    model::{Model, is_watched},
+    network::Endpoint,
+    world::{Actor, Registration, Signal, Stage, World},
 };
 
-/// The first client endpoint number reserved for watchers.
-const ENDPOINT_FIRST: u64 = 2_000;
-/// The range of intervals at which a watcher checks its stream.
+pub(super) const REGISTRATION: Registration = Registration {
+    create: |world| (world.config.watchers > 0).then(|| Box::new(Watchers::new(world)) as _),
+    ..Registration::EMPTY
+};
+
+/// The range of intervals at which a client checks its stream.
 const CHECK_INTERVAL_RANGE: (Duration, Duration) =
     (Duration::from_millis(100), Duration::from_millis(500));
-/// A watcher switches servers after this many checks without a response.
+
+/// A client switches servers after this many checks without a response, plus the time that a
+/// response needs.
 const SILENT_COUNT_MAX: u32 = 6;
 
-#[derive(Debug)]
-pub(crate) enum WatcherEvent {
-    /// A watcher checks its stream.
-    Wake { watcher: usize },
-    /// A watcher's request arrives at its server. The server adds its own current revision to
-    /// create and progress requests.
-    Request { server: MemberId, incarnation: u64, input: WatchIn },
-    /// A response arrives at a watcher.
-    Response { watcher: usize, stream: u64, response: WatchResponse },
-}
+const WATCHER_COUNT_MAX: u64 = 5;
 
-#[derive(Clone, Copy, Debug)]
+/// Overlapping ranges and single keys of the other workloads.
+const SPANS: [(&str, &str); 9] = [
+    ("\0", "\0"),
+    ("k", "l"),
+    ("k0", ""),
+    ("k1", "k4"),
+    ("/", "0"),
+    ("/a/", "/a0"),
+    ("/a/", "/a/0020"),
+    ("/a/0000", ""),
+    ("/a/0001", "\0"),
+];
+
+#[derive(Debug)]
 struct Connection {
     stream: u64,
     server: MemberId,
     incarnation: u64,
-    /// Whether the watch requests previous values.
-    with_prev: bool,
-    /// The arrival time of the last response. Later responses are scheduled after it, to keep them
-    /// in order.
-    last_arrival: Instant,
+    /// The arrival times of the last request and of the last response.
+    last_arrivals: [Instant; 2],
+    last_response_at: Instant,
     is_lost: bool,
-}
-
-#[derive(Debug)]
-struct Watcher {
-    prng: Prng,
-    key: Bytes,
-    range_end: Bytes,
-    connection: Option<Connection>,
-    /// The next expected revision, or `None` before the watch has started.
-    next: Option<i64>,
-    silent_count: u32,
-    /// Whether the watcher consumes responses only at its periodic checks, instead of on arrival.
-    is_slow: bool,
-    /// The size of the responses that it has not consumed yet, in bytes.
+    /// The id of the next watcher, or 0 if the server assigns the ids.
+    id_next: i64,
+    /// The latest start that a watcher of this stream has asked for.
+    start_revision_max: i64,
+    /// The size of the responses that the client has not consumed yet, in bytes.
     unconsumed: usize,
 }
 
-impl Watcher {
-    fn new(id: u64, prng: &Prng) -> Self {
-        let mut prng = prng.fork(&format!("watcher {id}"));
-        let spans = [("k", "l"), ("k0", ""), ("\0", "\0"), ("k1", "k4")];
-        let (key, range_end) = *prng.pick(&spans).expect("the list is not empty");
-        let is_slow = prng.chance(1, 4);
-        let (key, range_end, connection) = (key.into(), range_end.into(), None);
-        Self {
-            prng,
-            key,
-            range_end,
-            connection,
-            next: None,
-            silent_count: 0,
-            is_slow,
-            unconsumed: 0,
-        }
-    }
-
-    fn wants(&self, event: &WatchEvent) -> bool {
-        let key = &event.kv.key;
-        match self.range_end.as_ref() {
-            [] => *key == self.key,
-            [0] => self.key <= *key,
-            end => self.key <= *key && key.as_ref() < end,
-        }
-    }
-
-    /// Advances the watcher past revisions that were compacted. Fails if the server could have
-    /// delivered them.
-    fn skip_compacted(&mut self, compacted: i64, states: &States) -> Result<(), String> {
-        let newest = states.compacted();
-        if self.next.is_none_or(|next| next < compacted) && compacted <= newest {
-            self.next = Some(compacted);
-            return Ok(());
-        }
-        let next = self.next;
-        Err(format!(
-            "wrongly cancelled as compacted at {compacted}; the log is compacted at {newest}, \
-             and the next revision is {next:?}"
-        ))
-    }
-
-    fn lose_connection(&mut self) {
-        if let Some(connection) = &mut self.connection {
-            connection.is_lost = true;
-        }
-    }
-
-    /// Checks a response against the replayed log.
-    fn check(
-        &mut self,
-        response: &WatchResponse,
-        states: &States,
-        sometimes: &mut Sometimes,
-    ) -> Result<(), String> {
-        let received = decode_events(&response.events).map_err(|error| error.to_string())?;
-        let from = match self.next {
-            Some(next) => next,
-            None if response.created => {
-                self.next = Some(response.revision + 1);
-                return Ok(());
-            }
-            None => return Err("received a response before the watch was created".to_owned()),
-        };
-        if response.created || response.revision < from {
-            return match received.first() {
-                None => Ok(()),
-                Some(event) => {
-                    Err(format!("received {event:?} again; the next revision is {from}"))
-                }
-            };
-        }
-        let mut expected = states.events(from, response.revision)?;
-        expected.retain(|event| self.wants(event));
-        let with_prev = self.connection.is_some_and(|connection| connection.with_prev);
-        let is_right = |(received, expected): (&WatchEvent, &WatchEvent)| {
-            let may_lack_prev = !with_prev || received.kv.mod_revision.0 <= states.compacted();
-            (received.is_delete, &received.kv) == (expected.is_delete, &expected.kv)
-                && match &received.prev_kv {
-                    Some(_) => with_prev && received.prev_kv == expected.prev_kv,
-                    None => may_lack_prev || expected.prev_kv.is_none(),
-                }
-        };
-        if received.len() != expected.len() || !received.iter().zip(&expected).all(is_right) {
-            let upto = response.revision;
-            return Err(format!(
-                "for revisions {from} to {upto}, received {received:?}, expected {expected:?}"
-            ));
-        }
-        sometimes.watch_events += received.len() as u64;
-        sometimes.watch_progress += u64::from(received.is_empty());
-        self.next = Some(response.revision + 1);
-        Ok(())
-    }
+#[derive(Debug)]
+struct Watch {
+    /// The request. Its start is the next expected revision, or 0 before the first response.
+    request: WatchRequest,
+    /// The id on the current stream, once the server has confirmed it.
+    id: Option<i64>,
 }
 
 #[derive(Debug)]
-pub(crate) struct Watchers {
-    all: Vec<Watcher>,
-    /// The number of streams opened so far.
+struct WatchClient {
+    number: usize,
+    prng: Prng,
+    connection: Option<Connection>,
+    /// The watchers, in the order of their requests.
+    watches: Vec<Watch>,
+    /// Whether the client consumes responses only at its periodic checks, instead of on arrival.
+    is_slow: bool,
+}
+
+#[derive(Debug)]
+struct Watchers {
+    all: Vec<WatchClient>,
     stream_count: u64,
 }
 
-impl Watchers {
-    pub(crate) fn new(count: u64, prng: &Prng) -> Self {
-        Self { all: (0..count).map(|id| Watcher::new(id, prng)).collect(), stream_count: 0 }
-    }
-
-    fn owner_of(&self, stream: u64) -> Option<usize> {
-        self.all.iter().position(|watcher| {
-            watcher.connection.is_some_and(|it| it.stream == stream && !it.is_lost)
-        })
-    }
-
-    /// Whether all watchers have received everything up to and including a revision.
-    pub(crate) fn have_received(&self, revision: i64) -> bool {
-        self.all.iter().all(|watcher| watcher.next.is_some_and(|next| revision < next))
-    }
-
-    /// Describes each watcher's progress, for error messages.
-    pub(crate) fn describe(&self) -> String {
-        let next = |(id, watcher): (usize, &Watcher)| format!("watcher {id} at {:?}", watcher.next);
-        self.all.iter().enumerate().map(next).collect::<Vec<_>>().join(", ")
-    }
-
-    /// Closes the streams of a server whose process ended. Unsent responses are lost.
-    pub(crate) fn on_server_ended(&mut self, server: MemberId) {
-        for watcher in &mut self.all {
-            if watcher.connection.is_some_and(|connection| connection.server == server) {
-                watcher.lose_connection();
+impl Actor for Watchers {
+    fn on_signal(&mut self, world: &mut World, signal: &Signal) {
+        match signal {
+            Signal::Stage(Stage::Faults) => {
+                (0..self.all.len()).for_each(|number| self.on_wake(world, number))
             }
-        }
-    }
-}
-
-fn endpoint(watcher: usize) -> Endpoint {
-    Endpoint::Client(ENDPOINT_FIRST + watcher as u64)
-}
-
-impl World {
-    pub(crate) fn start_watchers(&mut self) {
-        for watcher in 0..self.watchers.all.len() {
-            self.after(CHECK_INTERVAL_RANGE.0, Event::Watcher(WatcherEvent::Wake { watcher }));
-        }
-    }
-
-    pub(crate) fn on_watcher_event(&mut self, event: WatcherEvent) {
-        match event {
-            WatcherEvent::Wake { watcher } => {
-                self.check_stream(watcher);
-                let (least, most) = CHECK_INTERVAL_RANGE;
-                let pause = self.watchers.all[watcher].prng.duration(least, most);
-                self.after(pause, Event::Watcher(WatcherEvent::Wake { watcher }));
+            Signal::Ended(id) => {
+                let connections = self.all.iter_mut().filter_map(|it| it.connection.as_mut());
+                connections.for_each(|it| it.is_lost |= it.server == *id);
             }
-            WatcherEvent::Request { server, incarnation, mut input } => {
-                if let WatchIn::Create { revision, .. } | WatchIn::Progress { revision, .. } =
-                    &mut input
-                {
-                    *revision = self.revision_of(server);
+            Signal::Watch(server, stream, response) => {
+                let is_owner = |it: &&mut WatchClient| {
+                    it.connection.as_ref().is_some_and(|it| it.stream == *stream && !it.is_lost)
+                };
+                if let Some(client) = self.all.iter_mut().find(is_owner) {
+                    client.on_sent(world, *server, response.clone());
                 }
-                self.on_deliver(server, incarnation, LaneIn::Watch(input));
             }
-            WatcherEvent::Response { watcher, stream, response } => {
-                self.on_watcher_response(watcher, stream, &response);
-            }
+            _ => {}
         }
     }
 
-    /// Reconnects, or requests a progress notification.
-    fn check_stream(&mut self, watcher: usize) {
-        let it = &mut self.watchers.all[watcher];
-        it.silent_count += 1;
-        let is_over =
-            |connection: &Connection| connection.is_lost || it.silent_count > SILENT_COUNT_MAX;
-        let moves = it.prng.chance(1, 20);
-        match it.connection {
-            Some(connection) if !is_over(&connection) && !moves => {
-                self.take(watcher);
-                let (stream, revision) = (connection.stream, Revision(0));
-                self.send_input(watcher, WatchIn::Progress { stream, revision });
+    fn awaits(&self, world: &World) -> Option<&'static str> {
+        let is_due = matches!(world.stage, Stage::Recovery | Stage::Service);
+        (is_due && self.all.iter().any(|it| it.is_behind(&world.ledger.model)))
+            .then_some("a watcher does not catch up")
+    }
+
+    /// A slow client may take one response per check.
+    fn time_needed(&self, world: &World) -> Duration {
+        let starts =
+            self.all.iter().flat_map(|client| &client.watches).map(|it| it.request.start_revision);
+        let behind: i64 =
+            starts.map(|start| (world.ledger.model.newest().revision - start).max(0)).sum();
+        (CHECK_INTERVAL_RANGE.1 + round_time(world))
+            .saturating_mul(u32::try_from(behind).unwrap_or(u32::MAX))
+    }
+
+    fn describe(&self) -> String {
+        format!("{:?}", self.all.iter().map(|it| (&it.connection, &it.watches)).collect::<Vec<_>>())
+    }
+}
+
+impl Watchers {
+    fn new(world: &World) -> Self {
+        let client = |(number, _)| {
+            let mut prng = world.root.fork(&format!("watcher {number}"));
+            let is_slow = prng.chance(1, 4);
+            let mut client =
+                WatchClient { number, prng, connection: None, watches: Vec::new(), is_slow };
+            (0..client.prng.between(1, WATCHER_COUNT_MAX)).for_each(|_| client.add_watch(0));
+            client
+        };
+        Self { all: (0..world.config.watchers).enumerate().map(client).collect(), stream_count: 0 }
+    }
+
+    /// Reconnects, or changes the watchers and requests a progress notification.
+    fn on_wake(&mut self, world: &mut World, number: usize) {
+        let (client, (least, most)) = (&mut self.all[number], CHECK_INTERVAL_RANGE);
+        let (is_changing, patience) =
+            (world.stage == Stage::Faults, most * SILENT_COUNT_MAX / 2 + round_time(world));
+        let is_usable = |it: &&Connection| {
+            !it.is_lost
+                && world.now.since(it.last_response_at) < patience
+                && is_served(world, it.server)
+        };
+        let stream = client.connection.as_ref().filter(is_usable).map(|it| it.stream);
+        match stream.filter(|_| !(is_changing && client.prng.chance(1, 20))) {
+            Some(stream) => {
+                client.consume(world);
+                if is_changing && client.prng.chance(1, 4) {
+                    client.replace_watch(world, stream);
+                }
+                if !is_changing || client.prng.chance(1, 2) {
+                    client.send(world, WatchIn::Progress { stream, revision: Revision(0) });
+                }
             }
-            Some(connection) => {
-                self.send_input(watcher, WatchIn::Close(connection.stream));
-                self.connect_watcher(watcher);
+            None => {
+                self.stream_count += 1;
+                client.connect(world, self.stream_count);
             }
-            None => self.connect_watcher(watcher),
         }
+        let pause = client.prng.duration(least, most);
+        world.later(pause, move |it: &mut Self, world| it.on_wake(world, number));
+    }
+}
+
+/// Whether a server is up. After the faults it must also be a member, because others receive no
+/// events.
+fn is_served(world: &World, id: MemberId) -> bool {
+    world.servers[&id].is_up()
+        && (world.stage < Stage::Recovery || world.members_in_use().contains(&id))
+}
+
+impl WatchClient {
+    fn endpoint(&self) -> Endpoint {
+        Endpoint::Client(endpoints::WATCHERS + self.number as u64)
+    }
+
+    /// Whether the client still lacks an event or a progress notification. As in etcd, a stream gets
+    /// no such notification while one of its watchers starts in the future.
+    fn is_behind(&self, model: &Model) -> bool {
+        let revision = model.newest().revision;
+        let gets_progress =
+            self.connection.as_ref().is_none_or(|it| it.start_revision_max <= revision);
+        self.watches.iter().map(|it| &it.request).filter(|it| it.start_revision <= revision).any(
+            |request| {
+                gets_progress
+                    || model
+                        .events(request.start_revision, revision)
+                        .any(|event| is_watched(request, event))
+            },
+        )
+    }
+
+    fn add_watch(&mut self, start_revision: i64) {
+        let ((key, range_end), filter) = (self.prng.one_of(&SPANS), self.prng.below(8));
+        let request = WatchRequest {
+            key: key.into(),
+            range_end: range_end.into(),
+            start_revision,
+            watch_id: 0,
+            prev_kv: self.prng.chance(1, 2),
+            progress_notify: self.prng.chance(1, 3),
+            fragment: self.prng.chance(1, 3),
+            no_put: filter == 0,
+            no_delete: filter == 1,
+        };
+        self.watches.push(Watch { request, id: None });
+    }
+
+    /// Cancels a watcher, and adds one that may start in the past.
+    fn replace_watch(&mut self, world: &mut World, stream: u64) {
+        let Some(watch_id) = self.prng.pick(&self.watches).and_then(|it| it.id) else { return };
+        self.watches.retain(|it| it.id != Some(watch_id));
+        self.send(world, WatchIn::Cancel { stream, watch_id });
+        let past = world.ledger.model.newest().revision + 1 - self.prng.below(40).cast_signed();
+        let start = if self.prng.chance(1, 2) { past.max(1) } else { 0 };
+        self.add_watch(start);
+        self.create(world, self.watches.len() - 1);
+    }
+
+    fn connect(&mut self, world: &mut World, stream: u64) {
+        if let Some(old) = &self.connection {
+            self.send(world, WatchIn::Close(old.stream));
+        }
+        let server = self.prng.pick(&world.servers_in_use()).copied();
+        self.connection = server.filter(|id| is_served(world, *id)).map(|server| Connection {
+            stream,
+            server,
+            incarnation: world.servers[&server].incarnation,
+            last_arrivals: [world.now; 2],
+            last_response_at: world.now,
+            is_lost: false,
+            id_next: self.prng.one_of(&[0, 7]),
+            start_revision_max: 0,
+            unconsumed: 0,
+        });
+        (0..self.watches.len()).for_each(|at| self.create(world, at));
+    }
+
+    fn create(&mut self, world: &mut World, at: usize) {
+        let Some(connection) = &mut self.connection else { return };
+        let (watch, stream) = (&mut self.watches[at], connection.stream);
+        (watch.id, watch.request.watch_id) = (None, connection.id_next);
+        connection.start_revision_max =
+            connection.start_revision_max.max(watch.request.start_revision);
+        connection.id_next += i64::from(connection.id_next > 0);
+        world.sometimes.watches_resumed += u64::from(watch.request.start_revision > 0);
+        let request = watch.request.clone();
+        self.send(world, WatchIn::Create { stream, request, revision: Revision(0) });
     }
 
     /// Reports all responses received so far as consumed.
-    fn take(&mut self, watcher: usize) {
-        let it = &mut self.watchers.all[watcher];
-        let size_bytes = std::mem::take(&mut it.unconsumed);
-        if let Some(Connection { stream, .. }) = it.connection {
-            self.send_input(watcher, WatchIn::Sent { stream, size_bytes });
+    fn consume(&mut self, world: &mut World) {
+        if let Some(Connection { stream, unconsumed, .. }) = &mut self.connection {
+            let input = WatchIn::Sent { stream: *stream, size_bytes: std::mem::take(unconsumed) };
+            self.send(world, input);
         }
     }
 
-    fn revision_of(&self, server: MemberId) -> Revision {
-        let lanes = self.servers[&server].lanes.as_ref();
-        lanes.map_or(Revision(0), |lanes| lanes.machine.kv().revision())
+    /// Sends a message in one direction of the connection. Returns its delay, unless it is lost.
+    fn transmit(&mut self, world: &mut World, from: Endpoint, to: Endpoint) -> Option<Duration> {
+        let (delay, connection) = (world.send(from, to), self.connection.as_mut()?);
+        connection.is_lost |= delay.is_none();
+        let last = &mut connection.last_arrivals[usize::from(from.is_server())];
+        *last = (world.now + delay?).max(*last);
+        Some(last.since(world.now))
     }
 
-    fn connect_watcher(&mut self, watcher: usize) {
-        let servers = self.servers_in_use();
-        let it = &mut self.watchers.all[watcher];
-        it.connection = None;
-        (it.silent_count, it.unconsumed) = (0, 0);
-        let Some(server) = it.prng.pick(&servers).copied() else { return };
-        if !self.servers[&server].is_up() {
-            return;
-        }
-        self.watchers.stream_count += 1;
-        let (stream, incarnation) = (self.watchers.stream_count, self.servers[&server].incarnation);
-        let it = &mut self.watchers.all[watcher];
-        let (last_arrival, with_prev, is_lost) = (self.now, it.prng.chance(1, 2), false);
-        it.connection =
-            Some(Connection { stream, server, incarnation, with_prev, last_arrival, is_lost });
-        self.sometimes.watches_resumed += u64::from(it.next.is_some());
-        let request = WatchRequest {
-            key: it.key.clone(),
-            range_end: it.range_end.clone(),
-            start_revision: it.next.unwrap_or(0),
-            prev_kv: with_prev,
-            ..WatchRequest::default()
-        };
-        self.send_input(watcher, WatchIn::Create { stream, request, revision: Revision(0) });
-    }
-
-    /// Sends a request to the watcher's server. A lost message closes the connection.
-    fn send_input(&mut self, watcher: usize, input: WatchIn) {
-        let Some(Connection { server, incarnation, .. }) = self.watchers.all[watcher].connection
-        else {
+    fn send(&mut self, world: &mut World, mut input: WatchIn) {
+        let Some(&Connection { server, incarnation, .. }) = self.connection.as_ref() else {
             return;
         };
-        let arrivals = self.send(endpoint(watcher), Endpoint::Server(server));
-        match arrivals.into_iter().min() {
-            Some(at) => {
-                let event = WatcherEvent::Request { server, incarnation, input };
-                self.heap.push(at, Event::Watcher(event));
+        let Some(delay) = self.transmit(world, self.endpoint(), Endpoint::Server(server)) else {
+            return;
+        };
+        world.after(delay, move |world| {
+            // The server adds its own current revision to these requests.
+            if let WatchIn::Create { revision, .. } | WatchIn::Progress { revision, .. } =
+                &mut input
+            {
+                *revision = world
+                    .servers
+                    .lanes(server)
+                    .map_or(Revision(0), |it| it.machine.kv().revision());
             }
-            None => self.watchers.all[watcher].lose_connection(),
+            world.on_deliver(server, incarnation, LaneIn::Watch(input));
+        });
+    }
+
+    /// Handles a response as it leaves the server. `None` evicts the stream.
+    fn on_sent(&mut self, world: &mut World, server: MemberId, response: Option<WatchResponse>) {
+        let Some(connection) = &mut self.connection else { return };
+        let (stream, number) = (connection.stream, self.number);
+        let Some(response) = response else { return connection.is_lost = true };
+        if let Some(delay) = self.transmit(world, Endpoint::Server(server), self.endpoint()) {
+            world.later(delay, move |it: &mut Watchers, world| {
+                it.all[number].on_response(world, stream, &response)
+            });
         }
     }
 
-    /// Disconnects the watcher of a stream that its server has evicted.
-    pub(crate) fn on_watch_evicted(&mut self, stream: u64) {
-        self.sometimes.watches_evicted += 1;
-        if let Some(watcher) = self.watchers.owner_of(stream) {
-            self.watchers.all[watcher].lose_connection();
-        }
-    }
-
-    pub(crate) fn send_to_watcher(
-        &mut self,
-        server: MemberId,
-        stream: u64,
-        response: WatchResponse,
-    ) {
-        let Some(watcher) = self.watchers.owner_of(stream) else { return };
-        let digest = stream ^ response.revision.cast_unsigned() << 20;
-        self.trace_server(server, "watch", digest, || format!("{response:?}"));
-        let arrivals = self.send(Endpoint::Server(server), endpoint(watcher));
-        let it = &mut self.watchers.all[watcher];
-        let Some(at) = arrivals.into_iter().min() else { return it.lose_connection() };
-        let connection = it.connection.as_mut().expect("the watcher was found by its connection");
-        let at = at.max(connection.last_arrival + Duration::from_nanos(1));
-        connection.last_arrival = at;
-        let event = WatcherEvent::Response { watcher, stream, response };
-        self.heap.push(at, Event::Watcher(event));
-    }
-
-    fn on_watcher_response(&mut self, watcher: usize, stream: u64, response: &WatchResponse) {
-        let it = &mut self.watchers.all[watcher];
-        if it.connection.is_none_or(|connection| connection.stream != stream) {
+    fn on_response(&mut self, world: &mut World, stream: u64, response: &WatchResponse) {
+        let Some(connection) = self.connection.as_mut().filter(|it| it.stream == stream) else {
             return;
-        }
-        it.silent_count = 0;
-        it.unconsumed += response.size_bytes();
-        if !it.is_slow {
-            self.take(watcher);
-        }
-        let it = &mut self.watchers.all[watcher];
-        let checked = if response.compact_revision != 0 {
-            it.skip_compacted(response.compact_revision, &self.states)
-        } else if response.canceled {
-            Err(format!("the watch was cancelled: {}", response.cancel_reason))
-        } else {
-            it.check(response, &self.states, &mut self.sometimes)
         };
-        // Ignore errors once a server is made to diverge on purpose, because it sends wrong events.
-        if let (Err(detail), None) = (checked, &self.divergence) {
-            self.checks.fail(Check::WatchIsComplete, format!("watcher {watcher}: {detail}"));
+        connection.last_response_at = world.now;
+        connection.unconsumed += response.size_bytes();
+        if !self.is_slow {
+            self.consume(world);
         }
+        if response.created
+            && let Some(watch) = self.watches.iter_mut().find(|it| it.id.is_none())
+        {
+            watch.id = Some(response.watch_id);
+            if watch.request.start_revision == 0 {
+                watch.request.start_revision = response.revision + 1;
+            }
+        }
+        let is_meant = |it: &Watch| {
+            it.id.is_some_and(|id| {
+                [id, -1].contains(&response.watch_id) || response.also.contains(&id)
+            })
+        };
         if response.canceled {
-            self.sometimes.watches_compacted += 1;
-            self.connect_watcher(watcher);
+            let Some(at) = self.watches.iter().position(is_meant) else { return };
+            let mut watch = self.watches.remove(at);
+            watch.request.start_revision = response.compact_revision;
+            self.watches.push(watch);
+            self.create(world, self.watches.len() - 1);
+        } else if !response.created && !response.fragment {
+            for Watch { request, .. } in self.watches.iter_mut().filter(|it| is_meant(it)) {
+                request.start_revision = request.start_revision.max(response.revision + 1);
+            }
         }
-    }
-}
-
-/// Events by revision, as the replayed store has them.
-#[derive(Debug, Default)]
-pub(crate) struct EventLog {
-    events: BTreeMap<i64, Vec<WatchEvent>>,
-    /// The latest value of each key.
-    newest: BTreeMap<Bytes, KeyValue>,
-}
-
-impl EventLog {
-    /// Adds the events of a revision, and sets the previous value of each.
-    pub(crate) fn add(&mut self, revision: i64, mut events: Vec<WatchEvent>) {
-        for event in &mut events {
-            event.prev_kv = match event.is_delete {
-                true => self.newest.remove(&event.kv.key),
-                false => self.newest.insert(event.kv.key.clone(), event.kv.clone()),
-            };
-        }
-        self.events.insert(revision, events);
-    }
-
-    pub(crate) fn range(&self, from: i64, upto: i64) -> Vec<WatchEvent> {
-        if upto < from {
-            return Vec::new();
-        }
-        self.events.range(from..=upto).flat_map(|(_, events)| events.clone()).collect()
     }
 }

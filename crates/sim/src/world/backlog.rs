@@ -10,14 +10,13 @@ use std::{collections::BTreeMap, time::Duration};
 
 use kvraft_base::{MemberId, Ticket};
 use kvraft_raft::RoleName;
-use kvraft_replica::NodeIn;
+use kvraft_replica::{LaneId, LaneIn, NodeIn};
 
-use super::{Event, LANE_DELAY, World};
-use crate::world::server::{LaneId, LaneIn};
+use super::{LANE_DELAY, World};
 
 /// A source of buffered input. Input from one source is delivered in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Source {
+enum Source {
     Request(Ticket),
     Peer(MemberId),
 }
@@ -68,7 +67,7 @@ impl World {
     /// Called when a request reaches a server. If that server is a suspended leader, and a newer
     /// leader has applied entries beyond the first of the new term, resumes it. At that moment, the
     /// old leader is most likely to serve a stale read.
-    pub(super) fn wake_if_replaced(&mut self, id: MemberId) {
+    pub(crate) fn wake_if_replaced(&mut self, id: MemberId) {
         if !self.servers[&id].sleeps {
             return;
         }
@@ -76,13 +75,13 @@ impl World {
         let (Some(own), Some(other)) = (status(id), self.leader().and_then(status)) else { return };
         if own.term < other.term && own.last.index.next() < other.applied {
             // Delay the wake-up, so that the request is already buffered when the server resumes.
-            self.after(LANE_DELAY * 2, Event::Awake { server: id });
+            self.awake_after(LANE_DELAY * 2, id);
         }
     }
 
     /// Delivers the backlog of a resumed process. It reads some connections immediately, in
     /// arbitrary order, and others slightly later.
-    pub(crate) fn deliver_backlog(&mut self, id: MemberId) {
+    pub(super) fn deliver_backlog(&mut self, id: MemberId) {
         let Some(lanes) = &self.servers[&id].lanes else { return };
         let mut sources: Vec<Source> = lanes.backlog.0.keys().copied().collect();
         let prng = &mut self.links.prng;
@@ -107,7 +106,7 @@ impl World {
 
     fn read_after(&mut self, late: Duration, id: MemberId, source: Source) {
         let incarnation = self.servers[&id].incarnation;
-        self.after(late, Event::Read { server: id, incarnation, source });
+        self.after(late, move |world| world.on_read(id, incarnation, source));
     }
 
     /// Reads a connection's buffered input. Sometimes reads only a prefix, and schedules another
@@ -130,7 +129,7 @@ impl World {
         }
     }
 
-    pub(super) fn on_read(&mut self, id: MemberId, incarnation: u64, source: Source) {
+    fn on_read(&mut self, id: MemberId, incarnation: u64, source: Source) {
         let server = &self.servers[&id];
         // If the process was paused again, it reads this connection when it next resumes.
         if server.incarnation != incarnation || server.paused {

@@ -1,35 +1,45 @@
-//! Runs a server's state machines (lanes) as actors: one call of `step` handles all accumulated
-//! input, takes virtual time, and emits its outputs.
+//! Runs a server's state machines (lanes): one call of `step` handles all accumulated input, takes
+//! virtual time, and emits its outputs.
 //!
 //! The production driver steps the same lanes in a fixed order. Here each lane has its own inbox
 //! and timing, so runs also cover interleavings that threads rarely produce: an entry that is
 //! committed while the journal is still syncing it, or a table that lags by several checkpoints.
 //!
-//! Invariant: a lane starts no step until the duration of its previous one has elapsed. Input
-//! accumulates meanwhile, which models group commit.
+//! Invariants:
+//! - a lane starts no step until the duration of its previous one has elapsed. Input accumulates
+//!   meanwhile, which models group commit;
+//! - the core receives the messages of `TableLane` in the order in which they were sent.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvraft_base::{Damage, Index, Instant, MemberId, Term};
-use kvraft_kv::{EvictionCause, WatchResponse};
-use kvraft_raft::{Event as RaftEvent, Membership, RoleName};
+use kvraft_base::{Entry, Index, Instant, MemberId, Term, Write};
+use kvraft_kv::{EvictionCause, WatchIn, WatchResponse};
+use kvraft_raft::{Event as RaftEvent, Membership, RoleName, Status};
 use kvraft_replica::{
-    ClientRequest, ConnectionKind, Fatal, Host, IntegrityEvent, LaneOutput, MachineIn, NodeIn,
-    NotSent, Now, Reply, TableIn, route,
+    ClientRequest, ConnectionKind, Fatal, Host, IntegrityEvent, LaneId, LaneIn, LaneOutput,
+    MachineIn, NodeIn, NotSent, Reply, SEQ_HELD, TableIn, route,
 };
 
-use super::{Event, LANE_DELAY, RESTART_MIN, World};
-use crate::{
-    types::violation::Check,
-    world::server::{LaneId, LaneIn, Lanes, Lifecycle},
+use super::{
+    Event, LANE_DELAY, World,
+    actors::{Milestone, Signal},
+    observers::Notice,
+    server::{Lanes, writes},
 };
+use crate::trace::{brief, digest};
 
 impl World {
     /// The lanes of a process, unless it has ended.
-    fn lanes_of(&mut self, id: MemberId, incarnation: u64) -> Option<&mut Lanes> {
+    pub(super) fn lanes_of(&mut self, id: MemberId, incarnation: u64) -> Option<&mut Lanes> {
         let server = self.server(id);
         server.lanes.as_mut().filter(|_| server.incarnation == incarnation)
+    }
+
+    /// Delivers input to the server's current process after `delay`.
+    pub(crate) fn deliver_to(&mut self, server: MemberId, delay: Duration, input: LaneIn) {
+        let incarnation = self.servers[&server].incarnation;
+        self.heap.push(self.now + delay, Event::Deliver { server, incarnation, input });
     }
 
     pub(crate) fn on_deliver(&mut self, id: MemberId, incarnation: u64, input: LaneIn) {
@@ -46,11 +56,16 @@ impl World {
     /// Adds input to its lane's inbox, for the next step.
     pub(super) fn enqueue_input(&mut self, id: MemberId, input: LaneIn) {
         match &input {
-            LaneIn::Node(NodeIn::Frame { frame, .. }) => self.note_leader_frame(id, frame),
+            LaneIn::Node(NodeIn::Frame { frame, .. }) => {
+                self.publish(&Notice::FrameRead(id, frame))
+            }
             LaneIn::Node(NodeIn::Client {
                 request: ClientRequest::Query { linearizable: true, .. },
                 ..
             }) => self.sometimes.stale_reads += u64::from(self.is_stale_leader(id)),
+            LaneIn::Watch(input @ (WatchIn::Create { .. } | WatchIn::Cancel { .. })) => {
+                self.publish(&Notice::WatchInput(input));
+            }
             _ => {}
         }
         if let Some(lanes) = self.server(id).lanes.as_mut() {
@@ -59,7 +74,7 @@ impl World {
     }
 
     /// Steps a lane if it has pending input and is not busy.
-    pub(crate) fn run_if_ready(&mut self, id: MemberId, lane: LaneId) {
+    pub(super) fn run_if_ready(&mut self, id: MemberId, lane: LaneId) {
         let server = &self.servers[&id];
         let has_time = |it: &Lanes| it.has_input(lane) && !it.busy[lane as usize];
         if server.lanes.as_ref().is_some_and(has_time) && !server.is_blocked(lane) {
@@ -98,128 +113,158 @@ impl World {
 
     /// Steps a lane, dispatches its outputs, and keeps the lane busy for the virtual time that its
     /// disk operations took.
-    pub(crate) fn run_lane(&mut self, id: MemberId, lane: LaneId) {
-        let now = self.now;
-        self.start_copies(id, lane);
-        let mut outputs = std::mem::take(&mut self.outputs);
-        self.running = Some((id, lane.name()));
-        let server = self.server(id);
-        let clock = server.now(now);
-        let lanes = server.lanes.as_mut().expect("only running servers step");
-        let synced = lanes.step(lane, clock, &mut outputs);
-        let (cost, power_lost) = server.disk.end_step();
-        self.running = None;
-        // The marker for a rebuild may be on disk even if power is lost and the outputs with it.
-        let is_rebuilding = outputs.iter().any(announces_rebuild);
-        self.check_copies(id, lane, synced.reset, is_rebuilding);
-        if is_rebuilding {
-            self.disks.on_damaged(id);
-        }
-        for write in &synced.writes {
-            self.checks.on_synced(id, write);
-        }
-        if let Some(position) = synced.reset {
-            self.checks.on_reset(id, position);
-        }
-        if power_lost {
-            outputs.clear();
-            self.outputs = outputs;
+    fn run_lane(&mut self, id: MemberId, lane: LaneId) {
+        let mut outputs = std::mem::take(&mut self.processes.outputs);
+        let Some(cost) = self.step_lane(id, lane, &mut outputs) else {
             self.sometimes.fuse_blown += 1;
-            self.end_inside_write(id);
-            return;
+            return self.end_inside_write(id);
+        };
+        if lane == LaneId::Node {
+            self.on_turn(id, &outputs);
         }
-        self.check_turn(id, lane, clock, &outputs);
-        self.check_bounds(id, lane, &outputs);
-        if lane == LaneId::Machine {
-            self.check_state(id);
-        } else if lane == LaneId::Table {
-            self.try_table(id, &outputs);
-        }
+        self.publish(&Notice::Stepped { id, lane, outputs: &outputs });
         let incarnation = self.servers[&id].incarnation;
         for output in outputs.drain(..) {
             // Discard the remaining outputs of a process that has exited.
-            if self.servers[&id].incarnation == incarnation && self.servers[&id].is_up() {
-                let delay = self.delay_output((id, lane), cost, &output);
+            if self.lanes_of(id, incarnation).is_some() {
+                let delay = self.delay_output(id, lane, cost, &output);
                 route(output, &mut StepHost { world: self, id, delay });
             }
         }
-        self.outputs = outputs;
-        if cost != Duration::ZERO && self.servers[&id].is_up() {
-            let incarnation = self.servers[&id].incarnation;
-            let is_slowed = self.servers[&id].disk.trouble().slowness > 1;
-            if let Some(lanes) = self.server(id).lanes.as_mut() {
-                lanes.busy[lane as usize] = true;
-                if is_slowed {
-                    lanes.slowed_until = lanes.slowed_until.max(now + cost);
-                }
+        self.processes.outputs = outputs;
+        let end = self.now + cost;
+        if !cost.is_zero() {
+            let is_slowed = self.has_slow_fault(id);
+            let Some(lanes) = self.lanes_of(id, incarnation) else { return };
+            lanes.busy[lane as usize] = true;
+            lanes.busy_until = lanes.busy_until.max(end);
+            if is_slowed {
+                lanes.slowed_until = lanes.slowed_until.max(end);
             }
-            self.after(cost, Event::Free { server: id, incarnation, lane });
+            self.heap.push(end, Event::Free { server: id, incarnation, lane });
         }
         self.schedule_wake(id, lane);
     }
 
-    fn check_turn(&mut self, id: MemberId, lane: LaneId, clock: Now, outputs: &[LaneOutput]) {
-        if lane != LaneId::Node {
-            return;
+    /// Returns the duration of the step, or `None` if power was lost in it.
+    fn step_lane(
+        &mut self,
+        id: MemberId,
+        lane: LaneId,
+        outputs: &mut Vec<LaneOutput>,
+    ) -> Option<Duration> {
+        let (now, writes_to_disk) = (self.now, matches!(lane, LaneId::Journal | LaneId::Table));
+        if writes_to_disk {
+            self.publish(&Notice::Stepping(id, lane));
         }
-        let Some(lanes) = self.servers.lanes(id) else { return };
+        self.processes.running = Some((id, lane.name()));
+        let server = self.server(id);
+        let clock = server.now(now);
+        let lanes = server.lanes.as_mut().expect("only running servers step");
+        let synced = lanes.step(lane, clock, outputs);
+        let (cost, has_lost_power) = server.disk.end_step();
+        self.processes.running = None;
+        if writes_to_disk {
+            self.publish(&Notice::Wrote { id, lane, outputs, reset: synced.reset });
+        }
+        // The marker for a rebuild may be on disk even if power is lost and the outputs with it.
+        self.server(id).is_damaged |= announces_rebuild(outputs);
+        for write in &synced.writes {
+            self.ledger.on_synced(id, write);
+        }
+        if let Some(position) = synced.reset {
+            self.ledger.on_reset(id, position);
+        }
+        (!has_lost_power).then_some(cost)
+    }
+
+    fn on_turn(&mut self, id: MemberId, outputs: &[LaneOutput]) {
+        let server = &self.servers[&id];
+        let Some(lanes) = &server.lanes else { return };
         let raft = lanes.node.raft();
-        let is_recorded = self.recording.is_some();
-        let status = if is_recorded { raft.status() } else { raft.own_status() };
+        let status = if self.recording.is_some() { raft.status() } else { raft.own_status() };
         let term_at_commit = raft.term_at(status.commit);
-        let writes: Vec<_> = crate::world::server::writes(outputs).collect();
-        let by_lease = status.role == RoleName::Leader
-            && status.lease_until.is_some_and(|until| clock.instant < until);
-        let is_read = |output: &&LaneOutput| match output {
-            LaneOutput::Machine(MachineIn::Query { at, .. }) => *at != Index::ZERO,
-            _ => false,
-        };
-        let read_count = outputs.iter().filter(is_read).count();
-        self.sometimes.lease_reads += if by_lease { read_count as u64 } else { 0 };
+        if status.role == RoleName::Leader
+            && status.lease_until.is_some_and(|until| server.clock.monotonic(self.now) < until)
+        {
+            let is_read = |output: &&LaneOutput| match output {
+                LaneOutput::Machine(MachineIn::Query { at, .. }) => *at != Index::ZERO,
+                _ => false,
+            };
+            self.sometimes.lease_reads += outputs.iter().filter(is_read).count() as u64;
+        }
         if let Some(recording) = &mut self.recording {
             recording.on_turn(self.now, id, &status, outputs);
         }
-        let steps = self.checks.on_turn(&status, term_at_commit, &writes);
-        for step in &steps {
-            self.on_config_step(step);
+        let writes: Vec<_> = writes(outputs).collect();
+        self.record_turn(&status, term_at_commit, &writes);
+    }
+
+    /// Records the outcome of a call of `Node::step`.
+    pub(crate) fn record_turn(
+        &mut self,
+        status: &Status,
+        term_at_commit: Option<Term>,
+        writes: &[&Write],
+    ) {
+        let turn = self.ledger.on_turn(status, term_at_commit, writes);
+        self.publish(&Notice::Turn(&turn));
+        for step in turn.steps {
+            self.signal(Signal::Milestone(status.id, Milestone::Change));
+            for id in step.next.ids() {
+                if !self.servers.contains_key(&id) {
+                    self.signal(Signal::MemberAdded(id));
+                }
+            }
         }
     }
 
-    /// Checks a server's applied state against the replayed log.
-    pub(super) fn check_state(&mut self, id: MemberId) {
-        self.check_version(id);
-        let Some(lanes) = self.servers.lanes(id).filter(|it| !it.machine.is_loading()) else {
-            return;
-        };
-        let checked = self.states.check(id, lanes.machine.kv(), self.checks.agreed());
-        self.on_state_checked(id, checked);
-        let ended = self.states.take_ended();
-        self.on_leases_ended(&ended);
-    }
-
-    fn check_bounds(&mut self, id: MemberId, lane: LaneId, outputs: &[LaneOutput]) {
-        let Some(lanes) = self.servers.lanes(id) else { return };
-        let checked = match lane {
-            LaneId::Node => {
-                let count = lanes.node.waiting_count();
-                bounded("pending requests", count, self.config.waiting_count_max)
+    /// Records that a server passes entries to its state machine.
+    pub(crate) fn record_commit(&mut self, id: MemberId, entries: &[Entry]) {
+        let (end, (_, members)) = (self.ledger.end(), self.ledger.committed_members());
+        for entry in entries {
+            self.publish(&Notice::Committing(id, entry));
+            let compacted = self.ledger.model.newest().compacted;
+            if self.ledger.on_committed(entry) {
+                self.publish(&Notice::Committed(entry.index));
+                self.signal(Signal::Committed(entry.index));
             }
-            LaneId::Machine => {
-                let size = lanes.machine.kv().overlay_size_bytes();
-                let most = self.config.overlay_size_bytes_max();
-                self.sometimes.overlay_full += u64::from(most <= size);
-                let most = most + ENTRY_EFFECT_SIZE_BYTES_MAX;
-                bounded("bytes of applied changes that await a checkpoint", size, most)
+            if self.ledger.model.newest().compacted > compacted {
+                self.signal(Signal::Milestone(id, Milestone::Compaction));
             }
-            LaneId::Journal => check_group_commit(outputs),
-            LaneId::Table | LaneId::Watch => Ok(()),
-        };
-        if let Err(detail) = checked {
-            self.checks.fail(Check::QueuesAreBounded, format!("server {id}: {detail}"));
+        }
+        if self.ledger.end() > end {
+            self.signal(Signal::Milestone(id, Milestone::Commit));
+        }
+        if self.ledger.committed_members().0 > end {
+            self.on_members_committed(&members);
         }
     }
 
-    pub(crate) fn schedule_wake(&mut self, id: MemberId, lane: LaneId) {
+    /// The time until an output of a step that took `cost` arrives. It includes `index-lag`.
+    fn delay_output(
+        &mut self,
+        id: MemberId,
+        lane: LaneId,
+        cost: Duration,
+        output: &LaneOutput,
+    ) -> Duration {
+        let (mut delay, lag_max, now) = (cost + LANE_DELAY, self.config.index_lag, self.now);
+        let is_for_core = matches!(output, LaneOutput::Node(_) | LaneOutput::Machine(_));
+        if lag_max.is_zero() || lane != LaneId::Table || !is_for_core {
+            return delay;
+        }
+        // In production, the state machine may be in the middle of a step, and go on reading its
+        // old runs while `TableLane` continues.
+        if matches!(output, LaneOutput::Machine(MachineIn::Indexed(_))) {
+            delay += self.processes.prng.duration(Duration::ZERO, lag_max);
+        }
+        let Some(lanes) = self.servers.lanes_mut(id) else { return delay };
+        lanes.table_arrival = lanes.table_arrival.max(now + delay);
+        lanes.table_arrival.since(now)
+    }
+
+    pub(super) fn schedule_wake(&mut self, id: MemberId, lane: LaneId) {
         let now = self.now;
         let server = self.server(id);
         let incarnation = server.incarnation;
@@ -237,57 +282,63 @@ impl World {
         self.heap.push(at, Event::Wake { server: id, incarnation, lane });
     }
 
-    pub(crate) fn deliver_to(&mut self, server: MemberId, delay: Duration, input: LaneIn) {
-        let incarnation = self.servers[&server].incarnation;
-        self.after(delay, Event::Deliver { server, incarnation, input });
+    /// Counts an input from one of the server's own lanes, and signals it if it is a milestone.
+    fn note_input(&mut self, id: MemberId, input: &LaneIn) {
+        let milestone = match input {
+            LaneIn::Machine(MachineIn::Moved(_)) => {
+                self.sometimes.tables_rewritten += 1;
+                Milestone::Rewrite
+            }
+            LaneIn::Machine(MachineIn::Indexed(_)) => {
+                self.sometimes.index_updates += 1;
+                Milestone::Index
+            }
+            LaneIn::Node(NodeIn::ImportTaken { seq: SEQ_HELD.., .. }) => {
+                self.sometimes.resume_points += 1;
+                return;
+            }
+            LaneIn::Node(NodeIn::ImportTaken { .. }) => Milestone::Chunk,
+            LaneIn::Node(NodeIn::ImportReady { .. }) => Milestone::Snapshot,
+            LaneIn::Table(TableIn::Commit(_)) => Milestone::Checkpoint,
+            _ => return,
+        };
+        self.signal(Signal::Milestone(id, milestone));
     }
 
-    fn on_fatal(&mut self, id: MemberId, fatal: &Fatal) {
-        match fatal {
-            Fatal::Unsupported(unsupported) => return self.on_unsupported(id, *unsupported),
-            Fatal::Removed { index } => return self.on_removed(id, *index),
-            // A peer that has no record of the lost disk may still have received its last
-            // acknowledgement, and then reports the empty disk as an older copy.
-            Fatal::DiskReplaced { .. } | Fatal::DiskOlder { .. }
-                if self.servers[&id].lifecycle == Lifecycle::DataLost =>
-            {
-                return self.on_disk_replaced(id);
-            }
-            Fatal::DiskReplaced { .. }
-                if self.config.auto_rejoin && self.may_wait_for_others(id) =>
-            {
-                return self.on_founder_too_late(id);
-            }
-            _ => {}
-        }
-        if self.disks.explain(id, fatal) {
-            self.sometimes.damage_met += 1;
-            self.kill(id);
-            self.after(RESTART_MIN, Event::Restart { server: id });
-            return;
-        }
-        if self.servers[&id].disk.has_failed() && is_disk_error(fatal) {
-            return self.stop_on_failure(id);
-        }
-        self.checks
-            .fail(Check::Recovery, format!("server {id} exited with a fatal error: {fatal}"));
-    }
-
-    fn on_event(&mut self, id: MemberId, event: &RaftEvent) {
-        let digest = crate::digest(format!("{event:?}").as_bytes());
-        self.trace_server(id, "raft", digest, || format!("{event:?}"));
+    fn on_raft_event(&mut self, id: MemberId, event: &RaftEvent) {
+        let hash = match event {
+            // Formatting the most frequent event would take a large part of a run's time.
+            RaftEvent::CommitAdvanced { .. } => self.ledger.end().0,
+            _ => digest(format!("{event:?}").as_bytes()),
+        };
+        self.trace_server(id, "raft", hash, || format!("{event:?}"));
         self.sometimes.on_event(event);
-        if let RaftEvent::HigherPriorityFound { peer, .. } = event {
-            self.on_priority_transfer(id, *peer);
+        self.publish(&Notice::Raft(id, event));
+        let milestone = match event {
+            RaftEvent::BecameLeader { .. } => Milestone::Election,
+            RaftEvent::VoteGranted { .. } => Milestone::Vote,
+            RaftEvent::LogTruncated { .. } => Milestone::Truncation,
+            RaftEvent::TransferBegun { .. } => Milestone::Transfer,
+            _ => return,
+        };
+        self.signal(Signal::Milestone(id, milestone));
+    }
+
+    fn on_integrity(&mut self, id: MemberId, event: &IntegrityEvent) {
+        if !matches!(event, IntegrityEvent::Scrubbed(_)) {
+            self.trace_server(id, "integrity", id.0, || format!("{event:?}"));
         }
-        if let RaftEvent::BecameLeader { term } = event
-            && let Some(lanes) = &self.servers[&id].lanes
-        {
-            let status = lanes.node.status();
-            let last = (status.term == *term).then_some(status.last);
-            self.checks.on_leader(id, *term, last);
+        self.sometimes.on_integrity(event);
+        self.publish(&Notice::Integrity(id, event));
+        if matches!(event, IntegrityEvent::PassFinished { .. } | IntegrityEvent::Repaired { .. }) {
+            self.signal(Signal::Milestone(id, Milestone::Repair));
         }
     }
+}
+
+/// Whether a step has marked the table to be rebuilt.
+pub(crate) fn announces_rebuild(outputs: &[LaneOutput]) -> bool {
+    outputs.iter().any(|it| matches!(it, LaneOutput::Integrity(IntegrityEvent::Rebuilding { .. })))
 }
 
 /// Delivers the outputs of one call of `step` in the simulated world. Messages between the server's
@@ -302,18 +353,12 @@ impl Host for StepHost<'_> {
     fn deliver(&mut self, mut input: LaneIn) {
         let (world, id) = (&mut *self.world, self.id);
         if let LaneIn::Machine(MachineIn::Committed(entries)) = &mut input {
-            let lanes = world.servers[&id].lanes.as_ref();
-            let term = lanes.map_or(Term::ZERO, |lanes| lanes.node.raft().hard_state().term);
-            let (before, members) = world.checks.committed_members();
-            world.checks.on_committed(id, term, entries);
-            world.on_members_committed(before, &members);
-            world.check_raises();
-            world.tamper(id, entries);
+            world.record_commit(id, entries);
+            if let Some(tamper) = world.servers[&id].tamper {
+                entries.iter_mut().for_each(tamper);
+            }
         }
-        let is_rewritten = matches!(input, LaneIn::Machine(MachineIn::Moved(_)));
-        world.sometimes.tables_rewritten += u64::from(is_rewritten);
-        let is_indexed = matches!(input, LaneIn::Machine(MachineIn::Indexed(_)));
-        world.sometimes.index_updates += u64::from(is_indexed);
+        world.note_input(id, &input);
         let rest = match input {
             LaneIn::Table(TableIn::GoOn) => world.pace_upkeep(id, self.delay - LANE_DELAY),
             _ => Duration::ZERO,
@@ -321,26 +366,28 @@ impl Host for StepHost<'_> {
         world.deliver_to(id, self.delay + rest, input);
     }
 
-    /// Never fails, because the simulated network loses frames silently.
     fn send(&mut self, to: MemberId, kind: ConnectionKind, frame: Bytes) -> Result<(), NotSent> {
-        self.world.send_frame(self.id, to, kind, frame);
-        Ok(())
+        self.world.send_frame(self.id, to, kind, frame)
     }
 
     fn on_reply(&mut self, reply: Reply) {
-        self.world.send_reply(self.id, reply);
+        self.world.on_reply(self.id, reply);
     }
 
     fn on_watch_response(&mut self, stream: u64, response: WatchResponse) {
-        self.world.send_to_watcher(self.id, stream, response);
+        let hash = stream ^ response.revision.cast_unsigned() << 20;
+        self.world.trace_server(self.id, "watch", hash, || brief(&response));
+        self.world.publish(&Notice::WatchOutput(stream, &response));
+        self.world.signal(Signal::Watch(self.id, stream, Some(response)));
     }
 
     fn on_watch_evicted(&mut self, stream: u64, _cause: EvictionCause) {
-        self.world.on_watch_evicted(stream);
+        self.world.sometimes.watches_evicted += 1;
+        self.world.signal(Signal::Watch(self.id, stream, None));
     }
 
     fn on_event(&mut self, event: RaftEvent) {
-        self.world.on_event(self.id, &event);
+        self.world.on_raft_event(self.id, &event);
     }
 
     fn on_integrity(&mut self, event: IntegrityEvent) {
@@ -348,50 +395,12 @@ impl Host for StepHost<'_> {
     }
 
     fn on_members(&mut self, membership: Membership) {
-        self.world.on_members(self.id, &membership);
+        if !membership.is_pending() {
+            self.world.server(self.id).members = Some(membership.members);
+        }
     }
 
     fn on_fatal(&mut self, fatal: Fatal) {
         self.world.on_fatal(self.id, &fatal);
-    }
-}
-
-fn announces_rebuild(output: &LaneOutput) -> bool {
-    matches!(output, LaneOutput::Integrity(IntegrityEvent::Rebuilding { .. }))
-}
-
-/// Whether the error is a failed read or write, which an injected disk failure can cause.
-fn is_disk_error(fatal: &Fatal) -> bool {
-    matches!(
-        fatal,
-        Fatal::Journal(_) | Fatal::Table(_) | Fatal::Import(_) | Fatal::Damage(Damage::Disk(_))
-    )
-}
-
-/// The most that one log entry adds to the applied changes that await a checkpoint: a transaction
-/// of a few small puts, the values that it replaces, and the result cached by its session.
-const ENTRY_EFFECT_SIZE_BYTES_MAX: usize = 16 << 10;
-
-/// Checks that the writes of a batch shared one sync, unless a reset separated them. Otherwise the
-/// journal's queue grows without bound on a slow disk.
-fn check_group_commit(outputs: &[LaneOutput]) -> Result<(), String> {
-    let is_sync = |it: &&LaneOutput| matches!(it, LaneOutput::Node(NodeIn::Durable(_)));
-    let is_reset = |it: &&LaneOutput| matches!(it, LaneOutput::Node(NodeIn::ResetDone(_)));
-    let most = 1 + outputs.iter().filter(is_reset).count();
-    bounded("syncs for one batch of journal writes", outputs.iter().filter(is_sync).count(), most)
-}
-
-fn bounded(what: &str, count: usize, most: usize) -> Result<(), String> {
-    if count <= most { Ok(()) } else { Err(format!("{count} {what} exceed the limit of {most}")) }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::bounded;
-
-    #[test]
-    fn queue_over_its_limit_is_detected() {
-        assert_eq!(bounded("requests", 2, 2), Ok(()));
-        assert_eq!(bounded("requests", 3, 2), Err("3 requests exceed the limit of 2".to_owned()));
     }
 }

@@ -10,17 +10,10 @@ use std::{collections::BTreeMap, time::Duration};
 use bytes::Bytes;
 use kvraft_base::{Instant, MemberId, Prng};
 use kvraft_raft::{Body, Message};
-use kvraft_replica::{ConnectionKind, Frame, NodeIn};
+use kvraft_replica::{ConnectionKind, Frame, LaneIn, NodeIn, NotSent};
 
-use super::{Event, LANE_DELAY, NOTICE_MAX, World};
-use crate::{
-    network::Endpoint,
-    types::violation::Check,
-    world::{
-        recording::Sent,
-        server::{LaneIn, Lifecycle},
-    },
-};
+use super::{Event, LANE_DELAY, NOTICE_MAX, World, observers::Notice, recording::Sent};
+use crate::network::Endpoint;
 
 #[derive(Debug)]
 pub(crate) struct Links {
@@ -82,19 +75,13 @@ impl World {
         to: MemberId,
         kind: ConnectionKind,
         bytes: Bytes,
-    ) {
-        let frame = match Frame::decode(bytes.clone()) {
-            Ok(frame) => frame,
-            Err(error) => {
-                let detail = format!("server {from} sent an undecodable frame: {error}");
-                return self.checks.fail(Check::NoPanic, detail);
-            }
-        };
+    ) -> Result<(), NotSent> {
+        let frame = Frame::decode(bytes.clone()).expect("a server sends valid frames");
         if let Frame::Raft(messages) = &frame {
             messages.iter().for_each(|message| self.note_message(from, message));
         }
         if !self.servers.contains_key(&to) {
-            return; // The member's server has not been set up yet.
+            return Err(NotSent::Closed); // The member's server has not been set up yet.
         }
         let ends = (Endpoint::Server(from), Endpoint::Server(to));
         let prng = &mut self.links.prng;
@@ -108,14 +95,15 @@ impl World {
         let sent = self.recording.as_mut().map_or_else(Sent::default, |recording| {
             recording.on_frame_sent(self.now, (from, to), &frame, arrivals.is_empty())
         });
-        for at in arrivals {
-            let bytes = bytes.clone();
-            if self.network.draw_damage(&mut self.links.prng) {
-                self.heap.push(at, Event::Damaged { from, to, bytes, sent });
-            } else {
-                self.heap.push(at, Event::Frame { from, to, bytes, sent });
-            }
+        // A sender learns of some lost frames, and must then fail the requests in them.
+        if arrivals.is_empty() && self.links.prng.chance(1, 2) {
+            return Err(self.links.prng.one_of(&[NotSent::Closed, NotSent::Full]));
         }
+        for at in arrivals {
+            let is_damaged = self.network.draw_damage(&mut self.links.prng);
+            self.heap.push(at, Event::Frame { from, to, bytes: bytes.clone(), sent, is_damaged });
+        }
+        Ok(())
     }
 
     /// Handles a frame that arrives with flipped bits or truncated. The connection's checksum
@@ -130,7 +118,6 @@ impl World {
             return;
         }
         self.sometimes.damaged_frames += 1;
-        let sealed = kvraft_base::checksum_seeded(self.event_count, bytes);
         let mut damaged = bytes.to_vec();
         if self.links.prng.chance(1, 4) {
             let left = self.links.prng.below(damaged.len() as u64);
@@ -144,15 +131,7 @@ impl World {
                 damaged[bit / 8] ^= 1 << (bit % 8);
             }
         }
-        let _must_not_panic = Frame::decode(Bytes::from(damaged.clone()));
-        let is_whole = damaged == *bytes;
-        let is_caught = kvraft_base::checksum_seeded(self.event_count, &damaged) != sealed;
-        if !is_whole && !is_caught {
-            let detail = format!(
-                "a frame from {from} to {to} was corrupted, but its checksum still matches"
-            );
-            self.checks.fail(Check::DamageIsCaught, detail);
-        }
+        self.publish(&Notice::FrameDamaged { sent: bytes, received: &damaged });
         for (at, peer) in [(from, to), (to, from)] {
             self.notify_link(at, peer, false, LANE_DELAY);
         }
@@ -163,14 +142,9 @@ impl World {
     }
 
     fn note_message(&mut self, from: MemberId, message: &Message) {
-        if self.servers[&from].lifecycle == Lifecycle::DataLost {
-            let (name, to) = (message.body.name(), message.to);
-            let detail = format!("server {from} lost its disk, but sends {name} to {to}");
-            return self.checks.fail(Check::LostDiskIsSilent, detail);
-        }
-        self.checks.on_message(message);
+        self.publish(&Notice::Message(message));
         if matches!(message.body, Body::PreVoteRequest { .. } | Body::VoteRequest { .. }) {
-            let (_, members) = self.checks.committed_members();
+            let (_, members) = self.ledger.committed_members();
             let is_removed = members.has_removed(from);
             self.sometimes.removed_disturbed += u64::from(is_removed);
         }
@@ -200,6 +174,7 @@ impl World {
             return;
         }
         if let Some(on) = self.links.on_notice(at, peer, is_up, self.now + delay) {
+            self.network.close_connections(Endpoint::Server(at), Endpoint::Server(peer));
             let notice = if is_up { NodeIn::Connected(peer) } else { NodeIn::Disconnected(peer) };
             self.deliver_to(at, on.since(self.now), LaneIn::Node(notice));
         }
@@ -220,11 +195,11 @@ impl World {
     /// sometimes detects this after a long silence.
     pub(crate) fn on_links_stopped(&mut self) {
         if self.links.prng.chance(1, 2) {
-            self.after(self.config.election_timeout, Event::Silence);
+            self.after(self.config.election_timeout, Self::on_silence);
         }
     }
 
-    pub(super) fn on_silence(&mut self) {
+    fn on_silence(&mut self) {
         for (one, other) in self.pairs() {
             let ends = (Endpoint::Server(one), Endpoint::Server(other));
             if !self.network.is_open(ends.0, ends.1) && !self.network.is_open(ends.1, ends.0) {

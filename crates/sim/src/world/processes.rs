@@ -3,64 +3,51 @@
 //! Invariant: a process that has ended never acts again, and the next process gets the disk exactly
 //! as it was left.
 
-use std::time::Duration;
+use std::{any::Any, time::Duration};
 
 use kvraft_base::{MemberId, Prng};
-use kvraft_replica::{OpenOptions, ReplicaError};
+use kvraft_replica::{LaneId, LaneOutput, OpenOptions};
 use kvraft_simdisk::CrashPolicy;
-use kvraft_store::OpenError;
 
-use super::{CLUSTER, Event, NOTICE_MAX, RESTART_MIN, World};
-use crate::{
-    checks::crash_trials::CrashTrials,
-    faults::rot::is_newest_segment_unreadable,
-    types::violation::Check,
-    workloads::clients::client::AttemptResult,
-    world::server::{LaneId, Lifecycle, Waiter},
+use super::{
+    CLUSTER, RESTART_MIN, Stage, World,
+    actors::{Milestone, Signal},
+    observers::Notice,
+    server::Lifecycle,
 };
+use crate::types::{Check, Sizes, Violation};
 
-/// The random generators for process starts and crashes.
 #[derive(Debug)]
-pub(crate) struct Processes {
+pub(super) struct Processes {
     seed_prng: Prng,
-    crash_prng: Prng,
-    /// Power-loss trials on copies of disks.
-    pub(crate) trials: CrashTrials,
+    pub(super) prng: Prng,
+    sizes: Sizes,
+    /// The server and component whose code is running, to which a panic is attributed.
+    pub(super) running: Option<(MemberId, &'static str)>,
+    /// A reusable buffer for lane outputs.
+    pub(super) outputs: Vec<LaneOutput>,
 }
 
 impl Processes {
-    pub(super) fn new(root: &Prng) -> Self {
-        Self {
-            seed_prng: root.fork("timeouts"),
-            crash_prng: root.fork("crashes"),
-            trials: CrashTrials::new(root.fork("rehearsals")),
-        }
-    }
-
-    /// Draws the seed for a client that restarts after a crash.
-    pub(super) fn next_client_seed(&mut self) -> u64 {
-        self.crash_prng.next_u64()
-    }
-
-    pub(crate) fn restart_pause(&mut self) -> Duration {
-        self.crash_prng.duration(RESTART_MIN, RESTART_MIN * 20)
-    }
-
-    /// Draws the `CrashPolicy` that determines which unsynced writes survive the next power loss,
-    /// and a random generator for applying it.
-    fn next_loss(&mut self) -> (CrashPolicy, Prng) {
-        let policy = CrashPolicy::draw(&mut self.crash_prng);
-        let prng = self.crash_prng.fork("loss");
-        self.crash_prng.next_u64();
-        (policy, prng)
+    pub(super) fn new(root: &Prng, sizes: Sizes) -> Self {
+        let (seed_prng, prng) = (root.fork("timeouts"), root.fork("crashes"));
+        Self { seed_prng, prng, sizes, running: None, outputs: Vec::new() }
     }
 }
 
 impl World {
-    fn open_options(&mut self, id: MemberId, incarnation: u64) -> OpenOptions {
-        let seed = self.processes.seed_prng.next_u64();
-        let versions = self.servers[&id].versions();
-        self.config.open_options(id, CLUSTER, incarnation, versions, seed)
+    /// The options of the server's next process.
+    pub(crate) fn open_options(&self, id: MemberId, seed: u64) -> OpenOptions {
+        let server = &self.servers[&id];
+        let (incarnation, versions) = (server.incarnation + 1, server.versions());
+        let mut options = self.config.open_options(id, CLUSTER, incarnation, versions, seed);
+        self.processes.sizes.apply(&mut options);
+        options
+    }
+
+    /// The most payload that a leader puts into one Append.
+    pub(crate) fn append_size_bytes_max(&self) -> usize {
+        self.open_options(MemberId(1), 0).raft.append_size_bytes_max
     }
 
     pub(crate) fn start(&mut self, id: MemberId) {
@@ -71,176 +58,157 @@ impl World {
         }
         self.sometimes.forsaken_starts +=
             u64::from(self.servers[&id].disk.has_falsely_clean_pages());
-        let incarnation = self.servers[&id].incarnation + 1;
-        let options = self.open_options(id, incarnation);
-        let now = self.now;
+        let (seed, now) = (self.processes.seed_prng.next_u64(), self.now);
+        let options = self.open_options(id, seed);
+        self.processes.running = Some((id, "start"));
         let server = self.server(id);
+        server.has_failure_armed = server.disk.pending_failures().contains(&true);
         // Restart the clock of a suspended machine.
         server.clock.set_stopped(now, false);
-        let clock = server.now(now);
-        self.running = Some((id, "start"));
-        let started = self.server(id).start(options, clock);
-        self.running = None;
-        let cost = self.server(id).disk.take_cost();
+        let started = server.start(options, server.now(now));
+        let (cost, incarnation) = (server.disk.take_cost(), server.incarnation);
+        self.processes.running = None;
         self.trace_server(id, "start", incarnation, || format!("{:?}", started.is_ok()));
         self.record_start(id);
-        self.start_policies(id);
-        let (rotted, has_lost_data) = (self.disks.is_damaged(id), lifecycle == Lifecycle::DataLost);
-        match started {
-            Ok(found) if has_lost_data => self.on_start_without_data(id, &found),
-            Err(error) if has_lost_data && !self.servers[&id].disk.has_lost_power() => {
-                return self.on_data_loss_refused(id, &error);
-            }
-            Ok(found) => {
-                self.checks.on_recovered(id, &found, found.log_incomplete && rotted);
-                if !rotted {
-                    self.checks.on_notes(id, &found.notes);
-                }
-                self.sometimes.on_notes(&found.notes);
-                let lanes = self.servers[&id].lanes.as_ref();
-                let is_resumed = lanes.is_some_and(|lanes| lanes.machine.kv().has_removed());
-                self.sometimes.compactions_resumed += u64::from(is_resumed);
-                self.check_state(id);
-                self.try_crashes_after_start(id);
-            }
+        let found = match started {
+            Ok(found) => found,
             Err(error) => return self.on_start_failed(id, cost, &error),
+        };
+        self.start_policies(id);
+        self.publish(&Notice::Recovered(id, &found));
+        let lanes = self.servers.lanes(id).expect("the process has started");
+        if lifecycle == Lifecycle::InUse {
+            self.sometimes.on_notes(&found.notes);
+            self.sometimes.compactions_resumed += u64::from(lanes.machine.kv().has_removed());
+            let may_miss = found.log_incomplete && self.servers[&id].is_damaged;
+            self.ledger.on_recovered(id, &found, may_miss);
+            self.publish(&Notice::Started(id));
+            self.signal(Signal::Milestone(id, Milestone::Start));
+        } else if !lanes.node.raft().awaits_admission() {
+            // The lost part of the journal held no entries. The operator still replaces the server.
+            return self.discard(id, Lifecycle::Destroyed);
         }
         self.connect_all();
-        self.schedule_wake(id, LaneId::Node);
-        self.schedule_wake(id, LaneId::Machine);
-        self.schedule_wake(id, LaneId::Table);
-        self.cold_rot.on_changed(id);
+        for lane in [LaneId::Node, LaneId::Machine, LaneId::Table] {
+            self.schedule_wake(id, lane);
+        }
     }
 
-    fn on_start_failed(&mut self, id: MemberId, cost: Duration, error: &ReplicaError) {
-        if self.servers[&id].disk.has_lost_power() {
-            // Power was lost during recovery, so try again.
-            self.sometimes.crash_in_recovery += 1;
-            self.lose_power(id);
-            self.after(cost + Duration::from_millis(50), Event::Restart { server: id });
-            return;
-        }
-        if matches!(error, ReplicaError::Store(OpenError::HardStateLost { .. }))
-            && is_newest_segment_unreadable(&self.servers[&id].disk)
-        {
-            return self.on_journal_end_unreadable(id);
-        }
-        if self.servers[&id].disk.has_failed() {
-            return self.stop_on_failure(id);
-        }
-        if let ReplicaError::Unsupported(unsupported) = error {
-            return self.on_unsupported(id, *unsupported);
-        }
-        if self.disks.was_damaged(id)
-            && matches!(error, ReplicaError::Store(OpenError::Damaged { .. }))
-        {
-            // A misdirected read temporarily hid the damage from recovery. Restart the server: the
-            // next recovery must detect the damage, or the progress check fails.
-            self.sometimes.damage_met += 1;
-            self.after(RESTART_MIN, Event::Restart { server: id });
-            return;
-        }
-        self.checks.fail(Check::Recovery, format!("server {id} cannot start: {error}"));
+    /// Restarts a server after `delay`.
+    pub(crate) fn restart_after(&mut self, delay: Duration, id: MemberId) {
+        self.after(delay, move |world| world.start(id));
     }
 
-    /// Handles a process that correctly exited after an injected disk failure. Unsynced data may
-    /// now be lost, because the page cache is undefined after a failed sync.
-    pub(super) fn stop_on_failure(&mut self, id: MemberId) {
-        self.trace_server(id, "stop", id.0, || "disk failure".to_owned());
-        self.sometimes.disk_failures += 1;
-        let has_failed_to_read = self.servers[&id].disk.take_read_failure();
-        self.sometimes.read_failures += u64::from(has_failed_to_read);
-        let was_up = self.servers[&id].is_up();
-        if self.processes.crash_prng.chance(1, 2) {
-            self.lose_power(id);
-        } else {
-            self.servers[&id].disk.sever();
-            self.end_process(id);
-        }
-        if was_up {
-            self.record_down(id, "DiskFailed");
-            self.checks.on_crash(id);
-            self.on_links_broken(id);
-        }
-        let pause = self.processes.restart_pause();
-        self.after(pause, Event::Restart { server: id });
+    /// Draws the time after which a supervisor restarts a process.
+    pub(crate) fn restart_pause(&mut self) -> Duration {
+        self.processes.prng.duration(RESTART_MIN, RESTART_MIN * 20)
+    }
+
+    /// Cuts a server's power after `delay`, unless that process or the fault phase has ended.
+    pub(crate) fn crash_after(&mut self, delay: Duration, id: MemberId, incarnation: u64) {
+        self.after(delay, move |world| {
+            if world.servers[&id].incarnation == incarnation && world.stage == Stage::Faults {
+                world.crash(id);
+            }
+        });
     }
 
     /// Cuts a server's power. Unsynced data may be lost or torn.
     pub(crate) fn crash(&mut self, id: MemberId) {
-        if !self.servers[&id].is_up() {
-            return;
+        if self.servers[&id].is_up() {
+            self.trace_server(id, "crash", id.0, String::new);
+            self.sometimes.crashes += 1;
+            self.end_process(id, true, "Crash");
         }
-        self.trace_server(id, "crash", id.0, String::new);
-        self.sometimes.crashes += 1;
-        self.record_down(id, "Crash");
-        self.lose_power(id);
-        self.checks.on_crash(id);
-        self.on_links_broken(id);
+    }
+
+    /// Kills a server's process. The machine keeps its power, so no written data is lost.
+    pub(crate) fn kill(&mut self, id: MemberId) {
+        if self.servers[&id].is_up() {
+            self.trace_server(id, "kill", id.0, String::new);
+            self.sometimes.kills += 1;
+            self.end_process(id, false, "Kill");
+        }
+    }
+
+    /// Kills a server that will not start again.
+    pub(crate) fn discard(&mut self, id: MemberId, lifecycle: Lifecycle) {
+        self.kill(id);
+        self.server(id).lifecycle = lifecycle;
     }
 
     /// Ends a process during the disk operation at which a power loss was scheduled. Sometimes only
     /// the process is killed: its unsynced writes are visible to the next process, and are lost if
     /// power fails soon afterwards.
     pub(super) fn end_inside_write(&mut self, id: MemberId) {
-        if !self.processes.crash_prng.chance(1, 3) {
+        if !self.processes.prng.chance(1, 3) {
             return self.crash(id);
         }
         self.sometimes.killed_inside_write += 1;
         self.kill(id);
-        let pause = self.processes.crash_prng.duration(RESTART_MIN, RESTART_MIN * 5);
-        self.after(pause, Event::Restart { server: id });
-        let life = self.processes.crash_prng.duration(Duration::from_nanos(1), RESTART_MIN * 2);
-        let incarnation = self.servers[&id].incarnation + 1;
-        self.after(pause + life, Event::PowerLoss { server: id, incarnation });
+        let pause = self.processes.prng.duration(RESTART_MIN, RESTART_MIN * 5);
+        self.restart_after(pause, id);
+        let life = self.processes.prng.duration(Duration::from_nanos(1), RESTART_MIN * 2);
+        self.crash_after(pause + life, id, self.servers[&id].incarnation + 1);
     }
 
-    /// Kills a server's process. The machine keeps its power, so no written data is lost.
-    pub(crate) fn kill(&mut self, id: MemberId) {
-        if !self.servers[&id].is_up() {
-            return;
+    /// Ends a process, which may have failed to start. `kind` names the cause in the recording.
+    pub(super) fn end_process(&mut self, id: MemberId, loses_power: bool, kind: &'static str) {
+        if loses_power {
+            let prng = &mut self.processes.prng;
+            let (policy, mut loss) = (CrashPolicy::draw(prng), Prng::new(prng.next_u64()));
+            self.servers[&id].disk.crash(&mut loss, policy);
+        } else {
+            self.servers[&id].disk.sever();
         }
-        self.trace_server(id, "kill", id.0, String::new);
-        self.sometimes.kills += 1;
-        self.record_down(id, "Kill");
-        self.servers[&id].disk.sever();
-        self.end_process(id);
-        self.checks.on_crash(id);
-        self.on_links_broken(id);
-    }
-
-    fn lose_power(&mut self, id: MemberId) {
-        let (policy, mut prng) = self.processes.next_loss();
-        self.server(id).disk.crash(&mut prng, policy);
-        self.end_process(id);
-    }
-
-    fn end_process(&mut self, id: MemberId) {
         self.links.forget(id);
         let server = self.server(id);
-        let broken = server.stop();
+        let (was_up, waiters) = (server.is_up(), server.stop());
         server.disk = server.disk.reboot();
         // Discard the disk latency that the dead process accrued, so that it does not delay the
         // next one.
         let _: Duration = server.disk.take_cost();
-        self.watchers.on_server_ended(id);
-        for waiter in broken {
-            let delay = self.links.prng.duration(Duration::ZERO, NOTICE_MAX);
-            let result = AttemptResult::NoAnswer;
-            match waiter {
-                Waiter::Client(client, attempt, _) => {
-                    self.after(delay, Event::Response { client, attempt, result });
-                }
-                Waiter::Operator(request) => {
-                    self.after(delay, Event::OperatorResponse { request, result });
-                }
-                // These requesters need no notification, because they rely on their own timers.
-                Waiter::Holder(..)
-                | Waiter::Administrator
-                | Waiter::Policy(_)
-                | Waiter::Machine(_)
-                | Waiter::Stop => {}
-            }
+        if was_up {
+            self.record_down(id, kind);
+            self.publish(&Notice::Ended(id));
+            self.signal(Signal::Ended(id));
+            self.on_links_broken(id);
         }
+        waiters.into_iter().for_each(|waiter| self.defer(|world| waiter(world, None)));
+    }
+
+    /// Stops every process without changing its disk.
+    pub(crate) fn sever_all(&mut self) {
+        for server in self.servers.values_mut() {
+            server.disk.sever();
+            drop(server.stop());
+        }
+    }
+
+    /// Converts a panic to a violation that names the server whose code was running.
+    pub(crate) fn on_panic(&mut self, panic: &(dyn Any + Send)) -> Violation {
+        let text = kvraft_replica::flight::text_of_panic(panic);
+        let Some((id, part)) = self.processes.running.take() else {
+            return Violation::new(Check::NoPanic, text);
+        };
+        self.trace_server(id, "panic", id.0, || format!("{part}: {text}"));
+        self.record_down(id, "Panic");
+        Violation::new(Check::NoPanic, format!("server {id}, {part}: {text}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{plan::Plan, types::ClusterConfig};
+
+    /// The violation for a panic names the server and component that were running, because the
+    /// panic message alone does not identify them.
+    #[test]
+    fn panic_names_the_server_whose_code_ran() {
+        let mut world = World::new(1, ClusterConfig::plain(), Plan::default());
+        assert_eq!(world.on_panic(&"boom").to_string(), "no-panic: boom");
+        world.processes.running = Some((MemberId(1), "journal"));
+        assert_eq!(world.on_panic(&"boom").to_string(), "no-panic: server 1, journal: boom");
     }
 }

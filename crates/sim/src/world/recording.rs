@@ -12,12 +12,11 @@ mod broken;
 mod messages;
 mod operations;
 mod shown;
-#[cfg(test)]
-mod tests;
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use kvraft_base::{Index, Instant, MemberId, Position};
+use kvraft_history::OpName;
 use kvraft_raft::Status;
 use kvraft_replica::{Frame, LaneOutput, Outcome};
 use kvraft_trace::run::{
@@ -29,9 +28,8 @@ use self::{
     messages::{describe_frame, describe_raft},
     shown::Shown,
 };
-use crate::network::Endpoint;
-use crate::world::server::writes;
-use crate::{types::violation::Violation, workloads::clients::client::Attempt, world::World};
+use super::{World, server::writes};
+use crate::{network::Endpoint, types::Violation};
 
 /// The send events of the messages in one frame. Empty if nothing is recorded.
 #[derive(Clone, Copy, Debug, Default)]
@@ -227,24 +225,38 @@ impl Recording {
         }
     }
 
-    pub(crate) fn on_request_sent(&mut self, now: Instant, attempt: &Attempt, is_lost: bool) {
-        let client = self.node(Endpoint::Client(attempt.client));
-        let to = self.name(Endpoint::Server(attempt.server));
+    /// Records that a client sends an attempt of an operation.
+    pub(crate) fn on_request_sent(
+        &mut self,
+        now: Instant,
+        (name, attempt): (OpName, u64),
+        server: MemberId,
+        what: String,
+        is_lost: bool,
+    ) {
+        let client = self.node(Endpoint::Client(name.client));
+        let to = self.name(Endpoint::Server(server));
         let mut event = Event::new(now.0, client, "Request")
             .with("to", to)
-            .with("operation", attempt.name.op)
-            .with("attempt", attempt.number)
-            .with("what", operations::describe_request(&attempt.request));
+            .with("operation", name.op)
+            .with("attempt", attempt)
+            .with("what", what);
         event.fate = Some(if is_lost { Fate::Lost } else { Fate::Pending });
         if let Some(id) = self.push(event) {
-            self.requests.insert((attempt.client, attempt.number), id);
+            self.requests.insert((name.client, attempt), id);
         }
     }
 
     /// Records that an attempt reaches its server, which may be down or partitioned.
-    pub(crate) fn on_request_arrived(&mut self, now: Instant, attempt: &Attempt, is_lost: bool) {
-        let node = self.server(attempt.server);
-        if let Some(cause) = self.requests.get(&(attempt.client, attempt.number)) {
+    pub(crate) fn on_request_arrived(
+        &mut self,
+        now: Instant,
+        id: MemberId,
+        attempt: (u64, u64),
+        is_lost: bool,
+    ) {
+        let node = self.server(id);
+        if let Some(cause) = self.requests.get(&attempt) {
             self.arrive(now, node, *cause, is_lost);
         }
     }
@@ -408,7 +420,7 @@ pub(crate) type Terms = BTreeMap<Index, kvraft_base::Term>;
 
 impl World {
     pub(crate) fn start_recording(&mut self) {
-        let clients: Vec<u64> = self.clients.keys().copied().collect();
+        let clients: Vec<u64> = self.plan.clients().iter().map(|client| client.id).collect();
         self.recording = Some(Box::new(Recording::new(&self.server_ids(), &clients)));
     }
 
@@ -430,7 +442,7 @@ impl World {
     /// deliveries do not change them.
     pub(crate) fn record_state(&mut self, is_rare: bool) {
         let Some(mut recording) = self.recording.take() else { return };
-        recording.on_committed(self.now, self.checks.agreed().len());
+        recording.on_committed(self.now, self.ledger.agreed().len());
         recording.record_processes(self);
         if is_rare {
             recording.record_faults(self);

@@ -6,21 +6,19 @@ use bytes::Bytes;
 use kvraft_base::{Index, Instant, MemberId, Ticket};
 use kvraft_kv::Command;
 use kvraft_replica::{
-    ClientRequest, Failure, NodeIn, Outcome, Reply,
+    ClientRequest, Failure, LaneIn, NodeIn, Outcome, Reply,
     policy::fairness::{
-        FlowId, Job, Permit, Place, Scheduler, SchedulerOptions, Submitted, WindowOptions,
-        cost_of_outcome, key_of_query, key_of_write,
+        FlowId, Job, Permit, Place, Scheduler, SchedulerOptions, Submitted, TICK_INTERVAL,
+        WindowOptions, cost_of_outcome, key_of_query, key_of_write,
     },
 };
 
-use crate::{
-    checks::fair_shares::{FairShares, LOW_LATENCY_COST_MAX, Sender},
-    workloads::greedy::LoadEvent,
-    world::{Event, LANE_DELAY, World},
-};
-
+use super::{LANE_DELAY, World, observers::Notice};
 use crate::network::Endpoint;
-use crate::world::server::LaneIn;
+
+/// The scheduler's highest limit on the total cost of requests in flight while the cluster has a
+/// light client.
+pub(crate) const LOW_LATENCY_COST_MAX: u64 = 16 << 10;
 
 /// Scheduler options that allow only a few requests in flight, so that a burst of a few dozen is
 /// queued. The capacity reserved for light clients is unlimited, so their requests must never wait.
@@ -39,14 +37,39 @@ const OPTIONS: SchedulerOptions = SchedulerOptions {
     queued_size_bytes_max: 256 << 10,
 };
 
+/// The client that sends a request.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Sender {
+    pub(crate) user: Bytes,
+    pub(crate) connection: u64,
+    /// The prefix of the request's key, if its client uses several.
+    pub(crate) prefix: &'static str,
+    /// Whether the client sends one small request at a time.
+    pub(crate) is_light: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum SchedulerEvent<'a> {
+    /// A request arrives. It has no job if it is exempt from scheduling.
+    Submitted { ticket: Ticket, sender: &'a Sender, job: Option<Job>, is_started: bool },
+    /// A queued request starts.
+    Started(Ticket),
+    /// A request ends, with its actual cost if that is known.
+    Ended(Ticket, Option<u64>),
+    /// No further queued request can start.
+    Settled,
+    /// The scheduler sends a load report to its peers.
+    Reporting,
+    /// A peer's report arrives, which it sent at this time of the world.
+    Reported(MemberId, Instant),
+}
+
 /// The scheduler of one server process.
 #[derive(Debug)]
 pub(crate) struct Scheduling {
-    incarnation: u64,
     scheduler: Scheduler<(Ticket, ClientRequest)>,
     queued: BTreeMap<Ticket, Place>,
     in_flight: BTreeMap<Ticket, Permit>,
-    model: FairShares,
 }
 
 /// Returns a request's scheduling properties (class and cost) and its key, as the server's API
@@ -68,57 +91,48 @@ fn job_of(request: &ClientRequest) -> Option<(Job, Bytes)> {
 impl World {
     /// The scheduler of a running server and its local time, if the run has schedulers.
     fn scheduling_of(&mut self, id: MemberId) -> Option<(&mut Scheduling, Instant)> {
-        let greedy = self.greedy.as_mut()?;
-        let server = self.servers.get(&id).filter(|server| server.is_up())?;
-        let incarnation = server.incarnation;
-        let new = || Scheduling {
-            incarnation,
-            scheduler: Scheduler::new(OPTIONS),
-            queued: BTreeMap::new(),
-            in_flight: BTreeMap::new(),
-            model: FairShares::default(),
-        };
-        let scheduling = greedy.schedulers.entry(id).or_insert_with(new);
-        if scheduling.incarnation != incarnation {
-            *scheduling = new();
-        }
-        Some((scheduling, server.clock.monotonic(self.now)))
+        let now = (self.config.greedy_clients > 0).then(|| self.local_time(id))?;
+        let scheduling = self.servers.lanes_mut(id)?.scheduling.get_or_insert_with(|| {
+            let (queued, in_flight) = Default::default();
+            Scheduling { scheduler: Scheduler::new(OPTIONS), queued, in_flight }
+        });
+        Some((scheduling, now))
     }
 
-    /// Submits a client's request to the server's fair scheduler, if any, which delivers, queues or
-    /// rejects it. Returns whether the request was delivered immediately.
-    pub(crate) fn schedule_request(
+    /// Submits a request to the server's fair scheduler, if any, which delivers, queues or rejects
+    /// it.
+    pub(super) fn schedule_request(
         &mut self,
         id: MemberId,
         ticket: Ticket,
-        sender: Sender,
+        sender: Option<Sender>,
         request: ClientRequest,
-    ) -> bool {
-        let job = self.greedy.as_ref().and_then(|_| job_of(&request));
-        let (Some((job, key)), Some((it, now))) = (job, self.scheduling_of(id)) else {
-            self.deliver_request(id, ticket, request);
-            return true;
+    ) {
+        let Some((sender, (it, now))) = sender.zip(self.scheduling_of(id)) else {
+            return self.deliver_request(id, ticket, request);
         };
-        let flow = FlowId::new(&sender.user, sender.connection, &key);
-        let submitted = it.scheduler.submit(now, flow, job, || (ticket, request.clone()));
-        let is_started = matches!(submitted, Submitted::Started(_));
-        let checked = it.model.on_submit(now, ticket, (sender, job), is_started);
-        match submitted {
-            Submitted::Started(permit) => {
-                it.in_flight.insert(ticket, permit);
-                self.deliver_request(id, ticket, request);
-            }
-            Submitted::Queued(place) => {
-                it.queued.insert(ticket, place);
-                self.sometimes.queued_fairly += 1;
-            }
-            Submitted::Rejected => {
-                let outcome = Outcome::Failed(Failure::Busy);
-                self.send_reply(id, Reply { ticket, outcome, index: Index::ZERO });
+        let (job, mut is_started, mut is_rejected) = (job_of(&request), true, false);
+        if let Some((job, key)) = &job {
+            let flow = FlowId::new(&sender.user, sender.connection, key);
+            match it.scheduler.submit(now, flow, *job, || (ticket, request.clone())) {
+                Submitted::Started(permit) => drop(it.in_flight.insert(ticket, permit)),
+                Submitted::Queued(place) => {
+                    it.queued.insert(ticket, place);
+                    self.sometimes.queued_fairly += 1;
+                    is_started = false;
+                }
+                Submitted::Rejected => (is_started, is_rejected) = (false, true),
             }
         }
-        self.checks.report(checked.map_err(|violation| violation.at(id)));
-        is_started
+        let job = job.map(|(job, _)| job);
+        let event = SchedulerEvent::Submitted { ticket, sender: &sender, job, is_started };
+        self.publish(&Notice::Scheduler(id, now, event));
+        if is_started {
+            self.deliver_request(id, ticket, request);
+        } else if is_rejected {
+            let outcome = Outcome::Failed(Failure::Busy);
+            self.on_reply(id, Reply { ticket, outcome, index: Index::ZERO });
+        }
     }
 
     fn deliver_request(&mut self, id: MemberId, ticket: Ticket, request: ClientRequest) {
@@ -127,7 +141,7 @@ impl World {
 
     /// Removes a request from the scheduler, and starts any queued requests that now fit. `outcome`
     /// is `None` if the request was cancelled.
-    pub(crate) fn end_scheduled(
+    pub(super) fn end_scheduled(
         &mut self,
         id: MemberId,
         ticket: Ticket,
@@ -140,48 +154,55 @@ impl World {
         } else if let Some(place) = it.queued.remove(&ticket) {
             it.scheduler.cancel(place);
         }
-        it.model.on_end(ticket, cost);
+        self.publish(&Notice::Scheduler(id, now, SchedulerEvent::Ended(ticket, cost)));
         self.start_queued(id);
     }
 
     fn start_queued(&mut self, id: MemberId) {
         while let Some((it, now)) = self.scheduling_of(id) {
             let Some(((ticket, request), permit)) = it.scheduler.start_next(now) else {
-                let checked = it.model.check_is_busy();
-                return self.checks.report(checked.map_err(|violation| violation.at(id)));
+                return self.publish(&Notice::Scheduler(id, now, SchedulerEvent::Settled));
             };
             it.queued.remove(&ticket);
             it.in_flight.insert(ticket, permit);
-            let checked = it.model.on_start(now, ticket);
             self.sometimes.held_back += u64::from(it.scheduler.is_low_latency());
-            self.checks.report(checked.map_err(|violation| violation.at(id)));
+            self.publish(&Notice::Scheduler(id, now, SchedulerEvent::Started(ticket)));
             self.trace_server(id, "schedule", ticket.0, || format!("starts ticket {ticket}"));
             self.deliver_request(id, ticket, request);
         }
     }
 
-    /// Ticks the schedulers of all running servers, and sends their reports.
-    pub(crate) fn tick_schedulers(&mut self) {
-        let ids = self.server_ids();
-        for &from in &ids {
-            let is_paused = self.servers[&from].paused;
-            let Some((it, now)) = self.scheduling_of(from).filter(|_| !is_paused) else { continue };
-            let (load, has_light) = (it.scheduler.tick(now), it.model.has_light_client(now));
-            self.start_queued(from);
-            let Some(load) = load else { continue };
-            for &to in ids.iter().filter(|to| **to != from) {
-                for at in self.send(Endpoint::Server(from), Endpoint::Server(to)) {
-                    let report = LoadEvent::Report { from, to, load, has_light };
-                    self.heap.push(at, Event::Load(report));
-                }
-            }
+    pub(super) fn start_schedulers(&mut self) {
+        if self.config.greedy_clients > 0 {
+            self.after(TICK_INTERVAL, Self::tick_schedulers);
         }
     }
 
-    pub(crate) fn on_load_report(&mut self, from: MemberId, to: MemberId, load: u64, light: bool) {
-        if let Some((it, now)) = self.scheduling_of(to) {
-            it.scheduler.on_report(now, from, load);
-            it.model.on_report(now, from, light);
+    /// Ticks the schedulers of all running servers, and sends their reports.
+    fn tick_schedulers(&mut self) {
+        let (ids, sent_at) = (self.server_ids(), self.now);
+        for &from in &ids {
+            let is_paused = self.servers[&from].paused;
+            let Some((it, now)) = self.scheduling_of(from).filter(|_| !is_paused) else { continue };
+            let load = it.scheduler.tick(now);
+            self.start_queued(from);
+            let Some(load) = load else { continue };
+            self.publish(&Notice::Scheduler(from, now, SchedulerEvent::Reporting));
+            for &to in ids.iter().filter(|to| **to != from) {
+                let Some(delay) = self.send(Endpoint::Server(from), Endpoint::Server(to)) else {
+                    continue;
+                };
+                self.after(delay, move |world| {
+                    let Some((it, now)) = world.scheduling_of(to) else { return };
+                    it.scheduler.on_report(now, from, load);
+                    world.publish(&Notice::Scheduler(
+                        to,
+                        now,
+                        SchedulerEvent::Reported(from, sent_at),
+                    ));
+                });
+            }
         }
+        self.after(TICK_INTERVAL, Self::tick_schedulers);
     }
 }

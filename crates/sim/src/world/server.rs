@@ -1,10 +1,6 @@
 //! One simulated server: the production lanes over a simulated disk.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    ops::Deref,
-    sync::Arc,
-};
+use std::{collections::BTreeMap, ops::Deref, sync::Arc};
 
 use bytes::Bytes;
 use kvraft_base::{
@@ -12,19 +8,16 @@ use kvraft_base::{
     Records as _, TableId, Term, Ticket, Write, WriteId,
 };
 use kvraft_kv::Versions;
+use kvraft_raft::Status;
 use kvraft_replica::{
-    JournalIn, JournalLane, LaneOutput, NodeIn, Now, OpenOptions, Replica, ReplicaError,
+    JournalIn, JournalLane, LaneId, LaneOutput, NodeIn, Now, OpenOptions, Replica, ReplicaError,
+    Reply,
 };
-pub(crate) use kvraft_replica::{LaneId, LaneIn};
 use kvraft_simdisk::SimDisk;
-use kvraft_store::{Identity, Note};
+use kvraft_store::Note;
 
-use crate::{
-    clock::Clock,
-    history::OpName,
-    plan::{Build, Policy},
-};
-use crate::{faults::operator::OperatorRequest, world::Backlog};
+use super::{World, backlog::Backlog, policies::Policies, scheduling::Scheduling};
+use crate::{clock::Clock, plan::Build};
 
 /// The wall-clock time at the start of a run. The value is arbitrary but fixed.
 const WALL_ORIGIN_MS: i64 = 1_700_000_000_000;
@@ -46,27 +39,17 @@ pub(crate) struct Lanes {
     /// The end of the last step that began on a slowed disk. A repair does not shorten that step.
     pub(crate) slowed_until: Instant,
     /// For each state machine, the time at which the simulator next checks its timer.
-    pub(crate) wake_at: [Option<Instant>; LANE_COUNT],
+    pub(super) wake_at: [Option<Instant>; LANE_COUNT],
+    /// The end of the longest step in progress.
+    pub(crate) busy_until: Instant,
+    /// The arrival time of the last message from `TableLane` to the core.
+    pub(super) table_arrival: Instant,
+    pub(super) policies: Policies,
+    pub(super) scheduling: Option<Scheduling>,
 }
 
-/// The requester that waits for the response to a pending request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Waiter {
-    /// A client, as (client id, attempt number, operation).
-    Client(u64, u64, OpName),
-    Operator(OperatorRequest),
-    /// A lock holder and its request number.
-    Holder(usize, u64),
-    /// The administrator, which ignores responses.
-    Administrator,
-    /// One of the server's own background policies, such as auto-compaction.
-    Policy(Policy),
-    /// A machine that uses `auto-rejoin` and has asked the leader to replace its old member with a
-    /// new one.
-    Machine(MemberId),
-    /// The server itself, which requested a leadership transfer before it shuts down.
-    Stop,
-}
+/// Receives the response to a pending request, or `None` if there will be none.
+type Waiter = Box<dyn FnOnce(&mut World, Option<Reply>) + Send>;
 
 /// Whether a server may ever run again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,7 +64,6 @@ pub(crate) enum Lifecycle {
 }
 
 /// A server that may be up or down; its disk outlives its process.
-#[derive(Debug)]
 pub(crate) struct Server {
     pub(crate) id: MemberId,
     pub(crate) disk: SimDisk,
@@ -94,9 +76,6 @@ pub(crate) struct Server {
     pub(crate) members: Option<Arc<Members>>,
     /// The requester of each pending request, by request id.
     pub(crate) tickets: BTreeMap<Ticket, Waiter>,
-    /// The ids of this process's requests that no requester waits for but that may still get a
-    /// response, because the client cancelled or received an unknown outcome.
-    pub(crate) released: BTreeSet<Ticket>,
     ticket_next: Ticket,
     pub(crate) clock: Clock,
     /// Whether the process is paused.
@@ -111,6 +90,16 @@ pub(crate) struct Server {
     pub(crate) build: Build,
     /// The newest cluster version supported by any build that this server has run.
     pub(crate) newest_known: u32,
+    /// Whether the disk has damage, or the server lacks data because of it.
+    pub(crate) is_damaged: bool,
+    /// Whether stored records have flipped bits.
+    pub(crate) has_flipped_records: bool,
+    /// Whether a fault has filled the disk with other files.
+    pub(crate) is_filled: bool,
+    /// Whether a fault may fail a disk operation of this process.
+    pub(crate) has_failure_armed: bool,
+    /// Changes each committed entry on its way to the state machine.
+    pub(crate) tamper: Option<fn(&mut Entry)>,
 }
 
 /// The cluster versions that a build supports. The old build is one version behind.
@@ -151,7 +140,6 @@ impl Server {
             lifecycle: Lifecycle::InUse,
             members: None,
             tickets: BTreeMap::new(),
-            released: BTreeSet::new(),
             ticket_next: Ticket(1),
             clock: Clock::new(WALL_ORIGIN_MS),
             paused: false,
@@ -160,6 +148,11 @@ impl Server {
             sleeps: false,
             build,
             newest_known: 0,
+            is_damaged: false,
+            has_flipped_records: false,
+            is_filled: false,
+            has_failure_armed: false,
+            tamper: None,
         }
     }
 
@@ -174,12 +167,42 @@ impl Server {
         Now { instant: self.clock.monotonic(world), wall_ms: self.clock.wall_ms(world) }
     }
 
-    pub(crate) fn format(&self, identity: &Identity) -> Result<(), String> {
-        kvraft_store::format(&self.disk, identity).map_err(|error| error.to_string())
+    /// Copies the disk, as a process killed now would leave it.
+    pub(crate) fn copy_disk(&self) -> SimDisk {
+        let copy = self.disk.copy();
+        copy.sever();
+        copy.reboot()
     }
 
     pub(crate) fn versions(&self) -> Versions {
         versions_of(self.build)
+    }
+
+    /// Describes the state that decides whether the server can make progress.
+    pub(super) fn describe(&self) -> String {
+        let Some(lanes) = &self.lanes else { return "is down".to_owned() };
+        let (status, space) = (lanes.node.status(), lanes.table.space());
+        let Status { role, term, last, commit, .. } = status;
+        let mut parts = vec![
+            format!("is {role:?} in term {term}"),
+            format!(
+                "log ends at {last}, commit {commit}, applied {}",
+                lanes.machine.kv().applied()
+            ),
+            format!("table uses {} of {} bytes", space.in_use_bytes, space.size_bytes),
+        ];
+        parts.extend(self.disk.peek_free_bytes().map(|free| format!("disk has {free} free bytes")));
+        parts.extend(self.disk.leftover_files().iter().map(|path| format!("has {path}")));
+        parts.extend(lanes.node.stall().map(|stall| format!("stalled by {stall:?}")));
+        parts.extend(status.state_missing.then(|| "state missing".to_owned()));
+        parts.extend(status.log_incomplete.then(|| "log incomplete".to_owned()));
+        parts.extend(
+            status
+                .peers
+                .iter()
+                .map(|it| format!("peer {} at {} in {:?}", it.id, it.matched, it.state)),
+        );
+        parts.join(", ")
     }
 
     pub(crate) fn is_up(&self) -> bool {
@@ -199,6 +222,10 @@ impl Server {
             busy: [false; LANE_COUNT],
             slowed_until: Instant::ZERO,
             wake_at: [None; LANE_COUNT],
+            busy_until: Instant::ZERO,
+            table_arrival: Instant::ZERO,
+            policies: Policies::new(self.id),
+            scheduling: None,
         });
         Ok(found)
     }
@@ -244,7 +271,6 @@ impl Server {
     pub(crate) fn stop(&mut self) -> Vec<Waiter> {
         self.lanes = None;
         (self.paused, self.sleeps) = (false, false);
-        self.released.clear();
         std::mem::take(&mut self.tickets).into_values().collect()
     }
 
@@ -349,7 +375,7 @@ pub(crate) fn writes(outputs: &[LaneOutput]) -> impl Iterator<Item = &Write> {
     })
 }
 
-/// The members of a simulated cluster: 1 to `count`.
-pub(crate) fn members(count: u64) -> Members {
+/// The initial members of a simulated cluster: 1 to `count`.
+pub(crate) fn initial_members(count: u64) -> Members {
     Members::new((1..=count).map(MemberId)).expect("the cluster size was validated")
 }

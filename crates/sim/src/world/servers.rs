@@ -7,7 +7,7 @@ use kvraft_base::MemberId;
 
 use super::server::{Lanes, Server};
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct Servers(Vec<Server>);
 
 impl Servers {

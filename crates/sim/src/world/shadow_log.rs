@@ -5,7 +5,7 @@
 
 use kvraft_base::{HardState, Index, Position, Term, Write};
 
-use crate::world::server::Found;
+use super::server::Found;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ShadowLog {

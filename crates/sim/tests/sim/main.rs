@@ -3,11 +3,15 @@
 mod cluster;
 mod fairness;
 mod former_names;
+mod live;
 mod membership;
+mod notes;
+mod recording;
 mod regress;
 mod rejoin;
 mod room;
 mod rot;
+mod scenario_text;
 mod scenarios;
 mod upgrade;
 

@@ -12,6 +12,8 @@ pub(super) const GROUPS: [(&str, &[(&str, &str)]); 4] = [
             ("pause", "a server was paused"),
             ("partition", "the network was partitioned"),
             ("server disconnected", "a server was disconnected from all others"),
+            ("thin link throughout", "the links were thin for the whole run"),
+            ("fault triggered by an event", "a fault was triggered by an event"),
             ("link clogged", "a network link held back all messages"),
             ("frame damaged", "a message was corrupted in transit"),
             ("clock drifted", "a clock drifted"),
@@ -34,6 +36,7 @@ pub(super) const GROUPS: [(&str, &[(&str, &str)]); 4] = [
         "disks",
         &[
             ("disk filled", "a disk was full"),
+            ("small disk throughout", "the disks were small for the whole run"),
             ("disk slowed", "a disk was slow"),
             ("stop after a disk failure", "a disk failed, and its server stopped"),
             ("crash inside a write", "power was lost in the middle of a write"),
@@ -63,12 +66,12 @@ pub(super) const GROUPS: [(&str, &[(&str, &str)]); 4] = [
 
 #[cfg(test)]
 mod tests {
-    use kvraft_sim::Sometimes;
+    use kvraft_sim::sweep::Totals;
 
     /// Without this check, a renamed counter would silently disappear from the report.
     #[test]
     fn every_reported_counter_exists() {
-        let counters = Sometimes::default().rows();
+        let counters = Totals::default().counters();
         for (name, _) in super::GROUPS.iter().flat_map(|(_, lines)| *lines) {
             assert!(counters.iter().any(|(known, _)| known == name), "{name}");
         }

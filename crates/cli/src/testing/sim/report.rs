@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, ops::Range, time::Duration};
 
 use kvraft_sim::{
     Choices,
-    sweep::{Executor, FaultTotals, SweepOptions, Totals, Verdict},
+    sweep::{Distribution, Executor, FaultTotals, SweepOptions, Totals, Verdict},
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -75,6 +75,7 @@ impl Summary<'_> {
             .faults
             .iter()
             .map(|(name, fault)| (name, json!({"seeds": fault.seeds, "broken": fault.violations})));
+        let per_seed = totals.per_seed.iter().map(|(name, values)| (name, &values.seeds));
         let mut value = json!({
             "sweep": {
                 "seeds": format!("{:?}", self.seeds),
@@ -95,7 +96,9 @@ impl Summary<'_> {
             "search_unknown": totals.search_unknown,
             "repeated": totals.repeated,
             "differing": differing.collect::<Vec<_>>(),
-            "sometimes": totals.sometimes.rows().into_iter().collect::<BTreeMap<_, _>>(),
+            "sometimes": totals.counters().into_iter().collect::<BTreeMap<_, _>>(),
+            "exemptions": totals.exemptions().into_iter().collect::<BTreeMap<_, _>>(),
+            "per_seed": per_seed.collect::<BTreeMap<_, _>>(),
             "never": totals.uncovered(),
             "broken": totals.violations,
             "faults": faults.collect::<BTreeMap<_, _>>(),
@@ -119,6 +122,7 @@ impl Summary<'_> {
         println!("\ntrace hash of all seeds: {:016x}", totals.trace_hash);
         if self.args.stats {
             self.stats().print();
+            self.print_activity();
         }
     }
 
@@ -190,6 +194,19 @@ impl Summary<'_> {
         let uncovered = totals.uncovered();
         if !uncovered.is_empty() {
             println!("\nevents that occurred in no seed: {}", uncovered.join(", "));
+        }
+    }
+
+    /// Prints how much the median seed did, and how often checks were relaxed.
+    fn print_activity(&self) {
+        let median = |(name, values): (&&str, &Distribution)| {
+            format!("{} {}", values.median(), name.replace('_', " "))
+        };
+        let medians: Vec<_> = self.totals.per_seed.iter().map(median).collect();
+        println!("the median seed had {}", medians.join(", "));
+        println!("\nexemptions, for the limits in docs/reference/guarantees.md");
+        for (name, count) in self.totals.exemptions() {
+            println!("  {name:<28} {count}");
         }
     }
 

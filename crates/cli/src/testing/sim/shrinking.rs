@@ -9,7 +9,7 @@ use std::{
 
 use indicatif::{ProgressBar, ProgressStyle};
 use kvraft_sim::{
-    Report, Scenario, record_scenario,
+    Report, Scenario, Shrink as _, record_scenario,
     sweep::{Executor, Minimized, minimize},
 };
 use kvraft_trace::run::Run;
@@ -33,7 +33,7 @@ pub(super) fn search(report: &Report, executor: &dyn Executor, is_quiet: bool) -
     let bar = if is_quiet { ProgressBar::hidden() } else { spinner() };
     let minimized = minimize(report, executor, |smallest, tried_count| {
         bar.set_position(tried_count);
-        bar.set_message(describe(smallest, report.scenario.plan.len()));
+        bar.set_message(describe(smallest, report.scenario.item_count()));
     });
     bar.finish_and_clear();
     let Minimized { scenario, is_minimal, tried_count, .. } = minimized?;
@@ -45,8 +45,9 @@ fn describe(smallest: &Scenario, original: usize) -> String {
     let Scenario { plan, config, .. } = smallest;
     let (operations, faults) = (plan.operation_count(), plan.faults().len());
     format!(
-        "{operations} operations and {faults} faults (originally {original} in total), {} \
-         clients, {} servers",
+        "{operations} operations, {faults} faults and {} other lines (originally {original} in \
+         total), {} clients, {} servers",
+        plan.other_line_count(),
         plan.clients().len(),
         config.servers
     )
@@ -104,7 +105,7 @@ fn about(folder: &Path, original: &Report, found: &Found, origin: &Origin) -> St
         ("trace hash", format!("{:016x}", found.report.trace_hash)),
         (
             "lines of the plan",
-            format!("{} of {}", found.report.scenario.plan.len(), original.scenario.plan.len()),
+            format!("{} of {}", found.report.scenario.item_count(), original.scenario.plan.len()),
         ),
         ("shrunk", format!("{} runs in {:.1?}; {shrunk}", found.tried_count, found.took)),
     ];

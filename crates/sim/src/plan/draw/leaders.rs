@@ -7,8 +7,9 @@ use kvraft_base::{Instant, MemberId, Prng};
 
 use super::draw_server;
 use crate::{
+    clock::RATE_PPM,
     network::{Endpoint, Partition},
-    plan::{Fault, MemberChoice, RATE_PPM, RunConfig, Target},
+    plan::{Fault, MemberChoice, RunConfig, Target},
 };
 
 /// Stresses the leader lease: clocks drift as far apart as allowed, and the leader is cut off from

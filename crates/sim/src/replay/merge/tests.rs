@@ -2,7 +2,7 @@
 
 use kvraft_base::{Members, Position};
 use kvraft_raft::{Membership, RoleName, Status};
-use kvraft_replica::Now;
+use kvraft_replica::{Now, flight::SeenTurn};
 use kvraft_trace::run::{BandKind, Change};
 
 use super::*;

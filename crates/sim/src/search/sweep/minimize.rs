@@ -6,7 +6,12 @@ use std::sync::{
 };
 
 use super::{Executor, lock};
-use crate::{Check, Judged, Report, Scenario, Trial, shrink};
+use crate::{
+    run::{Report, Scenario},
+    search::smaller::Trial,
+    shrink::{Judged, shrink},
+    types::Check,
+};
 
 /// The result of [`minimize`].
 #[derive(Debug)]

@@ -1,7 +1,7 @@
 use std::sync::atomic::AtomicBool;
 
 use super::{minimize::first_failing, *};
-use crate::Judged;
+use crate::{shrink::Judged, types::Choices};
 
 /// One worker, and a stopped clock.
 #[derive(Default)]

@@ -5,8 +5,17 @@ use std::{
     time::Duration,
 };
 
+use kvraft_history::Searched;
+
 use super::SeedResult;
-use crate::{Check, Report, Searched, Sometimes, TimedFault, digest};
+use crate::{
+    checks::exemptions,
+    plan::TimedFault,
+    run::{Report, counter_names},
+    trace::digest,
+    types::{Check, Counts, Sometimes},
+    workloads::ACKNOWLEDGED,
+};
 
 /// The overall result of a sweep.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,6 +56,27 @@ pub struct FaultTotals {
     pub violations: u64,
 }
 
+/// The number of seeds for each value of a counter.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Distribution {
+    /// The number of seeds, by value.
+    pub seeds: BTreeMap<u64, u64>,
+}
+
+impl Distribution {
+    /// Returns the value of the median seed.
+    #[must_use]
+    pub fn median(&self) -> u64 {
+        let (half, mut seen) = (self.seeds.values().sum::<u64>() / 2, 0);
+        let middle = self.seeds.iter().find(|(_, count)| {
+            seen += **count;
+            seen > half
+        });
+        middle.map_or(0, |(value, _)| *value)
+    }
+}
+
 /// Aggregate results of the completed seeds.
 #[derive(Debug, Default)]
 #[non_exhaustive]
@@ -81,13 +111,17 @@ pub struct Totals {
     pub failures: Vec<Report>,
     /// The combined trace hash, independent of the order in which seeds ran.
     pub trace_hash: u64,
+    /// How the seeds are distributed over acknowledged writes, crashes and elections.
+    pub per_seed: BTreeMap<&'static str, Distribution>,
+    /// Sums of the counters that [`Sometimes`] lacks, and of the exemptions.
+    counts: Counts,
     /// For each seed, the virtual time that it simulated per second of real time.
     speeds: Vec<Duration>,
 }
 
 impl Totals {
     pub(super) fn add(&mut self, result: SeedResult, is_failure: &dyn Fn(Check) -> bool) {
-        let SeedResult { report, elapsed, is_repeated, difference } = result;
+        let SeedResult { report, elapsed, counts, is_repeated, difference } = result;
         let (seed, servers) = (report.scenario.seed, report.scenario.config.servers);
         self.seeds += 1;
         self.events += report.event_count;
@@ -104,8 +138,18 @@ impl Totals {
         let speed_us = report.virtual_time.as_nanos() * 1_000_000 / elapsed.as_nanos().max(1);
         self.speeds.push(Duration::from_micros(u64::try_from(speed_us).unwrap_or(u64::MAX)));
 
+        let Sometimes { crashes, leader_elected, .. } = report.sometimes;
+        for (name, value) in [
+            ("acknowledged_writes", counts.get(ACKNOWLEDGED)),
+            ("crashes", crashes),
+            ("leaders", leader_elected),
+        ] {
+            *self.per_seed.entry(name).or_default().seeds.entry(value).or_default() += 1;
+        }
+        counts.0.iter().for_each(|(name, count)| self.counts.add(name, *count));
+
         let example = (servers < 3, report.event_count, seed, servers);
-        for (name, _) in report.sometimes.rows().into_iter().filter(|(_, count)| *count > 0) {
+        for (name, _) in rows(&report.sometimes, &counts).filter(|(_, count)| *count > 0) {
             let seen = self.coverage.entry(name).or_insert(Coverage { seeds: 0, best: example });
             seen.seeds += 1;
             seen.best = seen.best.min(example);
@@ -138,11 +182,22 @@ impl Totals {
         }
     }
 
+    /// Returns the name and sum of every coverage counter, starting with those of [`Sometimes`].
+    #[must_use]
+    pub fn counters(&self) -> Vec<(&'static str, u64)> {
+        rows(&self.sometimes, &self.counts).collect()
+    }
+
+    /// Returns how often each exemption relaxed a check or held back a fault.
+    #[must_use]
+    pub fn exemptions(&self) -> Vec<(&'static str, u64)> {
+        exemptions::ALL.iter().map(|name| (*name, self.counts.get(name))).collect()
+    }
+
     /// Returns the names of the coverage counters that stayed at zero.
     #[must_use]
     pub fn uncovered(&self) -> Vec<&'static str> {
-        let rows = self.sometimes.rows();
-        rows.into_iter().filter(|(_, count)| *count == 0).map(|(name, _)| name).collect()
+        self.counters().into_iter().filter(|(_, count)| *count == 0).map(|(name, _)| name).collect()
     }
 
     /// Returns the virtual time that the median seed simulated per second of real time.
@@ -152,6 +207,13 @@ impl Totals {
         speeds.sort_unstable();
         speeds.get(speeds.len() / 2).copied().unwrap_or_default()
     }
+}
+
+fn rows<'a>(
+    sometimes: &Sometimes,
+    counts: &'a Counts,
+) -> impl Iterator<Item = (&'static str, u64)> + use<'a> {
+    sometimes.rows().into_iter().chain(counter_names().map(|name| (name, counts.get(name))))
 }
 
 fn keyword(timed: &TimedFault) -> String {

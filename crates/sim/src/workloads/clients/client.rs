@@ -11,8 +11,7 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
-use kvraft_base::{ClientId, Index, Instant, MemberId, Prng, Ticket};
+use kvraft_base::{ClientId, Index, Instant, MemberId, Prng};
 use kvraft_history::{Action, History, OpName, Outcome, Place, Role, Seen};
 use kvraft_kv::Response;
 use kvraft_replica::{Failure as ReplicaFailure, Outcome as ReplicaOutcome, Reply};
@@ -21,28 +20,25 @@ use kvraft_session::{
     RetryPolicy, Session, SessionOp,
 };
 
-use crate::plan::{ClientPlan, Intent, PAUSE_MIN, PlannedOperation};
-use crate::workloads::clients::operations::{
+use super::operations::{
     Memory, WorkloadRequest, seen_of_answer, seen_of_refused, seen_of_response,
 };
-
-/// Identifies a client's attempt on a server: member id, process incarnation and request id.
-pub(crate) type OriginKey = (MemberId, u64, Ticket);
+use crate::plan::{ClientPlan, Intent, PAUSE_MIN, PlannedOperation};
 
 #[derive(Clone, Debug)]
-pub(crate) struct Attempt {
-    pub(crate) client: u64,
-    pub(crate) number: u64,
-    pub(crate) name: OpName,
-    pub(crate) server: MemberId,
-    pub(crate) request: WorkloadRequest,
-    pub(crate) session_op: Option<SessionOp>,
+pub(super) struct Attempt {
+    pub(super) client: u64,
+    pub(super) number: u64,
+    pub(super) name: OpName,
+    pub(super) server: MemberId,
+    pub(super) request: WorkloadRequest,
+    pub(super) session_op: Option<SessionOp>,
     /// The time at which the client abandons the attempt.
-    pub(crate) deadline: Instant,
+    pub(super) deadline: Instant,
 }
 
 #[derive(Clone, Debug)]
-pub(crate) enum AttemptResult {
+pub(super) enum AttemptResult {
     /// The server has answered.
     Reply(Reply),
     /// There was no connection: nothing was sent.
@@ -53,21 +49,13 @@ pub(crate) enum AttemptResult {
 
 /// The client's next step after a result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(super) enum Step {
     /// The result arrived too late: the client no longer waits for that attempt.
     Stale,
     /// The client retries, no earlier than this time.
     Retry(Instant),
     /// The operation has ended.
     Ended,
-}
-
-/// A session that a server reported to the client as opened. The log must contain the entry that
-/// opened it.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Opened {
-    pub(crate) name: OpName,
-    pub(crate) session: ClientId,
 }
 
 #[derive(Debug)]
@@ -80,7 +68,7 @@ struct Current {
 }
 
 #[derive(Debug)]
-pub(crate) struct Client {
+pub(super) struct Client {
     id: u64,
     home: EndpointId,
     /// The server behind each entry of the client's endpoint list. The length is fixed, but an
@@ -107,7 +95,7 @@ pub(crate) struct Client {
 impl Client {
     /// Creates a client of a cluster whose initial servers are 1 to `servers`. `seed` seeds the
     /// retry backoff. Fails if the plan is invalid.
-    pub(crate) fn new(plan: &ClientPlan, servers: u64, seed: u64) -> Result<Self, String> {
+    pub(super) fn new(plan: &ClientPlan, servers: u64, seed: u64) -> Result<Self, String> {
         let wrong = |reason: &dyn fmt::Display| format!("client {}: {reason}", plan.id);
         let home = plan.home.0.checked_sub(1).and_then(|place| usize::try_from(place).ok());
         let home = EndpointId(
@@ -149,35 +137,42 @@ impl Client {
         })
     }
 
-    pub(crate) fn is_done(&self) -> bool {
+    pub(super) fn is_done(&self) -> bool {
         self.operations.is_empty() && self.current.is_none()
     }
 
     /// How long the client waits for one response. Without a session, a write is not retried, so
     /// its only attempt gets the whole operation timeout.
-    pub(crate) fn timeout(&self) -> Duration {
+    pub(super) fn timeout(&self) -> Duration {
         let Config { retry, operation_timeout, .. } = &self.config;
         if self.session_ttl_ms.is_some() { retry.attempt_timeout } else { *operation_timeout }
     }
 
-    /// The total time of the remaining operations if all time out.
-    pub(crate) fn time_max(&self) -> Duration {
-        let count = u32::try_from(self.left()).unwrap_or(u32::MAX);
-        self.config.operation_timeout.saturating_mul(count)
+    pub(super) fn operation_timeout(&self) -> Duration {
+        self.config.operation_timeout
+    }
+
+    /// The total of the planned pauses before the remaining operations.
+    pub(super) fn pauses_left(&self) -> Duration {
+        self.operations.iter().map(|operation| operation.after).sum()
+    }
+
+    pub(super) fn has_reserve(&self) -> bool {
+        !self.reserve.is_empty()
     }
 
     /// The number of remaining operations, including the current one.
-    pub(crate) fn left(&self) -> usize {
+    pub(super) fn left(&self) -> usize {
         self.operations.len() + usize::from(self.current.is_some())
     }
 
     /// The server to which the client is pinned, if any.
-    pub(crate) fn pinned_to(&self) -> Option<MemberId> {
+    pub(super) fn pinned_to(&self) -> Option<MemberId> {
         self.is_pinned.then(|| self.places[self.home.0])
     }
 
     /// Whether every server that the client may contact is in `servers`.
-    pub(crate) fn contacts_only(&self, servers: &BTreeSet<MemberId>) -> bool {
+    pub(super) fn contacts_only(&self, servers: &BTreeSet<MemberId>) -> bool {
         match self.pinned_to() {
             Some(home) => servers.contains(&home),
             None => self.places.iter().all(|place| servers.contains(place)),
@@ -186,7 +181,7 @@ impl Client {
 
     /// Updates the client's endpoints after a membership change. An endpoint is pointed at a random
     /// member if its server has left the cluster, and sometimes even if it has not.
-    pub(crate) fn repoint(&mut self, members: &[MemberId], prng: &mut Prng) {
+    pub(super) fn repoint(&mut self, members: &[MemberId], prng: &mut Prng) {
         for place in &mut self.places {
             if (!members.contains(place) || prng.chance(1, 4))
                 && let Some(other) = prng.pick(members)
@@ -196,46 +191,41 @@ impl Client {
         }
     }
 
-    pub(crate) fn only_reads(&self) -> bool {
+    pub(super) fn only_reads(&self) -> bool {
         let mut left = self.operations.iter().chain(&self.reserve);
         left.all(|operation| matches!(operation.intent, Intent::One(Action::Range { .. })))
     }
 
     /// Points the client's home endpoint at this server.
-    pub(crate) fn redirect_to(&mut self, server: MemberId) {
+    pub(super) fn redirect_to(&mut self, server: MemberId) {
         self.places[self.home.0] = server;
-    }
-
-    /// Appends operations to the client's workload.
-    pub(crate) fn ask(&mut self, operations: impl IntoIterator<Item = PlannedOperation>) {
-        self.operations.extend(operations);
     }
 
     /// Queues the operations that run only after the fault phase. If the client had finished,
     /// returns the delay after which it must be woken.
-    pub(crate) fn grant(&mut self) -> Option<Duration> {
+    pub(super) fn grant(&mut self) -> Option<Duration> {
         let was_done = self.is_done();
         self.operations.append(&mut self.reserve);
         was_done.then(|| self.pause())
     }
 
     /// The delay between the end of the last operation and the start of the next.
-    pub(crate) fn pause(&self) -> Duration {
+    pub(super) fn pause(&self) -> Duration {
         self.operations.front().map_or(Duration::ZERO, |operation| operation.after)
     }
 
-    pub(crate) fn idle_until(&self) -> Instant {
+    pub(super) fn idle_until(&self) -> Instant {
         self.idle_until
     }
 
     /// Pauses the client's process until the given time. Incoming messages are delayed until then.
-    pub(crate) fn pause_until(&mut self, until: Instant) {
+    pub(super) fn pause_until(&mut self, until: Instant) {
         self.idle_until = self.idle_until.max(until);
     }
 
     /// Crashes the client's process, which loses its session, its observations and the outcome of
     /// its pending operation. A new process continues with the remaining operations.
-    pub(crate) fn crash(&mut self, now: Instant, seed: u64, history: &mut History) {
+    pub(super) fn crash(&mut self, now: Instant, seed: u64, history: &mut History) {
         if let Some(Current { name, request: WorkloadRequest::Do(_), .. }) = self.current.take() {
             history.complete(now, name, Outcome::Unknown("the client crashed".to_owned()));
         }
@@ -245,7 +235,7 @@ impl Client {
         self.memory = Memory::default();
     }
 
-    pub(crate) fn describe(&self) -> String {
+    pub(super) fn describe(&self) -> String {
         let Self { id, home, operations, current, .. } = self;
         let server = self.places[home.0];
         format!(
@@ -255,7 +245,7 @@ impl Client {
     }
 
     /// Starts or retries an operation. Returns `None` if there is nothing to do now.
-    pub(crate) fn wake(&mut self, now: Instant, history: &mut History) -> Option<Attempt> {
+    pub(super) fn wake(&mut self, now: Instant, history: &mut History) -> Option<Attempt> {
         if self.pending_attempt().is_some() {
             return None;
         }
@@ -300,23 +290,22 @@ impl Client {
     }
 
     /// The number of the attempt in flight.
-    pub(crate) fn pending_attempt(&self) -> Option<u64> {
+    pub(super) fn pending_attempt(&self) -> Option<u64> {
         let waiting = self.current.as_ref()?.waiting;
         waiting.map(|(number, ..)| number)
     }
 
-    pub(crate) fn waits_for(&self, number: u64) -> bool {
+    pub(super) fn waits_for(&self, number: u64) -> bool {
         self.pending_attempt() == Some(number)
     }
 
     /// Handles the response to an attempt, or its absence.
-    pub(crate) fn on_result(
+    pub(super) fn on_result(
         &mut self,
         now: Instant,
         number: u64,
         result: &AttemptResult,
         history: &mut History,
-        opened: &mut Vec<Opened>,
     ) -> Step {
         if !self.waits_for(number) {
             return Step::Stale;
@@ -327,7 +316,6 @@ impl Client {
             Verdict::Opened(session) => {
                 self.session.succeed(current.operation);
                 self.session.attach(session);
-                opened.push(Opened { name: current.name, session });
                 return Step::Ended;
             }
             Verdict::Seen { seen, index } => {
@@ -350,6 +338,9 @@ impl Client {
             Next::End(ending) => {
                 if let WorkloadRequest::Do(_) = current.request {
                     history.complete(now, current.name, outcome_of(ending, words));
+                } else if ending == Ending::Refused {
+                    // The user may not open a session, so the operation that needs it is skipped.
+                    self.operations.pop_front();
                 }
                 Step::Ended
             }
@@ -412,11 +403,4 @@ fn outcome_of(ending: Ending, words: String) -> Outcome {
         Ending::NotDone | Ending::Refused | Ending::SessionLost => Outcome::Failed(words),
         Ending::Unknown => Outcome::Unknown(words),
     }
-}
-
-/// Encodes a successful response for comparison. A duplicate of the request must get an identical
-/// response, however much later it arrives.
-pub(crate) fn answer_of(reply: &Reply) -> Option<Bytes> {
-    let ReplicaOutcome::Done(Ok(response)) = &reply.outcome else { return None };
-    Some(format!("{response:?}").into())
 }

@@ -9,13 +9,12 @@ use bytes::Bytes;
 use kvraft_base::{LeaseId, MemberId, Prng};
 use kvraft_history::Action;
 
-use crate::{
-    types::config::Draft,
-    workloads::{clients::operations::Workload, locks::LOCK_COUNT},
-};
-
 use super::leased_keys;
-use crate::plan::{ClientPlan, FaultKind, Intent, PlannedOperation};
+use crate::{
+    plan::{ClientPlan, FaultKind, Intent, PlannedOperation},
+    types::{ClientMix, Draft},
+    workloads::locks::LOCK_COUNT,
+};
 
 /// Sorts before every key of the workload.
 const FIRST_KEY: &[u8] = b"k";
@@ -32,7 +31,7 @@ const RESERVE_OPERATION_COUNT: u64 = 2;
 /// The session TTLs that clients request. Some expire during a run, and some never do.
 const TTLS_MS: [u64; 3] = [2_000, 10_000, 3_600_000];
 
-pub(crate) fn draw(seed: u64, draft: &Draft) -> Vec<ClientPlan> {
+pub(crate) fn draw_clients(seed: u64, draft: &Draft) -> Vec<ClientPlan> {
     let root = Prng::new(seed);
     let client_prng = root.fork("clients");
     let mut budget_prng = root.fork("budgets");
@@ -48,9 +47,8 @@ pub(crate) fn draw(seed: u64, draft: &Draft) -> Vec<ClientPlan> {
         let mut client = draw_client(id, draft, &mut prng);
         let pause_max = prng.fork("pace").one_of(&PAUSES_MAX);
         let lease_prng = prng.fork("leased keys");
-        let workload = draft.workload;
-        let mut operations =
-            OperationDraw { client: id, workload, prng, lease_prng, value_count: 0 };
+        let mix = draft.mix;
+        let mut operations = OperationDraw { client: id, mix, prng, lease_prng, value_count: 0 };
         client.operations = operations.draw_all(budget, pause_max);
         client
     };
@@ -70,7 +68,7 @@ fn draw_client(id: u64, draft: &Draft, prng: &mut Prng) -> ClientPlan {
     let is_pinned = prng.chance(2, 3);
     // Use the shortest timeout if tables fill up, because a client cannot free space while its
     // write is waiting for space.
-    let timeouts = if draft.workload.fills_tables { &timeouts[..1] } else { timeouts };
+    let timeouts = if draft.mix.fills_tables { &timeouts[..1] } else { timeouts };
     // A response can take a whole election timeout, so a shorter timeout would be futile.
     let least = draft.config.election_timeout;
     ClientPlan {
@@ -99,7 +97,7 @@ fn draw_reader(id: u64, draft: &Draft, prng: &mut Prng) -> ClientPlan {
     };
     for _ in 0..draft.ops_max {
         let after = prng.duration(Duration::from_millis(1), READ_PAUSE_MAX);
-        let key = Bytes::from(format!("k{}", prng.below(draft.workload.keys)));
+        let key = Bytes::from(format!("k{}", prng.below(draft.mix.keys)));
         client.operations.push(PlannedOperation::new(after, Intent::get(key)));
     }
     client
@@ -126,7 +124,7 @@ const FAST_PAUSE_MAX: Duration = Duration::from_millis(50);
 
 struct OperationDraw {
     client: u64,
-    workload: Workload,
+    mix: ClientMix,
     prng: Prng,
     lease_prng: Prng,
     value_count: u64,
@@ -141,7 +139,7 @@ impl OperationDraw {
             let longest = if is_reserve { FAST_PAUSE_MAX } else { pause_max };
             let pause = self.prng.duration(Duration::from_millis(1), longest);
             let after = if number == 0 { Duration::from_millis(1) } else { pause };
-            let frees_space = self.workload.fills_tables && number == budget;
+            let frees_space = self.mix.fills_tables && number == budget;
             let intent = if frees_space { Intent::Compact { back: 0 } } else { self.draw() };
             operations
                 .push(PlannedOperation { is_reserve, ..PlannedOperation::new(after, intent) });
@@ -150,19 +148,17 @@ impl OperationDraw {
     }
 
     fn draw(&mut self) -> Intent {
-        if self.workload.has_leased_keys && self.lease_prng.chance(1, LEASED_ONE_IN) {
+        if self.mix.has_leased_keys && self.lease_prng.chance(1, LEASED_ONE_IN) {
             return self.draw_leased();
         }
-        let key = Bytes::from(format!("k{}", self.prng.below(self.workload.keys)));
+        let key = Bytes::from(format!("k{}", self.prng.below(self.mix.keys)));
         match self.prng.below(12) {
             0..=4 => Intent::One(self.put(key)),
             5 => Intent::One(Action::Delete { key, end: None }),
-            6 if self.workload.rich => Intent::Swap { key, value: self.value() },
-            7 if self.workload.rich => self.draw_wide(),
-            8 if self.workload.stale_reads => Intent::Stale(Action::Range { key, end: None }),
-            9 if self.workload.reads_history || self.workload.fills_tables => {
-                self.draw_historical(key)
-            }
+            6 if self.mix.rich => Intent::Swap { key, value: self.value() },
+            7 if self.mix.rich => self.draw_wide(),
+            8 if self.mix.stale_reads => Intent::Stale(Action::Range { key, end: None }),
+            9 if self.mix.reads_history || self.mix.fills_tables => self.draw_historical(key),
             _ => Intent::get(key),
         }
     }
@@ -205,7 +201,7 @@ impl OperationDraw {
         let (key, end) = (Bytes::from_static(FIRST_KEY), Some(Bytes::from_static(END_KEY)));
         match self.prng.below(6) {
             0 => {
-                let low = Bytes::from(format!("k{}", self.prng.below(self.workload.keys)));
+                let low = Bytes::from(format!("k{}", self.prng.below(self.mix.keys)));
                 Intent::One(Action::Delete { key: low, end })
             }
             1 => Intent::Together(vec![self.put(Bytes::from("k0")), self.put(Bytes::from("k1"))]),

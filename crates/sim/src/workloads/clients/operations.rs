@@ -6,21 +6,21 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use kvraft_base::{Damage, Prng, Revision};
-use kvraft_history::{Action, Answer, Condition, Operand, Operation, Relation, Seen, Shown};
+use kvraft_base::Revision;
+use kvraft_history::{
+    Action, Answer, Condition, Operand, Operation, Relation, Seen, Shown, words::describe_operation,
+};
 use kvraft_kv::{
     Answer as KvAnswer, CompactRequest, Compare, CompareResult, CompareTarget, DeleteRangeRequest,
-    INLINE_SIZE_BYTES_MAX, KeyValue, PutRequest, Query, RangeRequest, RangeResponse, Request,
-    RequestError, RequestOp, Requester, Response, ResponseOp, TxnRequest,
+    KeyValue, PutRequest, Query, RangeRequest, RangeResponse, Request, RequestError, RequestOp,
+    Response, ResponseOp, TxnRequest,
 };
-use kvraft_replica::MachineLane;
 
 use crate::plan::Intent;
-use crate::types::config::ClusterConfig;
 
 /// A client's request to a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum WorkloadRequest {
+pub(super) enum WorkloadRequest {
     /// Opens a session for exactly-once semantics. This is not a store operation, and appears in no
     /// history.
     OpenSession {
@@ -32,8 +32,15 @@ pub(crate) enum WorkloadRequest {
 }
 
 impl WorkloadRequest {
+    pub(super) fn describe(&self) -> String {
+        match self {
+            Self::OpenSession { .. } => "open a session".to_owned(),
+            Self::Do(operation) => describe_operation(operation),
+        }
+    }
+
     /// Whether the request goes through the log.
-    pub(crate) fn is_write(&self) -> bool {
+    pub(super) fn is_write(&self) -> bool {
         match self {
             Self::OpenSession { .. } => true,
             Self::Do(operation) => operation.may_write(),
@@ -41,40 +48,9 @@ impl WorkloadRequest {
     }
 }
 
-/// The kinds of operations that a run's clients send.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Workload {
-    /// The number of keys in use.
-    pub(crate) keys: u64,
-    /// Whether clients also use transactions and ranges. Without them, linearizability can be
-    /// checked for each key separately.
-    pub(crate) rich: bool,
-    /// Whether clients send serializable reads, which may be stale.
-    pub(crate) stale_reads: bool,
-    /// Whether clients send historical reads and compactions.
-    pub(crate) reads_history: bool,
-    /// Whether tables reach their quota. Each client then compacts at the end.
-    pub(crate) fills_tables: bool,
-    /// Whether some keys have leases.
-    pub(crate) has_leased_keys: bool,
-}
-
-impl Workload {
-    pub(crate) fn draw(prng: &mut Prng, config: &ClusterConfig) -> Self {
-        Self {
-            keys: prng.between(1, 6),
-            rich: prng.chance(2, 3),
-            stale_reads: prng.chance(2, 3),
-            reads_history: prng.chance(1, 2),
-            fills_tables: config.quota > 0,
-            has_leased_keys: config.has_leased_keys(),
-        }
-    }
-}
-
 /// A client's latest observations, which determine what a swap compares with.
 #[derive(Debug, Default)]
-pub(crate) struct Memory {
+pub(super) struct Memory {
     /// Mod revision by key.
     seen: BTreeMap<Bytes, i64>,
     /// The newest store revision that the client has seen.
@@ -84,7 +60,7 @@ pub(crate) struct Memory {
 impl Memory {
     /// Converts a planned request to an operation, filling in the revisions that the client has
     /// seen.
-    pub(crate) fn resolve(&self, intent: &Intent) -> Operation {
+    pub(super) fn resolve(&self, intent: &Intent) -> Operation {
         match intent {
             Intent::One(action) => Operation::One(action.clone()),
             Intent::Stale(action) => Operation::Serializable(action.clone()),
@@ -123,7 +99,7 @@ impl Memory {
     }
 
     /// Records the observations in a response.
-    pub(crate) fn learn(&mut self, seen: &Seen) {
+    pub(super) fn learn(&mut self, seen: &Seen) {
         self.revision = self.revision.max(seen.revision);
         for answer in &seen.answers {
             let Answer::Range(shown) = answer else { continue };
@@ -135,7 +111,7 @@ impl Memory {
 }
 
 /// Converts a write to its log request.
-pub(crate) fn request(request: &WorkloadRequest) -> Request {
+pub(super) fn request(request: &WorkloadRequest) -> Request {
     match request {
         WorkloadRequest::OpenSession { ttl_ms } => Request::OpenSession { ttl_ms: *ttl_ms },
         WorkloadRequest::Do(Operation::One(Action::Put { key, value })) => {
@@ -162,7 +138,7 @@ pub(crate) fn request(request: &WorkloadRequest) -> Request {
 const PADDING: u8 = 0;
 
 /// Pads values to at least `size_bytes`. Histories show them without the padding.
-pub(crate) fn pad_values(request: &mut Request, size_bytes: usize) {
+pub(super) fn pad_values(request: &mut Request, size_bytes: usize) {
     let lengthen = |put: &mut PutRequest| {
         if put.value.len() < size_bytes {
             let mut value = put.value.to_vec();
@@ -184,7 +160,7 @@ pub(crate) fn pad_values(request: &mut Request, size_bytes: usize) {
 }
 
 /// Converts a read to its query, and returns whether it must be linearizable.
-pub(crate) fn query(operation: &Operation) -> (Query, bool) {
+pub(super) fn query(operation: &Operation) -> (Query, bool) {
     match operation {
         Operation::One(Action::Range { key, end }) => {
             (Query::Range(range(key, end.as_ref())), true)
@@ -238,33 +214,9 @@ fn compare(condition: &Condition) -> Compare {
     Compare { result, target, key: condition.key.clone(), range_end: Bytes::new() }
 }
 
-/// Wraps a query so that it runs with a server's permissions.
-pub(crate) fn as_server(query: Query) -> Query {
-    Query::OnBehalfOf { by: Requester::server(), query: Box::new(query) }
-}
-
-/// Loads the key-value pairs of a large range response. A real server defers reading them until it
-/// sends the response.
-pub(crate) fn load_deferred(
-    machine: &MachineLane,
-    range: &mut RangeResponse,
-) -> Result<(), Damage> {
-    let Some(mut pairs) = range.deferred.take() else { return Ok(()) };
-    while let Some(batch) = pairs.next_batch(INLINE_SIZE_BYTES_MAX / 4) {
-        let query = as_server(Query::Pairs(batch));
-        let Ok(KvAnswer::Pairs(rows)) = machine.kv().query(machine.reader(), &query)? else {
-            unreachable!("the records of a deferred range are kept until they are read");
-        };
-        let pairs =
-            rows.into_iter().map(|row| KeyValue::decode(row).expect("its checksum matches"));
-        range.kvs.extend(pairs);
-    }
-    Ok(())
-}
-
 /// Converts a write response to a client observation. Returns `None` if it is not a store
 /// operation.
-pub(crate) fn seen_of_response(response: &Response) -> Option<Seen> {
+pub(super) fn seen_of_response(response: &Response) -> Option<Seen> {
     let (succeeded, answers) = match response {
         Response::Put(_) => (true, vec![Answer::Put]),
         Response::DeleteRange(delete) => (true, vec![Answer::Deleted(delete.deleted)]),
@@ -279,7 +231,7 @@ pub(crate) fn seen_of_response(response: &Response) -> Option<Seen> {
 
 /// Converts a compacted-revision or future-revision error to a client observation. Returns `None`
 /// for other errors.
-pub(crate) fn seen_of_refused(refused: &RequestError) -> Option<Seen> {
+pub(super) fn seen_of_refused(refused: &RequestError) -> Option<Seen> {
     match refused {
         RequestError::Compacted => Some(Seen::refused(Answer::TooOld)),
         RequestError::FutureRevision => Some(Seen::refused(Answer::TooNew)),
@@ -289,7 +241,7 @@ pub(crate) fn seen_of_refused(refused: &RequestError) -> Option<Seen> {
 
 /// Converts a query response to a client observation. Returns `None` for queries outside the
 /// workload.
-pub(crate) fn seen_of_answer(answer: &KvAnswer) -> Option<Seen> {
+pub(super) fn seen_of_answer(answer: &KvAnswer) -> Option<Seen> {
     let KvAnswer::Range(range) = answer else { return None };
     let answers = vec![Answer::Range(shown_in(range))];
     Some(Seen { revision: range.revision.0, succeeded: true, answers })
@@ -309,7 +261,7 @@ fn shown_in(range: &RangeResponse) -> Vec<Shown> {
 }
 
 /// Converts a key-value pair to its form in a history.
-pub(crate) fn shown(kv: &KeyValue) -> Shown {
+pub(super) fn shown(kv: &KeyValue) -> Shown {
     let end = kv.value.iter().rposition(|byte| *byte != PADDING).map_or(0, |last| last + 1);
     Shown {
         key: kv.key.clone(),

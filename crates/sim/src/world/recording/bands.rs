@@ -11,8 +11,8 @@ use kvraft_trace::run::{Band, BandKind, Change, Event, NodeId, Power};
 
 use super::Recording;
 use crate::{
+    clock::RATE_PPM,
     network::{Endpoint, Network},
-    plan::RATE_PPM,
     world::{World, server::Server},
 };
 

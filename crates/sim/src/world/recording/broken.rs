@@ -7,7 +7,7 @@ use kvraft_trace::run::{EventId, Operation, Violation as Broken};
 use super::Recording;
 use crate::{
     network::Endpoint,
-    types::violation::{Check, Violation},
+    types::{Check, Violation},
     world::World,
 };
 
@@ -16,12 +16,12 @@ impl Recording {
     /// already be recorded.
     pub(super) fn broken(&self, world: &World, violation: &Violation) -> Broken {
         let mut broken = Broken::new(world.now.0, violation.check.name(), &*violation.detail);
-        let mut names = world.evidence.blamed.clone();
+        let mut names = world.blamed();
         let is_about_order = matches!(
             violation.check,
             Check::Linearizable | Check::LinearizableSearch | Check::ExactlyOnce
         );
-        if is_about_order && let Some(explanation) = explain(&world.evidence.history) {
+        if is_about_order && let Some(explanation) = explain(&world.history) {
             broken.summary = Some(explanation.text.into());
             names.extend(explanation.operations);
         }

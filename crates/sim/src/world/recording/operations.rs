@@ -8,10 +8,7 @@ use kvraft_history::{
 };
 use kvraft_trace::run::{NodeId, Operation as Shown, Outcome as ShownOutcome, Point};
 
-use crate::{
-    checks::history as verdict, network::Endpoint, workloads::clients::operations::WorkloadRequest,
-    world::World,
-};
+use crate::{network::Endpoint, world::World};
 
 /// The operations of a run, in invocation order.
 pub(super) fn of(
@@ -21,8 +18,8 @@ pub(super) fn of(
 ) -> Vec<Shown> {
     let mut shown: Vec<Shown> = Vec::new();
     let mut numbers: BTreeMap<OpName, usize> = BTreeMap::new();
-    let mut places = verdict::places(world.checks.agreed(), &world.evidence);
-    for event in world.evidence.history.events() {
+    let mut places = BTreeMap::new();
+    for event in world.history.events() {
         match event {
             HistoryEvent::Invoked { at, name, operation } => {
                 let Some(client) = nodes.get(&Endpoint::Client(name.client)) else { continue };
@@ -81,13 +78,6 @@ fn point(shown: &Shown, place: Place, committed_at: &[u64]) -> Option<Point> {
     let committed = slot.map_or(Some(0), |slot| committed_at.get(slot).copied())?;
     let at = committed.max(shown.from).min(shown.to.unwrap_or(u64::MAX));
     Some(Point { at, index: place.order })
-}
-
-pub(super) fn describe_request(request: &WorkloadRequest) -> String {
-    match request {
-        WorkloadRequest::OpenSession { .. } => "open a session".to_owned(),
-        WorkloadRequest::Do(operation) => describe_operation(operation),
-    }
 }
 
 /// The distinct keys that an operation names. A range contributes its start key.

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use kvraft_base::MemberId;
 
-use super::{Ending, Live};
-use crate::{Choices, Fault, FaultChoice, Profile, Scenario, Target, record_scenario};
+use kvraft_sim::{Choices, Fault, FaultChoice, Profile, Scenario, Target, record_scenario};
+use kvraft_sim::{Ending, Live};
 
 fn quiet() -> Scenario {
     let faults = FaultChoice { profile: Profile::Quiet, ..FaultChoice::default() };

@@ -1,4 +1,6 @@
-use crate::{PlanRun, run_plan};
+//! Tests the notes on items of a plan that have no effect.
+
+use kvraft_sim::{PlanRun, run_plan};
 
 fn run(text: &str) -> PlanRun {
     let run = run_plan(format!("set first-phase 3s\n{text}").parse().unwrap(), false);

@@ -2,13 +2,13 @@
 
 use kvraft_trace::run::{Change, Fate, NodeKind, Run};
 
-use crate::{Choices, Scenario, record_scenario, run};
+use kvraft_sim::{Choices, Report, Scenario, record_scenario, run};
 
 fn choices() -> Choices {
     Choices { ops_max: 20, servers: Some(3), ..Choices::default() }
 }
 
-fn record(seed: u64) -> (crate::Report, Run) {
+fn record(seed: u64) -> (Report, Run) {
     let (report, recorded) = record_scenario(Scenario::draw(seed, choices()));
     (report, recorded.expect("the cluster can be set up"))
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 use kvraft_fuzzing::read_mutated;
 use proptest::prelude::*;
 
-use super::Scenario;
-use crate::{Check, Choices, ClusterConfig, Shrink as _, run, run_scenario};
+use kvraft_sim::Scenario;
+use kvraft_sim::{Check, Choices, ClusterConfig, Shrink as _, run, run_scenario};
 
 /// A printed and reparsed scenario gives the same run, to the last event.
 #[test]
@@ -127,8 +127,8 @@ proptest! {
     /// No setting value makes the parser panic, and every accepted scenario can be run.
     #[test]
     fn any_setting_is_valid_or_rejected(which in 0..64_usize, word in "[0-9]{0,20}|[0-9]{1,4}s|yes|no|none") {
-        let names = crate::types::settings::SETTINGS;
-        let text = format!("set {} {word}", names[which % names.len()]);
+        let names = ClusterConfig::plain().settings();
+        let text = format!("set {} {word}", names[which % names.len()].0);
         if let Ok(scenario) = text.parse::<Scenario>() {
             prop_assert_eq!(scenario.validate(), Ok(()));
         }

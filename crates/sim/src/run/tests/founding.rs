@@ -7,18 +7,15 @@ use std::time::Duration;
 
 use kvraft_base::{Disk as _, MemberId, Term};
 use kvraft_replica::startup::{
-    DiskState, ForeignData, Founding, Missing, Outcome, Provenance, Refusal, is_quorum_responding,
+    DiskState, ForeignData, Founding, Missing, Outcome, Provenance, Refusal, Responses,
+    is_quorum_responding,
 };
 use kvraft_simdisk::SimDisk;
 
-use super::{Volume, new_startup};
 use crate::{
-    faults::rot::segments,
-    run::{
-        scenario::Scenario,
-        simulation::{Phase, TICK},
-    },
-    world::{CLUSTER, World, members::first_directory},
+    faults::{Machines, Volume, new_startup},
+    run::{scenario::Scenario, simulation::Simulation},
+    world::{CLUSTER, TICK, World, first_directory, segments},
 };
 
 const MEMBERS: [MemberId; 3] = [MemberId(1), MemberId(2), MemberId(3)];
@@ -26,34 +23,29 @@ const MEMBERS: [MemberId; 3] = [MemberId(1), MemberId(2), MemberId(3)];
 /// The virtual time within which a server must decide, and the cluster must then be complete.
 const TIME_MAX: Duration = Duration::from_secs(20);
 
-struct Run {
-    world: World,
-    phase: Phase,
-}
-
-impl Run {
-    fn new() -> Self {
+impl Simulation {
+    fn of_founding() -> Self {
         let scenario: Scenario = "set auto-rejoin yes\nset first-phase 600s".parse().unwrap();
-        let mut world = World::new(&scenario).unwrap();
-        let phase = Phase::begin(&mut world);
-        Self { world, phase }
+        let mut run = Self::new(&scenario, false).unwrap();
+        run.must_step();
+        run
     }
 
     /// Handles one event, under all safety checks.
-    fn step(&mut self) {
-        assert_eq!(self.phase.step(&mut self.world), Ok(true));
+    fn must_step(&mut self) {
+        assert_eq!(self.step(), Ok(true));
     }
 
     /// Runs until `condition` holds at a tick. Returns false after [`TIME_MAX`].
-    fn run_until(&mut self, mut condition: impl FnMut(&World) -> bool) -> bool {
+    fn run_until(&mut self, mut condition: impl FnMut(&mut World) -> bool) -> bool {
         let end = self.world.now + TIME_MAX;
         while self.world.now < end {
-            if condition(&self.world) {
+            if condition(&mut self.world) {
                 return true;
             }
             let next = self.world.now + TICK;
             while self.world.now < next {
-                self.step();
+                self.must_step();
             }
         }
         false
@@ -64,7 +56,7 @@ impl Run {
         if has_term {
             // The member may have made promises, so its peers must never admit it again.
             self.world.destroy(id);
-            self.world.set_volume(id, Volume::Empty);
+            self.world.with(|it: &mut Machines, world| it.set_volume(world, id, Volume::Empty));
         } else {
             assert!(self.world.empty_disk(id));
             self.world.start(id);
@@ -72,14 +64,10 @@ impl Run {
     }
 
     fn assert_completes(&mut self, case: &str) {
-        let is_complete = |world: &World| world.have_all_rejoined() && is_founded(world);
-        assert!(self.run_until(is_complete), "{case}: {}", self.world.describe_state(TIME_MAX));
-    }
-}
-
-impl Drop for Run {
-    fn drop(&mut self) {
-        self.world.sever_all();
+        let is_complete = |world: &mut World| {
+            world.with(|it: &mut Machines, world| it.have_all_rejoined(world)) && is_founded(world)
+        };
+        assert!(self.run_until(is_complete), "{case}: {}", self.world.describe());
     }
 }
 
@@ -98,10 +86,10 @@ fn steps() -> Vec<u64> {
         });
         servers.collect()
     };
-    let (mut run, mut steps) = (Run::new(), vec![0]);
+    let (mut run, mut steps) = (Simulation::of_founding(), vec![0]);
     while !is_founded(&run.world) {
         let before = progress(&run.world);
-        run.step();
+        run.must_step();
         if progress(&run.world) != before {
             steps.push(run.world.event_count);
         }
@@ -112,12 +100,12 @@ fn steps() -> Vec<u64> {
 
 /// Kills each member at each step. `test` receives the run, the member, whether the member has left
 /// term 0, and the name of the case.
-fn for_each_step(mut test: impl FnMut(Run, MemberId, bool, &str)) {
+fn for_each_step(mut test: impl FnMut(Simulation, MemberId, bool, &str)) {
     for event_count in steps() {
         for id in MEMBERS {
-            let mut run = Run::new();
+            let mut run = Simulation::of_founding();
             while run.world.event_count < event_count {
-                run.step();
+                run.must_step();
             }
             let term = run.world.servers.lanes(id).unwrap().node.raft().hard_state().term;
             run.world.kill(id);
@@ -130,9 +118,7 @@ fn for_each_step(mut test: impl FnMut(Run, MemberId, bool, &str)) {
 fn own_volumes(world: &World, id: MemberId) -> [DiskState; 2] {
     let files: [fn(&SimDisk) -> Vec<String>; 2] = [segments, |_| vec!["identity".to_owned()]];
     files.map(|files| {
-        let copy = world.servers[&id].disk.copy();
-        copy.sever();
-        let disk = copy.reboot();
+        let disk = world.servers[&id].copy_disk();
         files(&disk).iter().for_each(|path| disk.remove(path).unwrap());
         DiskState::Damaged(Provenance::read(&disk))
     })
@@ -148,8 +134,12 @@ fn foreign_volumes() -> [DiskState; 3] {
     })
 }
 
-fn next_step(world: &World, id: MemberId, data: &DiskState) -> Outcome {
-    new_startup(id, 3, data.clone()).decide(&world.query_peers(id))
+fn query_peers(world: &mut World, id: MemberId) -> Responses {
+    world.with(|it: &mut Machines, world| it.query_peers(world, id))
+}
+
+fn next_step(world: &mut World, id: MemberId, data: &DiskState) -> Outcome {
+    new_startup(id, 3, data.clone()).decide(&query_peers(world, id))
 }
 
 #[test]
@@ -165,17 +155,17 @@ fn member_whose_volume_is_damaged_at_any_step_returns() {
     let (mut replaced_count, mut started_over_count) = (0, 0);
     for_each_step(|mut run, id, has_term, case| {
         let volumes = own_volumes(&run.world, id);
-        let steps = |world: &World| volumes.each_ref().map(|data| next_step(world, id, data));
+        let steps = |world: &mut World| volumes.each_ref().map(|data| next_step(world, id, data));
         let is_waiting = |step: &Outcome| matches!(step, Outcome::Wait(_));
         run.run_until(|world| !steps(world).iter().any(is_waiting));
-        match steps(&run.world) {
+        match steps(&mut run.world) {
             [Outcome::Replace(_), Outcome::Replace(_)] => {
                 replaced_count += 1;
                 run.world.destroy(id);
-                run.world.set_volume(id, Volume::Lost);
+                run.world.with(|it: &mut Machines, world| it.set_volume(world, id, Volume::Lost));
             }
             [Outcome::Found(Founding::Again(..)), Outcome::Found(Founding::Again(..))] => {
-                assert!(run.world.checks.agreed().is_empty(), "{case}");
+                assert!(run.world.ledger.agreed().is_empty(), "{case}");
                 started_over_count += 1;
                 run.start_empty(id, has_term);
             }
@@ -190,11 +180,12 @@ fn member_whose_volume_is_damaged_at_any_step_returns() {
 fn foreign_volume_is_refused_however_young_the_cluster_is() {
     let (volumes, mut young_count) = (foreign_volumes(), 0);
     for_each_step(|mut run, id, _, case| {
-        let steps = |world: &World| volumes.each_ref().map(|data| next_step(world, id, data));
+        let steps = |world: &mut World| volumes.each_ref().map(|data| next_step(world, id, data));
         let is_refused = |step: &Outcome| matches!(step, Outcome::Refuse(Refusal::Foreign(_)));
         let has_refused = run.run_until(|world| steps(world).iter().all(is_refused));
-        let settings = &run.world.machines.all[&id].startup.settings;
-        let (steps, reports) = (steps(&run.world), run.world.query_peers(id).reports(settings));
+        let settings = &new_startup(id, 3, DiskState::Stored).settings;
+        let (steps, reports) =
+            (steps(&mut run.world), query_peers(&mut run.world, id).reports(settings));
         assert!(is_quorum_responding(&reports), "{case}");
         // The others may be unable to found the cluster without this member.
         let is_unfounded = reports.iter().all(|report| report.is_new_founder)

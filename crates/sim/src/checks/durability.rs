@@ -1,0 +1,90 @@
+//! Checks that acknowledged entries are on the disk, and survive a crash.
+
+use kvraft_base::MemberId;
+use kvraft_raft::{AppendOutcome, Body, Message};
+use kvraft_store::Note;
+
+use super::exemptions;
+use crate::{
+    types::Check,
+    world::{Findings, Found, Lifecycle, Notice, Observer, World},
+};
+
+pub(super) struct Durability;
+
+impl Observer for Durability {
+    fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
+        match *notice {
+            Notice::Message(message) => check_message(world, message, out),
+            Notice::Recovered(id, found) if world.servers[&id].lifecycle == Lifecycle::DataLost => {
+                // With an empty disk, the server must wait for admission by its peers. With a
+                // damaged journal, it may start only if the missing part held no entries.
+                let waits =
+                    world.servers.lanes(id).is_some_and(|it| it.node.raft().awaits_admission());
+                if !waits && found.last < world.ledger.durable(id).last() {
+                    let detail = format!(
+                        "server {id} started with a truncated log that ends at {}",
+                        found.last
+                    );
+                    out.fail(Check::LostDiskIsSilent, detail);
+                }
+            }
+            Notice::Recovered(id, found) => check_recovery(world, id, found, out),
+            _ => {}
+        }
+    }
+}
+
+fn check_message(world: &World, message: &Message, out: &mut Findings) {
+    let (from, to, name) = (message.from, message.to, message.body.name());
+    if world.servers[&from].lifecycle == Lifecycle::DataLost {
+        let detail = format!("server {from} lost its disk, but sends {name} to {to}");
+        out.fail(Check::LostDiskIsSilent, detail);
+    }
+    if let Body::AppendAnswer { outcome: AppendOutcome::Accepted { matched } }
+    | Body::HeartbeatAnswer { matched, .. } = message.body
+    {
+        out.sometimes.acknowledgements_checked += 1;
+        let durable = world.ledger.durable(from);
+        if !durable.holds(matched) {
+            let detail = format!(
+                "server {from} acknowledged {matched}, but its log is synced only up to {}",
+                durable.last()
+            );
+            out.fail(Check::PromiseIsDurable, detail);
+        }
+    }
+}
+
+fn check_recovery(world: &World, id: MemberId, found: &Found, out: &mut Findings) {
+    let is_damaged = world.servers[&id].is_damaged;
+    out.sometimes.recoveries_checked += 1;
+    let may_miss = found.log_incomplete && is_damaged;
+    if let Err(detail) = world.ledger.durable(id).clone().on_found(found, may_miss) {
+        out.fail(Check::SyncedSurvives, format!("server {id}: {detail}"));
+    }
+    match loss(&found.notes) {
+        Some(_) if is_damaged => out.counts.add(exemptions::DAMAGED_DISK, 1),
+        Some(note) => {
+            let detail = format!("server {id} reports data loss on an undamaged disk: {note}");
+            out.fail(Check::SyncedSurvives, detail);
+        }
+        None => {}
+    }
+}
+
+/// The first recovery note that indicates data loss.
+pub(super) fn loss(notes: &[Note]) -> Option<&Note> {
+    notes.iter().find(|note| match note {
+        Note::TableSetAside { .. }
+        | Note::StateMissing { .. }
+        | Note::LogIncomplete { .. }
+        | Note::JournalCut { .. }
+        | Note::EndLost { .. }
+        | Note::Damaged { .. } => true,
+        Note::TornTail { .. }
+        | Note::InstallRolledForward { .. }
+        | Note::NewCluster { .. }
+        | Note::LeftoverRemoved { .. } => false,
+    })
+}

@@ -1,0 +1,62 @@
+//! Every case in which a check is relaxed, or a fault is held back or undone.
+//!
+//! Each is a limit of the product, which `docs/reference/guarantees.md` documents. A run counts
+//! each use under the exemption's name, and `kvraft sim --stats` prints the counts.
+
+macro_rules! exemptions {
+    ($($(#[$doc:meta])* $constant:ident: $name:literal,)*) => {
+        $($(#[$doc])* pub(crate) const $constant: &str = $name;)*
+
+        /// The names of all exemptions.
+        pub(crate) const ALL: &[&str] = &[$($constant),*];
+    };
+}
+
+exemptions! {
+    /// A fault or a membership change was skipped, because no quorum would have been left with the
+    /// data.
+    QUORUM_NEEDS_DATA: "quorum-needs-data",
+    /// A flipped bit in a compacted record was restored, because the compaction may have removed
+    /// the only intact copy.
+    COMPACTED_DAMAGE: "compacted-damage",
+    /// Damage was undone in data that a server has not read yet: an interrupted snapshot, or a
+    /// sector that only the simulator's final check reads.
+    UNREAD_DAMAGE: "unread-damage",
+    /// A server exited because it found injected damage, or lost entries to it.
+    DAMAGED_DISK: "damaged-disk",
+    /// An initial member that can no longer be admitted was given up.
+    STRANDED_FOUNDER: "stranded-founder",
+    /// An outdated volume was emptied by hand, because no peer could prove its origin.
+    UNPROVEN_VOLUME: "unproven-volume",
+    /// Other files had filled a disk, and were deleted. Deleting keys cannot free that space.
+    FOREIGN_FILES: "foreign-files",
+    /// A small disk was enlarged, because its server had no space for entries or for a snapshot.
+    ENLARGED_DISK: "enlarged-disk",
+    /// A quota was too small for the final write, even without keys.
+    TINY_QUOTA: "tiny-quota",
+    /// A clock ran faster than `clock-drift-max` allows, so leases were measured by that clock.
+    FAST_CLOCK: "fast-clock",
+    /// A suspended machine's clock kept running, because the run has lease reads.
+    SUSPENDED_LEASE_HOLDER: "suspend-with-lease-reads",
+    /// With one-way links, only a stable leader was required. Followers do not relay entries.
+    ONE_WAY_LINKS: "one-way-links",
+    /// Leader priorities were not required to take effect, because connections kept breaking.
+    BREAKING_CONNECTIONS: "breaking-connections",
+    /// A copy was accepted as a moved server, after its original had been absent for a while.
+    ABSENT_ORIGINAL: "absent-original",
+    /// A file was kept for a snapshot transfer to an unreachable server.
+    OPEN_TRANSFER: "open-transfer",
+    /// The backup of a stopped server ended in an uncommitted entry, and was not compared.
+    UNCOMMITTED_BACKUP: "uncommitted-backup",
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn every_exemption_is_a_documented_limit() {
+        let page = include_str!("../../../../docs/reference/guarantees.md");
+        for name in super::ALL {
+            assert!(page.contains(&format!("`{name}`")), "guarantees.md lacks {name}");
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! Conditions that last for the whole run. No repair ends them, so the cluster must make progress
+//! in spite of them. A long link is the setting `network-delay`, and a `bad-sector` fault lasts
+//! unless the plan repairs it.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use kvraft_base::{Index, Instant, MemberId, Prng};
+use kvraft_raft::{CONTROL_BACKLOG_BYTES_MAX, PeerState};
+use kvraft_replica::Stall;
+
+use crate::{
+    checks::exemptions,
+    plan::{DISK_RESERVE_BYTES, FaultKind, Plan, Words},
+    types::{Draft, election_timeout_min},
+    world::{Actor, Conditions, Registration, Signal, Stage, World},
+};
+
+pub(super) const REGISTRATION: Registration = Registration {
+    create: |world| {
+        let conditions = conditions_of(&world.plan);
+        let is_on = [
+            !conditions.slowness.is_empty(),
+            conditions.rate_bytes.is_some(),
+            conditions.capacity_bytes.is_some(),
+        ];
+        COUNTERS.iter().zip(is_on).for_each(|(name, is_on)| world.counts.add(name, is_on.into()));
+        world.set_conditions(conditions);
+        is_on[2].then(|| Box::<SmallDisks>::default() as _)
+    },
+    forms: &[
+        "always slow-disk SERVER|all FACTOR",
+        "always thin-link BYTES_PER_SECOND",
+        "always small-disk BYTES",
+    ],
+    validate: |line| read(line, &mut Conditions::default()),
+    draw,
+    counters: COUNTERS,
+};
+
+const COUNTERS: &[&str] =
+    &["slow disk throughout", "thin link throughout", "small disk throughout"];
+
+/// The smallest disk on which a server can start.
+const CAPACITY_BYTES_MIN: u64 = 4 << 20;
+
+/// A thin link carries this much in an election timeout. A server lets a quarter of that wait ahead
+/// of a heartbeat.
+const THIN_LINK_BYTES: u64 = 256 << 10;
+
+/// The time for which a server without space may apply nothing, before its disk is enlarged.
+const STUCK_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// The operator of a cluster with small disks. Deletions do not reach a server that has no space for
+/// entries or for a snapshot, so the guide says to give it more.
+#[derive(Default)]
+struct SmallDisks {
+    /// The applied index of each follower that lacks space, and the time since which it has been there.
+    lagging: BTreeMap<MemberId, (Index, Instant)>,
+}
+
+impl Actor for SmallDisks {
+    fn on_signal(&mut self, world: &mut World, signal: &Signal) {
+        let Signal::Tick = signal else { return };
+        let (before, leader) = (std::mem::take(&mut self.lagging), world.leader());
+        let Some(leader) = leader.and_then(|id| world.servers.lanes(id)).map(|it| it.node.status())
+        else {
+            return;
+        };
+        for peer in &leader.peers {
+            let Some(lanes) = world.servers.lanes(peer.id) else { continue };
+            let is_short =
+                lanes.node.stall() == Some(Stall::DiskFull) || peer.state == PeerState::Snapshot;
+            if !is_short
+                || world.stage == Stage::Faults
+                || world.conditions().enlarged.contains(&peer.id)
+            {
+                continue;
+            }
+            let applied = lanes.machine.kv().applied().index;
+            let since =
+                before.get(&peer.id).filter(|it| it.0 == applied).map_or(world.now, |it| it.1);
+            self.lagging.insert(peer.id, (applied, since));
+            if world.now.since(since) > STUCK_TIME_MAX + world.config.election_timeout * 4 {
+                let mut conditions = world.conditions().clone();
+                conditions.enlarged.insert(peer.id);
+                world.set_conditions(conditions);
+                world.servers[&peer.id].disk.set_capacity(None);
+                world.counts.add(exemptions::ENLARGED_DISK, 1);
+            }
+        }
+    }
+}
+
+/// The conditions of a valid plan.
+pub(crate) fn conditions_of(plan: &Plan) -> Conditions {
+    let mut conditions = Conditions::default();
+    plan.lines("always")
+        .try_for_each(|line| read(line, &mut conditions))
+        .expect("the plan was validated");
+    conditions
+}
+
+fn read(line: &str, conditions: &mut Conditions) -> Result<(), String> {
+    let mut words = Words::after_keyword(line);
+    match words.next("condition")? {
+        "slow-disk" => {
+            let server = match words.next("server or all")? {
+                "all" => None,
+                word => Some(MemberId(
+                    word.parse().map_err(|_| format!("not a server or all: {word}"))?,
+                )),
+            };
+            conditions.slowness.insert(server, words.bounded("factor", 1_000)?.max(1));
+        }
+        "thin-link" => conditions.rate_bytes = Some(words.positive("rate")?),
+        "small-disk" => match words.positive("size")? {
+            ..CAPACITY_BYTES_MIN => {
+                return Err(format!("a disk has at least {CAPACITY_BYTES_MIN} bytes"));
+            }
+            size_bytes => conditions.capacity_bytes = Some(size_bytes),
+        },
+        word => return Err(format!("no such condition: {word}")),
+    }
+    words.end()
+}
+
+fn draw(draft: &mut Draft, prng: &mut Prng) {
+    let mut slowness = 1;
+    if draft.allows(FaultKind::Lag) && prng.chance(1, 16) {
+        draft.config.network.delay_min =
+            prng.duration(Duration::from_millis(40), Duration::from_millis(150));
+    }
+    if draft.allows(FaultKind::Slow) && prng.chance(1, 12) {
+        let server = prng.between(1, draft.config.servers).to_string();
+        (slowness, draft.config.free_disks) = (prng.between(3, 12), false);
+        draft.lines.push(format!("always slow-disk {} {slowness}", prng.one_of(&["all", &server])));
+    }
+    draft.raise_election_timeout(election_timeout_min(
+        &draft.config.network,
+        draft.config.free_disks,
+        slowness,
+    ));
+    if draft.allows(FaultKind::Throttle) && prng.chance(1, 12) {
+        let timeout_ms =
+            u64::try_from(draft.config.election_timeout.as_millis()).unwrap_or(u64::MAX);
+        draft.config.catch_up_size_bytes =
+            draft.config.catch_up_size_bytes.min(CONTROL_BACKLOG_BYTES_MAX);
+        draft.lines.push(format!("always thin-link {}", THIN_LINK_BYTES * 1_000 / timeout_ms));
+    } else if draft.allows(FaultKind::NearlyFull) && draft.config.servers <= 3 && prng.chance(1, 24)
+    {
+        (draft.config.disk_reserve, draft.config.quota) = (DISK_RESERVE_BYTES / 2, 0);
+        draft.lines.push(format!("always small-disk {}", prng.between(20, 28) << 20));
+    }
+}

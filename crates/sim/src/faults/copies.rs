@@ -1,0 +1,163 @@
+//! Starts a copy of a server's data directory beside the cluster, at another address.
+//!
+//! On every tick, the copy and the original claim their id at each peer that they reach, and that
+//! peer's production [`Arbiter`] decides between them. The copy exits when it learns that it is a
+//! duplicate.
+//!
+//! Not covered: the frames of a copy that was accepted as a moved server.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use kvraft_base::{Instant, MemberId};
+use kvraft_replica::{Arbiter, Claim, ClaimError, Occupant};
+
+use crate::{
+    checks::ClaimDecided,
+    network::Endpoint,
+    plan::{FaultKind, Words},
+    time::seconds,
+    world::{Actor, Milestone, Registration, Signal, Stage, World},
+};
+
+pub(super) const REGISTRATION: Registration = Registration {
+    create: |world| {
+        let copies: Vec<_> =
+            world.plan.lines("copy").map(|it| parse(it).expect("the plan was validated")).collect();
+        let (started_at, judges) = Default::default();
+        (!copies.is_empty()).then(|| Box::new(Copies { copies, started_at, judges }) as _)
+    },
+    forms: &["copy SERVER TIME [standalone]"],
+    validate: |line| parse(line).map(drop),
+    draw: |draft, prng| {
+        if draft.allows(FaultKind::Replace) && draft.config.servers > 1 && prng.chance(1, 12) {
+            let (server, at) = (
+                prng.between(1, draft.config.servers),
+                prng.duration(Duration::ZERO, draft.config.faults_until),
+            );
+            draft.lines.push(format!(
+                "copy {server} {}{}",
+                seconds(at),
+                prng.one_of(&["", " standalone"])
+            ));
+        }
+    },
+    counters: &[REFUSED],
+};
+
+const REFUSED: &str = "started copy refused";
+
+/// The time for which an original must be absent before a copy may pass for a moved server.
+const GRACE: Duration = Duration::from_secs(1);
+
+const ORIGINAL_ADDRESS: &str = "original";
+const COPY_ADDRESS: &str = "copy";
+
+#[derive(Clone, Copy, Debug)]
+struct StartedCopy {
+    member: MemberId,
+    /// The start of the process, which also serves as its incarnation.
+    at: Instant,
+    is_standalone: bool,
+}
+
+fn parse(line: &str) -> Result<StartedCopy, String> {
+    let mut words = Words::after_keyword(line);
+    let (member, at) = (words.server()?, Instant::ZERO + words.duration()?);
+    let is_standalone = words.0.clone().next() == Some("standalone") && words.0.next().is_some();
+    words.end().map(|()| StartedCopy { member, at, is_standalone })
+}
+
+/// One process's knowledge of a peer.
+struct Judge {
+    arbiter: Arbiter,
+    /// The last time at which the original was reachable, on the judging server's clock.
+    original_seen_at: Instant,
+}
+
+struct Copies {
+    /// The copies that have not exited.
+    copies: Vec<StartedCopy>,
+    started_at: BTreeMap<MemberId, Instant>,
+    /// The judges, by their server and the peer.
+    judges: BTreeMap<(MemberId, MemberId), Judge>,
+}
+
+impl Actor for Copies {
+    fn on_signal(&mut self, world: &mut World, signal: &Signal) {
+        match *signal {
+            Signal::Milestone(id, Milestone::Start) => _ = self.started_at.insert(id, world.now),
+            Signal::Ended(id) => self.judges.retain(|(server, _), _| *server != id),
+            // The operator stops the copies.
+            Signal::Stage(Stage::Recovery) => self.copies.clear(),
+            Signal::Tick => {
+                for copy in std::mem::take(&mut self.copies) {
+                    let mut servers = world.servers_in_use();
+                    servers.retain(|id| {
+                        *id != copy.member && world.servers[id].is_up() && !world.servers[id].paused
+                    });
+                    if servers.into_iter().any(|server| self.is_duplicate(world, server, copy)) {
+                        world.counts.add(REFUSED, 1);
+                    } else {
+                        self.copies.push(copy);
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+impl Copies {
+    /// The result of probing a member's registered address from `server`.
+    fn probe_original(&self, world: &World, server: MemberId, member: MemberId) -> Occupant {
+        let (here, there) = (Endpoint::Server(server), Endpoint::Server(member));
+        let is_reachable = world.network.is_open(here, there) && world.network.is_open(there, here);
+        match world.servers.get(&member).filter(|it| it.is_up() && is_reachable) {
+            Some(it) if it.paused => Occupant::Unresponsive,
+            // Even and odd numbers keep originals and copies apart.
+            Some(_) => {
+                Occupant::Process(Some(2 * self.started_at.get(&member).map_or(0, |at| at.0)))
+            }
+            None => Occupant::Absent,
+        }
+    }
+
+    /// Lets both processes claim their id at `server`. Returns whether the copy must exit.
+    fn is_duplicate(&mut self, world: &mut World, server: MemberId, copy: StartedCopy) -> bool {
+        let (member, now) = (copy.member, world.local_time(server));
+        let original = self.probe_original(world, server, member);
+        let new = || Judge { arbiter: Arbiter::new(GRACE), original_seen_at: now };
+        let judge = self.judges.entry((server, member)).or_insert_with(new);
+        if original != Occupant::Absent {
+            judge.original_seen_at = now;
+        }
+        let is_running =
+            copy.at <= world.now && !world.network.is_offline(Endpoint::Server(server));
+        let second =
+            if is_running { Occupant::Process(Some(2 * copy.at.0 + 1)) } else { Occupant::Absent };
+        let (listed, mut is_duplicate) = ([ORIGINAL_ADDRESS.to_owned()], false);
+        for (occupant, address) in [(original, ORIGINAL_ADDRESS), (second, COPY_ADDRESS)] {
+            let Occupant::Process(Some(incarnation)) = occupant else { continue };
+            let addresses = judge.arbiter.addresses_to_probe(&listed, &[address.to_owned()]);
+            let probe = |it: String| if it == COPY_ADDRESS { (it, second) } else { (it, original) };
+            let probes: Vec<_> = addresses.into_iter().map(probe).collect();
+            let is_holder_connected =
+                [original, second].contains(&Occupant::Process(judge.arbiter.holder()));
+            let copy = (address == COPY_ADDRESS).then_some(copy.is_standalone);
+            let is_standalone = copy == Some(true);
+            let claim = Claim {
+                incarnation,
+                is_identifiable: true,
+                is_standalone,
+                listed: &listed,
+                probes: &probes,
+                is_holder_connected,
+            };
+            let decision = judge.arbiter.decide(now, &claim);
+            let is_original_gone = judge.original_seen_at + GRACE <= now;
+            world.report(&ClaimDecided { server, member, copy, is_original_gone, decision });
+            is_duplicate |= copy.is_some() && matches!(decision, Err(ClaimError::Duplicate { .. }));
+        }
+        is_duplicate
+    }
+}

@@ -1,0 +1,55 @@
+//! Slows, fills and hangs disks, fails their operations, and cuts the power within one.
+
+use std::time::Duration;
+
+use kvraft_base::MemberId;
+
+use crate::{
+    plan::Fault,
+    world::{Actor, Registration, Signal, World},
+};
+
+pub(super) const REGISTRATION: Registration =
+    Registration { create: |_| Some(Box::new(DiskFaults)), ..Registration::EMPTY };
+
+/// The longest wait for the disk operation during which a power loss is planned. If it has not
+/// occurred by then, the machine loses power anyway.
+const CRASH_POINT_WAIT_MAX: Duration = Duration::from_millis(500);
+
+struct DiskFaults;
+
+impl Actor for DiskFaults {
+    fn on_signal(&mut self, world: &mut World, signal: &Signal) {
+        let Signal::Fault(_, fault) = signal else { return };
+        let Some(target) = fault.target() else { return };
+        world.each(target, |world, id| match fault {
+            Fault::Hang(_) | Fault::Unhang(_) => {
+                world.set_disk_hangs(id, matches!(fault, Fault::Hang(_)))
+            }
+            _ if fault.apply_to_disk(&world.servers[&id].disk) => on_applied(world, id, fault),
+            _ => {}
+        });
+    }
+}
+
+fn on_applied(world: &mut World, id: MemberId, fault: &Fault) {
+    world.impose_conditions(id);
+    match *fault {
+        Fault::Slow { factor, .. } => world.sometimes.slow_disks += u64::from(factor > 1),
+        Fault::Stall { .. } => world.sometimes.stalls += 1,
+        Fault::Full { .. } => {
+            world.sometimes.full_disks += 1;
+            world.server(id).is_filled = true;
+        }
+        Fault::Space(_) => world.server(id).is_filled = false,
+        Fault::Ambush { .. } | Fault::Fuse { .. } => {
+            world.sometimes.ambushes += u64::from(matches!(fault, Fault::Ambush { .. }));
+            // The power loss may also hit a recovery, which needs no fallback.
+            if world.servers[&id].is_up() {
+                world.crash_after(CRASH_POINT_WAIT_MAX, id, world.servers[&id].incarnation);
+            }
+        }
+        Fault::GoodSectors(_) => {}
+        _ => world.server(id).has_failure_armed = true,
+    }
+}

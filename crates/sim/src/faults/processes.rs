@@ -1,0 +1,102 @@
+//! Ends, pauses and restarts processes.
+
+use kvraft_base::MemberId;
+use kvraft_raft::RoleName;
+use kvraft_replica::ClientRequest;
+
+use crate::{
+    checks::exemptions,
+    plan::{Build, Fault, Target},
+    world::{Actor, Caller, Lifecycle, Registration, Signal, Stage, World},
+};
+
+pub(super) const REGISTRATION: Registration =
+    Registration { create: |_| Some(Box::new(ProcessFaults)), ..Registration::EMPTY };
+
+/// A sleeping machine wakes after this many election timeouts, even if no other leader was elected
+/// or no request arrived.
+const SLEEP_ELECTION_TIMEOUTS: u32 = 8;
+
+struct ProcessFaults;
+
+impl Actor for ProcessFaults {
+    fn on_signal(&mut self, world: &mut World, signal: &Signal) {
+        let Signal::Fault(_, fault) = signal else { return };
+        match *fault {
+            Fault::Crash(target) => {
+                world.sometimes.power_losses += u64::from(target == Target::All);
+                world.each(target, World::crash);
+            }
+            Fault::Kill(target) => world.each(target, World::kill),
+            Fault::Stop(target) => world.each(target, stop),
+            Fault::Restart(target) => world.each(target, World::start),
+            Fault::Pause(target) => world.each(target, World::pause),
+            Fault::Suspend(target) => world.each(target, suspend),
+            Fault::Sleep(target) => world.each(target, sleep),
+            Fault::Resume(target) => world.each(target, |world, id| {
+                if !world.servers[&id].sleeps {
+                    world.resume(id);
+                }
+            }),
+            Fault::Install { target, build } => {
+                world.each(target, |world, id| install(world, id, build))
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Stops a process gracefully. A leader first transfers leadership, and waits at most one election
+/// timeout for that.
+fn stop(world: &mut World, id: MemberId) {
+    let Some(lanes) = world.servers.lanes(id) else { return };
+    world.sometimes.stops += 1;
+    if lanes.node.raft().role() != RoleName::Leader {
+        return world.kill(id);
+    }
+    world.sometimes.stops_of_leaders += 1;
+    let incarnation = world.servers[&id].incarnation;
+    let ticket = world.ticket(id, move |world, _| {
+        if world.servers[&id].incarnation == incarnation && world.stage == Stage::Faults {
+            world.kill(id);
+        }
+    });
+    world.submit_untimed(id, ticket, ClientRequest::Transfer { to: None }, Caller::default());
+    world.cancel_after(world.config.election_timeout, id, ticket);
+}
+
+/// Suspends the machine. Its clocks do not advance until it resumes.
+fn suspend(world: &mut World, id: MemberId) {
+    world.sometimes.suspends += 1;
+    // The leader's read lease would never expire on a stopped clock.
+    let (now, stops) = (world.now, world.config.lease.is_none());
+    world.counts.add(exemptions::SUSPENDED_LEASE_HOLDER, u64::from(!stops));
+    let server = world.server(id);
+    server.paused = true;
+    server.clock.set_stopped(now, stops);
+}
+
+/// Suspends the machine until another server leads and a request reaches this one. Only one machine
+/// sleeps at a time, because otherwise every new leader could be suspended too.
+fn sleep(world: &mut World, id: MemberId) {
+    if !world.servers.values().any(|server| server.sleeps) {
+        suspend(world, id);
+        world.server(id).sleeps = true;
+        world.awake_after(world.config.election_timeout * SLEEP_ELECTION_TIMEOUTS, id);
+        world.signal(Signal::Asleep(id));
+    }
+}
+
+/// Kills a server's process and installs another build for its next start.
+fn install(world: &mut World, id: MemberId, build: Build) {
+    if world.servers[&id].lifecycle != Lifecycle::InUse {
+        return;
+    }
+    match (std::mem::replace(&mut world.server(id).build, build), build) {
+        (Build::Old, Build::New) => world.sometimes.upgrades += 1,
+        (Build::New, Build::Old) => world.sometimes.downgrades += 1,
+        (Build::Old, Build::Old) | (Build::New, Build::New) => {}
+    }
+    world.trace_server(id, "install", id.0, || format!("{build}"));
+    world.kill(id);
+}

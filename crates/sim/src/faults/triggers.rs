@@ -1,0 +1,154 @@
+//! Injects faults at their times, and at events.
+//!
+//! A random time rarely falls into the few milliseconds after a vote or before a snapshot install.
+//! `on vote 2 0s crash it then 1s restart it` aims at such a moment: `it` is the server on which
+//! the second vote of the run is granted.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use kvraft_base::{Instant, MemberId, Prng};
+
+use crate::{
+    plan::{Fault, FaultKind, TimedFault, Words},
+    time::seconds,
+    types::Draft,
+    world::{Actor, Milestone, Registration, Signal, Stage, UNPLANNED, World},
+};
+
+pub(super) const REGISTRATION: Registration = Registration {
+    create: |world| {
+        let triggers =
+            world.plan.lines("on").map(|line| parse(line).expect("the plan was validated"));
+        Some(Box::new(Triggers { waiting: triggers.collect(), counts: BTreeMap::new() }))
+    },
+    forms: &["on EVENT N TIME FAULT [then TIME FAULT]"],
+    validate: |line| parse(line).map(drop),
+    draw,
+    counters: &[FIRED],
+};
+
+const FIRED: &str = "fault triggered by an event";
+
+/// The faults that are drawn, each with the kind that enables it and its repair.
+const DRAWN: [(FaultKind, &str, &str); 14] = [
+    (FaultKind::Crash, "crash it", "restart it"),
+    (FaultKind::Crash, "crash leader", "restart all"),
+    (FaultKind::Power, "crash all", "restart all"),
+    (FaultKind::Kill, "kill it", "restart it"),
+    (FaultKind::Fuse, "fuse it 3", "restart it"),
+    (FaultKind::Ambush, "ambush it sync 2", "restart it"),
+    (FaultKind::Pause, "pause it", "resume it"),
+    (FaultKind::Stall, "hang it", "unhang it"),
+    (FaultKind::Partition, "isolate it", "heal"),
+    (FaultKind::Partition, "partition deaf it", "heal"),
+    (FaultKind::Disconnect, "disconnect it", "reconnect it"),
+    (FaultKind::Transfer, "transfer any", "transfer it"),
+    (FaultKind::Wipe, "kill 1 then 0.010s wipe 2", "restart all"),
+    (FaultKind::Members, "change add-voter", "change remove:it"),
+];
+
+struct Trigger {
+    milestone: Milestone,
+    /// The occurrence at which the trigger fires, starting at 1.
+    number: u64,
+    /// The faults, each with its delay after the event.
+    faults: Vec<(Duration, String)>,
+}
+
+fn fault_of(text: &str, it: MemberId) -> Result<Fault, String> {
+    let id = it.to_string();
+    let parts = text.split_inclusive([' ', ':', ',']).map(|part| match part.strip_prefix("it") {
+        Some(rest @ ("" | " " | ",")) => [&id, rest].concat(),
+        _ => part.to_owned(),
+    });
+    parts.collect::<String>().parse()
+}
+
+fn parse(line: &str) -> Result<Trigger, String> {
+    let mut words = Words::after_keyword(line);
+    let name = words.next("event")?;
+    let Some(&(milestone, _)) = Milestone::ALL.iter().find(|(_, it)| *it == name) else {
+        let names: Vec<_> = Milestone::ALL.iter().map(|(_, name)| *name).collect();
+        return Err(format!("no such event: {name}; there are {}", names.join(", ")));
+    };
+    let (number, mut faults, mut delay) = (words.positive("number")?, Vec::new(), Duration::ZERO);
+    loop {
+        delay += words.duration()?;
+        let text =
+            words.0.by_ref().take_while(|word| *word != "then").collect::<Vec<_>>().join(" ");
+        fault_of(&text, MemberId(1))
+            .map_err(|error| error.lines().next().unwrap_or_default().to_owned())?;
+        faults.push((delay, text));
+        if words.0.clone().next().is_none() {
+            return Ok(Trigger { milestone, number, faults });
+        }
+    }
+}
+
+fn draw(draft: &mut Draft, prng: &mut Prng) {
+    let enabled: Vec<_> = DRAWN.iter().filter(|(kind, ..)| draft.kinds.has(*kind)).collect();
+    let timeout = draft.config.election_timeout;
+    if draft.allows(FaultKind::Kill) && draft.config.servers > 2 && prng.chance(1, 8) {
+        // The cluster version rises only once all members have run, so the others first write data
+        // in the oldest format.
+        let (number, lasts) = (draft.config.servers, seconds(timeout * prng.one_of(&[4, 8])));
+        draft.lines.push(format!("on start {number} 0.000s kill it then {lasts} restart it"));
+    }
+    for _ in 0..prng.one_of(&[0, 2, 4, 8]) {
+        let Some((_, fault, repair)) = prng.pick(&enabled) else { return };
+        let &(milestone, name) = prng.pick(Milestone::ALL).expect("there are milestones");
+        let most = match milestone {
+            Milestone::Commit => 100,
+            Milestone::Checkpoint | Milestone::Index | Milestone::Chunk => 20,
+            Milestone::Start | Milestone::Vote => 8,
+            _ => 3,
+        };
+        let delay_max = prng.one_of(&[Duration::ZERO, timeout / 100, timeout / 10]);
+        let (delay, lasts) =
+            (prng.duration(Duration::ZERO, delay_max), prng.duration(timeout / 50, timeout * 3));
+        let (number, delay, lasts) = (prng.between(1, most), seconds(delay), seconds(lasts));
+        draft.lines.push(format!("on {name} {number} {delay} {fault} then {lasts} {repair}"));
+    }
+}
+
+struct Triggers {
+    waiting: Vec<Trigger>,
+    counts: BTreeMap<Milestone, u64>,
+}
+
+impl Actor for Triggers {
+    fn on_signal(&mut self, world: &mut World, signal: &Signal) {
+        match *signal {
+            Signal::Stage(Stage::Faults) => {
+                for (item, TimedFault { at, fault }) in
+                    world.plan.faults().to_vec().into_iter().enumerate()
+                {
+                    world.after(at.since(Instant::ZERO), move |world| world.inject(item, fault));
+                }
+            }
+            Signal::Milestone(id, milestone) if world.stage == Stage::Faults => {
+                let count = *self.counts.entry(milestone).and_modify(|it| *it += 1).or_insert(1);
+                for trigger in self
+                    .waiting
+                    .extract_if(.., |it| (it.milestone, it.number) == (milestone, count))
+                {
+                    world.counts.add(FIRED, 1);
+                    for (delay, text) in trigger.faults {
+                        let fault = fault_of(&text, id).expect("the plan was validated");
+                        world.after(delay, |world| world.inject(UNPLANNED, fault));
+                    }
+                }
+            }
+            Signal::Stage(Stage::Quorum) => {
+                let count = self.waiting.len();
+                let note = || {
+                    format!(
+                        "{count} `on` lines had no effect: their events did not occur in the first phase"
+                    )
+                };
+                world.notes.set(("on", 0), (count > 0).then(note));
+            }
+            _ => {}
+        }
+    }
+}

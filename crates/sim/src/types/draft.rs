@@ -1,0 +1,92 @@
+//! A run while it is being drawn.
+
+use std::time::Duration;
+
+use kvraft_raft::CONTROL_BACKLOG_BYTES_MAX;
+
+use super::config::{Choices, ClusterConfig};
+use crate::plan::{FaultKind, FaultKinds, Policy};
+
+/// A run's settings, and the parameters for generating its clients and faults.
+#[derive(Clone, Debug)]
+pub(crate) struct Draft {
+    pub(crate) choices: Choices,
+    pub(crate) config: ClusterConfig,
+    /// The number of clients. Each has one home server.
+    pub(crate) clients: u64,
+    /// The maximum number of operations per client.
+    pub(crate) ops_max: u64,
+    pub(crate) mix: ClientMix,
+    /// The enabled fault kinds.
+    pub(crate) kinds: FaultKinds,
+    /// The slowest and fastest clock rates.
+    pub(crate) drift_ppm: (u64, u64),
+    /// The enabled server policies.
+    pub(crate) policies: Vec<Policy>,
+    /// The lines of the registered workloads and faults.
+    pub(crate) lines: Vec<String>,
+    /// The approximate amount of data, or 0 if it is only a few kilobytes.
+    pub(crate) data_bytes: usize,
+}
+
+/// The kinds of operations that the plan's clients send.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ClientMix {
+    /// The number of keys in use.
+    pub(crate) keys: u64,
+    /// Whether clients also use transactions and ranges. Without them, linearizability can be
+    /// checked for each key separately.
+    pub(crate) rich: bool,
+    /// Whether clients send serializable reads, which may be stale.
+    pub(crate) stale_reads: bool,
+    /// Whether clients send historical reads and compactions.
+    pub(crate) reads_history: bool,
+    /// Whether tables reach their quota. Each client then compacts at the end.
+    pub(crate) fills_tables: bool,
+    /// Whether some keys have leases.
+    pub(crate) has_leased_keys: bool,
+}
+
+impl Draft {
+    /// Whether the user's choice of faults permits this kind.
+    pub(crate) fn allows(&self, kind: FaultKind) -> bool {
+        self.choices.faults.admit(FaultKinds::NONE, kind).has(kind)
+    }
+
+    pub(crate) fn has_line(&self, start: &str) -> bool {
+        self.lines.iter().any(|line| line.starts_with(start))
+    }
+
+    /// Raises the election timeout to `least`. The fault phase grows with it, unless the user has
+    /// chosen its length.
+    pub(crate) fn raise_election_timeout(&mut self, least: Duration) {
+        let config = &mut self.config;
+        if let Some(growth) = least.checked_sub(config.election_timeout) {
+            let count = config.faults_until.as_nanos() / config.election_timeout.as_nanos();
+            let growth = growth * u32::try_from(count).unwrap_or(0);
+            config.faults_until = self.choices.first_phase.unwrap_or(config.faults_until + growth);
+            (config.election_timeout, config.heartbeat_interval) = (least, least / 10);
+        }
+    }
+
+    /// Raises the sizes that would split this much data into thousands of chunks and files.
+    pub(crate) fn expect_data(&mut self, size_bytes: usize) {
+        self.data_bytes += size_bytes;
+        let (config, part) = (&mut self.config, self.data_bytes / 16);
+        for size in [
+            &mut config.chunk_size_bytes,
+            &mut config.checkpoint_size_bytes,
+            &mut config.window_size_bytes,
+        ] {
+            *size = part.max(*size);
+        }
+        for size in [&mut config.segment_size_bytes, &mut config.record_segment_size_bytes] {
+            *size = (part as u64).max(*size);
+        }
+        config.catch_up_size_bytes =
+            config.catch_up_size_bytes.max(part.min(CONTROL_BACKLOG_BYTES_MAX));
+        if part > 0 && config.index_run_changes > 0 {
+            config.index_run_changes = config.index_run_changes.max(200);
+        }
+    }
+}

@@ -1,0 +1,173 @@
+//! A busy client that sends everything that the API offers.
+//!
+//! Each `api` line is one request. It is sent at its time, or as soon as one of the client's
+//! connections is free, so requests that an outage has delayed arrive in a burst. A request that
+//! certainly had no effect is sent again to another server. The checks compare each response with
+//! the model, so the client keeps no history.
+
+mod draw;
+mod syntax;
+
+use std::{collections::VecDeque, time::Duration};
+
+use kvraft_base::{Instant, MemberId, Prng};
+use kvraft_kv::{Answer, Query};
+use kvraft_replica::{Failure, Outcome};
+
+use self::syntax::{Context, Planned};
+use super::{count_response, endpoints};
+use crate::world::{Actor, Ask, Call, Registration, Signal, Stage, World};
+
+pub(super) const REGISTRATION: Registration = Registration {
+    create: |world| Api::new(world).map(|it| Box::new(it) as _),
+    forms: syntax::FORMS,
+    validate: |line| syntax::parse(line, &Context::default()).map(drop),
+    draw: draw::draw,
+    counters: &[NEXT_PAGE],
+};
+
+const NEXT_PAGE: &str = "next page requested";
+
+/// The number of connections, each with one request at a time.
+const CONNECTION_COUNT: u64 = 6;
+
+/// A list is abandoned after this many pages.
+const PAGE_COUNT_MAX: u64 = 6;
+
+/// After a response, a connection moves to another server with a probability of one in this many.
+const MOVE_ONE_IN: u64 = 16;
+
+#[derive(Clone, Copy, Debug)]
+struct Connection {
+    client: u64,
+    server: MemberId,
+}
+
+struct Api {
+    /// The unsent lines, in the order of their times.
+    lines: VecDeque<(Duration, String)>,
+    idle: Vec<Connection>,
+    is_timer_set: bool,
+    /// The newest revision in any response.
+    revision: i64,
+    prng: Prng,
+}
+
+impl Actor for Api {
+    fn on_signal(&mut self, world: &mut World, signal: &Signal) {
+        match signal {
+            Signal::Stage(Stage::Faults) => self.send_due(world),
+            Signal::Stage(Stage::Quorum) => {
+                let count = std::mem::take(&mut self.lines).len();
+                let note =
+                    || format!("{count} `api` requests were not sent before the first phase ended");
+                world.notes.set(("api", 0), (count > 0).then(note));
+            }
+            _ => {}
+        }
+    }
+
+    fn awaits(&self, world: &World) -> Option<&'static str> {
+        let is_due = world.stage == Stage::Recovery && (self.idle.len() as u64) < CONNECTION_COUNT;
+        is_due.then_some("an `api` request does not end")
+    }
+}
+
+impl Api {
+    fn new(world: &World) -> Option<Self> {
+        let timed = |line: &str| (syntax::time_of(line), line.to_owned());
+        let mut lines: Vec<_> = world.plan.lines("api").map(timed).collect();
+        lines.sort_by_key(|(at, _)| *at);
+        let connect = |number| Connection {
+            client: endpoints::API + number,
+            server: MemberId(1 + number % world.config.servers),
+        };
+        let (idle, prng) = ((0..CONNECTION_COUNT).map(connect).collect(), world.root.fork("api"));
+        (!lines.is_empty()).then(|| Self {
+            lines: lines.into(),
+            idle,
+            is_timer_set: false,
+            revision: 1,
+            prng,
+        })
+    }
+
+    fn send_due(&mut self, world: &mut World) {
+        while let Some((at, line)) = self.lines.front().filter(|_| !self.idle.is_empty()) {
+            if let Some(delay) =
+                at.checked_sub(world.now.since(Instant::ZERO)).filter(|it| !it.is_zero())
+            {
+                if !std::mem::replace(&mut self.is_timer_set, true) {
+                    world.later(delay, |it: &mut Self, world| {
+                        it.is_timer_set = false;
+                        it.send_due(world);
+                    });
+                }
+                return;
+            }
+            let context =
+                Context { revision: self.revision, session: world.ledger.model.newest_session() };
+            let planned = syntax::parse(line, &context).expect("the plan was validated");
+            self.lines.pop_front();
+            let connection = self.idle.remove(0);
+            Self::send(world, connection, planned, 1);
+        }
+    }
+
+    fn send(world: &mut World, connection: Connection, planned: Planned, page: u64) {
+        let Connection { client, server } = connection;
+        let (user, ask, timeout) =
+            (planned.user.clone(), planned.ask.clone(), world.config.election_timeout);
+        world.call(
+            Call { client, server, user, ask, timeout },
+            move |it: &mut Self, world, outcome| {
+                it.on_end(world, connection, (planned, page), outcome);
+            },
+        );
+    }
+
+    fn on_end(
+        &mut self,
+        world: &mut World,
+        mut connection: Connection,
+        (mut planned, page): (Planned, u64),
+        outcome: Option<Outcome>,
+    ) {
+        let is_served =
+            matches!(outcome, Some(Outcome::Done(_) | Outcome::Answered(_) | Outcome::Lease(_)));
+        if !is_served || self.prng.chance(1, MOVE_ONE_IN) {
+            connection.server =
+                self.prng.pick(&world.servers_in_use()).copied().unwrap_or(connection.server);
+        }
+        outcome.iter().for_each(|outcome| count_response(world, outcome));
+        match outcome {
+            _ if world.stage > Stage::Faults => {}
+            Some(Outcome::Failed(Failure::NoRoom | Failure::TooLarge)) => {}
+            Some(Outcome::Failed(_)) => {
+                let pause = self.prng.duration(Duration::ZERO, world.config.election_timeout / 2);
+                return world
+                    .after(pause, move |world| Self::send(world, connection, planned, page));
+            }
+            Some(Outcome::Done(Ok(response))) => {
+                self.revision = self.revision.max(response.revision().0)
+            }
+            Some(Outcome::Answered(Ok(Answer::Range(range))))
+                if planned.is_paged && range.more && page < PAGE_COUNT_MAX =>
+            {
+                if let Ask::Read { query: Query::Range(next) | Query::RangePage(next), .. } =
+                    &mut planned.ask
+                    && let Some(last) = range.kvs.last()
+                {
+                    next.key = [&last.key[..], b"\0"].concat().into();
+                    next.revision =
+                        if next.revision.0 == 0 { range.revision } else { next.revision };
+                    world.counts.add(NEXT_PAGE, 1);
+                    return Self::send(world, connection, planned, page + 1);
+                }
+            }
+            _ => {}
+        }
+        self.idle.push(connection);
+        self.send_due(world);
+    }
+}

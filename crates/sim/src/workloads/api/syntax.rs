@@ -1,0 +1,345 @@
+//! The text form of `api` requests. `docs/reference/plans.md` describes it.
+
+use std::{iter::Peekable, str::SplitWhitespace, time::Duration};
+
+use bytes::Bytes;
+use kvraft_base::{ClientId, LeaseId, MemberId, Revision};
+use kvraft_kv::{
+    Action as AuthAction, Alarm, AlarmKind, AuthQuery, CompactRequest, Compare, CompareTarget,
+    DeleteRangeRequest, PutRequest, Query, RangeRequest, Request, RequestOp, SortOrder, SortTarget,
+    TxnRequest,
+};
+use kvraft_replica::LeaseRequest;
+
+use crate::{time::parse_time, workloads::put, world::Ask};
+
+pub(super) const FORMS: &[&str] = &[
+    "api TIME USER put KEY VALUE [OPTION]...",
+    "api TIME USER get|list|stream|delete RANGE [OPTION]...",
+    "api TIME USER txn [if RANGE FIELD RELATION OPERAND]... then [STEP]... else [STEP]... end",
+    "api TIME USER fill KEY FIRST N VALUE",
+    "api TIME USER compact|hash BACK",
+    "api TIME USER grant LEASE SECONDS",
+    "api TIME USER revoke|keep-alive|time-to-live|lease-keys|may-keep-alive LEASE",
+    "api TIME USER may-watch RANGE",
+    "api TIME USER user|role NAME",
+    "api TIME USER raise|disarm nospace|corrupt",
+    "api TIME USER quota KEY BYTES|none",
+    "api TIME USER leases|quotas|users|roles|close-session|defragment",
+];
+
+/// The largest size of a key or a value, and the largest count.
+const NUMBER_MAX: i64 = 1 << 20;
+
+const FILL_COUNT_MAX: i64 = 1_000;
+const TTL_S_MAX: i64 = 600;
+const NESTING_MAX: usize = 16;
+
+/// The client's knowledge, which some words refer to.
+#[derive(Debug, Default)]
+pub(super) struct Context {
+    /// The newest revision that the client has seen.
+    pub(super) revision: i64,
+    pub(super) session: Option<ClientId>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Planned {
+    /// The user, or `None` for root.
+    pub(super) user: Option<Bytes>,
+    pub(super) ask: Ask,
+    /// Whether the client continues a range that has more pairs.
+    pub(super) is_paged: bool,
+}
+
+/// The time of a valid line.
+pub(super) fn time_of(line: &str) -> Duration {
+    let time = line.split_whitespace().nth(1).and_then(|word| parse_time(word).ok());
+    Duration::from_nanos(time.expect("the plan was validated"))
+}
+
+pub(super) fn parse(line: &str, context: &Context) -> Result<Planned, String> {
+    let mut parser = Parser { words: line.split_whitespace().peekable(), context };
+    parser.word("api")?;
+    parse_time(parser.word("time")?)?;
+    let user = Some(parser.word("user")?).filter(|it| *it != "root").map(bytes);
+    let verb = parser.word("request")?;
+    let ask = parser.request(verb)?;
+    match parser.words.next() {
+        None => Ok(Planned { user, ask, is_paged: ["list", "stream"].contains(&verb) }),
+        Some(word) => Err(format!("unexpected word: {word}")),
+    }
+}
+
+fn bytes(text: &str) -> Bytes {
+    Bytes::copy_from_slice(text.as_bytes())
+}
+
+fn number(word: &str, least: i64, most: i64) -> Result<i64, String> {
+    let number = word.parse().ok().filter(|it| (least..=most).contains(it));
+    number.ok_or_else(|| format!("not a number from {least} to {most}: {word}"))
+}
+
+/// Expands `TEXT*N` to N bytes, with `suffix` after the text.
+fn padded(word: &str, suffix: &str, padding: u8) -> Result<Bytes, String> {
+    let (text, size) = word.split_once('*').unwrap_or((word, "0"));
+    let mut bytes = [text, suffix].concat().into_bytes();
+    let size = usize::try_from(number(size, 0, NUMBER_MAX)?).unwrap_or_default();
+    bytes.resize(size.max(bytes.len()), padding);
+    Ok(bytes.into())
+}
+
+fn key(word: &str, suffix: &str) -> Result<Bytes, String> {
+    let key = padded(word, suffix, b'_')?;
+    (!key.is_empty()).then_some(key).ok_or_else(|| "a key cannot be empty".to_owned())
+}
+
+fn choice<T: Copy>(word: &str, choices: &[(&str, T)]) -> Result<T, String> {
+    let found = choices.iter().find(|(name, _)| *name == word).map(|(_, value)| *value);
+    let names = || choices.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", ");
+    found.ok_or_else(|| format!("not one of {}: {word}", names()))
+}
+
+fn linearizable(query: Query) -> Ask {
+    Ask::Read { query, linearizable: true }
+}
+
+struct Parser<'a> {
+    words: Peekable<SplitWhitespace<'a>>,
+    context: &'a Context,
+}
+
+impl<'a> Parser<'a> {
+    fn word(&mut self, what: &str) -> Result<&'a str, String> {
+        self.words.next().ok_or_else(|| format!("missing: {what}"))
+    }
+
+    fn request(&mut self, verb: &str) -> Result<Ask, String> {
+        Ok(match verb {
+            "put" => Ask::Write(Request::Put(self.put()?)),
+            "delete" => Ask::Write(Request::DeleteRange(self.delete()?)),
+            "get" | "list" | "stream" => self.read(verb)?,
+            "txn" => match self.txn(0)? {
+                txn if txn.is_readonly() => {
+                    Ask::Read { linearizable: !txn.is_serializable(), query: Query::Txn(txn) }
+                }
+                txn => Ask::Write(Request::Txn(txn)),
+            },
+            "fill" => Ask::Write(Request::Txn(self.fill()?)),
+            "compact" => Ask::Write(Request::Compact(CompactRequest {
+                revision: self.back()?,
+                physical: false,
+            })),
+            "hash" => linearizable(Query::HashKv { revision: self.back()? }),
+            "grant" => Ask::Write(Request::GrantLease {
+                lease: self.lease()?,
+                ttl_s: number(self.word("seconds")?, 0, TTL_S_MAX)?,
+            }),
+            "revoke" => Ask::Write(Request::RevokeLease { lease: self.lease()? }),
+            "keep-alive" | "time-to-live" => {
+                Ask::Lease(LeaseRequest { lease: self.lease()?, renew: verb == "keep-alive" })
+            }
+            "lease-keys" => linearizable(Query::Lease { lease: self.lease()? }),
+            "may-keep-alive" => {
+                linearizable(Query::CheckAccess(AuthAction::KeepAlive { lease: self.lease()? }))
+            }
+            "may-watch" => linearizable(Query::CheckAccess(AuthAction::Watch(vec![self.span()?]))),
+            "user" => {
+                linearizable(Query::Auth(AuthQuery::User { name: bytes(self.word("name")?) }))
+            }
+            "role" => {
+                linearizable(Query::Auth(AuthQuery::Role { name: bytes(self.word("name")?) }))
+            }
+            "raise" | "disarm" => {
+                let kind = choice(
+                    self.word("alarm")?,
+                    &[("nospace", AlarmKind::NoSpace), ("corrupt", AlarmKind::Corrupt)],
+                )?;
+                Ask::Write(Request::SetAlarm {
+                    alarm: Alarm { member: MemberId(1), kind },
+                    is_raised: verb == "raise",
+                })
+            }
+            "quota" => {
+                let (prefix, limit) = (bytes(self.word("prefix")?), self.word("bytes")?);
+                let limit = (limit != "none").then(|| number(limit, 0, i64::MAX)).transpose()?;
+                let request =
+                    Request::SetQuota { prefix, size_bytes_max: limit.map(i64::unsigned_abs) };
+                request.check(1).map_err(|error| error.to_string())?;
+                Ask::Write(request)
+            }
+            "leases" => linearizable(Query::Leases),
+            "quotas" => linearizable(Query::Quotas),
+            "users" => linearizable(Query::Auth(AuthQuery::Users)),
+            "roles" => linearizable(Query::Auth(AuthQuery::Roles)),
+            "close-session" => Ask::Write(Request::CloseSession {
+                client: self.context.session.unwrap_or(ClientId(1)),
+            }),
+            "defragment" => Ask::Defragment,
+            _ => return Err(format!("no such request: {verb}")),
+        })
+    }
+
+    fn read(&mut self, verb: &str) -> Result<Ask, String> {
+        let range = self.range()?;
+        let is_sorted = (range.sort_order, range.sort_target) != (SortOrder::None, SortTarget::Key);
+        if verb != "get" && (is_sorted || range.count_only || range.range_end.is_empty()) {
+            return Err(format!(
+                "`{verb}` reads the pairs of FIRST..END in the order of their keys"
+            ));
+        }
+        let linearizable = !range.serializable;
+        let query = if verb == "stream" { Query::RangePage(range) } else { Query::Range(range) };
+        Ok(Ask::Read { query, linearizable })
+    }
+
+    fn lease(&mut self) -> Result<LeaseId, String> {
+        number(self.word("lease")?, 1, NUMBER_MAX).map(LeaseId)
+    }
+
+    fn back(&mut self) -> Result<Revision, String> {
+        let word = self.word("back")?;
+        self.revision(word)
+    }
+
+    /// Counts back from the newest revision that the client has seen. `none` is revision 0.
+    fn revision(&self, word: &str) -> Result<Revision, String> {
+        let back = (word != "none").then(|| number(word, -NUMBER_MAX, NUMBER_MAX)).transpose()?;
+        Ok(Revision(back.map_or(0, |back| (self.context.revision - back).max(1))))
+    }
+
+    fn value(word: &str) -> Result<Bytes, String> {
+        if word == "-" { Ok(Bytes::new()) } else { padded(word, "", 0) }
+    }
+
+    fn span(&mut self) -> Result<(Bytes, Bytes), String> {
+        let word = self.word("range")?;
+        match word.split_once("..") {
+            None => Ok((key(word, "")?, Bytes::new())),
+            Some((first, "")) => Ok((key(first, "")?, Bytes::from_static(b"\0"))),
+            Some((first, end)) => Some((key(first, "")?, key(end, "")?))
+                .filter(|(first, end)| first < end)
+                .ok_or_else(|| format!("the range is empty: {word}")),
+        }
+    }
+
+    /// The next option of an operation, as its name and value.
+    fn option(&mut self) -> Option<(&'a str, &'a str)> {
+        let word = self
+            .words
+            .next_if(|it| !["put", "get", "delete", "txn", "else", "end"].contains(it))?;
+        Some(word.split_once('=').unwrap_or((word, "")))
+    }
+
+    fn put(&mut self) -> Result<PutRequest, String> {
+        let mut request = put(key(self.word("key")?, "")?, Self::value(self.word("value")?)?);
+        while let Some(option) = self.option() {
+            match option {
+                ("lease", word) => request.lease = LeaseId(number(word, 1, NUMBER_MAX)?),
+                ("prev-kv", "") => request.prev_kv = true,
+                ("ignore-value", "") => request.ignore_value = true,
+                ("ignore-lease", "") => request.ignore_lease = true,
+                (name, _) => return Err(format!("no such option of a put: {name}")),
+            }
+        }
+        Ok(request)
+    }
+
+    fn delete(&mut self) -> Result<DeleteRangeRequest, String> {
+        let (key, range_end) = self.span()?;
+        Ok(DeleteRangeRequest {
+            key,
+            range_end,
+            prev_kv: self.words.next_if_eq(&"prev-kv").is_some(),
+        })
+    }
+
+    fn range(&mut self) -> Result<RangeRequest, String> {
+        use kvraft_kv::SortTarget as T;
+        let targets = [
+            ("key", T::Key),
+            ("version", T::Version),
+            ("create", T::Create),
+            ("mod", T::Mod),
+            ("value", T::Value),
+        ];
+        let (key, range_end) = self.span()?;
+        let mut range = RangeRequest { key, range_end, ..RangeRequest::default() };
+        while let Some(option) = self.option() {
+            match option {
+                ("limit", word) => range.limit = number(word, 0, NUMBER_MAX)?,
+                ("back", word) => range.revision = self.revision(word)?,
+                ("sort", word) => range.sort_target = choice(word, &targets)?,
+                ("ascend", "") => range.sort_order = SortOrder::Ascend,
+                ("descend", "") => range.sort_order = SortOrder::Descend,
+                ("serializable", "") => range.serializable = true,
+                ("keys-only", "") => range.keys_only = true,
+                ("count-only", "") => range.count_only = true,
+                ("min-mod", word) => range.min_mod_revision = self.revision(word)?,
+                ("max-mod", word) => range.max_mod_revision = self.revision(word)?,
+                ("min-create", word) => range.min_create_revision = self.revision(word)?,
+                ("max-create", word) => range.max_create_revision = self.revision(word)?,
+                (name, _) => return Err(format!("no such option of a range: {name}")),
+            }
+        }
+        Ok(range)
+    }
+
+    fn fill(&mut self) -> Result<TxnRequest, String> {
+        let (prefix, first) = (self.word("key")?, number(self.word("first")?, 0, NUMBER_MAX)?);
+        let (count, value) =
+            (number(self.word("count")?, 1, FILL_COUNT_MAX)?, Self::value(self.word("value")?)?);
+        let op =
+            |number| Ok(RequestOp::Put(put(key(prefix, &format!("{number:04}"))?, value.clone())));
+        Ok(TxnRequest {
+            success: (first..first + count).map(op).collect::<Result<_, String>>()?,
+            ..TxnRequest::default()
+        })
+    }
+
+    fn compare(&mut self) -> Result<Compare, String> {
+        use kvraft_kv::CompareResult as R;
+        let ((key, range_end), field) = (self.span()?, self.word("field")?);
+        let relations = [("=", R::Equal), ("!=", R::NotEqual), ("<", R::Less), (">", R::Greater)];
+        let (result, operand) =
+            (choice(self.word("relation")?, &relations)?, self.word("operand")?);
+        let target = match field {
+            "version" => CompareTarget::Version(number(operand, 0, NUMBER_MAX)?),
+            "create" => CompareTarget::Create(self.revision(operand)?),
+            "mod" => CompareTarget::Mod(self.revision(operand)?),
+            "value" => CompareTarget::Value(Self::value(operand)?),
+            "lease" => CompareTarget::Lease(LeaseId(number(operand, 0, NUMBER_MAX)?)),
+            _ => return Err(format!("not one of version, create, mod, value, lease: {field}")),
+        };
+        Ok(Compare { result, target, key, range_end })
+    }
+
+    fn txn(&mut self, depth: usize) -> Result<TxnRequest, String> {
+        if depth > NESTING_MAX {
+            return Err(format!("transactions nest at most {NESTING_MAX} deep"));
+        }
+        let mut compare = Vec::new();
+        while choice(self.word("then")?, &[("if", true), ("then", false)])? {
+            compare.push(self.compare()?);
+        }
+        Ok(TxnRequest {
+            compare,
+            success: self.branch("else", depth)?,
+            failure: self.branch("end", depth)?,
+        })
+    }
+
+    fn branch(&mut self, end: &str, depth: usize) -> Result<Vec<RequestOp>, String> {
+        let mut ops = Vec::new();
+        loop {
+            ops.push(match self.word(end)? {
+                "put" => RequestOp::Put(self.put()?),
+                "get" => RequestOp::Range(self.range()?),
+                "delete" => RequestOp::DeleteRange(self.delete()?),
+                "txn" => RequestOp::Txn(self.txn(depth + 1)?),
+                word if word == end => return Ok(ops),
+                word => return Err(format!("not one of put, get, delete, txn, {end}: {word}")),
+            });
+        }
+    }
+}

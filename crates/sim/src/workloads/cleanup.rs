@@ -1,0 +1,154 @@
+//! The operator who makes a healthy cluster writable again, as the guide says: by disarming alarms,
+//! removing prefix quotas, deleting keys and compacting.
+//!
+//! Keys are deleted in every run with a quota, a small disk or a flood, and with a `reclaim` line.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use kvraft_base::{Prng, Revision};
+use kvraft_kv::{CompactRequest, DeleteRangeRequest, Request, RequestError, Response};
+use kvraft_replica::{LaneIn, Outcome, TableIn};
+
+use super::{flood, root_call};
+use crate::{
+    checks::Reclaimed,
+    model::Model,
+    trace::brief,
+    world::{Actor, Ask, LANE_DELAY, Registration, Signal, Stage, TICK, World},
+};
+
+pub(super) const REGISTRATION: Registration = Registration {
+    create: |world| Some(Box::new(Cleanup::new(world))),
+    forms: &["reclaim [defragment]"],
+    validate: |line| match line.split_whitespace().collect::<Vec<_>>()[1..] {
+        [] | ["defragment"] => Ok(()),
+        _ => Err("unexpected word".to_owned()),
+    },
+    draw: |draft, prng| {
+        if draft.data_bytes > 0 || prng.chance(1, 6) {
+            draft.lines.push(prng.one_of(&["reclaim", "reclaim defragment"]).to_owned());
+        }
+    },
+    ..Registration::EMPTY
+};
+
+struct Cleanup {
+    prng: Prng,
+    /// The keys to delete.
+    range: Option<Reclaimed>,
+    /// The part of them that a rejection has named as small enough.
+    part: Option<(Bytes, Bytes)>,
+    /// Whether a deletion has succeeded since the last compaction.
+    has_deleted: bool,
+    is_done: bool,
+    last_outcome: String,
+}
+
+impl Actor for Cleanup {
+    fn on_signal(&mut self, world: &mut World, signal: &Signal) {
+        if let Signal::Stage(Stage::Quorum) = signal {
+            world.later(Duration::ZERO, Self::step);
+        }
+    }
+
+    fn awaits(&self, world: &World) -> Option<&'static str> {
+        (world.stage == Stage::Cleanup && !self.is_done).then_some("the operator cannot free space")
+    }
+
+    /// Any of a few requests may be lost on the way to the leader.
+    fn time_needed(&self, world: &World) -> Duration {
+        world.config.request_time_max() * if world.config.network.loss_ppm > 0 { 12 } else { 2 }
+    }
+
+    fn describe(&self) -> String {
+        format!("the last outcome was {}", self.last_outcome)
+    }
+}
+
+impl Cleanup {
+    fn new(world: &World) -> Self {
+        let line = world.plan.lines("reclaim").last();
+        let is_limited = world.config.quota > 0 || world.conditions().capacity_bytes.is_some();
+        let range = match world.plan.lines("flood").next() {
+            Some(_) => Some(flood::RANGE),
+            None if is_limited => Some(("\0", "\0")),
+            None => line.map(|_| ("/", "0")),
+        };
+        let is_defragmented = line.is_some_and(|line| line.ends_with("defragment"));
+        let range = range.map(|(key, end)| Reclaimed {
+            key: key.into(),
+            range_end: end.into(),
+            is_defragmented,
+        });
+        let (prng, last_outcome) = (world.root.fork("cleanup"), String::new());
+        Self { prng, range, part: None, has_deleted: false, is_done: false, last_outcome }
+    }
+
+    /// The next request, according to the store's current state.
+    fn next_request(&self, model: &Model) -> Option<Request> {
+        let state = model.newest();
+        if let Some(prefix) = state.quotas.keys().next().cloned() {
+            return Some(Request::SetQuota { prefix, size_bytes_max: None });
+        }
+        let Reclaimed { key, range_end, .. } = self.range.clone()?;
+        let first = model.first_key(&key, &range_end);
+        if state.compacted < state.revision && (self.has_deleted || first.is_none()) {
+            return Some(Request::Compact(CompactRequest {
+                revision: Revision(state.revision),
+                physical: false,
+            }));
+        }
+        // A compaction keeps the tombstones of its own revision, so one key is deleted last.
+        let second = model.first_key(&[first?, &b"\0"[..]].concat(), &range_end).cloned();
+        let (key, range_end) =
+            self.part.clone().unwrap_or_else(|| (second.unwrap_or(key), range_end));
+        Some(Request::DeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false }))
+    }
+
+    fn step(&mut self, world: &mut World) {
+        let request = match world.ledger.model.newest().alarms.first() {
+            _ if world.stage > Stage::Cleanup => return,
+            Some(&alarm) => Some(Request::SetAlarm { alarm, is_raised: false }),
+            // Let other workloads finish their writes first.
+            None if world.stage < Stage::Cleanup
+                || world.actors().any(|it| it.awaits(world).is_some()) =>
+            {
+                return world.later(TICK, Self::step);
+            }
+            None => self.next_request(&world.ledger.model),
+        };
+        let Some(request) = request else { return self.finish(world) };
+        let call = root_call(world, &mut self.prng, Ask::Write(request));
+        world.call(call, |it: &mut Self, world, outcome| {
+            it.last_outcome = brief(&outcome);
+            match outcome {
+                Some(Outcome::Done(Ok(response))) => {
+                    (it.part, it.has_deleted) =
+                        (None, matches!(response, Response::DeleteRange(_)));
+                }
+                Some(Outcome::Done(Err(RequestError::DeletionTooLarge { key, range_end }))) => {
+                    it.part = Some((key, range_end))
+                }
+                _ => {}
+            }
+            world.later(world.config.heartbeat_interval, Self::step);
+        });
+    }
+
+    fn finish(&mut self, world: &mut World) {
+        self.is_done = true;
+        let Some(reclaimed) = &self.range else { return };
+        if reclaimed.is_defragmented {
+            // A server defragments only what it has applied.
+            if !world.members_in_use().into_iter().all(|id| world.has_applied_all(id)) {
+                self.is_done = false;
+                return world.later(TICK, Self::step);
+            }
+            for id in world.members_in_use() {
+                world.deliver_to(id, LANE_DELAY, LaneIn::Table(TableIn::Defragment));
+            }
+        }
+        world.report(reclaimed);
+    }
+}

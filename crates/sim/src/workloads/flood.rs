@@ -1,0 +1,142 @@
+//! A faulty client, which writes long keys until the store refuses them.
+//!
+//! It first writes many small keys, which stay. Once the long keys are deleted, they are thus a
+//! small part of the index's entries, but nearly all of its bytes.
+
+use std::time::Duration;
+
+use kvraft_base::Prng;
+use kvraft_kv::{Request, RequestOp, TxnRequest};
+use kvraft_replica::{Failure, Outcome};
+
+use super::{put, root_call};
+use crate::{
+    plan::Words,
+    types::Draft,
+    world::{Actor, Ask, Registration, Signal, Stage, TICK, World},
+};
+
+pub(super) const REGISTRATION: Registration = Registration {
+    create: |world| {
+        let flood = parse(world.plan.lines("flood").last()?).expect("the plan was validated");
+        Some(Box::new(Flooder {
+            flood,
+            written: 0,
+            is_done: false,
+            prng: world.root.fork("flood"),
+        }))
+    },
+    forms: &["flood SMALL_KEYS LONG_KEYS BYTES"],
+    validate: |line| parse(line).map(drop),
+    draw,
+    counters: &[REFUSED],
+};
+
+const REFUSED: &str = "flood refused";
+
+/// The range of the long keys.
+pub(super) const RANGE: (&str, &str) = ("/flood/", "/flood0");
+
+/// The number of keys in a transaction.
+const BATCH_COUNT: u64 = 50;
+
+#[derive(Clone, Copy, Debug)]
+struct Flood {
+    small_count: u64,
+    long_count: u64,
+    key_size_bytes: usize,
+}
+
+fn parse(line: &str) -> Result<Flood, String> {
+    let mut words = Words::after_keyword(line);
+    let (small_count, long_count) =
+        (words.bounded("count", 100_000)?, words.bounded("count", 100_000)?);
+    let key_size_bytes =
+        usize::try_from(words.bounded("size of a key", 16_384)?).unwrap_or_default();
+    words.end().map(|()| Flood { small_count, long_count, key_size_bytes })
+}
+
+/// Fills a small disk, or in some other runs a quota.
+fn draw(draft: &mut Draft, prng: &mut Prng) {
+    if draft.has_line("always small-disk") {
+        expect_refusals(draft, 8 << 20);
+        draft.lines.push(format!("flood 0 4000 {}", prng.between(4_000, 8_000)));
+    } else if draft.data_bytes == 0 && prng.chance(1, 16) {
+        expect_refusals(draft, 1 << 20);
+        (draft.config.quota, draft.config.index_run_changes) =
+            (1 << 20, prng.one_of(&[0, 48, 48, 200, 200]));
+        draft.lines.push(format!(
+            "flood {} 1000 {}",
+            prng.between(600, 1_200),
+            prng.between(4_000, 10_000)
+        ));
+    }
+}
+
+/// Gives the other clients few operations, because each refused write takes its whole timeout.
+fn expect_refusals(draft: &mut Draft, size_bytes: usize) {
+    draft.expect_data(size_bytes);
+    (draft.mix.fills_tables, draft.ops_max) = (true, draft.ops_max.min(20));
+}
+
+struct Flooder {
+    flood: Flood,
+    written: u64,
+    is_done: bool,
+    prng: Prng,
+}
+
+impl Actor for Flooder {
+    fn on_signal(&mut self, world: &mut World, signal: &Signal) {
+        if let Signal::Stage(Stage::Faults) = signal {
+            self.send(world);
+        }
+    }
+
+    fn awaits(&self, world: &World) -> Option<&'static str> {
+        (world.stage == Stage::Recovery && !self.is_done).then_some("the flood does not end")
+    }
+
+    fn time_needed(&self, world: &World) -> Duration {
+        let left =
+            (self.flood.small_count + self.flood.long_count - self.written).div_ceil(BATCH_COUNT);
+        world.config.request_time_max()
+            * if self.is_done { 0 } else { u32::try_from(left).unwrap_or(0) }
+    }
+}
+
+impl Flooder {
+    fn send(&mut self, world: &mut World) {
+        let Flood { small_count, long_count, key_size_bytes } = self.flood;
+        let end = (self.written + BATCH_COUNT).min(small_count + long_count);
+        let key = |number| match number < small_count {
+            true => format!("/small/{number}"),
+            false => format!("{:_<key_size_bytes$}", format!("{}{number}", RANGE.0)),
+        };
+        let success =
+            (self.written..end).map(|number| RequestOp::Put(put(key(number), "v"))).collect();
+        let call = root_call(
+            world,
+            &mut self.prng,
+            Ask::Write(Request::Txn(TxnRequest { success, ..TxnRequest::default() })),
+        );
+        world.call(call, move |it: &mut Self, world, outcome| {
+            match outcome {
+                Some(Outcome::Done(Ok(_))) => {
+                    (it.written, it.is_done) = (end, end == small_count + long_count)
+                }
+                Some(
+                    Outcome::Done(Err(_)) | Outcome::Failed(Failure::NoRoom | Failure::TooLarge),
+                ) => {
+                    world.counts.add(REFUSED, 1);
+                    it.is_done = true;
+                }
+                _ => {}
+            }
+            if !it.is_done {
+                // A server measures its disk only once a second.
+                world.later(world.config.heartbeat_interval.max(TICK * 2), Self::send);
+            }
+        });
+    }
+}

@@ -1,0 +1,91 @@
+//! A client that writes large values to a healthy cluster. On a thin link, each takes longer than
+//! an election timeout to cross, and must not delay the heartbeats.
+
+use std::time::Duration;
+
+use kvraft_base::Prng;
+use kvraft_kv::Request;
+use kvraft_replica::{Failure, Outcome};
+
+use super::{put, root_call};
+use crate::{
+    checks::CalmLoad,
+    plan::Words,
+    world::{Actor, Ask, Call, Registration, Signal, Stage, World},
+};
+
+pub(super) const REGISTRATION: Registration = Registration {
+    create: |world| {
+        let (left, size_bytes) =
+            parse(world.plan.lines("large-values").last()?).expect("the plan was validated");
+        Some(Box::new(LargeValues { left, size_bytes, prng: world.root.fork("large values") }))
+    },
+    forms: &["large-values N BYTES"],
+    validate: |line| parse(line).map(drop),
+    draw: |draft, prng| {
+        if draft.has_line("always thin-link") && prng.chance(1, 2) {
+            draft.expect_data(4 << 20);
+            draft.lines.push(format!("large-values 5 {}", prng.between(600_000, 1_000_000)));
+        }
+    },
+    counters: &[WRITTEN],
+};
+
+const WRITTEN: &str = "large value written";
+
+fn parse(line: &str) -> Result<(u32, usize), String> {
+    let mut words = Words::after_keyword(line);
+    let (count, size_bytes) =
+        (words.bounded("count", 100)?, words.bounded("size of a value", 1 << 20)?);
+    words.end().map(|()| {
+        (u32::try_from(count).unwrap_or_default(), usize::try_from(size_bytes).unwrap_or_default())
+    })
+}
+
+struct LargeValues {
+    left: u32,
+    size_bytes: usize,
+    prng: Prng,
+}
+
+impl Actor for LargeValues {
+    fn on_signal(&mut self, world: &mut World, signal: &Signal) {
+        if let Signal::Stage(Stage::Cleanup) = signal {
+            world.report(&CalmLoad);
+            self.send(world);
+        }
+    }
+
+    fn awaits(&self, world: &World) -> Option<&'static str> {
+        (world.stage == Stage::Cleanup && self.left > 0).then_some("a large value is not written")
+    }
+
+    fn time_needed(&self, world: &World) -> Duration {
+        self.timeout(world) * self.left
+    }
+}
+
+impl LargeValues {
+    /// A value crosses two links if a follower forwards it, possibly behind the previous one.
+    fn timeout(&self, world: &World) -> Duration {
+        let crossing_ms =
+            world.conditions().rate_bytes.map_or(0, |rate| self.size_bytes as u64 * 1_000 / rate);
+        world.config.request_time_max() + Duration::from_millis(4 * crossing_ms)
+    }
+
+    fn send(&mut self, world: &mut World) {
+        if self.left == 0 {
+            return;
+        }
+        let ask = Ask::Write(Request::Put(put("/large", vec![0; self.size_bytes])));
+        let call = Call { timeout: self.timeout(world), ..root_call(world, &mut self.prng, ask) };
+        world.call(call, |it: &mut Self, world, outcome| {
+            world.counts.add(WRITTEN, u64::from(matches!(outcome, Some(Outcome::Done(Ok(_))))));
+            it.left -= u32::from(matches!(
+                outcome,
+                Some(Outcome::Done(_) | Outcome::Failed(Failure::NoRoom))
+            ));
+            world.later(world.config.heartbeat_interval, Self::send);
+        });
+    }
+}

@@ -1,0 +1,204 @@
+//! Actors: the workloads and faults, which own their state and act on the world.
+//!
+//! Invariant: an actor never runs within a server's step or within another actor. Signals and
+//! responses wait until the current event has been handled.
+
+use std::{
+    any::{Any, TypeId},
+    collections::VecDeque,
+    time::Duration,
+};
+
+use kvraft_base::{Index, MemberId, Prng};
+use kvraft_kv::WatchResponse;
+
+use super::{Stage, Task, World};
+use crate::{plan::Fault, types::Draft};
+
+/// A workload or a fault.
+pub(crate) trait Actor: Any + Send {
+    fn on_signal(&mut self, world: &mut World, signal: &Signal);
+
+    /// The unfinished work that the current stage must wait for.
+    fn awaits(&self, _world: &World) -> Option<&'static str> {
+        None
+    }
+
+    /// The time that this work may take, in addition to the stage's limit.
+    fn time_needed(&self, _world: &World) -> Duration {
+        Duration::ZERO
+    }
+
+    /// Describes that work, if the limit has expired.
+    fn describe(&self) -> String {
+        String::new()
+    }
+}
+
+/// Everything that the simulator needs to know about a workload or a fault.
+pub(crate) struct Registration {
+    /// Creates the actor, unless the run does not use it.
+    pub(crate) create: fn(&mut World) -> Option<Box<dyn Actor>>,
+    /// The forms of its own lines in a plan. They all start with the same keyword.
+    pub(crate) forms: &'static [&'static str],
+    /// Checks one of those lines.
+    pub(crate) validate: fn(&str) -> Result<(), String>,
+    /// Adds its lines to a drawn run, and adjusts the settings that they depend on.
+    pub(crate) draw: fn(&mut Draft, &mut Prng),
+    /// The names of its coverage counters.
+    pub(crate) counters: &'static [&'static str],
+}
+
+impl Registration {
+    /// The defaults: no actor, lines or counters.
+    pub(crate) const EMPTY: Self =
+        Self { create: |_| None, forms: &[], validate: |_| Ok(()), draw: |_, _| (), counters: &[] };
+}
+
+/// A change in the world, of which all actors are notified in the order of their registration.
+#[derive(Debug)]
+pub(crate) enum Signal {
+    /// A stage begins. [`Stage::Faults`] starts the run.
+    Stage(Stage),
+    Tick,
+    /// A fault is due. The number is its index in the plan, or [`UNPLANNED`].
+    Fault(usize, Fault),
+    /// The entry at this index was committed, and the model has applied it.
+    Committed(Index),
+    /// The members that clients should use have changed.
+    MembersChanged,
+    /// A leader has appended a configuration with a member that has no server yet.
+    MemberAdded(MemberId),
+    /// A server's process has ended.
+    Ended(MemberId),
+    /// A machine sleeps until another server leads and a client contacts it.
+    Asleep(MemberId),
+    /// A server has found that its data is unusable.
+    VolumeLost(MemberId),
+    /// A server sends a response on a watch stream. `None` ends the stream.
+    Watch(MemberId, u64, Option<WatchResponse>),
+    Milestone(MemberId, Milestone),
+}
+
+macro_rules! milestones {
+    ($($(#[$doc:meta])* $milestone:ident: $name:literal,)*) => {
+        /// A moment in a server's work at which a fault is most likely to expose a bug.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub(crate) enum Milestone {
+            $($(#[$doc])* $milestone,)*
+        }
+
+        impl Milestone {
+            /// Every milestone, with its name in plans.
+            pub(crate) const ALL: &[(Self, &str)] = &[$((Self::$milestone, $name),)*];
+        }
+    };
+}
+
+milestones! {
+    /// The process has started.
+    Start: "start",
+    /// The server grants a vote.
+    Vote: "vote",
+    /// The server becomes leader.
+    Election: "election",
+    /// The server is the first to commit some entries.
+    Commit: "commit",
+    /// The server overwrites the end of its log.
+    Truncation: "truncation",
+    /// The leader appends a configuration.
+    Change: "change",
+    /// The leader begins to transfer leadership.
+    Transfer: "transfer",
+    /// The server begins a checkpoint.
+    Checkpoint: "checkpoint",
+    /// The server commits a compaction.
+    Compaction: "compaction",
+    /// The key index has changed on the disk.
+    Index: "index",
+    /// The table has been rewritten.
+    Rewrite: "rewrite",
+    /// The server has accepted a chunk of a snapshot.
+    Chunk: "chunk",
+    /// The server has received a whole snapshot, and is about to install it.
+    Snapshot: "snapshot",
+    /// The server has repaired records, or finished a scrub pass.
+    Repair: "repair",
+}
+
+enum Pending {
+    Signal(Signal),
+    Task(Task),
+}
+
+#[derive(Default)]
+pub(super) struct Actors {
+    /// A slot is empty while its actor runs.
+    slots: Vec<(TypeId, Option<Box<dyn Actor>>)>,
+    pending: VecDeque<Pending>,
+}
+
+impl World {
+    pub(crate) fn add_actor(&mut self, actor: Box<dyn Actor>) {
+        let any: &dyn Any = &*actor;
+        self.actors.slots.push((any.type_id(), Some(actor)));
+    }
+
+    pub(crate) fn actors(&self) -> impl Iterator<Item = &dyn Actor> {
+        self.actors.slots.iter().filter_map(|(_, actor)| actor.as_deref())
+    }
+
+    /// Runs `act` on the actor of type `A`.
+    pub(crate) fn with<A: Actor, T>(&mut self, act: impl FnOnce(&mut A, &mut Self) -> T) -> T {
+        let slot = self.actors.slots.iter().position(|(it, _)| *it == TypeId::of::<A>());
+        let slot = slot.expect("the actor is registered");
+        let mut actor = self.actors.slots[slot].1.take().expect("actors do not nest");
+        let any: &mut dyn Any = &mut *actor;
+        let result = act(any.downcast_mut().expect("the slot was found by type"), self);
+        self.actors.slots[slot].1 = Some(actor);
+        result
+    }
+
+    /// Runs `act` on the actor of type `A` after `delay`.
+    pub(crate) fn later<A: Actor>(
+        &mut self,
+        delay: Duration,
+        act: impl FnOnce(&mut A, &mut Self) + Send + 'static,
+    ) {
+        self.after(delay, |world| world.with(act));
+    }
+
+    pub(crate) fn signal(&mut self, signal: Signal) {
+        self.actors.pending.push_back(Pending::Signal(signal));
+    }
+
+    /// Runs `task` once the current event has been handled.
+    pub(super) fn defer(&mut self, task: impl FnOnce(&mut Self) + Send + 'static) {
+        self.actors.pending.push_back(Pending::Task(Box::new(task)));
+    }
+
+    /// Injects a fault or a repair, unless the fault phase is over.
+    pub(crate) fn inject(&mut self, item: usize, fault: Fault) {
+        if self.stage == Stage::Faults {
+            self.trace.record(self.now, None, "fault", item as u64, || fault.to_string());
+            self.record_world("Fault", &fault);
+            self.signal(Signal::Fault(item, fault));
+        }
+    }
+
+    pub(super) fn run_actors(&mut self) {
+        while let Some(pending) = self.actors.pending.pop_front() {
+            match pending {
+                Pending::Task(task) => task(self),
+                Pending::Signal(signal) => {
+                    for slot in 0..self.actors.slots.len() {
+                        let mut actor =
+                            self.actors.slots[slot].1.take().expect("actors do not nest");
+                        actor.on_signal(self, &signal);
+                        self.actors.slots[slot].1 = Some(actor);
+                    }
+                }
+            }
+        }
+    }
+}

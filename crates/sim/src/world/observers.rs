@@ -1,0 +1,206 @@
+//! Observers: the checks, which own their state and have a read-only view of the world.
+
+use std::{
+    any::{Any, TypeId},
+    cell::{Ref, RefCell},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use kvraft_base::{Damage, Entry, Index, Instant, MemberId, Position, Revision, Ticket};
+use kvraft_history::{OpName, Searched};
+use kvraft_kv::{WatchIn, WatchResponse};
+use kvraft_raft::{Event as RaftEvent, Message};
+use kvraft_replica::{
+    ClientRequest, Fatal, IntegrityEvent, LaneId, LaneOutput, ReplicaError, Reply,
+    policy::Retention,
+};
+
+use super::{Stage, World, ledger::Turn, scheduling::SchedulerEvent, server::Found};
+use crate::types::{Check, Counts, Sometimes, Violation};
+
+/// A check.
+pub(crate) trait Observer: Any + Send {
+    /// Called synchronously, at the moment that `notice` describes.
+    fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings);
+
+    /// The state that the current stage must still reach, and the check that fails if it does not.
+    fn awaits(&self, _world: &World) -> Option<(Check, &'static str)> {
+        None
+    }
+
+    /// The time that reaching it may take, in addition to the stage's limit.
+    fn time_needed(&self, _world: &World) -> Duration {
+        Duration::ZERO
+    }
+}
+
+/// Something that has happened, or is about to.
+#[derive(Clone, Copy)]
+pub(crate) enum Notice<'a> {
+    /// A stage has begun.
+    Stage(Stage),
+    Tick,
+    /// A server's journal or table is about to step.
+    Stepping(MemberId, LaneId),
+    /// A server's journal or table has stepped, and the ledger does not reflect that yet. The
+    /// outputs are lost if power has failed meanwhile. `reset` is where the journal was reset.
+    Wrote {
+        id: MemberId,
+        lane: LaneId,
+        outputs: &'a [LaneOutput],
+        reset: Option<Position>,
+    },
+    /// A lane has stepped, and its outputs are about to be routed.
+    Stepped {
+        id: MemberId,
+        lane: LaneId,
+        outputs: &'a [LaneOutput],
+    },
+    /// A server's `Node` has stepped, and the ledger has its writes.
+    Turn(&'a Turn<'a>),
+    /// A server reports a Raft event.
+    Raft(MemberId, &'a RaftEvent),
+    /// A server sends a Raft message.
+    Message(&'a Message),
+    /// A server's process reads a frame.
+    FrameRead(MemberId, &'a Bytes),
+    /// A frame arrives corrupted.
+    FrameDamaged {
+        sent: &'a Bytes,
+        received: &'a [u8],
+    },
+    /// A server passes an entry to its state machine, and the ledger does not reflect that yet.
+    Committing(MemberId, &'a Entry),
+    /// The entry at this index was committed for the first time, and the model has applied it.
+    Committed(Index),
+    /// A server has recovered its disk, and the ledger does not reflect that yet.
+    Recovered(MemberId, &'a Found),
+    /// A server's process runs.
+    Started(MemberId),
+    StartFailed(MemberId, &'a ReplicaError),
+    /// A server's process is about to exit with an error.
+    Exiting(MemberId, &'a Fatal),
+    /// A server's process has ended.
+    Ended(MemberId),
+    ClockRateChanged,
+    /// A request reaches a server. `operation` names it in the history.
+    Request {
+        id: MemberId,
+        ticket: Ticket,
+        request: &'a ClientRequest,
+        operation: Option<OpName>,
+    },
+    /// A server responds to a request.
+    Reply(MemberId, &'a Reply),
+    /// A server cannot read the deferred pairs of a response.
+    PairsUnreadable(MemberId, &'a Damage),
+    /// A server's watch hub receives a client's input.
+    WatchInput(&'a WatchIn),
+    /// A server's watch hub responds on this stream.
+    WatchOutput(u64, &'a WatchResponse),
+    Integrity(MemberId, &'a IntegrityEvent),
+    /// A server's auto-compaction proposes this revision.
+    AutoCompaction(MemberId, Retention, Revision),
+    /// A follower that delays its clients after a start serves a request.
+    Admitted(MemberId),
+    /// A decision of a server's fair scheduler, at the server's local time.
+    Scheduler(MemberId, Instant, SchedulerEvent<'a>),
+    /// An actor's report, of a type that the interested check defines.
+    Report(&'a dyn Any),
+}
+
+impl<'a> Notice<'a> {
+    /// The actor's report, if this is one of type `T`.
+    pub(crate) fn report<T: Any>(&self) -> Option<&'a T> {
+        if let Self::Report(report) = self { report.downcast_ref() } else { None }
+    }
+}
+
+/// The output of the checks.
+#[derive(Debug, Default)]
+pub(crate) struct Findings {
+    /// The first violation.
+    pub(crate) violation: Option<Violation>,
+    /// The operations that demonstrate it.
+    pub(crate) blamed: Vec<OpName>,
+    /// The result of the black-box linearizability search, if it ran.
+    pub(crate) searched: Option<Searched>,
+    /// Coverage counters of the checks. A check that never runs cannot find bugs.
+    pub(crate) sometimes: Sometimes,
+    pub(crate) counts: Counts,
+}
+
+impl Findings {
+    pub(crate) fn fail(&mut self, check: Check, detail: String) {
+        self.report(Err(Violation::new(check, detail)));
+    }
+
+    /// Fails a check that [`Check`] lacks. It is reported as the `nearest` one, with its own name.
+    pub(crate) fn fail_named(&mut self, nearest: Check, name: &str, detail: &str) {
+        self.fail(nearest, format!("{name}: {detail}"));
+    }
+
+    /// Fails a check, and blames these operations of the history.
+    pub(crate) fn blame(
+        &mut self,
+        check: Check,
+        detail: String,
+        names: impl IntoIterator<Item = OpName>,
+    ) {
+        if self.violation.is_none() {
+            self.blamed = names.into_iter().collect();
+        }
+        self.fail(check, detail);
+    }
+
+    pub(crate) fn report(&mut self, result: Result<(), Violation>) {
+        self.violation = self.violation.take().or(result.err());
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Observers {
+    all: Vec<(TypeId, RefCell<Box<dyn Observer>>)>,
+    findings: RefCell<Findings>,
+}
+
+impl World {
+    pub(crate) fn add_observer(&mut self, observer: Box<dyn Observer>) {
+        let any: &dyn Any = &*observer;
+        self.observers.all.push((any.type_id(), RefCell::new(observer)));
+    }
+
+    pub(crate) fn observers(&self) -> impl Iterator<Item = Ref<'_, Box<dyn Observer>>> {
+        self.observers.all.iter().map(|(_, observer)| observer.borrow())
+    }
+
+    /// The state of the check of type `O`.
+    pub(crate) fn observer<O: Observer>(&self) -> Ref<'_, O> {
+        let found = self.observers.all.iter().find(|(it, _)| *it == TypeId::of::<O>());
+        Ref::map(found.expect("the check is registered").1.borrow(), |observer| {
+            let any: &dyn Any = &**observer;
+            any.downcast_ref().expect("the check was found by type")
+        })
+    }
+
+    pub(crate) fn publish(&self, notice: &Notice<'_>) {
+        let out = &mut *self.observers.findings.borrow_mut();
+        for (_, observer) in &self.observers.all {
+            observer.borrow_mut().observe(self, notice, out);
+        }
+    }
+
+    /// Passes an actor's report to the checks.
+    pub(crate) fn report(&self, report: &dyn Any) {
+        self.publish(&Notice::Report(report));
+    }
+
+    pub(super) fn blamed(&self) -> Vec<OpName> {
+        self.observers.findings.borrow().blamed.clone()
+    }
+
+    pub(crate) fn findings(&mut self) -> &mut Findings {
+        self.observers.findings.get_mut()
+    }
+}
