@@ -160,10 +160,11 @@ fn sources(name: &str) -> Vec<(String, String)> {
     let (mut pending, mut found) = (vec![root.clone()], Vec::new());
     while let Some(path) = pending.pop() {
         if let Ok(entries) = fs::read_dir(&path) {
-            pending.extend(entries.map(|entry| entry.unwrap().path()));
+            pending.extend(entries.map(|entry| entry.expect("it is readable").path()));
         } else if path.extension().is_some_and(|it| it == "rs") {
-            let file = path.strip_prefix(&root).unwrap().to_str().unwrap().to_owned();
-            found.push((file, fs::read_to_string(&path).unwrap()));
+            let file =
+                path.strip_prefix(&root).expect("it is below the root").display().to_string();
+            found.push((file, fs::read_to_string(&path).expect("it is readable")));
         }
     }
     found

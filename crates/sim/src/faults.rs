@@ -24,9 +24,10 @@ mod triggers;
 
 use crate::world::Registration;
 
-pub(crate) use conditions::conditions_of;
+pub(crate) use conditions::{THIN_LINK_BYTES, conditions_of};
 #[cfg(test)]
 pub(crate) use rejoin::{Machines, Volume, new_startup};
+pub(crate) use triggers::triggered_faults;
 
 /// The faults, in the order in which they receive a signal. Notes come before the fault that they
 /// describe, and repairs after the faults that end by themselves.

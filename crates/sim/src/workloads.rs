@@ -19,7 +19,7 @@ use kvraft_base::{MemberId, Prng};
 use kvraft_kv::{PutRequest, Response};
 use kvraft_replica::Outcome;
 
-use crate::world::{Ask, Call, Registration, Stage, World};
+use crate::world::{Call, CallRequest, Registration, Stage, World};
 
 pub(crate) use clients::{Clients, draw_clients, validate_client, validate_intent};
 
@@ -59,7 +59,7 @@ fn count_response(world: &mut World, outcome: &Outcome) {
 }
 
 /// A request by root to a random member, which may take as long as a server allows.
-fn root_call(world: &World, prng: &mut Prng, ask: Ask) -> Call {
+fn root_call(world: &World, prng: &mut Prng, ask: CallRequest) -> Call {
     let server = prng.pick(&world.members_in_use()).copied().unwrap_or(MemberId(1));
     Call {
         client: endpoints::ROOT,

@@ -48,7 +48,7 @@ use crate::{
 };
 
 pub(crate) use actors::{Actor, Milestone, Registration, Signal};
-pub(crate) use calls::{Ask, Call};
+pub(crate) use calls::{Call, CallRequest};
 pub(crate) use disks::{
     Conditions, has_journal_damage, has_table_damage, is_newest_segment_unreadable,
     record_segments, segments,

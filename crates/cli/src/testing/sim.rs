@@ -127,7 +127,7 @@ pub(crate) struct SimArgs {
     #[arg(long, value_name = "SECONDS", default_value_t = 20)]
     slow_seconds: u64,
     /// Print the speed of a sweep, as events and operations per second of CPU time and as virtual
-    /// time per real time, and its memory usage
+    /// time per real time, its memory usage, the median seed's activity, and the exemptions used
     #[arg(long, requires = "seeds")]
     stats: bool,
     /// Print the outcome as one JSON object

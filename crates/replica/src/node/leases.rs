@@ -14,8 +14,8 @@
 //! - a keep-alive is answered only after a majority confirms that this server still leads. The next
 //!   leader starts its timers later, so the lease lasts at least as long as promised;
 //! - a lease is extended by twice the bound on clock drift;
-//! - no entry about a lease follows an unapplied revocation of it. An entry names only the id, so it
-//!   would affect a new lease with that id.
+//! - no entry about a lease follows an unapplied revocation and a new grant of its id. An entry
+//!   names only the id, so it would affect the new lease.
 //!
 //! A leader that is unaware of being deposed therefore neither expires leases nor answers
 //! keep-alives.
@@ -93,8 +93,9 @@ pub(super) struct LeaseTimers {
     confirmed: BTreeMap<(Index, Ticket), Vec<PendingRequest>>,
     /// Keep-alives waiting for the log to restore the full TTL.
     renewing: BTreeMap<LeaseId, Vec<Requester>>,
-    /// The leases with a revocation in the log, until that index is applied.
-    revoking: BTreeMap<LeaseId, Index>,
+    /// The leases with an unapplied revocation from this term: its index, and whether a grant of the
+    /// same id follows it.
+    revoking: BTreeMap<LeaseId, (Index, bool)>,
     /// For each proposal that Raft has not yet accepted or rejected, the leases that it affects.
     proposed: VecDeque<Vec<LeaseId>>,
     /// The last appended lease entry, until it is applied. No new entry is proposed before then.
@@ -117,6 +118,11 @@ impl LeaseTimers {
         }
         let due = self.due.first().map_or(Instant::NEVER, |(due, _)| *due);
         if self.renewing.is_empty() { due.max(self.retry_at) } else { self.retry_at }
+    }
+
+    /// Whether unapplied entries may replace this lease with a new one.
+    fn is_replaced(&self, lease: LeaseId) -> bool {
+        self.revoking.get(&lease).is_some_and(|(_, is_granted)| *is_granted)
     }
 
     fn has_pending_entry(&self) -> bool {
@@ -236,11 +242,8 @@ impl LeaseTimers {
 
     /// Returns the lease entries to propose now, with at most `ended_count_max` expiries.
     fn next_entries(&mut self, now: Instant, ended_count_max: usize) -> Vec<Request> {
-        let (postponed, renewed): (Vec<LeaseId>, Vec<LeaseId>) = self
-            .renewing
-            .keys()
-            .take(LEFT_COUNT_MAX)
-            .partition(|it| self.revoking.contains_key(it));
+        let (postponed, renewed): (Vec<LeaseId>, Vec<LeaseId>) =
+            self.renewing.keys().take(LEFT_COUNT_MAX).partition(|it| self.is_replaced(**it));
         if !postponed.is_empty() {
             self.retry_at = now + RETRY_INTERVAL;
         }
@@ -255,8 +258,9 @@ impl LeaseTimers {
                 break;
             }
             self.due.remove(&(due, lease));
+            let is_replaced = self.is_replaced(lease);
             let timer = self.timers.get_mut(&lease).expect("a scheduled lease has a timer");
-            if self.renewing.contains_key(&lease) || self.revoking.contains_key(&lease) {
+            if self.renewing.contains_key(&lease) || is_replaced {
                 timer.due = timer.deadline.max(now + RETRY_INTERVAL);
                 self.due.insert((timer.due, lease));
             } else if timer.deadline <= now {
@@ -318,16 +322,23 @@ impl Node {
         }
     }
 
-    /// Proposes a client's command, and notes if it revokes a lease.
+    /// Proposes a client's command, and notes if it revokes a lease or grants it again.
     pub(super) fn propose_command(&mut self, now: Instant, ticket: Ticket, payload: Bytes) {
-        let input = Input::Propose { ticket, kind: EntryKind::Command, payload: payload.clone() };
-        self.raft.step(now, input);
-        if self.is_leading()
-            && let Ok(Command { request: Request::RevokeLease { lease }, .. }) =
-                Command::decode(payload)
-            && self.lease_timers.applied < self.raft.last().index
-        {
-            self.lease_timers.revoking.insert(lease, self.raft.last().index);
+        let index = self.raft.last().index.next();
+        self.raft.step(
+            now,
+            Input::Propose { ticket, kind: EntryKind::Command, payload: payload.clone() },
+        );
+        if self.raft.last().index < index {
+            return;
+        }
+        let revoking = &mut self.lease_timers.revoking;
+        match Command::decode(payload).map(|command| command.request) {
+            Ok(Request::RevokeLease { lease }) => revoking.entry(lease).or_default().0 = index,
+            Ok(Request::GrantLease { lease, .. }) => {
+                _ = revoking.entry(lease).and_modify(|it| it.1 = true)
+            }
+            _ => {}
         }
     }
 
@@ -386,7 +397,6 @@ impl Node {
     ) {
         let it = &mut self.lease_timers;
         it.applied = index;
-        it.revoking.retain(|_, at| index < *at);
         it.last_entry = it.last_entry.filter(|at| index < *at);
         while let Some(first) = self.lease_timers.confirmed.first_entry() {
             if index < first.key().0 {
@@ -444,11 +454,12 @@ impl Node {
             }
             Some(at) => {
                 // Answer keep-alives without waiting for the read index, since the lease could
-                // expire while a large entry is applied. Keep-alives for a missing or expiring
-                // lease must wait, because an unapplied entry may grant the lease again.
+                // expire while a large entry is applied. Keep-alives for a missing, expiring or
+                // revoked lease must wait, because an unapplied entry decides whether it exists.
                 let is_ready = |(_, ask): &PendingRequest| {
                     let timer = self.lease_timers.timers.get(&ask.lease);
-                    ask.renew && timer.is_some_and(|timer| !timer.is_ending)
+                    let is_revoked = self.lease_timers.revoking.contains_key(&ask.lease);
+                    ask.renew && !is_revoked && timer.is_some_and(|timer| !timer.is_ending)
                 };
                 let (ready, waiting) = requests.into_iter().partition(is_ready);
                 self.answer_leases(now.instant, ready, out);
@@ -476,6 +487,8 @@ impl Node {
     /// remaining times.
     pub(super) fn tick_leases(&mut self, now: Now, out: &mut Vec<LaneOutput>) {
         let term = self.raft.hard_state().term;
+        let (it, raft) = (&mut self.lease_timers, &self.raft);
+        it.revoking.retain(|_, (at, _)| it.applied < *at && raft.term_at(*at) == Some(term));
         // Once an entry of this term is applied, so are all entries of earlier leaders.
         let is_confirmed =
             self.is_leading() && self.raft.term_at(self.lease_timers.applied) == Some(term);

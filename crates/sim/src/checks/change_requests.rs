@@ -77,10 +77,10 @@ impl Observer for ChangeRequests {
             (Notice::Turn(turn), _) => {
                 let requested =
                     turn.steps.iter().filter(|it| !world.is_announcement(&it.before, &it.next));
-                requested.for_each(|step| out.report(self.on_step(step)));
+                requested.for_each(|step| out.record(self.on_step(step)));
             }
             (Notice::Stage(Stage::Verdict), _) => {
-                out.report(self.judge(|it| world.ledger.is_committed_at(it)))
+                out.record(self.judge(|it| world.ledger.is_committed_at(it)))
             }
             (_, Some(ChangeReport::Sent(changes))) => _ = self.on_sent(changes),
             (_, Some(ChangeReport::Ended(number, Outcome::Changed(Ok(membership))))) => {
@@ -92,7 +92,7 @@ impl Observer for ChangeRequests {
                 Some(ChangeReport::Ended(number, Outcome::Changed(Err(_)) | Outcome::Failed(_))),
             ) => {
                 out.sometimes.change_refused += 1;
-                out.report(self.on_refused(*number));
+                out.record(self.on_refused(*number));
             }
             _ => {}
         }

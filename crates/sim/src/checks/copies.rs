@@ -14,7 +14,7 @@ use crate::{
 pub(crate) struct ClaimDecided {
     pub(crate) server: MemberId,
     pub(crate) member: MemberId,
-    /// `None` for the original, and for a copy whether it has the settings of another server.
+    /// `None` for the original. For a copy, `Some(true)` if it was started with `standalone`.
     pub(crate) copy: Option<bool>,
     /// Whether the original has been unreachable from this server for the whole grace period.
     pub(crate) is_original_gone: bool,

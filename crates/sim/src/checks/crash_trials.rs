@@ -93,9 +93,9 @@ impl Observer for CrashTrials {
         match *notice {
             Notice::Stepping(id, lane) => self.start_copies(world, id, lane),
             Notice::Wrote { id, lane, outputs, reset } => {
-                out.report(self.check_copies(world, id, lane, reset, announces_rebuild(outputs)))
+                out.record(self.check_copies(world, id, lane, reset, announces_rebuild(outputs)))
             }
-            Notice::Started(id) => out.report(self.try_crashes_after_start(world, id)),
+            Notice::Started(id) => out.record(self.try_crashes_after_start(world, id)),
             _ => return,
         }
         out.sometimes.rehearsals += std::mem::take(&mut self.trial_count);

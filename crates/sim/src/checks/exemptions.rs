@@ -1,7 +1,7 @@
 //! Every case in which a check is relaxed, or a fault is held back or undone.
 //!
 //! Each is a limit of the product, which `docs/reference/guarantees.md` documents. A run counts
-//! each use under the exemption's name, and `kvraft sim --stats` prints the counts.
+//! the uses under the exemption's name, and `kvraft sim --stats` prints the counts.
 
 macro_rules! exemptions {
     ($($(#[$doc:meta])* $constant:ident: $name:literal,)*) => {

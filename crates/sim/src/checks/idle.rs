@@ -46,10 +46,10 @@ pub(super) struct Idle {
 impl Observer for Idle {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
         match *notice {
-            Notice::Tick => out.report(self.check_terms(world)),
+            Notice::Tick => out.record(self.check_terms(world)),
             Notice::Report(report) if report.is::<CalmLoad>() => self.watch(world),
             Notice::Stage(stage) => {
-                out.report(self.check_terms(world));
+                out.record(self.check_terms(world));
                 self.allowed = None;
                 match stage {
                     _ if !world.config.is_steady => {}

@@ -61,13 +61,15 @@ impl Observer for Integrity {
             Notice::Stage(Stage::Done) if self.diverging.is_some() => {
                 out.sometimes.divergences_detected += u64::from(is_alarmed(world));
             }
-            Notice::Integrity(id, &IntegrityEvent::Diverged { kind, index, member }) => {
-                if !self.diverging.is_some_and(|(it, _)| [it, MemberId::ZERO].contains(&member)) {
-                    let detail = format!(
-                        "server {id} blames member {member} for the {kind:?} hash at index {index}"
-                    );
-                    out.fail(Check::AlarmIsJustified, detail);
-                }
+            Notice::Integrity(id, &IntegrityEvent::Diverged { kind, index, member })
+                if !self
+                    .diverging
+                    .is_some_and(|(it, _)| [it, MemberId::ZERO].contains(&member)) =>
+            {
+                let detail = format!(
+                    "server {id} blames member {member} for the {kind:?} hash at index {index}"
+                );
+                out.fail(Check::AlarmIsJustified, detail);
             }
             _ => {}
         }
@@ -97,8 +99,12 @@ impl Observer for Integrity {
     }
 
     fn time_needed(&self, world: &World) -> Duration {
-        let count =
-            if self.diverging.is_some() { ALARM_INTERVALS_MAX } else { REPAIR_INTERVALS_MAX };
+        let is_damaged = world.servers.values().any(|it| it.is_damaged || it.has_flipped_records);
+        let count = if self.diverging.is_some() {
+            ALARM_INTERVALS_MAX
+        } else {
+            REPAIR_INTERVALS_MAX * u32::from(is_damaged)
+        };
         world.config.scrub_interval * count
     }
 }

@@ -79,7 +79,7 @@ impl Observer for LeaseTimes {
             Notice::Stage(Stage::Recovery) => return self.repaired_at = Some(world.now),
             _ => return,
         };
-        out.report(checked.map_err(|detail| Violation::new(Check::LeaseLivesItsTime, detail)));
+        out.record(checked.map_err(|detail| Violation::new(Check::LeaseLivesItsTime, detail)));
     }
 
     fn awaits(&self, world: &World) -> Option<(Check, &'static str)> {
@@ -90,7 +90,7 @@ impl Observer for LeaseTimes {
 
     fn time_needed(&self, world: &World) -> Duration {
         let ttls = world.ledger.model.newest().leases.values().map(|it| it.ttl_s.unsigned_abs());
-        Duration::from_secs(2 * ttls.max().unwrap_or(0))
+        Duration::from_secs(2 * ttls.max().filter(|_| world.stage >= Stage::Recovery).unwrap_or(0))
     }
 }
 

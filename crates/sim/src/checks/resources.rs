@@ -26,12 +26,12 @@ const READ_KEY_COUNT_MAX: usize = 250;
 /// The work of visiting a key, besides its bytes.
 const KEY_WORK_BYTES: usize = 64;
 
-/// Reports that the keys under a prefix were deleted and compacted.
+/// Reports that the keys in a range were deleted and compacted.
 #[derive(Clone, Debug)]
 pub(crate) struct Reclaimed {
     pub(crate) key: Bytes,
     pub(crate) range_end: Bytes,
-    /// Whether all servers were also told to defragment.
+    /// Whether a defragmentation was also requested on all servers.
     pub(crate) is_defragmented: bool,
 }
 

@@ -10,19 +10,11 @@ use std::{collections::BTreeMap, fmt::Debug};
 
 use kvraft_base::{EntryKind, Index, MemberId, Ticket};
 use kvraft_history::OpName;
-use kvraft_kv::{
-    Answer, Command, INLINE_SIZE_BYTES_MAX, Query, RESULT_SIZE_BYTES_MAX, Request, RequestError,
-    Response, ResponseOp,
-};
-use kvraft_replica::{ClientRequest, Outcome, Reply};
+use kvraft_kv::{AlarmKind, Answer, Command, INLINE_SIZE_BYTES_MAX, LeaseTime, Query, RESULT_SIZE_BYTES_MAX, Request, RequestError, Response, ResponseOp};
+use kvraft_replica::{ClientRequest, LeaseRequest, Outcome, Reply};
 
+use crate::{model::{Effect, WriteResult}, trace::brief, types::Check, world::{DEFERRED, Findings, Notice, Observer, Stage, World}};
 use super::{contents::contrast, history::describe_named};
-use crate::{
-    model::{Effect, WriteResult},
-    trace::brief,
-    types::Check,
-    world::{DEFERRED, Findings, Notice, Observer, Stage, World},
-};
 
 const NAME: &str = "responses-match-the-model";
 
@@ -94,13 +86,15 @@ impl Responses {
             _ => false,
         };
         let Some(received) = received.filter(is_sent) else {
-            let is_of_leader = matches!(
-                request,
+            let is_of_leader = match request {
                 Request::RaiseVersion { .. }
-                    | Request::TendLeases { .. }
-                    | Request::SetLimits(_)
-                    | Request::SetAlarm { .. }
-            );
+                | Request::TendLeases { .. }
+                | Request::SetLimits(_) => true,
+                Request::SetAlarm { alarm, .. } => {
+                    alarm.kind == AlarmKind::Corrupt && world.stage >= Stage::Divergence
+                }
+                _ => false,
+            };
             if !is_of_leader {
                 out.fail(
                     Check::Linearizable,
@@ -164,6 +158,9 @@ impl Responses {
             (Outcome::Answered(answer), ClientRequest::Query { query, linearizable }, _) => {
                 let floor = if *linearizable { received.floor } else { Index::ZERO };
                 check_read(world, received.operation, query, (floor, reply.index), answer)
+            }
+            (Outcome::Lease(time), ClientRequest::Lease(request), _) => {
+                check_lease(world, received.floor, *request, *time)
             }
             _ => return,
         };
@@ -266,7 +263,7 @@ fn check_read(
         // A page counts only the keys that it visits, and also ends at a size in bytes.
         all.count = found.count;
         let size_bytes: usize = found.kvs.iter().map(|it| it.key.len() + it.value.len()).sum();
-        if found.more && size_bytes > INLINE_SIZE_BYTES_MAX {
+        if found.kvs.len() < all.kvs.len() && size_bytes > INLINE_SIZE_BYTES_MAX {
             all.kvs.truncate(found.kvs.len());
             all.more = true;
         }
@@ -276,6 +273,26 @@ fn check_read(
     }
     let check = nearest([found.as_ref().err(), expected.as_ref().err()], Check::Linearizable);
     Err((check, format!("answers {} at index {index} {}", what(), contrast(found, &expected))))
+}
+
+/// Checks that a lease had the reported TTL at some index from `floor` on. A keep-alive may fail for
+/// a lease that is about to expire, so `LeaseTimes` checks those failures.
+fn check_lease(
+    world: &World,
+    floor: Index,
+    request: LeaseRequest,
+    found: Option<LeaseTime>,
+) -> Result<(), Mismatch> {
+    let states =
+        (floor.0..=world.ledger.end().0).filter_map(|index| world.ledger.model.at(Index(index)));
+    let mut ttls_s = states.map(|state| state.leases.get(&request.lease).map(|it| it.ttl_s));
+    if (request.renew && found.is_none()) || ttls_s.any(|it| it == found.map(|time| time.ttl_s)) {
+        return Ok(());
+    }
+    Err((
+        Check::LeaseLivesItsTime,
+        format!("answers {request:?} with {found:?}, which matches no state since index {floor}"),
+    ))
 }
 
 /// The check that a difference in these errors violates.

@@ -97,7 +97,7 @@ impl Observer for States {
             Notice::Committed(index) => self.replay(world, index, out),
             Notice::Stepped { id, lane: LaneId::Machine, .. } | Notice::Started(id) => {
                 if world.servers[&id].tamper.is_none() {
-                    out.report(self.check(world, id));
+                    out.record(self.check(world, id));
                 }
                 self.checked.extend(
                     world.servers.lanes(id).map(|it| (id, it.machine.kv().applied().index)),
@@ -111,7 +111,7 @@ impl Observer for States {
                     (*revision, *compacted, *key_count, leases.len()),
                     "the model",
                 );
-                out.report(
+                out.record(
                     compared.map_err(|detail| Violation::new(Check::StateIsReplayed, detail)),
                 );
             }
@@ -119,7 +119,7 @@ impl Observer for States {
             Notice::Stage(Stage::Verdict) => {
                 for id in world.members_in_use() {
                     let checked = self.check_contents(world, id, out);
-                    out.report(checked.map_err(|it| {
+                    out.record(checked.map_err(|it| {
                         Violation::new(Check::StateIsReplayed, format!("server {id} {it}"))
                     }));
                 }

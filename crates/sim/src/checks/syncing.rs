@@ -20,6 +20,8 @@ struct Goal {
     epoch: (MemberId, Term, u64, u64),
     index: Index,
     since: Instant,
+    /// The highest factor by which a fault has slowed the disk of either server since then.
+    slowness: u32,
 }
 
 #[derive(Debug, Default)]
@@ -40,9 +42,17 @@ impl Observer for Syncing {
                 (leader, term, world.servers[&leader].incarnation, world.servers[&id].incarnation);
             let durable = status(id).durable;
             let open = before.get(&id).filter(|goal| goal.epoch == epoch && durable < goal.index);
-            let goal = open.copied().unwrap_or(Goal { epoch, index: last.index, since: world.now });
+            let mut goal = open.copied().unwrap_or(Goal {
+                epoch,
+                index: last.index,
+                since: world.now,
+                slowness: 1,
+            });
+            goal.slowness = goal.slowness.max(slowness(world, leader)).max(slowness(world, id));
             self.0.insert(id, goal);
-            if open.is_some() && time_limit(world) < world.now.since(goal.since) {
+            if open.is_some()
+                && time_limit(world).saturating_mul(goal.slowness) < world.now.since(goal.since)
+            {
                 let detail = format!(
                     "follower {id} has replicated only {durable} of {} entries from leader \
                      {leader} after {:?}; {}",
@@ -56,7 +66,7 @@ impl Observer for Syncing {
     }
 }
 
-/// Whether a server runs without a fault that slows it. A repair does not shorten a slowed step.
+/// Whether a server runs and has space. A repair does not shorten a slowed step.
 fn is_healthy(world: &World, id: MemberId) -> bool {
     let Some(lanes) = world.servers.lanes(id) else { return false };
     let server = &world.servers[&id];
@@ -64,10 +74,14 @@ fn is_healthy(world: &World, id: MemberId) -> bool {
         && !server.disk_hangs
         && server.hung_lane.is_none()
         && !server.is_filled
-        && !world.has_slow_fault(id)
-        && lanes.slowed_until <= world.now
-        && !lanes.node.is_disk_low()
+        && (world.has_slow_fault(id) || lanes.slowed_until <= world.now)
+        && !(world.conditions().capacity_bytes.is_some() && lanes.node.is_disk_low())
         && world.repairs.is_repaired(id)
+}
+
+fn slowness(world: &World, id: MemberId) -> u32 {
+    let factor = u32::try_from(world.servers[&id].disk.trouble().slowness).unwrap_or(u32::MAX);
+    if world.has_slow_fault(id) { factor } else { 1 }
 }
 
 fn are_connected(world: &World, one: MemberId, other: MemberId) -> bool {

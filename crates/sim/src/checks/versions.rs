@@ -25,7 +25,7 @@ impl Observer for VersionSupport {
             }
             _ => return,
         };
-        out.report(checked.map_err(|detail| Violation::new(Check::VersionsAreSupported, detail)));
+        out.record(checked.map_err(|detail| Violation::new(Check::VersionsAreSupported, detail)));
     }
 
     fn awaits(&self, world: &World) -> Option<(Check, &'static str)> {

@@ -45,13 +45,13 @@ const CAPACITY_BYTES_MIN: u64 = 4 << 20;
 
 /// A thin link carries this much in an election timeout. A server lets a quarter of that wait ahead
 /// of a heartbeat.
-const THIN_LINK_BYTES: u64 = 256 << 10;
+pub(crate) const THIN_LINK_BYTES: u64 = 256 << 10;
 
 /// The time for which a server without space may apply nothing, before its disk is enlarged.
 const STUCK_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// The operator of a cluster with small disks. Deletions do not reach a server that has no space for
-/// entries or for a snapshot, so the guide says to give it more.
+/// entries or for a snapshot, so the guide says to enlarge its disk.
 #[derive(Default)]
 struct SmallDisks {
     /// The applied index of each follower that lacks space, and the time since which it has been there.
@@ -145,7 +145,9 @@ fn draw(draft: &mut Draft, prng: &mut Prng) {
             u64::try_from(draft.config.election_timeout.as_millis()).unwrap_or(u64::MAX);
         draft.config.catch_up_size_bytes =
             draft.config.catch_up_size_bytes.min(CONTROL_BACKLOG_BYTES_MAX);
-        draft.lines.push(format!("always thin-link {}", THIN_LINK_BYTES * 1_000 / timeout_ms));
+        draft
+            .lines
+            .push(format!("always thin-link {}", (THIN_LINK_BYTES * 1_000).div_ceil(timeout_ms)));
     } else if draft.allows(FaultKind::NearlyFull) && draft.config.servers <= 3 && prng.chance(1, 24)
     {
         (draft.config.disk_reserve, draft.config.quota) = (DISK_RESERVE_BYTES / 2, 0);

@@ -3,7 +3,7 @@
 //!
 //! Invariants:
 //! - no server operation waits for the coordinator;
-//! - the second phase does not repair the coordinator, because liveness and safety must not depend
+//! - the later stages do not repair the coordinator, because liveness and safety must not depend
 //!   on it. Any hint may be false.
 //!
 //! Not covered: clients that query it for the leader, and the initial cluster formation, because

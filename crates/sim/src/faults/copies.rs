@@ -23,8 +23,8 @@ pub(super) const REGISTRATION: Registration = Registration {
     create: |world| {
         let copies: Vec<_> =
             world.plan.lines("copy").map(|it| parse(it).expect("the plan was validated")).collect();
-        let (started_at, judges) = Default::default();
-        (!copies.is_empty()).then(|| Box::new(Copies { copies, started_at, judges }) as _)
+        let (started_at, views) = Default::default();
+        (!copies.is_empty()).then(|| Box::new(Copies { copies, started_at, views }) as _)
     },
     forms: &["copy SERVER TIME [standalone]"],
     validate: |line| parse(line).map(drop),
@@ -68,9 +68,9 @@ fn parse(line: &str) -> Result<StartedCopy, String> {
 }
 
 /// One process's knowledge of a peer.
-struct Judge {
+struct PeerView {
     arbiter: Arbiter,
-    /// The last time at which the original was reachable, on the judging server's clock.
+    /// The last time at which the original was reachable, on the clock of the view's server.
     original_seen_at: Instant,
 }
 
@@ -78,15 +78,15 @@ struct Copies {
     /// The copies that have not exited.
     copies: Vec<StartedCopy>,
     started_at: BTreeMap<MemberId, Instant>,
-    /// The judges, by their server and the peer.
-    judges: BTreeMap<(MemberId, MemberId), Judge>,
+    /// The views, by their server and the peer.
+    views: BTreeMap<(MemberId, MemberId), PeerView>,
 }
 
 impl Actor for Copies {
     fn on_signal(&mut self, world: &mut World, signal: &Signal) {
         match *signal {
             Signal::Milestone(id, Milestone::Start) => _ = self.started_at.insert(id, world.now),
-            Signal::Ended(id) => self.judges.retain(|(server, _), _| *server != id),
+            Signal::Ended(id) => self.views.retain(|(server, _), _| *server != id),
             // The operator stops the copies.
             Signal::Stage(Stage::Recovery) => self.copies.clear(),
             Signal::Tick => {
@@ -126,10 +126,10 @@ impl Copies {
     fn is_duplicate(&mut self, world: &mut World, server: MemberId, copy: StartedCopy) -> bool {
         let (member, now) = (copy.member, world.local_time(server));
         let original = self.probe_original(world, server, member);
-        let new = || Judge { arbiter: Arbiter::new(GRACE), original_seen_at: now };
-        let judge = self.judges.entry((server, member)).or_insert_with(new);
+        let new = || PeerView { arbiter: Arbiter::new(GRACE), original_seen_at: now };
+        let view = self.views.entry((server, member)).or_insert_with(new);
         if original != Occupant::Absent {
-            judge.original_seen_at = now;
+            view.original_seen_at = now;
         }
         let is_running =
             copy.at <= world.now && !world.network.is_offline(Endpoint::Server(server));
@@ -138,11 +138,11 @@ impl Copies {
         let (listed, mut is_duplicate) = ([ORIGINAL_ADDRESS.to_owned()], false);
         for (occupant, address) in [(original, ORIGINAL_ADDRESS), (second, COPY_ADDRESS)] {
             let Occupant::Process(Some(incarnation)) = occupant else { continue };
-            let addresses = judge.arbiter.addresses_to_probe(&listed, &[address.to_owned()]);
+            let addresses = view.arbiter.addresses_to_probe(&listed, &[address.to_owned()]);
             let probe = |it: String| if it == COPY_ADDRESS { (it, second) } else { (it, original) };
             let probes: Vec<_> = addresses.into_iter().map(probe).collect();
             let is_holder_connected =
-                [original, second].contains(&Occupant::Process(judge.arbiter.holder()));
+                [original, second].contains(&Occupant::Process(view.arbiter.holder()));
             let copy = (address == COPY_ADDRESS).then_some(copy.is_standalone);
             let is_standalone = copy == Some(true);
             let claim = Claim {
@@ -153,8 +153,8 @@ impl Copies {
                 probes: &probes,
                 is_holder_connected,
             };
-            let decision = judge.arbiter.decide(now, &claim);
-            let is_original_gone = judge.original_seen_at + GRACE <= now;
+            let decision = view.arbiter.decide(now, &claim);
+            let is_original_gone = view.original_seen_at + GRACE <= now;
             world.report(&ClaimDecided { server, member, copy, is_original_gone, decision });
             is_duplicate |= copy.is_some() && matches!(decision, Err(ClaimError::Duplicate { .. }));
         }

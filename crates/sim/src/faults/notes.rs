@@ -1,4 +1,5 @@
-//! Adds a note to each fault of the plan that cannot take effect. A repair of `all` servers is idempotent and gets no note.
+//! Adds a note to each fault of the plan that cannot take effect. A repair of `all` servers is
+//! idempotent and gets no note.
 //!
 //! Invariant: taking notes does not change the run.
 

@@ -20,7 +20,7 @@ use super::tolerance::{NEEDS_DATA, leaves_quorums, may_lose, spare};
 use crate::{
     checks::{ChangeReport, ChangeRequests},
     plan::{Fault, MemberChange, MemberChoice},
-    world::{Actor, Ask, Call, Registration, Signal, Stage, World},
+    world::{Actor, Call, CallRequest, Registration, Signal, Stage, World},
 };
 
 pub(super) const REGISTRATION: Registration =
@@ -60,7 +60,7 @@ struct Task {
     item: usize,
     job: Job,
     /// The request, once it is determined.
-    request: Option<Ask>,
+    request: Option<CallRequest>,
     try_count: u32,
     /// Whether an earlier attempt may have taken effect.
     maybe_done: bool,
@@ -146,8 +146,11 @@ impl Operators {
 
     /// Ends the task, whether or not it succeeded.
     fn end_task(&mut self, world: &mut World, task: &Task) {
-        let changes =
-            if let Some(Ask::Members(changes)) = &task.request { &changes[..] } else { &[] };
+        let changes = if let Some(CallRequest::Members(changes)) = &task.request {
+            &changes[..]
+        } else {
+            &[]
+        };
         for change in changes {
             // Shut down one in three removed servers. The others keep running, and may detect their
             // removal themselves.
@@ -227,7 +230,7 @@ impl Operators {
             None | Some(Outcome::Unknown(_)) => {
                 task.maybe_done = true;
                 world.sometimes.change_unknown +=
-                    u64::from(matches!(task.request, Some(Ask::Members(_))));
+                    u64::from(matches!(task.request, Some(CallRequest::Members(_))));
             }
             Some(_) => {}
         }
@@ -242,17 +245,17 @@ impl Operators {
         world: &mut World,
         task: &mut Task,
         known: &Members,
-    ) -> Result<Ask, &'static str> {
+    ) -> Result<CallRequest, &'static str> {
         let leader = world.leader();
         let changes = match (&task.request, task.job.clone()) {
             // The request was safe when first sent, but a disk may have been damaged since.
-            (Some(Ask::Members(changes)), _) if !leaves_quorums(world, changes) => {
+            (Some(CallRequest::Members(changes)), _) if !leaves_quorums(world, changes) => {
                 return Err(spare(world, UNSAFE_CHANGE));
             }
             (Some(request), _) => return Ok(request.clone()),
             (None, Job::Transfer(whom)) => {
                 let to = whom.map(|whom| whom.choose(known.voters(), leader).ok_or(NO_SUCH_VOTER));
-                return Ok(Ask::Transfer(to.transpose()?));
+                return Ok(CallRequest::Transfer(to.transpose()?));
             }
             (None, Job::Change(planned)) => {
                 let changes = self.changes_of(&planned, known, leader);
@@ -285,7 +288,7 @@ impl Operators {
                 world.set_up(*id, known);
             }
         }
-        Ok(Ask::Members(changes))
+        Ok(CallRequest::Members(changes))
     }
 
     /// Destroys a server's disk and returns the changes that replace the server, either in one step
@@ -362,7 +365,8 @@ impl Task {
     /// Whether an earlier attempt had an unknown outcome, and `known` shows that the requested
     /// changes are already in effect.
     fn is_fulfilled(&self, known: &Members) -> bool {
-        let Some(Ask::Members(changes)) = self.request.as_ref().filter(|_| self.maybe_done) else {
+        let Some(CallRequest::Members(changes)) = self.request.as_ref().filter(|_| self.maybe_done)
+        else {
             return false;
         };
         changes.iter().all(|change| match change {
@@ -375,9 +379,9 @@ impl Task {
     }
 }
 
-fn send(world: &mut World, mut task: Task, server: MemberId, ask: Ask) {
+fn send(world: &mut World, mut task: Task, server: MemberId, ask: CallRequest) {
     world.record_world("Operator", format_args!("asks server{server}: {}", describe(&ask)));
-    let number = if let Ask::Members(changes) = &ask {
+    let number = if let CallRequest::Members(changes) = &ask {
         Some(ChangeReport::send(world, changes))
     } else {
         None
@@ -397,7 +401,7 @@ fn send(world: &mut World, mut task: Task, server: MemberId, ask: Ask) {
 }
 
 /// Describes a request in the syntax of plans, with the chosen member ids.
-fn describe(ask: &Ask) -> String {
+fn describe(ask: &CallRequest) -> String {
     let word = |change: &Change| match change {
         Change::AddVoter { id, .. } => format!("add-voter:{id}"),
         Change::AddLearner { id, .. } => format!("add-learner:{id}"),
@@ -407,10 +411,10 @@ fn describe(ask: &Ask) -> String {
         Change::Update { id, .. } => format!("update:{id}"),
     };
     match ask {
-        Ask::Members(changes) => {
+        CallRequest::Members(changes) => {
             format!("change {}", changes.iter().map(word).collect::<Vec<_>>().join(","))
         }
-        Ask::Transfer(Some(to)) => format!("transfer {to}"),
+        CallRequest::Transfer(Some(to)) => format!("transfer {to}"),
         _ => "transfer any".to_owned(),
     }
 }

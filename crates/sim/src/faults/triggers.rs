@@ -8,12 +8,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use kvraft_base::{Instant, MemberId, Prng};
 
-use crate::{
-    plan::{Fault, FaultKind, TimedFault, Words},
-    time::seconds,
-    types::Draft,
-    world::{Actor, Milestone, Registration, Signal, Stage, UNPLANNED, World},
-};
+use crate::{plan::{Fault, FaultKind, Plan, TimedFault, Words}, time::seconds, types::Draft, world::{Actor, Milestone, Registration, Signal, Stage, UNPLANNED, World}};
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| {
@@ -83,6 +78,12 @@ fn parse(line: &str) -> Result<Trigger, String> {
             return Ok(Trigger { milestone, number, faults });
         }
     }
+}
+
+/// The faults of a valid plan that events may trigger, as if those were on server 1.
+pub(crate) fn triggered_faults(plan: &Plan) -> impl Iterator<Item = Fault> {
+    let texts = plan.lines("on").flat_map(parse).flat_map(|trigger| trigger.faults);
+    texts.flat_map(|(_, text)| fault_of(&text, MemberId(1)))
 }
 
 fn draw(draft: &mut Draft, prng: &mut Prng) {

@@ -167,7 +167,7 @@ impl Access<'_> {
             Request::DeleteRange(delete) => self.delete(delete),
             Request::Txn(txn) => self.txn(txn),
             Request::RevokeLease { lease } => {
-                self.known_user().and(self.lease(PermissionKind::Write, *lease))
+                self.known_user().and_then(|()| self.lease(PermissionKind::Write, *lease))
             }
             Request::OpenSession { .. }
             | Request::CloseSession { .. }
@@ -191,14 +191,14 @@ impl Access<'_> {
             }
             Query::Txn(txn) => self.txn(txn),
             Query::Lease { lease } => {
-                self.known_user().and(self.lease(PermissionKind::Read, *lease))
+                self.known_user().and_then(|()| self.lease(PermissionKind::Read, *lease))
             }
             Query::Leases => {
                 self.known_user()?;
                 self.state.leases.keys().try_for_each(|it| self.lease(PermissionKind::Read, *it))
             }
             Query::CheckAccess(AuthAction::KeepAlive { lease }) => {
-                self.known_user().and(self.lease(PermissionKind::Write, *lease))
+                self.known_user().and_then(|()| self.lease(PermissionKind::Write, *lease))
             }
             Query::CheckAccess(AuthAction::Watch(_)) => self.current_roles().map(drop),
             Query::Auth(AuthQuery::Status) => Ok(()),

@@ -72,7 +72,7 @@ fn check_put(put: &PutRequest) -> Result<(), RequestError> {
 
 pub(super) fn check_txn(txn: &TxnRequest, state: &State) -> Result<(), RequestError> {
     check_ops(txn, state.txn_ops_max)?;
-    writes(&txn.success).and(writes(&txn.failure)).map(drop)
+    writes(&txn.success).and_then(|_| writes(&txn.failure)).map(drop)
 }
 
 /// A nested transaction may have as many operations as the outer one has left of the limit.

@@ -11,7 +11,7 @@
 //!
 //! The seed determines everything that the other lines leave open: the latency of each frame and
 //! disk operation, which data survives a crash, when elections start, and which servers stay broken
-//! in the second phase.
+//! after the fault phase.
 //!
 //! Invariants:
 //! - equal scenarios give equal runs, to the last event;
@@ -23,16 +23,8 @@ use std::{collections::BTreeMap, fmt, str::FromStr};
 use kvraft_base::{Instant, MemberId};
 use kvraft_kv::Versions;
 
+use crate::{clock::RATE_PPM, faults::{THIN_LINK_BYTES, conditions_of, triggered_faults}, plan::{Fault, Plan, PlanError, PlanLine, PlanReader, TimedFault, header_error, read_lines}, time::seconds, types::{Check, ClusterConfig, election_timeout_min}, workloads::{validate_client, validate_intent}, world::CLUSTER};
 use super::registry::validate_line;
-use crate::{
-    clock::RATE_PPM,
-    faults::conditions_of,
-    plan::{Fault, Plan, PlanError, PlanLine, PlanReader, TimedFault, header_error, read_lines},
-    time::seconds,
-    types::{Check, ClusterConfig, election_timeout_min},
-    workloads::{validate_client, validate_intent},
-    world::CLUSTER,
-};
 
 /// All inputs that determine a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -70,7 +62,14 @@ impl Scenario {
             let (is, least) = (seconds(*election_timeout), seconds(least));
             beyond.push(format!("the election timeout is {is}, but these delays need {least}"));
         }
-        let rates = self.plan.faults().iter().filter_map(|timed| match timed.fault {
+        let is_thin = |rate: &u64| {
+            u128::from(*rate) * election_timeout.as_millis() < u128::from(THIN_LINK_BYTES) * 1_000
+        };
+        if let Some(rate) = conditions_of(&self.plan).rate_bytes.filter(is_thin) {
+            beyond.push(format!("at {rate} bytes per second, a link carries less than {THIN_LINK_BYTES} bytes in an election timeout"));
+        }
+        let timed = self.plan.faults().iter().map(|timed| timed.fault.clone());
+        let rates = timed.chain(triggered_faults(&self.plan)).filter_map(|fault| match fault {
             Fault::Drift { rate_ppm, .. } => Some(rate_ppm),
             _ => None,
         });

@@ -72,7 +72,7 @@ impl Simulation {
         let stepped = catch_unwind(AssertUnwindSafe(|| self.advance()));
         let stepped = stepped.unwrap_or_else(|panic| Err(self.world.on_panic(panic.as_ref())));
         // A check may have failed before a panic, and is then its cause.
-        let violation = self.world.findings().violation.take().or(stepped.err());
+        let violation = self.world.findings().violation.take().or_else(|| stepped.err());
         match violation {
             Some(violation) => Err(explain_stall(&self.world, violation)),
             None => Ok(self.world.stage != Stage::Done),

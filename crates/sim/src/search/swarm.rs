@@ -86,7 +86,9 @@ fn draw_draft(seed: u64, choices: Choices) -> Draft {
     let mut prng = root.fork("configuration");
     let (lease, drift_ppm) = draw_lease(&mut root.fork("lease"));
     let kinds = draw_kinds(choices.faults, lease.is_some(), &mut root.fork("kinds"));
-    let servers = choices.servers.unwrap_or(prng.one_of(&SERVER_COUNTS));
+    // Draw these even if they are chosen, so that `-n` with the drawn number repeats the run.
+    let (servers, clients) = (prng.one_of(&SERVER_COUNTS), prng.between(1, 5));
+    let servers = choices.servers.unwrap_or(servers);
     let mut config = ClusterConfig { servers, lease, ..ClusterConfig::plain() };
     draw_timing(&mut config, choices, kinds, &mut root.fork("timing"));
     draw_storage(&mut config, kinds, &mut root.fork("storage"));
@@ -99,8 +101,7 @@ fn draw_draft(seed: u64, choices: Choices) -> Draft {
         fills_tables: config.quota > 0,
         has_leased_keys: config.has_leased_keys(),
     };
-    let (clients, ops_max) =
-        (choices.clients.unwrap_or(prng.between(1, 5)), choices.ops_max.max(1));
+    let (clients, ops_max) = (choices.clients.unwrap_or(clients), choices.ops_max.max(1));
     let (policies, lines) = (Policy::draw(seed), Vec::new());
     let mut draft = Draft {
         choices,

@@ -67,7 +67,8 @@ pub struct ClusterConfig {
     pub network: NetworkConfig,
     /// The end of the fault phase, after which a quorum is repaired.
     pub faults_until: Duration,
-    /// Whether some servers stay broken in the second phase. Otherwise all members are repaired.
+    /// Whether some servers stay broken after the fault phase. Otherwise all members are
+    /// repaired.
     pub leave_broken: bool,
     /// Whether disk operations take no time.
     pub free_disks: bool,

@@ -16,7 +16,7 @@ use kvraft_replica::{Failure, Outcome};
 
 use self::syntax::{Context, Planned};
 use super::{count_response, endpoints};
-use crate::world::{Actor, Ask, Call, Registration, Signal, Stage, World};
+use crate::world::{Actor, Call, CallRequest, Registration, Signal, Stage, World};
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| Api::new(world).map(|it| Box::new(it) as _),
@@ -154,8 +154,9 @@ impl Api {
             Some(Outcome::Answered(Ok(Answer::Range(range))))
                 if planned.is_paged && range.more && page < PAGE_COUNT_MAX =>
             {
-                if let Ask::Read { query: Query::Range(next) | Query::RangePage(next), .. } =
-                    &mut planned.ask
+                if let CallRequest::Read {
+                    query: Query::Range(next) | Query::RangePage(next), ..
+                } = &mut planned.ask
                     && let Some(last) = range.kvs.last()
                 {
                     next.key = [&last.key[..], b"\0"].concat().into();

@@ -10,13 +10,8 @@ use kvraft_base::{Prng, Revision};
 use kvraft_kv::{CompactRequest, DeleteRangeRequest, Request, RequestError, Response};
 use kvraft_replica::{LaneIn, Outcome, TableIn};
 
+use crate::{checks::{Reclaimed, may_exceed_quota}, model::Model, trace::brief, world::{Actor, CallRequest, LANE_DELAY, Registration, Signal, Stage, TICK, World}};
 use super::{flood, root_call};
-use crate::{
-    checks::Reclaimed,
-    model::Model,
-    trace::brief,
-    world::{Actor, Ask, LANE_DELAY, Registration, Signal, Stage, TICK, World},
-};
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| Some(Box::new(Cleanup::new(world))),
@@ -32,6 +27,8 @@ pub(super) const REGISTRATION: Registration = Registration {
     },
     ..Registration::EMPTY
 };
+
+const ALL_KEYS: (&str, &str) = ("\0", "\0");
 
 struct Cleanup {
     prng: Prng,
@@ -72,7 +69,7 @@ impl Cleanup {
         let is_limited = world.config.quota > 0 || world.conditions().capacity_bytes.is_some();
         let range = match world.plan.lines("flood").next() {
             Some(_) => Some(flood::RANGE),
-            None if is_limited => Some(("\0", "\0")),
+            None if is_limited => Some(ALL_KEYS),
             None => line.map(|_| ("/", "0")),
         };
         let is_defragmented = line.is_some_and(|line| line.ends_with("defragment"));
@@ -119,7 +116,7 @@ impl Cleanup {
             None => self.next_request(&world.ledger.model),
         };
         let Some(request) = request else { return self.finish(world) };
-        let call = root_call(world, &mut self.prng, Ask::Write(request));
+        let call = root_call(world, &mut self.prng, CallRequest::Write(request));
         world.call(call, |it: &mut Self, world, outcome| {
             it.last_outcome = brief(&outcome);
             match outcome {
@@ -137,6 +134,12 @@ impl Cleanup {
     }
 
     fn finish(&mut self, world: &mut World) {
+        if let Some(range) =
+            self.range.as_mut().filter(|it| it.key != ALL_KEYS.0 && may_exceed_quota(world))
+        {
+            (range.key, range.range_end) = (ALL_KEYS.0.into(), ALL_KEYS.1.into());
+            return world.later(TICK, Self::step);
+        }
         self.is_done = true;
         let Some(reclaimed) = &self.range else { return };
         if reclaimed.is_defragmented {

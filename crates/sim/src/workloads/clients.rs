@@ -340,7 +340,11 @@ impl Clients {
             return;
         };
         let delay = world.send(Endpoint::Client(id), Endpoint::Server(server));
-        world.cancel_after(delay.unwrap_or(world.config.request_time_max()), server, ticket);
+        world.cancel_after(
+            delay.unwrap_or_else(|| world.config.request_time_max()),
+            server,
+            ticket,
+        );
     }
 
     /// Records in the history where an operation took effect, or what anything else has changed.

@@ -13,7 +13,7 @@ use super::{put, root_call};
 use crate::{
     plan::Words,
     types::Draft,
-    world::{Actor, Ask, Registration, Signal, Stage, TICK, World},
+    world::{Actor, CallRequest, Registration, Signal, Stage, TICK, World},
 };
 
 pub(super) const REGISTRATION: Registration = Registration {
@@ -37,6 +37,9 @@ const REFUSED: &str = "flood refused";
 /// The range of the long keys.
 pub(super) const RANGE: (&str, &str) = ("/flood/", "/flood0");
 
+/// The most that a flood writes. The checks keep all of it in memory.
+const SIZE_BYTES_MAX: u64 = 64 << 20;
+
 /// The number of keys in a transaction.
 const BATCH_COUNT: u64 = 50;
 
@@ -53,6 +56,9 @@ fn parse(line: &str) -> Result<Flood, String> {
         (words.bounded("count", 100_000)?, words.bounded("count", 100_000)?);
     let key_size_bytes =
         usize::try_from(words.bounded("size of a key", 16_384)?).unwrap_or_default();
+    if long_count * key_size_bytes as u64 > SIZE_BYTES_MAX {
+        return Err(format!("the long keys may have at most {SIZE_BYTES_MAX} bytes in total"));
+    }
     words.end().map(|()| Flood { small_count, long_count, key_size_bytes })
 }
 
@@ -101,7 +107,7 @@ impl Actor for Flooder {
         let left =
             (self.flood.small_count + self.flood.long_count - self.written).div_ceil(BATCH_COUNT);
         world.config.request_time_max()
-            * if self.is_done { 0 } else { u32::try_from(left).unwrap_or(0) }
+            * if self.awaits(world).is_none() { 0 } else { u32::try_from(left).unwrap_or(0) }
     }
 }
 
@@ -118,7 +124,7 @@ impl Flooder {
         let call = root_call(
             world,
             &mut self.prng,
-            Ask::Write(Request::Txn(TxnRequest { success, ..TxnRequest::default() })),
+            CallRequest::Write(Request::Txn(TxnRequest { success, ..TxnRequest::default() })),
         );
         world.call(call, move |it: &mut Self, world, outcome| {
             match outcome {

@@ -11,7 +11,7 @@ use super::{put, root_call};
 use crate::{
     checks::CalmLoad,
     plan::Words,
-    world::{Actor, Ask, Call, Registration, Signal, Stage, World},
+    world::{Actor, Call, CallRequest, Registration, Signal, Stage, World},
 };
 
 pub(super) const REGISTRATION: Registration = Registration {
@@ -61,7 +61,7 @@ impl Actor for LargeValues {
     }
 
     fn time_needed(&self, world: &World) -> Duration {
-        self.timeout(world) * self.left
+        self.timeout(world) * if world.stage == Stage::Cleanup { self.left } else { 0 }
     }
 }
 
@@ -77,7 +77,7 @@ impl LargeValues {
         if self.left == 0 {
             return;
         }
-        let ask = Ask::Write(Request::Put(put("/large", vec![0; self.size_bytes])));
+        let ask = CallRequest::Write(Request::Put(put("/large", vec![0; self.size_bytes])));
         let call = Call { timeout: self.timeout(world), ..root_call(world, &mut self.prng, ask) };
         world.call(call, |it: &mut Self, world, outcome| {
             world.counts.add(WRITTEN, u64::from(matches!(outcome, Some(Outcome::Done(Ok(_))))));

@@ -10,7 +10,7 @@ use kvraft_kv::Request;
 use kvraft_replica::{LeaseRequest, Outcome};
 
 use super::{endpoints, locks::LOCK_COUNT};
-use crate::world::{Actor, Ask, Call, Registration, Signal, Stage, World};
+use crate::world::{Actor, Call, CallRequest, Registration, Signal, Stage, World};
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| (world.config.holders > 0).then(|| Box::new(LateRenewers::new(world)) as _),
@@ -92,13 +92,13 @@ impl LateRenewers {
         else {
             return;
         };
-        let grant = Ask::Write(Request::GrantLease { lease, ttl_s });
+        let grant = CallRequest::Write(Request::GrantLease { lease, ttl_s });
         let ask = match kind {
             Kind::Grant => {
                 schedule(world, GRANT_RETRY_INTERVAL, renewal);
                 grant
             }
-            Kind::KeepAlive => Ask::Lease(LeaseRequest { lease, renew: true }),
+            Kind::KeepAlive => CallRequest::Lease(LeaseRequest { lease, renew: true }),
             Kind::Replace if world.servers[&server].is_up() => {
                 let ticket = world.ticket(server, |_, _| ());
                 world.propose(server, ticket, Request::RevokeLease { lease });

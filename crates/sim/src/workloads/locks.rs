@@ -8,7 +8,7 @@ use kvraft_kv::Request;
 use kvraft_replica::{LeaseRequest, Outcome};
 
 use super::endpoints;
-use crate::world::{Actor, Ask, Call, Registration, Signal, Stage, World};
+use crate::world::{Actor, Call, CallRequest, Registration, Signal, Stage, World};
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| (world.config.holders > 0).then(|| Box::new(Holders::new(world)) as _),
@@ -58,14 +58,14 @@ impl Holders {
         let sent = world.now;
         let held = self.held.get(&holder).filter(|(.., until)| sent < *until);
         let (lease, ttl, ask) = if let Some(&(lease, ttl, _)) = held {
-            (lease, ttl, Ask::Lease(LeaseRequest { lease, renew: true }))
+            (lease, ttl, CallRequest::Lease(LeaseRequest { lease, renew: true }))
         } else {
             let lease = LeaseId(self.prng.between(1, LOCK_COUNT.unsigned_abs()).cast_signed());
             let ttl_s = self.prng.between(TTL_S.0, TTL_S.1);
             (
                 lease,
                 Duration::from_secs(ttl_s),
-                Ask::Write(Request::GrantLease { lease, ttl_s: ttl_s.cast_signed() }),
+                CallRequest::Write(Request::GrantLease { lease, ttl_s: ttl_s.cast_signed() }),
             )
         };
         let pause = match held {

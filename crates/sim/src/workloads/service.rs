@@ -13,7 +13,7 @@ use kvraft_replica::Outcome;
 use super::{endpoints, put};
 use crate::{
     checks::{exemptions, may_exceed_quota, round_time},
-    world::{Actor, Ask, Call, Registration, Signal, Stage, TICK, World},
+    world::{Actor, Call, CallRequest, Registration, Signal, Stage, TICK, World},
 };
 
 pub(super) const REGISTRATION: Registration =
@@ -67,14 +67,14 @@ impl Service {
     fn send(world: &mut World, server: MemberId, is_write: bool) {
         let ask = if is_write && world.stage == Stage::Quorum {
             // The store may still be full, and then admits only deletions.
-            Ask::Write(Request::DeleteRange(DeleteRangeRequest {
+            CallRequest::Write(Request::DeleteRange(DeleteRangeRequest {
                 key: "last".into(),
                 ..DeleteRangeRequest::default()
             }))
         } else if is_write {
-            Ask::Write(Request::Put(put("last", format!("s{server}"))))
+            CallRequest::Write(Request::Put(put("last", format!("s{server}"))))
         } else {
-            Ask::Read {
+            CallRequest::Read {
                 query: Query::Range(RangeRequest { key: "last".into(), ..RangeRequest::default() }),
                 linearizable: true,
             }

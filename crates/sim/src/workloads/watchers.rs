@@ -117,6 +117,9 @@ impl Actor for Watchers {
 
     /// A slow client may take one response per check.
     fn time_needed(&self, world: &World) -> Duration {
+        if self.awaits(world).is_none() {
+            return Duration::ZERO;
+        }
         let starts =
             self.all.iter().flat_map(|client| &client.watches).map(|it| it.request.start_revision);
         let behind: i64 =

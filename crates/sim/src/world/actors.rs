@@ -19,12 +19,13 @@ use crate::{plan::Fault, types::Draft};
 pub(crate) trait Actor: Any + Send {
     fn on_signal(&mut self, world: &mut World, signal: &Signal);
 
-    /// The unfinished work that the current stage must wait for.
+    /// Returns `Some` while the current stage must wait for this actor. The text is the violation
+    /// reported at the time limit, such as "a client is not served".
     fn awaits(&self, _world: &World) -> Option<&'static str> {
         None
     }
 
-    /// The time that this work may take, in addition to the stage's limit.
+    /// The time that its work may take, in addition to the stage's limit.
     fn time_needed(&self, _world: &World) -> Duration {
         Duration::ZERO
     }
@@ -83,6 +84,7 @@ pub(crate) enum Signal {
 macro_rules! milestones {
     ($($(#[$doc:meta])* $milestone:ident: $name:literal,)*) => {
         /// A moment in a server's work at which a fault is most likely to expose a bug.
+        /// Plans call it an EVENT, in `on` lines.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub(crate) enum Milestone {
             $($(#[$doc])* $milestone,)*

@@ -18,7 +18,7 @@ const MESSAGE_SIZE_BYTES: usize = 100;
 
 /// The content of a request.
 #[derive(Clone, Debug)]
-pub(crate) enum Ask {
+pub(crate) enum CallRequest {
     Write(Request),
     Read {
         query: Query,
@@ -39,7 +39,7 @@ pub(crate) struct Call {
     pub(crate) server: MemberId,
     /// The user, or `None` for root.
     pub(crate) user: Option<Bytes>,
-    pub(crate) ask: Ask,
+    pub(crate) ask: CallRequest,
     /// The time after which the client gives up.
     pub(crate) timeout: Duration,
 }
@@ -88,13 +88,13 @@ impl World {
         let version = self.servers.lanes(id).map(|lanes| lanes.machine.kv().cluster_version());
         // In production, the API layer checks that the cluster version has keep-alives.
         let is_served =
-            version.is_some_and(|it| it >= VERSION_LEASES || !matches!(ask, Ask::Lease(_)));
+            version.is_some_and(|it| it >= VERSION_LEASES || !matches!(ask, CallRequest::Lease(_)));
         let is_rejected =
-            matches!(&ask, Ask::Members(changes) if self.rejects_changes(id, changes));
+            matches!(&ask, CallRequest::Members(changes) if self.rejects_changes(id, changes));
         if !is_served || is_rejected || self.admit(id) != Admission::Serve {
             return end(self, Some(Outcome::Failed(Failure::NoLeader)));
         }
-        if matches!(ask, Ask::Defragment) {
+        if matches!(ask, CallRequest::Defragment) {
             self.trace_server(id, "defragment", id.0, String::new);
             self.deliver_to(id, LANE_DELAY, LaneIn::Table(TableIn::Defragment));
             return end(self, None);
@@ -108,17 +108,17 @@ impl World {
         let sender =
             user.map(|_| Sender { user: by.user.clone(), connection: client, ..Sender::default() });
         let request = match ask {
-            Ask::Write(request) => {
+            CallRequest::Write(request) => {
                 ClientRequest::Propose(self.command(id, ticket, request, by).encode())
             }
-            Ask::Read { query, linearizable } => {
+            CallRequest::Read { query, linearizable } => {
                 let query = Box::new(Query::OnBehalfOf { by, query: Box::new(query) });
                 ClientRequest::Query { query, linearizable }
             }
-            Ask::Lease(request) => ClientRequest::Lease(request),
-            Ask::Members(changes) => ClientRequest::ChangeMembers(changes),
-            Ask::Transfer(to) => ClientRequest::Transfer { to },
-            Ask::Defragment => unreachable!("it was delivered above"),
+            CallRequest::Lease(request) => ClientRequest::Lease(request),
+            CallRequest::Members(changes) => ClientRequest::ChangeMembers(changes),
+            CallRequest::Transfer(to) => ClientRequest::Transfer { to },
+            CallRequest::Defragment => unreachable!("it was delivered above"),
         };
         self.submit_untimed(id, ticket, request, Caller { sender, operation: None });
         self.cancel_after(timeout, id, ticket);

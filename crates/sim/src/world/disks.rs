@@ -26,7 +26,7 @@ impl Conditions {
     }
 
     fn slowness_of(&self, id: MemberId) -> u64 {
-        self.slowness.get(&Some(id)).or(self.slowness.get(&None)).copied().unwrap_or(1)
+        self.slowness.get(&Some(id)).or_else(|| self.slowness.get(&None)).copied().unwrap_or(1)
     }
 }
 

@@ -24,12 +24,13 @@ pub(crate) trait Observer: Any + Send {
     /// Called synchronously, at the moment that `notice` describes.
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings);
 
-    /// The state that the current stage must still reach, and the check that fails if it does not.
+    /// Returns `Some` while the current stage must continue: the check that fails at the time
+    /// limit, and its message, such as "no member leads".
     fn awaits(&self, _world: &World) -> Option<(Check, &'static str)> {
         None
     }
 
-    /// The time that reaching it may take, in addition to the stage's limit.
+    /// The time that this may take, in addition to the stage's limit.
     fn time_needed(&self, _world: &World) -> Duration {
         Duration::ZERO
     }
@@ -133,7 +134,7 @@ pub(crate) struct Findings {
 
 impl Findings {
     pub(crate) fn fail(&mut self, check: Check, detail: String) {
-        self.report(Err(Violation::new(check, detail)));
+        self.record(Err(Violation::new(check, detail)));
     }
 
     /// Fails a check that [`Check`] lacks. It is reported as the `nearest` one, with its own name.
@@ -154,8 +155,8 @@ impl Findings {
         self.fail(check, detail);
     }
 
-    pub(crate) fn report(&mut self, result: Result<(), Violation>) {
-        self.violation = self.violation.take().or(result.err());
+    pub(crate) fn record(&mut self, result: Result<(), Violation>) {
+        self.violation = self.violation.take().or_else(|| result.err());
     }
 }
 

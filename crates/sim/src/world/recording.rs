@@ -438,13 +438,13 @@ impl World {
     }
 
     /// Updates the recording after an event: running processes, active faults and the commit index.
-    /// Faults are re-examined only if `is_rare` is set, since frequent events such as message
+    /// Faults are re-examined only with `may_change_faults`, since frequent events such as message
     /// deliveries do not change them.
-    pub(crate) fn record_state(&mut self, is_rare: bool) {
+    pub(crate) fn record_state(&mut self, may_change_faults: bool) {
         let Some(mut recording) = self.recording.take() else { return };
         recording.on_committed(self.now, self.ledger.agreed().len());
         recording.record_processes(self);
-        if is_rare {
+        if may_change_faults {
             recording.record_faults(self);
         }
         self.recording = Some(recording);

@@ -162,7 +162,7 @@ fn visit_pairs(
     fn of_put(put: &mut PutResponse, visit: &mut Visit<'_>) -> bool {
         let mut pairs = Vec::new();
         let stops = visit(&mut pairs, &mut put.deferred);
-        put.prev_kv = pairs.pop().or(put.prev_kv.take());
+        put.prev_kv = pairs.pop().or_else(|| put.prev_kv.take());
         stops
     }
     fn of_txn(txn: &mut TxnResponse, visit: &mut Visit<'_>) -> bool {

@@ -3,7 +3,8 @@
 use kvraft_sim::{PlanRun, run_plan};
 
 fn run(text: &str) -> PlanRun {
-    let run = run_plan(format!("set first-phase 3s\n{text}").parse().unwrap(), false);
+    let run =
+        run_plan(format!("set first-phase 3s\n{text}").parse().expect("the plan is valid"), false);
     run.report.assert_clean();
     run
 }

@@ -11,7 +11,7 @@ use kvraft_kv::{
 };
 use kvraft_replica::LeaseRequest;
 
-use crate::{time::parse_time, workloads::put, world::Ask};
+use crate::{time::parse_time, workloads::put, world::CallRequest};
 
 pub(super) const FORMS: &[&str] = &[
     "api TIME USER put KEY VALUE [OPTION]...",
@@ -32,6 +32,7 @@ pub(super) const FORMS: &[&str] = &[
 const NUMBER_MAX: i64 = 1 << 20;
 
 const FILL_COUNT_MAX: i64 = 1_000;
+const FILL_SIZE_BYTES_MAX: u64 = 4 << 20;
 const TTL_S_MAX: i64 = 600;
 const NESTING_MAX: usize = 16;
 
@@ -47,7 +48,7 @@ pub(super) struct Context {
 pub(super) struct Planned {
     /// The user, or `None` for root.
     pub(super) user: Option<Bytes>,
-    pub(super) ask: Ask,
+    pub(super) ask: CallRequest,
     /// Whether the client continues a range that has more pairs.
     pub(super) is_paged: bool,
 }
@@ -100,8 +101,8 @@ fn choice<T: Copy>(word: &str, choices: &[(&str, T)]) -> Result<T, String> {
     found.ok_or_else(|| format!("not one of {}: {word}", names()))
 }
 
-fn linearizable(query: Query) -> Ask {
-    Ask::Read { query, linearizable: true }
+fn linearizable(query: Query) -> CallRequest {
+    CallRequest::Read { query, linearizable: true }
 }
 
 struct Parser<'a> {
@@ -114,31 +115,33 @@ impl<'a> Parser<'a> {
         self.words.next().ok_or_else(|| format!("missing: {what}"))
     }
 
-    fn request(&mut self, verb: &str) -> Result<Ask, String> {
+    fn request(&mut self, verb: &str) -> Result<CallRequest, String> {
         Ok(match verb {
-            "put" => Ask::Write(Request::Put(self.put()?)),
-            "delete" => Ask::Write(Request::DeleteRange(self.delete()?)),
+            "put" => CallRequest::Write(Request::Put(self.put()?)),
+            "delete" => CallRequest::Write(Request::DeleteRange(self.delete()?)),
             "get" | "list" | "stream" => self.read(verb)?,
             "txn" => match self.txn(0)? {
-                txn if txn.is_readonly() => {
-                    Ask::Read { linearizable: !txn.is_serializable(), query: Query::Txn(txn) }
-                }
-                txn => Ask::Write(Request::Txn(txn)),
+                txn if txn.is_readonly() => CallRequest::Read {
+                    linearizable: !txn.is_serializable(),
+                    query: Query::Txn(txn),
+                },
+                txn => CallRequest::Write(Request::Txn(txn)),
             },
-            "fill" => Ask::Write(Request::Txn(self.fill()?)),
-            "compact" => Ask::Write(Request::Compact(CompactRequest {
+            "fill" => CallRequest::Write(Request::Txn(self.fill()?)),
+            "compact" => CallRequest::Write(Request::Compact(CompactRequest {
                 revision: self.back()?,
                 physical: false,
             })),
             "hash" => linearizable(Query::HashKv { revision: self.back()? }),
-            "grant" => Ask::Write(Request::GrantLease {
+            "grant" => CallRequest::Write(Request::GrantLease {
                 lease: self.lease()?,
                 ttl_s: number(self.word("seconds")?, 0, TTL_S_MAX)?,
             }),
-            "revoke" => Ask::Write(Request::RevokeLease { lease: self.lease()? }),
-            "keep-alive" | "time-to-live" => {
-                Ask::Lease(LeaseRequest { lease: self.lease()?, renew: verb == "keep-alive" })
-            }
+            "revoke" => CallRequest::Write(Request::RevokeLease { lease: self.lease()? }),
+            "keep-alive" | "time-to-live" => CallRequest::Lease(LeaseRequest {
+                lease: self.lease()?,
+                renew: verb == "keep-alive",
+            }),
             "lease-keys" => linearizable(Query::Lease { lease: self.lease()? }),
             "may-keep-alive" => {
                 linearizable(Query::CheckAccess(AuthAction::KeepAlive { lease: self.lease()? }))
@@ -155,7 +158,7 @@ impl<'a> Parser<'a> {
                     self.word("alarm")?,
                     &[("nospace", AlarmKind::NoSpace), ("corrupt", AlarmKind::Corrupt)],
                 )?;
-                Ask::Write(Request::SetAlarm {
+                CallRequest::Write(Request::SetAlarm {
                     alarm: Alarm { member: MemberId(1), kind },
                     is_raised: verb == "raise",
                 })
@@ -166,21 +169,21 @@ impl<'a> Parser<'a> {
                 let request =
                     Request::SetQuota { prefix, size_bytes_max: limit.map(i64::unsigned_abs) };
                 request.check(1).map_err(|error| error.to_string())?;
-                Ask::Write(request)
+                CallRequest::Write(request)
             }
             "leases" => linearizable(Query::Leases),
             "quotas" => linearizable(Query::Quotas),
             "users" => linearizable(Query::Auth(AuthQuery::Users)),
             "roles" => linearizable(Query::Auth(AuthQuery::Roles)),
-            "close-session" => Ask::Write(Request::CloseSession {
+            "close-session" => CallRequest::Write(Request::CloseSession {
                 client: self.context.session.unwrap_or(ClientId(1)),
             }),
-            "defragment" => Ask::Defragment,
+            "defragment" => CallRequest::Defragment,
             _ => return Err(format!("no such request: {verb}")),
         })
     }
 
-    fn read(&mut self, verb: &str) -> Result<Ask, String> {
+    fn read(&mut self, verb: &str) -> Result<CallRequest, String> {
         let range = self.range()?;
         let is_sorted = (range.sort_order, range.sort_target) != (SortOrder::None, SortTarget::Key);
         if verb != "get" && (is_sorted || range.count_only || range.range_end.is_empty()) {
@@ -190,7 +193,7 @@ impl<'a> Parser<'a> {
         }
         let linearizable = !range.serializable;
         let query = if verb == "stream" { Query::RangePage(range) } else { Query::Range(range) };
-        Ok(Ask::Read { query, linearizable })
+        Ok(CallRequest::Read { query, linearizable })
     }
 
     fn lease(&mut self) -> Result<LeaseId, String> {
@@ -289,6 +292,11 @@ impl<'a> Parser<'a> {
         let (prefix, first) = (self.word("key")?, number(self.word("first")?, 0, NUMBER_MAX)?);
         let (count, value) =
             (number(self.word("count")?, 1, FILL_COUNT_MAX)?, Self::value(self.word("value")?)?);
+        if count.unsigned_abs() * (key(prefix, "")?.len() + value.len()) as u64
+            > FILL_SIZE_BYTES_MAX
+        {
+            return Err(format!("a `fill` has at most {FILL_SIZE_BYTES_MAX} bytes"));
+        }
         let op =
             |number| Ok(RequestOp::Put(put(key(prefix, &format!("{number:04}"))?, value.clone())));
         Ok(TxnRequest {

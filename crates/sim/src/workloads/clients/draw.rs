@@ -1,4 +1,4 @@
-//! Draws the clients and their operations: the part of a plan other than the faults.
+//! Draws the `client` lines of a plan: the clients and their operations.
 //!
 //! Invariant: each client has its own generator, so adding or removing a client does not change the
 //! others.
