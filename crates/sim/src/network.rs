@@ -302,7 +302,7 @@ impl Network {
     }
 
     /// Limits each connection between servers to `rate_bytes` per second. As with TCP, a frame waits
-    /// only for those on its own connection.
+    /// only for those on its own connection, and never overtakes them.
     pub(crate) fn limit_connections(&mut self, rate_bytes: Option<u64>) {
         self.connection_rate_bytes = rate_bytes;
     }
@@ -398,7 +398,7 @@ impl Network {
         let link = (connection.0, connection.1);
         let leaves = self.clogged.get(&link).map_or(now, |until| now.max(*until));
         let arrives = leaves + self.delay(link, size_bytes, prng);
-        if !self.config.fifo {
+        if !self.config.fifo && self.connection_rate_bytes.is_none() {
             return arrives;
         }
         let last = self.last_arrival.entry(connection).or_default();

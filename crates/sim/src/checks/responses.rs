@@ -10,11 +10,19 @@ use std::{collections::BTreeMap, fmt::Debug};
 
 use kvraft_base::{EntryKind, Index, MemberId, Ticket};
 use kvraft_history::OpName;
-use kvraft_kv::{AlarmKind, Answer, Command, INLINE_SIZE_BYTES_MAX, LeaseTime, Query, RESULT_SIZE_BYTES_MAX, Request, RequestError, Response, ResponseOp};
+use kvraft_kv::{
+    AlarmKind, Answer, Command, INLINE_SIZE_BYTES_MAX, LeaseTime, Query, RESULT_SIZE_BYTES_MAX,
+    Request, RequestError, Response, ResponseOp,
+};
 use kvraft_replica::{ClientRequest, LeaseRequest, Outcome, Reply};
 
-use crate::{model::{Effect, WriteResult}, trace::brief, types::Check, world::{DEFERRED, Findings, Notice, Observer, Stage, World}};
 use super::{contents::contrast, history::describe_named};
+use crate::{
+    model::{Effect, WriteResult},
+    trace::brief,
+    types::Check,
+    world::{DEFERRED, Findings, Notice, Observer, Stage, World},
+};
 
 const NAME: &str = "responses-match-the-model";
 

@@ -8,7 +8,12 @@ use std::{collections::BTreeMap, time::Duration};
 
 use kvraft_base::{Instant, MemberId, Prng};
 
-use crate::{plan::{Fault, FaultKind, Plan, TimedFault, Words}, time::seconds, types::Draft, world::{Actor, Milestone, Registration, Signal, Stage, UNPLANNED, World}};
+use crate::{
+    plan::{Fault, FaultKind, Plan, TimedFault, Words},
+    time::seconds,
+    types::Draft,
+    world::{Actor, Milestone, Registration, Signal, Stage, UNPLANNED, World},
+};
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| {

@@ -23,8 +23,16 @@ use std::{collections::BTreeMap, fmt, str::FromStr};
 use kvraft_base::{Instant, MemberId};
 use kvraft_kv::Versions;
 
-use crate::{clock::RATE_PPM, faults::{THIN_LINK_BYTES, conditions_of, triggered_faults}, plan::{Fault, Plan, PlanError, PlanLine, PlanReader, TimedFault, header_error, read_lines}, time::seconds, types::{Check, ClusterConfig, election_timeout_min}, workloads::{validate_client, validate_intent}, world::CLUSTER};
 use super::registry::validate_line;
+use crate::{
+    clock::RATE_PPM,
+    faults::{THIN_LINK_BYTES, conditions_of, triggered_faults},
+    plan::{Fault, Plan, PlanError, PlanLine, PlanReader, TimedFault, header_error, read_lines},
+    time::seconds,
+    types::{Check, ClusterConfig, election_timeout_min},
+    workloads::{validate_client, validate_intent},
+    world::CLUSTER,
+};
 
 /// All inputs that determine a run.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -10,8 +10,14 @@ use kvraft_base::{Prng, Revision};
 use kvraft_kv::{CompactRequest, DeleteRangeRequest, Request, RequestError, Response};
 use kvraft_replica::{LaneIn, Outcome, TableIn};
 
-use crate::{checks::{Reclaimed, may_exceed_quota}, model::Model, trace::brief, world::{Actor, CallRequest, LANE_DELAY, Registration, Signal, Stage, TICK, World}};
 use super::{flood, root_call};
+use crate::{
+    checks::{Reclaimed, may_exceed_quota},
+    model::Model,
+    model::State,
+    trace::brief,
+    world::{Actor, CallRequest, LANE_DELAY, Registration, Signal, Stage, TICK, World},
+};
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| Some(Box::new(Cleanup::new(world))),
@@ -82,12 +88,9 @@ impl Cleanup {
         Self { prng, range, part: None, has_deleted: false, is_done: false, last_outcome }
     }
 
-    /// The next request, according to the store's current state.
+    /// The next deletion or compaction, according to the store's current state.
     fn next_request(&self, model: &Model) -> Option<Request> {
         let state = model.newest();
-        if let Some(prefix) = state.quotas.keys().next().cloned() {
-            return Some(Request::SetQuota { prefix, size_bytes_max: None });
-        }
         let Reclaimed { key, range_end, .. } = self.range.clone()?;
         let first = model.first_key(&key, &range_end);
         if state.compacted < state.revision && (self.has_deleted || first.is_none()) {
@@ -104,9 +107,9 @@ impl Cleanup {
     }
 
     fn step(&mut self, world: &mut World) {
-        let request = match world.ledger.model.newest().alarms.first() {
+        let request = match unblock(world.ledger.model.newest()) {
             _ if world.stage > Stage::Cleanup => return,
-            Some(&alarm) => Some(Request::SetAlarm { alarm, is_raised: false }),
+            Some(request) => Some(request),
             // Let other workloads finish their writes first.
             None if world.stage < Stage::Cleanup
                 || world.actors().any(|it| it.awaits(world).is_some()) =>
@@ -154,4 +157,15 @@ impl Cleanup {
         }
         world.report(reclaimed);
     }
+}
+
+/// The request that removes the next alarm or prefix quota.
+fn unblock(state: &State) -> Option<Request> {
+    let disarm = state.alarms.first().map(|&alarm| Request::SetAlarm { alarm, is_raised: false });
+    disarm.or_else(|| {
+        Some(Request::SetQuota {
+            prefix: state.quotas.keys().next()?.clone(),
+            size_bytes_max: None,
+        })
+    })
 }
