@@ -26,5 +26,6 @@ pub use self::{
     metrics::{Histogram, Metrics, Series},
     observation::Observation,
     report::{Finding, Kind, Latency, Report, Severity, format_latency},
+    rules::with_endpoints,
     scraper::{Scraper, uses_tls},
 };

@@ -9,6 +9,7 @@ mod space;
 
 use kvraft_base::Escaped;
 
+pub use self::commands::with_endpoints;
 use crate::{Latency, Observation, Report};
 
 /// The input of the rules.

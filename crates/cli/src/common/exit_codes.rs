@@ -1,4 +1,4 @@
-//! Exit codes of commands that check a simulated run, a history or a trace.
+//! Exit codes of commands that check a cluster, a simulated run, a history or a trace.
 
 use std::process::ExitCode;
 

@@ -84,7 +84,8 @@ pub(crate) async fn run(args: UsageArgs) -> Result<()> {
     match args.write_out {
         Format::Json => print(&json_line(&to_json(&usage, args.rows))?),
         Format::Table => {
-            let advice = if args.from.is_none() { advice(&usage) } else { String::new() };
+            let advice =
+                if args.from.is_none() { advice(&usage, &args.connection) } else { String::new() };
             print((describe(&usage, args.rows) + &advice).as_bytes())
         }
     }
@@ -143,7 +144,10 @@ fn describe(usage: &Usage, count: usize) -> String {
     }
     let uncounted = folders.iter().chain(&keys).map(|row| row.size.uncounted_bytes_max).max();
     if let Some(bytes) = uncounted.filter(|bytes| *bytes > 0) {
-        text += &format!("* May lack up to {}. A longer PREFIX is more exact.\n", size(bytes));
+        text += &format!(
+            "* May be undercounted by up to {}. A longer PREFIX gives more accurate sizes.\n",
+            size(bytes)
+        );
     }
     text
 }
@@ -169,16 +173,21 @@ fn name(row: &Row<'_>) -> String {
     if shown.len() < row.name.len() { text + "…" } else { text }
 }
 
-/// Names the command that frees the history, if that is most of the data.
-fn advice(usage: &Usage) -> String {
+/// Names the command that frees the history, if that is most of the data and worth discarding.
+fn advice(usage: &Usage, connection: &Connection) -> String {
+    const HISTORY_BYTES_MIN: u64 = 1_000_000;
     let total = usage.tally.total();
-    if total.history_bytes <= total.live_bytes {
+    if total.history_bytes <= total.live_bytes.max(HISTORY_BYTES_MIN) {
         return String::new();
     }
+    // Without its endpoints, the command would compact the default cluster.
+    let endpoints =
+        if connection.has_explicit_endpoints() { connection.endpoints() } else { Vec::new() };
+    let command =
+        kvraft_health::with_endpoints(&format!("kvraft compact {}", usage.revision), &endpoints);
     format!(
-        "Most of this is history. `kvraft compact {}` permanently discards the history of all \
-         keys;\nthe setting auto-compaction does so regularly.\n",
-        usage.revision
+        "Most of this is history. `{command}` permanently discards the history of all keys,\nwhich \
+         `kvraft revert` needs. The setting auto-compaction does so regularly.\n"
     )
 }
 

@@ -135,22 +135,36 @@ pub(crate) async fn get(args: GetArgs) -> Result<()> {
         if let Reply::Range(response, show) = &mut reply
             && args.decode
         {
-            let is_stream = *show == Show::Values && response.kvs.len() > 1;
-            response.kvs.iter_mut().for_each(|record| decode(&mut record.value, is_stream));
+            let decoded = response.kvs.iter_mut().map(|record| decode(&mut record.value));
+            // In a stream of YAML documents, each starts with `---`. JSON values are YAML too.
+            if decoded.filter(|it| *it).count() > 0
+                && *show == Show::Values
+                && response.kvs.len() > 1
+            {
+                for record in &mut response.kvs {
+                    record.value = [
+                        b"---
+",
+                        &record.value[..],
+                    ]
+                    .concat()
+                    .into();
+                }
+            }
         }
         Ok(reply)
     };
     show(args.common, read).await
 }
 
-/// Replaces a Kubernetes object by its YAML, which in a stream of documents starts with `---`.
-fn decode(value: &mut Bytes, is_stream: bool) {
-    if let Some(object) = kvraft_kubernetes::Object::decode(value) {
-        let mut yaml = format!("{}{}", if is_stream { "---\n" } else { "" }, object.to_yaml());
-        // Each value is printed with a newline of its own.
-        yaml.pop();
-        *value = yaml.into();
-    }
+/// Replaces a Kubernetes object by its YAML. Returns false for any other value.
+fn decode(value: &mut Bytes) -> bool {
+    let Some(object) = kvraft_kubernetes::Object::decode(value) else { return false };
+    let mut yaml = object.to_yaml();
+    // Each value is printed with a newline of its own.
+    yaml.pop();
+    *value = yaml.into();
+    true
 }
 
 pub(crate) async fn del(args: DelArgs) -> Result<()> {

@@ -145,7 +145,7 @@ fn slow_and_hanging_disks_are_named_but_load_is_no_finding() {
 
     set_sync_time(&nodes[0], 200);
     let finding = monitor.expect("WARNING slow-disk: s0 has a slow disk");
-    assert_eq!(next_command(&finding), "sudo systemctl stop kvraft");
+    assert_eq!(next_command(&finding), "iostat -x 1 9", "the servers share a machine");
     let table = success(&monitor.run("status -w table"));
     assert!(table.contains("The revision is ") && table.contains("slow-disk: s0"), "{table}");
     let piped = monitor.run("status");
@@ -226,7 +226,7 @@ fn history_and_quotas_are_reported_until_space_is_freed() {
     assert!(next_command(&finding).starts_with("kvraft usage app/ --endpoints="), "{finding}");
     monitor.expect("WARNING quota: s0's database takes");
     let finding = monitor.expect("WARNING uncompacted-history");
-    assert!(finding.contains("`kvraft compact 71`"), "{finding}");
+    assert!(finding.contains("`kvraft compact 71 --endpoints="), "{finding}");
     success(&monitor.run("quota remove app/"));
 
     let value = "v".repeat(100_000);
@@ -234,7 +234,10 @@ fn history_and_quotas_are_reported_until_space_is_freed() {
     monitor
         .provoke("CRITICAL quota: s0's database", || drop(monitor.run(&format!("put k {value}"))));
     assert!(!stdout(&monitor.run("status --check")).contains("disk-space"));
-    nodes[0].wait(&["compact", "83", "--physical"], |_| true);
+    let usage = success(&monitor.run("usage"));
+    let command = usage.split('`').find_map(|part| part.strip_prefix("kvraft ")).expect(&usage);
+    let (words, _) = command.split_once(" --endpoints=").expect(command);
+    success(&monitor.run(words));
     monitor.wait_until_healthy();
 }
 

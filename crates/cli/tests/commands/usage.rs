@@ -62,7 +62,7 @@ async fn cluster_and_backup_report_the_same_sizes() {
         }
     }
     assert_eq!(sizes(&usage(&node, "--no-history")["total"]), json!([3, 4_036, null]));
-    let expected = ["compact 8", "│ app/gone/ ", "\"app/gone/\\xff\"", "deleted"];
+    let expected = ["│ app/gone/ ", "\"app/gone/\\xff\"", "deleted"];
     assert_succeeds(&execute(&node, "usage app/gone"), &expected);
     assert_fails(&execute(&node, "usage --from missing.db"), &["missing.db"]);
 }

@@ -39,8 +39,8 @@ fn no_quorum(cluster: &Cluster<'_>) -> Option<Finding> {
     if !down.is_empty() {
         cause += &format!(" Down: {}.", names(&down));
     }
-    let advice =
-        "If no election ends within seconds, check the peer network and the servers' logs.";
+    let advice = "If no leader is elected within a few seconds, check the peer network and the \
+                  servers' logs.";
     Some(
         Finding::new(Kind::NoQuorum, &down, cause, advice, cluster.log_command(witness)).critical(),
     )
@@ -50,9 +50,8 @@ fn down(cluster: &Cluster<'_>, member: &Observation) -> Option<Finding> {
     let failure = member.failure.as_ref().filter(|_| cluster.is_down(member))?;
     let cause = format!("{} is down: {}.", member.name(), Escaped(failure.as_bytes()));
     let advice = format!(
-        "Start its server. If it is permanently lost, run `kvraft member remove {}`, and add a \
-         new one.",
-        cluster.argument(member)
+        "Start its server. If it is permanently lost, run `{}`, and add a new one.",
+        cluster.command(&format!("kvraft member remove {}", cluster.argument(member)))
     );
     Some(Finding::new(Kind::MemberDown, &[member], cause, advice, cluster.start_command(member)))
 }

@@ -12,11 +12,7 @@ use crate::Observation;
 impl Cluster<'_> {
     /// Directs a command at this cluster. By default it would reach any cluster on this machine.
     pub(super) fn command(&self, words: &str) -> String {
-        match self.endpoints.join(",") {
-            list if list.is_empty() => words.to_owned(),
-            list if is_plain(&list) => format!("{words} --endpoints={list}"),
-            list => format!("{words} --endpoints='{}'", list.replace('\'', r"'\''")),
-        }
+        with_endpoints(words, self.endpoints)
     }
 
     /// The word that selects a member in a command: its name if that is plain and unambiguous, and
@@ -56,10 +52,14 @@ impl Cluster<'_> {
         }
     }
 
-    pub(super) fn stop_command(&self, member: &Observation) -> String {
+    /// The command that stops a server. There is none if its machine runs other members too, because
+    /// the unit may be another one's.
+    pub(super) fn stop_command(&self, member: &Observation) -> Option<String> {
+        let is_alone = self.members.iter().filter(|it| host(it) == host(member)).count() == 1;
         match self.local_flags() {
-            Some(flags) => format!("kvraft cluster kill {}{flags}", member.member.id),
-            None => on_machine(member, &format!("sudo systemctl stop {}", self.unit())),
+            Some(flags) => Some(format!("kvraft cluster kill {}{flags}", member.member.id)),
+            None => is_alone
+                .then(|| on_machine(member, &format!("sudo systemctl stop {}", self.unit()))),
         }
     }
 
@@ -73,6 +73,16 @@ impl Cluster<'_> {
     }
 }
 
+/// Adds `--endpoints` to a suggested command, unless the list is empty.
+#[must_use]
+pub fn with_endpoints(words: &str, endpoints: &[String]) -> String {
+    match endpoints.join(",") {
+        list if list.is_empty() => words.to_owned(),
+        list if is_plain(&list) => format!("{words} --endpoints={list}"),
+        list => format!("{words} --endpoints='{}'", list.replace('\'', r"'\''")),
+    }
+}
+
 /// The host of the member's peer address, or a placeholder.
 pub(super) fn host(member: &Observation) -> &str {
     let address = member.member.peer_ur_ls.first().map_or("", |url| without_scheme(url));
@@ -80,7 +90,7 @@ pub(super) fn host(member: &Observation) -> &str {
     if is_plain(host) { host } else { "HOST" }
 }
 
-/// Runs a command on the member's machine, so that it cannot affect another server.
+/// Prefixes `command` with `ssh HOST`, unless the member's peer address is a loopback address.
 pub(super) fn on_machine(member: &Observation, command: &str) -> String {
     match host(member) {
         "localhost" => command.to_owned(),

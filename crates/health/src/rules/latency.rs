@@ -82,11 +82,19 @@ fn median(
     [increase, total].iter().find(|it| it.count() >= HISTOGRAM_SAMPLE_COUNT_MIN)?.quantile(0.5)
 }
 
-/// The voters other than `member` that are available and not known to have a slow disk.
+/// The voters other than `member` that are available, up to date and not known to have a slow
+/// disk.
 fn other_fast_voters<'a>(cluster: &Cluster<'a>, member: &Observation) -> Vec<&'a Observation> {
     let is_fast = |it: &Observation| sync(cluster, it).is_none_or(|time| time < SYNC_SECONDS_MAX);
     let others = cluster.voters().filter(|it| it.member.id != member.member.id);
-    others.filter(|it| it.status.is_some() && cluster.is_available(it) && is_fast(it)).collect()
+    others
+        .filter(|it| {
+            it.status.is_some()
+                && cluster.is_available(it)
+                && is_fast(it)
+                && lag(cluster, it).is_none()
+        })
+        .collect()
 }
 
 /// Moving leadership is no remedy: a member applies an entry only after its own sync, so its
@@ -95,13 +103,14 @@ fn slow_disk(cluster: &Cluster<'_>, member: &Observation) -> Option<Finding> {
     let seconds = sync(cluster, member).filter(|seconds| *seconds >= SYNC_SECONDS_MAX)?;
     let (name, time) = (member.name(), format_latency(seconds));
     let cause = format!("{name} has a slow disk: syncs take {time}, which delays its clients.");
+    let inspection = on_machine(member, "iostat -x 1 9");
     let (advice, command) = if other_fast_voters(cluster, member).len() >= cluster.quorum() {
         let advice = "Stop this server until its disk is repaired. The others form a quorum, but \
                       tolerate one failure fewer.";
-        (advice, cluster.stop_command(member))
+        (advice, cluster.stop_command(member).unwrap_or(inspection))
     } else {
         let advice = "The quorum needs this server. Find other load on its disk, or replace it.";
-        (advice, on_machine(member, "iostat -x 1 9"))
+        (advice, inspection)
     };
     Some(Finding::new(Kind::SlowDisk, &[member], cause, advice, command))
 }
@@ -135,8 +144,8 @@ fn slow_links(cluster: &Cluster<'_>) -> Vec<Finding> {
     let cause = format!("{} has slow links: its round trips take up to {time}.", member.name());
     vec![match other_fast_voters(cluster, member).first().filter(|_| cluster.is_leader(member)) {
         Some(successor) => {
-            let advice =
-                "It leads, so it delays all clients. Move leadership, then check its network.";
+            let advice = "It is the leader, so all clients are affected. Transfer leadership, then check \
+                 its network.";
             let words = format!("kvraft move-leader {}", cluster.argument(successor));
             Finding::new(Kind::SlowLink, &[member], cause, advice, cluster.command(&words))
         }

@@ -139,8 +139,9 @@ fn history(cluster: &Cluster<'_>, member: &Observation) -> Option<Finding> {
         if keys == 1.0 { "key" } else { "keys" },
     );
     let advice = format!(
-        "Set auto-compaction on all servers. `kvraft compact {revision}` discards all history \
-         now; first see how much space that frees."
+        "Set auto-compaction on all servers. `{}` discards all history now; first see how much \
+         space that frees.",
+        cluster.command(&format!("kvraft compact {revision}"))
     );
     Some(Finding::new(
         Kind::UncompactedHistory,
