@@ -185,7 +185,9 @@ fn folders_depend_only_on_earlier_folders() {
             let rank = layers.iter().position(|layer| *layer == module);
             let allowed = &layers[..=rank.unwrap_or_else(|| panic!("add {module} to LAYERS"))];
             let used = crate_paths(&source);
-            let upward = used.iter().filter(|used| !allowed.contains(&used.as_str()));
+            // Any module may export its former names.
+            let upward =
+                used.iter().filter(|it| *it != "compat" && !allowed.contains(&it.as_str()));
             wrong.extend(upward.map(|used| format!("{name}/src/{file} uses crate::{used}")));
         }
     }

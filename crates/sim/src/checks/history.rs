@@ -42,7 +42,7 @@ impl Observer for Linearizability {
     }
 }
 
-fn check_order(history: &History, out: &mut Findings) {
+pub(super) fn check_order(history: &History, out: &mut Findings) {
     let witnessed = history.witnessed();
     let Err(violation) = check_witness(&PastModel::of(&witnessed), &witnessed) else { return };
     let numbers = match violation {

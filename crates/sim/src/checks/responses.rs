@@ -8,7 +8,7 @@
 
 use std::{collections::BTreeMap, fmt::Debug};
 
-use kvraft_base::{EntryKind, Index, MemberId, Ticket};
+use kvraft_base::{EntryKind, Index, Instant, MemberId, Ticket};
 use kvraft_history::OpName;
 use kvraft_kv::{
     AlarmKind, Answer, Command, INLINE_SIZE_BYTES_MAX, LeaseTime, Query, RESULT_SIZE_BYTES_MAX,
@@ -16,7 +16,11 @@ use kvraft_kv::{
 };
 use kvraft_replica::{ClientRequest, LeaseRequest, Outcome, Reply};
 
-use super::{contents::contrast, history::describe_named};
+use super::{
+    contents::contrast,
+    history::{check_order, describe_named},
+    progress::round_time,
+};
 use crate::{
     model::{Effect, WriteResult},
     trace::brief,
@@ -53,6 +57,9 @@ pub(super) struct Responses {
     received: BTreeMap<(MemberId, Ticket), Received>,
     /// The index at which each operation of the history took effect.
     executed: BTreeMap<OpName, Index>,
+    /// The first wrong read of the history, and the time at which its client has the response. Only
+    /// then can the history show which write it has missed.
+    wrong_read: Option<(OpName, String, Instant)>,
 }
 
 impl Observer for Responses {
@@ -65,6 +72,15 @@ impl Observer for Responses {
                 self.received.insert((id, ticket), received);
             }
             Notice::Committed(index) => self.on_committed(world, index, out),
+            Notice::Tick | Notice::Stage(Stage::Verdict) => {
+                let is_due = |(.., at): &mut (_, _, Instant)| {
+                    *at <= world.now || world.stage == Stage::Verdict
+                };
+                if let Some((name, detail, _)) = self.wrong_read.take_if(is_due) {
+                    check_order(&world.history, out);
+                    out.blame(Check::Linearizable, detail, [name]);
+                }
+            }
             // An unknown outcome may be followed by a definite one, because `Node` and
             // `MachineLane` respond independently.
             Notice::Reply(_, Reply { outcome: Outcome::Unknown(_), .. }) => {}
@@ -176,8 +192,14 @@ impl Responses {
         if let Outcome::Done(Err(error)) | Outcome::Answered(Err(error)) = &reply.outcome {
             out.sometimes.denied += u64::from(is_denial(error));
         }
-        if let Err((check, detail)) = checked {
-            out.blame(check, format!("{NAME}: server {id} {detail}"), received.operation);
+        let Err((check, detail)) = checked else { return };
+        let detail = format!("{NAME}: server {id} {detail}");
+        match (check, received.operation, &reply.outcome) {
+            (Check::Linearizable, Some(name), Outcome::Answered(_)) => {
+                self.wrong_read
+                    .get_or_insert_with(|| (name, detail, world.now + round_time(world)));
+            }
+            _ => out.blame(check, detail, received.operation),
         }
     }
 }

@@ -4,8 +4,6 @@ use std::time::Duration;
 
 use kvraft_base::{Instant, MemberId, Prng};
 
-use crate::plan::FaultKinds;
-
 use super::{Endpoint, Network, NetworkConfig, Partition, exponential};
 
 const UNRELIABLE: NetworkConfig = NetworkConfig {
@@ -151,7 +149,7 @@ fn exponential_has_the_expected_mean_and_tail() {
 fn network_is_a_function_of_its_seed() {
     let run = || {
         let mut prng = Prng::new(77);
-        let mut network = Network::new(NetworkConfig::draw(&mut prng, FaultKinds::all()));
+        let mut network = Network::new(UNRELIABLE);
         let mut all = Vec::new();
         for number in 0..200 {
             all.push(network.send(Instant(number), server(1), server(2), 64, &mut prng));

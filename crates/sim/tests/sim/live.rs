@@ -4,14 +4,17 @@ use std::time::Duration;
 
 use kvraft_base::MemberId;
 
-use kvraft_sim::{Choices, Fault, FaultChoice, Profile, Scenario, Target, record_scenario};
+use kvraft_sim::{
+    Choices, ClusterConfig, Fault, FaultChoice, Profile, Scenario, Target, record_scenario,
+};
 use kvraft_sim::{Ending, Live};
 
 fn quiet() -> Scenario {
     let faults = FaultChoice { profile: Profile::Quiet, ..FaultChoice::default() };
     let first_phase = Some(Duration::from_secs(60));
     let choices = Choices { servers: Some(3), faults, first_phase, ..Choices::default() };
-    Scenario::draw(7, choices)
+    let config = ClusterConfig { faults_until: Duration::from_secs(60), ..ClusterConfig::plain() };
+    Scenario { config, ..Scenario::draw(7, choices) }
 }
 
 fn crash(id: u64) -> Fault {
