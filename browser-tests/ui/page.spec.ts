@@ -1,7 +1,7 @@
 // Checks the page of `kvraft ui` against real servers. The tests that disturb them come last.
 
 import { get } from "node:http";
-import { expect } from "@playwright/test";
+import { expect, type Page } from "@playwright/test";
 import { interrupt, kvraft, scratch } from "../fixtures";
 import {
   ENDPOINTS,
