@@ -148,7 +148,8 @@ impl TableTrials {
             match interruption {
                 _ if step != interrupted_step => disk.set_capacity(None),
                 Interruption::PowerLoss => disk.set_crash_point(prng.between(1, STEP_CHANGE_COUNT)),
-                Interruption::FullDisk => disk.set_capacity(Some(disk.size_bytes())),
+                // The disk still reports free space, as if it had filled up after the step's check.
+                Interruption::FullDisk => disk.set_quota(disk.size_bytes()),
             }
             replica.table.step(now, &mut vec![TableIn::GoOn], &mut outputs);
             now.instant = now.instant + STEP_INTERVAL;
@@ -182,8 +183,7 @@ fn migration_options(world: &World, id: MemberId) -> OpenOptions {
     let mut options = world.open_options(id, 0);
     options.snapshot_chunk_bytes = SLICE_BYTES;
     options.integrity.scrub_interval = None;
-    // Without a reserve, a step does not check the free space first. This models a disk that fills
-    // up after the check.
+    // Without a reserve, no file is deleted to make room for a write.
     options.store.reserve_size_bytes = 0;
     options
 }

@@ -95,10 +95,10 @@ fn draw(draft: &mut Draft, prng: &mut Prng) {
     let enabled: Vec<_> = DRAWN.iter().filter(|(kind, ..)| draft.kinds.has(*kind)).collect();
     let timeout = draft.config.election_timeout;
     if draft.allows(FaultKind::Kill) && draft.config.servers > 2 && prng.chance(1, 8) {
-        // The cluster version rises only once all members have run, so the others first write data
-        // in the oldest format.
-        let (number, lasts) = (draft.config.servers, seconds(timeout * prng.one_of(&[4, 8])));
-        draft.lines.push(format!("on start {number} 0.000s kill it then {lasts} restart it"));
+        // The cluster version rises only when all members respond, so the others first write data in
+        // the oldest format, and must then migrate it.
+        let lasts = seconds(timeout * prng.one_of(&[4, 8]));
+        draft.lines.push(format!("on election 1 0.000s kill 1 then {lasts} restart 1"));
     }
     for _ in 0..prng.one_of(&[0, 2, 4, 8]) {
         let Some((_, fault, repair)) = prng.pick(&enabled) else { return };

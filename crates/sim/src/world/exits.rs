@@ -58,10 +58,10 @@ impl World {
             self.server(id).lifecycle = Lifecycle::Destroyed;
         } else if has_lost_end && is_newest_segment_unreadable(&server.disk) {
             self.lose_volume(id);
-        } else if server.disk.has_failed() {
-            self.stop_on_failure(id);
         } else if let ReplicaError::Unsupported(unsupported) = error {
             self.on_unsupported(id, *unsupported);
+        } else if server.disk.has_failed() {
+            self.stop_on_failure(id);
         } else {
             // A misdirected read has temporarily hidden damage from recovery. The next recovery
             // must detect it.

@@ -68,7 +68,9 @@ impl World {
         let started = server.start(options, server.now(now));
         let (cost, incarnation) = (server.disk.take_cost(), server.incarnation);
         self.processes.running = None;
-        self.trace_server(id, "start", incarnation, || format!("{:?}", started.is_ok()));
+        self.trace_server(id, "start", incarnation, || {
+            started.as_ref().err().map(ToString::to_string).unwrap_or_default()
+        });
         self.record_start(id);
         let found = match started {
             Ok(found) => found,

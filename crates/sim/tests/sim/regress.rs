@@ -34,6 +34,14 @@ fn regression_plans_run_clean() {
     }
 }
 
+/// These plans show faults of the product that are not fixed, so they are only parsed.
+#[test]
+fn open_findings_name_their_check() {
+    for (name, text) in plans_in("open") {
+        assert!(text.parse::<Scenario>().unwrap().check.is_some(), "{name}");
+    }
+}
+
 #[test]
 fn incomplete_header_is_rejected() {
     let plan = "check convergence\nseed 1\nset first-phase 0.100s\n";

@@ -48,7 +48,7 @@ pub(super) fn read(path: &Path) -> Result<Scenario, String> {
     for note in Scenario::overridden_lines(&text) {
         eprintln!("note: {note}");
     }
-    if scenario.plan.is_empty() {
+    if scenario.plan.is_empty() && scenario.plan.other_line_count() == 0 {
         eprintln!("note: the plan has no operations and no faults");
     }
     Ok(scenario)
