@@ -61,7 +61,14 @@ impl Observer for Placement {
 
 fn is_misplaced(world: &World) -> bool {
     let Some(own) = world.leader().map(|id| world.config.leader_priority(id)) else { return false };
-    let is_better = |id: &MemberId| !world.is_lost(*id) && world.config.leader_priority(*id) > own;
+    // A voter that is short of space does not take over.
+    let is_short = |id| {
+        world.conditions().capacity_bytes.is_some()
+            && world.servers.lanes(id).is_some_and(|it| it.node.is_disk_scarce())
+    };
+    let is_better = |id: &MemberId| {
+        !world.is_lost(*id) && !is_short(*id) && world.config.leader_priority(*id) > own
+    };
     world.ledger.committed_members().1.voters().iter().any(is_better)
 }
 

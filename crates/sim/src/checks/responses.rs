@@ -4,7 +4,7 @@
 //! - a write gets the model's result for its entry. It is in the log at most once, and never if it
 //!   was reported as failed;
 //! - a read gets the model's answer at the index that the server names. For a linearizable read,
-//!   that index includes everything that was committed when the request arrived.
+//!   that answer reflects everything that was committed when the request arrived.
 
 use std::{collections::BTreeMap, fmt::Debug};
 
@@ -278,7 +278,9 @@ fn check_read(
             format!("serves {} at the uncommitted index {index}", what()),
         ));
     };
-    if index < floor {
+    if index < floor
+        && model.at(floor).is_some_and(|it| model.answer(it, query) != model.answer(state, query))
+    {
         let detail = format!(
             "serves {} at index {index}, although {floor} was committed before it arrived",
             what()

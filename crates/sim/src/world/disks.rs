@@ -76,13 +76,15 @@ impl World {
         self.servers[&id].disk.trouble().slowness > self.conditions().slowness_of(id)
     }
 
-    /// Marks as repaired the running servers that report no missing data and have no damaged sector
-    /// left.
+    /// Marks as repaired the running servers that report no missing or damaged data and have no
+    /// damaged sector left.
     pub(crate) fn find_repaired(&mut self) {
         for server in self.servers.values_mut().filter(|server| server.is_damaged) {
             let is_whole = server.lanes.as_ref().is_some_and(|lanes| {
                 let status = lanes.node.status();
-                !status.log_incomplete && !status.state_missing
+                !status.log_incomplete
+                    && !status.state_missing
+                    && lanes.table.damage_status() == kvraft_replica::DamageStatus::default()
             });
             server.is_damaged =
                 !is_whole || has_table_damage(&server.disk) || has_journal_damage(&server.disk);
