@@ -110,8 +110,15 @@ test("the slider seeks, and the play button toggles", async ({ viewer, page }) =
   await viewer.expect(progress).toBeCloseTo(0.5);
   await page.click("#play");
   await viewer.expect(progress).toBeGreaterThan(0.501);
-  await page.click("#play");
-  expect(await viewer.run(() => app.playing)).toBeNull();
+  // On a busy machine, playback can reach the end between two clicks. Within one task it cannot.
+  const playing = await viewer.run(() => {
+    const button = document.getElementById("play");
+    if (!app.playing) button?.click();
+    const before = app.playing !== null;
+    button?.click();
+    return [before, app.playing !== null];
+  });
+  expect(playing).toEqual([true, false]);
 });
 
 test("a key's operations are listed in linearization order", async ({ viewer, page }) => {
