@@ -153,8 +153,10 @@ impl Copies {
                 probes: &probes,
                 is_holder_connected,
             };
+            // An accepted copy stays the holder until the original responds and claims its id.
+            let stays_holder = view.arbiter.holder() == Some(incarnation);
             let decision = view.arbiter.decide(now, &claim);
-            let is_original_gone = view.original_seen_at + GRACE <= now;
+            let is_original_gone = stays_holder || view.original_seen_at + GRACE <= now;
             world.report(&ClaimDecided { server, member, copy, is_original_gone, decision });
             is_duplicate |= copy.is_some() && matches!(decision, Err(ClaimError::Duplicate { .. }));
         }
