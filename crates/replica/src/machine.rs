@@ -207,7 +207,10 @@ impl MachineLane {
         }
         let revision = self.kv.revision().0;
         let has_changes = self.wanted.iter().any(|wanted| wanted.from.revision <= revision);
-        let has_work = self.can_apply() || !self.readings.is_empty() || self.kv.has_removed();
+        // A query that waits for a suspended entry can proceed only after that entry's retry.
+        let is_suspended = self.suspended.apply_at.is_some();
+        let can_read = self.readings.iter().any(|(_, it)| !is_suspended || self.kv.can_read(it));
+        let has_work = self.can_apply() || can_read || self.kv.has_removed();
         if has_work || has_changes || self.demand.is_measuring || self.kv.has_index_requests() {
             return Instant::ZERO;
         }
