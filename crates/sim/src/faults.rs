@@ -30,7 +30,7 @@ pub(crate) use rejoin::{Machines, Volume, new_startup};
 pub(crate) use triggers::triggered_faults;
 
 /// The faults, in the order in which they receive a signal. Notes come before the fault that they
-/// describe, and repairs after the faults that end by themselves.
+/// describe, and repairs come after the faults that end automatically.
 pub(crate) const ALL: &[Registration] = &[
     conditions::REGISTRATION,
     notes::REGISTRATION,

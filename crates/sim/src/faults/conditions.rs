@@ -51,7 +51,7 @@ pub(crate) const THIN_LINK_BYTES: u64 = 256 << 10;
 const STUCK_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// The operator of a cluster with small disks. Deletions do not reach a server that has no space for
-/// entries or for a snapshot, so the guide says to enlarge its disk.
+/// entries or for a snapshot, so the documented procedure is to enlarge its disk.
 #[derive(Default)]
 struct SmallDisks {
     /// The applied index of each follower that lacks space, and the time since which it has been there.

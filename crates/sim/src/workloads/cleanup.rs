@@ -1,4 +1,4 @@
-//! The operator who makes a healthy cluster writable again, as the guide says: by disarming alarms,
+//! Makes a healthy cluster writable again with the documented procedure: disarming alarms,
 //! removing prefix quotas, deleting keys and compacting.
 //!
 //! Keys are deleted in every run with a quota, a small disk or a flood, and with a `reclaim` line.
