@@ -1,15 +1,11 @@
-//! Manual benchmarks: comparison with etcd and no-op servers, leader failover, compaction, and
-//! follower catch-up. The servers and the load generator share one machine.
+//! Manual benchmarks: comparisons with etcd, leader failover and follower catch-up. The servers and
+//! the load generator share one machine.
 
-mod compaction;
-mod compare;
-mod fairness;
-mod growth;
 mod kubernetes;
+mod loads;
 mod plot;
 mod setup;
 mod storage;
-mod watchers;
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -24,13 +20,9 @@ use crate::load::{Load, Writer, longest_pause};
 use crate::processes::Guard;
 use crate::run::{build_kvraft, need, output, signal, target_folder, wait_for};
 
-pub(crate) use compaction::{CompactionOptions, bench_compaction};
-pub(crate) use compare::{BenchOptions, bench_etcd};
-pub(crate) use fairness::{FairnessOptions, bench_fairness};
-pub(crate) use growth::{GrowthOptions, bench_growth};
 pub(crate) use kubernetes::{KubernetesOptions, bench_kubernetes};
+pub(crate) use loads::{BenchOptions, bench};
 pub(crate) use storage::{StorageOptions, bench_storage};
-pub(crate) use watchers::{WatchersOptions, bench_watchers};
 
 /// The Cargo profile of shipped binaries.
 const PROFILE: &str = "release";
@@ -57,7 +49,6 @@ impl Report {
 /// Throughput and latency as measured by the load generator.
 #[derive(Clone, Copy, Debug)]
 struct Reading {
-    operations: f64,
     per_second: f64,
     p50_ms: f64,
     p99_ms: f64,
@@ -68,7 +59,6 @@ impl Reading {
     fn parse(report: &str) -> Result<Self> {
         let report = Report::parse(report)?;
         Ok(Self {
-            operations: report.number("/operations")?,
             per_second: report.number("/operations_per_second")?,
             p50_ms: report.number("/latency_us/p50")? / 1_000.0,
             p99_ms: report.number("/latency_us/p99")? / 1_000.0,

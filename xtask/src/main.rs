@@ -30,10 +30,7 @@ use std::path::PathBuf;
 use anyhow::Result;
 use clap::Parser;
 
-use bench::{
-    BenchOptions, CompactionOptions, FairnessOptions, GrowthOptions, KubernetesOptions,
-    RejoinOptions, StorageOptions, WatchersOptions,
-};
+use bench::{BenchOptions, KubernetesOptions, RejoinOptions, StorageOptions};
 use bugs::BugOptions;
 use conformance::ConformanceOptions;
 
@@ -115,20 +112,12 @@ enum Job {
     },
     /// Run KVRaft (Go)'s example end to end; writes logs and a page to target/seed-demo
     SeedDemo,
-    /// Compare etcd, kvraft and no-op servers in a markdown table
-    BenchEtcd(BenchOptions),
-    /// Compare watch throughput and its cost to writers with etcd
-    BenchWatchers(WatchersOptions),
-    /// Compare throughput, memory, idle CPU and startup time with etcd, by key count
-    BenchGrowth(GrowthOptions),
+    /// Compare throughput, latency and resource use with etcd, under each load of a table
+    Bench(BenchOptions),
     /// Compare disk use, paging, compaction, memory and startup time of one server with etcd
     BenchStorage(StorageOptions),
     /// Compare latency and memory under Kubernetes' load with etcd, by store size
     BenchKubernetes(KubernetesOptions),
-    /// Compare a light client's latency beside a greedy one with etcd
-    BenchFairness(FairnessOptions),
-    /// Measure the effect of compaction on put latency
-    BenchCompaction(CompactionOptions),
     /// Measure the write pause when leaders are killed, or stopped without closing connections
     FailOver {
         /// Number of leaders to fail
@@ -176,13 +165,9 @@ fn main() -> Result<()> {
             platforms::check_arm(&root, &binary.map_or_else(build, Ok)?)
         }
         Job::SeedDemo => seed_demo::seed_demo(&root, &run::build_debug(&root)?),
-        Job::BenchEtcd(options) => bench::bench_etcd(&root, &options),
-        Job::BenchWatchers(options) => bench::bench_watchers(&root, &options),
-        Job::BenchGrowth(options) => bench::bench_growth(&root, &options),
+        Job::Bench(options) => bench::bench(&root, &options),
         Job::BenchStorage(options) => bench::bench_storage(&root, &options),
         Job::BenchKubernetes(options) => bench::bench_kubernetes(&root, &options),
-        Job::BenchFairness(options) => bench::bench_fairness(&root, &options),
-        Job::BenchCompaction(options) => bench::bench_compaction(&root, &options),
         Job::FailOver { count } => bench::fail_over(&root, usize::from(count)),
         Job::Rejoin(options) => bench::rejoin(&root, &options),
     }

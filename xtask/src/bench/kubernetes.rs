@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 
 use super::plot::{Panel, plot};
-use super::setup::{Servers, Setup, SetupOptions, Usage};
+use super::setup::{Servers, Setup, SetupOptions};
 use super::{Report, load_generator};
 use crate::run::output;
 
@@ -62,7 +62,7 @@ fn measure(
     count: u64,
     options: &KubernetesOptions,
 ) -> Result<[f64; 3]> {
-    let (endpoints, pids) = (servers.cluster.endpoints(), servers.cluster.pids());
+    let endpoints = servers.cluster.endpoints();
     let rate = Some(options.rate);
     let mut load = load_generator(&setup.kvraft, "kubernetes", &endpoints, CLIENT_COUNT, rate);
     load.args([format!("--key-space={count}"), format!("--duration={}s", options.seconds)]);
@@ -71,6 +71,6 @@ fn measure(
         ensure!(report.number(failures)? <= 0.0, "{failures} is not zero in {}", report.0);
     }
     let milliseconds = |pointer| report.number(pointer).map(|us| us / 1_000.0);
-    let memory = Usage::of(&pids)?.resident_mib / pids.len() as f64;
+    let memory = servers.resident_mib()?;
     Ok([milliseconds("/latency_us/p99")?, milliseconds("/pages/latency_us/p99")?, memory])
 }

@@ -9,7 +9,7 @@ use tempfile::TempDir;
 use super::PROFILE;
 use crate::cluster::{Cluster, etcdctl};
 use crate::conformance::Go;
-use crate::processes::usage;
+use crate::processes::resident_kib;
 use crate::run::{build_kvraft, need, output, target_folder, wait_for};
 
 /// Raises the quota: with its default of 2 GiB, etcd would reject the puts of a long run.
@@ -39,7 +39,7 @@ pub(super) struct Setup {
     pub(super) has_tls: bool,
     /// Whether a cluster has one server instead of three.
     pub(super) is_single: bool,
-    data_dir: PathBuf,
+    pub(super) data_dir: PathBuf,
 }
 
 /// A cluster whose data is deleted on drop.
@@ -50,6 +50,13 @@ pub(super) struct Servers {
 }
 
 impl Servers {
+    /// Returns the mean resident memory of a server.
+    pub(super) fn resident_mib(&self) -> Result<f64> {
+        let pids = self.cluster.pids();
+        let kib = pids.iter().map(|pid| resident_kib(*pid)).sum::<Result<u64>>()?;
+        Ok(kib as f64 / 1_024.0 / pids.len() as f64)
+    }
+
     /// Ends a server with a signal and restarts it. Returns the seconds until it serves a
     /// linearizable read.
     pub(super) fn restart(&mut self, at: usize, signal: &str) -> Result<f64> {
@@ -101,24 +108,6 @@ impl Setup {
         let leader = cluster.leader()?;
         cluster.known.rotate_left(leader);
         Ok(Servers { name, cluster, _folder: folder })
-    }
-}
-
-/// Combined resource usage of a set of processes.
-pub(super) struct Usage {
-    pub(super) cpu_us: f64,
-    pub(super) resident_mib: f64,
-}
-
-impl Usage {
-    pub(super) fn of(pids: &[u32]) -> Result<Self> {
-        let mut sum = Self { cpu_us: 0.0, resident_mib: 0.0 };
-        for pid in pids {
-            let (cpu_us, resident_kib) = usage(*pid)?;
-            sum.cpu_us += cpu_us as f64;
-            sum.resident_mib += resident_kib as f64 / 1_024.0;
-        }
-        Ok(sum)
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 
 use super::Report;
-use super::setup::{Servers, Setup, SetupOptions, Start, Usage, medians};
+use super::setup::{Servers, Setup, SetupOptions, Start, medians};
 use crate::conformance::Go;
 use crate::processes::written_bytes;
 use crate::run::output;
@@ -114,18 +114,18 @@ impl Bench<'_> {
             load.arg(format!("--duration={}s", self.options.seconds)).args(arguments.split(' '));
             Report::parse(&output(&mut load)?)?.number(pointer)
         };
-        let (rate, put) = ("/operations_per_second", "--operation=put --clients=256");
+        let (rate, put) = ("/operations_per_second", "--load=put");
         let empty = run(&start(&self.setup)?, put, rate)?;
-        let pages = run(servers, "--operation=page --clients=16", rate)?;
+        let pages = run(servers, "--load=page", rate)?;
         let puts = run(servers, put, rate)?;
-        let compact = "--operation=put --clients=1 --compact --duration=10m";
+        let compact = "--load=beside-compaction --duration=2h";
         let slowest_us = run(servers, compact, "/latency_us/max")?;
-        let memory = Usage::of(&servers.cluster.pids())?.resident_mib;
+        let memory = servers.resident_mib()?;
         Ok([pages, puts, empty, slowest_us / 1_000.0, memory, servers.restart(0, "KILL")?])
     }
 
     fn fill(&self, servers: &Servers, keys: u64, value_bytes: u64) -> Result<()> {
-        output(self.load(servers, keys, value_bytes).args(["--operation=fill", "--duration=2h"]))?;
+        output(self.load(servers, keys, value_bytes).args(["--fill", "--duration=2h"]))?;
         std::thread::sleep(SETTLING_TIME);
         Ok(())
     }
