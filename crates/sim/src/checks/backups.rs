@@ -52,7 +52,7 @@ impl Observer for Backups {
             Vec::new()
         };
         let Some(server) = self.prng.pick(&servers).map(|id| &world.servers[id]) else { return };
-        if server.is_damaged || server.has_flipped_records {
+        if exemptions::exempt_if_unrepaired(server, out) {
             return;
         }
         self.left -= 1;

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use kvraft_base::{Entry, EntryKind, Index, MemberId, Members, Term};
 use kvraft_raft::{RoleName, Status};
 
+use super::exemptions;
 use crate::{
     types::Check,
     world::{
@@ -96,6 +97,7 @@ fn check_active_members(
     out: &mut Findings,
 ) {
     let knows_none = status.state_missing && status.membership.index == Index::ZERO;
+    out.counts.add_if(exemptions::DAMAGED_DISK, status.state_missing);
     if knows_none || status.last != ledger.written(status.id).last() {
         return;
     }

@@ -15,7 +15,7 @@ use kvraft_replica::{LaneId, TableIn};
 use kvraft_simdisk::{ContentLoss, CopyCounts, CrashPolicy, NameLoss, SimDisk};
 use kvraft_store::Note;
 
-use super::durability::loss;
+use super::{durability::loss, exemptions};
 use crate::{
     types::{Check, Violation},
     world::{
@@ -90,6 +90,11 @@ impl CrashTrials {
 
 impl Observer for CrashTrials {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
+        if let Notice::Stepping(id, LaneId::Journal | LaneId::Table) | Notice::Started(id) = *notice
+        {
+            // Only counts: a damaged disk gets no trial, and flipped records may be lost.
+            exemptions::exempt_if_unrepaired(&world.servers[&id], out);
+        }
         match *notice {
             Notice::Stepping(id, lane) => self.start_copies(world, id, lane),
             Notice::Wrote { id, lane, outputs, reset } => {

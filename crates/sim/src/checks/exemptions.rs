@@ -3,6 +3,8 @@
 //! Each is a limit of the product, which `docs/reference/guarantees.md` documents. A run counts
 //! the uses under the exemption's name, and `kvraft sim --stats` prints the counts.
 
+use crate::world::{Findings, Server};
+
 macro_rules! exemptions {
     ($($(#[$doc:meta])* $constant:ident: $name:literal,)*) => {
         $($(#[$doc])* pub(crate) const $constant: &str = $name;)*
@@ -22,8 +24,18 @@ exemptions! {
     /// Damage was undone in data that a server has not read yet: an interrupted snapshot, or a
     /// sector that only the simulator's final check reads.
     UNREAD_DAMAGE: "unread-damage",
-    /// A server exited because it found injected damage, or lost entries to it.
+    /// A server exited or failed to start because of injected damage, or lost data to it.
     DAMAGED_DISK: "damaged-disk",
+    /// A read, backup or recovery from one disk was not checked, because it had unrepaired damage.
+    UNREPAIRED_DISK: "unrepaired-disk",
+    /// A server exited, or its table was not checked, after a disk operation had failed.
+    FAILED_DISK: "failed-disk",
+    /// A server that was low on space was not required to lead, replicate or accept puts.
+    LOW_DISK: "low-disk",
+    /// An injected fault spared the journal's last batch, where damage looks like a torn write.
+    TORN_TAIL: "torn-tail",
+    /// A member without its disk delayed a new cluster version, or allowed more elections.
+    LOST_MEMBER: "lost-member",
     /// An initial member that can no longer be admitted was given up.
     STRANDED_FOUNDER: "stranded-founder",
     /// An outdated volume was emptied by hand, because no peer could prove its origin.
@@ -48,6 +60,16 @@ exemptions! {
     OPEN_TRANSFER: "open-transfer",
     /// The backup of a stopped server ended in an uncommitted entry, and was not compared.
     UNCOMMITTED_BACKUP: "uncommitted-backup",
+}
+
+/// Whether a check must skip a server's disk under [`UNREPAIRED_DISK`]. Counts that use.
+pub(super) fn exempt_if_unrepaired(server: &Server, out: &mut Findings) -> bool {
+    out.counts.add_if(UNREPAIRED_DISK, server.is_damaged || server.has_flipped_records)
+}
+
+/// Like [`exempt_if_unrepaired`], but also skips a disk under [`FAILED_DISK`].
+pub(super) fn exempt_if_unreadable(server: &Server, out: &mut Findings) -> bool {
+    exempt_if_unrepaired(server, out) || out.counts.add_if(FAILED_DISK, server.disk.has_failed())
 }
 
 #[cfg(test)]

@@ -17,13 +17,11 @@ impl Observer for Exits {
         match *notice {
             Notice::Exiting(id, fatal) => check_exit(world, id, fatal, out),
             Notice::StartFailed(id, error) => check_start(world, id, error, out),
-            Notice::PairsUnreadable(id, damage) => {
-                let server = &world.servers[&id];
-                if !server.is_damaged && !server.has_flipped_records && !server.disk.has_failed() {
-                    let detail =
-                        format!("server {id} cannot read the pairs of a response: {damage}");
-                    out.fail(Check::Recovery, detail);
-                }
+            Notice::PairsUnreadable(id, damage)
+                if !exemptions::exempt_if_unreadable(&world.servers[&id], out) =>
+            {
+                let detail = format!("server {id} cannot read the pairs of a response: {damage}");
+                out.fail(Check::Recovery, detail);
             }
             _ => {}
         }
@@ -32,9 +30,10 @@ impl Observer for Exits {
 
 /// Whether an injected fault has failed a disk operation. A disk that the server has filled with
 /// its own data is no excuse.
-fn has_injected_failure(world: &World, server: &Server) -> bool {
+fn has_injected_failure(world: &World, server: &Server, out: &mut Findings) -> bool {
     let is_injected = server.has_failure_armed || server.is_filled || server.is_damaged;
-    server.disk.has_failed() && (is_injected || world.conditions().capacity_bytes.is_none())
+    let is_excused = is_injected || world.conditions().capacity_bytes.is_none();
+    out.counts.add_if(exemptions::FAILED_DISK, server.disk.has_failed() && is_excused)
 }
 
 fn check_exit(world: &World, id: MemberId, fatal: &Fatal, out: &mut Findings) {
@@ -59,7 +58,10 @@ fn check_exit(world: &World, id: MemberId, fatal: &Fatal, out: &mut Findings) {
             true
         }
         // An initial member that never had a log entry has arrived too late.
-        Fatal::DiskReplaced { .. } => world.config.auto_rejoin && world.may_wait_for_others(id),
+        Fatal::DiskReplaced { .. } => {
+            let is_late = world.config.auto_rejoin && world.may_wait_for_others(id);
+            out.counts.add_if(exemptions::STRANDED_FOUNDER, is_late)
+        }
         Fatal::Damage(Damage::Lost { .. })
         | Fatal::Table(TableError::Damage(Damage::Lost { .. }))
             if server.is_damaged =>
@@ -68,7 +70,7 @@ fn check_exit(world: &World, id: MemberId, fatal: &Fatal, out: &mut Findings) {
             true
         }
         Fatal::Journal(_) | Fatal::Table(_) | Fatal::Import(_) | Fatal::Damage(Damage::Disk(_)) => {
-            has_injected_failure(world, server)
+            has_injected_failure(world, server, out)
         }
         _ => false,
     };
@@ -81,9 +83,12 @@ fn check_start(world: &World, id: MemberId, error: &ReplicaError, out: &mut Find
     let server = &world.servers[&id];
     let has_lost_data = server.lifecycle == Lifecycle::DataLost;
     let is_justified = match error {
-        _ if has_injected_failure(world, server) => true,
+        _ if has_injected_failure(world, server, out) => true,
         ReplicaError::Store(OpenError::HardStateLost { .. }) => {
-            has_lost_data || is_newest_segment_unreadable(&server.disk)
+            has_lost_data
+                || out
+                    .counts
+                    .add_if(exemptions::DAMAGED_DISK, is_newest_segment_unreadable(&server.disk))
         }
         ReplicaError::Unsupported(_) => !has_lost_data,
         ReplicaError::Store(OpenError::Damaged { .. }) if server.is_damaged && !has_lost_data => {

@@ -8,6 +8,7 @@ use kvraft_base::{Instant, MemberId, Term};
 use kvraft_raft::{Body, RoleName};
 use kvraft_replica::{Frame, LaneId};
 
+use super::exemptions;
 use crate::{
     types::Check,
     world::{Findings, Notice, Observer, World},
@@ -46,7 +47,7 @@ pub(super) struct Hints {
 impl Observer for Hints {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
         match (notice, notice.report()) {
-            (Notice::FrameRead(id, frame), _) => self.on_frame(world, *id, frame),
+            (Notice::FrameRead(id, frame), _) => self.on_frame(world, *id, frame, out),
             (_, Some(&Hint::Arriving(id))) => {
                 self.before = leader_view(world, id).zip(Some(self.has_live_leader(world, id)))
             }
@@ -57,12 +58,14 @@ impl Observer for Hints {
 }
 
 impl Hints {
-    fn on_frame(&mut self, world: &World, to: MemberId, frame: &Bytes) {
+    fn on_frame(&mut self, world: &World, to: MemberId, frame: &Bytes, out: &mut Findings) {
         let Ok(Frame::Raft(messages)) = Frame::decode(frame.clone()) else { return };
         // A server whose disk is nearly full may drop entries before Raft sees their message.
         let may_drop = world.servers.lanes(to).is_some_and(|lanes| lanes.node.is_disk_scarce());
-        let is_of_leader = |body: &Body| match body {
-            Body::Append { entries, .. } => entries.is_empty() || !may_drop,
+        let mut is_of_leader = |body: &Body| match body {
+            Body::Append { entries, .. } => {
+                entries.is_empty() || !out.counts.add_if(exemptions::LOW_DISK, may_drop)
+            }
             _ => matches!(body, Body::Heartbeat { .. }),
         };
         if let Some(message) = messages.iter().rfind(|message| is_of_leader(&message.body)) {

@@ -47,7 +47,7 @@ impl Observer for Idle {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
         match *notice {
             Notice::Tick => out.record(self.check_terms(world)),
-            Notice::Report(report) if report.is::<CalmLoad>() => self.watch(world),
+            Notice::Report(report) if report.is::<CalmLoad>() => self.watch(world, out),
             Notice::Stage(stage) => {
                 out.record(self.check_terms(world));
                 self.allowed = None;
@@ -57,7 +57,7 @@ impl Observer for Idle {
                         out.sometimes.steady += 1;
                         self.until =
                             world.now + world.config.election_timeout * LENGTH_ELECTION_TIMEOUTS;
-                        self.watch(world);
+                        self.watch(world, out);
                     }
                     Stage::Drain => self.until = world.now + world.config.request_time_max(),
                     Stage::Verdict => world
@@ -81,8 +81,9 @@ impl Observer for Idle {
 }
 
 impl Idle {
-    fn watch(&mut self, world: &World) {
-        let is_healthy = world.stage >= Stage::Recovery && has_spare_voters(world);
+    fn watch(&mut self, world: &World, out: &mut Findings) {
+        let is_healthy = world.stage >= Stage::Recovery
+            && !out.counts.add_if(exemptions::LOST_MEMBER, !has_spare_voters(world));
         let most = if is_healthy { TERM_COUNT_MAX_HEALTHY } else { TERM_COUNT_MAX_BROKEN };
         self.allowed = Some((term_max(world), most));
     }

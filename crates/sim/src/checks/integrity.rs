@@ -1,17 +1,22 @@
 //! Checks that damage is detected and repaired, and that the `CORRUPT` alarm is raised for a real
 //! divergence and for nothing else.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use kvraft_base::{Instant, MemberId, checksum_seeded};
 use kvraft_kv::AlarmKind;
-use kvraft_replica::{Frame, IntegrityEvent};
+use kvraft_replica::{DamageStatus, Frame, IntegrityEvent};
 
 use super::states::States;
 use crate::{
     types::{Check, Violation},
-    world::{Findings, Notice, Observer, Server, Stage, World, has_table_damage},
+    world::{
+        Findings, Notice, Observer, Server, Stage, World, announces_rebuild, has_table_damage,
+    },
 };
 
 /// The time allowed for raising the `CORRUPT` alarm, in intervals between hash comparisons. It is
@@ -27,6 +32,8 @@ pub(super) struct Integrity {
     diverging: Option<(MemberId, Instant)>,
     /// The scrub passes that each server has finished since the fault phase.
     pass_counts: BTreeMap<MemberId, u32>,
+    /// The running servers whose disk has had damage or a failure, and so may rebuild their table.
+    damaged: BTreeSet<MemberId>,
 }
 
 fn is_alarmed(world: &World) -> bool {
@@ -50,6 +57,15 @@ impl Observer for Integrity {
             {
                 *self.pass_counts.entry(id).or_default() += 1;
             }
+            Notice::Wrote { id, outputs, .. } => {
+                let it = &world.servers[&id];
+                if it.is_damaged || it.has_flipped_records || it.disk.has_failed() {
+                    self.damaged.insert(id);
+                } else if announces_rebuild(outputs) && !self.damaged.contains(&id) {
+                    out.fail(Check::Recovery, format!("server {id} rebuilds an undamaged table"));
+                }
+            }
+            Notice::Ended(id) => _ = self.damaged.remove(&id),
             Notice::Stage(Stage::Divergence) => {
                 let deadline = world.now + world.config.scrub_interval * ALARM_INTERVALS_MAX;
                 self.diverging = world
@@ -88,6 +104,13 @@ impl Observer for Integrity {
             && world.members_in_use().iter().any(is_unread)
         {
             return Some((Check::DamageIsRepaired, "a damaged table is not scrubbed"));
+        }
+        let reports_damage = |id: &MemberId| {
+            let status = world.servers.lanes(*id).map(|it| it.table.damage_status());
+            status.is_some_and(|status| status != DamageStatus::default())
+        };
+        if world.stage == Stage::Drain && world.members_in_use().iter().any(reports_damage) {
+            return Some((Check::DamageIsRepaired, "a server still reports damage"));
         }
         let (id, deadline) = self.diverging.filter(|_| !is_alarmed(world))?;
         // A snapshot may have replaced the diverged state.

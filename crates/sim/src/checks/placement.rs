@@ -33,8 +33,10 @@ impl Observer for Placement {
             Notice::Raft(id, RaftEvent::HigherPriorityFound { peer, .. }) => {
                 self.on_transfer(world, id, *peer, out)
             }
-            Notice::Stage(Stage::Cleanup) if is_misplaced(world) => {
-                out.counts.add(exemptions::BREAKING_CONNECTIONS, 1)
+            Notice::Stage(Stage::Cleanup | Stage::Idle) => {
+                let is_excused = preferred_voters(world).any(|id| is_low_on_space(world, id));
+                out.counts.add_if(exemptions::LOW_DISK, is_excused);
+                out.counts.add_if(exemptions::BREAKING_CONNECTIONS, is_misplaced(world));
             }
             _ => {}
         }
@@ -42,9 +44,8 @@ impl Observer for Placement {
 
     fn awaits(&self, world: &World) -> Option<(Check, &'static str)> {
         // Corrupt frames keep closing connections, so a voter may never stay ready long enough.
-        let is_due = world.stage == Stage::Recovery
-            && world.config.network.corrupt_ppm == 0
-            && is_misplaced(world);
+        let is_due =
+            is_checked(world.stage) && world.config.network.corrupt_ppm == 0 && is_misplaced(world);
         is_due.then_some((
             Check::PreferredVoterLeads,
             "a voter has a higher priority than the leader",
@@ -54,22 +55,33 @@ impl Observer for Placement {
     fn time_needed(&self, world: &World) -> Duration {
         // Allow for three leadership transfers: one may go to a voter of intermediate priority, and
         // one may fail, before the last reaches the preferred voter.
-        let is_used = world.stage == Stage::Recovery && !world.config.leader_priorities.is_empty();
+        let is_used = is_checked(world.stage) && !world.config.leader_priorities.is_empty();
         world.config.election_timeout * if is_used { WAIT_ELECTION_TIMEOUTS_MAX * 3 } else { 0 }
     }
 }
 
+/// A voter that is short of space during recovery must take over once space has been freed.
+fn is_checked(stage: Stage) -> bool {
+    matches!(stage, Stage::Recovery | Stage::Service)
+}
+
+/// Whether a server reports low space and its simulated disk has a capacity limit.
+pub(super) fn is_low_on_space(world: &World, id: MemberId) -> bool {
+    world.servers.lanes(id).is_some_and(|it| it.node.is_disk_low())
+        && world.servers[&id].disk.trouble().is_bounded
+}
+
+/// The voters whose priority exceeds the leader's.
+fn preferred_voters(world: &World) -> impl Iterator<Item = MemberId> {
+    let own = world.leader().map(|id| world.config.leader_priority(id));
+    let voters = world.ledger.committed_members().1.voters().to_vec();
+    voters.into_iter().filter(move |id| {
+        !world.is_lost(*id) && own.is_some_and(|own| world.config.leader_priority(*id) > own)
+    })
+}
+
 fn is_misplaced(world: &World) -> bool {
-    let Some(own) = world.leader().map(|id| world.config.leader_priority(id)) else { return false };
-    // A voter that is short of space does not take over.
-    let is_short = |id| {
-        world.conditions().capacity_bytes.is_some()
-            && world.servers.lanes(id).is_some_and(|it| it.node.is_disk_scarce())
-    };
-    let is_better = |id: &MemberId| {
-        !world.is_lost(*id) && !is_short(*id) && world.config.leader_priority(*id) > own
-    };
-    world.ledger.committed_members().1.voters().iter().any(is_better)
+    preferred_voters(world).any(|id| !is_low_on_space(world, id))
 }
 
 impl Placement {

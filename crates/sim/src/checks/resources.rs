@@ -7,7 +7,7 @@ use bytes::Bytes;
 use kvraft_base::MemberId;
 use kvraft_kv::{Query, RangeRequest, ReadCursor, Stats, WorkBudget};
 
-use super::{space::table_size_bytes_max, states::States};
+use super::{exemptions, space::table_size_bytes_max, states::States};
 use crate::{
     types::Check,
     world::{Findings, Notice, Observer, Server, Stage, World, as_server},
@@ -55,7 +55,10 @@ impl Observer for Resources {
             let key_count = READ_KEY_COUNT_MAX + model.events(compacted, compacted).count();
             let work_bytes = key_count * (KEY_WORK_BYTES + size_bytes);
             for id in world.members_in_use() {
-                if exceeds_work(&world.servers[&id], reclaimed, work_bytes) {
+                let server = &world.servers[&id];
+                if !out.counts.add_if(exemptions::UNREPAIRED_DISK, server.is_damaged)
+                    && exceeds_work(server, reclaimed, work_bytes)
+                {
                     let detail = format!(
                         "server {id} visits compacted keys to read from {:?}",
                         reclaimed.key
@@ -100,7 +103,7 @@ fn exceeds_work(
     Reclaimed { key, range_end, .. }: &Reclaimed,
     work_bytes: usize,
 ) -> bool {
-    let Some(lanes) = server.lanes.as_ref().filter(|_| !server.is_damaged) else { return false };
+    let Some(lanes) = &server.lanes else { return false };
     let range = RangeRequest {
         key: key.clone(),
         range_end: range_end.clone(),

@@ -13,7 +13,7 @@ use kvraft_base::{MemberId, Ticket};
 use kvraft_kv::{Command, Response, Stats};
 use kvraft_replica::{ClientRequest, Failure, LaneId, Outcome};
 
-use super::states::States;
+use super::{exemptions, states::States};
 use crate::{
     model::adds_data,
     trace::brief,
@@ -77,7 +77,10 @@ impl Observer for SpaceRejections {
             }
             // Every server has served a write.
             Notice::Stage(Stage::Idle) => self.was_full = may_be_full(world),
-            Notice::Stage(Stage::Verdict) if world.config.is_steady && !may_exceed_quota(world) => {
+            Notice::Stage(Stage::Verdict)
+                if world.config.is_steady
+                    && !out.counts.add_if(exemptions::TINY_QUOTA, may_exceed_quota(world)) =>
+            {
                 let refuses = |id: &MemberId| {
                     world
                         .servers
@@ -119,7 +122,7 @@ impl SpaceRejections {
         let wrong = match &request {
             Some(request) if !adds_data(request) => "it writes no value",
             _ if !self.was_full && !may_be_full(world) => "no disk or table is full",
-            _ => return,
+            _ => return out.counts.add(exemptions::LOW_DISK, 1),
         };
         out.fail(
             Check::RoomIsUsed,

@@ -219,8 +219,7 @@ impl States {
         let (kv, table) = (lanes.machine.kv(), lanes.machine.reader());
         // This check reads the disk without the server's repair, so mend the bad sectors that the
         // server never read. Damage that it detected must already be repaired.
-        let [damaged_record_count, ..] = lanes.table.damage_status().piece_counts;
-        if server.is_damaged && damaged_record_count == 0 {
+        if server.is_damaged && lanes.table.damage_status().piece_counts == [0; 3] {
             out.counts.add(exemptions::UNREAD_DAMAGE, 1);
             server.disk.mend_sectors();
         }

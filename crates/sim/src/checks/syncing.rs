@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use kvraft_base::{Index, Instant, MemberId, Term};
 use kvraft_raft::Status;
 
-use super::progress::time_limit;
+use super::{exemptions, placement::is_low_on_space, progress::time_limit};
 use crate::{
     network::Endpoint,
     types::Check,
@@ -31,11 +31,11 @@ impl Observer for Syncing {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
         let Notice::Tick = notice else { return };
         let before = std::mem::take(&mut self.0);
-        let Some(leader) = world.leader().filter(|id| is_healthy(world, *id)) else { return };
+        let Some(leader) = world.leader().filter(|id| is_healthy(world, *id, out)) else { return };
         let status = |id| world.servers.lanes(id).expect("it is healthy").node.raft().own_status();
         let Status { term, last, .. } = status(leader);
         for id in world.ledger.members_of(leader).1.ids() {
-            if id == leader || !is_healthy(world, id) || !are_connected(world, leader, id) {
+            if id == leader || !is_healthy(world, id, out) || !are_connected(world, leader, id) {
                 continue;
             }
             let epoch =
@@ -67,16 +67,15 @@ impl Observer for Syncing {
 }
 
 /// Whether a server runs and has space. A repair does not shorten a slowed step.
-fn is_healthy(world: &World, id: MemberId) -> bool {
+fn is_healthy(world: &World, id: MemberId, out: &mut Findings) -> bool {
     let Some(lanes) = world.servers.lanes(id) else { return false };
     let server = &world.servers[&id];
     !server.paused
         && !server.disk_hangs
         && server.hung_lane.is_none()
-        && !server.is_filled
         && (world.has_slow_fault(id) || lanes.slowed_until <= world.now)
-        && !(world.conditions().capacity_bytes.is_some() && lanes.node.is_disk_low())
         && world.repairs.is_repaired(id)
+        && !out.counts.add_if(exemptions::LOW_DISK, server.is_filled || is_low_on_space(world, id))
 }
 
 fn slowness(world: &World, id: MemberId) -> u32 {

@@ -19,7 +19,7 @@ use kvraft_simdisk::{CrashPolicy, SimDisk};
 use kvraft_store::{Options, Table};
 
 use super::{
-    contents,
+    contents, exemptions,
     states::{States, compare_records},
 };
 use crate::{
@@ -92,10 +92,9 @@ impl TableTrials {
         outputs: &[LaneOutput],
         out: &mut Findings,
     ) {
-        let Some(lanes) = world.servers.lanes(id).filter(|_| can_try(world, &world.servers[&id]))
-        else {
-            return;
-        };
+        let server = &world.servers[&id];
+        let is_tried = can_try(world, server) && !exemptions::exempt_if_unreadable(server, out);
+        let Some(lanes) = world.servers.lanes(id).filter(|_| is_tried) else { return };
         let applied = lanes.table.checkpointed();
         let is_indexed = |it: &LaneOutput| matches!(it, LaneOutput::Machine(MachineIn::Indexed(_)));
         if lanes.table.is_migrating() && self.migration_trials_left > 0 {
@@ -171,10 +170,7 @@ impl TableTrials {
 
 fn can_try(world: &World, server: &Server) -> bool {
     server.lifecycle == Lifecycle::InUse
-        && !server.is_damaged
-        && !server.has_flipped_records
         && server.tamper.is_none()
-        && !server.disk.has_failed()
         && world.ledger.agreed().len() <= ENTRY_COUNT_MAX
         && world.ledger.size_bytes <= LOG_SIZE_BYTES_MAX
 }

@@ -4,6 +4,7 @@ use kvraft_base::{Index, MemberId};
 use kvraft_kv::{Unsupported, VERSION_STORAGE};
 use kvraft_replica::{Fatal, LaneId, ReplicaError};
 
+use super::exemptions;
 use crate::{
     plan::Build,
     types::{Check, Violation},
@@ -22,6 +23,12 @@ impl Observer for VersionSupport {
             Notice::Exiting(id, Fatal::Unsupported(it))
             | Notice::StartFailed(id, ReplicaError::Unsupported(it)) => {
                 check_refusal(world, id, *it)
+            }
+            Notice::Stage(Stage::Cleanup) => {
+                let is_old = world.ledger.model.newest().version < versions_of(Build::New).newest;
+                let members = world.ledger.committed_members().1.ids();
+                let has_lost = members.iter().any(|id| world.is_lost(*id));
+                return out.counts.add(exemptions::LOST_MEMBER, (is_old && has_lost).into());
             }
             _ => return,
         };

@@ -92,7 +92,7 @@ impl ColdRot {
         world.find_repaired();
         let reachable = reachable_members(world, None);
         let [members] = &reachable[..] else {
-            return Err("had no effect: a membership change is pending");
+            return Err(spare(world, "had no effect: a membership change is pending"));
         };
         if world.config.scrub_interval.is_zero()
             || world.ledger.model.newest().version < VERSION_STORAGE

@@ -283,7 +283,7 @@ fn record(world: &mut World, event: &CoordEvent) {
         CoordEvent::NewLeader(id) => ("CoordinatorSawLeader", format!("server {id} leads")),
         CoordEvent::Hinted { server, failed, .. } => {
             world.sometimes.hints += 1;
-            ("CoordinatorHint", format!("server {server} is told that {failed} is dead"))
+            ("CoordinatorHint", format!("server {server} receives a hint that {failed} has failed"))
         }
         _ => return,
     };

@@ -72,6 +72,8 @@ struct PeerView {
     arbiter: Arbiter,
     /// The last time at which the original was reachable, on the clock of the view's server.
     original_seen_at: Instant,
+    /// The incarnation whose claim was last accepted.
+    accepted: Option<u64>,
 }
 
 struct Copies {
@@ -126,7 +128,8 @@ impl Copies {
     fn is_duplicate(&mut self, world: &mut World, server: MemberId, copy: StartedCopy) -> bool {
         let (member, now) = (copy.member, world.local_time(server));
         let original = self.probe_original(world, server, member);
-        let new = || PeerView { arbiter: Arbiter::new(GRACE), original_seen_at: now };
+        let new =
+            || PeerView { arbiter: Arbiter::new(GRACE), original_seen_at: now, accepted: None };
         let view = self.views.entry((server, member)).or_insert_with(new);
         if original != Occupant::Absent {
             view.original_seen_at = now;
@@ -154,10 +157,13 @@ impl Copies {
                 is_holder_connected,
             };
             // An accepted copy stays the holder until the original responds and claims its id.
-            let stays_holder = view.arbiter.holder() == Some(incarnation);
+            let stays_holder = copy.is_some() && view.accepted == Some(incarnation);
             let decision = view.arbiter.decide(now, &claim);
-            let is_original_gone = stays_holder || view.original_seen_at + GRACE <= now;
-            world.report(&ClaimDecided { server, member, copy, is_original_gone, decision });
+            view.accepted = decision.is_ok().then_some(incarnation).or(view.accepted);
+            if !stays_holder {
+                let is_original_gone = view.original_seen_at + GRACE <= now;
+                world.report(&ClaimDecided { server, member, copy, is_original_gone, decision });
+            }
             is_duplicate |= copy.is_some() && matches!(decision, Err(ClaimError::Duplicate { .. }));
         }
         is_duplicate

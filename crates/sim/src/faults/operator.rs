@@ -277,7 +277,10 @@ impl Operators {
             return Err("had no effect: no member matches the change");
         }
         let open_count = world.observer::<ChangeRequests>().open().count();
-        if open_count >= OPEN_COUNT_MAX || !leaves_quorums(world, &changes) {
+        if open_count >= OPEN_COUNT_MAX {
+            return Err("had no effect: too many membership changes are pending");
+        }
+        if !leaves_quorums(world, &changes) {
             world.sometimes.change_forbidden += 1;
             return Err(spare(world, UNSAFE_CHANGE));
         }

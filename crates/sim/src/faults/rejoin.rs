@@ -30,7 +30,7 @@ use kvraft_simdisk::SimDisk;
 use self::old_data::OldData;
 use super::tolerance::{NEEDS_DATA, is_healthy, may_wipe, spare};
 use crate::{
-    checks::{ChangeReport, Observed, RejoinReport},
+    checks::{ChangeReport, Observed, RejoinReport, exemptions},
     network::Endpoint,
     plan::{Fault, Target},
     world::{
@@ -180,8 +180,20 @@ impl Machines {
         (matches!(volume, Volume::Data) && has_data).then_some(*server)
     }
 
+    /// Like `server_with_data`, but counts the exemption if only damage rules the server out.
+    fn server_to_lose(
+        &self,
+        world: &mut World,
+        machine: MemberId,
+    ) -> Result<MemberId, &'static str> {
+        let Machine { volume, server, .. } = &self.all[&machine];
+        let has_log = matches!(volume, Volume::Data) && world.ledger.has_log(*server);
+        let found = self.server_with_data(world, machine);
+        found.ok_or_else(|| if has_log { spare(world, NO_DATA) } else { NO_DATA })
+    }
+
     fn wipe(&mut self, world: &mut World, machine: MemberId) -> Result<(), &'static str> {
-        let id = self.server_with_data(world, machine).ok_or(NO_DATA)?;
+        let id = self.server_to_lose(world, machine)?;
         if !may_wipe(world, id) {
             return Err(spare(world, NEEDS_DATA));
         }
@@ -191,10 +203,10 @@ impl Machines {
     }
 
     fn unmount(&mut self, world: &mut World, machine: MemberId) -> Result<(), &'static str> {
-        let id = self.server_with_data(world, machine).ok_or(NO_DATA)?;
+        let id = self.server_to_lose(world, machine)?;
         let mut others = self.all.keys().filter(|other| **other != machine);
         if !others.any(|other| self.server_with_data(world, *other).is_some()) {
-            return Err("had no effect: no other machine has data");
+            return Err(spare(world, "had no effect: no other machine has data"));
         }
         world.sometimes.volumes_unmounted += 1;
         world.crash(id);
@@ -236,8 +248,9 @@ impl Machines {
                 world.network.reconnect(Endpoint::Server(*server));
                 // `remount` fails only if the volume was wiped. The machine then starts again with
                 // an empty volume.
-                if self.remount(world, machine).is_err() {
-                    self.set_volume(world, machine, Volume::Empty);
+                match self.remount(world, machine) {
+                    Ok(()) => world.counts.add(exemptions::QUORUM_NEEDS_DATA, 1),
+                    Err(_) => self.set_volume(world, machine, Volume::Empty),
                 }
             }
         }

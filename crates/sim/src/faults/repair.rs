@@ -96,6 +96,7 @@ impl Repair {
         {
             self.draw_majority(world, &members)
         } else {
+            world.counts.add_if(exemptions::QUORUM_NEEDS_DATA, world.config.leave_broken);
             members.iter().copied().collect()
         };
         add_needed(world, &mut repaired);
@@ -136,6 +137,7 @@ impl Repair {
             }
             repaired.insert(*id);
         }
+        world.counts.add_if(exemptions::QUORUM_NEEDS_DATA, repaired.len() as u64 > wanted);
         repaired
     }
 

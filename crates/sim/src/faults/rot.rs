@@ -18,6 +18,7 @@ use kvraft_store::{DumpItem, dump};
 
 use super::tolerance::{NEEDS_DATA, can_others_lead, may_lose, may_wipe, spare};
 use crate::{
+    checks::exemptions,
     plan::{Decay, Fault, Part},
     world::{
         Actor, Lifecycle, Registration, Signal, World, has_journal_damage, record_segments,
@@ -93,6 +94,7 @@ fn rot(
     let disk = world.servers[&id].disk.reboot();
     let mut prng = Prng::new(draw);
     let place = choose(&disk, part, &mut prng).ok_or(ONLY_CRASHED)?;
+    world.counts.add_if(exemptions::TORN_TAIL, place.is_newest);
     let is_hit = match decay {
         Decay::Flip => choose_byte(&disk, &place, &mut prng)
             .is_some_and(|offset| disk.damage(&place.path, offset, 1 << prng.below(8))),

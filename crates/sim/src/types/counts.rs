@@ -13,6 +13,12 @@ impl Counts {
         }
     }
 
+    /// Counts one use of `name` if `applies`, and returns `applies`.
+    pub(crate) fn add_if(&mut self, name: &'static str, applies: bool) -> bool {
+        self.add(name, applies.into());
+        applies
+    }
+
     pub(crate) fn get(&self, name: &str) -> u64 {
         self.0.get(name).copied().unwrap_or(0)
     }

@@ -65,8 +65,11 @@ fn timeout(world: &World) -> Duration {
 
 impl Service {
     fn send(world: &mut World, server: MemberId, is_write: bool) {
-        let ask = if is_write && world.stage == Stage::Quorum {
-            // The store may still be full, and then admits only deletions.
+        // Before the cleanup, the store may be full, and then admits only deletions.
+        let is_limited =
+            world.config.quota > 0 || world.servers.values().any(|it| it.disk.trouble().is_bounded);
+        let may_be_full = is_write && is_limited && world.stage == Stage::Quorum;
+        let ask = if world.counts.add_if(exemptions::LOW_DISK, may_be_full) {
             CallRequest::Write(Request::DeleteRange(DeleteRangeRequest {
                 key: "last".into(),
                 ..DeleteRangeRequest::default()

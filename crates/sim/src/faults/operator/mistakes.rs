@@ -10,7 +10,10 @@
 
 use kvraft_base::{Disk, MemberId, Prng};
 
-use crate::world::{Lifecycle, World, segments};
+use crate::{
+    checks::exemptions,
+    world::{Lifecycle, World, segments},
+};
 
 /// The defect of the disk on which a server is restarted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,7 +36,10 @@ const MISTAKES: [Mistake; 4] =
 pub(super) fn lose_disk(world: &mut World, id: MemberId, prng: &mut Prng) {
     let mistake = prng.one_of(&MISTAKES);
     let draw = prng.next_u64();
-    let is_made = prng.chance(1, 2) && may_restart_on_lost_disk(world, id);
+    let is_drawn = prng.chance(1, 2);
+    let is_made = is_drawn && may_restart_on_lost_disk(world, id);
+    let is_founder = id.0 <= world.config.servers && world.ledger.has_log(id);
+    world.counts.add_if(exemptions::QUORUM_NEEDS_DATA, is_drawn && !is_made && is_founder);
     world.destroy(id);
     if !is_made {
         return;
