@@ -75,21 +75,29 @@ impl TableLane {
         }
     }
 
-    /// Whether the rows of an index step fit. A step that only deletes rows is never postponed,
-    /// because it frees pages.
+    /// Whether an index step fits. One that reuses free pages still needs half of the margin,
+    /// because a page that was never written is not allocated on disk. Needing only half lets it
+    /// free space while checkpoints are postponed.
     pub(super) fn fits_index_step(&self, step: &IndexStep) -> Result<bool, TableError> {
         let puts = step.ops.iter().filter(|op| matches!(op, TableOp::Put { .. }));
         // A row may fill only half of its pages, and the free pages are only an estimate.
         let size_bytes = 2 * puts.map(TableOp::size_bytes).sum::<usize>() as u64;
         match size_bytes.saturating_sub(self.table.file_space().free_bytes() / 2) {
-            0 => Ok(true),
+            _ if step.ops.is_empty() => Ok(true),
+            0 => self.has_room_for(self.margin_bytes() / 2),
             size_bytes => self.fits(size_bytes),
         }
     }
 
     pub(super) fn fits(&self, size_bytes: u64) -> Result<bool, TableError> {
-        let reserve = self.options.reserve_size_bytes;
-        let margin_bytes = (reserve / MARGIN_PART).min(MARGIN_BYTES_MAX);
-        Ok(reserve == 0 || make_room(&*self.disk, size_bytes + margin_bytes)?)
+        self.has_room_for(size_bytes + self.margin_bytes())
+    }
+
+    fn margin_bytes(&self) -> u64 {
+        (self.options.reserve_size_bytes / MARGIN_PART).min(MARGIN_BYTES_MAX)
+    }
+
+    fn has_room_for(&self, size_bytes: u64) -> Result<bool, TableError> {
+        Ok(self.options.reserve_size_bytes == 0 || make_room(&*self.disk, size_bytes)?)
     }
 }
