@@ -16,6 +16,7 @@
 //! - recording does not change a lane's behaviour;
 //! - a replay needs only the recording: opaque payloads are replaced with zeroes of the same length
 //!   ([`kvraft_base::blank`]), and rows read while applying are recorded as inputs;
+//! - a segment without the state of `MachineLane` also omits large values;
 //! - malformed data yields an error with an offset. A forged file may decode to an impossible state
 //!   that fails one of a lane's assertions. [`replay()`] catches that panic.
 //!
@@ -23,6 +24,7 @@
 
 mod digest;
 mod inputs;
+mod omitted;
 mod playback;
 mod redact;
 mod replay;

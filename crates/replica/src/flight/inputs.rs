@@ -7,6 +7,7 @@ use kvraft_base::{
 };
 use kvraft_kv::{DiskDemand, LeaseTime, Query, RequestLimits};
 
+use super::omitted::{Omissions, map_frame, map_proposal};
 use crate::{
     frame::{
         CHUNK_HEAD_BYTES, Frame, LeaseRequest, SnapshotChunk, decode_changes, decode_lease_time,
@@ -14,6 +15,9 @@ use crate::{
     },
     lane_output::{ClientRequest, MachineIn, NodeIn, NotSent},
 };
+
+const KIND_SHORTENED_PROPOSAL: u8 = 60;
+const KIND_SHORTENED_FRAME: u8 = 61;
 
 /// Appends a node input. Returns false, and writes nothing, if the input carries a snapshot's
 /// state, which is never recorded.
@@ -91,6 +95,24 @@ pub(super) fn encode_node(input: &NodeIn, writer: &mut Writer) -> bool {
     true
 }
 
+/// Appends an input without its large values. Returns false, and writes nothing, if it has none.
+pub(super) fn encode_shortened(
+    input: &NodeIn,
+    omissions: &mut Omissions,
+    writer: &mut Writer,
+) -> bool {
+    let (kind, number, shortened) = match input {
+        NodeIn::Client { ticket, request: ClientRequest::Propose(command) } => {
+            (KIND_SHORTENED_PROPOSAL, ticket.0, omissions.shorten(command, map_proposal))
+        }
+        NodeIn::Frame { from, frame } => {
+            (KIND_SHORTENED_FRAME, from.0, omissions.shorten(frame, map_frame))
+        }
+        _ => return false,
+    };
+    shortened.inspect(|it| it.encode(writer.u8(kind).u64(number))).is_some()
+}
+
 fn encode_request(ticket: Ticket, request: &ClientRequest, writer: &mut Writer) {
     match request {
         ClientRequest::Propose(command) => _ = writer.u8(1).u64(ticket.0).bytes(command),
@@ -149,7 +171,10 @@ fn decode_fetched(reader: &mut Reader) -> Result<Entry, DecodeError> {
     Ok(entry)
 }
 
-pub(super) fn decode_node(reader: &mut Reader) -> Result<NodeIn, DecodeError> {
+pub(super) fn decode_node(
+    reader: &mut Reader,
+    omissions: &mut Omissions,
+) -> Result<NodeIn, DecodeError> {
     let id = |reader: &mut Reader| reader.u64("member").map(MemberId);
     Ok(match reader.u8("input")? {
         kind @ 1..=4 => {
@@ -203,12 +228,16 @@ pub(super) fn decode_node(reader: &mut Reader) -> Result<NodeIn, DecodeError> {
         },
         23 => NodeIn::InstallRefused(Position::decode(reader)?),
         24 => NodeIn::LeaderSuspected,
-        kind => decode_later(kind, reader)?,
+        kind => decode_later(kind, reader, omissions)?,
     })
 }
 
 /// Decodes the input kinds that were added in later versions.
-fn decode_later(kind: u8, reader: &mut Reader) -> Result<NodeIn, DecodeError> {
+fn decode_later(
+    kind: u8,
+    reader: &mut Reader,
+    omissions: &mut Omissions,
+) -> Result<NodeIn, DecodeError> {
     Ok(match kind {
         26 => NodeIn::Version {
             version: reader.u32("cluster version")?,
@@ -244,6 +273,14 @@ fn decode_later(kind: u8, reader: &mut Reader) -> Result<NodeIn, DecodeError> {
         },
         50 => NodeIn::Diverged(MemberId(reader.u64("member")?)),
         40 => NodeIn::Limits(RequestLimits::decode(reader)?),
+        KIND_SHORTENED_PROPOSAL => NodeIn::Client {
+            ticket: Ticket(reader.u64("ticket")?),
+            request: ClientRequest::Propose(omissions.restore(reader, map_proposal)?),
+        },
+        KIND_SHORTENED_FRAME => NodeIn::Frame {
+            from: MemberId(reader.u64("member")?),
+            frame: omissions.restore(reader, map_frame)?,
+        },
         other => return Err(DecodeError::Unknown { what: "input", value: u64::from(other) }),
     })
 }

@@ -12,7 +12,7 @@ use kvraft_kv::Kv;
 use kvraft_raft::Status;
 
 use super::{Cut, Difference, Follows, Replay, Segment, SegmentError, Step};
-use crate::{LaneOutput, MachineIn, MachineLane, NodeIn, Now};
+use crate::{LaneOutput, MachineLane, NodeIn, Now};
 
 /// A segment and its file name.
 #[derive(Clone, Debug)]
@@ -184,7 +184,7 @@ fn begin(
     if header.follows == Follows::Nothing
         && let Some(mut replay) = running
     {
-        let met = catch_unwind(AssertUnwindSafe(|| replay.meet(&image)));
+        let met = catch_unwind(AssertUnwindSafe(|| replay.enter_segment(image)));
         let difference = met.unwrap_or(Some(Difference::Border));
         outcome.borders += u64::from(difference.is_none());
         outcome.divergence = difference.map(|what| Divergence {
@@ -225,9 +225,8 @@ fn play(
     let has_end = step.end.is_some();
     let diverged = |what| Divergence { file: named.name.clone(), offset, turn: number, what };
     outcome.turns += 1;
-    let is_indexed = step.turn.machine.iter().any(|input| matches!(input, MachineIn::Indexed(_)));
-    if is_indexed && replay.machine().is_some() {
-        let why = "the key index moved to the disk: only consensus is replayed from there on";
+    if let Some(reason) = step.turn.machine_stop_reason().filter(|_| replay.machine().is_some()) {
+        let why = format!("{reason}: only consensus is replayed from there on");
         outcome.notes.push(format!("{}, turn {number}: {why}", named.name));
     }
     let played = catch_unwind(AssertUnwindSafe(|| {

@@ -64,9 +64,10 @@ pub fn redacted(segment: &Segment, redaction: Redaction) -> Result<Vec<u8>, Segm
 }
 
 fn encode_step(step: Step, redaction: Redaction, writer: &mut Writer) {
-    let Step { turn: Turn { now, node, machine }, end, offset: _ } = step;
+    let Step { turn: Turn { now, node, machine, has_omitted_values: _ }, end, offset: _ } = step;
     let node: Vec<NodeIn> = node.into_iter().map(|input| redact_input(input, redaction)).collect();
-    encode_turn(now, &node, &machine, writer);
+    let omits_values = true; // A redacted segment has no machine.
+    encode_turn(now, &node, &machine, omits_values, writer);
     if let Some(End { node, machine: _, state_hash: _, rows: _ }) = end {
         encode_end(&End { node, machine: 0, state_hash: None, rows: Vec::new() }, writer);
     }

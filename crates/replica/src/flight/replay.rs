@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use kvraft_kv::Redaction;
 use kvraft_raft::Status;
 
 use super::{Image, Turn, digest, segment::Step, turns::End};
@@ -101,18 +102,17 @@ impl Replay {
 
     /// Replays one recorded turn.
     pub fn play(&mut self, step: Step) -> Played {
-        let Step { turn: Turn { now, node: mut inbox, machine: mut machine_inbox }, end, .. } =
-            step;
+        if step.turn.machine_stop_reason().is_some() {
+            self.machine = None;
+        }
+        let Step {
+            turn: Turn { now, node: mut inbox, machine: mut machine_inbox, .. }, end, ..
+        } = step;
         let (mut sent, mut answered) = (Vec::new(), Vec::new());
         self.node.step(now, &mut inbox, &mut sent);
         let node_digest = digest::of_node(&self.node, &sent);
         let mut machine_digest = None;
         let mut unread = 0;
-        // Stop replaying `MachineLane` once its key index has moved to the disk, because the index
-        // rows that it then reads are not recorded.
-        if machine_inbox.iter().any(|input| matches!(input, MachineIn::Indexed(_))) {
-            self.machine = None;
-        }
         if let Some(machine) = &mut self.machine {
             machine_inbox.extend(sent.iter().filter_map(committed));
             machine.replay(end.as_ref().map_or_else(Vec::new, |end| end.rows.clone()));
@@ -149,12 +149,37 @@ impl Replay {
         ((was != is).then_some(Difference::State(was, is)), 3)
     }
 
-    /// Compares the current state with the next segment's image. The machine is compared only if
-    /// that image includes it.
-    pub fn meet(&mut self, next: &Image) -> Option<Difference> {
-        let machine = self.machine.as_ref().filter(|_| next.has_machine());
-        let now = Image { node: self.node.image()?, machine: machine.map(MachineLane::image) };
-        (now.encode() != next.encode()).then_some(Difference::Border)
+    /// Compares the current state with the next segment's image; the machine only if both have it.
+    /// If only the image has a machine, the replay restarts from the image.
+    pub fn enter_segment(&mut self, next: Image) -> Option<Difference> {
+        let Image { node: mut next_node, machine: next_machine } = next;
+        let mut recorded = Image { node: next_node.image()?, machine: next_machine };
+        let mut replayed = Image { node: self.node.image()?, machine: None };
+        let mut resumed = None;
+        if let Some(machine) = &self.machine {
+            replayed.machine = recorded.has_machine().then(|| machine.image());
+        } else {
+            // The replayed log may hold zeroes in place of large values.
+            replayed.node.redact(Redaction::Values);
+            recorded.node.redact(Redaction::Values);
+            resumed = recorded.machine.take();
+        }
+        let difference = (replayed.encode() != recorded.encode()).then_some(Difference::Border);
+        if resumed.is_some() {
+            *self = Self::new(Image { node: next_node, machine: resumed });
+        }
+        difference
+    }
+}
+
+impl Turn {
+    /// The reason why the machine cannot be replayed from this turn on, if there is one.
+    pub(super) fn machine_stop_reason(&self) -> Option<&'static str> {
+        // The index rows that the machine reads from the disk are not recorded.
+        if self.machine.iter().any(|input| matches!(input, MachineIn::Indexed(_))) {
+            return Some("the key index moved to the disk");
+        }
+        self.has_omitted_values.then_some("large values were not recorded")
     }
 }
 

@@ -7,7 +7,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     digest,
-    inputs::{decode_list, decode_machine, decode_node, encode_machine, encode_node},
+    inputs::{
+        decode_list, decode_machine, decode_node, encode_machine, encode_node, encode_shortened,
+    },
+    omitted::Omissions,
 };
 use crate::{
     lane_output::{LaneOutput, MachineIn, NodeIn, Now},
@@ -101,6 +104,8 @@ pub struct Turn {
     pub node: Vec<NodeIn>,
     /// The machine's inputs, except those from the node.
     pub machine: Vec<MachineIn>,
+    /// Whether zeroes stand in for large values, so that the machine cannot be replayed.
+    pub has_omitted_values: bool,
 }
 
 /// The result of a turn.
@@ -128,6 +133,7 @@ pub struct TurnWriter {
     hashed_at: Instant,
     /// The applied index when the machine's whole state was last hashed.
     hashed: u64,
+    omits_values: bool,
 }
 
 impl TurnWriter {
@@ -136,6 +142,11 @@ impl TurnWriter {
     pub fn new(machine: &mut MachineLane) -> Self {
         machine.set_recorded(true);
         Self::default()
+    }
+
+    /// Records the following turns for the segment that starts with `image`.
+    pub fn begin_segment(&mut self, image: &Image) {
+        self.omits_values = !image.has_machine();
     }
 
     /// Stops recording.
@@ -164,7 +175,7 @@ impl TurnWriter {
             return false;
         }
         self.now = now.instant;
-        encode_turn(now, node, machine, &mut self.writer);
+        encode_turn(now, node, machine, self.omits_values, &mut self.writer);
         true
     }
 
@@ -190,10 +201,18 @@ impl TurnWriter {
 }
 
 /// Appends a turn. None of its inputs may carry a snapshot's state.
-pub(super) fn encode_turn(now: Now, node: &[NodeIn], machine: &[MachineIn], writer: &mut Writer) {
+pub(super) fn encode_turn(
+    now: Now,
+    node: &[NodeIn],
+    machine: &[MachineIn],
+    omits_values: bool,
+    writer: &mut Writer,
+) {
     writer.u8(KIND_TURN).u64(now.instant.0).u64(now.wall_ms).count(node.len());
+    let mut omissions = Omissions::default();
     for input in node {
-        let known = encode_node(input, writer);
+        let is_shortened = omits_values && encode_shortened(input, &mut omissions, writer);
+        let known = is_shortened || encode_node(input, writer);
         assert!(known, "a turn that installs a snapshot is not recorded");
     }
     writer.count(machine.len());
@@ -226,9 +245,15 @@ pub(super) fn decode_turn(reader: &mut Reader) -> Result<Turn, DecodeError> {
     expect_kind(reader, KIND_TURN)?;
     let instant = Instant(reader.u64("instant")?);
     let wall_ms = reader.u64("wall clock")?;
-    let node = decode_inputs(reader)?;
+    let mut omissions = Omissions::default();
+    let node = decode_inputs(reader, &mut omissions)?;
     let machine = decode_list(reader, 1, decode_machine)?.into_iter().flatten().collect();
-    Ok(Turn { now: Now { instant, wall_ms }, node, machine })
+    Ok(Turn {
+        now: Now { instant, wall_ms },
+        node,
+        machine,
+        has_omitted_values: !omissions.is_empty(),
+    })
 }
 
 /// The maximum total size of one turn's frames: a full peer inbox, plus frames that arrive
@@ -237,10 +262,13 @@ const FRAMES_SIZE_BYTES_MAX: usize = 2 * limits::PEER_INBOX_SIZE_BYTES_MAX;
 
 /// Decodes the node's inputs. Snapshot chunks are recorded as a length and decoded as zeroes, so
 /// their total size is limited to bound memory use.
-fn decode_inputs(reader: &mut Reader) -> Result<Vec<NodeIn>, DecodeError> {
+fn decode_inputs(
+    reader: &mut Reader,
+    omissions: &mut Omissions,
+) -> Result<Vec<NodeIn>, DecodeError> {
     let mut frames_size_bytes = 0;
     decode_list(reader, 1, |reader| {
-        let input = decode_node(reader)?;
+        let input = decode_node(reader, omissions)?;
         if let NodeIn::Frame { frame, .. } = &input {
             frames_size_bytes += frame.len();
         }

@@ -16,7 +16,7 @@
 //!   disk is probably full.
 //!
 //! Limitation: if the state machine's image exceeds a sixteenth of the ring, only the Raft node is
-//! recorded.
+//! recorded, without large values.
 
 mod ring;
 
@@ -232,9 +232,8 @@ impl Flight {
         self.sink.wants_image.store(false, Ordering::Relaxed);
         if self.turns.is_some() {
             self.sink.push(Item::Cut(Cut::Full));
-        } else {
-            self.turns = Some(TurnWriter::new(machine));
         }
+        self.turns.get_or_insert_with(|| TurnWriter::new(machine)).begin_segment(&image);
         let follows = std::mem::replace(&mut self.next, Follows::Nothing);
         self.sink.push(Item::Image(Box::new(image), follows));
     }

@@ -36,6 +36,8 @@ pub(crate) struct FlightRecorder {
     /// Whether segments end only at [`FlightRecorder::cut`].
     is_manual: bool,
     is_cut_due: bool,
+    /// Whether the next segments are recorded as if the state machine were too large.
+    pub(crate) omits_machine: bool,
     /// The current segment.
     file: Vec<u8>,
     files: Vec<(Header, Vec<u8>)>,
@@ -88,7 +90,8 @@ impl FlightRecorder {
     }
 
     fn begin_segment(&mut self, now: Now, replica: &mut Replica) {
-        let Some(image) = Image::of(&mut replica.node, &replica.machine, u64::MAX) else { return };
+        let size_max = if self.omits_machine { 0 } else { u64::MAX };
+        let Some(image) = Image::of(&mut replica.node, &replica.machine, size_max) else { return };
         let follows = match (self.written.is_some(), self.missing.take()) {
             (true, _) => Follows::Nothing,
             (false, Some(count)) => Follows::Gap(count),
@@ -102,6 +105,7 @@ impl FlightRecorder {
             self.hashed = (Instant(0), 0);
             self.gaps += u64::from(follows != Follows::Start);
         }
+        self.written.iter_mut().for_each(|written| written.begin_segment(&image));
         let (member, number) = (MemberId(self.member), self.files.len() as u64 + 1);
         let header = Header { member, number, wall_ms: now.wall_ms, follows, ..header() };
         self.turns = 0;

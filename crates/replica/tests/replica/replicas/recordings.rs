@@ -7,13 +7,16 @@ use kvraft_base::{
 };
 use kvraft_fuzzing::read_mutated;
 use kvraft_kv::{
-    Command, DeleteRangeRequest, Origin, PutRequest, Request, RequestOp, SessionOp, TxnRequest,
+    Command, DeleteRangeRequest, Origin, PutRequest, Redaction, Request, RequestOp, SessionOp,
+    TxnRequest,
 };
+use kvraft_raft::{Body, Message};
 use kvraft_replica::{
     ClientRequest, Frame, LaneId, LaneOutput, MachineIn, NodeIn, Now, OpenOptions, Replica,
     SnapshotChunk,
     flight::{
-        Cut, Image, Replay, Segment, TurnWriter, end_block, image_block, records_block, seal_block,
+        Cut, Image, Replay, Segment, TurnWriter, end_block, image_block, records_block, redacted,
+        seal_block,
     },
     route,
 };
@@ -136,6 +139,63 @@ fn replay_continues_after_a_missing_or_torn_file() {
         let is_gap = |note: &String| note.ends_with("the preceding file is missing");
         assert!(outcome.notes.iter().any(is_gap), "{:?}", outcome.notes);
     }
+}
+
+const LARGE_SIZE_BYTES: usize = 100_000;
+
+fn large_txn(byte: u8) -> Request {
+    let put =
+        |key, size| RequestOp::Put(PutRequest { value: vec![byte; size].into(), ..put_of(key) });
+    let nested = TxnRequest { failure: vec![put("c", 3000)], ..TxnRequest::default() };
+    let success = vec![put("a", 5), put("b", LARGE_SIZE_BYTES), RequestOp::Txn(nested)];
+    Request::Txn(TxnRequest { success, ..TxnRequest::default() })
+}
+
+/// The second and third of four segments lack the state machine. Each ends with an entry in the
+/// log that is not applied yet.
+#[test]
+fn segment_without_the_machine_omits_large_values_and_replays_exactly() {
+    let mut recorded = Recorded::new(member_of([ME]));
+    for turn in 1..=160_u8 {
+        if turn % 40 == 1 {
+            recorded.process.recorder.omits_machine = matches!(turn, 41 | 81);
+            recorded.process.recorder.cut();
+        }
+        let large = (turn % 20 == 0).then(|| propose(turn.into(), None, large_txn(turn)));
+        recorded.turn(large.into_iter().collect());
+    }
+    let state_hash = recorded.process.replica.machine.kv().state_hash();
+    let files = recorded.process.recorder.finish();
+    let records_size =
+        |file: &Vec<u8>| Segment::read(&file.clone().into()).unwrap().records_size_bytes();
+    let is_small = files.iter().map(|file| records_size(file) < LARGE_SIZE_BYTES as u64);
+    assert_eq!(is_small.collect::<Vec<_>>(), [false, true, true, false]);
+    let outcome = replay_files(files);
+    assert_eq!((outcome.divergence, outcome.turns, outcome.borders), (None, 160, 3));
+    assert!(outcome.notes.concat().contains("large values were not recorded"));
+    assert_eq!(outcome.state.unwrap().1, state_hash, "the last segment has the machine again");
+}
+
+#[test]
+fn large_values_in_a_frame_are_restored_as_zeroes() {
+    let append = |byte| {
+        let command = Command::new(Origin::default(), 1, large_txn(byte)).encode();
+        let payloads = [command.clone(), "undecodable".into(), command];
+        let entry =
+            |(index, payload)| Entry::new(Term(1), Index(index), EntryKind::Command, payload);
+        let entries = (1..).zip(payloads).map(entry).collect();
+        let body = Body::Append { prev: Position::ZERO, commit: Index(0), entries };
+        Frame::Raft(vec![Message { from: MemberId(2), to: ME, term: Term(1), body }]).encode()
+    };
+    let segment = Segment::read(&recorded().remove(0).into()).unwrap();
+    let without_machine = redacted(&segment, Redaction::Values).unwrap();
+    let mut written = TurnWriter::new(&mut member_of([ME]).machine);
+    written.begin_segment(&Segment::read(&without_machine.into()).unwrap().image().unwrap());
+    assert!(written.turn(Now::default(), &[NodeIn::Frame { from: ME, frame: append(7) }], &[]));
+    assert!(written.bytes().len() < 1000);
+    let file = file_of(&header(), &[&[1], &records_block(written.bytes())]);
+    let turn = Segment::read(&file.into()).unwrap().steps().next().unwrap().unwrap().turn;
+    assert!(matches!(&turn.node[..], [NodeIn::Frame { frame, .. }] if *frame == append(0)));
 }
 
 #[test]
