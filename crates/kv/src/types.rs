@@ -12,4 +12,5 @@ pub(crate) mod rev_key;
 pub(crate) mod span;
 pub(crate) mod span_set;
 pub(crate) mod version;
+pub(crate) mod visits;
 pub(crate) mod work_budget;

@@ -99,8 +99,17 @@ impl Permission {
     }
 
     pub(crate) fn encode(&self, writer: &mut Writer) {
-        let kind = u8::try_from(self.kind.number()).expect("a permission kind is at most 2");
-        writer.u8(kind).bytes(&self.key).bytes(&self.range_end);
+        Self::encode_parts(self.kind, &self.key, &self.range_end, writer);
+    }
+
+    pub(crate) fn encode_parts(
+        kind: PermissionKind,
+        key: &[u8],
+        range_end: &[u8],
+        writer: &mut Writer,
+    ) {
+        let kind = u8::try_from(kind.number()).expect("a permission kind is at most 2");
+        writer.u8(kind).bytes(key).bytes(range_end);
     }
 
     pub(crate) fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {

@@ -14,6 +14,7 @@
 
 mod accounts;
 mod change;
+mod merged_roles;
 mod permit;
 mod ranges;
 mod rows;
@@ -26,7 +27,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::change::AUTH_SIZE_BYTES_MAX;
 pub(crate) use self::permit::Operation;
-use self::ranges::Ranges;
+use self::{merged_roles::MergedRoles, ranges::Ranges};
 use crate::{
     api::{
         auth::{
@@ -35,6 +36,7 @@ use crate::{
         request_error::RequestError,
     },
     state::overlay::Overlay,
+    types::visits,
 };
 
 /// The users, roles and authentication status.
@@ -50,6 +52,8 @@ pub(crate) struct Auth {
     size_bytes: usize,
     /// A digest of all rows, or 0 if there are none.
     digest: u64,
+    #[serde(skip)]
+    merged: MergedRoles,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,6 +82,7 @@ impl Default for Auth {
             roles: BTreeMap::new(),
             size_bytes: 0,
             digest: 0,
+            merged: MergedRoles::default(),
         }
     }
 }
@@ -123,6 +128,10 @@ impl Auth {
         })
     }
 
+    fn roles_of<'a>(&'a self, user: &'a User) -> impl Iterator<Item = &'a Role> {
+        user.roles.iter().inspect(|_| visits::record()).filter_map(|name| self.roles.get(name))
+    }
+
     /// Writes a row as part of the entry at `index`, and updates the size and digest.
     fn put(
         &mut self,
@@ -156,15 +165,19 @@ impl Auth {
 
     /// Loads one row from the table.
     pub(crate) fn load(&mut self, key: &[u8], row: &[u8]) -> Result<(), DecodeError> {
-        match rows::decode(key, row)? {
+        self.set(rows::decode(key, row)?);
+        self.add_to_totals(key, row);
+        Ok(())
+    }
+
+    fn set(&mut self, row: rows::Row) {
+        match row {
             rows::Row::State { status, token_key } => {
                 (self.status, self.token_key) = (status, token_key);
             }
             rows::Row::User(name, user) => drop(self.users.insert(name, user)),
             rows::Row::Role(name, role) => drop(self.roles.insert(name, role)),
         }
-        self.add_to_totals(key, row);
-        Ok(())
     }
 }
 

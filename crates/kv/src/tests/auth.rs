@@ -1,7 +1,7 @@
 //! Users and roles: etcd's rules, one per line, and a reference model of range permissions.
 
 use bytes::Bytes;
-use kvraft_base::{Checkpoint, LeaseId, Reader, Writer};
+use kvraft_base::{Checkpoint, Entry, EntryKind, LeaseId, Reader, Term, Writer};
 use proptest::prelude::*;
 
 use super::{
@@ -12,6 +12,7 @@ use crate::{
     Accounts, Action, Answer, AuthAnswer, AuthQuery, AuthRequest, AuthStatus, Command, Kv, Origin,
     Password, Permission, PermissionKind, Query, RangeRequest, ReadCursor, Redaction, Request,
     RequestError, Requester, TxnRequest, VERSION_AUTH, Versions, WorkBudget, describe,
+    types::visits,
 };
 
 type Outcome = Result<(), RequestError>;
@@ -428,13 +429,55 @@ fn holds((key, end): &(String, String), one: &str) -> bool {
     }
 }
 
+/// Whether `u` may read a key, and the roles and ranges that the check visited.
+fn check_read(machine: &Machine, key: &str) -> (bool, usize) {
+    let range = Query::Range(RangeRequest { key: text(key), ..RangeRequest::default() });
+    let query = on_behalf_of(identity(machine, "u"), range);
+    visits::take();
+    (machine.query(&query).is_ok(), visits::take())
+}
+
+#[test]
+fn permission_check_does_not_visit_every_role() {
+    let machine = &mut machine_with_users();
+    for name in (0..100).map(|number| format!("k{number}")) {
+        add_role(machine, &name).unwrap();
+        grant(machine, &name, permission(PermissionKind::Read, &name, "")).unwrap();
+        grant_role(machine, "u", &name).unwrap();
+    }
+    assert!(check_read(machine, "k7").0);
+    assert_eq!([check_read(machine, "k8"), check_read(machine, "k")], [(true, 0), (false, 0)]);
+    let (user, role) = (text("u"), text("k8"));
+    let revoked = Request::Auth(AuthRequest::RevokeRole { user, role });
+    // The harness would apply the entry to a copy, whose cache is empty.
+    let command = Command::new(Origin::default(), 0, revoked).by(Requester::server()).encode();
+    let index = machine.kv.applied().index.next();
+    let entry = Entry::new(Term(1), index, EntryKind::Command, command);
+    machine.kv.apply(&machine.memory, &entry).unwrap().unwrap().result.unwrap();
+    assert!(!check_read(machine, "k8").0);
+}
+
+#[test]
+fn changing_a_permission_does_not_merge_the_others_again() {
+    let machine = &mut machine_with_users();
+    for key in (0..100).map(|number| format!("k{number}")) {
+        grant(machine, "r", permission(PermissionKind::ReadWrite, &key, "")).unwrap();
+    }
+    visits::take();
+    grant(machine, "r", permission(PermissionKind::Write, "k7", "")).unwrap();
+    revoke(machine, "r", "k8", "").unwrap();
+    assert!(visits::take() < 10);
+    assert_eq!(["k7", "k8", "k9"].map(|key| check_read(machine, key).0), [false, false, true]);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     /// A range is readable if each of its keys is covered by a permission of some role.
     #[test]
     fn range_permissions_match_a_naive_model(
-        permissions in proptest::collection::vec((span(), 0..2_usize, 0..3_i32), 0..6),
+        permissions in proptest::collection::vec((span(), 0..2_usize, 0..3_i32), 0..9),
+        revoked_count in 0..4_usize,
         asked in proptest::collection::vec(span(), 1..12),
     ) {
         let machine = &mut Machine::at_version(VERSION_AUTH);
@@ -446,7 +489,7 @@ proptest! {
             grant_role(machine, "u", role).unwrap();
         }
         let mut readable = Vec::new();
-        for ((key, end), role, kind) in permissions {
+        for ((key, end), role, kind) in permissions.clone() {
             let kind = PermissionKind::from_number(kind).unwrap();
             let role = role.to_string();
             if grant(machine, &role, permission(kind, &key, &end)).is_ok() {
@@ -454,6 +497,12 @@ proptest! {
                 if kind != PermissionKind::Write {
                     readable.push(((key.clone(), end.clone()), (role, key, end)));
                 }
+            }
+        }
+        for ((key, end), role, _) in permissions.into_iter().take(revoked_count) {
+            let revoked = (role.to_string(), key, end);
+            if revoke(machine, &revoked.0, &revoked.1, &revoked.2).is_ok() {
+                readable.retain(|(_, known)| *known != revoked);
             }
         }
         enable(machine).unwrap();

@@ -26,7 +26,6 @@ mod ranges;
 mod source;
 mod stalled;
 mod stream;
-pub(crate) mod visits;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,7 +43,10 @@ use self::{
     source::Source,
     stream::{State, Stream, Watcher},
 };
-use crate::api::changes::{ChangesError, ChangesRequest, ChangesResponse, Cursor, Feed};
+use crate::{
+    api::changes::{ChangesError, ChangesRequest, ChangesResponse, Cursor, Feed},
+    types::visits,
+};
 
 /// The maximum number of watchers per server.
 pub const WATCHER_COUNT_MAX: usize = 1 << 20;

@@ -5,8 +5,8 @@ use kvraft_base::Index;
 
 use super::{
     Auth, Role, User,
-    ranges::Ranges,
-    rows::{encode_state, role_key, state_key, user_key},
+    merged_roles::MergedRoles,
+    rows::{self, encode_state, role_key, state_key, user_key},
 };
 use crate::{
     api::{
@@ -59,7 +59,10 @@ impl Auth {
                 self.revoke_permission(&role, (key, range_end), sink)?
             }
         };
-        self.status.revision = self.status.revision.saturating_add(has_changed.into());
+        if has_changed {
+            self.status.revision = self.status.revision.saturating_add(1);
+            self.merged = MergedRoles::default();
+        }
         let state = encode_state(self.status, &self.token_key);
         if state != before {
             self.put(index, state_key(), has_state_row.then_some(&before), state, overlay);
@@ -97,7 +100,10 @@ impl Auth {
         }
         let password = Password { hash: Bytes::copy_from_slice(&password.hash), ..password };
         let since = self.status.revision.saturating_add(1);
-        self.put_user(name, User { password, since, ..User::default() }, sink)
+        let (key, user) = (user_key(name), User { password, since, ..User::default() });
+        self.put_row(key.clone(), None, user.encode(), sink)?;
+        self.users.insert(key.slice(1..), user);
+        Ok(true)
     }
 
     fn delete_user(&mut self, name: &Bytes, sink: &mut RowSink<'_>) -> ChangeResult {
@@ -113,42 +119,42 @@ impl Auth {
         hash: &[u8],
         sink: &mut RowSink<'_>,
     ) -> ChangeResult {
-        let mut user = self.user(name)?;
-        if !user.password.none {
-            user.password.hash = Bytes::copy_from_slice(hash);
-        }
-        user.since = self.status.revision.saturating_add(1);
-        self.put_user(name, user, sink)
+        let since = self.status.revision.saturating_add(1);
+        self.edit_user(name, sink, |user| {
+            if !user.password.none {
+                user.password.hash = Bytes::copy_from_slice(hash);
+            }
+            user.since = since;
+            Ok(true)
+        })
     }
 
     fn grant_role(&mut self, name: &Bytes, role: &Bytes, sink: &mut RowSink<'_>) -> ChangeResult {
-        let mut user = self.user(name)?;
-        if role != ROOT && !self.roles.contains_key(role) {
-            return Err(RequestError::RoleNotFound);
-        }
-        match user.roles.insert(Bytes::copy_from_slice(role)) {
-            true => self.put_user(name, user, sink),
-            false => Ok(false),
-        }
+        let is_known = role == ROOT || self.roles.contains_key(role);
+        self.edit_user(name, sink, |user| match is_known {
+            true => Ok(user.roles.insert(Bytes::copy_from_slice(role))),
+            false => Err(RequestError::RoleNotFound),
+        })
     }
 
     fn revoke_role(&mut self, name: &Bytes, role: &Bytes, sink: &mut RowSink<'_>) -> ChangeResult {
         self.check_root(name == ROOT && role == ROOT)?;
-        let mut user = self.user(name)?;
-        match user.roles.remove(role) {
-            true => self.put_user(name, user, sink),
-            false => Err(RequestError::RoleNotGranted),
-        }
+        self.edit_user(name, sink, |user| {
+            user.roles.remove(role).then_some(true).ok_or(RequestError::RoleNotGranted)
+        })
     }
 
     fn add_role(&mut self, name: &Bytes, sink: &mut RowSink<'_>) -> ChangeResult {
         if name.is_empty() {
             return Err(RequestError::RoleEmpty);
         }
-        match self.roles.contains_key(name) {
-            true => Err(RequestError::RoleExists),
-            false => self.put_role(name, Role::default(), sink),
+        if self.roles.contains_key(name) {
+            return Err(RequestError::RoleExists);
         }
+        let (key, role) = (role_key(name), Role::default());
+        self.put_row(key.clone(), None, role.encode(), sink)?;
+        self.roles.insert(key.slice(1..), role);
+        Ok(true)
     }
 
     fn delete_role(&mut self, name: &Bytes, sink: &mut RowSink<'_>) -> ChangeResult {
@@ -156,10 +162,9 @@ impl Auth {
         let role = self.roles.remove(name).ok_or(RequestError::RoleNotFound)?;
         self.delete(sink.index, role_key(name), &role.encode(), sink.overlay);
         let users = self.users.iter().filter(|(_, user)| user.roles.contains(name));
-        let users: Vec<_> = users.map(|(name, user)| (name.clone(), user.clone())).collect();
-        for (user_name, mut user) in users {
-            user.roles.remove(name);
-            self.put_user(&user_name, user, sink).expect("a smaller row is never rejected");
+        for user in users.map(|(user, _)| user.clone()).collect::<Vec<_>>() {
+            let revoked = self.edit_user(&user, sink, |user| Ok(user.roles.remove(name)));
+            revoked.expect("a smaller row is never rejected");
         }
         Ok(true)
     }
@@ -174,13 +179,14 @@ impl Auth {
         if !permission.is_valid() {
             return Err(RequestError::InvalidAuthChange);
         }
-        let mut role = self.roles.get(name).cloned().ok_or(RequestError::RoleNotFound)?;
-        role.grant(Permission {
-            kind: permission.kind,
-            key: Bytes::copy_from_slice(&permission.key),
-            range_end: Bytes::copy_from_slice(&permission.range_end),
-        });
-        self.put_role(name, role, sink)
+        self.edit_role(name, sink, |role| {
+            role.grant(Permission {
+                kind: permission.kind,
+                key: Bytes::copy_from_slice(&permission.key),
+                range_end: Bytes::copy_from_slice(&permission.range_end),
+            });
+            Ok(())
+        })
     }
 
     fn revoke_permission(
@@ -189,14 +195,11 @@ impl Auth {
         range: (Bytes, Bytes),
         sink: &mut RowSink<'_>,
     ) -> ChangeResult {
-        let mut role = self.roles.get(name).cloned().ok_or(RequestError::RoleNotFound)?;
-        role.permissions.remove(&range).ok_or(RequestError::PermissionNotGranted)?;
-        role.merge();
-        self.put_role(name, role, sink)
-    }
-
-    fn user(&self, name: &Bytes) -> Result<User, RequestError> {
-        self.users.get(name).cloned().ok_or(RequestError::UserNotFound)
+        self.edit_role(name, sink, |role| {
+            role.permissions.remove(&range).ok_or(RequestError::PermissionNotGranted)?;
+            role.merge_around(&range.0);
+            Ok(())
+        })
     }
 
     /// Rejects removing root's privileges while authentication is enabled, so that authentication
@@ -205,21 +208,51 @@ impl Auth {
         if self.status.enabled && is_root { Err(RequestError::InvalidAuthChange) } else { Ok(()) }
     }
 
-    fn put_user(&mut self, name: &Bytes, user: User, sink: &mut RowSink<'_>) -> ChangeResult {
-        let before = self.users.get(name).map(User::encode);
-        let (key, row) = (user_key(name), user.encode());
-        self.check_size(&key, before.as_ref(), &row)?;
-        self.put(sink.index, key.clone(), before.as_ref(), row, sink.overlay);
-        self.users.insert(key.slice(1..), user);
-        Ok(true)
+    /// Changes a user in place. `edit` must change nothing if it fails.
+    fn edit_user(
+        &mut self,
+        name: &Bytes,
+        sink: &mut RowSink<'_>,
+        edit: impl FnOnce(&mut User) -> ChangeResult,
+    ) -> ChangeResult {
+        let user = self.users.get_mut(name).ok_or(RequestError::UserNotFound)?;
+        let before = user.encode();
+        if !edit(user)? {
+            return Ok(false);
+        }
+        let row = user.encode();
+        self.put_row(user_key(name), Some(&before), row, sink)
     }
 
-    fn put_role(&mut self, name: &Bytes, role: Role, sink: &mut RowSink<'_>) -> ChangeResult {
-        let before = self.roles.get(name).map(Role::encode);
-        let (key, row) = (role_key(name), role.encode());
-        self.check_size(&key, before.as_ref(), &row)?;
-        self.put(sink.index, key.clone(), before.as_ref(), row, sink.overlay);
-        self.roles.insert(key.slice(1..), role);
+    /// Changes a role in place. `edit` must change nothing if it fails.
+    fn edit_role(
+        &mut self,
+        name: &Bytes,
+        sink: &mut RowSink<'_>,
+        edit: impl FnOnce(&mut Role) -> Result<(), RequestError>,
+    ) -> ChangeResult {
+        let role = self.roles.get_mut(name).ok_or(RequestError::RoleNotFound)?;
+        let before = role.encode();
+        edit(role)?;
+        let row = role.encode();
+        self.put_row(role_key(name), Some(&before), row, sink)
+    }
+
+    /// Stores a user's or role's row. If it is too large, reverts the in-memory edit to `before`.
+    fn put_row(
+        &mut self,
+        key: Bytes,
+        before: Option<&Bytes>,
+        row: Bytes,
+        sink: &mut RowSink<'_>,
+    ) -> ChangeResult {
+        if let Err(full) = self.check_size(&key, before, &row) {
+            if let Some(before) = before {
+                self.set(rows::decode(&key, before).expect("this build encoded the row"));
+            }
+            return Err(full);
+        }
+        self.put(sink.index, key, before, row, sink.overlay);
         Ok(true)
     }
 
@@ -256,13 +289,13 @@ impl Role {
     /// Grants a permission, replacing any existing permission for the same range.
     pub(super) fn grant(&mut self, permission: Permission) {
         let Permission { kind, key, range_end } = permission;
-        match self.permissions.insert((key.clone(), range_end.clone()), kind) {
-            Some(_) => self.merge(),
-            None => self.allow(kind, &key, &range_end),
+        if self.permissions.insert((key.clone(), range_end.clone()), kind).is_some() {
+            self.merge_around(&key);
         }
+        self.allow(kind, &key, &range_end);
     }
 
-    fn allow(&mut self, kind: PermissionKind, key: &Bytes, range_end: &Bytes) {
+    pub(super) fn allow(&mut self, kind: PermissionKind, key: &Bytes, range_end: &Bytes) {
         if kind != PermissionKind::Write {
             self.readable.insert(key, range_end);
         }
@@ -271,9 +304,20 @@ impl Role {
         }
     }
 
-    fn merge(&mut self) {
-        (self.readable, self.writable) = (Ranges::default(), Ranges::default());
-        let permissions: Vec<_> = self.permissions().collect();
-        permissions.iter().for_each(|it| self.allow(it.kind, &it.key, &it.range_end));
+    /// Rebuilds the merged ranges that contain `key`, after a permission that starts there has lost
+    /// some access. Every permission in such a range also starts in it.
+    fn merge_around(&mut self, key: &[u8]) {
+        let Self { permissions, readable, writable } = self;
+        for (ranges, excluded) in
+            [(readable, PermissionKind::Write), (writable, PermissionKind::Read)]
+        {
+            let Some((first, end)) = ranges.remove_around(key) else { continue };
+            let from_first = permissions.range((first, Bytes::new())..);
+            let within =
+                from_first.take_while(|((key, _), _)| end.as_ref().is_none_or(|end| key < end));
+            for ((key, range_end), _) in within.filter(|(_, kind)| **kind != excluded) {
+                ranges.insert(key, range_end);
+            }
+        }
     }
 }

@@ -3,12 +3,14 @@
 //! Every entry, query and watcher is checked here. The matches are exhaustive, so a new kind of
 //! request cannot be added without a rule.
 
+use std::{cell::OnceCell, sync::Arc};
+
 use bytes::Bytes;
 use kvraft_base::LeaseId;
 
 use super::{
-    Auth, User,
-    ranges::{End, Ranges, cover},
+    Auth, Role, User,
+    ranges::{End, cover},
 };
 use crate::{
     api::{
@@ -44,7 +46,7 @@ impl Auth {
         if !self.status.enabled {
             return Ok(());
         }
-        let check = AccessCheck { auth: self, leases, by };
+        let check = AccessCheck { auth: self, leases, by, merged: OnceCell::new() };
         match operation {
             Operation::Request(request) => check.request(request),
             Operation::Query(query) => check.query(query),
@@ -58,7 +60,7 @@ impl Auth {
         by: &Requester,
         spans: &[(Bytes, Bytes)],
     ) -> Vec<bool> {
-        let check = AccessCheck { auth: self, leases, by };
+        let check = AccessCheck { auth: self, leases, by, merged: OnceCell::new() };
         let may = |(key, end): &(Bytes, Bytes)| check.span(Access::Read, key, end).is_ok();
         spans.iter().map(|span| !self.status.enabled || may(span)).collect()
     }
@@ -68,6 +70,8 @@ struct AccessCheck<'a> {
     auth: &'a Auth,
     leases: &'a Leases,
     by: &'a Requester,
+    /// The result of [`Auth::merged_role`] for the requester.
+    merged: OnceCell<Option<Arc<Role>>>,
 }
 
 impl AccessCheck<'_> {
@@ -253,11 +257,13 @@ impl AccessCheck<'_> {
 
     /// The furthest end of a permitted range that contains `key`, over all of the user's roles.
     fn reach<'u>(&'u self, user: &'u User, access: Access, key: &[u8]) -> Option<End<'u>> {
-        let roles = user.roles.iter().filter_map(|name| self.auth.roles.get(name));
-        let ranges = roles.map(|role| match access {
-            Access::Read => &role.readable,
-            Access::Write => &role.writable,
-        });
-        ranges.filter_map(|ranges: &Ranges| ranges.end_of(key)).max()
+        let end_in = |role: &'u Role| match access {
+            Access::Read => role.readable.end_of(key),
+            Access::Write => role.writable.end_of(key),
+        };
+        match self.merged.get_or_init(|| self.auth.merged_role(&self.by.user, user)) {
+            Some(merged) => end_in(merged),
+            None => self.auth.roles_of(user).filter_map(end_in).max(),
+        }
     }
 }

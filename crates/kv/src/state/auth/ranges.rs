@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, ops::Bound};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::types::{span::Span, span_set::merge_range};
+use crate::types::{span::Span, span_set::merge_range, visits};
 
 /// The end of a range. Later ends compare as greater.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,12 +27,21 @@ pub(super) struct Ranges {
 impl Ranges {
     /// Adds a non-empty range.
     pub(super) fn insert(&mut self, key: &Bytes, range_end: &Bytes) {
+        visits::record();
         let end = match range_end.as_ref() {
             [] => Some(Bytes::from([key.as_ref(), b"\0"].concat())),
             [0] => None,
             _ => Some(range_end.clone()),
         };
         merge_range(&mut self.merged, key.clone(), end);
+    }
+
+    /// Removes the range that contains `key`, and returns its first key and its end.
+    pub(super) fn remove_around(&mut self, key: &[u8]) -> Option<(Bytes, Option<Bytes>)> {
+        self.end_of(key)?;
+        let upto = (Bound::Unbounded, Bound::Included(key));
+        let first = self.merged.range::<[u8], _>(upto).next_back()?.0.clone();
+        self.merged.remove_entry(&first)
     }
 
     /// The end of the range that contains `key`.

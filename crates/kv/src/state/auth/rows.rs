@@ -65,7 +65,9 @@ impl Role {
     pub(super) fn encode(&self) -> Bytes {
         let mut writer = Writer::new();
         writer.u8(VERSION).count(self.permissions.len());
-        self.permissions().for_each(|permission| permission.encode(&mut writer));
+        for ((key, range_end), kind) in &self.permissions {
+            Permission::encode_parts(*kind, key, range_end, &mut writer);
+        }
         writer.finish()
     }
 

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use kvraft_base::Revision;
 
 use super::fixture::{Fixture, PAGE_SIZE_BYTES, watch_key};
-use crate::{WatchIn, WatchOptions, WatchRequest, decode_events, watch::visits};
+use crate::{WatchIn, WatchOptions, WatchRequest, decode_events, types::visits};
 
 /// Runs a job at sizes 25 and 250. Linear work grows 10-fold, and quadratic work 100-fold.
 fn assert_scales(job: impl Fn(&mut Fixture, usize)) {

@@ -1,12 +1,12 @@
-//! Counts the watchers and index entries that the hub visits, so that tests can bound its work
-//! without a clock. Other builds count nothing.
+//! Counts visited watchers, roles and index entries, so that tests can bound work without a clock.
+//! Other builds count nothing.
 
 #[cfg(test)]
 thread_local! {
     static COUNT: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }
 
-pub(super) fn record() {
+pub(crate) fn record() {
     #[cfg(test)]
     COUNT.set(COUNT.get() + 1);
 }
