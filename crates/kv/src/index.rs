@@ -198,30 +198,31 @@ impl Index {
         if self.disk.is_some() && !self.active.contains(key) {
             older = self.find(records, key, i64::MAX, budget)?.and_then(|found| found.generation);
         }
-        self.record(key, older, |before| {
+        let recorded = self.active.record(key, older, |before| {
             let (change, generation) = make(before);
             (change, Some(generation))
         });
-        Ok(())
-    }
-
-    /// Adds the tombstone of a live key.
-    pub(crate) fn delete(&mut self, key: &[u8], tombstone: IndexedChange) {
-        self.record(key, Some(Generation::default()), |_| (tombstone, None));
-    }
-
-    fn record(
-        &mut self,
-        key: &[u8],
-        older: Option<Generation>,
-        make: impl FnOnce(Option<Generation>) -> (IndexedChange, Option<Generation>),
-    ) {
-        let recorded = self.active.record(key, older, make);
         self.added_digest = self.added_digest.wrapping_add(recorded.change.digest());
         if recorded.delta != 0 {
             self.count_log.push(key, recorded.change.rev.main, recorded.delta);
             self.key_sizes.on_change(key, recorded.delta);
         }
+        Ok(())
+    }
+
+    /// Adds a tombstone for each of `keys`, which are live and ascend.
+    pub(crate) fn delete<'k>(
+        &mut self,
+        keys: impl ExactSizeIterator<Item = &'k [u8]>,
+        mut tombstone: impl FnMut(&[u8]) -> IndexedChange,
+    ) {
+        self.active.delete_ascending(keys, |key| {
+            let change = tombstone(key);
+            self.added_digest = self.added_digest.wrapping_add(change.digest());
+            self.count_log.push(key, change.rev.main, -1);
+            self.key_sizes.on_change(key, -1);
+            change
+        });
     }
 
     pub(crate) fn take_added_digest(&mut self) -> u64 {

@@ -48,7 +48,11 @@ impl CountLog {
 
     pub(super) fn push(&mut self, key: &[u8], main: i64, delta: i8) {
         if self.chunks.back().is_none_or(Chunk::is_full) {
-            self.chunks.push_back(Chunk::default());
+            // The next chunk probably needs as much as the full one, and growing would copy it.
+            let sizes = self.chunks.back().map(|full| (full.keys.len(), full.entries.len()));
+            let (size_bytes, count) = sizes.unwrap_or_default();
+            let (keys, entries) = (Vec::with_capacity(size_bytes), Vec::with_capacity(count));
+            self.chunks.push_back(Chunk { keys, entries, sorted: OnceLock::new() });
         }
         let chunk = self.chunks.back_mut().expect("a chunk was just added");
         chunk.entries.push(Entry { main, key_start: chunk.keys.len(), delta });

@@ -11,6 +11,7 @@
 //! - a child's weight is the sum of the weights under it.
 
 use std::{
+    cmp::Ordering,
     ops::{Bound, Range},
     slice,
 };
@@ -18,7 +19,7 @@ use std::{
 use kvraft_base::checksum;
 use serde::{Serialize, Serializer, ser::SerializeMap as _};
 
-use crate::types::span::Bounds;
+use crate::types::{span::Bounds, visits};
 
 /// The maximum number of entries per block. Larger blocks would slow down inserts.
 const BLOCK_COUNT_MAX: usize = 64;
@@ -55,6 +56,9 @@ struct Block<V> {
 
 type Entry<V> = (Box<[u8]>, V);
 
+/// The amount added to a node's weight, and its new right sibling if it was split.
+type Edited<V> = (i64, Option<Child<V>>);
+
 impl<V> Default for KeyMap<V> {
     fn default() -> Self {
         Self { root: Node::Block(Box::default()) }
@@ -80,7 +84,44 @@ impl<V> KeyMap<V> {
         key: &[u8],
         change: impl FnOnce(Option<&mut V>) -> (Option<V>, i8),
     ) {
-        if let (_, Some(upper)) = self.root.update(key, change) {
+        self.edit(key, |block, _| {
+            let mark = mark(key);
+            let found = block.find(key, mark).ok_or(None);
+            block.update(key, found, |_| mark, change)
+        });
+    }
+
+    /// Like [`KeyMap::update`] for each of `keys`, which must ascend, but searches the tree only
+    /// once per block.
+    pub(crate) fn update_ascending<'k>(
+        &mut self,
+        keys: impl ExactSizeIterator<Item = &'k [u8]>,
+        mut change: impl FnMut(&[u8], Option<&mut V>) -> (Option<V>, i8),
+    ) {
+        let mut keys = keys.peekable();
+        while let Some(&first) = keys.peek() {
+            self.edit(first, |block, end| {
+                let mut at = block.entries.partition_point(|(entry, _)| **entry < *first);
+                if at == block.entries.len() && keys.len() > BLOCK_COUNT_MAX {
+                    block.entries.reserve_exact(BLOCK_COUNT_MAX - at);
+                }
+                let (mut total, mut upper) = (0, None);
+                while upper.is_none()
+                    && let Some(key) = keys.next_if(|key| end.is_none_or(|end| *key < end))
+                {
+                    let found = block.seek(key, &mut at);
+                    let added;
+                    (added, upper) = block.update(key, found, mark, |value| change(key, value));
+                    total += added;
+                }
+                (total, upper)
+            });
+        }
+    }
+
+    /// Calls `edit` with the block for `key`, and with the lower bound of the next block.
+    fn edit(&mut self, key: &[u8], edit: impl FnOnce(&mut Block<V>, Option<&[u8]>) -> Edited<V>) {
+        if let (_, Some(upper)) = self.root.edit(key, None, edit) {
             let lower = std::mem::replace(&mut self.root, Node::Branch(Vec::new()));
             self.root = Node::Branch(vec![Child::new(Box::default(), lower), upper]);
         }
@@ -136,20 +177,22 @@ impl<V> KeyMap<V> {
 }
 
 impl<V> Node<V> {
-    /// Applies `change` to `key` in this subtree. Returns the amount added to the subtree's weight,
-    /// and the new right sibling if the node was split.
-    fn update(
+    /// Edits the block for `key` in this subtree, whose keys are before `end`.
+    fn edit(
         &mut self,
         key: &[u8],
-        change: impl FnOnce(Option<&mut V>) -> (Option<V>, i8),
-    ) -> (i8, Option<Child<V>>) {
+        end: Option<&[u8]>,
+        edit: impl FnOnce(&mut Block<V>, Option<&[u8]>) -> Edited<V>,
+    ) -> Edited<V> {
         let children = match self {
-            Self::Block(block) => return block.update(key, change),
+            Self::Block(block) => return edit(block, end),
             Self::Branch(children) => children,
         };
         let at = child_of(children, key);
-        let (added, upper) = children[at].node.update(key, change);
-        children[at].weight += i64::from(added);
+        let (upto, after) = children.split_at_mut(at + 1);
+        let end = after.first().map(|next| &*next.bound).or(end);
+        let (added, upper) = upto[at].node.edit(key, end, edit);
+        children[at].weight += added;
         let Some(mut upper) = upper else { return (added, None) };
         children[at].weight -= upper.weight;
         if children.get_mut(at + 1).is_some_and(|next| next.absorb(&mut upper)) {
@@ -231,23 +274,41 @@ impl<V> Block<V> {
         entries.position(|((entry, _), mark)| *mark == wanted && **entry == *key)
     }
 
+    /// Moves `at` forward to the index that `key` has or would have, and returns that index as
+    /// [`Block::update`] expects it.
+    fn seek(&self, key: &[u8], at: &mut usize) -> Result<usize, Option<usize>> {
+        loop {
+            match self.entries.get(*at).map(|(entry, _)| (**entry).cmp(key)) {
+                Some(Ordering::Less) => *at += 1,
+                Some(Ordering::Equal) => return Ok(*at),
+                Some(Ordering::Greater) | None => return Err(Some(*at)),
+            }
+        }
+    }
+
+    /// Applies `change`. `found` is `Ok(index)` if `key` exists, or else `Err` with the index to
+    /// insert at, if that is known.
     fn update(
         &mut self,
         key: &[u8],
+        found: Result<usize, Option<usize>>,
+        mark: impl FnOnce(&[u8]) -> u8,
         change: impl FnOnce(Option<&mut V>) -> (Option<V>, i8),
-    ) -> (i8, Option<Child<V>>) {
-        let mark = mark(key);
-        if let Some(at) = self.find(key, mark) {
-            let (_, added) = change(Some(&mut self.entries[at].1));
-            self.weights[at] += added;
-            return (added, None);
-        }
+    ) -> Edited<V> {
+        let at = match found {
+            Ok(at) => {
+                let (_, added) = change(Some(&mut self.entries[at].1));
+                self.weights[at] += added;
+                return (added.into(), None);
+            }
+            Err(at) => at,
+        };
         let (Some(value), weight) = change(None) else { return (0, None) };
-        let at = self.entries.partition_point(|(entry, _)| **entry < *key);
-        let entry = (key.into(), value);
+        let at = at.unwrap_or_else(|| self.entries.partition_point(|(entry, _)| **entry < *key));
+        let (entry, mark) = ((key.into(), value), mark(key));
         if self.entries.len() < BLOCK_COUNT_MAX {
             self.insert(at, entry, mark, weight);
-            return (weight, None);
+            return (weight.into(), None);
         }
         // A key after all others starts a new block, so that ascending keys leave full blocks.
         let middle = if at == BLOCK_COUNT_MAX { at } else { BLOCK_COUNT_MAX / 2 };
@@ -257,7 +318,8 @@ impl<V> Block<V> {
         } else {
             upper.insert(at - middle, entry, mark, weight);
         }
-        (weight, Some(Child::new(upper.entries[0].0.clone(), Node::Block(Box::new(upper)))))
+        let upper = Child::new(upper.entries[0].0.clone(), Node::Block(Box::new(upper)));
+        (weight.into(), Some(upper))
     }
 
     /// Inserts an entry at index `at` of a block that is not full.
@@ -336,6 +398,7 @@ impl<'a, V> Iterator for Iter<'a, V> {
 
 /// The index of the child that holds a key.
 fn child_of<V>(children: &[Child<V>], key: &[u8]) -> usize {
+    visits::record();
     children[1..].partition_point(|child| *child.bound <= *key)
 }
 
@@ -404,10 +467,14 @@ mod tests {
 
     /// Sets a key's value, which is also its weight.
     fn set(map: &mut KeyMap<i8>, key: &[u8], value: i8) {
-        map.update(key, |old| match old {
+        map.update(key, |old| replace(old, value));
+    }
+
+    fn replace(old: Option<&mut i8>, value: i8) -> (Option<i8>, i8) {
+        match old {
             Some(old) => (None, value - std::mem::replace(old, value)),
             None => (Some(value), value),
-        });
+        }
     }
 
     /// Checks the invariants, and returns the number of blocks.
@@ -433,7 +500,16 @@ mod tests {
         for (&(kind, one, other), value) in steps.iter().zip([1, 0, 1, -1].into_iter().cycle()) {
             let (key, end) = (one.min(other).to_be_bytes(), one.max(other).to_be_bytes());
             let bounds = (bound(kind, &key), bound(kind / 3, &end));
-            if kind < 255 {
+            if kind % 64 == 7 {
+                let keys: Vec<_> = (one.min(other)..one.max(other))
+                    .step_by(usize::from(kind) / 8 + 1)
+                    .map(u16::to_be_bytes)
+                    .collect();
+                ours.update_ascending(keys.iter().map(|key| &key[..]), |_, old| {
+                    replace(old, value)
+                });
+                theirs.extend(keys.into_iter().map(|key| (key.into(), value)));
+            } else if kind < 255 {
                 set(&mut ours, &one.to_be_bytes(), value);
                 theirs.insert(one.to_be_bytes().into(), value);
             } else if key < end {
@@ -467,6 +543,19 @@ mod tests {
         let mut map = KeyMap::default();
         (0..10_000_u32).for_each(|number| set(&mut map, &number.to_be_bytes(), 1));
         assert_eq!(check(&map.root), 10_000_usize.div_ceil(BLOCK_COUNT_MAX));
+    }
+
+    #[test]
+    fn ascending_updates_search_once_per_block() {
+        let keys: Vec<_> = (0..10_000_u32).map(u32::to_be_bytes).collect();
+        let mut map = KeyMap::default();
+        for value in [1, 0] {
+            visits::take();
+            map.update_ascending(keys.iter().map(|key| &key[..]), |_, old| replace(old, value));
+            assert!(visits::take() < keys.len() / 4);
+            assert_eq!(map.weight_before(None), i64::from(value) * 10_000);
+        }
+        assert_eq!(check(&map.root), keys.len().div_ceil(BLOCK_COUNT_MAX));
     }
 
     /// Inserts keys in descending order, all of which sort after an already full block.

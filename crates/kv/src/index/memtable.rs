@@ -51,21 +51,28 @@ impl Memtable {
     ) -> Recorded {
         let mut recorded = None;
         self.keys.update(key, |history| {
-            let before = history.as_deref().map_or(older, History::generation);
-            let (change, generation) = make(before);
-            assert!(change.rev.tombstone == generation.is_none(), "a tombstone ends a generation");
-            let delta = i8::from(generation.is_some()) - i8::from(before.is_some());
-            recorded = Some(Recorded { change, delta, has_earlier: history.is_some() });
-            let Some(history) = history else {
-                return (Some(History::new(change, generation)), delta);
-            };
-            history.push(change, generation);
-            (None, delta)
+            let (new, added) = append(history, older, make);
+            (new, recorded.insert(added).delta)
         });
         let recorded = recorded.expect("`update` calls its closure");
         self.totals.add(&recorded.change, recorded.delta);
         self.keys_size_bytes += if recorded.has_earlier { 0 } else { key.len() };
         recorded
+    }
+
+    /// Appends a tombstone to the history of each of `keys`, which are live and ascend.
+    pub(super) fn delete_ascending<'k>(
+        &mut self,
+        keys: impl ExactSizeIterator<Item = &'k [u8]>,
+        mut tombstone: impl FnMut(&[u8]) -> IndexedChange,
+    ) {
+        self.keys.update_ascending(keys, |key, history| {
+            let older = Some(Generation::default());
+            let (new, recorded) = append(history, older, |_| (tombstone(key), None));
+            self.totals.add(&recorded.change, recorded.delta);
+            self.keys_size_bytes += if recorded.has_earlier { 0 } else { key.len() };
+            (new, recorded.delta)
+        });
     }
 
     /// The net number of live keys that this memtable's changes add within the key range `keys`.
@@ -122,6 +129,22 @@ impl Memtable {
             stays
         });
     }
+}
+
+/// Appends a change as [`Memtable::record`] describes. Returns a new history if there was none.
+fn append(
+    history: Option<&mut History>,
+    older: Option<Generation>,
+    make: impl FnOnce(Option<Generation>) -> (IndexedChange, Option<Generation>),
+) -> (Option<History>, Recorded) {
+    let before = history.as_deref().map_or(older, History::generation);
+    let (change, generation) = make(before);
+    assert!(change.rev.tombstone == generation.is_none(), "a tombstone ends a generation");
+    let delta = i8::from(generation.is_some()) - i8::from(before.is_some());
+    let recorded = Recorded { change, delta, has_earlier: history.is_some() };
+    let Some(history) = history else { return (Some(History::new(change, generation)), recorded) };
+    history.push(change, generation);
+    (None, recorded)
 }
 
 /// The approximate size of an entry in a run, without its key.

@@ -61,7 +61,7 @@ impl Revocation {
                 kv.quotas.on_change(&key, size_before, 0);
             }
             let tombstone = kv.overlay.delete_record(kv.meta.revision + 1, &key);
-            kv.index.delete(&key, tombstone);
+            kv.index.delete(std::iter::once(&key[..]), |_| tombstone);
             kv.leases.detach(&key);
             self.has_changed = true;
             budget.spend_changes(1);

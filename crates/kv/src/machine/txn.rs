@@ -505,6 +505,8 @@ impl<'a> RevisionWriter<'a> {
             }
         }
         let Kv { index, overlay, leases, quotas, .. } = &mut *self.kv;
+        let live_keys = live.iter().map(|(key, _)| &keys[key.clone()]);
+        index.delete(live_keys, |key| overlay.delete_record(main, key));
         for (key, before) in live {
             let key = &keys[key];
             if delete.prev_kv {
@@ -514,7 +516,6 @@ impl<'a> RevisionWriter<'a> {
             self.count += 1;
             leases.detach(key);
             quotas.on_change(key, before.size_bytes, 0);
-            index.delete(key, overlay.delete_record(main, key));
         }
         progress.response.revision = Revision(self.revision());
         Ok(is_done)
