@@ -120,6 +120,12 @@ pub trait Records {
         end: Option<&[u8]>,
         visit: &mut RowVisitor<'_>,
     ) -> Result<(), Damage>;
+
+    /// Reads the rows of [`TableId::Records`] with these keys, which should ascend. A row that is
+    /// missing or unreadable is `None`. The others may be corrupt, so the caller must verify them.
+    fn read_unverified(&self, keys: &[Bytes]) -> Vec<Option<Bytes>> {
+        keys.iter().map(|key| self.read(TableId::Records, key).ok().flatten()).collect()
+    }
 }
 
 /// Rows in memory, for tests that need no disk.

@@ -40,7 +40,7 @@ pub use api::{
         Permission, PermissionKind, Requester,
     },
     changes::{ChangePage, ChangesError, ChangesRequest, ChangesResponse, Cursor, Feed, KeyChange},
-    command::{Command, Origin, SessionOp, set_time},
+    command::{Command, Origin, SessionOp, is_lease_change, set_time},
     deferred::{DeferredPairs, DeferredSizes, PairBatch},
     describe::describe,
     footprint::Footprint,
@@ -70,7 +70,9 @@ pub use machine::{
     prefetch::Prefetch,
     read_cursor::{ANSWER_SIZE_BYTES_MAX, ReadCursor},
 };
-pub use read::{pair_loader::INLINE_SIZE_BYTES_MAX, range_cursor::PART_SIZE_BYTES};
+pub use read::{
+    pair_loader::INLINE_SIZE_BYTES_MAX, range_cursor::PART_SIZE_BYTES, stored_pairs::StoredPairs,
+};
 pub use state::{
     auth::AUTH_SIZE_BYTES_MAX,
     backup_rows::{DamagedRecordName, Record, StateHeader, lease_row, read_lease_row, record_key},
@@ -95,5 +97,5 @@ pub use types::{
 };
 pub use watch::{
     Event, EvictionCause, WATCHER_COUNT_MAX, WatchHub, WatchIn, WatchOptions, WatchOut,
-    WatchRequest, WatchResponse, decode_events,
+    WatchRequest, WatchResponse, decode_events, merge_responses,
 };

@@ -5,4 +5,5 @@ pub(crate) mod hash;
 pub(crate) mod pair_loader;
 pub(crate) mod range_cursor;
 mod sorted_pairs;
+pub(crate) mod stored_pairs;
 pub(crate) mod view;

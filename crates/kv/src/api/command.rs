@@ -25,7 +25,10 @@ use crate::{
         auth::Requester,
         footprint::Footprint,
         request::{CompareTarget, Request, RequestOp, TxnRequest},
-        request_codec::{KIND_RAISE_VERSION, KIND_SET_LIMITS, KIND_TEND_LEASES},
+        request_codec::{
+            KIND_GRANT_LEASE, KIND_RAISE_VERSION, KIND_REVOKE_LEASE, KIND_SET_LIMITS,
+            KIND_TEND_LEASES,
+        },
     },
     types::{
         codec::{check_version, unknown},
@@ -208,9 +211,19 @@ pub fn set_time(payload: &Bytes, time_ms: u64) -> Result<Bytes, DecodeError> {
     if matches!(header.kind, KIND_RAISE_VERSION | KIND_SET_LIMITS | KIND_TEND_LEASES) {
         return Err(unknown("client command kind", header.kind));
     }
+    // Avoid a copy: the leader's own commands usually have this time already.
+    if header.time_ms == time_ms {
+        return Ok(payload.clone());
+    }
     let mut bytes = BytesMut::from(payload.as_ref());
     bytes[TIME_OFFSET..TIME_OFFSET + 8].copy_from_slice(&time_ms.to_le_bytes());
     Ok(bytes.freeze())
+}
+
+/// Whether an encoded command grants or revokes a lease. Only its kind is read.
+#[must_use]
+pub fn is_lease_change(payload: &[u8]) -> bool {
+    matches!(payload, [VERSION, KIND_GRANT_LEASE | KIND_REVOKE_LEASE, ..])
 }
 
 const VERSION: u8 = 1;

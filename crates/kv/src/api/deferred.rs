@@ -2,8 +2,8 @@
 //!
 //! An operation first selects its pairs from the index, as references to their records. If the
 //! pairs are small, it reads them at once. Otherwise the response carries the references, and the
-//! server reads them batch by batch with [`Query::Pairs`](crate::Query::Pairs), at the client's
-//! pace.
+//! server reads them batch by batch, at the client's pace: with [`PairBatch::read_stored`], and
+//! the rest with [`Query::Pairs`](crate::Query::Pairs).
 //!
 //! Invariants:
 //! - the pairs that one response holds inline encode to at most
@@ -56,6 +56,11 @@ impl PairRef {
         let Self::Record { main, sub, row_size, checksum, .. } = *self else { return None };
         let rev = RevKey { main, sub, tombstone: false };
         Some(IndexedChange { rev, size_bytes: row_size, checksum })
+    }
+
+    /// Whether the pair is a record whose value is not returned.
+    pub(crate) fn omits_value(&self) -> bool {
+        matches!(self, Self::Record { row_size, encoded_size, .. } if row_size != encoded_size)
     }
 
     /// Size of the pair as an `mvccpb.KeyValue`.
@@ -150,9 +155,17 @@ impl Hash for DeferredPairs {
     }
 }
 
-/// Consecutive unread pairs of a large response, to be read by one `Query::Pairs`.
+/// Consecutive unread pairs of a large response.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct PairBatch {
     pub(crate) pairs: Vec<PairRef>,
     pub(crate) compacted: i64,
+}
+
+impl PairBatch {
+    /// The approximate memory size of the references to the pairs.
+    #[must_use]
+    pub fn size_bytes(&self) -> usize {
+        size_of::<PairRef>() * self.pairs.len()
+    }
 }

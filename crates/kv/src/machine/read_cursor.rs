@@ -19,7 +19,6 @@ use kvraft_base::{Damage, Index, Records, Revision};
 use crate::{
     api::{
         auth::{Action, Requester},
-        deferred::PairRef,
         request::{Compare, CompareTarget, Query, RangeRequest, RequestOp},
         request_error::RequestError,
         response::{Answer, LeaseAnswer, RangeResponse, ResponseOp, TxnResponse},
@@ -165,7 +164,7 @@ impl Query {
                 .iter()
                 .map(|(key, end)| size_of::<(Bytes, Bytes)>() + key.len() + end.len())
                 .sum(),
-            Self::Pairs(batch) => size_of::<PairRef>() * batch.pairs.len(),
+            Self::Pairs(batch) => batch.size_bytes(),
             Self::OnBehalfOf { by, query } => by.user.len() + query.size_bytes(),
             Self::HashKv { .. }
             | Self::Hash

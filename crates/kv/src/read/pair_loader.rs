@@ -36,13 +36,12 @@ impl PairRef {
         let change = self.change().expect("the pair refers to a record");
         let kv = view.record(&change)?;
         budget.spend_record(pair_size(&kv));
-        let omits_value = self.encoded_size() != change.size_bytes as usize;
-        Ok(if omits_value { kv.without_value() } else { kv })
+        Ok(if self.omits_value() { kv.without_value() } else { kv })
     }
 
     fn read_encoded(&self, view: &View<'_>, budget: &mut WorkBudget) -> Result<Bytes, Damage> {
         match self.change() {
-            Some(change) if self.encoded_size() == change.size_bytes as usize => {
+            Some(change) if !self.omits_value() => {
                 budget.spend_record(self.encoded_size());
                 view.row(&change)
             }

@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 
 use bytes::Bytes;
-use kvraft_base::{Damage, Records, Revision, checksum};
+use kvraft_base::{Damage, Records, Revision};
 
 use crate::{
     api::{
@@ -110,7 +110,7 @@ impl<'a> View<'a> {
     pub(crate) fn row(&self, change: &IndexedChange) -> Result<Bytes, Damage> {
         let row = self.overlay.read_record(self.records, change.rev)?;
         let row: Bytes = row.ok_or_else(|| lost(record_name(change), "missing"))?;
-        if row.len() as u64 != u64::from(change.size_bytes) || checksum(&row) != change.checksum {
+        if !change.matches(&row) {
             return Err(lost(record_name(change), "checksum mismatch"));
         }
         Ok(row)

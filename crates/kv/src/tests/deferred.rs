@@ -33,8 +33,10 @@ pub(super) fn read_all(
 ) -> Result<Vec<KeyValue>, RequestError> {
     let (mut kvs, mut encoded) = (Vec::new(), kvraft_base::Writer::new());
     while let Some(batch) = pairs.next_batch(1 << 20) {
-        let Answer::Pairs(rows) = machine.query(&Query::Pairs(batch))? else { panic!("no pairs") };
-        for row in rows {
+        let (stored, rest) = batch.read_stored(&machine.memory);
+        let rest = machine.query(&Query::Pairs(rest.unwrap_or_default()))?;
+        let Answer::Pairs(rest) = rest else { panic!("no pairs") };
+        for row in stored.complete(rest) {
             crate::types::key_value::put_bytes(&mut encoded, 2, &row);
             kvs.push(KeyValue::decode(row).unwrap());
         }
@@ -73,6 +75,21 @@ fn deferred_pairs_are_sorted_filtered_and_limited() {
             assert!(kvs == expected, "{sort_target:?}, {keys_only}");
         }
     }
+}
+
+#[test]
+fn only_queued_and_corrupt_records_need_the_state_machine() {
+    let (mut machine, _) = filled();
+    let batch = machine.range(range_all()).deferred.unwrap().next_batch(usize::MAX).unwrap();
+    let left = |machine: &Machine| batch.clone().read_stored(&machine.memory).1;
+    assert_eq!(left(&machine).unwrap().pairs.len(), 2);
+    while machine.write_checkpoint(usize::MAX) {}
+    assert_eq!(left(&machine), None);
+    let row = machine.memory.0.values_mut().next().unwrap();
+    *row = [&row[..row.len() - 1], b"?"].concat().into();
+    let corrupt = left(&machine).unwrap();
+    assert_eq!(corrupt.pairs.len(), 1);
+    assert!(machine.kv.query(&machine.memory, &Query::Pairs(corrupt)).is_err());
 }
 
 #[test]

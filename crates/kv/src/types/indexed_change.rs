@@ -1,6 +1,6 @@
 //! The reference to a record that the index stores, and that a response holds until it is sent.
 
-use kvraft_base::mix;
+use kvraft_base::{checksum, mix};
 use serde::{Deserialize, Serialize};
 
 use crate::types::rev_key::RevKey;
@@ -17,6 +17,11 @@ pub(crate) struct IndexedChange {
 }
 
 impl IndexedChange {
+    /// Whether `row` is the intact record of this change.
+    pub(crate) fn matches(&self, row: &[u8]) -> bool {
+        row.len() as u64 == u64::from(self.size_bytes) && checksum(row) == self.checksum
+    }
+
     /// A per-change digest. These are summed, so the total does not depend on the order of changes.
     pub(crate) fn digest(&self) -> u64 {
         let place = u64::from(self.rev.sub) << 1 | u64::from(self.rev.tombstone);

@@ -33,6 +33,16 @@ impl RevKey {
         bytes.freeze()
     }
 
+    /// Encodes many keys into one allocation.
+    pub(crate) fn encode_all(revs: impl ExactSizeIterator<Item = Self>) -> Vec<Bytes> {
+        let mut bytes = BytesMut::with_capacity(revs.len() * (SIZE_BYTES + 1));
+        let encode = |rev: Self| {
+            rev.encode_to(&mut bytes);
+            bytes.split().freeze()
+        };
+        revs.map(encode).collect()
+    }
+
     pub(crate) fn encode_to(self, bytes: &mut BytesMut) {
         self.with_encoded(|key| bytes.extend_from_slice(key));
     }

@@ -19,6 +19,7 @@ mod encode;
 mod interests;
 mod lagging;
 mod large;
+mod merge;
 mod messages;
 mod previous;
 mod progress;
@@ -34,6 +35,7 @@ use kvraft_base::Instant;
 
 pub use self::{
     encode::{Event, decode_events},
+    merge::merge_responses,
     messages::{EvictionCause, WatchIn, WatchOptions, WatchOut, WatchRequest, WatchResponse},
 };
 use self::{

@@ -329,7 +329,7 @@ impl Node {
             now,
             Input::Propose { ticket, kind: EntryKind::Command, payload: payload.clone() },
         );
-        if self.raft.last().index < index {
+        if self.raft.last().index < index || !kvraft_kv::is_lease_change(&payload) {
             return;
         }
         let revoking = &mut self.lease_timers.revoking;

@@ -45,8 +45,8 @@ use crate::{
         message::{self, PREFIX_SIZE, reserve},
         response_budget::Reservation,
         services::{
-            Service, ServiceState, ends_without_leader, needs_leader, required_permission,
-            timeout_of, wants_identity,
+            RangeParts, Service, ServiceState, ends_without_leader, needs_leader,
+            required_permission, timeout_of, wants_identity,
         },
     },
     observe::{metrics::Call, slow_requests::Stage},
@@ -240,9 +240,12 @@ impl Dispatcher {
         body: Body,
         permit: MemoryPermit,
     ) -> Result<Reply, Status> {
-        let Ok(response) = self.routes.clone().call(Request::from_parts(head, body)).await;
+        let Ok(mut response) = self.routes.clone().call(Request::from_parts(head, body)).await;
         if let Some(status) = response.extensions().get().and_then(errors::from_tonic_error) {
             return Err(status);
+        }
+        if let Some(parts) = response.extensions_mut().remove::<RangeParts>() {
+            response = parts.into_http(response);
         }
         Ok(Reply::Http(Caller::current().scope_body(message::hold_until_sent(permit, response))))
     }

@@ -43,6 +43,15 @@ const HEADER_OVERHEAD_BYTES: usize = 100;
 #[derive(Clone, Copy)]
 pub(crate) struct Repeatable;
 
+/// Returns the first value of a header. A gRPC request has so few headers that comparing all names
+/// costs less than hashing a name that is not standard.
+pub(crate) fn find_header<'h>(
+    headers: &'h HeaderMap,
+    name: &HeaderName,
+) -> Option<&'h HeaderValue> {
+    headers.iter().find(|(other, _)| *other == name).map(|(_, value)| value)
+}
+
 /// Returns the message size declared in `prefix`.
 pub(crate) fn declared_size(prefix: &[u8; PREFIX_SIZE]) -> usize {
     let [_, size @ ..] = *prefix;
@@ -93,7 +102,7 @@ pub(crate) fn plain_content(message: &Bytes, headers: &HeaderMap) -> Option<Byte
     let (prefix, content) = message.split_first_chunk::<PREFIX_SIZE>()?;
     let is_plain = prefix[0] == 0
         && declared_size(prefix) == content.len()
-        && headers.get(&GRPC_ENCODING).is_none_or(|it| it == "identity" || it == "gzip");
+        && find_header(headers, &GRPC_ENCODING).is_none_or(|it| it == "identity" || it == "gzip");
     is_plain.then(|| message.slice(PREFIX_SIZE..))
 }
 
@@ -155,7 +164,7 @@ pub(crate) fn decompress(
     headers: &HeaderMap,
     permit: &mut MemoryPermit,
 ) -> Result<Bytes, Status> {
-    let is_gzip = headers.get(&GRPC_ENCODING).is_some_and(|encoding| encoding == "gzip");
+    let is_gzip = find_header(headers, &GRPC_ENCODING).is_some_and(|encoding| encoding == "gzip");
     let Some((prefix, compressed)) = message.split_first_chunk::<PREFIX_SIZE>() else {
         return Ok(message);
     };

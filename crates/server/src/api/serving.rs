@@ -100,6 +100,7 @@ impl Ports {
             schemes: services::Schemes::new(config.peer_tls.is_server_secure(), tls.is_some()),
             response_budget: ResponseBudget::new(config.limits.unread_size_max()),
             snapshot_slots: Default::default(),
+            known_queues: Default::default(),
             passwords: Passwords::new(config.bcrypt_cost),
             tokens: self.tokens,
         }));

@@ -3,8 +3,8 @@
 //! The Raft node and the key-value state machine are stepped together, because a handoff between
 //! threads costs more than either spends on a put. They run on their own thread, or on the thread
 //! that delivers an input; see [`inbox`]. The journal and the table each have a thread. Short-lived
-//! threads prefetch records from disk; see [`read_ahead`]. Replies are handed to the async runtime
-//! once per batch.
+//! threads prefetch records from disk; see [`read_ahead`]. Large responses are read on the
+//! blocking pool; see [`direct_reads`]. Replies are handed to the async runtime once per batch.
 //!
 //! Invariants:
 //! - one thread at a time steps a lane;
@@ -15,6 +15,7 @@
 
 mod condition;
 mod core;
+mod direct_reads;
 mod disk_lanes;
 mod inbox;
 #[cfg(test)]
@@ -37,7 +38,7 @@ use std::{
 
 use bytes::Bytes;
 use kvraft_base::{Damage, DiskError, Instant, MemberId, Ticket, limits};
-use kvraft_kv::{Alarm, AlarmKind, RequestLimits};
+use kvraft_kv::{Alarm, AlarmKind, PairBatch, RequestLimits, StoredPairs};
 use kvraft_raft::Status;
 use kvraft_replica::{
     ClientRequest, LaneIn, NodeIn, Now, OperationCounts, Outcome, Replica, Reply, Stall,
@@ -52,6 +53,7 @@ use tokio::sync::{
 pub(crate) use self::{condition::Condition, disk_lanes::TableRequest};
 use self::{
     core::Core,
+    direct_reads::DirectReads,
     disk_lanes::{DiskLaneHost, TableMsg, run_journal, run_table},
     inbox::CoreInbox,
     limits_observer::LimitsObserver,
@@ -59,6 +61,7 @@ use self::{
 };
 use crate::{
     observe::metrics::{Metrics, ReadTimer, TurnObserver},
+    os::blocking::on_thread,
     runtime::{
         edge::ServerEdge,
         flight::Flight,
@@ -159,6 +162,7 @@ pub(crate) struct Driver {
     threads: Mutex<Vec<JoinHandle<()>>>,
     clock: Clock,
     watchers: Watchers,
+    direct_reads: Arc<DirectReads>,
     metrics: Arc<Metrics>,
 }
 
@@ -218,11 +222,9 @@ impl Driver {
         let request_memory = RequestMemory::new(waiting_size_max);
         let core_timeout = Stall::core_timeout(replica.node.raft().election_timeout());
         let (alive, watchdog) = watchdog::start(Arc::clone(&edge.status_cache), core_timeout)?;
+        let (metrics, applied) = (Arc::clone(&edge.metrics), replica.machine.kv().applied());
         let mut core = Core {
-            turns: TurnObserver::new(
-                Arc::clone(&edge.metrics),
-                replica.machine.kv().applied().index,
-            ),
+            turns: TurnObserver::new(Arc::clone(&metrics), applied.index),
             limits: LimitsObserver::new(request_memory.clone(), replica.node.configured_limits()),
             node: replica.node,
             machine: replica.machine,
@@ -242,11 +244,13 @@ impl Driver {
             flight,
             clock,
             auth: None,
+            direct_reads: Arc::default(),
             _alive: alive,
         };
         let (prefetch_tx, prefetch_rx) = channel();
         core.machine.set_read_ahead(Box::new(ParallelReads(prefetch_tx)));
         core.begin();
+        let direct_reads = Arc::clone(&core.direct_reads);
         let core = Arc::new(CoreInbox::new(core, clock));
         tokio::spawn(Arc::clone(&core).step_for_readers());
         let [watch_core, run_core, prefetch_core] = [(); 3].map(|()| Arc::clone(&core));
@@ -257,7 +261,6 @@ impl Driver {
             deliver,
         ));
         edge.status_cache.set_space(replica.table.space());
-        let metrics = Arc::clone(&edge.metrics);
         let host = DiskLaneHost { core: Arc::clone(&core), edge, clock };
         let table_host = host.clone();
         let threads = vec![
@@ -276,6 +279,7 @@ impl Driver {
             threads: Mutex::new(threads),
             clock,
             watchers,
+            direct_reads,
             metrics,
         })
     }
@@ -332,6 +336,13 @@ impl Driver {
     pub(crate) async fn ask(&self, make: impl FnOnce(Ticket) -> ClientRequest) -> Option<Outcome> {
         let pending = self.request_of(Urgency::Urgent, 0, make).ok()?;
         Some(pending.reply().await?.outcome)
+    }
+
+    /// Reads the pairs of a batch that are in the table, without the core. Also returns a batch of
+    /// the others, if there are any.
+    pub(crate) async fn read_stored(&self, batch: PairBatch) -> (StoredPairs, Option<PairBatch>) {
+        let direct_reads = Arc::clone(&self.direct_reads);
+        on_thread(move || direct_reads.read(batch)).await
     }
 
     pub(crate) fn watch(&self) -> WatchStream {

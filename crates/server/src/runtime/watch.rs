@@ -8,7 +8,7 @@
 mod tests;
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, VecDeque},
     future::poll_fn,
     sync::{
         Arc,
@@ -20,7 +20,9 @@ use std::{
 
 use bytes::Bytes;
 use kvraft_base::{Instant, Revision};
-use kvraft_kv::{EvictionCause, WatchHub, WatchIn, WatchOptions, WatchRequest, WatchResponse};
+use kvraft_kv::{
+    EvictionCause, WatchHub, WatchIn, WatchOptions, WatchRequest, WatchResponse, merge_responses,
+};
 use kvraft_replica::{Host, LaneIn, route};
 use parking_lot::Mutex;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -179,9 +181,16 @@ impl Watchers {
         let id = self.stream_next.fetch_add(1, Ordering::Relaxed);
         let (sender, responses) = unbounded_channel();
         let inbox = self.inbox.clone();
-        let queue = Queue { responses, partial: None, sending: Bytes::new() };
+        let queue = Queue {
+            responses,
+            ready: VecDeque::new(),
+            is_after_fragment: false,
+            partial: None,
+            sending: Bytes::new(),
+        };
         let queue = Arc::new(Mutex::new(Ok(queue)));
-        let stream = WatchStream { id, inbox, queue: queue.clone(), taken: 0, is_large: false };
+        let stream =
+            WatchStream { id, inbox, queue: queue.clone(), taken: 0, is_sending_large: false };
         stream.send(Message::Open(id, sender, queue));
         stream
     }
@@ -197,11 +206,45 @@ pub(crate) enum StreamEnd {
 /// The unsent responses of one stream.
 pub(crate) struct Queue {
     responses: UnboundedReceiver<Queued>,
+    /// Responses that were taken from `responses` together, and merged.
+    ready: VecDeque<WatchResponse>,
+    /// Whether the next response in `responses` continues a fragment.
+    is_after_fragment: bool,
     /// A response that is addressed to several watchers, and has been returned for only some of
     /// them so far.
     partial: Option<WatchResponse>,
     /// The unsent events of a large response.
     sending: Bytes,
+}
+
+impl Queue {
+    /// Moves `first` and the responses that wait behind it to `ready`, up to the size of a large
+    /// response. Returns their total size, without a large one, which counts once it is sent.
+    fn merge_waiting(&mut self, first: Queued) -> usize {
+        let (mut next, mut mergeable, mut size_bytes) = (Some(first), Vec::new(), 0);
+        let mut last = None;
+        while let Some((response, pending)) = next {
+            pending.mark_sent();
+            let is_fitting = size_bytes + response.size_bytes() < WatchOptions::LARGE_SIZE_BYTES;
+            size_bytes += if is_large(&response) { 0 } else { response.size_bytes() };
+            // Clients take the revision from the first fragment, so no fragment is merged.
+            let follows_fragment =
+                std::mem::replace(&mut self.is_after_fragment, response.fragment);
+            if !is_fitting || follows_fragment || response.fragment {
+                last = Some(response);
+                break;
+            }
+            mergeable.push(response);
+            next = self.responses.try_recv().ok();
+        }
+        self.ready = merge_responses(mergeable).into();
+        self.ready.extend(last);
+        size_bytes
+    }
+}
+
+fn is_large(response: &WatchResponse) -> bool {
+    response.events.len() >= WatchOptions::LARGE_SIZE_BYTES
 }
 
 /// A stream's [`Queue`], or the cause of its eviction. It is shared so that the watch task can drop
@@ -251,7 +294,7 @@ pub(crate) struct WatchStream {
     taken: usize,
     /// Whether the last dequeued response is large. Its size is then reported to the watch task
     /// only after it has been sent.
-    is_large: bool,
+    is_sending_large: bool,
 }
 
 impl WatchStream {
@@ -280,7 +323,7 @@ impl WatchStream {
 
     /// The number of responses that the client has not consumed.
     pub(crate) fn waiting_count(&self) -> usize {
-        self.queue.lock().as_ref().map_or(0, |queue| queue.responses.len())
+        self.queue.lock().as_ref().map_or(0, |queue| queue.responses.len() + queue.ready.len())
     }
 
     /// Waits for the next response. The caller must have sent any previous large one. Cancel safe.
@@ -297,7 +340,7 @@ impl WatchStream {
     }
 
     fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Result<WatchResponse, StreamEnd>> {
-        let Self { id, inbox, queue, taken, is_large } = self;
+        let Self { id, inbox, queue, taken, is_sending_large } = self;
         let report = |taken: &mut usize| {
             let size_bytes = std::mem::take(taken);
             drop(inbox.send(Message::In(WatchIn::Sent { stream: *id, size_bytes })));
@@ -307,15 +350,20 @@ impl WatchStream {
         let mut response = match queue.partial.take() {
             Some(response) => response,
             None => {
-                if std::mem::take(is_large) {
+                if std::mem::take(is_sending_large) {
                     report(taken);
                 }
-                let response = ready!(queue.responses.poll_recv(context));
-                let (response, pending) = response.ok_or(StreamEnd::ServerStopped)?;
-                pending.mark_sent();
-                *taken += response.size_bytes();
-                *is_large = response.events.len() >= WatchOptions::LARGE_SIZE_BYTES;
-                if !*is_large && (*taken >= TAKEN_SIZE_BYTES || queue.responses.is_empty()) {
+                if queue.ready.is_empty() {
+                    let first = ready!(queue.responses.poll_recv(context));
+                    *taken += queue.merge_waiting(first.ok_or(StreamEnd::ServerStopped)?);
+                }
+                let response = queue.ready.pop_front().expect("merging keeps a response");
+                *is_sending_large = is_large(&response);
+                if *is_sending_large {
+                    *taken += response.size_bytes();
+                } else if queue.ready.is_empty()
+                    && (*taken >= TAKEN_SIZE_BYTES || queue.responses.is_empty())
+                {
                     report(taken);
                 }
                 response

@@ -195,11 +195,14 @@ pub(crate) fn load_pairs(
     while let Some(batch) =
         deferred.as_mut().and_then(|it| it.next_batch(INLINE_SIZE_BYTES_MAX / 4))
     {
-        let Ok(Answer::Pairs(rows)) = kv.query(table, &as_server(Query::Pairs(batch)))? else {
-            return Err(None);
-        };
+        let (stored, rest) = batch.read_stored(table);
+        let rest = as_server(Query::Pairs(rest.unwrap_or_default()));
+        let Ok(Answer::Pairs(rest)) = kv.query(table, &rest)? else { return Err(None) };
         pairs.extend(
-            rows.into_iter().map(|row| KeyValue::decode(row).expect("its checksum matches")),
+            stored
+                .complete(rest)
+                .into_iter()
+                .map(|row| KeyValue::decode(row).expect("its checksum matches")),
         );
     }
     Ok(())

@@ -588,6 +588,10 @@ impl Records for TableReader {
     ) -> Result<(), Damage> {
         self.view()?.scan(table, first, end, visit)
     }
+
+    fn read_unverified(&self, keys: &[Bytes]) -> Vec<Option<Bytes>> {
+        self.view().map_or_else(|_| vec![None; keys.len()], |view| view.read_unverified(keys))
+    }
 }
 
 /// Options for creating, copying or importing a table. The cache is twice the size of one import

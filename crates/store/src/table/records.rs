@@ -21,6 +21,7 @@
 //! [`TableId::Records`]: kvraft_base::TableId::Records
 
 mod block;
+mod bulk;
 mod cache;
 mod clean;
 mod edit;

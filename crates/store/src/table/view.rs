@@ -152,4 +152,8 @@ impl Records for TableView {
         }
         self.scan_rows(RowTable::State(table), first, end, visit)
     }
+
+    fn read_unverified(&self, keys: &[Bytes]) -> Vec<Option<Bytes>> {
+        self.read_records(keys)
+    }
 }

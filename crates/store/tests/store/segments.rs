@@ -426,3 +426,26 @@ fn damaged_table_is_kept_with_its_segments() {
         4
     );
 }
+
+#[test]
+fn bulk_read_returns_small_large_and_plain_records_and_skips_missing_ones() {
+    let (disk, options) = (with_log(), Options { record_segment_size_bytes: 1 << 20, ..OPTIONS });
+    let mut table = open(&disk, &options, None).unwrap().table;
+    table.enable_segments().unwrap();
+    let sizes = [0, 100, 3000, 5000, 5000, 40, 70_000, 2048].into_iter().cycle();
+    let mut model: Model = (1..=200).zip(sizes).map(|(at, size)| (at, value(at, size))).collect();
+    commit(&mut table, model.iter().map(|(at, value)| put(*at, value)).collect()).unwrap();
+    model.insert(201, value(201, 10));
+    commit(&mut table, vec![put(201, &model[&201])]).unwrap();
+    remove(&mut table, (1..200).step_by(7)).unwrap();
+    model.retain(|at, _| at % 7 != 1);
+    for step in [1, 1, 3] {
+        let keys: Vec<_> = (0..205).step_by(step).map(key).collect();
+        let expected: Vec<_> = (0..205).step_by(step).map(|at| model.get(&at).cloned()).collect();
+        assert!(table.reader().read_unverified(&keys) == expected, "every {step}");
+    }
+    for path in files(&disk) {
+        disk.open(&path).unwrap().set_len(0).unwrap();
+    }
+    assert_eq!(table.reader().read_unverified(&[key(7), key(201)]), [None, model.remove(&201)]);
+}

@@ -6,8 +6,8 @@
 use bytes::Bytes;
 use kvraft_base::{checksum, mix};
 use kvraft_kv::{
-    Answer, KeyValue, Query, RangeRequest, RangeResponse, Request, RequestOp, Response, ResponseOp,
-    TxnRequest,
+    Answer, KeyValue, PairBatch, Query, RangeRequest, RangeResponse, Request, RequestOp, Response,
+    ResponseOp, TxnRequest,
 };
 
 use crate::Outcome;
@@ -126,6 +126,12 @@ impl Job {
         Some(Self::new(Class::Write, size_bytes, cost))
     }
 
+    /// The job for one batch of a large response.
+    #[must_use]
+    pub fn of_batch(batch: &PairBatch) -> Self {
+        Self::new(Class::LocalRead, batch.size_bytes(), BATCH_COST)
+    }
+
     /// The job for a query. Returns `None` unless it reads keys, so that the permission checks of
     /// keep-alives and watches never wait.
     #[must_use]
@@ -139,7 +145,7 @@ impl Job {
                 RequestOp::Range(range) => cost + KEY_COST + of_range(range),
                 _ => cost,
             }),
-            Query::Pairs(_) => BATCH_COST,
+            Query::Pairs(batch) => return Some(Self::of_batch(batch)),
             _ => return None,
         };
         let class = if is_linearizable { Class::LinearizableRead } else { Class::LocalRead };

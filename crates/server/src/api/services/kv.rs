@@ -1,5 +1,6 @@
 //! The service `etcdserverpb.KV`.
 
+use futures::StreamExt as _;
 use kvraft_base::{ClientId, OpId};
 use kvraft_kv::{Answer, CompactRequest, Query, Request, Response, SessionOp};
 use kvraft_proto::{
@@ -54,7 +55,10 @@ impl Kv for Service {
         &self,
         request: GrpcRequest<pb::RangeRequest>,
     ) -> GrpcResult<BoxStream<pb::RangeStreamResponse>> {
-        self.stream_range(request).map(tonic::Response::new)
+        // The dispatcher replaces this empty body with the parts; see `RangeParts`.
+        let mut response = tonic::Response::new(futures::stream::empty().boxed());
+        response.extensions_mut().insert(self.stream_range(request)?);
+        Ok(response)
     }
 
     async fn put(&self, request: GrpcRequest<pb::PutRequest>) -> GrpcResult<pb::PutResponse> {

@@ -1,4 +1,4 @@
-//! Large unary responses, whose key-value pairs are deferred: read from the state machine while the
+//! Large unary responses, whose key-value pairs are deferred: read from the table while the
 //! response is sent.
 //!
 //! The encoded size of every deferred pair is known, so gRPC's length prefix can be sent first. A
@@ -18,7 +18,7 @@ use http_body::Frame;
 use http_body_util::StreamBody;
 use kvraft_kv::{
     Answer, DeferredPairs, DeleteRangeResponse, KeyValue, PART_SIZE_BYTES, PairBatch, PutResponse,
-    Query, RangeResponse, RequestError, Requester, Response, ResponseOp, TxnResponse,
+    Query, RangeResponse, RequestError, Response, ResponseOp, TxnResponse,
 };
 use kvraft_proto::etcdserverpb as pb;
 use kvraft_replica::Failure;
@@ -30,15 +30,12 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Code, Status, body::Body, codegen::http};
 
 use super::{
-    BUSY_RETRY_INTERVAL, LONG_READ_TIMEOUT, Service, convert,
+    BUSY_RETRY_INTERVAL, Service, convert,
     errors::{self, Certainty},
 };
-use crate::{
-    api::{
-        message::{Repeatable, put_prefix},
-        response_budget::Reservation,
-    },
-    runtime::request_memory::Urgency,
+use crate::api::{
+    message::{Repeatable, put_prefix},
+    response_budget::Reservation,
 };
 
 /// Total size of the pairs in one read, unless a single pair is larger.
@@ -52,6 +49,9 @@ const SCRATCH_SIZE_BYTES: usize = 1536 << 10;
 
 /// Encoded pieces up to this size are copied into a shared frame. Larger ones are sent uncopied.
 const COPIED_SIZE_BYTES_MAX: usize = 32 << 10;
+
+/// The tag and length before a pair that is copied.
+const FIELD_HEAD_SIZE_BYTES_MAX: usize = 4;
 
 /// How long a response waits for its memory.
 const QUEUE_TIME_MAX: Duration = Duration::from_secs(60);
@@ -162,7 +162,7 @@ impl Layout {
     }
 }
 
-fn put_field_head(field: u32, size_bytes: usize, to: &mut BytesMut) {
+pub(super) fn put_field_head(field: u32, size_bytes: usize, to: &mut BytesMut) {
     encode_key(field, WireType::LengthDelimited, to);
     encode_varint(size_bytes as u64, to);
 }
@@ -218,7 +218,11 @@ impl LargeResponse {
                 Some(Segment::Encoded(bytes)) => self.append(bytes),
                 Some(Segment::Pairs { field, mut pairs }) => {
                     let Some(batch) = pairs.next_batch(BATCH_SIZE_BYTES) else { continue };
-                    for row in self.service.read_batch(batch).await? {
+                    let rows = self.service.read_batch(batch).await?;
+                    let sizes =
+                        rows.iter().map(Bytes::len).filter(|it| *it <= COPIED_SIZE_BYTES_MAX);
+                    self.joined.reserve(sizes.map(|size| FIELD_HEAD_SIZE_BYTES_MAX + size).sum());
+                    for row in rows {
                         put_field_head(field, row.len(), &mut self.joined);
                         self.append(row);
                     }
@@ -236,7 +240,7 @@ impl LargeResponse {
         if bytes.len() <= COPIED_SIZE_BYTES_MAX {
             self.joined.extend_from_slice(&bytes);
         } else {
-            let before = std::mem::take(&mut self.joined).freeze();
+            let before = self.joined.split().freeze();
             self.ready.extend([before, bytes].into_iter().filter(|frame| !frame.is_empty()));
         }
     }
@@ -330,39 +334,42 @@ impl Service {
                 ResponseOp::Put(PutResponse { prev_kv, deferred: Some(pairs), .. }) => {
                     *prev_kv = self.load_pairs(pairs).await?.pop();
                 }
-                ResponseOp::Put(_) | ResponseOp::DeleteRange(_) | ResponseOp::Txn(_) => {}
+                ResponseOp::Txn(nested) => Box::pin(self.load_txn(nested)).await?,
+                ResponseOp::Put(_) | ResponseOp::DeleteRange(_) => {}
             }
         }
         Ok(())
     }
 
     async fn load_pairs(&self, pairs: &mut DeferredPairs) -> Result<Vec<KeyValue>, Status> {
+        let decode = |row| KeyValue::decode(row).map_err(|it| Status::internal(it.to_string()));
+        self.load_rows(pairs).await?.into_iter().map(decode).collect()
+    }
+
+    /// Reads about [`PART_SIZE_BYTES`] of encoded pairs, and at least one.
+    pub(super) async fn load_rows(&self, pairs: &mut DeferredPairs) -> Result<Vec<Bytes>, Status> {
         let sizes = pairs.sizes();
         let size = sizes.encoded.min(PART_SIZE_BYTES + sizes.largest);
         let _reservation =
             self.0.response_budget.try_reserve(size).ok_or_else(errors::budget_exhausted)?;
-        let (mut kvs, mut left) = (Vec::new(), PART_SIZE_BYTES);
+        let (mut rows, mut left) = (Vec::new(), PART_SIZE_BYTES);
         while left > 0
             && let Some(batch) = pairs.next_batch(left)
         {
             for row in self.read_batch(batch).await? {
                 left = left.saturating_sub(row.len());
-                kvs.push(KeyValue::decode(row).map_err(|it| Status::internal(it.to_string()))?);
+                rows.push(row);
             }
         }
-        Ok(kvs)
+        Ok(rows)
     }
 
     /// Reads encoded pairs. Retries while the request queue is full, since a failure here would
     /// abort a response that is partly sent.
     async fn read_batch(&self, batch: PairBatch) -> Result<Vec<Bytes>, Status> {
-        let (by, query) = (Requester::server(), Box::new(Query::Pairs(batch)));
-        let query = Box::new(Query::OnBehalfOf { by, query });
         let until = Instant::now() + QUEUE_TIME_MAX;
         loop {
-            let asked =
-                self.schedule_query(Urgency::Ordinary, query.clone(), false, LONG_READ_TIMEOUT);
-            let cause = match asked.await {
+            let cause = match self.schedule_batch(batch.clone()).await {
                 Ok(Ok(Answer::Pairs(rows))) => return Ok(rows),
                 Ok(Ok(_)) => return Err(errors::unexpected_reply()),
                 Ok(Err(RequestError::Compacted)) => {

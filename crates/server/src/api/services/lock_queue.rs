@@ -7,17 +7,21 @@
 //! request that waits on it is cancelled or fails. That last case never deletes a key that was
 //! already reported to a client as the winner.
 
+mod known_entries;
+
 use std::time::Duration;
 
 use bytes::Bytes;
 use kvraft_base::{LeaseId, Revision};
 use kvraft_kv::{
     Answer, Compare, CompareTarget, DeleteRangeRequest, KeyValue, PutRequest, Query, RangeRequest,
-    Request, RequestOp, Response, ResponseOp, SortOrder, SortTarget, TxnRequest, TxnResponse,
-    WatchRequest,
+    RangeResponse, Request, RequestOp, Response, ResponseOp, SortOrder, SortTarget, TxnRequest,
+    TxnResponse, WatchRequest,
 };
 use tonic::{Code, Status};
 
+pub(crate) use self::known_entries::KnownQueues;
+use self::known_entries::Predecessor;
 use super::{Service, errors, expect_reply};
 use crate::api::auth::Caller;
 
@@ -31,6 +35,14 @@ pub(super) trait Store: Clone + Send + Sync + 'static {
         &self,
         range: RangeRequest,
     ) -> impl Future<Output = Result<(Revision, Option<KeyValue>), Status>> + Send;
+
+    /// Reads from this server's state, which includes every write that `commit` has returned.
+    fn read_local(
+        &self,
+        range: RangeRequest,
+    ) -> impl Future<Output = Result<RangeResponse, Status>> + Send;
+
+    fn known_queues(&self) -> &KnownQueues;
 
     /// Waits until a key that existed at `revision` is deleted. May return early, so the caller
     /// must check again.
@@ -46,6 +58,9 @@ pub(super) trait Store: Clone + Send + Sync + 'static {
 
 /// Delay between attempts to leave the queue.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The number of entries that one scan of a queue returns.
+const SCAN_COUNT_MAX: i64 = if cfg!(test) { 100 } else { 10_000 };
 
 /// An entry in a queue: a key with a lease. All calls with the same name and lease share it.
 ///
@@ -94,13 +109,19 @@ async fn enter<S: Store>(
     let prefix = Bytes::from([name.as_ref(), b"/"].concat());
     let key = Bytes::from([prefix.as_ref(), format!("{lease:x}").as_bytes()].concat());
     let put = PutRequest { key: key.clone(), value, lease, prev_kv: true, ..Default::default() };
-    let success = vec![RequestOp::Put(put), RequestOp::Range(first_of(&prefix))];
-    let done = store.commit(TxnRequest { success, ..TxnRequest::default() }).await?;
+    // A nested compare sees the state before the put. A new key is first only if it is alone, so a
+    // count suffices, which visits no entry. An existing key needs the oldest entry.
+    let count = RangeRequest { count_only: true, ..all_of(&prefix) };
+    let [success, failure] = [count, first_of(&prefix)].map(|it| vec![RequestOp::Range(it)]);
+    let compare = vec![compare(&key, CompareTarget::Create(Revision(0)))];
+    let ops = vec![RequestOp::Put(put), RequestOp::Txn(TxnRequest { compare, success, failure })];
+    let done = store.commit(TxnRequest { success: ops, ..TxnRequest::default() }).await?;
     let responses = <[_; 2]>::try_from(done.responses);
-    expect_reply!(Ok([ResponseOp::Put(put), ResponseOp::Range(first)]) = responses);
+    expect_reply!(Ok([ResponseOp::Put(put), ResponseOp::Txn(nested)]) = responses);
+    expect_reply!([ResponseOp::Range(found)] = &nested.responses[..]);
     let written = done.revision;
     let created = put.prev_kv.as_ref().map_or(written, |kv| kv.create_revision);
-    let is_first = first.kvs.first().is_some_and(|first| first.key == key);
+    let is_first = found.count == 1 || found.kvs.first().is_some_and(|first| first.key == key);
     // Do not clean up a key that already existed: it may belong to another call that is waiting or
     // has won.
     let is_temporary = put.prev_kv.is_none();
@@ -112,14 +133,24 @@ impl<S: Store> QueueEntry<S> {
     /// existed, or `None` if the key was deleted.
     async fn wait(&self) -> Result<Option<Revision>, Status> {
         let Self { store, key, created, .. } = self;
+        let known = store.known_queues().join(&self.prefix, (*created, key.clone()));
         loop {
-            let range = RangeRequest {
-                sort_order: SortOrder::Descend,
-                max_create_revision: Revision(created.0 - 1),
-                ..first_of(&self.prefix)
-            };
-            let (revision, Some(before)) = store.read(range).await? else { break };
-            store.wait_for_delete(before.key, revision).await?;
+            match known.predecessor() {
+                Predecessor::None => break,
+                Predecessor::Unknown => {
+                    let oldest = first_of(&self.prefix);
+                    let oldest = RangeRequest { limit: SCAN_COUNT_MAX, keys_only: true, ..oldest };
+                    known.on_scanned(&store.read_local(oldest).await?);
+                }
+                Predecessor::Entry(entry) => {
+                    let head = RangeRequest { keys_only: true, ..get(&entry.1) };
+                    let found = store.read_local(head).await?;
+                    match found.kvs.first().is_some_and(|kv| kv.create_revision == entry.0) {
+                        true => store.wait_for_delete(entry.1, found.revision).await?,
+                        false => known.on_deleted(&entry),
+                    }
+                }
+            }
         }
         let (revision, found) = store.read(get(key)).await?;
         match found.filter(|found| found.create_revision == *created) {
@@ -204,11 +235,16 @@ impl Store for Service {
     }
 
     async fn read(&self, range: RangeRequest) -> Result<(Revision, Option<KeyValue>), Status> {
-        let answer = self.query(Query::Range(range), true).await;
-        let answer = answer.map_err(|status| without_rejection_code(&status))?;
-        expect_reply!(Answer::Range(mut range) = answer);
-        self.load_range(&mut range).await?;
+        let mut range = self.read_range(range, true).await?;
         Ok((range.revision, range.kvs.pop()))
+    }
+
+    async fn read_local(&self, range: RangeRequest) -> Result<RangeResponse, Status> {
+        self.read_range(range, false).await
+    }
+
+    fn known_queues(&self) -> &KnownQueues {
+        &self.0.known_queues
     }
 
     async fn wait_for_delete(&self, key: Bytes, revision: Revision) -> Result<(), Status> {
@@ -224,6 +260,17 @@ impl Store for Service {
 }
 
 impl Service {
+    async fn read_range(
+        &self,
+        range: RangeRequest,
+        linearizable: bool,
+    ) -> Result<RangeResponse, Status> {
+        let answer = self.query(Query::Range(range), linearizable).await;
+        let answer = answer.map_err(|status| without_rejection_code(&status))?;
+        expect_reply!(Answer::Range(mut range) = answer);
+        self.load_range(&mut range).await.map(|()| range)
+    }
+
     /// Waits until a watch that is created at `revision` has an event or is cancelled.
     pub(super) async fn wait_for_event(
         &self,
@@ -261,13 +308,15 @@ const LEASE_TTL_S: i64 = 60;
 /// A range request for the first entry under `prefix`.
 pub(super) fn first_of(prefix: &Bytes) -> RangeRequest {
     RangeRequest {
-        key: prefix.clone(),
-        range_end: prefix_end(prefix),
         limit: 1,
         sort_order: SortOrder::Ascend,
         sort_target: SortTarget::Create,
-        ..RangeRequest::default()
+        ..all_of(prefix)
     }
+}
+
+fn all_of(prefix: &Bytes) -> RangeRequest {
+    RangeRequest { key: prefix.clone(), range_end: prefix_end(prefix), ..RangeRequest::default() }
 }
 
 /// Returns the exclusive end of the prefix's range, by replacing its final `/` with the next byte.

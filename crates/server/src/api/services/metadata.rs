@@ -5,6 +5,8 @@ use std::time::Duration;
 use kvraft_proto::METADATA_IDENTITY;
 use tonic::codegen::http::{HeaderMap, HeaderName};
 
+use crate::api::message::find_header;
+
 // Static, so that the header names are not parsed on every call.
 static HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 static GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
@@ -15,18 +17,18 @@ const CLIENT_TIMEOUT_MARGIN: Duration = Duration::from_millis(100);
 
 /// Whether the client requires this server to have a leader.
 pub(crate) fn needs_leader(headers: &HeaderMap) -> bool {
-    headers.get(&HAS_LEADER).is_some_and(|value| value == "true")
+    find_header(headers, &HAS_LEADER).is_some_and(|value| value == "true")
 }
 
 /// Whether the client asks this server to identify its cluster.
 pub(crate) fn wants_identity(headers: &HeaderMap) -> bool {
-    headers.contains_key(&IDENTITY)
+    find_header(headers, &IDENTITY).is_some()
 }
 
 /// Returns the client's timeout plus a margin, so that the client times out first, as with etcd.
 /// After a server error, some clients would retry a request that may have taken effect.
 pub(crate) fn timeout_of(headers: &HeaderMap) -> Option<Duration> {
-    let text = headers.get(&GRPC_TIMEOUT)?.to_str().ok()?;
+    let text = find_header(headers, &GRPC_TIMEOUT)?.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     // The protocol allows at most 8 digits.
     let count: u32 = digits.parse().ok().filter(|_| digits.len() <= 8)?;

@@ -72,6 +72,7 @@ pub(crate) use self::{
     membership::Schemes,
     metadata::{needs_leader, timeout_of, wants_identity},
     permission::required_permission,
+    range_stream::RangeParts,
     snapshot::SnapshotSlots,
     streams::ends_without_leader,
 };
@@ -120,6 +121,7 @@ pub(crate) struct ServiceState {
     pub(crate) schemes: Schemes,
     pub(crate) response_budget: ResponseBudget,
     pub(crate) snapshot_slots: SnapshotSlots,
+    pub(crate) known_queues: lock_queue::KnownQueues,
     pub(crate) passwords: Passwords,
     pub(crate) tokens: Arc<Tokens>,
 }

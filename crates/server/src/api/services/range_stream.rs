@@ -1,16 +1,31 @@
 //! Streams a range of any size in parts, at one revision and with one part in memory at a time.
 
-use bytes::Bytes;
+use std::convert::Infallible;
+
+use bytes::{Bytes, BytesMut};
 use futures::stream;
+use http_body::Frame;
+use http_body_util::StreamBody;
 use kvraft_base::Revision;
 use kvraft_kv::{
-    Answer, PART_SIZE_BYTES, Query, RangeRequest, RangeResponse, Requester, SortOrder, SortTarget,
+    Answer, KeyValue, PART_SIZE_BYTES, Query, RangeRequest, Requester, SortOrder, SortTarget,
 };
 use kvraft_proto::etcdserverpb as pb;
-use tonic::{Status, codegen::BoxStream};
+use prost::{
+    Message as _,
+    encoding::{encoded_len_varint, key_len},
+};
+use tonic::{Status, body::Body, codegen::http::Response};
 
-use super::{Service, convert, errors, expect_reply};
-use crate::runtime::request_memory::Urgency;
+use super::{Service, convert, errors, expect_reply, large_response::put_field_head};
+use crate::{
+    api::message::{PREFIX_SIZE, put_prefix},
+    runtime::request_memory::Urgency,
+};
+
+/// The field numbers of `RangeStreamResponse.range_response` and `RangeResponse.kvs`.
+const FIELD_RESPONSE: u32 = 1;
+const FIELD_KVS: u32 = 2;
 
 /// The key count of the first part, before record sizes are known.
 const FIRST_COUNT: i64 = 10;
@@ -18,7 +33,11 @@ const FIRST_COUNT: i64 = 10;
 const COUNT_MAX: i64 = 10_000;
 
 /// A `RangeStream` call in progress, which reads the remaining keys one part at a time.
-struct Parts {
+///
+/// The handler attaches it to its response as an extension, and the dispatcher sends it as the
+/// body. That way the stored pairs are copied into their message without being decoded.
+#[derive(Clone)]
+pub(crate) struct RangeParts {
     service: Service,
     /// The authenticated client, set after the first part.
     client: Requester,
@@ -35,26 +54,20 @@ impl Service {
     pub(super) fn stream_range(
         &self,
         request: tonic::Request<pb::RangeRequest>,
-    ) -> Result<BoxStream<pb::RangeStreamResponse>, Status> {
+    ) -> Result<RangeParts, Status> {
         self.check_member()?;
         let range = convert::range_request(request.into_inner()).map_err(errors::refused)?;
         range.check().map_err(errors::refused)?;
         check_order(&range)?;
         let left = Some(range.limit).filter(|limit| *limit > 0);
-        let parts = Parts {
+        Ok(RangeParts {
             service: self.clone(),
             client: Requester::default(),
             range,
             left,
             count: -1,
             revision: Revision(0),
-        };
-        let responses = stream::try_unfold(Some(parts), |parts| async {
-            let Some(mut parts) = parts else { return Ok(None) };
-            let (part, is_last) = parts.next().await?;
-            Ok(Some((part, (!is_last).then_some(parts))))
-        });
-        Ok(Box::pin(responses))
+        })
     }
 }
 
@@ -77,9 +90,28 @@ fn check_order(range: &RangeRequest) -> Result<(), Status> {
     Ok(())
 }
 
-impl Parts {
-    /// The next part, and whether it is the last.
-    async fn next(&mut self) -> Result<(pb::RangeStreamResponse, bool), Status> {
+impl RangeParts {
+    /// Builds an HTTP response from `head`, with the parts as its body.
+    pub(crate) fn into_http(self, head: Response<Body>) -> Response<Body> {
+        // The state is `Ok` while parts remain, `Err` with the final status, and then `None`.
+        let frames = stream::unfold(Some(Ok(self)), |state| async {
+            let status = match state? {
+                Ok(mut parts) => match parts.next().await {
+                    Ok((message, is_last)) => {
+                        let next = if is_last { Err(Status::ok("")) } else { Ok(parts) };
+                        return Some((Ok::<_, Infallible>(Frame::data(message)), Some(next)));
+                    }
+                    Err(status) => status,
+                },
+                Err(status) => status,
+            };
+            Some((Ok(Frame::trailers(errors::trailers(&status).unwrap_or_default())), None))
+        });
+        head.map(|_| Body::new(StreamBody::new(frames)))
+    }
+
+    /// The gRPC message of the next part, and whether it is the last.
+    async fn next(&mut self) -> Result<(Bytes, bool), Status> {
         let is_first = self.count < 0;
         let wanted = self.range.limit;
         let limit = if is_first { FIRST_COUNT } else { wanted };
@@ -96,7 +128,11 @@ impl Parts {
             self.service.read_keys_as(Some(by), page, false).await?
         };
         expect_reply!(Answer::Range(mut found) = answer);
-        self.service.load_range(&mut found).await?;
+        let mut rows: Vec<_> = found.kvs.iter().map(KeyValue::encode).collect();
+        if let Some(mut pairs) = found.deferred.take() {
+            rows = self.service.load_rows(&mut pairs).await?;
+            found.more |= !pairs.is_empty();
+        }
         if is_first {
             self.client = self.service.identity(Urgency::Ordinary).await?;
             (self.count, self.revision) = (found.count, found.revision);
@@ -104,31 +140,53 @@ impl Parts {
             let is_newest = self.range.revision.0 <= 0;
             self.range.revision = if is_newest { found.revision } else { self.range.revision };
         }
-        self.left = self.left.map(|left| left - count_of(&found));
+        self.left = self.left.map(|left| left - rows.len() as i64);
         let is_last = !found.more || self.left == Some(0) || self.range.count_only;
-        let mut response = pb::RangeResponse::default();
+        let (mut before, mut after) = <(pb::RangeResponse, pb::RangeResponse)>::default();
         if is_last {
-            response.header = self.service.header(self.revision);
-            response.more = found.more && !self.range.count_only;
-            response.count = self.count;
+            before.header = self.service.header(self.revision);
+            (after.more, after.count) = (found.more && !self.range.count_only, self.count);
         } else {
-            self.advance_past(&found);
+            self.advance_past(&rows)?;
         }
-        response.kvs = found.kvs.into_iter().map(convert::key_value).collect();
-        Ok((pb::RangeStreamResponse { range_response: Some(response) }, is_last))
+        Ok((encode(&before, &rows, &after)?, is_last))
     }
 
     /// Starts the next part after the last key, with a key limit that yields about
     /// [`PART_SIZE_BYTES`].
-    fn advance_past(&mut self, found: &RangeResponse) {
-        let last = found.kvs.last().expect("a part that has a successor is not empty");
+    fn advance_past(&mut self, rows: &[Bytes]) -> Result<(), Status> {
+        let last = rows.last().expect("a part that has a successor is not empty");
+        let last = KeyValue::decode(last.clone()).map_err(|it| Status::internal(it.to_string()))?;
         self.range.key = Bytes::from([last.key.as_ref(), b"\0"].concat());
-        let size: usize = found.kvs.iter().map(|kv| kv.key.len() + kv.value.len() + 32).sum();
-        let fitting = count_of(found) * PART_SIZE_BYTES as i64 / size.max(1) as i64;
-        self.range.limit = fitting.clamp(1, COUNT_MAX);
+        let fitting = rows.len() * PART_SIZE_BYTES / encoded_size(rows);
+        self.range.limit = (fitting as i64).clamp(1, COUNT_MAX);
+        Ok(())
     }
 }
 
-fn count_of(found: &RangeResponse) -> i64 {
-    found.kvs.len() as i64
+fn field_size(field: u32, content_size: usize) -> usize {
+    key_len(field) + encoded_len_varint(content_size as u64) + content_size
+}
+
+fn encoded_size(rows: &[Bytes]) -> usize {
+    rows.iter().map(|row| field_size(FIELD_KVS, row.len())).sum()
+}
+
+/// Encodes a `RangeStreamResponse`. `before` and `after` have the fields around the pairs.
+fn encode(
+    before: &pb::RangeResponse,
+    rows: &[Bytes],
+    after: &pb::RangeResponse,
+) -> Result<Bytes, Status> {
+    let size = before.encoded_len() + encoded_size(rows) + after.encoded_len();
+    let mut message = BytesMut::with_capacity(PREFIX_SIZE + field_size(FIELD_RESPONSE, size));
+    put_prefix(field_size(FIELD_RESPONSE, size), &mut message)?;
+    put_field_head(FIELD_RESPONSE, size, &mut message);
+    message.extend_from_slice(&before.encode_to_vec());
+    for row in rows {
+        put_field_head(FIELD_KVS, row.len(), &mut message);
+        message.extend_from_slice(row);
+    }
+    message.extend_from_slice(&after.encode_to_vec());
+    Ok(message.freeze())
 }

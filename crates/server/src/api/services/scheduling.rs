@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvraft_kv::{Answer, Query, RequestError};
+use kvraft_kv::{Answer, PairBatch, Query, RequestError};
 use kvraft_replica::{
     ClientRequest, Failure, Outcome,
     policy::fairness::{FlowId, Job, cost_of_outcome, key_of_query, prefix_of},
@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 use super::{
-    Service,
+    LONG_READ_TIMEOUT, Service,
     errors::{self, Certainty},
     reply::outcome_by,
 };
@@ -117,6 +117,28 @@ impl Service {
         let (job, until) = (Job::of_query(&query, linearizable), Instant::now() + time_max);
         let slot = self.schedule(job, key_of_query(&query), Stage::Read, until).await?;
         let outcome = self.query_core(urgency, query, linearizable, until).await?;
+        slot.finish(&outcome);
+        answer_of(outcome)
+    }
+
+    /// Reads a batch of a large response once the fair scheduler lets it start. Only the pairs that
+    /// are not in the table need the core.
+    pub(super) async fn schedule_batch(
+        &self,
+        batch: PairBatch,
+    ) -> Result<Result<Answer, RequestError>, Status> {
+        let until = Instant::now() + LONG_READ_TIMEOUT;
+        let slot = self.schedule(Some(Job::of_batch(&batch)), None, Stage::Read, until).await?;
+        let (stored, rest) = self.0.driver.read_stored(batch).await;
+        let mut outcome = Outcome::Answered(Ok(Answer::Pairs(Vec::new())));
+        if let Some(rest) = rest {
+            let (by, query) = (kvraft_kv::Requester::server(), Box::new(Query::Pairs(rest)));
+            let query = Box::new(Query::OnBehalfOf { by, query });
+            outcome = self.query_core(Urgency::Ordinary, query, false, until).await?;
+        }
+        if let Outcome::Answered(Ok(Answer::Pairs(rows))) = &mut outcome {
+            *rows = stored.complete(std::mem::take(rows));
+        }
         slot.finish(&outcome);
         answer_of(outcome)
     }

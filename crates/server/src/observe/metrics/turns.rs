@@ -23,6 +23,7 @@ pub(super) struct TurnCounts {
     journal_size_bytes: Gauge<u64, AtomicU64>,
     ended_leases: Counter,
     expired_leases: Counter,
+    cpu_seconds: Counter<f64, AtomicU64>,
 }
 
 impl TurnCounts {
@@ -45,6 +46,10 @@ impl TurnCounts {
             expired_leases: r.create(
                 "etcd_debugging_server_lease_expired_total",
                 "Leases that expired while this member was the leader",
+            ),
+            cpu_seconds: r.create(
+                "kvraft_core_cpu_seconds_total",
+                "CPU time of consensus and the state machine, which can use at most one core",
             ),
         }
     }
@@ -128,6 +133,10 @@ impl TurnObserver {
         if has_applied && std::mem::take(&mut self.apply_time) > SLOW_APPLY_DURATION {
             self.metrics.turns.slow_applies.inc();
         }
+    }
+
+    pub(crate) fn add_cpu_time(&self, time: Duration) {
+        self.metrics.turns.cpu_seconds.inc_by(time.as_secs_f64());
     }
 
     /// Updates the lease metrics after a batch of inputs. `followers` is `None` unless this member

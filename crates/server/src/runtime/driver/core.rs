@@ -11,17 +11,19 @@ use std::{
 };
 
 use bytes::Bytes;
+use cpu_time::ThreadTime;
 use kvraft_base::{Instant, MemberId, Ticket, limits};
 use kvraft_kv::AuthStatus;
 use kvraft_raft::{Event, Membership};
 use kvraft_replica::{
     ConnectionKind, Fatal, Host, IntegrityEvent, LaneIn, LaneOutput, MachineIn, MachineLane, Node,
-    NodeIn, NotSent, Reply, route,
+    NodeIn, NotSent, Reply, TableIn, route,
 };
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::{
     Clock, Condition, CoreIn, Replies, ServerStatus, Waiter,
+    direct_reads::DirectReads,
     disk_lanes::{JournalMsg, TableMsg},
     limits_observer::LimitsObserver,
 };
@@ -53,6 +55,7 @@ pub(super) struct Core {
     pub(super) watch: UnboundedSender<watch::Message>,
     pub(super) peer_frames_size: Arc<AtomicUsize>,
     pub(super) edge: Arc<ServerEdge>,
+    pub(super) direct_reads: Arc<DirectReads>,
     pub(super) flight: Option<Flight>,
     pub(super) clock: Clock,
     /// The auth status last published to the status cache.
@@ -66,12 +69,14 @@ pub(super) struct Core {
 impl Core {
     /// Publishes the initial status, before any input is processed.
     pub(super) fn begin(&mut self) {
+        self.publish_table();
         self.publish_auth();
         self.publish();
     }
 
     /// Makes the journal and table threads stop once they have processed their queued inputs.
     pub(super) fn finish(mut self) {
+        self.direct_reads.set_table(None);
         drop(self.journal.send(JournalMsg::Stop));
         drop(self.table.send(TableMsg::Stop));
         if let Some(flight) = self.flight.take() {
@@ -125,7 +130,7 @@ impl Core {
     /// messages to each other are processed in the next turn, with new inputs and a fresh clock
     /// reading.
     pub(super) fn turn(&mut self) {
-        let now = self.clock.now();
+        let (now, cpu_began) = (self.clock.now(), ThreadTime::now());
         for _ in 0..self.arrived.len().min(TURN_INPUT_COUNT_MAX) {
             if let Some(input) = self.arrived.pop_front() {
                 self.accept(input);
@@ -154,6 +159,7 @@ impl Core {
         self.route();
         self.publish();
         self.answer();
+        self.turns.add_cpu_time(cpu_began.elapsed());
     }
 
     fn observe_machine(&mut self, began: Instant) {
@@ -182,6 +188,10 @@ impl Core {
             // A closed channel means that the runtime is gone, and with it all waiters.
             drop(self.replies.send(std::mem::take(&mut self.pending_replies)));
         }
+    }
+
+    fn publish_table(&self) {
+        self.direct_reads.set_table(Some(self.machine.reader().clone()));
     }
 
     fn publish_auth(&mut self) {
@@ -227,7 +237,13 @@ impl Host for Core {
             LaneIn::Node(input) => self.node_inbox.push(input),
             LaneIn::Machine(input) => self.machine_inbox.push(input),
             LaneIn::Journal(input) => drop(self.journal.send(JournalMsg::In(input))),
-            LaneIn::Table(input) => drop(self.table.send(TableMsg::In(input))),
+            LaneIn::Table(input) => {
+                // The machine has switched tables, so direct reads must release the old one.
+                if matches!(input, TableIn::Close(_)) {
+                    self.publish_table();
+                }
+                drop(self.table.send(TableMsg::In(input)));
+            }
             LaneIn::Watch(input) => drop(self.watch.send(watch::Message::In(input))),
         }
     }

@@ -1,5 +1,5 @@
 //! Prefetches the rows that a batch of inputs needs, on several threads, when reads miss the
-//! page cache.
+//! page cache. [`super::direct_reads`] shares [`in_parallel`].
 //!
 //! There is no thread pool. Starting a thread costs less than a few disk reads, and no thread
 //! outlives its batch, so none keeps a closed or replaced table open.
@@ -37,12 +37,15 @@ impl ReadAhead for ParallelReads {
         // Sort, so that adjacent keys, which share a page, go to the same thread.
         keys.sort_unstable();
         keys.dedup();
-        let keys_per_thread = keys.len().div_ceil(THREAD_COUNT_MAX).max(RECORDS_PER_THREAD_MIN);
+        let keys_per_thread = part_size(keys.len());
         // With work for only one thread, prefetching gains nothing.
         if keys.len() <= keys_per_thread {
             return Ok(());
         }
-        run_blocking(|| read_in_parallel(table, &keys, keys_per_thread))
+        // The calling thread must read a part too, because prefetching stays on only while it has
+        // page cache misses.
+        let parts = keys.chunks(keys_per_thread);
+        run_blocking(|| in_parallel(parts, |keys| read(table, keys))).into_iter().collect()
     }
 
     fn start(&mut self, table: TableReader, prefetch: Prefetch) -> bool {
@@ -67,38 +70,33 @@ fn prefetch_in_parallel(table: &TableView, prefetch: &Prefetch) -> bool {
         prefetch.fetch(table, part, part_count);
         page_cache::take_miss()
     };
-    thread::scope(|scope| {
-        let spawn = |part| {
-            let builder = thread::Builder::new().name("kvraft-read".into());
-            builder.spawn_scoped(scope, move || fetch(part)).ok()
-        };
-        let threads: Vec<_> = (1..part_count).filter_map(spawn).collect();
-        threads.into_iter().fold(fetch(0), |has_missed, thread| {
-            has_missed | thread.join().unwrap_or_else(|panic| resume_unwind(panic))
-        })
-    })
+    in_parallel(0..part_count, fetch).contains(&true)
 }
 
-fn read_in_parallel(
-    table: &TableView,
-    keys: &[Bytes],
-    keys_per_thread: usize,
-) -> Result<(), Damage> {
-    let (own, others) = keys.split_at(keys_per_thread);
+/// The number of records that each thread reads.
+pub(super) fn part_size(record_count: usize) -> usize {
+    record_count.div_ceil(THREAD_COUNT_MAX).max(RECORDS_PER_THREAD_MIN)
+}
+
+/// Processes each part on its own thread, and returns the results in order. The calling thread
+/// takes the first part, and any for which no thread can be started.
+pub(super) fn in_parallel<P: Copy + Send, R: Send>(
+    parts: impl Iterator<Item = P>,
+    work: impl Fn(P) -> R + Sync,
+) -> Vec<R> {
     thread::scope(|scope| {
-        let spawn = |share| {
-            let builder = thread::Builder::new().name("kvraft-read".into());
-            // If the thread cannot start, its keys are not prefetched, and the state machine reads
-            // them on demand.
-            builder.spawn_scoped(scope, move || read(table, share)).ok()
+        let work = &work;
+        let start = |(at, part)| {
+            let builder = || thread::Builder::new().name("kvraft-read".into());
+            let thread = (at > 0).then(|| builder().spawn_scoped(scope, move || work(part)).ok());
+            (part, thread.flatten())
         };
-        let threads: Vec<_> = others.chunks(keys_per_thread).filter_map(spawn).collect();
-        // The calling thread must read some keys too. Prefetching stays on only while this thread
-        // has page cache misses, and the misses of other threads are not counted.
-        read(table, own)?;
-        threads
-            .into_iter()
-            .try_for_each(|it| it.join().unwrap_or_else(|panic| resume_unwind(panic)))
+        let started: Vec<_> = parts.enumerate().map(start).collect();
+        let finish = |(part, thread): (P, Option<thread::ScopedJoinHandle<'_, R>>)| match thread {
+            Some(thread) => thread.join().unwrap_or_else(|panic| resume_unwind(panic)),
+            None => work(part),
+        };
+        started.into_iter().map(finish).collect()
     })
 }
 

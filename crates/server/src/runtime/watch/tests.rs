@@ -87,3 +87,25 @@ async fn damaged_record_ends_the_stream() {
     }
     assert_eq!(next, Err(StreamEnd::Evicted(EvictionCause::Damaged)));
 }
+
+#[test]
+fn waiting_events_are_merged_within_the_size_limit_and_all_reported_as_sent() {
+    let (watchers, _inbox, mut task) = watchers(WatchHub::default());
+    let mut stream = watchers.open();
+    let Ok(Message::Open(_, sender, _)) = task.inbox.try_recv() else { panic!("not opened") };
+    let (counts, mut queued_bytes) = (Arc::<WatchCounts>::default(), 0);
+    for size in [[1000; 100].as_slice(), &[VALUE_SIZE_BYTES, 5, 10, 10]].concat() {
+        let fragment = size == VALUE_SIZE_BYTES;
+        let response =
+            WatchResponse { events: vec![0; size].into(), fragment, ..Default::default() };
+        queued_bytes += response.size_bytes();
+        let pending = counts.enqueue(&response);
+        assert!(sender.send((response, pending)).is_ok());
+    }
+    let sizes: Vec<_> = std::iter::from_fn(|| Some(stream.next_ready()?.events.len())).collect();
+    assert_eq!(sizes, [58_000, 1000, 41_000, VALUE_SIZE_BYTES, 5, 20]);
+    while let Ok(Message::In(WatchIn::Sent { size_bytes, .. })) = task.inbox.try_recv() {
+        queued_bytes -= size_bytes;
+    }
+    assert_eq!(queued_bytes, 0);
+}

@@ -20,7 +20,7 @@ const DAMAGED_COUNT_MAX: usize = 1024;
 /// Memory per cached block for its map entry, queue entry, key and allocation headers.
 const ENTRY_OVERHEAD_BYTES: usize = 384;
 
-/// A block with its bytes, which are verified on every read.
+/// A block with its unverified bytes. Each reader verifies the value that it takes.
 #[derive(Debug)]
 pub(super) struct Loaded {
     pub(super) block: Block,

@@ -25,16 +25,26 @@ struct World {
     prng: Prng,
     /// The lease of the client that has the lock.
     holder: Option<LeaseId>,
+    /// Whether requests are neither delayed nor lost.
+    is_reliable: bool,
+    /// The number of keys in all ranges that were read, and not only counted.
+    visited_count: i64,
 }
 
-/// A cluster with random delays.
+/// A server of a cluster with random delays. The channel announces each change.
 #[derive(Clone)]
-struct Cluster(Arc<Mutex<World>>);
+struct Cluster(Arc<Mutex<World>>, KnownQueues, tokio::sync::watch::Sender<()>);
 
 impl Cluster {
     fn new(seed: u64) -> Self {
-        let world = World { kv: Kv::new(), prng: Prng::new(seed), holder: None };
-        let cluster = Self(Arc::new(Mutex::new(world)));
+        let world = World {
+            kv: Kv::new(),
+            prng: Prng::new(seed),
+            holder: None,
+            is_reliable: false,
+            visited_count: 0,
+        };
+        let cluster = Self(Arc::new(Mutex::new(world)), Default::default(), Default::default());
         cluster.apply(Request::RaiseVersion { version: VERSION_LEASES }).unwrap();
         cluster
     }
@@ -46,7 +56,19 @@ impl Cluster {
         let command = Command::new(origin, 0, request).encode();
         let entry = Entry::new(Term(1), Index(index.0), EntryKind::Command, command);
         let applied = kv.apply(&MemoryTable::default(), &entry).unwrap().unwrap();
+        self.2.send_replace(());
         applied.result.map_err(errors::refused)
+    }
+
+    /// Returns another server of the same cluster.
+    fn peer(&self) -> Self {
+        Self(Arc::clone(&self.0), KnownQueues::default(), self.2.clone())
+    }
+
+    fn range(&self, range: RangeRequest) -> RangeResponse {
+        let answer = self.0.lock().kv.query(&MemoryTable::default(), &Query::Range(range));
+        let Answer::Range(range) = answer.unwrap().unwrap() else { panic!("no range") };
+        range
     }
 
     fn below(&self, bound: u64) -> u64 {
@@ -61,6 +83,9 @@ impl Cluster {
 
     /// Runs `work` as a server call whose request or response may be lost.
     async fn ask<T>(&self, work: impl FnOnce(&Self) -> T) -> Result<T, Status> {
+        if self.0.lock().is_reliable {
+            return Ok(work(self));
+        }
         self.pause().await;
         if self.below(20) == 0 {
             return Err(Status::unavailable("not done"));
@@ -86,21 +111,39 @@ impl Store for Cluster {
         // The request takes effect even if the caller stops waiting.
         let commit = async move { cluster.ask(|it| it.apply(Request::Txn(txn))).await };
         match tokio::spawn(commit).await.unwrap()?? {
-            Response::Txn(done) => Ok(done),
+            Response::Txn(done) => {
+                if let Some(ResponseOp::Txn(nested)) = done.responses.last()
+                    && let [ResponseOp::Range(range)] = &nested.responses[..]
+                {
+                    self.0.lock().visited_count +=
+                        if range.kvs.is_empty() { 0 } else { range.count };
+                }
+                Ok(done)
+            }
             other => panic!("{other:?}"),
         }
     }
 
     async fn read(&self, range: RangeRequest) -> Result<(Revision, Option<KeyValue>), Status> {
-        let query = Query::Range(range);
-        let ask = |cluster: &Self| cluster.0.lock().kv.query(&MemoryTable::default(), &query);
-        match self.ask(ask).await?.unwrap().unwrap() {
-            Answer::Range(mut range) => Ok((range.revision, range.kvs.pop())),
-            other => panic!("{other:?}"),
-        }
+        self.read_local(range).await.map(|mut range| (range.revision, range.kvs.pop()))
     }
 
-    async fn wait_for_delete(&self, _: Bytes, _: Revision) -> Result<(), Status> {
+    async fn read_local(&self, range: RangeRequest) -> Result<RangeResponse, Status> {
+        let range = self.ask(|it| it.range(range)).await?;
+        self.0.lock().visited_count += range.count;
+        Ok(range)
+    }
+
+    fn known_queues(&self) -> &KnownQueues {
+        &self.1
+    }
+
+    async fn wait_for_delete(&self, key: Bytes, _: Revision) -> Result<(), Status> {
+        let mut changes = self.2.subscribe();
+        let is_reliable = self.0.lock().is_reliable;
+        while is_reliable && self.range(get(&key)).count > 0 {
+            changes.changed().await.unwrap();
+        }
         self.pause().await;
         Ok(())
     }
@@ -177,7 +220,9 @@ async fn locks_have_one_holder() {
             let mut clients = JoinSet::new();
             for lease in (1..=CLIENT_COUNT).map(LeaseId) {
                 cluster.apply(Request::GrantLease { lease, ttl_s: 60 }).unwrap();
-                clients.spawn(compete(cluster.clone(), lease));
+                // The first two clients share a server.
+                let server = if lease.0 <= 2 { cluster.clone() } else { cluster.peer() };
+                clients.spawn(compete(server, lease));
             }
             while let Some(ended) = clients.join_next().await {
                 ended.unwrap();
@@ -187,6 +232,30 @@ async fn locks_have_one_holder() {
     tokio::time::timeout(Duration::from_secs(300), test)
         .await
         .expect("every client acquires the lock");
+}
+
+/// Waiters on three servers get the lock in order. Scanning the queue for each would visit about
+/// `WAITER_COUNT²` keys.
+#[tokio::test]
+async fn waiters_share_the_scans_of_their_queue() {
+    const WAITER_COUNT: i64 = 300;
+    let cluster = Cluster::new(1);
+    cluster.0.lock().is_reliable = true;
+    let (servers, mut waiters) = ([(); 3].map(|()| cluster.peer()), Vec::new());
+    for (lease, server) in (1..=WAITER_COUNT).map(LeaseId).zip(servers.iter().cycle()) {
+        cluster.apply(Request::GrantLease { lease, ttl_s: 60 }).unwrap();
+        let entry = enter(server.clone(), "name".into(), lease, Bytes::new()).await.unwrap();
+        waiters.push(tokio::spawn(async move { (entry.wait().await.unwrap(), entry) }));
+    }
+    for waiter in waiters {
+        let (won_at, entry) = waiter.await.unwrap();
+        let first =
+            cluster.range(RangeRequest { revision: won_at.unwrap(), ..first_of(&entry.prefix) });
+        assert_eq!(first.kvs[0].key, entry.key);
+        leave(&cluster, &entry.key, entry.created).await.unwrap();
+    }
+    let visited_count = cluster.0.lock().visited_count;
+    assert!(visited_count < 20 * WAITER_COUNT, "{visited_count} keys were visited");
 }
 
 /// A client that stops waiting leaves no key behind, even if delete requests are lost.

@@ -2,7 +2,8 @@
 //!
 //! hyper is not used, because its task and layers for each request cost more than a put. Here the
 //! connection's own task dispatches the most frequent methods, so all responses that are ready
-//! together share one write. Other requests get a task each; see [`streamed`].
+//! together share one write. Lease keep-alives run in that task too. Other requests get a task
+//! each; see [`streamed`].
 
 use std::{future::poll_fn, task::Poll, time::Duration};
 
@@ -97,7 +98,7 @@ pub(super) async fn serve(
         signals.push(ping_timeout(pings, keep_alive).boxed());
     }
     signals.push(stopping.cancelled().map(|()| Signal::Stop).boxed());
-    let mut calls = FuturesUnordered::new();
+    let (mut calls, mut lease_streams) = (FuturesUnordered::new(), FuturesUnordered::new());
     poll_fn(|context| {
         while let Poll::Ready(Some(signal)) = signals.poll_next_unpin(context) {
             match signal {
@@ -107,6 +108,7 @@ pub(super) async fn serve(
         }
         loop {
             while let Poll::Ready(Some(())) = calls.poll_next_unpin(context) {}
+            while let Poll::Ready(Some(())) = lease_streams.poll_next_unpin(context) {}
             // Reads all available input, and encodes all pending responses.
             let mut has_more = false;
             while let Poll::Ready(accepted) = connection.poll_accept(context) {
@@ -115,6 +117,8 @@ pub(super) async fn serve(
                 let request = request.map(RequestBody::new);
                 if is_served_inline(&request) {
                     calls.push(serve_inline(&endpoint.dispatcher, request, respond));
+                } else if request.uri().path() == "/etcdserverpb.Lease/LeaseKeepAlive" {
+                    lease_streams.push(streamed::serve(endpoint.clone(), request, respond));
                 } else {
                     tokio::spawn(streamed::serve(endpoint.clone(), request, respond));
                 }

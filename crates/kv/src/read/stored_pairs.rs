@@ -1,0 +1,57 @@
+//! Reads deferred pairs directly from the table, so that a large response does not occupy the
+//! thread that applies entries.
+//!
+//! This needs no state: records never change, and each [`PairRef`] has its record's checksum. Any
+//! pair that cannot be read and verified this way is left to [`Query::Pairs`](crate::Query::Pairs),
+//! which also finds records that are not checkpointed yet, and reports damage and compactions.
+
+use bytes::Bytes;
+use kvraft_base::Records;
+
+use crate::{
+    api::deferred::{PairBatch, PairRef},
+    types::rev_key::RevKey,
+};
+
+/// The encoded pairs of a batch, with gaps for those that were not read.
+#[derive(Debug)]
+pub struct StoredPairs {
+    rows: Vec<Option<Bytes>>,
+}
+
+impl PairBatch {
+    /// Reads the pairs that are intact in the table, in storage order. Also returns a batch of the
+    /// others, if there are any.
+    #[must_use]
+    pub fn read_stored(mut self, table: &dyn Records) -> (StoredPairs, Option<Self>) {
+        let head = |pair: &PairRef| match pair {
+            PairRef::Head(head) => Some(Bytes::copy_from_slice(head)),
+            PairRef::Record { .. } => None,
+        };
+        let mut rows: Vec<_> = self.pairs.iter().map(head).collect();
+        // Skip pairs whose value is omitted: the batch's size limit does not cover their records.
+        let whole = self.pairs.iter().enumerate().filter(|(_, pair)| !pair.omits_value());
+        let mut changes: Vec<_> = whole.filter_map(|(at, it)| Some((at, it.change()?))).collect();
+        changes.sort_unstable_by_key(|(_, change)| change.rev);
+        let keys = RevKey::encode_all(changes.iter().map(|(_, change)| change.rev));
+        for ((at, change), row) in changes.into_iter().zip(table.read_unverified(&keys)) {
+            rows[at] = row.filter(|row| change.matches(row));
+        }
+        let mut found = rows.iter();
+        self.pairs.retain(|_| found.next().is_some_and(Option::is_none));
+        (StoredPairs { rows }, (!self.pairs.is_empty()).then_some(self))
+    }
+}
+
+impl StoredPairs {
+    /// Fills the gaps with `rest`, the result of the remaining batch, and returns all pairs.
+    ///
+    /// # Panics
+    /// If `rest` has too few pairs.
+    #[must_use]
+    pub fn complete(self, rest: Vec<Bytes>) -> Vec<Bytes> {
+        let mut rest = rest.into_iter();
+        let rows = self.rows.into_iter().map(|row| row.or_else(|| rest.next()));
+        rows.map(|row| row.expect("the remaining batch has a pair for each gap")).collect()
+    }
+}
