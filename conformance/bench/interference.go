@@ -18,7 +18,7 @@ const (
 	follower = 1
 
 	compactionCountMetric  = "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds_count"
-	compactionPollInterval = 50 * time.Millisecond
+	compactionPollInterval = 200 * time.Millisecond
 )
 
 // beside runs a greedy load on one connection to a server. The result has the throughput of that
@@ -44,8 +44,7 @@ func beside(server int, prepare preparer) preparer {
 	}
 }
 
-// during runs a job once, while one client puts another key. An operation is one key of the job,
-// and the only latency is that of the slowest put.
+// during runs a job once, while one client puts another key. The result is that of the puts.
 func during(job func(*bench)) preparer {
 	return func(b *bench) func() outcome {
 		client := b.connect(b.servers[leader])
@@ -56,7 +55,18 @@ func during(job func(*bench)) preparer {
 				job(b)
 			}()
 			latencies := sendUntil(run, func() { must(client.Put(b.ctx, "other", b.value)) })
-			return outcome{b.keys, []time.Duration{slices.Max(append(latencies, 0))}}
+			return outcome{len(latencies), latencies}
+		}
+	}
+}
+
+// pauseOf is like during, but an operation is one key of the job, and the only latency is that of the
+// slowest put.
+func pauseOf(job func(*bench)) preparer {
+	return func(b *bench) func() outcome {
+		puts := during(job)(b)
+		return func() outcome {
+			return outcome{b.keys, []time.Duration{slices.Max(append(puts().latencies, 0))}}
 		}
 	}
 }

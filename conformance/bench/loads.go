@@ -9,8 +9,7 @@ type load struct {
 	clients   int
 	keys      int
 	valueSize int
-	// prepare sets the store up, and returns the part that is measured.
-	prepare func(*bench) func() outcome
+	prepare   preparer
 }
 
 const (
@@ -31,20 +30,21 @@ var loads = []load{
 	{"txn", "transactions of 100 puts, 16 clients", !paced, 16, 100_000, 256, repeat(putMany)},
 	{"stm", "STM on 2 of 1,000 keys, 64 clients", !paced, 64, 1000, 256, filled(repeat(swap))},
 	{"lock", "one lock, 64 clients", !paced, 64, 1, 0, repeat(lock)},
+	{"lock-service", "one lock through the lock service, 64 clients", !paced, 64, 1, 0, repeat(lockOnServer)},
 	{"keep-alive", "keep-alives, 256 clients", !paced, 256, 1, 0, repeat(keepAlive)},
 	{"page", "pages of 50 among 100,000 keys, 16 clients", !paced, 16, 100_000, 100, filled(repeat(page))},
 	{"count", "counts of up to 100,000 keys, 16 clients", !paced, 16, 100_000, 100, filled(repeat(count))},
 	{"list-small", "`Range` of 100,000 values of 100 bytes", !paced, 1, 100_000, 100, filled(repeat(list))},
 	{"list", "`Range` of 20,000 values of 4 KiB", !paced, 1, 20_000, 4 * kib, filled(repeat(list))},
-	{"list-stream", "`RangeStream` of the same", !paced, 1, 20_000, 4 * kib, filled(repeat(listStream))},
+	{"list-stream", "`RangeStream` of 20,000 values of 4 KiB", !paced, 1, 20_000, 4 * kib, filled(repeat(listStream))},
 	{"watch-1", "events of 1,000 watchers on 10 streams, 1 writer", !paced, 1, 1, 256, fanOut},
-	{"watch", "the same, 256 writers", !paced, 256, 1, 256, fanOut},
-	{"idle", "idle, with one get a second", paced, 1, 1, 0, atRate(1, get)},
+	{"watch", "events of 1,000 watchers on 10 streams, 256 writers", !paced, 256, 1, 256, fanOut},
+	{"idle", "seconds without requests", paced, 1, 1, 0, idle},
 	{"steady", "200 puts a second", paced, 1, 100, 256, atRate(200, put)},
 	{"beside-writer", "beside 2,000 puts of 4 KiB in flight", !paced, 2000, 10_000, 4 * kib, beside(leader, repeat(put))},
-	{"beside-remote-writer", "the same, sent to a follower", !paced, 2000, 10_000, 4 * kib, beside(follower, repeat(put))},
+	{"beside-remote-writer", "beside 2,000 puts of 4 KiB in flight to a follower", !paced, 2000, 10_000, 4 * kib, beside(follower, repeat(put))},
 	{"beside-reader", "beside 64 ranges of 5,000 keys in flight", !paced, 64, 5000, 256, beside(leader, filled(repeat(list)))},
 	{"beside-stalled", "beside 50,000 stalled watchers", paced, 1, 100, 256, stalled(atRate(200, put))},
-	{"beside-deletion", "deletion of 300,000 keys", !paced, 16, 300_000, 100, filled(during(deleteAll))},
-	{"beside-compaction", "compaction of 100,000 revisions", !paced, 16, 100_000, 100, overwritten(during(compactAll))},
+	{"beside-deletion", "deleted keys, 300,000 at once; p99 is the slowest concurrent put", !paced, 16, 300_000, 100, filled(pauseOf(deleteAll))},
+	{"beside-compaction", "puts of 1 client while 100,000 revisions are compacted", !paced, 16, 100_000, 100, overwritten(during(compactAll))},
 }

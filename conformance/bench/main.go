@@ -27,7 +27,7 @@ var (
 	loadName   = flag.String("load", "put", "the load to run")
 	endpoints  = flag.String("endpoints", "127.0.0.1:2379", "servers, the leader first; connections are assigned round-robin")
 	cacert     = flag.String("cacert", "", "use TLS, and trust the CAs in this file")
-	duration   = flag.Duration("duration", 10*time.Second, "how long to send requests; for a fixed amount of work, the time limit")
+	duration   = flag.Duration("duration", 10*time.Second, "how long to send requests; the run fails 2 minutes after that")
 	clients    = flag.Int("clients", 0, "override the load's number of requests in flight")
 	keyCount   = flag.Int("keys", 0, "override the load's number of keys")
 	valueSize  = flag.Int("value-size", 0, "override the load's value size in bytes")
@@ -101,6 +101,8 @@ func newBench(ctx context.Context, chosen load) *bench {
 
 func (b *bench) measure() report {
 	run := b.prepare(b)
+	revision := func() int64 { return must(b.connections[0].Get(b.ctx, key(0))).Header.Revision }
+	before := revision()
 	var meter *meter
 	if *pids != "" {
 		meter = startMeter(strings.Split(*pids, ","), *dataDir, b.servers[0])
@@ -113,13 +115,13 @@ func (b *bench) measure() report {
 	}
 	slices.Sort(result.latencies)
 	percentile := func(p int) int64 {
-		return result.latencies[(len(result.latencies)-1)*p/100].Microseconds()
+		return result.latencies[(len(result.latencies)*p+99)/100-1].Microseconds()
 	}
 	return report{
 		Operations: result.operations,
 		PerSecond:  float64(result.operations) / elapsed.Seconds(),
 		Latency:    map[string]int64{"p50": percentile(50), "p99": percentile(99), "max": percentile(100)},
-		Servers:    meter.stop(),
+		Servers:    meter.stop(revision() > before),
 	}
 }
 

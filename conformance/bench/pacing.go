@@ -74,6 +74,15 @@ func atRate(perSecond int, newRequest requester) preparer {
 	}
 }
 
+// idle sends no request. An operation is one second.
+func idle(*bench) func() outcome {
+	return func() outcome {
+		seconds := max(1, int(duration.Seconds()))
+		time.Sleep(time.Duration(seconds) * time.Second)
+		return outcome{seconds, []time.Duration{0}}
+	}
+}
+
 // filled first writes the load's keys, unless an earlier run has done so.
 func filled(prepare preparer) preparer {
 	return func(b *bench) func() outcome {

@@ -8,6 +8,7 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/concurrency"
+	"go.etcd.io/etcd/server/v3/etcdserver/api/v3lock/v3lockpb"
 )
 
 const (
@@ -94,6 +95,15 @@ func lock(b *bench, client *clientv3.Client, _ int) func() {
 	return func() {
 		check(mutex.Lock(b.ctx))
 		check(mutex.Unlock(b.ctx))
+	}
+}
+
+func lockOnServer(b *bench, client *clientv3.Client, _ int) func() {
+	service := v3lockpb.NewLockClient(client.ActiveConnection())
+	request := &v3lockpb.LockRequest{Name: []byte("lock"), Lease: int64(must(concurrency.NewSession(client)).Lease())}
+	return func() {
+		held := must(service.Lock(b.ctx, request))
+		must(service.Unlock(b.ctx, &v3lockpb.UnlockRequest{Key: held.Key}))
 	}
 }
 

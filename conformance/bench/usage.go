@@ -15,22 +15,23 @@ import (
 )
 
 const (
-	// Time for the servers to write the changes that they have applied in memory.
-	settlingTime = time.Second
+	// Time for the servers to write the changes that they have applied in memory. It exceeds
+	// kvraft's checkpoint interval.
+	settlingTime = 2200 * time.Millisecond
 	sectorBytes  = 512
 	// The position of the count of written sectors in a block device's statistics.
 	writtenSectorsField = 6
 
-	coreTimeMetric = "kvraft_core_busy_seconds_total"
+	coreTimeMetric = "kvraft_core_cpu_seconds_total"
 )
 
-// usage is the resource use of all servers, during a load and the settling time after it.
+// usage is the resource use of all servers, during a load and, if it writes, the settling time.
 type usage struct {
 	CPUMicroseconds int64 `json:"cpu_us"`
 	// The sum of the servers' peaks of resident memory.
 	PeakKiB      int64 `json:"peak_kib"`
 	WrittenBytes int64 `json:"written_bytes"`
-	// The time that the leader's core was busy. Zero for etcd.
+	// The CPU time of the leader's consensus and state machine. Zero for etcd.
 	CoreMicroseconds int64 `json:"core_us"`
 }
 
@@ -54,17 +55,19 @@ func startMeter(pids []string, dataDir, leader string) *meter {
 }
 
 // stop returns the use since the start, or nil if there is no meter.
-func (m *meter) stop() *usage {
+func (m *meter) stop(hasWritten bool) *usage {
 	if m == nil {
 		return nil
 	}
-	time.Sleep(settlingTime)
+	if hasWritten {
+		time.Sleep(settlingTime)
+	}
 	used := &usage{CPUMicroseconds: m.cpuTime() - m.before.CPUMicroseconds}
 	for _, pid := range m.pids {
 		_, rest, _ := strings.Cut(string(must(os.ReadFile("/proc/"+pid+"/status"))), "VmHWM:")
-		var kib int64
-		must(fmt.Sscan(rest, &kib))
-		used.PeakKiB += kib
+		var peak int64
+		must(fmt.Sscan(rest, &peak))
+		used.PeakKiB += peak
 	}
 	used.WrittenBytes = m.writtenBytes() - m.before.WrittenBytes
 	used.CoreMicroseconds = m.coreTime() - m.before.CoreMicroseconds

@@ -112,7 +112,7 @@ enum Job {
     },
     /// Run KVRaft (Go)'s example end to end; writes logs and a page to target/seed-demo
     SeedDemo,
-    /// Compare throughput, latency and resource use with etcd, under each load of a table
+    /// Compare throughput, latency and resource use with etcd, for the loads in conformance/bench
     Bench(BenchOptions),
     /// Compare disk use, paging, compaction, memory and startup time of one server with etcd
     BenchStorage(StorageOptions),

@@ -29,7 +29,7 @@ const BANDWIDTH_SAMPLE_MIB: u32 = 512;
 pub(crate) struct BenchOptions {
     /// Run only these loads, as named in the table's first column
     loads: Vec<String>,
-    /// Length of one run
+    /// Length of one run, in seconds
     #[arg(long, default_value_t = 2)]
     seconds: u64,
     /// Runs per system and load; the median is reported
@@ -63,7 +63,7 @@ pub(crate) fn bench(root: &Path, options: &BenchOptions) -> Result<()> {
     let mut setup = Setup::build(root, &options.setup)?;
     setup.has_tls = options.tls;
     print_limits(&setup)?;
-    println!("\nEach cell is kvraft / etcd.\n\n{HEAD}");
+    println!("\nEach cell is kvraft / etcd. CPU, written and core are per operation.\n\n{HEAD}");
     let mut behind = Vec::new();
     for load in loads {
         let systems = [setup.start_kvraft()?, setup.start_etcd()?];
@@ -161,7 +161,8 @@ fn print_limits(setup: &Setup) -> Result<()> {
     syncs.sort_unstable();
     let version = output(Command::new(&setup.etcd).arg("--version"))?;
     println!(
-        "{}; {} cores; a synced write of 4 KiB takes {:.2?}; the disk writes {mib_per_second:.0} MiB/s.",
+        "{}; {} cores; a synced write of 4 KiB takes {:.2?}; the disk writes \
+         {mib_per_second:.0} MiB/s.",
         version.lines().next().unwrap_or_default(),
         std::thread::available_parallelism()?,
         syncs[SYNC_COUNT / 2],
