@@ -147,6 +147,12 @@ impl JournalReplay {
                 self.released = first.prev;
                 (self.sequence, self.seen) = (first.sequence - 1, first.sequence - 1);
             }
+            // The segment may have replaced the end of the earlier ones, and reused their sequence
+            // numbers. Its batches hold the latest vote, so they must not be skipped as stale.
+            Some(first) if first.sequence != self.seen + 1 => {
+                self.on_gap(&found.path, SECTOR, "batches are missing or replaced".into());
+                self.seen = first.sequence - 1;
+            }
             Some(_) | None => {}
         }
         self.needs_segment |= newest;

@@ -217,6 +217,73 @@ fn damaged_vote_between_segments_is_reported() {
     assert!(matches!(&at.recovered.notes[..], [Note::Damaged { .. }]), "{:?}", at.recovered.notes);
 }
 
+/// After damage, a new segment reuses the sequence numbers of the batches that it discards. Only
+/// its header records that.
+#[test]
+fn vote_survives_damage_to_the_header_of_a_segment_that_follows_damage() {
+    let (disk, _, _) = small_journal();
+    disk.flip(&disk.segments()[1], 700, 1);
+    let mut at = opened(&disk);
+    let voted = hard_state(9, 2, at.recovered.hard_state.commit.0);
+    append_synced(&mut at, voted, None, Vec::new());
+    drop(at);
+    disk.flip(disk.segments().last().unwrap(), 100, 1);
+    assert_eq!(opened(&disk).recovered.hard_state, voted);
+}
+
+/// Damage accumulates over several starts, in old and new segments and in their headers.
+#[test]
+fn repeated_damage_loses_no_vote_and_no_entry_silently() {
+    let (mut reopened, mut incomplete) = (0, 0);
+    for seed in 0..400 {
+        let (disk, mut prng) = (formatted(), Prng::new(seed));
+        let mut at = opened(&disk);
+        let (mut log, mut term, mut commit) = (Vec::<Entry>::new(), 0, 0);
+        for round in 0..6 {
+            for _ in 0..prng.between(1, 5) {
+                term += 1;
+                let kept = prng.between(commit.min(log.len() as u64), log.len() as u64);
+                let truncate = (kept < log.len() as u64).then_some(kept + 1);
+                let added = (1..=prng.below(3)).map(|n| entry(term, kept + n, 300));
+                let added: Vec<Entry> = added.collect();
+                log.truncate(usize::try_from(kept).unwrap());
+                log.extend(added.clone());
+                commit = commit.max(prng.below(kept + 1));
+                append_synced(&mut at, hard_state(term, 1, commit), truncate, added);
+            }
+            // Damage to the last batch looks like a torn write, so that batch adds nothing.
+            let state = hard_state(term, 1, commit);
+            append_synced(&mut at, state, None, Vec::new());
+            drop(at);
+
+            let segments = disk.segments();
+            let path = &segments[segments.len().saturating_sub(1 + prng.below(3) as usize)];
+            let sector = if prng.chance(1, 2) { 0 } else { prng.below(5) as usize };
+            if sector * 512 < disk.contents(path).len() {
+                disk.flip(path, sector * 512 + 10 + round, 1);
+            }
+            let context = format!("seed {seed}, round {round}");
+            at = match open(&disk, &OPTIONS, None) {
+                Ok(at) => at,
+                Err(OpenError::HardStateLost { .. }) => break,
+                Err(error) => panic!("{context}: {error}"),
+            };
+            let found = &at.recovered;
+            assert_eq!(found.hard_state, state, "{context}");
+            if found.released.index != Index::ZERO {
+                break;
+            }
+            assert!(log.starts_with(&found.tail), "{context}: the log has unexpected entries");
+            let is_short = found.tail.len() < log.len();
+            assert!(!is_short || log.len() as u64 <= found.attested.0, "{context}: silent loss");
+            log.clone_from(&found.tail);
+            reopened += 1;
+            incomplete += u64::from(is_short);
+        }
+    }
+    assert!(reopened > 1000 && incomplete > 100, "{reopened} starts, {incomplete} incomplete");
+}
+
 #[test]
 fn lost_hard_state_requires_rejoining_as_a_new_member() {
     let disk = formatted();
