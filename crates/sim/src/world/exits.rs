@@ -1,7 +1,7 @@
 //! Reacts to a server that exits or fails to start, as a supervisor or an operator would. A check
 //! decides whether the exit was justified.
 
-use std::time::Duration;
+use std::{fmt::Display, time::Duration};
 
 use kvraft_base::{Damage, MemberId};
 use kvraft_kv::Unsupported;
@@ -39,7 +39,7 @@ impl World {
                 self.kill(id);
                 self.restart_after(RESTART_MIN, id);
             }
-            _ => self.stop_on_failure(id),
+            _ => self.stop_on_failure(id, fatal),
         }
     }
 
@@ -61,7 +61,7 @@ impl World {
         } else if let ReplicaError::Unsupported(unsupported) = error {
             self.on_unsupported(id, *unsupported);
         } else if server.disk.has_failed() {
-            self.stop_on_failure(id);
+            self.stop_on_failure(id, error);
         } else {
             // A misdirected read has temporarily hidden damage from recovery. The next recovery
             // must detect it.
@@ -78,8 +78,8 @@ impl World {
 
     /// Handles a process that exited after a disk failure. Unsynced data may now be lost, because
     /// the page cache is undefined after a failed sync.
-    fn stop_on_failure(&mut self, id: MemberId) {
-        self.trace_server(id, "stop", id.0, || "disk failure".to_owned());
+    fn stop_on_failure(&mut self, id: MemberId, cause: &dyn Display) {
+        self.trace_server(id, "stop", id.0, || format!("disk failure: {cause}"));
         self.sometimes.disk_failures += 1;
         self.sometimes.read_failures += u64::from(self.servers[&id].disk.take_read_failure());
         let loses_power = self.processes.prng.chance(1, 2);
