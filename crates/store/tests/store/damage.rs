@@ -257,8 +257,8 @@ fn repeated_damage_loses_no_vote_and_no_entry_silently() {
             drop(at);
 
             let segments = disk.segments();
-            let path = &segments[segments.len().saturating_sub(1 + prng.below(3) as usize)];
-            let sector = if prng.chance(1, 2) { 0 } else { prng.below(5) as usize };
+            let path = prng.pick(&segments[segments.len().saturating_sub(3)..]).unwrap();
+            let sector = *prng.pick(&[0, 0, 0, 0, 1, 2, 3, 4]).unwrap();
             if sector * 512 < disk.contents(path).len() {
                 disk.flip(path, sector * 512 + 10 + round, 1);
             }
