@@ -344,7 +344,7 @@ impl TableLane {
         let answer = match incoming.take(chunk.seq, chunk.bytes) {
             Ok(answer) => answer,
             // The records from an earlier transfer are damaged. The sender starts over.
-            Err(ImportError::Table(TableError::Damage(Damage::Lost { .. }))) => {
+            Err(ImportError::Table(TableError::Damage(damage))) if is_unreadable(&damage) => {
                 return self.abandon_incoming();
             }
             Err(error @ ImportError::Table(_)) if !error.is_out_of_space() => {
@@ -462,8 +462,8 @@ impl TableLane {
                     StateError::Damage(Damage::Disk(error)) if error.is_out_of_space() => {
                         self.import_backoff = Some(backoff);
                     }
-                    StateError::Damage(defect @ Damage::Lost { .. }) => {
-                        self.rejection = Some(defect)
+                    StateError::Damage(defect) if is_unreadable(&defect) => {
+                        self.rejection = Some(defect);
                     }
                     fatal => return Err(fatal.into()),
                 }
@@ -500,6 +500,15 @@ impl TableLane {
         let reader = self.table.reader();
         out.push(LaneOutput::Node(NodeIn::Installed { position, reader, kv }));
         Ok(())
+    }
+}
+
+/// Whether an import's data is corrupt or on a bad sector. Such an import must be discarded: after
+/// an exit, the next transfer would resume from it and fail again.
+fn is_unreadable(damage: &Damage) -> bool {
+    match damage {
+        Damage::Lost { .. } => true,
+        Damage::Disk(error) => error.is_read_failure(),
     }
 }
 

@@ -274,7 +274,9 @@ impl Import {
         let flushed = self.fill.flush(self.position);
         let leftovers = self.fill.leftovers();
         match flushed.and_then(|()| self.fill.close()) {
-            Err(TableError::Damage(Damage::Disk(error))) if !error.is_out_of_space() => {
+            Err(TableError::Damage(Damage::Disk(error)))
+                if !error.is_out_of_space() && !error.is_read_failure() =>
+            {
                 Err(error.into())
             }
             Err(_) => leftovers.remove().map(|()| false),

@@ -158,8 +158,9 @@ pub(super) fn run_table(mut lane: TableLane, inputs: &Receiver<TableMsg>, host: 
         if let Some(defect) = lane.take_rejection() {
             tracing::error!(
                 %defect,
-                "rejected an invalid snapshot and kept the table; if this repeats, move leadership \
-                 to another member and replace the sender"
+                "rejected an invalid or unreadable snapshot and kept the table; if this repeats \
+                 and this server's disk is sound, move leadership to another member and replace \
+                 the sender"
             );
         }
         let space = lane.space();
