@@ -14,7 +14,7 @@ use kvraft_tls::Connector;
 use parking_lot::Mutex;
 use tokio::runtime::{self, Handle};
 use tonic::{
-    Code, ConnectError, Status,
+    ConnectError, Status,
     metadata::MetadataValue,
     transport::{Channel, Endpoint},
 };
@@ -133,27 +133,17 @@ pub(crate) fn needs_tls(endpoint: &str, has_settings: bool) -> bool {
         .map_or(has_settings, |(scheme, _)| matches!(scheme, "https" | "unixs"))
 }
 
-/// The numeric value of gRPC's `ResourceExhausted`.
-const RESOURCE_EXHAUSTED: u32 = Code::ResourceExhausted as u32;
-
 /// Classifies a failed call by whether the request may have been applied.
 pub(crate) fn classify(status: &Status) -> Failure {
     let mut source = status.source();
     if source.is_none() {
         // A status without a source error came from the server, not from the local transport.
         let code = u32::try_from(i32::from(status.code())).expect("gRPC codes are not negative");
-        let failure = Failure::of_answer(code, status.message());
         // A kvraft server's outcome metadata is more precise than the code and message.
         return match status.metadata().get(METADATA_OUTCOME).map(MetadataValue::as_bytes) {
-            // The server is out of space, so an immediate retry would fail too. An earlier attempt
-            // may still have been applied, because the server returns this error before it checks
-            // for duplicates. `Denied` expresses both.
-            Some(b"failed") if failure == Failure::Unknown && code == RESOURCE_EXHAUSTED => {
-                Failure::Denied
-            }
-            Some(b"failed") if failure == Failure::Unknown => Failure::NotSent,
+            Some(b"failed") => Failure::of_unapplied(code, status.message()),
             Some(b"unknown") => Failure::Unknown,
-            _ => failure,
+            _ => Failure::of_answer(code, status.message()),
         };
     }
     while let Some(cause) = source {

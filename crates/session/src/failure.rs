@@ -80,4 +80,17 @@ impl Failure {
             _ => Self::Unknown,
         }
     }
+
+    /// Like [`Failure::of_answer`], for an error that a kvraft server has marked as not applied.
+    #[must_use]
+    pub fn of_unapplied(code: u32, message: &str) -> Self {
+        match Self::of_answer(code, message) {
+            // ResourceExhausted: the server is out of space, so an immediate retry would fail too.
+            // An earlier attempt may still have been applied, because the server can return this
+            // error before it checks for duplicates. `Denied` expresses both.
+            Self::Unknown if code == 8 => Self::Denied,
+            Self::Unknown => Self::NotSent,
+            failure => failure,
+        }
+    }
 }

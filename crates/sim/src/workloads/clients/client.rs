@@ -13,7 +13,7 @@ use std::{
 
 use kvraft_base::{ClientId, Index, Instant, MemberId, Prng};
 use kvraft_history::{Action, History, OpName, Outcome, Place, Role, Seen};
-use kvraft_kv::Response;
+use kvraft_kv::{Code, Response};
 use kvraft_replica::{Failure as ReplicaFailure, Outcome as ReplicaOutcome, Reply};
 use kvraft_session::{
     Config, Ending, EndpointId, Failure, Kind, Mode, Next, Operation as SessionOperation,
@@ -380,8 +380,12 @@ fn classify(result: &AttemptResult) -> Verdict {
             match seen_of_refused(refused) {
                 Some(seen) => Verdict::Seen { seen, index },
                 None => {
-                    let text = refused.to_string();
-                    Verdict::Failure(Failure::of_answer(refused.code() as u32, &text), text)
+                    let (code, text) = (refused.code(), refused.to_string());
+                    let failure = match code {
+                        Code::ResourceExhausted => Failure::of_unapplied(code as u32, &text),
+                        _ => Failure::of_answer(code as u32, &text),
+                    };
+                    Verdict::Failure(failure, text)
                 }
             }
         }
