@@ -69,6 +69,11 @@ impl Flip {
     }
 }
 
+/// Includes spare files: once one becomes the newest segment, its bad sector costs the whole volume.
+fn has_bad_journal_sector(disk: &SimDisk) -> bool {
+    disk.peek_files("journal").iter().any(|path| disk.has_broken_sectors(path))
+}
+
 impl Actor for ColdRot {
     fn on_signal(&mut self, world: &mut World, signal: &Signal) {
         match *signal {
@@ -103,7 +108,11 @@ impl ColdRot {
             );
         }
         let ids = members.ids();
-        if !ids.iter().all(|id| world.servers.contains_key(id) && is_healthy(world, *id)) {
+        let is_sound = |id: &MemberId| {
+            world.servers.get(id).is_some_and(|server| !has_bad_journal_sector(&server.disk))
+                && is_healthy(world, *id)
+        };
+        if !ids.iter().all(is_sound) {
             return Err(spare(world, "had no effect: a member is missing or already damaged"));
         }
         let mut prng = Prng::new(draw);
