@@ -95,7 +95,8 @@ impl RewriteScheduler {
         let rewrite = match &mut self.rewrite {
             Some(rewrite) => rewrite,
             none => {
-                check_room(disk, options, table.file_space(), set_aside_bytes)?;
+                let space = table.file_space();
+                check_room(disk, space, margin_bytes(options, space), set_aside_bytes)?;
                 none.insert(Rewrite::begin(disk)?)
             }
         };
@@ -176,18 +177,30 @@ impl RewriteScheduler {
     }
 }
 
-/// Checks that a copy of the table fits without using the disk reserve or the space that is set
-/// aside for deletions, which would make the server reject puts.
+/// The free space that a rewrite must leave. It is usually twice the disk reserve, so that the
+/// server keeps accepting puts. A small copy that frees more than it writes may use most of that:
+/// it ends quickly, and may be the only way to make room for puts again.
+fn margin_bytes(options: &Options, space: Space) -> u64 {
+    let reserve = options.reserve_size_bytes;
+    if space.in_use_bytes <= reserve.min(space.free_bytes()) {
+        // The copy may be up to twice as large as the estimate.
+        space.in_use_bytes + reserve / 4
+    } else {
+        reserve.saturating_mul(2)
+    }
+}
+
+/// Checks that a copy of the table leaves free `margin_bytes`, and the space that is set aside for
+/// deletions. A margin of 0 disables the check.
 pub(crate) fn check_room(
     disk: &dyn Disk,
-    options: &Options,
     space: Space,
+    margin_bytes: u64,
     set_aside_bytes: u64,
 ) -> Result<(), DiskError> {
-    let needed = space.in_use_bytes.saturating_add(options.reserve_size_bytes.saturating_mul(2));
-    let needed = needed.saturating_add(set_aside_bytes);
+    let needed = space.in_use_bytes.saturating_add(margin_bytes).saturating_add(set_aside_bytes);
     let free = disk.free_bytes()?;
-    if needed <= free || options.reserve_size_bytes == 0 {
+    if needed <= free || margin_bytes == 0 {
         return Ok(());
     }
     let (kind, operation, path) = (DiskErrorKind::Full, "copy", "table".to_owned());

@@ -72,7 +72,7 @@ impl TableLane {
     #[must_use]
     pub fn migration(&self) -> Option<Migration> {
         let remaining_count = self.table.is_migrating().then(|| self.table.unmigrated_count())?;
-        let obstacle = self.check_migration_room().err();
+        let obstacle = self.check_room_for_copy().err();
         Some(Migration { remaining_count: remaining_count.ok()?, obstacle })
     }
 
@@ -96,10 +96,11 @@ impl TableLane {
         dead_bytes > all.in_use_bytes.saturating_mul(2).max(BACKLOG_BYTES_MIN)
     }
 
-    /// Checks that the disk has space for a second copy of the records that are still to be
-    /// migrated. The table's file does not shrink until it is rewritten after the migration.
-    fn check_migration_room(&self) -> Result<(), DiskError> {
-        check_room(&*self.disk, &self.options, self.table.file_space(), self.set_aside_bytes)
+    /// Checks that the disk has space for a second copy of the table's file, besides twice the
+    /// reserve. A migration needs that, because the file shrinks only when it is rewritten later.
+    pub(super) fn check_room_for_copy(&self) -> Result<(), DiskError> {
+        let margin_bytes = self.options.reserve_size_bytes.saturating_mul(2);
+        check_room(&*self.disk, self.table.file_space(), margin_bytes, self.set_aside_bytes)
     }
 
     /// The next step of work on the segments, if one can run now.
@@ -107,7 +108,7 @@ impl TableLane {
         if self.incoming.is_some() || now < self.segments.not_before {
             return None;
         }
-        if self.table.is_migrating() && self.check_migration_room().is_ok() {
+        if self.table.is_migrating() && self.check_room_for_copy().is_ok() {
             return Some(SegmentTask::Migrate);
         }
         let asked = self.segments.asked;

@@ -11,7 +11,6 @@ use super::TableLane;
 use crate::{
     fatal::Fatal,
     lane_output::{LaneOutput, MachineIn, Now},
-    rewriting::check_room,
 };
 
 /// The size of one unthrottled step of background work, in snapshot chunks (4 MiB in total). A
@@ -25,9 +24,7 @@ impl TableLane {
     pub fn is_upkeep_urgent(&self) -> bool {
         let is_copy_paused = self.rewriting.is_running() && !self.removing.is_empty();
         // Clients can fill the disk faster than throttled upkeep frees it.
-        let is_disk_tight =
-            check_room(&*self.disk, &self.options, self.table.file_space(), self.set_aside_bytes)
-                .is_err();
+        let is_disk_tight = self.check_room_for_copy().is_err();
         self.removing.is_behind()
             || self.indexer.is_behind()
             || is_copy_paused
