@@ -105,6 +105,8 @@ pub struct Journal {
     has_lost_end: bool,
     /// The newest segment in which [`Journal::verify`] has found damage.
     damaged_segment: Option<u64>,
+    /// The newest segment in which recovery has found a bad sector.
+    unreadable_segment: Option<u64>,
     failure: Option<DiskError>,
 }
 

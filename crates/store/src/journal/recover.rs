@@ -66,7 +66,7 @@ pub(crate) fn recover(
     let plan = plan(disk, identity)?;
     check_newest(disk, &plan, options, notes)?;
     let mut replay = JournalReplay::new(covered);
-    let mut unreadable_path = None;
+    let mut unreadable_segment = None;
     for (at, planned) in plan.iter().enumerate() {
         if !planned.void {
             let newest = at + 1 == plan.len();
@@ -80,16 +80,17 @@ pub(crate) fn recover(
             }
             if let Some(offset) = last_bad.filter(|offset| newest && *offset >= replay.end) {
                 let detail = format!("repeated read error at offset {offset}");
-                accept_loss(end_lost(path.clone(), detail), options, notes)?;
+                accept_loss(end_lost(path, detail), options, notes)?;
             }
             if last_bad.is_some() {
-                unreadable_path.get_or_insert(path);
+                unreadable_segment = Some(planned.number);
             }
         }
     }
     replay.finish();
     let mut journal = replay.open_journal(disk, identity, options, &plan)?;
-    if let Some(path) = unreadable_path
+    journal.unreadable_segment = unreadable_segment;
+    if let Some(path) = unreadable_segment.map(segment_path)
         && journal.is_incomplete()
         && !options.accepts_lost_end
         && !has_known_peers(disk, identity)?

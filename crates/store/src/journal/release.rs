@@ -121,7 +121,9 @@ impl Journal {
     /// Removes a segment or keeps its file for reuse.
     fn retire(&mut self, segment: Segment) -> Result<(), DiskError> {
         let path = segment_path(segment.number);
-        let is_wanted = !self.is_scarce && self.spares.len() < SPARES_MAX;
+        // A reused file keeps its bad sectors, which recovery would take for a lost tail.
+        let is_sound = Some(segment.number) > self.damaged_segment.max(self.unreadable_segment);
+        let is_wanted = is_sound && !self.is_scarce && self.spares.len() < SPARES_MAX;
         if segment.file.is_detached() {
             // Another program has deleted or replaced the file, and perhaps the directory.
             restore_dir(&*self.disk, DIR)?;

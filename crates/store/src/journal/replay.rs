@@ -74,6 +74,11 @@ impl JournalReplay {
         newest: bool,
     ) -> Result<(), OpenError> {
         self.end = SECTOR;
+        // Sequence numbers may have been reused, so only a header proves that no batch is missing.
+        let is_next = self.segments.last().is_some_and(|last| last.0 + 1 == found.segment);
+        if found.header.is_err() || !is_next {
+            self.distrust_uncommitted();
+        }
         match &found.header {
             Ok(header) => {
                 self.apply_header(&found.path, header);
@@ -142,18 +147,15 @@ impl JournalReplay {
             None if newest => {
                 return Err(end_lost(found.path.clone(), detail));
             }
-            Some(first) if !self.begun => {
-                self.begun = true;
-                self.released = first.prev;
-                (self.sequence, self.seen) = (first.sequence - 1, first.sequence - 1);
-            }
-            // The segment may have replaced the end of the earlier ones, and reused their sequence
-            // numbers. Its batches hold the latest vote, so they must not be skipped as stale.
-            Some(first) if first.sequence != self.seen + 1 => {
-                self.on_gap(&found.path, SECTOR, "batches are missing or replaced".into());
+            Some(first) => {
+                // The segment may reuse the sequence numbers of discarded batches. Its own batches
+                // hold the latest vote, so they must not be skipped as stale.
                 self.seen = first.sequence - 1;
+                if !self.begun {
+                    (self.begun, self.released, self.sequence) = (true, first.prev, self.seen);
+                }
             }
-            Some(_) | None => {}
+            None => {}
         }
         self.needs_segment |= newest;
         self.notes.push(Note::Damaged { path: found.path.clone(), offset: 0, detail });
@@ -320,9 +322,14 @@ impl JournalReplay {
     /// Handles missing batches, which may have truncated any uncommitted entry.
     fn on_gap(&mut self, path: &str, offset: u64, detail: String) {
         self.stop_log(path, offset, detail);
-        let commit = self.hard_state.commit;
-        let stop = self.stop.as_mut().expect("`stop_log` has just set `stop`");
-        stop.trusted = stop.trusted.min(commit).max(stop.commit);
+        self.distrust_uncommitted();
+    }
+
+    /// If the log is stopped, limits its trusted part to the committed entries.
+    fn distrust_uncommitted(&mut self) {
+        if let Some(stop) = &mut self.stop {
+            stop.trusted = stop.trusted.min(self.hard_state.commit).max(stop.commit);
+        }
     }
 
     /// After a gap, keeps the log up to its last entry of `term`. Call this when a batch after the
@@ -384,6 +391,7 @@ impl JournalReplay {
             runs: std::mem::take(&mut self.runs),
             spares: Vec::new(),
             damaged_segment: None,
+            unreadable_segment: None,
             hard_state: self.hard_state,
             sequence: self.sequence,
             synced: self.sequence,

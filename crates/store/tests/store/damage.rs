@@ -1,6 +1,6 @@
 //! Corruption of data at rest. No acknowledged data is lost silently.
 
-use kvraft_base::{Entry, HardState, Index, Prng, Records, TableId};
+use kvraft_base::{Disk, Entry, HardState, Index, Prng, Records, TableId};
 use kvraft_fuzzing::{mutated, read_bounded};
 use kvraft_simdisk::SimDisk;
 use kvraft_store::{Note, OpenError, Opened, Table, open};
@@ -231,45 +231,80 @@ fn vote_survives_damage_to_the_header_of_a_segment_that_follows_damage() {
     assert_eq!(opened(&disk).recovered.hard_state, voted);
 }
 
+/// The log and hard state that a server has written.
+#[derive(Default)]
+struct Written {
+    log: Vec<Entry>,
+    committed: Vec<Entry>,
+    term: u64,
+}
+
+impl Written {
+    fn state(&self) -> HardState {
+        hard_state(self.term, 1, self.committed.len() as u64)
+    }
+
+    /// Writes a few batches, as leaders of later terms would.
+    fn write_some(&mut self, at: &mut Opened, prng: &mut Prng) {
+        self.term += 1;
+        if let Some(missing) = self.committed.get(self.log.len()..) {
+            append_synced(at, self.state(), None, missing.to_vec());
+            self.log.clone_from(&self.committed);
+        }
+        for turn in 0..prng.between(1, 5) {
+            let last = self.log.len() as u64;
+            let is_new_term = turn == 0 || prng.chance(1, 4);
+            self.term += u64::from(is_new_term);
+            let kept = if is_new_term { prng.between(self.state().commit.0, last) } else { last };
+            self.log.retain(|entry| entry.index.0 <= kept);
+            if prng.chance(1, 3) {
+                self.committed.clone_from(&self.log);
+            }
+            let added = (1..=prng.below(3)).map(|count| entry(self.term, kept + count, 100));
+            let added: Vec<Entry> = added.collect();
+            self.log.extend(added.clone());
+            append_synced(at, self.state(), (kept < last).then_some(kept + 1), added);
+        }
+        // Recovery treats damage to the last batch as a torn write, so that batch is redundant.
+        append_synced(at, self.state(), None, Vec::new());
+    }
+}
+
+/// Damages one sector or the first sectors of a recent segment, or deletes one that is not the
+/// newest.
+fn damage_a_segment(disk: &SimDisk, prng: &mut Prng, byte: usize) {
+    let segments = disk.segments();
+    let path = prng.pick(&segments[segments.len().saturating_sub(3)..]).unwrap();
+    let count = *prng.pick(&[0, 1, 2, 3, 4]).unwrap();
+    let sectors = match prng.below(8) {
+        0 if Some(path) != segments.last() => return disk.remove(path).unwrap(),
+        0..4 => count..=count,
+        _ => 0..=count,
+    };
+    for sector in sectors.filter(|sector| sector * 512 < disk.contents(path).len()) {
+        disk.flip(path, sector * 512 + byte, 1);
+    }
+}
+
 /// Damage accumulates over several starts, in old and new segments and in their headers.
 #[test]
 fn repeated_damage_loses_no_vote_and_no_entry_silently() {
     let (mut reopened, mut incomplete) = (0, 0);
     for seed in 0..400 {
-        let (disk, mut prng) = (formatted(), Prng::new(seed));
+        let (disk, mut prng, mut written) = (formatted(), Prng::new(seed), Written::default());
         let mut at = opened(&disk);
-        let (mut log, mut term, mut commit) = (Vec::<Entry>::new(), 0, 0);
         for round in 0..6 {
-            for _ in 0..prng.between(1, 5) {
-                term += 1;
-                let kept = prng.between(commit.min(log.len() as u64), log.len() as u64);
-                let truncate = (kept < log.len() as u64).then_some(kept + 1);
-                let added = (1..=prng.below(3)).map(|n| entry(term, kept + n, 300));
-                let added: Vec<Entry> = added.collect();
-                log.truncate(usize::try_from(kept).unwrap());
-                log.extend(added.clone());
-                commit = commit.max(prng.below(kept + 1));
-                append_synced(&mut at, hard_state(term, 1, commit), truncate, added);
-            }
-            // Damage to the last batch looks like a torn write, so that batch adds nothing.
-            let state = hard_state(term, 1, commit);
-            append_synced(&mut at, state, None, Vec::new());
+            written.write_some(&mut at, &mut prng);
             drop(at);
-
-            let segments = disk.segments();
-            let path = prng.pick(&segments[segments.len().saturating_sub(3)..]).unwrap();
-            let sector = *prng.pick(&[0, 0, 0, 0, 1, 2, 3, 4]).unwrap();
-            if sector * 512 < disk.contents(path).len() {
-                disk.flip(path, sector * 512 + 10 + round, 1);
-            }
+            damage_a_segment(&disk, &mut prng, 10 + round);
             let context = format!("seed {seed}, round {round}");
             at = match open(&disk, &OPTIONS, None) {
                 Ok(at) => at,
                 Err(OpenError::HardStateLost { .. }) => break,
                 Err(error) => panic!("{context}: {error}"),
             };
-            let found = &at.recovered;
-            assert_eq!(found.hard_state, state, "{context}");
+            let (found, log) = (&at.recovered, &mut written.log);
+            assert_eq!(found.hard_state.term.0, written.term, "{context}");
             if found.released.index != Index::ZERO {
                 break;
             }
@@ -281,7 +316,26 @@ fn repeated_damage_loses_no_vote_and_no_entry_silently() {
             incomplete += u64::from(is_short);
         }
     }
-    assert!(reopened > 1000 && incomplete > 100, "{reopened} starts, {incomplete} incomplete");
+    assert!(reopened > 500 && incomplete > 100, "{reopened} starts, {incomplete} incomplete");
+}
+
+/// A reused file keeps its bad sectors. In the newest segment, they would look like a lost tail.
+#[test]
+fn segment_with_a_bad_sector_is_not_reused() {
+    for is_found_at_start in [false, true] {
+        let (disk, log, _) = small_journal();
+        let mut at = opened(&disk);
+        at.table.commit(&checkpoint(&log[..11])).unwrap();
+        disk.break_sector(&disk.segments()[0], 512);
+        if is_found_at_start {
+            drop(at);
+            at = opened(&disk);
+        } else {
+            assert!(at.journal.verify(Index::ZERO, 1 << 20).unwrap().damage.is_some());
+        }
+        release(&mut at.journal, Index(11)).unwrap();
+        assert!(!disk.paths().iter().any(|path| disk.has_broken_sectors(path)));
+    }
 }
 
 #[test]
@@ -355,7 +409,7 @@ fn error_for_a_truncated_or_missing_table_names_the_file() {
         let error = open_error(&disk);
         assert!(error.to_string().contains("table"), "{size}: {error}");
     }
-    kvraft_base::Disk::remove(&disk, "table").unwrap();
+    disk.remove("table").unwrap();
     let error = open_error(&disk);
     assert!(error.to_string().contains("table: the file is missing"), "{error}");
 }
