@@ -178,11 +178,11 @@ impl RewriteScheduler {
 }
 
 /// The free space that a rewrite must leave. It is usually twice the disk reserve, so that the
-/// server keeps accepting puts. A small copy that frees more than it writes may use most of that:
-/// it ends quickly, and may be the only way to make room for puts again.
+/// server keeps accepting puts. A small copy may be the only way to accept puts again, so it needs
+/// less. It must reclaim half of the reserve, which lets puts resume if the copy has paused them.
 fn margin_bytes(options: &Options, space: Space) -> u64 {
     let reserve = options.reserve_size_bytes;
-    if space.in_use_bytes <= reserve.min(space.free_bytes()) {
+    if space.in_use_bytes <= reserve && space.in_use_bytes + reserve / 2 <= space.free_bytes() {
         // The copy may be up to twice as large as the estimate.
         space.in_use_bytes + reserve / 4
     } else {
@@ -190,8 +190,8 @@ fn margin_bytes(options: &Options, space: Space) -> u64 {
     }
 }
 
-/// Checks that a copy of the table leaves free `margin_bytes`, and the space that is set aside for
-/// deletions. A margin of 0 disables the check.
+/// Checks that the disk has space for a copy of the table, the margin, and the space that is set
+/// aside for deletions. A margin of 0 disables the check.
 pub(crate) fn check_room(
     disk: &dyn Disk,
     space: Space,

@@ -345,6 +345,7 @@ impl TableLane {
             Ok(answer) => answer,
             // The records from an earlier transfer are damaged. The sender starts over.
             Err(ImportError::Table(TableError::Damage(damage))) if is_unreadable(&damage) => {
+                self.rejection = Some(damage);
                 return self.abandon_incoming();
             }
             Err(error @ ImportError::Table(_)) if !error.is_out_of_space() => {
