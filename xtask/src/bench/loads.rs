@@ -18,7 +18,7 @@ use crate::conformance::Go;
 use crate::run::{json_output, output};
 
 const HEAD: &str = "\
-| load | | per second | p99, ms | server CPU, µs | memory, MiB | written, bytes | core, µs |
+| load | operation | per second | p99, ms | server CPU, µs | memory, MiB | written, bytes | core thread, µs |
 |---|---|--:|--:|--:|--:|--:|--:|";
 
 const SYNC_COUNT: usize = 201;

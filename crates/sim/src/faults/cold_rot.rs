@@ -69,7 +69,8 @@ impl Flip {
     }
 }
 
-/// Includes spare files: once one becomes the newest segment, its bad sector costs the whole volume.
+/// Whether any journal file has a bad sector. Spare files count: once one becomes the newest
+/// segment, recovery fails and the volume is lost.
 fn has_bad_journal_sector(disk: &SimDisk) -> bool {
     disk.peek_files("journal").iter().any(|path| disk.has_broken_sectors(path))
 }

@@ -396,7 +396,8 @@ fn classify(result: &AttemptResult) -> Verdict {
             unreachable!("unexpected reply to a workload request: {reply:?}")
         }
         // The request had no effect. A real server indicates this alongside the error status, so
-        // the client treats the request as not sent.
+        // the client treats the request as not sent. Unlike the library, it also retries on a full
+        // disk, so that a cluster that stays full fails the progress check.
         ReplicaOutcome::Failed(failure) => Verdict::Failure(Failure::NotSent, failure.to_string()),
         ReplicaOutcome::Unknown(failure) => Verdict::Failure(Failure::Unknown, failure.to_string()),
     }
