@@ -147,7 +147,8 @@ fn large_txn(byte: u8) -> Request {
     let put =
         |key, size| RequestOp::Put(PutRequest { value: vec![byte; size].into(), ..put_of(key) });
     let nested = TxnRequest { failure: vec![put("c", 3000)], ..TxnRequest::default() };
-    let success = vec![put("a", 5), put("b", LARGE_SIZE_BYTES), RequestOp::Txn(nested)];
+    let small = RequestOp::Put(PutRequest { value: "small".into(), ..put_of("a") });
+    let success = vec![small, put("b", LARGE_SIZE_BYTES), RequestOp::Txn(nested)];
     Request::Txn(TxnRequest { success, ..TxnRequest::default() })
 }
 
