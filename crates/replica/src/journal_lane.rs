@@ -40,7 +40,7 @@ pub struct JournalLane {
 /// supersedes the previous one.
 #[derive(Debug, Default)]
 struct Deferred {
-    release: Option<(RetentionBounds, Index)>,
+    release: Option<(RetentionBounds, Option<Index>, Index)>,
     peers: Option<Directories>,
     checks: Vec<JournalCheck>,
 }
@@ -136,8 +136,8 @@ impl JournalLane {
                 self.journal.append(&write).map_err(Fatal::Journal)?;
                 *unsynced = Some(write.id);
             }
-            JournalIn::Release { needs, checkpointed } => {
-                self.deferred.release = Some((needs, checkpointed));
+            JournalIn::Release { needs, lagging, checkpointed } => {
+                self.deferred.release = Some((needs, lagging, checkpointed));
             }
             JournalIn::Reset { position, members } => {
                 // The deferred inputs refer to the log that the reset discards.
@@ -172,12 +172,12 @@ impl JournalLane {
         for check in checks {
             self.check(check, out).map_err(Fatal::Journal)?;
         }
-        if let Some((needs, checkpointed)) = release {
+        if let Some((needs, lagging, checkpointed)) = release {
             self.checkpointed = checkpointed;
             self.report_covered_damage(out);
             let released = match self.checks.retains_all {
                 true => self.journal.released(),
-                false => self.journal.trim(needs).map_err(Fatal::Journal)?,
+                false => self.journal.trim(needs, lagging).map_err(Fatal::Journal)?,
             };
             out.push(LaneOutput::Node(NodeIn::Released(released)));
             if needs.is_scarce {

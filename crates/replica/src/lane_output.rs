@@ -277,6 +277,8 @@ pub enum JournalIn {
     Release {
         /// The entries that must or may be retained.
         needs: RetentionBounds,
+        /// The lowest match index of the followers for which more entries are retained.
+        lagging: Option<Index>,
         /// The last index in the newest checkpoint.
         checkpointed: Index,
     },

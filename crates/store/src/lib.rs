@@ -57,7 +57,7 @@ mod unreadable;
 pub use dump::{DumpItem, dump};
 pub use error::{ImportError, OpenError, TableError};
 pub use identity::{FORMAT_VERSION, Identity, format, is_formatted, read_identity, reformat};
-pub use journal::{Journal, JournalFindings, RetentionBounds};
+pub use journal::{Journal, JournalFindings, LAGGING_RETENTION_FACTOR, RetentionBounds};
 pub use new_cluster::form_new_cluster;
 pub use open::{Note, Opened, Options, Recovered, open};
 pub use peers::Directories;

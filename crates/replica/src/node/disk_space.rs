@@ -56,6 +56,9 @@ const COMPACTION_PART: u64 = 8;
 /// A demand of up to `reserve / NEGLIGIBLE_PART` bytes is left to the reserve.
 const NEGLIGIBLE_PART: u64 = 64;
 
+/// With a room of `reserve * AMPLE_FACTOR` bytes, there is space for another journal segment.
+const AMPLE_FACTOR: u64 = 3;
+
 /// The latest reports of the other lanes.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 struct Measurements {
@@ -197,6 +200,11 @@ impl DiskSpace {
         self.mode != Mode::Normal && (!self.measured.table.has_room || self.is_half_spent())
     }
 
+    /// Whether the journal may grow for a lagging follower without making the disk low.
+    fn has_ample_room(&self) -> bool {
+        self.room_bytes() >= self.reserve.saturating_mul(AMPLE_FACTOR)
+    }
+
     fn is_half_spent(&self) -> bool {
         self.room_bytes() < self.reserve / 2
     }
@@ -336,8 +344,10 @@ impl Node {
             return;
         }
         it.needs = needs;
+        let has_ample_room = it.has_ample_room();
         out.push(LaneOutput::Journal(JournalIn::Release {
             needs,
+            lagging: self.lagging_match_index().filter(|_| has_ample_room),
             checkpointed: self.checkpoint.index,
         }));
         if is_due {

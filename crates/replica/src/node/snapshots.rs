@@ -1,7 +1,8 @@
 //! The node's handling of outgoing and incoming snapshots.
 
-use kvraft_base::{Instant, MemberId, Members, Position, Term};
+use kvraft_base::{Index, Instant, MemberId, Members, Position, Term};
 use kvraft_raft::{Body, Input, Message};
+use kvraft_store::LAGGING_RETENTION_FACTOR;
 
 use super::Node;
 use crate::{
@@ -77,6 +78,17 @@ impl Node {
             let needs_no_more = self.raft.is_up_to_date(peer) && !self.raft.is_catching_up(peer);
             (!needs_no_more).then_some(progress.matched)
         });
+    }
+
+    /// The lowest match index among the connected followers that more retention could spare a
+    /// snapshot.
+    pub(super) fn lagging_match_index(&self) -> Option<Index> {
+        let status = self.raft.status();
+        let count_max = self.options.retain_count.saturating_mul(LAGGING_RETENTION_FACTOR);
+        let oldest = Index(self.checkpoint.index.0.saturating_sub(count_max));
+        let oldest = oldest.max(status.released.index);
+        let connected = status.peers.iter().filter(|peer| !self.unreachable.contains(&peer.id));
+        connected.map(|peer| peer.matched).filter(|matched| oldest <= *matched).min()
     }
 
     // Incoming snapshots.

@@ -17,7 +17,11 @@ fn inputs(number: u64) -> [JournalIn; 4] {
     };
     [
         JournalIn::Write(write),
-        JournalIn::Release { needs: RetentionBounds::default(), checkpointed: Index::ZERO },
+        JournalIn::Release {
+            needs: RetentionBounds::default(),
+            lagging: None,
+            checkpointed: Index::ZERO,
+        },
         JournalIn::Check(JournalCheck::Verify { first: Index(1), size_bytes: 1 }),
         JournalIn::Remember(Directories::from([(B, number)])),
     ]

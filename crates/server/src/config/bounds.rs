@@ -23,7 +23,8 @@ pub struct Limits {
     /// Entries retained in the journal before the checkpoint, so that a slightly lagging follower
     /// needs no snapshot.
     pub retained_entries: u64,
-    /// Maximum total size of the retained entries.
+    /// Maximum total size of the retained entries. For a connected follower that needs them, a
+    /// leader with ample disk space retains up to eight times this size and `retained_entries`.
     #[serde(with = "units::size")]
     pub retained_size: u64,
     /// Requests that write a value are rejected when free disk space is below this. 0 disables the

@@ -53,7 +53,10 @@ pub(crate) use self::{
     scan::{Part, Scan, scan},
     segment_files::{check_unused, clear_unused, create_first, find_cluster, may_hold_entries},
 };
-pub use self::{release::RetentionBounds, verify::JournalFindings};
+pub use self::{
+    release::{LAGGING_RETENTION_FACTOR, RetentionBounds},
+    verify::JournalFindings,
+};
 use crate::{
     detached::restore_dir,
     error::found,

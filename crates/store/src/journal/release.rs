@@ -6,7 +6,7 @@
 //! Invariants:
 //! - required entries are retained, regardless of their size;
 //! - optional entries are retained within a size limit, newest first, and not at all on a nearly
-//!   full disk;
+//!   full disk. The limit is higher for those that a follower is known to need;
 //! - each removal is durable before the next, because a gap in the middle would look like damage.
 
 use kvraft_base::{DiskError, Index, Position};
@@ -14,6 +14,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{Journal, Segment, layout::DIR, segment_path, spare_path};
 use crate::{detached::restore_dir, error::found};
+
+/// The factor by which the retention limits rise for entries that a connected follower needs. Under
+/// a heavy load, the normal limits last for less than a second, and a snapshot takes much longer.
+pub const LAGGING_RETENTION_FACTOR: u64 = 8;
 
 /// The log entries that must be retained, and those that are only useful to lagging followers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,13 +37,24 @@ impl Journal {
     /// released too, oldest first, if they exceed the retention limit. Returns the position after
     /// which the log now begins.
     ///
+    /// `lagging` is the match index of a connected follower. The entries after it have a limit that
+    /// is [`LAGGING_RETENTION_FACTOR`] times as high.
+    ///
     /// # Errors
     /// Disk errors, after which the journal rejects all further use.
-    pub fn trim(&mut self, needs: RetentionBounds) -> Result<Position, DiskError> {
-        self.guarded("release", |journal| journal.try_trim(needs))
+    pub fn trim(
+        &mut self,
+        needs: RetentionBounds,
+        lagging: Option<Index>,
+    ) -> Result<Position, DiskError> {
+        self.guarded("release", |journal| journal.try_trim(needs, lagging))
     }
 
-    fn try_trim(&mut self, needs: RetentionBounds) -> Result<Position, DiskError> {
+    fn try_trim(
+        &mut self,
+        needs: RetentionBounds,
+        lagging: Option<Index>,
+    ) -> Result<Position, DiskError> {
         self.is_scarce = needs.is_scarce;
         if needs.is_scarce {
             self.rotate_if_obsolete(needs.after)?;
@@ -47,9 +62,11 @@ impl Journal {
         }
         // Damaged segments are of no use to a lagging follower.
         let damaged = self.damaged_until().filter(|until| *until <= needs.after);
-        let useful_after = needs.useful_after.max(damaged.unwrap_or_default());
+        let damaged = damaged.unwrap_or_default();
+        let lagging = lagging.unwrap_or(needs.after).max(damaged);
+        let useful_after = needs.useful_after.min(lagging).max(damaged);
         if let Some((count, released)) =
-            self.releasable(RetentionBounds { useful_after, ..needs })?
+            self.releasable(RetentionBounds { useful_after, ..needs }, lagging)?
         {
             self.release_segments(count, released)?;
         }
@@ -57,7 +74,16 @@ impl Journal {
     }
 
     /// Returns the number of oldest segments to release, and the position before the remaining log.
-    fn releasable(&self, needs: RetentionBounds) -> Result<Option<(usize, Position)>, DiskError> {
+    fn releasable(
+        &self,
+        needs: RetentionBounds,
+        lagging: Index,
+    ) -> Result<Option<(usize, Position)>, DiskError> {
+        // The size limit for keeping more than the log that begins after `prev`.
+        let limit = |prev: Position| match lagging < prev.index {
+            true => self.retained_size.saturating_mul(LAGGING_RETENTION_FACTOR),
+            false => self.retained_size,
+        };
         // If the journal began with segment `first`, it would keep `behind` bytes that only lagging
         // followers need.
         let (mut first, mut behind) = self.location_after(needs.after);
@@ -65,7 +91,7 @@ impl Journal {
         for (count, prev) in self.boundaries(needs.after) {
             behind += self.size_between(count, first)?;
             first = first.min(count);
-            if chosen.is_some() && self.retained_size < behind {
+            if chosen.is_some_and(|(_, newer)| limit(newer) < behind) {
                 return Ok(chosen);
             }
             chosen = Some((count, prev));
@@ -74,7 +100,7 @@ impl Journal {
             }
         }
         behind += self.size_between(0, first)?;
-        Ok(chosen.filter(|_| self.retained_size < behind))
+        Ok(chosen.filter(|(_, prev)| limit(*prev) < behind))
     }
 
     /// The segment boundaries at or before `upto` at which the log could begin, newest first. A

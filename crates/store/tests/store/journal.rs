@@ -300,7 +300,7 @@ fn optional_entries_are_limited_in_bytes() {
         append_synced(&mut at, hard_state(1, 1, 0), None, entries);
         let after = Index(index.saturating_sub(4));
         let needs = RetentionBounds { after, useful_after: Index::ZERO, is_scarce: false };
-        let released = at.journal.trim(needs).unwrap();
+        let released = at.journal.trim(needs, None).unwrap();
         assert!(released.index <= needs.after, "{released} is needed after {index}");
         let size: usize = disk.segments().iter().map(|path| disk.contents(path).len()).sum();
         // The bound allows for the entries kept for lagging followers, four required entries, and
@@ -309,7 +309,7 @@ fn optional_entries_are_limited_in_bytes() {
     }
     assert!(at.journal.released().index < Index(92), "some optional entries are retained");
     let needs = RetentionBounds { after: Index(96), useful_after: Index(96), is_scarce: true };
-    let released = at.journal.trim(needs).unwrap();
+    let released = at.journal.trim(needs, None).unwrap();
     assert!(Index(92) < released.index && released.index <= Index(96), "{released}");
     assert!(!disk.paths().iter().any(|path| path.ends_with(".old")));
     drop(at);

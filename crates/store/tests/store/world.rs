@@ -404,5 +404,5 @@ pub(crate) fn open_with_flipped_bytes(
 
 /// Releases the whole segments up to `upto`.
 pub(crate) fn release(journal: &mut Journal, upto: Index) -> Result<Position, DiskError> {
-    journal.trim(RetentionBounds { after: upto, useful_after: upto, is_scarce: false })
+    journal.trim(RetentionBounds { after: upto, useful_after: upto, is_scarce: false }, None)
 }

@@ -148,7 +148,7 @@ impl World {
         }
         follower
             .journal
-            .trim(RetentionBounds { after, useful_after: after, is_scarce })
+            .trim(RetentionBounds { after, useful_after: after, is_scarce }, None)
             .expect(WORKS);
     }
 
@@ -256,7 +256,7 @@ impl World {
             let write = Write { id: WriteId(1), hard_state, truncate_from: None, entries: vec![] };
             journal.append(&write).expect(WORKS);
             journal
-                .trim(RetentionBounds { after, useful_after: after, is_scarce: false })
+                .trim(RetentionBounds { after, useful_after: after, is_scarce: false }, None)
                 .expect(WORKS);
         }
         true

@@ -93,6 +93,32 @@ fn slightly_lagging_follower_catches_up_from_the_journal() {
     assert_eq!(transfer_count(&group, C), 0);
 }
 
+/// Whether C needs a snapshot after it has missed `count` puts, while the leader retains 64 KiB.
+fn needs_snapshot_after(count: usize, is_connected: bool) -> bool {
+    let mut group = Group::led_by_a_tuned(|options| {
+        options.node.retain_count = 10_000;
+        options.store.retained_size_bytes = 64 << 10;
+    });
+    group.isolate(C);
+    if !is_connected {
+        group.input(A, NodeIn::Disconnected(C));
+    }
+    load(&mut group, count);
+    group.heal();
+    group.input(A, NodeIn::Connected(C));
+    group.advance(5 * SECOND);
+    assert_eq!(group.status(C).applied, group.status(A).commit);
+    !group.chunks(C).is_empty()
+}
+
+/// Under a heavy load, a short stall of a follower's disk is enough to exceed `retained-size`.
+#[test]
+fn leader_retains_more_entries_for_a_connected_follower() {
+    assert!(!needs_snapshot_after(500, true));
+    assert!(needs_snapshot_after(500, false));
+    assert!(needs_snapshot_after(2000, true), "the extra retention is bounded");
+}
+
 /// During a transfer, the journal is released up to the snapshot's position and no further.
 #[test]
 fn journal_is_released_up_to_the_snapshot() {
