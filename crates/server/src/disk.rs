@@ -61,6 +61,9 @@ const NON_STORE_NAMES: [&str; 6] =
 /// writes.
 const WRITE_SIZE_BYTES_MAX: usize = 64 << 10;
 
+/// The usual size of a file system's blocks.
+const BLOCK_SIZE_BYTES: u64 = 4 << 10;
+
 /// A directory of the real file system. Clones share the lock.
 #[derive(Clone, Debug)]
 pub struct RealDisk {
@@ -323,9 +326,8 @@ impl DiskFile for RealFile {
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
-        let places = (offset..).step_by(WRITE_SIZE_BYTES_MAX);
-        let mut pieces = bytes.chunks(WRITE_SIZE_BYTES_MAX).zip(places);
-        let written = pieces.try_for_each(|(piece, at)| self.file.write_all_at(piece, at));
+        let written =
+            pieces(offset, bytes).try_for_each(|(at, piece)| self.file.write_all_at(piece, at));
         written.map_err(|error| failure("write", &self.path, &error))
     }
 
@@ -455,6 +457,15 @@ fn remove_hidden(directory: &Path) -> Result<(), DiskError> {
         }
         _ => Ok(()),
     }
+}
+
+/// Splits a write into the offsets and bytes of its system calls. The splits fall on block
+/// boundaries, because the kernel must read an uncached block before it overwrites a part of it.
+fn pieces(offset: u64, bytes: &[u8]) -> impl Iterator<Item = (u64, &[u8])> {
+    let first_size = WRITE_SIZE_BYTES_MAX - (offset % BLOCK_SIZE_BYTES) as usize;
+    let (first, rest) = bytes.split_at(first_size.min(bytes.len()));
+    let offsets = (offset + first.len() as u64..).step_by(WRITE_SIZE_BYTES_MAX);
+    std::iter::once((offset, first)).chain(offsets.zip(rest.chunks(WRITE_SIZE_BYTES_MAX)))
 }
 
 #[cfg(test)]

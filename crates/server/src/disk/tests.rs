@@ -8,7 +8,7 @@ use std::{
 
 use kvraft_base::{Disk, DiskErrorKind};
 
-use super::{LOCK_FILE, RealDisk};
+use super::{LOCK_FILE, RealDisk, pieces};
 
 #[test]
 fn writes_are_read_back() {
@@ -193,4 +193,15 @@ fn deleted_lock_is_retaken_unless_another_process_was_faster() {
     drop(RealDisk::open(dir.path()).unwrap());
     assert_eq!(disk.check_location().unwrap_err().kind, DiskErrorKind::Locked);
     assert_eq!(disk.create("a").unwrap_err().kind, DiskErrorKind::Locked);
+}
+
+#[test]
+fn large_write_is_split_at_block_boundaries() {
+    let bytes = vec![7; 150_000];
+    let split = |offset, size: usize| -> Vec<_> {
+        pieces(offset, &bytes[..size]).map(|(at, piece)| (at, piece.len())).collect()
+    };
+    assert_eq!(split(512, 1000), [(512, 1000)]);
+    assert_eq!(split(4096, 65_537), [(4096, 65_536), (69_632, 1)]);
+    assert_eq!(split(512, 150_000), [(512, 65_024), (65_536, 65_536), (131_072, 19_440)]);
 }
