@@ -40,9 +40,17 @@ pub struct JournalLane {
 /// supersedes the previous one.
 #[derive(Debug, Default)]
 struct Deferred {
-    release: Option<(RetentionBounds, Option<Index>, Index)>,
+    release: Option<Release>,
     peers: Option<Directories>,
     checks: Vec<JournalCheck>,
+}
+
+/// The fields of a [`JournalIn::Release`].
+#[derive(Debug)]
+struct Release {
+    needs: RetentionBounds,
+    lagging_match: Option<Index>,
+    checkpointed: Index,
 }
 
 impl JournalLane {
@@ -136,8 +144,8 @@ impl JournalLane {
                 self.journal.append(&write).map_err(Fatal::Journal)?;
                 *unsynced = Some(write.id);
             }
-            JournalIn::Release { needs, lagging, checkpointed } => {
-                self.deferred.release = Some((needs, lagging, checkpointed));
+            JournalIn::Release { needs, lagging_match, checkpointed } => {
+                self.deferred.release = Some(Release { needs, lagging_match, checkpointed });
             }
             JournalIn::Reset { position, members } => {
                 // The deferred inputs refer to the log that the reset discards.
@@ -172,12 +180,12 @@ impl JournalLane {
         for check in checks {
             self.check(check, out).map_err(Fatal::Journal)?;
         }
-        if let Some((needs, lagging, checkpointed)) = release {
+        if let Some(Release { needs, lagging_match, checkpointed }) = release {
             self.checkpointed = checkpointed;
             self.report_covered_damage(out);
             let released = match self.checks.retains_all {
                 true => self.journal.released(),
-                false => self.journal.trim(needs, lagging).map_err(Fatal::Journal)?,
+                false => self.journal.trim(needs, lagging_match).map_err(Fatal::Journal)?,
             };
             out.push(LaneOutput::Node(NodeIn::Released(released)));
             if needs.is_scarce {

@@ -278,7 +278,7 @@ pub enum JournalIn {
         /// The entries that must or may be retained.
         needs: RetentionBounds,
         /// The lowest match index of the followers for which more entries are retained.
-        lagging: Option<Index>,
+        lagging_match: Option<Index>,
         /// The last index in the newest checkpoint.
         checkpointed: Index,
     },

@@ -59,7 +59,7 @@ pub struct NodeOptions {
     /// as busy.
     pub unapplied_count_max: u64,
     /// The number of entries retained before the checkpoint, so that a slightly lagging follower
-    /// needs no snapshot.
+    /// needs no snapshot. See [`kvraft_store::LAGGING_RETENTION_FACTOR`] for the exception.
     pub retain_count: u64,
     /// The free space, in bytes, below which the disk is nearly full and commands that may write a
     /// value are rejected. 0 disables the check.

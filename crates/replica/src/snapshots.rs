@@ -12,7 +12,7 @@
 //!   entries in flight may be lost;
 //! - a fully acknowledged transfer lasts as long as its recipient reports that it is installing.
 //!   Abandoning it would release the journal, so the follower would need snapshot after snapshot;
-//! - the journal is not retained for a follower that makes no progress ([`PIN_TIMEOUT`], and the
+//! - the journal is not pinned for a follower that makes no progress ([`PIN_TIMEOUT`], and the
 //!   retry limit during the transfer), nor once it has grown by more than
 //!   [`PINNED_GROWTH_BYTES_BASE`] plus twice the snapshot's size since the transfer began. Another
 //!   snapshot is then cheaper than reading those entries.

@@ -326,8 +326,8 @@ impl DiskFile for RealFile {
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
-        let written =
-            pieces(offset, bytes).try_for_each(|(at, piece)| self.file.write_all_at(piece, at));
+        let written = split_write(offset, bytes)
+            .try_for_each(|(at, piece)| self.file.write_all_at(piece, at));
         written.map_err(|error| failure("write", &self.path, &error))
     }
 
@@ -461,7 +461,7 @@ fn remove_hidden(directory: &Path) -> Result<(), DiskError> {
 
 /// Splits a write into the offsets and bytes of its system calls. The splits fall on block
 /// boundaries, because the kernel must read an uncached block before it overwrites a part of it.
-fn pieces(offset: u64, bytes: &[u8]) -> impl Iterator<Item = (u64, &[u8])> {
+fn split_write(offset: u64, bytes: &[u8]) -> impl Iterator<Item = (u64, &[u8])> {
     let first_size = WRITE_SIZE_BYTES_MAX - (offset % BLOCK_SIZE_BYTES) as usize;
     let (first, rest) = bytes.split_at(first_size.min(bytes.len()));
     let offsets = (offset + first.len() as u64..).step_by(WRITE_SIZE_BYTES_MAX);

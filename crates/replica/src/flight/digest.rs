@@ -75,10 +75,10 @@ fn add_output(digest: &mut Digest, output: &LaneOutput) {
             let numbers = [1, write.id.0, last, truncate, hard.term.0, vote, hard.commit.0];
             digest.add_all(&numbers);
         }
-        LaneOutput::Journal(JournalIn::Release { needs, lagging, checkpointed }) => {
+        LaneOutput::Journal(JournalIn::Release { needs, lagging_match, checkpointed }) => {
             let RetentionBounds { after, useful_after, is_scarce } = needs;
             digest.add_all(&[2, after.0, useful_after.0, u64::from(*is_scarce), checkpointed.0]);
-            digest.add_all(&[lagging.map_or(u64::MAX, |index| index.0)]);
+            digest.add_all(&[lagging_match.map_or(u64::MAX, |index| index.0)]);
         }
         LaneOutput::Journal(JournalIn::Reset { position, members: _ }) => {
             digest.add_all(&[3, position.index.0])

@@ -56,7 +56,7 @@ const COMPACTION_PART: u64 = 8;
 /// A demand of up to `reserve / NEGLIGIBLE_PART` bytes is left to the reserve.
 const NEGLIGIBLE_PART: u64 = 64;
 
-/// With a room of `reserve * AMPLE_FACTOR` bytes, there is space for another journal segment.
+/// The journal grows for a lagging follower only with a room of `reserve * AMPLE_FACTOR` bytes.
 const AMPLE_FACTOR: u64 = 3;
 
 /// The latest reports of the other lanes.
@@ -200,9 +200,10 @@ impl DiskSpace {
         self.mode != Mode::Normal && (!self.measured.table.has_room || self.is_half_spent())
     }
 
-    /// Whether the journal may grow for a lagging follower without making the disk low.
+    /// Whether the journal may grow for a lagging follower. Without a reserve, nothing would keep
+    /// it from filling the disk.
     fn has_ample_room(&self) -> bool {
-        self.room_bytes() >= self.reserve.saturating_mul(AMPLE_FACTOR)
+        self.reserve > 0 && self.room_bytes() >= self.reserve.saturating_mul(AMPLE_FACTOR)
     }
 
     fn is_half_spent(&self) -> bool {
@@ -347,7 +348,7 @@ impl Node {
         let has_ample_room = it.has_ample_room();
         out.push(LaneOutput::Journal(JournalIn::Release {
             needs,
-            lagging: self.lagging_match_index().filter(|_| has_ample_room),
+            lagging_match: self.lagging_match_index().filter(|_| has_ample_room),
             checkpointed: self.checkpoint.index,
         }));
         if is_due {
@@ -383,6 +384,16 @@ mod tests {
         space.resume_bytes = space.reserve;
         let states = [99, 100, 99, 100].map(|left| measure(&mut space, left));
         assert_eq!(states, [true, false, true, true]);
+    }
+
+    #[test]
+    fn ample_room_needs_a_reserve_and_three_times_its_size() {
+        let has_ample_room = |(reserve, free_bytes)| {
+            let mut space = DiskSpace::new(reserve);
+            space.on_measured(free_bytes);
+            space.has_ample_room()
+        };
+        assert_eq!([(100, 300), (100, 299), (0, 300)].map(has_ample_room), [true, false, false]);
     }
 
     #[test]

@@ -80,14 +80,15 @@ impl Node {
         });
     }
 
-    /// The lowest match index among the connected followers that more retention could spare a
-    /// snapshot.
+    /// The lowest match index of the connected followers whose next entry is still in the journal,
+    /// and within the raised limit on the number of retained entries.
     pub(super) fn lagging_match_index(&self) -> Option<Index> {
         let status = self.raft.status();
         let count_max = self.options.retain_count.saturating_mul(LAGGING_RETENTION_FACTOR);
         let oldest = Index(self.checkpoint.index.0.saturating_sub(count_max));
         let oldest = oldest.max(status.released.index);
-        let connected = status.peers.iter().filter(|peer| !self.unreachable.contains(&peer.id));
+        let is_connected = |id| self.greetings.is_connected(id) && !self.unreachable.contains(&id);
+        let connected = status.peers.iter().filter(|peer| is_connected(peer.id));
         connected.map(|peer| peer.matched).filter(|matched| oldest <= *matched).min()
     }
 

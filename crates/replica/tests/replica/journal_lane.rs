@@ -19,7 +19,7 @@ fn inputs(number: u64) -> [JournalIn; 4] {
         JournalIn::Write(write),
         JournalIn::Release {
             needs: RetentionBounds::default(),
-            lagging: None,
+            lagging_match: None,
             checkpointed: Index::ZERO,
         },
         JournalIn::Check(JournalCheck::Verify { first: Index(1), size_bytes: 1 }),

@@ -8,7 +8,7 @@ use std::{
 
 use kvraft_base::{Disk, DiskErrorKind};
 
-use super::{LOCK_FILE, RealDisk, pieces};
+use super::{LOCK_FILE, RealDisk, split_write};
 
 #[test]
 fn writes_are_read_back() {
@@ -199,7 +199,7 @@ fn deleted_lock_is_retaken_unless_another_process_was_faster() {
 fn large_write_is_split_at_block_boundaries() {
     let bytes = vec![7; 150_000];
     let split = |offset, size: usize| -> Vec<_> {
-        pieces(offset, &bytes[..size]).map(|(at, piece)| (at, piece.len())).collect()
+        split_write(offset, &bytes[..size]).map(|(at, piece)| (at, piece.len())).collect()
     };
     assert_eq!(split(512, 1000), [(512, 1000)]);
     assert_eq!(split(4096, 65_537), [(4096, 65_536), (69_632, 1)]);

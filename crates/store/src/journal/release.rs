@@ -26,7 +26,8 @@ pub struct RetentionBounds {
     /// receiving a snapshot.
     pub after: Index,
     /// Entries after this index and up to `after` are optional, and may help slightly lagging
-    /// followers. They are limited by [`crate::Options::retained_size_bytes`].
+    /// followers. They are limited by [`crate::Options::retained_size_bytes`], or by
+    /// [`LAGGING_RETENTION_FACTOR`] times that.
     pub useful_after: Index,
     /// Whether the disk is nearly full. If so, segments are small and no file is kept for reuse.
     pub is_scarce: bool,
@@ -37,23 +38,23 @@ impl Journal {
     /// released too, oldest first, if they exceed the retention limit. Returns the position after
     /// which the log now begins.
     ///
-    /// `lagging` is the match index of a connected follower. The entries after it have a limit that
-    /// is [`LAGGING_RETENTION_FACTOR`] times as high.
+    /// `lagging_match` is the match index of a connected follower. The entries after it have a
+    /// limit that is [`LAGGING_RETENTION_FACTOR`] times as high.
     ///
     /// # Errors
     /// Disk errors, after which the journal rejects all further use.
     pub fn trim(
         &mut self,
         needs: RetentionBounds,
-        lagging: Option<Index>,
+        lagging_match: Option<Index>,
     ) -> Result<Position, DiskError> {
-        self.guarded("release", |journal| journal.try_trim(needs, lagging))
+        self.guarded("release", |journal| journal.try_trim(needs, lagging_match))
     }
 
     fn try_trim(
         &mut self,
         needs: RetentionBounds,
-        lagging: Option<Index>,
+        lagging_match: Option<Index>,
     ) -> Result<Position, DiskError> {
         self.is_scarce = needs.is_scarce;
         if needs.is_scarce {
@@ -63,10 +64,11 @@ impl Journal {
         // Damaged segments are of no use to a lagging follower.
         let damaged = self.damaged_until().filter(|until| *until <= needs.after);
         let damaged = damaged.unwrap_or_default();
-        let lagging = lagging.unwrap_or(needs.after).max(damaged);
-        let useful_after = needs.useful_after.min(lagging).max(damaged);
+        // A follower that has the entries up to `needs.after` raises no limit.
+        let lagging_match = lagging_match.unwrap_or(needs.after).max(damaged);
+        let useful_after = needs.useful_after.min(lagging_match).max(damaged);
         if let Some((count, released)) =
-            self.releasable(RetentionBounds { useful_after, ..needs }, lagging)?
+            self.releasable(RetentionBounds { useful_after, ..needs }, lagging_match)?
         {
             self.release_segments(count, released)?;
         }
@@ -77,10 +79,10 @@ impl Journal {
     fn releasable(
         &self,
         needs: RetentionBounds,
-        lagging: Index,
+        lagging_match: Index,
     ) -> Result<Option<(usize, Position)>, DiskError> {
-        // The size limit for keeping more than the log that begins after `prev`.
-        let limit = |prev: Position| match lagging < prev.index {
+        // The size limit for the segments up to `prev`. It is higher if the follower needs them.
+        let limit = |prev: Position| match lagging_match < prev.index {
             true => self.retained_size.saturating_mul(LAGGING_RETENTION_FACTOR),
             false => self.retained_size,
         };

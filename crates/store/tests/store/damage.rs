@@ -3,7 +3,7 @@
 use kvraft_base::{Disk, Entry, HardState, Index, Prng, Records, TableId};
 use kvraft_fuzzing::{mutated, read_bounded};
 use kvraft_simdisk::SimDisk;
-use kvraft_store::{Note, OpenError, Opened, Table, open};
+use kvraft_store::{Note, OpenError, Opened, Options, RetentionBounds, Table, open};
 
 use crate::{
     disk::{DiskExt, Loss},
@@ -336,6 +336,19 @@ fn segment_with_a_bad_sector_is_not_reused() {
         release(&mut at.journal, Index(11)).unwrap();
         assert!(!disk.paths().iter().any(|path| disk.has_broken_sectors(path)));
     }
+}
+
+#[test]
+fn damaged_segment_is_not_retained_for_a_lagging_follower() {
+    let (disk, log, _) = small_journal();
+    let mut at = open(&disk, &Options { retained_size_bytes: 1 << 20, ..OPTIONS }, None).unwrap();
+    at.table.commit(&checkpoint(&log[..11])).unwrap();
+    let needs = RetentionBounds { after: Index(11), useful_after: Index(11), is_scarce: false };
+    assert_eq!(at.journal.trim(needs, Some(Index::ZERO)).unwrap().index, Index::ZERO);
+    disk.break_sector(&disk.segments()[0], 512);
+    assert!(at.journal.verify(Index::ZERO, 1 << 20).unwrap().damage.is_some());
+    at.journal.trim(needs, Some(Index::ZERO)).unwrap();
+    assert!(!disk.paths().iter().any(|path| disk.has_broken_sectors(path)));
 }
 
 #[test]

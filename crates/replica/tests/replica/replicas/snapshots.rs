@@ -99,10 +99,10 @@ fn needs_snapshot_after(count: usize, is_connected: bool) -> bool {
         options.node.retain_count = 10_000;
         options.store.retained_size_bytes = 64 << 10;
     });
-    group.isolate(C);
-    if !is_connected {
-        group.input(A, NodeIn::Disconnected(C));
+    if is_connected {
+        group.input(A, NodeIn::Connected(C));
     }
+    group.isolate(C);
     load(&mut group, count);
     group.heal();
     group.input(A, NodeIn::Connected(C));
@@ -117,6 +117,22 @@ fn leader_retains_more_entries_for_a_connected_follower() {
     assert!(!needs_snapshot_after(500, true));
     assert!(needs_snapshot_after(500, false));
     assert!(needs_snapshot_after(2000, true), "the extra retention is bounded");
+}
+
+#[test]
+fn extra_retention_is_limited_in_entries_and_ends_when_the_follower_catches_up() {
+    let mut group = Group::led_by_a_tuned(|options| options.node.retain_count = 100);
+    let held = |group: &Group| group.status(A).last.index.0 - group.status(A).released.index.0;
+    group.input(A, NodeIn::Connected(C));
+    group.isolate(C);
+    load(&mut group, 600);
+    assert!(600 <= held(&group), "{}", held(&group));
+    group.heal();
+    group.advance(5 * SECOND);
+    assert!(held(&group) < 300, "{}", held(&group));
+    group.isolate(C);
+    load(&mut group, 1200);
+    assert!(group.status(C).last.index < group.status(A).released.index);
 }
 
 /// During a transfer, the journal is released up to the snapshot's position and no further.
