@@ -303,8 +303,8 @@ fn repeated_damage_loses_no_vote_and_no_entry_silently() {
                 Err(OpenError::HardStateLost { .. }) => break,
                 Err(error) => panic!("{context}: {error}"),
             };
+            assert_eq!(at.recovered.hard_state, written.state(), "{context}");
             let (found, log) = (&at.recovered, &mut written.log);
-            assert_eq!(found.hard_state.term.0, written.term, "{context}");
             if found.released.index != Index::ZERO {
                 break;
             }
@@ -316,7 +316,7 @@ fn repeated_damage_loses_no_vote_and_no_entry_silently() {
             incomplete += u64::from(is_short);
         }
     }
-    assert!(reopened > 500 && incomplete > 100, "{reopened} starts, {incomplete} incomplete");
+    assert!(reopened > 1000 && incomplete > 100, "{reopened} starts, {incomplete} incomplete");
 }
 
 /// A reused file keeps its bad sectors. In the newest segment, they would look like a lost tail.
