@@ -29,52 +29,29 @@
 //! - a failed write, or a read of other damaged state, yields [`LaneOutput::Fatal`]: the owner
 //!   exits the process without retrying, and the next start rebuilds a damaged table.
 
-mod arbiter;
-mod fatal;
 pub mod flight;
-mod forwards;
-mod frame;
+mod identity;
 mod integrity;
-mod journal_lane;
-mod lane_output;
-mod lost_forwards;
-mod machine;
-mod node;
-mod open;
-mod operation_counts;
-mod outgoing;
-mod peer_identity;
-mod pending;
+mod lanes;
+mod messages;
 pub mod policy;
-mod rewriting;
-mod router;
-mod snapshots;
 pub mod startup;
-mod table_lane;
-mod table_reads;
-mod ticket;
 
-pub use arbiter::{Arbiter, Claim, ClaimError, Occupant};
-pub use fatal::Fatal;
-pub use frame::{
-    Attempt, DeletionLimit, DiskIdentity, ForwardRefusal, Frame, Health, LeaseRequest, Round,
-    SnapshotChunk,
+pub use identity::{
+    Arbiter, Claim, ClaimError, Contact, Mismatch, Occupant, PeerIdentity, Verdict,
 };
-pub use integrity::{
-    ComparisonIn, DamageStatus, HashKind, IntegrityEvent, IntegrityOptions, JournalCheck, RepairIn,
-    StoredPart,
+pub use integrity::IntegrityOptions;
+pub use lanes::{
+    journal::JournalLane,
+    machine::{MachineLane, MachineOptions, ReadAhead, operation_counts::OperationCounts},
+    node::{Node, NodeOptions, Stall, ticket::first_client_ticket},
+    open::{OpenOptions, Replica, ReplicaError, open},
+    table::{BACKUP_PATH, Migration, SNAPSHOT_CHUNK_BYTES, TableLane},
 };
-pub use journal_lane::JournalLane;
-pub use lane_output::{
-    ClientRequest, ConnectionKind, Failure, JournalIn, LaneOutput, MachineIn, NodeIn, NotSent, Now,
-    Outcome, Reply, TableIn,
+pub use messages::{
+    Attempt, ClientRequest, ComparisonIn, ConnectionKind, DamageStatus, DeletionLimit,
+    DiskIdentity, Failure, Fatal, ForwardRefusal, Frame, HashKind, Health, Host, Inboxes,
+    IntegrityEvent, JournalCheck, JournalIn, LaneId, LaneIn, LaneOutput, LeaseRequest, MachineIn,
+    NodeIn, NotSent, Now, Outcome, RepairIn, Reply, Round, SEQ_HELD, SnapshotChunk, StoredPart,
+    TableIn, route,
 };
-pub use machine::{MachineLane, MachineOptions, ReadAhead};
-pub use node::{Node, NodeOptions, Stall};
-pub use open::{OpenOptions, Replica, ReplicaError, open};
-pub use operation_counts::OperationCounts;
-pub use peer_identity::{Contact, Mismatch, PeerIdentity, Verdict};
-pub use router::{Host, Inboxes, LaneId, LaneIn, route};
-pub use snapshots::SEQ_HELD;
-pub use table_lane::{BACKUP_PATH, Migration, SNAPSHOT_CHUNK_BYTES, TableLane};
-pub use ticket::first_client_ticket;

@@ -2,7 +2,7 @@
 
 use kvraft_base::Damage;
 
-use crate::{ImportError, TableReader};
+use crate::{error::ImportError, table::TableReader};
 
 impl ImportError {
     /// The former name of [`ImportError::is_out_of_space`].

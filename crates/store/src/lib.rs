@@ -34,41 +34,39 @@
 //! The crate deliberately has no threads and no clock, and treats entries and rows as opaque.
 
 mod compat;
-mod detached;
-mod dump;
+mod directory;
 mod error;
-mod identity;
-mod install;
 mod journal;
-mod new_cluster;
-mod open;
-mod peers;
-mod probe;
-mod rebuild;
-mod remains;
-mod reserve;
-mod restore;
-mod salvage;
-mod small_file;
-mod sole_voter;
+mod offline;
+mod options;
+mod recovery;
+mod space;
 mod table;
-mod unreadable;
 
-pub use dump::{DumpItem, dump};
+pub use directory::{
+    identity::{FORMAT_VERSION, Identity, format, is_formatted, read_identity, reformat},
+    peers::Directories,
+    unreadable::{has_known_peers, is_table_unreadable},
+};
 pub use error::{ImportError, OpenError, TableError};
-pub use identity::{FORMAT_VERSION, Identity, format, is_formatted, read_identity, reformat};
 pub use journal::{Journal, JournalFindings, LAGGING_RETENTION_FACTOR, RetentionBounds};
-pub use new_cluster::form_new_cluster;
-pub use open::{Note, Opened, Options, Recovered, open};
-pub use peers::Directories;
-pub use probe::ProbedDisk;
-pub use rebuild::rebuild;
-pub use remains::Remains;
-pub use reserve::{ReservedDisk, SpaceMonitor, make_room};
-pub use restore::{LOST_AND_FOUND, RESTORE_MARKER_PATH, RestoreWriter, refuse_unfinished};
-pub use salvage::{Salvaged, salvage};
+pub use offline::{
+    dump::{DumpItem, dump},
+    new_cluster::form_new_cluster,
+    remains::Remains,
+    restore::{LOST_AND_FOUND, RESTORE_MARKER_PATH, RestoreWriter, refuse_unfinished},
+    salvage::{Salvaged, salvage},
+};
+pub use options::Options;
+pub use recovery::{
+    open::{Note, Opened, Recovered, open},
+    rebuild::rebuild,
+};
+pub use space::{
+    probe::ProbedDisk,
+    reserve::{ReservedDisk, SpaceMonitor, make_room},
+};
 pub use table::{
     BlockFindings, BlockScan, CleaningGoal, DamagedRecord, Export, Import, Loss, Rewrite,
     RowChange, SalvagedTable, Space, Table, TableReader, TableView, Verified, is_record_damage,
 };
-pub use unreadable::{has_known_peers, is_table_unreadable};

@@ -11,10 +11,8 @@ use kvraft_base::checksum;
 use kvraft_store::RetentionBounds;
 
 use crate::{
-    frame::Frame,
-    lane_output::{ConnectionKind, JournalIn, LaneOutput, MachineIn, Outcome, Reply, TableIn},
-    machine::MachineLane,
-    node::Node,
+    lanes::{machine::MachineLane, node::Node},
+    messages::{ConnectionKind, Frame, JournalIn, LaneOutput, MachineIn, Outcome, Reply, TableIn},
 };
 
 #[derive(Clone, Copy)]

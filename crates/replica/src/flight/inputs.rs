@@ -8,12 +8,9 @@ use kvraft_base::{
 use kvraft_kv::{DiskDemand, LeaseTime, Query, RequestLimits};
 
 use super::omitted::{Omissions, map_frame, map_proposal};
-use crate::{
-    frame::{
-        CHUNK_HEAD_BYTES, Frame, LeaseRequest, SnapshotChunk, decode_changes, decode_lease_time,
-        encode_changes, encode_lease_time,
-    },
-    lane_output::{ClientRequest, MachineIn, NodeIn, NotSent},
+use crate::messages::{
+    CHUNK_HEAD_BYTES, ClientRequest, Frame, LeaseRequest, MachineIn, NodeIn, NotSent,
+    SnapshotChunk, decode_changes, decode_lease_time, encode_changes, encode_lease_time,
 };
 
 const KIND_SHORTENED_PROPOSAL: u8 = 60;

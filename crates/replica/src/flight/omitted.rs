@@ -12,7 +12,7 @@ use kvraft_kv::{Command, PutRequest, Request, RequestOp, TxnRequest};
 use kvraft_raft::Body;
 
 use super::inputs::decode_list;
-use crate::frame::Frame;
+use crate::messages::Frame;
 
 /// Smaller values cost less to record than to find.
 const VALUE_SIZE_BYTES_MIN: usize = 2048;

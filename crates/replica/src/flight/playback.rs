@@ -12,7 +12,10 @@ use kvraft_kv::Kv;
 use kvraft_raft::Status;
 
 use super::{Cut, Difference, Follows, Replay, Segment, SegmentError, Step};
-use crate::{LaneOutput, MachineLane, NodeIn, Now};
+use crate::{
+    lanes::machine::MachineLane,
+    messages::{LaneOutput, NodeIn, Now},
+};
 
 /// A segment and its file name.
 #[derive(Clone, Debug)]

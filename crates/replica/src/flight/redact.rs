@@ -20,10 +20,7 @@ use super::{
     image_block, records_block,
     turns::{End, encode_end, encode_turn},
 };
-use crate::{
-    frame::{Frame, SnapshotChunk},
-    lane_output::{ClientRequest, NodeIn},
-};
+use crate::messages::{ClientRequest, Frame, NodeIn, SnapshotChunk};
 
 /// The approximate size of a block of turns, in bytes.
 const BLOCK_SIZE_BYTES: usize = 1 << 20;

@@ -7,9 +7,8 @@ use kvraft_raft::Status;
 
 use super::{Image, Turn, digest, segment::Step, turns::End};
 use crate::{
-    lane_output::{LaneOutput, MachineIn},
-    machine::MachineLane,
-    node::Node,
+    lanes::{machine::MachineLane, node::Node},
+    messages::{LaneOutput, MachineIn},
 };
 
 /// A divergence between the replay and the recorded server.

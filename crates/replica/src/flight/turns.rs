@@ -13,10 +13,11 @@ use super::{
     omitted::Omissions,
 };
 use crate::{
-    lane_output::{LaneOutput, MachineIn, NodeIn, Now},
-    machine::{MachineImage, MachineLane},
-    node::Node,
-    table_reads::Row,
+    lanes::{
+        machine::{MachineImage, MachineLane, table_reads::Row},
+        node::Node,
+    },
+    messages::{LaneOutput, MachineIn, NodeIn, Now},
 };
 
 /// The minimum interval between hashes of the machine's whole state, in nanoseconds of the

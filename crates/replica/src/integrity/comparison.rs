@@ -18,8 +18,8 @@ use std::{
 use kvraft_base::{Damage, Index, Instant, MemberId, Members, Records, Revision};
 use kvraft_kv::{Answer, Kv, Query, ReadCursor, Requester, VERSION_STORAGE, WorkBudget};
 
-use super::{ComparisonIn, HashKind, IntegrityEvent, IntegrityOptions, Message};
-use crate::lane_output::{LaneOutput, NodeIn};
+use super::{IntegrityOptions, Message};
+use crate::messages::{ComparisonIn, HashKind, IntegrityEvent, LaneOutput, NodeIn};
 
 /// The longest interval between comparisons of state hashes, which cost almost nothing.
 const STATE_INTERVAL_MAX: Duration = Duration::from_secs(60);

@@ -2,8 +2,7 @@
 
 use kvraft_base::Damage;
 
-use super::{IntegrityEvent, StoredPart};
-use crate::lane_output::LaneOutput;
+use crate::messages::{IntegrityEvent, LaneOutput, StoredPart};
 
 /// The number of such files in one part of the data directory that are not restored yet.
 #[derive(Debug, Default)]

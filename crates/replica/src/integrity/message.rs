@@ -5,11 +5,7 @@
 use bytes::Bytes;
 use kvraft_base::{DecodeError, Index, MemberId, Reader, Writer};
 
-use crate::{
-    frame::Frame,
-    lane_output::{ConnectionKind, LaneOutput},
-    outgoing::send,
-};
+use crate::messages::{ConnectionKind, Frame, HashKind, LaneOutput, send};
 
 const KIND_RECORDS_WANTED: u8 = 1;
 const KIND_RECORDS: u8 = 2;
@@ -20,15 +16,6 @@ const KIND_HASH: u8 = 6;
 
 /// The maximum number of records in one request or response.
 pub(super) const RECORD_COUNT_MAX: usize = 256;
-
-/// A hash that members compare.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum HashKind {
-    /// [`kvraft_kv::Kv::state_hash`]: a running digest of everything that entries have changed.
-    State = 0,
-    /// etcd's `HashKV`, which reads every stored record.
-    Records = 1,
-}
 
 /// A record's key, and its value unless the sender's table has no such record.
 pub(crate) type RecordCopy = (Bytes, Option<Bytes>);

@@ -10,7 +10,8 @@ use bytes::Bytes;
 use kvraft_base::{Index, Instant};
 use kvraft_store::BlockScan;
 
-use super::{IntegrityEvent, IntegrityOptions};
+use super::IntegrityOptions;
+use crate::messages::IntegrityEvent;
 
 /// The lowest rate of a pass, in bytes per second.
 const RATE_MIN: u64 = 2 << 20;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use kvraft_base::Instant;
 
-use crate::{OperationCounts, TableLane};
+use crate::lanes::{machine::operation_counts::OperationCounts, table::TableLane};
 
 /// Clients count as active for this long after an operation.
 const ACTIVE_FOR: Duration = Duration::from_secs(1);

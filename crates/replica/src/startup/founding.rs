@@ -14,7 +14,7 @@ use kvraft_base::{ClusterId, MemberId, Members};
 use kvraft_store::{Directories, Identity};
 
 use super::{Founding, Outcome, Refusal, Responses, RunningPeer};
-use crate::{Contact, PeerIdentity};
+use crate::identity::{Contact, PeerIdentity};
 
 /// The bits of an id that a salt changes. The highest bit stays 0, since TOML's numbers are signed.
 pub const SALT_MASK: u64 = 0x7fff_ffff_8000_0000;

@@ -49,7 +49,7 @@ mod tests {
     use kvraft_base::{ClusterId, MemberInfo};
 
     use super::*;
-    use crate::{PeerIdentity, startup::ListedMember};
+    use crate::{identity::PeerIdentity, startup::ListedMember};
 
     fn settings() -> Settings {
         let ids = (ClusterId(7), MemberId(3));

@@ -6,7 +6,7 @@ use kvraft_base::{ClusterId, MemberId, MemberInfo, Members, majority};
 use kvraft_store::Directories;
 
 use super::{EtcdData, Settings};
-use crate::{PeerIdentity, policy::share_address};
+use crate::{identity::PeerIdentity, policy::share_address};
 
 /// The result of querying peer addresses. A peer with several addresses responds several times.
 #[derive(Clone, Debug, Default)]

@@ -2,7 +2,7 @@ use kvraft_base::{Index, MemberInfo, Members, MembersDraft, Position, Reader, Te
 use kvraft_kv::StateHeader;
 
 use super::*;
-use crate::PeerIdentity;
+use crate::identity::PeerIdentity;
 
 const CLUSTER: ClusterId = ClusterId(7);
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];

@@ -11,11 +11,10 @@ use super::{
     layout::{DIR, segment_path, temp_path},
     newest,
 };
-use crate::{
-    Directories, Identity,
+use crate::directory::{
     detached::{copy, damage, restore_dir, unless_postponed},
-    identity::{IDENTITY_PATH, write_identity},
-    peers::{PEERS_PATH, write_peers},
+    identity::{IDENTITY_PATH, Identity, write_identity},
+    peers::{Directories, PEERS_PATH, write_peers},
 };
 
 impl Journal {

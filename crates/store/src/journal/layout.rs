@@ -20,7 +20,7 @@ use kvraft_base::{
     Reader, Term, Writer, checksum_seeded,
 };
 
-use crate::identity::{FORMAT_VERSION, GROUP, READER_VERSION_MIN};
+use crate::directory::identity::{FORMAT_VERSION, GROUP, READER_VERSION_MIN};
 
 pub(crate) const DIR: &str = "journal";
 /// Alignment of batches in bytes: the disk's atomic write unit.

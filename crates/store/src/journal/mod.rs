@@ -58,10 +58,12 @@ pub use self::{
     verify::JournalFindings,
 };
 use crate::{
-    detached::restore_dir,
+    directory::{
+        detached::restore_dir,
+        install::clear_marker,
+        peers::{Directories, write_peers},
+    },
     error::found,
-    install::clear_marker,
-    peers::{Directories, write_peers},
 };
 
 /// The log and the hard state of one member. One writer; see the module for its invariants.

@@ -12,9 +12,11 @@ use kvraft_base::{Disk, DiskError, Writer};
 
 use super::DIR;
 use crate::{
+    directory::{
+        small_file::{checked_reader, finish_checked},
+        unreadable::read_around,
+    },
     error::found,
-    small_file::{checked_reader, finish_checked},
-    unreadable::read_around,
 };
 
 const NAME: &str = "newest";

@@ -34,9 +34,13 @@ use super::{
     scan,
 };
 use crate::{
-    Identity, Note, OpenError, Options,
-    identity::FORMAT_VERSION,
-    unreadable::{has_known_peers, read_around},
+    directory::{
+        identity::{FORMAT_VERSION, Identity},
+        unreadable::{has_known_peers, read_around},
+    },
+    error::OpenError,
+    options::Options,
+    recovery::open::Note,
 };
 
 const NO_COPY_ADVICE: &str = "repeated read error, and no other member has these entries; if the \
@@ -244,6 +248,6 @@ fn read_header(
         }
     };
     let expected = (identity.cluster, identity.member);
-    crate::identity::check_owner(&path, (header.cluster, header.member), expected)?;
+    crate::directory::identity::check_owner(&path, (header.cluster, header.member), expected)?;
     Ok(Some(header))
 }

@@ -13,7 +13,7 @@ use kvraft_base::{DiskError, Index, Position};
 use serde::{Deserialize, Serialize};
 
 use super::{Journal, Segment, layout::DIR, segment_path, spare_path};
-use crate::{detached::restore_dir, error::found};
+use crate::{directory::detached::restore_dir, error::found};
 
 /// The factor by which the retention limits rise for entries that a connected follower needs. Under
 /// a heavy load, the normal limits last for less than a second, and a snapshot takes much longer.

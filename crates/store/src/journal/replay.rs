@@ -11,7 +11,9 @@ use super::{
     recover::{SegmentPlan, end_lost},
     truncate_runs,
 };
-use crate::{Identity, Note, OpenError, Options};
+use crate::{
+    directory::identity::Identity, error::OpenError, options::Options, recovery::open::Note,
+};
 
 /// Damage that stops the replayed log: replay appends no entries until it finds a batch that
 /// continues the log.

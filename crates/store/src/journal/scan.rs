@@ -7,7 +7,7 @@ use super::layout::{
     BatchHeader, HeaderFault, Parsed, SECTOR, SECTOR_BYTES, SegmentHeader, parse_batch,
     segment_path,
 };
-use crate::unreadable::{Readable, read_around};
+use crate::directory::unreadable::{Readable, read_around};
 
 /// A part of a segment after its header.
 #[derive(Debug)]

@@ -8,7 +8,7 @@ use super::{
     recover::{clear_leftovers, list_segments},
     scan::{Part, scan},
 };
-use crate::{Identity, OpenError};
+use crate::{directory::identity::Identity, error::OpenError};
 
 pub(crate) fn create_first(
     disk: &dyn Disk,

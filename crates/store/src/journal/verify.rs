@@ -15,10 +15,9 @@ use super::{
     layout::{SECTOR_BYTES, SegmentHeader, segment_path},
     newest,
 };
-use crate::{
-    Directories, Identity,
-    identity::{self, IDENTITY_PATH, IDENTITY_SIZE_BYTES_MAX},
-    peers::{self, PEERS_PATH},
+use crate::directory::{
+    identity::{self, IDENTITY_PATH, IDENTITY_SIZE_BYTES_MAX, Identity},
+    peers::{self, Directories, PEERS_PATH},
 };
 
 /// The result of one call of [`Journal::verify`].

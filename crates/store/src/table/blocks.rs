@@ -65,7 +65,7 @@ use super::{
         physical_offset,
     },
 };
-use crate::TableError;
+use crate::error::TableError;
 
 const BLOCK_BYTES: usize = 4096;
 /// The part of the header sector that redb may use.

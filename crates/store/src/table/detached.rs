@@ -6,7 +6,7 @@ use std::sync::Arc;
 use kvraft_base::{Damage, DiskFile};
 
 use super::{TABLE_PATH, Table, records::files};
-use crate::{TableError, detached};
+use crate::{directory::detached, error::TableError};
 
 impl Table {
     /// The damage, if the file `table` was deleted or replaced.

@@ -3,7 +3,10 @@
 use kvraft_base::{Disk, Position, TableOp};
 
 use super::{Table, begin_temp, close_temp, publish_temp, records::files};
-use crate::{Options, TableError, error::found};
+use crate::{
+    error::{TableError, found},
+    options::Options,
+};
 
 /// A new table that is built in a temporary file and then renamed into place. Its record segments
 /// are created under their final names, but are unused until the table that lists them is

@@ -56,7 +56,11 @@ pub use self::{
     space::Space,
     view::TableView,
 };
-use crate::{Options, TableError, error::found, rebuild::mark_damaged};
+use crate::{
+    error::{TableError, found},
+    options::Options,
+    recovery::rebuild::mark_damaged,
+};
 
 pub(crate) const TABLE_PATH: &str = "table";
 pub(crate) const TABLE_TEMP_PATH: &str = "table.new";
@@ -125,7 +129,7 @@ impl Store {
         match (damage, self.blocks.failed_read()) {
             (Damage::Lost { .. }, _) => drop(mark_damaged(&*self.disk, damage)),
             (Damage::Disk(error), Some((offset, size))) if error.is_read_failure() => {
-                drop(crate::unreadable::mark_table(&*self.disk, offset, size));
+                drop(crate::directory::unreadable::mark_table(&*self.disk, offset, size));
             }
             (Damage::Disk(_), _) => {}
         }

@@ -18,7 +18,7 @@
 use std::ops::Range;
 
 use super::sums::BLOCK_SIZE;
-use crate::TableError;
+use crate::error::TableError;
 
 /// The only file format of redb that this module can read.
 const FORMAT_VERSION: u8 = 3;

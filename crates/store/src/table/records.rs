@@ -48,7 +48,7 @@ use super::{
     TableView,
     changes::{RowChange, RowTable},
 };
-use crate::TableError;
+use crate::error::TableError;
 
 /// Key of the state row in [`RowTable::Segments`]. All other keys there are segment numbers.
 const STATE_KEY: &[u8] = b"state";

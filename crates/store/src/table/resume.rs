@@ -19,7 +19,10 @@ use super::{
     Store, TEMP_OPTIONS, Table,
     records::{SegmentList, record_checksum, successor},
 };
-use crate::{ImportError, Options, TableError, error::found};
+use crate::{
+    error::{ImportError, TableError, found},
+    options::Options,
+};
 
 pub(crate) const PARTIAL_PATH: &str = "table.part";
 

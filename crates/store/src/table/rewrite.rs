@@ -26,7 +26,7 @@ use super::{
     remove_temp,
     space::RowSpace,
 };
-use crate::{Options, TableError};
+use crate::{error::TableError, options::Options};
 
 /// A table copy in progress.
 #[derive(Debug)]

@@ -20,7 +20,10 @@ use super::{
     pages::{self, DEPTH_MAX, PageNumber},
     records::{files, salvage_block},
 };
-use crate::{TableError, error::found, rebuild::DAMAGED_TABLE_PATH};
+use crate::{
+    error::{TableError, found},
+    recovery::rebuild::DAMAGED_TABLE_PATH,
+};
 
 /// A part of a table that cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -25,7 +25,11 @@ use super::{
     TABLE_TEMP_PATH, Table, TableBuilder, TableView, publish,
     resume::{Held, PARTIAL_PATH, Row, open_partial},
 };
-use crate::{ImportError, Options, TableError, install::write_marker};
+use crate::{
+    directory::install::write_marker,
+    error::{ImportError, TableError},
+    options::Options,
+};
 
 /// The source of an outgoing snapshot: a consistent view of the table.
 pub struct Export {

@@ -10,7 +10,7 @@ use kvraft_kv::{
     ResponseOp, TxnRequest,
 };
 
-use crate::Outcome;
+use crate::messages::Outcome;
 
 /// The fixed cost of a request.
 pub(super) const REQUEST_COST: u64 = 4 << 10;

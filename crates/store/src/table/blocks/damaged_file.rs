@@ -5,7 +5,7 @@ use kvraft_base::DiskFile;
 
 use super::{BLOCK_BYTES, block_sum, is_header_intact};
 use crate::{
-    TableError,
+    error::TableError,
     table::{
         pages::{self, Header, PageNumber},
         sums::{SECTOR_BYTES, block_count, logical_len, physical_offset, read_both_sums},

@@ -11,7 +11,7 @@ use super::{
     BLOCK_SIZE, Backend, Blocks, GROUP_BLOCKS, HEADER_FORMAT, SECTOR_BYTES, header_sum,
     logical_len, physical_len,
 };
-use crate::{Identity, Options, table::pages::SLOT_OFFSETS};
+use crate::{directory::identity::Identity, options::Options, table::pages::SLOT_OFFSETS};
 
 /// A simulated file that reports each modification before it is made.
 struct Observed<F>(Box<dyn DiskFile>, F);
@@ -228,7 +228,7 @@ fn with_unknown_page_format(slot_offset: usize, is_header_intact: bool) -> SimDi
     let (disk, member) = (SimDisk::default(), MemberId(1));
     let members = Members::new([member]).unwrap();
     let identity = Identity { cluster: ClusterId(1), member, members, directory: 1 };
-    crate::format(&disk, &identity).unwrap();
+    crate::directory::identity::format(&disk, &identity).unwrap();
     let mut table = disk.contents("table");
     let sector: &mut [u8; SECTOR_BYTES] = (&mut table[..SECTOR_BYTES]).try_into().unwrap();
     assert_eq!(std::mem::replace(&mut sector[slot_offset], 4), 3, "redb writes version 3");
@@ -246,8 +246,8 @@ fn unknown_page_format_is_rejected_and_is_not_damage() {
         let disk = with_unknown_page_format(offset, true);
         let before = disk.contents("table");
         // A second start would find a damage marker, if the first one had left any.
-        let open = || crate::open(&disk, &Options::default(), None).unwrap_err();
-        for error in [open(), open(), crate::salvage(&disk).unwrap_err()] {
+        let open = || crate::recovery::open::open(&disk, &Options::default(), None).unwrap_err();
+        for error in [open(), open(), crate::offline::salvage::salvage(&disk).unwrap_err()] {
             let expected = "table (redb's pages): has format version 4, but this build supports 3";
             assert!(error.to_string().starts_with(expected), "{error}");
             assert_eq!(error.table_damage(), None);
@@ -260,9 +260,9 @@ fn unknown_page_format_is_rejected_and_is_not_damage() {
 fn corrupt_page_format_version_is_damage_and_can_be_salvaged() {
     for offset in SLOT_OFFSETS {
         let disk = with_unknown_page_format(offset, false);
-        let error = crate::open(&disk, &Options::default(), None).unwrap_err();
+        let error = crate::recovery::open::open(&disk, &Options::default(), None).unwrap_err();
         assert!(error.table_damage().is_some(), "{error}");
-        let table = crate::salvage(&disk).unwrap().table;
+        let table = crate::offline::salvage::salvage(&disk).unwrap().table;
         table.for_each_loss(&mut |loss| panic!("{loss:?}"));
     }
 }

@@ -16,9 +16,9 @@ use kvraft_base::Damage;
 
 use super::{BLOCK_BYTES, Blocks, block_sum};
 use crate::{
-    Table, TableError,
+    error::TableError,
     table::{
-        fault,
+        Table, fault,
         pages::{self, DEPTH_MAX, Header, PageNumber},
         sums::{GROUP_BLOCKS, SECTOR_BYTES, Sums, block_count, physical_offset},
     },

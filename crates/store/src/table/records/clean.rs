@@ -16,7 +16,7 @@ use super::{
     read::{Unreadable, unless_severed},
     successor,
 };
-use crate::{TableError, table::Table};
+use crate::{error::TableError, table::Table};
 
 /// Bytes counted against the size limit of [`Table::clean`] for each index row that it visits.
 const ROW_COST_BYTES: usize = 64;

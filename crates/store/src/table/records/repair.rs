@@ -13,7 +13,7 @@ use super::{
     successor,
 };
 use crate::{
-    TableError,
+    error::TableError,
     table::{Table, TableView, salvage::FoundRow},
 };
 

@@ -8,7 +8,7 @@ use kvraft_base::{Damage, TableId, TableOp};
 
 use super::{Plan, SegmentList, Sizes, block::record_checksum, edit::Edit, read::PLAIN, successor};
 use crate::{
-    TableError,
+    error::TableError,
     table::{
         Table, TableView,
         changes::{RowChange, RowTable, table_of},

@@ -1,0 +1,7 @@
+//! The lanes of a server. They share no state, and communicate only through messages.
+
+pub(crate) mod journal;
+pub(crate) mod machine;
+pub(crate) mod node;
+pub(crate) mod open;
+pub(crate) mod table;

@@ -1,0 +1,214 @@
+//! The journal lane: performs one fsync per batch of inputs, then reports the last durable write.
+
+mod check;
+
+use kvraft_base::{Entry, Index, WriteId};
+use kvraft_kv::DiskDemand;
+use kvraft_store::{Directories, Journal, RetentionBounds, SpaceMonitor};
+
+use self::check::Checks;
+use crate::messages::{Fatal, JournalCheck, JournalIn, LaneOutput, NodeIn, Now};
+
+/// Persists the log. It acknowledges `Write` inputs with `Durable`, asynchronously and in order.
+///
+/// Invariants:
+/// - `Durable(id)` is sent only after an fsync that covers every write up to `id`;
+/// - the number of fsyncs per batch does not grow with the number of its inputs. Otherwise each
+///   batch on a slow disk would leave a longer backlog than the one before.
+#[derive(Debug)]
+pub struct JournalLane {
+    journal: Journal,
+    room: SpaceMonitor,
+    demand: DiskDemand,
+    /// Free space is sampled again after this many bytes are written.
+    sample_interval_bytes: u64,
+    /// Bytes written since the last sample.
+    unsampled_bytes: u64,
+    /// The last index in the newest checkpoint.
+    checkpointed: Index,
+    checks: Checks,
+    deferred: Deferred,
+    /// Set at the first failure. The lane does no IO afterwards.
+    failed: bool,
+}
+
+/// The inputs of a batch that wait until its writes are durable. A `Release` or `Remember`
+/// supersedes the previous one.
+#[derive(Debug, Default)]
+struct Deferred {
+    release: Option<Release>,
+    peers: Option<Directories>,
+    checks: Vec<JournalCheck>,
+}
+
+/// The fields of a [`JournalIn::Release`].
+#[derive(Debug)]
+struct Release {
+    needs: RetentionBounds,
+    lagging_match: Option<Index>,
+    checkpointed: Index,
+}
+
+impl JournalLane {
+    /// Creates a lane for an open journal. The disk counts as nearly full with less than `reserve`
+    /// bytes free. The table contains all entries up to `checkpointed`.
+    #[must_use]
+    pub fn new(journal: Journal, room: SpaceMonitor, reserve: u64, checkpointed: Index) -> Self {
+        let sample_interval_bytes = reserve / SAMPLES_PER_RESERVE;
+        Self {
+            journal,
+            room,
+            demand: DiskDemand::default(),
+            sample_interval_bytes,
+            unsampled_bytes: 0,
+            checkpointed,
+            checks: Checks::default(),
+            deferred: Deferred::default(),
+            failed: false,
+        }
+    }
+
+    /// The free disk space available for new entries, in bytes. Twice the size of the entries not
+    /// yet checkpointed is subtracted, because the table will need space for them, plus page
+    /// overhead.
+    pub(crate) fn room(&self) -> Option<u64> {
+        let pending_size_bytes = self.journal.size_after(self.checkpointed);
+        let left = self.room.measure(pending_size_bytes, self.demand.pending_bytes)?;
+        Some(left.saturating_sub(pending_size_bytes.saturating_mul(2)))
+    }
+
+    /// Probes for free space if the disk has a limit that the system does not report.
+    pub(crate) fn probe(&self) {
+        let DiskDemand { pending_bytes, deletion_bytes, .. } = self.demand;
+        let entries_bytes = 2 * self.journal.size_after(self.checkpointed);
+        self.room.probe(entries_bytes + pending_bytes + deletion_bytes);
+    }
+
+    fn sample_free_space(&mut self, out: &mut Vec<LaneOutput>) {
+        self.unsampled_bytes = 0;
+        out.extend(self.room().map(|left| LaneOutput::Node(NodeIn::Room(left))));
+    }
+
+    /// Processes all inputs in `inbox` as one batch: [`Self::persist`], then [`Self::maintain`].
+    pub fn step(&mut self, _now: Now, inbox: &mut Vec<JournalIn>, out: &mut Vec<LaneOutput>) {
+        self.persist(inbox, out);
+        self.maintain(out);
+    }
+
+    /// Takes all inputs from `inbox`, and makes their writes durable with one fsync.
+    pub fn persist(&mut self, inbox: &mut Vec<JournalIn>, out: &mut Vec<LaneOutput>) {
+        let mut unsynced: Option<WriteId> = None;
+        for input in inbox.drain(..) {
+            if self.failed {
+                return;
+            }
+            if let Err(fatal) = self.handle(input, &mut unsynced, out) {
+                self.fail(fatal, out);
+            }
+        }
+        if !self.failed
+            && let Err(fatal) = self.sync(&mut unsynced, out)
+        {
+            self.fail(fatal, out);
+        }
+    }
+
+    /// Processes the inputs that [`Self::persist`] has deferred. No client waits for them.
+    pub fn maintain(&mut self, out: &mut Vec<LaneOutput>) {
+        if !self.failed
+            && let Err(fatal) = self.handle_deferred(out)
+        {
+            self.fail(fatal, out);
+        }
+    }
+
+    fn fail(&mut self, fatal: Fatal, out: &mut Vec<LaneOutput>) {
+        self.failed = true;
+        out.push(LaneOutput::Fatal(fatal));
+    }
+
+    fn handle(
+        &mut self,
+        input: JournalIn,
+        unsynced: &mut Option<WriteId>,
+        out: &mut Vec<LaneOutput>,
+    ) -> Result<(), Fatal> {
+        match input {
+            JournalIn::Write(write) => {
+                let size_bytes = write.entries.iter().map(Entry::size_bytes).sum::<usize>();
+                self.unsampled_bytes += size_bytes as u64;
+                self.journal.append(&write).map_err(Fatal::Journal)?;
+                *unsynced = Some(write.id);
+            }
+            JournalIn::Release { needs, lagging_match, checkpointed } => {
+                self.deferred.release = Some(Release { needs, lagging_match, checkpointed });
+            }
+            JournalIn::Reset { position, members } => {
+                // The deferred inputs refer to the log that the reset discards.
+                self.sync(unsynced, out)?;
+                self.handle_deferred(out)?;
+                let hard_state = self.journal.hard_state();
+                self.journal.reset(position, hard_state, members).map_err(Fatal::Journal)?;
+                out.push(LaneOutput::Node(NodeIn::ResetDone(position)));
+            }
+            JournalIn::Remember(met) => self.deferred.peers = Some(met),
+            JournalIn::Check(check) if self.deferred.checks.contains(&check) => {}
+            JournalIn::Check(check) => self.deferred.checks.push(check),
+            JournalIn::Demand(demand) => self.demand = demand,
+            JournalIn::Fetch(fetch) => {
+                let read =
+                    self.journal.read(fetch.prev, fetch.first, fetch.last, fetch.size_bytes_max);
+                // Treat a damaged range as released, so that the follower gets a snapshot.
+                let entries = read.unwrap_or_default();
+                out.push(LaneOutput::Node(NodeIn::Fetched { id: fetch.id, entries }));
+            }
+        }
+        Ok(())
+    }
+
+    fn handle_deferred(&mut self, out: &mut Vec<LaneOutput>) -> Result<(), Fatal> {
+        let Deferred { release, peers, checks } = std::mem::take(&mut self.deferred);
+        if let Some(met) = peers {
+            self.journal.remember(&met).map_err(Fatal::Journal)?;
+            self.checks.peers.clone_from(&met);
+            out.push(LaneOutput::Node(NodeIn::Remembered(met)));
+        }
+        for check in checks {
+            self.check(check, out).map_err(Fatal::Journal)?;
+        }
+        if let Some(Release { needs, lagging_match, checkpointed }) = release {
+            self.checkpointed = checkpointed;
+            self.report_covered_damage(out);
+            let released = match self.checks.retains_all {
+                true => self.journal.released(),
+                false => self.journal.trim(needs, lagging_match).map_err(Fatal::Journal)?,
+            };
+            out.push(LaneOutput::Node(NodeIn::Released(released)));
+            if needs.is_scarce {
+                self.room.remove_damaged_table();
+            }
+            self.probe();
+            self.sample_free_space(out);
+        }
+        Ok(())
+    }
+
+    fn sync(
+        &mut self,
+        unsynced: &mut Option<WriteId>,
+        out: &mut Vec<LaneOutput>,
+    ) -> Result<(), Fatal> {
+        let Some(write) = unsynced.take() else {
+            return Ok(());
+        };
+        self.journal.sync().map_err(Fatal::Journal)?;
+        out.push(LaneOutput::Node(NodeIn::Durable(write)));
+        if self.sample_interval_bytes < self.unsampled_bytes {
+            self.sample_free_space(out);
+        }
+        Ok(())
+    }
+}
+
+/// Free space is sampled after every `reserve / SAMPLES_PER_RESERVE` bytes written.
+const SAMPLES_PER_RESERVE: u64 = 16;

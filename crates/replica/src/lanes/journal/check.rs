@@ -1,0 +1,102 @@
+//! The journal lane's part of scrubbing. See [`crate::integrity`].
+
+use kvraft_base::{Damage, DiskError, Index};
+use kvraft_store::{Directories, Identity};
+
+use super::JournalLane;
+use crate::{
+    integrity::detached::DetachedFiles,
+    messages::{IntegrityEvent, JournalCheck, LaneOutput, RepairIn, StoredPart, TableIn},
+};
+
+/// The state of the journal's verification.
+#[derive(Debug, Default)]
+pub(super) struct Checks {
+    /// The expected contents of the file `identity`, used to rewrite the file if it is damaged.
+    identity: Option<Identity>,
+    /// The expected contents of the file `peers`, used to rewrite the file if it is damaged.
+    pub(super) peers: Directories,
+    /// The number of damaged segments with entries that no checkpoint covers yet.
+    uncovered_count: u64,
+    detached: DetachedFiles,
+    /// Whether the table is about to be rebuilt from the journal, so that nothing may be released.
+    pub(super) retains_all: bool,
+}
+
+impl JournalLane {
+    /// Supplies the contents of the files `identity` and `peers`, so that they can be repaired.
+    pub(crate) fn set_small_files(&mut self, identity: Identity, peers: Directories) {
+        (self.checks.identity, self.checks.peers) = (Some(identity), peers);
+    }
+
+    pub(super) fn check(
+        &mut self,
+        check: JournalCheck,
+        out: &mut Vec<LaneOutput>,
+    ) -> Result<(), DiskError> {
+        let (first, size_bytes) = match check {
+            JournalCheck::Verify { first, size_bytes } => (first, size_bytes),
+            JournalCheck::Files => return self.restore_files(out),
+            JournalCheck::RetainForRebuild => {
+                if !self.checks.retains_all && self.journal.can_rebuild_table()? {
+                    self.checks.retains_all = true;
+                    out.push(to_table(RepairIn::JournalRetained));
+                }
+                return Ok(());
+            }
+        };
+        if let Some(identity) = self.checks.identity.as_ref().filter(|_| first == Index::ZERO) {
+            for damage in self.journal.repair_small_files(identity, &self.checks.peers)? {
+                out.extend([found(damage), repaired(1)]);
+            }
+        }
+        let findings = self.journal.verify(first, size_bytes)?;
+        if let Some(damage) = findings.damage {
+            self.checks.uncovered_count += 1;
+            out.extend([found(damage), to_table(RepairIn::JournalDamaged(true))]);
+            self.report_covered_damage(out);
+        }
+        let (next, size_bytes) = (findings.next, findings.size_bytes);
+        out.push(to_table(RepairIn::JournalVerified { next, size_bytes }));
+        Ok(())
+    }
+
+    fn restore_files(&mut self, out: &mut Vec<LaneOutput>) -> Result<(), DiskError> {
+        let Checks { identity: Some(identity), peers, detached, uncovered_count, .. } =
+            &mut self.checks
+        else {
+            return Ok(());
+        };
+        let had_any = detached.count() > 0;
+        detached.update(StoredPart::Journal, self.journal.detached_files(peers), out);
+        if detached.count() > 0 {
+            self.journal.restore_files(identity, peers)?;
+            detached.update(StoredPart::Journal, self.journal.detached_files(peers), out);
+        }
+        if had_any != (detached.count() > 0) {
+            out.push(to_table(RepairIn::JournalDamaged(!had_any || *uncovered_count > 0)));
+        }
+        Ok(())
+    }
+
+    /// Reports the damaged segments as repaired once a checkpoint covers their entries.
+    pub(super) fn report_covered_damage(&mut self, out: &mut Vec<LaneOutput>) {
+        let is_covered = || self.journal.damaged_until() <= Some(self.checkpointed);
+        if self.checks.uncovered_count > 0 && is_covered() {
+            out.push(repaired(std::mem::take(&mut self.checks.uncovered_count)));
+            out.push(to_table(RepairIn::JournalDamaged(self.checks.detached.count() > 0)));
+        }
+    }
+}
+
+fn to_table(input: RepairIn) -> LaneOutput {
+    LaneOutput::Table(TableIn::Repair(input))
+}
+
+fn found(damage: Damage) -> LaneOutput {
+    IntegrityEvent::Found { part: StoredPart::Journal, count: 1, damage }.into()
+}
+
+fn repaired(count: u64) -> LaneOutput {
+    IntegrityEvent::Repaired { part: StoredPart::Journal, count, from: None }.into()
+}

@@ -1,0 +1,406 @@
+//! Protects nearly full disks, and enforces the table's quota.
+//!
+//! The *room* of a server is its free space minus its [`DiskDemand`]: the space for what applied
+//! entries have yet to write, and for deleting every key. A put thus sets aside the space for its
+//! own deletion. A disk is low when the room is less than the reserve, unless the table's file has
+//! enough free pages.
+//!
+//! - If the quorum does not need the member, only that member is affected. It gives up leadership,
+//!   and once its room is less than half of the reserve it drops Appends that write values until
+//!   there is space again.
+//! - If the quorum needs the member, it asks all members to reject commands that write values, and
+//!   uses its reserve for deletions, compactions and membership changes.
+//! - A voter over its quota also asks all members to reject such commands. It must keep
+//!   replicating, or it would never receive the deletions that free its space.
+//! - If other files have taken the space that was set aside, [deletions](super::deletions) are
+//!   limited.
+//! - With almost no space left, a follower drops all entries, since a leader that runs an older
+//!   build does not stop writes.
+//!
+//! Invariants:
+//! - a command that writes values is rejected before it is proposed, never when it is applied;
+//! - a member renews its request to reject writes only after it has measured its disk, and the
+//!   request expires after [`REPORT_TIME_TO_LIVE`], so neither a dead member nor a hung disk blocks
+//!   writes.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use kvraft_base::{Entry, EntryKind, Instant, MemberId};
+use kvraft_kv::{DiskDemand, Footprint};
+use kvraft_raft::{Body, Message};
+use kvraft_store::RetentionBounds;
+use serde::{Deserialize, Serialize};
+
+use super::Node;
+use crate::messages::{ConnectionKind, Frame, JournalIn, LaneOutput, MachineIn, TableIn, send};
+
+/// The interval at which free space is sampled when idle.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The least time after which a sample renews a report to the peers.
+pub(super) const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How long a peer's report of low disk space stays valid. It tolerates three lost reports.
+pub(super) const REPORT_TIME_TO_LIVE: Duration = Duration::from_secs(4);
+
+/// With less than `reserve / SPENT_PART` bytes free, a follower accepts no more entries.
+const SPENT_PART: u64 = 16;
+
+/// Deletions leave `reserve / COMPACTION_PART` bytes for the compaction that frees their space.
+const COMPACTION_PART: u64 = 8;
+
+/// A demand of up to `reserve / NEGLIGIBLE_PART` bytes is left to the reserve.
+const NEGLIGIBLE_PART: u64 = 64;
+
+/// The journal grows for a lagging follower only with a room of `reserve * AMPLE_FACTOR` bytes.
+const AMPLE_FACTOR: u64 = 3;
+
+/// The latest reports of the other lanes.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+struct Measurements {
+    /// The free space at the last sample, minus the pending bytes that were written since.
+    free_bytes: u64,
+    demand: DiskDemand,
+    table: TableStatus,
+}
+
+/// The table's use of space.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(super) struct TableStatus {
+    /// The table's rows exceed the quota.
+    pub(super) is_over_quota: bool,
+    /// New records go to the table's file, and its free pages add up to at least the reserve.
+    pub(super) has_room: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+enum Mode {
+    #[default]
+    Normal,
+    /// The disk is nearly full, but the server still replicates.
+    Scarce,
+    /// The quorum does not need this follower, so it drops entries that write values.
+    Paused,
+    /// This follower has dropped entries because even its journal has no space.
+    Exhausted,
+}
+
+/// The disk space status of this server and its peers.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct DiskSpace {
+    /// The room, in bytes, below which the disk is nearly full. 0 disables the check.
+    reserve: u64,
+    measured: Measurements,
+    mode: Mode,
+    /// The room at which the mode returns to [`Mode::Normal`].
+    resume_bytes: u64,
+    sample_at: Instant,
+    /// When to renew this server's request to reject writes, or `None` if it has made none.
+    renew_at: Option<Instant>,
+    /// Peers whose disk is nearly full, with the expiry time of their notification.
+    peers: BTreeMap<MemberId, Instant>,
+    /// The retention bounds last sent to the journal.
+    needs: RetentionBounds,
+    /// The demand last sent to the journal and the table.
+    sent_demand: DiskDemand,
+}
+
+impl DiskSpace {
+    pub(super) fn new(reserve: u64) -> Self {
+        let measured = Measurements { free_bytes: u64::MAX, ..Measurements::default() };
+        Self { reserve, measured, ..Self::default() }
+    }
+
+    pub(super) fn on_measured(&mut self, free_bytes: u64) {
+        self.measured.free_bytes = free_bytes;
+        self.update_scarcity();
+    }
+
+    pub(super) fn on_demand(&mut self, demand: DiskDemand) {
+        let Measurements { free_bytes, demand: before, .. } = self.measured;
+        // The last sample may predate the write that has lowered the demand.
+        let written_bytes = before.pending_bytes.saturating_sub(demand.pending_bytes);
+        self.measured.demand = demand;
+        self.on_measured(free_bytes.saturating_sub(written_bytes));
+    }
+
+    pub(super) fn table_mut(&mut self) -> &mut TableStatus {
+        &mut self.measured.table
+    }
+
+    /// To avoid flapping, a disk counts as nearly full until its room is 1.5 times the reserve.
+    fn update_scarcity(&mut self) {
+        match self.mode {
+            Mode::Normal if self.room_bytes() < self.reserve => {
+                self.mode = Mode::Scarce;
+                self.resume_bytes = self.reserve.saturating_add(self.reserve / 2);
+            }
+            Mode::Normal => {}
+            _ if self.room_bytes() >= self.resume_bytes => self.mode = Mode::Normal,
+            _ => {}
+        }
+    }
+
+    /// After a deletion or compaction, the reserve itself is enough to resume, because the user has
+    /// no other way to free space.
+    pub(super) fn on_committed(&mut self, entries: &[Entry]) {
+        let is_waiting = self.mode != Mode::Normal && self.resume_bytes > self.reserve;
+        if is_waiting && has_footprint(entries, Footprint::Shrinks) {
+            self.resume_bytes = self.reserve;
+        }
+    }
+
+    pub(super) fn deadline(&self) -> Instant {
+        self.sample_at
+    }
+
+    /// Whether to treat a message as lost, because there is no space for its entries.
+    pub(super) fn drops(&mut self, message: &Message) -> bool {
+        let Body::Append { entries, .. } = &message.body else { return false };
+        if self.is_spent() && !entries.is_empty() {
+            self.mode = Mode::Exhausted;
+            return true;
+        }
+        self.mode == Mode::Paused && has_footprint(entries, Footprint::Grows)
+    }
+
+    pub(super) fn is_falling_behind(&self) -> bool {
+        matches!(self.mode, Mode::Paused | Mode::Exhausted)
+    }
+
+    /// The free space once the pending writes are done.
+    fn spare_bytes(&self) -> u64 {
+        self.measured.free_bytes.saturating_sub(self.measured.demand.pending_bytes)
+    }
+
+    fn room_bytes(&self) -> u64 {
+        let Measurements { demand, table, .. } = self.measured;
+        // A table with free pages puts its tombstones there.
+        self.spare_bytes().saturating_sub(if table.has_room { 0 } else { demand.deletion_bytes })
+    }
+
+    /// The space that one deletion may take, or `None` if there is space to delete all keys. It is
+    /// half of what is available, because other programs may be filling the disk too.
+    pub(super) fn deletion_bytes_max(&self) -> Option<u64> {
+        let DiskDemand { deletion_bytes, unmeasured_bytes, .. } = self.measured.demand;
+        let available = self.spare_bytes().saturating_sub(self.reserve / COMPACTION_PART);
+        let is_short = deletion_bytes.saturating_add(unmeasured_bytes)
+            > available.max(self.reserve / NEGLIGIBLE_PART);
+        (self.is_low() && is_short).then_some(available / 2)
+    }
+
+    /// Whether space is too low to accept commands that write values. A nearly full disk is
+    /// tolerated while the table has enough free pages and half of the reserve is left for the
+    /// journal.
+    fn is_low(&self) -> bool {
+        self.mode != Mode::Normal && (!self.measured.table.has_room || self.is_half_spent())
+    }
+
+    /// Whether the journal may grow for a lagging follower. Without a reserve, nothing would keep
+    /// it from filling the disk.
+    fn has_ample_room(&self) -> bool {
+        self.reserve > 0 && self.room_bytes() >= self.reserve.saturating_mul(AMPLE_FACTOR)
+    }
+
+    fn is_half_spent(&self) -> bool {
+        self.room_bytes() < self.reserve / 2
+    }
+
+    fn is_spent(&self) -> bool {
+        self.measured.free_bytes < self.reserve / SPENT_PART
+    }
+
+    /// Asks the machine to measure the keys if their size could matter soon. That reads the whole
+    /// index, which a server with ample space is spared.
+    fn request_key_sizes(&self, out: &mut Vec<LaneOutput>) {
+        let unmeasured_bytes = self.measured.demand.unmeasured_bytes;
+        let margin = self.reserve.saturating_mul(2);
+        if unmeasured_bytes > 0 && self.room_bytes() < unmeasured_bytes.saturating_add(margin) {
+            out.push(LaneOutput::Machine(MachineIn::MeasureKeys));
+        }
+    }
+
+    /// Passes the demand to the journal and the table when it has changed noticeably.
+    fn forward_demand(&mut self, out: &mut Vec<LaneOutput>) {
+        let (demand, sent) = (self.measured.demand, self.sent_demand);
+        let change = (demand.pending_bytes.abs_diff(sent.pending_bytes))
+            .max(demand.deletion_bytes.abs_diff(sent.deletion_bytes));
+        if self.reserve > 0 && change > self.reserve / NEGLIGIBLE_PART {
+            self.sent_demand = demand;
+            out.push(LaneOutput::Journal(JournalIn::Demand(demand)));
+            out.push(LaneOutput::Table(TableIn::Demand(demand)));
+        }
+    }
+}
+
+fn has_footprint(entries: &[Entry], footprint: Footprint) -> bool {
+    let mut commands = entries.iter().filter(|entry| entry.kind == EntryKind::Command);
+    commands.any(|entry| Footprint::of(&entry.payload) == footprint)
+}
+
+impl Node {
+    /// Whether this server's disk is nearly full.
+    #[must_use]
+    pub fn is_disk_scarce(&self) -> bool {
+        self.disk_space.mode != Mode::Normal
+    }
+
+    /// Whether this server has too little space to accept commands that write values.
+    #[must_use]
+    pub fn is_disk_low(&self) -> bool {
+        self.disk_space.is_low()
+    }
+
+    /// Whether the whole cluster must reject commands that write values, because this server is
+    /// short of space.
+    fn refuses_growth(&self) -> bool {
+        let disk = &self.disk_space;
+        // A leader cannot drop entries, so it counts as needed for the quorum until it has
+        // transferred leadership.
+        let is_needed =
+            || self.is_needed_for_quorum() || (self.is_leading() && disk.is_half_spent());
+        (disk.measured.table.is_over_quota && self.raft.members().is_voter(self.me))
+            || (disk.is_low() && is_needed())
+    }
+
+    /// The members, including this server, whose lack of space currently causes writes to be
+    /// rejected.
+    #[must_use]
+    pub fn members_refusing_growth(&self) -> Vec<MemberId> {
+        let own = self.refuses_growth().then_some(self.me);
+        own.into_iter().chain(self.disk_space.peers.keys().copied()).collect()
+    }
+
+    /// Sets the measurements before the first call of `step`. `free_bytes` is `None` if unknown.
+    pub(crate) fn init_disk_space(&mut self, free_bytes: Option<u64>, demand: DiskDemand) {
+        self.disk_space.on_demand(demand);
+        self.disk_space.on_measured(free_bytes.unwrap_or(u64::MAX));
+    }
+
+    /// Whether a command must be rejected because it writes values while a voter is over its quota,
+    /// or while a member that the quorum needs is low on disk space.
+    pub(super) fn lacks_room_for(&self, command: &bytes::Bytes) -> bool {
+        let is_refused = self.refuses_growth() || !self.disk_space.peers.is_empty();
+        is_refused && Footprint::of(command) == Footprint::Grows
+    }
+
+    /// Decides how to handle low disk space: either this server drops new entries and falls behind,
+    /// or the whole cluster rejects commands that write values.
+    pub(super) fn update_disk_policy(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
+        let may_pause = self.is_disk_low() && !self.is_leading() && !self.is_needed_for_quorum();
+        let disk = &mut self.disk_space;
+        disk.mode = match disk.mode {
+            Mode::Normal => Mode::Normal,
+            Mode::Exhausted if disk.is_spent() => Mode::Exhausted,
+            Mode::Paused | Mode::Exhausted if may_pause => Mode::Paused,
+            Mode::Scarce if may_pause && disk.is_half_spent() => Mode::Paused,
+            Mode::Scarce | Mode::Paused | Mode::Exhausted => Mode::Scarce,
+        };
+        if self.refuses_growth() != self.disk_space.renew_at.is_some() {
+            self.report_disk_space(now, out);
+        }
+        self.update_deletion_limit(now, out);
+    }
+
+    /// Sets the table's status before the first call of `step`.
+    pub(crate) fn init_table_status(&mut self, is_over_quota: bool, has_room: bool) {
+        self.disk_space.measured.table = TableStatus { is_over_quota, has_room };
+    }
+
+    pub(super) fn on_peer_room(&mut self, now: Instant, from: MemberId, refuses_growth: bool) {
+        // Only voters may block writes. The check is needed because a learner that runs an older
+        // build also sets `refuses_growth`.
+        if refuses_growth && self.raft.members().is_voter(from) {
+            self.disk_space.peers.insert(from, now + REPORT_TIME_TO_LIVE);
+        } else {
+            self.disk_space.peers.remove(&from);
+        }
+    }
+
+    fn report_disk_space(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
+        let refuses_growth = self.refuses_growth();
+        self.disk_space.renew_at = refuses_growth.then_some(now + RENEWAL_INTERVAL);
+        for to in self.raft.members().ids().into_iter().filter(|id| *id != self.me) {
+            send(to, ConnectionKind::Control, &Frame::Room { refuses_growth }, out);
+        }
+    }
+
+    /// Sends the retention bounds to the journal when they change or a free space sample is due.
+    pub(super) fn tick_disk_space(
+        &mut self,
+        now: Instant,
+        needs: Option<RetentionBounds>,
+        out: &mut Vec<LaneOutput>,
+    ) {
+        let it = &mut self.disk_space;
+        let needs = needs.unwrap_or(it.needs);
+        it.peers.retain(|_, until| now < *until);
+        it.forward_demand(out);
+        let is_due = it.sample_at <= now;
+        if !is_due && it.needs == needs {
+            return;
+        }
+        it.needs = needs;
+        let has_ample_room = it.has_ample_room();
+        out.push(LaneOutput::Journal(JournalIn::Release {
+            needs,
+            lagging_match: self.lagging_match_index().filter(|_| has_ample_room),
+            checkpointed: self.checkpoint.index,
+        }));
+        if is_due {
+            self.disk_space.sample_at = now + SAMPLE_INTERVAL;
+            self.disk_space.request_key_sizes(out);
+        }
+    }
+
+    /// Renews this server's reports to its peers, since its disk is responding.
+    pub(super) fn on_disk_space_sampled(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
+        if self.disk_space.renew_at.is_some_and(|at| at <= now) {
+            self.report_disk_space(now, out);
+        }
+        self.renew_deletion_limit(now, out);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The status does not flap when free space hovers around the threshold, and a deletion is
+    /// enough to allow writes again.
+    #[test]
+    fn low_space_status_has_hysteresis() {
+        let mut space = DiskSpace::new(100);
+        let measure = |space: &mut DiskSpace, left| {
+            space.on_measured(left);
+            space.is_low()
+        };
+        let states = [100, 99, 100, 149, 150, 99].map(|left| measure(&mut space, left));
+        assert_eq!(states, [false, true, true, true, false, true]);
+        space.resume_bytes = space.reserve;
+        let states = [99, 100, 99, 100].map(|left| measure(&mut space, left));
+        assert_eq!(states, [true, false, true, true]);
+    }
+
+    #[test]
+    fn ample_room_needs_a_reserve_and_three_times_its_size() {
+        let has_ample_room = |(reserve, free_bytes)| {
+            let mut space = DiskSpace::new(reserve);
+            space.on_measured(free_bytes);
+            space.has_ample_room()
+        };
+        assert_eq!([(100, 300), (100, 299), (0, 300)].map(has_ample_room), [true, false, false]);
+    }
+
+    #[test]
+    fn written_bytes_stay_subtracted_until_the_next_sample() {
+        let mut space = DiskSpace::new(100);
+        space.on_measured(1000);
+        for demand in [(0, 700), (700, 0), (0, 0)] {
+            space.on_demand(DiskDemand::new(demand.0, demand.1, 0));
+            assert_eq!(space.room_bytes(), 300);
+        }
+        space.on_measured(450);
+        assert_eq!(space.room_bytes(), 450);
+    }
+}

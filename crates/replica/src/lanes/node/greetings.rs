@@ -1,0 +1,454 @@
+//! Detection of replaced disks, and admission of a server with an empty disk.
+//!
+//! A server whose disk was replaced has lost its votes and acknowledged entries, and cannot detect
+//! that itself. For example, servers 1 and 2 acknowledge a write that 3 misses. Then 1 goes down
+//! and 2 restarts with an empty disk. Server 2 would vote for 3, and the write would be lost. Its
+//! peers prevent this by reporting that they know member 2 with a different data directory.
+//!
+//! Each directory gets a random id when it is created. Servers exchange these ids in a greeting
+//! when they connect, persist the peer's id, and respond with the id they have on record. A founder
+//! with an empty disk neither votes nor responds to its peers until either:
+//! - enough peers have recorded its directory as the first one they know for this member. A
+//!   majority, including the server itself, records each directory before its first vote, so one of
+//!   these peers would know of an earlier directory; or
+//! - the server and the responding peers form a majority, all of them are new, and the remaining
+//!   peers have had time to respond. The cluster is then being founded.
+//!
+//! If a majority of the disks is lost at once, the second rule founds the cluster a second time.
+//! The new state has a different founding id, and servers with different founding ids ignore each
+//! other.
+//!
+//! With `auto_rejoin`, empty disks are expected, so both rules are stricter. The first counts only
+//! peers that have taken part in consensus, and the second requires all initial members. A greeting
+//! from any other member proves that the cluster exists.
+//!
+//! Invariants:
+//! - a greeting reports only durable state;
+//! - if a peer's founding id differs, or its directory is not the recorded one, all its frames
+//!   except greetings are ignored.
+//!
+//! Limitations: nothing detects an added member that is started in an empty directory without
+//! `--join`, if no peer has recorded its directory yet. A sole founder that is started on an empty
+//! disk has no peer to ask. It waits two election timeouts for a peer that knows it, and otherwise
+//! founds another cluster.
+
+mod first_start;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use kvraft_base::{Instant, MemberId, Position, Term, majority};
+use kvraft_raft::{AppendOutcome, Body, Event, IgnoreReason, Message};
+use kvraft_store::Directories;
+use serde::{Deserialize, Serialize};
+
+use super::Node;
+use crate::messages::{ConnectionKind, DiskIdentity, Fatal, Frame, JournalIn, LaneOutput, send};
+
+/// The interval at which a server reports that it is still waiting for admission.
+const REMINDER_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The peers' known data directories, and this server's admission status.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Greetings {
+    /// The id of this server's data directory. 0 disables the exchange of these ids (greetings).
+    directory: u64,
+    /// The founding id in this server's state, which distinguishes clusters with equal cluster ids.
+    founding: u64,
+    /// The ids of the peers' data directories that this server has persisted.
+    met: Directories,
+    /// The ids of the peers' data directories, including those not yet persisted.
+    noted: Directories,
+    /// Connected peers, and whether each has sent a greeting since it connected.
+    connected: BTreeMap<MemberId, bool>,
+    /// Peers whose frames are ignored.
+    strangers: BTreeSet<MemberId>,
+    /// The last entry that each peer has acknowledged as durable.
+    confirmed: BTreeMap<MemberId, Position>,
+    /// Set while this server, which started with an empty disk, waits for its peers to admit it.
+    admission: Option<AdmissionAnswers>,
+    /// When to resend greetings to peers that have not responded.
+    greet_at: Option<Instant>,
+    /// Set after a fatal error. The server may run for a moment longer, but must ignore its peers.
+    has_failed: bool,
+}
+
+/// The peers' responses to a new server that is waiting for admission.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct AdmissionAnswers {
+    /// When this server began to wait for admission. Set to [`Instant::NEVER`] once a cluster is
+    /// known to exist, so that this server never founds another.
+    since: Instant,
+    remind_at: Instant,
+    /// The peers that know this server by its current directory, and the state of each.
+    answers: BTreeMap<MemberId, PeerState>,
+    /// Whether a cluster may be founded only while all initial members are connected.
+    needs_all_founders: bool,
+}
+
+/// The state of a peer that has responded. Flight recordings store the variant's position.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum PeerState {
+    /// The peer belongs to a cluster that already exists.
+    Established,
+    /// The peer has no term and no log, so it may have lost its records of other directories.
+    Empty,
+    /// With `auto_rejoin`: the peer has taken part in consensus, but has no founding id yet. That
+    /// lasts until the cluster version is first raised, which one stopped member can prevent.
+    Founding,
+}
+
+impl Greetings {
+    pub(super) fn deadline(&self) -> Instant {
+        self.greet_at.unwrap_or(Instant::NEVER)
+    }
+
+    pub(super) fn on_founding(&mut self, founding: u64) {
+        self.founding = founding;
+    }
+
+    pub(super) fn on_disconnected(&mut self, peer: MemberId) {
+        self.connected.remove(&peer);
+        // Discard the peer's response if it reported an empty disk: it may reconnect with its
+        // original disk, which would show that the cluster already exists.
+        if let Some(admission) = self.admission.as_mut().filter(|it| it.needs_all_founders) {
+            admission.answers.retain(|id, state| *id != peer || *state == PeerState::Established);
+        }
+    }
+
+    /// Whether `peer` is connected. With greetings disabled, this is not tracked.
+    pub(super) fn is_connected(&self, peer: MemberId) -> bool {
+        self.directory == 0 || self.connected.contains_key(&peer)
+    }
+
+    /// Whether this server has ever been in contact with `peer`, according to the greetings.
+    pub(super) fn has_met(&self, peer: MemberId) -> bool {
+        // With greetings disabled, contact is not tracked, so assume that there was some.
+        self.directory == 0 || self.connected.contains_key(&peer) || self.noted.contains_key(&peer)
+    }
+
+    /// Whether the peer has a different founding id or an unrecognized disk, or has rejected this
+    /// server's disk.
+    pub(super) fn is_stranger(&self, peer: MemberId) -> bool {
+        self.has_failed || self.strangers.contains(&peer)
+    }
+
+    /// Records the position that a peer acknowledges as durable. If the peer later returns with
+    /// less, its directory was replaced with an older copy.
+    pub(super) fn on_message(&mut self, message: &Message) {
+        if let Body::AppendAnswer { outcome: AppendOutcome::Accepted { matched } }
+        | Body::HeartbeatAnswer { matched, .. } = &message.body
+        {
+            let known = self.confirmed.entry(message.from).or_insert(Position::ZERO);
+            *known = (*known).max(*matched);
+        }
+    }
+
+    fn has_silent_peers(&self) -> bool {
+        self.admission.is_some() || self.connected.values().any(|has_greeted| !has_greeted)
+    }
+}
+
+impl Node {
+    /// Enables greetings. `directory` is this server's directory id, and `met` holds the persisted
+    /// ids of its peers. `is_new` means that the server has no record of any vote or
+    /// acknowledgement.
+    pub fn introduce(
+        &mut self,
+        now: Instant,
+        directory: u64,
+        met: Directories,
+        founding: u64,
+        is_new: bool,
+    ) {
+        let lone_founder_waits = self.options.lone_founder_waits;
+        let waits =
+            self.founding_members().is_some_and(|it| it.voters().len() > 1 || lone_founder_waits);
+        // A server records its own id in `met` when it is admitted, so that it need not wait again
+        // after a restart with the same disk.
+        let is_admitted = met.contains_key(&self.me);
+        let admission = (is_new && waits && !is_admitted).then(|| {
+            self.raft.await_admission();
+            AdmissionAnswers {
+                since: now,
+                remind_at: now + REMINDER_INTERVAL,
+                answers: BTreeMap::new(),
+                needs_all_founders: self.options.auto_rejoin,
+            }
+        });
+        let greet_at = admission.is_some().then_some(now);
+        let noted = met.clone();
+        self.greetings = Greetings {
+            directory,
+            founding,
+            met,
+            noted,
+            admission,
+            greet_at,
+            ..Greetings::default()
+        };
+    }
+
+    /// This server's founding id and the directory ids that it has recorded for its peers, for
+    /// [`PeerIdentity::new`](crate::PeerIdentity::new).
+    #[must_use]
+    pub fn lineage(&self) -> (u64, &Directories) {
+        (self.greetings.founding, &self.greetings.noted)
+    }
+
+    /// Whether this server leads and has applied an entry of its own term. It has then applied all
+    /// earlier entries, so it has the cluster's founding id if there is one.
+    #[must_use]
+    pub fn is_current_leader(&self) -> bool {
+        self.is_leading() && self.raft.has_applied_in_term()
+    }
+
+    /// Sends a greeting to a newly connected peer.
+    pub(super) fn on_peer_reached(
+        &mut self,
+        now: Instant,
+        peer: MemberId,
+        out: &mut Vec<LaneOutput>,
+    ) {
+        if self.greetings.directory != 0 {
+            self.greetings.connected.insert(peer, false);
+            let again = now + self.greeting_timeout();
+            self.greetings.greet_at.get_or_insert(again);
+            self.greet(peer, true, out);
+        }
+    }
+
+    /// The timeout for a response to a greeting.
+    fn greeting_timeout(&self) -> Duration {
+        self.raft.election_timeout()
+    }
+
+    fn is_new(&self) -> bool {
+        let status = self.raft.hard_state();
+        status.term == Term::ZERO && self.raft.last() == Position::ZERO
+    }
+
+    /// Whether `peer` is not an initial member, while this server awaits admission with
+    /// `auto_rejoin`. Such a peer proves that the cluster already exists and must not be founded
+    /// again.
+    fn is_later_member(&self, peer: MemberId) -> bool {
+        self.options.auto_rejoin
+            && self.greetings.admission.is_some()
+            && !self.bootstrap.contains(peer)
+    }
+
+    fn greet(&self, to: MemberId, wants_answer: bool, out: &mut Vec<LaneOutput>) {
+        // Do not greet a member that was added later. It may have no record of this member's
+        // original data directory, and would then accept the current, empty one as the original.
+        if self.is_later_member(to) {
+            return;
+        }
+        let it = &self.greetings;
+        let greeting = DiskIdentity {
+            directory: it.directory,
+            founding: it.founding,
+            is_new: self.is_new(),
+            knows: it.met.get(&to).copied().unwrap_or(0),
+            confirmed: it.confirmed.get(&to).copied().unwrap_or(Position::ZERO),
+            wants_answer,
+        };
+        send(to, ConnectionKind::Control, &Frame::DiskIdentity(greeting), out);
+    }
+
+    /// Resends unanswered greetings, and checks whether a new server can now be admitted.
+    pub(super) fn tick_greetings(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
+        self.decide_admission(now, out);
+        if self.greetings.greet_at.is_none_or(|at| now < at) {
+            return;
+        }
+        let silent: BTreeSet<MemberId> = match &self.greetings.admission {
+            Some(admission) => {
+                let others = self.bootstrap.ids().into_iter().filter(|id| *id != self.me);
+                others.filter(|id| !admission.answers.contains_key(id)).collect()
+            }
+            None => {
+                let connected = self.greetings.connected.iter();
+                connected.filter(|(_, greeted)| !**greeted).map(|(id, _)| *id).collect()
+            }
+        };
+        // With `auto_rejoin`, also greet the peers that have already responded: a peer that counted
+        // as new responds differently once it has the cluster's state.
+        let waiting = self.greetings.admission.as_ref().filter(|_| self.options.auto_rejoin);
+        let answered = waiting.into_iter().flat_map(|admission| admission.answers.keys());
+        for peer in silent.iter().chain(answered) {
+            self.greet(*peer, true, out);
+        }
+        let pause = match self.greetings.admission {
+            Some(_) => self.greeting_timeout() / 10,
+            None => self.greeting_timeout(),
+        };
+        self.greetings.greet_at = self.greetings.has_silent_peers().then_some(now + pause);
+        if let Some(admission) = &mut self.greetings.admission
+            && admission.remind_at <= now
+        {
+            admission.remind_at = now + REMINDER_INTERVAL;
+            let silent = silent.into_iter().collect();
+            out.push(LaneOutput::Event(Event::AdmissionAwaited { silent }));
+        }
+    }
+
+    pub(super) fn on_greeting(
+        &mut self,
+        now: Instant,
+        from: MemberId,
+        greeting: &DiskIdentity,
+        out: &mut Vec<LaneOutput>,
+    ) {
+        let own = self.greetings.directory;
+        if own == 0 {
+            return;
+        }
+        let knows_another = greeting.knows != 0 && greeting.knows != own;
+        let is_other_state = greeting.founding != 0
+            && self.greetings.founding != 0
+            && greeting.founding != self.greetings.founding;
+        // A disk that was replaced and then restored from the cluster's backup is not empty, but
+        // has no record of any peer's data directory.
+        let is_restored = self.greetings.met.is_empty() && !is_other_state;
+        if knows_another && self.may_be_forgotten_by(greeting) {
+            // `tick_greetings` asks this peer again.
+            self.greetings.strangers.insert(from);
+            return;
+        }
+        let is_rejected = knows_another && (self.greetings.admission.is_some() || is_restored);
+        if is_rejected || self.is_later_member(from) {
+            let fatal = Fatal::DiskReplaced { member: self.me, peer: from };
+            return self.fail_greetings(fatal, out);
+        }
+        self.forget_unused_directory(from, greeting);
+        let noted = self.greetings.noted.get(&from).copied();
+        let is_replaced = noted.is_some_and(|noted| noted != greeting.directory);
+        self.greetings.connected.entry(from).and_modify(|greeted| *greeted = true);
+        if knows_another || is_other_state || is_replaced {
+            if self.greetings.strangers.insert(from) {
+                out.push(LaneOutput::Event(Event::StrangerMet { peer: from, is_other_state }));
+            }
+            if greeting.wants_answer {
+                self.greet(from, false, out);
+            }
+            return;
+        }
+        self.greetings.strangers.remove(&from);
+        let (last, confirmed) = (self.raft.last(), greeting.confirmed);
+        // The log may legitimately end before the acknowledged position only if a leader of a later
+        // term has overwritten those entries.
+        let is_replaceable = confirmed.term < self.raft.hard_state().term;
+        if last < confirmed && !is_replaceable && !self.raft.is_log_incomplete_or_replaced() {
+            let member = self.me;
+            let fatal = Fatal::DiskOlder { member, peer: from, confirmed, last };
+            return self.fail_greetings(fatal, out);
+        }
+        if noted.is_none() {
+            self.note(from, greeting.directory, out);
+        } else if greeting.wants_answer {
+            self.greet(from, false, out);
+        }
+        let Some(admission) = &mut self.greetings.admission else { return };
+        // With `auto_rejoin`, a server founds a cluster only if all its peers are new. A peer that
+        // has merely voted in the first election must not block that, so it is established only
+        // once it has a founding id, which proves that a majority has committed one.
+        let state = if greeting.is_new {
+            PeerState::Empty
+        } else if self.options.auto_rejoin && greeting.founding == 0 {
+            PeerState::Founding
+        } else {
+            PeerState::Established
+        };
+        if greeting.knows == own {
+            admission.answers.insert(from, state);
+            self.decide_admission(now, out);
+        } else if state == PeerState::Established {
+            // The peer has state, so a cluster already exists and this server must not found
+            // another. Do not wait for the peer to acknowledge this data directory: if this server
+            // was removed, it never will.
+            admission.since = Instant::NEVER;
+        }
+    }
+
+    /// Stops the server if a leader's log contradicts locally committed entries. Such a leader can
+    /// be elected only if its voters' disks have lost entries. A leader that has not sent a
+    /// greeting does not stop the server, because it may belong to another cluster with the same
+    /// ids.
+    pub(super) fn end_if_contradicted(&mut self, events: &[Event], out: &mut Vec<LaneOutput>) {
+        let by = |event: &Event| match event {
+            Event::Ignored { from, reason: IgnoreReason::ContradictsCommit, .. } => Some(*from),
+            _ => None,
+        };
+        let Some(leader) = events.iter().find_map(by) else { return };
+        let has_greeted = self.greetings.connected.get(&leader) == Some(&true);
+        if self.greetings.directory != 0 && has_greeted && !self.greetings.is_stranger(leader) {
+            let (member, commit) = (self.me, self.raft.status().commit);
+            self.fail_greetings(Fatal::OthersOlder { member, leader, commit }, out);
+        }
+    }
+
+    /// Records a peer's directory. The response is sent once the record is durable.
+    ///
+    /// A removed server is not recorded and gets no response. It keeps resending its greeting, and
+    /// persisting each one would leave a slow disk no time for the log.
+    fn note(&mut self, peer: MemberId, directory: u64, out: &mut Vec<LaneOutput>) {
+        if self.raft.members().has_removed(peer) {
+            return;
+        }
+        self.greetings.noted.insert(peer, directory);
+        self.forget_removed_peers();
+        out.push(LaneOutput::Journal(JournalIn::Remember(self.greetings.noted.clone())));
+    }
+
+    /// Emits a fatal error once, which stops the server.
+    fn fail_greetings(&mut self, fatal: Fatal, out: &mut Vec<LaneOutput>) {
+        (self.greetings.directory, self.greetings.greet_at) = (0, None);
+        (self.greetings.admission, self.greetings.has_failed) = (None, true);
+        out.push(LaneOutput::Fatal(fatal));
+    }
+
+    /// Drops the records of removed members, whose ids are never reused.
+    fn forget_removed_peers(&mut self) {
+        let members = self.raft.members();
+        let is_removed = |id: &MemberId| members.has_removed(*id);
+        self.greetings.noted.retain(|id, _| !is_removed(id));
+        self.greetings.confirmed.retain(|id, _| !is_removed(id));
+    }
+
+    /// Responds to the peers whose directory ids have just become durable.
+    pub(super) fn on_remembered(&mut self, met: Directories, out: &mut Vec<LaneOutput>) {
+        let before = std::mem::replace(&mut self.greetings.met, met);
+        let new = self.greetings.met.iter().filter(|(id, it)| before.get(*id) != Some(*it));
+        for peer in new.map(|(id, _)| *id).filter(|id| *id != self.me).collect::<Vec<_>>() {
+            self.greet(peer, false, out);
+        }
+    }
+
+    fn decide_admission(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
+        let Some(admission) = &self.greetings.admission else { return };
+        let voters = self.bootstrap.voters();
+        let answers = &admission.answers;
+        let answered = voters.iter().filter(|id| answers.contains_key(id)).count();
+        let majority = majority(voters.len());
+        let (witnesses, founders_min) = if admission.needs_all_founders {
+            (answers.values().filter(|state| **state != PeerState::Empty).count(), voters.len())
+        } else {
+            (answered, majority)
+        };
+        // If this member had an earlier data directory, a majority recorded it. So require enough
+        // responses to include at least one peer from every majority.
+        let is_known_enough = voters.len() - majority < witnesses;
+        let is_founding = answers.values().all(|state| *state != PeerState::Established)
+            && founders_min <= answered + 1
+            && admission.since + self.greeting_timeout() * 2 <= now;
+        if is_known_enough || is_founding {
+            self.greetings.admission = None;
+            self.raft.admit();
+            self.greetings.noted.insert(self.me, self.greetings.directory);
+            out.push(LaneOutput::Journal(JournalIn::Remember(self.greetings.noted.clone())));
+            out.push(LaneOutput::Event(Event::Admitted));
+        }
+    }
+}

@@ -1,0 +1,43 @@
+//! With `auto_rejoin`, lets a first start complete although a founder's volume was recreated.
+//!
+//! The other founders know that member by its earlier directory, and no cluster exists yet that
+//! could replace it. They therefore forget that directory, provided that no leader can have been
+//! elected. A founder is admitted only after all others have recorded its directory, so a peer that
+//! this server has never recorded has never voted.
+//!
+//! Invariant: only a server that awaits admission forgets a directory. A server that has voted or
+//! stored an entry keeps its records, and so still rejects the new directory.
+
+use kvraft_base::{Instant, MemberId, majority};
+
+use super::{Node, PeerState};
+use crate::messages::DiskIdentity;
+
+impl Node {
+    /// Whether the sender knows this server by another directory, but may still forget that one.
+    pub(super) fn may_be_forgotten_by(&self, greeting: &DiskIdentity) -> bool {
+        let admission = self.greetings.admission.as_ref();
+        greeting.is_new && admission.is_some_and(|it| it.needs_all_founders)
+    }
+
+    /// Forgets the directory of `peer` if the peer now has a new one, and the founders that may
+    /// have voted are fewer than a majority.
+    pub(super) fn forget_unused_directory(&mut self, peer: MemberId, greeting: &DiskIdentity) {
+        let (noted, admission) = (&mut self.greetings.noted, self.greetings.admission.as_mut());
+        let may_found =
+            |it: &&mut super::AdmissionAnswers| it.needs_all_founders && it.since != Instant::NEVER;
+        let Some(admission) = admission.filter(may_found) else { return };
+        if !greeting.is_new || noted.get(&peer).is_none_or(|it| *it == greeting.directory) {
+            return;
+        }
+        admission.answers.remove(&peer);
+        let is_empty = |state: &PeerState| *state == PeerState::Empty;
+        let may_have_voted = |id: &&MemberId| !admission.answers.get(*id).is_some_and(is_empty);
+        let voted_count_max = noted.keys().filter(may_have_voted).count();
+        if admission.answers.values().all(is_empty)
+            && voted_count_max < majority(self.bootstrap.voters().len())
+        {
+            noted.remove(&peer);
+        }
+    }
+}

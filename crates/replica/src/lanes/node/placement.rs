@@ -1,0 +1,207 @@
+//! Moves leadership to the voter with the highest leader priority.
+//!
+//! A priority is a local setting. A follower reports it to the leader periodically, unless it is
+//! the default. A leader whose own priority is below the default requests reports from all voters.
+//! A cluster without priorities therefore sends nothing.
+//!
+//! Invariants:
+//! - leadership moves only to a strictly higher priority, so it cannot circulate;
+//! - the target has reported without interruption that it is ready to lead, for
+//!   `READY_ELECTION_TIMEOUTS * 2^n` election timeouts. `n` counts its recent terms as leader and
+//!   the failed transfers to it, so a member that keeps failing causes ever fewer elections;
+//! - priorities never affect votes, so safety does not depend on them.
+
+use std::{cmp::Reverse, collections::BTreeMap};
+
+use kvraft_base::{Instant, MemberId, Term};
+use kvraft_raft::{Event, Input, LEADER_PRIORITY_DEFAULT};
+use serde::{Deserialize, Serialize};
+
+use super::Node;
+use crate::{
+    lanes::node::ticket::Proposer,
+    messages::{ConnectionKind, Frame, LaneOutput, send},
+};
+
+/// How often a follower reports its priority to the leader. No timer is needed, because every
+/// heartbeat causes a call of `Node::step`.
+const REPORTS_PER_ELECTION_TIMEOUT: u32 = 4;
+
+/// How long a follower's priority report stays valid. It is long enough to tolerate lost reports.
+const REPORT_ELECTION_TIMEOUTS: u32 = 3;
+
+/// The shortest time for which a voter must be ready before it receives leadership.
+const READY_ELECTION_TIMEOUTS: u32 = 2;
+
+/// The time for which a voter must be ready doubles with each of its recent attempts to lead, at
+/// most this many times. That caps it at 128 election timeouts.
+const DOUBLING_COUNT_MAX: u32 = 6;
+
+/// The time after a voter's last attempt to lead at which its backoff ends.
+const BACKOFF_ELECTION_TIMEOUTS: u32 = 600;
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Placement {
+    /// The last known leader and its term.
+    leader: Option<(MemberId, Term)>,
+    /// The latest report of each follower in that term; empty unless this server was the leader.
+    reports: BTreeMap<MemberId, Report>,
+    /// For each peer, the number of its recent attempts to lead, and when they expire.
+    attempts: BTreeMap<MemberId, (u32, Instant)>,
+    /// The target of this server's last leadership transfer. The transfer is already counted in
+    /// `attempts`, so it is not counted again when the target becomes leader.
+    target: Option<MemberId>,
+    report_at: Instant,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+struct Report {
+    priority: u8,
+    /// Since when the follower has continuously reported that it is ready to lead.
+    ready_since: Option<Instant>,
+    received_at: Instant,
+}
+
+impl Placement {
+    pub(super) fn on_disconnected(&mut self, peer: MemberId) {
+        self.reports.remove(&peer);
+    }
+
+    /// A follower's priority, as far as this server knows it as the leader.
+    pub(super) fn priority_of(&self, peer: MemberId) -> u8 {
+        self.reports.get(&peer).map_or(LEADER_PRIORITY_DEFAULT, |report| report.priority)
+    }
+}
+
+impl Node {
+    pub(super) fn on_priority(
+        &mut self,
+        now: Instant,
+        from: MemberId,
+        (priority, is_ready): (u8, bool),
+        out: &mut Vec<LaneOutput>,
+    ) {
+        if self.raft.leader() == Some(from) {
+            return self.report_priority(from, out);
+        }
+        if self.is_leading() && self.raft.members().is_voter(from) {
+            self.expire_reports(now);
+            let earlier = self.placement.reports.get(&from);
+            let since = earlier.and_then(|report| report.ready_since).unwrap_or(now);
+            let report =
+                Report { priority, ready_since: is_ready.then_some(since), received_at: now };
+            self.placement.reports.insert(from, report);
+        }
+    }
+
+    pub(super) fn tick_placement(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
+        let Some(leader) = self.raft.leader() else { return };
+        self.observe_leader(now, leader);
+        let priority = self.raft.leader_priority();
+        if priority != LEADER_PRIORITY_DEFAULT && now >= self.placement.report_at {
+            let interval = self.raft.election_timeout() / REPORTS_PER_ELECTION_TIMEOUT;
+            self.placement.report_at = now + interval;
+            if leader != self.me {
+                self.report_priority(leader, out);
+            } else if priority < LEADER_PRIORITY_DEFAULT {
+                let voters = self.raft.members().voters().iter().filter(|id| **id != self.me);
+                voters.for_each(|voter| self.report_priority(*voter, out));
+            }
+        }
+        if leader == self.me && !self.placement.reports.is_empty() {
+            self.expire_reports(now);
+            self.transfer_to_higher_priority(now, out);
+        }
+    }
+
+    /// The target for a leadership transfer whose request specifies no target: the up-to-date voter
+    /// with the highest priority. `None` leaves the choice to Raft.
+    pub(super) fn preferred_successor(&self) -> Option<MemberId> {
+        let reports = &self.placement.reports;
+        if reports.is_empty() {
+            return None;
+        }
+        let is_ready = |id: &MemberId| reports.get(id).is_none_or(|it| it.ready_since.is_some());
+        let voters = self.raft.members().voters().iter().copied();
+        let ready = voters.filter(|id| self.raft.is_up_to_date(*id) && is_ready(id));
+        ready.max_by_key(|id| self.placement.priority_of(*id))
+    }
+
+    fn expire_reports(&mut self, now: Instant) {
+        let lifetime = self.raft.election_timeout() * REPORT_ELECTION_TIMEOUTS;
+        self.placement.reports.retain(|_, report| now < report.received_at + lifetime);
+    }
+
+    fn observe_leader(&mut self, now: Instant, leader: MemberId) {
+        let current = Some((leader, self.raft.hard_state().term));
+        if self.placement.leader == current {
+            return;
+        }
+        self.placement.leader = current;
+        self.placement.reports.clear();
+        if self.placement.target.take() != Some(leader) && leader != self.me {
+            self.count_attempt(now, leader);
+        }
+    }
+
+    fn count_attempt(&mut self, now: Instant, peer: MemberId) {
+        let expires_at = now + self.raft.election_timeout() * BACKOFF_ELECTION_TIMEOUTS;
+        let (attempts, members) = (&mut self.placement.attempts, self.raft.members());
+        attempts.retain(|id, (_, expires_at)| now < *expires_at && members.contains(*id));
+        let count = attempts.get(&peer).map_or(0, |(count, _)| *count);
+        attempts.insert(peer, ((count + 1).min(DOUBLING_COUNT_MAX), expires_at));
+    }
+
+    fn report_priority(&self, to: MemberId, out: &mut Vec<LaneOutput>) {
+        let (priority, is_ready) = (self.raft.leader_priority(), self.is_ready_to_lead());
+        send(to, ConnectionKind::Control, &Frame::Priority { priority, is_ready }, out);
+    }
+
+    /// Whether this server could win an election and then serve clients.
+    fn is_ready_to_lead(&self) -> bool {
+        let is_connected = |id| {
+            id == self.me || (self.greetings.is_connected(id) && !self.unreachable.contains(&id))
+        };
+        self.raft.can_take_over()
+            && self.stall().is_none()
+            && !self.is_disk_low()
+            && self.raft.unapplied_count() <= self.options.unapplied_count_max
+            && self.raft.members().is_quorum(is_connected)
+    }
+
+    /// The time from which leadership may move to `peer`; `None` if it is not ready.
+    fn eligible_at(&self, now: Instant, peer: MemberId, report: &Report) -> Option<Instant> {
+        let attempts = self.placement.attempts.get(&peer).filter(|(_, until)| now < *until);
+        let doublings = attempts.map_or(0, |(count, _)| *count);
+        let wait = self.raft.election_timeout() * (READY_ELECTION_TIMEOUTS << doublings);
+        Some(report.ready_since? + wait)
+    }
+
+    fn transfer_to_higher_priority(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
+        let own = self.raft.leader_priority();
+        // Also consider voters that become eligible within one election timeout. Waiting for one
+        // with a higher priority avoids a second transfer.
+        let soon = now + self.raft.election_timeout();
+        let higher = self.placement.reports.iter().filter(|(_, report)| report.priority > own);
+        let candidates = higher.filter_map(|(peer, report)| {
+            let at = self.eligible_at(now, *peer, report).filter(|at| *at <= soon)?;
+            self.raft.is_up_to_date(*peer).then_some((report.priority, Reverse(at), *peer))
+        });
+        let Some((priority, Reverse(at), peer)) = candidates.max() else { return };
+        // Transfer only after a report that arrived once the voter was eligible, since the voter
+        // may have failed during its waiting period.
+        if self.placement.reports[&peer].received_at < at {
+            return;
+        }
+        let status = self.raft.own_status();
+        if status.transfer.is_some() || status.membership.is_pending() {
+            return;
+        }
+        self.count_attempt(now, peer);
+        self.placement.target = Some(peer);
+        self.placement.reports.clear();
+        out.push(LaneOutput::Event(Event::HigherPriorityFound { peer, priority }));
+        let ticket = Proposer::StepDown.ticket();
+        self.raft.step(now, Input::Transfer { ticket, to: Some(peer) });
+    }
+}

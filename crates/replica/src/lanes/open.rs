@@ -1,0 +1,316 @@
+//! Opens a server's lanes from its disk. Production and the simulator share this recovery code.
+
+use kvraft_base::{ClusterId, Damage, Disk, DiskError, HardState, Instant, MemberId, Position};
+use kvraft_kv::{StateError, Unsupported, Versions, WatchHub, WatchOptions};
+use kvraft_raft::{Config, Raft, Start, StartError};
+use kvraft_store::{
+    Identity, Note, OpenError, Opened, Options, ProbedDisk, ReservedDisk, SpaceMonitor, TableError,
+    has_known_peers, is_table_unreadable,
+};
+
+use crate::{
+    integrity::IntegrityOptions,
+    lanes::{
+        journal::JournalLane,
+        machine::{MachineLane, MachineOptions},
+        node::{Node, NodeOptions},
+        table::{SNAPSHOT_CHUNK_BYTES, TableLane},
+    },
+    messages::{Inboxes, LaneId, LaneOutput, Now},
+};
+
+/// The configuration of Raft, the store and all lanes.
+#[derive(Clone, Debug)]
+pub struct OpenOptions {
+    /// Consensus timeouts and windows, and this server's id.
+    pub raft: Config,
+    /// Segment and cache sizes.
+    pub store: Options,
+    /// Limits of the node.
+    pub node: NodeOptions,
+    /// Size limits and intervals of the machine.
+    pub machine: MachineOptions,
+    /// Size limits and intervals for watchers.
+    pub watch: WatchOptions,
+    /// Intervals of scrubbing, repair and hash comparison.
+    pub integrity: IntegrityOptions,
+    /// Bytes of rows per snapshot chunk. A chunk holds at least one row.
+    pub snapshot_chunk_bytes: usize,
+    /// The cluster versions that this server supports. The simulator overrides them to emulate
+    /// other builds.
+    pub versions: Versions,
+    /// The cluster that the data directory must belong to.
+    pub cluster: ClusterId,
+    /// Distinguishes this run of the server from earlier ones.
+    pub incarnation: u64,
+    /// The seed for randomised timeouts.
+    pub seed: u64,
+}
+
+impl OpenOptions {
+    /// The default options for a member of a cluster.
+    #[must_use]
+    pub fn new(member: MemberId, cluster: ClusterId) -> Self {
+        Self {
+            raft: Config::new(member),
+            store: Options::default(),
+            node: NodeOptions::default(),
+            machine: MachineOptions::default(),
+            watch: WatchOptions::default(),
+            integrity: IntegrityOptions::default(),
+            snapshot_chunk_bytes: SNAPSHOT_CHUNK_BYTES,
+            versions: Versions::OF_BUILD,
+            cluster,
+            incarnation: 1,
+            seed: 1,
+        }
+    }
+}
+
+/// The reason why a server's state could not be opened. No previously trusted data was modified.
+#[derive(Debug, thiserror::Error)]
+pub enum ReplicaError {
+    /// The data directory is damaged or unreadable, belongs to another member, or has a newer
+    /// format.
+    #[error(transparent)]
+    Store(#[from] OpenError),
+    /// The table's contents are inconsistent.
+    #[error("table: {0}")]
+    Damage(#[from] Damage),
+    /// A file cannot be read, and peers cannot repair that. The error may be transient, so no data
+    /// is discarded.
+    #[error("{error}. If this file stays unreadable, {advice}")]
+    Unreadable {
+        /// The failed read.
+        error: DiskError,
+        /// Advice for the operator if the error persists.
+        advice: &'static str,
+    },
+    /// The state has a cluster version that this build does not support.
+    #[error(transparent)]
+    Unsupported(#[from] Unsupported),
+    /// Journal and table contradict each other, or the configuration is not valid.
+    #[error(transparent)]
+    Start(#[from] StartError),
+}
+
+impl ReplicaError {
+    fn table_damage(&self) -> Option<&Damage> {
+        match self {
+            Self::Store(error) => error.table_damage(),
+            Self::Damage(damage @ Damage::Lost { .. }) => Some(damage),
+            Self::Damage(Damage::Disk(_))
+            | Self::Unreadable { .. }
+            | Self::Unsupported(_)
+            | Self::Start(_) => None,
+        }
+    }
+
+    fn disk_error(&self) -> Option<&DiskError> {
+        match self {
+            Self::Store(
+                OpenError::Disk(error) | OpenError::Table(TableError::Damage(Damage::Disk(error))),
+            )
+            | Self::Damage(Damage::Disk(error)) => Some(error),
+            _ => None,
+        }
+    }
+
+    /// Adds advice for the operator if this error is a failed read of the table or journal.
+    fn advised(self) -> Self {
+        let Some(error) = self.disk_error().filter(|it| it.is_read_failure()) else { return self };
+        let advice = match error.path.rsplit('/').next() {
+            Some("table") => TABLE_ADVICE,
+            Some(name) if name.ends_with(".seg") => JOURNAL_ADVICE,
+            Some(_) | None => return self,
+        };
+        Self::Unreadable { error: error.clone(), advice }
+    }
+}
+
+impl From<StateError> for ReplicaError {
+    fn from(error: StateError) -> Self {
+        match error {
+            StateError::Damage(damage) => Self::Damage(damage),
+            StateError::Unsupported(unsupported) => Self::Unsupported(unsupported),
+        }
+    }
+}
+
+/// The five lanes of one server. Production runs them on several threads; the simulator and the
+/// tests step them directly.
+#[derive(Debug)]
+pub struct Replica {
+    /// Runs consensus and tracks pending client requests.
+    pub node: Node,
+    /// Writes the log and syncs it.
+    pub journal: JournalLane,
+    /// Applies committed entries in memory and replies to clients.
+    pub machine: MachineLane,
+    /// Writes checkpoints to the table.
+    pub table: TableLane,
+    /// Sends events to watchers.
+    pub watch: WatchHub,
+    /// The inputs for the next [`Replica::step`] of each lane.
+    pub inboxes: Inboxes,
+    /// The identity stored in the data directory.
+    pub identity: Identity,
+    /// The actions that recovery took.
+    pub notes: Vec<Note>,
+}
+
+impl Replica {
+    /// Steps one lane with all its pending input.
+    pub fn step(&mut self, lane: LaneId, now: Now, out: &mut Vec<LaneOutput>) {
+        match lane {
+            LaneId::Node => self.node.step(now, &mut self.inboxes.node, out),
+            LaneId::Journal => self.journal.step(now, &mut self.inboxes.journal, out),
+            LaneId::Machine => self.machine.step(now, &mut self.inboxes.machine, out),
+            LaneId::Table => self.table.step(now, &mut self.inboxes.table, out),
+            LaneId::Watch => {
+                let mut outputs = Vec::new();
+                self.watch.step(now.instant, &mut self.inboxes.watch, &mut outputs);
+                out.extend(outputs.into_iter().map(LaneOutput::from));
+            }
+        }
+    }
+
+    /// The time at which a lane must be stepped even without input.
+    #[must_use]
+    pub fn deadline(&self, lane: LaneId) -> Instant {
+        match lane {
+            LaneId::Node => self.node.deadline(),
+            LaneId::Machine => self.machine.deadline(),
+            LaneId::Watch => self.watch.deadline(),
+            LaneId::Table => self.table.deadline(),
+            LaneId::Journal => Instant::NEVER,
+        }
+    }
+}
+
+/// Recovers a server from a formatted disk. A damaged table is set aside and rebuilt from the
+/// journal or a peer.
+///
+/// # Errors
+/// [`ReplicaError`]. The server must not run.
+pub fn open(disk: &dyn Disk, options: OpenOptions, now: Now) -> Result<Replica, ReplicaError> {
+    let disk = &ProbedDisk::new(disk);
+    let (opened, mut machine, mut notes) =
+        open_rebuilt(&ReservedDisk::new(disk), &options).map_err(ReplicaError::advised)?;
+    let recovered = opened.recovered;
+    let applied: Position = machine.kv().applied();
+    assert_eq!(applied, recovered.applied, "machine and store read the same checkpoint");
+    let bootstrap = opened.identity.members.clone();
+    let is_state_missing = applied.index < recovered.released.index;
+    let at_base = recovered.members_at_base.filter(|_| is_state_missing);
+    let members_are_old = is_state_missing && at_base.is_none();
+    let of_table = || machine.kv().members().cloned().unwrap_or_else(|| bootstrap.clone());
+    let start = Start {
+        hard_state: recovered.hard_state,
+        members: at_base.unwrap_or_else(of_table),
+        members_are_old,
+        applied,
+        released: recovered.released,
+        last: recovered.last,
+        tail: recovered.tail,
+        attested: recovered.attested,
+    };
+    notes.extend(recovered.notes);
+    let version = machine.kv().cluster_version();
+    let is_new = start.hard_state == HardState::default()
+        && start.last == Position::ZERO
+        && applied == Position::ZERO;
+    let raft = Raft::new(options.raft, start, options.seed, now.instant)?;
+    let versions = (options.versions, version);
+    let mut node = Node::new(options.node, options.incarnation, raft, bootstrap, applied, versions);
+    let (directory, founding) = (opened.identity.directory, machine.kv().founding());
+    node.introduce(now.instant, directory, recovered.peers.clone(), founding, is_new);
+    node.on_limits(machine.kv().limits());
+    node.init_leases(machine.kv().leases());
+    let reserve = options.store.reserve_size_bytes;
+    let room = SpaceMonitor::new(disk, reserve);
+    let mut journal = JournalLane::new(opened.journal, room, reserve, applied.index);
+    journal.set_small_files(opened.identity.clone(), recovered.peers);
+    journal.probe();
+    node.init_disk_space(journal.room(), machine.kv().disk_demand());
+    let mut table = TableLane::new(
+        disk.handle(),
+        options.store,
+        options.snapshot_chunk_bytes,
+        options.versions,
+        opened.table,
+    );
+    table.start_repair(
+        (opened.identity.member, options.integrity),
+        now.instant,
+        machine.is_loading(),
+    );
+    machine.start_comparison(options.integrity, now.instant);
+    node.init_table_status(table.is_over_quota(), table.has_room());
+    let (watch, inboxes) = (WatchHub::new(options.watch), Inboxes::default());
+    Ok(Replica { node, journal, machine, table, watch, inboxes, identity: opened.identity, notes })
+}
+
+/// Opens the store and the machine. If the table is damaged, discards it and retries.
+fn open_rebuilt(
+    disk: &dyn Disk,
+    options: &OpenOptions,
+) -> Result<(Opened, MachineLane, Vec<Note>), ReplicaError> {
+    let mut notes = Vec::new();
+    for _ in 0..REBUILD_COUNT_MAX {
+        let error = match open_retrying(disk, options) {
+            Ok((opened, machine)) => return Ok((opened, machine, notes)),
+            Err(error) => error,
+        };
+        let Some(damage) = error.table_damage().cloned() else { return Err(error) };
+        notes.extend(kvraft_store::rebuild(disk, &options.store, &damage)?);
+    }
+    let (opened, machine) = open_state(disk, options)?;
+    Ok((opened, machine, notes))
+}
+
+/// Opens the store and the machine, and retries once if a read of the table fails. A second
+/// failure counts as damage, unless no peer can have a copy.
+fn open_retrying(
+    disk: &dyn Disk,
+    options: &OpenOptions,
+) -> Result<(Opened, MachineLane), ReplicaError> {
+    let is_unreadable = |error: &ReplicaError| error.disk_error().is_some_and(is_table_unreadable);
+    let error = match open_state(disk, options) {
+        Err(error) if is_unreadable(&error) => match open_state(disk, options) {
+            Err(error) if is_unreadable(&error) => error,
+            opened => return opened,
+        },
+        opened => return opened,
+    };
+    let identity = kvraft_store::read_identity(disk)?;
+    if !has_known_peers(disk, &identity).map_err(OpenError::from)? {
+        return Err(error);
+    }
+    let detail = format!("repeated read error: {error}");
+    Err(Damage::Lost { what: "table".into(), detail }.into())
+}
+
+fn open_state(
+    disk: &dyn Disk,
+    options: &OpenOptions,
+) -> Result<(Opened, MachineLane), ReplicaError> {
+    let me = options.raft.id;
+    let opened = kvraft_store::open(disk, &options.store, Some((options.cluster, me)))?;
+    let reader = opened.table.reader();
+    match MachineLane::new(me, options.incarnation, options.machine, options.versions, reader) {
+        Ok(machine) => Ok((opened, machine)),
+        Err(error) => {
+            opened.table.close().map_err(OpenError::from)?;
+            Err(error.into())
+        }
+    }
+}
+
+const TABLE_ADVICE: &str =
+    "and there are other voters, move it away: it is then rebuilt from a peer";
+const JOURNAL_ADVICE: &str = "bring this server back as a new member: 'kvraft member remove', then \
+                              'kvraft server --join' with an empty data directory";
+/// The maximum number of attempts to rebuild a damaged table at startup: one to finish an
+/// interrupted rebuild, and one for damage found afterwards.
+const REBUILD_COUNT_MAX: usize = 2;

@@ -1,0 +1,206 @@
+//! Outgoing snapshots, sent with a sliding window of chunks.
+//!
+//! The window grows while acknowledgements arrive as quickly as on an idle link, and shrinks once
+//! chunks queue up. It therefore settles at about twice the bandwidth-delay product.
+
+use std::{collections::VecDeque, time::Duration};
+
+use kvraft_base::{Instant, MemberId, Position, Term};
+use kvraft_store::{Export, TableError, is_record_damage};
+
+use super::TableLane;
+use crate::messages::{Fatal, LaneOutput, NodeIn, SEQ_HELD, SnapshotChunk};
+
+/// The bounds of the window. It starts at the minimum, and again when a timeout is resolved.
+const CHUNKS_IN_FLIGHT_MIN: usize = 4;
+pub(super) const CHUNKS_IN_FLIGHT_MAX: usize = 128;
+
+/// No further chunk is read while this much is unacknowledged, and thus held in memory. It is half
+/// of a connection's queue, and allows 200 Mbit/s at a round trip of 300 ms.
+pub(super) const IN_FLIGHT_SIZE_BYTES_MAX: usize = 8 << 20;
+
+/// The variation in latency that does not count as queueing.
+const JITTER_MAX: Duration = Duration::from_millis(50);
+
+/// The number of chunks that may be on the link.
+#[derive(Debug)]
+struct Window {
+    count: usize,
+    /// The shortest time in which a chunk was acknowledged.
+    latency_min: Duration,
+}
+
+impl Window {
+    fn on_acknowledged(&mut self, latency: Duration) {
+        self.latency_min = self.latency_min.min(latency);
+        let is_queueing = latency > self.latency_min * 2 + JITTER_MAX;
+        let count = if is_queueing { self.count - 1 } else { self.count + 1 };
+        self.count = count.clamp(CHUNKS_IN_FLIGHT_MIN, CHUNKS_IN_FLIGHT_MAX);
+    }
+}
+
+/// A snapshot being sent to a follower. Its view of the table never changes.
+#[derive(Debug)]
+pub(super) struct Outgoing {
+    term: Term,
+    position: Position,
+    export: Export,
+    /// Unacknowledged chunks, in order, with the time of their first transmission.
+    in_flight: VecDeque<(SnapshotChunk, Instant)>,
+    /// The number of chunks at the front of `in_flight` that were sent since the last timeout. The
+    /// others are presumed lost, and are resent as the window allows.
+    sent_count: usize,
+    window: Window,
+    /// The last chunk sent. It is resent to prompt a response from a follower that lost the chunks
+    /// after acknowledging them, or whose report of the install was lost.
+    last: Option<SnapshotChunk>,
+    next_seq: u64,
+    /// The last chunk retransmitted because of a gap. Each chunk is retransmitted this way at most
+    /// once, because acknowledgements may be duplicated too.
+    repeated: Option<u64>,
+    exhausted: bool,
+    /// Whether the next chunk needs a damaged record. The transfer's view of the table is fixed and
+    /// will not include the repaired record, so the transfer restarts after the repair.
+    is_suspended: bool,
+}
+
+impl Outgoing {
+    fn has_room(&self) -> bool {
+        let size_bytes: usize = self.in_flight.iter().map(|(chunk, _)| chunk.bytes.len()).sum();
+        self.in_flight.len() < self.window.count && size_bytes < IN_FLIGHT_SIZE_BYTES_MAX
+    }
+
+    /// On a duplicate acknowledgement of `taken`, returns the next chunk, which was lost or
+    /// reordered. Returns `None` if only one chunk is in flight, because no later chunk can have
+    /// overtaken it.
+    fn missed(&mut self, taken: u64) -> Option<SnapshotChunk> {
+        let (first, _) = self.in_flight.front().filter(|_| self.in_flight.len() > 1)?;
+        let is_missed = taken.checked_add(1) == Some(first.seq);
+        if !is_missed || self.repeated == Some(first.seq) {
+            return None;
+        }
+        self.repeated = Some(first.seq);
+        Some(first.clone())
+    }
+}
+
+impl TableLane {
+    pub(super) fn open_export(
+        &mut self,
+        now: Instant,
+        to: MemberId,
+        term: Term,
+        out: &mut Vec<LaneOutput>,
+    ) -> Result<(), Fatal> {
+        let export = self.table.export()?;
+        let position = export.position();
+        out.push(LaneOutput::Node(NodeIn::ExportOpened { to, position }));
+        let outgoing = Outgoing {
+            term,
+            position,
+            export,
+            in_flight: VecDeque::new(),
+            sent_count: 0,
+            window: Window { count: CHUNKS_IN_FLIGHT_MIN, latency_min: Duration::MAX },
+            last: None,
+            next_seq: 0,
+            repeated: None,
+            exhausted: false,
+            is_suspended: false,
+        };
+        self.outgoing.insert(to, outgoing);
+        self.fill_window(now, to, out)
+    }
+
+    fn fill_window(
+        &mut self,
+        now: Instant,
+        to: MemberId,
+        out: &mut Vec<LaneOutput>,
+    ) -> Result<(), Fatal> {
+        let Some(outgoing) = self.outgoing.get_mut(&to) else {
+            return Ok(());
+        };
+        let window = outgoing.in_flight.iter().take(outgoing.window.count);
+        for (chunk, _) in window.skip(outgoing.sent_count) {
+            outgoing.sent_count += 1;
+            out.push(LaneOutput::Node(NodeIn::SnapshotChunk { to, chunk: chunk.clone() }));
+        }
+        while !outgoing.exhausted && !outgoing.is_suspended && outgoing.has_room() {
+            let chunk = outgoing.export.next_chunk(self.chunk_size_bytes);
+            if matches!(&chunk, Err(TableError::Damage(damage)) if is_record_damage(damage)) {
+                outgoing.is_suspended = true;
+                break;
+            }
+            let Some(bytes) = chunk? else {
+                outgoing.exhausted = true;
+                break;
+            };
+            let chunk = SnapshotChunk {
+                term: outgoing.term,
+                position: outgoing.position,
+                seq: outgoing.next_seq,
+                bytes,
+            };
+            outgoing.next_seq += 1;
+            outgoing.in_flight.push_back((chunk.clone(), now));
+            outgoing.sent_count += 1;
+            outgoing.last = Some(chunk.clone());
+            out.push(LaneOutput::Node(NodeIn::SnapshotChunk { to, chunk }));
+        }
+        Ok(())
+    }
+
+    pub(super) fn on_export_taken(
+        &mut self,
+        now: Instant,
+        to: MemberId,
+        position: Position,
+        seq: u64,
+        out: &mut Vec<LaneOutput>,
+    ) -> Result<(), Fatal> {
+        let Some(outgoing) = self.outgoing.get_mut(&to) else {
+            return Ok(());
+        };
+        if outgoing.position != position {
+            return Ok(()); // The acknowledgement belongs to an earlier transfer.
+        }
+        if seq >= SEQ_HELD {
+            outgoing.export.omit_held(seq - SEQ_HELD);
+            return Ok(());
+        }
+        let count_before = outgoing.in_flight.len();
+        while let Some((_, sent_at)) = outgoing.in_flight.pop_front_if(|(it, _)| it.seq <= seq) {
+            outgoing.sent_count = outgoing.sent_count.saturating_sub(1);
+            outgoing.window.on_acknowledged(now.since(sent_at));
+        }
+        if outgoing.in_flight.len() == count_before
+            && let Some(chunk) = outgoing.missed(seq)
+        {
+            out.push(LaneOutput::Node(NodeIn::SnapshotChunk { to, chunk }));
+        }
+        self.fill_window(now, to, out)
+    }
+
+    pub(super) fn resend(
+        &mut self,
+        now: Instant,
+        to: MemberId,
+        out: &mut Vec<LaneOutput>,
+    ) -> Result<(), Fatal> {
+        let has_damaged_records = self.has_damaged_records();
+        let Some(outgoing) = self.outgoing.get_mut(&to) else {
+            return Ok(());
+        };
+        if outgoing.is_suspended && !has_damaged_records {
+            let term = outgoing.term;
+            return self.open_export(now, to, term, out);
+        }
+        if let Some(last) = outgoing.last.as_ref().filter(|_| outgoing.in_flight.is_empty()) {
+            out.push(LaneOutput::Node(NodeIn::SnapshotChunk { to, chunk: last.clone() }));
+        }
+        // Resend one chunk until there is a response, because the link may only be congested.
+        (outgoing.sent_count, outgoing.window.count) = (0, 1);
+        self.fill_window(now, to, out)
+    }
+}

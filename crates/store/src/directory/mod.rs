@@ -1,0 +1,8 @@
+//! The small files of a data directory, and file operations that the journal and table share.
+
+pub(crate) mod detached;
+pub(crate) mod identity;
+pub(crate) mod install;
+pub(crate) mod peers;
+pub(crate) mod small_file;
+pub(crate) mod unreadable;

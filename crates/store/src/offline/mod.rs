@@ -1,0 +1,7 @@
+//! Operations on a data directory that no server is using.
+
+pub(crate) mod dump;
+pub(crate) mod new_cluster;
+pub(crate) mod remains;
+pub(crate) mod restore;
+pub(crate) mod salvage;

@@ -1,0 +1,85 @@
+//! Creates a data directory whose table is pre-populated with rows, for a restore.
+//!
+//! Invariant: the directory is valid only once its identity file exists, which is written last.
+//! [`crate::format`] and [`crate::open`] reject a partly restored directory. They recognize it by
+//! an empty marker file, which is created before the first row and removed after the identity is
+//! written.
+
+use kvraft_base::{Disk, HardState, Position, TableOp};
+
+use crate::{
+    directory::identity::{Identity, prepare, write_identity},
+    error::{OpenError, TableError, found},
+    journal,
+    options::Options,
+    table::{TABLE_TEMP_PATH, TableBuilder},
+};
+
+/// Name of the restore marker file.
+pub const RESTORE_MARKER_PATH: &str = "restore";
+
+/// The directory at the root of a new ext4 volume, which belongs to root. A volume that holds
+/// nothing else counts as empty.
+pub const LOST_AND_FOUND: &str = "lost+found";
+
+/// A data directory that is being restored.
+#[derive(Debug)]
+pub struct RestoreWriter {
+    disk: Box<dyn Disk>,
+    fill: TableBuilder,
+}
+
+impl RestoreWriter {
+    /// Starts a restore into a directory without data. The marker file may already exist.
+    ///
+    /// # Errors
+    /// The same as [`crate::format`].
+    pub fn begin(disk: &dyn Disk) -> Result<Self, OpenError> {
+        if disk.list("")?.iter().any(|name| name != RESTORE_MARKER_PATH && name != LOST_AND_FOUND) {
+            prepare(disk)?;
+        }
+        disk.create(RESTORE_MARKER_PATH)?.sync()?;
+        disk.sync_dir("")?;
+        disk.create_dir(journal::DIR)?;
+        disk.sync_dir("")?;
+        let mut fill = TableBuilder::begin(disk, TABLE_TEMP_PATH, &Options::default())?;
+        // Record segments can be used, because restored data always has the newest cluster version.
+        fill.enable_segments()?;
+        Ok(Self { disk: disk.handle(), fill })
+    }
+
+    /// Adds a row. Any order works, but key order is fastest.
+    ///
+    /// # Errors
+    /// [`TableError::Damage`] when the disk fails.
+    pub fn add(&mut self, row: TableOp) -> Result<(), TableError> {
+        self.fill.add(row)
+    }
+
+    /// Completes the data directory for `identity`, with a log that begins after `position`. The
+    /// rows must record that same position.
+    ///
+    /// # Errors
+    /// Disk failures.
+    pub fn finish(self, identity: &Identity, position: Position) -> Result<(), OpenError> {
+        let Self { disk, fill } = self;
+        let (term, commit) = (position.term, position.index);
+        let hard_state = HardState { term, vote: None, commit };
+        journal::create_first(&*disk, identity, position, hard_state)?;
+        fill.finish(position)?;
+        write_identity(&*disk, identity)?;
+        disk.remove(RESTORE_MARKER_PATH)?;
+        Ok(disk.sync_dir("")?)
+    }
+}
+
+/// Rejects a directory whose restore did not finish.
+///
+/// # Errors
+/// [`OpenError::Unfinished`], and disk failures.
+pub fn refuse_unfinished(disk: &dyn Disk) -> Result<(), OpenError> {
+    match found(disk.open(RESTORE_MARKER_PATH))? {
+        Some(_) => Err(OpenError::Unfinished { path: RESTORE_MARKER_PATH.into() }),
+        None => Ok(()),
+    }
+}

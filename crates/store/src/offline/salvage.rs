@@ -1,0 +1,70 @@
+//! Opens what is readable of a damaged data directory.
+
+use kvraft_base::{Disk, Entry, Index, Position};
+
+use crate::{
+    directory::identity::{Identity, read_identity},
+    error::OpenError,
+    journal::{self, Journal},
+    options::Options,
+    table::SalvagedTable,
+};
+
+/// The readable parts of a data directory.
+#[derive(Debug)]
+pub struct Salvaged {
+    /// The member and cluster that own the directory, or `None` if the identity file is unreadable.
+    pub identity: Option<Identity>,
+    /// The intact rows of the table. It is empty if `entries` is the whole log.
+    pub table: SalvagedTable,
+    /// The entries that follow the table's state.
+    pub entries: Vec<Entry>,
+    /// The reason why entries that this server acknowledged may be missing from `entries`.
+    pub log_problem: Option<String>,
+}
+
+/// Opens a stopped server's directory for salvage. Only the journal's usual recovery writes to it.
+///
+/// # Errors
+/// If the directory cannot be listed, a file cannot be opened, or the table has an unknown format.
+pub fn salvage(disk: &dyn Disk) -> Result<Salvaged, OpenError> {
+    let table = SalvagedTable::open_newest(disk)?;
+    let identity = read_identity(disk);
+    let applied = table.applied();
+    let log = identity.clone().and_then(|identity| read_log(disk, &identity, applied));
+    let (entries, log_problem) = log.unwrap_or_else(|error| (Vec::new(), Some(error.to_string())));
+    let is_whole_log = entries.first().is_some_and(|first| first.index == Index(1));
+    let table = if is_whole_log { SalvagedTable::default() } else { table };
+    Ok(Salvaged { identity: identity.ok(), table, entries, log_problem })
+}
+
+/// Reads the entries after `applied`, or the whole log if it still has the first entry.
+fn read_log(
+    disk: &dyn Disk,
+    identity: &Identity,
+    applied: Option<Position>,
+) -> Result<(Vec<Entry>, Option<String>), OpenError> {
+    let options = Options { accepts_lost_end: true, ..Options::default() };
+    let covered = applied.unwrap_or_default().index;
+    let journal = journal::recover(disk, identity, &options, covered, &mut Vec::new())?;
+    let (released, last) = (journal.released(), journal.last());
+    let is_whole_log = released.index == Index::ZERO && last.index >= covered;
+    let base = if is_whole_log { Some(released) } else { applied };
+    let entries = base.map(|base| entries_after(&journal, base)).transpose()?.flatten();
+    let problem = if entries.is_none() {
+        Some(format!("its entries from {released} to {last} do not continue the table"))
+    } else if journal.has_lost_end() || last.index < journal.attested() {
+        Some(format!("it is damaged after {last}"))
+    } else {
+        None
+    };
+    Ok((entries.unwrap_or_default(), problem))
+}
+
+fn entries_after(journal: &Journal, base: Position) -> Result<Option<Vec<Entry>>, OpenError> {
+    if base == journal.last() {
+        return Ok(Some(Vec::new()));
+    }
+    let entries = journal.read(base, base.index.next(), journal.last().index, usize::MAX);
+    entries.map_err(OpenError::of_journal)
+}

@@ -1,0 +1,138 @@
+//! Replaces a damaged table with an empty one, to be refilled from the journal or from a peer.
+//!
+//! Damage found while serving is immediately recorded in a marker file, because opening the table
+//! may not detect it again. For example, a lost row goes unnoticed once nothing refers to it.
+//!
+//! Invariants:
+//! - the journal and the hard state are not modified, so votes and acknowledgements remain valid;
+//! - the old file and its segments are renamed, never removed, and one such table is kept;
+//! - a rebuild can be interrupted at any point and repeated.
+
+use kvraft_base::{Damage, Disk, DiskError, DiskErrorKind, Index};
+
+use crate::{
+    directory::{identity::read_identity, unreadable::read_around},
+    error::{OpenError, TableError, found},
+    journal,
+    options::Options,
+    recovery::{open::Note, sole_voter::is_sole_voter},
+    table::{TABLE_PATH, Table, create, create_over, records::files, resume::remove_partial},
+};
+
+/// Name of the marker file, which contains a description of the damage.
+pub(crate) const REBUILD_PATH: &str = "table.rebuild";
+pub(crate) const DAMAGED_TABLE_PATH: &str = "table.damaged";
+/// The maximum bytes read from the marker file `table.rebuild`, in case that file is itself
+/// damaged.
+const TEXT_BYTES_MAX: u64 = 1024;
+
+/// Returns the damage recorded in the marker, if there is one.
+pub(crate) fn marked_damage(disk: &dyn Disk) -> Result<Option<Damage>, DiskError> {
+    let Some(file) = found(disk.open(REBUILD_PATH))? else { return Ok(None) };
+    let size = usize::try_from(file.size()?.min(TEXT_BYTES_MAX)).expect("the size is bounded");
+    let text = read_around(&*file, 0, size)?.bytes;
+    let text = String::from_utf8_lossy(&text);
+    // A crash or a full disk can leave the marker without its text.
+    let detail = match text.trim_end_matches(['\0', '\n']) {
+        "" => "damage detected at runtime; the previous process logged the cause".into(),
+        cause => format!("damage detected at runtime: {cause}"),
+    };
+    Ok(Some(Damage::Lost { what: TABLE_PATH.into(), detail }))
+}
+
+/// Writes the marker, unless one exists.
+pub(crate) fn mark_damaged(disk: &dyn Disk, damage: &Damage) -> Result<(), DiskError> {
+    if found(disk.open(REBUILD_PATH))?.is_some() {
+        return Ok(()); // Keep the first report.
+    }
+    let file = disk.create(REBUILD_PATH)?;
+    file.write_at(0, format!("{damage}\n").as_bytes())?;
+    file.sync()?;
+    disk.sync_dir("")
+}
+
+fn remove_marker(disk: &dyn Disk) -> Result<(), DiskError> {
+    disk.remove(REBUILD_PATH)?;
+    disk.sync_dir("")
+}
+
+/// Moves the table aside and creates an empty one, so that the directory can be opened again. The
+/// table, its readers and the journal must have been dropped.
+///
+/// If the journal holds the log from its first entry, replaying it refills the table. Otherwise a
+/// peer must send a snapshot.
+///
+/// # Errors
+/// [`OpenError::TableLost`] when neither is possible, in which case nothing is changed. Also disk
+/// failures.
+pub fn rebuild(
+    disk: &dyn Disk,
+    options: &Options,
+    damage: &Damage,
+) -> Result<Vec<Note>, OpenError> {
+    let identity = read_identity(disk)?;
+    let mut notes = Vec::new();
+    // A partly damaged table may still provide the members and its applied index. Given that index,
+    // recovery accepts a journal that lacks the entries up to it.
+    let (released, is_lost) = with_table(disk, options, |table| {
+        let covered = table.map_or(Index::ZERO, |table| table.applied().index);
+        let journal = journal::recover(disk, &identity, options, covered, &mut notes)?;
+        let released = journal.released();
+        let is_lost = released.index > Index::ZERO && is_sole_voter(&identity, &journal, table);
+        Ok::<_, OpenError>((released, is_lost))
+    })??;
+    if is_lost {
+        let detail = damage.to_string();
+        return Err(OpenError::TableLost { path: TABLE_PATH.into(), detail, released });
+    }
+    // Remove any partly received snapshot (`table.part`) first, because its segments would be
+    // renamed along with the damaged table's.
+    remove_partial(disk)?;
+    let begun = marked_damage(disk)?.is_some();
+    if begun && is_empty(disk, options)? {
+        // Either an interrupted rebuild created this empty table, or the empty table is itself
+        // damaged. The cases are indistinguishable, so recreate it without overwriting
+        // `table.damaged`.
+        create(disk)?;
+        files::set_aside(disk)?;
+        remove_marker(disk)?;
+        return Ok(notes);
+    }
+    mark_damaged(disk, damage)?;
+    files::remove_set_aside(disk)?;
+    create_over(disk, DAMAGED_TABLE_PATH)?;
+    files::set_aside(disk)?;
+    remove_marker(disk)?;
+    let detail = damage.to_string();
+    notes.push(Note::TableSetAside { path: DAMAGED_TABLE_PATH.into(), detail, released });
+    Ok(notes)
+}
+
+/// Whether an earlier attempt already created the empty table.
+fn is_empty(disk: &dyn Disk, options: &Options) -> Result<bool, OpenError> {
+    let is_empty =
+        |table: Option<&Table>| table.is_some_and(|it| it.applied().index == Index::ZERO);
+    Ok(with_table(disk, options, is_empty)? && disk.open(DAMAGED_TABLE_PATH).is_ok())
+}
+
+/// Calls `with_table` with the table, or with `None` if it is missing, corrupt or unreadable. Any
+/// other disk failure is fatal, because a process must not sync again after a failed sync.
+fn with_table<T>(
+    disk: &dyn Disk,
+    options: &Options,
+    with_table: impl FnOnce(Option<&Table>) -> T,
+) -> Result<T, OpenError> {
+    let is_lost =
+        |error: &DiskError| error.kind == DiskErrorKind::NotFound || error.is_read_failure();
+    let table = match Table::open(disk, options) {
+        Ok(table) => Some(table),
+        Err(TableError::Damage(Damage::Lost { .. })) => None,
+        Err(TableError::Damage(Damage::Disk(error))) if is_lost(&error) => None,
+        Err(error) => return Err(error.into()),
+    };
+    let seen = with_table(table.as_ref());
+    match table.map_or(Ok(()), Table::close) {
+        Err(error) if !is_lost(&error) => Err(error.into()),
+        Ok(()) | Err(_) => Ok(seen),
+    }
+}
