@@ -2,115 +2,49 @@
 //!
 //! One call of [`Node::step`] processes all pending inputs, so batching and group commit are the
 //! default. It cannot fail and never blocks.
+//!
+//! [`Node`] consists of parts that own their state, and [`routing`] passes each event to them. A
+//! part receives the shared [`Context`], and any other part that it needs, as arguments.
 
-use std::{collections::BTreeSet, time::Duration};
-
-use bytes::Bytes;
-use kvraft_base::{Entry, EntryKind, Index, Instant, MemberId, Members, Position, Term, Ticket};
-use kvraft_kv::{Command, Kv, Origin, Request, RequestLimits, Versions};
-use kvraft_raft::{Input, Output, Raft, Refusal, SnapshotRequest, Status};
-use kvraft_store::{RetentionBounds, TableReader};
-
-use crate::{
-    lanes::node::{
-        forwards::Forwards,
-        outgoing_snapshots::{OutgoingSnapshots, Pace},
-        pending::{ParkedRequest, PendingRequests},
-        ticket::Proposer,
-    },
-    messages::{
-        ConnectionKind, Frame, JournalIn, LaneOutput, MachineIn, NodeIn, Now, SEQ_INSTALLED,
-        TableIn, send, send_messages,
-    },
-};
-
-use deletions::DeletionLimits;
-use disk_space::DiskSpace;
-use greetings::Greetings;
-use health::ClusterHealth;
-use leases::LeaseTimers;
-use limits::LimitReports;
-use members::MembershipState;
-use placement::Placement;
-use serde::{Deserialize, Serialize};
-pub use stall::Stall;
-use stall::StallDetector;
-use version::VersionRounds;
-
+mod admission;
+mod checkpoints;
 mod clients;
+mod context;
 mod deletions;
 mod disk_space;
+mod exports;
 mod forwards;
 mod greetings;
 mod health;
 mod image;
+mod imports;
 mod integrity;
 mod leases;
 mod limits;
 mod lost_forwards;
 mod members;
+mod options;
 mod outgoing_snapshots;
 mod pending;
 mod placement;
-mod snapshots;
+mod routing;
 mod stall;
 pub(crate) mod ticket;
 mod version;
 
-/// Limits and intervals of the node.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct NodeOptions {
-    /// The maximum number of pending requests from this server's clients. More are rejected as
-    /// busy.
-    pub waiting_count_max: usize,
-    /// The maximum number of committed but unapplied entries. Above it, new commands are rejected
-    /// as busy.
-    pub unapplied_count_max: u64,
-    /// The number of entries retained before the checkpoint, so that a slightly lagging follower
-    /// needs no snapshot. See [`kvraft_store::LAGGING_RETENTION_FACTOR`] for the exception.
-    pub retain_count: u64,
-    /// The free space, in bytes, below which the disk is nearly full and commands that may write a
-    /// value are rejected. 0 disables the check.
-    pub reserve_size_bytes: u64,
-    /// The maximum time after its arrival that a request waits for a leader before it is rejected.
-    /// It is shorter than the client's timeout, so that the client learns that the request had no
-    /// effect.
-    pub parked_time_max: Duration,
-    /// The snapshot send rate for all followers combined, in bytes per second. At least 1.
-    pub snapshot_rate: u64,
-    /// The maximum clock drift, in parts per million. Leases are extended by twice this amount.
-    pub clock_drift_ppm_max: u32,
-    /// The interval at which a leader that supports a newer cluster version queries the members'
-    /// supported versions.
-    pub version_interval: Duration,
-    /// Whether a server that is the only initial member and has an empty disk waits briefly before
-    /// it starts a cluster. If it ran before, members that were added then can report that its disk
-    /// was replaced. Waiting is pointless if no peer can connect.
-    pub lone_founder_waits: bool,
-    /// Whether this server rejoins automatically if it has lost its disk. It then founds a cluster
-    /// only together with all other initial members.
-    pub auto_rejoin: bool,
-    /// The configured request limits. The cluster uses the highest of all members.
-    pub request_limits: RequestLimits,
-}
+use std::collections::BTreeSet;
 
-impl Default for NodeOptions {
-    fn default() -> Self {
-        Self {
-            waiting_count_max: 65_536,
-            unapplied_count_max: 5_000,
-            retain_count: 10_000,
-            reserve_size_bytes: kvraft_store::Options::default().reserve_size_bytes,
-            parked_time_max: Duration::from_secs(5),
-            snapshot_rate: 64 << 20,
-            clock_drift_ppm_max: 500,
-            version_interval: Duration::from_secs(2),
-            lone_founder_waits: false,
-            auto_rejoin: false,
-            request_limits: RequestLimits::DEFAULT,
-        }
-    }
-}
+use kvraft_base::{Instant, LeaseId, MemberId, Members, Position};
+use kvraft_kv::{DiskDemand, LeaseTime, Redaction, RequestLimits, Versions};
+use kvraft_raft::{Output, Raft, Status};
+use kvraft_store::Directories;
+
+use self::{
+    admission::Admission, checkpoints::Checkpoints, clients::Clients, context::Context,
+    disk_space::TableStatus, exports::Exports, greetings::Greetings, imports::Imports,
+    leases::LeaseTimers, members::MembershipState, placement::Placement,
+};
+pub use self::{options::NodeOptions, stall::Stall};
 
 /// Runs consensus with the peers.
 ///
@@ -118,49 +52,19 @@ impl Default for NodeOptions {
 /// - frames to peers obey Raft's own durability rules for votes and acknowledgements;
 /// - Raft is notified before a snapshot starts to replace this server's state, and its log does not
 ///   change until the table, journal and machine all reflect the snapshot.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug)]
 pub struct Node {
-    options: NodeOptions,
-    me: MemberId,
-    /// Identifies this run of the server.
-    incarnation: u64,
-    raft: Raft,
-    bootstrap: Members,
+    cx: Context,
     /// A reused buffer for Raft's output. Empty between calls of `step`.
-    #[serde(skip)]
     output: Output,
-    pending: PendingRequests,
-    /// Requests that peers forwarded to this server.
-    forwards: Forwards,
-    /// The total number of forwarding attempts by this server.
-    attempt_count: u64,
-    /// The leader and term at the end of the last call of `step`.
-    led_by: (Option<MemberId>, Term),
-    /// Known peers (members or the leader) whose connection is closed. No request is forwarded to
-    /// them, because it would be lost and its client would wait needlessly.
-    unreachable: BTreeSet<MemberId>,
-    parked_retry_at: Instant,
-    membership_state: MembershipState,
-    version_rounds: VersionRounds,
-    limit_reports: LimitReports,
-    lease_timers: LeaseTimers,
+    clients: Clients,
+    admission: Admission,
+    membership: MembershipState,
+    leases: LeaseTimers,
     greetings: Greetings,
-    outgoing_snapshots: OutgoingSnapshots,
-    pace: Pace,
-    /// The sender's term and the position of the snapshot that the table lane may be receiving.
-    importing: Option<(Term, Position)>,
-    /// The snapshot that is replacing this server's state right now.
-    installing: Option<Position>,
-    /// The table and state of an installed snapshot, held until they are passed to `MachineLane`.
-    #[serde(skip)]
-    installed: Option<(TableReader, Box<Kv>)>,
-    /// The positions of the newest checkpoint and the one before it.
-    checkpoint: Position,
-    checkpoint_previous: Position,
-    disk_space: DiskSpace,
-    deletion_limits: DeletionLimits,
-    stalls: StallDetector,
-    health: ClusterHealth,
+    exports: Exports,
+    imports: Imports,
+    checkpoints: Checkpoints,
     placement: Placement,
     /// The number of undecodable frames since the server started. Exposed in metrics.
     frames_refused: u64,
@@ -180,61 +84,72 @@ impl Node {
         (versions, version): (Versions, u32),
     ) -> Self {
         Self {
-            options,
-            me: raft.status().id,
-            incarnation,
-            led_by: (raft.leader(), raft.hard_state().term),
-            raft,
-            bootstrap,
+            cx: Context::new(options, incarnation, raft, bootstrap),
             output: Output::default(),
-            pending: PendingRequests::default(),
-            forwards: Forwards::new(),
-            attempt_count: 0,
-            unreachable: BTreeSet::new(),
-            parked_retry_at: Instant::ZERO,
-            membership_state: MembershipState::default(),
-            version_rounds: VersionRounds::new(versions, options.version_interval, version),
-            limit_reports: LimitReports::new(version),
-            lease_timers: LeaseTimers::new(options.clock_drift_ppm_max),
+            clients: Clients::new(),
+            admission: Admission::new(&options, versions, version),
+            membership: MembershipState::default(),
+            leases: LeaseTimers::new(options.clock_drift_ppm_max),
             greetings: Greetings::default(),
-            outgoing_snapshots: OutgoingSnapshots::default(),
-            pace: Pace::new(options.snapshot_rate),
-            importing: None,
-            installing: None,
-            installed: None,
-            checkpoint,
-            checkpoint_previous: Position::ZERO,
-            disk_space: DiskSpace::new(options.reserve_size_bytes),
-            deletion_limits: DeletionLimits::default(),
-            stalls: StallDetector::default(),
-            health: ClusterHealth::default(),
+            exports: Exports::new(options.snapshot_rate),
+            imports: Imports::default(),
+            checkpoints: Checkpoints::new(checkpoint),
             placement: Placement::default(),
             frames_refused: 0,
         }
     }
 
+    /// Enables greetings. `directory` is this server's directory id, and `met` holds the persisted
+    /// ids of its peers. `is_new` means that the server has no record of any vote or
+    /// acknowledgement.
+    pub fn introduce(
+        &mut self,
+        now: Instant,
+        directory: u64,
+        met: Directories,
+        founding: u64,
+        is_new: bool,
+    ) {
+        self.greetings.introduce(&mut self.cx, now, directory, met, founding, is_new);
+    }
+
+    /// Loads the limits of the initial state.
+    pub(crate) fn init_limits(&mut self, limits: RequestLimits) {
+        self.admission.limits.on_applied(limits);
+    }
+
+    /// Loads the leases of the initial state.
+    pub(crate) fn init_leases(&mut self, leases: impl IntoIterator<Item = (LeaseId, LeaseTime)>) {
+        self.leases.load(leases);
+    }
+
+    /// Sets the measurements before the first call of `step`. `free_bytes` is `None` if unknown.
+    pub(crate) fn init_disk_space(&mut self, free_bytes: Option<u64>, demand: DiskDemand) {
+        self.admission.disk.on_demand(demand);
+        self.admission.disk.on_measured(free_bytes.unwrap_or(u64::MAX));
+    }
+
+    /// Sets the table's status before the first call of `step`.
+    pub(crate) fn init_table_status(&mut self, is_over_quota: bool, has_room: bool) {
+        *self.admission.disk.table_mut() = TableStatus { is_over_quota, has_room };
+    }
+
     /// Role, term, leader, positions and progress of peers.
     #[must_use]
     pub fn status(&self) -> Status {
-        self.raft.status()
+        self.cx.raft.status()
     }
 
     /// The consensus core, for checkers.
     #[must_use]
     pub fn raft(&self) -> &Raft {
-        &self.raft
+        &self.cx.raft
     }
 
     /// Members whose connection the transport has reported as closed. For checkers.
     #[must_use]
     pub fn unreachable(&self) -> &BTreeSet<MemberId> {
-        &self.unreachable
-    }
-
-    /// Requests of this server's clients that are waiting for an outcome here.
-    #[must_use]
-    pub fn waiting_count(&self) -> usize {
-        self.pending.count() + self.membership_state.count()
+        &self.cx.unreachable
     }
 
     /// Frames from peers that could not be decoded.
@@ -243,353 +158,113 @@ impl Node {
         self.frames_refused
     }
 
-    /// The time at which the node must be stepped even without input.
+    /// Returns the request limits that this member is configured with.
     #[must_use]
-    pub fn deadline(&self) -> Instant {
-        let parked = if self.pending.has_parked() { self.parked_retry_at } else { Instant::NEVER };
-        let parked = parked.min(self.pending.lost_forward_deadline());
-        let removed = self.membership_state.removal_deadline(self.is_leading());
-        let snapshots = self.outgoing_snapshots.deadline().min(self.pace.deadline());
-        let others = self.version_rounds.deadline().min(self.disk_space.deadline());
-        let others = others.min(self.lease_deadline()).min(self.health.deadline());
-        let greetings = self.greetings.deadline();
-        self.raft.deadline().min(parked).min(snapshots).min(removed).min(others).min(greetings)
+    pub fn configured_limits(&self) -> RequestLimits {
+        self.cx.options.request_limits
     }
 
-    /// Processes all inputs in `inbox` as one batch. Messages are handled before timers.
-    pub fn step(&mut self, now: Now, inbox: &mut Vec<NodeIn>, out: &mut Vec<LaneOutput>) {
-        for input in inbox.drain(..) {
-            self.stalls.observe(&input);
-            self.handle(now, input, out);
-        }
-        self.tick_health(now.instant, out);
-        self.tick_placement(now.instant, out);
-        self.pending.end_lost_forwards(now.instant, out);
-        self.retry_parked(now, out);
-        self.tick_snapshots(now.instant, out);
-        self.tick_version(now, out);
-        self.tick_limits(now, out);
-        self.tick_leases(now, out);
-        self.tick_greetings(now.instant, out);
-        let mut output = std::mem::take(&mut self.output);
-        self.raft.finish(now.instant, &mut output);
-        self.emit(now, &mut output, out);
-        self.output = output;
-        self.clamp_deletion_barrier();
-        self.drop_unwanted_import(out);
-        self.release(now.instant, out);
-        self.stop_if_removed(now.instant, out);
+    /// Whether this server leads and has applied an entry of its own term. It has then applied all
+    /// earlier entries, so it has the cluster's founding id if there is one.
+    #[must_use]
+    pub fn is_current_leader(&self) -> bool {
+        self.cx.is_leading() && self.cx.raft.has_applied_in_term()
     }
 
-    fn on_cancel(&mut self, ticket: Ticket, out: &mut Vec<LaneOutput>) {
-        if !self.pending.cancel(ticket) && !self.membership_state.cancel(ticket) {
-            out.push(LaneOutput::Machine(MachineIn::Cancel(ticket)));
-        }
+    /// Requests of this server's clients that are waiting for an outcome here.
+    #[must_use]
+    pub fn waiting_count(&self) -> usize {
+        self.clients.count() + self.membership.count()
     }
 
-    fn handle(&mut self, now: Now, input: NodeIn, out: &mut Vec<LaneOutput>) {
-        let instant = now.instant;
-        match input {
-            NodeIn::Client { ticket, request } => self.on_client(now, ticket, request, out),
-            NodeIn::Cancel(ticket) => self.on_cancel(ticket, out),
-            NodeIn::Frame { from, frame } => self.on_frame(now, from, frame, out),
-            NodeIn::Undelivered { to, frame, reason } => {
-                self.on_undelivered(to, frame, reason, out);
-            }
-            NodeIn::Connected(peer) => {
-                self.unreachable.remove(&peer);
-                self.outgoing_snapshots.on_connected(peer, instant);
-                self.raft.step(instant, Input::Connected { peer });
-                self.on_peer_reached(instant, peer, out);
-            }
-            NodeIn::Disconnected(peer) => self.on_disconnected(instant, peer, out),
-            NodeIn::LeaderSuspected => self.raft.step(instant, Input::LeaderSuspected),
-            NodeIn::Durable(write) => self.raft.step(instant, Input::Durable { write }),
-            NodeIn::Fetched { id, entries } => {
-                self.raft.step(instant, Input::Fetched { id, entries });
-            }
-            NodeIn::Released(position) => {
-                self.on_disk_space_sampled(instant, out);
-                // During a snapshot install, the journal may already have been reset to a position
-                // beyond Raft's log.
-                if self.installing.is_none() {
-                    self.raft.step(instant, Input::Released { position });
-                }
-            }
-            NodeIn::Applied { index, answered } => {
-                self.pending.on_applied(index, &answered);
-                self.on_leases_applied(instant, index, out);
-                self.raft.step(instant, Input::Applied { index });
-            }
-            NodeIn::Room(left) => self.disk_space.on_measured(left),
-            NodeIn::Demand(demand) => self.disk_space.on_demand(demand),
-            NodeIn::OverQuota(is_over) => self.disk_space.table_mut().is_over_quota = is_over,
-            NodeIn::TableRoom(has_room) => self.disk_space.table_mut().has_room = has_room,
-            NodeIn::Leases { all, leases } => self.on_leases(instant, all, leases, out),
-            NodeIn::Version { version, founding } => {
-                self.version_rounds.on_version(version);
-                self.limit_reports.on_version(version);
-                self.greetings.on_founding(founding);
-            }
-            NodeIn::Limits(limits) => self.on_limits(limits),
-            NodeIn::Diverged(member) => self.on_diverged(now, member),
-            NodeIn::Remembered(met) => self.on_remembered(met, out),
-            NodeIn::CheckpointStarted { index, size_bytes } => {
-                self.stalls.on_checkpoint_started(index, size_bytes);
-            }
-            NodeIn::Checkpointed(position) => self.on_checkpointed(position),
-            NodeIn::SnapshotChunk { to, chunk } => self.pace.push(to, chunk),
-            NodeIn::ExportOpened { to, position } => {
-                self.outgoing_snapshots.on_opened(to, position)
-            }
-            NodeIn::ImportTaken { from, position, seq } => {
-                send(from, ConnectionKind::Control, &Frame::SnapshotTaken { position, seq }, out);
-            }
-            NodeIn::ImportUnknown { from, position } => {
-                send(from, ConnectionKind::Control, &Frame::SnapshotUnknown { position }, out);
-            }
-            NodeIn::ImportReady { from, term, position } => {
-                self.on_import_ready(instant, from, term, position, out);
-            }
-            NodeIn::InstallRefused(position) => self.on_install_refused(instant, position),
-            NodeIn::Installed { position, reader, kv } => {
-                self.on_table_installed(position, reader, kv, out);
-            }
-            NodeIn::ResetDone(position) => self.on_reset_done(position, out),
-            NodeIn::Reloaded { position, members } => self.on_reloaded(now, position, members, out),
-        }
+    /// This server's founding id and the directory ids that it has recorded for its peers, for
+    /// [`PeerIdentity::new`](crate::PeerIdentity::new).
+    #[must_use]
+    pub fn lineage(&self) -> (u64, &Directories) {
+        self.greetings.lineage()
     }
 
-    /// Handles the replacement of the table by a snapshot. If the log is kept, the machine reloads
-    /// immediately. Otherwise the journal is reset first.
-    fn on_table_installed(
-        &mut self,
-        position: Position,
-        reader: TableReader,
-        kv: Box<Kv>,
-        out: &mut Vec<LaneOutput>,
-    ) {
-        assert_eq!(self.installing, Some(position), "the table installs only on request");
-        if self.raft.keeps_log(position) {
-            out.push(LaneOutput::Machine(MachineIn::Reload { reader, kv }));
-            return;
-        }
-        let members = kv.members().or_else(|| self.founding_members()).cloned();
-        self.installed = Some((reader, kv));
-        out.push(LaneOutput::Journal(JournalIn::Reset { position, members }));
+    /// Whether a snapshot is being sent to a follower, which pins an old view of the table.
+    #[must_use]
+    pub fn is_sending_snapshots(&self) -> bool {
+        self.exports.is_active()
     }
 
-    /// See [`kvraft_store::Identity::founding_members`].
-    fn founding_members(&self) -> Option<&Members> {
-        Some(&self.bootstrap).filter(|members| members.is_voter(self.me))
+    /// The reason why this server makes no progress, as of the last call of `step`.
+    #[must_use]
+    pub fn stall(&self) -> Option<Stall> {
+        self.admission.stalls.current()
     }
 
-    // Peers.
-
-    fn on_frame(&mut self, now: Now, from: MemberId, frame: Bytes, out: &mut Vec<LaneOutput>) {
-        let Ok(frame) = Frame::decode(frame) else {
-            self.frames_refused += 1;
-            return;
-        };
-        if let Frame::DiskIdentity(greeting) = &frame {
-            return self.on_greeting(now.instant, from, greeting, out);
-        }
-        if self.greetings.is_stranger(from) {
-            self.frames_refused += 1;
-            return;
-        }
-        match frame {
-            Frame::DiskIdentity(_) => unreachable!("greetings are handled above"),
-            Frame::Raft(messages) => {
-                for message in messages {
-                    if self.disk_space.drops(&message) {
-                        continue; // Treat the message as lost.
-                    }
-                    if message.from == from {
-                        self.greetings.on_message(&message);
-                        self.raft.step(now.instant, Input::Receive(message));
-                    } else {
-                        self.frames_refused += 1;
-                    }
-                }
-            }
-            Frame::Forward { .. }
-            | Frame::ForwardChange { .. }
-            | Frame::ForwardLease { .. }
-            | Frame::ChangeDone { .. }
-            | Frame::LeaseResponse { .. }
-            | Frame::ForwardRefused { .. }
-            | Frame::ForwardLost { .. } => self.on_forward_frame(now, from, frame, out),
-            Frame::VersionsWanted { round } => self.on_versions_wanted(from, round, out),
-            Frame::Versions { round, versions } => self.on_versions(from, round, versions),
-            Frame::Limits(limits) => self.on_limits_reported(from, limits),
-            Frame::Room { refuses_growth } => {
-                self.on_peer_room(now.instant, from, refuses_growth);
-            }
-            Frame::DeletionLimit(limit) => self.on_deletion_limit(now.instant, from, limit),
-            Frame::Health(health) => self.on_peer_health(now.instant, from, health),
-            Frame::Integrity(message) => self.on_integrity(from, message, out),
-            Frame::Priority { priority, is_ready } => {
-                self.on_priority(now.instant, from, (priority, is_ready), out);
-            }
-            Frame::SnapshotChunk(chunk) => self.on_chunk(now, from, chunk, out),
-            Frame::SnapshotTaken { position, seq: SEQ_INSTALLED } => {
-                self.outgoing_snapshots.on_installed(from, position);
-            }
-            Frame::SnapshotTaken { position, seq } => {
-                self.outgoing_snapshots.on_taken(from, position, seq, now.instant);
-                out.push(LaneOutput::Table(TableIn::ExportTaken { to: from, position, seq }));
-            }
-            Frame::SnapshotUnknown { position } => {
-                // Restart only as the leader. A deposed leader would otherwise send the snapshot
-                // with the new leader's term.
-                if self.is_leading() && self.outgoing_snapshots.restart(from, position, now.instant)
-                {
-                    let term = self.raft.hard_state().term;
-                    self.pace.forget(from);
-                    out.push(LaneOutput::Table(TableIn::ExportClose { to: from }));
-                    self.request_export(from, term, out);
-                }
-            }
-        }
+    /// Whether this server is stalled and its clients should move to another server. The node then
+    /// rejects writes and linearizable reads, and the server must end all client streams.
+    #[must_use]
+    pub fn is_stepping_aside(&self) -> bool {
+        self.admission.health.is_stepping_aside(&self.cx, self.stall())
     }
 
-    /// Proposes a command that no client waits for.
-    fn propose_as_leader(&mut self, now: Now, proposer: Proposer, request: Request) {
-        let payload = Command::new(Origin::default(), now.wall_ms, request).encode();
-        let payload = self.limit_deletion(payload).expect("no lease expires while deletions wait");
-        let (ticket, kind) = (proposer.ticket(), EntryKind::Command);
-        self.raft.step(now.instant, Input::Propose { ticket, kind, payload });
+    /// Whether this server's disk is nearly full.
+    #[must_use]
+    pub fn is_disk_scarce(&self) -> bool {
+        self.admission.disk.is_scarce()
     }
 
-    // Raft's output.
-
-    fn emit(&mut self, now: Now, output: &mut Output, out: &mut Vec<LaneOutput>) {
-        // Emit the journal write first, so that no output that depends on it can overtake it.
-        if let Some(write) = output.write.take() {
-            let size_bytes = write.entries.iter().map(Entry::size_bytes).sum::<usize>();
-            self.outgoing_snapshots.on_written(size_bytes as u64);
-            out.push(LaneOutput::Journal(JournalIn::Write(write)));
-        }
-        send_messages(std::mem::take(&mut output.messages), &self.raft, out);
-        self.on_proposed(now.instant, &mut output.proposed, out);
-        if let Some(last) = output.committed.last() {
-            self.forwards.on_committed(last.index);
-            self.disk_space.on_committed(&output.committed);
-            self.pending.on_committed(&output.committed, out);
-            let entries = std::mem::take(&mut output.committed);
-            out.push(LaneOutput::Machine(MachineIn::Committed(entries)));
-        }
-        self.on_reads(now, &mut output.reads, out);
-        for (ticket, result) in output.transfers.drain(..) {
-            self.membership_state.on_transferred(ticket, result, out);
-        }
-        if let Some(membership) = output.members.take() {
-            self.on_members(now.instant, membership, out);
-            self.announce_cluster(out);
-        }
-        for fetch in output.fetches.drain(..) {
-            out.push(LaneOutput::Journal(JournalIn::Fetch(fetch)));
-        }
-        self.begin_snapshots(now.instant, &mut output.snapshots, out);
-        self.end_if_contradicted(&output.events, out);
-        out.extend(output.events.drain(..).map(LaneOutput::Event));
-        let led_by = (self.raft.leader(), self.raft.hard_state().term);
-        if self.led_by != led_by {
-            self.led_by = led_by;
-            self.on_leader_changed(now.instant, out);
-            self.announce_cluster(out);
-        }
+    /// Whether this server has too little space to accept commands that write values.
+    #[must_use]
+    pub fn is_disk_low(&self) -> bool {
+        self.admission.disk.is_low()
     }
 
-    fn on_proposed(
-        &mut self,
-        now: Instant,
-        proposed: &mut Vec<(Ticket, Result<Position, Refusal>)>,
-        out: &mut Vec<LaneOutput>,
-    ) {
-        for (ticket, result) in proposed.drain(..) {
-            match (Proposer::of(ticket), result) {
-                (Proposer::Client(_), Ok(position)) => self.pending.on_appended(ticket, position),
-                (Proposer::Client(_), Err(refusal)) => {
-                    self.on_propose_refused(ticket, refusal, out)
-                }
-                (Proposer::Forwarded(_), result) => {
-                    if let Some((remote, refusal)) = self.forwards.on_proposed(ticket, result) {
-                        clients::refuse_forward(remote, clients::refusal_for_peer(refusal), out);
-                    }
-                }
-                (Proposer::Limits, result) => self.on_limits_proposed(result.ok()),
-                (Proposer::Leases, result) => {
-                    self.lease_timers.on_entry(now, result.ok().map(|at| at.index))
-                }
-                (Proposer::Alarm, _) => {}
-                (Proposer::Version, Err(_)) => self.version_rounds.on_refused(),
-                (Proposer::Version | Proposer::LeaseConfirmation(_) | Proposer::StepDown, _) => {}
-            }
-        }
+    /// The members, including this server, whose lack of space currently causes writes to be
+    /// rejected.
+    #[must_use]
+    pub fn members_refusing_growth(&self) -> Vec<MemberId> {
+        self.admission.disk.members_refusing_growth(&self.cx, &self.admission.health)
     }
 
-    fn on_reads(
-        &mut self,
-        now: Now,
-        reads: &mut Vec<(Ticket, Result<Index, Refusal>)>,
-        out: &mut Vec<LaneOutput>,
-    ) {
-        for (ticket, result) in reads.drain(..) {
-            if let Proposer::LeaseConfirmation(_) = Proposer::of(ticket) {
-                self.on_leases_confirmed(now, ticket, result.ok(), out);
-                continue;
-            }
-            let Some((arrived, query)) = self.pending.take_read(ticket) else {
-                continue; // Cancelled in the meantime.
-            };
-            match result {
-                Ok(at) => out.push(LaneOutput::Machine(MachineIn::Query { ticket, at, query })),
-                // Reads have no side effects, so retrying is always safe.
-                Err(_) => self.pending.park(ticket, arrived, ParkedRequest::Query(query)),
-            }
-        }
+    /// Returns a copy that behaves identically, with opaque payloads zeroed. Returns `None` between
+    /// the table's replacement and the machine's reload, while the new state is in transit.
+    pub(crate) fn image(&mut self) -> Option<Self> {
+        Some(Self {
+            imports: self.imports.image()?,
+            cx: self.cx.image(),
+            output: Output::default(),
+            clients: self.clients.clone(),
+            admission: self.admission.clone(),
+            membership: self.membership.clone(),
+            leases: self.leases.clone(),
+            greetings: self.greetings.clone(),
+            exports: self.exports.image(),
+            checkpoints: self.checkpoints.clone(),
+            placement: self.placement.clone(),
+            frames_refused: self.frames_refused,
+        })
     }
 
-    fn begin_snapshots(
-        &mut self,
-        now: Instant,
-        requests: &mut Vec<SnapshotRequest>,
-        out: &mut Vec<LaneOutput>,
-    ) {
-        for request in requests.drain(..) {
-            if self.unreachable.contains(&request.to) {
-                self.outgoing_snapshots.refuse(request.to, now);
-            } else if self.outgoing_snapshots.begin(request.to, request.state_only, now) {
-                self.request_export(request.to, request.term, out);
-            }
-        }
+    /// Recomputes entry checksums before a decoded image is replayed.
+    pub(crate) fn recompute_checksums(&mut self) {
+        self.cx.raft.recompute_checksums();
     }
 
-    // Checkpoints and the journal.
-
-    fn on_checkpointed(&mut self, position: Position) {
-        if self.checkpoint.index < position.index {
-            self.checkpoint_previous = self.checkpoint;
-            self.checkpoint = position;
-        }
-    }
-
-    /// Releases journal entries up to the second-newest checkpoint, unless they are still needed.
-    fn release(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
-        if self.installing.is_some() {
-            return self.tick_disk_space(now, None, out);
-        }
-        self.release_snapshot_pins(now);
-        let is_scarce = self.is_disk_scarce();
-        // When disk space is low, do not retain log entries for followers that are catching up from
-        // a snapshot.
-        let pin = self.outgoing_snapshots.pin().filter(|_| !is_scarce);
-        let after = pin
-            .map_or(self.checkpoint_previous.index, |pin| pin.min(self.checkpoint_previous.index));
-        let retained = self.checkpoint.index.0.saturating_sub(self.options.retain_count);
-        let useful_after = if is_scarce { after } else { after.min(Index(retained)) };
-        self.tick_disk_space(now, Some(RetentionBounds { after, useful_after, is_scarce }), out);
+    /// Removes client data from an image. All fields are listed so that a new one cannot be
+    /// overlooked.
+    pub(crate) fn redact(&mut self, redaction: Redaction) {
+        let Self {
+            cx,
+            output: _,
+            clients,
+            admission: _,
+            membership: _,
+            leases: _,
+            greetings: _,
+            // Snapshot chunks are already zeroed in an image.
+            exports: _,
+            imports: _,
+            checkpoints: _,
+            placement: _,
+            frames_refused: _,
+        } = self;
+        cx.raft.replace_commands(&mut |payload| redaction.command(payload));
+        clients.redact(redaction);
     }
 }

@@ -225,7 +225,7 @@ pub fn open(disk: &dyn Disk, options: OpenOptions, now: Now) -> Result<Replica, 
     let mut node = Node::new(options.node, options.incarnation, raft, bootstrap, applied, versions);
     let (directory, founding) = (opened.identity.directory, machine.kv().founding());
     node.introduce(now.instant, directory, recovered.peers.clone(), founding, is_new);
-    node.on_limits(machine.kv().limits());
+    node.init_limits(machine.kv().limits());
     node.init_leases(machine.kv().leases());
     let reserve = options.store.reserve_size_bytes;
     let room = SpaceMonitor::new(disk, reserve);

@@ -10,21 +10,21 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use kvraft_base::{Index, Instant, MemberId, Ticket, limits};
-use kvraft_kv::Query;
+use kvraft_base::{Entry, Index, Instant, MemberId, Position, Ticket, limits};
+use kvraft_kv::{LeaseTime, Query, Redaction};
 use kvraft_raft::{CHANGES_MAX, Change, ChangeError, Input, Membership, Refusal};
+use serde::{Deserialize, Serialize};
 
-use super::Node;
-use crate::{
-    lanes::node::{
-        forwards::{Kind, Remote},
-        pending::{ForwardedTo, LeaderRequest, OriginalRequest, ParkedRequest, reply},
-        ticket::Proposer,
-    },
-    messages::{
-        Attempt, ClientRequest, ConnectionKind, Failure, ForwardRefusal, Frame, LaneOutput,
-        MachineIn, NotSent, Now, Outcome, send,
-    },
+use super::{
+    admission::Admission,
+    context::Context,
+    forwards::{Forwards, Kind, Remote, refusal_for_peer, refuse_forward},
+    leases::LeaseTimers,
+    pending::{ForwardedTo, LeaderRequest, OriginalRequest, ParkedRequest, PendingRequests, reply},
+};
+use crate::messages::{
+    Attempt, ConnectionKind, Failure, ForwardRefusal, Frame, LaneOutput, MachineIn, NotSent, Now,
+    Outcome, send,
 };
 
 /// The retry interval for requests that are waiting because no leader is known.
@@ -34,66 +34,125 @@ const PARKED_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// of the new leader.
 const REFUSED_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-impl Node {
-    pub(super) fn on_client(
+/// The parts that a request passes on its way into the log.
+pub(super) struct RequestPath<'a> {
+    pub(super) cx: &'a mut Context,
+    pub(super) admission: &'a mut Admission,
+    pub(super) leases: &'a mut LeaseTimers,
+}
+
+/// The unfinished requests of this server's clients, and of its peers' clients.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Clients {
+    pending: PendingRequests,
+    /// Requests that peers forwarded to this server.
+    forwards: Forwards,
+    /// The total number of forwarding attempts by this server.
+    attempt_count: u64,
+    /// An [image](super::image) stores this field separately.
+    #[serde(skip)]
+    parked_retry_at: Instant,
+}
+
+impl Clients {
+    pub(super) fn new() -> Self {
+        Self {
+            pending: PendingRequests::default(),
+            forwards: Forwards::new(),
+            attempt_count: 0,
+            parked_retry_at: Instant::ZERO,
+        }
+    }
+
+    /// The number of unfinished requests of this server's clients.
+    pub(super) fn count(&self) -> usize {
+        self.pending.count()
+    }
+
+    pub(super) fn pending_mut(&mut self) -> &mut PendingRequests {
+        &mut self.pending
+    }
+
+    pub(super) fn parked_retry_at(&self) -> Instant {
+        self.parked_retry_at
+    }
+
+    pub(super) fn with_parked_retry_at(self, parked_retry_at: Instant) -> Self {
+        Self { parked_retry_at, ..self }
+    }
+
+    /// Removes client data. All fields are listed so that a new one cannot be overlooked.
+    pub(super) fn redact(&mut self, redaction: Redaction) {
+        let Self { pending, forwards: _, attempt_count: _, parked_retry_at: _ } = self;
+        pending.redact(redaction);
+    }
+
+    pub(super) fn deadline(&self) -> Instant {
+        let parked = if self.pending.has_parked() { self.parked_retry_at } else { Instant::NEVER };
+        parked.min(self.pending.lost_forward_deadline())
+    }
+
+    pub(super) fn on_query(
         &mut self,
-        now: Now,
+        path: &mut RequestPath<'_>,
+        now: Instant,
         ticket: Ticket,
-        request: ClientRequest,
+        query: Box<Query>,
+        is_linearizable: bool,
         out: &mut Vec<LaneOutput>,
     ) {
-        assert_eq!(Proposer::of(ticket), Proposer::Client(ticket), "the ticket is reserved");
-        if self.options.waiting_count_max <= self.waiting_count() {
-            reply(ticket, Outcome::Failed(Failure::Busy), out);
-            return;
+        if is_linearizable {
+            self.read(path, now, ticket, now, query, out);
+        } else if path.cx.raft.is_state_missing() {
+            reply(ticket, Outcome::Failed(Failure::StateMissing), out);
+        } else {
+            out.push(LaneOutput::Machine(MachineIn::Query { ticket, at: Index::ZERO, query }));
         }
-        let request = match request {
-            ClientRequest::Propose(command) => LeaderRequest::Command(command),
-            ClientRequest::ChangeMembers(changes) => LeaderRequest::Members(changes),
-            ClientRequest::Lease(ask) => LeaderRequest::Lease(ask),
-            ClientRequest::Transfer { to } => {
-                self.membership_state.on_transfer(ticket);
-                let to = to.or_else(|| self.preferred_successor());
-                return self.raft.step(now.instant, Input::Transfer { ticket, to });
-            }
-            ClientRequest::Query { linearizable: false, .. } if self.raft.is_state_missing() => {
-                return reply(ticket, Outcome::Failed(Failure::StateMissing), out);
-            }
-            ClientRequest::Query { query, linearizable: false } => {
-                let query = MachineIn::Query { ticket, at: Index::ZERO, query };
-                return out.push(LaneOutput::Machine(query));
-            }
-            ClientRequest::Query { query, linearizable: true } => {
-                return self.read(now.instant, ticket, now.instant, query, out);
-            }
+    }
+
+    /// Passes a query to the machine once Raft has returned its read index.
+    pub(super) fn on_read_index(
+        &mut self,
+        ticket: Ticket,
+        result: Result<Index, Refusal>,
+        out: &mut Vec<LaneOutput>,
+    ) {
+        let Some((arrived, query)) = self.pending.take_read(ticket) else {
+            return; // Cancelled in the meantime.
         };
-        self.propose(now, ticket, OriginalRequest { request, arrived: now.instant }, out);
+        match result {
+            Ok(at) => out.push(LaneOutput::Machine(MachineIn::Query { ticket, at, query })),
+            // Reads have no side effects, so retrying is always safe.
+            Err(_) => self.pending.park(ticket, arrived, ParkedRequest::Query(query)),
+        }
     }
 
     /// Requests a read index from Raft for a query that was received at `arrived`.
     fn read(
         &mut self,
+        path: &mut RequestPath<'_>,
         now: Instant,
         ticket: Ticket,
         arrived: Instant,
         query: Box<Query>,
         out: &mut Vec<LaneOutput>,
     ) {
-        if self.rejects_as_stalled() {
+        if path.admission.rejects_as_stalled(path.cx) {
             return reply(ticket, Outcome::Failed(Failure::Stalled), out);
         }
         self.pending.on_read(ticket, arrived, query);
-        self.raft.step(now, Input::Read { ticket });
+        path.cx.raft.step(now, Input::Read { ticket });
     }
 
     pub(super) fn propose(
         &mut self,
+        path: &mut RequestPath<'_>,
         now: Now,
         ticket: Ticket,
         original: OriginalRequest,
         out: &mut Vec<LaneOutput>,
     ) {
-        if original.request.size_bytes() > self.entry_size_bytes_max() {
+        if original.request.size_bytes() > path.admission.limits.entry_size_bytes_max() {
             reply(ticket, Outcome::Failed(Failure::TooLarge), out);
             return;
         }
@@ -104,20 +163,22 @@ impl Node {
                 reply(ticket, Outcome::Changed(Err(refusal)), out);
                 return;
             }
-            LeaderRequest::Lease(ask) if self.runs_lease_timers() => {
+            LeaderRequest::Lease(ask) if path.leases.is_running() => {
                 let ask = *ask;
                 self.pending.on_propose(ticket, original);
-                return self.on_lease_request(ticket, ask);
+                return path.leases.on_request(ticket, ask);
             }
-            LeaderRequest::Lease(_) => return self.forward_to_leader(ticket, original, out),
-            LeaderRequest::Command(_) if self.rejects_as_stalled() => {
+            LeaderRequest::Lease(_) => {
+                return self.forward_to_leader(path.cx, ticket, original, out);
+            }
+            LeaderRequest::Command(_) if path.admission.rejects_as_stalled(path.cx) => {
                 return reply(ticket, Outcome::Failed(Failure::Stalled), out);
             }
-            LeaderRequest::Command(_) if self.is_overloaded() => {
+            LeaderRequest::Command(_) if path.cx.is_overloaded() => {
                 reply(ticket, Outcome::Failed(Failure::Busy), out);
                 return;
             }
-            LeaderRequest::Command(command) if self.lacks_room_for(command) => {
+            LeaderRequest::Command(command) if path.admission.lacks_room_for(path.cx, command) => {
                 reply(ticket, Outcome::Failed(Failure::NoRoom), out);
                 return;
             }
@@ -125,35 +186,26 @@ impl Node {
                 // The command must carry the time at which the leader appends it, and it may have
                 // waited for a leader, so update its timestamp. Commands from local clients are
                 // always well-formed.
-                let stamped = self.is_leading().then(|| kvraft_kv::set_time(command, now.wall_ms));
+                let stamped =
+                    path.cx.is_leading().then(|| kvraft_kv::set_time(command, now.wall_ms));
                 let payload = stamped.and_then(Result::ok).unwrap_or_else(|| command.clone());
-                let Some(payload) = self.limit_deletion(payload) else {
+                let Some(payload) = path.admission.limit_deletion(path.cx, payload) else {
                     return reply(ticket, Outcome::Failed(Failure::Busy), out);
                 };
                 self.pending.on_propose(ticket, original);
-                return self.propose_command(now.instant, ticket, payload);
+                return path.leases.propose_command(path.cx, now.instant, ticket, payload);
             }
             LeaderRequest::Members(changes) => {
                 Input::ChangeMembers { ticket, changes: changes.clone() }
             }
         };
         self.pending.on_propose(ticket, original);
-        self.raft.step(now.instant, input);
-    }
-
-    /// Whether to reject requests because this server is stalled and another server is the leader.
-    /// They would only time out here.
-    fn rejects_as_stalled(&self) -> bool {
-        let is_stalled = self.raft.disk_hangs() || self.is_stepping_aside();
-        is_stalled && self.raft.knows_leader() && !self.is_leading()
-    }
-
-    fn is_overloaded(&self) -> bool {
-        self.options.unapplied_count_max < self.raft.unapplied_count()
+        path.cx.raft.step(now.instant, input);
     }
 
     pub(super) fn on_propose_refused(
         &mut self,
+        cx: &Context,
         ticket: Ticket,
         refusal: Refusal,
         out: &mut Vec<LaneOutput>,
@@ -168,7 +220,7 @@ impl Node {
             | Refusal::Transferring { .. }
             // A new leader has not committed an entry of its term yet, so a retry can succeed.
             | Refusal::TermNotCommitted => {
-                self.forward_to_leader(ticket, original, out);
+                self.forward_to_leader(cx, ticket, original, out);
             }
             Refusal::Busy => reply(ticket, Outcome::Failed(Failure::Busy), out),
             Refusal::TooLarge => reply(ticket, Outcome::Failed(Failure::TooLarge), out),
@@ -184,19 +236,20 @@ impl Node {
     /// Forwards a request to the leader, or queues it until there is one.
     fn forward_to_leader(
         &mut self,
+        cx: &Context,
         ticket: Ticket,
         original: OriginalRequest,
         out: &mut Vec<LaneOutput>,
     ) {
         // Use Raft's current leader, because the leader hint in its rejection may already be stale.
-        let (leader, term) = (self.raft.leader(), self.raft.hard_state().term);
-        let leader = leader.filter(|id| *id != self.me && !self.unreachable.contains(id));
+        let (leader, term) = (cx.raft.leader(), cx.raft.hard_state().term);
+        let leader = leader.filter(|id| *id != cx.me && !cx.unreachable.contains(id));
         let Some(leader) = leader else {
             return self.pending.park_for_leader(ticket, original);
         };
         self.attempt_count += 1;
         let number = self.attempt_count;
-        let attempt = Attempt { incarnation: self.incarnation, ticket, number };
+        let attempt = Attempt { incarnation: cx.incarnation, ticket, number };
         let kind = self.pending.select_connection(ticket, &original.request);
         let frame = match original.request.clone() {
             LeaderRequest::Command(command) => Frame::Forward { attempt, command },
@@ -207,68 +260,66 @@ impl Node {
         send(leader, kind, &frame, out);
     }
 
-    pub(super) fn is_leading(&self) -> bool {
-        self.raft.leader() == Some(self.me)
-    }
-
-    pub(super) fn retry_parked(&mut self, now: Now, out: &mut Vec<LaneOutput>) {
+    /// Ends the requests that have waited too long, and retries those that wait for a leader.
+    pub(super) fn tick(&mut self, path: &mut RequestPath<'_>, now: Now, out: &mut Vec<LaneOutput>) {
+        self.pending.end_lost_forwards(now.instant, out);
         if !self.pending.has_parked() || now.instant < self.parked_retry_at {
             return;
         }
         self.parked_retry_at = now.instant + PARKED_RETRY_INTERVAL;
-        self.pending.expire_parked(now.instant, self.options.parked_time_max, out);
-        if !self.raft.knows_leader() {
+        self.pending.expire_parked(now.instant, path.cx.options.parked_time_max, out);
+        if !path.cx.raft.knows_leader() {
             return;
         }
         for (ticket, (arrived, parked)) in self.pending.take_parked() {
             match parked {
                 ParkedRequest::LeaderRequest(request) => {
-                    self.propose(now, ticket, OriginalRequest { request, arrived }, out);
+                    self.propose(path, now, ticket, OriginalRequest { request, arrived }, out);
                 }
                 ParkedRequest::Query(query) => {
-                    self.read(now.instant, ticket, arrived, query, out);
+                    self.read(path, now.instant, ticket, arrived, query, out);
                 }
             }
         }
     }
 
-    /// The time by which a new leader is expected if the current one has failed.
-    pub(super) fn next_leader_by(&self, now: Instant) -> Instant {
-        now + self.raft.election_timeout() * 2
-    }
-
     /// Handles all pending requests that depended on the previous leader.
-    pub(super) fn on_leader_changed(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
-        let (leader, term) = self.led_by;
-        let until = self.next_leader_by(now);
+    pub(super) fn on_leader_changed(
+        &mut self,
+        cx: &Context,
+        now: Instant,
+        out: &mut Vec<LaneOutput>,
+    ) {
+        let (leader, term) = cx.led_by;
+        let until = cx.next_leader_by(now);
         self.pending.on_leader_changed(leader, term, until, out);
-        let leading = leader.filter(|id| *id == self.me).map(|_| term);
+        let leading = leader.filter(|id| *id == cx.me).map(|_| term);
         for (to, frame) in self.forwards.take_lost(leading) {
             send(to, ConnectionKind::Control, &frame, out);
         }
         self.parked_retry_at = Instant::ZERO;
-        self.deletion_limits.barrier = self.raft.last().index;
     }
 
     /// Handles forwarded requests and their responses. Ignores responses to an earlier incarnation.
     pub(super) fn on_forward_frame(
         &mut self,
+        path: &mut RequestPath<'_>,
         now: Now,
         from: MemberId,
         frame: Frame,
         out: &mut Vec<LaneOutput>,
     ) {
-        let incarnation = self.incarnation;
+        let incarnation = path.cx.incarnation;
         let is_mine = |attempt: &Attempt| attempt.incarnation == incarnation;
         match frame {
             Frame::Forward { attempt, command } => {
-                self.on_forward(now, Remote { from, attempt }, &command, out);
+                self.on_forward(path, now, Remote { from, attempt }, &command, out);
             }
             Frame::ForwardChange { attempt, changes } => {
-                self.on_forward_change(now, Remote { from, attempt }, changes);
+                self.on_forward_change(path.cx, now, Remote { from, attempt }, changes);
             }
             Frame::ForwardLease { attempt, ask } => {
-                self.on_forward_lease(Remote { from, attempt }, ask, out);
+                path.leases.on_forward(Remote { from, attempt }, ask, out);
             }
             Frame::LeaseResponse { attempt, told } if is_mine(&attempt) => {
                 self.on_lease_response(from, attempt, told, out);
@@ -279,10 +330,10 @@ impl Node {
                 self.on_change_done(from, attempt, membership, out);
             }
             Frame::ForwardRefused { attempt, reason } if is_mine(&attempt) => {
-                self.on_forward_refused(now, from, attempt, reason, out);
+                self.on_forward_refused(path, now, from, attempt, reason, out);
             }
             Frame::ForwardLost { attempt } if is_mine(&attempt) => {
-                let until = self.next_leader_by(now.instant);
+                let until = path.cx.next_leader_by(now.instant);
                 let Attempt { ticket, number, .. } = attempt;
                 self.pending.on_forward_lost(ticket, from, number, until, out);
             }
@@ -291,8 +342,9 @@ impl Node {
     }
 
     /// Proposes a forwarded command, stamped with the leader's clock instead of the peer's.
-    pub(super) fn on_forward(
+    fn on_forward(
         &mut self,
+        path: &mut RequestPath<'_>,
         now: Now,
         remote: Remote,
         command: &Bytes,
@@ -301,34 +353,43 @@ impl Node {
         // Only the leader responds `Busy`; on any other server, Raft gives a more useful reason
         // below. `Busy` also covers low disk space, because the peer may run an older build that
         // cannot decode another reason.
-        if self.is_leading() && (self.is_overloaded() || self.lacks_room_for(command)) {
+        if path.cx.is_leading()
+            && (path.cx.is_overloaded() || path.admission.lacks_room_for(path.cx, command))
+        {
             return refuse_forward(remote, ForwardRefusal::Busy, out);
         }
         // The configured size limit is not checked here: the follower has done so, possibly with
         // newer limits than this member has applied. Raft enforces the hard ceiling.
         let is_oversized = command.len() > limits::ENTRY_SIZE_BYTES_MAX;
-        if is_oversized && !self.limit_reports.is_supported {
+        if is_oversized && !path.admission.limits.is_supported() {
             return refuse_forward(remote, ForwardRefusal::Busy, out);
         }
         let Ok(payload) = kvraft_kv::set_time(command, now.wall_ms) else {
             return refuse_forward(remote, ForwardRefusal::Malformed, out);
         };
-        let Some(payload) = self.limit_deletion(payload) else {
+        let Some(payload) = path.admission.limit_deletion(path.cx, payload) else {
             return refuse_forward(remote, ForwardRefusal::Busy, out);
         };
         let ticket = self.forwards.on_propose(Kind::Command, remote);
-        self.propose_command(now.instant, ticket, payload);
+        path.leases.propose_command(path.cx, now.instant, ticket, payload);
     }
 
-    pub(super) fn on_forward_change(&mut self, now: Now, remote: Remote, changes: Vec<Change>) {
+    fn on_forward_change(
+        &mut self,
+        cx: &mut Context,
+        now: Now,
+        remote: Remote,
+        changes: Vec<Change>,
+    ) {
         let ticket = self.forwards.on_propose(Kind::Change, remote);
-        self.raft.step(now.instant, Input::ChangeMembers { ticket, changes });
+        cx.raft.step(now.instant, Input::ChangeMembers { ticket, changes });
     }
 
     /// Handles the leader's rejection of an attempt, which will never be appended. The request is
     /// either retried or failed permanently.
-    pub(super) fn on_forward_refused(
+    fn on_forward_refused(
         &mut self,
+        path: &mut RequestPath<'_>,
         now: Now,
         from: MemberId,
         attempt: Attempt,
@@ -346,13 +407,13 @@ impl Node {
                 | ForwardRefusal::TermNotCommitted,
                 _,
             ) => {
-                if self.raft.leader() == Some(from) {
+                if path.cx.raft.leader() == Some(from) {
                     self.parked_retry_at = now.instant + REFUSED_RETRY_INTERVAL;
                 }
                 return self.pending.park_for_leader(ticket, original);
             }
             (ForwardRefusal::Busy, LeaderRequest::Command(command))
-                if self.lacks_room_for(command) =>
+                if path.admission.lacks_room_for(path.cx, command) =>
             {
                 Outcome::Failed(Failure::NoRoom)
             }
@@ -376,7 +437,7 @@ impl Node {
     }
 
     /// Handles the leader's report that a forwarded membership change is complete.
-    pub(super) fn on_change_done(
+    fn on_change_done(
         &mut self,
         from: MemberId,
         attempt: Attempt,
@@ -417,28 +478,52 @@ impl Node {
             NotSent::Closed => self.pending.park_for_leader(ticket, original),
         }
     }
-}
 
-/// Converts Raft's rejection into the reason sent to the forwarding peer.
-pub(super) fn refusal_for_peer(refusal: Refusal) -> ForwardRefusal {
-    match refusal {
-        Refusal::NotLeader { leader } => ForwardRefusal::NotLeader { leader },
-        Refusal::LeaderChanged | Refusal::Transferring { .. } => {
-            ForwardRefusal::NotLeader { leader: None }
-        }
-        Refusal::Busy => ForwardRefusal::Busy,
-        Refusal::TooLarge => ForwardRefusal::TooLarge,
-        Refusal::LogIncomplete => ForwardRefusal::LogIncomplete,
-        Refusal::ChangePending { index } => ForwardRefusal::ChangePending { index },
-        Refusal::TermNotCommitted => ForwardRefusal::TermNotCommitted,
-        Refusal::Change(error) => ForwardRefusal::Change(error),
-        Refusal::Unsupported | Refusal::Transfer(_) => {
-            unreachable!("only commands and membership changes are forwarded")
+    /// Handles the leader's response to a forwarded lease request.
+    fn on_lease_response(
+        &mut self,
+        from: MemberId,
+        attempt: Attempt,
+        told: Option<LeaseTime>,
+        out: &mut Vec<LaneOutput>,
+    ) {
+        let original = self.pending.take_forwarded(attempt.ticket, from, attempt.number);
+        if let Some(OriginalRequest { request: LeaderRequest::Lease(_), .. }) = original {
+            reply(attempt.ticket, Outcome::Lease(told), out);
         }
     }
-}
 
-pub(super) fn refuse_forward(remote: Remote, reason: ForwardRefusal, out: &mut Vec<LaneOutput>) {
-    let refused = Frame::ForwardRefused { attempt: remote.attempt, reason };
-    send(remote.from, ConnectionKind::Control, &refused, out);
+    pub(super) fn on_forward_proposed(
+        &mut self,
+        ticket: Ticket,
+        result: Result<Position, Refusal>,
+        out: &mut Vec<LaneOutput>,
+    ) {
+        if let Some((remote, refusal)) = self.forwards.on_proposed(ticket, result) {
+            refuse_forward(remote, refusal_for_peer(refusal), out);
+        }
+    }
+
+    pub(super) fn on_committed(&mut self, entries: &[Entry], out: &mut Vec<LaneOutput>) {
+        let Some(last) = entries.last() else { return };
+        self.forwards.on_committed(last.index);
+        self.pending.on_committed(entries, out);
+    }
+
+    /// Responds to the membership changes that `membership` completes.
+    pub(super) fn on_members(
+        &mut self,
+        cx: &Context,
+        membership: &Membership,
+        out: &mut Vec<LaneOutput>,
+    ) {
+        if !membership.is_pending() {
+            let is_kept =
+                |position: Position| cx.raft.term_at(position.index) == Some(position.term);
+            self.pending.on_members(membership, is_kept, out);
+            for (to, frame) in self.forwards.take_finished(membership, is_kept) {
+                send(to, ConnectionKind::Control, &frame, out);
+            }
+        }
+    }
 }

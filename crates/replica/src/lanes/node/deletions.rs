@@ -19,10 +19,11 @@ use kvraft_kv::{Command, VERSION_DELETION_LIMITS};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Node,
-    disk_space::{RENEWAL_INTERVAL, REPORT_TIME_TO_LIVE},
+    context::Context,
+    disk_space::{DiskSpace, RENEWAL_INTERVAL, REPORT_TIME_TO_LIVE},
+    health::ClusterHealth,
 };
-use crate::messages::{ConnectionKind, DeletionLimit, Frame, LaneOutput, send};
+use crate::messages::{DeletionLimit, Frame, LaneOutput};
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct DeletionLimits {
@@ -31,12 +32,12 @@ pub(super) struct DeletionLimits {
     /// The limit that this server last reported, and when to renew it.
     reported: Option<(DeletionLimit, Instant)>,
     /// The last entry that may be a limited deletion. Limits from before it are out of date.
-    pub(super) barrier: Index,
+    barrier: Index,
 }
 
 /// The leader's decision about the next deletion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Admission {
+pub(super) enum Decision {
     Unlimited,
     /// The deletion may take this many bytes.
     Limited(u64),
@@ -44,96 +45,128 @@ pub(super) enum Admission {
     Wait,
 }
 
-impl Node {
-    fn own_deletion_limit(&self) -> Option<DeletionLimit> {
-        let size_bytes = self.disk_space.deletion_bytes_max()?;
-        let is_supported = self.version_rounds.current() >= VERSION_DELETION_LIMITS;
-        is_supported.then(|| DeletionLimit { size_bytes, applied: self.raft.own_status().applied })
-    }
+/// This server's limit at the cluster version `version`, if it is short of space.
+pub(super) fn own_limit(cx: &Context, disk: &DiskSpace, version: u32) -> Option<DeletionLimit> {
+    let size_bytes = disk.deletion_bytes_max()?;
+    let is_supported = version >= VERSION_DELETION_LIMITS;
+    is_supported.then(|| DeletionLimit { size_bytes, applied: cx.raft.own_status().applied })
+}
 
+impl DeletionLimits {
     /// Reports this server's limit if it has changed.
-    pub(super) fn update_deletion_limit(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
-        self.deletion_limits.peers.retain(|_, (_, expires_at)| now < *expires_at);
-        if self.own_deletion_limit() != self.deletion_limits.reported.map(|(limit, _)| limit) {
-            self.report_deletion_limit(now, out);
-        }
-    }
-
-    pub(super) fn renew_deletion_limit(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
-        if self.deletion_limits.reported.is_some_and(|(_, renew_at)| renew_at <= now) {
-            self.report_deletion_limit(now, out);
-        }
-    }
-
-    fn report_deletion_limit(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
-        let limit = self.own_deletion_limit();
-        self.deletion_limits.reported = limit.map(|limit| (limit, now + RENEWAL_INTERVAL));
-        for to in self.raft.members().ids().into_iter().filter(|id| *id != self.me) {
-            send(to, ConnectionKind::Control, &Frame::DeletionLimit(limit), out);
-        }
-    }
-
-    pub(super) fn on_deletion_limit(
+    pub(super) fn update(
         &mut self,
+        cx: &Context,
+        own: Option<DeletionLimit>,
+        now: Instant,
+        out: &mut Vec<LaneOutput>,
+    ) {
+        self.peers.retain(|_, (_, expires_at)| now < *expires_at);
+        if own != self.reported.map(|(limit, _)| limit) {
+            self.report(cx, own, now, out);
+        }
+    }
+
+    pub(super) fn renew(
+        &mut self,
+        cx: &Context,
+        own: Option<DeletionLimit>,
+        now: Instant,
+        out: &mut Vec<LaneOutput>,
+    ) {
+        if self.reported.is_some_and(|(_, renew_at)| renew_at <= now) {
+            self.report(cx, own, now, out);
+        }
+    }
+
+    fn report(
+        &mut self,
+        cx: &Context,
+        own: Option<DeletionLimit>,
+        now: Instant,
+        out: &mut Vec<LaneOutput>,
+    ) {
+        self.reported = own.map(|limit| (limit, now + RENEWAL_INTERVAL));
+        cx.broadcast(&Frame::DeletionLimit(own), out);
+    }
+
+    pub(super) fn on_report(
+        &mut self,
+        cx: &Context,
         now: Instant,
         from: MemberId,
         limit: Option<DeletionLimit>,
     ) {
-        let peers = &mut self.deletion_limits.peers;
-        match limit.filter(|_| self.raft.members().is_voter(from)) {
+        let peers = &mut self.peers;
+        match limit.filter(|_| cx.raft.members().is_voter(from)) {
             Some(limit) => peers.insert(from, (limit, now + REPORT_TIME_TO_LIVE)),
             None => peers.remove(&from),
         };
     }
 
-    pub(super) fn deletion_admission(&self) -> Admission {
-        let (own, limits) = (self.own_deletion_limit(), &self.deletion_limits);
-        if (own.is_none() && limits.peers.is_empty())
-            || !self.is_leading()
-            || self.version_rounds.current() < VERSION_DELETION_LIMITS
+    pub(super) fn decide(
+        &self,
+        cx: &Context,
+        health: &ClusterHealth,
+        version: u32,
+        own: Option<DeletionLimit>,
+    ) -> Decision {
+        if (own.is_none() && self.peers.is_empty())
+            || !cx.is_leading()
+            || version < VERSION_DELETION_LIMITS
         {
-            return Admission::Unlimited;
+            return Decision::Unlimited;
         }
         let limit_of =
-            |id| if id == self.me { own } else { limits.peers.get(&id).map(|(limit, _)| *limit) };
+            |id| if id == cx.me { own } else { self.peers.get(&id).map(|(limit, _)| *limit) };
         let size_of = |id| limit_of(id).map_or(u64::MAX, |limit| limit.size_bytes);
-        let is_current = |id| limit_of(id).is_none_or(|limit| limit.applied >= limits.barrier);
+        let is_current = |id| limit_of(id).is_none_or(|limit| limit.applied >= self.barrier);
         // A member that is short of space is degraded, so all live members report their health.
-        let affords = |id, size| size_of(id) >= size && (id == self.me || self.reports_health(id));
-        let members = self.raft.members();
-        let sizes = members.ids().into_iter().map(|id| size_of(id).min(size_of(self.me)));
+        let affords =
+            |id, size| size_of(id) >= size && (id == cx.me || health.reports_health(cx, id));
+        let members = cx.raft.members();
+        let sizes = members.ids().into_iter().map(|id| size_of(id).min(size_of(cx.me)));
         match sizes.filter(|size| members.is_quorum(|id| affords(id, *size))).max() {
-            Some(u64::MAX) => Admission::Unlimited,
+            Some(u64::MAX) => Decision::Unlimited,
             Some(size)
-                if is_current(self.me)
+                if is_current(cx.me)
                     && members.is_quorum(|id| affords(id, size) && is_current(id)) =>
             {
-                Admission::Limited(size)
+                Decision::Limited(size)
             }
-            Some(_) | None => Admission::Wait,
+            Some(_) | None => Decision::Wait,
         }
     }
 
     /// Adds the current limit to a command that is about to be proposed, if it is a deletion.
     /// Returns `None` if the deletion must wait.
-    pub(super) fn limit_deletion(&mut self, payload: Bytes) -> Option<Bytes> {
-        let size_bytes = match self.deletion_admission() {
-            Admission::Unlimited => return Some(payload),
-            Admission::Limited(size_bytes) => Some(size_bytes),
-            Admission::Wait => None,
+    pub(super) fn limit(
+        &mut self,
+        cx: &Context,
+        decision: Decision,
+        payload: Bytes,
+    ) -> Option<Bytes> {
+        let size_bytes = match decision {
+            Decision::Unlimited => return Some(payload),
+            Decision::Limited(size_bytes) => Some(size_bytes),
+            Decision::Wait => None,
         };
         let Some(command) = Command::decode(payload.clone()).ok().filter(Command::is_deletion)
         else {
             return Some(payload);
         };
         let deletion_bytes_max = Some(size_bytes?);
-        self.deletion_limits.barrier = self.raft.last().index.next();
+        self.barrier = cx.raft.last().index.next();
         Some(Command { deletion_bytes_max, ..command }.encode())
     }
 
     /// Lowers the barrier to the end of the log, after Raft has rejected a proposal.
-    pub(super) fn clamp_deletion_barrier(&mut self) {
-        let barrier = &mut self.deletion_limits.barrier;
-        *barrier = self.raft.last().index.min(*barrier);
+    pub(super) fn clamp_barrier(&mut self, cx: &Context) {
+        self.barrier = cx.raft.last().index.min(self.barrier);
+    }
+
+    /// Invalidates all limits, because the previous leader may have appended a limited deletion.
+    pub(super) fn on_leader_changed(&mut self, cx: &Context) {
+        self.barrier = cx.raft.last().index;
     }
 }

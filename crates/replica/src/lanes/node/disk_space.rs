@@ -31,8 +31,10 @@ use kvraft_raft::{Body, Message};
 use kvraft_store::RetentionBounds;
 use serde::{Deserialize, Serialize};
 
-use super::Node;
-use crate::messages::{ConnectionKind, Frame, JournalIn, LaneOutput, MachineIn, TableIn, send};
+use super::{
+    checkpoints::Checkpoints, context::Context, greetings::Greetings, health::ClusterHealth,
+};
+use crate::messages::{Frame, JournalIn, LaneOutput, MachineIn, TableIn};
 
 /// The interval at which free space is sampled when idle.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -192,7 +194,7 @@ impl DiskSpace {
     /// Whether space is too low to accept commands that write values. A nearly full disk is
     /// tolerated while the table has enough free pages and half of the reserve is left for the
     /// journal.
-    fn is_low(&self) -> bool {
+    pub(super) fn is_low(&self) -> bool {
         self.mode != Mode::Normal && (!self.measured.table.has_room || self.is_half_spent())
     }
 
@@ -231,135 +233,142 @@ impl DiskSpace {
             out.push(LaneOutput::Table(TableIn::Demand(demand)));
         }
     }
-}
 
-fn has_footprint(entries: &[Entry], footprint: Footprint) -> bool {
-    let mut commands = entries.iter().filter(|entry| entry.kind == EntryKind::Command);
-    commands.any(|entry| Footprint::of(&entry.payload) == footprint)
-}
-
-impl Node {
-    /// Whether this server's disk is nearly full.
-    #[must_use]
-    pub fn is_disk_scarce(&self) -> bool {
-        self.disk_space.mode != Mode::Normal
-    }
-
-    /// Whether this server has too little space to accept commands that write values.
-    #[must_use]
-    pub fn is_disk_low(&self) -> bool {
-        self.disk_space.is_low()
+    pub(super) fn is_scarce(&self) -> bool {
+        self.mode != Mode::Normal
     }
 
     /// Whether the whole cluster must reject commands that write values, because this server is
     /// short of space.
-    fn refuses_growth(&self) -> bool {
-        let disk = &self.disk_space;
+    fn refuses_growth(&self, cx: &Context, health: &ClusterHealth) -> bool {
         // A leader cannot drop entries, so it counts as needed for the quorum until it has
         // transferred leadership.
         let is_needed =
-            || self.is_needed_for_quorum() || (self.is_leading() && disk.is_half_spent());
-        (disk.measured.table.is_over_quota && self.raft.members().is_voter(self.me))
-            || (disk.is_low() && is_needed())
+            || health.is_needed_for_quorum(cx) || (cx.is_leading() && self.is_half_spent());
+        (self.measured.table.is_over_quota && cx.raft.members().is_voter(cx.me))
+            || (self.is_low() && is_needed())
     }
 
-    /// The members, including this server, whose lack of space currently causes writes to be
-    /// rejected.
-    #[must_use]
-    pub fn members_refusing_growth(&self) -> Vec<MemberId> {
-        let own = self.refuses_growth().then_some(self.me);
-        own.into_iter().chain(self.disk_space.peers.keys().copied()).collect()
-    }
-
-    /// Sets the measurements before the first call of `step`. `free_bytes` is `None` if unknown.
-    pub(crate) fn init_disk_space(&mut self, free_bytes: Option<u64>, demand: DiskDemand) {
-        self.disk_space.on_demand(demand);
-        self.disk_space.on_measured(free_bytes.unwrap_or(u64::MAX));
+    pub(super) fn members_refusing_growth(
+        &self,
+        cx: &Context,
+        health: &ClusterHealth,
+    ) -> Vec<MemberId> {
+        let own = self.refuses_growth(cx, health).then_some(cx.me);
+        own.into_iter().chain(self.peers.keys().copied()).collect()
     }
 
     /// Whether a command must be rejected because it writes values while a voter is over its quota,
     /// or while a member that the quorum needs is low on disk space.
-    pub(super) fn lacks_room_for(&self, command: &bytes::Bytes) -> bool {
-        let is_refused = self.refuses_growth() || !self.disk_space.peers.is_empty();
+    pub(super) fn lacks_room_for(
+        &self,
+        cx: &Context,
+        health: &ClusterHealth,
+        command: &bytes::Bytes,
+    ) -> bool {
+        let is_refused = self.refuses_growth(cx, health) || !self.peers.is_empty();
         is_refused && Footprint::of(command) == Footprint::Grows
     }
 
     /// Decides how to handle low disk space: either this server drops new entries and falls behind,
     /// or the whole cluster rejects commands that write values.
-    pub(super) fn update_disk_policy(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
-        let may_pause = self.is_disk_low() && !self.is_leading() && !self.is_needed_for_quorum();
-        let disk = &mut self.disk_space;
-        disk.mode = match disk.mode {
+    pub(super) fn update_mode(
+        &mut self,
+        cx: &Context,
+        health: &ClusterHealth,
+        now: Instant,
+        out: &mut Vec<LaneOutput>,
+    ) {
+        let may_pause = self.is_low() && !cx.is_leading() && !health.is_needed_for_quorum(cx);
+        self.mode = match self.mode {
             Mode::Normal => Mode::Normal,
-            Mode::Exhausted if disk.is_spent() => Mode::Exhausted,
+            Mode::Exhausted if self.is_spent() => Mode::Exhausted,
             Mode::Paused | Mode::Exhausted if may_pause => Mode::Paused,
-            Mode::Scarce if may_pause && disk.is_half_spent() => Mode::Paused,
+            Mode::Scarce if may_pause && self.is_half_spent() => Mode::Paused,
             Mode::Scarce | Mode::Paused | Mode::Exhausted => Mode::Scarce,
         };
-        if self.refuses_growth() != self.disk_space.renew_at.is_some() {
-            self.report_disk_space(now, out);
+        if self.refuses_growth(cx, health) != self.renew_at.is_some() {
+            self.report(cx, health, now, out);
         }
-        self.update_deletion_limit(now, out);
     }
 
-    /// Sets the table's status before the first call of `step`.
-    pub(crate) fn init_table_status(&mut self, is_over_quota: bool, has_room: bool) {
-        self.disk_space.measured.table = TableStatus { is_over_quota, has_room };
-    }
-
-    pub(super) fn on_peer_room(&mut self, now: Instant, from: MemberId, refuses_growth: bool) {
+    pub(super) fn on_peer_room(
+        &mut self,
+        cx: &Context,
+        now: Instant,
+        from: MemberId,
+        refuses_growth: bool,
+    ) {
         // Only voters may block writes. The check is needed because a learner that runs an older
         // build also sets `refuses_growth`.
-        if refuses_growth && self.raft.members().is_voter(from) {
-            self.disk_space.peers.insert(from, now + REPORT_TIME_TO_LIVE);
+        if refuses_growth && cx.raft.members().is_voter(from) {
+            self.peers.insert(from, now + REPORT_TIME_TO_LIVE);
         } else {
-            self.disk_space.peers.remove(&from);
+            self.peers.remove(&from);
         }
     }
 
-    fn report_disk_space(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
-        let refuses_growth = self.refuses_growth();
-        self.disk_space.renew_at = refuses_growth.then_some(now + RENEWAL_INTERVAL);
-        for to in self.raft.members().ids().into_iter().filter(|id| *id != self.me) {
-            send(to, ConnectionKind::Control, &Frame::Room { refuses_growth }, out);
-        }
+    fn report(
+        &mut self,
+        cx: &Context,
+        health: &ClusterHealth,
+        now: Instant,
+        out: &mut Vec<LaneOutput>,
+    ) {
+        let refuses_growth = self.refuses_growth(cx, health);
+        self.renew_at = refuses_growth.then_some(now + RENEWAL_INTERVAL);
+        cx.broadcast(&Frame::Room { refuses_growth }, out);
     }
 
     /// Sends the retention bounds to the journal when they change or a free space sample is due.
-    pub(super) fn tick_disk_space(
+    pub(super) fn tick(
         &mut self,
+        cx: &Context,
+        greetings: &Greetings,
+        checkpoints: &Checkpoints,
         now: Instant,
         needs: Option<RetentionBounds>,
         out: &mut Vec<LaneOutput>,
     ) {
-        let it = &mut self.disk_space;
-        let needs = needs.unwrap_or(it.needs);
-        it.peers.retain(|_, until| now < *until);
-        it.forward_demand(out);
-        let is_due = it.sample_at <= now;
-        if !is_due && it.needs == needs {
+        let needs = needs.unwrap_or(self.needs);
+        self.peers.retain(|_, until| now < *until);
+        self.forward_demand(out);
+        let is_due = self.sample_at <= now;
+        if !is_due && self.needs == needs {
             return;
         }
-        it.needs = needs;
-        let has_ample_room = it.has_ample_room();
+        self.needs = needs;
+        let has_ample_room = self.has_ample_room();
         out.push(LaneOutput::Journal(JournalIn::Release {
             needs,
-            lagging_match: self.lagging_match_index().filter(|_| has_ample_room),
-            checkpointed: self.checkpoint.index,
+            lagging_match: checkpoints
+                .lagging_match_index(cx, greetings)
+                .filter(|_| has_ample_room),
+            checkpointed: checkpoints.newest(),
         }));
         if is_due {
-            self.disk_space.sample_at = now + SAMPLE_INTERVAL;
-            self.disk_space.request_key_sizes(out);
+            self.sample_at = now + SAMPLE_INTERVAL;
+            self.request_key_sizes(out);
         }
     }
 
-    /// Renews this server's reports to its peers, since its disk is responding.
-    pub(super) fn on_disk_space_sampled(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
-        if self.disk_space.renew_at.is_some_and(|at| at <= now) {
-            self.report_disk_space(now, out);
+    /// Renews this server's report to its peers, since its disk is responding.
+    pub(super) fn on_sampled(
+        &mut self,
+        cx: &Context,
+        health: &ClusterHealth,
+        now: Instant,
+        out: &mut Vec<LaneOutput>,
+    ) {
+        if self.renew_at.is_some_and(|at| at <= now) {
+            self.report(cx, health, now, out);
         }
-        self.renew_deletion_limit(now, out);
     }
+}
+
+fn has_footprint(entries: &[Entry], footprint: Footprint) -> bool {
+    let mut commands = entries.iter().filter(|entry| entry.kind == EntryKind::Command);
+    commands.any(|entry| Footprint::of(&entry.payload) == footprint)
 }
 
 #[cfg(test)]

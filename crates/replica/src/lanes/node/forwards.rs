@@ -14,10 +14,8 @@ use kvraft_base::{Index, MemberId, Position, Term, Ticket};
 use kvraft_raft::{Membership, Refusal};
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    lanes::node::ticket::Proposer,
-    messages::{Attempt, Frame},
-};
+use super::ticket::Proposer;
+use crate::messages::{Attempt, ConnectionKind, ForwardRefusal, Frame, LaneOutput, send};
 
 /// The origin of a forwarded request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -116,4 +114,28 @@ impl Forwards {
         let frame = |remote: Remote| Frame::ForwardLost { attempt: remote.attempt };
         lost.map(|(_, remote)| (remote.from, frame(remote))).collect()
     }
+}
+
+/// Converts Raft's rejection into the reason sent to the forwarding peer.
+pub(super) fn refusal_for_peer(refusal: Refusal) -> ForwardRefusal {
+    match refusal {
+        Refusal::NotLeader { leader } => ForwardRefusal::NotLeader { leader },
+        Refusal::LeaderChanged | Refusal::Transferring { .. } => {
+            ForwardRefusal::NotLeader { leader: None }
+        }
+        Refusal::Busy => ForwardRefusal::Busy,
+        Refusal::TooLarge => ForwardRefusal::TooLarge,
+        Refusal::LogIncomplete => ForwardRefusal::LogIncomplete,
+        Refusal::ChangePending { index } => ForwardRefusal::ChangePending { index },
+        Refusal::TermNotCommitted => ForwardRefusal::TermNotCommitted,
+        Refusal::Change(error) => ForwardRefusal::Change(error),
+        Refusal::Unsupported | Refusal::Transfer(_) => {
+            unreachable!("only commands and membership changes are forwarded")
+        }
+    }
+}
+
+pub(super) fn refuse_forward(remote: Remote, reason: ForwardRefusal, out: &mut Vec<LaneOutput>) {
+    let refused = Frame::ForwardRefused { attempt: remote.attempt, reason };
+    send(remote.from, ConnectionKind::Control, &refused, out);
 }

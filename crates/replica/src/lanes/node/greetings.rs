@@ -44,7 +44,7 @@ use kvraft_raft::{AppendOutcome, Body, Event, IgnoreReason, Message};
 use kvraft_store::Directories;
 use serde::{Deserialize, Serialize};
 
-use super::Node;
+use super::context::Context;
 use crate::messages::{ConnectionKind, DiskIdentity, Fatal, Frame, JournalIn, LaneOutput, send};
 
 /// The interval at which a server reports that it is still waiting for admission.
@@ -118,9 +118,10 @@ impl Greetings {
         }
     }
 
-    /// Whether `peer` is connected. With greetings disabled, this is not tracked.
-    pub(super) fn is_connected(&self, peer: MemberId) -> bool {
-        self.directory == 0 || self.connected.contains_key(&peer)
+    /// Whether `peer` is connected. With greetings disabled, only closed connections are tracked.
+    pub(super) fn is_connected(&self, cx: &Context, peer: MemberId) -> bool {
+        (self.directory == 0 || self.connected.contains_key(&peer))
+            && !cx.unreachable.contains(&peer)
     }
 
     /// Whether this server has ever been in contact with `peer`, according to the greetings.
@@ -151,141 +152,109 @@ impl Greetings {
     }
 }
 
-impl Node {
-    /// Enables greetings. `directory` is this server's directory id, and `met` holds the persisted
-    /// ids of its peers. `is_new` means that the server has no record of any vote or
-    /// acknowledgement.
-    pub fn introduce(
+impl Greetings {
+    pub(super) fn introduce(
         &mut self,
+        cx: &mut Context,
         now: Instant,
         directory: u64,
         met: Directories,
         founding: u64,
         is_new: bool,
     ) {
-        let lone_founder_waits = self.options.lone_founder_waits;
+        let lone_founder_waits = cx.options.lone_founder_waits;
         let waits =
-            self.founding_members().is_some_and(|it| it.voters().len() > 1 || lone_founder_waits);
+            cx.founding_members().is_some_and(|it| it.voters().len() > 1 || lone_founder_waits);
         // A server records its own id in `met` when it is admitted, so that it need not wait again
         // after a restart with the same disk.
-        let is_admitted = met.contains_key(&self.me);
+        let is_admitted = met.contains_key(&cx.me);
         let admission = (is_new && waits && !is_admitted).then(|| {
-            self.raft.await_admission();
+            cx.raft.await_admission();
             AdmissionAnswers {
                 since: now,
                 remind_at: now + REMINDER_INTERVAL,
                 answers: BTreeMap::new(),
-                needs_all_founders: self.options.auto_rejoin,
+                needs_all_founders: cx.options.auto_rejoin,
             }
         });
         let greet_at = admission.is_some().then_some(now);
         let noted = met.clone();
-        self.greetings = Greetings {
-            directory,
-            founding,
-            met,
-            noted,
-            admission,
-            greet_at,
-            ..Greetings::default()
-        };
+        *self = Self { directory, founding, met, noted, admission, greet_at, ..Self::default() };
     }
 
-    /// This server's founding id and the directory ids that it has recorded for its peers, for
-    /// [`PeerIdentity::new`](crate::PeerIdentity::new).
-    #[must_use]
-    pub fn lineage(&self) -> (u64, &Directories) {
-        (self.greetings.founding, &self.greetings.noted)
-    }
-
-    /// Whether this server leads and has applied an entry of its own term. It has then applied all
-    /// earlier entries, so it has the cluster's founding id if there is one.
-    #[must_use]
-    pub fn is_current_leader(&self) -> bool {
-        self.is_leading() && self.raft.has_applied_in_term()
+    pub(super) fn lineage(&self) -> (u64, &Directories) {
+        (self.founding, &self.noted)
     }
 
     /// Sends a greeting to a newly connected peer.
-    pub(super) fn on_peer_reached(
+    pub(super) fn on_connected(
         &mut self,
+        cx: &Context,
         now: Instant,
         peer: MemberId,
         out: &mut Vec<LaneOutput>,
     ) {
-        if self.greetings.directory != 0 {
-            self.greetings.connected.insert(peer, false);
-            let again = now + self.greeting_timeout();
-            self.greetings.greet_at.get_or_insert(again);
-            self.greet(peer, true, out);
+        if self.directory != 0 {
+            self.connected.insert(peer, false);
+            let again = now + cx.raft.election_timeout();
+            self.greet_at.get_or_insert(again);
+            self.greet(cx, peer, true, out);
         }
-    }
-
-    /// The timeout for a response to a greeting.
-    fn greeting_timeout(&self) -> Duration {
-        self.raft.election_timeout()
-    }
-
-    fn is_new(&self) -> bool {
-        let status = self.raft.hard_state();
-        status.term == Term::ZERO && self.raft.last() == Position::ZERO
     }
 
     /// Whether `peer` is not an initial member, while this server awaits admission with
     /// `auto_rejoin`. Such a peer proves that the cluster already exists and must not be founded
     /// again.
-    fn is_later_member(&self, peer: MemberId) -> bool {
-        self.options.auto_rejoin
-            && self.greetings.admission.is_some()
-            && !self.bootstrap.contains(peer)
+    fn is_later_member(&self, cx: &Context, peer: MemberId) -> bool {
+        cx.options.auto_rejoin && self.admission.is_some() && !cx.bootstrap.contains(peer)
     }
 
-    fn greet(&self, to: MemberId, wants_answer: bool, out: &mut Vec<LaneOutput>) {
+    fn greet(&self, cx: &Context, to: MemberId, wants_answer: bool, out: &mut Vec<LaneOutput>) {
         // Do not greet a member that was added later. It may have no record of this member's
         // original data directory, and would then accept the current, empty one as the original.
-        if self.is_later_member(to) {
+        if self.is_later_member(cx, to) {
             return;
         }
-        let it = &self.greetings;
         let greeting = DiskIdentity {
-            directory: it.directory,
-            founding: it.founding,
-            is_new: self.is_new(),
-            knows: it.met.get(&to).copied().unwrap_or(0),
-            confirmed: it.confirmed.get(&to).copied().unwrap_or(Position::ZERO),
+            directory: self.directory,
+            founding: self.founding,
+            is_new: cx.raft.hard_state().term == Term::ZERO && cx.raft.last() == Position::ZERO,
+            knows: self.met.get(&to).copied().unwrap_or(0),
+            confirmed: self.confirmed.get(&to).copied().unwrap_or(Position::ZERO),
             wants_answer,
         };
         send(to, ConnectionKind::Control, &Frame::DiskIdentity(greeting), out);
     }
 
     /// Resends unanswered greetings, and checks whether a new server can now be admitted.
-    pub(super) fn tick_greetings(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
-        self.decide_admission(now, out);
-        if self.greetings.greet_at.is_none_or(|at| now < at) {
+    pub(super) fn tick(&mut self, cx: &mut Context, now: Instant, out: &mut Vec<LaneOutput>) {
+        self.decide_admission(cx, now, out);
+        if self.greet_at.is_none_or(|at| now < at) {
             return;
         }
-        let silent: BTreeSet<MemberId> = match &self.greetings.admission {
+        let silent: BTreeSet<MemberId> = match &self.admission {
             Some(admission) => {
-                let others = self.bootstrap.ids().into_iter().filter(|id| *id != self.me);
+                let others = cx.bootstrap.ids().into_iter().filter(|id| *id != cx.me);
                 others.filter(|id| !admission.answers.contains_key(id)).collect()
             }
             None => {
-                let connected = self.greetings.connected.iter();
+                let connected = self.connected.iter();
                 connected.filter(|(_, greeted)| !**greeted).map(|(id, _)| *id).collect()
             }
         };
         // With `auto_rejoin`, also greet the peers that have already responded: a peer that counted
         // as new responds differently once it has the cluster's state.
-        let waiting = self.greetings.admission.as_ref().filter(|_| self.options.auto_rejoin);
+        let waiting = self.admission.as_ref().filter(|_| cx.options.auto_rejoin);
         let answered = waiting.into_iter().flat_map(|admission| admission.answers.keys());
         for peer in silent.iter().chain(answered) {
-            self.greet(*peer, true, out);
+            self.greet(cx, *peer, true, out);
         }
-        let pause = match self.greetings.admission {
-            Some(_) => self.greeting_timeout() / 10,
-            None => self.greeting_timeout(),
+        let pause = match self.admission {
+            Some(_) => cx.raft.election_timeout() / 10,
+            None => cx.raft.election_timeout(),
         };
-        self.greetings.greet_at = self.greetings.has_silent_peers().then_some(now + pause);
-        if let Some(admission) = &mut self.greetings.admission
+        self.greet_at = self.has_silent_peers().then_some(now + pause);
+        if let Some(admission) = &mut self.admission
             && admission.remind_at <= now
         {
             admission.remind_at = now + REMINDER_INTERVAL;
@@ -296,74 +265,74 @@ impl Node {
 
     pub(super) fn on_greeting(
         &mut self,
+        cx: &mut Context,
         now: Instant,
         from: MemberId,
         greeting: &DiskIdentity,
         out: &mut Vec<LaneOutput>,
     ) {
-        let own = self.greetings.directory;
+        let own = self.directory;
         if own == 0 {
             return;
         }
         let knows_another = greeting.knows != 0 && greeting.knows != own;
-        let is_other_state = greeting.founding != 0
-            && self.greetings.founding != 0
-            && greeting.founding != self.greetings.founding;
+        let is_other_state =
+            greeting.founding != 0 && self.founding != 0 && greeting.founding != self.founding;
         // A disk that was replaced and then restored from the cluster's backup is not empty, but
         // has no record of any peer's data directory.
-        let is_restored = self.greetings.met.is_empty() && !is_other_state;
+        let is_restored = self.met.is_empty() && !is_other_state;
         if knows_another && self.may_be_forgotten_by(greeting) {
-            // `tick_greetings` asks this peer again.
-            self.greetings.strangers.insert(from);
+            // `tick` asks this peer again.
+            self.strangers.insert(from);
             return;
         }
-        let is_rejected = knows_another && (self.greetings.admission.is_some() || is_restored);
-        if is_rejected || self.is_later_member(from) {
-            let fatal = Fatal::DiskReplaced { member: self.me, peer: from };
-            return self.fail_greetings(fatal, out);
+        let is_rejected = knows_another && (self.admission.is_some() || is_restored);
+        if is_rejected || self.is_later_member(cx, from) {
+            let fatal = Fatal::DiskReplaced { member: cx.me, peer: from };
+            return self.fail(fatal, out);
         }
-        self.forget_unused_directory(from, greeting);
-        let noted = self.greetings.noted.get(&from).copied();
+        self.forget_unused_directory(cx, from, greeting);
+        let noted = self.noted.get(&from).copied();
         let is_replaced = noted.is_some_and(|noted| noted != greeting.directory);
-        self.greetings.connected.entry(from).and_modify(|greeted| *greeted = true);
+        self.connected.entry(from).and_modify(|greeted| *greeted = true);
         if knows_another || is_other_state || is_replaced {
-            if self.greetings.strangers.insert(from) {
+            if self.strangers.insert(from) {
                 out.push(LaneOutput::Event(Event::StrangerMet { peer: from, is_other_state }));
             }
             if greeting.wants_answer {
-                self.greet(from, false, out);
+                self.greet(cx, from, false, out);
             }
             return;
         }
-        self.greetings.strangers.remove(&from);
-        let (last, confirmed) = (self.raft.last(), greeting.confirmed);
+        self.strangers.remove(&from);
+        let (last, confirmed) = (cx.raft.last(), greeting.confirmed);
         // The log may legitimately end before the acknowledged position only if a leader of a later
         // term has overwritten those entries.
-        let is_replaceable = confirmed.term < self.raft.hard_state().term;
-        if last < confirmed && !is_replaceable && !self.raft.is_log_incomplete_or_replaced() {
-            let member = self.me;
+        let is_replaceable = confirmed.term < cx.raft.hard_state().term;
+        if last < confirmed && !is_replaceable && !cx.raft.is_log_incomplete_or_replaced() {
+            let member = cx.me;
             let fatal = Fatal::DiskOlder { member, peer: from, confirmed, last };
-            return self.fail_greetings(fatal, out);
+            return self.fail(fatal, out);
         }
         if noted.is_none() {
-            self.note(from, greeting.directory, out);
+            self.note(cx, from, greeting.directory, out);
         } else if greeting.wants_answer {
-            self.greet(from, false, out);
+            self.greet(cx, from, false, out);
         }
-        let Some(admission) = &mut self.greetings.admission else { return };
+        let Some(admission) = &mut self.admission else { return };
         // With `auto_rejoin`, a server founds a cluster only if all its peers are new. A peer that
         // has merely voted in the first election must not block that, so it is established only
         // once it has a founding id, which proves that a majority has committed one.
         let state = if greeting.is_new {
             PeerState::Empty
-        } else if self.options.auto_rejoin && greeting.founding == 0 {
+        } else if cx.options.auto_rejoin && greeting.founding == 0 {
             PeerState::Founding
         } else {
             PeerState::Established
         };
         if greeting.knows == own {
             admission.answers.insert(from, state);
-            self.decide_admission(now, out);
+            self.decide_admission(cx, now, out);
         } else if state == PeerState::Established {
             // The peer has state, so a cluster already exists and this server must not found
             // another. Do not wait for the peer to acknowledge this data directory: if this server
@@ -376,16 +345,21 @@ impl Node {
     /// be elected only if its voters' disks have lost entries. A leader that has not sent a
     /// greeting does not stop the server, because it may belong to another cluster with the same
     /// ids.
-    pub(super) fn end_if_contradicted(&mut self, events: &[Event], out: &mut Vec<LaneOutput>) {
+    pub(super) fn end_if_contradicted(
+        &mut self,
+        cx: &Context,
+        events: &[Event],
+        out: &mut Vec<LaneOutput>,
+    ) {
         let by = |event: &Event| match event {
             Event::Ignored { from, reason: IgnoreReason::ContradictsCommit, .. } => Some(*from),
             _ => None,
         };
         let Some(leader) = events.iter().find_map(by) else { return };
-        let has_greeted = self.greetings.connected.get(&leader) == Some(&true);
-        if self.greetings.directory != 0 && has_greeted && !self.greetings.is_stranger(leader) {
-            let (member, commit) = (self.me, self.raft.status().commit);
-            self.fail_greetings(Fatal::OthersOlder { member, leader, commit }, out);
+        let has_greeted = self.connected.get(&leader) == Some(&true);
+        if self.directory != 0 && has_greeted && !self.is_stranger(leader) {
+            let (member, commit) = (cx.me, cx.raft.status().commit);
+            self.fail(Fatal::OthersOlder { member, leader, commit }, out);
         }
     }
 
@@ -393,42 +367,47 @@ impl Node {
     ///
     /// A removed server is not recorded and gets no response. It keeps resending its greeting, and
     /// persisting each one would leave a slow disk no time for the log.
-    fn note(&mut self, peer: MemberId, directory: u64, out: &mut Vec<LaneOutput>) {
-        if self.raft.members().has_removed(peer) {
+    fn note(&mut self, cx: &Context, peer: MemberId, directory: u64, out: &mut Vec<LaneOutput>) {
+        if cx.raft.members().has_removed(peer) {
             return;
         }
-        self.greetings.noted.insert(peer, directory);
-        self.forget_removed_peers();
-        out.push(LaneOutput::Journal(JournalIn::Remember(self.greetings.noted.clone())));
+        self.noted.insert(peer, directory);
+        self.forget_removed_peers(cx);
+        out.push(LaneOutput::Journal(JournalIn::Remember(self.noted.clone())));
     }
 
     /// Emits a fatal error once, which stops the server.
-    fn fail_greetings(&mut self, fatal: Fatal, out: &mut Vec<LaneOutput>) {
-        (self.greetings.directory, self.greetings.greet_at) = (0, None);
-        (self.greetings.admission, self.greetings.has_failed) = (None, true);
+    fn fail(&mut self, fatal: Fatal, out: &mut Vec<LaneOutput>) {
+        (self.directory, self.greet_at) = (0, None);
+        (self.admission, self.has_failed) = (None, true);
         out.push(LaneOutput::Fatal(fatal));
     }
 
     /// Drops the records of removed members, whose ids are never reused.
-    fn forget_removed_peers(&mut self) {
-        let members = self.raft.members();
+    fn forget_removed_peers(&mut self, cx: &Context) {
+        let members = cx.raft.members();
         let is_removed = |id: &MemberId| members.has_removed(*id);
-        self.greetings.noted.retain(|id, _| !is_removed(id));
-        self.greetings.confirmed.retain(|id, _| !is_removed(id));
+        self.noted.retain(|id, _| !is_removed(id));
+        self.confirmed.retain(|id, _| !is_removed(id));
     }
 
     /// Responds to the peers whose directory ids have just become durable.
-    pub(super) fn on_remembered(&mut self, met: Directories, out: &mut Vec<LaneOutput>) {
-        let before = std::mem::replace(&mut self.greetings.met, met);
-        let new = self.greetings.met.iter().filter(|(id, it)| before.get(*id) != Some(*it));
-        for peer in new.map(|(id, _)| *id).filter(|id| *id != self.me).collect::<Vec<_>>() {
-            self.greet(peer, false, out);
+    pub(super) fn on_remembered(
+        &mut self,
+        cx: &Context,
+        met: Directories,
+        out: &mut Vec<LaneOutput>,
+    ) {
+        let before = std::mem::replace(&mut self.met, met);
+        let new = self.met.iter().filter(|(id, it)| before.get(*id) != Some(*it));
+        for peer in new.map(|(id, _)| *id).filter(|id| *id != cx.me).collect::<Vec<_>>() {
+            self.greet(cx, peer, false, out);
         }
     }
 
-    fn decide_admission(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
-        let Some(admission) = &self.greetings.admission else { return };
-        let voters = self.bootstrap.voters();
+    fn decide_admission(&mut self, cx: &mut Context, now: Instant, out: &mut Vec<LaneOutput>) {
+        let Some(admission) = &self.admission else { return };
+        let voters = cx.bootstrap.voters();
         let answers = &admission.answers;
         let answered = voters.iter().filter(|id| answers.contains_key(id)).count();
         let majority = majority(voters.len());
@@ -442,12 +421,12 @@ impl Node {
         let is_known_enough = voters.len() - majority < witnesses;
         let is_founding = answers.values().all(|state| *state != PeerState::Established)
             && founders_min <= answered + 1
-            && admission.since + self.greeting_timeout() * 2 <= now;
+            && admission.since + cx.raft.election_timeout() * 2 <= now;
         if is_known_enough || is_founding {
-            self.greetings.admission = None;
-            self.raft.admit();
-            self.greetings.noted.insert(self.me, self.greetings.directory);
-            out.push(LaneOutput::Journal(JournalIn::Remember(self.greetings.noted.clone())));
+            self.admission = None;
+            cx.raft.admit();
+            self.noted.insert(cx.me, self.directory);
+            out.push(LaneOutput::Journal(JournalIn::Remember(self.noted.clone())));
             out.push(LaneOutput::Event(Event::Admitted));
         }
     }

@@ -18,13 +18,12 @@ use kvraft_raft::Input;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Node,
+    context::Context,
+    placement::Placement,
     stall::{Stall, timeout_unit},
+    ticket::Proposer,
 };
-use crate::{
-    lanes::node::ticket::Proposer,
-    messages::{ConnectionKind, Frame, Health, LaneOutput, send},
-};
+use crate::messages::{Frame, Health, LaneOutput};
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -62,122 +61,134 @@ impl ClusterHealth {
     fn of(&self, peer: MemberId) -> Option<Health> {
         self.peers.get(&peer).map(|(health, _)| *health)
     }
-}
 
-impl Node {
-    /// Whether this server is stalled and its clients should move to another server. The node then
-    /// rejects writes and linearizable reads, and the server must end all client streams.
-    #[must_use]
-    pub fn is_stepping_aside(&self) -> bool {
-        match self.stall() {
+    pub(super) fn is_stepping_aside(&self, cx: &Context, stall: Option<Stall>) -> bool {
+        match stall {
             None => false,
-            Some(_) if self.is_leading() => false,
+            Some(_) if cx.is_leading() => false,
             // This server still applies entries, so it keeps serving unless another voter is
             // healthy.
-            Some(Stall::Table) => self.healthy_voters().next().is_some(),
+            Some(Stall::Table) => self.healthy_voters(cx).next().is_some(),
             Some(_) => true,
         }
     }
 
     /// Whether the healthy voters are too few to commit without this server.
-    pub(super) fn is_needed_for_quorum(&self) -> bool {
-        let is_available = |voter| match self.health.of(voter) {
-            _ if voter == self.me || self.unreachable.contains(&voter) => false,
+    pub(super) fn is_needed_for_quorum(&self, cx: &Context) -> bool {
+        let is_available = |voter| match self.of(voter) {
+            _ if voter == cx.me || cx.unreachable.contains(&voter) => false,
             Some(health) => health == Health::Healthy,
-            None => !self.health.are_reports_complete,
+            None => !self.are_reports_complete,
         };
-        let members = self.raft.members();
-        members.is_voter(self.me) && !members.is_quorum(is_available)
+        let members = cx.raft.members();
+        members.is_voter(cx.me) && !members.is_quorum(is_available)
     }
 
     /// Whether a peer is connected and has recently reported its health.
-    pub(super) fn reports_health(&self, peer: MemberId) -> bool {
-        self.health.of(peer).is_some() && !self.unreachable.contains(&peer)
+    pub(super) fn reports_health(&self, cx: &Context, peer: MemberId) -> bool {
+        self.of(peer).is_some() && !cx.unreachable.contains(&peer)
     }
 
-    fn healthy_voters(&self) -> impl Iterator<Item = MemberId> {
-        let is_healthy = |voter: &MemberId| self.health.of(*voter) == Some(Health::Healthy);
-        self.raft.members().voters().iter().copied().filter(is_healthy)
+    fn healthy_voters(&self, cx: &Context) -> impl Iterator<Item = MemberId> {
+        let is_healthy = |voter: &MemberId| self.of(*voter) == Some(Health::Healthy);
+        cx.raft.members().voters().iter().copied().filter(is_healthy)
     }
 
-    pub(super) fn on_peer_health(&mut self, now: Instant, from: MemberId, health: Health) {
-        if self.raft.members().contains(from) {
-            self.health.peers.insert(from, (health, now + REPORT_TIME_TO_LIVE));
+    pub(super) fn on_report(&mut self, cx: &Context, now: Instant, from: MemberId, health: Health) {
+        if cx.raft.members().contains(from) {
+            self.peers.insert(from, (health, now + REPORT_TIME_TO_LIVE));
         }
     }
 
-    pub(super) fn tick_health(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
-        self.health.peers.retain(|_, (_, expires_at)| now < *expires_at);
-        self.update_disk_policy(now, out);
-        self.detect_stall(now);
-        let own = self.update_own_health(now);
-        self.report_health(now, own, out);
+    /// Reports this server's health, and gives up leadership if it is degraded.
+    pub(super) fn tick(
+        &mut self,
+        cx: &mut Context,
+        placement: &Placement,
+        stall: Option<Stall>,
+        is_disk_low: bool,
+        now: Instant,
+        out: &mut Vec<LaneOutput>,
+    ) {
+        let own = self.update_own_health(cx, stall, is_disk_low, now);
+        self.report_health(cx, now, own, out);
         let gives_up_leadership = match own {
             // A hung journal needs no transfer: Raft replaces such a leader before the stall is
             // detected here.
-            Health::Stalled => self.stall() != Some(Stall::Journal),
-            Health::DiskLow => !self.is_needed_for_quorum(),
+            Health::Stalled => stall != Some(Stall::Journal),
+            Health::DiskLow => !self.is_needed_for_quorum(cx),
             Health::Healthy | Health::Leaderless => false,
         };
-        if gives_up_leadership && self.is_leading() {
-            self.transfer_to_healthy_voter(now);
+        if gives_up_leadership && cx.is_leading() {
+            self.transfer_to_healthy_voter(cx, placement, now);
         }
     }
 
-    fn update_own_health(&mut self, now: Instant) -> Health {
+    fn update_own_health(
+        &mut self,
+        cx: &Context,
+        stall: Option<Stall>,
+        is_disk_low: bool,
+        now: Instant,
+    ) -> Health {
         let has_lasted =
             |since: Option<Instant>, time| since.is_some_and(|at| now.since(at) >= time);
-        let since = self.health.leaderless_since.unwrap_or(now);
-        self.health.leaderless_since = (!self.raft.knows_leader()).then_some(since);
-        let timeout = timeout_unit(self.raft.election_timeout()) * LEADERLESS_TIMEOUT_UNITS;
-        let own = if self.stall().is_some() {
+        let since = self.leaderless_since.unwrap_or(now);
+        self.leaderless_since = (!cx.raft.knows_leader()).then_some(since);
+        let timeout = timeout_unit(cx.raft.election_timeout()) * LEADERLESS_TIMEOUT_UNITS;
+        let own = if stall.is_some() {
             Health::Stalled
-        } else if self.is_disk_low() {
+        } else if is_disk_low {
             Health::DiskLow
-        } else if has_lasted(self.health.leaderless_since, timeout) {
+        } else if has_lasted(self.leaderless_since, timeout) {
             Health::Leaderless
         } else {
             Health::Healthy
         };
-        let health = &mut self.health;
-        health.degraded_since = own.is_degraded().then_some(health.degraded_since.unwrap_or(now));
-        health.are_reports_complete = has_lasted(health.degraded_since, REPORT_TIME_TO_LIVE);
+        self.degraded_since = own.is_degraded().then_some(self.degraded_since.unwrap_or(now));
+        self.are_reports_complete = has_lasted(self.degraded_since, REPORT_TIME_TO_LIVE);
         own
     }
 
-    fn report_health(&mut self, now: Instant, own: Health, out: &mut Vec<LaneOutput>) {
-        let state = &mut self.health;
+    fn report_health(
+        &mut self,
+        cx: &Context,
+        now: Instant,
+        own: Health,
+        out: &mut Vec<LaneOutput>,
+    ) {
         let is_any_degraded =
-            own.is_degraded() || state.peers.values().any(|(health, _)| health.is_degraded());
-        let is_due = match state.reported {
+            own.is_degraded() || self.peers.values().any(|(health, _)| health.is_degraded());
+        let is_due = match self.reported {
             None => is_any_degraded,
             Some((reported, repeat_at)) => reported != own || (is_any_degraded && now >= repeat_at),
         };
         if is_due {
-            state.reported = Some((own, now + REPORT_INTERVAL));
-            for to in self.raft.members().ids().into_iter().filter(|id| *id != self.me) {
-                send(to, ConnectionKind::Control, &Frame::Health(own), out);
-            }
+            self.reported = Some((own, now + REPORT_INTERVAL));
+            cx.broadcast(&Frame::Health(own), out);
         }
         if !is_any_degraded {
-            state.reported = None;
+            self.reported = None;
         }
     }
 
-    fn transfer_to_healthy_voter(&mut self, now: Instant) {
-        let last = self.health.last_transfer;
+    fn transfer_to_healthy_voter(&mut self, cx: &mut Context, placement: &Placement, now: Instant) {
+        let last = self.last_transfer;
         if last.is_some_and(|(_, retry_at)| now < retry_at) {
             return;
         }
-        let candidates = self.healthy_voters().filter(|voter| self.raft.is_up_to_date(*voter));
+        let candidates = self.healthy_voters(cx).filter(|voter| cx.raft.is_up_to_date(*voter));
         // Prefers another voter to the previous target, since that transfer may have failed.
         let was_tried = |voter: &MemberId| last.is_some_and(|(target, _)| target == *voter);
-        let rank =
-            |voter: &MemberId| (was_tried(voter), Reverse(self.placement.priority_of(*voter)));
+        let rank = |voter: &MemberId| (was_tried(voter), Reverse(placement.priority_of(*voter)));
         let Some(target) = candidates.min_by_key(rank) else { return };
-        let retry_at = now + self.raft.election_timeout() * TRANSFER_RETRY_ELECTION_TIMEOUTS;
-        self.health.last_transfer = Some((target, retry_at));
-        self.raft
+        let retry_at = now + cx.raft.election_timeout() * TRANSFER_RETRY_ELECTION_TIMEOUTS;
+        self.last_transfer = Some((target, retry_at));
+        cx.raft
             .step(now, Input::Transfer { ticket: Proposer::StepDown.ticket(), to: Some(target) });
+    }
+
+    pub(super) fn expire_reports(&mut self, now: Instant) {
+        self.peers.retain(|_, (_, expires_at)| now < *expires_at);
     }
 }

@@ -26,22 +26,21 @@ use std::{
 };
 
 use bytes::Bytes;
-use kvraft_base::{EntryKind, Index, Instant, LeaseId, MemberId, Term, Ticket};
-use kvraft_kv::{Command, LeaseTime, Request};
+use kvraft_base::{Index, Instant, LeaseId, Term, Ticket};
+use kvraft_kv::{Command, LeaseTime, Origin, Request};
 use kvraft_raft::Input;
 use serde::{Deserialize, Serialize};
 
-use super::{Node, clients::refuse_forward, deletions::Admission};
-use crate::{
-    lanes::node::{
-        forwards::Remote,
-        pending::{LeaderRequest, OriginalRequest, reply},
-        ticket::Proposer,
-    },
-    messages::{
-        Attempt, ConnectionKind, ForwardRefusal, Frame, LaneOutput, LeaseRequest, Now, Outcome,
-        send,
-    },
+use super::{
+    admission::Admission,
+    context::Context,
+    deletions::Decision,
+    forwards::{Remote, refuse_forward},
+    pending::{PendingRequests, reply},
+    ticket::Proposer,
+};
+use crate::messages::{
+    ConnectionKind, ForwardRefusal, Frame, LaneOutput, LeaseRequest, Now, Outcome, send,
 };
 
 /// A lease's remaining time is logged only if it exceeds this.
@@ -115,8 +114,10 @@ impl LeaseTimers {
         Self { drift_ppm_max, ticket_next, ..Self::default() }
     }
 
-    fn deadline(&self) -> Instant {
-        if self.has_pending_entry() || self.term.is_none() {
+    /// The next deadline, or `NEVER` while expiries wait for deletion limits. A limit report or a
+    /// heartbeat then triggers the next step.
+    pub(super) fn deadline(&self, deletions: Decision) -> Instant {
+        if deletions == Decision::Wait || self.has_pending_entry() || self.term.is_none() {
             return Instant::NEVER;
         }
         let due = self.due.first().map_or(Instant::NEVER, |(due, _)| *due);
@@ -308,34 +309,27 @@ impl LeaseTimers {
     }
 }
 
-impl Node {
-    /// Loads the leases of the initial state.
-    pub(crate) fn init_leases(&mut self, leases: impl IntoIterator<Item = (LeaseId, LeaseTime)>) {
+impl LeaseTimers {
+    pub(super) fn load(&mut self, leases: impl IntoIterator<Item = (LeaseId, LeaseTime)>) {
         for (lease, time) in leases {
-            self.lease_timers.record(Instant::ZERO, lease, Some(time));
-        }
-    }
-
-    /// The next lease deadline, or `NEVER` while expiries wait for deletion limits. A limit report
-    /// or a heartbeat then triggers the next step.
-    pub(super) fn lease_deadline(&self) -> Instant {
-        match self.deletion_admission() {
-            Admission::Wait => Instant::NEVER,
-            Admission::Unlimited | Admission::Limited(_) => self.lease_timers.deadline(),
+            self.record(Instant::ZERO, lease, Some(time));
         }
     }
 
     /// Proposes a client's command, and notes if it revokes a lease or grants it again.
-    pub(super) fn propose_command(&mut self, now: Instant, ticket: Ticket, payload: Bytes) {
-        let index = self.raft.last().index.next();
-        self.raft.step(
-            now,
-            Input::Propose { ticket, kind: EntryKind::Command, payload: payload.clone() },
-        );
-        if self.raft.last().index < index || !kvraft_kv::is_lease_change(&payload) {
+    pub(super) fn propose_command(
+        &mut self,
+        cx: &mut Context,
+        now: Instant,
+        ticket: Ticket,
+        payload: Bytes,
+    ) {
+        let index = cx.raft.last().index.next();
+        cx.propose(now, ticket, payload.clone());
+        if cx.raft.last().index < index || !kvraft_kv::is_lease_change(&payload) {
             return;
         }
-        let revoking = &mut self.lease_timers.revoking;
+        let revoking = &mut self.revoking;
         match Command::decode(payload).map(|command| command.request) {
             Ok(Request::RevokeLease { lease }) => revoking.entry(lease).or_default().0 = index,
             Ok(Request::GrantLease { lease, .. }) => {
@@ -345,23 +339,23 @@ impl Node {
         }
     }
 
-    pub(super) fn runs_lease_timers(&self) -> bool {
-        self.lease_timers.term.is_some()
+    pub(super) fn is_running(&self) -> bool {
+        self.term.is_some()
     }
 
     /// Queues a local client's lease request. Call only while this server runs the timers.
-    pub(super) fn on_lease_request(&mut self, ticket: Ticket, ask: LeaseRequest) {
-        self.lease_timers.requests.push((Requester::Client(ticket), ask));
+    pub(super) fn on_request(&mut self, ticket: Ticket, ask: LeaseRequest) {
+        self.requests.push((Requester::Client(ticket), ask));
     }
 
-    pub(super) fn on_forward_lease(
+    pub(super) fn on_forward(
         &mut self,
         remote: Remote,
         ask: LeaseRequest,
         out: &mut Vec<LaneOutput>,
     ) {
-        if self.runs_lease_timers() {
-            self.lease_timers.requests.push((Requester::Peer(remote), ask));
+        if self.is_running() {
+            self.requests.push((Requester::Peer(remote), ask));
         } else {
             refuse_forward(remote, NOT_LEADING, out);
         }
@@ -369,175 +363,172 @@ impl Node {
 
     /// Handles applied lease changes. If `all` is set, the state was replaced and `leases` is
     /// complete.
-    pub(super) fn on_leases(
+    pub(super) fn on_changed(
         &mut self,
+        pending: &mut PendingRequests,
         now: Instant,
         all: bool,
         leases: Vec<(LeaseId, Option<LeaseTime>)>,
         out: &mut Vec<LaneOutput>,
     ) {
         if all {
-            self.lease_timers.timers.clear();
-            self.lease_timers.due.clear();
+            self.timers.clear();
+            self.due.clear();
         }
         for (lease, time) in leases {
-            self.lease_timers.record(now, lease, time);
+            self.record(now, lease, time);
             if time.is_some_and(|time| !time.is_full()) {
                 continue;
             }
-            for requester in self.lease_timers.renewing.remove(&lease).unwrap_or_default() {
-                self.respond_to_lease(requester, time, out);
+            for requester in self.renewing.remove(&lease).unwrap_or_default() {
+                respond(pending, requester, time, out);
             }
         }
     }
 
     /// Answers the confirmed lease requests whose read index is now applied.
-    pub(super) fn on_leases_applied(
+    pub(super) fn on_applied(
         &mut self,
+        pending: &mut PendingRequests,
         now: Instant,
         index: Index,
         out: &mut Vec<LaneOutput>,
     ) {
-        let it = &mut self.lease_timers;
-        it.applied = index;
-        it.last_entry = it.last_entry.filter(|at| index < *at);
-        while let Some(first) = self.lease_timers.confirmed.first_entry() {
+        self.applied = index;
+        self.last_entry = self.last_entry.filter(|at| index < *at);
+        while let Some(first) = self.confirmed.first_entry() {
             if index < first.key().0 {
                 break;
             }
             let requests = first.remove();
-            self.answer_leases(now, requests, out);
+            self.answer_all(pending, now, requests, out);
         }
     }
 
-    fn answer_leases(
+    fn answer_all(
         &mut self,
+        pending: &mut PendingRequests,
         now: Instant,
         requests: Vec<PendingRequest>,
         out: &mut Vec<LaneOutput>,
     ) {
         for request in requests {
-            if let Some(told) = self.lease_timers.answer(now, request) {
-                self.respond_to_lease(request.0, told, out);
-            }
-        }
-    }
-
-    fn respond_to_lease(
-        &mut self,
-        requester: Requester,
-        told: Option<LeaseTime>,
-        out: &mut Vec<LaneOutput>,
-    ) {
-        match requester {
-            Requester::Client(ticket) => {
-                // The request may have been cancelled in the meantime.
-                if self.pending.take_proposed(ticket).is_some() {
-                    reply(ticket, Outcome::Lease(told), out);
-                }
-            }
-            Requester::Peer(Remote { from, attempt }) => {
-                send(from, ConnectionKind::Control, &Frame::LeaseResponse { attempt, told }, out);
+            if let Some(told) = self.answer(now, request) {
+                respond(pending, request.0, told, out);
             }
         }
     }
 
     /// Handles the result of a leadership confirmation.
-    pub(super) fn on_leases_confirmed(
+    pub(super) fn on_confirmed(
         &mut self,
+        pending: &mut PendingRequests,
         now: Now,
         ticket: Ticket,
         at: Option<Index>,
         out: &mut Vec<LaneOutput>,
     ) {
-        let Some(requests) = self.lease_timers.confirming.remove(&ticket) else { return };
+        let Some(requests) = self.confirming.remove(&ticket) else { return };
         match at {
-            Some(at) if at <= self.lease_timers.applied => {
-                self.answer_leases(now.instant, requests, out)
-            }
+            Some(at) if at <= self.applied => self.answer_all(pending, now.instant, requests, out),
             Some(at) => {
                 // Answer keep-alives without waiting for the read index, since the lease could
                 // expire while a large entry is applied. Keep-alives for a missing, expiring or
                 // revoked lease must wait, because an unapplied entry decides whether it exists.
                 let is_ready = |(_, ask): &PendingRequest| {
-                    let timer = self.lease_timers.timers.get(&ask.lease);
-                    let is_revoked = self.lease_timers.revoking.contains_key(&ask.lease);
+                    let timer = self.timers.get(&ask.lease);
+                    let is_revoked = self.revoking.contains_key(&ask.lease);
                     ask.renew && !is_revoked && timer.is_some_and(|timer| !timer.is_ending)
                 };
                 let (ready, waiting) = requests.into_iter().partition(is_ready);
-                self.answer_leases(now.instant, ready, out);
-                self.lease_timers.confirmed.insert((at, ticket), waiting);
+                self.answer_all(pending, now.instant, ready, out);
+                self.confirmed.insert((at, ticket), waiting);
             }
-            None => self.requeue(requests, out),
-        }
-    }
-
-    /// Requeues local lease requests for the next leader, and rejects forwarded ones.
-    fn requeue(&mut self, requests: Vec<PendingRequest>, out: &mut Vec<LaneOutput>) {
-        for (requester, _) in requests {
-            match requester {
-                Requester::Client(ticket) => {
-                    if let Some(original) = self.pending.take_proposed(ticket) {
-                        self.pending.park_for_leader(ticket, original);
-                    }
-                }
-                Requester::Peer(remote) => refuse_forward(remote, NOT_LEADING, out),
-            }
+            None => requeue(pending, requests, out),
         }
     }
 
     /// Starts or stops the timers, requests leadership confirmation, and proposes expiries and
     /// remaining times.
-    pub(super) fn tick_leases(&mut self, now: Now, out: &mut Vec<LaneOutput>) {
-        let term = self.raft.hard_state().term;
-        let (it, raft) = (&mut self.lease_timers, &self.raft);
-        it.revoking.retain(|_, (at, _)| it.applied < *at && raft.term_at(*at) == Some(term));
+    pub(super) fn tick(
+        &mut self,
+        cx: &mut Context,
+        admission: &mut Admission,
+        pending: &mut PendingRequests,
+        now: Now,
+        out: &mut Vec<LaneOutput>,
+    ) {
+        let term = cx.raft.hard_state().term;
+        self.revoking.retain(|_, (at, _)| self.applied < *at && cx.raft.term_at(*at) == Some(term));
         // Once an entry of this term is applied, so are all entries of earlier leaders.
-        let is_confirmed =
-            self.is_leading() && self.raft.term_at(self.lease_timers.applied) == Some(term);
+        let is_confirmed = cx.is_leading() && cx.raft.term_at(self.applied) == Some(term);
         let term = is_confirmed.then_some(term);
-        if self.lease_timers.term != term {
-            let requests = self.lease_timers.end();
+        if self.term != term {
+            let requests = self.end();
             if let Some(term) = term {
-                self.lease_timers.begin(now.instant, term);
+                self.begin(now.instant, term);
             }
-            self.requeue(requests, out);
+            requeue(pending, requests, out);
         }
         if term.is_none() {
             return;
         }
-        let it = &mut self.lease_timers;
-        if !it.requests.is_empty() {
-            let ticket = it.ticket_next;
-            it.ticket_next = ticket.next();
-            it.confirming.insert(ticket, std::mem::take(&mut it.requests));
-            self.raft.step(now.instant, Input::Read { ticket });
+        if !self.requests.is_empty() {
+            let ticket = self.ticket_next;
+            self.ticket_next = ticket.next();
+            self.confirming.insert(ticket, std::mem::take(&mut self.requests));
+            cx.raft.step(now.instant, Input::Read { ticket });
         }
-        let it = &mut self.lease_timers;
-        if it.has_pending_entry() || now.instant < it.retry_at {
+        if self.has_pending_entry() || now.instant < self.retry_at {
             return;
         }
-        let ended_count_max = match self.deletion_admission() {
-            Admission::Unlimited => ENDED_COUNT_MAX,
-            Admission::Limited(_) => 1,
-            Admission::Wait => 0,
+        let ended_count_max = match admission.decide_deletion(cx) {
+            Decision::Unlimited => ENDED_COUNT_MAX,
+            Decision::Limited(_) => 1,
+            Decision::Wait => 0,
         };
-        for request in self.lease_timers.next_entries(now.instant, ended_count_max) {
-            self.propose_as_leader(now, Proposer::Leases, request);
+        for request in self.next_entries(now.instant, ended_count_max) {
+            let payload = Command::new(Origin::default(), now.wall_ms, request).encode();
+            let payload = admission.limit_deletion(cx, payload);
+            let payload = payload.expect("no lease expires while deletions wait");
+            cx.propose(now.instant, Proposer::Leases.ticket(), payload);
         }
     }
+}
 
-    /// Handles the leader's response to a forwarded lease request.
-    pub(super) fn on_lease_response(
-        &mut self,
-        from: MemberId,
-        attempt: Attempt,
-        told: Option<LeaseTime>,
-        out: &mut Vec<LaneOutput>,
-    ) {
-        let original = self.pending.take_forwarded(attempt.ticket, from, attempt.number);
-        if let Some(OriginalRequest { request: LeaderRequest::Lease(_), .. }) = original {
-            reply(attempt.ticket, Outcome::Lease(told), out);
+fn respond(
+    pending: &mut PendingRequests,
+    requester: Requester,
+    told: Option<LeaseTime>,
+    out: &mut Vec<LaneOutput>,
+) {
+    match requester {
+        Requester::Client(ticket) => {
+            // The request may have been cancelled in the meantime.
+            if pending.take_proposed(ticket).is_some() {
+                reply(ticket, Outcome::Lease(told), out);
+            }
+        }
+        Requester::Peer(Remote { from, attempt }) => {
+            send(from, ConnectionKind::Control, &Frame::LeaseResponse { attempt, told }, out);
+        }
+    }
+}
+
+/// Requeues local lease requests for the next leader, and rejects forwarded ones.
+fn requeue(
+    pending: &mut PendingRequests,
+    requests: Vec<PendingRequest>,
+    out: &mut Vec<LaneOutput>,
+) {
+    for (requester, _) in requests {
+        match requester {
+            Requester::Client(ticket) => {
+                if let Some(original) = pending.take_proposed(ticket) {
+                    pending.park_for_leader(ticket, original);
+                }
+            }
+            Requester::Peer(remote) => refuse_forward(remote, NOT_LEADING, out),
         }
     }
 }

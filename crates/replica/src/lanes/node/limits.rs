@@ -18,11 +18,8 @@ use kvraft_base::{Index, Instant, MemberId, Position, Term};
 use kvraft_kv::{Request, RequestLimits, VERSION_LIMITS};
 use serde::{Deserialize, Serialize};
 
-use super::Node;
-use crate::{
-    lanes::node::ticket::Proposer,
-    messages::{ConnectionKind, Frame, LaneOutput, Now, send},
-};
+use super::{context::Context, ticket::Proposer};
+use crate::messages::{ConnectionKind, Frame, LaneOutput, Now, send};
 
 /// The interval between a follower's reports of its limits, and between retries of a rejected
 /// proposal. No timer is needed, because every heartbeat causes a call of `Node::step`.
@@ -32,7 +29,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct LimitReports {
     /// Whether the cluster version is at least [`VERSION_LIMITS`].
-    pub(super) is_supported: bool,
+    is_supported: bool,
     /// The limits in the applied state.
     current: RequestLimits,
     /// The leader and term to which the other fields refer.
@@ -51,92 +48,82 @@ impl LimitReports {
         Self { is_supported: version >= VERSION_LIMITS, ..Self::default() }
     }
 
+    pub(super) fn is_supported(&self) -> bool {
+        self.is_supported
+    }
+
     pub(super) fn on_version(&mut self, version: u32) {
         self.is_supported = version >= VERSION_LIMITS;
     }
 }
 
-impl Node {
-    /// Returns the request limits that this member is configured with.
-    #[must_use]
-    pub fn configured_limits(&self) -> RequestLimits {
-        self.options.request_limits
-    }
-
-    /// Records the limits in the applied state.
-    pub(crate) fn on_limits(&mut self, limits: RequestLimits) {
-        self.limit_reports.current = limits;
+impl LimitReports {
+    pub(super) fn on_applied(&mut self, limits: RequestLimits) {
+        self.current = limits;
     }
 
     /// Returns the size of the largest command that this member may propose or forward.
     pub(super) fn entry_size_bytes_max(&self) -> usize {
-        self.limit_reports.current.entry_size_bytes_max()
+        self.current.entry_size_bytes_max()
     }
 
-    pub(super) fn on_limits_reported(&mut self, from: MemberId, limits: RequestLimits) {
-        self.reset_limit_reports();
-        if self.is_leading() && self.raft.members().contains(from) {
-            self.limit_reports.reported.insert(from, limits);
+    pub(super) fn on_reported(&mut self, cx: &Context, from: MemberId, limits: RequestLimits) {
+        self.observe_leader(cx);
+        if cx.is_leading() && cx.raft.members().contains(from) {
+            self.reported.insert(from, limits);
         }
     }
 
     /// Handles the result of proposing new request limits. `position` is `None` if Raft rejected
     /// the proposal.
-    pub(super) fn on_limits_proposed(&mut self, position: Option<Position>) {
+    pub(super) fn on_proposed(&mut self, position: Option<Position>) {
         if let Some(position) = position {
-            self.limit_reports.pending_until = position.index;
-            self.limit_reports.retry_at = Instant::ZERO;
+            self.pending_until = position.index;
+            self.retry_at = Instant::ZERO;
         }
     }
 
     /// On a follower, reports its configured request limits to the leader. On the leader, proposes
     /// new limits if needed.
-    pub(super) fn tick_limits(&mut self, now: Now, out: &mut Vec<LaneOutput>) {
-        self.reset_limit_reports();
-        let (configured, reports) = (self.configured_limits(), &self.limit_reports);
-        let Some((leader, _)) = reports.leader else { return };
-        let is_default = configured == RequestLimits::DEFAULT && reports.current == configured;
-        if (is_default && reports.reported.is_empty())
-            || now.instant < reports.retry_at
-            || !reports.is_supported
+    pub(super) fn tick(&mut self, cx: &mut Context, now: Now, out: &mut Vec<LaneOutput>) {
+        self.observe_leader(cx);
+        let configured = cx.options.request_limits;
+        let Some((leader, _)) = self.leader else { return };
+        let is_default = configured == RequestLimits::DEFAULT && self.current == configured;
+        if (is_default && self.reported.is_empty())
+            || now.instant < self.retry_at
+            || !self.is_supported
         {
             return;
         }
-        if leader != self.me {
-            self.limit_reports.retry_at = now.instant + RETRY_INTERVAL;
+        if leader != cx.me {
+            self.retry_at = now.instant + RETRY_INTERVAL;
             return send(leader, ConnectionKind::Control, &Frame::Limits(configured), out);
         }
-        let Some(limits) = self.limits_to_propose() else { return };
-        self.limit_reports.retry_at = now.instant + RETRY_INTERVAL;
-        self.propose_as_leader(now, Proposer::Limits, Request::SetLimits(limits));
+        let Some(limits) = self.limits_to_propose(cx) else { return };
+        self.retry_at = now.instant + RETRY_INTERVAL;
+        cx.propose_as_leader(now, Proposer::Limits, Request::SetLimits(limits));
     }
 
     /// Discards the collected reports of request limits if the leader or term has changed.
-    fn reset_limit_reports(&mut self) {
-        let leader = self.raft.leader().map(|leader| (leader, self.raft.hard_state().term));
-        if self.limit_reports.leader != leader {
-            let LimitReports { is_supported, current, .. } = self.limit_reports;
-            let pending_until = self.status().last.index;
-            self.limit_reports = LimitReports {
-                is_supported,
-                current,
-                leader,
-                pending_until,
-                ..LimitReports::default()
-            };
+    fn observe_leader(&mut self, cx: &Context) {
+        let leader = cx.raft.leader().map(|leader| (leader, cx.raft.hard_state().term));
+        if self.leader != leader {
+            let Self { is_supported, current, .. } = *self;
+            let pending_until = cx.raft.status().last.index;
+            *self = Self { is_supported, current, leader, pending_until, ..Self::default() };
         }
     }
 
-    fn limits_to_propose(&self) -> Option<RequestLimits> {
-        let reports = &self.limit_reports;
-        let of_member = |id: MemberId| match id == self.me {
-            true => self.configured_limits(),
-            false => reports.reported.get(&id).copied().unwrap_or(reports.current),
+    fn limits_to_propose(&self, cx: &Context) -> Option<RequestLimits> {
+        let of_member = |id: MemberId| match id == cx.me {
+            true => cx.options.request_limits,
+            false => self.reported.get(&id).copied().unwrap_or(self.current),
         };
-        let members = self.raft.members().ids().into_iter();
+        let members = cx.raft.members().ids().into_iter();
         let wanted = members.map(of_member).reduce(RequestLimits::max_each)?;
         let is_up_to_date =
-            || !self.raft.is_state_missing() && self.status().applied >= reports.pending_until;
-        (wanted != reports.current && is_up_to_date()).then_some(wanted)
+            || !cx.raft.is_state_missing() && cx.raft.status().applied >= self.pending_until;
+        (wanted != self.current && is_up_to_date()).then_some(wanted)
     }
 }

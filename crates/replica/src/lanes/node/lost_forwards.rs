@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 use kvraft_base::{Entry, Index, Instant, Term, Ticket};
 use serde::{Deserialize, Serialize};
 
-use crate::lanes::node::pending::ForwardedTo;
+use super::pending::ForwardedTo;
 
 /// Forwarded commands whose outcome can only be learned from the log.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

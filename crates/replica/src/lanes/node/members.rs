@@ -8,15 +8,12 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use kvraft_base::{Index, Instant, MemberId, Position, Ticket};
-use kvraft_raft::{Input, Membership, Refusal};
+use kvraft_base::{Index, Instant, MemberId, Ticket};
+use kvraft_raft::{Membership, Refusal};
 use serde::{Deserialize, Serialize};
 
-use super::Node;
-use crate::{
-    lanes::node::pending::reply,
-    messages::{ConnectionKind, Fatal, LaneOutput, Outcome, send},
-};
+use super::{context::Context, pending::reply};
+use crate::messages::{Fatal, LaneOutput, Outcome};
 
 /// How long a server keeps running after it learns of its removal, so that its last replies and
 /// peer messages are delivered.
@@ -68,57 +65,30 @@ impl MembershipState {
             Some(_) | None => Instant::NEVER,
         }
     }
-}
-
-impl Node {
-    pub(super) fn on_disconnected(
-        &mut self,
-        now: Instant,
-        peer: MemberId,
-        out: &mut Vec<LaneOutput>,
-    ) {
-        if self.raft.knows(peer) {
-            self.unreachable.insert(peer);
-        }
-        self.pending.on_disconnected(peer, self.next_leader_by(now), out);
-        self.version_rounds.on_disconnected(peer);
-        self.greetings.on_disconnected(peer);
-        self.placement.on_disconnected(peer);
-        self.raft.step(now, Input::Disconnected { peer });
-    }
 
     pub(super) fn on_members(
         &mut self,
+        cx: &Context,
         now: Instant,
         membership: Membership,
         out: &mut Vec<LaneOutput>,
     ) {
-        if !membership.is_pending() {
-            let is_kept =
-                |position: Position| self.raft.term_at(position.index) == Some(position.term);
-            self.pending.on_members(&membership, is_kept, out);
-            for (to, frame) in self.forwards.take_finished(&membership, is_kept) {
-                send(to, ConnectionKind::Control, &frame, out);
-            }
+        if self.removed.is_none() && is_removed(cx.me, &membership) {
+            self.removed = Some((membership.index, now + REMOVED_LINGER));
         }
-        if self.membership_state.removed.is_none() && is_removed(self.me, &membership) {
-            self.membership_state.removed = Some((membership.index, now + REMOVED_LINGER));
-        }
-        let raft = &self.raft;
-        self.unreachable.retain(|peer| raft.knows(*peer));
-        self.tell_members(membership, out);
+        self.publish(cx, membership, out);
     }
 
     /// Publishes a configuration to the transport. While a joining server catches up, it receives
     /// configurations that predate its addition. These are skipped in favour of the newer one in
     /// its data directory, so that it does not lose contact with the leader.
-    fn tell_members(&mut self, membership: Membership, out: &mut Vec<LaneOutput>) {
-        let first = !std::mem::replace(&mut self.membership_state.is_reported, true);
+    fn publish(&mut self, cx: &Context, membership: Membership, out: &mut Vec<LaneOutput>) {
+        let first = !std::mem::replace(&mut self.is_reported, true);
         let members = &membership.members;
-        if members.contains(self.me) || self.me <= members.id_max() {
+        if members.contains(cx.me) || cx.me <= members.id_max() {
             out.push(LaneOutput::Members(membership));
         } else if first {
-            let members = Arc::new(self.bootstrap.clone());
+            let members = Arc::new(cx.bootstrap.clone());
             out.push(LaneOutput::Members(Membership {
                 index: Index::ZERO,
                 members,
@@ -128,11 +98,16 @@ impl Node {
     }
 
     /// Emits [`Fatal::Removed`] once, which stops the server.
-    pub(super) fn stop_if_removed(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
-        if self.membership_state.removal_deadline(self.is_leading()) <= now
-            && let Some((index, _)) = self.membership_state.removed
+    pub(super) fn stop_if_removed(
+        &mut self,
+        cx: &Context,
+        now: Instant,
+        out: &mut Vec<LaneOutput>,
+    ) {
+        if self.removal_deadline(cx.is_leading()) <= now
+            && let Some((index, _)) = self.removed
         {
-            self.membership_state.stopping = true;
+            self.stopping = true;
             out.push(LaneOutput::Fatal(Fatal::Removed { index }));
         }
     }

@@ -19,11 +19,9 @@ use kvraft_kv::{Query, Redaction};
 use kvraft_raft::{CONTROL_BACKLOG_BYTES_MAX, Change, Membership};
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    lanes::node::lost_forwards::LostForwards,
-    messages::{
-        ConnectionKind, Failure, LaneOutput, LeaseRequest, Outcome, Reply, changes_size_bytes,
-    },
+use super::lost_forwards::LostForwards;
+use crate::messages::{
+    ConnectionKind, Failure, LaneOutput, LeaseRequest, Outcome, Reply, changes_size_bytes,
 };
 
 /// The maximum number of requests waiting for a leader that one call of `Node::step` retries.

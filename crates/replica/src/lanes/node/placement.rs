@@ -17,11 +17,8 @@ use kvraft_base::{Instant, MemberId, Term};
 use kvraft_raft::{Event, Input, LEADER_PRIORITY_DEFAULT};
 use serde::{Deserialize, Serialize};
 
-use super::Node;
-use crate::{
-    lanes::node::ticket::Proposer,
-    messages::{ConnectionKind, Frame, LaneOutput, send},
-};
+use super::{context::Context, ticket::Proposer};
+use crate::messages::{ConnectionKind, Frame, LaneOutput, send};
 
 /// How often a follower reports its priority to the leader. No timer is needed, because every
 /// heartbeat causes a call of `Node::step`.
@@ -71,137 +68,142 @@ impl Placement {
     pub(super) fn priority_of(&self, peer: MemberId) -> u8 {
         self.reports.get(&peer).map_or(LEADER_PRIORITY_DEFAULT, |report| report.priority)
     }
-}
 
-impl Node {
     pub(super) fn on_priority(
         &mut self,
+        cx: &Context,
+        can_lead: bool,
         now: Instant,
         from: MemberId,
         (priority, is_ready): (u8, bool),
         out: &mut Vec<LaneOutput>,
     ) {
-        if self.raft.leader() == Some(from) {
-            return self.report_priority(from, out);
+        if cx.raft.leader() == Some(from) {
+            return report_priority(cx, can_lead, from, out);
         }
-        if self.is_leading() && self.raft.members().is_voter(from) {
-            self.expire_reports(now);
-            let earlier = self.placement.reports.get(&from);
+        if cx.is_leading() && cx.raft.members().is_voter(from) {
+            self.expire_reports(cx, now);
+            let earlier = self.reports.get(&from);
             let since = earlier.and_then(|report| report.ready_since).unwrap_or(now);
             let report =
                 Report { priority, ready_since: is_ready.then_some(since), received_at: now };
-            self.placement.reports.insert(from, report);
+            self.reports.insert(from, report);
         }
     }
 
-    pub(super) fn tick_placement(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
-        let Some(leader) = self.raft.leader() else { return };
-        self.observe_leader(now, leader);
-        let priority = self.raft.leader_priority();
-        if priority != LEADER_PRIORITY_DEFAULT && now >= self.placement.report_at {
-            let interval = self.raft.election_timeout() / REPORTS_PER_ELECTION_TIMEOUT;
-            self.placement.report_at = now + interval;
-            if leader != self.me {
-                self.report_priority(leader, out);
+    pub(super) fn tick(
+        &mut self,
+        cx: &mut Context,
+        can_lead: bool,
+        now: Instant,
+        out: &mut Vec<LaneOutput>,
+    ) {
+        let Some(leader) = cx.raft.leader() else { return };
+        self.observe_leader(cx, now, leader);
+        let priority = cx.raft.leader_priority();
+        if priority != LEADER_PRIORITY_DEFAULT && now >= self.report_at {
+            let interval = cx.raft.election_timeout() / REPORTS_PER_ELECTION_TIMEOUT;
+            self.report_at = now + interval;
+            if leader != cx.me {
+                report_priority(cx, can_lead, leader, out);
             } else if priority < LEADER_PRIORITY_DEFAULT {
-                let voters = self.raft.members().voters().iter().filter(|id| **id != self.me);
-                voters.for_each(|voter| self.report_priority(*voter, out));
+                let voters = cx.raft.members().voters().iter().filter(|id| **id != cx.me);
+                voters.for_each(|voter| report_priority(cx, can_lead, *voter, out));
             }
         }
-        if leader == self.me && !self.placement.reports.is_empty() {
-            self.expire_reports(now);
-            self.transfer_to_higher_priority(now, out);
+        if leader == cx.me && !self.reports.is_empty() {
+            self.expire_reports(cx, now);
+            self.transfer_to_higher_priority(cx, now, out);
         }
     }
 
     /// The target for a leadership transfer whose request specifies no target: the up-to-date voter
     /// with the highest priority. `None` leaves the choice to Raft.
-    pub(super) fn preferred_successor(&self) -> Option<MemberId> {
-        let reports = &self.placement.reports;
+    pub(super) fn preferred_successor(&self, cx: &Context) -> Option<MemberId> {
+        let reports = &self.reports;
         if reports.is_empty() {
             return None;
         }
         let is_ready = |id: &MemberId| reports.get(id).is_none_or(|it| it.ready_since.is_some());
-        let voters = self.raft.members().voters().iter().copied();
-        let ready = voters.filter(|id| self.raft.is_up_to_date(*id) && is_ready(id));
-        ready.max_by_key(|id| self.placement.priority_of(*id))
+        let voters = cx.raft.members().voters().iter().copied();
+        let ready = voters.filter(|id| cx.raft.is_up_to_date(*id) && is_ready(id));
+        ready.max_by_key(|id| self.priority_of(*id))
     }
 
-    fn expire_reports(&mut self, now: Instant) {
-        let lifetime = self.raft.election_timeout() * REPORT_ELECTION_TIMEOUTS;
-        self.placement.reports.retain(|_, report| now < report.received_at + lifetime);
+    fn expire_reports(&mut self, cx: &Context, now: Instant) {
+        let lifetime = cx.raft.election_timeout() * REPORT_ELECTION_TIMEOUTS;
+        self.reports.retain(|_, report| now < report.received_at + lifetime);
     }
 
-    fn observe_leader(&mut self, now: Instant, leader: MemberId) {
-        let current = Some((leader, self.raft.hard_state().term));
-        if self.placement.leader == current {
+    fn observe_leader(&mut self, cx: &Context, now: Instant, leader: MemberId) {
+        let current = Some((leader, cx.raft.hard_state().term));
+        if self.leader == current {
             return;
         }
-        self.placement.leader = current;
-        self.placement.reports.clear();
-        if self.placement.target.take() != Some(leader) && leader != self.me {
-            self.count_attempt(now, leader);
+        self.leader = current;
+        self.reports.clear();
+        if self.target.take() != Some(leader) && leader != cx.me {
+            self.count_attempt(cx, now, leader);
         }
     }
 
-    fn count_attempt(&mut self, now: Instant, peer: MemberId) {
-        let expires_at = now + self.raft.election_timeout() * BACKOFF_ELECTION_TIMEOUTS;
-        let (attempts, members) = (&mut self.placement.attempts, self.raft.members());
+    fn count_attempt(&mut self, cx: &Context, now: Instant, peer: MemberId) {
+        let expires_at = now + cx.raft.election_timeout() * BACKOFF_ELECTION_TIMEOUTS;
+        let (attempts, members) = (&mut self.attempts, cx.raft.members());
         attempts.retain(|id, (_, expires_at)| now < *expires_at && members.contains(*id));
         let count = attempts.get(&peer).map_or(0, |(count, _)| *count);
         attempts.insert(peer, ((count + 1).min(DOUBLING_COUNT_MAX), expires_at));
     }
 
-    fn report_priority(&self, to: MemberId, out: &mut Vec<LaneOutput>) {
-        let (priority, is_ready) = (self.raft.leader_priority(), self.is_ready_to_lead());
-        send(to, ConnectionKind::Control, &Frame::Priority { priority, is_ready }, out);
-    }
-
-    /// Whether this server could win an election and then serve clients.
-    fn is_ready_to_lead(&self) -> bool {
-        let is_connected = |id| {
-            id == self.me || (self.greetings.is_connected(id) && !self.unreachable.contains(&id))
-        };
-        self.raft.can_take_over()
-            && self.stall().is_none()
-            && !self.is_disk_low()
-            && self.raft.unapplied_count() <= self.options.unapplied_count_max
-            && self.raft.members().is_quorum(is_connected)
-    }
-
     /// The time from which leadership may move to `peer`; `None` if it is not ready.
-    fn eligible_at(&self, now: Instant, peer: MemberId, report: &Report) -> Option<Instant> {
-        let attempts = self.placement.attempts.get(&peer).filter(|(_, until)| now < *until);
+    fn eligible_at(
+        &self,
+        cx: &Context,
+        now: Instant,
+        peer: MemberId,
+        report: &Report,
+    ) -> Option<Instant> {
+        let attempts = self.attempts.get(&peer).filter(|(_, until)| now < *until);
         let doublings = attempts.map_or(0, |(count, _)| *count);
-        let wait = self.raft.election_timeout() * (READY_ELECTION_TIMEOUTS << doublings);
+        let wait = cx.raft.election_timeout() * (READY_ELECTION_TIMEOUTS << doublings);
         Some(report.ready_since? + wait)
     }
 
-    fn transfer_to_higher_priority(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
-        let own = self.raft.leader_priority();
+    fn transfer_to_higher_priority(
+        &mut self,
+        cx: &mut Context,
+        now: Instant,
+        out: &mut Vec<LaneOutput>,
+    ) {
+        let own = cx.raft.leader_priority();
         // Also consider voters that become eligible within one election timeout. Waiting for one
         // with a higher priority avoids a second transfer.
-        let soon = now + self.raft.election_timeout();
-        let higher = self.placement.reports.iter().filter(|(_, report)| report.priority > own);
+        let soon = now + cx.raft.election_timeout();
+        let higher = self.reports.iter().filter(|(_, report)| report.priority > own);
         let candidates = higher.filter_map(|(peer, report)| {
-            let at = self.eligible_at(now, *peer, report).filter(|at| *at <= soon)?;
-            self.raft.is_up_to_date(*peer).then_some((report.priority, Reverse(at), *peer))
+            let at = self.eligible_at(cx, now, *peer, report).filter(|at| *at <= soon)?;
+            cx.raft.is_up_to_date(*peer).then_some((report.priority, Reverse(at), *peer))
         });
         let Some((priority, Reverse(at), peer)) = candidates.max() else { return };
         // Transfer only after a report that arrived once the voter was eligible, since the voter
         // may have failed during its waiting period.
-        if self.placement.reports[&peer].received_at < at {
+        if self.reports[&peer].received_at < at {
             return;
         }
-        let status = self.raft.own_status();
+        let status = cx.raft.own_status();
         if status.transfer.is_some() || status.membership.is_pending() {
             return;
         }
-        self.count_attempt(now, peer);
-        self.placement.target = Some(peer);
-        self.placement.reports.clear();
+        self.count_attempt(cx, now, peer);
+        self.target = Some(peer);
+        self.reports.clear();
         out.push(LaneOutput::Event(Event::HigherPriorityFound { peer, priority }));
         let ticket = Proposer::StepDown.ticket();
-        self.raft.step(now, Input::Transfer { ticket, to: Some(peer) });
+        cx.raft.step(now, Input::Transfer { ticket, to: Some(peer) });
     }
+}
+
+fn report_priority(cx: &Context, is_ready: bool, to: MemberId, out: &mut Vec<LaneOutput>) {
+    let priority = cx.raft.leader_priority();
+    send(to, ConnectionKind::Control, &Frame::Priority { priority, is_ready }, out);
 }

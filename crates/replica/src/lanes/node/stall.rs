@@ -15,7 +15,7 @@ use std::time::Duration;
 use kvraft_base::{Index, Instant};
 use serde::{Deserialize, Serialize};
 
-use super::Node;
+use super::context::Context;
 use crate::messages::NodeIn;
 
 /// The reason why a server makes no progress.
@@ -87,6 +87,16 @@ impl Timer {
     }
 }
 
+/// The state of the work that Raft does not track.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Work {
+    /// The index of the newest finished checkpoint.
+    pub(super) checkpointed: Index,
+    pub(super) is_receiving_snapshot: bool,
+    /// Whether entries are dropped for lack of disk space.
+    pub(super) is_dropping_entries: bool,
+}
+
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct StallDetector {
     ticked_at: Instant,
@@ -119,44 +129,38 @@ impl StallDetector {
     pub(super) fn on_export_requested(&mut self) {
         self.is_export_pending = true;
     }
-}
 
-impl Node {
-    /// The reason why this server makes no progress, as of the last call of `step`.
-    #[must_use]
-    pub fn stall(&self) -> Option<Stall> {
-        self.stalls.stall
+    pub(super) fn current(&self) -> Option<Stall> {
+        self.stall
     }
 
-    pub(super) fn detect_stall(&mut self, now: Instant) {
-        let unit = timeout_unit(self.raft.election_timeout());
-        let needs_snapshot =
-            self.importing.is_some() || self.installing.is_some() || self.raft.is_state_missing();
-        let stalls = &mut self.stalls;
-        let elapsed = now.since(std::mem::replace(&mut stalls.ticked_at, now)).min(TURN_GAP_MAX);
-        let (checkpoint, size_bytes) = stalls.checkpoint;
-        let is_checkpointing = checkpoint > self.checkpoint.index;
-        let can_apply = self.raft.unapplied_count() > 0 && !needs_snapshot;
-        let table_has_work = (is_checkpointing || stalls.is_export_pending) && !needs_snapshot;
+    pub(super) fn tick(&mut self, cx: &Context, now: Instant, work: Work) {
+        let unit = timeout_unit(cx.raft.election_timeout());
+        let needs_snapshot = work.is_receiving_snapshot || cx.raft.is_state_missing();
+        let elapsed = now.since(std::mem::replace(&mut self.ticked_at, now)).min(TURN_GAP_MAX);
+        let (checkpoint, size_bytes) = self.checkpoint;
+        let is_checkpointing = checkpoint > work.checkpointed;
+        let can_apply = cx.raft.unapplied_count() > 0 && !needs_snapshot;
+        let table_has_work = (is_checkpointing || self.is_export_pending) && !needs_snapshot;
         let extra_seconds =
             if is_checkpointing { size_bytes / TABLE_BYTES_PER_SECOND_MIN } else { 0 };
         let table_timeout = unit * TABLE_TIMEOUT_UNITS + Duration::from_secs(extra_seconds);
 
         let journal =
-            stalls.journal.tick(self.raft.disk_hangs(), elapsed, unit * JOURNAL_TIMEOUT_UNITS);
-        let snapshot = stalls.snapshot.tick(needs_snapshot, elapsed, unit * APPLY_TIMEOUT_UNITS);
-        let apply = stalls.apply.tick(can_apply, elapsed, unit * APPLY_TIMEOUT_UNITS);
-        let table = stalls.table.tick(table_has_work, elapsed, table_timeout);
+            self.journal.tick(cx.raft.disk_hangs(), elapsed, unit * JOURNAL_TIMEOUT_UNITS);
+        let snapshot = self.snapshot.tick(needs_snapshot, elapsed, unit * APPLY_TIMEOUT_UNITS);
+        let apply = self.apply.tick(can_apply, elapsed, unit * APPLY_TIMEOUT_UNITS);
+        let table = self.table.tick(table_has_work, elapsed, table_timeout);
         // A stalled stage also stops the stages after it, so report the first stalled one in this
         // list.
         let causes = [
             (journal, Stall::Journal),
-            (self.disk_space.is_falling_behind(), Stall::DiskFull),
+            (work.is_dropping_entries, Stall::DiskFull),
             (snapshot, Stall::Snapshot),
             (apply && is_checkpointing, Stall::Checkpoint),
             (apply, Stall::Apply),
             (table, Stall::Table),
         ];
-        stalls.stall = causes.into_iter().find_map(|(holds, stall)| holds.then_some(stall));
+        self.stall = causes.into_iter().find_map(|(holds, stall)| holds.then_some(stall));
     }
 }

@@ -29,11 +29,8 @@ use kvraft_base::{Instant, MemberId, Term};
 use kvraft_kv::{Request, Versions};
 use serde::{Deserialize, Serialize};
 
-use super::Node;
-use crate::{
-    lanes::node::ticket::Proposer,
-    messages::{ConnectionKind, Frame, LaneOutput, Now, Round, send},
-};
+use super::{context::Context, greetings::Greetings, ticket::Proposer};
+use crate::messages::{ConnectionKind, Frame, LaneOutput, Now, Round, send};
 
 /// The number of times per round that unresponsive members are queried.
 const POLLS_PER_ROUND: u32 = 10;
@@ -123,66 +120,68 @@ impl VersionRounds {
         let is_known = reported.iter().all(|versions| versions.supports(least));
         (self.current < least && is_known).then_some(least)
     }
-}
 
-impl Node {
     /// Starts a round when one is due, and raises the version when all members support a newer one.
-    pub(super) fn tick_version(&mut self, now: Now, out: &mut Vec<LaneOutput>) {
+    pub(super) fn tick(
+        &mut self,
+        cx: &mut Context,
+        greetings: &Greetings,
+        now: Now,
+        out: &mut Vec<LaneOutput>,
+    ) {
         // A leader whose state is missing does not know the cluster version.
-        let leads = self.is_leading() && !self.raft.is_state_missing();
-        let term = leads.then(|| self.raft.hard_state().term);
-        if self.version_rounds.term != term {
-            let it = &mut self.version_rounds;
-            it.end_round();
+        let leads = cx.is_leading() && !cx.raft.is_state_missing();
+        let term = leads.then(|| cx.raft.hard_state().term);
+        if self.term != term {
+            self.end_round();
             // Poll the members soon, because clients of a new cluster may be waiting for features
             // of the newest version.
-            (it.term, it.poll_at) = (term, now.instant + it.interval / POLLS_PER_ROUND);
+            (self.term, self.poll_at) = (term, now.instant + self.interval / POLLS_PER_ROUND);
         }
-        if !self.version_rounds.is_raising() {
+        if !self.is_raising() {
             return;
         }
-        if self.version_rounds.poll_at <= now.instant {
-            self.poll_members(now.instant, out);
+        if self.poll_at <= now.instant {
+            self.poll_members(cx, now.instant, out);
         }
         // Add this server explicitly: a leader that removes itself is no longer a member, but leads
         // until the removal is committed.
-        let mut asked = self.raft.members().ids();
-        asked.insert(self.me);
-        if self.version_rounds.polls_left == 0 && self.raft.leads_from_the_beginning() {
-            asked.retain(|id| !self.is_absent_founder(*id));
+        let mut asked = cx.raft.members().ids();
+        asked.insert(cx.me);
+        if self.polls_left == 0 && cx.raft.leads_from_the_beginning() {
+            asked.retain(|id| !self.is_absent_founder(cx, greetings, *id));
         }
-        if let Some(version) = self.version_rounds.agreed(&asked) {
-            let known = self.version_rounds.known;
+        if let Some(version) = self.agreed(&asked) {
+            let known = self.known;
             assert!(known.supports(version), "the leader supports the version it proposes");
-            self.version_rounds.proposed = Some(version);
-            self.propose_as_leader(now, Proposer::Version, Request::RaiseVersion { version });
+            self.proposed = Some(version);
+            cx.propose_as_leader(now, Proposer::Version, Request::RaiseVersion { version });
         }
     }
 
     /// Whether `member` is an initial member with which this process has had no contact. Meaningful
     /// only on the cluster's first leader, since an earlier leader could have sent entries to
     /// `member`.
-    fn is_absent_founder(&self, member: MemberId) -> bool {
-        let is_known = member == self.me
-            || self.version_rounds.reported.contains_key(&member)
-            || self.greetings.has_met(member)
-            || self.unreachable.contains(&member);
-        self.bootstrap.contains(member) && !is_known
+    fn is_absent_founder(&self, cx: &Context, greetings: &Greetings, member: MemberId) -> bool {
+        let is_known = member == cx.me
+            || self.reported.contains_key(&member)
+            || greetings.has_met(member)
+            || cx.unreachable.contains(&member);
+        cx.bootstrap.contains(member) && !is_known
     }
 
     /// Asks the members that have not responded in this round for their supported versions. If the
     /// round is over, starts a new one and asks all members.
-    fn poll_members(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
-        let it = &mut self.version_rounds;
-        if it.polls_left == 0 {
-            it.round += 1;
-            it.polls_left = POLLS_PER_ROUND;
-            it.reported = [(self.me, it.known)].into();
+    fn poll_members(&mut self, cx: &Context, now: Instant, out: &mut Vec<LaneOutput>) {
+        if self.polls_left == 0 {
+            self.round += 1;
+            self.polls_left = POLLS_PER_ROUND;
+            self.reported = [(cx.me, self.known)].into();
         }
-        it.polls_left -= 1;
-        it.poll_at = now + it.interval / POLLS_PER_ROUND;
-        let round = Round { incarnation: self.incarnation, number: it.round };
-        for to in self.raft.members().ids().iter().filter(|id| !it.reported.contains_key(id)) {
+        self.polls_left -= 1;
+        self.poll_at = now + self.interval / POLLS_PER_ROUND;
+        let round = Round { incarnation: cx.incarnation, number: self.round };
+        for to in cx.raft.members().ids().iter().filter(|id| !self.reported.contains_key(id)) {
             send(*to, ConnectionKind::Control, &Frame::VersionsWanted { round }, out);
         }
     }
@@ -194,14 +193,19 @@ impl Node {
         round: Round,
         out: &mut Vec<LaneOutput>,
     ) {
-        let versions = self.version_rounds.known;
+        let versions = self.known;
         send(from, ConnectionKind::Control, &Frame::Versions { round, versions }, out);
     }
 
-    pub(super) fn on_versions(&mut self, from: MemberId, round: Round, versions: Versions) {
-        let it = &mut self.version_rounds;
-        if round == (Round { incarnation: self.incarnation, number: it.round }) {
-            it.reported.insert(from, versions);
+    pub(super) fn on_versions(
+        &mut self,
+        cx: &Context,
+        from: MemberId,
+        round: Round,
+        versions: Versions,
+    ) {
+        if round == (Round { incarnation: cx.incarnation, number: self.round }) {
+            self.reported.insert(from, versions);
         }
     }
 }

@@ -10,20 +10,25 @@
 
 use kvraft_base::{Instant, MemberId, majority};
 
-use super::{Node, PeerState};
+use super::{Context, Greetings, PeerState};
 use crate::messages::DiskIdentity;
 
-impl Node {
+impl Greetings {
     /// Whether the sender knows this server by another directory, but may still forget that one.
     pub(super) fn may_be_forgotten_by(&self, greeting: &DiskIdentity) -> bool {
-        let admission = self.greetings.admission.as_ref();
+        let admission = self.admission.as_ref();
         greeting.is_new && admission.is_some_and(|it| it.needs_all_founders)
     }
 
     /// Forgets the directory of `peer` if the peer now has a new one, and the founders that may
     /// have voted are fewer than a majority.
-    pub(super) fn forget_unused_directory(&mut self, peer: MemberId, greeting: &DiskIdentity) {
-        let (noted, admission) = (&mut self.greetings.noted, self.greetings.admission.as_mut());
+    pub(super) fn forget_unused_directory(
+        &mut self,
+        cx: &Context,
+        peer: MemberId,
+        greeting: &DiskIdentity,
+    ) {
+        let (noted, admission) = (&mut self.noted, self.admission.as_mut());
         let may_found =
             |it: &&mut super::AdmissionAnswers| it.needs_all_founders && it.since != Instant::NEVER;
         let Some(admission) = admission.filter(may_found) else { return };
@@ -35,7 +40,7 @@ impl Node {
         let may_have_voted = |id: &&MemberId| !admission.answers.get(*id).is_some_and(is_empty);
         let voted_count_max = noted.keys().filter(may_have_voted).count();
         if admission.answers.values().all(is_empty)
-            && voted_count_max < majority(self.bootstrap.voters().len())
+            && voted_count_max < majority(cx.bootstrap.voters().len())
         {
             noted.remove(&peer);
         }

@@ -1,0 +1,112 @@
+//! Admission control: decides which requests this server accepts, and whether it is fit to lead.
+//!
+//! Each source of a restriction owns its state. This module holds the decisions that need several
+//! of them, and the order in which they are updated.
+
+use bytes::Bytes;
+use kvraft_base::{Index, Instant};
+use kvraft_kv::Versions;
+
+use super::{
+    context::Context,
+    deletions::{Decision, DeletionLimits, own_limit},
+    disk_space::DiskSpace,
+    greetings::Greetings,
+    health::ClusterHealth,
+    limits::LimitReports,
+    options::NodeOptions,
+    placement::Placement,
+    stall::{StallDetector, Work},
+    version::VersionRounds,
+};
+use crate::messages::LaneOutput;
+
+#[derive(Clone, Debug)]
+pub(super) struct Admission {
+    pub(super) version: VersionRounds,
+    pub(super) limits: LimitReports,
+    pub(super) disk: DiskSpace,
+    pub(super) deletions: DeletionLimits,
+    pub(super) stalls: StallDetector,
+    pub(super) health: ClusterHealth,
+}
+
+impl Admission {
+    pub(super) fn new(options: &NodeOptions, versions: Versions, version: u32) -> Self {
+        Self {
+            version: VersionRounds::new(versions, options.version_interval, version),
+            limits: LimitReports::new(version),
+            disk: DiskSpace::new(options.reserve_size_bytes),
+            deletions: DeletionLimits::default(),
+            stalls: StallDetector::default(),
+            health: ClusterHealth::default(),
+        }
+    }
+
+    pub(super) fn deadline(&self) -> Instant {
+        self.version.deadline().min(self.disk.deadline()).min(self.health.deadline())
+    }
+
+    /// Reassesses this server's condition. The peers' health determines the disk's mode, which can
+    /// cause a stall, which determines this server's health.
+    pub(super) fn reassess(
+        &mut self,
+        cx: &mut Context,
+        placement: &Placement,
+        checkpointed: Index,
+        is_receiving_snapshot: bool,
+        now: Instant,
+        out: &mut Vec<LaneOutput>,
+    ) {
+        self.health.expire_reports(now);
+        self.disk.update_mode(cx, &self.health, now, out);
+        self.deletions.update(cx, own_limit(cx, &self.disk, self.version.current()), now, out);
+        let is_dropping_entries = self.disk.is_falling_behind();
+        let work = Work { checkpointed, is_receiving_snapshot, is_dropping_entries };
+        self.stalls.tick(cx, now, work);
+        self.health.tick(cx, placement, self.stalls.current(), self.disk.is_low(), now, out);
+    }
+
+    /// Renews this server's reports to its peers, since its disk is responding.
+    pub(super) fn on_disk_sampled(
+        &mut self,
+        cx: &Context,
+        now: Instant,
+        out: &mut Vec<LaneOutput>,
+    ) {
+        self.disk.on_sampled(cx, &self.health, now, out);
+        self.deletions.renew(cx, own_limit(cx, &self.disk, self.version.current()), now, out);
+    }
+
+    /// Whether this server could win an election and then serve clients.
+    pub(super) fn can_lead(&self, cx: &Context, greetings: &Greetings) -> bool {
+        cx.raft.can_take_over()
+            && self.stalls.current().is_none()
+            && !self.disk.is_low()
+            && !cx.is_overloaded()
+            && cx.raft.members().is_quorum(|id| id == cx.me || greetings.is_connected(cx, id))
+    }
+
+    /// Whether to reject requests because this server is stalled and another server is the leader.
+    /// They would only time out here.
+    pub(super) fn rejects_as_stalled(&self, cx: &Context) -> bool {
+        let is_stalled =
+            cx.raft.disk_hangs() || self.health.is_stepping_aside(cx, self.stalls.current());
+        is_stalled && cx.raft.knows_leader() && !cx.is_leading()
+    }
+
+    /// See [`DiskSpace::lacks_room_for`].
+    pub(super) fn lacks_room_for(&self, cx: &Context, command: &Bytes) -> bool {
+        self.disk.lacks_room_for(cx, &self.health, command)
+    }
+
+    pub(super) fn decide_deletion(&self, cx: &Context) -> Decision {
+        let version = self.version.current();
+        self.deletions.decide(cx, &self.health, version, own_limit(cx, &self.disk, version))
+    }
+
+    /// See [`DeletionLimits::limit`].
+    pub(super) fn limit_deletion(&mut self, cx: &Context, payload: Bytes) -> Option<Bytes> {
+        self.deletions.limit(cx, self.decide_deletion(cx), payload)
+    }
+}
