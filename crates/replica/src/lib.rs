@@ -29,6 +29,7 @@
 //! - a failed write, or a read of other damaged state, yields [`LaneOutput::Fatal`]: the owner
 //!   exits the process without retrying, and the next start rebuilds a damaged table.
 
+mod budget;
 pub mod flight;
 mod identity;
 mod integrity;

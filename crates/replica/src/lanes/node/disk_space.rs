@@ -34,7 +34,10 @@ use serde::{Deserialize, Serialize};
 use super::{
     checkpoints::Checkpoints, context::Context, greetings::Greetings, health::ClusterHealth,
 };
-use crate::messages::{Frame, JournalIn, LaneOutput, MachineIn, TableIn};
+use crate::{
+    budget::{Purpose, SpaceBudget},
+    messages::{Frame, JournalIn, LaneOutput, MachineIn, TableIn},
+};
 
 /// The interval at which free space is sampled when idle.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -132,8 +135,9 @@ impl DiskSpace {
 
     /// To avoid flapping, a disk counts as nearly full until its room is 1.5 times the reserve.
     fn update_scarcity(&mut self) {
+        let budget = SpaceBudget { reserve_bytes: self.reserve, deletion_bytes: 0 };
         match self.mode {
-            Mode::Normal if self.room_bytes() < self.reserve => {
+            Mode::Normal if self.room_bytes() < budget.floor(Purpose::Put) => {
                 self.mode = Mode::Scarce;
                 self.resume_bytes = self.reserve.saturating_add(self.reserve / 2);
             }

@@ -7,12 +7,15 @@
 //! | a deleted or replaced file | a copy through its open handle |
 //! | any other block; a record that has no copy | a rebuild, once that is safe |
 
+mod file_check;
+
 use bytes::Bytes;
 use kvraft_base::{Damage, Index, Instant, MemberId, Members};
 use kvraft_kv::{Kv, StateError};
 use kvraft_store::{BlockScan, DamagedRecord, is_record_damage};
 
-use super::{TableLane, file_check::FileCheck};
+use self::file_check::FileCheck;
+use super::storage::Storage;
 use crate::{
     integrity::{
         IntegrityOptions, Message, RecordCopy,
@@ -35,12 +38,12 @@ pub(super) struct Repair {
     scrubber: Scrubber,
     records: DamagedRecords,
     blocks: Option<DamagedBlocks>,
-    pub(super) files: FileCheck,
+    files: FileCheck,
     is_journal_damaged: bool,
     /// Whether the machine waits for its state, which cannot be loaded until records are repaired.
-    pub(super) is_load_pending: bool,
+    is_load_pending: bool,
     /// Whether the indexer's last step needed a damaged record, and nothing was repaired since.
-    pub(super) is_index_blocked: bool,
+    is_index_blocked: bool,
     /// When the machine last failed to apply an entry.
     blocked_at: Option<Instant>,
     rebuild: Option<RebuildRequest>,
@@ -63,10 +66,15 @@ impl Repair {
     pub(super) fn idle() -> Self {
         let options = IntegrityOptions { scrub_interval: None, ..IntegrityOptions::default() };
         let files = FileCheck::new(options.file_check_interval(), Instant::NEVER);
-        Self { files, ..Self::new(MemberId::ZERO, options, Instant::ZERO) }
+        Self { files, ..Self::new(MemberId::ZERO, options, Instant::ZERO, false) }
     }
 
-    fn new(me: MemberId, options: IntegrityOptions, now: Instant) -> Self {
+    pub(super) fn new(
+        me: MemberId,
+        options: IntegrityOptions,
+        now: Instant,
+        is_load_pending: bool,
+    ) -> Self {
         let interval = options.file_check_interval();
         Self {
             me,
@@ -77,7 +85,7 @@ impl Repair {
             blocks: None,
             files: FileCheck::new(interval, now + interval),
             is_journal_damaged: false,
-            is_load_pending: false,
+            is_load_pending,
             is_index_blocked: false,
             blocked_at: None,
             rebuild: None,
@@ -128,80 +136,75 @@ impl Repair {
             lost_record_count: self.records.lost_count(now) as u64,
         }
     }
-}
 
-impl TableLane {
-    /// Enables scrubbing. With `is_load_pending`, the lane sends the machine its state once the
-    /// damaged records that prevented loading it are repaired.
-    pub(crate) fn start_repair(
-        &mut self,
-        (me, options): (MemberId, IntegrityOptions),
-        now: Instant,
-        is_load_pending: bool,
-    ) {
-        self.repair = Repair { is_load_pending, ..Repair::new(me, options, now) };
+    pub(super) fn reported_status(&self) -> DamageStatus {
+        self.reported
     }
 
-    /// The damage that this server knows of, as of the last call of `step`.
-    #[must_use]
-    pub fn damage_status(&self) -> DamageStatus {
-        self.repair.reported
+    pub(super) fn on_snapshot_installed(&mut self) {
+        (self.is_load_pending, self.is_index_blocked) = (false, false);
     }
 
-    /// The time at which the lane must be stepped even without input.
-    #[must_use]
-    pub fn deadline(&self) -> Instant {
-        let Repair { scrubber, records, blocks, rebuild, files, .. } = &self.repair;
-        if self.failed {
-            return Instant::NEVER;
-        }
+    /// Records whether the indexer's last step needed a damaged record.
+    pub(super) fn on_index_step(&mut self, is_blocked: bool) {
+        self.is_index_blocked = is_blocked;
+    }
+
+    /// Whether the indexer must wait for a repair.
+    pub(super) fn blocks_index(&self) -> bool {
+        self.is_index_blocked && self.has_damaged_records()
+    }
+
+    pub(super) fn deadline(&self) -> Instant {
+        let Self { scrubber, records, blocks, rebuild, files, .. } = self;
         // Ignore the scrubber's deadline while a backlog of damaged records pauses it. The timer
         // for requesting copies of those records still wakes the lane.
         let is_paused = records.has_backlog(records.deadline());
         let scrub = if is_paused { Instant::NEVER } else { scrubber.deadline() };
         let blocks = blocks.as_ref().map_or(Instant::NEVER, |blocks| blocks.check_at);
         let rebuild = rebuild.map_or(Instant::NEVER, |request| request.repeat_at);
-        let others = files.due_at.min(self.postponed_deadline());
-        scrub.min(records.deadline()).min(blocks).min(rebuild).min(others)
+        scrub.min(records.deadline()).min(blocks).min(rebuild).min(files.due_at)
     }
 
-    pub(super) fn on_repair_input(
+    pub(super) fn on_input(
         &mut self,
+        storage: &mut Storage,
         now: Instant,
         input: RepairIn,
         out: &mut Vec<LaneOutput>,
     ) -> Result<(), Fatal> {
         match input {
             RepairIn::Members(members) => {
-                self.repair.grants.retain(|id| members.contains(id));
-                self.repair.members = Some(members);
+                self.grants.retain(|id| members.contains(id));
+                self.members = Some(members);
             }
             RepairIn::Message { from, bytes } => {
                 if let Ok(message) = Message::decode(bytes) {
-                    self.on_repair_message(now, from, message, out)?;
+                    self.on_message(storage, now, from, message, out)?;
                 }
             }
-            RepairIn::ReadFailed { is_blocking: true } => self.repair.blocked_at = Some(now),
-            // Nothing to do: the table has noted the damaged record, and `tick_repair` will request
+            RepairIn::ReadFailed { is_blocking: true } => self.blocked_at = Some(now),
+            // Nothing to do: the table has noted the damaged record, and `tick` will request
             // a copy.
             RepairIn::ReadFailed { is_blocking: false } => {}
             RepairIn::JournalVerified { next, size_bytes } => {
-                self.on_verified(now, size_bytes, next.map(Stage::Journal), out);
+                self.on_verified(storage, now, size_bytes, next.map(Stage::Journal), out);
             }
-            RepairIn::JournalDamaged(is_damaged) => self.repair.is_journal_damaged = is_damaged,
+            RepairIn::JournalDamaged(is_damaged) => self.is_journal_damaged = is_damaged,
             RepairIn::JournalRetained => {
                 // Rebuild even if the damage is gone by now. The journal has stopped releasing
                 // entries for this rebuild, so it would otherwise grow forever.
                 let gone = || Damage::Lost { what: "table".into(), detail: "was damaged".into() };
-                let damage = self.repair.rebuild_cause(now).map_or_else(gone, |(it, _)| it);
-                return Err(self.exit_for_rebuild(damage, None, out));
+                let damage = self.rebuild_cause(now).map_or_else(gone, |(it, _)| it);
+                return Err(exit_for_rebuild(storage, damage, None, out));
             }
         }
         Ok(())
     }
 
-    fn on_repair_message(
+    fn on_message(
         &mut self,
+        storage: &mut Storage,
         now: Instant,
         from: MemberId,
         message: Message,
@@ -209,29 +212,30 @@ impl TableLane {
     ) -> Result<(), Fatal> {
         match message {
             Message::RecordsWanted(keys) => {
-                let copies = read_copies(&self.table.reader().view()?, keys)?;
-                Message::Records { applied: self.checkpointed(), copies }.send(from, out);
+                let copies = read_copies(&storage.table.reader().view()?, keys)?;
+                Message::Records { applied: storage.checkpointed(), copies }.send(from, out);
             }
             Message::Records { applied, copies } => {
-                self.on_copies(now, from, applied, copies, out)?
+                self.on_copies(storage, now, from, applied, copies, out)?
             }
             Message::RebuildWanted { round, applied } => {
-                let is_new_enough = self.checkpointed() >= applied;
-                let it = &mut self.repair;
-                let is_voter = it.members.as_ref().is_some_and(|members| members.is_voter(it.me));
-                let is_clean =
-                    it.records.count() == 0 && it.blocks.is_none() && it.detached_count() == 0;
-                let is_intact = is_voter && is_new_enough && is_clean && !it.is_load_pending;
-                let (timing, scrubber) = ((now, &it.options), &mut it.scrubber);
-                if it.grants.on_request(timing, (from, round), is_intact, scrubber) {
+                let is_new_enough = storage.checkpointed() >= applied;
+                let is_voter =
+                    self.members.as_ref().is_some_and(|members| members.is_voter(self.me));
+                let is_clean = self.records.count() == 0
+                    && self.blocks.is_none()
+                    && self.detached_count() == 0;
+                let is_intact = is_voter && is_new_enough && is_clean && !self.is_load_pending;
+                let (timing, scrubber) = ((now, &self.options), &mut self.scrubber);
+                if self.grants.on_request(timing, (from, round), is_intact, scrubber) {
                     Message::RebuildGranted { round }.send(from, out);
                 }
             }
             Message::RebuildGranted { round } => {
-                if self.repair.rebuild.is_some_and(|request| request.round == round)
-                    && let Some((damage, true)) = self.repair.rebuild_cause(now)
+                if self.rebuild.is_some_and(|request| request.round == round)
+                    && let Some((damage, true)) = self.rebuild_cause(now)
                 {
-                    return Err(self.exit_for_rebuild(damage, Some(from), out));
+                    return Err(exit_for_rebuild(storage, damage, Some(from), out));
                 }
             }
             Message::HashWanted { .. } | Message::Hash { .. } => {}
@@ -241,25 +245,26 @@ impl TableLane {
 
     fn on_copies(
         &mut self,
+        storage: &mut Storage,
         now: Instant,
         from: MemberId,
         applied: Index,
         copies: Vec<RecordCopy>,
         out: &mut Vec<LaneOutput>,
     ) -> Result<(), Fatal> {
-        let copies = self.repair.records.accept(applied, copies);
+        let copies = self.records.accept(applied, copies);
         if copies.is_empty() {
             return Ok(());
         }
-        match self.table.repair_records(&copies) {
+        match storage.table.repair_records(&copies) {
             // The disk is full. The records stay listed, and are requested again.
-            Err(_) if !self.table.has_failed() => return Ok(()),
+            Err(_) if !storage.table.has_failed() => return Ok(()),
             result => result?,
         };
-        self.on_table_written(now, out)?;
+        storage.on_written(now, out)?;
         let (count, keys) = (copies.len(), copies.into_iter().map(|(key, _)| key).collect());
-        if self.drop_intact(keys, Some(from), out)?.len() < count {
-            self.repair.records.request_now();
+        if self.drop_intact(storage, keys, Some(from), out)?.len() < count {
+            self.records.request_now();
         }
         Ok(())
     }
@@ -268,58 +273,60 @@ impl TableLane {
     /// Returns the keys that are still damaged.
     fn drop_intact(
         &mut self,
+        storage: &Storage,
         keys: Vec<Bytes>,
         from: Option<MemberId>,
         out: &mut Vec<LaneOutput>,
     ) -> Result<Vec<Bytes>, Damage> {
-        let (view, count) = (self.table.reader().view()?, keys.len());
+        let (view, count) = (storage.table.reader().view()?, keys.len());
         let mut damaged = Vec::new();
         for key in keys {
             if view.verify_records(&key, 1)?.damaged.iter().any(|record| record.key == key) {
                 damaged.push(key);
             } else {
-                self.repair.records.remove(&key);
+                self.records.remove(&key);
             }
         }
         if damaged.len() < count {
-            self.repair.is_index_blocked = false;
+            self.is_index_blocked = false;
             out.push(repaired(StoredPart::Records, count - damaged.len(), from));
             // `Checkpointed` makes `MachineLane` open a new view of the table and retry the work
             // that waits for these records.
-            out.push(LaneOutput::Machine(MachineIn::Checkpointed(self.table.applied())));
+            out.push(LaneOutput::Machine(MachineIn::Checkpointed(storage.table.applied())));
         }
         Ok(damaged)
     }
 
     /// Whether any record is known to be damaged.
     pub(super) fn has_damaged_records(&self) -> bool {
-        self.repair.records.count() > 0
+        self.records.count() > 0
     }
 
     /// Runs the scrubbing and repair work that is due.
-    pub(super) fn tick_repair(
+    pub(super) fn tick(
         &mut self,
+        storage: &mut Storage,
         now: Instant,
         out: &mut Vec<LaneOutput>,
     ) -> Result<(), Fatal> {
-        self.check_files(now, out)?;
-        self.request_records(now, out)?;
-        self.load_for_machine(out)?;
-        self.collect_read_failures(now, out)?;
-        if !self.repair.records.has_backlog(now)
-            && let Some(stage) = self.repair.scrubber.take_due(now)
+        self.files.run(storage, now, out)?;
+        self.request_records(storage, now, out)?;
+        self.load_for_machine(storage, out)?;
+        self.collect_read_failures(storage, now, out)?;
+        if !self.records.has_backlog(now)
+            && let Some(stage) = self.scrubber.take_due(now)
         {
-            self.scrub(now, stage, out)?;
+            self.scrub(storage, now, stage, out)?;
         }
-        let has_rewritten = self.rewriting.outcome().is_some();
+        let has_rewritten = storage.rewriting.outcome().is_some();
         let is_due = |it: &DamagedBlocks| it.check_at <= now || (it.is_rewriting && has_rewritten);
-        if let Some(blocks) = self.repair.blocks.as_mut().filter(|blocks| is_due(blocks)) {
+        if let Some(blocks) = self.blocks.as_mut().filter(|blocks| is_due(blocks)) {
             let scan = std::mem::take(&mut blocks.scan);
-            self.resolve_blocks(now, scan, out)?;
+            self.resolve_blocks(storage, now, scan, out)?;
         }
-        self.request_rebuild(now, out);
-        let status = self.repair.status(now);
-        if std::mem::replace(&mut self.repair.reported, status) != status {
+        self.request_rebuild(storage, now, out);
+        let status = self.status(now);
+        if std::mem::replace(&mut self.reported, status) != status {
             out.push(IntegrityEvent::Status(status).into());
         }
         Ok(())
@@ -329,59 +336,75 @@ impl TableLane {
     /// records shortly after them in key order.
     fn collect_read_failures(
         &mut self,
+        storage: &Storage,
         now: Instant,
         out: &mut Vec<LaneOutput>,
     ) -> Result<(), Fatal> {
-        for record in self.table.reader().take_damaged_records() {
+        for record in storage.table.reader().take_damaged_records() {
             // Verify the record again: the read may have used a view from before its repair.
-            if !self.repair.records.contains(&record.key) {
-                let size_bytes = self.repair.options.slice_size_bytes;
-                let found = self.table.reader().view()?.verify_records(&record.key, size_bytes)?;
-                self.list_records(now, found.damaged, out);
+            if !self.records.contains(&record.key) {
+                let size_bytes = self.options.slice_size_bytes;
+                let found =
+                    storage.table.reader().view()?.verify_records(&record.key, size_bytes)?;
+                self.list_records(storage, now, found.damaged, out);
             }
         }
         Ok(())
     }
 
-    fn list_records(&mut self, now: Instant, found: Vec<DamagedRecord>, out: &mut Vec<LaneOutput>) {
-        let (applied, it) = (self.checkpointed(), &mut self.repair);
-        if let Some((count, damage)) = it.records.add((now, &it.options), applied, found) {
+    fn list_records(
+        &mut self,
+        storage: &Storage,
+        now: Instant,
+        found: Vec<DamagedRecord>,
+        out: &mut Vec<LaneOutput>,
+    ) {
+        let applied = storage.checkpointed();
+        if let Some((count, damage)) = self.records.add((now, &self.options), applied, found) {
             let (part, count) = (StoredPart::Records, count as u64);
             out.push(IntegrityEvent::Found { part, count, damage }.into());
             // Damage is rarely isolated, so look for more.
-            if !it.scrubber.is_running() {
-                it.scrubber.request_pass(now);
+            if !self.scrubber.is_running() {
+                self.scrubber.request_pass(now);
             }
         }
     }
 
     /// Requests the next damaged records, except those that are intact or removed by now.
-    fn request_records(&mut self, now: Instant, out: &mut Vec<LaneOutput>) -> Result<(), Fatal> {
-        let keys = self.repair.records.take_due(now, &self.repair.options);
+    fn request_records(
+        &mut self,
+        storage: &Storage,
+        now: Instant,
+        out: &mut Vec<LaneOutput>,
+    ) -> Result<(), Fatal> {
+        let keys = self.records.take_due(now, &self.options);
         if keys.is_empty() {
             return Ok(());
         }
-        let wanted = self.drop_intact(keys, None, out)?;
+        let wanted = self.drop_intact(storage, keys, None, out)?;
         if !wanted.is_empty() {
-            self.repair.broadcast(&Message::RecordsWanted(wanted), out);
+            self.broadcast(&Message::RecordsWanted(wanted), out);
         }
         Ok(())
     }
 
     /// Loads the key-value state and sends it to `MachineLane`, if that lane is waiting for it and
     /// no damaged record prevents the load.
-    fn load_for_machine(&mut self, out: &mut Vec<LaneOutput>) -> Result<(), Fatal> {
-        let it = &self.repair;
+    fn load_for_machine(
+        &mut self,
+        storage: &mut Storage,
+        out: &mut Vec<LaneOutput>,
+    ) -> Result<(), Fatal> {
         // A load is slow, so retry it only when the list of damaged records has changed.
-        let has_changed = it.records.count() as u64 != it.reported.piece_counts[0];
-        if !it.is_load_pending || (it.records.count() > 0 && !has_changed) {
+        let has_changed = self.records.count() as u64 != self.reported.piece_counts[0];
+        if !self.is_load_pending || (self.records.count() > 0 && !has_changed) {
             return Ok(());
         }
-        let reader = self.table.reader();
-        match Kv::load(&reader, self.versions) {
+        let reader = storage.table.reader();
+        match Kv::load(&reader, storage.versions) {
             Ok(kv) => {
-                self.repair.is_load_pending = false;
-                self.rewriting.on_reader_sent();
+                self.is_load_pending = false;
+                storage.rewriting.on_reader_sent();
                 out.push(LaneOutput::Machine(MachineIn::Reload { reader, kv: Box::new(kv) }));
             }
             Err(StateError::Damage(damage)) if is_record_damage(&damage) => {}
@@ -396,22 +419,23 @@ impl TableLane {
 
     fn scrub(
         &mut self,
+        storage: &mut Storage,
         now: Instant,
         stage: Stage,
         out: &mut Vec<LaneOutput>,
     ) -> Result<(), Fatal> {
-        let slice_bytes = self.repair.options.slice_size_bytes;
+        let slice_bytes = self.options.slice_size_bytes;
         let (size_bytes, next) = match stage {
             Stage::Records(first) => {
-                let found = self.table.reader().view()?.verify_records(&first, slice_bytes)?;
-                self.list_records(now, found.damaged, out);
+                let found = storage.table.reader().view()?.verify_records(&first, slice_bytes)?;
+                self.list_records(storage, now, found.damaged, out);
                 let blocks = || Stage::Blocks(BlockScan::default());
                 (found.size_bytes, found.next.map_or_else(blocks, Stage::Records))
             }
-            Stage::Blocks(mut scan) => match self.table.verify_blocks(&mut scan, slice_bytes) {
+            Stage::Blocks(mut scan) => match storage.table.verify_blocks(&mut scan, slice_bytes) {
                 Some(size_bytes) => (size_bytes, Stage::Blocks(scan)),
                 None => {
-                    self.resolve_blocks(now, scan, out)?;
+                    self.resolve_blocks(storage, now, scan, out)?;
                     (0, Stage::Journal(Index::ZERO))
                 }
             },
@@ -421,32 +445,34 @@ impl TableLane {
                 return Ok(());
             }
         };
-        self.on_verified(now, size_bytes, Some(next), out);
+        self.on_verified(storage, now, size_bytes, Some(next), out);
         Ok(())
     }
 
     fn on_verified(
         &mut self,
+        storage: &Storage,
         now: Instant,
         size_bytes: u64,
         next: Option<Stage>,
         out: &mut Vec<LaneOutput>,
     ) {
         out.extend((size_bytes > 0).then(|| IntegrityEvent::Scrubbed(size_bytes).into()));
-        let sizes = (size_bytes, self.table.space().size_bytes);
-        out.extend(self.repair.scrubber.on_verified(now, sizes, next).map(LaneOutput::from));
+        let sizes = (size_bytes, storage.table.space().size_bytes);
+        out.extend(self.scrubber.on_verified(now, sizes, next).map(LaneOutput::from));
     }
 
     /// Handles the damaged blocks that a scan of the file `table` found. Requests a rewrite of the
     /// table if the blocks are still cached, because a rewrite then repairs them.
     fn resolve_blocks(
         &mut self,
+        storage: &mut Storage,
         now: Instant,
         mut scan: BlockScan,
         out: &mut Vec<LaneOutput>,
     ) -> Result<(), Fatal> {
-        let findings = self.table.resolve_blocks(&mut scan, self.options.cache_size_bytes)?;
-        let known = self.repair.blocks.take();
+        let findings = storage.table.resolve_blocks(&mut scan, storage.options.cache_size_bytes)?;
+        let known = self.blocks.take();
         let before = known.as_ref().map_or(&[][..], |known| &known.damage);
         let all = || findings.repaired.iter().chain(&findings.damaged);
         let new: Vec<_> = all().filter(|damage| !before.contains(damage)).collect();
@@ -463,48 +489,49 @@ impl TableLane {
         // that failed for lack of space is not repeated.
         let is_new = known.is_none();
         let is_running =
-            known.is_some_and(|it| it.is_rewriting) && self.rewriting.outcome().is_none();
+            known.is_some_and(|it| it.is_rewriting) && storage.rewriting.outcome().is_none();
         let is_rewriting = findings.is_cached && (is_new || is_running);
         if is_rewriting {
-            self.rewriting.force();
+            storage.rewriting.force();
         }
-        let check_at = now + self.repair.options.repair_timeout();
+        let check_at = now + self.options.repair_timeout();
         let damage = findings.damaged;
-        self.repair.blocks = Some(DamagedBlocks { scan, damage, is_rewriting, check_at });
+        self.blocks = Some(DamagedBlocks { scan, damage, is_rewriting, check_at });
         Ok(())
     }
 
     /// Asks the journal and the peers whether the table may be discarded, while that is needed.
-    fn request_rebuild(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
-        let Some((_, accepts_snapshot)) = self.repair.rebuild_cause(now) else {
-            self.repair.rebuild = None;
+    fn request_rebuild(&mut self, storage: &Storage, now: Instant, out: &mut Vec<LaneOutput>) {
+        let Some((_, accepts_snapshot)) = self.rebuild_cause(now) else {
+            self.rebuild = None;
             return;
         };
-        let first = RebuildRequest { round: now.0, applied: self.checkpointed(), repeat_at: now };
-        let request = self.repair.rebuild.get_or_insert(first);
+        let first =
+            RebuildRequest { round: now.0, applied: storage.checkpointed(), repeat_at: now };
+        let request = self.rebuild.get_or_insert(first);
         if now < request.repeat_at {
             return;
         }
-        request.repeat_at = now + self.repair.options.retry_interval;
+        request.repeat_at = now + self.options.retry_interval;
         let message = Message::RebuildWanted { round: request.round, applied: request.applied };
         out.push(LaneOutput::Journal(JournalIn::Check(JournalCheck::RetainForRebuild)));
         if accepts_snapshot {
-            self.repair.broadcast(&message, out);
+            self.broadcast(&message, out);
         }
-    }
-
-    fn exit_for_rebuild(
-        &self,
-        damage: Damage,
-        source: Option<MemberId>,
-        out: &mut Vec<LaneOutput>,
-    ) -> Fatal {
-        out.push(IntegrityEvent::Rebuilding { source }.into());
-        self.table.reader().mark_damaged(&damage);
-        damage.into()
     }
 }
 
 fn repaired(part: StoredPart, count: usize, from: Option<MemberId>) -> LaneOutput {
     IntegrityEvent::Repaired { part, count: count as u64, from }.into()
+}
+
+fn exit_for_rebuild(
+    storage: &Storage,
+    damage: Damage,
+    source: Option<MemberId>,
+    out: &mut Vec<LaneOutput>,
+) -> Fatal {
+    out.push(IntegrityEvent::Rebuilding { source }.into());
+    storage.table.reader().mark_damaged(&damage);
+    damage.into()
 }

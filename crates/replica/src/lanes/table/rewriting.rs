@@ -77,26 +77,24 @@ impl RewriteScheduler {
         &mut self,
         now: Instant,
         disk: &dyn Disk,
-        options: &Options,
-        (table, set_aside_bytes): (&Table, u64),
+        (table, margin_bytes): (&Table, u64),
         size_bytes: usize,
     ) -> Result<bool, TableError> {
-        let copied = self.copy_slice(disk, options, (table, set_aside_bytes), size_bytes);
+        let copied = self.copy_slice(disk, (table, margin_bytes), size_bytes);
         self.unless_full(now, copied)
     }
 
     fn copy_slice(
         &mut self,
         disk: &dyn Disk,
-        options: &Options,
-        (table, set_aside_bytes): (&Table, u64),
+        (table, margin_bytes): (&Table, u64),
         size_bytes: usize,
     ) -> Result<bool, TableError> {
         let rewrite = match &mut self.rewrite {
             Some(rewrite) => rewrite,
             none => {
                 let space = table.file_space();
-                check_room(disk, space, margin_bytes(options, space), set_aside_bytes)?;
+                check_room(disk, space, margin_bytes)?;
                 none.insert(Rewrite::begin(disk)?)
             }
         };
@@ -177,28 +175,14 @@ impl RewriteScheduler {
     }
 }
 
-/// The free space that a rewrite must leave. It is usually twice the disk reserve, so that the
-/// server keeps accepting puts. A small copy may be the only way to accept puts again, so it needs
-/// less. It must reclaim half of the reserve, which lets puts resume if the copy has paused them.
-fn margin_bytes(options: &Options, space: Space) -> u64 {
-    let reserve = options.reserve_size_bytes;
-    if space.in_use_bytes <= reserve && space.in_use_bytes + reserve / 2 <= space.free_bytes() {
-        // The copy may be up to twice as large as the estimate.
-        space.in_use_bytes + reserve / 4
-    } else {
-        reserve.saturating_mul(2)
-    }
-}
-
-/// Checks that the disk has space for a copy of the table, the margin, and the space that is set
-/// aside for deletions. A margin of 0 disables the check.
+/// Checks that the disk has space for a copy of the table and the margin. A margin of 0 disables
+/// the check.
 pub(crate) fn check_room(
     disk: &dyn Disk,
     space: Space,
     margin_bytes: u64,
-    set_aside_bytes: u64,
 ) -> Result<(), DiskError> {
-    let needed = space.in_use_bytes.saturating_add(margin_bytes).saturating_add(set_aside_bytes);
+    let needed = space.in_use_bytes.saturating_add(margin_bytes);
     let free = disk.free_bytes()?;
     if needed <= free || margin_bytes == 0 {
         return Ok(());

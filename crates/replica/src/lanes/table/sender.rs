@@ -3,12 +3,14 @@
 //! The window grows while acknowledgements arrive as quickly as on an idle link, and shrinks once
 //! chunks queue up. It therefore settles at about twice the bandwidth-delay product.
 
-use std::{collections::VecDeque, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
 
 use kvraft_base::{Instant, MemberId, Position, Term};
-use kvraft_store::{Export, TableError, is_record_damage};
+use kvraft_store::{Export, Table, TableError, is_record_damage};
 
-use super::TableLane;
 use crate::messages::{Fatal, LaneOutput, NodeIn, SEQ_HELD, SnapshotChunk};
 
 /// The bounds of the window. It starts at the minimum, and again when a timeout is resolved.
@@ -41,7 +43,7 @@ impl Window {
 
 /// A snapshot being sent to a follower. Its view of the table never changes.
 #[derive(Debug)]
-pub(super) struct Outgoing {
+struct Outgoing {
     term: Term,
     position: Position,
     export: Export,
@@ -84,15 +86,35 @@ impl Outgoing {
     }
 }
 
-impl TableLane {
+/// Sends the table to followers.
+#[derive(Debug)]
+pub(super) struct SnapshotSender {
+    chunk_size_bytes: usize,
+    outgoing: BTreeMap<MemberId, Outgoing>,
+}
+
+impl SnapshotSender {
+    pub(super) fn new(chunk_size_bytes: usize) -> Self {
+        Self { chunk_size_bytes, outgoing: BTreeMap::new() }
+    }
+
+    pub(super) fn close(&mut self, to: MemberId) {
+        self.outgoing.remove(&to);
+    }
+
+    pub(super) fn close_all(&mut self) {
+        self.outgoing.clear();
+    }
+
     pub(super) fn open_export(
         &mut self,
+        table: &Table,
         now: Instant,
         to: MemberId,
         term: Term,
         out: &mut Vec<LaneOutput>,
     ) -> Result<(), Fatal> {
-        let export = self.table.export()?;
+        let export = table.export()?;
         let position = export.position();
         out.push(LaneOutput::Node(NodeIn::ExportOpened { to, position }));
         let outgoing = Outgoing {
@@ -184,17 +206,18 @@ impl TableLane {
 
     pub(super) fn resend(
         &mut self,
+        table: &Table,
+        has_damaged_records: bool,
         now: Instant,
         to: MemberId,
         out: &mut Vec<LaneOutput>,
     ) -> Result<(), Fatal> {
-        let has_damaged_records = self.has_damaged_records();
         let Some(outgoing) = self.outgoing.get_mut(&to) else {
             return Ok(());
         };
         if outgoing.is_suspended && !has_damaged_records {
             let term = outgoing.term;
-            return self.open_export(now, to, term, out);
+            return self.open_export(table, now, to, term, out);
         }
         if let Some(last) = outgoing.last.as_ref().filter(|_| outgoing.in_flight.is_empty()) {
             out.push(LaneOutput::Node(NodeIn::SnapshotChunk { to, chunk: last.clone() }));

@@ -1,24 +1,19 @@
-//! An incoming snapshot, the remains of an interrupted one, and the backoff after one that did not
-//! fit on the disk.
+//! An incoming snapshot, and the backoff after one that did not fit on the disk.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use kvraft_base::{Disk, Index, Instant, MemberId, Position, Term};
-use kvraft_store::{Import, ImportError, TableError};
+use kvraft_base::{Disk, Instant, MemberId, Position, Term};
+use kvraft_store::{Import, ImportError};
 
-use super::{
-    TableLane,
-    outgoing::{CHUNKS_IN_FLIGHT_MAX, IN_FLIGHT_SIZE_BYTES_MAX},
+use crate::{
+    lanes::table::sender::{CHUNKS_IN_FLIGHT_MAX, IN_FLIGHT_SIZE_BYTES_MAX},
+    messages::{SEQ_HELD, SEQ_INSTALLED},
 };
-use crate::messages::{Fatal, SEQ_HELD, SEQ_INSTALLED};
 
 /// A repeated first chunk counts as a restart of the transfer only if no chunk has arrived for this
 /// long. A sender waits longer than this before it abandons a transfer.
 const RESTART_SILENCE_MIN: Duration = Duration::from_secs(4);
-
-/// How long the records of an interrupted transfer are kept.
-const SUSPENSION_TIME_MAX: Duration = Duration::from_secs(3600);
 
 #[derive(Debug)]
 pub(super) struct Incoming {
@@ -36,44 +31,6 @@ pub(super) struct Incoming {
     /// [`IN_FLIGHT_SIZE_BYTES_MAX`].
     pub(super) early: BTreeMap<u64, Bytes>,
     pub(super) complete: bool,
-}
-
-/// The records of an interrupted transfer, which are kept on disk for the next one.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Suspended {
-    /// The interrupted snapshot's log index, if known. Once the table has applied this index, the
-    /// kept records are obsolete.
-    index: Option<Index>,
-    /// When the kept records expire. After a restart, it is `None` until the lane's first step.
-    until: Option<Instant>,
-}
-
-impl Suspended {
-    pub(super) const FOUND: Self = Self { index: None, until: None };
-}
-
-impl TableLane {
-    /// Ends the import, and keeps its records if the next transfer can use them.
-    pub(super) fn suspend_incoming(&mut self, now: Instant) -> Result<(), Fatal> {
-        let Some(Incoming { import, position, .. }) = self.incoming.take() else { return Ok(()) };
-        let (index, until) = (Some(position.index), Some(now + SUSPENSION_TIME_MAX));
-        self.suspended = import.suspend()?.then_some(Suspended { index, until });
-        Ok(())
-    }
-
-    /// Removes the records of an interrupted transfer if they are obsolete or their space is
-    /// needed.
-    pub(super) fn expire_suspended(&mut self, now: Instant) -> Result<(), Fatal> {
-        let Some(suspended) = &mut self.suspended else { return Ok(()) };
-        let is_expired = *suspended.until.get_or_insert(now + SUSPENSION_TIME_MAX) <= now;
-        let is_overtaken = suspended.index.is_some_and(|index| index <= self.table.applied().index);
-        let least = self.options.reserve_size_bytes.saturating_mul(2);
-        if is_expired || is_overtaken || self.disk.free_bytes().is_ok_and(|free| free <= least) {
-            self.suspended = None;
-            self.table.remove_unlisted_segments().map_err(TableError::from)?;
-        }
-        Ok(())
-    }
 }
 
 impl Incoming {

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use kvraft_base::Instant;
 
-use super::TableLane;
+use super::Storage;
 use crate::{
     integrity::detached::DetachedFiles,
-    messages::{Fatal, JournalCheck, JournalIn, LaneOutput, MachineIn, StoredPart},
+    messages::{Fatal, JournalCheck, JournalIn, LaneOutput, StoredPart},
 };
 
 #[derive(Debug)]
@@ -24,30 +24,27 @@ impl FileCheck {
         let (segments, table) = Default::default();
         Self { interval, due_at, segments, table }
     }
-}
 
-impl TableLane {
-    pub(super) fn check_files(
+    pub(super) fn run(
         &mut self,
+        storage: &mut Storage,
         now: Instant,
         out: &mut Vec<LaneOutput>,
     ) -> Result<(), Fatal> {
-        let check = &mut self.repair.files;
-        if now < check.due_at {
+        if now < self.due_at {
             return Ok(());
         }
-        check.due_at = now + check.interval;
+        self.due_at = now + self.interval;
         out.push(LaneOutput::Journal(JournalIn::Check(JournalCheck::Files)));
-        check.table.update(StoredPart::Table, Vec::from_iter(self.table.detached_file()), out);
-        if check.table.count() > 0 {
-            self.rewriting.force();
+        self.table.update(StoredPart::Table, Vec::from_iter(storage.table.detached_file()), out);
+        if self.table.count() > 0 {
+            storage.rewriting.force();
         }
-        check.segments.update(StoredPart::Records, self.table.detached_segments(), out);
-        if check.segments.count() > 0 && self.table.restore_segment()? {
+        self.segments.update(StoredPart::Records, storage.table.detached_segments(), out);
+        if self.segments.count() > 0 && storage.table.restore_segment()? {
             // One segment per step, so that checkpoints proceed in between.
-            check.due_at = now;
-            // `Checkpointed` makes `MachineLane` drop its view, which frees the detached file.
-            out.push(LaneOutput::Machine(MachineIn::Checkpointed(self.table.applied())));
+            self.due_at = now;
+            storage.release_view(out);
         }
         Ok(())
     }

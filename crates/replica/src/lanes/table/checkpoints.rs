@@ -1,0 +1,88 @@
+//! Writes checkpoints, and postpones one that does not fit on the disk.
+//!
+//! A failed commit would end the process, and every restart would repeat it. While a checkpoint
+//! waits, the server keeps answering from memory, and the journal keeps the entries.
+//!
+//! Invariant: with a disk reserve, a checkpoint starts only if it fits.
+
+use kvraft_base::{Damage, Instant};
+use kvraft_kv::{PendingCheckpoint, VERSION_STORAGE};
+use kvraft_store::TableError;
+
+use super::{WRITE_RETRY_INTERVAL, storage::Storage};
+use crate::{
+    budget::Purpose,
+    messages::{Fatal, LaneOutput, MachineIn, NodeIn},
+};
+
+#[derive(Debug, Default)]
+pub(super) struct Checkpoints {
+    /// The checkpoint that waits for space, and when to retry it.
+    postponed: Option<(PendingCheckpoint, Instant)>,
+}
+
+impl Checkpoints {
+    pub(super) fn deadline(&self) -> Instant {
+        self.postponed.as_ref().map_or(Instant::NEVER, |(_, retry_at)| *retry_at)
+    }
+
+    pub(super) fn take_due(&mut self, now: Instant) -> Option<PendingCheckpoint> {
+        self.postponed.take_if(|(_, retry_at)| *retry_at <= now).map(|(pending, _)| pending)
+    }
+
+    /// `has_import` means that the disk holds segments of an incoming snapshot.
+    pub(super) fn commit(
+        &mut self,
+        storage: &mut Storage,
+        now: Instant,
+        pending: PendingCheckpoint,
+        has_import: bool,
+        out: &mut Vec<LaneOutput>,
+    ) -> Result<(), Fatal> {
+        let applied = pending.applied();
+        // Skip a checkpoint that is not newer than the table: it predates a snapshot that has
+        // replaced the table. It is not acknowledged, and `MachineLane` drops it when it loads the
+        // snapshot.
+        if applied.index <= storage.checkpointed() {
+            return Ok(());
+        }
+        if !try_commit(storage, &pending, has_import)? {
+            self.postponed = Some((pending, now + WRITE_RETRY_INTERVAL));
+            return Ok(());
+        }
+        assert_eq!(storage.table.applied(), applied, "only a durable checkpoint is acknowledged");
+        out.push(LaneOutput::Machine(MachineIn::Checkpointed(applied)));
+        out.push(LaneOutput::Node(NodeIn::Checkpointed(applied)));
+        storage.on_written(now, out)
+    }
+}
+
+/// Commits a checkpoint. Returns false if it lacks space, which leaves the table usable.
+fn try_commit(
+    storage: &mut Storage,
+    pending: &PendingCheckpoint,
+    has_import: bool,
+) -> Result<bool, TableError> {
+    if !storage.has_room_for(pending.disk_bytes() + storage.floor(Purpose::Checkpoint))? {
+        return Ok(false);
+    }
+    let table = &mut storage.table;
+    // The commit that enables segments cannot wait, because the next write of any kind would enable
+    // them.
+    let may_wait = table.has_segments() && storage.options.reserve_size_bytes > 0;
+    // Older builds cannot read record segments. Enable them only with the commit that stores a
+    // cluster version which those builds refuse to open.
+    if pending.cluster_version() >= VERSION_STORAGE {
+        table.enable_segments()?;
+    }
+    match table.commit(&pending.checkpoint()) {
+        Err(TableError::Damage(Damage::Disk(_))) if may_wait && !table.has_failed() => {
+            // The journal needs the space of the partial append.
+            if !has_import {
+                table.remove_unlisted_segments()?;
+            }
+            Ok(false)
+        }
+        result => result.map(|()| true),
+    }
+}

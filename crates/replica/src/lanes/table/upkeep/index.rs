@@ -1,0 +1,205 @@
+//! Maintains the key index with the [`Indexer`], and removes the records that compactions drop.
+//!
+//! Invariants:
+//! - `MachineLane` receives a new list of the index's runs only after that list is durable;
+//! - with a disk reserve, a write starts only if it fits.
+
+use kvraft_base::{DiskError, DiskErrorKind, Index, Instant, Position, TableId, TableOp};
+use kvraft_kv::{
+    CompactedRecords, IndexContext, IndexRequest, IndexStatus, IndexStep, Indexer, RemovalQueue,
+    StateError,
+};
+use kvraft_store::{TableError, is_record_damage};
+
+use crate::{
+    budget::Purpose,
+    lanes::table::{WRITE_RETRY_INTERVAL, repair::Repair, storage::Storage},
+    messages::{Fatal, LaneOutput, MachineIn},
+};
+
+#[derive(Debug)]
+pub(super) struct IndexUpkeep {
+    indexer: Indexer,
+    removing: RemovalQueue,
+    /// The step that waits for space, and when to retry it.
+    postponed: Option<(IndexStep, Instant)>,
+    /// Whether a defragmentation waits until all dead entries are dropped.
+    pub(super) is_defragmenting: bool,
+}
+
+impl IndexUpkeep {
+    pub(super) fn new(applied: Position) -> Self {
+        let (indexer, removing) = (Indexer::from_table(applied), RemovalQueue::from_table(applied));
+        Self { indexer, removing, postponed: None, is_defragmenting: false }
+    }
+
+    pub(super) fn indexer(&self) -> &Indexer {
+        &self.indexer
+    }
+
+    pub(super) fn removing(&self) -> &RemovalQueue {
+        &self.removing
+    }
+
+    pub(super) fn on_removed(&mut self, now: Instant, removed: CompactedRecords) {
+        self.removing.add(now, removed);
+    }
+
+    pub(super) fn on_request(&mut self, now: Instant, request: IndexRequest) {
+        self.indexer.on_request(now, request);
+    }
+
+    /// Whether the table may still have records that were compacted by entries up to `upto`.
+    pub(super) fn has_compacted(&self, upto: Index) -> bool {
+        self.removing.has_any(upto) || self.indexer.has_compacted(upto)
+    }
+
+    pub(super) fn deadline(&self) -> Instant {
+        self.postponed.as_ref().map_or(Instant::NEVER, |(_, retry_at)| *retry_at)
+    }
+
+    pub(super) fn status(&self, storage: &Storage) -> IndexStatus {
+        let status = self.indexer.status();
+        let is_lacking = |needed: &u64| *needed > room_bytes(storage);
+        IndexStatus { needed_bytes: status.needed_bytes.filter(is_lacking), ..status }
+    }
+
+    pub(super) fn has_work(&self, storage: &Storage, repair: &Repair, now: Instant) -> bool {
+        if let Some((_, retry_at)) = self.postponed {
+            return retry_at <= now;
+        }
+        !repair.blocks_index()
+            && self.indexer.has_work(self.context(storage, now, &|| room_bytes(storage)))
+    }
+
+    /// The result of dropping the entries that were purged up to `purged`, once it is known.
+    pub(super) fn reclaimed(
+        &self,
+        storage: &Storage,
+        now: Instant,
+        purged: i64,
+    ) -> Option<Result<(), DiskError>> {
+        let result =
+            self.indexer.reclaimed(purged, self.context(storage, now, &|| room_bytes(storage)))?;
+        Some(result.map_err(|needed_bytes| DiskError {
+            kind: DiskErrorKind::Full,
+            operation: "merge",
+            path: "table".to_owned(),
+            detail: format!(
+                "no space to merge the key index: up to {needed_bytes} bytes beyond the disk \
+                 reserve are needed"
+            ),
+        }))
+    }
+
+    fn context<'a>(
+        &self,
+        storage: &Storage,
+        now: Instant,
+        room_bytes: &'a dyn Fn() -> u64,
+    ) -> IndexContext<'a> {
+        // Dead entries count towards the quota, so they must go before they make puts fail.
+        let dead_bytes_max =
+            storage.quota_left_bytes().filter(|_| !self.is_defragmenting).unwrap_or(0);
+        let (checkpointed, is_removing) = (storage.checkpointed(), !self.removing.is_empty());
+        IndexContext { now, checkpointed, is_removing, room_bytes, dead_bytes_max }
+    }
+
+    /// Removes about `size_bytes` of compacted records.
+    pub(super) fn remove(
+        &mut self,
+        storage: &mut Storage,
+        now: Instant,
+        size_bytes: usize,
+        out: &mut Vec<LaneOutput>,
+    ) -> Result<(), Fatal> {
+        let checkpointed = storage.checkpointed();
+        let mut next = || self.removing.next_key(now, checkpointed);
+        storage.table.remove(TableId::Records, &mut next, size_bytes)?;
+        storage.release_view(out);
+        storage.on_written(now, out)
+    }
+
+    /// Runs one step of the indexer.
+    pub(super) fn run(
+        &mut self,
+        storage: &mut Storage,
+        repair: &mut Repair,
+        now: Instant,
+        size_bytes: usize,
+        out: &mut Vec<LaneOutput>,
+    ) -> Result<(), Fatal> {
+        let room_bytes = &|| room_bytes(storage);
+        let context = self.context(storage, now, room_bytes);
+        let reader = storage.table.reader();
+        let step = match self.postponed.take() {
+            Some((step, _)) => Ok(step),
+            None => {
+                self.indexer.step(&reader.view().map_err(TableError::from)?, context, size_bytes)
+            }
+        };
+        let is_blocked = matches!(&step, Err(StateError::Damage(it)) if is_record_damage(it));
+        repair.on_index_step(is_blocked);
+        let IndexStep { ops, update, removed, is_merge } = match step {
+            Ok(step) if fits(storage, &step)? => step,
+            Ok(step) => {
+                self.postponed = Some((step, now + WRITE_RETRY_INTERVAL));
+                return Ok(());
+            }
+            // The table has noted the damaged record for repair. This step is retried afterwards.
+            Err(_) if is_blocked => return Ok(()),
+            Err(StateError::Damage(damage)) => {
+                // Mark the table as damaged so that the next start rebuilds it. Startup reads
+                // little of the index, so it might not detect this damage itself.
+                reader.mark_damaged(&damage);
+                return Err(TableError::from(damage).into());
+            }
+            Err(unsupported) => return Err(unsupported.into()),
+        };
+        if !ops.is_empty() {
+            let before_bytes = storage.table.space().in_use_bytes;
+            storage.table.write_rows(&ops)?;
+            if is_merge {
+                let after_bytes = storage.table.space().in_use_bytes;
+                storage.merge_bytes =
+                    (storage.merge_bytes + after_bytes).saturating_sub(before_bytes);
+            }
+            storage.release_view(out);
+            storage.on_written(now, out)?;
+        }
+        if !self.indexer.has_temporary_rows() {
+            storage.merge_bytes = 0;
+            storage.report_space(out);
+        }
+        out.extend(update.map(|update| LaneOutput::Machine(MachineIn::Indexed(Box::new(update)))));
+        if let Some(removed) = removed {
+            self.removing.add(now, removed);
+        }
+        Ok(())
+    }
+}
+
+/// Whether a step fits. One that reuses free pages still needs half of the margin, because a page
+/// that was never written is not allocated on disk. Needing only half lets it free space while
+/// checkpoints are postponed.
+fn fits(storage: &Storage, step: &IndexStep) -> Result<bool, TableError> {
+    let puts = step.ops.iter().filter(|op| matches!(op, TableOp::Put { .. }));
+    // A row may fill only half of its pages, and the free pages are only an estimate.
+    let size_bytes = 2 * puts.map(TableOp::size_bytes).sum::<usize>() as u64;
+    let margin_bytes = storage.floor(Purpose::Checkpoint);
+    match size_bytes.saturating_sub(storage.table.file_space().free_bytes() / 2) {
+        _ if step.ops.is_empty() => Ok(true),
+        0 => storage.has_room_for(margin_bytes / 2),
+        size_bytes => storage.has_room_for(size_bytes + margin_bytes),
+    }
+}
+
+/// The space for merges, on the disk and in the table's file.
+fn room_bytes(storage: &Storage) -> u64 {
+    let on_disk =
+        storage.disk.free_bytes().unwrap_or(u64::MAX).saturating_sub(storage.floor(Purpose::Put));
+    // A merge that used the file's own reserve would be abandoned, and then planned again.
+    let spare =
+        storage.table.file_space().free_bytes().saturating_sub(storage.options.reserve_size_bytes);
+    on_disk.saturating_add(if storage.has_free_pages() { spare.max(1) } else { 0 })
+}
