@@ -37,6 +37,7 @@ mod compat;
 mod directory;
 mod error;
 mod journal;
+mod note;
 mod offline;
 mod options;
 mod recovery;
@@ -44,22 +45,25 @@ mod space;
 mod table;
 
 pub use directory::{
-    identity::{FORMAT_VERSION, Identity, format, is_formatted, read_identity, reformat},
+    identity::{FORMAT_VERSION, Identity, is_formatted, read_identity},
     peers::Directories,
+    restore::{RESTORE_MARKER_PATH, refuse_unfinished},
     unreadable::{has_known_peers, is_table_unreadable},
 };
 pub use error::{ImportError, OpenError, TableError};
 pub use journal::{Journal, JournalFindings, LAGGING_RETENTION_FACTOR, RetentionBounds};
+pub use note::Note;
 pub use offline::{
     dump::{DumpItem, dump},
+    format::{format, reformat},
     new_cluster::form_new_cluster,
     remains::Remains,
-    restore::{LOST_AND_FOUND, RESTORE_MARKER_PATH, RestoreWriter, refuse_unfinished},
+    restore::{LOST_AND_FOUND, RestoreWriter},
     salvage::{Salvaged, salvage},
 };
 pub use options::Options;
 pub use recovery::{
-    open::{Note, Opened, Recovered, open},
+    open::{Opened, Recovered, open},
     rebuild::rebuild,
 };
 pub use space::{

@@ -3,6 +3,9 @@
 pub(crate) mod detached;
 pub(crate) mod identity;
 pub(crate) mod install;
+pub(crate) mod new_cluster;
 pub(crate) mod peers;
+pub(crate) mod restore;
 pub(crate) mod small_file;
+pub(crate) mod table_files;
 pub(crate) mod unreadable;

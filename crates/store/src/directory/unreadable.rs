@@ -7,9 +7,8 @@
 use kvraft_base::{Disk, DiskError, DiskFile, Writer};
 
 use crate::{
-    directory::{identity::Identity, peers::read_peers, small_file},
+    directory::{identity::Identity, peers::read_peers, small_file, table_files::TABLE_PATH},
     error::found,
-    table::TABLE_PATH,
 };
 
 const MARKER_PATH: &str = "table.unreadable";

@@ -39,8 +39,8 @@ use crate::{
         unreadable::{has_known_peers, read_around},
     },
     error::OpenError,
+    note::Note,
     options::Options,
-    recovery::open::Note,
 };
 
 const NO_COPY_ADVICE: &str = "repeated read error, and no other member has these entries; if the \

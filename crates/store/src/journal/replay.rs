@@ -11,9 +11,7 @@ use super::{
     recover::{SegmentPlan, end_lost},
     truncate_runs,
 };
-use crate::{
-    directory::identity::Identity, error::OpenError, options::Options, recovery::open::Note,
-};
+use crate::{directory::identity::Identity, error::OpenError, note::Note, options::Options};
 
 /// Damage that stops the replayed log: replay appends no entries until it finds a batch that
 /// continues the log.

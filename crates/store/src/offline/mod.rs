@@ -1,6 +1,7 @@
 //! Operations on a data directory that no server is using.
 
 pub(crate) mod dump;
+pub(crate) mod format;
 pub(crate) mod new_cluster;
 pub(crate) mod remains;
 pub(crate) mod restore;

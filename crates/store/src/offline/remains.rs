@@ -8,9 +8,9 @@ use crate::{
     directory::{
         identity::read_identity,
         peers::{self, Directories},
+        table_files::DAMAGED_TABLE_PATH,
     },
     journal,
-    recovery::rebuild::DAMAGED_TABLE_PATH,
     table::{SalvagedTable, TABLE_PATH, records::files},
 };
 

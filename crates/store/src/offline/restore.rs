@@ -8,15 +8,16 @@
 use kvraft_base::{Disk, HardState, Position, TableOp};
 
 use crate::{
-    directory::identity::{Identity, prepare, write_identity},
-    error::{OpenError, TableError, found},
+    directory::{
+        identity::{Identity, write_identity},
+        restore::RESTORE_MARKER_PATH,
+    },
+    error::{OpenError, TableError},
     journal,
+    offline::format::prepare,
     options::Options,
     table::{TABLE_TEMP_PATH, TableBuilder},
 };
-
-/// Name of the restore marker file.
-pub const RESTORE_MARKER_PATH: &str = "restore";
 
 /// The directory at the root of a new ext4 volume, which belongs to root. A volume that holds
 /// nothing else counts as empty.
@@ -70,16 +71,5 @@ impl RestoreWriter {
         write_identity(&*disk, identity)?;
         disk.remove(RESTORE_MARKER_PATH)?;
         Ok(disk.sync_dir("")?)
-    }
-}
-
-/// Rejects a directory whose restore did not finish.
-///
-/// # Errors
-/// [`OpenError::Unfinished`], and disk failures.
-pub fn refuse_unfinished(disk: &dyn Disk) -> Result<(), OpenError> {
-    match found(disk.open(RESTORE_MARKER_PATH))? {
-        Some(_) => Err(OpenError::Unfinished { path: RESTORE_MARKER_PATH.into() }),
-        None => Ok(()),
     }
 }

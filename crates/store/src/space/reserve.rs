@@ -12,7 +12,7 @@
 use kvraft_base::{Disk, DiskError, DiskFile};
 
 use crate::{
-    error::found, recovery::rebuild::DAMAGED_TABLE_PATH, space::probe::ProbedDisk,
+    directory::table_files::DAMAGED_TABLE_PATH, error::found, space::probe::ProbedDisk,
     table::records::files,
 };
 

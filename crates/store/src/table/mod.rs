@@ -56,14 +56,12 @@ pub use self::{
     space::Space,
     view::TableView,
 };
+pub(crate) use crate::directory::table_files::{TABLE_PATH, TABLE_TEMP_PATH};
 use crate::{
+    directory::table_files::mark_damaged,
     error::{TableError, found},
     options::Options,
-    recovery::rebuild::mark_damaged,
 };
-
-pub(crate) const TABLE_PATH: &str = "table";
-pub(crate) const TABLE_TEMP_PATH: &str = "table.new";
 
 type Definition = TableDefinition<'static, &'static [u8], &'static [u8]>;
 

@@ -21,8 +21,8 @@ use super::{
     records::{files, salvage_block},
 };
 use crate::{
+    directory::table_files::DAMAGED_TABLE_PATH,
     error::{TableError, found},
-    recovery::rebuild::DAMAGED_TABLE_PATH,
 };
 
 /// A part of a table that cannot be read.

@@ -228,7 +228,7 @@ fn with_unknown_page_format(slot_offset: usize, is_header_intact: bool) -> SimDi
     let (disk, member) = (SimDisk::default(), MemberId(1));
     let members = Members::new([member]).unwrap();
     let identity = Identity { cluster: ClusterId(1), member, members, directory: 1 };
-    crate::directory::identity::format(&disk, &identity).unwrap();
+    crate::offline::format::format(&disk, &identity).unwrap();
     let mut table = disk.contents("table");
     let sector: &mut [u8; SECTOR_BYTES] = (&mut table[..SECTOR_BYTES]).try_into().unwrap();
     assert_eq!(std::mem::replace(&mut sector[slot_offset], 4), 3, "redb writes version 3");
