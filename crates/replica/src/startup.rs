@@ -219,6 +219,10 @@ impl Startup {
             DiskState::Removed(_) => Outcome::Refuse(Refusal::Removed),
             DiskState::Damaged(_) | DiskState::Rejected(_) => Outcome::Refuse(Refusal::Unusable),
         };
+        if matches!(outcome, Outcome::Found(Founding::New | Founding::Late)) {
+            assert!(self.disk == DiskState::Empty, "founding a cluster discards no data");
+            assert!(!self.has_found_etcd_data, "an empty cluster never replaces etcd's data");
+        }
         self.settings.expected.check(outcome, responses)
     }
 

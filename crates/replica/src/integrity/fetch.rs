@@ -98,6 +98,7 @@ impl DamagedRecords {
             self.listed.insert(key, Listed { record, applied, overdue_at, is_compacted: false });
         }
         self.request_at = now;
+        assert!(self.count() <= LISTED_COUNT_MAX, "the list of damaged records is bounded");
         (count > 0).then_some((count, first))
     }
 

@@ -135,6 +135,7 @@ impl JournalLane {
     ) -> Result<(), Fatal> {
         match input {
             JournalIn::Write(write) => {
+                assert!(*unsynced < Some(write.id), "writes arrive in the order of their ids");
                 let size_bytes = write.entries.iter().map(Entry::size_bytes).sum::<usize>();
                 self.unsampled_bytes += size_bytes as u64;
                 self.journal.append(&write).map_err(Fatal::Journal)?;
@@ -167,6 +168,7 @@ impl JournalLane {
     }
 
     fn handle_deferred(&mut self, out: &mut Vec<LaneOutput>) -> Result<(), Fatal> {
+        assert!(!self.failed, "a failed journal is not written again");
         let Deferred { release, peers, checks } = std::mem::take(&mut self.deferred);
         if let Some(met) = peers {
             self.journal.remember(&met).map_err(Fatal::Journal)?;
@@ -177,6 +179,7 @@ impl JournalLane {
             self.check(check, out).map_err(Fatal::Journal)?;
         }
         if let Some(Release { needs, lagging_match, checkpointed }) = release {
+            assert!(needs.after <= checkpointed, "only checkpointed entries are released");
             self.checkpointed = checkpointed;
             self.report_covered_damage(out);
             let released = match self.checks.retains_all {
@@ -198,6 +201,7 @@ impl JournalLane {
         unsynced: &mut Option<WriteId>,
         out: &mut Vec<LaneOutput>,
     ) -> Result<(), Fatal> {
+        assert!(!self.failed, "a failed sync is not retried");
         let Some(write) = unsynced.take() else {
             return Ok(());
         };

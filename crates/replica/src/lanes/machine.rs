@@ -381,6 +381,7 @@ impl MachineLane {
     }
 
     fn apply_backlog(&mut self, now: Instant, out: &mut Vec<LaneOutput>) -> Result<(), StateError> {
+        assert!(!self.is_loading(), "no entry is applied until the state is loaded");
         let before = self.kv.applied().index;
         let (version, limits) = (self.kv.cluster_version(), self.kv.limits());
         let (mut answered, mut leases) = (Vec::new(), Vec::new());
@@ -424,6 +425,7 @@ impl MachineLane {
             out.push(LaneOutput::Node(NodeIn::Limits(self.kv.limits())));
         }
         let index = self.kv.applied().index;
+        assert!(before <= index, "the applied index never decreases");
         if before < index || (self.kv.is_applying() && self.suspended.apply_at.is_none()) {
             out.push(LaneOutput::Node(NodeIn::Applied { index, answered }));
         }
@@ -479,6 +481,7 @@ impl MachineLane {
     /// `step`. While the buffered results exceed the memory limit, only small queries and the first
     /// large one proceed.
     fn continue_reads(&mut self, now: Instant, out: &mut Vec<LaneOutput>) -> Result<(), Damage> {
+        assert!(!self.is_loading(), "no query is answered until the state is loaded");
         let mut budget = WorkBudget::of_bytes(self.reading_size_bytes);
         let is_full = self.gathered_size_bytes() > GATHERED_SIZE_BYTES_MAX;
         let mut is_turn_of_small = false;
@@ -570,6 +573,8 @@ impl MachineLane {
             let size_bytes_max = self.options.checkpoint_size_bytes;
             self.checkpoint_excess_bytes = pending.size_bytes().saturating_sub(size_bytes_max);
             let (index, size_bytes) = (pending.applied().index, pending.size_bytes() as u64);
+            assert!(self.checkpointed_upto.index <= index, "checkpoints are written in log order");
+            assert!(index <= self.kv.applied().index, "a checkpoint holds only applied entries");
             out.push(LaneOutput::Table(TableIn::Commit(pending)));
             out.push(LaneOutput::Node(NodeIn::CheckpointStarted { index, size_bytes }));
         }

@@ -292,6 +292,11 @@ impl<T> Scheduler<T> {
             self.period_began = now;
             self.clients.retain(|_, client| client.begin_period());
         }
+        if self.is_idle() {
+            assert!(self.queued_size_bytes == 0, "only queued requests use memory");
+            let is_unused = |pool: &Pool| pool.order.is_empty() && pool.reserve_used == 0;
+            assert!(self.pools.iter().all(is_unused), "an idle scheduler has no requests");
+        }
         let cost_min = self.options.low_latency.cost_min;
         let loads = self.clients.values().map(|client| client.load.recent());
         self.heaviest = loads.max().unwrap_or(0);

@@ -78,7 +78,9 @@ impl Context {
 
     /// Proposes a command that no client waits for, and that deletes no keys.
     pub(super) fn propose_as_leader(&mut self, now: Now, proposer: Proposer, request: Request) {
-        let payload = Command::new(Origin::default(), now.wall_ms, request).encode();
-        self.propose(now.instant, proposer.ticket(), payload);
+        assert!(self.is_leading(), "only the leader proposes versions and limits");
+        let command = Command::new(Origin::default(), now.wall_ms, request);
+        assert!(!command.is_deletion(), "a deletion must pass admission control");
+        self.propose(now.instant, proposer.ticket(), command.encode());
     }
 }

@@ -69,7 +69,11 @@ impl Forwards {
     ) -> Option<(Remote, Refusal)> {
         let (kind, remote) = self.proposed.remove(&ticket)?;
         match (result, kind) {
-            (Ok(position), Kind::Command) => self.appended.push_back((position, remote)),
+            (Ok(position), Kind::Command) => {
+                let is_in_order = self.appended.back().is_none_or(|(last, _)| *last < position);
+                assert!(is_in_order, "forwarded commands are tracked in log order");
+                self.appended.push_back((position, remote));
+            }
             (Ok(position), Kind::Change) => self.changing.push((position, remote)),
             (Err(refusal), _) => return Some((remote, refusal)),
         }
@@ -90,6 +94,7 @@ impl Forwards {
         membership: &Membership,
         is_kept: impl Fn(Position) -> bool,
     ) -> Vec<(MemberId, Frame)> {
+        assert!(!membership.is_pending(), "only a committed, final configuration ends a change");
         let over = |(position, _): &mut (Position, Remote)| {
             position.index <= membership.index && is_kept(*position)
         };

@@ -139,6 +139,7 @@ impl Greetings {
     /// Records the position that a peer acknowledges as durable. If the peer later returns with
     /// less, its directory was replaced with an older copy.
     pub(super) fn on_message(&mut self, message: &Message) {
+        assert!(!self.is_stranger(message.from), "no message of a rejected peer reaches Raft");
         if let Body::AppendAnswer { outcome: AppendOutcome::Accepted { matched } }
         | Body::HeartbeatAnswer { matched, .. } = &message.body
         {
@@ -407,6 +408,7 @@ impl Greetings {
 
     fn decide_admission(&mut self, cx: &mut Context, now: Instant, out: &mut Vec<LaneOutput>) {
         let Some(admission) = &self.admission else { return };
+        assert!(cx.raft.awaits_admission(), "an empty server does not vote before its admission");
         let voters = cx.bootstrap.voters();
         let answers = &admission.answers;
         let answered = voters.iter().filter(|id| answers.contains_key(id)).count();

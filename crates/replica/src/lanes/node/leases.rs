@@ -158,6 +158,7 @@ impl LeaseTimers {
 
     /// Schedules the next check of a lease: after half of its remaining time, or at its expiry.
     fn schedule(&mut self, now: Instant, lease: LeaseId) {
+        assert!(self.is_running(), "only a confirmed leader runs timers");
         let timer = self.timers.get_mut(&lease).expect("a scheduled lease has a timer");
         self.due.remove(&(timer.due, lease));
         let half = timer.deadline.since(now) / 2;
@@ -246,6 +247,9 @@ impl LeaseTimers {
 
     /// Returns the lease entries to propose now, with at most `ended_count_max` expiries.
     fn next_entries(&mut self, now: Instant, ended_count_max: usize) -> Vec<Request> {
+        assert!(self.is_running(), "only a confirmed leader expires leases");
+        assert!(!self.has_pending_entry(), "the previous lease entries are applied first");
+        assert!(self.due.len() <= self.timers.len(), "a lease is scheduled at most once");
         let (postponed, renewed): (Vec<LeaseId>, Vec<LeaseId>) =
             self.renewing.keys().take(LEFT_COUNT_MAX).partition(|it| self.is_replaced(**it));
         if !postponed.is_empty() {
@@ -345,6 +349,7 @@ impl LeaseTimers {
 
     /// Queues a local client's lease request. Call only while this server runs the timers.
     pub(super) fn on_request(&mut self, ticket: Ticket, ask: LeaseRequest) {
+        assert!(self.is_running(), "only a confirmed leader accepts lease requests");
         self.requests.push((Requester::Client(ticket), ask));
     }
 
@@ -412,6 +417,7 @@ impl LeaseTimers {
         requests: Vec<PendingRequest>,
         out: &mut Vec<LaneOutput>,
     ) {
+        assert!(self.is_running(), "only a confirmed leader answers lease requests");
         for request in requests {
             if let Some(told) = self.answer(now, request) {
                 respond(pending, request.0, told, out);
@@ -471,6 +477,14 @@ impl LeaseTimers {
             requeue(pending, requests, out);
         }
         if term.is_none() {
+            assert!(self.due.is_empty(), "timers stop with the leadership");
+            assert!(
+                self.requests.is_empty()
+                    && self.confirming.is_empty()
+                    && self.confirmed.is_empty()
+                    && self.renewing.is_empty(),
+                "no lease request waits on a server without timers"
+            );
             return;
         }
         if !self.requests.is_empty() {

@@ -97,6 +97,7 @@ impl LimitReports {
             return;
         }
         if leader != cx.me {
+            assert!(self.reported.is_empty(), "reported limits do not outlive the leadership");
             self.retry_at = now.instant + RETRY_INTERVAL;
             return send(leader, ConnectionKind::Control, &Frame::Limits(configured), out);
         }
@@ -116,6 +117,7 @@ impl LimitReports {
     }
 
     fn limits_to_propose(&self, cx: &Context) -> Option<RequestLimits> {
+        assert!(self.is_supported, "limits are proposed only if every member can apply them");
         let of_member = |id: MemberId| match id == cx.me {
             true => cx.options.request_limits,
             false => self.reported.get(&id).copied().unwrap_or(self.current),

@@ -159,6 +159,7 @@ impl PendingRequests {
 
     /// Queues a request until a leader is known.
     pub(crate) fn park(&mut self, ticket: Ticket, arrived: Instant, request: ParkedRequest) {
+        assert!(!self.sent.contains_key(&ticket), "a request that may be in a log is not retried");
         self.parked.insert(ticket, (arrived, request));
     }
 
@@ -189,7 +190,8 @@ impl PendingRequests {
     }
 
     pub(crate) fn on_propose(&mut self, ticket: Ticket, original: OriginalRequest) {
-        self.sent.insert(ticket, Stage::Proposed(original));
+        let earlier = self.sent.insert(ticket, Stage::Proposed(original));
+        assert!(earlier.is_none(), "a request is proposed only after its last attempt has ended");
     }
 
     pub(crate) fn on_forward(
@@ -198,7 +200,8 @@ impl PendingRequests {
         to: ForwardedTo,
         original: OriginalRequest,
     ) {
-        self.sent.insert(ticket, Stage::Forwarded(to, original));
+        let earlier = self.sent.insert(ticket, Stage::Forwarded(to, original));
+        assert!(earlier.is_none(), "a request is forwarded only after its last attempt has ended");
     }
 
     /// Selects the connection for a request that is about to be forwarded. Commands use the control
@@ -226,6 +229,7 @@ impl PendingRequests {
     pub(crate) fn on_appended(&mut self, ticket: Ticket, position: Position) {
         // A cancelled request is no longer tracked.
         let Some(stage) = self.sent.get_mut(&ticket) else { return };
+        assert!(matches!(stage, Stage::Proposed(_)), "a request is appended at most once");
         if matches!(
             stage,
             Stage::Proposed(OriginalRequest { request: LeaderRequest::Members(_), .. })
@@ -245,6 +249,7 @@ impl PendingRequests {
         is_kept: impl Fn(Position) -> bool,
         out: &mut Vec<LaneOutput>,
     ) {
+        assert!(!membership.is_pending(), "only a committed, final configuration ends a change");
         let over = |stage: &Stage| match stage {
             Stage::ChangeAppended(position) => {
                 position.index <= membership.index && is_kept(*position)
@@ -306,6 +311,7 @@ impl PendingRequests {
     /// Handles committed entries. A request that was appended at the same index in another term is
     /// permanently overwritten, and fails.
     pub(crate) fn on_committed(&mut self, entries: &[Entry], out: &mut Vec<LaneOutput>) {
+        assert!(self.appended.len() <= self.sent.len(), "a finished request leaves no position");
         self.lost_forwards.on_committed(entries);
         if self.appended.is_empty() {
             return;
@@ -314,7 +320,8 @@ impl PendingRequests {
             self.appended.remove(&(entry.index, entry.term));
             let others = (entry.index, Term::ZERO)..=(entry.index, Term(u64::MAX));
             for (_, ticket) in self.appended.extract_if(others, |_, _| true) {
-                self.sent.remove(&ticket);
+                let stage = self.sent.remove(&ticket);
+                assert!(matches!(stage, Some(Stage::Appended(_))), "a request gets one reply");
                 reply(ticket, Outcome::Failed(Failure::LeaderChanged), out);
             }
         }

@@ -46,6 +46,7 @@ impl Node {
         self.imports.drop_unwanted(&self.cx, out);
         self.release_journal(now.instant, out);
         self.membership.stop_if_removed(&self.cx, now.instant, out);
+        assert!(self.waiting_count() <= self.cx.options.waiting_count_max, "requests are bounded");
     }
 
     fn tick(&mut self, now: Now, out: &mut Vec<LaneOutput>) {
