@@ -1,4 +1,4 @@
-//! Enforces the dependency rules between crates, and the folder order in `kv`, `server` and `cli`.
+//! Enforces the dependency rules between crates, and the folder order within the large ones.
 //!
 //! `raft`, `store` and `kv` must not depend on each other, so that each can be read, tested and
 //! replaced alone. No core crate may reach a clock, socket, thread or randomness, even through a
@@ -115,7 +115,7 @@ fn crates_and_their_tests_avoid_heavy_dependencies() {
 }
 
 /// The top-level modules of a crate, lowest first. Each may use only itself and earlier ones.
-const LAYERS: [(&str, &str); 4] = [
+const LAYERS: [(&str, &str); 8] = [
     (
         "sim",
         "time clock heap network trace shrink settings plan types model world checks workloads faults run search replay stage",
@@ -123,7 +123,18 @@ const LAYERS: [(&str, &str); 4] = [
     ("kv", "types api index state read machine watch"),
     ("server", "os config disk observe net peers runtime api daemons"),
     ("cli", "output common keys access admin data testing prompt daemons arguments"),
+    ("store", "error note options directory journal table space recovery offline"),
+    ("replica", "messages budget identity integrity lanes policy startup flight"),
+    ("client", "error diagnosis connection api recipes"),
+    (
+        "chaos",
+        "encoding findings plan cluster command report proxy options workloads runner shrinking",
+    ),
 ];
+
+/// Unit tests that build their inputs with a later folder.
+const TESTS_ACROSS_LAYERS: [(&str, &str); 2] =
+    [("store", "table/blocks/tests.rs"), ("chaos", "findings/tests/script.rs")];
 
 /// The first segment of every `crate::` path outside comments, also within nested `use` trees.
 fn crate_paths(source: &str) -> Vec<String> {
@@ -179,15 +190,18 @@ fn folders_depend_only_on_earlier_folders() {
         let layers: Vec<_> = layers.split(' ').collect();
         for (file, source) in sources(name) {
             let module = file.split(['/', '.']).next().unwrap();
-            if ["lib", "main", "tests", "fuzzing", "compat"].contains(&module) {
+            if ["lib", "main", "tests", "fuzzing", "compat"].contains(&module)
+                || TESTS_ACROSS_LAYERS.contains(&(name, &file))
+            {
                 continue;
             }
             let rank = layers.iter().position(|layer| *layer == module);
             let allowed = &layers[..=rank.unwrap_or_else(|| panic!("add {module} to LAYERS"))];
             let used = crate_paths(&source);
-            // Any module may export its former names.
-            let upward =
-                used.iter().filter(|it| *it != "compat" && !allowed.contains(&it.as_str()));
+            // Any module may export its former names, and its tests may use the shared helpers.
+            let upward = used
+                .iter()
+                .filter(|it| *it != "compat" && *it != "tests" && !allowed.contains(&it.as_str()));
             wrong.extend(upward.map(|used| format!("{name}/src/{file} uses crate::{used}")));
         }
     }
@@ -199,6 +213,15 @@ fn folders_depend_only_on_earlier_folders() {
 fn simulated_world_is_implemented_in_one_folder() {
     for (file, source) in sources("sim") {
         assert!(file.starts_with("world") || !source.contains("impl World"), "sim/src/{file}");
+    }
+}
+
+/// A part that extends `Node` could change the state of every other part.
+#[test]
+fn node_is_implemented_in_two_files() {
+    for (file, source) in sources("replica") {
+        let is_allowed = ["lanes/node.rs", "lanes/node/routing.rs"].contains(&file.as_str());
+        assert!(is_allowed || !source.contains("impl Node {"), "replica/src/{file}");
     }
 }
 

@@ -1,5 +1,12 @@
 //! A temporary cluster of real server processes behind link proxies.
 
+pub(crate) mod links;
+pub(crate) mod local;
+pub(crate) mod ports;
+pub(crate) mod probe;
+pub(crate) mod program;
+pub(crate) mod timeline;
+
 use std::{
     collections::BTreeMap,
     convert::Infallible,
@@ -12,19 +19,21 @@ use std::{
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use kvraft_base::MemberId;
+use kvraft_control::ServerState;
 use kvraft_launcher::{Janitor, Member};
 use kvraft_sim::{Fault, MemberChoice, Target};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    Options, ReservedPort, Route, ServerState, Timeline,
-    links::{Links, Processes},
+    cluster::{
+        links::{Links, Processes, Route},
+        ports::{ReservedPort, listen, listen_on},
+        probe::Probe,
+        program::{Addresses, ServerProgram, Tuning},
+        timeline::{Timeline, TimelineEvent},
+    },
     plan::{check_fault, check_servers, target_of},
-    ports::{listen, listen_on},
-    probe::Probe,
-    program::{Addresses, Tuning},
-    timeline::TimelineEvent,
 };
 
 const START_TIME_MAX: Duration = Duration::from_secs(60);
@@ -92,14 +101,15 @@ impl Cluster {
     /// Starts the servers, and waits until each knows a leader. With `has_request_proxy`, also
     /// returns the routes that the request proxy must serve.
     pub(crate) async fn start(
-        options: &Options,
+        program: &ServerProgram,
+        first_port: Option<u16>,
         server_count: u64,
         tuning: Tuning,
         has_request_proxy: bool,
     ) -> Result<(Self, Vec<Route>)> {
         let mut wiring = Wiring::default();
         for server in 1..=server_count {
-            let port = options.first_port.map_or(0, |first| u64::from(first) + server - 1);
+            let port = first_port.map_or(0, |first| u64::from(first) + server - 1);
             let port = u16::try_from(port).context("the ports of the servers exceed 65535")?;
             wiring.add_server(server, port, has_request_proxy).await?;
         }
@@ -109,7 +119,7 @@ impl Cluster {
         let root = directory.keep();
         let scratch = root.join("scratch");
         fs::create_dir(&scratch).with_context(|| format!("cannot create {}", scratch.display()))?;
-        let members = options.program.members(&root, &wiring.addresses, tuning)?;
+        let members = program.members(&root, &wiring.addresses, tuning)?;
         let servers = members.into_iter().map(|mut member| {
             member.janitor = Some(Arc::clone(&janitor));
             Server { member, is_paused: false }

@@ -1,5 +1,7 @@
 //! The user's command: its process group, its output and its end.
 
+pub(crate) mod environment;
+
 use std::{
     collections::VecDeque,
     fmt,
@@ -23,7 +25,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::environment::{ENDPOINT_VARIABLES, ENDPOINTS_PLACEHOLDER};
+use crate::command::environment::{ENDPOINT_VARIABLES, ENDPOINTS_PLACEHOLDER};
 
 /// The time between SIGTERM and SIGKILL.
 const STOP_TIME_MAX: Duration = Duration::from_secs(5);

@@ -46,12 +46,12 @@ pub struct Finding {
     /// suspicion, because a correct program could have sent the same requests.
     pub is_proven: bool,
     /// The time since the cluster became ready.
-    #[serde(rename = "at_seconds", serialize_with = "crate::report::as_seconds")]
+    #[serde(rename = "at_seconds", serialize_with = "crate::encoding::as_seconds")]
     pub at: Duration,
     /// The name and id of the process that made the mistake.
     pub client: String,
     /// The affected key.
-    #[serde(serialize_with = "crate::report::as_lossy_text")]
+    #[serde(serialize_with = "crate::encoding::as_lossy_text")]
     pub key: Bytes,
     /// One sentence that states what happened.
     pub summary: String,

@@ -16,41 +16,33 @@
 
 #![warn(missing_docs)]
 
-mod builtin;
 mod cluster;
 mod command;
-mod environment;
+mod encoding;
 mod findings;
-mod links;
-mod local;
-mod page;
+mod options;
 mod plan;
-mod ports;
-mod probe;
-mod program;
-mod replicas;
+mod proxy;
 mod report;
-mod requests;
 mod runner;
 mod shrinking;
-mod timeline;
-mod transcript;
-mod trial;
+mod workloads;
 
-pub use command::{CheckReport, CommandOutput, CommandReport, Ending};
-pub use environment::ENDPOINTS_PLACEHOLDER;
+pub use cluster::{
+    links::Links,
+    local::{LocalCluster, LocalServer, RestartRequest},
+    ports::ReservedPort,
+    program::ServerProgram,
+};
+pub use command::{
+    CheckReport, CommandOutput, CommandReport, Ending, environment::ENDPOINTS_PLACEHOLDER,
+};
 pub use findings::{Coverage, Finding, Waiver};
-pub use links::Links;
-pub use local::{LocalCluster, LocalServer, RestartRequest};
-pub use plan::{DURATION_DEFAULT, DURATION_MAX, FaultSelection, Plan, SERVER_COUNT_MAX};
-pub use ports::ReservedPort;
-pub use program::ServerProgram;
+pub use options::{Interrupted, Options};
+pub use plan::{
+    DURATION_DEFAULT, DURATION_MAX, FaultSelection, Plan, SERVER_COUNT_MAX,
+    requests::{RequestFault, RequestOptions},
+};
 pub use report::{InjectedFault, Report, TestCounts, Verdict, Violation};
-pub use requests::{RequestFault, RequestOptions};
-pub use runner::{Interrupted, NotStarted, Options, run};
+pub use runner::{NotStarted, run};
 pub use shrinking::shrink;
-
-pub(crate) use cluster::Cluster;
-pub(crate) use kvraft_control::ServerState;
-pub(crate) use links::Route;
-pub(crate) use timeline::Timeline;

@@ -7,6 +7,9 @@
 #[cfg(test)]
 mod tests;
 
+mod draw;
+pub(crate) mod requests;
+
 use std::{collections::BTreeSet, fmt, str::FromStr, time::Duration};
 
 use kvraft_base::{Instant, MemberId, Prng};
@@ -14,12 +17,14 @@ use kvraft_sim::{
     Endpoint, Fault, FaultKind, MemberChoice, Partition, PlanError, RunConfig, Target, TimedFault,
 };
 
-use crate::{
-    RequestFault, RequestOptions,
-    links::CLIENTS,
-    requests::{self, KINDS},
-    timeline::nanos,
+use self::{
+    draw::KINDS,
+    requests::{RequestFault, RequestOptions},
 };
+use crate::encoding::nanos;
+
+/// The endpoint that stands for all clients.
+pub(crate) const CLIENTS: Endpoint = Endpoint::Client(1);
 
 /// The largest cluster.
 pub const SERVER_COUNT_MAX: u64 = 7;
@@ -134,7 +139,7 @@ impl Plan {
         let mut faults = kvraft_sim::Plan::draw_faults(&config, &prng);
         faults.iter_mut().for_each(round_to_milliseconds);
         let kinds: Vec<_> = KINDS.iter().copied().filter(|it| selection.0.contains(it)).collect();
-        let draw = |options| requests::draw(seed, &prng.fork("requests"), &kinds, options);
+        let draw = |options| draw::draw(seed, &prng.fork("requests"), &kinds, options);
         let (requests, needs_healthy_cluster) = command.map(draw).unwrap_or_default();
         if needs_healthy_cluster {
             faults.clear();

@@ -1,5 +1,8 @@
 //! The result of a run.
 
+mod page;
+pub(crate) mod transcript;
+
 use std::time::Duration;
 
 use kvraft_history::{History, OpName};
@@ -8,8 +11,15 @@ use kvraft_sim::Check;
 use serde::{Serialize, Serializer};
 
 use crate::{
-    CheckReport, CommandReport, Coverage, Finding, Plan, ServerProgram, Timeline,
-    timeline::TimelineEvent, transcript::RecordedRequest,
+    cluster::{
+        program::ServerProgram,
+        timeline::{Timeline, TimelineEvent},
+    },
+    command::{CheckReport, CommandReport},
+    encoding::as_seconds,
+    findings::{Coverage, Finding},
+    plan::Plan,
+    report::transcript::RecordedRequest,
 };
 
 /// A fault or repair as it happened.
@@ -172,14 +182,6 @@ impl Report {
         let failed = self.command.as_ref().filter(|it| it.failure().is_some())?;
         Some(last_lines(&failed.output)).filter(|tail| !tail.is_empty())
     }
-}
-
-pub(crate) fn as_seconds<S: Serializer>(time: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_f64((time.as_secs_f64() * 1e3).round() / 1e3)
-}
-
-pub(crate) fn as_lossy_text<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_str(&String::from_utf8_lossy(bytes))
 }
 
 fn as_text<S: Serializer>(plan: &Plan, serializer: S) -> Result<S::Ok, S::Error> {

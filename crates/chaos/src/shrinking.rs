@@ -10,7 +10,13 @@ use futures::{StreamExt as _, stream};
 use kvraft_sim::{Judged, Shrink, Shrunk};
 use tokio::runtime::Handle;
 
-use crate::{CommandOutput, Options, Plan, Report, Verdict, run};
+use crate::{
+    command::CommandOutput,
+    options::Options,
+    plan::Plan,
+    report::{Report, Verdict},
+    runner::run,
+};
 
 /// The number of runs that a smaller plan must pass before it is considered not to fail.
 const ATTEMPT_COUNT: usize = 2;

@@ -46,38 +46,23 @@
 
 #![warn(missing_docs)]
 
-mod auth;
-mod builder;
-mod call;
-mod claim;
-mod client;
-mod coordinator;
+mod api;
+mod connection;
 pub mod diagnosis;
-mod dialer;
-mod direct;
-mod discovery;
-mod election;
 mod error;
-mod joined;
-mod lease;
-mod lock;
-mod login;
-mod members;
-mod pipeline;
-mod preface;
-mod quotas;
-mod scan;
-mod snapshot;
-mod tracer;
-mod transport;
-mod watch;
+mod recipes;
 
-pub use auth::Auth;
-pub use builder::{BuildError, Builder, ConnectError};
-pub use client::{Client, prefix_end};
-pub use coordinator::{LeaderWatch, ask_leader, ask_leader_over};
-pub use discovery::Discovery;
-pub use election::{Election, Leadership};
+pub use api::auth::Auth;
+pub use api::kv::prefix_end;
+pub use api::lease::Lease;
+pub use api::members::NewMember;
+pub use api::pipeline::{Closed, Completed, Outcome, Pipeline, Results};
+pub use api::snapshot::Snapshot;
+pub use api::watch::{Watch, WatchBuilder};
+pub use connection::builder::{BuildError, Builder, ConnectError};
+pub use connection::client::Client;
+pub use connection::coordinator::{LeaderWatch, ask_leader, ask_leader_over};
+pub use connection::discovery::Discovery;
 pub use error::Error;
 /// The ids of a client session and of an operation in it.
 pub use kvraft_base::{ClientId, OpId};
@@ -90,14 +75,10 @@ pub use kvraft_proto as proto;
 pub use kvraft_session::{EndpointId, RetryPolicy};
 /// Certificates and keys, for [`Builder::tls`].
 pub use kvraft_tls::{TlsError, TlsSettings};
-pub use lease::Lease;
-pub use lock::Lock;
-pub use members::NewMember;
-pub use pipeline::{Closed, Completed, Outcome, Pipeline, Results};
-pub use snapshot::Snapshot;
+pub use recipes::election::{Election, Leadership};
+pub use recipes::lock::Lock;
 /// The gRPC status code in [`Error::Refused`].
 pub use tonic::Code;
-pub use watch::{Watch, WatchBuilder};
 
 #[cfg(test)]
 mod tests;

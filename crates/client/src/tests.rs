@@ -24,7 +24,12 @@ use tonic::{
     },
 };
 
-use crate::{Builder, Client, Error, RetryPolicy, TlsSettings, prefix_end};
+use crate::{
+    RetryPolicy, TlsSettings,
+    api::kv::prefix_end,
+    connection::{builder::Builder, client::Client},
+    error::Error,
+};
 
 pub(crate) type RpcResult<R> = Result<Response<R>, Status>;
 

@@ -22,7 +22,7 @@ use crate::{
         keys::KeyRange,
         log::{Log, LogEnd, Sender, Watch, WatchEnd},
     },
-    requests::{
+    proxy::{
         recorder::Recorder,
         summary::{Request, Response},
     },

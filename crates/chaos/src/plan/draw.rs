@@ -1,0 +1,196 @@
+//! Draws the request faults of a seed. No IO.
+//!
+//! Random faults alone rarely hit the one request at which a program errs. So consecutive seeds
+//! also take turns at three probes, which together provoke every mistake at every site. Rounds of
+//! probes on their own alternate with rounds that add random faults.
+
+use std::time::Duration;
+
+use kvraft_base::Prng;
+
+use crate::plan::requests::{Effect, RequestFault, RequestOptions, Trigger};
+
+/// The names of the request faults that a seed can draw.
+pub(crate) const KINDS: &[&str] =
+    &["lose-response", "break-watch", "expire-lease", "list-gap", "stale-read"];
+
+/// The kinds of faults in each probe: one for watches, and one that does not disturb it.
+const PROBES: [[&str; 2]; 3] = [
+    ["expire-lease", "list-gap"],
+    ["expire-lease", "break-watch"],
+    ["lose-response", "break-watch"],
+];
+
+/// The number of responses that a probe loses in a row. One repeated update can be a coincidence,
+/// but several are retries.
+const LOSS_COUNT: u64 = 3;
+
+/// Returns the faults of `seed`, and whether they need a healthy cluster: some mistakes can be
+/// proven only while no other fault explains the program's behaviour.
+pub(crate) fn draw(
+    seed: u64,
+    prng: &Prng,
+    kinds: &[&str],
+    options: &RequestOptions,
+) -> (Vec<RequestFault>, bool) {
+    let is_selected = |probe: &usize| PROBES[*probe].iter().any(|kind| kinds.contains(kind));
+    let probes: Vec<_> = (0..PROBES.len()).filter(is_selected).collect();
+    let Some(round) = seed.checked_div(probes.len() as u64) else {
+        return (random(prng, kinds, options), false);
+    };
+    let probe = probes[usize::try_from(seed % probes.len() as u64).unwrap_or_default()];
+    let variant = usize::try_from(round % 4).unwrap_or_default();
+    let selected = PROBES[probe].into_iter().filter(|kind| kinds.contains(kind));
+    let steps = selected.flat_map(|kind| steps(&mut prng.fork(kind), probe, kind, variant));
+    let fault =
+        |(trigger, ordinal, effect)| RequestFault { trigger, is_per_site: true, ordinal, effect };
+    let mut faults: Vec<_> = steps.map(fault).collect();
+    let is_alone = round % 2 == 0;
+    if !is_alone {
+        faults.extend(random(prng, kinds, options));
+    }
+    (faults, is_alone)
+}
+
+/// The faults of one kind in a probe. Later rounds strike later, or strike a recovery again.
+fn steps(prng: &mut Prng, probe: usize, kind: &str, round: usize) -> Vec<(Trigger, u64, Effect)> {
+    let milliseconds = Duration::from_millis;
+    let is_late = round == 2;
+    let after = milliseconds(prng.between(200, 800) + if is_late { 1500 } else { 0 });
+    match (kind, probe) {
+        ("expire-lease", 0) => {
+            vec![(Trigger::LockedWrite, [2, 1, 3, 5][round], Effect::ExpireLease)]
+        }
+        ("expire-lease", _) if is_late => vec![
+            (Trigger::KeepAlive, 1, Effect::LoseResponse),
+            (Trigger::KeepAlive, 2, Effect::ExpireLease),
+            (Trigger::KeepAlive, 6, Effect::ExpireLease),
+            (Trigger::Grant, 2, Effect::LoseResponse),
+        ],
+        ("expire-lease", _) => {
+            vec![(Trigger::KeepAlive, 1 + u64::from(round > 0), Effect::ExpireLease)]
+        }
+        ("list-gap", _) => vec![
+            (Trigger::Get, 1, Effect::AwaitChange(milliseconds(800))),
+            (
+                Trigger::Watch,
+                1,
+                Effect::AwaitChange(milliseconds(if is_late { 3000 } else { 1500 })),
+            ),
+            (Trigger::Watch, 2, Effect::AwaitChange(milliseconds(1500))),
+        ],
+        ("break-watch", _) => {
+            let effect = if probe == 1 { Effect::Break } else { Effect::Compact };
+            // Breaking a resumed watch at once finds clients that take the revision of its
+            // confirmation for that of their last event.
+            let again = effect(if probe == 1 { Duration::ZERO } else { after });
+            let again = (round > 0).then_some((Trigger::Watch, 2, again));
+            [(Trigger::Watch, 1, effect(after))].into_iter().chain(again).collect()
+        }
+        _ => {
+            let first = [3, 1, 6, 2][round];
+            (first..first + LOSS_COUNT)
+                .map(|it| (Trigger::Write, it, Effect::LoseResponse))
+                .collect()
+        }
+    }
+}
+
+/// Each run omits some kinds, because one fault can hide the effect of another. For example, after
+/// a compaction error the program reads its keys again, and so also sees the changes that its watch
+/// missed earlier.
+fn random(prng: &Prng, kinds: &[&str], options: &RequestOptions) -> Vec<RequestFault> {
+    let mut faults = Vec::new();
+    for kind in kinds {
+        let mut prng = prng.fork(kind);
+        if kinds.len() > 1 && prng.chance(2, 5) {
+            continue;
+        }
+        for _ in 0..prng.between(1, 3) {
+            let (trigger, bits_max, effect) = random_effect(&mut prng, kind, options);
+            // The number of requests that the program will send is unknown, so choose the
+            // triggering request's number such that each order of magnitude is equally likely.
+            let bits = prng.between(0, bits_max);
+            let ordinal = prng.between(1, 1 << bits);
+            faults.push(RequestFault { trigger, is_per_site: false, ordinal, effect });
+        }
+    }
+    faults
+}
+
+/// Draws a fault of this `kind` as `(trigger, bits, effect)`. The caller schedules the fault for
+/// one of the first `2^bits` requests that match `trigger`.
+fn random_effect(prng: &mut Prng, kind: &str, options: &RequestOptions) -> (Trigger, u64, Effect) {
+    let time = Duration::from_millis(prng.between(50, 800));
+    let is_first = prng.chance(1, 2);
+    match kind {
+        "lose-response" => {
+            let trigger = prng.one_of(&[Trigger::Write, Trigger::Write, Trigger::Txn]);
+            (trigger, 7, Effect::LoseResponse)
+        }
+        "break-watch" if is_first => (Trigger::Watch, 3, Effect::Compact(time)),
+        "break-watch" => (Trigger::Watch, 3, Effect::Break(time)),
+        "expire-lease" if is_first => (Trigger::KeepAlive, 3, Effect::ExpireLease),
+        "expire-lease" => (Trigger::LockedWrite, 5, Effect::ExpireLease),
+        "list-gap" if is_first && !options.writable_prefixes.is_empty() => {
+            (prng.one_of(&[Trigger::List, Trigger::Get]), 3, Effect::Write)
+        }
+        "list-gap" => (Trigger::Watch, 3, Effect::Delay(time)),
+        _ => (Trigger::SerializableGet, 5, Effect::Stale),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn of_seed(seed: u64, kinds: &[&str], prefixes: &[&str]) -> Vec<RequestFault> {
+        let writable_prefixes = prefixes.iter().map(ToString::to_string).collect();
+        let options = RequestOptions { writable_prefixes, ..RequestOptions::default() };
+        draw(seed, &Prng::new(seed), kinds, &options).0
+    }
+
+    #[test]
+    fn drawn_faults_depend_on_the_seed_and_round_trip_as_text() {
+        let of_seed = |seed| of_seed(seed, KINDS, &["a/"]);
+        assert_eq!(of_seed(1), of_seed(1));
+        assert_ne!(of_seed(1), of_seed(13));
+        let mut faults: Vec<_> = (0..50).flat_map(of_seed).collect();
+        faults.push("on txn 3 kill leader".parse().unwrap());
+        for fault in faults {
+            assert_eq!(fault.to_string().parse(), Ok(fault));
+        }
+    }
+
+    #[test]
+    fn writes_are_drawn_only_if_allowed() {
+        let mut faults = (0..50).flat_map(|seed| of_seed(seed, KINDS, &[]));
+        assert!(faults.all(|fault| fault.effect != Effect::Write));
+    }
+
+    #[test]
+    fn any_three_consecutive_seeds_probe_every_mistake() {
+        for first in [0, 1, 17, u64::MAX - 3] {
+            let faults = (first..first + 3).flat_map(|seed| of_seed(seed, KINDS, &[]));
+            let lines: Vec<_> = faults.map(|fault| fault.to_string()).collect();
+            for (request, effect) in [
+                ("watch", "await-change"),
+                ("watch", "break"),
+                ("watch", "compact"),
+                ("keep-alive", "expire-lease"),
+                ("locked-write", "expire-lease"),
+                ("write", "lose-response"),
+            ] {
+                let start = format!("on each {request} ");
+                assert!(lines.iter().any(|it| it.starts_with(&start) && it.contains(effect)));
+            }
+        }
+    }
+
+    #[test]
+    fn every_seed_has_a_fault_of_a_single_selected_kind() {
+        for kind in KINDS {
+            assert!((0..12).all(|seed| !of_seed(seed, &[kind], &[]).is_empty()), "{kind}");
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! The fault that makes a client lose its lease.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::time::{Instant, sleep};
+
+use super::{Injector, POLL_INTERVAL};
+use crate::{
+    findings::{keys::pattern, log::Sender},
+    plan::requests::{Effect, RequestFault},
+    proxy::schedule::Due,
+};
+
+/// A lease with a longer TTL is revoked, which looks to a client like an expiry during a pause.
+const NATURAL_TTL_MAX: Duration = Duration::from_secs(5);
+
+/// The time before a revocation, in which a client may attach its keys to a new lease.
+const REVOCATION_DELAY: Duration = Duration::from_secs(1);
+
+/// The same, while the lease has no key yet.
+const KEYLESS_REVOCATION_DELAY: Duration = Duration::from_secs(4);
+
+/// A lease that outlives its TTL by this time is revoked, because each new leader extends it.
+const EXPIRY_DELAY_MAX: Duration = Duration::from_secs(2);
+
+/// The time beyond its TTL after which the fault gives up on a lease.
+const GIVE_UP_DELAY: Duration = Duration::from_secs(5);
+
+/// The longest wait after a lock's expiry for the next holder's write.
+const SUCCESSOR_WAIT_MAX: Duration = Duration::from_secs(4);
+
+impl Injector {
+    /// If an `expire-lease` fault is due, starts to delay the lease's keep-alives until the lease
+    /// is gone. Returns whether it did so.
+    pub(in crate::proxy) fn expire_lease(
+        self: &Arc<Self>,
+        due: &Due,
+        sender: Sender,
+        lease: i64,
+        may_revoke: bool,
+    ) -> bool {
+        let ttl = self.recorder.lock().live_ttl(lease);
+        let Some(ttl) = ttl.filter(|_| !self.gates.borrow().leases.contains(&lease)) else {
+            return false;
+        };
+        let Some(fault) = self.take(due, |it| *it == Effect::ExpireLease) else { return false };
+        let revokes = may_revoke && ttl > NATURAL_TTL_MAX;
+        let end = if revokes { ", and revokes it" } else { "" };
+        self.report(&fault, &format!("delays the keep-alives of lease {lease:x}{end}"));
+        self.gates.send_if_modified(|gates| gates.leases.insert(lease));
+        // The program may close its stream before the lease expires, so wait in a separate task.
+        let injector = Arc::clone(self);
+        self.tasks.spawn(async move {
+            let _delay = injector.delay(Some(sender.process));
+            injector.await_expiry(&fault, lease, ttl, revokes).await;
+            injector.gates.send_if_modified(|gates| gates.leases.remove(&lease));
+        });
+        true
+    }
+
+    async fn await_expiry(&self, fault: &RequestFault, lease: i64, ttl: Duration, revokes: bool) {
+        let started = Instant::now();
+        while started.elapsed() < ttl + GIVE_UP_DELAY {
+            let delay = match (revokes, self.recorder.lock().first_key(lease)) {
+                (false, _) => ttl + EXPIRY_DELAY_MAX,
+                (true, []) => KEYLESS_REVOCATION_DELAY,
+                (true, _) => REVOCATION_DELAY,
+            };
+            let is_due = started.elapsed() >= delay;
+            let is_gone = (is_due && self.client.lease_revoke(lease).await.is_ok()) || {
+                let response = self.client.lease_time_to_live(lease, false).await;
+                response.is_ok_and(|it| it.ttl < 0 && it.granted_ttl == 0)
+            };
+            if is_gone {
+                self.record(|it, now| it.lease(lease).map(|lease| lease.expired_at = Some(now)));
+                return;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        self.note(fault, &"the lease did not expire in time");
+    }
+
+    /// Waits until no fault delays the keep-alives of `lease`.
+    pub(in crate::proxy) async fn wait_for_lease(&self, lease: i64) {
+        self.gates.subscribe().wait_for(|gates| !gates.leases.contains(&lease)).await.ok();
+    }
+
+    /// Waits until a lock's lease has expired, and another write has changed a key like `key`.
+    pub(in crate::proxy) async fn await_successor(&self, sender: Sender, lease: i64, key: &[u8]) {
+        let _delay = self.delay(Some(sender.process));
+        let (start, family) = (self.recorder.lock().revision_seen(), pattern(key));
+        let lock_key = self.recorder.lock().first_key(lease).to_vec();
+        self.wait_for_lease(lease).await;
+        self.wait_for(SUCCESSOR_WAIT_MAX, |recorder| {
+            let expiry = recorder.change_after(start, |other| other == lock_key)?;
+            recorder.change_after(expiry, |other| pattern(other) == family)
+        })
+        .await;
+    }
+}

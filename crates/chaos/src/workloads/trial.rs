@@ -1,0 +1,170 @@
+//! Runs a user's command under the plan's faults, and then the user's check.
+
+use std::{future::pending, sync::Arc, time::Duration};
+
+use anyhow::Result;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::{
+    cluster::{Cluster, links::Route},
+    command::{
+        CheckReport, CommandOutput, CommandReport, Ending, Tail, UserCommand,
+        environment::Environment,
+    },
+    findings::{Coverage, RECOVERY_TIME, log::LogEnd},
+    options::{Interrupted, Options},
+    plan::Plan,
+    proxy::RequestProxy,
+    report::Report,
+    workloads::{inject_timed, supervisor::Replicas},
+};
+
+const CONNECT_POLL_INTERVAL: Duration = Duration::from_millis(5);
+const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A poll judges the whole log, and blocks the proxy meanwhile. The pause after a poll is at least
+/// this many times as long as the poll.
+const SETTLE_PAUSE_FACTOR: u32 = 10;
+
+/// The longest time that the user's check may wait for the faults to end, and that it may run.
+const CHECK_TIME_MAX: Duration = Duration::from_secs(120);
+
+struct Trial<'a> {
+    options: &'a Options,
+    cluster: &'a Cluster,
+    proxy: Option<RequestProxy>,
+}
+
+pub(crate) async fn run(
+    options: &Options,
+    cluster: &Arc<Cluster>,
+    routes: Vec<Route>,
+    report: &mut Report,
+) -> Result<()> {
+    let mut trial = Trial { options, cluster, proxy: None };
+    if !routes.is_empty() {
+        let (cluster, faults) = (Arc::clone(cluster), &report.plan.requests);
+        trial.proxy = Some(RequestProxy::start(routes, cluster, faults, &options.requests).await?);
+    }
+    let mut replicas = Replicas::start(options, cluster)?;
+    let ending = options.cancel.run_until_cancelled(trial.observe(&mut replicas, report)).await;
+    let (restart_count, notes) = replicas.restarts();
+    let output = replicas.stop().await;
+    let (ending, has_connected) = (ending.ok_or(Interrupted)??, trial.has_connected());
+    report.notes.extend(notes);
+    report.command = Some(CommandReport { ending, has_connected, restart_count, output });
+    Ok(())
+}
+
+impl Trial<'_> {
+    fn has_connected(&self) -> bool {
+        match &self.proxy {
+            Some(proxy) => proxy.request_count() > 0,
+            None => self.cluster.client_connection_count() > 0,
+        }
+    }
+
+    /// Waits until the command ends or must be stopped, and judges it.
+    async fn observe(&self, replicas: &mut Replicas<'_>, report: &mut Report) -> Result<Ending> {
+        let options = self.options;
+        let mut exit = Box::pin(replicas.wait());
+        let mut has_timed_out = false;
+        let mut ending = tokio::select! {
+            ending = &mut exit => ending?,
+            ending = self.supervise(&report.plan) => ending?,
+            () = sleep(options.timeout) => match options.runs_until_judged && self.has_connected() {
+                true => {
+                    has_timed_out = true;
+                    Ending::Stopped
+                }
+                false => Ending::TimedOut,
+            },
+        };
+        if self.has_connected() && (self.proxy.is_some() || options.check.is_some()) {
+            self.cluster.repair().await?;
+        }
+        if let Some(script) = options.check.as_ref().filter(|_| self.has_connected()) {
+            // A service keeps running, and being restarted, during the check.
+            let mut check = Box::pin(self.check(script, ending == Ending::Stopped));
+            report.check = Some(tokio::select! {
+                checked = &mut check => checked?,
+                exited = &mut exit, if ending == Ending::Stopped => {
+                    ending = exited?;
+                    check.await?
+                }
+            });
+        }
+        let end = match ending {
+            _ if report.check.as_ref().is_some_and(|check| !check.has_passed) => LogEnd::Failed,
+            Ending::Exited { code: 0 } => LogEnd::Succeeded,
+            Ending::Stopped | Ending::TimedOut => LogEnd::Interrupted,
+            Ending::Exited { .. } | Ending::Signaled { .. } => LogEnd::Failed,
+        };
+        match &self.proxy {
+            Some(proxy) => proxy.finish(end, &options.requests.waivers, report).await,
+            None => report.coverage = Coverage::uninspected(),
+        }
+        if has_timed_out {
+            report.notes.push("`--until-judged` was stopped by `--timeout`".to_owned());
+            report.coverage.iter_mut().for_each(Coverage::suggest_longer_timeout);
+        }
+        Ok(ending)
+    }
+
+    /// Injects the timed faults, and returns when the command must be stopped. The plan starts at
+    /// the first request, because a command such as `go test` first compiles for an unknown time.
+    async fn supervise(&self, plan: &Plan) -> Result<Ending> {
+        let (options, started) = (self.options, Instant::now());
+        while !self.has_connected() {
+            if started.elapsed() > options.connect_timeout {
+                return Ok(Ending::TimedOut);
+            }
+            sleep(CONNECT_POLL_INTERVAL).await;
+        }
+        let stop = async {
+            match options.stop_after {
+                Some(time) => sleep(time).await,
+                None if options.runs_until_judged => sleep(plan.duration).await,
+                None => pending().await,
+            }
+            let Some(proxy) = self.proxy.as_ref().filter(|_| options.runs_until_judged) else {
+                return;
+            };
+            let mut polled_at = Instant::now();
+            while !proxy.is_settled() {
+                sleep(SETTLE_POLL_INTERVAL.max(polled_at.elapsed() * SETTLE_PAUSE_FACTOR)).await;
+                polled_at = Instant::now();
+            }
+        };
+        tokio::select! {
+            Err(error) = inject_timed(plan, self.cluster) => Err(error),
+            () = stop => Ok(Ending::Stopped),
+        }
+    }
+
+    /// Runs the user's check once the faults have ended, and a service has had time to recover.
+    async fn check(&self, script: &str, is_running: bool) -> Result<CheckReport> {
+        let recovered = async {
+            let Some(proxy) = &self.proxy else { return };
+            proxy.disarm();
+            while is_running && !proxy.is_calm_for(RECOVERY_TIME) {
+                sleep(SETTLE_POLL_INTERVAL).await;
+            }
+        };
+        timeout(CHECK_TIME_MAX, recovered).await.ok();
+        self.cluster.wait_until_ready().await?;
+        // The check's requests bypass the proxies, so they are not taken for the program's.
+        let (endpoints, directory) =
+            (&self.cluster.direct_addresses(), self.cluster.scratch_directory());
+        let words = ["sh", "-c", script].map(Into::into);
+        let command = Environment { endpoints, directory, replica: 0, is_replicated: false }
+            .command(&words)?;
+        let output = Tail::default();
+        let mut command =
+            UserCommand::start(command, CommandOutput::Capture, &output, self.cluster.janitor())?;
+        let ending = timeout(CHECK_TIME_MAX, command.wait()).await.unwrap_or(Ok(Ending::TimedOut));
+        command.stop().await;
+        let (ending, output) = (ending?, output.text());
+        Ok(CheckReport { ending, has_passed: ending == Ending::Exited { code: 0 }, output })
+    }
+}

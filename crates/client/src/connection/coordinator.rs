@@ -1,0 +1,268 @@
+//! Discovers the leader and the endpoints through a coordinator.
+//!
+//! Invariant: the coordinator's response is only a hint for which server to try first. The servers
+//! are the authority on leadership.
+
+use std::{io, sync::Weak, time::Duration};
+
+use kvraft_coord::{
+    ClusterIdentity, LINE_SIZE_BYTES_MAX, LeaderInfo, ToClient, ToCoordinator, decode, encode,
+};
+use kvraft_recorder::lines::{LineReader, connect, with_token, write_line};
+use kvraft_tls::{Stream, TlsSettings};
+use tokio::io::{WriteHalf, split};
+
+use crate::connection::{
+    client::{Client, Inner},
+    tracer::Tracer,
+};
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The interval between connection attempts while a coordinator may be starting.
+const START_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How long to wait for running servers to register with a coordinator that has just started.
+/// Servers that register later are not among the endpoints.
+const GATHER_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// How long a client with tracing enabled waits for its first trace token before it queries the
+/// coordinator; see [`Tracer::gives_tokens`].
+const TOKEN_WAIT_MAX: Duration = Duration::from_millis(500);
+
+/// A subscription to a coordinator's leader updates.
+#[derive(Debug)]
+pub struct LeaderWatch {
+    reader: LineReader,
+    /// Never written to again, but kept so that the subscription's connection stays open.
+    _writer: WriteHalf<Stream>,
+    token: Option<String>,
+    identity: Option<ClusterIdentity>,
+}
+
+impl LeaderWatch {
+    /// Subscribes to the coordinator at `address` (`host:port`) under the name `client`. A client
+    /// with tracing enabled passes a base64 trace token, and receives a token with each response.
+    ///
+    /// # Errors
+    /// Fails if the coordinator is unreachable.
+    pub async fn open(address: &str, client: &str, token: Option<String>) -> io::Result<Self> {
+        Self::open_over(&TlsSettings::default(), address, client, token).await
+    }
+
+    /// Opens a watch, using `tls` if `address` starts with `https://`.
+    ///
+    /// # Errors
+    /// See [`LeaderWatch::open`].
+    pub async fn open_over(
+        tls: &TlsSettings,
+        address: &str,
+        client: &str,
+        token: Option<String>,
+    ) -> io::Result<Self> {
+        let (reader, mut writer) = split(connect(address, tls).await?);
+        let request = ToCoordinator::GetLeader { client: client.to_owned() };
+        write_line(&mut writer, &with_token(token, &encode(&request))).await?;
+        let reader = LineReader::new(reader, LINE_SIZE_BYTES_MAX);
+        Ok(Self { reader, _writer: writer, token: None, identity: None })
+    }
+
+    /// Waits for the next update. The coordinator sends one as soon as there is a leader, on each
+    /// leader change, and when all servers have joined.
+    ///
+    /// # Errors
+    /// Fails if the coordinator disconnects or rejects the request.
+    pub async fn news(&mut self) -> io::Result<LeaderInfo> {
+        match self.reader.read(decode::<ToClient>).await? {
+            Some(line) => {
+                self.token = line.token;
+                match line.content {
+                    ToClient::Leader { info, identity } => {
+                        self.identity = identity;
+                        Ok(info)
+                    }
+                    ToClient::Refused(why) => Err(io::Error::other(why)),
+                }
+            }
+            None => Err(io::Error::new(io::ErrorKind::UnexpectedEof, "coordinator disconnected")),
+        }
+    }
+
+    /// The cluster of the latest update, for [`Builder::expect_cluster`](crate::Builder). Returns
+    /// `None` if the coordinator or the leader is too old to report it.
+    #[must_use]
+    pub fn identity(&self) -> Option<&ClusterIdentity> {
+        self.identity.as_ref()
+    }
+
+    /// Takes the base64 token of the latest response. Returns `None` if the coordinator does not
+    /// trace, or if the request had no token.
+    pub fn take_token(&mut self) -> Option<String> {
+        self.token.take()
+    }
+}
+
+/// Queries the coordinator at `address` for the leader, and waits until there is one.
+///
+/// # Errors
+/// See [`LeaderWatch`].
+pub async fn ask_leader(address: &str, client: &str) -> io::Result<LeaderInfo> {
+    LeaderWatch::open(address, client, None).await?.news().await
+}
+
+/// Queries the coordinator for the leader, using `tls` if `address` starts with `https://`.
+///
+/// # Errors
+/// See [`LeaderWatch`].
+pub async fn ask_leader_over(
+    tls: &TlsSettings,
+    address: &str,
+    client: &str,
+) -> io::Result<LeaderInfo> {
+    LeaderWatch::open_over(tls, address, client, None).await?.news().await
+}
+
+#[derive(Debug)]
+pub(crate) struct CoordinatorAddress {
+    pub(crate) address: String,
+    pub(crate) tls: TlsSettings,
+}
+
+impl CoordinatorAddress {
+    async fn open(&self, client: &str, token: Option<String>) -> io::Result<LeaderWatch> {
+        LeaderWatch::open_over(&self.tls, &self.address, client, token).await
+    }
+}
+
+/// Waits until the coordinator reports a leader and, with `waits_for_all`, until all servers have
+/// joined. Such a client may be started together with the coordinator, so it retries a refused
+/// connection for `start_time_max`. The returned watch stays open.
+pub(crate) async fn query(
+    coordinator: &CoordinatorAddress,
+    name: &str,
+    tracer: Option<&Tracer>,
+    waits_for_all: bool,
+    start_time_max: Duration,
+) -> io::Result<(LeaderInfo, LeaderWatch)> {
+    if let Some(tracer) = tracer {
+        // Ignore a timeout, because the trace token is optional.
+        let _in_time = tokio::time::timeout(TOKEN_WAIT_MAX, tracer.gives_tokens()).await;
+        tracer.on_leader_request();
+    }
+    let token = tracer.and_then(Tracer::token);
+    let started = tokio::time::Instant::now();
+    let mut watch = loop {
+        let opened = coordinator.open(name, token.clone()).await;
+        let is_refused =
+            matches!(&opened, Err(it) if it.kind() == io::ErrorKind::ConnectionRefused);
+        if !(is_refused && waits_for_all && started.elapsed() < start_time_max) {
+            break opened?;
+        }
+        tokio::time::sleep(START_POLL_INTERVAL).await;
+    };
+    let mut info = next_update(&mut watch, tracer).await?;
+    let time_max = if waits_for_all { Duration::MAX } else { GATHER_TIME_MAX };
+    let gathered = async {
+        while !info.all_joined {
+            info = next_update(&mut watch, tracer).await?;
+        }
+        io::Result::Ok(())
+    };
+    match tokio::time::timeout(time_max, gathered).await {
+        Ok(Ok(())) | Err(_) => Ok((info, watch)),
+        Ok(Err(error)) => Err(error),
+    }
+}
+
+async fn next_update(watch: &mut LeaderWatch, tracer: Option<&Tracer>) -> io::Result<LeaderInfo> {
+    let info = watch.news().await?;
+    if let Some(tracer) = tracer {
+        tracer.take_token(watch.take_token().as_deref());
+        tracer.on_leader_response(info.server);
+    }
+    Ok(info)
+}
+
+/// Makes each new leader the preferred endpoint, until the client is dropped. Reconnects
+/// periodically if the coordinator disconnects, without blocking any request. `leader` is the last
+/// leader that the coordinator reported.
+pub(crate) async fn follow(
+    client: Weak<Inner>,
+    coordinator: CoordinatorAddress,
+    name: String,
+    mut watch: Option<LeaderWatch>,
+    mut leader: u64,
+) {
+    while client.strong_count() > 0 {
+        if let Some(open) = &mut watch {
+            while let Some(Ok(info)) = while_alive(&client, open.news()).await {
+                let Some(inner) = client.upgrade() else { return };
+                let client = Client { inner };
+                client.expect_cluster_of(open);
+                client.on_leader_info(&info, open.take_token().as_deref(), &mut leader);
+            }
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+        watch = coordinator.open(&name, None).await.ok();
+    }
+}
+
+/// Awaits `what`, but returns `None` shortly after the client is dropped.
+async fn while_alive<T>(client: &Weak<Inner>, what: impl Future<Output = T>) -> Option<T> {
+    let mut what = std::pin::pin!(what);
+    while client.strong_count() > 0 {
+        if let Ok(done) = tokio::time::timeout(RETRY_INTERVAL, &mut what).await {
+            return Some(done);
+        }
+    }
+    None
+}
+
+impl Client {
+    /// Requires new connections to lead to the cluster of the latest update. The identity changes
+    /// as servers are replaced.
+    pub(crate) fn expect_cluster_of(&self, watch: &LeaderWatch) {
+        let Some(identity) = watch.identity() else { return };
+        for (endpoint, _) in self.endpoints() {
+            *self.inner.server(endpoint).expected_cluster.lock() = Some(identity.clone());
+        }
+    }
+
+    fn on_leader_info(&self, info: &LeaderInfo, token: Option<&str>, leader: &mut u64) {
+        let is_another = std::mem::replace(leader, info.server) != info.server;
+        if let Some(tracer) = &self.inner.tracer {
+            tracer.take_token(token);
+            // Record the change even if the client has already found the new leader itself.
+            if is_another {
+                tracer.on_leader_changed(info.server);
+            }
+        }
+        let mut endpoints = self.endpoints();
+        if let Some((endpoint, _)) = endpoints.find(|(_, name)| *name == info.client) {
+            self.inner.session().prefer(endpoint);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A leader update is recorded even if the client has already switched to that leader.
+    #[tokio::test]
+    async fn each_new_leader_is_recorded_once() {
+        // The tracing server never responds, so all records stay queued.
+        let tracing_server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = tracing_server.local_addr().unwrap().to_string();
+        let client = Client::builder().endpoints(["a:1", "b:1"]).trace_to(address, "c").build();
+        let client = client.unwrap();
+        client.inner.session().prefer(kvraft_session::EndpointId(1));
+        let mut leader = 1;
+        for all_joined in [false, true] {
+            let (client_address, endpoints) = ("b:1".to_owned(), Vec::new());
+            let info = LeaderInfo { server: 2, client: client_address, endpoints, all_joined };
+            client.on_leader_info(&info, None, &mut leader);
+        }
+        assert_eq!(client.inner.tracer.as_ref().unwrap().count("LeaderNodeUpdateRecvd"), 1);
+    }
+}

@@ -1,0 +1,5 @@
+//! Locks and elections, built on leases, transactions and watches.
+
+pub(crate) mod claim;
+pub(crate) mod election;
+pub(crate) mod lock;
