@@ -222,7 +222,17 @@ impl Raft {
             return Some(IgnoreReason::ContradictsCommit);
         }
         let grows = entries.last().is_some_and(|entry| core.log.last().index < entry.index);
-        (grows && core.window_is_full()).then_some(IgnoreReason::WindowFull)
+        let needs_room = grows || (core.log.last().index < prev.index && self.awaits_only_state());
+        (needs_room && core.window_is_full()).then_some(IgnoreReason::WindowFull)
+    }
+
+    /// Whether the whole log matches the leader's, but cannot be applied until a snapshot arrives.
+    /// With a full window, such a follower reports no gap: it would drop the retransmitted entries
+    /// too, and they would delay the snapshot.
+    fn awaits_only_state(&self) -> bool {
+        let last = self.core.log.last().index;
+        self.core.is_state_missing()
+            && matches!(&self.role, Role::Follower(follower) if follower.received == last)
     }
 
     /// Appends the missing entries, after truncating any conflicting ones.

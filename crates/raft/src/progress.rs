@@ -10,7 +10,9 @@
 //! - Appends in flight are bounded in count and in bytes;
 //! - the Appends in flight all use the same connection, so that they do not overtake each other;
 //! - entries on the bulk connection are sent again only after the follower has rejected a later
-//!   Append, never because of a timeout: on a slow link, they may take arbitrarily long.
+//!   Append, never because of a timeout: on a slow link, they may take arbitrarily long;
+//! - after a rejection, one entry is in flight until the follower accepts it. A follower that keeps
+//!   dropping that entry receives it at most once per heartbeat round.
 //!
 //! The leader does the sending.
 
@@ -77,6 +79,12 @@ impl Progress {
     /// Whether Appends use the bulk connection.
     pub(crate) fn uses_bulk(&self) -> bool {
         matches!(&self.state, State::Replicate { inflight, .. } if inflight.uses_bulk())
+    }
+
+    /// Whether Appends are in flight on the bulk connection, and none has been rejected.
+    pub(crate) fn has_bulk_backlog(&self) -> bool {
+        let State::Replicate { inflight, .. } = &self.state else { return false };
+        inflight.uses_bulk() && !inflight.is_empty() && !inflight.is_recovering
     }
 
     /// Records that the follower has the log up to `matched`, as of heartbeat `round`.
@@ -243,9 +251,9 @@ pub(crate) struct Inflight {
     size_bytes: usize,
     /// Set if the Appends use the bulk connection, which is separate from the one for heartbeats.
     bulk: Option<BulkProgress>,
-    /// Whether only one entry may be in flight, until it is acknowledged. After a loss, the bulk
-    /// connection may still hold many Appends that the follower will reject. Their rejections then
-    /// lie beyond `sent`, and cause no further retransmissions.
+    /// Whether only one entry may be in flight, until it is acknowledged. After a loss, the
+    /// connection may still hold many Appends that the follower will reject, and the follower may
+    /// be dropping entries on purpose, for example on a full disk.
     is_recovering: bool,
 }
 
@@ -304,6 +312,12 @@ impl Inflight {
 
     pub(crate) fn begin_recovery(&mut self) {
         self.is_recovering = true;
+    }
+
+    /// Whether a rejection can refer to the Appends in flight. During recovery, only a check can be
+    /// rejected, so any rejection before one is stale.
+    pub(crate) fn expects_rejection(&self) -> bool {
+        !self.is_recovering || self.bulk.as_ref().is_some_and(|bulk| bulk.is_checked)
     }
 
     /// Selects the connection for the next Append. Returns false while Appends are in flight on the

@@ -21,14 +21,16 @@ pub(crate) fn on_conflict(
     let expected = match &progress.state {
         State::Probe(search) => search.is_waiting() && rejected == progress.sent,
         // A rejection during pipelining means that Appends were reordered or one was lost.
-        State::Replicate { .. } => rejected.index <= progress.sent.index,
+        State::Replicate { inflight, .. } => {
+            inflight.expects_rejection() && rejected.index <= progress.sent.index
+        }
         State::Snapshot { .. } => false,
     };
     if !expected || rejected.index <= progress.matched.index || rejected.index <= commit {
         return core.ignore(from, "AppendAnswer", IgnoreReason::StaleAnswer);
     }
-    let was_bulk = progress.uses_bulk();
-    if let State::Replicate { .. } = progress.state {
+    let was_replicating = matches!(progress.state, State::Replicate { .. });
+    if was_replicating {
         progress.state = State::Probe(Search::new(progress.matched.index, rejected.index));
     }
     let bound = core.log.index_not_above(hint.index.min(rejected.index.prev()), hint.term);
@@ -37,7 +39,7 @@ pub(crate) fn on_conflict(
     let target = search.on_conflict(rejected.index, bound, commit, matched);
     core.event(Event::ConflictFound { rejected, hint });
     move_probe(core, from, progress, target);
-    if was_bulk && let State::Replicate { inflight, .. } = &mut progress.state {
+    if was_replicating && let State::Replicate { inflight, .. } = &mut progress.state {
         inflight.begin_recovery();
     }
 }

@@ -105,6 +105,20 @@ impl crate::Raft {
         progress.is_some_and(|progress| progress.uses_bulk())
     }
 
+    /// Whether Appends for this follower are on the bulk connection, with no sign of a loss.
+    #[must_use]
+    pub fn has_bulk_backlog(&self, peer: MemberId) -> bool {
+        let progress = self.as_leader().and_then(|leader| leader.progress.get(&peer));
+        progress.is_some_and(|progress| progress.has_bulk_backlog())
+    }
+
+    /// Whether this server leads and the follower has responded within an election timeout of `now`.
+    #[must_use]
+    pub fn is_responding(&self, peer: MemberId, now: Instant) -> bool {
+        let progress = self.as_leader().and_then(|leader| leader.progress.get(&peer));
+        progress.is_some_and(|it| now < it.last_contact + self.core.config.election_timeout)
+    }
+
     /// Whether this server leads and the follower has durably stored the log as of a recent
     /// heartbeat, so it needs no older entries.
     #[must_use]
