@@ -104,6 +104,7 @@ impl Actor for Machines {
                 self.set_volume(world, self.of(id), Volume::Lost)
             }
             Signal::Stage(Stage::Quorum) => self.end_volume_faults(world),
+            Signal::Stage(Stage::Recovery) => self.reconnect_all(world),
             Signal::Tick => self.step_machines(world),
             _ => {}
         }
@@ -253,6 +254,14 @@ impl Machines {
                     Err(_) => self.set_volume(world, machine, Volume::Empty),
                 }
             }
+        }
+    }
+
+    /// Repairs the network of every machine. The repair of servers omits a removed member, whose
+    /// machine still needs its links in order to rejoin.
+    fn reconnect_all(&self, world: &mut World) {
+        for Machine { server, .. } in self.all.values() {
+            world.network.reconnect(Endpoint::Server(*server));
         }
     }
 
