@@ -330,15 +330,69 @@ fn mutated_rows_are_rejected_or_servable() {
     assert!(20 < restored_count && restored_count < 180, "{restored_count} were restored");
 }
 
-/// An etcd WAL may be truncated or corrupt at any position.
-#[test]
-fn mutated_wal_is_read_or_reported_as_damaged() {
+/// The first 20 kB of an etcd WAL, and the offsets at which its frames end.
+fn wal_frames() -> (Vec<u8>, Vec<usize>) {
     let log = unpack(include_bytes!("../../../../testdata/etcd-3.7/log.wal.gz"));
-    let log = log.read_vec(0, 20_000).expect("the sample is longer");
-    for seed in 0..1000 {
-        let damaged = file_of(&mutated(&log, &mut Prng::new(seed)));
-        assert!(matches!(missing_in_wal(&[damaged], 0), Ok(_) | Err(BackupError::Wal(_))));
+    let (mut ends, mut end) = (Vec::new(), 0);
+    while end < 20_000 {
+        let size = log.read_vec(end as u64, 4).expect("the sample is longer");
+        let size = u32::from_le_bytes(size.try_into().expect("four bytes were read"));
+        end += 8 + (size as usize).next_multiple_of(8);
+        ends.push(end);
     }
+    (log.read_vec(0, end).expect("the sample is longer"), ends)
+}
+
+/// The number of writes in a WAL and the index of the last, or `None` if it is reported as damaged.
+fn writes_in(log: &[u8]) -> Option<(usize, u64)> {
+    match missing_in_wal(&[file_of(log)], 0) {
+        Ok(missing) => Some(missing.map_or((0, 0), |it| (it.count, it.last))),
+        Err(BackupError::Wal(_)) => None,
+        Err(error) => panic!("{error}"),
+    }
+}
+
+#[test]
+fn torn_wal_is_read_up_to_its_last_whole_frame() {
+    let (log, ends) = wal_frames();
+    for (&start, &end) in ends.iter().zip(&ends[1..]) {
+        let [before, after] = [start, end].map(|end| writes_in(&log[..end]).expect("it is intact"));
+        assert!(after == before || (after.0 == before.0 + 1 && after.1 > before.1), "{end}");
+        // Up to 7 bytes at the end of a frame are padding.
+        for torn in [start + 1, start.midpoint(end), end - 8] {
+            assert_eq!(writes_in(&log[..torn]), Some(before), "{torn}");
+        }
+    }
+    assert!(writes_in(&log).is_some_and(|(count, _)| count > 10));
+}
+
+/// Damage that is followed by intact frames must not pass for the end of the WAL.
+#[test]
+fn flipped_bit_in_a_wal_hides_no_write() {
+    let (log, ends) = wal_frames();
+    let whole = writes_in(&log);
+    for offset in (0..ends[ends.len() - 2]).step_by(19) {
+        let mut damaged = log.clone();
+        damaged[offset] ^= 1 << (offset / 8 % 8);
+        assert!([None, whole].contains(&writes_in(&damaged)), "{offset}");
+    }
+}
+
+/// Unless the damage is reported, no write before it is lost, and none is invented.
+#[test]
+fn mutated_wal_is_read_up_to_the_damage_or_rejected() {
+    let (log, ends) = wal_frames();
+    let prefixes: Vec<_> = ends.iter().map(|end| writes_in(&log[..*end])).collect();
+    let mut read_count = 0;
+    for seed in 0..1000 {
+        let damaged = mutated(&log, &mut Prng::new(seed));
+        let intact_bytes = log.iter().zip(&damaged).take_while(|(old, new)| old == new).count();
+        let last_intact = ends.partition_point(|end| *end <= intact_bytes).saturating_sub(1);
+        let writes = writes_in(&damaged);
+        assert!(writes.is_none() || prefixes[last_intact..].contains(&writes), "seed {seed}");
+        read_count += usize::from(writes.is_some());
+    }
+    assert!(10 < read_count && read_count < 500, "{read_count} were read");
 }
 
 fn bytes_of(file: &dyn DiskFile) -> Vec<u8> {
