@@ -43,11 +43,15 @@ fn run_clean<const N: usize>(
     seen
 }
 
-/// Returns the path and the text of each plan in a folder of `testdata`.
+/// Returns the path and the text of each plan in a folder of `testdata`. A missing folder has none,
+/// because Git stores no empty folders.
 fn plans_in(folder: &str) -> Vec<(String, String)> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../testdata").join(folder);
     let mut plans = Vec::new();
-    for file in fs::read_dir(folder).expect("the folder exists") {
+    if !folder.try_exists().expect("`testdata` is readable") {
+        return plans;
+    }
+    for file in fs::read_dir(folder).expect("the folder is readable") {
         let path = file.expect("the folder is readable").path();
         assert!(path.extension().is_some_and(|it| it == "plan"), "{}", path.display());
         let text = fs::read_to_string(&path).expect("the plan is readable");

@@ -2,6 +2,8 @@
 //!
 //! A plan's header comments describe it: `found:` the bug, `check:` the check that detected it,
 //! `fails before:` the commit that fixed it, or the part of it to revert.
+//!
+//! The plans in `testdata/open` show bugs that are not fixed. Each must keep failing.
 
 use kvraft_sim::{Check, Scenario, run_scenario};
 
@@ -34,12 +36,45 @@ fn regression_plans_run_clean() {
     }
 }
 
-/// These plans show faults of the product that are not fixed, so they are only parsed.
-#[test]
-fn open_findings_name_their_check() {
-    for (name, text) in plans_in("open") {
-        assert!(text.parse::<Scenario>().unwrap().check.is_some(), "{name}");
+/// Runs the plan of an open finding, which must violate the check that it names.
+fn check_open_plan(text: &str) -> Result<(), String> {
+    let scenario: Scenario = text.parse().map_err(|error| format!("{error}"))?;
+    let check = scenario.check.ok_or("the plan lacks a line 'check NAME'")?;
+    match run_scenario(scenario, &|| true).violation {
+        Some(violation) if violation.check == check => Ok(()),
+        Some(violation) => Err(format!("the plan names {check}, but violates {violation}")),
+        None => Err("the plan passes; if its cause is fixed, move it to testdata/regress, \
+                     and otherwise find a seed with which it fails"
+            .to_owned()),
     }
+}
+
+#[test]
+fn open_findings_violate_their_check() {
+    for (name, text) in plans_in("open") {
+        assert_eq!(check_open_plan(&text), Ok(()), "{name}");
+    }
+}
+
+#[test]
+fn open_plan_must_violate_the_check_that_it_names() {
+    let passing = "seed 1\nset first-phase 0.100s\n";
+    // No election can finish on this link.
+    let failing = format!("{passing}always thin-link 1\n");
+    assert_eq!(check_open_plan(&format!("check progress\n{failing}")), Ok(()));
+    for (plan, expected) in [
+        (format!("check progress\n{passing}"), "passes"),
+        (format!("check no-panic\n{failing}"), "but violates progress"),
+        (failing, "lacks a line"),
+    ] {
+        let error = check_open_plan(&plan).unwrap_err();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn missing_folder_has_no_plans() {
+    assert_eq!(plans_in("missing"), []);
 }
 
 #[test]
