@@ -24,8 +24,8 @@ pub use self::{
 };
 pub(crate) use self::{
     frame::{
-        CHUNK_HEAD_BYTES, SEQ_INSTALLED, changes_size_bytes, decode_changes, decode_lease_time,
-        encode_changes, encode_lease_time, message_size_bytes_max,
+        CHUNK_HEAD_BYTES, ROUND_PING, SEQ_INSTALLED, changes_size_bytes, decode_changes,
+        decode_lease_time, encode_changes, encode_lease_time, message_size_bytes_max,
     },
     outgoing::{send, send_messages},
 };

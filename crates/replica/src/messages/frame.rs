@@ -208,6 +208,10 @@ pub(crate) const SEQ_INSTALLED: u64 = u64::MAX;
 /// transfers.
 pub const SEQ_HELD: u64 = 1 << 63;
 
+/// A flag in the round number of a [`Frame::VersionsWanted`] that marks it as a ping. The other bits
+/// are the time of sending. Unlike a new kind of frame, it gets a response from every release.
+pub(crate) const ROUND_PING: u64 = 1 << 63;
+
 /// A chunk of a snapshot, as exported by the store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotChunk {

@@ -10,7 +10,8 @@ use super::{
     stall::StallDetector,
 };
 use crate::messages::{
-    ConnectionKind, Frame, LaneOutput, SEQ_INSTALLED, SnapshotChunk, TableIn, send,
+    ConnectionKind, Frame, LaneOutput, ROUND_PING, Round, SEQ_INSTALLED, SnapshotChunk, TableIn,
+    send,
 };
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -114,12 +115,24 @@ impl Exports {
         out.push(LaneOutput::Table(TableIn::ExportTaken { to: from, position, seq }));
     }
 
+    /// Handles the response to a ping; see [`ROUND_PING`].
+    pub(super) fn on_pong(&mut self, cx: &Context, now: Instant, from: MemberId, round: Round) {
+        if round.incarnation == cx.incarnation {
+            self.transfers.on_pong(from, Instant(round.number & !ROUND_PING), now);
+        }
+    }
+
     /// Ends finished transfers, retransmits overdue chunks, and sends the chunks that the rate
     /// limit allows.
     pub(super) fn tick(&mut self, cx: &mut Context, now: Instant, out: &mut Vec<LaneOutput>) {
         self.end_finished(cx, now, out);
-        for due in self.transfers.due(now, |peer| self.pace.is_waiting(peer)) {
+        let is_responding = |peer| cx.raft.is_responding(peer, now);
+        for due in self.transfers.due(now, |peer| self.pace.is_waiting(peer), is_responding) {
             match due {
+                Due::Ping(to) => {
+                    let round = Round { incarnation: cx.incarnation, number: ROUND_PING | now.0 };
+                    send(to, ConnectionKind::Bulk, &Frame::VersionsWanted { round }, out);
+                }
                 Due::Resend(to) => out.push(LaneOutput::Table(TableIn::ExportResend { to })),
                 Due::Abandon(to) => {
                     out.push(LaneOutput::Table(TableIn::ExportClose { to }));
@@ -161,7 +174,9 @@ impl Exports {
             return;
         }
         let status = cx.raft.status();
-        self.transfers.release_snapshot_pins(now, |peer| {
+        let is_in_transit =
+            |peer| cx.raft.has_bulk_backlog(peer) && cx.raft.is_responding(peer, now);
+        self.transfers.release_snapshot_pins(now, is_in_transit, |peer| {
             let progress = status.peers.iter().find(|progress| progress.id == peer)?;
             let needs_no_more = cx.raft.is_up_to_date(peer) && !cx.raft.is_catching_up(peer);
             (!needs_no_more).then_some(progress.matched)

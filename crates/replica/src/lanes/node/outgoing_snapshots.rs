@@ -6,7 +6,13 @@
 //! immediately, a follower under steady load would fall behind the journal again and receive one
 //! snapshot after another.
 //!
+//! A timeout cannot distinguish a lost chunk from one that is queued on a slow link. The leader
+//! therefore sends a ping behind the chunks, whose response proves that the link holds none of them.
+//!
 //! Invariants:
+//! - a timeout causes a retransmission only after that proof, so copies never accumulate;
+//! - time on the link does not count against a follower that responds to heartbeats, up to
+//!   [`TRANSIT_TIME_MAX`]. A new transfer would only queue behind the abandoned one;
 //! - entries after the snapshot's position, or after the recipient's match index once that is
 //!   higher, are retained until the recipient is up to date and replicating from memory, because
 //!   entries in flight may be lost;
@@ -31,11 +37,11 @@ pub(crate) use pace::Pace;
 
 mod pace;
 
-/// The time without an acknowledgement after which chunks are retransmitted.
+/// The time without an acknowledgement after which chunks are overdue, and the interval of pings.
 const RESEND_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A large chunk's retransmission timeout grows by one [`RESEND_INTERVAL`] per this many bytes.
-/// This allows for a link of 1 Mbit/s, which retransmissions would only congest.
+/// This gives the follower time to write it.
 const TRANSFER_BYTES_PER_INTERVAL: usize = 64 << 10;
 
 /// The most intervals that one timeout counts as below, so that a large chunk is retransmitted too.
@@ -48,6 +54,10 @@ const RESEND_COUNT_MAX: u32 = 60;
 /// Like [`RESEND_COUNT_MAX`], for a follower that has the log but lacks the state. Until it has the
 /// state, it accepts only as many further entries as fit in memory.
 const RESEND_COUNT_MAX_STATE_ONLY: u32 = 10;
+
+/// A bulk connection that delivers nothing for this long counts as broken, although the follower
+/// responds to heartbeats. Its full queue takes this long at 28 kB/s.
+const TRANSIT_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// The journal is no longer retained for a follower that has installed its snapshot and then makes
 /// no progress for this long, because it may have failed permanently.
@@ -77,6 +87,8 @@ struct OutgoingSnapshot {
     /// The number and size of each unacknowledged chunk, in order. Bounded by the send window.
     unacknowledged: VecDeque<(u64, usize)>,
     growth: Growth,
+    /// While chunks may be on the link, the time at which one was last sent or acknowledged.
+    in_transit_since: Option<Instant>,
 }
 
 /// The journal's growth since a transfer began, and the snapshot's size. Together they determine
@@ -114,13 +126,23 @@ impl OutgoingSnapshot {
         count_max < self.resend_count
     }
 
-    fn unacknowledged_sizes(&self) -> impl Iterator<Item = usize> {
-        self.unacknowledged.iter().map(|(_, size_bytes)| *size_bytes)
+    /// Handles the expiry of the timer.
+    fn on_timeout(&mut self, to: MemberId, is_responding: bool, now: Instant) -> Due {
+        let (due, interval_count) = match self.in_transit_since {
+            Some(since) if is_responding && now.since(since) < TRANSIT_TIME_MAX => {
+                (Due::Ping(to), 0)
+            }
+            Some(_) => (Due::Ping(to), 1),
+            None => (Due::Resend(to), self.expected_intervals().min(INTERVALS_PER_RESEND_MAX)),
+        };
+        self.resend_count += interval_count;
+        if self.is_exhausted() { Due::Abandon(to) } else { due }
     }
 
     /// The number of [`RESEND_INTERVAL`]s that the next acknowledgement may take.
     fn expected_intervals(&self) -> u32 {
-        intervals_for(self.unacknowledged_sizes().max().unwrap_or(0))
+        let size_bytes = self.unacknowledged.iter().map(|(_, size)| *size).max().unwrap_or(0);
+        u32::try_from(1 + size_bytes / TRANSFER_BYTES_PER_INTERVAL).unwrap_or(u32::MAX)
     }
 
     /// Whether `seq` is a duplicate acknowledgement of the last chunk sent.
@@ -135,13 +157,10 @@ impl OutgoingSnapshot {
     }
 }
 
-fn intervals_for(size_bytes: usize) -> u32 {
-    u32::try_from(1 + size_bytes / TRANSFER_BYTES_PER_INTERVAL).unwrap_or(u32::MAX)
-}
-
 /// The action for a transfer whose timer has expired.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Due {
+    Ping(MemberId),
     Resend(MemberId),
     Abandon(MemberId),
 }
@@ -184,10 +203,9 @@ impl OutgoingSnapshots {
     pub(crate) fn restart(&mut self, to: MemberId, position: Position, now: Instant) -> bool {
         let Some(transfer) = self.by_peer.get_mut(&to) else { return false };
         let fits = transfer.position == Some(position);
-        // Until the first acknowledgement, a window of earlier chunks may still be on the link.
-        let earlier_bytes =
-            if transfer.taken.is_none() { transfer.unacknowledged_sizes().sum() } else { 0 };
-        if !fits || now.since(transfer.begun_at) < RESEND_INTERVAL * intervals_for(earlier_bytes) {
+        // The first chunk may be behind the reported one. If it is lost, it will be retransmitted.
+        let is_starting = transfer.taken.is_none() && transfer.in_transit_since.is_some();
+        if !fits || is_starting || now.since(transfer.begun_at) < RESEND_INTERVAL {
             return false;
         }
         *transfer = OutgoingSnapshot::new(transfer.state_only, now);
@@ -214,6 +232,18 @@ impl OutgoingSnapshots {
                 while transfer.unacknowledged.pop_front_if(|(sent, _)| *sent <= seq).is_some() {}
             }
             transfer.resend_at = now + RESEND_INTERVAL * transfer.expected_intervals();
+            transfer.in_transit_since = transfer.in_transit_since.and(Some(now));
+        }
+    }
+
+    /// Handles the response to a ping: every chunk sent before `pinged_at` has arrived or is lost.
+    pub(crate) fn on_pong(&mut self, to: MemberId, pinged_at: Instant, now: Instant) {
+        if let Some(transfer) = self.by_peer.get_mut(&to)
+            && transfer.in_transit_since.take_if(|since| *since < pinged_at).is_some()
+        {
+            // The time that the ping took was not available to the follower for writing the chunks.
+            let timeout = RESEND_INTERVAL * transfer.expected_intervals();
+            transfer.resend_at = now + now.since(pinged_at).min(timeout);
         }
     }
 
@@ -238,10 +268,11 @@ impl OutgoingSnapshots {
             }
             let wait = RESEND_INTERVAL * transfer.expected_intervals();
             transfer.resend_at = transfer.resend_at.max(now + wait);
+            transfer.in_transit_since = Some(now);
         }
     }
 
-    /// Schedules an immediate retransmission of unacknowledged chunks after a reconnect.
+    /// Makes the unacknowledged chunks overdue after a reconnect.
     pub(crate) fn on_connected(&mut self, to: MemberId, now: Instant) {
         if let Some(transfer) = self.by_peer.get_mut(&to) {
             transfer.resend_at = transfer.resend_at.min(now);
@@ -271,10 +302,12 @@ impl OutgoingSnapshots {
 
     /// Updates how much of the journal is retained (pinned) for each follower that received a
     /// snapshot, and stops retaining it where appropriate. `needs_from` returns a follower's match
-    /// index if it still needs the journal after that index.
+    /// index if it still needs the journal after that index. `is_in_transit` reports responding
+    /// followers whose next entries are still on the link.
     pub(crate) fn release_snapshot_pins(
         &mut self,
         now: Instant,
+        is_in_transit: impl Fn(MemberId) -> bool,
         needs_from: impl Fn(MemberId) -> Option<Index>,
     ) {
         self.tails.retain(|peer, tail| {
@@ -283,7 +316,8 @@ impl OutgoingSnapshots {
                 tail.matched = matched;
                 tail.moved_at = now;
             }
-            now.since(tail.moved_at) < PIN_TIMEOUT && !tail.growth.is_excessive()
+            let timeout = if is_in_transit(*peer) { TRANSIT_TIME_MAX } else { PIN_TIMEOUT };
+            now.since(tail.moved_at) < timeout && !tail.growth.is_excessive()
         });
     }
 
@@ -308,19 +342,21 @@ impl OutgoingSnapshots {
 
     /// Returns the transfers whose timer has expired, and removes the abandoned ones. `is_waiting`
     /// reports followers with chunks still queued locally, whose transfers are not overdue.
-    pub(crate) fn due(&mut self, now: Instant, is_waiting: impl Fn(MemberId) -> bool) -> Vec<Due> {
+    pub(crate) fn due(
+        &mut self,
+        now: Instant,
+        is_waiting: impl Fn(MemberId) -> bool,
+        is_responding: impl Fn(MemberId) -> bool,
+    ) -> Vec<Due> {
         let mut due = Vec::new();
         for (peer, transfer) in &mut self.by_peer {
             if now < transfer.resend_at {
                 continue;
             }
             transfer.resend_at = now + RESEND_INTERVAL;
-            if is_waiting(*peer) {
-                continue;
+            if !is_waiting(*peer) {
+                due.push(transfer.on_timeout(*peer, is_responding(*peer), now));
             }
-            transfer.resend_count += transfer.expected_intervals().min(INTERVALS_PER_RESEND_MAX);
-            let is_exhausted = transfer.is_exhausted();
-            due.push(if is_exhausted { Due::Abandon(*peer) } else { Due::Resend(*peer) });
         }
         self.by_peer.retain(|_, transfer| !transfer.is_exhausted());
         due

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::messages::{
     ClientRequest, ConnectionKind, Failure, Frame, JournalIn, LaneOutput, MachineIn, NodeIn, Now,
-    Outcome, send, send_messages,
+    Outcome, ROUND_PING, send, send_messages,
 };
 
 impl Node {
@@ -235,6 +235,9 @@ impl Node {
             }
             Frame::VersionsWanted { round } => {
                 admission.version.on_versions_wanted(from, round, out);
+            }
+            Frame::Versions { round, .. } if round.number >= ROUND_PING => {
+                self.exports.on_pong(cx, instant, from, round);
             }
             Frame::Versions { round, versions } => {
                 admission.version.on_versions(cx, from, round, versions);

@@ -20,11 +20,11 @@ pub(crate) struct SlowLinks {
 
 impl SlowLinks {
     /// Takes over the delivery of all further frames of `group`, and clears [`Group::sent`].
-    pub(crate) fn new<S>(group: &mut Group<S>, mbit_per_second: u32, round_trip: Duration) -> Self {
+    pub(crate) fn new<S>(group: &mut Group<S>, kbit_per_second: u32, round_trip: Duration) -> Self {
         group.pass = Box::new(|_| false);
         group.sent.clear();
         Self {
-            bytes_per_second: mbit_per_second * 125_000,
+            bytes_per_second: kbit_per_second * 125,
             delay: round_trip / 2,
             idle_at: BTreeMap::new(),
             in_flight: BTreeMap::new(),

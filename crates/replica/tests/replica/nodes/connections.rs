@@ -137,7 +137,7 @@ fn large_writes_on_a_slow_link_are_sent_once_in_one_term() {
     {
         let mut group = Group::led_by_a();
         let term = group.status(A).term;
-        let mut links = SlowLinks::new(&mut group, 2, Duration::from_millis(40));
+        let mut links = SlowLinks::new(&mut group, 2_000, Duration::from_millis(40));
         let mut put = || group.propose(server, Group::put_of(vec![7; size_bytes]));
         let tickets: Vec<_> = (0..count).map(|_| put()).collect();
         run(&mut group, &mut links, SECOND * 10);
@@ -151,7 +151,7 @@ fn large_writes_on_a_slow_link_are_sent_once_in_one_term() {
 #[test]
 fn reconnect_does_not_repeat_entries_on_the_bulk_connection() {
     let mut group = Group::led_by_a();
-    let mut links = SlowLinks::new(&mut group, 2, Duration::from_millis(40));
+    let mut links = SlowLinks::new(&mut group, 2_000, Duration::from_millis(40));
     let ticket = group.propose(A, Group::put_of(vec![7; 500_000]));
     run(&mut group, &mut links, SECOND);
     group.input(A, vec![NodeIn::Disconnected(C), NodeIn::Connected(C)]);
@@ -167,7 +167,7 @@ fn loss_on_a_slow_link_causes_one_retransmission() {
     group.isolate(C);
     group.propose(A, Group::put_of(vec![7; 100_000]));
     group.settle();
-    let mut links = SlowLinks::new(&mut group, 4, Duration::from_millis(40));
+    let mut links = SlowLinks::new(&mut group, 4_000, Duration::from_millis(40));
     (0..9).for_each(|_| _ = group.propose(A, Group::put_of(vec![7; 100_000])));
     run(&mut group, &mut links, SECOND * 6);
     assert_eq!(group.progress(C).0, group.status(A).last.index.0);
@@ -179,7 +179,7 @@ fn loss_on_a_slow_link_causes_one_retransmission() {
 fn appends_to_a_distant_follower_take_one_round_trip() {
     let mut group = Group::led_by_a();
     let round_trip = Duration::from_millis(400);
-    let mut links = SlowLinks::new(&mut group, 100, round_trip);
+    let mut links = SlowLinks::new(&mut group, 100_000, round_trip);
     let tickets: Vec<_> = (0..200).map(|_| group.put(A)).collect();
     run(&mut group, &mut links, round_trip + HEARTBEAT);
     assert!(tickets.iter().all(|ticket| group.is_done(*ticket)));

@@ -269,7 +269,7 @@ fn transfer_over(links: (u32, Duration), count: usize, value_size: usize) -> (Gr
     c_falls_behind(&mut group);
     let mut links = SlowLinks::new(&mut group, links.0, links.1);
     let (mut elapsed, step) = (Duration::ZERO, Duration::from_millis(10));
-    for _ in 0..3000 {
+    for _ in 0..10_000 {
         if group.status(C).applied == group.status(A).commit {
             return (group, elapsed);
         }
@@ -288,16 +288,25 @@ fn transfer_over(links: (u32, Duration), count: usize, value_size: usize) -> (Gr
 #[test]
 fn window_grows_on_a_long_link() {
     let round_trip = Duration::from_millis(300);
-    let (_, elapsed) = transfer_over((1000, round_trip), 64, 70_000);
+    let (_, elapsed) = transfer_over((1_000_000, round_trip), 64, 70_000);
     assert!(elapsed < round_trip * 9, "{elapsed:?}");
 }
 
 /// Each chunk takes two seconds, and the first ones were lost while C was isolated.
 #[test]
 fn large_chunks_do_not_flood_a_slow_link() {
-    let (group, _) = transfer_over((2, Duration::from_millis(40)), 5, 500_000);
+    let (group, _) = transfer_over((2_000, Duration::from_millis(40)), 5, 500_000);
     let large = group.chunks(C).iter().filter(|chunk| chunk.bytes.len() > 500_000).count();
     assert!((5..=8).contains(&large), "{large}");
+}
+
+/// Each chunk takes several timeouts, and the first ones were lost while C was isolated.
+#[test]
+fn chunks_cross_a_thin_link_once() {
+    let (group, elapsed) = transfer_over((200, Duration::from_millis(40)), 12, 100_000);
+    let large = group.chunks(C).iter().filter(|chunk| chunk.bytes.len() > 100_000).count();
+    assert_eq!(large, 12);
+    assert!(elapsed < SECOND * 52, "the values alone take 48 s: {elapsed:?}");
 }
 
 /// The rate limit holds even if the receiver keeps up.

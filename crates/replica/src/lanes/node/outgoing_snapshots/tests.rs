@@ -24,7 +24,7 @@ fn ends_after(
 ) -> Option<u32> {
     for count in 1..100 {
         let now = transfers.deadline();
-        let due = transfers.due(now, |_| false);
+        let due = transfers.due(now, |_| false, |_| false);
         if due == [Due::Abandon(C)] {
             return Some(count);
         }
@@ -92,9 +92,9 @@ fn pin_follows_the_match_index() {
     assert_eq!(transfers.pin(), Some(Index(9)));
     transfers.end(C, Some(position(9)), Instant(2));
     assert_eq!(transfers.pin(), Some(Index(9)));
-    transfers.release_snapshot_pins(Instant(3), |_| Some(Index(30)));
+    transfers.release_snapshot_pins(Instant(3), |_| false, |_| Some(Index(30)));
     assert_eq!(transfers.pin(), Some(Index(30)));
-    transfers.release_snapshot_pins(Instant(4), |_| None);
+    transfers.release_snapshot_pins(Instant(4), |_| false, |_| None);
     assert_eq!(transfers.pin(), None);
     assert!(transfers.peers().is_empty() && !transfers.has_tails());
 }
@@ -137,7 +137,7 @@ fn first_pin_survives_a_second_transfer() {
     transfers.on_opened(C, position(20));
     transfers.end(C, Some(position(20)), Instant(6));
     assert_eq!(transfers.pin(), Some(Index(20)));
-    transfers.release_snapshot_pins(Instant(7), |_| None);
+    transfers.release_snapshot_pins(Instant(7), |_| false, |_| None);
     assert_eq!(transfers.pin(), None);
 }
 
@@ -146,12 +146,22 @@ fn pin_expires_without_progress() {
     let mut transfers = opened(Instant(1));
     transfers.end(C, Some(position(9)), Instant(2));
     let late = Instant(2) + PIN_TIMEOUT;
-    transfers.release_snapshot_pins(late, |_| Some(Index(10)));
+    transfers.release_snapshot_pins(late, |_| false, |_| Some(Index(10)));
     assert_eq!(transfers.pin(), Some(Index(10)), "the follower has made progress");
-    transfers.release_snapshot_pins(late + PIN_TIMEOUT / 2, |_| Some(Index(10)));
+    transfers.release_snapshot_pins(late + PIN_TIMEOUT / 2, |_| false, |_| Some(Index(10)));
     assert_eq!(transfers.pin(), Some(Index(10)));
-    transfers.release_snapshot_pins(late + PIN_TIMEOUT, |_| Some(Index(10)));
+    transfers.release_snapshot_pins(late + PIN_TIMEOUT, |_| false, |_| Some(Index(10)));
     assert_eq!(transfers.pin(), None);
+}
+
+#[test]
+fn pin_waits_for_entries_on_a_slow_link() {
+    let mut transfers = opened(Instant(1));
+    transfers.end(C, Some(position(9)), Instant(2));
+    for (waited, pin) in [(PIN_TIMEOUT * 2, Some(Index(9))), (TRANSIT_TIME_MAX, None)] {
+        transfers.release_snapshot_pins(Instant(2) + waited, |_| true, |_| Some(Index(9)));
+        assert_eq!(transfers.pin(), pin);
+    }
 }
 
 /// The leader stops retaining the journal for a follower when a new snapshot would be cheaper than
@@ -168,10 +178,10 @@ fn pin_is_released_after_excessive_growth() {
         if arrived {
             transfers.end(C, Some(position(9)), Instant(2));
         }
-        transfers.release_snapshot_pins(Instant(3), |_| Some(Index(10)));
+        transfers.release_snapshot_pins(Instant(3), |_| false, |_| Some(Index(10)));
         assert!(transfers.pin().is_some());
         transfers.on_written(1);
-        transfers.release_snapshot_pins(Instant(3), |_| Some(Index(10)));
+        transfers.release_snapshot_pins(Instant(3), |_| false, |_| Some(Index(10)));
         assert_eq!(transfers.pin(), None);
     }
 }
@@ -181,7 +191,7 @@ fn queued_chunks_are_not_retransmitted() {
     let mut transfers = opened(Instant(1));
     for _ in 0..200 {
         let now = transfers.deadline();
-        assert!(transfers.due(now, |_| true).is_empty());
+        assert!(transfers.due(now, |_| true, |_| false).is_empty());
     }
     let left = transfers.deadline();
     transfers.on_sent(C, &chunk(0, 1), left);
@@ -189,7 +199,68 @@ fn queued_chunks_are_not_retransmitted() {
     transfers.on_connected(C, left + RESEND_INTERVAL / 2);
     let back = transfers.deadline();
     assert_eq!(back, left + RESEND_INTERVAL / 2);
-    assert_eq!(transfers.due(back, |_| false), [Due::Resend(C)]);
+    assert_eq!(transfers.due(back, |_| false, |_| false), [Due::Ping(C)]);
+}
+
+/// A transfer whose first chunk is on the link.
+fn in_transit(state_only: bool) -> OutgoingSnapshots {
+    let mut transfers = OutgoingSnapshots::default();
+    assert!(transfers.begin(C, state_only, Instant::ZERO));
+    transfers.on_opened(C, position(9));
+    transfers.on_sent(C, &chunk(0, 1), Instant::ZERO);
+    transfers
+}
+
+/// Fires the timer for a follower that responds to heartbeats.
+fn expire(transfers: &mut OutgoingSnapshots) -> (Instant, Due) {
+    let now = transfers.deadline();
+    (now, transfers.due(now, |_| false, |_| true).remove(0))
+}
+
+#[test]
+fn chunk_behind_a_backlog_is_neither_resent_nor_abandoned() {
+    for state_only in [false, true] {
+        let mut transfers = in_transit(state_only);
+        while transfers.deadline() < Instant::ZERO + TRANSIT_TIME_MAX {
+            assert_eq!(expire(&mut transfers).1, Due::Ping(C));
+        }
+        let ends = (0..=RESEND_COUNT_MAX).any(|_| expire(&mut transfers).1 == Due::Abandon(C));
+        assert!(ends, "a broken bulk connection does not pin the table forever");
+    }
+}
+
+#[test]
+fn only_a_ping_behind_the_last_copy_allows_a_retransmission() {
+    let mut transfers = in_transit(false);
+    let [first, second, now] = [(); 3].map(|()| expire(&mut transfers).0);
+    transfers.on_pong(C, first, now);
+    let (resent_at, due) = expire(&mut transfers);
+    assert_eq!((resent_at, due), (now + RESEND_INTERVAL, Due::Resend(C)));
+    transfers.on_sent(C, &chunk(0, 1), resent_at);
+    transfers.on_pong(C, second, resent_at);
+    assert_eq!(expire(&mut transfers).1, Due::Ping(C));
+}
+
+/// On a fast link, the pings delay neither the retransmissions nor the end of the transfer.
+#[test]
+fn follower_that_discards_chunks_loses_its_transfer() {
+    let mut transfers = in_transit(false);
+    for count in 1..=RESEND_COUNT_MAX + 1 {
+        let now = Instant::ZERO + RESEND_INTERVAL * count;
+        assert_eq!(expire(&mut transfers), (now, Due::Ping(C)));
+        transfers.on_pong(C, now, now);
+        let due = if count > RESEND_COUNT_MAX { Due::Abandon(C) } else { Due::Resend(C) };
+        assert_eq!(expire(&mut transfers), (now, due));
+        transfers.on_sent(C, &chunk(0, 1), now);
+    }
+}
+
+#[test]
+fn transfer_does_not_restart_while_its_first_chunk_may_arrive() {
+    let (mut transfers, later) = (in_transit(false), Instant::ZERO + RESEND_INTERVAL * 100);
+    assert!(!transfers.restart(C, position(9), later));
+    transfers.on_taken(C, position(9), 0, later);
+    assert!(transfers.restart(C, position(9), later));
 }
 
 /// In one second, all followers together receive at most the rate plus one chunk, in order. A late
