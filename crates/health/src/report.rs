@@ -16,6 +16,10 @@ pub struct Report {
     pub unchecked: Vec<String>,
     /// The latencies, by member id.
     pub latencies: BTreeMap<u64, Latency>,
+    /// The setting `hold-cluster-version`, by the id of each member that reports a hold.
+    pub version_holds: BTreeMap<u64, u32>,
+    /// Descriptions of these holds, and of the members that lack one during an upgrade.
+    pub version_notes: Vec<String>,
     /// Whether a rule needs later observations to decide. This lasts for at most two seconds.
     pub is_provisional: bool,
 }

@@ -8,6 +8,7 @@ mod commands;
 mod damage;
 mod latency;
 mod space;
+mod versions;
 
 use std::collections::BTreeSet;
 
@@ -58,10 +59,13 @@ impl<'a> Cluster<'a> {
             sync_seconds: latency::sync(self, member),
             round_trip_seconds: self.leader.and_then(|it| latency::round_trip(self, member, it)),
         };
+        let hold = |it: &Observation| Some((it.member.id, versions::hold(it)?));
         Report {
             findings,
             unchecked: self.unchecked(),
             latencies: self.members.iter().map(|it| (it.member.id, latency(it))).collect(),
+            version_holds: self.members.iter().filter_map(hold).collect(),
+            version_notes: versions::notes(self),
             is_provisional: !self.is_comparable && latency::needs_comparison(self),
         }
     }

@@ -5,3 +5,4 @@ pub(crate) mod machine;
 pub(crate) mod node;
 pub(crate) mod open;
 pub(crate) mod table;
+pub(crate) mod version_hold;

@@ -48,6 +48,7 @@ pub use lanes::{
     node::{Node, NodeOptions, Stall, ticket::first_client_ticket},
     open::{OpenOptions, Replica, ReplicaError, open},
     table::{BACKUP_PATH, Migration, SNAPSHOT_CHUNK_BYTES, TableLane},
+    version_hold::VersionHold,
 };
 pub use messages::{
     Attempt, ClientRequest, ComparisonIn, ConnectionKind, DamageStatus, DeletionLimit,

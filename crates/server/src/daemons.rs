@@ -7,3 +7,4 @@ pub(crate) mod root_password;
 pub(crate) mod security_check;
 pub(crate) mod server;
 pub(crate) mod startup;
+mod version_hold;

@@ -118,8 +118,11 @@ fn print_status(probes: &[Probe], report: &Report, for_programs: Option<WriteOut
         return print(format_table(probes, report).as_bytes());
     };
     print_lines(probes, Some(report), write_out)?;
-    if write_out == WriteOut::Simple && !report.findings.is_empty() {
-        eprintln!("{}", format_findings(report).trim_end());
+    if write_out == WriteOut::Simple {
+        report.version_notes.iter().for_each(|note| eprintln!("{note}"));
+        if !report.findings.is_empty() {
+            eprintln!("{}", format_findings(report).trim_end());
+        }
     }
     Ok(())
 }
@@ -142,10 +145,12 @@ fn print_lines(probes: &[Probe], report: Option<&Report>, write_out: WriteOut) -
 /// Each entry repeats all findings, because a member that is down has no entry.
 fn json_fields(one: &Probe, report: &Report) -> Vec<(&'static str, Json)> {
     let latency = one.id().and_then(|id| report.latencies.get(&id));
+    let hold = one.id().and_then(|id| report.version_holds.get(&id));
     vec![
         ("Latency", plain(json!(latency.copied().unwrap_or_default()))),
         ("Findings", plain(json!(report.findings))),
         ("Unchecked", plain(json!(report.unchecked))),
+        ("VersionHold", plain(json!(hold))),
     ]
 }
 
@@ -173,6 +178,7 @@ fn format_table(probes: &[Probe], report: &Report) -> String {
         text += &format!("{name} leads in term {term}. ");
     }
     text += &format!("The revision is {revision}.{}\n", cluster_version(probes));
+    text.extend(report.version_notes.iter().map(|note| format!("{note}\n")));
     text + &format_findings(report)
 }
 

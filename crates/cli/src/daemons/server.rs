@@ -117,6 +117,10 @@ pub(crate) struct ServerArgs {
     /// other member can [default: 1]
     #[arg(long, value_name = "0-255")]
     leader_priority: Option<u8>,
+    /// Keep the cluster version from rising above this one, so that an upgrade can be rolled back.
+    /// Older releases reject the flag, but ignore the variable [default: 0, no hold]
+    #[arg(long, env = "KVRAFT_HOLD_CLUSTER_VERSION", value_name = "VERSION")]
+    hold_cluster_version: Option<String>,
     /// Where other servers reach this one, when that is not where it listens
     #[arg(long, value_name = "HOST:PORT,…", value_parser = |text: &str| parse_list(text, parse_member_address))]
     advertise_peer: Option<String>,
@@ -276,6 +280,9 @@ pub(super) fn resolve(args: &ServerArgs) -> Result<Bootstrap> {
     }
     if args.is_from_etcd {
         options.set("member-directory", "true")?;
+    }
+    if let Some(version) = args.hold_cluster_version.as_deref().filter(|it| !it.is_empty()) {
+        options.set("hold-cluster-version", version)?;
     }
     args.tuning.apply(&mut file, &mut options)?;
     let flags = Flags {

@@ -18,3 +18,4 @@ mod rejoin;
 mod root_password;
 mod site;
 mod start_scripts;
+mod version_hold;

@@ -2,7 +2,7 @@
 
 use kvraft_base::Escaped;
 
-use super::{Cluster, names};
+use super::{Cluster, names, versions::removal_warning};
 use crate::{Finding, Kind, Observation};
 
 pub(super) fn findings(cluster: &Cluster<'_>) -> Vec<Finding> {
@@ -50,8 +50,9 @@ fn down(cluster: &Cluster<'_>, member: &Observation) -> Option<Finding> {
     let failure = member.failure.as_ref().filter(|_| cluster.is_down(member))?;
     let cause = format!("{} is down: {}.", member.name(), Escaped(failure.as_bytes()));
     let advice = format!(
-        "Start its server. If it is permanently lost, run `{}`, and add a new one.",
-        cluster.command(&format!("kvraft member remove {}", cluster.argument(member)))
+        "Start its server. If it is permanently lost, run `{}`, and add a new one.{}",
+        cluster.command(&format!("kvraft member remove {}", cluster.argument(member))),
+        removal_warning(cluster, member)
     );
     Some(Finding::new(Kind::MemberDown, &[member], cause, advice, cluster.start_command(member)))
 }

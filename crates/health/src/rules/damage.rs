@@ -1,6 +1,6 @@
 //! Rules about damaged and diverged data.
 
-use super::Cluster;
+use super::{Cluster, versions::removal_warning};
 use crate::{Finding, Kind, Observation};
 
 pub(super) fn findings(cluster: &Cluster<'_>) -> Vec<Finding> {
@@ -22,8 +22,10 @@ fn diverged(cluster: &Cluster<'_>, member: &Observation) -> Option<Finding> {
         let name = member.name();
         let cause =
             format!("{name} has diverged from the others. The CORRUPT alarm stops all writes.");
-        let advice =
-            "Remove it, run `etcdctl alarm disarm`, and add it again with an empty directory.";
+        let advice = format!(
+            "Remove it, run `etcdctl alarm disarm`, and add it again with an empty directory.{}",
+            removal_warning(cluster, member)
+        );
         let command =
             cluster.command(&format!("kvraft member remove {}", cluster.argument(member)));
         Finding::new(Kind::Damage, &[member], cause, advice, command).critical()

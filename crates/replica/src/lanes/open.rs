@@ -15,6 +15,7 @@ use crate::{
         machine::{MachineLane, MachineOptions},
         node::{Node, NodeOptions},
         table::{SNAPSHOT_CHUNK_BYTES, TableLane},
+        version_hold::VersionHold,
     },
     messages::{Inboxes, LaneId, LaneOutput, Now},
 };
@@ -39,6 +40,8 @@ pub struct OpenOptions {
     /// The cluster versions that this server supports. The simulator overrides them to emulate
     /// other builds.
     pub versions: Versions,
+    /// The highest of these versions to which this server lets the cluster rise.
+    pub version_hold: VersionHold,
     /// The cluster that the data directory must belong to.
     pub cluster: ClusterId,
     /// Distinguishes this run of the server from earlier ones.
@@ -60,6 +63,7 @@ impl OpenOptions {
             integrity: IntegrityOptions::default(),
             snapshot_chunk_bytes: SNAPSHOT_CHUNK_BYTES,
             versions: Versions::OF_BUILD,
+            version_hold: VersionHold::default(),
             cluster,
             incarnation: 1,
             seed: 1,
@@ -221,7 +225,7 @@ pub fn open(disk: &dyn Disk, options: OpenOptions, now: Now) -> Result<Replica, 
         && start.last == Position::ZERO
         && applied == Position::ZERO;
     let raft = Raft::new(options.raft, start, options.seed, now.instant)?;
-    let versions = (options.versions, version);
+    let versions = (options.version_hold.limit(options.versions), version);
     let mut node = Node::new(options.node, options.incarnation, raft, bootstrap, applied, versions);
     let (directory, founding) = (opened.identity.directory, machine.kv().founding());
     node.introduce(now.instant, directory, recovered.peers.clone(), founding, is_new);

@@ -182,6 +182,15 @@ pub(crate) fn not_capable() -> Status {
     with_certainty(Status::failed_precondition("etcdserver: not capable"), Certainty::Failed)
 }
 
+/// The request needs a cluster version that this server's hold rules out.
+pub(crate) fn version_is_held(needed: u32) -> Status {
+    let message = format!(
+        "etcdserver: not capable: this request needs cluster version {needed}; raise or remove \
+         hold-cluster-version on all members"
+    );
+    with_certainty(Status::failed_precondition(message), Certainty::Failed)
+}
+
 /// The token is unknown or expired.
 pub(crate) fn invalid_token() -> Status {
     Status::unauthenticated("etcdserver: invalid auth token")

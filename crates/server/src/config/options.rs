@@ -12,6 +12,7 @@ mod value;
 
 use std::time::Duration;
 
+use kvraft_replica::VersionHold;
 use serde::Deserialize;
 use toml::de::{DeTable, Deserializer};
 
@@ -158,6 +159,14 @@ declare_options! {
         etcd_flag: Some("grpc-keepalive-timeout"),
         help: "a connection is closed if its client does not answer a ping within this time; 0 \
                disables the pings",
+    }
+    version_hold: VersionHold {
+        key: "hold-cluster-version",
+        default: "0",
+        etcd_flag: Some("hold-cluster-version"),
+        help: "keep the cluster version and the file formats from rising above this version, so \
+               that an upgrade can be rolled back; 0 is no hold. Also set by \
+               `KVRAFT_HOLD_CLUSTER_VERSION`; the flag is an addition to etcd's",
     }
     member_directory: bool {
         key: "member-directory",

@@ -11,6 +11,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use kvraft_input::Limit;
+use kvraft_kv::VERSION_AUTH;
 
 use super::server::read_identity;
 use crate::{
@@ -101,6 +102,11 @@ fn read_password(config: &ServerConfig, options: &ServerOptions) -> Result<Strin
         (path, text.map(|text| text.trim_end_matches(['\r', '\n']).to_owned()))
     };
     let why = match read {
+        _ if !options.0.version_hold.allows(VERSION_AUTH) => {
+            format!(
+                "users need cluster version {VERSION_AUTH}; raise or remove hold-cluster-version"
+            )
+        }
         Ok(text) if (1..=PASSWORD_SIZE_BYTES_MAX).contains(&text.len()) => return Ok(text),
         Ok(_) => format!("it must have 1 to {PASSWORD_SIZE_BYTES_MAX} bytes"),
         Err(why) => why,

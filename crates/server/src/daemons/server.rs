@@ -10,10 +10,10 @@ use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use kvraft_base::{Disk, DiskErrorKind, Instant};
-use kvraft_kv::{Origin, Versions, WatchOptions};
+use kvraft_kv::{Origin, VERSION_GUARD_FOLDER, Versions, WatchOptions};
 use kvraft_replica::{
     BACKUP_PATH, ClientRequest, Fatal, IntegrityOptions, NodeOptions, Now, OpenOptions, Outcome,
-    Replica, SNAPSHOT_CHUNK_BYTES,
+    Replica, SNAPSHOT_CHUNK_BYTES, VersionHold,
 };
 use kvraft_store::Identity;
 use kvraft_tls::Acceptor;
@@ -23,7 +23,10 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::{
     api::{auth::Tokens, serving::Ports},
     config::{ServerConfig, ServerOptions, describe_listen},
-    daemons::{coord::CoordinatorLink, peer_events::PeerEvents, root_password, security_check},
+    daemons::{
+        coord::CoordinatorLink, peer_events::PeerEvents, root_password, security_check,
+        version_hold,
+    },
     disk::{
         FLIGHT_DIRECTORY, RealDisk,
         guard::{self, Form},
@@ -124,14 +127,14 @@ impl Server {
         let ports = Ports::bind(&config)?.with_root_hash(root_hash);
         let peers = Port::bind_peers(&config)?;
         let incarnation = new_incarnation();
-        let opening = config.clone();
-        let (replica, disk) = on_thread(move || open(&opening, incarnation)).await?;
+        let (opening, hold) = (config.clone(), options.0.version_hold);
+        let (replica, disk) = on_thread(move || open(&opening, hold, incarnation)).await?;
         let tracer = config.tracing_server.is_some().then(|| {
             let trace_id = random_u64() >> 1;
             Tracer::new(&config.tracing_identity(), config.cluster, config.member, trace_id)
         });
         let on_fatal = on_fatal.unwrap_or_else(|| Arc::new(exit_process));
-        let edge = Arc::new(ServerEdge::new(&config, tracer, on_fatal));
+        let edge = Arc::new(ServerEdge::new(&config, hold, tracer, on_fatal));
         edge.directory.get_or_init(|| replica.identity.directory);
         edge.metrics.integrity.on_recovered(&replica.notes);
         let folder = disk.path().to_owned();
@@ -293,11 +296,16 @@ pub fn read_identity(data_dir: &Path) -> Result<Option<Identity>, StartError> {
 /// # Errors
 /// [`StartError::Disk`], which names the next step.
 pub fn check_layout(data_dir: &Path, options: &ServerOptions) -> Result<(), StartError> {
-    Ok(layout::check(data_dir, options.0.member_directory)?)
+    layout::check(data_dir, options.0.member_directory)?;
+    Ok(version_hold::check_adoption(data_dir, options.0.version_hold)?)
 }
 
 /// Opens the data directory, initializes it if necessary, and runs recovery.
-fn open(config: &ServerConfig, incarnation: u64) -> Result<(Replica, RealDisk), StartError> {
+fn open(
+    config: &ServerConfig,
+    hold: VersionHold,
+    incarnation: u64,
+) -> Result<(Replica, RealDisk), StartError> {
     layout::check(&config.data_dir, false)?;
     let (real, disk): (_, Box<dyn Disk>) = if config.volatile_disk {
         tracing::warn!("VOLATILE DISK: unsynced data is lost when this process is killed");
@@ -321,7 +329,8 @@ fn open(config: &ServerConfig, incarnation: u64) -> Result<(Replica, RealDisk), 
             directory: random_u64() | 1,
         };
         if !is_flat {
-            guard::write(real.path(), Form::Folder)?;
+            let form = if hold.allows(VERSION_GUARD_FOLDER) { Form::Folder } else { Form::File };
+            guard::write(real.path(), form)?;
         }
         kvraft_store::format(disk.as_ref(), &identity)?;
     }
@@ -331,10 +340,13 @@ fn open(config: &ServerConfig, incarnation: u64) -> Result<(Replica, RealDisk), 
     // Pass `Instant::ZERO`, because the replica's monotonic clock starts only when the driver
     // starts.
     let now = Now { instant: Instant::ZERO, wall_ms: wall_ms() };
-    Ok((kvraft_replica::open(disk.as_ref(), open_options(config, incarnation), now)?, real))
+    let replica =
+        kvraft_replica::open(disk.as_ref(), open_options(config, hold, incarnation), now)?;
+    version_hold::log(hold, replica.machine.kv().cluster_version());
+    Ok((replica, real))
 }
 
-fn open_options(config: &ServerConfig, incarnation: u64) -> OpenOptions {
+fn open_options(config: &ServerConfig, version_hold: VersionHold, incarnation: u64) -> OpenOptions {
     OpenOptions {
         integrity: IntegrityOptions {
             scrub_interval: Some(config.scrub_interval).filter(|it| !it.is_zero()),
@@ -360,6 +372,7 @@ fn open_options(config: &ServerConfig, incarnation: u64) -> OpenOptions {
         },
         snapshot_chunk_bytes: SNAPSHOT_CHUNK_BYTES,
         versions: Versions::OF_BUILD,
+        version_hold,
         cluster: config.cluster,
         incarnation,
         seed: random_u64(),

@@ -40,7 +40,7 @@ pub use self::{
 };
 use super::{
     root_password,
-    server::{Server, check_start, exit_process, read_identity},
+    server::{Server, check_layout, check_start, exit_process, read_identity},
 };
 use crate::{
     config::{ConfigFile, ServerConfig, ServerOptions, unsalted_cluster_id},
@@ -187,7 +187,7 @@ impl Starter {
                  server; set `join-peers`"
             );
         }
-        layout::check(&config.data_dir, self.options.0.member_directory)?;
+        check_layout(&config.data_dir, &self.options)?;
         // Before any wait, because the next start may lack the password.
         root_password::prepare(config, &self.options).await?;
         if layout::holds_etcd_data(&config.data_dir) {

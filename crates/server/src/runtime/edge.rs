@@ -13,7 +13,7 @@ use kvraft_kv::VERSION_MEMBER_DIRECTORY;
 use kvraft_proto::etcdserverpb as pb;
 use kvraft_raft::{Event, Membership};
 use kvraft_replica::{
-    ConnectionKind, Fatal, NotSent, PeerIdentity, policy::fairness::SchedulerOptions,
+    ConnectionKind, Fatal, NotSent, PeerIdentity, VersionHold, policy::fairness::SchedulerOptions,
 };
 use kvraft_store::Identity;
 use parking_lot::Mutex;
@@ -44,6 +44,7 @@ pub(crate) struct ServerEdge {
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) scheduler: RequestScheduler,
     pub(crate) auto_rejoin: bool,
+    pub(crate) version_hold: VersionHold,
     pub(crate) request_timeout: Duration,
     /// The id of this server's data directory.
     pub(crate) directory: OnceLock<u64>,
@@ -65,6 +66,7 @@ pub(crate) struct ServerEdge {
 impl ServerEdge {
     pub(crate) fn new(
         config: &ServerConfig,
+        version_hold: VersionHold,
         tracer: Option<Arc<Tracer>>,
         on_fatal: FatalHandler,
     ) -> Self {
@@ -87,6 +89,7 @@ impl ServerEdge {
                 ..SchedulerOptions::default()
             }),
             auto_rejoin: config.auto_rejoin,
+            version_hold,
             request_timeout: config.request_time_max(),
             directory: OnceLock::new(),
             me: config.member,

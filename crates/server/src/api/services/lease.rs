@@ -133,6 +133,9 @@ impl Service {
             self.barrier().await?;
         }
         while self.published().cluster_version < version {
+            if !self.0.edge.version_hold.allows(version) {
+                return Err(errors::version_is_held(version));
+            }
             if until <= Instant::now() {
                 return Err(errors::not_capable());
             }

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use kvraft_kv::Versions;
+use kvraft_replica::VersionHold;
 use serde::Deserializer;
 
 use crate::config::units;
@@ -81,5 +83,27 @@ impl Value for bool {
 
     fn to_toml(&self) -> toml::Value {
         (*self).into()
+    }
+}
+
+impl Value for VersionHold {
+    const KIND: OptionKind = OptionKind::Number;
+
+    /// Rejects a version above this build's, with which a typo would hold nothing.
+    fn parse(text: &str) -> Result<Self, String> {
+        let Versions { oldest, newest } = Versions::OF_BUILD;
+        match text.trim().parse() {
+            Ok(0) => Ok(Self::default()),
+            number => number.ok().and_then(Self::at).ok_or_else(|| {
+                format!(
+                    "{text:?} is not a cluster version from {oldest} to {newest}: use the one \
+                     that `kvraft status` shows, or 0 for no hold"
+                )
+            }),
+        }
+    }
+
+    fn to_toml(&self) -> toml::Value {
+        self.version().unwrap_or(0).into()
     }
 }

@@ -59,7 +59,8 @@ impl Starter {
 
     /// Chooses or changes the layout, and records whether `force-new-cluster` is set.
     pub(super) async fn arrange_directory(&self, config: &ServerConfig) -> Result<(), DiskError> {
-        let (data_dir, is_created) = (config.data_dir.clone(), self.creates_member_directory);
+        let (data_dir, hold) = (config.data_dir.clone(), self.options.0.version_hold);
+        let is_created = self.creates_member_directory && hold.allows(VERSION_MEMBER_DIRECTORY);
         let settings = &self.startup.settings;
         let (wants_member_directory, is_forced) =
             (settings.member_directory, settings.force_new_cluster);

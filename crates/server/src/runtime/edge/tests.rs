@@ -31,7 +31,7 @@ fn edge(other_members: Option<MemberConfig>) -> ServerEdge {
     let at: SocketAddr = "127.0.0.1:1".parse().unwrap();
     let mut config = ServerConfig { member: ME, ..ServerConfig::alone(PathBuf::new(), at, at) };
     config.members.extend(other_members);
-    ServerEdge::new(&config, None, Arc::new(|_| {}))
+    ServerEdge::new(&config, kvraft_replica::VersionHold::default(), None, Arc::new(|_| {}))
 }
 
 /// During an uncommitted change, both the removed and the added member are peers.

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use kvraft_base::MemberId;
-use kvraft_kv::{Alarm, AlarmKind};
+use kvraft_kv::{Alarm, AlarmKind, Versions};
 use kvraft_raft::{RoleName, Status};
 use prometheus_client::metrics::{counter::ConstCounter, gauge::ConstGauge};
 
@@ -21,6 +21,7 @@ use crate::{
 pub(crate) fn page(edge: &ServerEdge, mut scrape: Registry) -> String {
     let status = edge.status_cache.snapshot();
     collect_identity(&mut scrape, status.raft.id);
+    collect_versions(&mut scrape, &status, edge);
     collect_raft(&mut scrape, &status.raft);
     collect_store(&mut scrape, &status, edge);
     collect_health(&mut scrape, &status);
@@ -41,6 +42,16 @@ fn collect_identity(r: &mut Registry, me: MemberId) {
         let series = [(vec![(label, value)], ConstGauge::new(1))];
         r.family(&format!("etcd_{label}"), &format!("Always 1. The label holds {what}"), series);
     }
+}
+
+fn collect_versions(r: &mut Registry, status: &ServerStatus, edge: &ServerEdge) {
+    let help = "The cluster version that this member has applied";
+    r.gauge("kvraft_cluster_version", help, u64::from(status.cluster_version));
+    let help = "The setting hold-cluster-version, or 0 without a hold";
+    let held = edge.version_hold.version().unwrap_or(0);
+    r.gauge("kvraft_cluster_version_hold", help, u64::from(held));
+    let help = "The newest cluster version that this build supports";
+    r.gauge("kvraft_cluster_version_supported", help, u64::from(Versions::OF_BUILD.newest));
 }
 
 fn collect_raft(r: &mut Registry, raft: &Status) {
