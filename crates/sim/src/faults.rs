@@ -11,6 +11,7 @@ mod coordinator;
 mod copies;
 mod disks;
 mod divergence;
+mod hold;
 mod links;
 mod notes;
 mod operator;
@@ -47,5 +48,6 @@ pub(crate) const ALL: &[Registration] = &[
     coordinator::REGISTRATION,
     copies::REGISTRATION,
     divergence::REGISTRATION,
+    hold::REGISTRATION,
     repair::REGISTRATION,
 ];

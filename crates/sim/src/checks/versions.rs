@@ -69,7 +69,7 @@ fn check_server(world: &World, id: MemberId) -> Result<(), String> {
 }
 
 /// If an entry raises the cluster version, every member must have run a build that supports it,
-/// except for initial members that never had a log entry.
+/// without a hold, except for initial members that never had a log entry.
 fn check_raise(world: &World, index: Index, out: &mut Findings) -> Result<(), String> {
     let model = &world.ledger.model;
     let version = model.newest().version;
@@ -85,7 +85,7 @@ fn check_raise(world: &World, index: Index, out: &mut Findings) -> Result<(), St
     match world.ledger.committed_members().1.ids().into_iter().find(|id| !knows(id)) {
         Some(id) => Err(format!(
             "entry {index} raises the cluster version to {version}, which server {id} has never \
-             supported"
+             supported without a hold"
         )),
         None => Ok(()),
     }

@@ -6,7 +6,7 @@ use kvraft_base::{ClusterId, MemberId, Prng};
 use kvraft_kv::{IndexOptions, Versions};
 use kvraft_raft::{Config, LEADER_PRIORITY_DEFAULT, LeaseReads};
 use kvraft_replica::{
-    IntegrityOptions, MachineOptions, NodeOptions, OpenOptions, SNAPSHOT_CHUNK_BYTES,
+    IntegrityOptions, MachineOptions, NodeOptions, OpenOptions, SNAPSHOT_CHUNK_BYTES, VersionHold,
 };
 use kvraft_simdisk::DiskCosts;
 use kvraft_store::Options;
@@ -345,6 +345,7 @@ impl ClusterConfig {
             integrity: self.integrity_options(),
             snapshot_chunk_bytes: self.chunk_size_bytes,
             versions,
+            version_hold: VersionHold::default(),
             cluster,
             incarnation,
             seed,

@@ -6,22 +6,27 @@
 use std::{any::Any, time::Duration};
 
 use kvraft_base::{MemberId, Prng};
-use kvraft_replica::{LaneId, LaneOutput, OpenOptions};
+use kvraft_replica::{LaneId, LaneOutput, OpenOptions, VersionHold};
 use kvraft_simdisk::CrashPolicy;
 
 use super::{
     CLUSTER, RESTART_MIN, Stage, World,
     actors::{Milestone, Signal},
     observers::Notice,
-    server::Lifecycle,
+    server::{Lifecycle, versions_of},
 };
-use crate::types::{Check, Sizes, Violation};
+use crate::{
+    plan::{Build, Target},
+    types::{Check, Sizes, Violation},
+};
 
 #[derive(Debug)]
 pub(super) struct Processes {
     seed_prng: Prng,
     pub(super) prng: Prng,
     sizes: Sizes,
+    /// The servers that start with a hold at the old build's cluster version.
+    held: Vec<Target>,
     /// The server and component whose code is running, to which a panic is attributed.
     pub(super) running: Option<(MemberId, &'static str)>,
     /// A reusable buffer for lane outputs.
@@ -31,7 +36,7 @@ pub(super) struct Processes {
 impl Processes {
     pub(super) fn new(root: &Prng, sizes: Sizes) -> Self {
         let (seed_prng, prng) = (root.fork("timeouts"), root.fork("crashes"));
-        Self { seed_prng, prng, sizes, running: None, outputs: Vec::new() }
+        Self { seed_prng, prng, sizes, held: Vec::new(), running: None, outputs: Vec::new() }
     }
 }
 
@@ -42,7 +47,20 @@ impl World {
         let (incarnation, versions) = (server.incarnation + 1, server.versions());
         let mut options = self.config.open_options(id, CLUSTER, incarnation, versions, seed);
         self.processes.sizes.apply(&mut options);
+        if self.has_version_hold(id) {
+            let hold = VersionHold::at(versions_of(Build::Old).newest);
+            options.version_hold = hold.expect("this build supports the previous version");
+        }
         options
+    }
+
+    /// Selects the servers that hold the cluster version from their next start on.
+    pub(crate) fn set_version_holds(&mut self, held: Vec<Target>) {
+        self.processes.held = held;
+    }
+
+    pub(crate) fn has_version_hold(&self, id: MemberId) -> bool {
+        [Target::All, Target::Server(id)].iter().any(|it| self.processes.held.contains(it))
     }
 
     /// The most payload that a leader puts into one Append.

@@ -88,7 +88,7 @@ pub(crate) struct Server {
     pub(crate) sleeps: bool,
     /// The software build that the server runs from its next start.
     pub(crate) build: Build,
-    /// The newest cluster version supported by any build that this server has run.
+    /// The newest cluster version that any process of this server has supported, within its hold.
     pub(crate) newest_known: u32,
     /// Whether the disk has damage, or the server lacks data because of it.
     pub(crate) is_damaged: bool,
@@ -213,7 +213,8 @@ impl Server {
     pub(crate) fn start(&mut self, options: OpenOptions, now: Now) -> Result<Found, ReplicaError> {
         assert!(self.lanes.is_none(), "the server is already running");
         self.incarnation += 1;
-        self.newest_known = self.newest_known.max(options.versions.newest);
+        let held = options.version_hold.version().unwrap_or(u32::MAX);
+        self.newest_known = self.newest_known.max(options.versions.newest.min(held));
         let (replica, found) = Self::open(&self.disk, options, now)?;
         self.lanes = Some(Lanes {
             replica,

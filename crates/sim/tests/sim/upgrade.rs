@@ -1,6 +1,7 @@
 //! Tests of clusters with two builds. The cluster version is raised when all members support it,
 //! and never before. After that, the old build is rejected without data loss.
 
+use kvraft_fuzzing::seed_count;
 use kvraft_sim::{
     Choices, FaultChoice, FaultKind, FaultKinds, Profile, Report, Scenario, run_scenario,
 };
@@ -121,4 +122,41 @@ fn everything_about_builds_happens() {
             ("turned away", seen.builds_refused),
         ]
     });
+}
+
+/// Each server holds in turn, so both a leader's and a follower's hold are tested.
+#[test]
+fn any_hold_lets_all_servers_return_to_the_old_build() {
+    let faults = "\
+at 1.000s install all new
+at 1.200s restart all
+at 5.000s install all old
+at 5.200s restart all
+at 7.000s install all new
+at 7.200s restart all
+";
+    for hold in ["hold all", "hold 1", "hold 2", "hold 3", ""] {
+        let seen = clean(&format!("set old-servers 3\n{hold}\n"), faults).sometimes;
+        assert_eq!(seen.builds_refused > 0, hold.is_empty(), "{hold}");
+        assert_eq!((seen.downgrades, seen.versions_raised), (3, 2), "{hold}");
+    }
+}
+
+#[test]
+fn hold_of_a_new_member_does_not_keep_it_from_a_raised_cluster() {
+    let report = clean("hold 4\n", "at 3.000s change add-voter\n");
+    assert_eq!((report.sometimes.builds_refused, report.members.voters().len()), (0, 4));
+}
+
+/// The checks fail if the version rises during a hold, or does not rise after it.
+#[test]
+fn holds_last_through_faults_and_membership_changes() {
+    let on: FaultKinds = [FaultKind::Upgrade].into_iter().collect();
+    for seed in 0..seed_count(48) {
+        let profile = if seed % 2 == 0 { Profile::Membership } else { Profile::Everything };
+        let faults = FaultChoice { profile, on, ..FaultChoice::default() };
+        let drawn = Scenario::draw(seed, Choices { faults, ..Choices::default() });
+        let text = format!("{drawn}\nhold {}\n", if seed % 3 == 0 { "1" } else { "all" });
+        run_scenario(text.parse().expect("the plan can be read"), &|| true).assert_clean();
+    }
 }
