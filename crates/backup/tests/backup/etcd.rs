@@ -363,7 +363,7 @@ fn torn_wal_is_read_up_to_its_last_whole_frame() {
             assert_eq!(writes_in(&log[..torn]), Some(before), "{torn}");
         }
     }
-    assert!(writes_in(&log).is_some_and(|(count, _)| count > 10));
+    assert_eq!(writes_in(&log), Some((9, 13)), "3 puts, 2 lease grants and 4 transactions");
 }
 
 /// Damage that is followed by intact frames must not pass for the end of the WAL.
