@@ -1,4 +1,4 @@
-//! Continuous backup: a directory with every change, from which any state can be restored.
+//! Continuous backup: a folder or bucket with every change, from which any state can be restored.
 //!
 //! A watch delivers key changes, and a poll delivers metadata and the current revision. The
 //! [`Sequencer`] orders both; this file only moves data between it, the network and the disk.
@@ -6,15 +6,13 @@
 //! Changes are still received during an fsync, and are then written together in the next batch.
 
 mod bases;
+mod destination;
 mod lag;
+mod metrics;
 mod poll;
 mod watch;
 
-use std::{
-    path::Path,
-    sync::Arc,
-    time::{Duration, SystemTime, UNIX_EPOCH},
-};
+use std::{path::Path, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use futures::StreamExt as _;
@@ -31,12 +29,16 @@ use kvraft_client::{
     },
 };
 use kvraft_kv::{KeyValue, Metadata};
-use kvraft_server::RealDisk;
-use tokio::{task::JoinSet, time::MissedTickBehavior};
+use tokio::{
+    task::JoinSet,
+    time::{Instant, MissedTickBehavior, sleep_until},
+};
+use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
-use self::{bases::Bases, lag::LagReport, poll::Poller, watch::KeyWatch};
-use crate::{Reporter, read_header};
+pub use self::metrics::Metrics;
+use self::{bases::Bases, destination::Destination, lag::LagReport, poll::Poller, watch::KeyWatch};
+use crate::{Reporter, read_header, wall_ms};
 
 /// The interval for checking progress, and the pause before a retry.
 const TICK: Duration = Duration::from_secs(1);
@@ -57,11 +59,12 @@ pub type Connect<'a> = &'a dyn Fn(&[String]) -> Result<Client>;
 #[derive(Clone)]
 struct Backup {
     client: Client,
-    disk: RealDisk,
+    destination: Destination,
+    metrics: Metrics,
     reporter: Arc<dyn Reporter>,
 }
 
-/// Saves all changes to the directory `path`. Runs until it fails.
+/// Saves all changes to the directory or `s3://` prefix `path`. Runs until it fails.
 pub async fn run(
     client: Client,
     connect: Connect<'_>,
@@ -69,17 +72,35 @@ pub async fn run(
     policy: Policy,
     reporter: Arc<dyn Reporter>,
 ) -> Result<()> {
-    let name = || path.display().to_string();
+    run_with_metrics(client, connect, path, policy, reporter, Metrics::default()).await
+}
+
+/// As [`run`], and keeps `metrics` current.
+pub async fn run_with_metrics(
+    client: Client,
+    connect: Connect<'_>,
+    path: &Path,
+    policy: Policy,
+    reporter: Arc<dyn Reporter>,
+    metrics: Metrics,
+) -> Result<()> {
+    let stop = CancellationToken::new();
+    let _stop_on_drop = stop.clone().drop_guard();
+    let destination = Destination::open(path, &client, Arc::clone(&reporter), stop).await?;
+    let backup = Backup { client, destination, metrics, reporter: Arc::clone(&reporter) };
+    let name = || backup.destination.describe();
     let info = |message: String| reporter.info(&format!("{}: {message}", name()));
-    let backup = Backup { client, disk: RealDisk::open(path)?, reporter: Arc::clone(&reporter) };
     let mut bases = Bases::new(backup.clone(), policy);
-    let resumed = ArchiveWriter::resume(&backup.disk).map_err(|error| match error {
-        BackupError::Archive(ArchiveError::Damaged { broken, .. }) => {
-            anyhow!("{broken}. Move the damaged file away to continue")
-        }
-        error => error.into(),
+    let advice = backup.destination.repair_advice();
+    let resumed = backup.destination.clone().update(move |disk| {
+        ArchiveWriter::resume(disk).map_err(|error| match error {
+            BackupError::Archive(ArchiveError::Damaged { broken, .. }) => {
+                anyhow!("{broken}. {advice}")
+            }
+            error => error.into(),
+        })
     });
-    let mut writer = match resumed.with_context(name)? {
+    let mut writer = match resumed.await.with_context(name)? {
         Some(writer) => {
             check_same_cluster(&backup.client, writer.place()).await.with_context(name)?;
             if let Some(broken) = writer.repaired() {
@@ -91,7 +112,8 @@ pub async fn run(
         None => start(&backup, None).await.with_context(name)?,
     };
     loop {
-        bases.scan()?;
+        let scan = tokio::task::spawn_blocking(move || bases.scan().map(|()| bases));
+        bases = scan.await?.with_context(name)?;
         writer = save_changes(&backup, connect, writer, &mut bases).await?;
         let newest = writer.place().revision;
         info(format!("history after revision {newest} was compacted before it was saved"))?;
@@ -102,7 +124,10 @@ pub async fn run(
 /// Starts saving changes from the cluster's current revision, at first use or after a gap.
 async fn start(backup: &Backup, previous: Option<ArchiveWriter>) -> Result<ArchiveWriter> {
     let sample = Poller::new(backup, Index::ZERO, Metadata::default()).next().await?;
-    Ok(ArchiveWriter::start(&backup.disk, previous, sample.cluster, sample.update, sample.wall_ms)?)
+    let started = backup.destination.clone().update(move |disk| {
+        Ok(ArchiveWriter::start(disk, previous, sample.cluster, sample.update, sample.wall_ms)?)
+    });
+    started.await
 }
 
 /// Saves changes continuously. Returns the writer if the cluster has compacted a revision that is
@@ -120,7 +145,8 @@ async fn save_changes(
     let mut watch = KeyWatch::open(connect, &backup.client, sequencer.received())?;
     let mut lag = LagReport::new(&writer);
     let mut idle_writer = Some(writer);
-    let mut writing = JoinSet::<Result<(ArchiveWriter, u64), ArchiveError>>::new();
+    let mut writing = JoinSet::<Result<(ArchiveWriter, u64)>>::new();
+    let (mut next_write, mut is_write_due) = (Instant::now(), true);
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut is_compacted = false;
@@ -145,15 +171,24 @@ async fn save_changes(
                 idle_writer = Some(writer);
             }
             Some(saved) = bases.join_saving() => bases.on_saved(saved)?,
+            () = sleep_until(next_write), if !is_write_due => {}
             _ = ticks.tick() => {
                 watch.check_progress(&sequencer, &*backup.reporter);
                 lag.report(backup, bases.is_missing())?;
             }
         }
-        let Some(mut writer) = idle_writer.take() else { continue };
+        backup.metrics.set(lag.durable(), bases.usable_since());
+        is_write_due = Instant::now() >= next_write || !sequencer.accepts_changes();
+        let Some(mut writer) = idle_writer.take_if(|_| is_write_due) else { continue };
         match sequencer.take_batch() {
             Some(batch) => {
-                writing.spawn_blocking(move || writer.append(batch).map(|size| (writer, size)));
+                next_write = Instant::now() + backup.destination.write_interval();
+                writing.spawn(
+                    backup
+                        .destination
+                        .clone()
+                        .update(move |_| Ok(writer.append(batch).map(|size| (writer, size))?)),
+                );
             }
             None if is_compacted => return Ok(writer),
             None => idle_writer = Some(writer),
@@ -169,11 +204,6 @@ fn add_events(sequencer: &mut Sequencer, cluster: u64, response: WatchResponse) 
         let is_tombstone = event.r#type() == EventType::Delete;
         event.kv.is_none_or(|kv| sequencer.add_change(&key_value(kv), is_tombstone))
     }))
-}
-
-fn wall_ms() -> u64 {
-    let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(wall.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Whether a retry may succeed.

@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
-use kvraft_base::{Disk as _, DiskFile};
+use kvraft_base::{Disk as _, DiskError, DiskFile};
 use kvraft_server::RealDisk;
 
 /// A partial file with a temporary name.
@@ -64,6 +64,21 @@ pub(crate) fn sync_directory(path: &Path) -> Result<()> {
 
 pub(crate) fn parent_of(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."))
+}
+
+pub(crate) const TEMPORARY_FAILED: &str =
+    "cannot write a temporary file: set TMPDIR to a directory with space";
+
+/// Creates a file in `TMPDIR` and removes its name, so that it disappears even after a kill.
+pub(crate) fn temporary() -> Result<Box<dyn DiskFile>> {
+    let named = tempfile::NamedTempFile::with_prefix("kvraft-").context(TEMPORARY_FAILED)?;
+    kvraft_server::create_file(named.path()).context(TEMPORARY_FAILED)
+}
+
+/// Adds advice if writing to a [`temporary`] file has failed on the disk.
+pub(crate) fn explain_temporary(error: impl Into<anyhow::Error>) -> anyhow::Error {
+    let error = error.into();
+    if error.is::<DiskError>() { error.context(TEMPORARY_FAILED) } else { error }
 }
 
 /// Opens a file read-only.

@@ -1,19 +1,27 @@
 //! Moves data in and out of clusters, over the network and real disks. `kvraft-backup` defines the
 //! formats.
 //!
+//! The path of a backup may be `s3://BUCKET/PREFIX`, except in an export. The `AWS_*` environment
+//! variables then supply the endpoint and the credentials.
+//!
 //! [`follow::run`] must clean up when it ends, so it takes a cancellation token. All other futures
 //! can be dropped at any time.
 
 #![warn(missing_docs)]
 
+mod bucket;
 pub mod continuous;
 mod file;
 pub mod follow;
+mod location;
 mod records;
 pub mod restore;
 pub mod revert;
 pub mod snapshot;
 pub mod usage;
+pub mod verify;
+
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use kvraft_client::{
     Client, Error,
@@ -40,6 +48,11 @@ pub type Progress = Box<dyn FnMut(u64) -> bool + Send>;
 pub async fn read_header(client: &Client) -> Result<ResponseHeader, Error> {
     let response = client.range(RangeRequest { key: "\0".into(), ..Default::default() }).await?;
     Ok(response.header.unwrap_or_default())
+}
+
+fn wall_ms() -> u64 {
+    let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(wall.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Discards all messages.

@@ -12,7 +12,8 @@ use kvraft_backup::{BackupError, EtcdFile};
 pub(crate) use self::sorted::{LatestRows, SortedRows};
 use crate::{
     Reporter,
-    restore::{RestorePoint, point, source::Source},
+    location::Location,
+    restore::{RestorePoint, point},
 };
 
 /// The keys with `first <= key < end`.
@@ -56,12 +57,12 @@ pub(crate) fn read(
     visit: &mut Visitor<'_>,
 ) -> Result<RangeInclusive<i64>> {
     let name = || path.display().to_string();
-    let archive = point::open_archive(path)?;
+    let location = Location::open(path)?;
+    let archive = &location.archive;
     // Only keys are read, and they are exact even if users and roles are approximate.
     let chosen = archive.as_ref().map(|archive| point::choose(archive, point, true));
-    let chosen = chosen.transpose().with_context(name)?;
-    let base = chosen.as_ref().map(|(changes, _)| path.join(changes.base()));
-    let source = Source::open(base.as_deref().unwrap_or(path))?;
+    let chosen = chosen.transpose().with_context(|| location.describe())?;
+    let source = location.source(chosen.as_ref().map(|(changes, _)| changes.base()), reporter)?;
     let mut file = EtcdFile::open(&*source.file).with_context(name)?;
     source.verify_checksum(&file, reporter)?.inspect(|note| reporter.warn(note.trim_end()));
     source.check_wal(&file)?;

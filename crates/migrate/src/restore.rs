@@ -16,8 +16,8 @@ use kvraft_bootstrap::group_members;
 use kvraft_server::{ConfigFile, IdSalt, MemberEntry, ServerConfig};
 
 pub use self::point::{RestorePoint, parse_time};
-use self::{source::Source, target::Target};
-use crate::Reporter;
+use self::target::Target;
+use crate::{Reporter, location::Location};
 
 /// The state to restore, and the checks to skip.
 #[derive(Clone, Copy, Debug)]
@@ -57,7 +57,8 @@ pub fn run(
 ) -> Result<RestoreReport> {
     // Lock and mark the data directory first, because reading the source can take minutes.
     let target = Target::claim(data_dir)?;
-    let archive = point::open_archive(path)?;
+    let location = Location::open(path)?;
+    let archive = &location.archive;
     ensure!(
         archive.is_some() || options.point.is_none(),
         "--at and --revision need a directory of `kvraft backup --continuous`, which {} is not",
@@ -65,9 +66,8 @@ pub fn run(
     );
     let choose = |archive| point::choose(archive, options.point, options.approximate_auth);
     let chosen = archive.as_ref().map(choose);
-    let chosen = chosen.transpose().with_context(|| path.display().to_string())?;
-    let base = chosen.as_ref().map(|(changes, _)| path.join(changes.base()));
-    let source = Source::open(base.as_deref().unwrap_or(path))?;
+    let chosen = chosen.transpose().with_context(|| location.describe())?;
+    let source = location.source(chosen.as_ref().map(|(changes, _)| changes.base()), reporter)?;
     let source_name = || source.path.display().to_string();
     let mut file = EtcdFile::open(&*source.file).with_context(source_name)?;
     let mut notes = String::new();

@@ -10,7 +10,11 @@ use kvraft_client::{Client, EndpointId, Error};
 use kvraft_server::RealDisk;
 use sha2::{Digest as _, Sha256};
 
-use crate::{Reporter, file::PartialFile};
+use crate::{
+    Reporter,
+    bucket::Store,
+    file::{self, PartialFile},
+};
 
 /// Saves a running cluster to `path`. Dropping the future removes the partial file.
 pub async fn save(
@@ -19,11 +23,41 @@ pub async fn save(
     overwrite: bool,
     reporter: &dyn Reporter,
 ) -> Result<()> {
-    let partial = PartialFile::create(path, overwrite)?;
+    let (size, server) = match Store::open(path)? {
+        Some(store) => {
+            let is_name = !path.as_os_str().as_encoded_bytes().ends_with(b"/");
+            ensure!(
+                is_name && !store.is_prefix().await?,
+                "{} is a prefix: name an object in it, such as monday.db, or add --continuous",
+                path.display()
+            );
+            if !overwrite {
+                store.reject_existing("").await?;
+            }
+            // With a local copy, the server need not keep its snapshot open during a slow upload.
+            let file = file::temporary()?;
+            let saved = fetch(client, &*file, reporter).await.map_err(file::explain_temporary)?;
+            store.upload("", &*file, overwrite, reporter).await?;
+            saved
+        }
+        None => {
+            let partial = PartialFile::create(path, overwrite)?;
+            let saved = fetch(client, &*partial.file, reporter).await?;
+            partial.finish()?;
+            saved
+        }
+    };
+    reporter.info(&format!("{}: {}, saved from {server}", path.display(), HumanBytes(size)))
+}
+
+/// Downloads a snapshot, and returns its size and the name of the server that sent it.
+async fn fetch(
+    client: &Client,
+    file: &dyn DiskFile,
+    reporter: &dyn Reporter,
+) -> Result<(u64, String)> {
     let (endpoint, server) = choose_server(client).await?;
-    let size = HumanBytes(download(client, endpoint, &*partial.file, reporter).await?);
-    partial.finish()?;
-    reporter.info(&format!("{}: {size}, saved from {server}", path.display()))
+    Ok((download(client, endpoint, file, reporter).await?, server))
 }
 
 /// Saves the data directory of a stopped server to `path`.

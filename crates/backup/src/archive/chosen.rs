@@ -207,9 +207,7 @@ impl Archive {
             timeline.revision == revision && timeline.metadata.is_some() && is_version
         };
         let mut found = None;
-        // Start in the file that holds the key changes of `revision`. Also read a file named after
-        // `revision`, because the metadata changes at that revision may continue there.
-        let logs = &self.logs[self.first_log(Revision(revision.0.saturating_sub(1)))..];
+        let logs = &self.logs[self.first_log_at(revision)..];
         for log in logs.iter().take_while(|log| **log <= revision) {
             let mut timeline = Timeline::default();
             for item in Frames::open(&*self.disk, &log_name(*log))?.flatten() {

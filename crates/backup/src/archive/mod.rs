@@ -12,6 +12,7 @@
 //!
 //! Legacy files, written by earlier releases, have no header and no metadata.
 
+mod check;
 mod chosen;
 mod frame;
 mod item;
@@ -22,6 +23,7 @@ mod writer;
 
 use std::fmt;
 
+pub use check::Coverage;
 pub use chosen::{Accuracy, Chosen, ChosenAt};
 pub use item::Row;
 pub use marks::TimeError;
@@ -103,7 +105,7 @@ impl fmt::Display for Broken {
 #[derive(Debug, thiserror::Error)]
 pub enum ArchiveError {
     /// The folder has no base (full backup).
-    #[error("the folder has no base: the first full backup has not finished, or was deleted")]
+    #[error("the backup has no base: the first full backup has not finished, or was deleted")]
     Empty,
     /// The requested revision is older than the first base (full backup).
     #[error("revision {wanted} is not in the backup, which begins with revision {first}")]
@@ -170,8 +172,8 @@ pub enum ArchiveError {
     WrongBase(Revision),
     /// The cluster's history is not a continuation of the archived history.
     #[error(
-        "the folder has the backup of another cluster, or of this one before it was restored: \
-         use another folder"
+        "this is the backup of another cluster, or of this one before it was restored: use \
+         another folder or prefix"
     )]
     OtherCluster,
     /// A server sent only metadata changes although the backup needed the whole metadata, which
@@ -233,21 +235,18 @@ impl Archive {
         logs.iter().try_fold(0, |sum, log| Ok(sum + self.disk.open(&log_name(*log))?.size()?))
     }
 
-    /// The revision after which the changes are contiguous up to the newest. The changes after an
-    /// older base may have gaps.
+    /// The revision at which the changes resume after their last gap, or 0 if they are contiguous
+    /// from `since` on. Earlier files are not read.
     ///
     /// # Errors
     /// When the disk fails.
-    pub fn unbroken_after(&self) -> Result<Revision, DiskError> {
-        for log in self.logs.iter().rev() {
+    pub fn unbroken_after(&self, since: Revision) -> Result<Revision, DiskError> {
+        for log in self.logs.iter().rev().take_while(|log| **log > since) {
             let items = Frames::first(&*self.disk, &log_name(*log))?.unwrap_or_default();
             if let Some(Item::Begin(Place { newest: None, .. })) = items.first() {
                 return Ok(*log);
             }
         }
-        // No file is marked as the start of a sequence of changes, so an earlier build wrote this
-        // archive. Those builds began recording changes only after a full backup, so there is no
-        // gap.
         Ok(Revision(0))
     }
 
@@ -261,7 +260,7 @@ impl Archive {
             self.disk.remove(&base_name(self.bases.remove(0)))?;
         }
         self.disk.sync_dir("")?;
-        for log in self.logs.drain(..self.first_log(base)) {
+        for log in self.logs.drain(..self.first_log_at(base)) {
             self.disk.remove(&log_name(log))?;
         }
         Ok(())
@@ -271,12 +270,24 @@ impl Archive {
     fn first_log(&self, revision: Revision) -> usize {
         self.logs.partition_point(|after| *after <= revision).saturating_sub(1)
     }
+
+    /// The index in `logs` of the first file with a state at `revision`. Time marks and metadata
+    /// changes at that revision may continue in the next file.
+    fn first_log_at(&self, revision: Revision) -> usize {
+        self.first_log(Revision(revision.0.saturating_sub(1)))
+    }
 }
 
 /// The file name of the base at `revision`.
 #[must_use]
 pub fn base_name(revision: Revision) -> String {
     format!("base-{:020}.db", revision.0)
+}
+
+/// Whether this is the name of a base or of a changes file.
+#[must_use]
+pub fn is_archive_file(name: &str) -> bool {
+    revision(name, "base-", ".db").is_some() || revision(name, "changes-", ".log").is_some()
 }
 
 fn log_name(after: Revision) -> String {

@@ -27,12 +27,13 @@ use super::Terminal;
     after_help = "Examples:
   kvraft restore monday.db --data-dir ./new
   kvraft restore ./backups --at 2026-12-20T14:05:00Z --data-dir ./new
+  kvraft restore s3://backups/prod --data-dir ./new
   kvraft import /var/lib/etcd --data-dir ./new
   kvraft restore monday.db --data-dir ./a --name a \\
       --initial-cluster a=10.0.0.1:2380,b=10.0.0.2:2380,c=10.0.0.3:2380"
 )]
 pub(crate) struct RestoreArgs {
-    /// A backup, or an etcd data directory
+    /// A backup, as a path or s3://BUCKET/NAME, or an etcd data directory
     source: PathBuf,
     /// For a continuous backup: restore the last revision before this time, such as
     /// 2026-12-20T14:05:00+01:00

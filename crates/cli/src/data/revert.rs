@@ -58,7 +58,8 @@ pub(crate) struct RevertArgs {
     #[arg(long, alias = "revision", value_name = "REVISION")]
     #[arg(value_parser = clap::value_parser!(i64).range(1..))]
     to: Option<i64>,
-    /// Read the earlier state from this backup or continuous backup, through a copy in TMPDIR
+    /// Read the earlier state from this backup or continuous backup, through a copy in TMPDIR; a
+    /// path or s3://BUCKET/NAME
     #[arg(long, value_name = "PATH")]
     from: Option<PathBuf>,
     /// For a continuous backup: return to the last revision before this time, such as

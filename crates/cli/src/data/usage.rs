@@ -46,7 +46,8 @@ enum Format {
 pub(crate) struct UsageArgs {
     /// Measure only the keys with this prefix
     prefix: Option<OsString>,
-    /// Measure this backup, continuous backup or etcd snapshot instead of a cluster
+    /// Measure this backup, continuous backup or etcd snapshot instead of a cluster; a path or
+    /// s3://BUCKET/NAME
     #[arg(long, value_name = "PATH")]
     from: Option<PathBuf>,
     /// Number of prefixes and keys to show

@@ -191,6 +191,8 @@ async fn any_saved_revision_can_be_restored() {
         |flag: &str, at: &str| run(&["restore", text(&folder), flag, at, "--data-dir", &data]);
     let saved = format!("to {last}, and those from {gone} on");
     assert_fails(&restore("--revision", &lost), &[&saved]);
+    let spans = format!("verified; revisions 2 to {last} and {gone} to {newest}, bases: 3");
+    assert_succeeds(&run(&["backup", "--verify", text(&folder)]), &[&spans]);
     let begin = "the backup begins with revision 2 at 20";
     assert_fails(&restore("--at", "2020-01-01T00:00:00Z"), &[begin]);
     assert_succeeds(&restore("--at", "2100-01-01T00:00:00Z"), &[&format!("revision {newest}, ")]);
@@ -214,7 +216,9 @@ async fn authentication_and_leases_are_restored_without_key_changes() {
     client.auth().user_grant_role("root", "root").await.unwrap();
     client.lease_grant_with(LeaseGrantRequest { id: 1, ttl: 5000 }).await.unwrap();
     let folder = server.data.with_extension("backups");
-    let mut backup = Backup::start_with(&folder, server, &["--user", "root:r"]);
+    let metrics = kvraft_ports::free_address().to_string();
+    let flags = ["--user", "root:r", "--listen-metrics", &metrics];
+    let mut backup = Backup::start_with(&folder, server, &flags);
     backup.wait_for_revision(server, 1);
     client.lease_revoke(1).await.unwrap();
     client.lease_grant_with(LeaseGrantRequest { id: 2, ttl: 5000 }).await.unwrap();
@@ -223,6 +227,10 @@ async fn authentication_and_leases_are_restored_without_key_changes() {
     client.put("later", "1").await.unwrap();
     backup.wait_for_revision(server, 2);
     server.wait_for_text(", lag ", || backup.log());
+    for series in ["revision 2\n", "restorable 1\n", "age_seconds 0."] {
+        let fetch = || crate::reference::fetch_metrics(&metrics).unwrap();
+        server.wait_for_text(&format!("\nkvraft_backup_{series}"), fetch);
+    }
     drop(backup);
 
     let restore = ["restore", text(&folder), "--revision", "1", "--data-dir", text(&nodes[1].data)];

@@ -75,7 +75,7 @@ fn on_loopback(mut script: String) -> String {
         }
     }
     assert!(!script.contains("10.0.0."), "an address of the guide remains in:\n{script}");
-    script
+    substitute(&script, &[("0.0.0.0:2382", &kvraft_ports::free_address().to_string())])
 }
 
 #[test]

@@ -215,6 +215,16 @@ fn metric_reference_matches_server() {
     }
     assert_eq!(used, LABELS.map(|(label, _)| label.to_owned()).into(), "update `LABELS`");
     page.push_str(
+        "\n## Continuous backups\n\n\
+         `kvraft backup --continuous` serves these at `--listen-metrics`.\n\n\
+         | metric | type | meaning |\n|---|---|---|\n",
+    );
+    let mut backup = BTreeMap::new();
+    collect_metrics(&kvraft_migrate::continuous::Metrics::default().encode(), &mut backup);
+    page.extend(
+        backup.iter().map(|(name, it)| format!("| `{name}` | {} | {} |\n", it.kind, it.help)),
+    );
+    page.push_str(
         "\n## Labels\n\n\
          Member ids are hexadecimal, and the buckets of a histogram also have the label `le`.\n\n\
          | label | value |\n|---|---|\n",

@@ -1,9 +1,6 @@
 //! Saves new bases (full backups) in the background, and deletes expired ones.
 
-use std::{
-    fs,
-    time::{Duration, Instant, SystemTime},
-};
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context as _, Result, ensure};
 use indicatif::HumanBytes;
@@ -11,7 +8,7 @@ use kvraft_backup::{
     EtcdFile,
     archive::{Archive, base_name},
 };
-use kvraft_base::{Disk as _, DiskFile, Revision};
+use kvraft_base::{DiskFile, Revision};
 use kvraft_client::Error;
 use kvraft_kv::Metadata;
 use tokio::task::JoinSet;
@@ -50,22 +47,21 @@ impl Base {
         Ok(Self { revision: etcd.revision()?, size_bytes: file.size()?, saved, auth })
     }
 
-    /// Returns the new base, and the name of the server that sent it.
+    /// Returns the new base, and a message for the operator.
     async fn save(backup: Backup) -> Result<(Self, String)> {
         // On failure, remove the partial file to free disk space for saving changes.
-        Self::try_save(&backup).await.inspect_err(|_| drop(backup.disk.remove(PARTIAL_FILE)))
+        Self::try_save(&backup).await.inspect_err(|_| backup.destination.discard(PARTIAL_FILE))
     }
 
     async fn try_save(backup: &Backup) -> Result<(Self, String)> {
-        let (started, disk) = (SystemTime::now(), backup.disk.clone());
-        let file = disk.create(PARTIAL_FILE)?;
+        let (started, Backup { destination, reporter, .. }) = (SystemTime::now(), backup.clone());
+        let file = destination.stage(PARTIAL_FILE)?;
         let server = download(backup, &*file).await?;
         let install = move || {
-            file.sync()?;
             let base = Self::read(&*file, started)?;
-            disk.rename(PARTIAL_FILE, &base_name(base.revision))?;
-            disk.sync_dir("")?;
-            Ok((base, server))
+            let (name, size) = (base_name(base.revision), HumanBytes(base.size_bytes));
+            let path = destination.install(PARTIAL_FILE, &*file, &name, &*reporter)?;
+            Ok((base, format!("{path}: {size}, saved from {server}")))
         };
         tokio::task::spawn_blocking(install).await?
     }
@@ -116,7 +112,8 @@ impl Bases {
     /// Creates the scheduler of full backups, and removes temporary files left by a killed backup
     /// process.
     pub(super) fn new(backup: Backup, policy: Policy) -> Self {
-        drop((backup.disk.remove(PARTIAL_FILE), backup.disk.remove(ACCOUNTS_FILE)));
+        backup.destination.discard(PARTIAL_FILE);
+        backup.destination.discard(ACCOUNTS_FILE);
         Self {
             backup,
             policy,
@@ -130,15 +127,16 @@ impl Bases {
         }
     }
 
-    /// Reads the state of the directory, and deletes expired files.
+    /// Reads the state of the archive, and deletes expired files. Blocks.
     pub(super) fn scan(&mut self) -> Result<()> {
-        let archive = Archive::open(&self.backup.disk)?;
+        let destination = &self.backup.destination;
+        let archive = Archive::open(destination.disk())?;
         let newest = archive.bases().last().copied();
         if let Some(name) = newest.map(base_name) {
-            let saved = fs::metadata(self.backup.disk.path().join(&name))?.modified()?;
-            self.newest = Some(Base::read(&*self.backup.disk.open(&name)?, saved).context(name)?);
+            let (file, saved) = (destination.disk().open(&name)?, destination.saved_at(&name)?);
+            self.newest = Some(Base::read(&*file, saved).context(name)?);
         }
-        self.unbroken_after = archive.unbroken_after()?;
+        self.unbroken_after = archive.unbroken_after(newest.unwrap_or_default())?;
         self.changes_size_bytes = archive.size_bytes_after(newest.unwrap_or_default())?;
         self.remove_expired()
     }
@@ -150,7 +148,12 @@ impl Bases {
     /// Whether the newest changes cannot be restored, because no full backup precedes them without
     /// a gap.
     pub(super) fn is_missing(&self) -> bool {
-        self.newest.as_ref().is_none_or(|base| base.revision < self.unbroken_after)
+        self.usable_since().is_none()
+    }
+
+    /// The time of the full backup from which the newest changes can be restored.
+    pub(super) fn usable_since(&self) -> Option<SystemTime> {
+        self.newest.as_ref().filter(|base| base.revision >= self.unbroken_after).map(|it| it.saved)
     }
 
     pub(super) fn start_if_due(&mut self, metadata: Option<&Metadata>) -> Result<()> {
@@ -184,10 +187,8 @@ impl Bases {
 
     pub(super) fn on_saved(&mut self, saved: Result<(Base, String)>) -> Result<()> {
         let error = match saved {
-            Ok((base, server)) => {
-                let path = self.backup.disk.path().join(base_name(base.revision));
-                let (path, size) = (path.display(), HumanBytes(base.size_bytes));
-                self.backup.reporter.info(&format!("{path}: {size}, saved from {server}"))?;
+            Ok((base, message)) => {
+                self.backup.reporter.info(&message)?;
                 (self.newest, self.failure_count) = (Some(base), 0);
                 return self.remove_expired();
             }
@@ -205,17 +206,19 @@ impl Bases {
     /// Whether another full backup (base) fits on the disk and leaves room for saving changes.
     fn has_space(&mut self) -> Result<bool> {
         let needed = self.newest.as_ref().map_or(0, |base| base.size_bytes) + RESERVE_SIZE_BYTES;
-        let has_space = self.backup.disk.free_bytes().unwrap_or(u64::MAX) >= needed;
-        let (path, needed) = (self.backup.disk.path().display(), HumanBytes(needed));
+        let (path, free_bytes) = self.backup.destination.staging_space();
+        let has_space = free_bytes.is_none_or(|free| free >= needed);
+        let (path, needed) = (path.display(), HumanBytes(needed));
+        let advice = self.backup.destination.space_advice();
         ensure!(
             has_space || !self.is_missing(),
             "{path}: {needed} must be free on this disk for a base, without which the changes \
-             cannot be restored"
+             cannot be restored. {advice}"
         );
         if !has_space && !self.is_disk_full {
             self.backup.reporter.warn(&format!(
                 "{path}: not enough disk space for a new base of {needed}; saving only changes. \
-                 To free space, lower --keep"
+                 {advice}"
             ));
         }
         self.is_disk_full = !has_space;
@@ -225,10 +228,9 @@ impl Bases {
     /// Deletes expired files, except the newest expired full backup: restoring the oldest retained
     /// changes requires it.
     fn remove_expired(&self) -> Result<()> {
-        let mut archive = Archive::open(&self.backup.disk)?;
+        let mut archive = Archive::open(self.backup.destination.disk())?;
         let is_expired = |base: &&Revision| {
-            let file = fs::metadata(self.backup.disk.path().join(base_name(**base)));
-            let age = file.and_then(|file| file.modified()).map(|saved| saved.elapsed());
+            let age = self.backup.destination.saved_at(&base_name(**base)).map(|at| at.elapsed());
             age.is_ok_and(|age| age.is_ok_and(|age| age >= self.policy.keep))
         };
         match archive.bases().iter().rfind(is_expired).copied() {
@@ -242,10 +244,12 @@ impl Bases {
 mod tests {
     use std::{net::TcpListener, sync::Arc};
 
+    use kvraft_base::Disk as _;
     use kvraft_client::Client;
     use kvraft_server::RealDisk;
 
     use super::*;
+    use crate::continuous::{Destination, Metrics};
 
     #[tokio::test]
     async fn failed_download_removes_the_partial_base() {
@@ -257,7 +261,8 @@ mod tests {
             .endpoints([server.local_addr().unwrap().to_string()])
             .request_timeout(Duration::from_millis(50));
         let client = client.build().unwrap();
-        let backup = Backup { client, disk: disk.clone(), reporter: Arc::new(()) };
+        let (destination, metrics) = (Destination::Folder(disk.clone()), Metrics::default());
+        let backup = Backup { client, destination, metrics, reporter: Arc::new(()) };
         let error = Base::save(backup).await.unwrap_err();
         assert!(is_transient(&error), "{error:#}");
         assert!(disk.open(PARTIAL_FILE).is_err());

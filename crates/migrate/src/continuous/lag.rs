@@ -8,8 +8,6 @@ use kvraft_backup::archive::{ArchiveWriter, Mark};
 
 use super::{Backup, wall_ms};
 
-/// A lag above this limit is reported as a warning.
-const LAG_MAX: Duration = Duration::from_secs(2);
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 const STATUS_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -30,10 +28,14 @@ impl LagReport {
         self.durable = writer.mark();
     }
 
+    pub(super) fn durable(&self) -> Mark {
+        self.durable
+    }
+
     /// Reports when the backup falls behind or catches up, and at intervals.
     pub(super) fn report(&mut self, backup: &Backup, lacks_base: bool) -> Result<()> {
         let lag = Duration::from_millis(wall_ms().saturating_sub(self.durable.wall_ms));
-        let is_behind = lag > LAG_MAX;
+        let is_behind = lag > backup.destination.lag_max();
         let interval = if is_behind { WARNING_INTERVAL } else { STATUS_INTERVAL };
         let is_due =
             |(at, was_behind): (Instant, bool)| was_behind != is_behind || at.elapsed() >= interval;
@@ -41,7 +43,7 @@ impl LagReport {
             return Ok(());
         }
         self.last_line = Some((Instant::now(), is_behind));
-        let path = backup.disk.path().display();
+        let path = backup.destination.describe();
         let (revision, lag) = (self.durable.revision, lag.as_secs_f32());
         let base = if lacks_base { "; not restorable until the base is saved" } else { "" };
         let status = format!("saved up to revision {revision}, lag {lag:.1} s{base}");

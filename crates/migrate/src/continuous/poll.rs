@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, time::Duration};
 use anyhow::{Context as _, Result};
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use kvraft_backup::EtcdFile;
-use kvraft_base::{Disk as _, Index, LeaseId, Revision};
+use kvraft_base::{Index, LeaseId, Revision};
 use kvraft_client::Error;
 use kvraft_kv::{Accounts, AuthStatus, Metadata, MetadataContent, MetadataUpdate};
 use tokio::time::{Instant, sleep_until};
@@ -110,7 +110,7 @@ impl Poller {
         let accounts = self.known.accounts()?;
         if status != accounts.status {
             let accounts = self.download_accounts().await;
-            drop(self.backup.disk.remove(ACCOUNTS_FILE));
+            self.backup.destination.discard(ACCOUNTS_FILE);
             self.known = Metadata::new(accounts?, self.known.leases().clone());
             return Ok(None);
         }
@@ -124,7 +124,7 @@ impl Poller {
     }
 
     async fn download_accounts(&self) -> Result<Accounts> {
-        let file = self.backup.disk.create(ACCOUNTS_FILE)?;
+        let file = self.backup.destination.stage(ACCOUNTS_FILE)?;
         download(&self.backup, &*file).await?;
         EtcdFile::open(&*file)?.metadata()?.accounts().context("reading users from a snapshot")
     }

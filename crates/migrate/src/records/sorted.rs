@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result};
 use redb::{Database, ReadableDatabase as _, TableDefinition};
 
 use super::KeyRange;
+use crate::file::TEMPORARY_FAILED;
 
 const ROWS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("rows");
 
@@ -18,8 +19,6 @@ const BATCH_SIZE_BYTES: usize = 16 << 20;
 
 /// The memory of a pending change besides its key and row.
 const CHANGE_SIZE_BYTES: usize = 128;
-
-const WRITE_FAILED: &str = "cannot write a temporary file: set TMPDIR to a directory with space";
 
 /// Collects the latest row of each key.
 pub(crate) struct LatestRows {
@@ -37,9 +36,9 @@ pub(crate) struct SortedRows {
 
 impl LatestRows {
     pub(crate) fn new() -> Result<Self> {
-        let file = tempfile::tempfile().context(WRITE_FAILED)?;
+        let file = tempfile::tempfile().context(TEMPORARY_FAILED)?;
         let database = Database::builder().set_cache_size(CACHE_SIZE_BYTES).create_file(file);
-        let rows = SortedRows { database: database.context(WRITE_FAILED)?, size_bytes: 0 };
+        let rows = SortedRows { database: database.context(TEMPORARY_FAILED)?, size_bytes: 0 };
         Ok(Self { rows, batch: BTreeMap::new(), batch_size_bytes: 0 })
     }
 
@@ -48,13 +47,13 @@ impl LatestRows {
         self.batch_size_bytes += key.len() + row.map_or(0, <[u8]>::len) + CHANGE_SIZE_BYTES;
         self.batch.insert(key.to_vec(), row.map(<[u8]>::to_vec));
         if self.batch_size_bytes >= BATCH_SIZE_BYTES {
-            self.flush().context(WRITE_FAILED)?;
+            self.flush().context(TEMPORARY_FAILED)?;
         }
         Ok(())
     }
 
     pub(crate) fn finish(mut self) -> Result<SortedRows> {
-        self.flush().context(WRITE_FAILED)?;
+        self.flush().context(TEMPORARY_FAILED)?;
         Ok(self.rows)
     }
 

@@ -1,14 +1,11 @@
 //! Selects the revision to restore from a continuous backup.
 
-use std::path::Path;
-
 use anyhow::{Result, anyhow};
 use kvraft_backup::{
     BackupError,
     archive::{Accuracy, Archive, ArchiveError, Chosen, ChosenAt, Mark, TimeError},
 };
 use kvraft_base::Revision;
-use kvraft_server::RealDisk;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
 /// A state within a continuous backup.
@@ -18,15 +15,6 @@ pub enum RestorePoint {
     Time(u64),
     /// Exactly this revision.
     Revision(Revision),
-}
-
-/// Opens `source` as an archive, if it is a continuous backup.
-pub(crate) fn open_archive(source: &Path) -> Result<Option<Archive>> {
-    if !source.is_dir() {
-        return Ok(None);
-    }
-    let archive = Archive::open(&RealDisk::inspect_folder(source)?)?;
-    Ok(Some(archive).filter(|archive| !archive.is_empty()))
 }
 
 /// Returns the changes up to the restore point, and notes for the operator.
@@ -117,7 +105,7 @@ pub fn parse_time(given: &str) -> Result<u64, String> {
     })
 }
 
-fn format_time(wall_ms: u64) -> String {
+pub(crate) fn format_time(wall_ms: u64) -> String {
     let time = OffsetDateTime::from_unix_timestamp_nanos(i128::from(wall_ms) * 1_000_000);
     let text = time.ok().and_then(|time| time.format(&Rfc3339).ok());
     text.unwrap_or_else(|| format!("{wall_ms} ms after 1970"))

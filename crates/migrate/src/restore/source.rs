@@ -24,12 +24,12 @@ const NO_V2_IN_SNAPSHOT: &str = "Warning: this file is from etcd 3.5 or older, a
 
 /// An opened backup or etcd database.
 pub(crate) struct Source {
-    pub(super) path: PathBuf,
+    pub(crate) path: PathBuf,
     pub(crate) file: Box<dyn DiskFile>,
     /// etcd's WAL directory, if this is a data directory or the database in one.
     wal: Option<PathBuf>,
     /// A shared file lock, which prevents etcd from starting on the database.
-    _lock: File,
+    _lock: Option<File>,
 }
 
 impl Source {
@@ -61,7 +61,11 @@ impl Source {
             // Some file systems have no locks.
             Ok(()) | Err(TryLockError::Error(_)) => {}
         }
-        Ok(Self { file: open(&path)?, path, wal, _lock: lock })
+        Ok(Self { file: open(&path)?, path, wal, _lock: Some(lock) })
+    }
+
+    pub(crate) fn downloaded(url: String, file: Box<dyn DiskFile>) -> Self {
+        Self { path: url.into(), file, wal: None, _lock: None }
     }
 
     /// Verifies the checksum, and returns a warning if the file legitimately has none.

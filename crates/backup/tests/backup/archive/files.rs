@@ -159,6 +159,38 @@ fn states_before_the_first_base_are_refused_after_expiry() {
     }
 }
 
+/// Time marks fill a file, so that the next one is named after the revision of the base.
+#[test]
+fn expiry_keeps_every_time_after_the_first_base() {
+    let (mut cluster, folder, mut backup) = sample();
+    cluster.save_base(&folder).unwrap();
+    let saved_ms = cluster.now_ms;
+    for _ in 0..30 {
+        cluster.now_ms += 1000;
+        backup.catch_up(&mut cluster);
+    }
+    assert!(logs(&folder).last().unwrap().ends_with("040.log"));
+    let mut archive = Archive::open(&folder).unwrap();
+    archive.remove_before(Revision(40)).unwrap();
+    assert_eq!(archive.choose_at(saved_ms).unwrap().chosen.revision(), Revision(40));
+}
+
+#[test]
+fn check_finds_damage_that_the_newest_base_hides() {
+    let (mut cluster, folder, _) = sample();
+    cluster.save_base(&folder).unwrap();
+    let check = || Archive::open(&folder).unwrap().check_changes(&mut |_| true).unwrap();
+    assert!(check().problems.is_empty() && check().revisions == [Revision(1)..=Revision(40)]);
+    for pair in logs(&folder).windows(2) {
+        let (name, whole) = (&pair[0], folder.contents(&pair[0]));
+        folder.open(name).unwrap().write_at(600, &[!whole[600]]).unwrap();
+        assert!(check().problems[0].starts_with(&format!("{name} is damaged")));
+        folder.remove(name).unwrap();
+        assert_eq!(check().problems, [format!("the changes file before {} is missing", pair[1])]);
+        folder.create(name).unwrap().write_at(0, &whole).unwrap();
+    }
+}
+
 #[test]
 fn changes_after_a_compaction_need_a_new_base() {
     let (mut cluster, folder, mut backup) = sample();

@@ -143,7 +143,7 @@ impl Run<'_> {
         let archive = Archive::open(&self.folder).expect("the disk works");
         let newest = self.cluster.kv.revision().0.cast_unsigned();
         let revision = Revision(self.prng.between(1, newest).cast_signed());
-        let unbroken_after = archive.unbroken_after().expect("the disk works");
+        let unbroken_after = archive.unbroken_after(Revision(0)).expect("the disk works");
         let is_covered = archive.bases().iter().any(|it| (unbroken_after..=revision).contains(it));
         match archive.choose(Some(revision)) {
             Ok(_) => self.check_revision(Some(revision)),
@@ -276,6 +276,6 @@ fn draw_auth_request(prng: &mut Prng) -> AuthRequest {
 /// Whether the archive has a base (a full backup) after which the changes have no gap.
 fn has_usable_base(folder: &SimDisk) -> bool {
     let Ok(archive) = Archive::open(folder) else { return false };
-    let unbroken_after = archive.unbroken_after().unwrap_or(Revision(i64::MAX));
+    let unbroken_after = archive.unbroken_after(Revision(0)).unwrap_or(Revision(i64::MAX));
     archive.bases().last().is_some_and(|base| *base >= unbroken_after)
 }

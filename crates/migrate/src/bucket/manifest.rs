@@ -1,0 +1,195 @@
+//! The manifest, which describes all files of a continuous backup in a bucket.
+//!
+//! ```text
+//! manifest  magic, version, cluster, epoch, nonce, list of files, checksum of the above
+//! file      name, time saved, size of head, head without trailing zeroes, size of body,
+//!           list of runs, tail
+//! run       epoch, first number, count
+//! ```
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context as _, Result, ensure};
+use bytes::Bytes;
+use kvraft_base::{Reader, Writer, checksum};
+use object_store::UpdateVersion;
+
+use super::{Store, store::if_found};
+
+pub(crate) const MANIFEST: &str = "manifest";
+const MANIFEST_SIZE_BYTES_USUAL: usize = 128 << 10;
+pub(super) const MANIFEST_SIZE_BYTES_MAX: usize = 64 << 20;
+/// The part of a file that can be rewritten: the header sector of a changes file.
+pub(super) const HEAD_SIZE_BYTES_MAX: usize = 512;
+const MAGIC: u64 = u64::from_le_bytes(*b"kvraftMF");
+const VERSION: u32 = 1;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Manifest {
+    pub(super) cluster: u64,
+    /// Counts the processes that have written this backup.
+    pub(super) epoch: u64,
+    /// A random number. It gives each commit its own ETag, and lets a writer recognize its commit
+    /// after a lost response.
+    pub(super) nonce: u64,
+    pub(super) files: BTreeMap<String, FileEntry>,
+}
+
+/// A file, whose bytes are `head`, then the body in the objects of `runs`, then `tail`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct FileEntry {
+    /// For a base, the time of its upload in milliseconds since 1970.
+    pub(super) saved_ms: u64,
+    pub(super) head: Vec<u8>,
+    pub(super) body_size_bytes: u64,
+    pub(super) runs: Vec<Run>,
+    /// Bytes that are too few for an object of their own.
+    pub(super) tail: Vec<u8>,
+}
+
+/// Objects with consecutive numbers. Epoch 0 stands for one object that has the file's own name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Run {
+    pub(super) epoch: u64,
+    pub(super) first: u64,
+    pub(super) count: u64,
+}
+
+impl Run {
+    pub(super) fn objects(self, file: &str) -> impl Iterator<Item = String> {
+        (self.first..self.first + self.count).map(move |number| match self.epoch {
+            0 => file.to_owned(),
+            epoch => format!("{file}.{epoch}.{number}"),
+        })
+    }
+}
+
+/// Splits an object's name into its file, epoch and number.
+pub(super) fn parse_object(name: &str) -> Option<(&str, u64, u64)> {
+    let (rest, number) = name.rsplit_once('.')?;
+    let (file, epoch) = rest.rsplit_once('.')?;
+    Some((file, epoch.parse().ok()?, number.parse().ok()?))
+}
+
+impl FileEntry {
+    pub(super) fn size_bytes(&self) -> u64 {
+        self.body_size_bytes + (self.head.len() + self.tail.len()) as u64
+    }
+
+    pub(super) fn objects(&self, file: &str) -> impl Iterator<Item = String> {
+        self.runs.iter().flat_map(move |run| run.objects(file))
+    }
+
+    /// Appends objects to the body.
+    pub(super) fn extend(&mut self, run: Run, size_bytes: u64) {
+        self.body_size_bytes += size_bytes;
+        match self.runs.last_mut() {
+            Some(last) if (last.epoch, last.first + last.count) == (run.epoch, run.first) => {
+                last.count += run.count;
+            }
+            _ => self.runs.push(run),
+        }
+    }
+
+    fn encode(&self, writer: &mut Writer) {
+        let used = self.head.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+        writer.u64(self.saved_ms).count(self.head.len()).bytes(&self.head[..used]);
+        writer.u64(self.body_size_bytes).count(self.runs.len());
+        for run in &self.runs {
+            writer.u64(run.epoch).u64(run.first).u64(run.count);
+        }
+        writer.bytes(&self.tail);
+    }
+
+    fn decode(reader: &mut Reader) -> Result<Self> {
+        let (saved_ms, head_size) = (number(reader, "time")?, reader.u32("size of head")? as usize);
+        ensure!(head_size <= HEAD_SIZE_BYTES_MAX, "a file's head is too large");
+        let mut head = reader.bytes("head")?.to_vec();
+        head.resize(head_size, 0);
+        let (body_size_bytes, mut runs) = (number(reader, "size of body")?, Vec::new());
+        for _ in 0..reader.count("runs", 24)? {
+            let (epoch, first) = (number(reader, "epoch")?, number(reader, "first number")?);
+            runs.push(Run { epoch, first, count: number(reader, "count")? });
+        }
+        Ok(Self { saved_ms, head, body_size_bytes, runs, tail: reader.bytes("tail")?.to_vec() })
+    }
+}
+
+/// Reads a number that is small enough for sums not to overflow.
+fn number(reader: &mut Reader, what: &'static str) -> Result<u64> {
+    Some(reader.u64(what)?).filter(|it| *it < 1 << 48).with_context(|| format!("invalid {what}"))
+}
+
+impl Manifest {
+    pub(super) async fn read(store: &Store) -> Result<Option<(Self, UpdateVersion)>> {
+        let found = if_found(
+            store.get(MANIFEST, MANIFEST_SIZE_BYTES_USUAL, MANIFEST_SIZE_BYTES_MAX).await,
+        )?;
+        let Some((bytes, version)) = found else { return Ok(None) };
+        Ok(Some((Self::decode(&bytes).with_context(|| store.url(MANIFEST))?, version)))
+    }
+
+    /// Whether an earlier writer left this object behind, so that no later manifest can list it.
+    pub(super) fn is_orphan(&self, object: &str) -> bool {
+        let Some((file, epoch, number)) = parse_object(object) else { return false };
+        let has_it =
+            |it: &Run| it.epoch == epoch && (it.first..it.first + it.count).contains(&number);
+        epoch < self.epoch && !self.files.get(file).is_some_and(|it| it.runs.iter().any(has_it))
+    }
+
+    pub(super) fn encode(&self) -> Bytes {
+        let mut writer = Writer::new();
+        writer.u64(MAGIC).u32(VERSION).u64(self.cluster).u64(self.epoch).u64(self.nonce);
+        writer.count(self.files.len());
+        for (name, file) in &self.files {
+            file.encode(writer.bytes(name.as_bytes()));
+        }
+        let sum = checksum(writer.as_slice());
+        writer.u32(sum);
+        writer.finish()
+    }
+
+    fn decode(bytes: &Bytes) -> Result<Self> {
+        let is_intact = |(body, sum): &(&[u8], &[u8; 4])| {
+            body.starts_with(&MAGIC.to_le_bytes()) && checksum(body).to_le_bytes() == **sum
+        };
+        let (body, _) = bytes.split_last_chunk().filter(is_intact).context(
+            "the object is damaged, or not from kvraft. A `base-` object can still be restored by \
+             its full name",
+        )?;
+        let mut reader = Reader::new(bytes.slice(size_of_val(&MAGIC)..body.len()));
+        let version = reader.u32("version")?;
+        ensure!(version == VERSION, "format {version} needs a newer kvraft");
+        let (cluster, epoch) = (reader.u64("cluster")?, number(&mut reader, "epoch")?);
+        let (nonce, mut files) = (reader.u64("nonce")?, BTreeMap::new());
+        for _ in 0..reader.count("files", 36)? {
+            let name = String::from_utf8(reader.bytes("name")?.to_vec())?;
+            files.insert(name, FileEntry::decode(&mut reader)?);
+        }
+        reader.finish()?;
+        Ok(Self { cluster, epoch, nonce, files })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn format_is_stable_and_mutations_never_panic() {
+        let (head, runs) = (vec![1, 0], vec![Run { epoch: 2, first: 5, count: 3 }]);
+        let file = FileEntry { saved_ms: 4, head, body_size_bytes: 9, runs, tail: vec![6] };
+        let manifest =
+            Manifest { cluster: 7, epoch: 3, nonce: 8, files: [("f".into(), file)].into() };
+        let body = b"kvraftMF\x01\0\0\0\x07\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x08\0\0\0\0\0\0\0\
+            \x01\0\0\0\x01\0\0\0f\x04\0\0\0\0\0\0\0\x02\0\0\0\x01\0\0\0\x01\x09\0\0\0\0\0\0\0\
+            \x01\0\0\0\x02\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x01\0\0\0\x06";
+        let seal = |body: &[u8]| Bytes::from([body, &checksum(body).to_le_bytes()].concat());
+        assert_eq!(manifest.encode(), seal(body));
+        assert_eq!(Manifest::decode(&seal(body)).unwrap(), manifest);
+        assert!(Manifest::decode(&[&body[..], &[0; 4]].concat().into()).is_err());
+        kvraft_fuzzing::read_mutated(&[body], 2000, |body| {
+            drop(Manifest::decode(&seal(body)).map(|it| it.is_orphan("f.2.6")));
+        });
+    }
+}

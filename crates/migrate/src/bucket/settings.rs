@@ -1,0 +1,126 @@
+//! Parses `s3://` locations and the `AWS_*` variables. Sends no requests.
+
+use std::{collections::BTreeMap, env, path::Path};
+
+use anyhow::{Context as _, Result, ensure};
+use object_store::{
+    Certificate, ClientOptions, RetryConfig,
+    aws::{AmazonS3, AmazonS3Builder},
+    path::Path as Key,
+};
+use reqwest::Url;
+
+/// S3 allows keys of 1,024 bytes. An object's own name takes at most 75.
+const PREFIX_SIZE_BYTES_MAX: usize = 900;
+
+/// These become HTTP headers.
+const HEADER_VARIABLES: [&str; 5] = [
+    "AWS_ACCESS_KEY_ID",
+    "AWS_SECRET_ACCESS_KEY",
+    "AWS_SESSION_TOKEN",
+    "AWS_REGION",
+    "AWS_DEFAULT_REGION",
+];
+const ENDPOINT_VARIABLES: [&str; 3] = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
+
+/// Returns the bucket and the key or prefix, or `None` for a local path.
+pub(super) fn parse_location(path: &Path) -> Result<Option<(&str, Key)>> {
+    let url = path.to_str().and_then(|text| text.split_once("://"));
+    let Some((scheme, rest)) = url.filter(|(scheme, _)| !scheme.contains('/')) else {
+        return Ok(None);
+    };
+    ensure!(scheme == "s3", "{scheme}:// is not supported: use a path or s3://BUCKET/PREFIX");
+    let (bucket, key) = rest.split_once('/').unwrap_or((rest, ""));
+    let is_valid = bucket.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && bucket.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte));
+    ensure!(is_valid, "{bucket:?} is not the name of a bucket: use s3://BUCKET/PREFIX");
+    ensure!(key.len() <= PREFIX_SIZE_BYTES_MAX, "the prefix exceeds {PREFIX_SIZE_BYTES_MAX} bytes");
+    let key = Key::parse(key).ok().filter(|_| !key.starts_with('/'));
+    let key = key.context("the prefix has an empty part, `.`, `..` or a control character")?;
+    Ok(Some((bucket, key)))
+}
+
+/// The `AWS_*` variables that are set and not empty.
+pub(super) fn variables() -> BTreeMap<String, String> {
+    env::vars_os()
+        .map(|(name, value)| (name.to_string_lossy().into(), value.to_string_lossy().into()))
+        .filter(|(name, value): &(String, String)| name.starts_with("AWS_") && !value.is_empty())
+        .collect()
+}
+
+/// Builds a client without timeouts and retries, which `Store` adds.
+pub(super) fn client(bucket: &str, variables: &BTreeMap<String, String>) -> Result<AmazonS3> {
+    for name in HEADER_VARIABLES {
+        let is_valid = |value: &String| value.bytes().all(|byte| byte.is_ascii_graphic());
+        let is_valid = variables.get(name).is_none_or(is_valid);
+        ensure!(is_valid, "{name} has a space, a line break or another invalid character");
+    }
+    let mut options = ClientOptions::new().with_timeout_disabled();
+    if let Some((name, url)) = ENDPOINT_VARIABLES.iter().find_map(|it| variables.get_key_value(*it))
+    {
+        let is_http = url.starts_with("http://");
+        let is_valid = (is_http || url.starts_with("https://"))
+            && Url::parse(url).is_ok()
+            && url.parse::<tonic::transport::Uri>().is_ok();
+        ensure!(is_valid, "{name} must be a URL such as https://s3.example.com, not {url:?}");
+        options = options.with_allow_http(is_http);
+    }
+    if let Some(path) = variables.get("AWS_CA_BUNDLE") {
+        let roots = read_roots(Path::new(path)).with_context(|| format!("AWS_CA_BUNDLE {path}"))?;
+        options = options.with_no_system_certificates(true);
+        options = roots.into_iter().fold(options, ClientOptions::with_root_certificate);
+    }
+    let mut builder = AmazonS3Builder::new().with_client_options(options);
+    for (name, value) in variables {
+        if let Ok(key) = name.to_ascii_lowercase().parse() {
+            builder = builder.with_config(key, value);
+        }
+    }
+    // This fails only if the process already has a provider, which is then used.
+    #[expect(deprecated, reason = "all of kvraft uses ring, which lacks post-quantum algorithms")]
+    drop(tokio_rustls::rustls::crypto::ring::default_provider().install_default());
+    let retry = RetryConfig { max_retries: 0, ..RetryConfig::default() };
+    let built = builder.with_bucket_name(bucket).with_retry(retry).build();
+    built.map_err(|error| anyhow::anyhow!(super::store::root_cause(&error))).context("S3 settings")
+}
+
+fn read_roots(path: &Path) -> Result<Vec<Certificate>> {
+    let roots = Certificate::from_pem_bundle(&kvraft_input::Limit::CREDENTIALS.read_file(path)?)?;
+    ensure!(!roots.is_empty(), "the file has no certificate in PEM format");
+    Ok(roots)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn locations_are_parsed_or_rejected() {
+        let parse = |text: &str| {
+            let parsed = parse_location(Path::new(text))?;
+            anyhow::Ok(parsed.map(|(bucket, key)| format!("{bucket} {key}")))
+        };
+        assert_eq!(parse("s3://b/a b/ü%?/").unwrap().unwrap(), "b a b/ü%?");
+        assert_eq!(parse("s3://b").unwrap().unwrap(), "b ");
+        assert_eq!((parse("./s3://b").unwrap(), parse("s3").unwrap()), (None, None));
+        let long = format!("s3://b/{}", "x".repeat(901));
+        for wrong in ["s3://", "s3://../a", "s3://b?", "s3://b//a", "s3://b/..", "gs://b", &long] {
+            assert!(parse(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn invalid_variable_is_named() {
+        for wrong in [
+            ("AWS_ACCESS_KEY_ID", "key\n"),
+            ("AWS_ENDPOINT_URL", "127.0.0.1:1"),
+            ("AWS_ENDPOINT_URL", "http://127.0.0.1:1\n"),
+            ("AWS_CA_BUNDLE", "/dev/null"),
+        ] {
+            let endpoint = ("AWS_ENDPOINT_URL", "http://127.0.0.1:1");
+            let all = [("AWS_ACCESS_KEY_ID", "k"), ("AWS_SECRET_ACCESS_KEY", "s"), endpoint, wrong];
+            let all = all.map(|(name, value)| (name.to_owned(), value.to_owned()));
+            assert!(client("b", &all.into()).unwrap_err().to_string().starts_with(wrong.0));
+        }
+    }
+}

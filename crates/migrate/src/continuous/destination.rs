@@ -1,0 +1,148 @@
+//! The folder or bucket of a continuous backup. All differences between the two are in this file.
+
+use std::{
+    env, fs,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use anyhow::Result;
+use kvraft_base::{Disk, DiskFile};
+use kvraft_client::Client;
+use kvraft_server::RealDisk;
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    Reporter,
+    bucket::{BucketWriter, Store},
+    file, read_header,
+};
+
+#[derive(Clone)]
+pub(super) enum Destination {
+    Folder(RealDisk),
+    Bucket(Arc<BucketWriter>),
+}
+
+impl Destination {
+    /// Becomes the only writer of `path`. `stop` ends the background work for a bucket.
+    pub(super) async fn open(
+        path: &Path,
+        client: &Client,
+        reporter: Arc<dyn Reporter>,
+        stop: CancellationToken,
+    ) -> Result<Self> {
+        let Some(store) = Store::open(path)? else {
+            return Ok(Self::Folder(RealDisk::open(path)?));
+        };
+        let cluster = read_header(client).await?.cluster_id;
+        let start = move || BucketWriter::start(store, cluster, reporter, stop);
+        Ok(Self::Bucket(tokio::task::spawn_blocking(start).await??))
+    }
+
+    /// The archive's files. Write to them only within [`Self::update`].
+    pub(super) fn disk(&self) -> &dyn Disk {
+        match self {
+            Self::Folder(disk) => disk,
+            Self::Bucket(writer) => writer.disk(),
+        }
+    }
+
+    /// Runs `change` on a blocking thread. Everything that it syncs is durable afterwards.
+    pub(super) async fn update<T: Send + 'static>(
+        self,
+        change: impl FnOnce(&dyn Disk) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let update = move || match &self {
+            Self::Folder(disk) => change(disk),
+            Self::Bucket(writer) => writer.update(|| change(writer.disk())),
+        };
+        tokio::task::spawn_blocking(update).await?
+    }
+
+    /// The location, for messages.
+    pub(super) fn describe(&self) -> String {
+        match self {
+            Self::Folder(disk) => disk.path().display().to_string(),
+            Self::Bucket(writer) => writer.disk().describe(),
+        }
+    }
+
+    /// The advice for a backup whose newest files are damaged.
+    pub(super) fn repair_advice(&self) -> &'static str {
+        match self {
+            Self::Folder(_) => "Move the damaged file away to continue",
+            Self::Bucket(_) => "Continue with another prefix",
+        }
+    }
+
+    /// The minimum time between two writes of changes. Requests to a bucket cost money.
+    pub(super) fn write_interval(&self) -> Duration {
+        Duration::from_secs(if matches!(self, Self::Bucket(_)) { 2 } else { 0 })
+    }
+
+    /// The lag above which the backup warns.
+    pub(super) fn lag_max(&self) -> Duration {
+        Duration::from_secs(if matches!(self, Self::Bucket(_)) { 10 } else { 2 })
+    }
+
+    /// The local directory that receives snapshots, and its free bytes if they are known.
+    pub(super) fn staging_space(&self) -> (PathBuf, Option<u64>) {
+        let (path, disk) = match self {
+            Self::Folder(disk) => (disk.path().to_owned(), Ok(disk.clone())),
+            Self::Bucket(_) => (env::temp_dir(), RealDisk::inspect_folder(&env::temp_dir())),
+        };
+        (path, disk.and_then(|disk| disk.free_bytes()).ok())
+    }
+
+    /// The advice for too little [`Self::staging_space`].
+    pub(super) fn space_advice(&self) -> &'static str {
+        match self {
+            Self::Folder(_) => "To free space, lower --keep",
+            Self::Bucket(_) => "Set TMPDIR to a directory with more space",
+        }
+    }
+
+    /// Creates a local file for a snapshot.
+    pub(super) fn stage(&self, name: &str) -> Result<Box<dyn DiskFile>> {
+        match self {
+            Self::Folder(disk) => Ok(disk.create(name)?),
+            Self::Bucket(_) => file::temporary(),
+        }
+    }
+
+    /// Removes a staged file, if it exists.
+    pub(super) fn discard(&self, staged: &str) {
+        if let Self::Folder(disk) = self {
+            drop(disk.remove(staged));
+        }
+    }
+
+    /// Makes a staged file the durable base `name`, and returns its path or URL. Blocks.
+    pub(super) fn install(
+        &self,
+        staged: &str,
+        file: &dyn DiskFile,
+        name: &str,
+        reporter: &dyn Reporter,
+    ) -> Result<String> {
+        match self {
+            Self::Folder(disk) => {
+                file.sync()?;
+                disk.rename(staged, name)?;
+                disk.sync_dir("")?;
+                Ok(disk.path().join(name).display().to_string())
+            }
+            Self::Bucket(writer) => writer.add_base(name, file, reporter),
+        }
+    }
+
+    /// The time at which a base was saved.
+    pub(super) fn saved_at(&self, name: &str) -> Result<SystemTime> {
+        Ok(match self {
+            Self::Folder(disk) => fs::metadata(disk.path().join(name))?.modified()?,
+            Self::Bucket(it) => UNIX_EPOCH + Duration::from_millis(it.disk().saved_ms(name)?),
+        })
+    }
+}

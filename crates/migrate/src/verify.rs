@@ -1,0 +1,82 @@
+//! Verifies a backup without a cluster, and without writing a data directory.
+
+use std::path::Path;
+
+use anyhow::{Context as _, Result, ensure};
+use kvraft_backup::{
+    BackupError, EtcdFile,
+    archive::{Archive, ArchiveError, base_name},
+};
+use kvraft_base::Revision;
+
+use crate::{
+    Reporter,
+    location::Location,
+    restore::point::{self, format_time},
+};
+
+/// Reads all of a backup or continuous backup, and reports the revisions that it can restore. Fails
+/// if anything is damaged or missing. Blocks.
+pub fn run(path: &Path, reporter: &dyn Reporter) -> Result<()> {
+    let location = Location::open(path)?;
+    let summary = match &location.archive {
+        Some(archive) => check_archive(&location, archive, reporter)?,
+        None => {
+            let (revision, record_count) = check_snapshot(&location, None, reporter)?;
+            format!("revision {revision}, records: {record_count}")
+        }
+    };
+    reporter.info(&format!("{}: verified; {summary}", path.display()))
+}
+
+fn check_archive(
+    location: &Location<'_>,
+    archive: &Archive,
+    reporter: &dyn Reporter,
+) -> Result<String> {
+    // This comes first, because the list of a running backup's files becomes outdated.
+    let newest = point::choose(archive, None, false);
+    let size_bytes = archive.size_bytes_after(Revision(0))?;
+    let coverage = archive.check_changes(&mut reporter.step("reading changes", size_bytes));
+    let coverage = coverage.with_context(|| location.describe())?;
+    let mut problems = coverage.problems;
+    match newest {
+        Ok((_, notes)) => notes.lines().for_each(|note| reporter.warn(note)),
+        Err(error) => problems.push(format!("the newest state cannot be restored: {error:#}")),
+    }
+    for base in archive.bases() {
+        let checked = check_snapshot(location, Some(*base), reporter);
+        problems.extend(checked.err().map(|error| format!("{error:#}")));
+    }
+    problems.iter().for_each(|problem| reporter.warn(problem));
+    ensure!(problems.is_empty(), "{}: verification failed", location.describe());
+    let spans: Vec<_> =
+        coverage.revisions.iter().map(|it| format!("{} to {}", it.start(), it.end())).collect();
+    let end = coverage.newest.map(|mark| format!(", ends at {}", format_time(mark.wall_ms)));
+    let (spans, count, end) = (spans.join(" and "), archive.bases().len(), end.unwrap_or_default());
+    Ok(format!("revisions {spans}, bases: {count}{end}"))
+}
+
+/// Verifies a snapshot's checksum and decodes its rows. Returns its revision and record count.
+fn check_snapshot(
+    location: &Location<'_>,
+    base: Option<Revision>,
+    reporter: &dyn Reporter,
+) -> Result<(Revision, u64)> {
+    let source = location.source(base.map(base_name), reporter)?;
+    let name = || source.path.display().to_string();
+    let file = EtcdFile::open(&*source.file).with_context(name)?;
+    source.verify_checksum(&file, reporter)?.inspect(|note| reporter.warn(note.trim_end()));
+    source.check_wal(&file)?;
+    file.metadata().with_context(name)?;
+    let revision = file.revision().with_context(name)?;
+    let is_named_so = base.is_none_or(|base| base == revision);
+    ensure!(is_named_so, "{}: {}", name(), ArchiveError::WrongBase(revision));
+    let (mut progress, mut record_count) = (reporter.step("reading", file.size_bytes()), 0);
+    let read = file.records(&mut |_, row| {
+        record_count += 1;
+        progress(row.len() as u64).then_some(()).ok_or(BackupError::Cancelled)
+    });
+    read.with_context(name)?;
+    Ok((revision, record_count))
+}
