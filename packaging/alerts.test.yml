@@ -157,3 +157,26 @@ tests:
         eval_time: 16m
         exp_samples:
           - {labels: '{alertname="KvraftClocksDiffer"}', value: 1}
+
+  - name: backups fall behind, stop, never start, or lack a base
+    interval: 1m
+    input_series:
+      - {series: 'up{job="kvraft-backup", cluster="prod", instance="healthy"}', values: 1x40}
+      - {series: 'kvraft_backup_age_seconds{job="kvraft-backup", cluster="prod", instance="healthy"}', values: 2x40}
+      - {series: 'kvraft_backup_restorable{job="kvraft-backup", cluster="prod", instance="healthy"}', values: 0x5 1x34}
+      - {series: 'kvraft_backup_age_seconds{job="kvraft-backup", cluster="prod", instance="behind"}', values: 2x25 70 stale 190 stale 310 stale}
+      - {series: 'up{job="kvraft-backup", cluster="prod", instance="stopped"}', values: 1x9 0x30}
+      - {series: 'kvraft_backup_age_seconds{job="kvraft-backup", cluster="prod", instance="stopped"}', values: 2x9 stale}
+      - {series: 'up{job="kvraft-backup", cluster="prod", instance="starting"}', values: 1x40}
+      - {series: 'kvraft_backup_restorable{job="kvraft-backup", cluster="prod", instance="baseless"}', values: 0x40}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 2m
+        exp_samples: []
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 31m
+        exp_samples:
+          - {labels: '{alertname="KvraftBackupBehind", instance="behind"}', value: 1}
+          - {labels: '{alertname="KvraftBackupDown", instance="stopped"}', value: 1}
+          - {labels: '{alertname="KvraftBackupDown", instance="starting"}', value: 1}
+          - {labels: '{alertname="KvraftBackupNotRestorable", instance="baseless"}', value: 1}

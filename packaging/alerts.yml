@@ -1,4 +1,5 @@
 # Prometheus alert rules for kvraft. They expect the job name "etcd" and a label "cluster".
+# A continuous backup has the job name "kvraft-backup".
 #
 # The label "finding" names the matching finding of `kvraft status`, which prints the next command.
 # Test a change with: promtool test rules alerts.test.yml
@@ -172,3 +173,25 @@ groups:
         labels: {severity: warning, finding: clock}
         annotations:
           summary: "The clocks of {{ $labels.cluster }} differ by over half a token's lifetime."
+
+      # The ranges keep these two alerts pending while a failing backup restarts.
+      - alert: KvraftBackupBehind
+        expr: last_over_time(kvraft_backup_age_seconds[3m]) > 60
+        for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: "The backup of {{ $labels.cluster }} is {{ $value | humanizeDuration }} old."
+
+      - alert: KvraftBackupNotRestorable
+        expr: last_over_time(kvraft_backup_restorable[3m]) == 0
+        for: 30m
+        labels: {severity: critical}
+        annotations:
+          summary: "The backup of {{ $labels.cluster }} has no base for its newest changes."
+
+      - alert: KvraftBackupDown
+        expr: up{job="kvraft-backup"} unless kvraft_backup_age_seconds
+        for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: "The backup of {{ $labels.cluster }} is down, or cannot start."
