@@ -8,6 +8,8 @@ RUN apt-get update \
  && apt-get install --yes --no-install-recommends libssl-dev pkg-config
 WORKDIR /src
 COPY . .
+# The commit that `kvraft --version` names.
+ARG KVRAFT_COMMIT
 RUN cargo build --release --locked --package kvraft
 
 FROM debian:bookworm-slim

@@ -22,7 +22,7 @@ use crate::{access, admin, common::connection::Common, daemons, data, keys, prom
 #[derive(Parser, Debug)]
 #[command(
     name = "kvraft",
-    version,
+    version = env!("KVRAFT_BUILD_VERSION"),
     propagate_version = true,
     arg_required_else_help = true,
     after_help = "Begin with `kvraft cluster`, and `kvraft put KEY VALUE` in a second terminal.
