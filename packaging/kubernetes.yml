@@ -1,8 +1,20 @@
+# Generated from packaging/chart by `cargo xtask manifest`.
+#
 # Three servers in Kubernetes. Clients inside the cluster reach them at kvraft:2379.
 #
 #   kubectl apply -f packaging/kubernetes.yml
 #
 # Set `image` to where you have pushed the image. There is no TLS: let in only pods that you trust.
+# Node drains evict one server at a time, which preserves the quorum.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: kvraft
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app: kvraft}
+---
 apiVersion: v1
 kind: Service
 metadata:
@@ -13,7 +25,7 @@ spec:
   ports:
     - {name: client, port: 2379}
 ---
-# Gives each server a name of its own, also before it is ready: they find each other by it.
+# Gives each server a DNS name, by which its peers find it before it is ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -26,16 +38,6 @@ spec:
   ports:
     - {name: client, port: 2379}
     - {name: peer, port: 2380}
----
-# Whoever drains nodes takes one server at a time, so a majority stays.
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: kvraft
-spec:
-  maxUnavailable: 1
-  selector:
-    matchLabels: {app: kvraft}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -76,6 +78,10 @@ spec:
       containers:
         - name: kvraft
           image: kvraft
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
           command:
             - etcd
             - --name=$(POD_NAME)
@@ -116,11 +122,9 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 10
           resources:
-            requests: {cpu: 250m, memory: 512Mi}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
+            requests:
+              cpu: 250m
+              memory: 512Mi
           volumeMounts:
             - {name: data, mountPath: /var/lib/kvraft}
   volumeClaimTemplates:

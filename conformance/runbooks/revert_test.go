@@ -97,6 +97,7 @@ func (c *controlPlane) checkObstacles() {
 // A controlPlane has an API server and a controller manager, but no scheduler and no kubelet.
 type controlPlane struct {
 	*site
+	api *apiServer
 	// connection holds the flags with which kvraft reaches the store.
 	connection string
 }
@@ -127,11 +128,11 @@ func startControlPlane(s *site) *controlPlane {
 		"--leader-elect=false", "--service-account-private-key-file=accounts.key",
 		"--flex-volume-plugin-dir=plugins", "--kube-api-qps=200", "--node-startup-grace-period=1h")
 	tls := " --cacert=ca.crt --cert=server.crt --key=server.key"
-	return &controlPlane{s, " --endpoints=" + machines[0].clientURL + tls}
+	return &controlPlane{s, api, " --endpoints=" + machines[0].clientURL + tls}
 }
 
 func (c *controlPlane) execute(script string) (string, error) {
-	command := exec.Command("timeout", fmt.Sprint(timeout.Seconds()), "sh", "-ec", script)
+	command := exec.Command("timeout", fmt.Sprint(c.timeout.Seconds()), "sh", "-ec", script)
 	var errors strings.Builder
 	command.Dir, command.Stderr = c.dir, &errors
 	command.Env = []string{

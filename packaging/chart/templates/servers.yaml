@@ -1,0 +1,152 @@
+{{- include "kvraft.validate" . }}
+{{- $name := .Release.Name }}
+{{- $tls := .Values.tls.secretName }}
+{{- $scheme := include "kvraft.scheme" . }}
+{{- $url := printf "%s://$(POD_NAME).%s" $scheme (include "kvraft.domain" .) }}
+{{- $metricsPort := include "kvraft.metricsPort" . -}}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ $name }}
+  labels: {app: {{ $name }}}
+spec:
+  serviceName: {{ $name }}-peers
+  replicas: {{ .Values.replicas }}
+  # A new cluster needs all its servers before the first one is ready.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels: {app: {{ $name }}}
+  template:
+    metadata:
+      labels: {app: {{ $name }}}
+      annotations:
+        prometheus.io/scrape: "true"
+        prometheus.io/port: "{{ if $tls }}2381{{ else }}2379{{ end }}"
+    spec:
+      {{- include "kvraft.pod" . | nindent 6 }}
+      affinity:
+        {{- with .Values.affinity }}
+        {{- toYaml . | nindent 8 }}
+        {{- else }}
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels: {app: {{ $name }}}
+        {{- end }}
+      {{- if .Values.restore.location }}
+      initContainers:
+        {{- include "kvraft.restore" . | nindent 8 }}
+      {{- end }}
+      containers:
+        - name: kvraft
+          {{- include "kvraft.container" . | nindent 10 }}
+          command:
+            - etcd
+            - --name=$(POD_NAME)
+            - --data-dir=/var/lib/kvraft/data
+            - --listen-client-urls={{ $scheme }}://0.0.0.0:2379
+            - --listen-peer-urls={{ $scheme }}://0.0.0.0:2380
+            - --advertise-client-urls={{ $url }}:2379
+            {{- if $tls }}
+            - --initial-advertise-peer-urls={{ $url }}:2380
+            {{- else }}
+            # A cluster that was founded with short names lists this pod by the second URL. Older
+            # images need it to replace a lost volume. Only peers use it, in the same namespace.
+            - --initial-advertise-peer-urls={{ $url }}:2380,http://$(POD_NAME).{{ $name }}-peers:2380
+            {{- end }}
+            - --initial-cluster={{ include "kvraft.initialCluster" . }}
+            - --initial-cluster-token=kubernetes
+            # Without this, old revisions fill the volume.
+            - --auto-compaction-retention={{ .Values.autoCompactionRetention }}
+            {{- if gt (int .Values.replicas) 1 }}
+            # A pod with an empty or damaged volume replaces its old member.
+            - --auto-rejoin
+            {{- end }}
+            {{- if eq .Values.initialClusterState "existing" }}
+            - --initial-cluster-state=existing
+            {{- end }}
+            {{- if $tls }}
+            - --listen-metrics-urls=http://0.0.0.0:2381
+            - --cert-file=/etc/kvraft/tls/tls.crt
+            - --key-file=/etc/kvraft/tls/tls.key
+            - --peer-cert-file=/etc/kvraft/tls/tls.crt
+            - --peer-key-file=/etc/kvraft/tls/tls.key
+            - --peer-trusted-ca-file=/etc/kvraft/tls/ca.crt
+            - {{ print "--peer-cert-allowed-cn=" (default $name .Values.tls.commonName) | quote }}
+            {{- end }}
+            {{- if .Values.tls.clientCertAuth }}
+            - --trusted-ca-file=/etc/kvraft/tls/ca.crt
+            - --client-cert-auth
+            {{- end }}
+            {{- range .Values.extraArgs }}
+            - {{ quote . }}
+            {{- end }}
+          env:
+            {{- include "kvraft.podVariables" . | nindent 12 }}
+            {{- with .Values.rootPassword.secretName }}
+            - name: ETCD_ROOT_PASSWORD
+              valueFrom:
+                secretKeyRef: {name: {{ quote . }}, key: password}
+            {{- end }}
+            {{- with int .Values.holdClusterVersion }}
+            - {name: KVRAFT_HOLD_CLUSTER_VERSION, value: {{ quote . }}}
+            {{- end }}
+            {{- if $tls }}
+            # For commands that `kubectl exec` runs.
+            - {name: KVRAFT_ENDPOINTS, value: "{{ $url }}:2379"}
+            - {name: KVRAFT_CACERT, value: /etc/kvraft/tls/ca.crt}
+            - {name: KVRAFT_CERT, value: /etc/kvraft/tls/tls.crt}
+            - {name: KVRAFT_KEY, value: /etc/kvraft/tls/tls.key}
+            {{- end }}
+            {{- range .Values.extraEnv }}
+            - {{ toJson . }}
+            {{- end }}
+          ports:
+            - {name: client, containerPort: 2379}
+            - {name: peer, containerPort: 2380}
+            {{- if $tls }}
+            - {name: metrics, containerPort: 2381}
+            {{- end }}
+          startupProbe:
+            httpGet: {path: /livez, port: {{ $metricsPort }}}
+            periodSeconds: 5
+            failureThreshold: 120
+          livenessProbe:
+            httpGet: {path: /livez, port: {{ $metricsPort }}}
+            periodSeconds: 10
+            timeoutSeconds: 10
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /readyz, port: {{ $metricsPort }}}
+            periodSeconds: 5
+            timeoutSeconds: 10
+          resources:
+            {{- toYaml .Values.resources | nindent 12 }}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/kvraft}
+            {{- if $tls }}
+            - {name: tls, mountPath: /etc/kvraft/tls, readOnly: true}
+            {{- end }}
+      {{- if or $tls .Values.restore.location }}
+      volumes:
+        {{- if $tls }}
+        - name: tls
+          secret: {secretName: {{ quote $tls }}, defaultMode: 0440}
+        {{- end }}
+        {{- if .Values.restore.location }}
+        - {name: tmp, emptyDir: {}}
+        {{- end }}
+      {{- end }}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.storage.className }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests: {storage: {{ .Values.storage.size }}}
