@@ -38,10 +38,10 @@ jobs:
       - uses: actions/setup-node@v5
         with:
           node-version: 22
-      # The nightly run installs the programs of Kubernetes with micromamba.
-      - if: github.event_name == 'schedule'
-        uses: mamba-org/setup-micromamba@v2
+      # `.ci/run` installs the programs that Debian lacks with micromamba.
+      - uses: mamba-org/setup-micromamba@v2
         with:
+          micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
       - run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"

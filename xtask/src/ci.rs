@@ -10,12 +10,14 @@ use anyhow::{Context, Result, ensure};
 use crate::api::{ApiOptions, api};
 use crate::browser_tests::browser_tests;
 use crate::chaos::chaos;
+use crate::chart::check_chart;
 use crate::conformance::{ConformanceOptions, Go, conformance};
 use crate::determinism::determinism_across_threads;
 use crate::packages::packages;
 
 use crate::processes::Guard;
 use crate::run::{Step, build_debug, cargo, need, run, run_steps};
+use crate::scripts::lint_scripts;
 use crate::seed_demo::seed_demo;
 
 /// The README's commands for new users.
@@ -32,6 +34,8 @@ pub(crate) fn ci(root: &Path) -> Result<()> {
         Step::new("the README's commands", || readme(root)),
         Step::new("no conflict markers", || no_conflict_markers(root)),
         Step::new("format", || run(cargo(root).args(["fmt", "--all", "--check"]))),
+        Step::new("workflows and shell scripts", || lint_scripts(root)),
+        Step::new("the Helm chart", || check_chart(root)),
     ])?;
     // Get the program's path now: later, cargo would block on the background build's lock.
     let kvraft = build_debug(root)?;
@@ -60,11 +64,22 @@ pub(crate) fn ci(root: &Path) -> Result<()> {
 
 /// Runs the CPU-bound checks that have no time limit.
 pub(crate) fn background_checks(root: &Path) -> Result<()> {
-    let clippy = "clippy --workspace --all-targets --locked -- -D warnings";
+    let clippy = |targets: &str| {
+        run(cargo(root).args([
+            "clippy",
+            "--workspace",
+            targets,
+            "--locked",
+            "--",
+            "-D",
+            "warnings",
+        ]))
+    };
     run_steps(vec![
         // This comes first, because it also compiles the libraries of the conformance tests.
         Step::new("Go code", || Go::find(root)?.check()),
-        Step::new("clippy", || run(cargo(root).args(clippy.split(' ')))),
+        // `--all-targets` omits the tests that only run nightly.
+        Step::new("clippy", || clippy("--all-targets").and_then(|()| clippy("--test=*"))),
         Step::new("documentation and released API", || api(root, &ApiOptions::default())),
     ])
 }

@@ -35,6 +35,7 @@ use crate::run::{
 };
 
 pub(crate) use go::Go;
+pub(crate) use upgrade::build_last_release;
 
 use self::etcdctl::Etcdctl;
 
@@ -124,7 +125,7 @@ pub(crate) fn conformance(root: &Path, options: &ConformanceOptions) -> Result<(
         steps.push(go_suites::storage(&go, &servers, "etcd3"));
         steps.push(go_suites::storage(&go, &servers, "cacher"));
         steps.push(go_suites::api_server(&go, &servers));
-        steps.push(go_suites::manifest(&go));
+        steps.push(runbooks::chart(&go, &binary));
         steps.push(clients::node(root, &servers));
         steps.push(clients::java(root, &servers));
         steps.push(patroni::step(root, &servers));

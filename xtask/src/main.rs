@@ -6,6 +6,7 @@ mod browser_tests;
 mod bugs;
 mod certificate;
 mod chaos;
+mod chart;
 mod ci;
 mod cluster;
 mod conditions;
@@ -23,8 +24,10 @@ mod processes;
 mod release;
 mod repeat;
 mod run;
+mod scripts;
 mod seed_demo;
 mod site;
+mod vm;
 
 use std::path::PathBuf;
 
@@ -97,15 +100,19 @@ enum Job {
     /// Build the Debian package, install it into a directory, and start the server as its unit does
     Packages {
         /// Package this program instead of building one
-        #[arg(long, value_name = "FILE")]
+        #[arg(long, alias = "kvraft", value_name = "FILE")]
         binary: Option<PathBuf>,
     },
     /// Build the tarball, the Debian package and their checksums in target/release-files
-    Release {
-        /// Package this program instead of building one
-        #[arg(long, value_name = "FILE")]
-        binary: Option<PathBuf>,
-    },
+    Release(release::ReleaseOptions),
+    /// Add the chart and the checksums to the packages of all architectures
+    AssembleRelease,
+    /// Generate packaging/kubernetes.yml from the Helm chart
+    Manifest,
+    /// Lint the workflows with actionlint, and the shell scripts with shellcheck
+    LintScripts,
+    /// Run the packages and the guides in an emulated Debian guest, with systemd and Docker
+    CheckVm(vm::VmOptions),
     /// Package the crates as for crates.io, and run a program that is built from those packages
     CheckCrates,
     /// Type-check the program for macOS
@@ -162,10 +169,11 @@ fn main() -> Result<()> {
             let build = || run::build_debug(&root);
             packages::packages(&root, &binary.map_or_else(build, Ok)?)
         }
-        Job::Release { binary } => {
-            let build = || run::build_kvraft(&root, "release");
-            release::release(&root, &binary.map_or_else(build, Ok)?)
-        }
+        Job::Release(options) => release::release(&root, &options),
+        Job::AssembleRelease => release::assemble_release(&root),
+        Job::Manifest => chart::write_manifest(&root),
+        Job::LintScripts => scripts::lint_scripts(&root),
+        Job::CheckVm(options) => vm::check_vm(&root, &options),
         Job::CheckCrates => release::check_crates(&root),
         Job::CheckMacos => platforms::check_macos(&root),
         Job::CheckArm { binary } => {

@@ -37,6 +37,9 @@ pub(crate) fn nightly(root: &Path, seed: Option<u64>) -> Result<()> {
             let (names, suites) = (Vec::new(), Vec::new());
             repeat(root, &RepeatOptions { names, suites, rounds: ROUND_COUNT })
         }),
+        Step::new("backups in a real object store", || {
+            run(cargo(root).args(["test", "--workspace", "--test", "bucket"]))
+        }),
         Step::new("simulation of new seeds", || {
             let seeds = format!("{first}..{}", first + SEED_COUNT);
             run(Command::new(&kvraft).args(["sim", "--seeds", &seeds]))

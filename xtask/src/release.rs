@@ -1,51 +1,159 @@
 //! Builds the files of a release, and checks the packages for crates.io. Nothing is published.
 
+use std::env::consts::{ARCH, OS};
 use std::fs;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Result, ensure};
 
+use crate::chart::package_chart;
 use crate::cluster::Cluster;
-use crate::run::{cargo, output, run, target_folder};
+use crate::run::{build_kvraft, cargo, empty_folder, need, output, run, target_folder};
 
-/// Writes the tarball, the Debian package and their checksums to `target/release-files`.
-pub(crate) fn release(root: &Path, kvraft: &Path) -> Result<()> {
-    let version = env!("CARGO_PKG_VERSION");
-    let built = output(Command::new(kvraft).arg("--version"))?;
-    ensure!(
-        built.trim() == format!("kvraft {version}"),
-        "{} is not version {version}",
-        built.trim()
-    );
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+const FOLDER: &str = "release-files";
+const CHECKSUMS: &str = "SHA256SUMS";
+
+/// The released architectures, as Rust and Debian name them.
+const ARCHITECTURES: [(&str, &str); 2] = [("x86_64", "amd64"), ("aarch64", "arm64")];
+
+#[derive(clap::Args)]
+pub(crate) struct ReleaseOptions {
+    /// Package this program instead of building one
+    #[arg(long, alias = "binary", value_name = "FILE")]
+    kvraft: Option<PathBuf>,
+    /// Also build the image with Docker. The other packages then contain the image's program
+    #[arg(long)]
+    image: bool,
+    /// Also package the Helm chart
+    #[arg(long)]
+    chart: bool,
+    /// Fail unless this tag names the version, and the checkout is at that tag and unmodified
+    #[arg(long)]
+    tag: Option<String>,
+}
+
+/// Writes this machine's packages and their checksums to `target/release-files`.
+pub(crate) fn release(root: &Path, options: &ReleaseOptions) -> Result<()> {
+    if let Some(tag) = &options.tag {
+        check_tag(root, tag)?;
+    }
     let changelog = fs::read_to_string(root.join("CHANGELOG.md"))?;
-    ensure!(
-        changelog.contains(&format!("\n## {version} (")),
-        "CHANGELOG.md has no entry for {version}"
-    );
+    let heading = format!("\n## {VERSION} (");
+    ensure!(changelog.contains(&heading), "CHANGELOG.md has no entry for {VERSION}");
 
-    let folder = empty_folder(root, "release-files")?;
-    let name = format!("kvraft-{version}-{}-{}", std::env::consts::OS, std::env::consts::ARCH);
-    let tree = tempfile::tempdir()?;
+    let folder = target_folder(root)?.join(FOLDER);
+    empty_folder(&folder)?;
+    if options.chart {
+        package_chart(root, &folder)?;
+    }
+    let scratch = tempfile::tempdir()?;
+    let kvraft = match &options.kvraft {
+        given if options.image => build_image(root, given.as_deref(), scratch.path(), &folder)?,
+        Some(given) => std::path::absolute(given)?,
+        None => build_kvraft(root, "release")?,
+    };
+    let built = output(Command::new(&kvraft).arg("--version"))?;
+    let version = built.split_whitespace().nth(1);
+    ensure!(version == Some(VERSION), "{} is not version {VERSION}", built.trim());
+
+    check_tarball(&build_tarball(root, &kvraft, &folder)?)?;
+    run(Command::new(root.join("packaging/debian/build")).arg(&kvraft).arg(&folder))?;
+    write_checksums(&folder)
+}
+
+/// Checks that `target/release-files` has the packages of all architectures, and adds the chart
+/// and the checksums.
+pub(crate) fn assemble_release(root: &Path) -> Result<()> {
+    let folder = target_folder(root)?.join(FOLDER);
+    for (rust, debian) in ARCHITECTURES {
+        let tarball = format!("{}.tar.gz", tree_name("linux", rust));
+        for name in [tarball, image_name(rust), format!("kvraft_{VERSION}_{debian}.deb")] {
+            ensure!(
+                folder.join(&name).is_file(),
+                "{} lacks {name}: build it on {rust} with `cargo xtask release --image`",
+                folder.display()
+            );
+        }
+    }
+    package_chart(root, &folder)?;
+    write_checksums(&folder)
+}
+
+fn tree_name(system: &str, architecture: &str) -> String {
+    format!("kvraft-{VERSION}-{system}-{architecture}")
+}
+
+fn image_name(architecture: &str) -> String {
+    format!("kvraft-image-{VERSION}-{architecture}.tar.gz")
+}
+
+fn check_tag(root: &Path, tag: &str) -> Result<()> {
+    ensure!(tag == format!("v{VERSION}"), "the tag is {tag}, but Cargo.toml requires v{VERSION}");
+    let git = |arguments: &[&str]| output(Command::new("git").args(arguments).current_dir(root));
+    let tags = git(&["tag", "--points-at", "HEAD"])?;
+    ensure!(tags.lines().any(|line| line == tag), "the checkout is not at the tag {tag}");
+    let changes = git(&["status", "--porcelain"])?;
+    ensure!(changes.is_empty(), "the checkout has uncommitted changes:\n{changes}");
+    Ok(())
+}
+
+/// Writes the image's archive to `folder`. Returns a copy of its program in `scratch`.
+fn build_image(
+    root: &Path,
+    kvraft: Option<&Path>,
+    scratch: &Path,
+    folder: &Path,
+) -> Result<PathBuf> {
+    need("docker", "docker.io")?;
+    let image = format!("kvraft:{VERSION}");
+    run(Command::new(root.join("packaging/build-image")).arg(&image).args(kvraft))?;
+    let archive = folder.join(image_name(ARCH)).with_extension("");
+    run(Command::new("docker").args(["save", &image, "--output"]).arg(&archive))?;
+    run(Command::new("gzip").arg("--no-name").arg(archive))?;
+
+    let program = scratch.join("kvraft");
+    let file = fs::File::options().write(true).create_new(true).mode(0o755).open(&program)?;
+    let print = ["run", "--rm", "--log-driver=none", &image, "cat", "/usr/local/bin/kvraft"];
+    run(Command::new("docker").args(print).stdout(file))?;
+    Ok(program)
+}
+
+fn build_tarball(root: &Path, kvraft: &Path, folder: &Path) -> Result<PathBuf> {
+    let (name, tree) = (tree_name(OS, ARCH), tempfile::tempdir()?);
     run(Command::new(root.join("packaging/install")).arg(kvraft).arg(tree.path().join(&name)))?;
+    let tarball = folder.join(format!("{name}.tar.gz"));
     let mut tar = Command::new("tar");
     tar.args(["--owner=0", "--group=0", "--sort=name", "-czf"]);
-    run(tar.arg(folder.join(format!("{name}.tar.gz"))).arg("-C").arg(tree.path()).arg(&name))?;
-    run(Command::new(root.join("packaging/debian/build")).arg(kvraft).arg(&folder))?;
+    run(tar.arg(&tarball).arg("-C").arg(tree.path()).arg(&name))?;
+    Ok(tarball)
+}
 
-    let files = fs::read_dir(&folder)?.map(|file| Ok(file?.file_name()));
+/// Unpacks the tarball outside the checkout, and runs its program.
+fn check_tarball(tarball: &Path) -> Result<()> {
+    let prefix = tempfile::tempdir()?;
+    let mut tar = Command::new("tar");
+    run(tar.args(["--strip-components=1", "-xzf"]).arg(tarball).current_dir(prefix.path()))?;
+    check_program(&prefix.path().join("bin/kvraft"), prefix.path())
+}
+
+fn write_checksums(folder: &Path) -> Result<()> {
+    let files = fs::read_dir(folder)?.map(|file| Ok(file?.file_name()));
     let mut files = files.collect::<Result<Vec<_>>>()?;
+    files.retain(|name| name != CHECKSUMS);
     files.sort();
-    let sums = output(Command::new("sha256sum").current_dir(&folder).args(files))?;
-    fs::write(folder.join("SHA256SUMS"), &sums)?;
-    println!("{sums}wrote these files and SHA256SUMS to {}", folder.display());
+    let sums = output(Command::new("sha256sum").current_dir(folder).args(files))?;
+    fs::write(folder.join(CHECKSUMS), &sums)?;
+    println!("{sums}wrote these files and {CHECKSUMS} to {}", folder.display());
     Ok(())
 }
 
 /// Packages the crates, builds the program from those packages alone, runs a cluster with it, and
 /// makes it write a viewer page.
 pub(crate) fn check_crates(root: &Path) -> Result<()> {
-    let (target, version) = (target_folder(root)?, env!("CARGO_PKG_VERSION"));
+    let target = target_folder(root)?;
     // Skip cargo's verification, which would build each crate separately. The build below covers
     // all of them at once.
     run(cargo(root).args(["package", "--workspace", "--no-verify", "--allow-dirty"]))?;
@@ -53,10 +161,10 @@ pub(crate) fn check_crates(root: &Path) -> Result<()> {
     // own package.
     let folder = tempfile::tempdir()?;
     let metadata = cargo_metadata::MetadataCommand::new().current_dir(root).no_deps().exec()?;
-    let mut build = cargo(&folder.path().join(format!("kvraft-{version}")));
+    let mut build = cargo(&folder.path().join(format!("kvraft-{VERSION}")));
     build.args(["build", "--target-dir"]).arg(target.join("crates"));
     for package in metadata.packages.iter().filter(|package| package.publish.is_none()) {
-        let name = format!("{}-{version}", package.name);
+        let name = format!("{}-{VERSION}", package.name);
         let archive = target.join(format!("package/{name}.crate"));
         output(Command::new("tar").arg("-xmzf").arg(archive).current_dir(folder.path()))?;
         if package.name != "kvraft" {
@@ -64,24 +172,21 @@ pub(crate) fn check_crates(root: &Path) -> Result<()> {
         }
     }
     run(&mut build)?;
+    check_program(&target.join("crates/debug/kvraft"), folder.path())
+}
 
-    let kvraft = target.join("crates/debug/kvraft");
-    let mut cluster = Cluster::start(&kvraft, folder.path(), 0, &[])?;
+/// Runs a cluster and a simulation in `folder`.
+fn check_program(kvraft: &Path, folder: &Path) -> Result<()> {
+    let mut cluster = Cluster::start(kvraft, folder, 0, &[])?;
     cluster.kvraft(&["put", "color", "blue"])?;
     ensure!(cluster.kvraft(&["get", "color"])?.contains("blue"), "the cluster lost a put");
     cluster.stop()?;
-    let page = folder.path().join("run.html");
-    run(Command::new(&kvraft).args(["sim", "--seed", "1", "--html"]).arg(&page))?;
+    let page = folder.join("run.html");
+    run(Command::new(kvraft)
+        .current_dir(folder)
+        .args(["sim", "--seed", "1", "--html"])
+        .arg(&page))?;
     let module = r#""viewer/main.js":"data:text/javascript;base64,"#;
     ensure!(fs::read_to_string(&page)?.contains(module), "the page lacks the viewer's code");
     Ok(())
-}
-
-fn empty_folder(root: &Path, name: &str) -> Result<PathBuf> {
-    let folder = target_folder(root)?.join(name);
-    if folder.exists() {
-        fs::remove_dir_all(&folder)?;
-    }
-    fs::create_dir_all(&folder)?;
-    Ok(folder)
 }

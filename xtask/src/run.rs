@@ -119,6 +119,14 @@ pub(crate) fn target_folder(root: &Path) -> Result<PathBuf> {
     Ok(metadata.target_directory.into())
 }
 
+/// Creates a folder, or deletes its contents.
+pub(crate) fn empty_folder(folder: &Path) -> Result<()> {
+    if folder.exists() {
+        std::fs::remove_dir_all(folder)?;
+    }
+    Ok(std::fs::create_dir_all(folder)?)
+}
+
 /// Builds `kvraft` with a profile and returns its path.
 pub(crate) fn build_kvraft(root: &Path, profile: &str) -> Result<PathBuf> {
     run(cargo(root).args(["build", "--locked", "--package", "kvraft", "--profile", profile]))?;

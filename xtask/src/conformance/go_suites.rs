@@ -64,15 +64,6 @@ pub(crate) fn api_server<'a>(go: &'a Go, servers: &'a [PathBuf]) -> Step<'a> {
     })
 }
 
-/// Checks that Kubernetes recognizes every field of `packaging/kubernetes.yml`.
-pub(crate) fn manifest(go: &Go) -> Step<'_> {
-    Step::new("the manifest for Kubernetes", || {
-        let score = score(&mut go.tests("./manifest")?.command(&[]), &go.log("manifest"))?;
-        ensure!(score.failed.is_empty(), "Kubernetes rejects the manifest");
-        Ok(())
-    })
-}
-
 /// Runs a suite against each server. Only failures with the last one, kvraft, are errors.
 pub(super) fn run_on_each(
     go: &Go,

@@ -23,13 +23,16 @@ const QUICK_TESTS: [&str; 7] = [
 /// The tests that need the programs of Kubernetes on `PATH`.
 const KUBERNETES_TEST: &str = "^TestKubernetes";
 
+/// The tests that also need `helm` and `weed`.
+const CHART_TEST: &str = "^TestChart";
+
 /// Backups, restores, recoveries and the replacement of etcd's program.
 pub(crate) fn step<'a>(go: &'a Go, kvraft: &'a Path, is_quick: bool) -> Step<'a> {
     Step::new("runbooks, compared with etcd", move || {
         let selection = if is_quick {
             format!("-test.run=^({})$", QUICK_TESTS.join("|"))
         } else {
-            format!("-test.skip={KUBERNETES_TEST}|{}", histories::TEST)
+            format!("-test.skip={KUBERNETES_TEST}|{CHART_TEST}|{}", histories::TEST)
         };
         run_tests(go, kvraft, "runbooks", &selection).map(drop)
     })
@@ -44,6 +47,13 @@ pub(crate) fn kubernetes<'a>(go: &'a Go, kvraft: &'a Path) -> Step<'a> {
             println!("{}", line.trim());
         }
         Ok(())
+    })
+}
+
+/// Installs the Helm chart and the generated manifest through a real API server.
+pub(crate) fn chart<'a>(go: &'a Go, kvraft: &'a Path) -> Step<'a> {
+    Step::new("the Helm chart and the manifest for Kubernetes", || {
+        run_tests(go, kvraft, "chart", &format!("-test.run={CHART_TEST}")).map(drop)
     })
 }
 

@@ -49,6 +49,10 @@ pub(super) fn steps<'a>(
     RELEASES.map(step).into()
 }
 
+pub(crate) fn build_last_release(root: &Path) -> Result<PathBuf> {
+    build_release(root, RELEASES[RELEASES.len() - 1])
+}
+
 /// Builds a release in a target folder of its own. In a shared one, cargo would reuse a newer
 /// build, because the sources of an earlier commit have older timestamps.
 fn build_release(root: &Path, commit: &str) -> Result<PathBuf> {
