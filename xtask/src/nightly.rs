@@ -38,7 +38,9 @@ pub(crate) fn nightly(root: &Path, seed: Option<u64>) -> Result<()> {
             repeat(root, &RepeatOptions { names, suites, rounds: ROUND_COUNT })
         }),
         Step::new("backups in a real object store", || {
-            run(cargo(root).args(["test", "--workspace", "--test", "bucket"]))
+            let mut test = cargo(root);
+            test.args(["test", "--workspace", "--test", "bucket"]);
+            run(test.env("PROPTEST_RNG_SEED", seed.to_string()))
         }),
         Step::new("simulation of new seeds", || {
             let seeds = format!("{first}..{}", first + SEED_COUNT);
