@@ -2,13 +2,15 @@
 
 use std::{fs, path::Path, sync::Arc};
 
-use kvraft_proto::etcdserverpb::kv_client::KvClient;
+use kvraft_proto::etcdserverpb::{
+    DefragmentRequest, kv_client::KvClient, maintenance_client::MaintenanceClient,
+};
 use kvraft_replica::Fatal;
 use kvraft_server::{FLIGHT_DIRECTORY, Server, flight_files};
 
 use crate::{
-    apply, bounded_test, channel, http_get, put_request, range_request, run, single_config, soon,
-    start_single, until,
+    apply, bounded_test, channel, cluster_configs, http_get, put_request, range_request, run,
+    run_all, single_config, soon, start_single, stop_all, until,
 };
 
 #[apply(bounded_test)]
@@ -54,5 +56,30 @@ async fn damage_found_at_a_start_is_counted() {
     let page = http_get(config.listen_client, "/metrics").await;
     assert!(page.contains("kvraft_damage_found_total{part=\"table\"} 1"), "{page}");
     assert_eq!(soon(async || kv.range(range_request("k")).await.ok()).await.get_ref().count, 1);
+    server.stop().await;
+}
+
+/// The table holds the users, so an empty one would make authentication look disabled.
+#[apply(bounded_test)]
+async fn server_without_its_table_permits_no_administration() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut configs = cluster_configs(directory.path(), 2);
+    let limits = &mut configs[0].limits;
+    (limits.retained_entries, limits.journal_segment_size, limits.checkpoint_size) =
+        (0, 4 << 10, 4 << 10);
+    let (servers, config) = (run_all(&configs).await, &configs[0]);
+    let segments = fs::read_dir(config.data_dir.join("journal")).unwrap();
+    let first = segments.map(|entry| entry.unwrap().path()).min().unwrap();
+    let (mut kv, mut put_count) = (KvClient::new(channel(config)), 0);
+    until(async || {
+        put_count += u32::from(kv.put(put_request("k", vec![7; 5_000])).await.is_ok());
+        put_count > 10 && !first.exists()
+    })
+    .await;
+    stop_all(servers).await;
+    fs::remove_file(config.data_dir.join("table")).unwrap();
+    let server = run(config).await;
+    let refused = MaintenanceClient::new(channel(config)).defragment(DefragmentRequest {}).await;
+    assert!(refused.unwrap_err().message().contains("has lost its state"));
     server.stop().await;
 }

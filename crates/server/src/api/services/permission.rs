@@ -179,6 +179,10 @@ impl Service {
     pub(crate) async fn permit(&self, action: Action) -> Result<(), Status> {
         match self.auth_status().enabled {
             true => self.query(Query::CheckAccess(action), false).await.map(drop),
+            // Without its table, the server cannot know whether authentication is enabled.
+            false if !matches!(action, Action::Any) && self.published().raft.state_missing => {
+                Err(errors::failed(kvraft_replica::Failure::StateMissing))
+            }
             false => Ok(()),
         }
     }
