@@ -76,7 +76,7 @@ fn build_index(
     let Some(mut indexer) = Indexer::for_restored(&reader, IndexOptions::default())? else {
         return Ok(());
     };
-    let room_bytes = &|| disk.free_bytes().unwrap_or(u64::MAX);
+    let room_bytes = &|_| disk.free_bytes().unwrap_or(u64::MAX);
     let (now, checkpointed) = (Instant::ZERO, Index::ZERO);
     let context = IndexContext {
         now,

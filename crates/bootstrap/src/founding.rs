@@ -89,7 +89,8 @@ impl Running {
     /// Serves until `shutdown` completes, and then stops cleanly. If this server is an initial
     /// member and discovers that its cluster already runs with different ids, it adopts those ids
     /// and restarts once. With `auto-rejoin`, it restarts as a new member if its data turns out to
-    /// be lost or replaced, and returns if an operator has removed it. Fails if a restart fails.
+    /// be lost or replaced, and returns if an operator has removed it. It also restarts after
+    /// discarding its table on a full disk. Fails if a restart fails.
     pub async fn run_until(self, shutdown: impl Future<Output = ()>) -> Result<(), Error> {
         let Self { mut server, mut config, mut starter } = self;
         let mut shutdown = pin!(shutdown);

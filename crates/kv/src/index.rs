@@ -24,6 +24,7 @@ mod load;
 mod memtable;
 pub(crate) mod removed;
 pub(crate) mod runs;
+pub(crate) mod tombstones;
 mod walk;
 
 use std::{collections::VecDeque, ops::Bound};
@@ -205,7 +206,7 @@ impl Index {
         self.added_digest = self.added_digest.wrapping_add(recorded.change.digest());
         if recorded.delta != 0 {
             self.count_log.push(key, recorded.change.rev.main, recorded.delta);
-            self.key_sizes.on_change(key, recorded.delta);
+            self.key_sizes.on_change(key, recorded.change.rev.main, recorded.delta);
         }
         Ok(())
     }
@@ -220,7 +221,7 @@ impl Index {
             let change = tombstone(key);
             self.added_digest = self.added_digest.wrapping_add(change.digest());
             self.count_log.push(key, change.rev.main, -1);
-            self.key_sizes.on_change(key, -1);
+            self.key_sizes.on_change(key, change.rev.main, -1);
             change
         });
     }

@@ -60,8 +60,9 @@ pub use api::{
 };
 pub use index::{
     IndexOptions, IndexRequest, IndexUpdate,
-    indexer::{IndexContext, IndexStatus, IndexStep, Indexer},
+    indexer::{IndexContext, IndexStatus, IndexStep, IndexWork, Indexer},
     removed::{CompactedRecords, RemovalQueue},
+    tombstones::RetainedTombstones,
 };
 pub use machine::{
     applying::Progress,

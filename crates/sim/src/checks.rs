@@ -10,6 +10,7 @@ mod configurations;
 mod contents;
 mod copies;
 mod crash_trials;
+mod discards;
 mod durability;
 mod elections;
 pub(crate) mod exemptions;
@@ -49,8 +50,13 @@ pub(crate) use resources::Reclaimed;
 pub(crate) use space::may_exceed_quota;
 
 /// The names of the checks' own coverage counters.
-pub(crate) const COUNTERS: &[&[&str]] =
-    &[responses::COUNTERS, watches::COUNTERS, states::COUNTERS, resources::COUNTERS];
+pub(crate) const COUNTERS: &[&[&str]] = &[
+    responses::COUNTERS,
+    watches::COUNTERS,
+    states::COUNTERS,
+    resources::COUNTERS,
+    discards::COUNTERS,
+];
 
 /// Creates the checks of a run. If several fail on one notice, the first is reported.
 pub(crate) fn all(world: &World) -> Vec<Box<dyn Observer>> {
@@ -77,6 +83,7 @@ pub(crate) fn all(world: &World) -> Vec<Box<dyn Observer>> {
         always(integrity::Integrity::default()),
         always(queues::Queues::default()),
         always(space::SpaceRejections::default()),
+        always(discards::Discards::default()),
         always(resources::Resources::default()),
         always(syncing::Syncing::default()),
         always(progress::Progress),

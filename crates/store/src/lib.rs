@@ -68,7 +68,7 @@ pub use recovery::{
 };
 pub use space::{
     probe::ProbedDisk,
-    reserve::{ReservedDisk, SpaceMonitor, make_room},
+    reserve::{ReservedDisk, SpaceMonitor, make_room, remove_damaged_table, reserved_bytes},
 };
 pub use table::{
     BlockFindings, BlockScan, CleaningGoal, DamagedRecord, Export, Import, Loss, Rewrite,

@@ -29,7 +29,7 @@ pub struct IndexOptions {
     pub memtable_size_bytes_max: u64,
     /// The size of a run's blocks.
     pub block_size_bytes: usize,
-    /// The bytes of blocks that are written or deleted in one commit.
+    /// The least bytes of blocks that are written or deleted in one commit.
     pub commit_size_bytes: usize,
     /// The size of the block cache.
     pub cache_size_bytes: usize,
@@ -158,6 +158,7 @@ impl Index {
     pub(crate) fn request_work(&mut self, meta: &Meta, pins: &mut PinSource) {
         let (at, revision, compacted) = (meta.applied.index, meta.revision, meta.compacted);
         self.count_log.drop_upto(compacted);
+        self.release_reclaimed(compacted);
         let is_full = self.active.is_full(&self.options, 1);
         let Some(disk) = &mut self.disk else {
             if is_full && meta.cluster_version >= VERSION_STORAGE && !self.is_disk_requested {

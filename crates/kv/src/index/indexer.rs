@@ -110,6 +110,17 @@ enum Task {
     Merge,
 }
 
+/// The indexer's uses of disk space.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IndexWork {
+    /// A flush that no compaction waits for.
+    Flush,
+    /// A merge that drops the dead entries.
+    Reclaim,
+    /// Any other merge, or moving the index to the disk.
+    Optional,
+}
+
 /// The state of the table, which decides what an [`Indexer`] may do.
 #[derive(Clone, Copy)]
 pub struct IndexContext<'a> {
@@ -119,8 +130,8 @@ pub struct IndexContext<'a> {
     pub checkpointed: Index,
     /// Whether compacted records are waiting to be removed.
     pub is_removing: bool,
-    /// Returns the disk space that optional work may use, in bytes.
-    pub room_bytes: &'a dyn Fn() -> u64,
+    /// Returns the disk space that this work may use, in bytes.
+    pub room_bytes: &'a dyn Fn(IndexWork) -> u64,
     /// The size from which dead entries are dropped even if they are a small part of the index.
     pub dead_bytes_max: u64,
 }
@@ -265,12 +276,13 @@ impl Indexer {
             // If the disk has no spare space, flush only when a compaction is pending: its purge
             // needs the flush, and frees more space than the flush uses.
             self.flushes.front().is_some_and(|(at, _)| *at <= context.checkpointed)
-                && (!self.compactions.is_empty() || (context.room_bytes)() > 0)
+                && (!self.compactions.is_empty() || (context.room_bytes)(IndexWork::Flush) > 0)
         };
         match self.stage {
             Stage::Idle => return None,
             Stage::Requested { size_bytes } => {
-                return (size_bytes <= (context.room_bytes)()).then_some(Task::Permit);
+                return (size_bytes <= (context.room_bytes)(IndexWork::Optional))
+                    .then_some(Task::Permit);
             }
             Stage::Permitted => {
                 return (!context.is_removing && is_flush_due()).then_some(Task::Create);
@@ -329,7 +341,7 @@ impl Indexer {
             }
             Task::Flush => self.step_flush(records, budget, &mut step)?,
             Task::Purge => self.step_purge(records, context, budget, &mut step)?,
-            Task::Delete => self.step_delete(records, &mut step)?,
+            Task::Delete => self.step_delete(records, size_bytes, &mut step)?,
             Task::Merge => self.step_merge(records, context, budget, &mut step)?,
         }
         Ok(step)
@@ -382,8 +394,15 @@ impl Indexer {
         self.obsolete.iter().position(|id| !is_read(id))
     }
 
-    fn step_delete(&mut self, records: &dyn Records, step: &mut IndexStep) -> Result<(), Damage> {
-        let mut left = self.options.commit_size_bytes.saturating_mul(self.backlog());
+    fn step_delete(
+        &mut self,
+        records: &dyn Records,
+        size_bytes: usize,
+        step: &mut IndexStep,
+    ) -> Result<(), Damage> {
+        // A step deletes as much as a step writes. Otherwise space would return slower than it goes.
+        let mut left =
+            size_bytes.max(self.options.commit_size_bytes).saturating_mul(self.backlog());
         while left > 0
             && let Some(at) = self.deletable()
         {

@@ -14,16 +14,36 @@ use crate::types::{
     work_budget::WorkBudget,
 };
 
+/// The space for reclaiming the keys that one revision has deleted.
+#[derive(Clone, Copy, Debug, Default)]
+struct Deletion {
+    revision: i64,
+    reclaim_bytes: u64,
+}
+
 #[derive(Clone, Debug)]
 pub(crate) struct KeySizes {
     /// The key at which measuring continues, or `None` once all keys are measured.
     next: Option<Vec<u8>>,
     pub(crate) size_bytes: u64,
+    /// The sum of [`disk_cost::reclaiming`] over the same keys.
+    reclaim_bytes: u64,
+    /// A compaction keeps the tombstones of its own revision, so the merge after it must copy the
+    /// entries of one deletion. These are the candidates that are not reclaimed yet.
+    newest_deletion: Deletion,
+    largest_deletion: Deletion,
 }
 
 impl Default for KeySizes {
     fn default() -> Self {
-        Self { next: Some(Vec::new()), size_bytes: 0 }
+        let (newest_deletion, largest_deletion) = Default::default();
+        Self {
+            next: Some(Vec::new()),
+            size_bytes: 0,
+            reclaim_bytes: 0,
+            newest_deletion,
+            largest_deletion,
+        }
     }
 }
 
@@ -32,12 +52,33 @@ impl KeySizes {
         self.next.is_none()
     }
 
-    /// Records that a key was created (`delta` is 1) or deleted (-1).
-    pub(super) fn on_change(&mut self, key: &[u8], delta: i8) {
+    /// The space for the merge and the rewrite that follow a compaction.
+    pub(crate) fn reclaim_bytes(&self) -> u64 {
+        self.reclaim_bytes + self.largest_deletion.reclaim_bytes
+    }
+
+    /// Records that a key was created (`delta` is 1) or deleted (-1) at `revision`.
+    pub(super) fn on_change(&mut self, key: &[u8], revision: i64, delta: i8) {
         if self.next.as_deref().is_none_or(|next| key < next) {
-            let change = i64::from(delta) * (key.len() as u64).cast_signed();
-            self.size_bytes = self.size_bytes.saturating_add_signed(change);
+            self.add(key, delta);
         }
+        if delta < 0 {
+            let newest = &mut self.newest_deletion;
+            if newest.revision != revision {
+                *newest = Deletion { revision, reclaim_bytes: 0 };
+            }
+            newest.reclaim_bytes += disk_cost::reclaiming(key);
+            if newest.reclaim_bytes >= self.largest_deletion.reclaim_bytes {
+                self.largest_deletion = *newest;
+            }
+        }
+    }
+
+    fn add(&mut self, key: &[u8], delta: i8) {
+        let add =
+            |sum: u64, size: u64| sum.saturating_add_signed(i64::from(delta) * size.cast_signed());
+        self.size_bytes = add(self.size_bytes, key.len() as u64);
+        self.reclaim_bytes = add(self.reclaim_bytes, disk_cost::reclaiming(key));
     }
 }
 
@@ -49,12 +90,12 @@ impl Index {
         budget: &mut WorkBudget,
     ) -> Result<(), Damage> {
         let Some(from) = &self.key_sizes.next else { return Ok(()) };
-        let mut sizes = KeySizes { next: None, size_bytes: self.key_sizes.size_bytes };
+        let mut sizes = KeySizes { next: None, ..self.key_sizes };
         // Include the changes of a partially applied entry, as `on_change` does.
         let mut walk = self.walk(records, (Span::new(b"\0", b"\0"), from), i64::MAX, budget)?;
         while let Some((key, found)) = walk.next_key()? {
             budget.spend_entry(key.len());
-            sizes.size_bytes += found.map_or(0, |_| key.len() as u64);
+            sizes.add(key, found.is_some().into());
             if budget.is_spent() {
                 sizes.next = Some(successor(key));
                 break;
@@ -62,6 +103,20 @@ impl Index {
         }
         self.key_sizes = sizes;
         Ok(())
+    }
+
+    /// Releases the space for a deletion whose entries no merge has to copy any more.
+    pub(super) fn release_reclaimed(&mut self, compacted: i64) {
+        let KeySizes { newest_deletion, largest_deletion, .. } = self.key_sizes;
+        if largest_deletion.reclaim_bytes == 0 || largest_deletion.revision > compacted {
+            return;
+        }
+        let is_merged =
+            self.manifest().is_none_or(|it| it.purged == compacted && it.dead_count() == 0);
+        let is_pending =
+            |it: &Deletion| it.revision > compacted || (it.revision == compacted && !is_merged);
+        self.key_sizes.largest_deletion =
+            [largest_deletion, newest_deletion].into_iter().find(is_pending).unwrap_or_default();
     }
 
     /// The disk space that the memtables will take as runs. An index in memory takes none, because

@@ -18,8 +18,8 @@ use super::{
 };
 use crate::{
     Answer, ChangesRequest, Command, Cursor, Feed, IndexContext, IndexOptions, IndexUpdate,
-    Indexer, Kv, Origin, Prefetch, Progress, Query, RangeRequest, ReadCursor, RemovalQueue,
-    Request, SpanSet, VERSION_LIMITS, VERSION_STORAGE, Versions, WorkBudget,
+    IndexWork, Indexer, Kv, Origin, Prefetch, Progress, Query, RangeRequest, ReadCursor,
+    RemovalQueue, Request, SpanSet, VERSION_LIMITS, VERSION_STORAGE, Versions, WorkBudget,
 };
 
 /// A state machine with its table and indexer, and the oracle.
@@ -34,6 +34,8 @@ struct Pair {
     /// The updates that have not reached the state machine.
     updates: VecDeque<IndexUpdate>,
     room_bytes: u64,
+    /// The size of the index from which only reclaiming has room.
+    optional_capacity_bytes: u64,
     dead_bytes_max: u64,
     /// The size of all rows that merges have written.
     merged_bytes: u64,
@@ -54,6 +56,7 @@ impl Pair {
             checkpointed: Index::ZERO,
             updates: VecDeque::new(),
             room_bytes: u64::MAX,
+            optional_capacity_bytes: u64::MAX,
             dead_bytes_max: u64::MAX,
             merged_bytes: 0,
         };
@@ -132,7 +135,12 @@ impl Pair {
         self.forward();
         let Self { room_bytes, dead_bytes_max, .. } = *self;
         let context = context(self.checkpointed, !self.removing.is_empty());
-        let context = IndexContext { room_bytes: &|| room_bytes, dead_bytes_max, ..context };
+        let left_bytes =
+            self.optional_capacity_bytes.saturating_sub(self.indexer.status().size_bytes);
+        let room_bytes = &|work| {
+            if work == IndexWork::Reclaim { room_bytes } else { room_bytes.min(left_bytes) }
+        };
+        let context = IndexContext { room_bytes, dead_bytes_max, ..context };
         if !self.indexer.has_work(context) {
             let key = self.removing.next_key(Instant::ZERO, self.checkpointed);
             return key.map(|key| self.memory.0.remove(&(TableId::Records, key))).is_some();
@@ -195,7 +203,7 @@ impl Pair {
 
 fn context(checkpointed: Index, is_removing: bool) -> IndexContext<'static> {
     let (now, dead_bytes_max) = (Instant::ZERO, u64::MAX);
-    IndexContext { now, checkpointed, is_removing, room_bytes: &|| u64::MAX, dead_bytes_max }
+    IndexContext { now, checkpointed, is_removing, room_bytes: &|_| u64::MAX, dead_bytes_max }
 }
 
 #[derive(Clone, Debug)]

@@ -1,43 +1,171 @@
-//! Divides a server's free disk space among its uses.
+//! Divides a server's free disk space among its uses. No other module compares free space with the
+//! disk reserve.
+//!
+//! Each [`Purpose`] has a *floor*: the space that it must leave free for the purposes before it.
+//! The journal comes before all of them, and writes what the server has accepted without asking.
+//!
+//! Invariants:
+//! - `a <= b` implies `floor(a) <= floor(b)`, so work that frees space stops after work that uses
+//!   it;
+//! - the floor of a put covers deleting every key, and reclaiming the space afterwards.
 
+use kvraft_kv::DiskDemand;
 use kvraft_store::Space;
+use serde::{Deserialize, Serialize};
 
-/// A use of disk space.
-#[derive(Clone, Copy, Debug)]
+/// Keeps a very large reserve from stopping checkpoints, and with them backups.
+const MARGIN_BYTES_MAX: u64 = 64 << 20;
+
+/// The uses of disk space, most important first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Purpose {
+    /// Writing applied changes to the table, which lets the journal release their entries.
     Checkpoint,
-    Cleaning,
+    /// Accepting any entry from the leader, such as a compaction.
+    Entry,
+    /// Cleaning a segment, dropping dead index entries, or shrinking the table's file.
+    Reclaim,
+    /// Deleting keys, and flushing the index.
+    Deletion,
+    /// Receiving a snapshot. It may use the space for deleting the keys that it replaces.
     Snapshot,
+    /// Accepting a put although the disk is low, because the quorum does not need this server.
+    ReplicatedPut,
+    /// Accepting a put, and the index merges that keep up with puts.
     Put,
-    Rewrite(Space),
+    /// Migrations, rewrites that free little, and data that only speeds up catching up.
     Optional,
 }
 
-#[derive(Clone, Copy, Debug)]
+/// The settings and measurements from which the space for each [`Purpose`] follows.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct SpaceBudget {
+    /// The setting `disk-reserve`.
     pub(crate) reserve_bytes: u64,
-    pub(crate) deletion_bytes: u64,
+    /// The free space, including the reserve file; `u64::MAX` if it is unknown.
+    pub(crate) free_bytes: u64,
+    pub(crate) demand: DiskDemand,
+    /// Whether new records go to the table's file, and it has [`Self::spare_pages_bytes`].
+    pub(crate) has_free_pages: bool,
 }
 
 impl SpaceBudget {
+    /// The budget before the first measurement.
+    pub(crate) fn new(reserve_bytes: u64) -> Self {
+        Self { reserve_bytes, free_bytes: u64::MAX, ..Self::default() }
+    }
+
     /// The space that `purpose` must leave free.
     pub(crate) fn floor(&self, purpose: Purpose) -> u64 {
-        let Self { reserve_bytes: reserve, deletion_bytes } = *self;
-        match purpose {
-            Purpose::Checkpoint => (reserve / 64).min(64 << 20),
-            Purpose::Cleaning => reserve / 4,
-            Purpose::Snapshot => reserve / 2,
-            Purpose::Put => reserve.saturating_add(deletion_bytes),
-            // A small copy may be the only way to accept puts again.
-            Purpose::Rewrite(file)
-                if file.in_use_bytes <= reserve
-                    && file.in_use_bytes + reserve / 2 <= file.free_bytes() =>
-            {
-                file.in_use_bytes + reserve / 4 + deletion_bytes
-            }
-            Purpose::Rewrite(_) | Purpose::Optional => {
-                reserve.saturating_mul(2).saturating_add(deletion_bytes)
-            }
+        let (reserve, pending) = (self.reserve_bytes, self.demand.pending_bytes);
+        let (margin, set_aside) = match purpose {
+            Purpose::Checkpoint => ((reserve / 64).min(MARGIN_BYTES_MAX), 0),
+            Purpose::Entry => (reserve / 16, 0),
+            Purpose::Reclaim => (reserve / 8, 0),
+            Purpose::Deletion => (reserve / 8, pending),
+            Purpose::Snapshot => (reserve / 2, pending),
+            Purpose::ReplicatedPut => (reserve / 2, self.set_aside_bytes()),
+            Purpose::Put => (reserve, self.set_aside_bytes()),
+            Purpose::Optional => (reserve.saturating_mul(2), self.set_aside_bytes()),
+        };
+        margin.saturating_add(set_aside)
+    }
+
+    /// The space for pending writes, for deleting every key, and for reclaiming their space.
+    pub(crate) fn set_aside_bytes(&self) -> u64 {
+        let DiskDemand { pending_bytes, deletion_bytes, reclaim_bytes, .. } = self.demand;
+        // Cleaning also uses the reserve, whose default covers a whole segment.
+        let cleaning_bytes = self.demand.cleaning_bytes.saturating_sub(self.reserve_bytes / 2);
+        let freeing_bytes =
+            deletion_bytes.saturating_add(reclaim_bytes).saturating_add(cleaning_bytes);
+        // A table with free pages puts its tombstones there.
+        pending_bytes.saturating_add(if self.has_free_pages { 0 } else { freeing_bytes })
+    }
+
+    pub(crate) fn available(&self, purpose: Purpose) -> u64 {
+        self.free_bytes.saturating_sub(self.floor(purpose))
+    }
+
+    pub(crate) fn fits(&self, purpose: Purpose, size_bytes: u64) -> bool {
+        self.floor(purpose).saturating_add(size_bytes) <= self.free_bytes
+    }
+
+    pub(crate) fn allows(&self, purpose: Purpose) -> bool {
+        self.fits(purpose, 0)
+    }
+
+    /// Whether puts have enough space to resume without stopping again at once.
+    pub(crate) fn has_headroom(&self) -> bool {
+        self.fits(Purpose::Put, self.reserve_bytes / 2)
+    }
+
+    /// The size of a change that the margins absorb.
+    pub(crate) fn negligible_bytes(&self) -> u64 {
+        self.floor(Purpose::Checkpoint)
+    }
+
+    /// The free pages in the table's file beyond the reserve, if they add up to that much.
+    pub(crate) fn spare_pages_bytes(&self, file: Space) -> Option<u64> {
+        file.free_bytes().checked_sub(self.reserve_bytes).filter(|_| self.reserve_bytes > 0)
+    }
+
+    /// The purpose of a rewrite that copies `copied_bytes` and frees `gain_bytes`.
+    pub(crate) fn rewrite_purpose(&self, copied_bytes: u64, gain_bytes: u64) -> Purpose {
+        let is_worthwhile = gain_bytes >= (copied_bytes / 4).max(self.floor(Purpose::Entry));
+        // Puts can use the free pages as they are, and a large copy would stop them for long.
+        let is_disruptive = self.has_free_pages && copied_bytes > self.reserve_bytes;
+        if is_worthwhile && !is_disruptive { Purpose::Reclaim } else { Purpose::Optional }
+    }
+
+    /// The space that a new table may take and set aside in place of one of `table_bytes`, so that
+    /// puts are then accepted.
+    pub(crate) fn replacement_bytes(&self, table_bytes: u64) -> u64 {
+        self.free_bytes.saturating_add(table_bytes).saturating_sub(self.reserve_bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kvraft_base::Prng;
+
+    use super::{Purpose::*, *};
+
+    fn budgets() -> impl Iterator<Item = SpaceBudget> {
+        let mut prng = Prng::new(1);
+        let mut size = move || prng.below(1 << 40) >> prng.below(41);
+        (0..1_000).map(move |_| {
+            let mut demand = DiskDemand::new(size(), size(), 0);
+            (demand.reclaim_bytes, demand.cleaning_bytes) = (size(), size());
+            SpaceBudget { reserve_bytes: size(), free_bytes: size(), demand, has_free_pages: false }
+        })
+    }
+
+    #[test]
+    fn floors_follow_the_order_of_the_purposes() {
+        let all = [Checkpoint, Entry, Reclaim, Deletion, Snapshot, ReplicatedPut, Put, Optional];
+        assert!(all.is_sorted());
+        for budget in budgets().chain([SpaceBudget::new(u64::MAX)]) {
+            assert!(all.map(|purpose| budget.floor(purpose)).is_sorted(), "{budget:?}");
         }
+    }
+
+    #[test]
+    fn deleting_and_reclaiming_fit_after_the_last_put() {
+        for budget in budgets() {
+            let mut budget = SpaceBudget { free_bytes: budget.floor(Put), ..budget };
+            let demand = budget.demand;
+            assert!(budget.fits(Deletion, demand.deletion_bytes), "{budget:?}");
+            budget.free_bytes -= demand.pending_bytes + demand.deletion_bytes;
+            assert!(
+                budget.fits(Reclaim, demand.reclaim_bytes + demand.cleaning_bytes),
+                "{budget:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn demand_covers_a_whole_record_segment() {
+        let segment_bytes = kvraft_store::Options::default().record_segment_size_bytes;
+        assert_eq!(DiskDemand::CLEANING_BYTES_MAX, segment_bytes);
     }
 }

@@ -77,6 +77,7 @@ pub(super) fn encode_node(input: &NodeIn, writer: &mut Writer) -> bool {
         NodeIn::Room(left) => _ = writer.u8(28).u64(*left),
         NodeIn::Demand(it) => {
             writer.u8(33).u64(it.pending_bytes).u64(it.deletion_bytes).u64(it.unmeasured_bytes);
+            writer.u64(it.reclaim_bytes).u64(it.cleaning_bytes);
         }
         NodeIn::OverQuota(is_over) => _ = writer.u8(31).bool(*is_over),
         NodeIn::TableRoom(has_room) => _ = writer.u8(32).bool(*has_room),
@@ -259,11 +260,7 @@ fn decode_later(
         },
         31 => NodeIn::OverQuota(reader.bool("over quota")?),
         32 => NodeIn::TableRoom(reader.bool("room in the table")?),
-        33 => NodeIn::Demand(DiskDemand::new(
-            reader.u64("pending bytes")?,
-            reader.u64("deletion bytes")?,
-            reader.u64("unmeasured bytes")?,
-        )),
+        33 => NodeIn::Demand(decode_demand(reader)?),
         41 => NodeIn::CheckpointStarted {
             index: Index(reader.u64("checkpoint")?),
             size_bytes: reader.u64("checkpoint size")?,
@@ -368,4 +365,11 @@ pub(super) fn decode_list<T>(
 ) -> Result<Vec<T>, DecodeError> {
     let count = reader.count("count", size_min)?;
     (0..count).map(|_| decode(reader)).collect()
+}
+
+fn decode_demand(reader: &mut Reader) -> Result<DiskDemand, DecodeError> {
+    let mut size = || reader.u64("disk demand");
+    let mut demand = DiskDemand::new(size()?, size()?, size()?);
+    (demand.reclaim_bytes, demand.cleaning_bytes) = (size()?, size()?);
+    Ok(demand)
 }

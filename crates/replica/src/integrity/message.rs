@@ -13,6 +13,8 @@ const KIND_REBUILD_WANTED: u8 = 3;
 const KIND_REBUILD_GRANTED: u8 = 4;
 const KIND_HASH_WANTED: u8 = 5;
 const KIND_HASH: u8 = 6;
+const KIND_DISCARD_WANTED: u8 = 7;
+const KIND_DISCARD_GRANTED: u8 = 8;
 
 /// The maximum number of records in one request or response.
 pub(super) const RECORD_COUNT_MAX: usize = 256;
@@ -32,6 +34,11 @@ pub(crate) enum Message {
     /// Grants a `RebuildWanted` request: the sender's state is intact and at least as new as the
     /// requester's.
     RebuildGranted { round: u64 },
+    /// Requests permission to discard an intact table that holds all entries up to `applied`, which
+    /// would leave `room_bytes` for the cluster's data.
+    DiscardWanted { round: u64, applied: Index, room_bytes: u64 },
+    /// Grants a `DiscardWanted` request: the sender's table is intact, newer, and fits.
+    DiscardGranted { round: u64, table_bytes: u64 },
     /// Requests a hash of the state at `index`.
     HashWanted { kind: HashKind, round: u64, index: Index },
     /// The response.
@@ -68,6 +75,12 @@ impl Message {
                 writer.u8(KIND_REBUILD_WANTED).u64(*round).u64(applied.0);
             }
             Self::RebuildGranted { round } => _ = writer.u8(KIND_REBUILD_GRANTED).u64(*round),
+            Self::DiscardWanted { round, applied, room_bytes } => {
+                writer.u8(KIND_DISCARD_WANTED).u64(*round).u64(applied.0).u64(*room_bytes);
+            }
+            Self::DiscardGranted { round, table_bytes } => {
+                writer.u8(KIND_DISCARD_GRANTED).u64(*round).u64(*table_bytes);
+            }
             Self::HashWanted { kind, round, index } => {
                 writer.u8(KIND_HASH_WANTED).u8(*kind as u8).u64(*round).u64(index.0);
             }
@@ -93,6 +106,15 @@ impl Message {
                 applied: Index(reader.u64("applied")?),
             },
             KIND_REBUILD_GRANTED => Self::RebuildGranted { round: reader.u64("round")? },
+            KIND_DISCARD_WANTED => Self::DiscardWanted {
+                round: reader.u64("round")?,
+                applied: Index(reader.u64("applied")?),
+                room_bytes: reader.u64("room")?,
+            },
+            KIND_DISCARD_GRANTED => Self::DiscardGranted {
+                round: reader.u64("round")?,
+                table_bytes: reader.u64("table size")?,
+            },
             KIND_HASH_WANTED => Self::HashWanted {
                 kind: decode_kind(&mut reader)?,
                 round: reader.u64("round")?,
@@ -151,6 +173,8 @@ mod tests {
             Message::Records { applied, copies },
             Message::RebuildWanted { round, applied },
             Message::RebuildGranted { round },
+            Message::DiscardWanted { round, applied, room_bytes: 3 },
+            Message::DiscardGranted { round, table_bytes: 4 },
             Message::HashWanted { kind: HashKind::Records, round, index: applied },
             Message::Hash { kind: HashKind::State, round, hash: u64::MAX },
         ]

@@ -21,11 +21,43 @@ struct Request {
     first_at: Instant,
 }
 
+/// The latest request of each peer, for which this server verifies all its data.
+#[derive(Debug, Default)]
+pub(crate) struct Verifications(BTreeMap<MemberId, Request>);
+
+impl Verifications {
+    /// Returns whether a pass that began after the request first arrived has finished, and
+    /// otherwise requests one. `may_grant` means that all other conditions hold.
+    pub(crate) fn verify(
+        &mut self,
+        now: Instant,
+        (from, round): (MemberId, u64),
+        may_grant: bool,
+        scrubber: &mut Scrubber,
+    ) -> bool {
+        if !may_grant {
+            // Forget when the request first arrived, so that a later grant requires a new scrub
+            // pass instead of relying on an old one.
+            self.0.remove(&from);
+            return false;
+        }
+        let known = self.0.get(&from).copied().filter(|it| it.round == round);
+        let request = known.unwrap_or(Request { round, first_at: now });
+        self.0.insert(from, request);
+        scrubber.request_pass(request.first_at);
+        scrubber.has_verified(request.first_at)
+    }
+
+    /// Forgets the requests of servers that are no longer members.
+    pub(crate) fn retain(&mut self, is_member: impl Fn(MemberId) -> bool) {
+        self.0.retain(|peer, _| is_member(*peer));
+    }
+}
+
 /// Decides on peers' requests for permission to rebuild their tables.
 #[derive(Debug, Default)]
 pub(crate) struct RebuildGrants {
-    /// The latest request of each peer.
-    requests: BTreeMap<MemberId, Request>,
+    requests: Verifications,
     /// The last peer that got permission, and the time before which no other peer gets it.
     granted: Option<(MemberId, Instant)>,
 }
@@ -41,17 +73,7 @@ impl RebuildGrants {
         scrubber: &mut Scrubber,
     ) -> bool {
         let is_busy = self.granted.is_some_and(|(to, until)| to != from && now < until);
-        if !is_intact || is_busy {
-            // Forget when the request first arrived, so that a later grant requires a new scrub
-            // pass instead of relying on an old one.
-            self.requests.remove(&from);
-            return false;
-        }
-        let known = self.requests.get(&from).copied().filter(|it| it.round == round);
-        let request = known.unwrap_or(Request { round, first_at: now });
-        self.requests.insert(from, request);
-        scrubber.request_pass(request.first_at);
-        let is_granted = scrubber.has_verified(request.first_at);
+        let is_granted = self.requests.verify(now, (from, round), is_intact && !is_busy, scrubber);
         if is_granted {
             self.granted = Some((from, now + options.repair_timeout() * 3));
         }
@@ -60,7 +82,7 @@ impl RebuildGrants {
 
     /// Forgets the requests of servers that are no longer members.
     pub(crate) fn retain(&mut self, is_member: impl Fn(MemberId) -> bool) {
-        self.requests.retain(|peer, _| is_member(*peer));
+        self.requests.retain(is_member);
     }
 }
 

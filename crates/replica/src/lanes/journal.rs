@@ -3,11 +3,13 @@
 mod check;
 
 use kvraft_base::{Entry, Index, WriteId};
-use kvraft_kv::DiskDemand;
 use kvraft_store::{Directories, Journal, RetentionBounds, SpaceMonitor};
 
 use self::check::Checks;
-use crate::messages::{Fatal, JournalCheck, JournalIn, LaneOutput, NodeIn, Now};
+use crate::{
+    budget::{Purpose, SpaceBudget},
+    messages::{Fatal, JournalCheck, JournalIn, LaneOutput, NodeIn, Now},
+};
 
 /// Persists the log. It acknowledges `Write` inputs with `Durable`, asynchronously and in order.
 ///
@@ -19,9 +21,7 @@ use crate::messages::{Fatal, JournalCheck, JournalIn, LaneOutput, NodeIn, Now};
 pub struct JournalLane {
     journal: Journal,
     room: SpaceMonitor,
-    demand: DiskDemand,
-    /// Free space is sampled again after this many bytes are written.
-    sample_interval_bytes: u64,
+    budget: SpaceBudget,
     /// Bytes written since the last sample.
     unsampled_bytes: u64,
     /// The last index in the newest checkpoint.
@@ -54,12 +54,10 @@ impl JournalLane {
     /// bytes free. The table contains all entries up to `checkpointed`.
     #[must_use]
     pub fn new(journal: Journal, room: SpaceMonitor, reserve: u64, checkpointed: Index) -> Self {
-        let sample_interval_bytes = reserve / SAMPLES_PER_RESERVE;
         Self {
             journal,
             room,
-            demand: DiskDemand::default(),
-            sample_interval_bytes,
+            budget: SpaceBudget::new(reserve),
             unsampled_bytes: 0,
             checkpointed,
             checks: Checks::default(),
@@ -73,15 +71,14 @@ impl JournalLane {
     /// overhead.
     pub(crate) fn room(&self) -> Option<u64> {
         let pending_size_bytes = self.journal.size_after(self.checkpointed);
-        let left = self.room.measure(pending_size_bytes, self.demand.pending_bytes)?;
+        let left = self.room.measure(pending_size_bytes, self.budget.demand.pending_bytes)?;
         Some(left.saturating_sub(pending_size_bytes.saturating_mul(2)))
     }
 
     /// Probes for free space if the disk has a limit that the system does not report.
     pub(crate) fn probe(&self) {
-        let DiskDemand { pending_bytes, deletion_bytes, .. } = self.demand;
         let entries_bytes = 2 * self.journal.size_after(self.checkpointed);
-        self.room.probe(entries_bytes + pending_bytes + deletion_bytes);
+        self.room.probe(self.budget.floor(Purpose::Optional).saturating_add(entries_bytes));
     }
 
     fn sample_free_space(&mut self, out: &mut Vec<LaneOutput>) {
@@ -155,7 +152,7 @@ impl JournalLane {
             JournalIn::Remember(met) => self.deferred.peers = Some(met),
             JournalIn::Check(check) if self.deferred.checks.contains(&check) => {}
             JournalIn::Check(check) => self.deferred.checks.push(check),
-            JournalIn::Demand(demand) => self.demand = demand,
+            JournalIn::Demand(demand) => self.budget.demand = demand,
             JournalIn::Fetch(fetch) => {
                 let read =
                     self.journal.read(fetch.prev, fetch.first, fetch.last, fetch.size_bytes_max);
@@ -207,12 +204,10 @@ impl JournalLane {
         };
         self.journal.sync().map_err(Fatal::Journal)?;
         out.push(LaneOutput::Node(NodeIn::Durable(write)));
-        if self.sample_interval_bytes < self.unsampled_bytes {
+        // Sample before new entries can have used up their floor.
+        if self.unsampled_bytes > self.budget.floor(Purpose::Entry) {
             self.sample_free_space(out);
         }
         Ok(())
     }
 }
-
-/// Free space is sampled after every `reserve / SAMPLES_PER_RESERVE` bytes written.
-const SAMPLES_PER_RESERVE: u64 = 16;

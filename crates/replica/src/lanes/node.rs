@@ -41,8 +41,8 @@ use kvraft_store::Directories;
 
 use self::{
     admission::Admission, checkpoints::Checkpoints, clients::Clients, context::Context,
-    disk_space::TableStatus, exports::Exports, greetings::Greetings, imports::Imports,
-    leases::LeaseTimers, members::MembershipState, placement::Placement,
+    exports::Exports, greetings::Greetings, imports::Imports, leases::LeaseTimers,
+    members::MembershipState, placement::Placement,
 };
 pub use self::{options::NodeOptions, stall::Stall};
 
@@ -131,7 +131,8 @@ impl Node {
 
     /// Sets the table's status before the first call of `step`.
     pub(crate) fn init_table_status(&mut self, is_over_quota: bool, has_room: bool) {
-        *self.admission.disk.table_mut() = TableStatus { is_over_quota, has_room };
+        self.admission.disk.set_over_quota(is_over_quota);
+        self.admission.disk.set_free_pages(has_room);
     }
 
     /// Role, term, leader, positions and progress of peers.

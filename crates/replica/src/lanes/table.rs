@@ -16,14 +16,11 @@ use kvraft_store::{Options, Space, Table, TableView};
 
 pub use self::upkeep::Migration;
 use self::{
-    checkpoints::Checkpoints,
-    receiver::SnapshotReceiver,
-    repair::Repair,
-    sender::SnapshotSender,
-    storage::Storage,
-    upkeep::{Upkeep, check_room_for_copy},
+    checkpoints::Checkpoints, receiver::SnapshotReceiver, repair::Repair, sender::SnapshotSender,
+    storage::Storage, upkeep::Upkeep,
 };
 use crate::{
+    budget::Purpose,
     integrity::IntegrityOptions,
     messages::{DamageStatus, Fatal, LaneOutput, NodeIn, Now, TableIn},
 };
@@ -106,6 +103,12 @@ impl TableLane {
         self.storage.table.space()
     }
 
+    /// The part of the space in use that counts towards the quota.
+    #[must_use]
+    pub fn quota_used_bytes(&self) -> u64 {
+        self.storage.quota_used_bytes()
+    }
+
     pub(crate) fn is_over_quota(&self) -> bool {
         self.storage.is_over_quota()
     }
@@ -144,7 +147,7 @@ impl TableLane {
     #[must_use]
     pub fn migration(&self) -> Option<Migration> {
         let remaining_count = self.is_migrating().then(|| self.storage.table.unmigrated_count())?;
-        let obstacle = check_room_for_copy(&self.storage).err();
+        let obstacle = self.storage.check_copy(Purpose::Optional).err();
         Some(Migration { remaining_count: remaining_count.ok()?, obstacle })
     }
 
@@ -164,6 +167,12 @@ impl TableLane {
     #[must_use]
     pub fn defragmented(&self) -> Option<Result<(), &DiskError>> {
         self.upkeep.defragmented(&self.storage)
+    }
+
+    /// Whether this server has no space for the entries or the snapshot that it needs to catch up.
+    #[must_use]
+    pub fn lacks_space(&self) -> bool {
+        self.repair.lacks_space(&self.receiver)
     }
 
     /// The damage that this server knows of, as of the last call of `step`.
@@ -221,6 +230,7 @@ impl TableLane {
         repair.tick(storage, now, out)?;
         upkeep.advance_defragmentation(storage, now);
         upkeep.schedule(storage, repair, receiver.is_receiving(), now, out);
+        repair.tick_discard(storage, now, repair.lacks_space(receiver) && upkeep.is_idle(), out);
         Ok(())
     }
 
@@ -235,9 +245,9 @@ impl TableLane {
             TableIn::Commit(pending) => {
                 checkpoints.commit(storage, now, pending, receiver.has_import(), out)?;
             }
-            TableIn::Remove(removed) => upkeep.on_removed(now, removed),
-            TableIn::Index(request) => upkeep.on_index_request(now, *request),
-            TableIn::Demand(demand) => storage.set_aside_bytes = demand.deletion_bytes,
+            TableIn::Remove(removed) => upkeep.on_removed(storage, now, removed),
+            TableIn::Index(request) => upkeep.on_index_request(storage, now, *request),
+            TableIn::Demand(demand) => storage.demand = demand,
             TableIn::Export { to, term } => {
                 sender.open_export(&storage.table, now, to, term, out)?
             }
@@ -256,7 +266,7 @@ impl TableLane {
             TableIn::Defragment => upkeep.defragment(),
             TableIn::GoOn => upkeep.run(storage, repair, receiver.is_receiving(), now, out)?,
             TableIn::Close(reader) => storage.rewriting.close_reader(reader),
-            TableIn::Repair(input) => repair.on_input(storage, now, input, out)?,
+            TableIn::Repair(input) => repair.on_input(storage, receiver, now, input, out)?,
         }
         Ok(())
     }

@@ -117,6 +117,12 @@ pub enum Fatal {
     /// The data directory's path no longer leads to the directory that this server has locked.
     #[error(transparent)]
     DirectoryLost(DiskError),
+    /// The table was deleted to make space for a snapshot. The server must start again.
+    #[error(
+        "discarded the outdated table, because the disk has no space to catch up beside it; a \
+         quorum of other members holds its data, and the next start receives a snapshot"
+    )]
+    TableDiscarded,
 }
 
 impl Fatal {

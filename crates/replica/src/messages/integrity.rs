@@ -124,6 +124,10 @@ pub enum RepairIn {
     JournalDamaged(bool),
     /// The journal can rebuild the table, and releases no entries from now on.
     JournalRetained,
+    /// The journal's response to [`JournalCheck::ReleaseForDiscard`].
+    JournalReleased,
+    /// Whether the node drops entries for lack of space. Sent on change.
+    DroppingEntries(bool),
 }
 
 /// A request from the table lane to the journal lane.
@@ -135,6 +139,9 @@ pub enum JournalCheck {
     RetainForRebuild,
     /// Restores the files that were deleted or replaced.
     Files,
+    /// Releases the checkpointed entries. Responds with [`RepairIn::JournalReleased`] if a start
+    /// without the table would request a snapshot, instead of replaying the journal.
+    ReleaseForDiscard,
 }
 
 /// An input to the machine lane's hash comparison.

@@ -54,7 +54,8 @@ pub const FOUNDING_WARNING: &str = "founding a new, empty cluster without authen
 /// The pause between two attempts of a server that is waiting.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Starts a server on whatever its data directory holds, and restarts it when its ids must change.
+/// Starts a server on whatever its data directory holds, and restarts it when its ids must change
+/// or it has discarded its table.
 ///
 /// Call [`Self::start`], and [`Self::monitor`] while the server runs. If that returns, stop the
 /// server, call [`Self::resume`], and start again. A server that joins a cluster needs
@@ -73,7 +74,7 @@ pub struct Starter {
     reclaimer: Reclaimer,
     /// The origin of the times that `reclaimer` receives.
     created_at: Instant,
-    /// Receives a value when the most recently started server needs a new member.
+    /// Receives a value when the most recently started server must restart.
     stop: watch::Receiver<Option<Stop>>,
 }
 
@@ -237,6 +238,7 @@ impl Starter {
                 return self.take_member(&replaced, volume, config).await.map(|()| true);
             }
             Cause::Rejected => DiskState::Rejected(directory::provenance(config).await?),
+            Cause::TableDiscarded => return Ok(true),
             Cause::Disk(disk) => disk,
         };
         self.startup.on_disk(disk);
@@ -341,16 +343,17 @@ impl Starter {
         self.arrange_directory(config).await?;
         let (sender, receiver) = watch::channel(None);
         self.stop = receiver;
+        let auto_rejoin = self.startup.settings.auto_rejoin;
         let on_fatal: FatalHandler = Arc::new(move |fatal: &Fatal| match fatal {
-            _ if !fatal.needs_new_member() => exit_process(fatal),
+            Fatal::TableDiscarded => _ = sender.send_replace(Some(Stop::TableDiscarded)),
+            _ if !auto_rejoin || !fatal.needs_new_member() => exit_process(fatal),
             Fatal::Removed { .. } => _ = sender.send_replace(Some(Stop::Removed)),
             _ => _ = sender.send_replace(Some(Stop::Rejected)),
         });
-        let on_fatal = self.startup.settings.auto_rejoin.then_some(on_fatal);
         config.validate()?;
         // Use the stored hash: a password in a pipe cannot be read twice.
         let root_hash = root_password::prepare(config, &ServerOptions::default()).await?;
-        Server::start_prepared(config.clone(), &self.options, root_hash, on_fatal).await
+        Server::start_prepared(config.clone(), &self.options, root_hash, Some(on_fatal)).await
     }
 }
 

@@ -10,7 +10,7 @@
 //! - one thread at a time steps a lane;
 //! - completions from the journal and table are never dropped. Client requests beyond a limit are
 //!   rejected. Peer frames beyond a limit are dropped, which Raft tolerates;
-//! - the first [`Fatal`](kvraft_replica::Fatal) error ends the process through `on_fatal`;
+//! - the first [`Fatal`](kvraft_replica::Fatal) error ends the server through `on_fatal`;
 //!   nothing is retried.
 
 mod condition;

@@ -297,6 +297,7 @@ impl ServerEdge {
                  add this server again, start it on an empty directory with --join, or with \
                  --initial-cluster-state=existing if it uses etcd's flags"
             ),
+            Fatal::TableDiscarded => tracing::warn!("{fatal}; stopping"),
             _ => tracing::error!("fatal error: {fatal}"),
         }
         flush_flight_recorders();

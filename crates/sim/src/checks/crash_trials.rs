@@ -11,7 +11,7 @@
 //! Not covered: damaged disks that are not yet repaired, because their losses are unpredictable.
 
 use kvraft_base::{MemberId, Position, Prng};
-use kvraft_replica::{LaneId, TableIn};
+use kvraft_replica::{Fatal, LaneId, LaneOutput, TableIn};
 use kvraft_simdisk::{ContentLoss, CopyCounts, CrashPolicy, NameLoss, SimDisk};
 use kvraft_store::Note;
 
@@ -98,7 +98,9 @@ impl Observer for CrashTrials {
         match *notice {
             Notice::Stepping(id, lane) => self.start_copies(world, id, lane),
             Notice::Wrote { id, lane, outputs, reset } => {
-                out.record(self.check_copies(world, id, lane, reset, announces_rebuild(outputs)))
+                let is_rebuilding = announces_rebuild(outputs)
+                    || matches!(outputs.last(), Some(LaneOutput::Fatal(Fatal::TableDiscarded)));
+                out.record(self.check_copies(world, id, lane, reset, is_rebuilding));
             }
             Notice::Started(id) => out.record(self.try_crashes_after_start(world, id)),
             _ => return,

@@ -41,6 +41,8 @@ fn check_exit(world: &World, id: MemberId, fatal: &Fatal, out: &mut Findings) {
     let is_justified = match fatal {
         // `VersionSupport` checks this.
         Fatal::Unsupported(_) => true,
+        // `Discards` checks this.
+        Fatal::TableDiscarded => true,
         Fatal::Removed { index } => {
             let (_, members) = world.ledger.committed_members();
             if members.contains(id) || members.id_max() < id {

@@ -36,9 +36,17 @@ pub(super) fn table_size_bytes_max(stats: &Stats) -> u64 {
     2 * content + rows * ROW_EXTRA_BYTES_MAX + OTHER_ROWS_BYTES_MAX
 }
 
-/// Whether the current data may exceed the run's quota.
+/// Whether the current data may exceed the run's quota. The compacted revision's tombstones do not
+/// count.
 pub(crate) fn may_exceed_quota(world: &World) -> bool {
-    let size_bytes = table_size_bytes_max(&world.observer::<States>().stats());
+    let (model, mut stats) = (&world.ledger.model, world.observer::<States>().stats());
+    let compacted = model.newest().compacted;
+    for tombstone in model.events(compacted, compacted).filter(|it| it.kv.version == 0) {
+        stats.change_count = stats.change_count.saturating_sub(1);
+        stats.records_size_bytes =
+            stats.records_size_bytes.saturating_sub(tombstone.kv.key.len() as u64);
+    }
+    let size_bytes = table_size_bytes_max(&stats);
     (1..=size_bytes).contains(&world.config.quota)
 }
 

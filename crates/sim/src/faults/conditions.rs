@@ -5,8 +5,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use kvraft_base::{Index, Instant, MemberId, Prng};
-use kvraft_raft::{CONTROL_BACKLOG_BYTES_MAX, PeerState};
-use kvraft_replica::Stall;
+use kvraft_raft::CONTROL_BACKLOG_BYTES_MAX;
 
 use crate::{
     checks::exemptions,
@@ -31,6 +30,7 @@ pub(super) const REGISTRATION: Registration = Registration {
         "always slow-disk SERVER|all FACTOR",
         "always thin-link BYTES_PER_SECOND",
         "always small-disk BYTES",
+        "always small-disk BYTES SERVER",
     ],
     validate: |line| read(line, &mut Conditions::default()),
     draw,
@@ -50,8 +50,8 @@ pub(crate) const THIN_LINK_BYTES: u64 = 256 << 10;
 /// The time for which a server without space may apply nothing, before its disk is enlarged.
 const STUCK_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// The operator of a cluster with small disks. Deletions do not reach a server that has no space for
-/// entries or for a snapshot, so the documented procedure is to enlarge its disk.
+/// The operator of a cluster with small disks. A server without space for entries or for a snapshot
+/// must keep its table while the other voters form no quorum, so its disk is then enlarged.
 #[derive(Default)]
 struct SmallDisks {
     /// The applied index of each follower that lacks space, and the time since which it has been there.
@@ -68,9 +68,8 @@ impl Actor for SmallDisks {
         };
         for peer in &leader.peers {
             let Some(lanes) = world.servers.lanes(peer.id) else { continue };
-            let is_short =
-                lanes.node.stall() == Some(Stall::DiskFull) || peer.state == PeerState::Snapshot;
-            if !is_short
+            if !lanes.table.lacks_space()
+                || has_quorum_without(world, peer.id)
                 || world.stage == Stage::Faults
                 || world.conditions().enlarged.contains(&peer.id)
             {
@@ -89,6 +88,15 @@ impl Actor for SmallDisks {
             }
         }
     }
+}
+
+/// Whether the other voters that `id` knows form a quorum that can take over its data.
+fn has_quorum_without(world: &World, id: MemberId) -> bool {
+    world.ledger.members_of(id).1.is_quorum(|other| {
+        world.repairs.is_repaired(other)
+            && world.ledger.committed_members().1.is_voter(other)
+            && world.servers.lanes(other).is_some_and(|it| !it.table.lacks_space())
+    })
 }
 
 /// The conditions of a valid plan.
@@ -117,7 +125,12 @@ fn read(line: &str, conditions: &mut Conditions) -> Result<(), String> {
             ..CAPACITY_BYTES_MIN => {
                 return Err(format!("a disk has at least {CAPACITY_BYTES_MIN} bytes"));
             }
-            size_bytes => conditions.capacity_bytes = Some(size_bytes),
+            size_bytes => {
+                conditions.capacity_bytes = Some(size_bytes);
+                let has_server = line.split_whitespace().count() > 3;
+                conditions.small_server =
+                    has_server.then(|| words.positive("server")).transpose()?.map(MemberId);
+            }
         },
         word => return Err(format!("no such condition: {word}")),
     }
@@ -151,6 +164,11 @@ fn draw(draft: &mut Draft, prng: &mut Prng) {
     } else if draft.allows(FaultKind::NearlyFull) && draft.config.servers <= 3 && prng.chance(1, 24)
     {
         (draft.config.disk_reserve, draft.config.quota) = (DISK_RESERVE_BYTES / 2, 0);
-        draft.lines.push(format!("always small-disk {}", prng.between(20, 28) << 20));
+        draft.lines.push(match draft.config.servers == 3 && prng.chance(1, 3) {
+            true => {
+                format!("always small-disk {} {}", prng.between(10, 14) << 20, prng.between(1, 3))
+            }
+            false => format!("always small-disk {}", prng.between(20, 36) << 20),
+        });
     }
 }

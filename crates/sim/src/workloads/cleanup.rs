@@ -99,10 +99,7 @@ impl Cleanup {
                 physical: false,
             }));
         }
-        // A compaction keeps the tombstones of its own revision, so one key is deleted last.
-        let second = model.first_key(&[first?, &b"\0"[..]].concat(), &range_end).cloned();
-        let (key, range_end) =
-            self.part.clone().unwrap_or_else(|| (second.unwrap_or(key), range_end));
+        let (key, range_end) = first.map(|_| self.part.clone().unwrap_or((key, range_end)))?;
         Some(Request::DeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false }))
     }
 
@@ -110,6 +107,15 @@ impl Cleanup {
         let request = match unblock(world.ledger.model.newest()) {
             _ if world.stage > Stage::Cleanup => return,
             Some(request) => Some(request),
+            // A follower without space cannot catch up before the keys are deleted.
+            None if world.servers.running().any(|(_, lanes)| lanes.table.lacks_space())
+                && world.conditions().capacity_bytes.is_some() =>
+            {
+                match self.next_request(&world.ledger.model) {
+                    None => return world.later(TICK, Self::step),
+                    request => request,
+                }
+            }
             // Let other workloads finish their writes first.
             None if world.stage < Stage::Cleanup
                 || world.actors().any(|it| it.awaits(world).is_some()) =>

@@ -26,7 +26,7 @@ pub(super) const REGISTRATION: Registration = Registration {
             prng: world.root.fork("flood"),
         }))
     },
-    forms: &["flood SMALL_KEYS LONG_KEYS BYTES"],
+    forms: &["flood SMALL_KEYS LONG_KEYS BYTES", "flood SMALL_KEYS LONG_KEYS BYTES VALUE_BYTES"],
     validate: |line| parse(line).map(drop),
     draw,
     counters: &[REFUSED],
@@ -48,6 +48,8 @@ struct Flood {
     small_count: u64,
     long_count: u64,
     key_size_bytes: usize,
+    /// The size of the values of the long keys.
+    value_size_bytes: usize,
 }
 
 fn parse(line: &str) -> Result<Flood, String> {
@@ -56,17 +58,38 @@ fn parse(line: &str) -> Result<Flood, String> {
         (words.bounded("count", 100_000)?, words.bounded("count", 100_000)?);
     let key_size_bytes =
         usize::try_from(words.bounded("size of a key", 16_384)?).unwrap_or_default();
-    if long_count * key_size_bytes as u64 > SIZE_BYTES_MAX {
+    let has_values = line.split_whitespace().count() > 4;
+    let values_bytes = has_values.then(|| words.bounded("size of a value", 16_384)).transpose()?;
+    let value_size_bytes = usize::try_from(values_bytes.unwrap_or(1)).unwrap_or_default();
+    if long_count * (key_size_bytes as u64 + values_bytes.unwrap_or(0)) > SIZE_BYTES_MAX {
         return Err(format!("the long keys may have at most {SIZE_BYTES_MAX} bytes in total"));
     }
-    words.end().map(|()| Flood { small_count, long_count, key_size_bytes })
+    words.end().map(|()| Flood { small_count, long_count, key_size_bytes, value_size_bytes })
 }
 
 /// Fills a small disk, or in some other runs a quota.
 fn draw(draft: &mut Draft, prng: &mut Prng) {
     if draft.has_line("always small-disk") {
         expect_refusals(draft, 8 << 20);
-        draft.lines.push(format!("flood 0 4000 {}", prng.between(4_000, 8_000)));
+        let (key_bytes, value_bytes) = match prng.chance(2, 3) {
+            true => (prng.between(4_000, 8_000), 1),
+            false => (16 << prng.below(8), prng.between(4_000, 8_000)),
+        };
+        // A single small disk does not end the flood.
+        let is_single =
+            |line: &String| line.starts_with("always small-disk") && line.split(' ').count() > 3;
+        let size_bytes: u64 = match draft.lines.iter().any(is_single) {
+            true => {
+                if value_bytes > 1 {
+                    8 << 20
+                } else {
+                    2 << 20
+                }
+            }
+            false => 20 << 20,
+        };
+        let count = size_bytes / (key_bytes + value_bytes);
+        draft.lines.push(format!("flood 0 {count} {key_bytes} {value_bytes}"));
     } else if draft.data_bytes == 0 && prng.chance(1, 16) {
         expect_refusals(draft, 1 << 20);
         (draft.config.quota, draft.config.index_run_changes) =
@@ -113,14 +136,16 @@ impl Actor for Flooder {
 
 impl Flooder {
     fn send(&mut self, world: &mut World) {
-        let Flood { small_count, long_count, key_size_bytes } = self.flood;
+        let Flood { small_count, long_count, key_size_bytes, value_size_bytes } = self.flood;
         let end = (self.written + BATCH_COUNT).min(small_count + long_count);
         let key = |number| match number < small_count {
             true => format!("/small/{number}"),
             false => format!("{:_<key_size_bytes$}", format!("{}{number}", RANGE.0)),
         };
-        let success =
-            (self.written..end).map(|number| RequestOp::Put(put(key(number), "v"))).collect();
+        let value = |number| "v".repeat(if number < small_count { 1 } else { value_size_bytes });
+        let success = (self.written..end)
+            .map(|number| RequestOp::Put(put(key(number), value(number))))
+            .collect();
         let call = root_call(
             world,
             &mut self.prng,

@@ -12,8 +12,10 @@ use super::World;
 pub(crate) struct Conditions {
     /// The factor by which each disk is slower. `None` stands for all servers.
     pub(crate) slowness: BTreeMap<Option<MemberId>, u64>,
-    /// The size of every disk.
+    /// The size of the small disks.
     pub(crate) capacity_bytes: Option<u64>,
+    /// The only server with a small disk. `None` stands for all servers.
+    pub(crate) small_server: Option<MemberId>,
     /// The servers whose disks an operator has enlarged.
     pub(crate) enlarged: BTreeSet<MemberId>,
     /// The bytes per second of each connection between servers.
@@ -64,6 +66,7 @@ impl World {
         disk.set_slowness(disk.trouble().slowness.max(conditions.slowness_of(id)));
         let capacity = disk.peek_free_bytes().map_or(u64::MAX, |free| disk.size_bytes() + free);
         if conditions.capacity_bytes.is_some_and(|most| capacity > most)
+            && conditions.small_server.is_none_or(|small| small == id)
             && !conditions.enlarged.contains(&id)
         {
             disk.allow_sparse_files();

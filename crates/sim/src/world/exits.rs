@@ -22,6 +22,10 @@ impl World {
         self.publish(&Notice::Exiting(id, fatal));
         match fatal {
             Fatal::Unsupported(unsupported) => self.on_unsupported(id, *unsupported),
+            Fatal::TableDiscarded => {
+                self.kill(id);
+                self.restart_after(RESTART_MIN, id);
+            }
             Fatal::Removed { .. } => self.on_removed(id),
             Fatal::DiskReplaced { .. } | Fatal::DiskOlder { .. } => {
                 if self.servers[&id].lifecycle == Lifecycle::DataLost {

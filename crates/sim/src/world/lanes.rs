@@ -115,7 +115,14 @@ impl World {
     /// disk operations took.
     fn run_lane(&mut self, id: MemberId, lane: LaneId) {
         let mut outputs = std::mem::take(&mut self.processes.outputs);
-        let Some(cost) = self.step_lane(id, lane, &mut outputs) else {
+        let may_discard = lane == LaneId::Table
+            && self.servers.lanes(id).is_some_and(|it| it.table.lacks_space());
+        let cost = self.step_lane(id, lane, &mut outputs);
+        // A discarded table is lost data, even if power failed before the server could report it.
+        if may_discard && self.servers[&id].disk.peek_size("table").is_none() {
+            self.server(id).is_damaged = true;
+        }
+        let Some(cost) = cost else {
             self.sometimes.fuse_blown += 1;
             return self.end_inside_write(id);
         };

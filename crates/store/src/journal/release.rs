@@ -51,6 +51,22 @@ impl Journal {
         self.guarded("release", |journal| journal.try_trim(needs, lagging_match))
     }
 
+    /// Releases as many of the entries up to `upto` as possible, however small the journal is.
+    ///
+    /// # Errors
+    /// The same as [`Journal::trim`].
+    pub fn release_all(&mut self, upto: Index) -> Result<Position, DiskError> {
+        self.guarded("release", |journal| {
+            if journal.released.index < upto && journal.last().index == upto {
+                journal.rotate()?;
+            }
+            journal.try_trim(
+                RetentionBounds { after: upto, useful_after: upto, is_scarce: true },
+                None,
+            )
+        })
+    }
+
     fn try_trim(
         &mut self,
         needs: RetentionBounds,

@@ -38,10 +38,10 @@ impl SpaceMonitor {
     }
 
     /// Probes for free space if the disk has hit a limit that the system does not report. The
-    /// server needs `needed_bytes` in addition to the reserve.
+    /// server looks for up to `needed_bytes`.
     pub fn probe(&self, needed_bytes: u64) {
         // After an error, the last estimate stays, and the next call retries.
-        drop(self.disk.probe(self.reserve.saturating_mul(2).saturating_add(needed_bytes)));
+        drop(self.disk.probe(needed_bytes));
     }
 
     /// Returns the number of bytes that this server can still write, including the reserve. Returns
@@ -73,12 +73,9 @@ impl SpaceMonitor {
         Some(left)
     }
 
-    /// Removes the damaged table that is kept only for inspection, to free space on a nearly full
-    /// disk.
+    /// See [`remove_damaged_table`].
     pub fn remove_damaged_table(&self) {
-        // Ignore errors: the file usually does not exist, and leaving it in place is harmless.
-        drop(self.disk.remove(DAMAGED_TABLE_PATH));
-        drop(files::remove_set_aside(&self.disk));
+        remove_damaged_table(&self.disk);
     }
 
     fn resize(
@@ -90,24 +87,28 @@ impl SpaceMonitor {
     }
 }
 
-fn reserved_bytes(disk: &dyn Disk) -> u64 {
+/// The size of the reserve file.
+pub fn reserved_bytes(disk: &dyn Disk) -> u64 {
     disk.open(RESERVE_PATH).and_then(|file| file.size()).unwrap_or(0)
 }
 
-/// Whether `size_bytes` can be written. Removes the reserve if they fit only without it.
+/// Removes the damaged table that is kept only for inspection, to free space on a nearly full disk.
+pub fn remove_damaged_table(disk: &dyn Disk) {
+    // Ignore errors: the file usually does not exist, and leaving it in place is harmless.
+    drop(disk.remove(DAMAGED_TABLE_PATH));
+    drop(files::remove_set_aside(disk));
+}
+
+/// Removes the reserve file if `size_bytes` do not fit beside it.
 ///
 /// # Errors
 /// When removing the reserve fails.
-pub fn make_room(disk: &dyn Disk, size_bytes: u64) -> Result<bool, DiskError> {
-    let lacking = size_bytes.saturating_sub(disk.free_bytes().unwrap_or(u64::MAX));
-    if lacking == 0 {
-        return Ok(true);
+pub fn make_room(disk: &dyn Disk, size_bytes: u64) -> Result<(), DiskError> {
+    if disk.free_bytes().is_ok_and(|free| free < size_bytes) {
+        remove_reserve(disk)
+    } else {
+        Ok(())
     }
-    let fits = lacking <= reserved_bytes(disk);
-    if fits {
-        remove_reserve(disk)?;
-    }
-    Ok(fits)
 }
 
 fn remove_reserve(disk: &dyn Disk) -> Result<(), DiskError> {

@@ -503,6 +503,29 @@ impl Table {
         Space { size_bytes, in_use_bytes: self.space.0.min(size_bytes) }
     }
 
+    /// The approximate part of [`Space::in_use_bytes`] that a record takes.
+    #[must_use]
+    pub fn record_space(&self, key: &[u8], size_bytes: usize) -> u64 {
+        let row_bytes = key.len() + size_bytes;
+        let is_in_segment = self.has_segments() && !self.is_migrating();
+        if is_in_segment { row_bytes as u64 } else { space::row_space(row_bytes) }
+    }
+
+    /// Deletes the table and its segments. Their space returns once the table and its readers are
+    /// dropped, and the next start [rebuilds](crate::rebuild) the table.
+    ///
+    /// # Errors
+    /// When the disk fails. The table is then either whole or missing.
+    pub fn discard(&mut self) -> Result<(), DiskError> {
+        self.failure = Some("the table was discarded".to_owned());
+        self.set_replaced();
+        let disk = &*self.store.disk;
+        resume::remove_partial(disk)?;
+        found(disk.remove(TABLE_PATH))?;
+        disk.sync_dir("")?;
+        files::trim(disk, &[].into(), &[].into()).map(drop)
+    }
+
     /// Whether an operation has failed in a way that makes the table unusable.
     #[must_use]
     pub fn has_failed(&self) -> bool {

@@ -96,7 +96,7 @@ fn recorded(store: &Store) -> Result<Option<(Position, RowSpace)>, redb::Error> 
 /// Estimated space for a row of `size` bytes. A row that exceeds a page gets its own allocation,
 /// rounded up to a power-of-two number of pages. When rows are inserted in order, as records and
 /// copied rows are, each page is filled before the next.
-fn row_space(size: usize) -> u64 {
+pub(super) fn row_space(size: usize) -> u64 {
     let size = (size + ROW_OVERHEAD_BYTES) as u64;
     match (PAGE_BYTES - PAGE_OVERHEAD_BYTES) / size {
         0 => PAGE_BYTES * (size + PAGE_OVERHEAD_BYTES).div_ceil(PAGE_BYTES).next_power_of_two(),

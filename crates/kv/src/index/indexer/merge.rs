@@ -10,11 +10,14 @@
 
 use kvraft_base::{Damage, Records, TableOp};
 
-use super::{IndexContext, IndexStep, Indexer};
+use super::{IndexContext, IndexStep, IndexWork, Indexer};
 use crate::{
     index::{
         memtable::ENTRY_SIZE_BYTES,
-        runs::{Run, RunCursor, RunEntry, RunReader, RunWriter, Wanted, total_size_bytes},
+        runs::{
+            BLOCK_SIZE_BYTES, Run, RunCursor, RunEntry, RunReader, RunWriter, Wanted,
+            total_size_bytes,
+        },
     },
     types::work_budget::WorkBudget,
 };
@@ -23,7 +26,9 @@ use crate::{
 pub(super) struct MergePlan {
     /// The index of the oldest input run. The merge takes all runs from there on.
     pub(super) first: usize,
-    pub(super) output_bytes_max: u64,
+    pub(super) work: IndexWork,
+    /// An upper bound on the pages of the output, in bytes.
+    pub(super) needed_bytes: u64,
     /// Whether the output is only measured, and not written.
     pub(super) is_trial: bool,
 }
@@ -36,6 +41,8 @@ pub(super) struct Merge {
     cursors: Vec<RunCursor>,
     pub(super) input_bytes: u64,
     writer: RunWriter,
+    /// The pages of the output so far, in bytes.
+    pub(super) pages_bytes: u64,
     pub(super) purged: i64,
     /// The estimate of the whole index's dead bytes when the merge began.
     pub(super) dead_bytes_before: u64,
@@ -47,9 +54,9 @@ pub(super) struct Merge {
     key: Vec<u8>,
 }
 
-/// The free space that rows of `size_bytes` need, because the table rounds a row up to pages.
-pub(super) fn needed_bytes(size_bytes: u64) -> u64 {
-    size_bytes.saturating_mul(2)
+/// The most that a copy of `runs` takes, because the table rounds a row up to pages.
+pub(super) fn needed_bytes(runs: &[Run]) -> u64 {
+    total_size_bytes(runs).saturating_mul(2)
 }
 
 impl Indexer {
@@ -67,10 +74,10 @@ impl Indexer {
         let weight = |run: &Run| u128::from(run.size_bytes.max(tiny_bytes));
         (first_free..runs.len()).find_map(|first| {
             let newer: u128 = runs[first + 1..].iter().map(weight).sum();
-            let output_bytes_max = total_size_bytes(&runs[first..]);
-            let is_due = 5 * weight(&runs[first]) <= 2 * newer
-                && needed_bytes(output_bytes_max) < (context.room_bytes)();
-            is_due.then_some(MergePlan { first, output_bytes_max, is_trial: false })
+            let (work, needed_bytes) = (IndexWork::Optional, needed_bytes(&runs[first..]));
+            let is_due =
+                5 * weight(&runs[first]) <= 2 * newer && needed_bytes < (context.room_bytes)(work);
+            is_due.then_some(MergePlan { first, work, needed_bytes, is_trial: false })
         })
     }
 
@@ -87,14 +94,15 @@ impl Indexer {
         let Some(merge) = self.merges.last_mut() else { return Ok(()) };
         let is_done = merge.advance(RunReader { records, cache: &self.cache }, budget)?;
         let rows = merge.writer.take_rows(if is_done { 0 } else { self.options.commit_size_bytes });
-        // Cap the size at the planned output, so that this check is no stricter than the plan's.
-        // Otherwise the merge would be planned and abandoned repeatedly with unchanged free space.
-        let size_bytes = rows.iter().map(row_size_bytes).sum::<u64>();
-        if needed_bytes(size_bytes.min(merge.plan.output_bytes_max)) >= (context.room_bytes)() {
-            self.obsolete.extend(self.merges.drain(..).map(|merge| merge.writer.id()));
-            return Ok(());
-        }
+        let size_bytes = rows.iter().map(pages_bytes).sum::<u64>();
+        merge.pages_bytes += size_bytes;
         if !merge.plan.is_trial {
+            // This check is no stricter than the plan's. Otherwise the merge would be planned and
+            // abandoned repeatedly with unchanged free space.
+            if size_bytes.min(merge.plan.needed_bytes) >= (context.room_bytes)(merge.plan.work) {
+                self.obsolete.extend(self.merges.pop().map(|merge| merge.writer.id()));
+                return Ok(());
+            }
             step.ops = rows;
         }
         let Some(merge) = self.merges.pop_if(|_| is_done) else { return Ok(()) };
@@ -129,6 +137,7 @@ impl Indexer {
             writer: RunWriter::new(id, key_count, self.options.block_size_bytes),
             purged: self.manifest.purged,
             dead_bytes_before: self.dead.size_bytes,
+            pages_bytes: 0,
             dropped_bytes: 0,
             survivor: None,
             key: Vec::new(),
@@ -137,8 +146,11 @@ impl Indexer {
     }
 }
 
-fn row_size_bytes(op: &TableOp) -> u64 {
-    if let TableOp::Put { value, .. } = op { value.len() as u64 } else { 0 }
+/// An upper bound on the space of a row: pages are allocated in powers of two.
+fn pages_bytes(op: &TableOp) -> u64 {
+    const OVERHEAD_BYTES: usize = BLOCK_SIZE_BYTES.next_power_of_two() - BLOCK_SIZE_BYTES;
+    let TableOp::Put { value, .. } = op else { return 0 };
+    (value.len() + OVERHEAD_BYTES).next_power_of_two().min(2 * value.len()) as u64
 }
 
 impl Merge {

@@ -1,8 +1,8 @@
 //! Decides when to merge all runs in order to drop their dead entries, those of purged records.
 //!
-//! The merge is due when a third of the index's bytes are dead, so it writes at most twice what it
-//! frees, or when they exceed [`IndexContext::dead_bytes_max`]. Purges add to an estimate of the
-//! dead bytes, and merges subtract from it.
+//! The merge is due when a third of the index's bytes are dead, so it writes about twice what it
+//! frees, or when they exceed [`IndexContext::dead_bytes_max`] or the space for optional work.
+//! Purges add to an estimate of the dead bytes, and merges subtract from it.
 //!
 //! A *trial* is a merge that writes nothing. It measures the dead bytes after a start, because the
 //! estimate is not stored, and proves that a merge fits on a disk without room for a full copy.
@@ -10,7 +10,7 @@
 //! Invariant: at most one such merge completes for each purge.
 
 use super::{
-    IndexContext, Indexer, Stage,
+    IndexContext, IndexWork, Indexer, Stage,
     merge::{Merge, MergePlan, needed_bytes},
 };
 use crate::index::runs::total_size_bytes;
@@ -34,7 +34,7 @@ pub(super) struct DeadEntries {
 struct Trial {
     inputs: Vec<u64>,
     purged: i64,
-    output_bytes: u64,
+    pages_bytes: u64,
 }
 
 impl DeadEntries {
@@ -50,7 +50,7 @@ impl DeadEntries {
         if merge.plan.is_trial {
             self.size_bytes += merge.input_bytes.saturating_sub(output_bytes);
             let (inputs, purged) = (merge.inputs.clone(), merge.purged);
-            self.trial = Some(Trial { inputs, purged, output_bytes });
+            self.trial = Some(Trial { inputs, purged, pages_bytes: merge.pages_bytes });
         } else {
             self.cleaned = merge.purged;
         }
@@ -71,7 +71,7 @@ impl Indexer {
     pub fn reclaimed(&self, purged: i64, context: IndexContext<'_>) -> Option<Result<(), u64>> {
         if self.has_dead_entries() && self.dead.cleaned < purged {
             let is_blocked = self.merges.is_empty() && self.next_reclaim(context).is_none();
-            return is_blocked.then(|| Err(needed_bytes(self.merged_bytes_max())));
+            return is_blocked.then(|| Err(self.merged_bytes_max()));
         }
         // In the middle of a memtable, replaced runs stay until a flush that may lack space.
         let is_deleting = !self.obsolete.is_empty() && self.manifest.indexed == self.boundary;
@@ -79,25 +79,37 @@ impl Indexer {
     }
 
     pub(super) fn has_dead_entries(&self) -> bool {
-        let entry_count: u64 = self.manifest.runs.iter().map(|run| run.entry_count).sum();
-        entry_count > self.manifest.totals.change_count && self.dead.cleaned < self.manifest.purged
+        self.manifest.dead_count() > 0 && self.dead.cleaned < self.manifest.purged
     }
 
     /// The merge of all runs, or its trial, if one is due and can start.
     pub(super) fn next_reclaim(&self, context: IndexContext<'_>) -> Option<MergePlan> {
-        let share_bytes = total_size_bytes(&self.manifest.runs) / DEAD_ONE_IN;
-        let is_due = self.dead.size_bytes >= share_bytes.min(context.dead_bytes_max);
-        let is_wanted = is_due || self.dead.is_incomplete;
-        if !is_wanted || !self.merges.is_empty() || !self.has_dead_entries() {
+        if !self.merges.is_empty() || !self.has_dead_entries() {
             return None;
         }
-        let (room_bytes, output_bytes_max) = ((context.room_bytes)(), self.merged_bytes_max());
-        if is_due && needed_bytes(output_bytes_max) < room_bytes {
-            return Some(MergePlan { first: 0, output_bytes_max, is_trial: false });
-        }
+        let share_bytes = total_size_bytes(&self.manifest.runs) / DEAD_ONE_IN;
+        let dead_bytes = self.dead_bytes();
+        let is_due = dead_bytes >= share_bytes.min(context.dead_bytes_max)
+            || dead_bytes >= (context.room_bytes)(IndexWork::Optional);
+        let (work, needed_bytes) = (IndexWork::Reclaim, self.merged_bytes_max());
+        let is_trial = !is_due || needed_bytes >= (context.room_bytes)(work);
         let is_measured = self.trial().is_some_and(|trial| trial.purged == self.manifest.purged);
-        let trial = MergePlan { first: 0, output_bytes_max: 0, is_trial: true };
-        (!is_measured && room_bytes > 0).then_some(trial)
+        let is_trial_useful = !is_measured && (is_due || self.dead.is_incomplete);
+        (!is_trial || is_trial_useful).then_some(MergePlan {
+            first: 0,
+            work,
+            needed_bytes,
+            is_trial,
+        })
+    }
+
+    /// The estimate omits the inner blocks, which with long keys are up to as large as the leaves.
+    /// Within that range, the share of dead entries corrects it.
+    fn dead_bytes(&self) -> u64 {
+        let (dead_count, estimate) = (self.manifest.dead_count(), self.dead.size_bytes);
+        let entry_count = dead_count + self.manifest.totals.change_count;
+        let entry_bytes = total_size_bytes(&self.manifest.runs) / entry_count.max(1);
+        (entry_bytes * dead_count).clamp(estimate, 2 * estimate)
     }
 
     /// The last trial, if its inputs are still the oldest runs.
@@ -106,9 +118,9 @@ impl Indexer {
         self.dead.trial.as_ref().filter(|trial| ids.take(trial.inputs.len()).eq(&trial.inputs))
     }
 
-    /// An upper bound on the size of all runs once they are merged.
+    /// An upper bound on the pages of all runs once they are merged.
     fn merged_bytes_max(&self) -> u64 {
-        let (count, bytes) = self.trial().map_or((0, 0), |it| (it.inputs.len(), it.output_bytes));
-        bytes + total_size_bytes(&self.manifest.runs[count..])
+        let (count, bytes) = self.trial().map_or((0, 0), |it| (it.inputs.len(), it.pages_bytes));
+        bytes + needed_bytes(&self.manifest.runs[count..])
     }
 }

@@ -85,6 +85,12 @@ impl Manifest {
         Ok(reader.find(&self.runs, Target::at(key, main))?.is_some_and(|entry| entry.is_live()))
     }
 
+    /// The number of entries whose records were purged.
+    pub(crate) fn dead_count(&self) -> u64 {
+        let entry_count: u64 = self.runs.iter().map(|run| run.entry_count).sum();
+        entry_count.saturating_sub(self.totals.change_count)
+    }
+
     pub(crate) fn op(&self) -> TableOp {
         let Totals { live_count, change_count, size_bytes, digest } = self.totals;
         let mut row = Writer::new();

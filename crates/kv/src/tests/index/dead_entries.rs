@@ -113,7 +113,7 @@ fn small_dead_share_is_reclaimed_only_when_its_space_is_needed() {
 
     let needed = IndexContext { dead_bytes_max: 0, ..context(pair.checkpointed, false) };
     assert_eq!(pair.indexer.reclaimed(purged, needed), None);
-    let full = IndexContext { room_bytes: &|| 0, ..needed };
+    let full = IndexContext { room_bytes: &|_| 0, ..needed };
     assert!(matches!(pair.indexer.reclaimed(purged, full), Some(Err(_))));
     pair.dead_bytes_max = 0;
     pair.compare_tables();
@@ -145,6 +145,19 @@ fn merge_needs_space_only_for_the_live_entries() {
 
     pair.room_bytes = 3 * live_bytes;
     pair.compare_tables();
+    assert!(pair.index_size_bytes() < 2 * live_bytes, "{:?}", pair.indexer.status());
+}
+
+/// The room is what the index leaves of a fixed capacity, so dead entries take it from their merge.
+#[test]
+fn dead_entries_are_dropped_when_they_have_taken_the_space_for_other_work() {
+    let mut pair = filled(50, 100);
+    let live_bytes = pair.index_size_bytes();
+    pair.put_long_keys(40);
+    pair.optional_capacity_bytes = pair.index_size_bytes();
+    pair.room_bytes = 3 * live_bytes;
+    pair.request(parse_request("del long lonh"));
+    pair.compact_all();
     assert!(pair.index_size_bytes() < 2 * live_bytes, "{:?}", pair.indexer.status());
 }
 

@@ -37,6 +37,7 @@ impl JournalLane {
         let (first, size_bytes) = match check {
             JournalCheck::Verify { first, size_bytes } => (first, size_bytes),
             JournalCheck::Files => return self.restore_files(out),
+            JournalCheck::ReleaseForDiscard => return self.release_for_discard(out),
             JournalCheck::RetainForRebuild => {
                 if !self.checks.retains_all && self.journal.can_rebuild_table()? {
                     self.checks.retains_all = true;
@@ -58,6 +59,15 @@ impl JournalLane {
         }
         let (next, size_bytes) = (findings.next, findings.size_bytes);
         out.push(to_table(RepairIn::JournalVerified { next, size_bytes }));
+        Ok(())
+    }
+
+    fn release_for_discard(&mut self, out: &mut Vec<LaneOutput>) -> Result<(), DiskError> {
+        if !self.checks.retains_all
+            && self.journal.release_all(self.checkpointed)?.index > Index::ZERO
+        {
+            out.push(to_table(RepairIn::JournalReleased));
+        }
         Ok(())
     }
 

@@ -105,8 +105,10 @@ impl Admission {
         self.deletions.decide(cx, &self.health, version, own_limit(cx, &self.disk, version))
     }
 
-    /// See [`DeletionLimits::limit`].
-    pub(super) fn limit_deletion(&mut self, cx: &Context, payload: Bytes) -> Option<Bytes> {
+    /// Prepares a command that is about to be proposed. Returns `None` for a deletion that must
+    /// wait: see [`DeletionLimits::limit`].
+    pub(super) fn prepare_proposal(&mut self, cx: &Context, payload: Bytes) -> Option<Bytes> {
+        self.disk.on_propose(cx, &payload);
         self.deletions.limit(cx, self.decide_deletion(cx), payload)
     }
 }

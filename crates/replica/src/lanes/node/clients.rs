@@ -189,7 +189,7 @@ impl Clients {
                 let stamped =
                     path.cx.is_leading().then(|| kvraft_kv::set_time(command, now.wall_ms));
                 let payload = stamped.and_then(Result::ok).unwrap_or_else(|| command.clone());
-                let Some(payload) = path.admission.limit_deletion(path.cx, payload) else {
+                let Some(payload) = path.admission.prepare_proposal(path.cx, payload) else {
                     return reply(ticket, Outcome::Failed(Failure::Busy), out);
                 };
                 self.pending.on_propose(ticket, original);
@@ -367,7 +367,7 @@ impl Clients {
         let Ok(payload) = kvraft_kv::set_time(command, now.wall_ms) else {
             return refuse_forward(remote, ForwardRefusal::Malformed, out);
         };
-        let Some(payload) = path.admission.limit_deletion(path.cx, payload) else {
+        let Some(payload) = path.admission.prepare_proposal(path.cx, payload) else {
             return refuse_forward(remote, ForwardRefusal::Busy, out);
         };
         let ticket = self.forwards.on_propose(Kind::Command, remote);

@@ -1,13 +1,10 @@
 //! Protects nearly full disks, and enforces the table's quota.
 //!
-//! The *room* of a server is its free space minus its [`DiskDemand`]: the space for what applied
-//! entries have yet to write, and for deleting every key. A put thus sets aside the space for its
-//! own deletion. A disk is low when the room is less than the reserve, unless the table's file has
-//! enough free pages.
+//! A disk is *low* when its [`SpaceBudget`] allows no put, unless the table's file has enough free
+//! pages.
 //!
 //! - If the quorum does not need the member, only that member is affected. It gives up leadership,
-//!   and once its room is less than half of the reserve it drops Appends that write values until
-//!   there is space again.
+//!   and later drops Appends that write values until there is space again.
 //! - If the quorum needs the member, it asks all members to reject commands that write values, and
 //!   uses its reserve for deletions, compactions and membership changes.
 //! - A voter over its quota also asks all members to reject such commands. It must keep
@@ -23,9 +20,12 @@
 //!   request expires after [`REPORT_TIME_TO_LIVE`], so neither a dead member nor a hung disk blocks
 //!   writes.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
 
-use kvraft_base::{Entry, EntryKind, Instant, MemberId};
+use kvraft_base::{Entry, EntryKind, Index, Instant, MemberId};
 use kvraft_kv::{DiskDemand, Footprint};
 use kvraft_raft::{Body, Message};
 use kvraft_store::RetentionBounds;
@@ -36,7 +36,7 @@ use super::{
 };
 use crate::{
     budget::{Purpose, SpaceBudget},
-    messages::{Frame, JournalIn, LaneOutput, MachineIn, TableIn},
+    messages::{Frame, JournalIn, LaneOutput, MachineIn, RepairIn, TableIn},
 };
 
 /// The interval at which free space is sampled when idle.
@@ -48,37 +48,10 @@ pub(super) const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a peer's report of low disk space stays valid. It tolerates three lost reports.
 pub(super) const REPORT_TIME_TO_LIVE: Duration = Duration::from_secs(4);
 
-/// With less than `reserve / SPENT_PART` bytes free, a follower accepts no more entries.
-const SPENT_PART: u64 = 16;
+/// With this much space for puts, all proposals in flight fit, so they need not be decoded.
+const PROPOSALS_BYTES_MAX: u64 = 4 << 30;
 
-/// Deletions leave `reserve / COMPACTION_PART` bytes for the compaction that frees their space.
-const COMPACTION_PART: u64 = 8;
-
-/// A demand of up to `reserve / NEGLIGIBLE_PART` bytes is left to the reserve.
-const NEGLIGIBLE_PART: u64 = 64;
-
-/// The journal grows for a lagging follower only with a room of `reserve * AMPLE_FACTOR` bytes.
-const AMPLE_FACTOR: u64 = 3;
-
-/// The latest reports of the other lanes.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-struct Measurements {
-    /// The free space at the last sample, minus the pending bytes that were written since.
-    free_bytes: u64,
-    demand: DiskDemand,
-    table: TableStatus,
-}
-
-/// The table's use of space.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub(super) struct TableStatus {
-    /// The table's rows exceed the quota.
-    pub(super) is_over_quota: bool,
-    /// New records go to the table's file, and its free pages add up to at least the reserve.
-    pub(super) has_room: bool,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 enum Mode {
     #[default]
     Normal,
@@ -93,12 +66,19 @@ enum Mode {
 /// The disk space status of this server and its peers.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct DiskSpace {
-    /// The room, in bytes, below which the disk is nearly full. 0 disables the check.
-    reserve: u64,
-    measured: Measurements,
+    /// The latest reports of the other lanes. The free space excludes the pending bytes that were
+    /// written since the last sample.
+    measured: SpaceBudget,
+    is_over_quota: bool,
+    /// The index of each unapplied proposal of this leader, and the demand that it will add.
+    proposals: VecDeque<(Index, u64)>,
+    proposals_bytes: u64,
     mode: Mode,
-    /// The room at which the mode returns to [`Mode::Normal`].
-    resume_bytes: u64,
+    /// Whether the mode returns to [`Mode::Normal`] only with [`SpaceBudget::has_headroom`], to
+    /// avoid flapping.
+    needs_headroom: bool,
+    /// The result of `is_falling_behind` that the table lane has.
+    was_falling_behind: bool,
     sample_at: Instant,
     /// When to renew this server's request to reject writes, or `None` if it has made none.
     renew_at: Option<Instant>,
@@ -112,8 +92,7 @@ pub(super) struct DiskSpace {
 
 impl DiskSpace {
     pub(super) fn new(reserve: u64) -> Self {
-        let measured = Measurements { free_bytes: u64::MAX, ..Measurements::default() };
-        Self { reserve, measured, ..Self::default() }
+        Self { measured: SpaceBudget::new(reserve), ..Self::default() }
     }
 
     pub(super) fn on_measured(&mut self, free_bytes: u64) {
@@ -122,37 +101,71 @@ impl DiskSpace {
     }
 
     pub(super) fn on_demand(&mut self, demand: DiskDemand) {
-        let Measurements { free_bytes, demand: before, .. } = self.measured;
+        let SpaceBudget { free_bytes, demand: before, .. } = self.measured;
         // The last sample may predate the write that has lowered the demand.
         let written_bytes = before.pending_bytes.saturating_sub(demand.pending_bytes);
         self.measured.demand = demand;
-        self.on_measured(free_bytes.saturating_sub(written_bytes));
+        self.measured.free_bytes = free_bytes.saturating_sub(written_bytes);
     }
 
-    pub(super) fn table_mut(&mut self) -> &mut TableStatus {
-        &mut self.measured.table
+    pub(super) fn set_over_quota(&mut self, is_over_quota: bool) {
+        self.is_over_quota = is_over_quota;
     }
 
-    /// To avoid flapping, a disk counts as nearly full until its room is 1.5 times the reserve.
-    fn update_scarcity(&mut self) {
-        let budget = SpaceBudget { reserve_bytes: self.reserve, deletion_bytes: 0 };
-        match self.mode {
-            Mode::Normal if self.room_bytes() < budget.floor(Purpose::Put) => {
-                self.mode = Mode::Scarce;
-                self.resume_bytes = self.reserve.saturating_add(self.reserve / 2);
-            }
-            Mode::Normal => {}
-            _ if self.room_bytes() >= self.resume_bytes => self.mode = Mode::Normal,
-            _ => {}
+    pub(super) fn set_free_pages(&mut self, has_free_pages: bool) {
+        self.measured.has_free_pages = has_free_pages;
+    }
+
+    fn budget(&self) -> SpaceBudget {
+        let free_bytes = self.measured.free_bytes.saturating_sub(self.proposals_bytes);
+        SpaceBudget { free_bytes, ..self.measured }
+    }
+
+    /// Sets aside the space for a command that is about to be proposed. Without this, concurrent
+    /// puts would all be admitted to the same space.
+    pub(super) fn on_propose(&mut self, cx: &Context, command: &bytes::Bytes) {
+        if cx.is_leading() && !self.measured.fits(Purpose::Put, PROPOSALS_BYTES_MAX) {
+            self.settle_proposals(cx);
+            let size_bytes = DiskDemand::of_command(command);
+            self.proposals.push_back((cx.raft.last().index.next(), size_bytes));
+            self.proposals_bytes += size_bytes;
+            self.update_scarcity();
         }
     }
 
-    /// After a deletion or compaction, the reserve itself is enough to resume, because the user has
-    /// no other way to free space.
+    /// Forgets the proposals that were refused or discarded, or that the demand now includes.
+    fn settle_proposals(&mut self, cx: &Context) {
+        let is_applied =
+            |it: &mut (Index, u64)| !cx.is_leading() || it.0 <= cx.raft.own_status().applied;
+        let is_refused = |it: &mut (Index, u64)| it.0 > cx.raft.last().index;
+        while let Some((_, size_bytes)) = self
+            .proposals
+            .pop_front_if(is_applied)
+            .or_else(|| self.proposals.pop_back_if(is_refused))
+        {
+            self.proposals_bytes -= size_bytes;
+        }
+    }
+
+    fn update_scarcity(&mut self) {
+        let budget = self.budget();
+        self.needs_headroom |= budget.has_headroom();
+        if !budget.allows(Purpose::Put) {
+            self.mode = self.mode.max(Mode::Scarce);
+        } else if budget.has_headroom() || !self.needs_headroom {
+            self.mode = Mode::Normal;
+        } else {
+            // Replicate again, since the next entries may free space.
+            self.mode = self.mode.min(Mode::Scarce);
+        }
+    }
+
+    /// After a deletion or compaction, puts resume without headroom, because the user has no other
+    /// way to free space.
     pub(super) fn on_committed(&mut self, entries: &[Entry]) {
-        let is_waiting = self.mode != Mode::Normal && self.resume_bytes > self.reserve;
+        let is_waiting = self.needs_headroom && !self.budget().has_headroom();
         if is_waiting && has_footprint(entries, Footprint::Shrinks) {
-            self.resume_bytes = self.reserve;
+            self.needs_headroom = false;
         }
     }
 
@@ -163,7 +176,7 @@ impl DiskSpace {
     /// Whether to treat a message as lost, because there is no space for its entries.
     pub(super) fn drops(&mut self, message: &Message) -> bool {
         let Body::Append { entries, .. } = &message.body else { return false };
-        if self.is_spent() && !entries.is_empty() {
+        if !self.allows(Purpose::Entry) && !entries.is_empty() {
             self.mode = Mode::Exhausted;
             return true;
         }
@@ -174,54 +187,39 @@ impl DiskSpace {
         matches!(self.mode, Mode::Paused | Mode::Exhausted)
     }
 
-    /// The free space once the pending writes are done.
-    fn spare_bytes(&self) -> u64 {
-        self.measured.free_bytes.saturating_sub(self.measured.demand.pending_bytes)
-    }
-
-    fn room_bytes(&self) -> u64 {
-        let Measurements { demand, table, .. } = self.measured;
-        // A table with free pages puts its tombstones there.
-        self.spare_bytes().saturating_sub(if table.has_room { 0 } else { demand.deletion_bytes })
-    }
-
     /// The space that one deletion may take, or `None` if there is space to delete all keys. It is
     /// half of what is available, because other programs may be filling the disk too.
     pub(super) fn deletion_bytes_max(&self) -> Option<u64> {
         let DiskDemand { deletion_bytes, unmeasured_bytes, .. } = self.measured.demand;
-        let available = self.spare_bytes().saturating_sub(self.reserve / COMPACTION_PART);
+        let available = self.budget().available(Purpose::Deletion);
         let is_short = deletion_bytes.saturating_add(unmeasured_bytes)
-            > available.max(self.reserve / NEGLIGIBLE_PART);
+            > available.max(self.measured.negligible_bytes());
         (self.is_low() && is_short).then_some(available / 2)
     }
 
     /// Whether space is too low to accept commands that write values. A nearly full disk is
-    /// tolerated while the table has enough free pages and half of the reserve is left for the
-    /// journal.
+    /// tolerated while the table has enough free pages, and the journal has space.
     pub(super) fn is_low(&self) -> bool {
-        self.mode != Mode::Normal && (!self.measured.table.has_room || self.is_half_spent())
+        self.mode != Mode::Normal
+            && (!self.measured.has_free_pages || !self.allows(Purpose::ReplicatedPut))
     }
 
     /// Whether the journal may grow for a lagging follower. Without a reserve, nothing would keep
     /// it from filling the disk.
     fn has_ample_room(&self) -> bool {
-        self.reserve > 0 && self.room_bytes() >= self.reserve.saturating_mul(AMPLE_FACTOR)
+        self.measured.reserve_bytes > 0 && self.allows(Purpose::Optional)
     }
 
-    fn is_half_spent(&self) -> bool {
-        self.room_bytes() < self.reserve / 2
-    }
-
-    fn is_spent(&self) -> bool {
-        self.measured.free_bytes < self.reserve / SPENT_PART
+    fn allows(&self, purpose: Purpose) -> bool {
+        self.budget().allows(purpose)
     }
 
     /// Asks the machine to measure the keys if their size could matter soon. That reads the whole
     /// index, which a server with ample space is spared.
     fn request_key_sizes(&self, out: &mut Vec<LaneOutput>) {
-        let unmeasured_bytes = self.measured.demand.unmeasured_bytes;
-        let margin = self.reserve.saturating_mul(2);
-        if unmeasured_bytes > 0 && self.room_bytes() < unmeasured_bytes.saturating_add(margin) {
+        // Reclaiming a key's space takes less than twice as much as deleting it.
+        let size_bytes = self.measured.demand.unmeasured_bytes.saturating_mul(3);
+        if size_bytes > 0 && !self.measured.fits(Purpose::Optional, size_bytes) {
             out.push(LaneOutput::Machine(MachineIn::MeasureKeys));
         }
     }
@@ -229,9 +227,13 @@ impl DiskSpace {
     /// Passes the demand to the journal and the table when it has changed noticeably.
     fn forward_demand(&mut self, out: &mut Vec<LaneOutput>) {
         let (demand, sent) = (self.measured.demand, self.sent_demand);
+        let set_aside_bytes = SpaceBudget { demand: sent, ..self.measured }.set_aside_bytes();
         let change = (demand.pending_bytes.abs_diff(sent.pending_bytes))
-            .max(demand.deletion_bytes.abs_diff(sent.deletion_bytes));
-        if self.reserve > 0 && change > self.reserve / NEGLIGIBLE_PART {
+            .max(set_aside_bytes.abs_diff(self.measured.set_aside_bytes()));
+        let has_changed = change > self.measured.negligible_bytes()
+            || demand.unmeasured_bytes != sent.unmeasured_bytes;
+        if has_changed {
+            self.request_key_sizes(out);
             self.sent_demand = demand;
             out.push(LaneOutput::Journal(JournalIn::Demand(demand)));
             out.push(LaneOutput::Table(TableIn::Demand(demand)));
@@ -247,10 +249,11 @@ impl DiskSpace {
     fn refuses_growth(&self, cx: &Context, health: &ClusterHealth) -> bool {
         // A leader cannot drop entries, so it counts as needed for the quorum until it has
         // transferred leadership.
-        let is_needed =
-            || health.is_needed_for_quorum(cx) || (cx.is_leading() && self.is_half_spent());
-        (self.measured.table.is_over_quota && cx.raft.members().is_voter(cx.me))
-            || (self.is_low() && is_needed())
+        let is_needed = || {
+            health.is_needed_for_quorum(cx)
+                || (cx.is_leading() && !self.allows(Purpose::ReplicatedPut))
+        };
+        (self.is_over_quota && cx.raft.members().is_voter(cx.me)) || (self.is_low() && is_needed())
     }
 
     pub(super) fn members_refusing_growth(
@@ -283,14 +286,22 @@ impl DiskSpace {
         now: Instant,
         out: &mut Vec<LaneOutput>,
     ) {
+        self.settle_proposals(cx);
+        self.update_scarcity();
         let may_pause = self.is_low() && !cx.is_leading() && !health.is_needed_for_quorum(cx);
         self.mode = match self.mode {
             Mode::Normal => Mode::Normal,
-            Mode::Exhausted if self.is_spent() => Mode::Exhausted,
+            Mode::Exhausted if !self.allows(Purpose::Entry) => Mode::Exhausted,
             Mode::Paused | Mode::Exhausted if may_pause => Mode::Paused,
-            Mode::Scarce if may_pause && self.is_half_spent() => Mode::Paused,
+            Mode::Scarce if may_pause && !self.allows(Purpose::ReplicatedPut) => Mode::Paused,
             Mode::Scarce | Mode::Paused | Mode::Exhausted => Mode::Scarce,
         };
+        if self.was_falling_behind != self.is_falling_behind() {
+            self.was_falling_behind = self.is_falling_behind();
+            out.push(LaneOutput::Table(TableIn::Repair(RepairIn::DroppingEntries(
+                self.was_falling_behind,
+            ))));
+        }
         if self.refuses_growth(cx, health) != self.renew_at.is_some() {
             self.report(cx, health, now, out);
         }
@@ -388,21 +399,21 @@ mod tests {
             space.on_measured(left);
             space.is_low()
         };
-        let states = [100, 99, 100, 149, 150, 99].map(|left| measure(&mut space, left));
+        let states = [150, 99, 100, 149, 150, 99].map(|left| measure(&mut space, left));
         assert_eq!(states, [false, true, true, true, false, true]);
-        space.resume_bytes = space.reserve;
+        space.needs_headroom = false;
         let states = [99, 100, 99, 100].map(|left| measure(&mut space, left));
-        assert_eq!(states, [true, false, true, true]);
+        assert_eq!(states, [true, false, true, false]);
     }
 
     #[test]
-    fn ample_room_needs_a_reserve_and_three_times_its_size() {
+    fn ample_room_needs_a_reserve_and_twice_its_size() {
         let has_ample_room = |(reserve, free_bytes)| {
             let mut space = DiskSpace::new(reserve);
             space.on_measured(free_bytes);
             space.has_ample_room()
         };
-        assert_eq!([(100, 300), (100, 299), (0, 300)].map(has_ample_room), [true, false, false]);
+        assert_eq!([(100, 200), (100, 199), (0, 300)].map(has_ample_room), [true, false, false]);
     }
 
     #[test]
@@ -411,9 +422,9 @@ mod tests {
         space.on_measured(1000);
         for demand in [(0, 700), (700, 0), (0, 0)] {
             space.on_demand(DiskDemand::new(demand.0, demand.1, 0));
-            assert_eq!(space.room_bytes(), 300);
+            assert_eq!(space.budget().available(Purpose::Put), 200);
         }
         space.on_measured(450);
-        assert_eq!(space.room_bytes(), 450);
+        assert_eq!(space.budget().available(Purpose::Put), 350);
     }
 }

@@ -503,7 +503,7 @@ impl LeaseTimers {
         };
         for request in self.next_entries(now.instant, ended_count_max) {
             let payload = Command::new(Origin::default(), now.wall_ms, request).encode();
-            let payload = admission.limit_deletion(cx, payload);
+            let payload = admission.prepare_proposal(cx, payload);
             let payload = payload.expect("no lease expires while deletions wait");
             cx.propose(now.instant, Proposer::Leases.ticket(), payload);
         }

@@ -94,8 +94,8 @@ impl Node {
             }
             NodeIn::Room(left) => admission.disk.on_measured(left),
             NodeIn::Demand(demand) => admission.disk.on_demand(demand),
-            NodeIn::OverQuota(is_over) => admission.disk.table_mut().is_over_quota = is_over,
-            NodeIn::TableRoom(has_room) => admission.disk.table_mut().has_room = has_room,
+            NodeIn::OverQuota(is_over) => admission.disk.set_over_quota(is_over),
+            NodeIn::TableRoom(has_room) => admission.disk.set_free_pages(has_room),
             NodeIn::Leases { all, leases } => {
                 self.leases.on_changed(clients.pending_mut(), instant, all, leases, out);
             }

@@ -10,10 +10,7 @@ use kvraft_kv::{PendingCheckpoint, VERSION_STORAGE};
 use kvraft_store::TableError;
 
 use super::{WRITE_RETRY_INTERVAL, storage::Storage};
-use crate::{
-    budget::Purpose,
-    messages::{Fatal, LaneOutput, MachineIn, NodeIn},
-};
+use crate::messages::{Fatal, LaneOutput, MachineIn, NodeIn};
 
 #[derive(Debug, Default)]
 pub(super) struct Checkpoints {
@@ -63,7 +60,7 @@ fn try_commit(
     pending: &PendingCheckpoint,
     has_import: bool,
 ) -> Result<bool, TableError> {
-    if !storage.has_room_for(pending.disk_bytes() + storage.floor(Purpose::Checkpoint))? {
+    if !storage.admit_commit(pending.disk_bytes())? {
         return Ok(false);
     }
     let table = &mut storage.table;

@@ -15,7 +15,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use kvraft_base::{Damage, Index, Instant, MemberId, Position, Term};
 use kvraft_kv::{Kv, StateError, Versions};
-use kvraft_store::{Import, ImportError, ReservedDisk, Table, TableError};
+use kvraft_store::{Import, ImportError, ReservedDisk, Table, TableError, remove_damaged_table};
 
 use self::incoming::{ImportBackoff, Incoming};
 use super::{sender::SnapshotSender, storage::Storage};
@@ -44,6 +44,10 @@ pub(super) struct SnapshotReceiver {
     suspended: Option<Suspended>,
     /// Set if the last incoming snapshot did not fit on the disk.
     import_backoff: Option<ImportBackoff>,
+    /// Whether the last chunk was dropped for lack of space.
+    has_dropped_chunk: bool,
+    /// The size of a peer's table that has ended a backoff since the last install.
+    retried_bytes: Option<u64>,
     /// Why the last invalid snapshot was rejected. Kept until the owner takes it for logging.
     rejection: Option<Damage>,
 }
@@ -63,12 +67,32 @@ impl SnapshotReceiver {
         self.incoming.is_some() || self.suspended.is_some()
     }
 
+    /// Whether the server needs a snapshot for which it has no space.
+    pub(super) fn lacks_space(&self) -> bool {
+        self.has_dropped_chunk
+    }
+
+    /// Ends the backoff if a snapshot of `table_bytes` fits, and returns whether it has. The size is
+    /// an estimate, so only a smaller one ends a further backoff.
+    pub(super) fn retry_if_fitting(&mut self, storage: &Storage, table_bytes: u64) -> bool {
+        let is_new = self.retried_bytes.is_none_or(|it| table_bytes < it);
+        let fits = self.has_dropped_chunk
+            && is_new
+            && storage.budget().fits(Purpose::Snapshot, table_bytes);
+        if fits {
+            (self.import_backoff, self.has_dropped_chunk) = (None, false);
+            self.retried_bytes = Some(table_bytes);
+        }
+        fits
+    }
+
     pub(super) fn take_rejection(&mut self) -> Option<Damage> {
         self.rejection.take()
     }
 
     /// Ends the import, and keeps its records if the next transfer can use them.
     pub(super) fn suspend_incoming(&mut self, now: Instant) -> Result<(), Fatal> {
+        self.has_dropped_chunk = false;
         let Some(Incoming { import, position, .. }) = self.incoming.take() else { return Ok(()) };
         let (index, until) = (Some(position.index), Some(now + SUSPENSION_TIME_MAX));
         self.suspended = import.suspend()?.then_some(Suspended { index, until });
@@ -87,8 +111,7 @@ impl SnapshotReceiver {
         let is_expired = *suspended.until.get_or_insert(now + SUSPENSION_TIME_MAX) <= now;
         let is_overtaken =
             suspended.index.is_some_and(|index| index <= storage.table.applied().index);
-        let least = storage.options.reserve_size_bytes.saturating_mul(2);
-        if is_expired || is_overtaken || storage.disk.free_bytes().is_ok_and(|free| free <= least) {
+        if is_expired || is_overtaken || !storage.budget().allows(Purpose::Optional) {
             self.suspended = None;
             storage.table.remove_unlisted_segments().map_err(TableError::from)?;
         }
@@ -108,9 +131,9 @@ impl SnapshotReceiver {
         if !has_room_for_import(storage) {
             return self.refuse_incoming(now);
         }
-        if self.incoming.is_none()
-            && self.import_backoff.is_some_and(|backoff| backoff.is_active(now, &*storage.disk))
-        {
+        self.has_dropped_chunk = self.incoming.is_none()
+            && self.import_backoff.is_some_and(|backoff| backoff.is_active(now, &*storage.disk));
+        if self.has_dropped_chunk {
             return Ok(());
         }
         let is_restarted = self.incoming.as_ref().is_some_and(|it| it.is_restarted(now));
@@ -208,6 +231,7 @@ impl SnapshotReceiver {
     /// Abandons the import for lack of space. The sender is not notified, because it would restart
     /// the transfer immediately.
     fn refuse_incoming(&mut self, now: Instant) -> Result<(), Fatal> {
+        self.has_dropped_chunk = true;
         if let Some(incoming) = &self.incoming {
             self.import_backoff = Some(ImportBackoff::new(now, incoming.free_bytes));
         }
@@ -281,6 +305,7 @@ impl SnapshotReceiver {
         storage.table = Table::open(&ReservedDisk::new(&*storage.disk), &storage.options)?;
         storage.table.remove_unlisted_segments().map_err(TableError::from)?;
         storage.rewriting.on_snapshot_installed();
+        self.retried_bytes = None;
         assert_eq!(
             storage.table.applied(),
             position,
@@ -310,9 +335,12 @@ fn load_state(import: &mut Import, versions: Versions) -> Result<Kv, StateError>
     Ok(kv)
 }
 
-/// Whether an import may continue. A snapshot is as large as the table that it replaces, so it
-/// could fill the disk. Half of the reserve must stay free for this server's log.
+/// Whether an import may continue. It takes precedence over a damaged table that is kept only for
+/// inspection.
 fn has_room_for_import(storage: &Storage) -> bool {
-    let least = storage.floor(Purpose::Snapshot);
-    least == 0 || storage.disk.free_bytes().is_ok_and(|free| least <= free)
+    if storage.budget().allows(Purpose::Put) {
+        return true;
+    }
+    remove_damaged_table(&*storage.disk);
+    storage.budget().allows(Purpose::Snapshot)
 }

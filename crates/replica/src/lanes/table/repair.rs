@@ -6,7 +6,9 @@
 //! | a block of the file `table` that is still cached | rewriting the block or the table |
 //! | a deleted or replaced file | a copy through its open handle |
 //! | any other block; a record that has no copy | a rebuild, once that is safe |
+//! | an outdated table that fills the disk | [discarding](discard) it |
 
+mod discard;
 mod file_check;
 
 use bytes::Bytes;
@@ -14,13 +16,16 @@ use kvraft_base::{Damage, Index, Instant, MemberId, Members};
 use kvraft_kv::{Kv, StateError};
 use kvraft_store::{BlockScan, DamagedRecord, is_record_damage};
 
-use self::file_check::FileCheck;
-use super::storage::Storage;
+use self::{
+    discard::{Discard, fitting_table_bytes},
+    file_check::FileCheck,
+};
+use super::{receiver::SnapshotReceiver, storage::Storage};
 use crate::{
     integrity::{
         IntegrityOptions, Message, RecordCopy,
         fetch::{DamagedRecords, read_copies},
-        rebuild::{RebuildGrants, RebuildRequest},
+        rebuild::{RebuildGrants, RebuildRequest, Verifications},
         scrub::{Scrubber, Stage},
     },
     messages::{
@@ -48,6 +53,11 @@ pub(super) struct Repair {
     blocked_at: Option<Instant>,
     rebuild: Option<RebuildRequest>,
     grants: RebuildGrants,
+    /// Whether the node drops entries for lack of space.
+    is_dropping_entries: bool,
+    discard: Discard,
+    /// The peers' requests to discard their tables.
+    discard_requests: Verifications,
     reported: DamageStatus,
 }
 
@@ -90,6 +100,9 @@ impl Repair {
             blocked_at: None,
             rebuild: None,
             grants: RebuildGrants::default(),
+            is_dropping_entries: false,
+            discard: Discard::default(),
+            discard_requests: Verifications::default(),
             reported: DamageStatus::default(),
         }
     }
@@ -163,12 +176,18 @@ impl Repair {
         let scrub = if is_paused { Instant::NEVER } else { scrubber.deadline() };
         let blocks = blocks.as_ref().map_or(Instant::NEVER, |blocks| blocks.check_at);
         let rebuild = rebuild.map_or(Instant::NEVER, |request| request.repeat_at);
-        scrub.min(records.deadline()).min(blocks).min(rebuild).min(files.due_at)
+        scrub
+            .min(records.deadline())
+            .min(blocks)
+            .min(rebuild)
+            .min(files.due_at)
+            .min(self.discard.deadline())
     }
 
     pub(super) fn on_input(
         &mut self,
         storage: &mut Storage,
+        receiver: &mut SnapshotReceiver,
         now: Instant,
         input: RepairIn,
         out: &mut Vec<LaneOutput>,
@@ -176,11 +195,12 @@ impl Repair {
         match input {
             RepairIn::Members(members) => {
                 self.grants.retain(|id| members.contains(id));
+                self.discard_requests.retain(|id| members.contains(id));
                 self.members = Some(members);
             }
             RepairIn::Message { from, bytes } => {
                 if let Ok(message) = Message::decode(bytes) {
-                    self.on_message(storage, now, from, message, out)?;
+                    self.on_message(storage, receiver, now, from, message, out)?;
                 }
             }
             RepairIn::ReadFailed { is_blocking: true } => self.blocked_at = Some(now),
@@ -191,6 +211,12 @@ impl Repair {
                 self.on_verified(storage, now, size_bytes, next.map(Stage::Journal), out);
             }
             RepairIn::JournalDamaged(is_damaged) => self.is_journal_damaged = is_damaged,
+            RepairIn::DroppingEntries(is_dropping) => self.is_dropping_entries = is_dropping,
+            RepairIn::JournalReleased if self.may_discard(storage, receiver, now) => {
+                storage.table.discard().map_err(Damage::from)?;
+                return Err(Fatal::TableDiscarded);
+            }
+            RepairIn::JournalReleased => {}
             RepairIn::JournalRetained => {
                 // Rebuild even if the damage is gone by now. The journal has stopped releasing
                 // entries for this rebuild, so it would otherwise grow forever.
@@ -205,6 +231,7 @@ impl Repair {
     fn on_message(
         &mut self,
         storage: &mut Storage,
+        receiver: &mut SnapshotReceiver,
         now: Instant,
         from: MemberId,
         message: Message,
@@ -212,6 +239,7 @@ impl Repair {
     ) -> Result<(), Fatal> {
         match message {
             Message::RecordsWanted(keys) => {
+                self.discard.revoke(from);
                 let copies = read_copies(&storage.table.reader().view()?, keys)?;
                 Message::Records { applied: storage.checkpointed(), copies }.send(from, out);
             }
@@ -219,13 +247,8 @@ impl Repair {
                 self.on_copies(storage, now, from, applied, copies, out)?
             }
             Message::RebuildWanted { round, applied } => {
-                let is_new_enough = storage.checkpointed() >= applied;
-                let is_voter =
-                    self.members.as_ref().is_some_and(|members| members.is_voter(self.me));
-                let is_clean = self.records.count() == 0
-                    && self.blocks.is_none()
-                    && self.detached_count() == 0;
-                let is_intact = is_voter && is_new_enough && is_clean && !self.is_load_pending;
+                self.discard.revoke(from);
+                let is_intact = self.is_intact_voter() && storage.checkpointed() >= applied;
                 let (timing, scrubber) = ((now, &self.options), &mut self.scrubber);
                 if self.grants.on_request(timing, (from, round), is_intact, scrubber) {
                     Message::RebuildGranted { round }.send(from, out);
@@ -238,9 +261,67 @@ impl Repair {
                     return Err(exit_for_rebuild(storage, damage, Some(from), out));
                 }
             }
+            Message::DiscardWanted { round, applied, room_bytes } => {
+                self.discard.revoke(from);
+                let is_source = self.is_intact_voter()
+                    && !self.discard.is_requested()
+                    && storage.checkpointed() > applied;
+                let table_bytes =
+                    fitting_table_bytes(storage, room_bytes, out).filter(|_| is_source);
+                let is_verified = self.discard_requests.verify(
+                    now,
+                    (from, round),
+                    table_bytes.is_some(),
+                    &mut self.scrubber,
+                );
+                if let Some(table_bytes) = table_bytes.filter(|_| is_verified) {
+                    Message::DiscardGranted { round, table_bytes }.send(from, out);
+                }
+            }
+            Message::DiscardGranted { round, table_bytes } => {
+                self.discard.on_granted(from, round, now + self.options.query_timeout());
+                if receiver.retry_if_fitting(storage, table_bytes) {
+                    self.discard = Discard::default();
+                } else if self.may_discard(storage, receiver, now) {
+                    out.push(LaneOutput::Journal(JournalIn::Check(
+                        JournalCheck::ReleaseForDiscard,
+                    )));
+                }
+            }
             Message::HashWanted { .. } | Message::Hash { .. } => {}
         }
         Ok(())
+    }
+
+    fn is_intact_voter(&self) -> bool {
+        let is_voter = self.members.as_ref().is_some_and(|members| members.is_voter(self.me));
+        let is_clean =
+            self.records.count() == 0 && self.blocks.is_none() && self.detached_count() == 0;
+        is_voter && is_clean && !self.is_load_pending
+    }
+
+    /// Whether this server has no space for the entries or the snapshot that it needs.
+    pub(super) fn lacks_space(&self, receiver: &SnapshotReceiver) -> bool {
+        (self.is_dropping_entries || receiver.lacks_space()) && !receiver.is_receiving()
+    }
+
+    fn may_discard(&self, storage: &Storage, receiver: &SnapshotReceiver, now: Instant) -> bool {
+        let is_permitted =
+            |members| self.discard.is_permitted(storage.checkpointed(), members, now);
+        self.lacks_space(receiver) && self.members.as_ref().is_some_and(is_permitted)
+    }
+
+    /// Requests permission to discard the table while `is_stuck`.
+    pub(super) fn tick_discard(
+        &mut self,
+        storage: &Storage,
+        now: Instant,
+        is_stuck: bool,
+        out: &mut Vec<LaneOutput>,
+    ) {
+        if let Some(request) = self.discard.tick(storage, (now, &self.options), is_stuck) {
+            self.broadcast(&request, out);
+        }
     }
 
     fn on_copies(

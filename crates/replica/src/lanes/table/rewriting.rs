@@ -1,7 +1,8 @@
 //! Scheduling and progress of rewrites of the table's own file (defragmentation).
 //!
 //! A rewrite starts automatically when the file's free space exceeds both a threshold and half of
-//! the file, so it writes less than it reclaims. It starts immediately on request.
+//! the file, so it writes less than it reclaims. On a nearly full disk, a fifth of the file is
+//! enough. It starts immediately on request.
 //!
 //! Invariants:
 //! - it proceeds one slice at a time, and the lane handles other inputs in between;
@@ -14,14 +15,21 @@
 use std::time::Duration;
 
 use kvraft_base::{Damage, Disk, DiskError, DiskErrorKind, Instant};
-use kvraft_store::{Options, Rewrite, RowChange, Space, Table, TableError, TableReader};
+use kvraft_store::{Options, Rewrite, Space, Table, TableError, TableReader};
 
-/// The delay before the next automatic rewrite after one failed for lack of space.
+use crate::budget::{Purpose, SpaceBudget};
+
+/// The delay before the next automatic rewrite after one ran out of space. A compaction ends it.
 const RETRY_INTERVAL: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Default)]
 pub(crate) struct RewriteScheduler {
     rewrite: Option<Rewrite>,
+    /// The most that the rows have used during that copy.
+    peak_bytes: u64,
+    /// Whether the copy began before the last request. It may then hold the pages of rows that were
+    /// deleted for that request.
+    predates_request: bool,
     /// Whether a caller is waiting for a rewrite.
     is_asked: bool,
     /// Whether the table was just written, by a rewrite or a snapshot, with no checkpoint since.
@@ -44,7 +52,12 @@ impl RewriteScheduler {
     /// checkpoint.
     pub(crate) fn ask(&mut self) {
         self.refusal = None;
+        self.predates_request |= self.is_running() && !self.is_asked;
         self.is_asked = !self.is_fresh;
+    }
+
+    pub(crate) fn on_compaction(&mut self) {
+        self.not_before = Instant::ZERO;
     }
 
     /// Requests a rewrite even if the table is freshly rewritten. Used to repair a damaged file.
@@ -61,53 +74,78 @@ impl RewriteScheduler {
         self.rewrite.is_some()
     }
 
-    /// Whether a rewrite is in progress, requested or due, and need not wait for the machine.
-    pub(crate) fn is_wanted(&self, now: Instant, space: Space, options: &Options) -> bool {
-        let free = space.free_bytes().saturating_sub(self.residue_bytes);
-        let is_due = options.rewrite_from_bytes <= free
-            && space.size_bytes < 2 * free
-            && !self.is_fresh
-            && self.not_before <= now;
-        !self.is_snapshot_in_flight && (self.rewrite.is_some() || self.is_asked || is_due)
+    pub(crate) fn purpose(&self, file: Space, budget: &SpaceBudget) -> Purpose {
+        budget.rewrite_purpose(file.in_use_bytes, self.gain_bytes(file))
     }
 
-    /// Copies about `size_bytes`. Returns true when the copy is complete and ready for
-    /// [`RewriteScheduler::install`].
+    fn gain_bytes(&self, file: Space) -> u64 {
+        file.free_bytes().saturating_sub(self.residue_bytes)
+    }
+
+    /// Whether a rewrite is in progress, requested or due, and need not wait for the machine.
+    pub(crate) fn is_wanted(
+        &self,
+        now: Instant,
+        file: Space,
+        options: &Options,
+        unmeasured: SpaceBudget,
+        measure: impl FnOnce() -> SpaceBudget,
+    ) -> bool {
+        let is_due = || {
+            let (purpose, gain_bytes) = (self.purpose(file, &unmeasured), self.gain_bytes(file));
+            let is_sparse =
+                options.rewrite_from_bytes <= gain_bytes && file.size_bytes < 2 * gain_bytes;
+            if !is_sparse && purpose == Purpose::Optional {
+                return false;
+            }
+            let budget = measure();
+            let is_needed = !budget.allows(Purpose::Optional) && !budget.has_free_pages;
+            (is_sparse || is_needed) && budget.fits(purpose, file.in_use_bytes)
+        };
+        let may_start = !self.is_fresh && self.not_before <= now;
+        !self.is_snapshot_in_flight
+            && (self.is_running() || self.is_asked || (may_start && is_due()))
+    }
+
+    /// Copies about `slice` bytes, or abandons the copy with that error. Returns true when the copy
+    /// is complete and ready for [`RewriteScheduler::install`].
     pub(crate) fn run_slice(
         &mut self,
         now: Instant,
         disk: &dyn Disk,
-        (table, margin_bytes): (&Table, u64),
-        size_bytes: usize,
+        table: &Table,
+        slice: Result<usize, DiskError>,
     ) -> Result<bool, TableError> {
-        let copied = self.copy_slice(disk, (table, margin_bytes), size_bytes);
+        let copied =
+            slice.map_err(TableError::from).and_then(|it| self.copy_slice(disk, table, it));
         self.unless_full(now, copied)
     }
 
     fn copy_slice(
         &mut self,
         disk: &dyn Disk,
-        (table, margin_bytes): (&Table, u64),
+        table: &Table,
         size_bytes: usize,
     ) -> Result<bool, TableError> {
+        if std::mem::take(&mut self.predates_request) {
+            self.abandon()?;
+        }
         let rewrite = match &mut self.rewrite {
             Some(rewrite) => rewrite,
             none => {
-                let space = table.file_space();
-                check_room(disk, space, margin_bytes)?;
+                self.peak_bytes = 0;
                 none.insert(Rewrite::begin(disk)?)
             }
         };
+        self.peak_bytes = self.peak_bytes.max(table.file_space().in_use_bytes);
         rewrite.copy_slice(table, size_bytes)
     }
 
     /// Mirrors a write to the table into the copy.
-    pub(crate) fn follow(
-        &mut self,
-        now: Instant,
-        changes: Vec<RowChange>,
-    ) -> Result<(), TableError> {
+    pub(crate) fn follow(&mut self, now: Instant, table: &mut Table) -> Result<(), TableError> {
         self.is_fresh = false;
+        self.peak_bytes = self.peak_bytes.max(table.file_space().in_use_bytes);
+        let changes = table.take_changes();
         let followed = self.rewrite.as_mut().map_or(Ok(()), |rewrite| rewrite.follow(changes));
         self.unless_full(now, followed)
     }
@@ -119,10 +157,12 @@ impl RewriteScheduler {
     ) -> Result<T, TableError> {
         match result {
             Err(TableError::Damage(Damage::Disk(error))) if error.kind == DiskErrorKind::Full => {
+                if self.is_running() || !self.is_asked {
+                    self.not_before = now + RETRY_INTERVAL;
+                }
                 self.abandon()?;
                 self.is_asked = false;
                 self.refusal = Some(error);
-                self.not_before = now + RETRY_INTERVAL;
                 Ok(T::default())
             }
             other => other,
@@ -138,7 +178,10 @@ impl RewriteScheduler {
         let rewrite = self.rewrite.take().expect("the copy is complete");
         let table = rewrite.install(disk, options)?;
         self.on_installed();
-        self.residue_bytes = table.file_space().free_bytes();
+        // Rows that were deleted during the copy have left pages that the next rewrite can reclaim.
+        let file = table.file_space();
+        self.is_fresh = self.peak_bytes <= file.in_use_bytes;
+        self.residue_bytes = file.size_bytes.saturating_sub(self.peak_bytes.max(file.in_use_bytes));
         Ok(table)
     }
 
@@ -173,21 +216,4 @@ impl RewriteScheduler {
         self.readers_in_flight = self.readers_in_flight.saturating_sub(1);
         self.is_snapshot_in_flight &= self.readers_in_flight > 0;
     }
-}
-
-/// Checks that the disk has space for a copy of the table and the margin. A margin of 0 disables
-/// the check.
-pub(crate) fn check_room(
-    disk: &dyn Disk,
-    space: Space,
-    margin_bytes: u64,
-) -> Result<(), DiskError> {
-    let needed = space.in_use_bytes.saturating_add(margin_bytes);
-    let free = disk.free_bytes()?;
-    if needed <= free || margin_bytes == 0 {
-        return Ok(());
-    }
-    let (kind, operation, path) = (DiskErrorKind::Full, "copy", "table".to_owned());
-    let detail = format!("no space for a second table: {free} bytes are free, {needed} are needed");
-    Err(DiskError { kind, operation, path, detail })
 }

@@ -2,9 +2,9 @@
 //!
 //! Invariant: [`Storage::on_written`] follows every write to the table.
 
-use kvraft_base::{Disk, Index, Instant};
-use kvraft_kv::Versions;
-use kvraft_store::{Options, Table, TableError, make_room};
+use kvraft_base::{Disk, DiskError, DiskErrorKind, Index, Instant};
+use kvraft_kv::{DiskDemand, Versions};
+use kvraft_store::{Options, Table, TableError, make_room, reserved_bytes};
 
 use super::rewriting::RewriteScheduler;
 use crate::{
@@ -22,11 +22,12 @@ pub(super) struct Storage {
     pub(super) table: Table,
     /// The copy of the table's file, which must follow every write.
     pub(super) rewriting: RewriteScheduler,
-    /// The free space that is set aside for deletions.
-    pub(super) set_aside_bytes: u64,
+    pub(super) demand: DiskDemand,
     /// The space in use that merges of the index have added, and will free when they delete their
     /// inputs. It does not count towards the quota.
     pub(super) merge_bytes: u64,
+    /// The space of the compacted revision's tombstones. It does not count towards the quota either.
+    pub(super) tombstones_bytes: u64,
     /// The last reports to the node.
     was_over_quota: bool,
     had_free_pages: bool,
@@ -45,7 +46,8 @@ impl Storage {
             versions,
             table,
             rewriting: RewriteScheduler::default(),
-            set_aside_bytes: 0,
+            demand: DiskDemand::default(),
+            tombstones_bytes: 0,
             merge_bytes: 0,
             was_over_quota: false,
             had_free_pages: false,
@@ -60,22 +62,53 @@ impl Storage {
         self.table.applied().index
     }
 
-    pub(super) fn floor(&self, purpose: Purpose) -> u64 {
-        let reserve_bytes = self.options.reserve_size_bytes;
-        SpaceBudget { reserve_bytes, deletion_bytes: self.set_aside_bytes }.floor(purpose)
+    /// The budget without its free space, which takes system calls to measure.
+    pub(super) fn unmeasured_budget(&self) -> SpaceBudget {
+        let (demand, has_free_pages) = (self.demand, self.has_free_pages());
+        SpaceBudget { demand, has_free_pages, ..SpaceBudget::new(self.options.reserve_size_bytes) }
     }
 
-    pub(super) fn has_room_for(&self, size_bytes: u64) -> Result<bool, TableError> {
-        Ok(self.options.reserve_size_bytes == 0 || make_room(&*self.disk, size_bytes)?)
+    pub(super) fn budget(&self) -> SpaceBudget {
+        let free_bytes = match self.disk.free_bytes() {
+            Ok(u64::MAX) | Err(_) => u64::MAX,
+            Ok(free_bytes) => free_bytes.saturating_add(reserved_bytes(&*self.disk)),
+        };
+        SpaceBudget { free_bytes, ..self.unmeasured_budget() }
+    }
+
+    /// Returns whether a commit of `size_bytes` may start, and removes the reserve file if it needs
+    /// that space. Without a reserve, every commit starts.
+    pub(super) fn admit_commit(&self, size_bytes: u64) -> Result<bool, TableError> {
+        if self.options.reserve_size_bytes == 0 {
+            return Ok(true);
+        }
+        let budget = self.budget();
+        let fits = budget.fits(Purpose::Checkpoint, size_bytes);
+        if fits {
+            make_room(&*self.disk, size_bytes + budget.floor(Purpose::Checkpoint))?;
+        }
+        Ok(fits)
+    }
+
+    /// Checks that a copy of the table's file fits.
+    pub(super) fn check_copy(&self, purpose: Purpose) -> Result<(), DiskError> {
+        let (budget, size_bytes) = (self.budget(), self.table.file_space().in_use_bytes);
+        if budget.fits(purpose, size_bytes) {
+            Ok(())
+        } else {
+            Err(no_space_to_copy(&budget, purpose, size_bytes))
+        }
+    }
+
+    pub(super) fn quota_used_bytes(&self) -> u64 {
+        self.table.space().in_use_bytes.saturating_sub(self.merge_bytes + self.tombstones_bytes)
     }
 
     /// The bytes that remain of the quota, or `None` if it is exceeded.
     pub(super) fn quota_left_bytes(&self) -> Option<u64> {
         match self.options.quota_size_bytes {
             0 => Some(u64::MAX),
-            quota => {
-                quota.checked_sub(self.table.space().in_use_bytes.saturating_sub(self.merge_bytes))
-            }
+            quota => quota.checked_sub(self.quota_used_bytes()),
         }
     }
 
@@ -87,8 +120,8 @@ impl Storage {
     /// reserve.
     pub(super) fn has_free_pages(&self) -> bool {
         let uses_pages = !self.table.has_segments() || self.table.is_migrating();
-        let reserve = self.options.reserve_size_bytes;
-        uses_pages && reserve > 0 && self.table.file_space().free_bytes() >= reserve
+        let budget = SpaceBudget::new(self.options.reserve_size_bytes);
+        uses_pages && budget.spare_pages_bytes(self.table.file_space()).is_some()
     }
 
     /// Makes `MachineLane` drop its view of the table, which frees old pages and files.
@@ -103,7 +136,7 @@ impl Storage {
         out: &mut Vec<LaneOutput>,
     ) -> Result<(), Fatal> {
         self.report_space(out);
-        Ok(self.rewriting.follow(now, self.table.take_changes())?)
+        Ok(self.rewriting.follow(now, &mut self.table)?)
     }
 
     /// Notifies the node when the table's quota or free space status changes.
@@ -119,4 +152,14 @@ impl Storage {
             out.push(LaneOutput::Node(NodeIn::TableRoom(has_free_pages)));
         }
     }
+}
+
+pub(super) fn no_space_to_copy(
+    budget: &SpaceBudget,
+    purpose: Purpose,
+    size_bytes: u64,
+) -> DiskError {
+    let (free, needed) = (budget.free_bytes, budget.floor(purpose).saturating_add(size_bytes));
+    let detail = format!("no space for a second table: {free} bytes are free, {needed} are needed");
+    DiskError { kind: DiskErrorKind::Full, operation: "copy", path: "table".to_owned(), detail }
 }

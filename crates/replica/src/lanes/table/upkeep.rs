@@ -7,19 +7,23 @@
 mod defragment;
 mod index;
 mod segments;
+mod tombstones;
 
 use kvraft_base::{DiskError, Index, Instant, Position};
 use kvraft_kv::{CompactedRecords, IndexRequest, IndexStatus};
 use kvraft_store::ReservedDisk;
 
 pub use self::segments::Migration;
-pub(super) use self::segments::check_room_for_copy;
 use self::{
     defragment::Defragmentation,
     index::IndexUpkeep,
     segments::{SegmentTask, SegmentUpkeep, is_cleaning_behind},
+    tombstones::TombstoneUpkeep,
 };
-use super::{repair::Repair, storage::Storage};
+use super::{
+    repair::Repair,
+    storage::{Storage, no_space_to_copy},
+};
 use crate::{
     budget::Purpose,
     messages::{Fatal, LaneOutput, MachineIn, TableIn},
@@ -35,6 +39,7 @@ enum Task {
     Index,
     RemoveRecords,
     Segments(SegmentTask),
+    MeasureTombstones,
     Rewrite,
 }
 
@@ -43,6 +48,7 @@ pub(super) struct Upkeep {
     chunk_size_bytes: usize,
     index: IndexUpkeep,
     segments: SegmentUpkeep,
+    tombstones: TombstoneUpkeep,
     defragmentation: Defragmentation,
     /// Whether the last step was the indexer's.
     was_indexing: bool,
@@ -58,6 +64,7 @@ impl Upkeep {
             chunk_size_bytes,
             index: IndexUpkeep::new(applied),
             segments: SegmentUpkeep::default(),
+            tombstones: TombstoneUpkeep::default(),
             defragmentation: Defragmentation::default(),
             was_indexing: false,
             is_queued: false,
@@ -70,17 +77,40 @@ impl Upkeep {
         self.index = IndexUpkeep::new(storage.table.applied());
         self.index.is_defragmenting = self.defragmentation.is_merging_index();
         self.segments = SegmentUpkeep::default();
+        self.tombstones = TombstoneUpkeep::default();
         storage.merge_bytes = 0;
     }
 
-    pub(super) fn on_removed(&mut self, now: Instant, removed: CompactedRecords) {
-        self.defragmentation.on_compaction(Some(removed.index()));
+    pub(super) fn on_removed(
+        &mut self,
+        storage: &mut Storage,
+        now: Instant,
+        removed: CompactedRecords,
+    ) {
+        self.on_compaction(storage, removed.index());
         self.index.on_removed(now, removed);
     }
 
-    pub(super) fn on_index_request(&mut self, now: Instant, request: IndexRequest) {
-        self.defragmentation.on_compaction(request.compaction());
+    pub(super) fn on_index_request(
+        &mut self,
+        storage: &mut Storage,
+        now: Instant,
+        request: IndexRequest,
+    ) {
+        if let Some(at) = request.compaction() {
+            self.on_compaction(storage, at);
+        }
         self.index.on_request(now, request);
+    }
+
+    fn on_compaction(&mut self, storage: &mut Storage, at: Index) {
+        self.defragmentation.on_compaction(at);
+        self.tombstones.on_compaction(at);
+        storage.rewriting.on_compaction();
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        !self.is_queued
     }
 
     pub(super) fn defragment(&mut self) {
@@ -117,7 +147,7 @@ impl Upkeep {
         let removing = self.index.removing();
         let is_copy_paused = storage.rewriting.is_running() && !removing.is_empty();
         // Clients can fill the disk faster than throttled upkeep frees it.
-        let is_disk_tight = check_room_for_copy(storage).is_err();
+        let is_disk_tight = storage.check_copy(Purpose::Optional).is_err();
         removing.is_behind()
             || self.index.indexer().is_behind()
             || is_copy_paused
@@ -138,7 +168,7 @@ impl Upkeep {
         now: Instant,
         out: &mut Vec<LaneOutput>,
     ) {
-        if !self.is_queued && self.next_task(storage, repair, is_receiving, now, false).is_some() {
+        if !self.is_queued && self.next_task(storage, repair, is_receiving, now).is_some() {
             self.is_queued = true;
             out.push(LaneOutput::Table(TableIn::GoOn));
         }
@@ -151,26 +181,32 @@ impl Upkeep {
         repair: &Repair,
         is_receiving: bool,
         now: Instant,
-        was_indexing: bool,
     ) -> Option<Task> {
         let segment_task =
             || if is_receiving { None } else { self.segments.next_task(storage, now) };
         let removing = self.index.removing();
         // Alternate between index work and segment work, so that a long index merge does not hold
         // up segment cleaning, which frees disk space.
-        let yields = was_indexing && !self.index.indexer().is_behind() && segment_task().is_some();
+        let yields =
+            self.was_indexing && !self.index.indexer().is_behind() && segment_task().is_some();
         if !yields && self.index.has_work(storage, repair, now) {
             Some(Task::Index)
         } else if removing.is_due(now, storage.checkpointed()) {
             Some(Task::RemoveRecords)
         } else if let Some(task) = segment_task() {
             Some(Task::Segments(task))
+        } else if self.tombstones.is_due(storage, &self.index, now) {
+            Some(Task::MeasureTombstones)
         } else if is_receiving || !removing.is_empty() {
             // Pending removals go first, so that their records are not copied.
             None
         } else {
-            let space = storage.table.file_space();
-            storage.rewriting.is_wanted(now, space, &storage.options).then_some(Task::Rewrite)
+            let Storage { rewriting, table, options, .. } = storage;
+            rewriting
+                .is_wanted(now, table.file_space(), options, storage.unmeasured_budget(), || {
+                    storage.budget()
+                })
+                .then_some(Task::Rewrite)
         }
     }
 
@@ -184,12 +220,15 @@ impl Upkeep {
     ) -> Result<(), Fatal> {
         self.is_queued = false;
         let size_bytes = self.chunk_size_bytes * if self.is_throttled { 1 } else { SLICE_CHUNKS };
-        let task = self.next_task(storage, repair, is_receiving, now, self.was_indexing);
+        let task = self.next_task(storage, repair, is_receiving, now);
         self.was_indexing = matches!(task, Some(Task::Index));
         match task {
             Some(Task::Index) => self.index.run(storage, repair, now, size_bytes, out),
             Some(Task::RemoveRecords) => self.index.remove(storage, now, size_bytes, out),
             Some(Task::Segments(task)) => self.segments.run(storage, now, task, size_bytes, out),
+            Some(Task::MeasureTombstones) => {
+                self.tombstones.run(storage, &self.index, now, size_bytes, out)
+            }
             Some(Task::Rewrite) => rewrite(storage, now, size_bytes, out),
             None => Ok(()), // A snapshot started to arrive in the meantime.
         }
@@ -203,10 +242,9 @@ fn rewrite(
     size_bytes: usize,
     out: &mut Vec<LaneOutput>,
 ) -> Result<(), Fatal> {
-    let table = (&storage.table, storage.floor(Purpose::Rewrite(storage.table.file_space())));
-    let disk = storage.disk.as_ref();
-    if storage.rewriting.run_slice(now, disk, table, size_bytes)? {
-        let table = storage.rewriting.install(&ReservedDisk::new(disk), &storage.options)?;
+    let (disk, slice) = (&ReservedDisk::new(&*storage.disk), rewrite_slice(storage, size_bytes));
+    if storage.rewriting.run_slice(now, disk, &storage.table, slice)? {
+        let table = storage.rewriting.install(disk, &storage.options)?;
         table.inherit_segments(&storage.table);
         storage.table.set_replaced();
         storage.table = table;
@@ -216,4 +254,17 @@ fn rewrite(
         storage.report_space(out);
     }
     Ok(())
+}
+
+/// The bytes that the next step of a rewrite may copy, up to `size_bytes`.
+fn rewrite_slice(storage: &Storage, size_bytes: usize) -> Result<usize, DiskError> {
+    let (budget, file) = (storage.budget(), storage.table.file_space());
+    if !storage.rewriting.is_running() {
+        storage.check_copy(storage.rewriting.purpose(file, &budget))?;
+    }
+    // The copy's size is only an estimate, and a row may fill only half of its pages.
+    match budget.available(Purpose::Reclaim) / 2 {
+        0 => Err(no_space_to_copy(&budget, Purpose::Reclaim, file.in_use_bytes)),
+        room_bytes => Ok(size_bytes.min(usize::try_from(room_bytes).unwrap_or(usize::MAX))),
+    }
 }

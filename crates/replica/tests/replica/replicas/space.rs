@@ -1,5 +1,7 @@
 //! Full disks: no committed entry ends a server, and deleting keys always makes puts resume.
 
+mod procedure;
+
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -8,7 +10,7 @@ use kvraft_kv::{
     CompactRequest, DeleteRangeRequest, PutRequest, Request, RequestError, RequestOp, Response,
     TxnRequest, Versions,
 };
-use kvraft_replica::{Failure, Outcome};
+use kvraft_replica::{Failure, OpenOptions, Outcome};
 
 use crate::harness::{A, B, C, ReplicaGroup as Group};
 
@@ -16,13 +18,19 @@ const RESERVE_BYTES: u64 = 1 << 20;
 const LEASE: LeaseId = LeaseId(7);
 const BATCH_COUNT: usize = 16;
 
-/// A group at the newest cluster version, with a lease of five minutes.
+fn set_reserve(options: &mut OpenOptions) {
+    options.node.reserve_size_bytes = RESERVE_BYTES;
+    options.store.reserve_size_bytes = RESERVE_BYTES;
+    options.store.record_segment_size_bytes = 128 << 10;
+}
+
 fn start_group() -> Group {
-    let mut group = Group::led_by_a_tuned(|options| {
-        options.node.reserve_size_bytes = RESERVE_BYTES;
-        options.store.reserve_size_bytes = RESERVE_BYTES;
-        options.store.record_segment_size_bytes = 128 << 10;
-    });
+    start_tuned(set_reserve)
+}
+
+/// A group at the newest cluster version, with a lease of five minutes.
+fn start_tuned(tune: fn(&mut OpenOptions)) -> Group {
+    let mut group = Group::led_by_a_tuned(tune);
     until(&mut group, |it| it.kv(C).cluster_version() == Versions::OF_BUILD.newest);
     execute(&mut group, &Request::GrantLease { lease: LEASE, ttl_s: 300 }).expect("there is space");
     group
@@ -146,7 +154,7 @@ fn puts_set_aside_the_space_for_every_kind_of_deletion() {
     let in_txn = txn(vec![RequestOp::DeleteRange(delete("k".into(), "l".into()))]);
     for deletion in [Some(in_txn), Some(Request::RevokeLease { lease: LEASE }), None] {
         let mut group = start_group();
-        for (id, free_bytes) in [(A, 7000 << 10), (B, 7100 << 10), (C, 7200 << 10)] {
+        for (id, free_bytes) in [(A, 12_000 << 10), (B, 12_100 << 10), (C, 12_200 << 10)] {
             leave_free(&group, id, free_bytes);
         }
         fill(&mut group, 4000, 0);

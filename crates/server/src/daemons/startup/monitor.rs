@@ -29,14 +29,17 @@ pub(super) enum Cause {
     Rejected,
     /// The server must not run on a directory in this state.
     Disk(DiskState),
+    /// The server has deleted its table to make space for a snapshot.
+    TableDiscarded,
 }
 
-/// A fatal error from which a server with `auto-rejoin` can recover under a new member id.
+/// A fatal error from which a server can recover within its process.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Stop {
     /// The directory lacks data that the member once had.
     Rejected,
     Removed,
+    TableDiscarded,
 }
 
 fn status(server: &Server, config: &ServerConfig) -> Status {
@@ -63,6 +66,7 @@ impl Starter {
         let cause = tokio::select! {
             Some(cause) = self.poll_peers(server, config) => cause,
             stop = stopped => match stop {
+                Stop::TableDiscarded => Cause::TableDiscarded,
                 Stop::Rejected => Cause::Rejected,
                 Stop::Removed => Cause::Disk(DiskState::Removed(status(server, config))),
             },

@@ -165,7 +165,7 @@ pub(super) fn run_table(mut lane: TableLane, inputs: &Receiver<TableMsg>, host: 
         }
         let space = lane.space();
         edge.status_cache.set_space(space);
-        quota_warning.observe(space.in_use_bytes);
+        quota_warning.observe(lane.quota_used_bytes());
         complete_requests(&mut waiting, &lane);
         if has_upkeep {
             let status = edge.status_cache.snapshot();

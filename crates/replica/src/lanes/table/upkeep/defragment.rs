@@ -35,8 +35,8 @@ enum Phase {
 }
 
 impl Defragmentation {
-    pub(super) fn on_compaction(&mut self, at: Option<Index>) {
-        self.last_compaction = self.last_compaction.max(at.unwrap_or_default());
+    pub(super) fn on_compaction(&mut self, at: Index) {
+        self.last_compaction = self.last_compaction.max(at);
     }
 
     pub(super) fn start(&mut self) {

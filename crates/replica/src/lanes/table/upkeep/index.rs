@@ -6,8 +6,8 @@
 
 use kvraft_base::{DiskError, DiskErrorKind, Index, Instant, Position, TableId, TableOp};
 use kvraft_kv::{
-    CompactedRecords, IndexContext, IndexRequest, IndexStatus, IndexStep, Indexer, RemovalQueue,
-    StateError,
+    CompactedRecords, IndexContext, IndexRequest, IndexStatus, IndexStep, IndexWork, Indexer,
+    RemovalQueue, StateError,
 };
 use kvraft_store::{TableError, is_record_damage};
 
@@ -60,7 +60,7 @@ impl IndexUpkeep {
 
     pub(super) fn status(&self, storage: &Storage) -> IndexStatus {
         let status = self.indexer.status();
-        let is_lacking = |needed: &u64| *needed > room_bytes(storage);
+        let is_lacking = |needed: &u64| *needed > room_bytes(storage, IndexWork::Optional);
         IndexStatus { needed_bytes: status.needed_bytes.filter(is_lacking), ..status }
     }
 
@@ -69,7 +69,7 @@ impl IndexUpkeep {
             return retry_at <= now;
         }
         !repair.blocks_index()
-            && self.indexer.has_work(self.context(storage, now, &|| room_bytes(storage)))
+            && self.indexer.has_work(self.context(storage, now, &|work| room_bytes(storage, work)))
     }
 
     /// The result of dropping the entries that were purged up to `purged`, once it is known.
@@ -79,15 +79,16 @@ impl IndexUpkeep {
         now: Instant,
         purged: i64,
     ) -> Option<Result<(), DiskError>> {
-        let result =
-            self.indexer.reclaimed(purged, self.context(storage, now, &|| room_bytes(storage)))?;
+        let result = self
+            .indexer
+            .reclaimed(purged, self.context(storage, now, &|work| room_bytes(storage, work)))?;
         Some(result.map_err(|needed_bytes| DiskError {
             kind: DiskErrorKind::Full,
             operation: "merge",
             path: "table".to_owned(),
             detail: format!(
-                "no space to merge the key index: up to {needed_bytes} bytes beyond the disk \
-                 reserve are needed"
+                "no space to merge the key index: its copy takes up to {needed_bytes} bytes, and \
+                 must fit twice"
             ),
         }))
     }
@@ -96,7 +97,7 @@ impl IndexUpkeep {
         &self,
         storage: &Storage,
         now: Instant,
-        room_bytes: &'a dyn Fn() -> u64,
+        room_bytes: &'a dyn Fn(IndexWork) -> u64,
     ) -> IndexContext<'a> {
         // Dead entries count towards the quota, so they must go before they make puts fail.
         let dead_bytes_max =
@@ -129,7 +130,7 @@ impl IndexUpkeep {
         size_bytes: usize,
         out: &mut Vec<LaneOutput>,
     ) -> Result<(), Fatal> {
-        let room_bytes = &|| room_bytes(storage);
+        let room_bytes = &|work| room_bytes(storage, work);
         let context = self.context(storage, now, room_bytes);
         let reader = storage.table.reader();
         let step = match self.postponed.take() {
@@ -179,27 +180,27 @@ impl IndexUpkeep {
     }
 }
 
-/// Whether a step fits. One that reuses free pages still needs half of the margin, because a page
-/// that was never written is not allocated on disk. Needing only half lets it free space while
-/// checkpoints are postponed.
+/// Whether a step fits. One that reuses free pages still needs a margin, because a page that was
+/// never written is not allocated on disk.
 fn fits(storage: &Storage, step: &IndexStep) -> Result<bool, TableError> {
     let puts = step.ops.iter().filter(|op| matches!(op, TableOp::Put { .. }));
     // A row may fill only half of its pages, and the free pages are only an estimate.
     let size_bytes = 2 * puts.map(TableOp::size_bytes).sum::<usize>() as u64;
-    let margin_bytes = storage.floor(Purpose::Checkpoint);
-    match size_bytes.saturating_sub(storage.table.file_space().free_bytes() / 2) {
-        _ if step.ops.is_empty() => Ok(true),
-        0 => storage.has_room_for(margin_bytes / 2),
-        size_bytes => storage.has_room_for(size_bytes + margin_bytes),
-    }
+    let growth_bytes = size_bytes.saturating_sub(storage.table.file_space().free_bytes() / 2);
+    Ok(step.ops.is_empty() || storage.admit_commit(growth_bytes)?)
 }
 
-/// The space for merges, on the disk and in the table's file.
-fn room_bytes(storage: &Storage) -> u64 {
-    let on_disk =
-        storage.disk.free_bytes().unwrap_or(u64::MAX).saturating_sub(storage.floor(Purpose::Put));
-    // A merge that used the file's own reserve would be abandoned, and then planned again.
-    let spare =
-        storage.table.file_space().free_bytes().saturating_sub(storage.options.reserve_size_bytes);
-    on_disk.saturating_add(if storage.has_free_pages() { spare.max(1) } else { 0 })
+/// The space for `work`, on the disk and in the table's file.
+fn room_bytes(storage: &Storage, work: IndexWork) -> u64 {
+    let budget = storage.budget();
+    let for_puts = budget.available(Purpose::Put);
+    let on_disk = match work {
+        IndexWork::Flush => budget.available(Purpose::Deletion),
+        // Only a rewrite returns the merge's space to the disk, and it copies the output again.
+        IndexWork::Reclaim => for_puts.max(budget.available(Purpose::Reclaim) / 2),
+        IndexWork::Optional => for_puts,
+    };
+    let in_file =
+        budget.spare_pages_bytes(storage.table.file_space()).filter(|_| budget.has_free_pages);
+    on_disk.saturating_add(in_file.unwrap_or(0))
 }

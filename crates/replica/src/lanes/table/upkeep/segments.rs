@@ -1,7 +1,7 @@
 //! Upkeep of the record segments: migrating older records, and cleaning.
 //!
 //! Invariants:
-//! - a migration never uses the disk reserve, and cleaning leaves a quarter of it;
+//! - each step stays within the budget of its purpose;
 //! - a full disk postpones this work, and nothing else fails.
 
 use kvraft_base::{Damage, DiskError, DiskErrorKind, Instant};
@@ -9,7 +9,7 @@ use kvraft_store::{CleaningGoal, Table, TableError};
 
 use crate::{
     budget::Purpose,
-    lanes::table::{rewriting::check_room, storage::Storage},
+    lanes::table::storage::Storage,
     messages::{Fatal, LaneOutput},
 };
 
@@ -70,7 +70,8 @@ impl SegmentUpkeep {
         if now < self.not_before {
             return None;
         }
-        if storage.table.is_migrating() && check_room_for_copy(storage).is_ok() {
+        // A migration needs space for a copy, because the table's file shrinks only afterwards.
+        if storage.table.is_migrating() && storage.check_copy(Purpose::Optional).is_ok() {
             return Some(SegmentTask::Migrate);
         }
         let asked = self.asked;
@@ -79,13 +80,11 @@ impl SegmentUpkeep {
         if asked.is_none() && storage.table.cleaning_bytes(CleaningGoal::Scarce).is_none() {
             return None;
         }
-        let (free_bytes, reserve) =
-            (storage.disk.free_bytes().ok()?, storage.options.reserve_size_bytes);
-        let room_bytes = free_bytes.saturating_sub(storage.floor(Purpose::Cleaning));
-        let automatic = if free_bytes < reserve.saturating_mul(2) {
-            CleaningGoal::Scarce
-        } else {
-            CleaningGoal::Sparse { dead_bytes_min: storage.options.rewrite_from_bytes }
+        let budget = storage.budget();
+        let room_bytes = budget.available(Purpose::Reclaim);
+        let automatic = match budget.allows(Purpose::Optional) {
+            true => CleaningGoal::Sparse { dead_bytes_min: storage.options.rewrite_from_bytes },
+            false => CleaningGoal::Scarce,
         };
         let goal = asked.unwrap_or(automatic);
         match storage.table.cleaning_bytes(goal) {
@@ -136,11 +135,4 @@ pub(super) fn is_cleaning_behind(storage: &Storage) -> bool {
     let (all, own) = (storage.table.space(), storage.table.file_space());
     let dead_bytes = all.free_bytes().saturating_sub(own.free_bytes());
     dead_bytes > all.in_use_bytes.saturating_mul(2).max(BACKLOG_BYTES_MIN)
-}
-
-/// Checks that the disk has space for a second copy of the table's file, besides twice the
-/// reserve. A migration needs that, because the file shrinks only when it is rewritten later.
-pub(in crate::lanes::table) fn check_room_for_copy(storage: &Storage) -> Result<(), DiskError> {
-    let margin_bytes = storage.floor(Purpose::Optional);
-    check_room(&*storage.disk, storage.table.file_space(), margin_bytes)
 }

@@ -1,0 +1,128 @@
+//! Recovers a follower that has no space to catch up: it discards its table, and receives a
+//! snapshot in its place.
+//!
+//! Such a follower never receives the deletions that would free its disk. It keeps asking the other
+//! members whether their data would fit without its table.
+//!
+//! Invariants:
+//! - a table is discarded only while a quorum of *other* voters permits it. Each has a newer table,
+//!   and has verified it since the request arrived;
+//! - a server that requests permission grants none, so two servers never rely on each other;
+//! - the votes and the log after the table stay in the journal.
+
+use std::collections::BTreeMap;
+
+use kvraft_base::{Index, Instant, MemberId, Members};
+
+use super::Storage;
+use crate::{
+    budget::SpaceBudget,
+    integrity::{IntegrityOptions, Message},
+    messages::{LaneOutput, MachineIn},
+};
+
+#[derive(Debug, Default)]
+pub(super) struct Discard {
+    request: Option<Request>,
+}
+
+#[derive(Debug)]
+struct Request {
+    round: u64,
+    /// The table's applied index. A checkpoint starts a new round.
+    applied: Index,
+    repeat_at: Instant,
+    /// The peers that have granted the request, and when their permission expires.
+    grants: BTreeMap<MemberId, Instant>,
+}
+
+impl Discard {
+    pub(super) fn is_requested(&self) -> bool {
+        self.request.is_some()
+    }
+
+    pub(super) fn deadline(&self) -> Instant {
+        self.request.as_ref().map_or(Instant::NEVER, |request| request.repeat_at)
+    }
+
+    /// Returns the request to broadcast, if one is due.
+    pub(super) fn tick(
+        &mut self,
+        storage: &Storage,
+        (now, options): (Instant, &IntegrityOptions),
+        is_stuck: bool,
+    ) -> Option<Message> {
+        let applied = storage.checkpointed();
+        self.request.take_if(|request| !is_stuck || request.applied != applied);
+        if is_stuck && self.request.is_none() {
+            // Releasing the journal or applying a compaction may still free enough space.
+            let repeat_at = now + options.repair_timeout() / 2;
+            self.request =
+                Some(Request { round: now.0, applied, repeat_at, grants: BTreeMap::new() });
+        }
+        let request = self.request.as_mut().filter(|request| request.repeat_at <= now)?;
+        request.repeat_at = now + options.retry_interval;
+        let room_bytes = storage.budget().replacement_bytes(storage.table.space().size_bytes);
+        Some(Message::DiscardWanted { round: request.round, applied, room_bytes })
+    }
+
+    pub(super) fn on_granted(&mut self, from: MemberId, round: u64, expires_at: Instant) {
+        if let Some(request) = self.request.as_mut().filter(|request| request.round == round) {
+            request.grants.insert(from, expires_at);
+        }
+    }
+
+    /// Forgets the permission of a peer that needs help itself.
+    pub(super) fn revoke(&mut self, peer: MemberId) {
+        self.request.iter_mut().for_each(|request| _ = request.grants.remove(&peer));
+    }
+
+    /// Whether a table that holds the entries up to `applied` may be discarded.
+    pub(super) fn is_permitted(&self, applied: Index, members: &Members, now: Instant) -> bool {
+        self.request.as_ref().is_some_and(|request| {
+            let has_granted =
+                |id| request.grants.get(&id).is_some_and(|expires_at| now < *expires_at);
+            applied > Index::ZERO && applied == request.applied && members.is_quorum(has_granted)
+        })
+    }
+}
+
+/// The size of a snapshot of this table, if it and the space that it sets aside fit in `room_bytes`.
+pub(super) fn fitting_table_bytes(
+    storage: &Storage,
+    room_bytes: u64,
+    out: &mut Vec<LaneOutput>,
+) -> Option<u64> {
+    if storage.demand.unmeasured_bytes > 0 {
+        out.push(LaneOutput::Machine(MachineIn::MeasureKeys));
+        return None;
+    }
+    // The space in use is an estimate.
+    let table_bytes = storage.table.space().in_use_bytes / 16 * 17;
+    // A received table has no free pages.
+    let budget = SpaceBudget { has_free_pages: false, ..storage.unmeasured_budget() };
+    (table_bytes + budget.set_aside_bytes() <= room_bytes).then_some(table_bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn permission_needs_current_grants_from_a_quorum() {
+        let members = Members::new((1..=3).map(MemberId)).unwrap();
+        let (applied, now, expiry) = (Index(5), Instant(1), Instant(2));
+        let request = Request { round: 7, applied, repeat_at: now, grants: BTreeMap::new() };
+        let mut discard = Discard { request: Some(request) };
+        for (peer, round) in [(2, 7), (2, 7), (3, 6), (4, 7)] {
+            discard.on_granted(MemberId(peer), round, expiry);
+            assert!(!discard.is_permitted(applied, &members, now), "{peer} in round {round}");
+        }
+        discard.on_granted(MemberId(3), 7, expiry);
+        assert!(discard.is_permitted(applied, &members, now));
+        assert!(!discard.is_permitted(applied, &members, expiry));
+        assert!(!discard.is_permitted(applied.next(), &members, now));
+        discard.revoke(MemberId(2));
+        assert!(!discard.is_permitted(applied, &members, now));
+    }
+}
