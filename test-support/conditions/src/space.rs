@@ -35,17 +35,71 @@ const BATCH_KEY_COUNT: usize = 100;
 /// The keys are spread evenly over this many prefixes.
 const PREFIX_COUNT: u32 = 0x10000;
 
-/// The key that is deleted last, because a compaction keeps the tombstones of its own revision.
+/// The key that is deleted last in etcd, whose quota counts the compacted revision's tombstones.
 const LAST_KEY: &str = "last";
 
 /// The longest time for filling, and for each step of freeing.
 const STEP_TIME_MAX: Duration = Duration::from_secs(300);
 
+/// The disks, and the keys that fill them.
+#[derive(Clone, Copy, Debug)]
+struct Shape {
+    disk_bytes: u64,
+    key_size_bytes: usize,
+    value_size_bytes: usize,
+    /// The keys under this many prefixes are deleted. They are spread over all files.
+    deleted_count: u32,
+    /// The bytes after which filling stops although puts succeed.
+    size_bytes_max: u64,
+}
+
+impl Shape {
+    fn of(filler: Filler) -> Self {
+        let usual = Self {
+            disk_bytes: DISK_SIZE_BYTES,
+            key_size_bytes: QUOTA_KEY_SIZE_BYTES,
+            value_size_bytes: 4,
+            deleted_count: PREFIX_COUNT,
+            size_bytes_max: u64::MAX,
+        };
+        match filler {
+            Filler::OtherFiles(_) | Filler::Quota => usual,
+            Filler::Keys { disk_mib, key_size_bytes } => {
+                Self { disk_bytes: disk_mib * MIB, key_size_bytes, ..usual }
+            }
+            Filler::SmallFollower => Self {
+                key_size_bytes: 20,
+                value_size_bytes: 10_000,
+                deleted_count: PREFIX_COUNT / 4 * 3,
+                size_bytes_max: DISK_SIZE_BYTES + 64 * MIB,
+                ..usual
+            },
+            Filler::Drawn(seed) => {
+                let mut prng = Prng::new(seed);
+                let sizes =
+                    [(30, 8_000), (200, 0), (2_100, 0), (4_100, 0), (60, 600), (1_400, 1_400)];
+                let (key_size_bytes, value_size_bytes) =
+                    sizes[usize::try_from(seed).unwrap_or(0) % sizes.len()];
+                // With long keys, the disk must be large enough for the index to move there.
+                let disk_bytes =
+                    (prng.between(256, 320) + if key_size_bytes > 1_000 { 400 } else { 0 }) * MIB;
+                let deleted_count = PREFIX_COUNT / 4 * prng.one_of(&[2, 3, 4]);
+                Self { disk_bytes, key_size_bytes, value_size_bytes, deleted_count, ..usual }
+            }
+        }
+    }
+}
+
 /// Mounts small disks, or sets the quota.
 pub(crate) fn limit(filler: Filler, cluster: &mut Cluster) -> Result<()> {
     match filler {
-        Filler::OtherFiles(_) => mount_all(cluster, &format!("size={DISK_SIZE_BYTES}")),
-        Filler::Keys { disk_mib, .. } => mount_all(cluster, &format!("size={disk_mib}m")),
+        Filler::OtherFiles(_) | Filler::Keys { .. } | Filler::Drawn(_) => {
+            mount(cluster, Scope::All, &format!("size={}", Shape::of(filler).disk_bytes))
+        }
+        Filler::SmallFollower => {
+            mount(cluster, Scope::All, "size=2g")?;
+            mount(cluster, Scope::Follower, &format!("remount,size={DISK_SIZE_BYTES}"))
+        }
         Filler::Quota => {
             cluster.add_flag(&format!("--quota-backend-bytes={QUOTA_BYTES}"));
             Ok(())
@@ -57,12 +111,12 @@ pub(crate) fn limit(filler: Filler, cluster: &mut Cluster) -> Result<()> {
 pub(crate) fn lift(filler: Filler, cluster: &Cluster) -> Result<()> {
     match filler {
         Filler::Quota => Ok(()),
-        _ => mount_all(cluster, "remount,size=2g"),
+        _ => mount(cluster, Scope::All, "remount,size=2g"),
     }
 }
 
-fn mount_all(cluster: &Cluster, options: &str) -> Result<()> {
-    cluster.members.iter().try_for_each(|member| {
+fn mount(cluster: &Cluster, scope: Scope, options: &str) -> Result<()> {
+    affected(cluster, scope).try_for_each(|member| {
         run(Command::new("mount").args(["-t", "tmpfs", "-o", options, "tmpfs"]).arg(volume(member)))
     })
 }
@@ -77,21 +131,27 @@ pub(crate) async fn fill_and_free(
 ) -> Result<Result<()>> {
     match filler {
         Filler::OtherFiles(scope) => fill_with_files(cluster, scope)?,
-        Filler::Keys { key_size_bytes, .. } => fill_with_keys(cluster, key_size_bytes).await?,
-        Filler::Quota => fill_with_keys(cluster, QUOTA_KEY_SIZE_BYTES).await?,
+        _ => fill_with_keys(cluster, Shape::of(filler)).await?,
     }
     // kvraft rejects puts while it still has its reserve, and etcd continues until a write fails.
     workload.run_uncounted(&cluster.channels, FULL_TIME).await;
     if let Filler::OtherFiles(scope) = filler {
         affected(cluster, scope).try_for_each(|it| fs::remove_file(volume(it).join("other")))?;
     }
-    let started = cluster.start_and_wait(&cluster.indexes()).await?;
+    let mut serving = cluster.indexes();
+    serving.retain(|index| filler != Filler::SmallFollower || !Scope::Follower.includes(*index));
+    let started = cluster.start_and_wait(&serving).await?;
     let resume = async {
         started?;
         if !matches!(filler, Filler::OtherFiles(_)) {
-            delete_and_compact(cluster).await?;
+            let shape = Shape::of(filler);
+            delete_and_compact(cluster, system, shape.deleted_count).await?;
             if system == System::Etcd {
-                cluster.retry(defragment_and_disarm).await?;
+                delete_last_key(cluster).await?;
+                let is_empty = shape.deleted_count == PREFIX_COUNT;
+                cluster
+                    .retry(async |it: &Cluster| defragment_and_disarm(it, is_empty).await)
+                    .await?;
             }
         }
         cluster.retry(put_to_all).await
@@ -118,11 +178,16 @@ fn fill_with_files(cluster: &Cluster, scope: Scope) -> Result<()> {
 }
 
 /// Writes keys until a put is rejected for lack of space, or a member exits.
-async fn fill_with_keys(cluster: &mut Cluster, key_size_bytes: usize) -> Result<()> {
+async fn fill_with_keys(cluster: &mut Cluster, shape: Shape) -> Result<()> {
     call(cluster.kv(0).put(PutRequest { key: LAST_KEY.into(), ..PutRequest::default() })).await?;
     let (mut prng, deadline) = (Prng::new(0), Instant::now() + STEP_TIME_MAX);
+    let mut size_bytes = 0;
     while Instant::now() < deadline {
-        let success = (0..BATCH_KEY_COUNT).map(|_| random_put(&mut prng, key_size_bytes)).collect();
+        size_bytes += (BATCH_KEY_COUNT * (shape.key_size_bytes + shape.value_size_bytes)) as u64;
+        if size_bytes > shape.size_bytes_max {
+            return Ok(());
+        }
+        let success = (0..BATCH_KEY_COUNT).map(|_| random_put(&mut prng, shape)).collect();
         let request = TxnRequest { success, ..TxnRequest::default() };
         let Err(error) = call(cluster.kv(0).txn(request)).await else { continue };
         if error.to_string().contains("space exceeded") || cluster.running() != cluster.indexes() {
@@ -137,19 +202,23 @@ fn prefix(number: u32) -> Bytes {
     format!("fill/{number:05x}").into()
 }
 
-fn random_put(prng: &mut Prng, key_size_bytes: usize) -> RequestOp {
+fn random_put(prng: &mut Prng, shape: Shape) -> RequestOp {
     let mut key = prefix(u32::try_from(prng.below(PREFIX_COUNT.into())).unwrap_or(0)).to_vec();
     let start = key.len();
-    key.resize(key_size_bytes, 0);
+    key.resize(shape.key_size_bytes, 0);
     prng.fill(&mut key[start..]);
-    let put = PutRequest { key: key.into(), value: "done".into(), ..PutRequest::default() };
+    let put = PutRequest {
+        key: key.into(),
+        value: vec![7; shape.value_size_bytes].into(),
+        ..PutRequest::default()
+    };
     RequestOp { request: Some(Request::RequestPut(put)) }
 }
 
-/// Deletes all keys at once if the cluster has space for that, and otherwise in smaller ranges.
-async fn delete_and_compact(cluster: &mut Cluster) -> Result<()> {
-    let (mut start, mut span) = (0, PREFIX_COUNT);
-    while start < PREFIX_COUNT {
+/// Deletes the keys under `count` prefixes in one request. Only etcd may need smaller ranges.
+async fn delete_and_compact(cluster: &mut Cluster, system: System, count: u32) -> Result<()> {
+    let (mut start, mut span) = (0, count);
+    while start < count {
         let (key, range_end) = (prefix(start), prefix(start + span));
         let request = DeleteRangeRequest { key, range_end, prev_kv: false };
         let delete = async |cluster: &Cluster| match call_within(
@@ -158,7 +227,11 @@ async fn delete_and_compact(cluster: &mut Cluster) -> Result<()> {
         )
         .await
         {
-            Err(error) if span > 1 && error.to_string().contains("space") => Ok(None),
+            Err(error)
+                if system == System::Etcd && span > 1 && error.to_string().contains("space") =>
+            {
+                Ok(None)
+            }
             deleted => Ok(Some(deleted?.header.context("no header")?.revision)),
         };
         let Some(revision) = cluster.retry(delete).await.context("deletion")? else {
@@ -168,6 +241,10 @@ async fn delete_and_compact(cluster: &mut Cluster) -> Result<()> {
         compact(cluster, revision).await?;
         start += span;
     }
+    Ok(())
+}
+
+async fn delete_last_key(cluster: &mut Cluster) -> Result<()> {
     let request = DeleteRangeRequest { key: LAST_KEY.into(), ..DeleteRangeRequest::default() };
     let delete = async |cluster: &Cluster| call(cluster.kv(0).delete_range(request.clone())).await;
     let deleted = cluster.retry(delete).await.context("deletion")?;
@@ -187,12 +264,12 @@ async fn compact(cluster: &mut Cluster, revision: i64) -> Result<()> {
 }
 
 /// Fails while a member has not finished its compaction.
-async fn defragment_and_disarm(cluster: &Cluster) -> Result<()> {
+async fn defragment_and_disarm(cluster: &Cluster, is_empty: bool) -> Result<()> {
     for index in cluster.indexes() {
         let mut member = cluster.maintenance(index);
         call_within(STEP_TIME_MAX, member.defragment(DefragmentRequest {})).await?;
         let size = call(member.status(StatusRequest {})).await?.db_size.unsigned_abs();
-        ensure!(size < QUOTA_BYTES / 4, "a defragmented database has {size} bytes");
+        ensure!(!is_empty || size < QUOTA_BYTES / 4, "a defragmented database has {size} bytes");
     }
     let mut first = cluster.maintenance(0);
     for raised in call(first.alarm(AlarmRequest::default())).await?.alarms {

@@ -7,7 +7,7 @@ use self::{
         Alone, Cpu, Files, Full, Link, Lookups, Pauses, PeerTls, RoundTrip, Syncs, Values,
         ViaLeader,
     },
-    Filler::{Keys, OtherFiles, Quota},
+    Filler::{Drawn, Keys, OtherFiles, Quota, SmallFollower},
     NameFault::{Failing, Silent, Slow},
     Scope::{All, Follower, Leader},
 };
@@ -43,6 +43,13 @@ pub(crate) const ROWS: &[Row] = &[
     Row(&[Full(OtherFiles(All))]),
     Row(&[Full(Keys { disk_mib: 256, key_size_bytes: 4000 })]),
     Row(&[Full(Keys { disk_mib: 400, key_size_bytes: 1000 }), Alone]),
+    Row(&[Full(Drawn(1)), Alone]),
+    Row(&[Full(Drawn(2)), Alone]),
+    Row(&[Full(Drawn(3)), Alone]),
+    Row(&[Full(Drawn(4)), Alone]),
+    Row(&[Full(Drawn(5)), Alone]),
+    Row(&[Full(Drawn(6))]),
+    Row(&[Full(SmallFollower)]),
     Row(&[Full(Quota)]),
     Row(&[Values(100)]),
     Row(&[Values(MB)]),
@@ -112,6 +119,10 @@ pub(crate) enum Filler {
     OtherFiles(Scope),
     /// Keys fill all disks. Long keys fill the index too, and make deletions as large as puts.
     Keys { disk_mib: u64, key_size_bytes: usize },
+    /// Like `Keys`, but this seed draws the sizes of disks, keys and values, and the part to delete.
+    Drawn(u64),
+    /// Values fill one follower's smaller disk, and the others continue without it.
+    SmallFollower,
     /// Keys fill `--quota-backend-bytes`.
     Quota,
 }
@@ -141,6 +152,8 @@ impl fmt::Display for Condition {
             Files(count) => write!(f, "files-{count}"),
             Full(OtherFiles(scope)) => write!(f, "full-disk-{}", name(scope)),
             Full(Keys { disk_mib, .. }) => write!(f, "full-of-keys-{disk_mib}mib"),
+            Full(Drawn(seed)) => write!(f, "full-drawn-{seed}"),
+            Full(SmallFollower) => write!(f, "full-follower"),
             Full(Quota) => write!(f, "full-quota"),
             Values(size @ MB..) => write!(f, "values-{}mb", size / MB),
             Values(size) => write!(f, "values-{size}b"),
@@ -181,7 +194,7 @@ impl Row {
     pub(crate) fn depends_on_roles(self) -> bool {
         self.0.iter().any(|condition| match condition {
             Syncs(scope, _) | Full(OtherFiles(scope)) => *scope != All,
-            other => matches!(other, ViaLeader),
+            other => matches!(other, ViaLeader | Full(SmallFollower)),
         })
     }
 
