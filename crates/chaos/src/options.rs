@@ -37,7 +37,7 @@ pub struct Options {
     pub connect_timeout: Duration,
     /// The longest time that the command may run.
     pub timeout: Duration,
-    /// Whether to poll the servers' roles, for [`Report::page`].
+    /// Whether to poll the servers' roles, for [`Report::page`](crate::Report::page).
     pub records_roles: bool,
     /// A directory that receives the plan, report, logs and requests of a run that is not clean.
     pub out: Option<PathBuf>,

@@ -8,7 +8,7 @@ pub struct Options {
     /// Size at which a record segment is full. Cleaning one needs up to this much free space.
     pub record_segment_size_bytes: u64,
     /// Maximum size of the journal entries retained only for slightly lagging followers. See
-    /// [`Journal::trim`] for the exception.
+    /// [`Journal::trim`](crate::Journal::trim) for the exception.
     pub retained_size_bytes: u64,
     /// The free space below which the disk counts as nearly full. A part of it is reserved in a
     /// file, which is deleted when the disk fills up, so that operations that reclaim space can

@@ -75,10 +75,7 @@ pub(super) fn encode_node(input: &NodeIn, writer: &mut Writer) -> bool {
         NodeIn::Limits(limits) => limits.encode(writer.u8(40)),
         NodeIn::Diverged(member) => _ = writer.u8(50).u64(member.0),
         NodeIn::Room(left) => _ = writer.u8(28).u64(*left),
-        NodeIn::Demand(it) => {
-            writer.u8(33).u64(it.pending_bytes).u64(it.deletion_bytes).u64(it.unmeasured_bytes);
-            writer.u64(it.reclaim_bytes).u64(it.cleaning_bytes);
-        }
+        NodeIn::Demand(demand) => encode_demand(demand, writer.u8(33)),
         NodeIn::OverQuota(is_over) => _ = writer.u8(31).bool(*is_over),
         NodeIn::TableRoom(has_room) => _ = writer.u8(32).bool(*has_room),
         NodeIn::CheckpointStarted { index, size_bytes } => {
@@ -365,6 +362,11 @@ pub(super) fn decode_list<T>(
 ) -> Result<Vec<T>, DecodeError> {
     let count = reader.count("count", size_min)?;
     (0..count).map(|_| decode(reader)).collect()
+}
+
+fn encode_demand(demand: &DiskDemand, writer: &mut Writer) {
+    writer.u64(demand.pending_bytes).u64(demand.deletion_bytes).u64(demand.unmeasured_bytes);
+    writer.u64(demand.reclaim_bytes).u64(demand.cleaning_bytes);
 }
 
 fn decode_demand(reader: &mut Reader) -> Result<DiskDemand, DecodeError> {
