@@ -97,7 +97,8 @@ fn cores_depend_on_what_they_may() {
 }
 
 /// Packages, and dependencies that would make their builds wait for most of the workspace.
-const UNWANTED: [(&str, &[&str]); 4] = [
+const UNWANTED: [(&str, &[&str]); 5] = [
+    ("kvraft-server", &["object_store"]),
     ("kvraft-ui", &["kvraft-chaos", "kvraft-server", "kvraft-sim"]),
     ("kvraft-chaos", &["kvraft-server"]),
     ("kvraft-replica", &["kvraft-sim"]),
