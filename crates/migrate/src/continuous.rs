@@ -7,6 +7,7 @@
 
 mod bases;
 mod destination;
+mod history;
 mod lag;
 mod metrics;
 mod poll;
@@ -18,13 +19,13 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use futures::StreamExt as _;
 use kvraft_backup::{
     BackupError,
-    archive::{ArchiveError, ArchiveWriter, Place, Sequencer},
+    archive::{ArchiveError, ArchiveWriter, Sequencer},
 };
 use kvraft_base::{Index, LeaseId, Revision};
 use kvraft_client::{
     Client, Error,
     proto::{
-        etcdserverpb::{RangeRequest, WatchResponse},
+        etcdserverpb::WatchResponse,
         mvccpb::{self, event::EventType},
     },
 };
@@ -34,11 +35,10 @@ use tokio::{
     time::{Instant, MissedTickBehavior, sleep_until},
 };
 use tokio_util::sync::CancellationToken;
-use tonic::Code;
 
 pub use self::metrics::Metrics;
 use self::{bases::Bases, destination::Destination, lag::LagReport, poll::Poller, watch::KeyWatch};
-use crate::{Reporter, read_header, wall_ms};
+use crate::{Reporter, wall_ms};
 
 /// The interval for checking progress, and the pause before a retry.
 const TICK: Duration = Duration::from_secs(1);
@@ -102,7 +102,7 @@ pub async fn run_with_metrics(
     });
     let mut writer = match resumed.await.with_context(name)? {
         Some(writer) => {
-            check_same_cluster(&backup.client, writer.place()).await.with_context(name)?;
+            history::check(&backup, writer.place()).await.with_context(name)?;
             if let Some(broken) = writer.repaired() {
                 reporter.warn(&format!("{}: {broken}; fetching the missing changes again", name()));
             }
@@ -144,6 +144,7 @@ async fn save_changes(
     let mut samples = std::pin::pin!(samples);
     let mut watch = KeyWatch::open(connect, &backup.client, sequencer.received())?;
     let mut lag = LagReport::new(&writer);
+    let mut durable = writer.place().clone();
     let mut idle_writer = Some(writer);
     let mut writing = JoinSet::<Result<(ArchiveWriter, u64)>>::new();
     let (mut next_write, mut is_write_due) = (Instant::now(), true);
@@ -161,13 +162,18 @@ async fn save_changes(
             Some(sample) = samples.next(), if sequencer.accepts_updates() => {
                 let sample = sample?;
                 ensure!(sample.cluster == cluster, ArchiveError::OtherCluster);
-                sequencer.add_update(sample.update, sample.wall_ms)?;
+                if let Err(error) = sequencer.add_update(sample.update, sample.wall_ms) {
+                    let name = || backup.destination.describe();
+                    history::check(backup, &durable).await.with_context(name)?;
+                    return Err(error.into());
+                }
                 bases.start_if_due(sequencer.metadata())?;
             }
             Some(written) = writing.join_next() => {
                 let (writer, size_bytes) = written??;
                 bases.on_changes_written(size_bytes);
                 lag.on_written(&writer);
+                durable = writer.place().clone();
                 idle_writer = Some(writer);
             }
             Some(saved) = bases.join_saving() => bases.on_saved(saved)?,
@@ -209,26 +215,6 @@ fn add_events(sequencer: &mut Sequencer, cluster: u64, response: WatchResponse) 
 /// Whether a retry may succeed.
 fn is_transient(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref::<Error>(), Some(Error::Unavailable { .. } | Error::Unknown { .. }))
-}
-
-/// Checks that the cluster's history contains the newest change in the directory.
-async fn check_same_cluster(client: &Client, place: &Place) -> Result<()> {
-    let now = read_header(client).await?;
-    let continues = now.cluster_id == place.cluster && now.revision >= place.revision.0;
-    ensure!(continues, ArchiveError::OtherCluster);
-    let Some(row) = &place.newest else { return Ok(()) };
-    let saved = KeyValue::decode(row.bytes.clone()).context("decoding the newest change")?;
-    let (key, revision) = (saved.key.clone(), place.revision.0);
-    let found = match client.range(RangeRequest { key, revision, ..Default::default() }).await {
-        // The revision is compacted and cannot be checked. Skipping the check is safe: the backup
-        // must then continue from a new full backup (base), so the histories of two clusters cannot
-        // mix.
-        Err(Error::Refused { code: Code::OutOfRange, .. }) => return Ok(()),
-        found => found?.kvs.pop().map(key_value),
-    };
-    let is_same = if row.is_tombstone { found.is_none() } else { found == Some(saved) };
-    ensure!(is_same, ArchiveError::OtherCluster);
-    Ok(())
 }
 
 fn key_value(kv: mvccpb::KeyValue) -> KeyValue {

@@ -49,7 +49,12 @@ fn check_archive(
         problems.extend(checked.err().map(|error| format!("{error:#}")));
     }
     problems.iter().for_each(|problem| reporter.warn(problem));
-    ensure!(problems.is_empty(), "{}: verification failed", location.describe());
+    ensure!(
+        problems.is_empty(),
+        "{}: verification failed. If the backup is running, a missing file may have just expired: \
+         verify again",
+        location.describe()
+    );
     let spans: Vec<_> =
         coverage.revisions.iter().map(|it| format!("{} to {}", it.start(), it.end())).collect();
     let end = coverage.newest.map(|mark| format!(", ends at {}", format_time(mark.wall_ms)));

@@ -1,7 +1,7 @@
 //! The manifest, which describes all files of a continuous backup in a bucket.
 //!
 //! ```text
-//! manifest  magic, version, cluster, epoch, nonce, list of files, checksum of the above
+//! manifest  magic, version, cluster, epoch, nonce, closed, list of files, checksum of the above
 //! file      name, time saved, size of head, head without trailing zeroes, size of body,
 //!           list of runs, tail
 //! run       epoch, first number, count
@@ -32,6 +32,8 @@ pub(super) struct Manifest {
     /// A random number. It gives each commit its own ETag, and lets a writer recognize its commit
     /// after a lost response.
     pub(super) nonce: u64,
+    /// Whether the backup may only be read, because its cluster has lost the saved history.
+    pub(super) is_closed: bool,
     pub(super) files: BTreeMap<String, FileEntry>,
 }
 
@@ -140,7 +142,7 @@ impl Manifest {
     pub(super) fn encode(&self) -> Bytes {
         let mut writer = Writer::new();
         writer.u64(MAGIC).u32(VERSION).u64(self.cluster).u64(self.epoch).u64(self.nonce);
-        writer.count(self.files.len());
+        writer.bool(self.is_closed).count(self.files.len());
         for (name, file) in &self.files {
             file.encode(writer.bytes(name.as_bytes()));
         }
@@ -161,13 +163,14 @@ impl Manifest {
         let version = reader.u32("version")?;
         ensure!(version == VERSION, "format {version} needs a newer kvraft");
         let (cluster, epoch) = (reader.u64("cluster")?, number(&mut reader, "epoch")?);
-        let (nonce, mut files) = (reader.u64("nonce")?, BTreeMap::new());
+        let (nonce, is_closed) = (reader.u64("nonce")?, reader.bool("closed")?);
+        let mut files = BTreeMap::new();
         for _ in 0..reader.count("files", 36)? {
             let name = String::from_utf8(reader.bytes("name")?.to_vec())?;
             files.insert(name, FileEntry::decode(&mut reader)?);
         }
         reader.finish()?;
-        Ok(Self { cluster, epoch, nonce, files })
+        Ok(Self { cluster, epoch, nonce, is_closed, files })
     }
 }
 
@@ -179,10 +182,10 @@ mod tests {
     fn format_is_stable_and_mutations_never_panic() {
         let (head, runs) = (vec![1, 0], vec![Run { epoch: 2, first: 5, count: 3 }]);
         let file = FileEntry { saved_ms: 4, head, body_size_bytes: 9, runs, tail: vec![6] };
-        let manifest =
-            Manifest { cluster: 7, epoch: 3, nonce: 8, files: [("f".into(), file)].into() };
+        let files = [("f".into(), file)].into();
+        let manifest = Manifest { cluster: 7, epoch: 3, nonce: 8, is_closed: true, files };
         let body = b"kvraftMF\x01\0\0\0\x07\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x08\0\0\0\0\0\0\0\
-            \x01\0\0\0\x01\0\0\0f\x04\0\0\0\0\0\0\0\x02\0\0\0\x01\0\0\0\x01\x09\0\0\0\0\0\0\0\
+            \x01\x01\0\0\0\x01\0\0\0f\x04\0\0\0\0\0\0\0\x02\0\0\0\x01\0\0\0\x01\x09\0\0\0\0\0\0\0\
             \x01\0\0\0\x02\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x01\0\0\0\x06";
         let seal = |body: &[u8]| Bytes::from([body, &checksum(body).to_le_bytes()].concat());
         assert_eq!(manifest.encode(), seal(body));

@@ -191,6 +191,25 @@ fn unsafe_prefix_or_store_is_refused() {
 }
 
 #[test]
+fn closed_backup_is_restorable_but_never_continued_or_pruned() {
+    let (objects, store) = bucket();
+    let mut process = Process::start(store.clone()).unwrap();
+    process.add_base().unwrap();
+    process.append(10).unwrap();
+    process.add_base().unwrap();
+    process.bucket.close().unwrap();
+    let state = || (keys(&objects), block_on(Manifest::read(&store)).unwrap());
+    let closed = state();
+
+    Archive::open(process.bucket.disk()).unwrap().remove_before(Revision(2)).unwrap();
+    assert!(process.append(10).unwrap_err().to_string().contains("is closed"));
+    process.bucket.delete_garbage(&store).unwrap();
+    assert!(Process::start(store.clone()).err().unwrap().to_string().contains("use a new prefix"));
+    assert_eq!(state(), closed);
+    check(&store, Revision(1), Revision(2));
+}
+
+#[test]
 fn only_orphans_are_deleted_from_a_long_listing() {
     let (objects, store) = bucket();
     Process::start(store.clone()).unwrap().add_base().unwrap();

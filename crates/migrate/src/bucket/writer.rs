@@ -100,6 +100,7 @@ impl BucketWriter {
         let (previous, mode) = match block_on(Manifest::read(store))? {
             Some((manifest, version)) => {
                 ensure!(manifest.cluster == cluster, "{url}: {}", ArchiveError::OtherCluster);
+                ensure!(!manifest.is_closed, closed(store));
                 wait(&version)?;
                 (manifest, PutMode::Update(version))
             }
@@ -137,10 +138,18 @@ impl BucketWriter {
     pub(crate) fn update<T>(&self, change: impl FnOnce() -> Result<T>) -> Result<T> {
         let mut committed = self.committed.lock();
         let (version, _) = committed.clone().map_err(anyhow::Error::msg)?;
-        let outcome = change().and_then(|value| Ok((value, self.commit(version)?)));
+        let outcome = change().and_then(|value| Ok((value, self.commit(version, false)?)));
         let (value, version) = outcome.inspect_err(|it| *committed = Err(format!("{it:#}")))?;
         *committed = Ok((version, Instant::now()));
         Ok(value)
+    }
+
+    /// Makes the last commit: no writer can change the backup afterwards.
+    pub(crate) fn close(&self) -> Result<()> {
+        let mut committed = self.committed.lock();
+        let last = mem::replace(&mut *committed, Err(closed(&self.disk.store)));
+        let (version, _) = last.map_err(anyhow::Error::msg)?;
+        self.commit(version, true).map(drop)
     }
 
     /// Uploads and commits a base, and returns the URL of its object. Updates continue meanwhile.
@@ -171,14 +180,14 @@ impl BucketWriter {
         Run { epoch: self.first.epoch, first, count }
     }
 
-    fn commit(&self, version: UpdateVersion) -> Result<UpdateVersion> {
+    fn commit(&self, version: UpdateVersion, is_closed: bool) -> Result<UpdateVersion> {
         let (entries, removed) = {
             let mut directory = self.disk.directory.lock();
             (directory.files.clone(), mem::take(&mut directory.removed))
         };
         let Manifest { cluster, epoch, .. } = self.first;
         let nonce = kvraft_server::random_u64();
-        let mut manifest = Manifest { cluster, epoch, nonce, ..Manifest::default() };
+        let mut manifest = Manifest { cluster, epoch, nonce, is_closed, ..Manifest::default() };
         for (index, (name, entry)) in entries.iter().rev().enumerate() {
             let mut file = entry.lock().clone();
             // Only the last file still grows. A file's first frame gets its own object, because a
@@ -233,6 +242,14 @@ impl BucketWriter {
 fn tick(stop: &CancellationToken) -> bool {
     thread::sleep(TICK);
     !stop.is_cancelled()
+}
+
+fn closed(store: &Store) -> String {
+    format!(
+        "{}: this backup is closed, because another cluster with the same id did not continue its \
+         history. It can still be restored. To back up this cluster, use a new prefix",
+        store.url("")
+    )
 }
 
 fn other_writer(store: &Store) -> String {

@@ -61,6 +61,14 @@ impl Destination {
         tokio::task::spawn_blocking(update).await?
     }
 
+    /// Ends a backup in a bucket permanently. A folder has no such mark.
+    pub(super) async fn close(self) -> Result<()> {
+        match self {
+            Self::Folder(_) => Ok(()),
+            Self::Bucket(writer) => tokio::task::spawn_blocking(move || writer.close()).await?,
+        }
+    }
+
     /// The location, for messages.
     pub(super) fn describe(&self) -> String {
         match self {
