@@ -180,3 +180,21 @@ tests:
           - {labels: '{alertname="KvraftBackupDown", instance="stopped"}', value: 1}
           - {labels: '{alertname="KvraftBackupDown", instance="starting"}', value: 1}
           - {labels: '{alertname="KvraftBackupNotRestorable", instance="baseless"}', value: 1}
+
+  - name: the target of a backup disappears, or is replaced
+    interval: 1m
+    input_series:
+      - {series: 'up{job="kvraft-backup", cluster="gone", instance="a"}', values: 1x5 stale}
+      - {series: 'kvraft_backup_age_seconds{job="kvraft-backup", cluster="gone", instance="a"}', values: 2x5 stale}
+      - {series: 'up{job="kvraft-backup", cluster="moved", instance="b"}', values: 1x5 stale}
+      - {series: 'kvraft_backup_age_seconds{job="kvraft-backup", cluster="moved", instance="b"}', values: 2x5 stale}
+      - {series: 'up{job="kvraft-backup", cluster="moved", instance="c"}', values: _x7 1x13}
+      - {series: 'kvraft_backup_age_seconds{job="kvraft-backup", cluster="moved", instance="c"}', values: _x7 2x13}
+    promql_expr_test:
+      - expr: count by (alertname, cluster) (ALERTS{alertstate="firing"})
+        eval_time: 8m
+        exp_samples: []
+      - expr: count by (alertname, cluster) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="KvraftBackupDown", cluster="gone"}', value: 1}

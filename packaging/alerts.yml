@@ -190,7 +190,9 @@ groups:
           summary: "The backup of {{ $labels.cluster }} has no base for its newest changes."
 
       - alert: KvraftBackupDown
-        expr: up{job="kvraft-backup"} unless kvraft_backup_age_seconds
+        expr: >-
+          (up{job="kvraft-backup"} unless kvraft_backup_age_seconds)
+          or (max by (cluster) (max_over_time(up{job="kvraft-backup"}[1d])) unless on (cluster) up{job="kvraft-backup"})
         for: 3m
         labels: {severity: critical}
         annotations:
