@@ -61,7 +61,7 @@ pub(super) struct Greetings {
     met: Directories,
     /// The ids of the peers' data directories, including those not yet persisted.
     noted: Directories,
-    /// Connected peers, and whether each has sent a greeting since it connected.
+    /// Connected peers, and whether each one's last greeting since it connected was accepted.
     connected: BTreeMap<MemberId, bool>,
     /// Peers whose frames are ignored.
     strangers: BTreeSet<MemberId>,
@@ -295,8 +295,11 @@ impl Greetings {
         self.forget_unused_directory(cx, from, greeting);
         let noted = self.noted.get(&from).copied();
         let is_replaced = noted.is_some_and(|noted| noted != greeting.directory);
-        self.connected.entry(from).and_modify(|greeted| *greeted = true);
-        if knows_another || is_other_state || is_replaced {
+        let is_stranger = knows_another || is_other_state || is_replaced;
+        self.connected.entry(from).and_modify(|greeted| *greeted = !is_stranger);
+        if is_stranger {
+            // Keep asking, because this may be a delayed greeting from the peer's previous process.
+            self.greet_at.get_or_insert(now + cx.raft.election_timeout());
             if self.strangers.insert(from) {
                 out.push(LaneOutput::Event(Event::StrangerMet { peer: from, is_other_state }));
             }
