@@ -164,7 +164,7 @@ impl Store {
             Ok(Some((found.bytes().await?, version)))
         };
         let found = self.request("read", name, size_bytes_usual as u64, get).await?;
-        found.ok_or_else(|| self.error("read", name, "the object is larger than kvraft writes it"))
+        found.ok_or_else(|| self.error("read", name, "the object is too large to be from kvraft"))
     }
 
     pub(super) async fn get_range(&self, name: &str, range: Range<u64>) -> Result<Bytes> {

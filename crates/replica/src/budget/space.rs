@@ -2,7 +2,7 @@
 //! disk reserve.
 //!
 //! Each [`Purpose`] has a *floor*: the space that it must leave free for the purposes before it.
-//! The journal comes before all of them, and writes what the server has accepted without asking.
+//! The journal ranks above all of them: it writes accepted entries without checking the budget.
 //!
 //! Invariants:
 //! - `a <= b` implies `floor(a) <= floor(b)`, so work that frees space stops after work that uses
@@ -104,7 +104,8 @@ impl SpaceBudget {
         self.floor(Purpose::Checkpoint)
     }
 
-    /// The free pages in the table's file beyond the reserve, if they add up to that much.
+    /// The free bytes in the table's file minus the reserve. `None` if that is negative, or the
+    /// reserve is 0.
     pub(crate) fn spare_pages_bytes(&self, file: Space) -> Option<u64> {
         file.free_bytes().checked_sub(self.reserve_bytes).filter(|_| self.reserve_bytes > 0)
     }
@@ -117,8 +118,8 @@ impl SpaceBudget {
         if is_worthwhile && !is_disruptive { Purpose::Reclaim } else { Purpose::Optional }
     }
 
-    /// The space that a new table may take and set aside in place of one of `table_bytes`, so that
-    /// puts are then accepted.
+    /// The maximum size, including the space that it sets aside, of a table that replaces one of
+    /// `table_bytes` and still allows puts.
     pub(crate) fn replacement_bytes(&self, table_bytes: u64) -> u64 {
         self.free_bytes.saturating_add(table_bytes).saturating_sub(self.reserve_bytes)
     }

@@ -77,7 +77,7 @@ pub(super) struct DiskSpace {
     /// Whether the mode returns to [`Mode::Normal`] only with [`SpaceBudget::has_headroom`], to
     /// avoid flapping.
     needs_headroom: bool,
-    /// The result of `is_falling_behind` that the table lane has.
+    /// The value of `is_falling_behind` last sent to the table lane.
     was_falling_behind: bool,
     sample_at: Instant,
     /// When to renew this server's request to reject writes, or `None` if it has made none.

@@ -72,8 +72,8 @@ impl SnapshotReceiver {
         self.has_dropped_chunk
     }
 
-    /// Ends the backoff if a snapshot of `table_bytes` fits, and returns whether it has. The size is
-    /// an estimate, so only a smaller one ends a further backoff.
+    /// Ends the backoff and returns true if a chunk was dropped, and a snapshot of `table_bytes` now
+    /// fits. The size is an estimate, so each further retry requires a smaller one.
     pub(super) fn retry_if_fitting(&mut self, storage: &Storage, table_bytes: u64) -> bool {
         let is_new = self.retried_bytes.is_none_or(|it| table_bytes < it);
         let fits = self.has_dropped_chunk

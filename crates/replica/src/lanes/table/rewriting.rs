@@ -25,7 +25,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(600);
 #[derive(Debug, Default)]
 pub(crate) struct RewriteScheduler {
     rewrite: Option<Rewrite>,
-    /// The most that the rows have used during that copy.
+    /// The peak bytes in use in the table's file during that rewrite.
     peak_bytes: u64,
     /// Whether the copy began before the last request. It may then hold the pages of rows that were
     /// deleted for that request.
@@ -107,8 +107,8 @@ impl RewriteScheduler {
             && (self.is_running() || self.is_asked || (may_start && is_due()))
     }
 
-    /// Copies about `slice` bytes, or abandons the copy with that error. Returns true when the copy
-    /// is complete and ready for [`RewriteScheduler::install`].
+    /// Copies about `slice` bytes, or abandons the copy if `slice` is an error. Returns true when
+    /// the copy is complete and ready for [`RewriteScheduler::install`].
     pub(crate) fn run_slice(
         &mut self,
         now: Instant,
