@@ -299,7 +299,7 @@ impl Greetings {
         self.connected.entry(from).and_modify(|greeted| *greeted = !is_stranger);
         if is_stranger {
             // Keep asking, because this may be a delayed greeting from the peer's previous process.
-            self.greet_at.get_or_insert(now + cx.raft.election_timeout());
+            self.greet_at.get_or_insert_with(|| now + cx.raft.election_timeout());
             if self.strangers.insert(from) {
                 out.push(LaneOutput::Event(Event::StrangerMet { peer: from, is_other_state }));
             }
