@@ -54,7 +54,7 @@ impl Raft {
             return self.core.ignore(from, "PreVoteRequest", IgnoreReason::LogIncomplete);
         }
         if let Role::Leader(leader) = &mut self.role {
-            leader.notify_removed(&self.core, from);
+            leader.notify_removed(&self.core, from, last);
         }
         let granted = self.core.term < campaign
             && self.core.log.last() <= last

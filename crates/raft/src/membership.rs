@@ -121,7 +121,14 @@ impl Leader {
     /// Handles a campaign by a non-member. A removed member that campaigns has not learned of its
     /// removal, so the leader resumes replicating to it until it receives the entry that removes
     /// it.
-    pub(crate) fn notify_removed(&mut self, core: &Core, id: MemberId) {
+    ///
+    /// A member that would need a snapshot is left alone. A probe would make it follow this leader,
+    /// and only a server without a leader asks its peers whether it was replaced.
+    pub(crate) fn notify_removed(&mut self, core: &Core, id: MemberId, last: Position) {
+        let released = core.log.released();
+        if last.index < released.index || last.term < released.term {
+            return;
+        }
         let removed = self.progress.values().filter(|progress| progress.send_until.is_some());
         if core.members().has_removed(id) && removed.count() < limits::VOTERS_MAX {
             let mut progress = Progress::new(core.log.last(), core.now);
