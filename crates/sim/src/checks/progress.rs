@@ -87,7 +87,12 @@ fn quorum_lacks(world: &World) -> Option<&'static str> {
     }
     let members = world.members_in_use();
     let mut repaired = members.iter().copied().filter(|id| world.repairs.is_repaired(*id));
-    if !world.has_applied_all(leader) || !repaired.all(|id| world.has_applied_all(id)) {
+    // A server applies only durable entries. Under steady writes, a slow disk always lacks a few.
+    let keeps_up = world.has_slow_fault(leader)
+        && !world.servers[&leader].disk_hangs
+        && status(leader).is_some_and(|it| it.applied == it.durable);
+    if !(keeps_up || world.has_applied_all(leader)) || !repaired.all(|id| world.has_applied_all(id))
+    {
         return Some("a healthy server does not apply the log");
     }
     members
