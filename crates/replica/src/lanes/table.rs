@@ -230,7 +230,7 @@ impl TableLane {
         repair.tick(storage, now, out)?;
         upkeep.advance_defragmentation(storage, now);
         upkeep.schedule(storage, repair, receiver.is_receiving(), now, out);
-        repair.tick_discard(storage, now, repair.lacks_space(receiver) && upkeep.is_idle(), out);
+        repair.tick_discard(storage, now, receiver, upkeep.is_idle(), out);
         Ok(())
     }
 

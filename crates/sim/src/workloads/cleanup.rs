@@ -10,7 +10,7 @@ use kvraft_base::{Prng, Revision};
 use kvraft_kv::{CompactRequest, DeleteRangeRequest, Request, RequestError, Response};
 use kvraft_replica::{LaneIn, Outcome, TableIn};
 
-use super::{flood, root_call};
+use super::{flood, put, root_call};
 use crate::{
     checks::{Reclaimed, may_exceed_quota},
     model::Model,
@@ -111,7 +111,7 @@ impl Cleanup {
             None if world.servers.running().any(|(_, lanes)| lanes.table.lacks_space())
                 && world.conditions().capacity_bytes.is_some() =>
             {
-                match self.next_request(&world.ledger.model) {
+                match self.next_request(&world.ledger.model).or_else(|| next_write(world)) {
                     None => return world.later(TICK, Self::step),
                     request => request,
                 }
@@ -163,6 +163,16 @@ impl Cleanup {
         }
         world.report(reclaimed);
     }
+}
+
+/// An application's next write, if the tombstones alone are too large for a single small disk. The
+/// cluster accepts it, and keeps the tombstones for watchers until a later revision is compacted.
+fn next_write(world: &World) -> Option<Request> {
+    let capacity_bytes = world.conditions().small_server.and(world.conditions().capacity_bytes)?;
+    let table_bytes = world.servers.lanes(world.leader()?)?.table.space().in_use_bytes;
+    // Reclaiming tombstones takes several times their size.
+    (table_bytes * 8 + world.config.disk_reserve > capacity_bytes)
+        .then(|| Request::Put(put(flood::RANGE.0, "")))
 }
 
 /// The request that removes the next alarm or prefix quota.

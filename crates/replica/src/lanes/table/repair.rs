@@ -311,14 +311,18 @@ impl Repair {
         self.lacks_space(receiver) && self.members.as_ref().is_some_and(is_permitted)
     }
 
-    /// Requests permission to discard the table while `is_stuck`.
+    /// Requests permission to discard the table while this server lacks space. Upkeep may still
+    /// free some, so it delays the request. It does not cancel one, since it also retries in vain.
     pub(super) fn tick_discard(
         &mut self,
         storage: &Storage,
         now: Instant,
-        is_stuck: bool,
+        receiver: &SnapshotReceiver,
+        is_upkeep_idle: bool,
         out: &mut Vec<LaneOutput>,
     ) {
+        let is_stuck =
+            self.lacks_space(receiver) && (is_upkeep_idle || self.discard.is_requested());
         if let Some(request) = self.discard.tick(storage, (now, &self.options), is_stuck) {
             self.broadcast(&request, out);
         }
