@@ -15,7 +15,9 @@ mod durability;
 mod elections;
 pub(crate) mod exemptions;
 mod exits;
+mod failures;
 mod fair_shares;
+mod health;
 mod hints;
 mod history;
 mod idle;
@@ -28,6 +30,7 @@ mod queues;
 mod rejoin;
 mod resources;
 mod responses;
+mod retention;
 mod space;
 mod states;
 mod syncing;
@@ -41,13 +44,14 @@ use crate::world::{Observer, World};
 
 pub(crate) use change_requests::{ChangeReport, ChangeRequests, reachable};
 pub(crate) use copies::ClaimDecided;
+pub(crate) use health::may_be_low;
 pub(crate) use hints::Hint;
 pub(crate) use idle::CalmLoad;
 pub(crate) use integrity::explain_stall;
 pub(crate) use progress::{round_time, time_limit};
 pub(crate) use rejoin::{Observed, RejoinReport};
 pub(crate) use resources::Reclaimed;
-pub(crate) use space::may_exceed_quota;
+pub(crate) use space::{may_exceed_quota, may_lack_space};
 
 /// The names of the checks' own coverage counters.
 pub(crate) const COUNTERS: &[&[&str]] = &[
@@ -56,6 +60,7 @@ pub(crate) const COUNTERS: &[&[&str]] = &[
     states::COUNTERS,
     resources::COUNTERS,
     discards::COUNTERS,
+    failures::COUNTERS,
 ];
 
 /// Creates the checks of a run. If several fail on one notice, the first is reported.
@@ -73,7 +78,7 @@ pub(crate) fn all(world: &World) -> Vec<Box<dyn Observer>> {
         always(configurations::Configurations::default()),
         always(ChangeRequests::default()),
         always(durability::Durability),
-        always(exits::Exits),
+        always(exits::Exits::default()),
         always(versions::VersionSupport),
         always(responses::Responses::default()),
         always(leases::LeaseTimes::default()),
@@ -83,8 +88,11 @@ pub(crate) fn all(world: &World) -> Vec<Box<dyn Observer>> {
         always(integrity::Integrity::default()),
         always(queues::Queues::default()),
         always(space::SpaceRejections::default()),
+        always(failures::Failures::default()),
+        always(health::Health),
         always(discards::Discards::default()),
         always(resources::Resources::default()),
+        always(retention::Retention::default()),
         always(syncing::Syncing::default()),
         always(progress::Progress),
         always(idle::Idle::default()),

@@ -9,6 +9,7 @@
 mod actors;
 mod backlog;
 mod calls;
+mod causes;
 mod controls;
 mod disks;
 mod exits;
@@ -36,8 +37,8 @@ use kvraft_raft::RoleName;
 use kvraft_replica::{LaneId, LaneIn};
 
 use self::{
-    actors::Actors, disks::Disks, observers::Observers, peers::Links, plan_notes::PlanNotes,
-    processes::Processes, servers::Servers,
+    actors::Actors, causes::Causes, disks::Disks, observers::Observers, peers::Links,
+    plan_notes::PlanNotes, processes::Processes, servers::Servers,
 };
 use crate::{
     heap::EventHeap,
@@ -49,9 +50,10 @@ use crate::{
 
 pub(crate) use actors::{Actor, Milestone, Registration, Signal};
 pub(crate) use calls::{Call, CallRequest};
+pub(crate) use causes::Cause;
 pub(crate) use disks::{
-    Conditions, has_journal_damage, has_table_damage, is_newest_segment_unreadable,
-    record_segments, segments,
+    Conditions, files_size_bytes, has_journal_damage, has_table_damage,
+    is_newest_segment_unreadable, record_segments, segments,
 };
 pub(crate) use lanes::announces_rebuild;
 pub(crate) use ledger::{ConfigStep, Configured, Ledger, Turn};
@@ -152,6 +154,7 @@ pub(crate) struct World {
     disks: Disks,
     pub(crate) repairs: Repairs,
     pub(crate) ledger: Ledger,
+    causes: Causes,
     /// The requests and responses of the plan's clients.
     pub(crate) history: History,
     actors: Actors,
@@ -180,6 +183,7 @@ impl World {
             disks: Disks::new(root.fork("disk costs")),
             repairs: Repairs::default(),
             ledger: Ledger::new(initial_members(config.servers)),
+            causes: Causes::default(),
             history: History::new(),
             actors: Actors::default(),
             observers: Observers::default(),
@@ -262,6 +266,7 @@ impl World {
     }
 
     fn on_tick(&mut self) {
+        self.sample_causes();
         self.find_repaired();
         self.step_policies();
         self.publish(&Notice::Tick);

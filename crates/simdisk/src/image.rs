@@ -214,6 +214,10 @@ impl Image {
         !self.damaged.is_empty()
     }
 
+    pub(super) fn has_damage_in(&self, sectors: std::ops::Range<usize>) -> bool {
+        self.damaged.range(sectors).next().is_some()
+    }
+
     pub(super) fn break_sector(&mut self, sector: usize) {
         self.unreadable.insert(sector);
     }

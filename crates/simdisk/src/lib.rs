@@ -24,6 +24,7 @@ mod costs;
 mod decay;
 mod files;
 mod image;
+mod incidents;
 mod names;
 mod operations;
 mod pages;
@@ -45,6 +46,7 @@ use kvraft_base::Prng;
 pub use copies::CopyCounts;
 pub use costs::{DiskCosts, DiskStats};
 use image::Image;
+pub use incidents::Incident;
 use names::{FileId, Names};
 pub use policy::{ContentLoss, CrashPolicy, NameLoss};
 
@@ -145,6 +147,7 @@ struct DiskState {
     has_failed: bool,
     /// Whether a read has failed.
     has_read_failed: bool,
+    incidents: Vec<Incident>,
     /// Multiplier for all costs.
     slowness: u64,
     /// Extra latency of the next operation.
@@ -410,6 +413,7 @@ impl DiskState {
         (self.crash_countdown, self.crash_kind, self.operation_countdown) = (None, None, None);
         (self.sync_failure, self.write_failure, self.read_failure) = (None, None, None);
         self.has_failed = false;
+        self.incidents.iter_mut().for_each(|incident| incident.is_current = false);
         for file in self.files.values_mut() {
             file.open_count = 0;
             file.sync_failed = false;

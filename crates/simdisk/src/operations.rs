@@ -41,9 +41,18 @@ fn is_due(left: &mut Option<u64>) -> bool {
 }
 
 impl DiskState {
-    fn error(&self, operation: &'static str, path: &str, failure: Failure) -> DiskError {
+    fn error(&mut self, operation: &'static str, path: &str, failure: Failure) -> DiskError {
         let (kind, detail) = failure;
-        DiskError { kind, operation, path: format!("{}/{path}", self.label), detail: detail.into() }
+        let error = DiskError {
+            kind,
+            operation,
+            path: format!("{}/{path}", self.label),
+            detail: detail.into(),
+        };
+        if [IO_ERROR, FULL].contains(&failure) {
+            self.record_incident(path, Some(error.clone()));
+        }
+        error
     }
 
     /// Starts any operation: checks for power and charges the cost.
@@ -196,10 +205,18 @@ impl DiskState {
         self.stats.read_bytes += size as u64;
         let offset = usize::try_from(offset).unwrap_or(usize::MAX);
         let fails_once = is_due(&mut self.read_failure);
-        if fails_once || !self.file(handle.file).image.is_readable(offset, size) {
+        let file = self.file(handle.file);
+        if fails_once || !file.image.is_readable(offset, size) {
             self.has_failed = true;
             self.has_read_failed = true;
             return Err(IO_ERROR);
+        }
+        let sectors =
+            offset / SECTOR_SIZE_BYTES..offset.saturating_add(size).div_ceil(SECTOR_SIZE_BYTES);
+        if file.image.has_damage_in(sectors.clone())
+            || file.misreads.range(sectors).next().is_some()
+        {
+            self.record_incident(&handle.path, None);
         }
         Ok((self.file(handle.file), offset))
     }

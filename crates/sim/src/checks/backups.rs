@@ -6,7 +6,9 @@
 //! Invariant: backups do not affect the run. They use a copy of the disk, in the state in which a
 //! process killed at that moment would leave it.
 //!
-//! Not covered: damaged disks, and the streams over which a running server sends its backup.
+//! A backup of a damaged disk may fail, but must not contain wrong data.
+//!
+//! Not covered: the streams over which a running server sends its backup.
 
 use std::time::Duration;
 
@@ -18,8 +20,9 @@ use kvraft_store::{Options, Table};
 
 use super::{contents, exemptions};
 use crate::{
+    model::Model,
     types::Check,
-    world::{Findings, Notice, Observer, Stage, TICK, World, initial_members},
+    world::{Findings, Notice, Observer, Server, Stage, TICK, World, initial_members},
 };
 
 /// The maximum number of backups per run. Each costs as much as several recoveries.
@@ -52,25 +55,35 @@ impl Observer for Backups {
             Vec::new()
         };
         let Some(server) = self.prng.pick(&servers).map(|id| &world.servers[id]) else { return };
-        if exemptions::exempt_if_unrepaired(server, out) {
-            return;
-        }
         self.left -= 1;
-        if let Err(detail) = check_backup(world, &server.copy_disk(), out) {
+        if let Err(detail) = check_backup(world, server, out) {
             out.fail(Check::BackupIsWhole, format!("server {}: {detail}", server.id));
         }
     }
 }
 
 /// Fails if the backup or restore fails, or if the restored data differs.
-fn check_backup(world: &World, disk: &SimDisk, out: &mut Findings) -> Result<(), String> {
+fn check_backup(world: &World, server: &Server, out: &mut Findings) -> Result<(), String> {
     let copy = SimDisk::new("restored", DiskCosts::FREE);
-    let (last, kv, table) = save_and_restore(disk, &copy).map_err(|error| error.to_string())?;
-    let model = &world.ledger.model;
-    let Some(state) = model.at(last.index).filter(|_| world.ledger.is_committed_at(last)) else {
-        out.counts.add(exemptions::UNCOMMITTED_BACKUP, u64::from(last.index > Index::ZERO));
-        return Ok(());
+    let disk = server.copy_disk();
+    let (last, kv, table) = match save_and_restore(&disk, &copy) {
+        Ok(restored) => restored,
+        Err(_) if exemptions::exempt_if_unrepaired(server, &disk, out) => return Ok(()),
+        Err(error) => return Err(error.to_string()),
     };
+    if last.index == Index::ZERO {
+        return Ok(());
+    }
+    let log = world.ledger.log_upto(last);
+    let (committed, rest) = log.ok_or_else(|| format!("no server has appended {last}"))?;
+    // A backup includes the uncommitted entries, so they need their own model.
+    let branch = (!rest.is_empty()).then(|| {
+        let mut model = Model::default();
+        committed.iter().chain(rest).for_each(|entry| model.apply(entry));
+        model
+    });
+    let model = branch.as_ref().unwrap_or(&world.ledger.model);
+    let state = model.at(last.index).expect("the model has applied the log");
     out.sometimes.backups += 1;
     contents::compare(&kv, &table.reader(), model, state)
         .map_err(|detail| format!("the backup at {last} {detail}"))

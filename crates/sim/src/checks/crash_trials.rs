@@ -93,7 +93,11 @@ impl Observer for CrashTrials {
         if let Notice::Stepping(id, LaneId::Journal | LaneId::Table) | Notice::Started(id) = *notice
         {
             // Only counts: a damaged disk gets no trial, and flipped records may be lost.
-            exemptions::exempt_if_unrepaired(&world.servers[&id], out);
+            let server = &world.servers[&id];
+            out.counts.add_if(
+                exemptions::UNREPAIRED_DISK,
+                server.lacks_data() || server.has_flipped_records,
+            );
         }
         match *notice {
             Notice::Stepping(id, lane) => self.start_copies(world, id, lane),
@@ -135,7 +139,7 @@ impl CrashTrials {
             names: left.names.min(TURN_COPIES_MAX),
             sizes: left.sizes.saturating_sub(reserved).min(TURN_COPIES_MAX),
         };
-        if turn == CopyCounts::default() || world.servers[&id].is_damaged {
+        if turn == CopyCounts::default() || world.servers[&id].lacks_data() {
             return;
         }
         if lane != LaneId::Journal || self.prng.chance(1, JOURNAL_ONE_IN) {
@@ -172,7 +176,7 @@ impl CrashTrials {
     /// Checks that the state a server has just recovered is durable.
     fn try_crashes_after_start(&mut self, world: &World, id: MemberId) -> Result<(), Violation> {
         let is_first = world.servers[&id].incarnation == 1;
-        if is_first || self.starts_left == 0 || world.servers[&id].is_damaged {
+        if is_first || self.starts_left == 0 || world.servers[&id].lacks_data() {
             return Ok(());
         }
         self.starts_left -= 1;

@@ -63,7 +63,11 @@ fn check_recovery(world: &World, id: MemberId, found: &Found, out: &mut Findings
     if let Err(detail) = world.ledger.durable(id).clone().on_found(found, may_miss) {
         out.fail(Check::SyncedSurvives, format!("server {id}: {detail}"));
     }
-    match loss(&found.notes) {
+    let mut notes = found.notes.clone();
+    if world.servers[&id].has_discarded_table {
+        notes.retain(|it| !matches!(it, Note::TableSetAside { .. } | Note::StateMissing { .. }));
+    }
+    match loss(&notes) {
         Some(_) if is_damaged => out.counts.add(exemptions::DAMAGED_DISK, 1),
         Some(note) => {
             let detail = format!("server {id} reports data loss on an undamaged disk: {note}");

@@ -3,6 +3,8 @@
 //! Each is a limit of the product, which `docs/reference/guarantees.md` documents. A run counts
 //! the uses under the exemption's name, and `kvraft sim --stats` prints the counts.
 
+use kvraft_simdisk::{Incident, SimDisk};
+
 use crate::world::{Findings, Server};
 
 macro_rules! exemptions {
@@ -26,9 +28,9 @@ exemptions! {
     UNREAD_DAMAGE: "unread-damage",
     /// A server exited or failed to start because of injected damage, or lost data to it.
     DAMAGED_DISK: "damaged-disk",
-    /// A read, backup or recovery from one disk was not checked, because it had unrepaired damage.
+    /// A read, backup or recovery from one disk failed or was skipped because of its damage.
     UNREPAIRED_DISK: "unrepaired-disk",
-    /// A server exited, or its table was not checked, after a disk operation had failed.
+    /// A server exited or failed to start with an error that its disk had returned.
     FAILED_DISK: "failed-disk",
     /// A server that was low on space was not required to lead, replicate or accept puts.
     LOW_DISK: "low-disk",
@@ -58,18 +60,17 @@ exemptions! {
     ABSENT_ORIGINAL: "absent-original",
     /// A file was kept for a snapshot transfer to an unreachable server.
     OPEN_TRANSFER: "open-transfer",
-    /// The backup of a stopped server ended in an uncommitted entry, and was not compared.
-    UNCOMMITTED_BACKUP: "uncommitted-backup",
 }
 
-/// Whether a check must skip a server's disk under [`UNREPAIRED_DISK`]. Counts that use.
-pub(super) fn exempt_if_unrepaired(server: &Server, out: &mut Findings) -> bool {
-    out.counts.add_if(UNREPAIRED_DISK, server.is_damaged || server.has_flipped_records)
-}
+/// The names of former exemptions. Machine-readable output keeps them, with a count of 0.
+pub(crate) const RETIRED: &[&str] = &["uncommitted-backup"];
 
-/// Like [`exempt_if_unrepaired`], but also skips a disk under [`FAILED_DISK`].
-pub(super) fn exempt_if_unreadable(server: &Server, out: &mut Findings) -> bool {
-    exempt_if_unrepaired(server, out) || out.counts.add_if(FAILED_DISK, server.disk.has_failed())
+/// Whether work on `copy`, a copy of a server's disk, may fail under [`UNREPAIRED_DISK`]: it or
+/// the server has read unrepaired damage, or the table was discarded. Counts that use.
+pub(super) fn exempt_if_unrepaired(server: &Server, copy: &SimDisk, out: &mut Findings) -> bool {
+    let has_read_damage = (server.is_damaged || server.has_flipped_records)
+        && copy.has_incident(Incident::is_bad_read);
+    out.counts.add_if(UNREPAIRED_DISK, has_read_damage || server.has_discarded_table)
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
 //! Checks that cost follows live data: after a deletion and a compaction, the deleted keys take
-//! neither space nor work.
+//! neither space, memory nor work. No bound depends on a defragmentation, which only tightens one.
 
 use std::time::Duration;
 
@@ -7,10 +7,13 @@ use bytes::Bytes;
 use kvraft_base::MemberId;
 use kvraft_kv::{Query, RangeRequest, ReadCursor, Stats, WorkBudget};
 
-use super::{exemptions, space::table_size_bytes_max, states::States};
+use super::{space::table_size_bytes_max, states::States};
 use crate::{
     types::Check,
-    world::{Findings, Notice, Observer, Server, Stage, World, as_server},
+    world::{
+        Findings, Notice, Observer, Server, Stage, World, as_server, files_size_bytes,
+        record_segments,
+    },
 };
 
 const MEASURED: &str = "space measured after a deletion";
@@ -37,14 +40,14 @@ pub(crate) struct Reclaimed {
 
 #[derive(Debug, Default)]
 pub(super) struct Resources {
-    /// The deletion, and the bytes that the remaining rows may use.
-    reclaimed: Option<(Reclaimed, u64)>,
+    /// The deletion, and the size of the remaining rows.
+    reclaimed: Option<(Reclaimed, Stats)>,
 }
 
 impl Observer for Resources {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
         if let Some(reclaimed) = notice.report::<Reclaimed>() {
-            self.reclaimed = Some((reclaimed.clone(), live_size_bytes_max(world)));
+            self.reclaimed = Some((reclaimed.clone(), live_stats(world)));
         } else if let (Notice::Stage(Stage::Service), Some((reclaimed, _))) =
             (notice, &self.reclaimed)
         {
@@ -56,9 +59,7 @@ impl Observer for Resources {
             let work_bytes = key_count * (KEY_WORK_BYTES + size_bytes);
             for id in world.members_in_use() {
                 let server = &world.servers[&id];
-                if !out.counts.add_if(exemptions::UNREPAIRED_DISK, server.is_damaged)
-                    && exceeds_work(server, reclaimed, work_bytes)
-                {
+                if exceeds_work(server, reclaimed, work_bytes) {
                     let detail = format!(
                         "server {id} visits compacted keys to read from {:?}",
                         reclaimed.key
@@ -70,23 +71,48 @@ impl Observer for Resources {
     }
 
     fn awaits(&self, world: &World) -> Option<(Check, &'static str)> {
-        let (reclaimed, size_bytes_max) =
+        let (reclaimed, live) =
             self.reclaimed.as_ref().filter(|_| world.stage == Stage::Cleanup)?;
-        let is_wasting = |id: &MemberId| {
-            let space =
-                world.servers.lanes(*id).map(|lanes| lanes.table.space()).unwrap_or_default();
-            space.in_use_bytes > *size_bytes_max
-                || (reclaimed.is_defragmented
-                    && space.size_bytes > EMPTY_FILE_BYTES + 2 * size_bytes_max)
-        };
-        let text = "space-follows-live-data: a table keeps the space of deleted and compacted keys";
-        world.members_in_use().iter().any(is_wasting).then_some((Check::NothingLeaks, text))
+        let waste = |id: &MemberId| find_waste(world, &world.servers[id], reclaimed, live);
+        world.members_in_use().iter().find_map(waste).map(|text| (Check::NothingLeaks, text))
     }
 }
 
-/// The space that a table may use for the live records, their index and the other rows. Up to a
+fn find_waste(
+    world: &World,
+    server: &Server,
+    reclaimed: &Reclaimed,
+    live: &Stats,
+) -> Option<&'static str> {
+    let (lanes, disk) = (server.lanes.as_ref()?, &server.disk);
+    let (kv, live_bytes) = (lanes.machine.kv(), table_size_bytes_max(live));
+    // A file is left alone while at most half of it, or less than a threshold, is dead.
+    let dead_bytes = if reclaimed.is_defragmented { 0 } else { world.config.rewrite_bytes };
+    let dead_records_bytes = dead_bytes.min(world.config.record_segment_size_bytes / 4);
+    // An interrupted snapshot keeps its segments for an hour.
+    let records_bytes = || match disk.peek_size("table.part") {
+        Some(_) => 0,
+        None => files_size_bytes(disk, &record_segments(disk)),
+    };
+    if lanes.table.space().in_use_bytes > live_bytes {
+        Some("space-follows-live-data: a table keeps the space of deleted and compacted keys")
+    } else if disk.peek_size("table")?
+        > dead_bytes.saturating_add(EMPTY_FILE_BYTES + 2 * live_bytes)
+    {
+        Some("space-follows-live-data: a table's file does not shrink")
+    } else if records_bytes() > dead_records_bytes + 2 * live_bytes {
+        Some("space-follows-live-data: record segments are not cleaned")
+    } else if !kv.is_index_on_disk() && kv.stats().change_count > 2 * live_stats(world).change_count
+    {
+        Some("space-follows-live-data: an index keeps compacted changes in memory")
+    } else {
+        None
+    }
+}
+
+/// An upper bound on the live records, their index and the other rows. Up to a
 /// third of the index may be dead, and the compacted revision keeps its own tombstones.
-fn live_size_bytes_max(world: &World) -> u64 {
+fn live_stats(world: &World) -> Stats {
     let (model, stats) = (&world.ledger.model, world.observer::<States>().stats());
     let state = model.newest();
     let (live_count, live_bytes) = model.usage(b"", state.revision);
@@ -94,7 +120,7 @@ fn live_size_bytes_max(world: &World) -> u64 {
     let sizes = retained.map(|it| (it.kv.key.len() + it.kv.value.len()) as u64);
     let (change_count, size_bytes) =
         sizes.fold((live_count, live_bytes), |(count, all), it| (count + 1, all + it));
-    table_size_bytes_max(&Stats { change_count, records_size_bytes: 2 * size_bytes, ..stats })
+    Stats { change_count, records_size_bytes: 2 * size_bytes, ..stats }
 }
 
 /// Whether finding out that the deleted range is empty takes more than `work_bytes`.

@@ -168,9 +168,9 @@ impl Responses {
             (Outcome::Done(result), _, Some(effect)) => {
                 check_write(world, received, effect, result)
             }
-            (Outcome::Done(Ok(response)), _, None) => Err((
+            (Outcome::Done(result), _, None) => Err((
                 Check::Linearizable,
-                format!("acknowledges an uncommitted write: {}", brief(response)),
+                format!("acknowledges an uncommitted write: {}", brief(result)),
             )),
             (Outcome::Failed(failure), _, Some(effect)) => {
                 let what = describe(world, received.operation, &effect.command.request);

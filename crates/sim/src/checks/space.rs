@@ -1,25 +1,31 @@
 //! Checks out-of-space rejections against the table sizes that the log implies.
 //!
-//! A server may reject requests that write a value while any table exceeds its quota or any disk is
-//! nearly full. Deletes, compactions and reads are always admitted, and so are all requests once
-//! there is space again.
+//! A server may reject requests that write a value while a table exceeds its quota, or while the
+//! disk of the leader or of a voter that the quorum needs is nearly full. Deletes, compactions and
+//! reads are always admitted, and so are all requests once the reports of that have expired.
 //!
 //! Not covered: how soon rejections must start. A table may exceed its quota until a checkpoint.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use kvraft_base::{MemberId, Ticket};
 use kvraft_kv::{Command, Response, Stats};
-use kvraft_replica::{ClientRequest, Failure, LaneId, Outcome};
+use kvraft_replica::{ClientRequest, Failure, Outcome};
 
 use super::{exemptions, states::States};
 use crate::{
     model::adds_data,
     trace::brief,
-    types::{Check, ClusterConfig},
-    world::{Findings, Notice, Observer, Server, Stage, World},
+    types::Check,
+    world::{Cause, Findings, Notice, Observer, Stage, World},
 };
+
+/// The longest time for which a server relies on a measurement of its free space.
+pub(super) const MEASUREMENT_LIFETIME: Duration = Duration::from_secs(3);
+
+/// The longest time for which a server relies on a peer's measurement.
+const REPORT_LIFETIME: Duration = Duration::from_secs(8);
 
 /// The maximum space that a table row takes in addition to its content.
 const ROW_EXTRA_BYTES_MAX: u64 = 200;
@@ -54,8 +60,7 @@ pub(crate) fn may_exceed_quota(world: &World) -> bool {
 pub(super) struct SpaceRejections {
     /// The pending proposals.
     proposed: BTreeMap<(MemberId, Ticket), Bytes>,
-    /// Whether a disk or a table was full, and a server may not have noticed yet that it no longer
-    /// is.
+    /// Whether the data has been large enough for a table to exceed the quota.
     was_full: bool,
     has_rejected: bool,
 }
@@ -78,9 +83,7 @@ impl Observer for SpaceRejections {
                     _ => {}
                 }
             }
-            Notice::Stepped { lane: LaneId::Journal, .. }
-            | Notice::Committed(_)
-            | Notice::Started(_) => {
+            Notice::Committed(_) => {
                 self.was_full = self.was_full || may_be_full(world);
             }
             // Every server has served a write.
@@ -108,12 +111,32 @@ impl Observer for SpaceRejections {
 }
 
 fn may_be_full(world: &World) -> bool {
-    let ClusterConfig { quota, disk_reserve, .. } = world.config;
-    let is_bounded =
-        |server: &Server| server.is_filled || world.conditions().capacity_bytes.is_some();
+    let quota = world.config.quota;
     // Double the estimate, because a table may still hold records that a compaction just removed.
-    (quota > 0 && quota < 2 * table_size_bytes_max(&world.observer::<States>().stats()))
-        || (disk_reserve > 0 && world.servers.values().any(is_bounded))
+    quota > 0 && quota < 2 * table_size_bytes_max(&world.observer::<States>().stats())
+}
+
+/// The servers on which `cause` may hold as far as server `id` can know.
+fn reporters(world: &World, id: MemberId, cause: Cause) -> impl Iterator<Item = MemberId> {
+    let lifetime = REPORT_LIFETIME + world.config.election_timeout;
+    world.servers.keys().copied().filter(move |peer| {
+        let since = world.knowledge_since(id, lifetime).min(world.knowledge_since(*peer, lifetime));
+        world.has_cause(*peer, &[cause], since)
+    })
+}
+
+/// Whether server `id` may know of a server that is low on space or over its quota.
+pub(crate) fn may_lack_space(world: &World, id: MemberId) -> bool {
+    reporters(world, id, Cause::LowSpace).chain(reporters(world, id, Cause::OverQuota)).count() > 0
+}
+
+/// Whether the cluster may have been unable to commit without this server.
+fn may_be_needed(world: &World, id: MemberId) -> bool {
+    let since = world.ago(REPORT_LIFETIME * 2 + world.config.election_timeout);
+    let changes = [Cause::Leaderless, Cause::Reconfiguring, Cause::Blocked, Cause::SlowDisk];
+    world.raft_views(id)[1].leader == Some(id)
+        || world.has_cause(id, &changes, since)
+        || !world.ledger.members_of(id).1.is_quorum(|it| it != id && !world.is_disrupted(it, since))
 }
 
 impl SpaceRejections {
@@ -127,9 +150,16 @@ impl SpaceRejections {
         out.sometimes.no_room += 1;
         self.has_rejected = true;
         let request = proposed.and_then(|it| Command::decode(it).ok()).map(|it| it.request);
+        let is_over_quota = || self.was_full && reporters(world, id, Cause::OverQuota).count() > 0;
+        let is_low = |peer| {
+            may_be_needed(world, peer)
+                || world.is_disrupted(id, world.ago(REPORT_LIFETIME)) && peer != id
+        };
+        let is_full = is_over_quota()
+            || (world.config.disk_reserve > 0 && reporters(world, id, Cause::LowSpace).any(is_low));
         let wrong = match &request {
             Some(request) if !adds_data(request) => "it writes no value",
-            _ if !self.was_full && !may_be_full(world) => "no disk or table is full",
+            _ if !is_full => "no table is full, and no disk that the quorum needs",
             _ => return out.counts.add(exemptions::LOW_DISK, 1),
         };
         out.fail(

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use kvraft_base::{Index, Instant, MemberId, Term};
 use kvraft_raft::Status;
 
-use super::{exemptions, placement::is_low_on_space, progress::time_limit};
+use super::{exemptions, health::may_be_low, progress::time_limit};
 use crate::{
     network::Endpoint,
     types::Check,
@@ -75,7 +75,7 @@ fn is_healthy(world: &World, id: MemberId, out: &mut Findings) -> bool {
         && server.hung_lane.is_none()
         && (world.has_slow_fault(id) || lanes.slowed_until <= world.now)
         && world.repairs.is_repaired(id)
-        && !out.counts.add_if(exemptions::LOW_DISK, server.is_filled || is_low_on_space(world, id))
+        && !out.counts.add_if(exemptions::LOW_DISK, may_be_low(world, id))
 }
 
 fn slowness(world: &World, id: MemberId) -> u32 {

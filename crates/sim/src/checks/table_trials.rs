@@ -8,7 +8,7 @@
 //!
 //! Invariant: trials do not affect the run. The copies use their own random generator.
 //!
-//! Not covered: disks that a fault has damaged.
+//! Not covered: migrations on disks that a fault has damaged.
 
 use std::time::Duration;
 
@@ -93,11 +93,16 @@ impl TableTrials {
         out: &mut Findings,
     ) {
         let server = &world.servers[&id];
-        let is_tried = can_try(world, server) && !exemptions::exempt_if_unreadable(server, out);
+        let is_tried =
+            can_try(world, server) && !outputs.iter().any(|it| matches!(it, LaneOutput::Fatal(_)));
         let Some(lanes) = world.servers.lanes(id).filter(|_| is_tried) else { return };
         let applied = lanes.table.checkpointed();
         let is_indexed = |it: &LaneOutput| matches!(it, LaneOutput::Machine(MachineIn::Indexed(_)));
         if lanes.table.is_migrating() && self.migration_trials_left > 0 {
+            let is_unrepaired = server.lacks_data() || server.has_flipped_records;
+            if out.counts.add_if(exemptions::UNREPAIRED_DISK, is_unrepaired) {
+                return;
+            }
             self.migration_trials_left -= 1;
             for interruption in [Interruption::PowerLoss, Interruption::FullDisk] {
                 if let Err(detail) = self.try_migration(world, id, applied, interruption, out) {
@@ -114,7 +119,9 @@ impl TableTrials {
             out.sometimes.indexes_checked += 1;
             let disk = world.servers[&id].copy_disk();
             let table = Table::open(&disk, &Options::default()).map_err(|error| error.to_string());
-            if let Err(detail) = table.and_then(|table| check_table(world, &disk, table, applied)) {
+            if let Err(detail) = table.and_then(|table| check_table(world, &disk, table, applied))
+                && !exemptions::exempt_if_unrepaired(server, &disk, out)
+            {
                 out.fail(
                     Check::StateIsReplayed,
                     format!("server {id}, in its table at index {applied}: {detail}"),

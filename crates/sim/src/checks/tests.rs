@@ -1,5 +1,7 @@
 //! Violates each membership rule on purpose, to test that the checks detect it.
 
+mod causes;
+
 use std::sync::Arc;
 
 use bytes::Bytes;

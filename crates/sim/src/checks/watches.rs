@@ -3,18 +3,21 @@
 //! Invariants:
 //! - a watcher receives every matching event once, in order and in whole revisions;
 //! - a progress notification follows all events that it covers;
-//! - a watcher is cancelled only on request, or if its next revision has been compacted.
+//! - a watcher is cancelled only on request, or if its next revision has been compacted;
+//! - a stream is ended only if its client has stopped reading, or its server has read damage.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use kvraft_base::Revision;
-use kvraft_kv::{Event as WatchEvent, WatchIn, WatchRequest, WatchResponse, decode_events};
+use kvraft_base::{Instant, MemberId, Revision};
+use kvraft_kv::{
+    Event as WatchEvent, EvictionCause, WatchIn, WatchRequest, WatchResponse, decode_events,
+};
 
 use super::contents::contrast;
 use crate::{
     model::{Model, is_watched},
     types::Check,
-    world::{Findings, Notice, Observer, Stage, World},
+    world::{Cause, Findings, Notice, Observer, Stage, World},
 };
 
 const SHARED: &str = "watchers sharing a stream";
@@ -40,6 +43,10 @@ struct Stream {
     creating: VecDeque<(WatchRequest, Revision)>,
     cancelling: BTreeSet<i64>,
     watchers: BTreeMap<i64, Watcher>,
+    /// The size of the responses that the client has not consumed.
+    unread_bytes: usize,
+    /// The last time at which the client consumed responses, or had none to consume.
+    read_at: Instant,
 }
 
 #[derive(Debug, Default)]
@@ -54,9 +61,25 @@ impl Observer for Watches {
             Notice::WatchInput(WatchIn::Cancel { stream, watch_id }) => {
                 self.0.entry(*stream).or_default().cancelling.insert(*watch_id);
             }
+            Notice::WatchInput(WatchIn::Sent { stream, size_bytes }) => {
+                let it = self.0.entry(*stream).or_default();
+                (it.unread_bytes, it.read_at) =
+                    (it.unread_bytes.saturating_sub(*size_bytes), world.now);
+            }
+            Notice::WatchEvicted(id, stream, cause)
+                if world.stage < Stage::Divergence
+                    && !self.0.entry(stream).or_default().may_be_evicted(world, id, cause) =>
+            {
+                let detail = format!("server {id} ends stream {stream} as {cause:?}");
+                out.fail_named(Check::WatchIsComplete, "failure-has-a-cause", &detail);
+            }
             // A server that is made to diverge sends wrong events.
             Notice::WatchOutput(stream, response) if world.stage < Stage::Divergence => {
                 let it = self.0.entry(stream).or_default();
+                if it.unread_bytes == 0 {
+                    it.read_at = world.now;
+                }
+                it.unread_bytes += response.size_bytes();
                 if let Err(detail) = it.on_response(&world.ledger.model, response, out) {
                     out.fail(Check::WatchIsComplete, format!("stream {stream}: {detail}"));
                 }
@@ -67,6 +90,18 @@ impl Observer for Watches {
 }
 
 impl Stream {
+    fn may_be_evicted(&self, world: &World, id: MemberId, cause: EvictionCause) -> bool {
+        match cause {
+            EvictionCause::Stalled => {
+                // The server's clock may be a tenth faster.
+                let since = world.ago(world.open_options(id, 0).watch.stall_timeout * 9 / 10);
+                self.unread_bytes > 0
+                    && (self.read_at <= since || world.has_cause(id, &[Cause::Blocked], since))
+            }
+            EvictionCause::Damaged => world.servers[&id].has_read_bad_record(),
+        }
+    }
+
     fn on_response(
         &mut self,
         model: &Model,

@@ -4,8 +4,8 @@
 //! intact on one voter, chosen per record.
 //!
 //! Invariants:
-//! - until the damage is repaired, no server counts as healthy, so no other fault and no
-//!   membership change removes the last intact copy;
+//! - until the damage is repaired, no other fault and no membership change removes the last intact
+//!   copy;
 //! - a compaction may remove that copy, so it also undoes the damage on all servers but one;
 //! - damage also hits an unfinished snapshot, and counts as outstanding while that snapshot may
 //!   still replace the table.
@@ -113,7 +113,7 @@ impl ColdRot {
             world.servers.get(id).is_some_and(|server| !has_bad_journal_sector(&server.disk))
                 && is_healthy(world, *id)
         };
-        if !ids.iter().all(is_sound) {
+        if world.has_flipped_records() || !ids.iter().all(is_sound) {
             return Err(spare(world, "had no effect: a member is missing or already damaged"));
         }
         let mut prng = Prng::new(draw);
@@ -124,8 +124,10 @@ impl ColdRot {
             let Some((keeper, records)) = prng.pick(&stored) else { continue };
             let Some((revision, value)) = prng.pick(records) else { continue };
             if chosen.insert(value) {
-                let others = ids.iter().filter(|id| *id != keeper);
-                others.for_each(|id| self.flip_record(world, *id, *revision, value, &mut prng));
+                for id in ids.iter().filter(|id| *id != keeper) {
+                    world.server(*id).intact_copies.entry(*revision).or_default().push(*keeper);
+                    self.flip_record(world, *id, *revision, value, &mut prng);
+                }
             }
         }
         let hit: BTreeSet<_> = self.flips.iter().map(|flip| flip.server).collect();
@@ -184,6 +186,7 @@ impl ColdRot {
         }
         if is_intact(&disk) {
             world.server(id).has_flipped_records = false;
+            world.server(id).intact_copies.clear();
             // A server that has caught up keeps an interrupted snapshot for up to an hour, and does
             // not scrub it. Undo that damage, which would otherwise stay outstanding.
             for mut flip in self.flips.extract_if(.., |flip| flip.server == id) {

@@ -8,7 +8,7 @@ use kvraft_base::{Index, Instant, MemberId, Prng};
 use kvraft_raft::CONTROL_BACKLOG_BYTES_MAX;
 
 use crate::{
-    checks::exemptions,
+    checks::{exemptions, may_be_low},
     plan::{DISK_RESERVE_BYTES, FaultKind, Plan, Words},
     types::{Draft, election_timeout_min},
     world::{Actor, Conditions, Registration, Signal, Stage, World},
@@ -68,7 +68,7 @@ impl Actor for SmallDisks {
         };
         for peer in &leader.peers {
             let Some(lanes) = world.servers.lanes(peer.id) else { continue };
-            if !lanes.table.lacks_space()
+            if !lacks_space(world, peer.id)
                 || has_quorum_without(world, peer.id)
                 || world.stage == Stage::Faults
                 || world.conditions().enlarged.contains(&peer.id)
@@ -90,12 +90,18 @@ impl Actor for SmallDisks {
     }
 }
 
+/// Whether a server drops entries or a snapshot, and its disk's free space justifies that.
+fn lacks_space(world: &World, id: MemberId) -> bool {
+    world.servers.lanes(id).is_some_and(|it| it.table.lacks_space()) && may_be_low(world, id)
+}
+
 /// Whether the other voters that `id` knows form a quorum that can take over its data.
 fn has_quorum_without(world: &World, id: MemberId) -> bool {
     world.ledger.members_of(id).1.is_quorum(|other| {
         world.repairs.is_repaired(other)
             && world.ledger.committed_members().1.is_voter(other)
-            && world.servers.lanes(other).is_some_and(|it| !it.table.lacks_space())
+            && world.servers.lanes(other).is_some()
+            && !lacks_space(world, other)
     })
 }
 

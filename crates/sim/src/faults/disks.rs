@@ -6,7 +6,7 @@ use kvraft_base::MemberId;
 
 use crate::{
     plan::Fault,
-    world::{Actor, Registration, Signal, World},
+    world::{Actor, Cause, Registration, Signal, World},
 };
 
 pub(super) const REGISTRATION: Registration =
@@ -39,9 +39,10 @@ fn on_applied(world: &mut World, id: MemberId, fault: &Fault) {
         Fault::Stall { .. } => world.sometimes.stalls += 1,
         Fault::Full { .. } => {
             world.sometimes.full_disks += 1;
-            world.server(id).is_filled = true;
+            world.server(id).filled_to_bytes = world.servers[&id].usable_bytes();
+            world.sample_cause(id, Cause::LowSpace);
         }
-        Fault::Space(_) => world.server(id).is_filled = false,
+        Fault::Space(_) => world.server(id).filled_to_bytes = None,
         Fault::Ambush { .. } | Fault::Fuse { .. } => {
             world.sometimes.ambushes += u64::from(matches!(fault, Fault::Ambush { .. }));
             // The power loss may also hit a recovery, which needs no fallback.
@@ -49,7 +50,6 @@ fn on_applied(world: &mut World, id: MemberId, fault: &Fault) {
                 world.crash_after(CRASH_POINT_WAIT_MAX, id, world.servers[&id].incarnation);
             }
         }
-        Fault::GoodSectors(_) => {}
-        _ => world.server(id).has_failure_armed = true,
+        _ => {}
     }
 }

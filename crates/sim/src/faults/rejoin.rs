@@ -177,7 +177,9 @@ impl Machines {
     /// The server whose data is on the machine's mounted volume, if it has a log and is undamaged.
     fn server_with_data(&self, world: &World, machine: MemberId) -> Option<MemberId> {
         let Machine { volume, server, .. } = &self.all[&machine];
-        let has_data = world.ledger.has_log(*server) && is_healthy(world, *server);
+        let has_data = world.ledger.has_log(*server)
+            && is_healthy(world, *server)
+            && !world.last_copy_holders().contains(server);
         (matches!(volume, Volume::Data) && has_data).then_some(*server)
     }
 

@@ -88,17 +88,15 @@ impl Repair {
         world.find_repaired();
         let (members, leader) = (world.members_in_use(), world.leader());
         let able = members.iter().filter(|id| !world.may_wait_for_others(**id)).count();
-        // Leave no server broken while damaged records remain, because any server may have the only
-        // intact copy of one.
-        let mut repaired = if world.config.leave_broken
-            && !world.has_flipped_records()
-            && members.len() / 2 < able
-        {
+        let mut repaired = if world.config.leave_broken && members.len() / 2 < able {
             self.draw_majority(world, &members)
         } else {
             world.counts.add_if(exemptions::QUORUM_NEEDS_DATA, world.config.leave_broken);
             members.iter().copied().collect()
         };
+        for id in world.last_copy_holders() {
+            world.counts.add_if(exemptions::QUORUM_NEEDS_DATA, repaired.insert(id));
+        }
         add_needed(world, &mut repaired);
         heal_links(world);
         for id in world.server_ids() {
@@ -129,7 +127,7 @@ impl Repair {
         let sound = || {
             servers
                 .iter()
-                .filter(|id| !world.servers[id].is_damaged && !world.may_wait_for_others(**id))
+                .filter(|id| !world.servers[id].lacks_data() && !world.may_wait_for_others(**id))
         };
         for id in sound() {
             if sound().filter(|id| repaired.contains(id)).count() > servers.len() / 2 {
@@ -232,7 +230,7 @@ fn mend(world: &mut World, id: MemberId) {
     server.disk.clear_crash_point();
     server.disk.mend();
     server.clock.set_rate(now, RATE_PPM);
-    let was_filled = std::mem::take(&mut server.is_filled);
+    let was_filled = server.filled_to_bytes.take().is_some();
     world.counts.add(exemptions::FOREIGN_FILES, was_filled.into());
     world.impose_conditions(id);
     world.network.reconnect(Endpoint::Server(id));

@@ -19,18 +19,18 @@ pub(super) fn reachable_members(world: &World, command: Option<&[Change]>) -> Ve
     reachable(world.ledger.possible_members(), &open)
 }
 
-/// Whether a server is healthy, now or as soon as it is set up.
+/// Whether a server is healthy, now or as soon as it is set up. A flipped record does not count,
+/// because the holder of its intact copy is protected.
 pub(super) fn is_healthy(world: &World, id: MemberId) -> bool {
     // A server that has detected damage in its table is not healthy, because it may be about to
     // discard that table.
     let damage = world.servers.lanes(id).map(|lanes| lanes.table.damage_status());
-    !world.has_flipped_records()
-        && damage.is_none_or(|damage| damage == DamageStatus::default())
+    damage.is_none_or(|damage| damage == DamageStatus::default())
         && !world.may_wait_for_others(id)
         && world
             .servers
             .get(&id)
-            .is_none_or(|it| it.lifecycle == Lifecycle::InUse && !it.is_damaged)
+            .is_none_or(|it| it.lifecycle == Lifecycle::InUse && !it.lacks_data())
 }
 
 pub(super) const NEEDS_DATA: &str =
@@ -44,35 +44,40 @@ pub(super) fn spare(world: &mut World, note: &'static str) -> &'static str {
 
 /// Whether a quorum of healthy servers remains under every outcome of these and the pending changes.
 pub(super) fn leaves_quorums(world: &World, changes: &[Change]) -> bool {
-    reachable_members(world, Some(changes))
-        .iter()
-        .all(|members| members.is_quorum(|id| is_healthy(world, id)))
+    let holders = world.last_copy_holders();
+    reachable_members(world, Some(changes)).iter().all(|members| {
+        members.is_quorum(|id| is_healthy(world, id))
+            && holders.iter().all(|id| members.is_voter(*id))
+    })
 }
 
 /// Whether the cluster can tolerate the permanent loss of this server's disk under all pending
 /// changes.
 pub(super) fn may_lose(world: &World, id: MemberId) -> bool {
-    reachable_members(world, None).iter().all(|members| {
-        !members.learners().iter().any(|learner| learner.promote && learner.id == id)
-            && members.is_quorum(|other| other != id && is_healthy(world, other))
-    })
+    !world.last_copy_holders().contains(&id)
+        && reachable_members(world, None).iter().all(|members| {
+            !members.learners().iter().any(|learner| learner.promote && learner.id == id)
+                && members.is_quorum(|other| other != id && is_healthy(world, other))
+        })
 }
 
 /// Whether a quorum remains without this server, even if the learners are promoted.
 pub(super) fn may_wipe(world: &World, id: MemberId) -> bool {
     let counts = |it| it != id && world.servers.contains_key(&it) && is_healthy(world, it);
-    reachable_members(world, None).iter().all(|members| {
-        let mut promoted = members.draft();
-        promoted.voters.extend(std::mem::take(&mut promoted.learners).into_keys());
-        members.is_quorum(counts) && promoted.finish().is_ok_and(|it| it.is_quorum(counts))
-    })
+    !world.last_copy_holders().contains(&id)
+        && reachable_members(world, None).iter().all(|members| {
+            let mut promoted = members.draft();
+            promoted.voters.extend(std::mem::take(&mut promoted.learners).into_keys());
+            members.is_quorum(counts) && promoted.finish().is_ok_and(|it| it.is_quorum(counts))
+        })
 }
 
 /// Whether every other voter is healthy, and at least one has a log as up to date as this server's.
 pub(super) fn can_others_lead(world: &World, id: MemberId) -> bool {
-    reachable_members(world, None).iter().all(|members| {
-        let others = || members.voters().iter().filter(|other| **other != id);
-        others().all(|other| is_healthy(world, *other))
-            && others().any(|other| world.ledger.is_as_up_to_date(*other, id))
-    })
+    !world.last_copy_holders().contains(&id)
+        && reachable_members(world, None).iter().all(|members| {
+            let others = || members.voters().iter().filter(|other| **other != id);
+            others().all(|other| is_healthy(world, *other))
+                && others().any(|other| world.ledger.is_as_up_to_date(*other, id))
+        })
 }

@@ -12,7 +12,7 @@ use kvraft_replica::Outcome;
 
 use super::{endpoints, put};
 use crate::{
-    checks::{exemptions, may_exceed_quota, round_time},
+    checks::{exemptions, may_exceed_quota, may_lack_space, round_time},
     world::{Actor, Call, CallRequest, Registration, Signal, Stage, TICK, World},
 };
 
@@ -66,9 +66,7 @@ fn timeout(world: &World) -> Duration {
 impl Service {
     fn send(world: &mut World, server: MemberId, is_write: bool) {
         // Before the cleanup, the store may be full, and then admits only deletions.
-        let is_limited =
-            world.config.quota > 0 || world.servers.values().any(|it| it.disk.trouble().is_bounded);
-        let may_be_full = is_write && is_limited && world.stage == Stage::Quorum;
+        let may_be_full = is_write && world.stage == Stage::Quorum && may_lack_space(world, server);
         let ask = if world.counts.add_if(exemptions::LOW_DISK, may_be_full) {
             CallRequest::Write(Request::DeleteRange(DeleteRangeRequest {
                 key: "last".into(),

@@ -6,7 +6,7 @@ use kvraft_base::MemberId;
 use kvraft_raft::RoleName;
 use kvraft_replica::LaneId;
 
-use super::{Event, Stage, World, observers::Notice};
+use super::{Cause, Event, Stage, World, observers::Notice};
 use crate::network::Endpoint;
 
 /// The order in which a resumed process runs its state machines.
@@ -29,6 +29,7 @@ impl World {
     }
 
     pub(crate) fn resume(&mut self, id: MemberId) {
+        self.sample_cause(id, Cause::Blocked);
         let now = self.now;
         self.server(id).clock.set_stopped(now, false);
         self.server(id).sleeps = false;
@@ -49,6 +50,7 @@ impl World {
     /// Reschedules a server's deadlines after a change of its clock.
     pub(crate) fn on_clock_changed(&mut self, id: MemberId) {
         self.publish(&Notice::ClockRateChanged);
+        self.sample_cause(id, Cause::Blocked);
         self.reschedule_wakes(id);
     }
 
@@ -69,6 +71,7 @@ impl World {
     }
 
     pub(crate) fn set_disk_hangs(&mut self, id: MemberId, hangs: bool) {
+        self.sample_cause(id, Cause::Blocked);
         let server = self.server(id);
         let is_paused = server.paused;
         if std::mem::replace(&mut server.disk_hangs, hangs) == hangs {

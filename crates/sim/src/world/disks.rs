@@ -2,10 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kvraft_base::{MemberId, Prng};
-use kvraft_simdisk::SimDisk;
+use kvraft_base::{Index, MemberId, Prng};
+use kvraft_simdisk::{Incident, SimDisk};
 
-use super::World;
+use super::{Server, World};
+
+/// The most space that a server sets aside for one change: a multiple of its key, and a constant.
+const SET_ASIDE_PER_KEY_BYTE: u64 = 9;
+const SET_ASIDE_PER_CHANGE_BYTES: u64 = 200;
+
+/// The space for a new table without rows.
+const NEW_TABLE_BYTES: u64 = 2 << 20;
 
 /// Properties of the hardware that no repair changes.
 #[derive(Clone, Debug, Default)]
@@ -82,23 +89,92 @@ impl World {
     /// Marks as repaired the running servers that report no missing or damaged data and have no
     /// damaged sector left.
     pub(crate) fn find_repaired(&mut self) {
-        for server in self.servers.values_mut().filter(|server| server.is_damaged) {
+        for server in self.servers.values_mut().filter(|server| server.lacks_data()) {
             let is_whole = server.lanes.as_ref().is_some_and(|lanes| {
                 let status = lanes.node.status();
                 !status.log_incomplete
                     && !status.state_missing
                     && lanes.table.damage_status() == kvraft_replica::DamageStatus::default()
             });
-            server.is_damaged =
-                !is_whole || has_table_damage(&server.disk) || has_journal_damage(&server.disk);
-            self.sometimes.healed += u64::from(!server.is_damaged);
+            server.has_discarded_table &= !is_whole;
+            if server.is_damaged
+                && is_whole
+                && !has_table_damage(&server.disk)
+                && !has_journal_damage(&server.disk)
+            {
+                server.is_damaged = false;
+                self.sometimes.healed += 1;
+            }
         }
     }
 
-    /// Whether any server has records with flipped bits, of which only one copy may be intact.
+    /// Whether any member has records with flipped bits, of which only one copy may be intact.
     pub(crate) fn has_flipped_records(&self) -> bool {
-        self.servers.values().any(|server| server.has_flipped_records)
+        let mut flipped = self.servers.values().filter(|server| server.has_flipped_records);
+        flipped.any(|server| self.members_in_use().contains(&server.id))
     }
+
+    /// The servers that may hold the only intact copy of a record.
+    pub(crate) fn last_copy_holders(&self) -> BTreeSet<MemberId> {
+        let flipped = self.servers.values().filter(|server| server.has_flipped_records);
+        flipped.flat_map(|server| server.intact_copies.values().flatten().copied()).collect()
+    }
+
+    /// Whether a disk's free space is below an upper bound on what puts or a snapshot need: one
+    /// and a half reserves, two copies of the data, and the space that is set aside for the keys.
+    pub(super) fn is_short_of_space(&self, id: MemberId) -> bool {
+        let (server, model) = (&self.servers[&id], &self.ledger.model);
+        let Some(usable_bytes) = server.usable_bytes() else { return false };
+        let fixed_bytes = (self.config.disk_reserve * 3 / 2).max(NEW_TABLE_BYTES);
+        let Some(spare_bytes) = usable_bytes.checked_sub(fixed_bytes) else { return true };
+        let stored = server.lanes.as_ref().map_or(Index::ZERO, |it| it.table.checkpointed());
+        let compacted = model.at(stored).map_or(0, |state| state.compacted.max(0));
+        let (mut count, mut data_bytes) = model.usage(b"", compacted);
+        let mut keys_bytes = data_bytes;
+        for event in model.events(compacted, i64::MAX) {
+            count += 1;
+            keys_bytes += event.kv.key.len() as u64;
+            data_bytes += (event.kv.key.len() + event.kv.value.len()) as u64;
+        }
+        let proposed = self.ledger.entries_after(id, self.ledger.end());
+        keys_bytes += proposed.map(|entry| entry.payload.len() as u64).sum::<u64>();
+        data_bytes += files_size_bytes(&server.disk, &segments(&server.disk));
+        spare_bytes
+            < 2 * data_bytes
+                + keys_bytes * SET_ASIDE_PER_KEY_BYTE
+                + count * SET_ASIDE_PER_CHANGE_BYTES
+    }
+}
+
+impl Server {
+    /// Whether the server may depend on its peers for part of its log or table.
+    pub(crate) fn lacks_data(&self) -> bool {
+        self.is_damaged || self.has_discarded_table
+    }
+
+    /// Whether the server has discarded its table, or has read damage that may cost it the table.
+    pub(crate) fn may_lack_table(&self) -> bool {
+        self.has_discarded_table
+            || (self.is_damaged && self.disk.has_incident(Incident::is_bad_read))
+    }
+
+    /// Whether the disk has failed or corrupted a read of a record segment. Until the damage is
+    /// repaired, earlier processes count too, because they may have moved the damaged record.
+    pub(crate) fn has_read_bad_record(&self) -> bool {
+        let is_unrepaired = self.is_damaged || self.has_flipped_records;
+        self.disk.has_incident(|it| {
+            (it.is_current || is_unrepaired) && it.is_bad_read() && it.path.starts_with("records/")
+        })
+    }
+
+    /// The free space including the reserve file, or `None` if the disk is unlimited.
+    pub(crate) fn usable_bytes(&self) -> Option<u64> {
+        Some(self.disk.peek_free_bytes()? + self.disk.peek_size("reserve").unwrap_or(0))
+    }
+}
+
+pub(crate) fn files_size_bytes(disk: &SimDisk, paths: &[String]) -> u64 {
+    paths.iter().filter_map(|path| disk.peek_size(path)).sum()
 }
 
 pub(crate) fn segments(disk: &SimDisk) -> Vec<String> {

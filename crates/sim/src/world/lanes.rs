@@ -22,7 +22,7 @@ use kvraft_replica::{
 };
 
 use super::{
-    Event, LANE_DELAY, World,
+    Cause, Event, LANE_DELAY, World,
     actors::{Milestone, Signal},
     observers::Notice,
     server::{Lanes, writes},
@@ -63,7 +63,9 @@ impl World {
                 request: ClientRequest::Query { linearizable: true, .. },
                 ..
             }) => self.sometimes.stale_reads += u64::from(self.is_stale_leader(id)),
-            LaneIn::Watch(input @ (WatchIn::Create { .. } | WatchIn::Cancel { .. })) => {
+            LaneIn::Watch(
+                input @ (WatchIn::Create { .. } | WatchIn::Cancel { .. } | WatchIn::Sent { .. }),
+            ) => {
                 self.publish(&Notice::WatchInput(input));
             }
             _ => {}
@@ -120,12 +122,13 @@ impl World {
         let cost = self.step_lane(id, lane, &mut outputs);
         // A discarded table is lost data, even if power failed before the server could report it.
         if may_discard && self.servers[&id].disk.peek_size("table").is_none() {
-            self.server(id).is_damaged = true;
+            self.server(id).has_discarded_table = true;
         }
         let Some(cost) = cost else {
             self.sometimes.fuse_blown += 1;
             return self.end_inside_write(id);
         };
+        self.record_step_causes(id, lane, cost);
         if lane == LaneId::Node {
             self.on_turn(id, &outputs);
         }
@@ -216,6 +219,7 @@ impl World {
     ) {
         let turn = self.ledger.on_turn(status, term_at_commit, writes);
         self.publish(&Notice::Turn(&turn));
+        self.record_turn_causes(status);
         for step in turn.steps {
             self.signal(Signal::Milestone(status.id, Milestone::Change));
             for id in step.next.ids() {
@@ -291,6 +295,15 @@ impl World {
 
     /// Counts an input from one of the server's own lanes, and signals it if it is a milestone.
     fn note_input(&mut self, id: MemberId, input: &LaneIn) {
+        if let LaneIn::Node(
+            NodeIn::ImportTaken { .. }
+            | NodeIn::ImportReady { .. }
+            | NodeIn::Installed { .. }
+            | NodeIn::Reloaded { .. },
+        ) = input
+        {
+            self.record_cause(id, Cause::Snapshot);
+        }
         let milestone = match input {
             LaneIn::Machine(MachineIn::Moved(_)) => {
                 self.sometimes.tables_rewritten += 1;
@@ -388,7 +401,8 @@ impl Host for StepHost<'_> {
         self.world.signal(Signal::Watch(self.id, stream, Some(response)));
     }
 
-    fn on_watch_evicted(&mut self, stream: u64, _cause: EvictionCause) {
+    fn on_watch_evicted(&mut self, stream: u64, cause: EvictionCause) {
+        self.world.publish(&Notice::WatchEvicted(self.id, stream, cause));
         self.world.sometimes.watches_evicted += 1;
         self.world.signal(Signal::Watch(self.id, stream, None));
     }

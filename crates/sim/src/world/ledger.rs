@@ -71,13 +71,15 @@ pub(crate) struct Ledger {
     /// Every configuration entry ever appended. A position identifies an entry: two logs have the
     /// same entry at the same position.
     configurations: BTreeMap<(Index, Term), Arc<Members>>,
+    /// Every entry that was appended and is not committed, with the position before it.
+    uncommitted: BTreeMap<Position, (Position, Entry)>,
 }
 
 impl Ledger {
     pub(super) fn new(members: Members) -> Self {
-        let (agreed, model, logs, configurations) = Default::default();
+        let (agreed, model, logs, configurations, uncommitted) = Default::default();
         let committed_members = (Index::ZERO, Arc::new(members));
-        Self { agreed, size_bytes: 0, model, committed_members, logs, configurations }
+        Self { agreed, size_bytes: 0, model, committed_members, logs, configurations, uncommitted }
     }
 
     pub(crate) fn agreed(&self) -> &[Entry] {
@@ -96,6 +98,29 @@ impl Ledger {
     /// Whether the entry at this position is in the committed log.
     pub(crate) fn is_committed_at(&self, position: Position) -> bool {
         self.committed_entry(position.index).is_some_and(|agreed| agreed.term == position.term)
+    }
+
+    /// The log that ends at `last`: its committed prefix, and the other entries. `None` if no server
+    /// has appended that entry.
+    pub(crate) fn log_upto(&self, mut last: Position) -> Option<(&[Entry], Vec<&Entry>)> {
+        let mut rest = Vec::new();
+        while last.index > Index::ZERO && !self.is_committed_at(last) {
+            let (previous, entry) = self.uncommitted.get(&last)?;
+            rest.push(entry);
+            last = *previous;
+        }
+        rest.reverse();
+        Some((self.agreed.get(..usize::try_from(last.index.0).ok()?)?, rest))
+    }
+
+    /// The entries after `index` in a server's written log, last first.
+    pub(crate) fn entries_after(
+        &self,
+        server: MemberId,
+        index: Index,
+    ) -> impl Iterator<Item = &Entry> {
+        let (committed, rest) = self.log_upto(self.written(server).last()).unwrap_or_default();
+        committed.iter().chain(rest).rev().take_while(move |entry| entry.index > index)
     }
 
     pub(crate) fn committed_members(&self) -> Configured {
@@ -229,6 +254,16 @@ impl Ledger {
         }
         let (before, mut steps) = (self.members_of(id), Vec::new());
         for write in writes {
+            // The first server to write an entry is its leader, which only appends.
+            let mut previous = self.written(id).last();
+            for entry in &write.entries {
+                if !self.is_committed_at(entry.position()) {
+                    self.uncommitted
+                        .entry(entry.position())
+                        .or_insert_with(|| (previous, entry.clone()));
+                }
+                previous = entry.position();
+            }
             self.logs_mut(id).written.on_synced(write);
             for entry in write.entries.iter().filter(|entry| entry.kind == EntryKind::Config) {
                 let position = entry.position();
@@ -253,6 +288,7 @@ impl Ledger {
         if let Some(members) = self.configurations.get(&(entry.index, entry.term)) {
             self.committed_members = (entry.index, Arc::clone(members));
         }
+        self.uncommitted.remove(&entry.position());
         self.size_bytes += entry.payload.len() as u64;
         self.model.apply(entry);
         self.agreed.push(entry.clone());

@@ -9,10 +9,10 @@ use std::{
 use bytes::Bytes;
 use kvraft_base::{Damage, Entry, Index, Instant, MemberId, Position, Revision, Ticket};
 use kvraft_history::{OpName, Searched};
-use kvraft_kv::{WatchIn, WatchResponse};
+use kvraft_kv::{EvictionCause, WatchIn, WatchResponse};
 use kvraft_raft::{Event as RaftEvent, Message};
 use kvraft_replica::{
-    ClientRequest, Fatal, IntegrityEvent, LaneId, LaneOutput, ReplicaError, Reply,
+    ClientRequest, Fatal, Frame, IntegrityEvent, LaneId, LaneOutput, NotSent, ReplicaError, Reply,
     policy::Retention,
 };
 
@@ -64,6 +64,14 @@ pub(crate) enum Notice<'a> {
     Raft(MemberId, &'a RaftEvent),
     /// A server sends a Raft message.
     Message(&'a Message),
+    /// A server has sent a frame without Raft messages. `result` is what it learns of a loss.
+    FrameSent {
+        from: MemberId,
+        to: MemberId,
+        frame: &'a Frame,
+        bytes: &'a Bytes,
+        result: Result<(), NotSent>,
+    },
     /// A server's process reads a frame.
     FrameRead(MemberId, &'a Bytes),
     /// A frame arrives corrupted.
@@ -100,6 +108,8 @@ pub(crate) enum Notice<'a> {
     WatchInput(&'a WatchIn),
     /// A server's watch hub responds on this stream.
     WatchOutput(u64, &'a WatchResponse),
+    /// A server's watch hub ends this stream.
+    WatchEvicted(MemberId, u64, EvictionCause),
     Integrity(MemberId, &'a IntegrityEvent),
     /// A server's auto-compaction proposes this revision.
     AutoCompaction(MemberId, Retention, Revision),

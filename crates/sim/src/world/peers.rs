@@ -80,6 +80,20 @@ impl World {
         if let Frame::Raft(messages) = &frame {
             messages.iter().for_each(|message| self.note_message(from, message));
         }
+        let result = self.transmit((from, to), kind, &frame, &bytes);
+        if !matches!(frame, Frame::Raft(_)) {
+            self.publish(&Notice::FrameSent { from, to, frame: &frame, bytes: &bytes, result });
+        }
+        result
+    }
+
+    fn transmit(
+        &mut self,
+        (from, to): (MemberId, MemberId),
+        kind: ConnectionKind,
+        frame: &Frame,
+        bytes: &Bytes,
+    ) -> Result<(), NotSent> {
         if !self.servers.contains_key(&to) {
             return Err(NotSent::Closed); // The member's server has not been set up yet.
         }
@@ -93,13 +107,17 @@ impl World {
             arrivals.truncate(1);
         }
         let sent = self.recording.as_mut().map_or_else(Sent::default, |recording| {
-            recording.on_frame_sent(self.now, (from, to), &frame, arrivals.is_empty())
+            recording.on_frame_sent(self.now, (from, to), frame, arrivals.is_empty())
         });
+        if arrivals.is_empty() {
+            self.on_frame_lost(from, to);
+        }
         // A sender learns of some lost frames, and must then fail the requests in them.
         if arrivals.is_empty() && self.links.prng.chance(1, 2) {
             return Err(self.links.prng.one_of(&[NotSent::Closed, NotSent::Full]));
         }
         for at in arrivals {
+            self.on_frame_scheduled(from, to, at);
             let is_damaged = self.network.draw_damage(&mut self.links.prng);
             self.heap.push(at, Event::Frame { from, to, bytes: bytes.clone(), sent, is_damaged });
         }
@@ -111,6 +129,7 @@ impl World {
     /// dropped here, since frame loss is drawn separately. Damage that the checksum misses must
     /// still not crash a server.
     pub(super) fn on_damaged(&mut self, from: MemberId, to: MemberId, bytes: &Bytes, sent: Sent) {
+        self.on_frame_lost(from, to);
         if let Some(recording) = &mut self.recording {
             recording.on_frame_arrived(self.now, to, sent, true);
         }
@@ -162,7 +181,7 @@ impl World {
             recording.on_frame_arrived(self.now, to, sent, is_lost);
         }
         if !is_open {
-            return;
+            return self.on_frame_lost(from, to);
         }
         let incarnation = self.servers[&to].incarnation;
         self.on_deliver(to, incarnation, LaneIn::Node(NodeIn::Frame { from, frame }));
@@ -174,6 +193,7 @@ impl World {
             return;
         }
         if let Some(on) = self.links.on_notice(at, peer, is_up, self.now + delay) {
+            self.record_link_fault(at, peer, on);
             self.network.close_connections(Endpoint::Server(at), Endpoint::Server(peer));
             let notice = if is_up { NodeIn::Connected(peer) } else { NodeIn::Disconnected(peer) };
             self.deliver_to(at, on.since(self.now), LaneIn::Node(notice));

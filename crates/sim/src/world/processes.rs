@@ -80,7 +80,9 @@ impl World {
         let options = self.open_options(id, seed);
         self.processes.running = Some((id, "start"));
         let server = self.server(id);
-        server.has_failure_armed = server.disk.pending_failures().contains(&true);
+        if !server.is_damaged && !server.has_flipped_records {
+            server.disk.forget_past_incidents();
+        }
         // Restart the clock of a suspended machine.
         server.clock.set_stopped(now, false);
         let started = server.start(options, server.now(now));
@@ -90,6 +92,7 @@ impl World {
             started.as_ref().err().map(ToString::to_string).unwrap_or_default()
         });
         self.record_start(id);
+        self.record_start_causes(id);
         let found = match started {
             Ok(found) => found,
             Err(error) => return self.on_start_failed(id, cost, &error),

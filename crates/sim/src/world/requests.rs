@@ -11,7 +11,7 @@ use kvraft_kv::{
 };
 use kvraft_replica::{ClientRequest, Failure, LaneIn, NodeIn, Outcome, Reply};
 
-use super::{LANE_DELAY, World, observers::Notice, scheduling::Sender};
+use super::{Cause, LANE_DELAY, World, observers::Notice, scheduling::Sender};
 use crate::trace::brief;
 
 /// The longest time that a client takes to read the deferred pairs of a response.
@@ -92,6 +92,10 @@ impl World {
         caller: Caller,
     ) {
         let Caller { sender, operation } = caller;
+        self.sample_cause(id, Cause::QueueFull);
+        if matches!(request, ClientRequest::Transfer { .. }) {
+            self.record_cause(id, Cause::TransferRequested);
+        }
         self.publish(&Notice::Request { id, ticket, request: &request, operation });
         self.schedule_request(id, ticket, sender, request);
     }

@@ -94,10 +94,12 @@ pub(crate) struct Server {
     pub(crate) is_damaged: bool,
     /// Whether stored records have flipped bits.
     pub(crate) has_flipped_records: bool,
-    /// Whether a fault has filled the disk with other files.
-    pub(crate) is_filled: bool,
-    /// Whether a fault may fail a disk operation of this process.
-    pub(crate) has_failure_armed: bool,
+    /// For each revision with a flipped record, the voters that hold the only intact copies.
+    pub(crate) intact_copies: BTreeMap<i64, Vec<MemberId>>,
+    /// Whether the server has discarded its table for space, and has not rebuilt it yet.
+    pub(crate) has_discarded_table: bool,
+    /// The space, including the reserve file, that was left when other files filled the disk.
+    pub(crate) filled_to_bytes: Option<u64>,
     /// Changes each committed entry on its way to the state machine.
     pub(crate) tamper: Option<fn(&mut Entry)>,
 }
@@ -150,8 +152,9 @@ impl Server {
             newest_known: 0,
             is_damaged: false,
             has_flipped_records: false,
-            is_filled: false,
-            has_failure_armed: false,
+            intact_copies: BTreeMap::new(),
+            has_discarded_table: false,
+            filled_to_bytes: None,
             tamper: None,
         }
     }

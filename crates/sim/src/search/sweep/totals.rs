@@ -191,7 +191,11 @@ impl Totals {
     /// Returns how often each exemption relaxed a check or held back a fault.
     #[must_use]
     pub fn exemptions(&self) -> Vec<(&'static str, u64)> {
-        exemptions::ALL.iter().map(|name| (*name, self.counts.get(name))).collect()
+        exemptions::ALL
+            .iter()
+            .chain(exemptions::RETIRED)
+            .map(|name| (*name, self.counts.get(name)))
+            .collect()
     }
 
     /// Returns the names of the coverage counters that stayed at zero.
