@@ -199,13 +199,14 @@ impl Index {
         if self.disk.is_some() && !self.active.contains(key) {
             older = self.find(records, key, i64::MAX, budget)?.and_then(|found| found.generation);
         }
+        self.active.keys.child_count_max = self.options.child_count_max;
         let recorded = self.active.record(key, older, |before| {
             let (change, generation) = make(before);
             (change, Some(generation))
         });
         self.added_digest = self.added_digest.wrapping_add(recorded.change.digest());
         if recorded.delta != 0 {
-            self.count_log.push(key, recorded.change.rev.main, recorded.delta);
+            self.count_log.push(key, recorded.change.rev.main, recorded.delta, &self.options);
             self.key_sizes.on_change(key, recorded.change.rev.main, recorded.delta);
         }
         Ok(())
@@ -220,7 +221,7 @@ impl Index {
         self.active.delete_ascending(keys, |key| {
             let change = tombstone(key);
             self.added_digest = self.added_digest.wrapping_add(change.digest());
-            self.count_log.push(key, change.rev.main, -1);
+            self.count_log.push(key, change.rev.main, -1, &self.options);
             self.key_sizes.on_change(key, change.rev.main, -1);
             change
         });

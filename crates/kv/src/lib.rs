@@ -72,7 +72,8 @@ pub use machine::{
     read_cursor::{ANSWER_SIZE_BYTES_MAX, ReadCursor},
 };
 pub use read::{
-    pair_loader::INLINE_SIZE_BYTES_MAX, range_cursor::PART_SIZE_BYTES, stored_pairs::StoredPairs,
+    options::ReadOptions, pair_loader::INLINE_SIZE_BYTES_MAX, range_cursor::PART_SIZE_BYTES,
+    range_stream::RangeStream, stored_pairs::StoredPairs,
 };
 pub use state::{
     alarms::alarms_row,
@@ -98,6 +99,6 @@ pub use types::{
     work_budget::WorkBudget,
 };
 pub use watch::{
-    Event, EvictionCause, WATCHER_COUNT_MAX, WatchHub, WatchIn, WatchOptions, WatchOut,
-    WatchRequest, WatchResponse, decode_events, merge_responses,
+    Event, EvictionCause, WATCHER_COUNT_MAX, WatchBacklog, WatchHub, WatchIn, WatchOptions,
+    WatchOut, WatchOutbox, WatchRequest, WatchResponse, decode_events,
 };

@@ -2,8 +2,10 @@
 //! and transactions share them.
 
 pub(crate) mod hash;
+pub(crate) mod options;
 pub(crate) mod pair_loader;
 pub(crate) mod range_cursor;
+pub(crate) mod range_stream;
 mod sorted_pairs;
 pub(crate) mod stored_pairs;
 pub(crate) mod view;

@@ -7,13 +7,10 @@
 
 use std::{collections::VecDeque, sync::OnceLock};
 
-use super::Count;
+use super::{Count, IndexOptions};
 use crate::types::{span::Interval, work_budget::WorkBudget};
 
-const CHUNK_COUNT_MAX: usize = if cfg!(test) { 4 } else { 1024 };
 const CHUNK_KEYS_SIZE_BYTES_MAX: usize = 64 << 10;
-/// The memory limit of a `CountLog`, enough for about 300,000 keys of 24 bytes.
-const SIZE_BYTES_MAX: usize = if cfg!(test) { 2 << 10 } else { 16 << 20 };
 /// The memory per entry in addition to its key, including its place in the sorted order.
 const ENTRY_SIZE_BYTES: usize = 32;
 
@@ -29,6 +26,7 @@ struct Chunk {
     /// The keys, concatenated.
     keys: Vec<u8>,
     entries: Vec<Entry>,
+    count_max: usize,
     /// The entries' indexes in key order, each with the sum of the deltas up to and including it.
     sorted: OnceLock<Vec<(u16, i16)>>,
 }
@@ -46,19 +44,20 @@ impl CountLog {
         Self { covers_from: revision, ..Self::default() }
     }
 
-    pub(super) fn push(&mut self, key: &[u8], main: i64, delta: i8) {
+    pub(super) fn push(&mut self, key: &[u8], main: i64, delta: i8, options: &IndexOptions) {
         if self.chunks.back().is_none_or(Chunk::is_full) {
             // The next chunk probably needs as much as the full one, and growing would copy it.
             let sizes = self.chunks.back().map(|full| (full.keys.len(), full.entries.len()));
             let (size_bytes, count) = sizes.unwrap_or_default();
             let (keys, entries) = (Vec::with_capacity(size_bytes), Vec::with_capacity(count));
-            self.chunks.push_back(Chunk { keys, entries, sorted: OnceLock::new() });
+            let count_max = options.count_chunk_length;
+            self.chunks.push_back(Chunk { keys, entries, count_max, sorted: OnceLock::new() });
         }
         let chunk = self.chunks.back_mut().expect("a chunk was just added");
         chunk.entries.push(Entry { main, key_start: chunk.keys.len(), delta });
         chunk.keys.extend_from_slice(key);
         self.size_bytes += key.len() + ENTRY_SIZE_BYTES;
-        while self.size_bytes > SIZE_BYTES_MAX {
+        while self.size_bytes > options.count_log_size_bytes_max {
             self.drop_oldest();
         }
     }
@@ -106,7 +105,7 @@ impl CountLog {
 
 impl Chunk {
     fn is_full(&self) -> bool {
-        self.entries.len() >= CHUNK_COUNT_MAX || self.keys.len() >= CHUNK_KEYS_SIZE_BYTES_MAX
+        self.entries.len() >= self.count_max || self.keys.len() >= CHUNK_KEYS_SIZE_BYTES_MAX
     }
 
     fn last_revision(&self) -> i64 {

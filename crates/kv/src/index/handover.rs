@@ -13,7 +13,7 @@ use std::{collections::VecDeque, sync::Weak};
 
 use kvraft_base::{Index as LogIndex, Position};
 
-use super::{DiskIndex, Index, Memtable};
+use super::{DiskIndex, Index, Memtable, key_map::CHILD_COUNT_MAX};
 use crate::{
     index::runs::{BLOCK_SIZE_BYTES, BlockCache, Manifest},
     types::{meta::Meta, record_pin::PinSource, version::VERSION_STORAGE},
@@ -33,6 +33,12 @@ pub struct IndexOptions {
     pub commit_size_bytes: usize,
     /// The size of the block cache.
     pub cache_size_bytes: usize,
+    /// The maximum number of children per branch of a memtable. At least 3.
+    pub child_count_max: usize,
+    /// The number of entries per chunk in the log of created and deleted keys. 1 to 32,767.
+    pub count_chunk_length: usize,
+    /// The memory limit of that log. The default holds about 300,000 keys of 24 bytes.
+    pub count_log_size_bytes_max: usize,
 }
 
 impl Default for IndexOptions {
@@ -43,6 +49,9 @@ impl Default for IndexOptions {
             block_size_bytes: BLOCK_SIZE_BYTES,
             commit_size_bytes: 2 << 20,
             cache_size_bytes: 128 << 20,
+            child_count_max: CHILD_COUNT_MAX,
+            count_chunk_length: if cfg!(test) { 4 } else { 1024 },
+            count_log_size_bytes_max: if cfg!(test) { 2 << 10 } else { 16 << 20 },
         }
     }
 }

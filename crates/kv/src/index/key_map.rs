@@ -23,12 +23,14 @@ use crate::types::{span::Bounds, visits};
 
 /// The maximum number of entries per block. Larger blocks would slow down inserts.
 const BLOCK_COUNT_MAX: usize = 64;
-/// The maximum number of children per branch. Tests use few, to get deep trees.
-const CHILD_COUNT_MAX: usize = if cfg!(test) { 3 } else { 64 };
+/// The default of [`KeyMap::child_count_max`]. Tests use few, to get deep trees.
+pub(super) const CHILD_COUNT_MAX: usize = if cfg!(test) { 3 } else { 64 };
 
 #[derive(Clone, Debug)]
 pub(crate) struct KeyMap<V> {
     root: Node<V>,
+    /// The number of children above which a growing branch is split.
+    pub(super) child_count_max: usize,
 }
 
 #[derive(Clone, Debug)]
@@ -61,7 +63,7 @@ type Edited<V> = (i64, Option<Child<V>>);
 
 impl<V> Default for KeyMap<V> {
     fn default() -> Self {
-        Self { root: Node::Block(Box::default()) }
+        Self { root: Node::Block(Box::default()), child_count_max: CHILD_COUNT_MAX }
     }
 }
 
@@ -121,7 +123,7 @@ impl<V> KeyMap<V> {
 
     /// Calls `edit` with the block for `key`, and with the lower bound of the next block.
     fn edit(&mut self, key: &[u8], edit: impl FnOnce(&mut Block<V>, Option<&[u8]>) -> Edited<V>) {
-        if let (_, Some(upper)) = self.root.edit(key, None, edit) {
+        if let (_, Some(upper)) = self.root.edit(key, None, self.child_count_max, edit) {
             let lower = std::mem::replace(&mut self.root, Node::Branch(Vec::new()));
             self.root = Node::Branch(vec![Child::new(Box::default(), lower), upper]);
         }
@@ -182,6 +184,7 @@ impl<V> Node<V> {
         &mut self,
         key: &[u8],
         end: Option<&[u8]>,
+        child_count_max: usize,
         edit: impl FnOnce(&mut Block<V>, Option<&[u8]>) -> Edited<V>,
     ) -> Edited<V> {
         let children = match self {
@@ -191,7 +194,7 @@ impl<V> Node<V> {
         let at = child_of(children, key);
         let (upto, after) = children.split_at_mut(at + 1);
         let end = after.first().map(|next| &*next.bound).or(end);
-        let (added, upper) = upto[at].node.edit(key, end, edit);
+        let (added, upper) = upto[at].node.edit(key, end, child_count_max, edit);
         children[at].weight += added;
         let Some(mut upper) = upper else { return (added, None) };
         children[at].weight -= upper.weight;
@@ -199,7 +202,7 @@ impl<V> Node<V> {
             return (added, None);
         }
         children.insert(at + 1, upper);
-        if children.len() <= CHILD_COUNT_MAX {
+        if children.len() <= child_count_max {
             return (added, None);
         }
         let upper = children.split_off(children.len() / 2);

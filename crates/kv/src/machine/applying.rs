@@ -30,7 +30,7 @@ use crate::{
         revocation::Revocation,
         txn::{RevisionWriter, TxnExecution},
     },
-    read::view::ReadError,
+    read::{pair_loader::InlineAllowance, view::ReadError},
     state::{auth::Operation, sessions::OpState},
     types::{
         damage::undecodable,
@@ -126,7 +126,7 @@ impl Kv {
             }
         };
         assert!(applying.position == entry.position(), "the previous entry is unfinished");
-        let result = match self.advance_work(records, entry.index, &mut applying.work, budget) {
+        let result = match self.advance_work(records, entry.index, &mut applying, budget) {
             Ok(Some(result)) => result,
             unfinished => {
                 self.applying = Some(applying);
@@ -145,19 +145,27 @@ impl Kv {
         &mut self,
         records: &dyn Records,
         at: Index,
-        work: &mut Work,
+        applying: &mut EntryInProgress,
         budget: &mut WorkBudget,
     ) -> Result<Option<Outcome>, Damage> {
-        Ok(match work {
+        // A session's result is replicated state, so it must not depend on a local option.
+        let allowance = match applying.session {
+            Some(_) => InlineAllowance::default(),
+            None => InlineAllowance(self.read_options.inline_size_bytes_max),
+        };
+        Ok(match &mut applying.work {
             Work::Finished(result) => {
                 Some(std::mem::replace(result, Err(RequestError::Undecodable)))
             }
             Work::Put(put) => {
-                let done = RevisionWriter::begin(self, records).put_standalone(put, budget);
+                let done =
+                    RevisionWriter::begin(self, records).put_standalone(put, allowance, budget);
                 Some(ReadError::split(done.map(Response::Put))?)
             }
             Work::Txn(execution) => {
-                ReadError::split(execution.advance(self, records, budget))?.transpose().map(answer)
+                ReadError::split(execution.advance(self, records, allowance, budget))?
+                    .transpose()
+                    .map(answer)
             }
             Work::Compact(compacting) => compacting.advance(self, at, budget).map(Ok),
             Work::Revoke(revoking, response) => {
@@ -210,6 +218,7 @@ impl Kv {
         self.request_index_work();
         self.quotas.commit(entry.index, &mut self.overlay);
         self.metadata_log.record(entry.index, self.revision(), self.overlay.open_ops());
+        self.metadata_log.shrink_to(self.read_options.metadata_size_bytes_max);
         self.overlay.seal(self.meta, members);
         self.summary = Summary::of(self.meta, &self.index, &self.sessions, &self.leases);
         Progress::Done(applied)

@@ -10,7 +10,7 @@ use crate::{
     },
     index::{self, Index, removed::CompactedRecords},
     machine::applying::EntryInProgress,
-    read::view::View,
+    read::{options::ReadOptions, view::View},
     state::{
         alarms::Alarms,
         auth::Auth,
@@ -58,6 +58,8 @@ pub struct Kv {
     pub(crate) removed: Vec<CompactedRecords>,
     #[serde(skip)]
     pub(crate) pins: PinSource,
+    #[serde(skip)]
+    pub(crate) read_options: ReadOptions,
     #[serde(skip)]
     pub(crate) metadata_log: MetadataLog,
     /// The storage quotas. They are serialized separately from this struct, so that older flight
@@ -155,10 +157,16 @@ impl Kv {
             applying: None,
             loaded: Position::ZERO,
             removed: Vec::new(),
+            read_options: ReadOptions::default(),
             pins: PinSource::default(),
             metadata_log: MetadataLog::default(),
             quotas: Quotas::default(),
         }
+    }
+
+    /// Sets the size thresholds of reads.
+    pub fn set_read_options(&mut self, options: ReadOptions) {
+        self.read_options = options;
     }
 
     /// The last entry applied.
@@ -207,6 +215,7 @@ impl Kv {
             overlay,
             leases,
             records,
+            options: &self.read_options,
             pins,
             revision,
             compacted,

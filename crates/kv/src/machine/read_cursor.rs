@@ -411,7 +411,8 @@ impl Kv {
             Query::OnBehalfOf { .. } => unreachable!("`ReadCursor::new` unwraps `OnBehalfOf`"),
         };
         let (revision, compacted) = (self.meta.revision, self.meta.compacted);
-        let (done, done_size_bytes, allowance) = (Vec::new(), 0, InlineAllowance::default());
+        let (done, done_size_bytes) = (Vec::new(), 0);
+        let allowance = InlineAllowance(self.read_options.inline_size_bytes_max);
         Ok(Progress { revision, compacted, succeeded, done, done_size_bytes, allowance, current })
     }
 }

@@ -259,6 +259,7 @@ impl TxnExecution {
         &mut self,
         kv: &mut Kv,
         records: &dyn Records,
+        allowance: InlineAllowance,
         budget: &mut WorkBudget,
     ) -> Result<Option<ResponseOp>, ReadError> {
         let mut writer = RevisionWriter::begin(kv, records);
@@ -290,7 +291,7 @@ impl TxnExecution {
             }
             writer.kv.check_quotas(records, self.steps.iter().filter_map(Step::put), budget)?;
             self.place = 0;
-            self.stage = Stage::Execute(Box::default());
+            self.stage = Stage::Execute(Box::new(StepProgress { allowance, ..Default::default() }));
         }
         let Stage::Execute(progress) = &mut self.stage else {
             unreachable!("the earlier stages are complete");
@@ -368,11 +369,12 @@ impl<'a> RevisionWriter<'a> {
     pub(crate) fn put_standalone(
         mut self,
         put: &PutRequest,
+        mut allowance: InlineAllowance,
         budget: &mut WorkBudget,
     ) -> Result<PutResponse, ReadError> {
         put.check_state(&self.view(), budget)?;
         self.kv.check_quotas(self.records, [put], budget)?;
-        let response = self.put(put, &mut InlineAllowance::default(), budget)?;
+        let response = self.put(put, &mut allowance, budget)?;
         self.commit();
         Ok(response)
     }

@@ -105,7 +105,7 @@ fn is_removed(view: &View<'_>, pair: &PairRef) -> Result<bool, Damage> {
 
 /// The number of bytes that a response may still hold inline.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct InlineAllowance(usize);
+pub(crate) struct InlineAllowance(pub(crate) usize);
 
 impl Default for InlineAllowance {
     fn default() -> Self {

@@ -170,7 +170,7 @@ impl RangeCursor {
                 return Ok(true);
             }
             let part_size = self.pairs.encoded_size() + self.pairs.len() * PAIR_OVERHEAD_BYTES;
-            if self.is_part && part_size >= PART_SIZE_BYTES {
+            if self.is_part && part_size >= view.options.page_size_bytes {
                 self.more = true;
                 return Ok(true);
             }
@@ -216,7 +216,7 @@ impl RangeCursor {
         if request.sort_target == SortTarget::Key && !request.is_filtered() && !request.keys_only {
             return Ok(Some((None, PairRef::record(change))));
         }
-        let stores_head = self.pairs.memory_size() < HEADS_SIZE_BYTES_MAX;
+        let stores_head = self.pairs.memory_size() < view.options.heads_size_bytes_max;
         let needs_record =
             request.sort_target == SortTarget::Value || (request.keys_only && !stores_head);
         let kv = match view.head(key, found) {
@@ -324,10 +324,6 @@ fn limit_of(request: &RangeRequest) -> Option<usize> {
 
 /// Target size of one message of a `RangeStream`. Clients accept 4 MiB by default.
 pub const PART_SIZE_BYTES: usize = 1536 << 10;
-
-/// The memory limit for keys that a `keys_only` range copies from the index. Further keys are read
-/// from their records while the response is sent, which is slower.
-const HEADS_SIZE_BYTES_MAX: usize = 64 << 20;
 
 /// The memory overhead of a pair.
 pub(crate) const PAIR_OVERHEAD_BYTES: usize = 128;

@@ -11,6 +11,7 @@ use crate::{
         request_error::RequestError,
     },
     index::{Count, Found, Index, Walk},
+    read::options::ReadOptions,
     state::{leases::Leases, overlay::Overlay},
     types::{
         damage::{lost, undecodable},
@@ -50,6 +51,7 @@ pub(crate) struct View<'a> {
     pub(crate) overlay: &'a Overlay,
     pub(crate) leases: &'a Leases,
     pub(crate) records: &'a dyn Records,
+    pub(crate) options: &'a ReadOptions,
     pub(crate) pins: &'a PinSource,
     /// The store's revision for this reader. Inside a transaction that has made changes, it is the
     /// revision being created.

@@ -17,9 +17,6 @@ use crate::{
     state::backup_rows::read_lease_row,
 };
 
-/// The size limit of the log, enough for about 40,000 lease changes.
-const SIZE_BYTES_MAX: usize = 4 << 20;
-
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MetadataLog {
     changes: VecDeque<MetadataChange>,
@@ -39,7 +36,11 @@ impl MetadataLog {
         let change = MetadataChange { index, revision, edits };
         self.size_bytes += size_bytes(&change);
         self.changes.push_back(change);
-        while self.size_bytes > SIZE_BYTES_MAX {
+    }
+
+    /// Evicts the oldest changes that exceed the size limit.
+    pub(crate) fn shrink_to(&mut self, size_bytes_max: usize) {
+        while self.size_bytes > size_bytes_max {
             let oldest = self.changes.pop_front().expect("an empty log has size zero");
             self.size_bytes -= size_bytes(&oldest);
             self.evicted = oldest.index;
@@ -88,9 +89,10 @@ mod tests {
     #[test]
     fn cursor_before_an_evicted_change_gets_no_changes() {
         let mut log = MetadataLog::default();
-        let value = Bytes::from(vec![0; SIZE_BYTES_MAX / 3]);
+        let value = Bytes::from(vec![0; 1_000]);
         let op = TableOp::Put { table: TableId::Auth, key: "ruser".into(), value };
         (1..=4).for_each(|index| log.record(Index(index), Revision(1), std::slice::from_ref(&op)));
+        log.shrink_to(3_000);
         let count = |cursor| log.after(Index(cursor)).map(|changes| changes.len());
         assert_eq!([1, 2, 3, 4].map(count), [None, Some(2), Some(1), Some(0)]);
     }

@@ -48,6 +48,7 @@ pub(super) struct LargeBuffers {
 }
 
 impl LargeBuffers {
+    #[cfg(test)]
     pub(super) fn size_bytes(&self) -> usize {
         self.size_bytes
     }

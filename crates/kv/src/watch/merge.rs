@@ -19,8 +19,7 @@ impl WatchResponse {
 
 /// Joins the events of responses that are addressed to the same watchers. The caller limits their
 /// total size, and passes no part of a fragmented response.
-#[must_use]
-pub fn merge_responses(responses: Vec<WatchResponse>) -> Vec<WatchResponse> {
+pub(super) fn merge_responses(responses: Vec<WatchResponse>) -> Vec<WatchResponse> {
     if responses.len() < 2 {
         return responses;
     }

@@ -21,6 +21,7 @@ mod lagging;
 mod large;
 mod merge;
 mod messages;
+mod outbox;
 mod previous;
 mod progress;
 mod ranges;
@@ -35,8 +36,8 @@ use kvraft_base::Instant;
 
 pub use self::{
     encode::{Event, decode_events},
-    merge::merge_responses,
     messages::{EvictionCause, WatchIn, WatchOptions, WatchOut, WatchRequest, WatchResponse},
+    outbox::{WatchBacklog, WatchOutbox},
 };
 use self::{
     interests::{Interest, Interests},
@@ -95,8 +96,8 @@ impl WatchHub {
     }
 
     /// The number of watchers.
-    #[must_use]
-    pub fn watcher_count(&self) -> usize {
+    #[cfg(test)]
+    pub(crate) fn watcher_count(&self) -> usize {
         self.watcher_count
     }
 
@@ -107,14 +108,14 @@ impl WatchHub {
     }
 
     /// The bytes queued for all streams.
-    #[must_use]
-    pub fn waiting_size_bytes(&self) -> usize {
+    #[cfg(test)]
+    pub(crate) fn waiting_size_bytes(&self) -> usize {
         self.waiting_size_bytes
     }
 
     /// The memory of the large buffers that queued responses use.
-    #[must_use]
-    pub fn large_buffers_size_bytes(&self) -> usize {
+    #[cfg(test)]
+    pub(crate) fn large_buffers_size_bytes(&self) -> usize {
         self.large.size_bytes()
     }
 

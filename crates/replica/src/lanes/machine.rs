@@ -7,8 +7,8 @@ use std::{
 
 use kvraft_base::{Damage, Entry, Index, Instant, MemberId, Position, Ticket};
 use kvraft_kv::{
-    Applied, ChangesRequest, IndexOptions, Kv, Progress, Query, ReadCursor, Response, StateError,
-    Versions, WorkBudget,
+    Applied, ChangesRequest, IndexOptions, Kv, Progress, Query, ReadCursor, ReadOptions, Response,
+    StateError, Versions, WorkBudget,
 };
 use kvraft_store::TableReader;
 use serde::{Deserialize, Serialize};
@@ -60,6 +60,9 @@ pub struct MachineOptions {
     /// The sizes of the key index's parts. A replay does not depend on them.
     #[serde(skip)]
     pub index: IndexOptions,
+    /// The size thresholds of reads. A replay uses the defaults, like every real server.
+    #[serde(skip)]
+    pub reads: ReadOptions,
 }
 
 impl Default for MachineOptions {
@@ -71,6 +74,7 @@ impl Default for MachineOptions {
             slice_size_bytes: 1 << 20,
             apply_count_max: 1024,
             index: IndexOptions::default(),
+            reads: ReadOptions::default(),
         }
     }
 }
@@ -78,9 +82,6 @@ impl Default for MachineOptions {
 /// The target for the maximum duration of a call of `step` that serves reads. Longer calls would
 /// delay heartbeats.
 const READING_TIME_MAX: Duration = Duration::from_millis(50);
-
-/// Once all queries together use more memory than this, large ones are read one at a time.
-const GATHERED_SIZE_BYTES_MAX: usize = 32 << 20;
 
 /// The read budget never shrinks below `slice_size_bytes / SLICE_PARTS`, because a slow call of
 /// `step` may have another cause than reads.
@@ -150,6 +151,7 @@ impl MachineLane {
     ) -> Result<Self, StateError> {
         let (mut kv, suspended) = damage::load(&reader, versions)?;
         kv.set_index_options(options.index);
+        kv.set_read_options(options.reads);
         let checkpointed_upto = kv.applied();
         Ok(Self {
             demand: DemandReport::new(kv.disk_demand()),
@@ -337,6 +339,7 @@ impl MachineLane {
 
     fn reload(&mut self, reader: TableReader, mut kv: Kv, out: &mut Vec<LaneOutput>) {
         kv.set_index_options(self.options.index);
+        kv.set_read_options(self.options.reads);
         assert!(
             self.kv.applied().index <= kv.applied().index,
             "a snapshot is never older than the state"
@@ -483,7 +486,7 @@ impl MachineLane {
     fn continue_reads(&mut self, now: Instant, out: &mut Vec<LaneOutput>) -> Result<(), Damage> {
         assert!(!self.is_loading(), "no query is answered until the state is loaded");
         let mut budget = WorkBudget::of_bytes(self.reading_size_bytes);
-        let is_full = self.gathered_size_bytes() > GATHERED_SIZE_BYTES_MAX;
+        let is_full = self.gathered_size_bytes() > self.options.reads.gathered_size_bytes_max;
         let mut is_turn_of_small = false;
         while !budget.is_spent() {
             is_turn_of_small = is_full && !is_turn_of_small;
@@ -507,7 +510,7 @@ impl MachineLane {
                 }
                 let outcome = Outcome::Answered(answer);
                 out.push(LaneOutput::Reply(Reply { ticket, outcome, index: reading.index() }));
-            } else if self.gathered_size_bytes() > GATHERED_SIZE_BYTES_MAX {
+            } else if self.gathered_size_bytes() > self.options.reads.gathered_size_bytes_max {
                 self.readings.push_front((ticket, reading));
             } else {
                 self.readings.push_back((ticket, reading));

@@ -8,20 +8,21 @@
 mod tests;
 
 use std::{
-    collections::{HashMap, VecDeque},
+    collections::HashMap,
     future::poll_fn,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
-    task::{Context, Poll, Waker, ready},
+    task::{Context, Poll, Waker},
     time::Duration,
 };
 
 use bytes::Bytes;
 use kvraft_base::{Instant, Revision};
 use kvraft_kv::{
-    EvictionCause, WatchHub, WatchIn, WatchOptions, WatchRequest, WatchResponse, merge_responses,
+    EvictionCause, WatchBacklog, WatchHub, WatchIn, WatchOptions, WatchOutbox, WatchRequest,
+    WatchResponse,
 };
 use kvraft_replica::{Host, LaneIn, route};
 use parking_lot::Mutex;
@@ -34,12 +35,6 @@ use crate::{
 
 /// Maximum inputs per call of `WatchHub::step`.
 const TURN_INPUT_COUNT_MAX: usize = 4096;
-/// A stream reports its progress to `WatchHub` each time it has sent this many bytes. This is well
-/// below the stream's queue limit.
-const TAKEN_SIZE_BYTES: usize = 64 << 10;
-/// A response for many watchers is sent in parts of this size, so that the client's requests are
-/// handled in between.
-const PART_SIZE_BYTES: usize = 32 << 10;
 
 /// After a step that took this long, such as one for thousands of watchers, the steps of the next
 /// [`BLOCKING_TIME`] run as blocking work, so that they do not delay other clients' requests.
@@ -183,14 +178,11 @@ impl Watchers {
         let inbox = self.inbox.clone();
         let queue = Queue {
             responses,
-            ready: VecDeque::new(),
-            is_after_fragment: false,
-            partial: None,
+            outbox: WatchOutbox::new(WatchOptions::LARGE_SIZE_BYTES),
             sending: Bytes::new(),
         };
         let queue = Arc::new(Mutex::new(Ok(queue)));
-        let stream =
-            WatchStream { id, inbox, queue: queue.clone(), taken: 0, is_sending_large: false };
+        let stream = WatchStream { id, inbox, queue: queue.clone() };
         stream.send(Message::Open(id, sender, queue));
         stream
     }
@@ -206,45 +198,36 @@ pub(crate) enum StreamEnd {
 /// The unsent responses of one stream.
 pub(crate) struct Queue {
     responses: UnboundedReceiver<Queued>,
-    /// Responses that were taken from `responses` together, and merged.
-    ready: VecDeque<WatchResponse>,
-    /// Whether the next response in `responses` continues a fragment.
-    is_after_fragment: bool,
-    /// A response that is addressed to several watchers, and has been returned for only some of
-    /// them so far.
-    partial: Option<WatchResponse>,
+    outbox: WatchOutbox,
     /// The unsent events of a large response.
     sending: Bytes,
 }
 
-impl Queue {
-    /// Moves `first` and the responses that wait behind it to `ready`, up to the size of a large
-    /// response. Returns their total size, without a large one, which counts once it is sent.
-    fn merge_waiting(&mut self, first: Queued) -> usize {
-        let (mut next, mut mergeable, mut size_bytes) = (Some(first), Vec::new(), 0);
-        let mut last = None;
-        while let Some((response, pending)) = next {
-            pending.mark_sent();
-            let is_fitting = size_bytes + response.size_bytes() < WatchOptions::LARGE_SIZE_BYTES;
-            size_bytes += if is_large(&response) { 0 } else { response.size_bytes() };
-            // Clients take the revision from the first fragment, so no fragment is merged.
-            let follows_fragment =
-                std::mem::replace(&mut self.is_after_fragment, response.fragment);
-            if !is_fitting || follows_fragment || response.fragment {
-                last = Some(response);
-                break;
-            }
-            mergeable.push(response);
-            next = self.responses.try_recv().ok();
-        }
-        self.ready = merge_responses(mergeable).into();
-        self.ready.extend(last);
-        size_bytes
-    }
+/// A stream's channel during one poll.
+struct Backlog<'a, 'c> {
+    responses: &'a mut UnboundedReceiver<Queued>,
+    /// Only the first response is awaited.
+    context: Option<&'a mut Context<'c>>,
+    is_closed: bool,
 }
 
-fn is_large(response: &WatchResponse) -> bool {
-    response.events.len() >= WatchOptions::LARGE_SIZE_BYTES
+impl WatchBacklog for Backlog<'_, '_> {
+    fn pop(&mut self) -> Option<WatchResponse> {
+        let (response, pending) = match self.context.take().map(|it| self.responses.poll_recv(it)) {
+            Some(Poll::Ready(queued)) => {
+                self.is_closed = queued.is_none();
+                queued?
+            }
+            Some(Poll::Pending) => return None,
+            None => self.responses.try_recv().ok()?,
+        };
+        pending.mark_sent();
+        Some(response)
+    }
+
+    fn is_empty(&self) -> bool {
+        self.responses.is_empty()
+    }
 }
 
 /// A stream's [`Queue`], or the cause of its eviction. It is shared so that the watch task can drop
@@ -289,12 +272,6 @@ pub(crate) struct WatchStream {
     id: u64,
     inbox: UnboundedSender<Message>,
     queue: SharedQueue,
-    /// The size in bytes of the dequeued responses that have not yet been reported to the watch
-    /// task as sent.
-    taken: usize,
-    /// Whether the last dequeued response is large. Its size is then reported to the watch task
-    /// only after it has been sent.
-    is_sending_large: bool,
 }
 
 impl WatchStream {
@@ -323,7 +300,10 @@ impl WatchStream {
 
     /// The number of responses that the client has not consumed.
     pub(crate) fn waiting_count(&self) -> usize {
-        self.queue.lock().as_ref().map_or(0, |queue| queue.responses.len() + queue.ready.len())
+        self.queue
+            .lock()
+            .as_ref()
+            .map_or(0, |queue| queue.responses.len() + queue.outbox.ready_count())
     }
 
     /// Waits for the next response. The caller must have sent any previous large one. Cancel safe.
@@ -340,40 +320,16 @@ impl WatchStream {
     }
 
     fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Result<WatchResponse, StreamEnd>> {
-        let Self { id, inbox, queue, taken, is_sending_large } = self;
-        let report = |taken: &mut usize| {
-            let size_bytes = std::mem::take(taken);
-            drop(inbox.send(Message::In(WatchIn::Sent { stream: *id, size_bytes })));
-        };
-        let mut queue = queue.lock();
-        let queue = queue.as_mut().map_err(|end| *end)?;
-        let mut response = match queue.partial.take() {
-            Some(response) => response,
-            None => {
-                if std::mem::take(is_sending_large) {
-                    report(taken);
-                }
-                if queue.ready.is_empty() {
-                    let first = ready!(queue.responses.poll_recv(context));
-                    *taken += queue.merge_waiting(first.ok_or(StreamEnd::ServerStopped)?);
-                }
-                let response = queue.ready.pop_front().expect("merging keeps a response");
-                *is_sending_large = is_large(&response);
-                if *is_sending_large {
-                    *taken += response.size_bytes();
-                } else if queue.ready.is_empty()
-                    && (*taken >= TAKEN_SIZE_BYTES || queue.responses.is_empty())
-                {
-                    report(taken);
-                }
-                response
-            }
-        };
-        let Some(part) = response.split_off(PART_SIZE_BYTES) else {
-            return Poll::Ready(Ok(response));
-        };
-        queue.partial = Some(response);
-        Poll::Ready(Ok(part))
+        let mut report =
+            |size_bytes| self.send(Message::In(WatchIn::Sent { stream: self.id, size_bytes }));
+        let mut queue = self.queue.lock();
+        let Queue { responses, outbox, .. } = queue.as_mut().map_err(|end| *end)?;
+        let mut backlog = Backlog { responses, context: Some(context), is_closed: false };
+        match outbox.next(&mut backlog, &mut report) {
+            Some(response) => Poll::Ready(Ok(response)),
+            None if backlog.is_closed => Poll::Ready(Err(StreamEnd::ServerStopped)),
+            None => Poll::Pending,
+        }
     }
 }
 

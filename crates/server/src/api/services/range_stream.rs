@@ -6,9 +6,8 @@ use bytes::{Bytes, BytesMut};
 use futures::stream;
 use http_body::Frame;
 use http_body_util::StreamBody;
-use kvraft_base::Revision;
 use kvraft_kv::{
-    Answer, KeyValue, PART_SIZE_BYTES, Query, RangeRequest, Requester, SortOrder, SortTarget,
+    Answer, KeyValue, PART_SIZE_BYTES, RangeRequest, RangeStream, Requester, SortOrder, SortTarget,
 };
 use kvraft_proto::etcdserverpb as pb;
 use prost::{
@@ -27,11 +26,6 @@ use crate::{
 const FIELD_RESPONSE: u32 = 1;
 const FIELD_KVS: u32 = 2;
 
-/// The key count of the first part, before record sizes are known.
-const FIRST_COUNT: i64 = 10;
-/// Maximum key count of a part.
-const COUNT_MAX: i64 = 10_000;
-
 /// A `RangeStream` call in progress, which reads the remaining keys one part at a time.
 ///
 /// The handler attaches it to its response as an extension, and the dispatcher sends it as the
@@ -41,13 +35,7 @@ pub(crate) struct RangeParts {
     service: Service,
     /// The authenticated client, set after the first part.
     client: Requester,
-    /// The request for the next part.
-    range: RangeRequest,
-    /// The number of keys still to return. `None` means unlimited.
-    left: Option<i64>,
-    /// The key count of the whole range, once known.
-    count: i64,
-    revision: Revision,
+    stream: RangeStream,
 }
 
 impl Service {
@@ -59,15 +47,8 @@ impl Service {
         let range = convert::range_request(request.into_inner()).map_err(errors::refused)?;
         range.check().map_err(errors::refused)?;
         check_order(&range)?;
-        let left = Some(range.limit).filter(|limit| *limit > 0);
-        Ok(RangeParts {
-            service: self.clone(),
-            client: Requester::default(),
-            range,
-            left,
-            count: -1,
-            revision: Revision(0),
-        })
+        let stream = RangeStream::new(range, PART_SIZE_BYTES);
+        Ok(RangeParts { service: self.clone(), client: Requester::default(), stream })
     }
 }
 
@@ -112,20 +93,15 @@ impl RangeParts {
 
     /// The gRPC message of the next part, and whether it is the last.
     async fn next(&mut self) -> Result<(Bytes, bool), Status> {
-        let is_first = self.count < 0;
-        let wanted = self.range.limit;
-        let limit = if is_first { FIRST_COUNT } else { wanted };
-        self.range.limit = self.left.map_or(limit, |left| left.min(limit));
-        let range = self.range.clone();
+        let is_first = self.stream.is_at_start();
+        let (query, linearizable) = self.stream.next_query();
         let answer = if is_first {
-            let linearizable = !range.serializable;
-            self.service.read_keys(Query::Range(range), linearizable).await?
+            self.service.read_keys(query, linearizable).await?
         } else {
             // The token may expire mid-stream, and the client cannot send a new one.
             let client = self.service.revalidate(self.client.clone()).await?;
             let by = Requester { auth_revision: u64::MAX, ..client };
-            let page = Box::new(Query::RangePage(range));
-            self.service.read_keys_as(Some(by), page, false).await?
+            self.service.read_keys_as(Some(by), Box::new(query), linearizable).await?
         };
         expect_reply!(Answer::Range(mut found) = answer);
         let mut rows: Vec<_> = found.kvs.iter().map(KeyValue::encode).collect();
@@ -135,32 +111,15 @@ impl RangeParts {
         }
         if is_first {
             self.client = self.service.identity(Urgency::Ordinary).await?;
-            (self.count, self.revision) = (found.count, found.revision);
-            // Later parts read the same revision.
-            let is_newest = self.range.revision.0 <= 0;
-            self.range.revision = if is_newest { found.revision } else { self.range.revision };
         }
-        self.left = self.left.map(|left| left - rows.len() as i64);
-        let is_last = !found.more || self.left == Some(0) || self.range.count_only;
+        let end =
+            self.stream.on_part(&found, &rows).map_err(|it| Status::internal(it.to_string()))?;
         let (mut before, mut after) = <(pb::RangeResponse, pb::RangeResponse)>::default();
-        if is_last {
-            before.header = self.service.header(self.revision);
-            (after.more, after.count) = (found.more && !self.range.count_only, self.count);
-        } else {
-            self.advance_past(&rows)?;
+        if let Some(end) = &end {
+            before.header = self.service.header(end.revision);
+            (after.more, after.count) = (end.more, end.count);
         }
-        Ok((encode(&before, &rows, &after)?, is_last))
-    }
-
-    /// Starts the next part after the last key, with a key limit that yields about
-    /// [`PART_SIZE_BYTES`].
-    fn advance_past(&mut self, rows: &[Bytes]) -> Result<(), Status> {
-        let last = rows.last().expect("a part that has a successor is not empty");
-        let last = KeyValue::decode(last.clone()).map_err(|it| Status::internal(it.to_string()))?;
-        self.range.key = Bytes::from([last.key.as_ref(), b"\0"].concat());
-        let fitting = rows.len() * PART_SIZE_BYTES / encoded_size(rows);
-        self.range.limit = (fitting as i64).clamp(1, COUNT_MAX);
-        Ok(())
+        Ok((encode(&before, &rows, &after)?, end.is_some()))
     }
 }
 
