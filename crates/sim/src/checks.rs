@@ -10,6 +10,7 @@ mod configurations;
 mod contents;
 mod copies;
 mod crash_trials;
+mod delivery;
 mod discards;
 mod durability;
 mod elections;
@@ -23,6 +24,7 @@ mod history;
 mod idle;
 mod integrity;
 mod leases;
+mod online_backups;
 mod placement;
 mod policies;
 mod progress;
@@ -44,10 +46,12 @@ use crate::world::{Observer, World};
 
 pub(crate) use change_requests::{ChangeReport, ChangeRequests, reachable};
 pub(crate) use copies::ClaimDecided;
+pub(crate) use delivery::{RangeStreamed, WatchFlushed};
 pub(crate) use health::may_be_low;
 pub(crate) use hints::Hint;
 pub(crate) use idle::CalmLoad;
 pub(crate) use integrity::explain_stall;
+pub(crate) use online_backups::{Downloading, Mirrored};
 pub(crate) use progress::{round_time, time_limit};
 pub(crate) use rejoin::{Observed, RejoinReport};
 pub(crate) use resources::Reclaimed;
@@ -57,6 +61,8 @@ pub(crate) use space::{may_exceed_quota, may_lack_space};
 pub(crate) const COUNTERS: &[&[&str]] = &[
     responses::COUNTERS,
     watches::COUNTERS,
+    delivery::COUNTERS,
+    online_backups::COUNTERS,
     states::COUNTERS,
     resources::COUNTERS,
     discards::COUNTERS,
@@ -83,6 +89,8 @@ pub(crate) fn all(world: &World) -> Vec<Box<dyn Observer>> {
         always(responses::Responses::default()),
         always(leases::LeaseTimes::default()),
         only_if(config.watchers > 0, watches::Watches::default()),
+        always(delivery::Delivery::default()),
+        only_if(world.plan.lines("backup").next().is_some(), online_backups::OnlineBackups),
         always(states::States::default()),
         always(history::Linearizability),
         always(integrity::Integrity::default()),

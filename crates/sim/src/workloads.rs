@@ -4,6 +4,7 @@
 
 mod administrator;
 mod api;
+mod backups;
 mod cleanup;
 mod clients;
 mod flood;
@@ -31,6 +32,7 @@ pub(crate) const ALL: &[Registration] = &[
     flood::REGISTRATION,
     large_values::REGISTRATION,
     api::REGISTRATION,
+    backups::REGISTRATION,
     watchers::REGISTRATION,
     locks::REGISTRATION,
     late_renewals::REGISTRATION,

@@ -11,6 +11,7 @@ mod backlog;
 mod calls;
 mod causes;
 mod controls;
+mod deferred;
 mod disks;
 mod exits;
 mod lanes;
@@ -27,6 +28,7 @@ mod scheduling;
 mod server;
 mod servers;
 mod shadow_log;
+mod slow_reads;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -49,8 +51,9 @@ use crate::{
 };
 
 pub(crate) use actors::{Actor, Milestone, Registration, Signal};
-pub(crate) use calls::{Call, CallRequest};
+pub(crate) use calls::{Call, CallRequest, DefragmentRequested};
 pub(crate) use causes::Cause;
+pub(crate) use deferred::{DEFERRED, PairsReport};
 pub(crate) use disks::{
     Conditions, files_size_bytes, has_journal_damage, has_table_damage,
     is_newest_segment_unreadable, record_segments, segments,
@@ -62,10 +65,11 @@ pub(crate) use observers::{Findings, Notice, Observer};
 pub(crate) use plan_notes::UNPLANNED;
 pub(crate) use policies::own_info;
 pub(crate) use recording::{EVENT_COUNT_MAX, Recording, Sent as RecordingSent};
-pub(crate) use requests::{Caller, DEFERRED, as_server, load_pairs};
+pub(crate) use requests::{Caller, as_server};
 pub(crate) use scheduling::{LOW_LATENCY_COST_MAX, SchedulerEvent, Sender};
 pub(crate) use server::{Found, Lifecycle, Server, initial_members, versions_of};
 pub(crate) use shadow_log::ShadowLog;
+pub(crate) use slow_reads::SLOW_READS;
 
 /// The cluster id of all simulated servers.
 pub(crate) const CLUSTER: ClusterId = ClusterId(0x5eed);
@@ -152,6 +156,7 @@ pub(crate) struct World {
     links: Links,
     processes: Processes,
     disks: Disks,
+    slow_reads: Option<slow_reads::SlowReads>,
     pub(crate) repairs: Repairs,
     pub(crate) ledger: Ledger,
     causes: Causes,
@@ -181,6 +186,7 @@ impl World {
             links: Links::new(root.fork("network")),
             processes: Processes::new(&root, Sizes::of(&plan)),
             disks: Disks::new(root.fork("disk costs")),
+            slow_reads: None,
             repairs: Repairs::default(),
             ledger: Ledger::new(initial_members(config.servers)),
             causes: Causes::default(),
@@ -269,6 +275,7 @@ impl World {
         self.sample_causes();
         self.find_repaired();
         self.step_policies();
+        self.poll_pinned_records();
         self.publish(&Notice::Tick);
         self.signal(Signal::Tick);
         self.after(TICK, Self::on_tick);

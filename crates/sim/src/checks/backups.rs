@@ -8,12 +8,12 @@
 //!
 //! A backup of a damaged disk may fail, but must not contain wrong data.
 //!
-//! Not covered: the streams over which a running server sends its backup.
+//! `OnlineBackups` checks the backups that running servers send.
 
 use std::time::Duration;
 
 use kvraft_backup::{BackupError, EtcdFile, NewCluster, RestoreOptions, export, restore, verify};
-use kvraft_base::{Disk, Index, MemberId, Position, Prng};
+use kvraft_base::{Disk, DiskFile, Index, MemberId, Position, Prng};
 use kvraft_kv::{Kv, Versions};
 use kvraft_simdisk::{DiskCosts, SimDisk};
 use kvraft_store::{Options, Table};
@@ -94,15 +94,21 @@ fn check_backup(world: &World, server: &Server, out: &mut Findings) -> Result<()
 fn save_and_restore(from: &SimDisk, to: &SimDisk) -> Result<(Position, Kv, Table), BackupError> {
     let file = SimDisk::new("backup", DiskCosts::FREE).create("file")?;
     let saved = export(from, ("http", "http"), &*file, &mut |_| true)?;
+    let (kv, table) = restore_file(&*file, to)?;
+    Ok((saved.last, kv, table))
+}
+
+/// Restores a backup as a new cluster, and returns its store.
+pub(super) fn restore_file(file: &dyn DiskFile, to: &SimDisk) -> Result<(Kv, Table), BackupError> {
     let new = NewCluster {
         token: "restored".into(),
         member: MemberId(1),
         members: initial_members(1),
         directory: 1,
     };
-    let file = EtcdFile::open(&*file)?;
+    let file = EtcdFile::open(file)?;
     let restored = restore(to, &file, &new, RestoreOptions::default(), &mut |_| true)?;
     verify(to, &restored)?;
     let table = kvraft_store::open(to, &Options::default(), None)?.table;
-    Ok((saved.last, Kv::load(&table.reader(), Versions::OF_BUILD)?, table))
+    Ok((Kv::load(&table.reader(), Versions::OF_BUILD)?, table))
 }

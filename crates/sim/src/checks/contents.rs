@@ -4,12 +4,12 @@ use std::fmt::Debug;
 
 use bytes::Bytes;
 use kvraft_base::{Records, Revision};
-use kvraft_kv::{Answer, AuthQuery, Kv, Query, RangeRequest};
+use kvraft_kv::{Answer, AuthQuery, KeyValue, Kv, Query, RangeRequest};
 
 use crate::{
     model::{Model, State},
     trace::brief,
-    world::{as_server, load_pairs},
+    world::as_server,
 };
 
 /// Describes how a value differs from the expected one, from shortly before the first difference.
@@ -57,9 +57,17 @@ pub(super) fn compare(
 ) -> Result<(), String> {
     for query in queries(state).into_iter().map(as_server) {
         let mut found = kv.query(table, &query).map_err(|damage| damage.to_string())?;
-        if let Ok(Answer::Range(range)) = &mut found {
-            let loaded = load_pairs(kv, table, &mut range.kvs, range.deferred.take());
-            loaded.map_err(|damage| format!("cannot read a range: {damage:?}"))?;
+        if let Ok(Answer::Range(range)) = &mut found
+            && let Some(mut pairs) = range.deferred.take()
+        {
+            while let Some(batch) = pairs.next_batch(usize::MAX) {
+                match kv.query(table, &as_server(Query::Pairs(batch))) {
+                    Ok(Ok(Answer::Pairs(rows))) => {
+                        range.kvs.extend(rows.into_iter().flat_map(KeyValue::decode))
+                    }
+                    other => return Err(format!("cannot read a range: {other:?}")),
+                }
+            }
         }
         let expected = model.answer(state, &query);
         if found != expected {

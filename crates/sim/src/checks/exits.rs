@@ -46,15 +46,6 @@ impl Observer for Exits {
             }
             Notice::Exiting(id, fatal) => check_exit(world, id, fatal, out),
             Notice::StartFailed(id, error) => check_start(world, id, error, out),
-            Notice::PairsUnreadable(id, damage)
-                if !out.counts.add_if(
-                    exemptions::UNREPAIRED_DISK,
-                    has_occurred(&world.servers[&id], damage),
-                ) =>
-            {
-                let detail = format!("server {id} cannot read the pairs of a response: {damage}");
-                out.fail(Check::Recovery, detail);
-            }
             _ => {}
         }
     }

@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use kvraft_base::{Instant, MemberId, Ticket};
-use kvraft_kv::{Action as AuthAction, Query};
+use kvraft_kv::{Action as AuthAction, Command, Query, Request};
 use kvraft_replica::{
     ClientRequest,
     policy::fairness::{Class, Job},
@@ -71,17 +71,22 @@ pub(super) struct Fairness {
     light_reports: BTreeSet<(MemberId, Instant)>,
     /// The last request that checks the permission for a keep-alive.
     keep_alive: Option<(MemberId, Ticket)>,
+    /// The last request that reads or writes keys.
+    key_request: Option<(MemberId, Ticket)>,
 }
 
 impl Observer for Fairness {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
         match *notice {
             Notice::Ended(id) => drop(self.servers.remove(&id)),
-            Notice::Request { id, ticket, request: ClientRequest::Query { query, .. }, .. } => {
-                if let Query::OnBehalfOf { query, .. } = &**query
+            Notice::Request { id, ticket, request, .. } => {
+                if let ClientRequest::Query { query, .. } = request
+                    && let Query::OnBehalfOf { query, .. } = &**query
                     && let Query::CheckAccess(AuthAction::KeepAlive { .. }) = **query
                 {
                     self.keep_alive = Some((id, ticket));
+                } else if uses_keys(request) {
+                    self.key_request = Some((id, ticket));
                 }
             }
             Notice::Scheduler(id, now, event) => {
@@ -91,6 +96,19 @@ impl Observer for Fairness {
             }
             _ => {}
         }
+    }
+}
+
+fn uses_keys(request: &ClientRequest) -> bool {
+    match request {
+        ClientRequest::Propose(payload) => Command::decode(payload.clone()).is_ok_and(|it| {
+            matches!(it.request, Request::Put(_) | Request::DeleteRange(_) | Request::Txn(_))
+        }),
+        ClientRequest::Query { query, .. } => {
+            let query = if let Query::OnBehalfOf { query, .. } = &**query { query } else { query };
+            matches!(**query, Query::Range(_) | Query::RangePage(_) | Query::Txn(_))
+        }
+        _ => false,
     }
 }
 
@@ -108,6 +126,12 @@ impl Fairness {
             {
                 let detail = "a keep-alive waits behind other requests";
                 return Err(Unfair(Check::LightClientsDoNotWait, detail.to_owned()));
+            }
+            SchedulerEvent::Submitted { ticket, job: None, .. }
+                if self.key_request == Some((id, ticket)) =>
+            {
+                let detail = "a request for keys bypasses the scheduler";
+                return Err(Unfair(Check::SharesAreFair, detail.to_owned()));
             }
             SchedulerEvent::Submitted { ticket, sender, job: Some(job), is_started } => {
                 shares.on_submit(now, ticket, (sender.clone(), job), is_started)?;

@@ -1,7 +1,7 @@
 //! Checks that a server's queues stay within their limits.
 
 use kvraft_base::Index;
-use kvraft_kv::{Response, ResponseOp};
+use kvraft_kv::{KeyValue, Response, ResponseOp};
 use kvraft_replica::{LaneId, LaneOutput, NodeIn};
 
 use crate::{
@@ -63,16 +63,26 @@ impl Queues {
             .map(|it| CHANGE_OVERHEAD_BYTES + it.kv.key.len() + it.kv.value.len());
         let is_stored = |it: &&Effect| it.command.session.is_some();
         let stored = match model.effect(index).filter(is_stored).map(|it| &it.result) {
-            Some(Ok(Response::Txn(txn))) => txn.responses.iter().map(size_of_pairs).sum(),
+            Some(Ok(Response::Txn(txn))) => txn.responses.iter().map(size_of_op).sum(),
+            Some(Ok(Response::Put(put))) => size_of_pairs(put.prev_kv.as_slice()),
+            Some(Ok(Response::DeleteRange(delete))) => size_of_pairs(&delete.prev_kvs),
             _ => 0,
         };
         self.entry_size_bytes_max = self.entry_size_bytes_max.max(sizes.sum::<usize>() + stored);
     }
 }
 
-fn size_of_pairs(response: &ResponseOp) -> usize {
-    let ResponseOp::Range(range) = response else { return 0 };
-    range.kvs.iter().map(|it| CHANGE_OVERHEAD_BYTES + it.key.len() + it.value.len()).sum()
+fn size_of_op(response: &ResponseOp) -> usize {
+    match response {
+        ResponseOp::Range(range) => size_of_pairs(&range.kvs),
+        ResponseOp::Put(put) => size_of_pairs(put.prev_kv.as_slice()),
+        ResponseOp::DeleteRange(delete) => size_of_pairs(&delete.prev_kvs),
+        ResponseOp::Txn(txn) => txn.responses.iter().map(size_of_op).sum(),
+    }
+}
+
+fn size_of_pairs(pairs: &[KeyValue]) -> usize {
+    pairs.iter().map(|it| CHANGE_OVERHEAD_BYTES + it.key.len() + it.value.len()).sum()
 }
 
 /// Checks that the writes of a batch shared one sync, unless a reset separated them. Otherwise the

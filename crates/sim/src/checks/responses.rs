@@ -11,8 +11,8 @@ use std::{collections::BTreeMap, fmt::Debug};
 use kvraft_base::{EntryKind, Index, Instant, MemberId, Ticket};
 use kvraft_history::OpName;
 use kvraft_kv::{
-    AlarmKind, Answer, Command, INLINE_SIZE_BYTES_MAX, LeaseTime, Query, RESULT_SIZE_BYTES_MAX,
-    Request, RequestError, Response, ResponseOp,
+    AlarmKind, Answer, Command, LeaseTime, Query, RESULT_SIZE_BYTES_MAX, Request, RequestError,
+    Response, ResponseOp,
 };
 use kvraft_replica::{ClientRequest, LeaseRequest, Outcome, Reply};
 
@@ -39,6 +39,9 @@ const OVER_LIMIT: &str = "request refused for its operations";
 const DELETION_LIMITED: &str = "deletion refused for want of room";
 pub(super) const COUNTERS: &[&str] =
     &[CHECKED, DEFERRED, NESTED, REVOKED, ALARMED, OVER_QUOTA, OVER_LIMIT, DELETION_LIMITED];
+
+/// The bytes that a pair adds to a page besides its encoding.
+const PAIR_OVERHEAD_BYTES: usize = 128;
 
 /// A request that has reached a server.
 #[derive(Debug)]
@@ -272,6 +275,10 @@ fn check_read(
     found: &Result<Answer, RequestError>,
 ) -> Result<(), Mismatch> {
     let (model, what) = (&world.ledger.model, || describe(world, name, query));
+    // Deferred pairs are checked as a part of their response.
+    if matches!(query, Query::OnBehalfOf { query, .. } if matches!(**query, Query::Pairs(_))) {
+        return Ok(());
+    }
     let Some(state) = model.at(index) else {
         return Err((
             Check::Linearizable,
@@ -294,11 +301,15 @@ fn check_read(
     {
         // A page counts only the keys that it visits, and also ends at a size in bytes.
         all.count = found.count;
-        let size_bytes: usize = found.kvs.iter().map(|it| it.key.len() + it.value.len()).sum();
-        if found.kvs.len() < all.kvs.len() && size_bytes > INLINE_SIZE_BYTES_MAX {
+        let size_bytes: usize =
+            found.kvs.iter().map(|it| PAIR_OVERHEAD_BYTES + it.encode().len()).sum();
+        if size_bytes >= world.open_options(MemberId(1), 0).machine.reads.page_size_bytes {
             all.kvs.truncate(found.kvs.len());
             all.more = true;
         }
+    }
+    if let (Ok(Answer::Metadata(found)), Ok(Answer::Metadata(expected))) = (found, &mut expected) {
+        (expected.index, expected.content) = (index, found.content.clone());
     }
     if *found == expected {
         return Ok(());

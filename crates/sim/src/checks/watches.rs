@@ -15,7 +15,7 @@ use kvraft_kv::{
 
 use super::contents::contrast;
 use crate::{
-    model::{Model, is_watched},
+    model::{Model, is_watched, is_within},
     types::Check,
     world::{Cause, Findings, Notice, Observer, Stage, World},
 };
@@ -90,6 +90,12 @@ impl Observer for Watches {
 }
 
 impl Stream {
+    fn must_reject(&self, request: &WatchRequest) -> bool {
+        request.start_revision < 0
+            || !is_within(&request.key, &request.key, &request.range_end)
+            || (request.watch_id != 0 && self.watchers.contains_key(&request.watch_id))
+    }
+
     fn may_be_evicted(&self, world: &World, id: MemberId, cause: EvictionCause) -> bool {
         match cause {
             EvictionCause::Stalled => {
@@ -114,6 +120,10 @@ impl Stream {
         if response.created {
             let (request, revision) =
                 self.creating.pop_front().ok_or("no watcher was requested")?;
+            if self.must_reject(&request) {
+                let is_rejected = response.canceled && response.watch_id == ALL_WATCHERS;
+                return is_rejected.then_some(()).ok_or_else(|| format!("{request:?} is accepted"));
+            }
             let next = if request.start_revision == 0 {
                 response.revision + 1
             } else {

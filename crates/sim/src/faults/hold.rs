@@ -1,12 +1,10 @@
 //! An operator who holds the cluster version at that of the old build, and lifts the hold when all
 //! servers are repaired.
-//!
-//! Seeds draw no hold, because the other members cannot distinguish it from the old build.
 
 use kvraft_base::MemberId;
 
 use crate::{
-    plan::{Target, Words},
+    plan::{FaultKind, Target, Words},
     world::{Actor, Registration, Signal, Stage, World},
 };
 
@@ -19,6 +17,13 @@ pub(super) const REGISTRATION: Registration = Registration {
     },
     forms: &["hold SERVER|all"],
     validate: |line| parse(line).map(drop),
+    draw: |draft, prng| {
+        let one_in = if draft.kinds.has(FaultKind::Upgrade) { 4 } else { 16 };
+        if draft.allows(FaultKind::Upgrade) && prng.chance(1, one_in) {
+            let server = prng.between(1, draft.config.servers).to_string();
+            draft.lines.push(format!("hold {}", prng.one_of(&["all", &server])));
+        }
+    },
     ..Registration::EMPTY
 };
 

@@ -44,7 +44,7 @@ impl Accounts {
         self.is_enabled
     }
 
-    pub(super) fn status(&self) -> AuthStatus {
+    pub(crate) fn status(&self) -> AuthStatus {
         AuthStatus { enabled: self.is_enabled, revision: self.change_count + 1 }
     }
 
@@ -199,6 +199,9 @@ impl Access<'_> {
             }
             Query::CheckAccess(AuthAction::KeepAlive { lease }) => {
                 self.known_user().and_then(|()| self.lease(PermissionKind::Write, *lease))
+            }
+            Query::CheckAccess(AuthAction::Any) => {
+                require(!self.by.user.is_empty(), RequestError::UserEmpty)
             }
             Query::CheckAccess(AuthAction::Watch(_)) => self.current_roles().map(drop),
             Query::Auth(AuthQuery::Status) => Ok(()),

@@ -120,10 +120,27 @@ impl Keys {
         // If no key is live, it skips none of the records that the compaction has left.
         let is_any_live = !self.range(b"", b"\0", revision).is_empty();
         let live_at = if is_any_live { revision } else { compacted };
+        self.hash_of(revision, |it| {
+            it.kv.mod_revision.0 > compacted || self.get(&it.kv.key, live_at) == Some(&it.kv)
+        })
+    }
+
+    /// The hash over all records that a compaction has left. It keeps the tombstones of its own
+    /// revision.
+    pub(super) fn hash_of_all(&self, revision: i64, compacted: i64) -> u32 {
+        self.hash_of(revision, |WatchEvent { kv, is_delete, .. }| {
+            let (main, kept) = (kv.mod_revision.0, self.get(&kv.key, compacted));
+            main > compacted
+                || kept == Some(kv)
+                || (*is_delete && main == compacted && kept.is_none())
+        })
+    }
+
+    fn hash_of(&self, revision: i64, is_included: impl Fn(&WatchEvent) -> bool) -> u32 {
         let mut hash = checksum(b"key");
         for (main, events) in self.events.range(..=revision) {
-            for (sub, WatchEvent { is_delete, kv, .. }) in (0_i64..).zip(events) {
-                if *main <= compacted && self.get(&kv.key, live_at) != Some(kv) {
+            for (sub, event @ WatchEvent { is_delete, kv, .. }) in (0_i64..).zip(events) {
+                if !is_included(event) {
                     continue;
                 }
                 let tombstone = KeyValue { key: kv.key.clone(), ..KeyValue::default() };

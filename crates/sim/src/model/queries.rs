@@ -1,10 +1,10 @@
 //! Reads, at any index of the log.
 
 use bytes::Bytes;
-use kvraft_base::Revision;
+use kvraft_base::{Index, Revision};
 use kvraft_kv::{
-    Action as AuthAction, Answer, HashKvResponse, LeaseAnswer, Query, Quota, RequestError,
-    Requester,
+    Action as AuthAction, Answer, HashKvResponse, LeaseAnswer, MetadataContent, MetadataUpdate,
+    Query, Quota, RangeRequest, RangeResponse, RequestError, Requester,
 };
 
 use super::{Model, State, transactions, validation};
@@ -60,10 +60,24 @@ impl Model {
                 let watchable = spans.iter().map(may).collect();
                 Answer::Allowed { status: state.accounts.status(), watchable }
             }
-            Query::Pairs(_) | Query::Hash | Query::Metadata { .. } | Query::OnBehalfOf { .. } => {
+            Query::Hash => Answer::Hash {
+                revision,
+                hash: self.keys.hash_of_all(state.revision, state.compacted),
+            },
+            // The content depends on the server's cache, so it is checked once a client applies it.
+            Query::Metadata { .. } => {
+                let content = MetadataContent::Changes(Vec::new());
+                Answer::Metadata(MetadataUpdate { index: Index::ZERO, revision, content })
+            }
+            Query::Pairs(_) | Query::OnBehalfOf { .. } => {
                 unreachable!("no workload sends {query:?}")
             }
         })
+    }
+
+    /// The response to a permitted range of a store at `revision`.
+    pub(crate) fn range(&self, request: &RangeRequest, revision: Revision) -> RangeResponse {
+        transactions::range(&self.keys, request, revision.0)
     }
 
     /// The quotas with their usage, ordered by prefix.

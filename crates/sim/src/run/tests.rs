@@ -1,5 +1,6 @@
 //! Tests that steer a run at moments that plans cannot express.
 
+mod draws;
 mod founding;
 
 use std::{fmt::Write as _, time::Duration};

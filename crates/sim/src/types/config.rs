@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use kvraft_base::{ClusterId, MemberId, Prng};
-use kvraft_kv::{IndexOptions, Versions};
+use kvraft_kv::{IndexOptions, ReadOptions, Versions};
 use kvraft_raft::{Config, LEADER_PRIORITY_DEFAULT, LeaseReads};
 use kvraft_replica::{
     IntegrityOptions, MachineOptions, NodeOptions, OpenOptions, SNAPSHOT_CHUNK_BYTES, VersionHold,
@@ -337,6 +337,7 @@ impl ClusterConfig {
                 // that most work takes several calls.
                 slice_size_bytes: 16 * 1024,
                 apply_count_max: 16,
+                reads: ReadOptions::default(),
                 index: match self.index_run_changes {
                     0 => IndexOptions::default(),
                     count => IndexOptions::tiny(count),

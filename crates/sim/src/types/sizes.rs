@@ -12,7 +12,7 @@ use crate::plan::{Plan, Words};
 /// A size's name, the values that runs draw, and how it is set.
 type Size = (&'static str, &'static [u64], fn(&mut OpenOptions, usize));
 
-const SIZES: [Size; 11] = [
+const SIZES: &[Size] = &[
     ("slice-bytes", &[256, 2 << 10, 1 << 20], |it, size| it.machine.slice_size_bytes = size),
     ("applied-entries", &[1, 3, 1_000], |it, size| it.machine.apply_count_max = size),
     ("append-bytes", &[200, 4 << 10], |it, size| it.raft.append_size_bytes_max = size),
@@ -30,6 +30,39 @@ const SIZES: [Size; 11] = [
         it.watch.progress_interval = Duration::from_millis(size as u64)
     }),
     ("index-block-bytes", &[512, 4_072], |it, size| it.machine.index.block_size_bytes = size),
+    ("index-record-bytes", &[16 << 10, 256 << 20], |it, size| {
+        it.machine.index.memtable_size_bytes_max = size as u64
+    }),
+    ("index-children", &[3, 4], |it, size| it.machine.index.child_count_max = size),
+    ("count-chunk-keys", &[2, 8], |it, size| it.machine.index.count_chunk_length = size),
+    ("count-log-bytes", &[256, 4 << 10], |it, size| {
+        it.machine.index.count_log_size_bytes_max = size
+    }),
+    ("inline-bytes", &[0, 100, 1_000], |it, size| it.machine.reads.inline_size_bytes_max = size),
+    ("page-bytes", &[1, 500, 4 << 10], |it, size| it.machine.reads.page_size_bytes = size),
+    ("copied-key-bytes", &[0, 200], |it, size| it.machine.reads.heads_size_bytes_max = size),
+    ("gathered-bytes", &[0, 500], |it, size| it.machine.reads.gathered_size_bytes_max = size),
+    ("metadata-bytes", &[200, 1_000], |it, size| it.machine.reads.metadata_size_bytes_max = size),
+    ("scrub-bytes", &[8 << 10, 256 << 10], |it, size| it.integrity.slice_size_bytes = size),
+    ("cache-bytes", &[256 << 10, 64 << 20], |it, size| it.store.cache_size_bytes = size),
+    ("retained-bytes", &[2 << 10, 16 << 10, 64 << 20], |it, size| {
+        it.store.retained_size_bytes = size as u64
+    }),
+    ("in-flight-bytes", &[1 << 10, 8 << 20], |it, size| it.raft.inflight_bytes_max = size),
+    ("uncommitted-bytes", &[1 << 10, 32 << 20], |it, size| it.raft.uncommitted_bytes_max = size),
+    ("fail-over-ms", &[1, 100], |it, size| {
+        it.raft.fail_over_jitter_max =
+            it.raft.election_timeout.min(Duration::from_millis(size as u64));
+    }),
+    ("snapshot-rate", &[256 << 10, 64 << 20], |it, size| it.node.snapshot_rate = size as u64),
+    ("request-bytes", &[2 << 20], |it, size| it.node.request_limits.size_bytes_max = size),
+    ("lone-founder-waits", &[0, 1], |it, size| it.node.lone_founder_waits = size > 0),
+    ("watch-stall-ms", &[150, 1_000], |it, size| {
+        it.watch.stall_timeout = Duration::from_millis(size as u64)
+    }),
+    ("watch-batch-us", &[0, 1_000], |it, size| {
+        it.watch.batch_delay = Duration::from_micros(size as u64)
+    }),
 ];
 
 /// The sizes that a plan sets, by their place in [`SIZES`].
@@ -52,7 +85,7 @@ impl Sizes {
     pub(crate) fn parse(line: &str) -> Result<(usize, usize), String> {
         let mut words = Words::after_keyword(line);
         let name = words.next("name")?;
-        let names = || SIZES.map(|(name, ..)| name).join(", ");
+        let names = || SIZES.iter().map(|(name, ..)| *name).collect::<Vec<_>>().join(", ");
         let place = SIZES
             .iter()
             .position(|it| it.0 == name)
@@ -65,14 +98,22 @@ impl Sizes {
         words.end().map(|()| (place, size))
     }
 
-    /// Sets each size in one of four runs. Runs with much data keep large sizes, and are thus quick.
+    /// Sets few, some or most sizes, because many paths need several small ones at once. Runs with
+    /// much data keep large sizes, and are thus quick.
     pub(crate) fn draw(draft: &mut Draft, prng: &mut Prng) {
+        let eighths = prng.one_of(&[1, 1, 2, 5]);
         for (name, values, _) in SIZES {
-            if draft.data_bytes == 0 && prng.chance(1, 4) {
+            if draft.data_bytes == 0 && prng.chance(eighths, 8) {
                 draft.lines.extend(prng.pick(values).map(|size| format!("size {name} {size}")));
             } else if draft.data_bytes > 0 && values.last() >= Some(&(64 << 10)) {
                 draft.lines.extend(values.last().map(|size| format!("size {name} {size}")));
             }
+        }
+        // With a slow disk or a long link, three entries per round trip are less than the load.
+        if draft.config.election_timeout > Duration::from_secs(1)
+            && draft.has_line("size appends-in-flight 1")
+        {
+            draft.lines.retain(|line| line != "size append-bytes 200");
         }
     }
 

@@ -6,15 +6,16 @@
 //! the model, so the client keeps no history.
 
 mod draw;
+mod scan;
 mod syntax;
 
 use std::{collections::VecDeque, time::Duration};
 
-use kvraft_base::{Instant, MemberId, Prng};
-use kvraft_kv::{Answer, Query};
+use kvraft_base::{Instant, MemberId, OpId, Prng};
+use kvraft_kv::{Answer, Query, RangeResponse, Response, SessionOp};
 use kvraft_replica::{Failure, Outcome};
 
-use self::syntax::{Context, Planned};
+use self::syntax::{Context, Planned, Sequel};
 use super::{count_response, endpoints};
 use crate::world::{Actor, Call, CallRequest, Registration, Signal, Stage, World};
 
@@ -50,6 +51,8 @@ struct Api {
     is_timer_set: bool,
     /// The newest revision in any response.
     revision: i64,
+    /// The next operation in the session that the client opened last.
+    next_op: Option<SessionOp>,
     prng: Prng,
 }
 
@@ -88,6 +91,7 @@ impl Api {
             idle,
             is_timer_set: false,
             revision: 1,
+            next_op: None,
             prng,
         })
     }
@@ -105,10 +109,17 @@ impl Api {
                 }
                 return;
             }
-            let context =
-                Context { revision: self.revision, session: world.ledger.model.newest_session() };
+            let context = Context {
+                revision: self.revision,
+                session: world.ledger.model.newest_session(),
+                next_op: self.next_op,
+            };
             let planned = syntax::parse(line, &context).expect("the plan was validated");
             self.lines.pop_front();
+            if let (Sequel::Repeat, Some(next)) = (&planned.sequel, &mut self.next_op) {
+                // This may acknowledge a delayed operation, which must then be rejected.
+                (next.acked, next.op) = (OpId(next.op.0.saturating_sub(2)), OpId(next.op.0 + 1));
+            }
             let connection = self.idle.remove(0);
             Self::send(world, connection, planned, 1);
         }
@@ -149,26 +160,44 @@ impl Api {
                     .after(pause, move |world| Self::send(world, connection, planned, page));
             }
             Some(Outcome::Done(Ok(response))) => {
-                self.revision = self.revision.max(response.revision().0)
+                self.revision = self.revision.max(response.revision().0);
+                if let Response::SessionOpened { client, .. } = response {
+                    self.next_op = Some(SessionOp { client, op: OpId(1), acked: OpId(0) });
+                }
             }
-            Some(Outcome::Answered(Ok(Answer::Range(range))))
-                if planned.is_paged && range.more && page < PAGE_COUNT_MAX =>
-            {
-                if let CallRequest::Read {
-                    query: Query::Range(next) | Query::RangePage(next), ..
-                } = &mut planned.ask
-                    && let Some(last) = range.kvs.last()
+            Some(Outcome::Answered(Ok(Answer::Range(range)))) => {
+                if let Some(ask) = next_page(world, &mut planned, range)
+                    && page < PAGE_COUNT_MAX
                 {
-                    next.key = [&last.key[..], b"\0"].concat().into();
-                    next.revision =
-                        if next.revision.0 == 0 { range.revision } else { next.revision };
                     world.counts.add(NEXT_PAGE, 1);
-                    return Self::send(world, connection, planned, page + 1);
+                    return Self::send(world, connection, Planned { ask, ..planned }, page + 1);
                 }
             }
             _ => {}
         }
+        if matches!(planned.sequel, Sequel::Repeat) && world.stage == Stage::Faults {
+            // After a pause, the stored result may have to be read from the table.
+            let pause = self.prng.duration(Duration::ZERO, world.config.election_timeout);
+            planned.sequel = Sequel::None;
+            return world.after(pause, move |world| Self::send(world, connection, planned, page));
+        }
         self.idle.push(connection);
         self.send_due(world);
+    }
+}
+
+/// The request that continues a range, if any.
+fn next_page(world: &World, planned: &mut Planned, range: RangeResponse) -> Option<CallRequest> {
+    match (&mut planned.sequel, &mut planned.ask) {
+        (Sequel::NextPart(scan), _) => scan.on_part(world, range),
+        (
+            Sequel::NextPage,
+            CallRequest::Read { query: Query::Range(next) | Query::RangePage(next), .. },
+        ) if range.more => {
+            next.key = [&range.kvs.last()?.key[..], b"\0"].concat().into();
+            next.revision = if next.revision.0 == 0 { range.revision } else { next.revision };
+            Some(planned.ask.clone())
+        }
+        _ => None,
     }
 }

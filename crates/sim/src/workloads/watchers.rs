@@ -1,20 +1,21 @@
 //! Clients that watch despite faults. Each has one stream with a changing set of watchers, and
 //! resumes them on another server when the stream is lost.
 //!
-//! A stream is modelled as a connection: messages arrive in order, and a loss closes it.
+//! A stream is modelled as a connection: messages arrive in order, and a loss closes it. The server
+//! sends its queued responses together, once the client has consumed the previous ones.
 
-use std::time::Duration;
+use std::{collections::VecDeque, time::Duration};
 
 use kvraft_base::{Instant, MemberId, Prng, Revision};
-use kvraft_kv::{WatchIn, WatchRequest, WatchResponse};
+use kvraft_kv::{WatchIn, WatchOptions, WatchOutbox, WatchRequest, WatchResponse};
 use kvraft_replica::LaneIn;
 
 use super::endpoints;
 use crate::{
-    checks::round_time,
+    checks::{WatchFlushed, round_time},
     model::{Model, is_watched},
     network::Endpoint,
-    world::{Actor, Registration, Signal, Stage, World},
+    world::{Actor, LANE_DELAY, Registration, Signal, Stage, World},
 };
 
 pub(super) const REGISTRATION: Registration = Registration {
@@ -58,8 +59,13 @@ struct Connection {
     id_next: i64,
     /// The latest start that a watcher of this stream has asked for.
     start_revision_max: i64,
-    /// The size of the responses that the client has not consumed yet, in bytes.
-    unconsumed: usize,
+    /// The server's side of the stream.
+    queued: Vec<WatchResponse>,
+    outbox: WatchOutbox,
+    /// Whether the server may send, and has nothing queued.
+    is_idle: bool,
+    /// Whether the client has received responses that it has not consumed yet.
+    has_unconsumed: bool,
 }
 
 #[derive(Debug)]
@@ -99,10 +105,12 @@ impl Actor for Watchers {
             }
             Signal::Watch(server, stream, response) => {
                 let is_owner = |it: &&mut WatchClient| {
-                    it.connection.as_ref().is_some_and(|it| it.stream == *stream && !it.is_lost)
+                    it.connection.as_ref().is_some_and(|it| {
+                        (it.server, it.stream) == (*server, *stream) && !it.is_lost
+                    })
                 };
                 if let Some(client) = self.all.iter_mut().find(is_owner) {
-                    client.on_sent(world, *server, response.clone());
+                    client.on_queued(world, response.clone());
                 }
             }
             _ => {}
@@ -163,6 +171,9 @@ impl Watchers {
                 if is_changing && client.prng.chance(1, 4) {
                     client.replace_watch(world, stream);
                 }
+                if is_changing && client.prng.chance(1, 30) {
+                    client.create_invalid(world, stream);
+                }
                 if !is_changing || client.prng.chance(1, 2) {
                     client.send(world, WatchIn::Progress { stream, revision: Revision(0) });
                 }
@@ -218,6 +229,10 @@ impl WatchClient {
             no_put: filter == 0,
             no_delete: filter == 1,
         };
+        // Watchers with equal requests share their responses.
+        let twin = self.watches.last().filter(|_| self.prng.chance(1, 3));
+        let request =
+            twin.map_or(request, |it| WatchRequest { start_revision, ..it.request.clone() });
         self.watches.push(Watch { request, id: None });
     }
 
@@ -230,6 +245,14 @@ impl WatchClient {
         let start = if self.prng.chance(1, 2) { past.max(1) } else { 0 };
         self.add_watch(start);
         self.create(world, self.watches.len() - 1);
+    }
+
+    /// Requests a watcher with an empty range or a negative start.
+    fn create_invalid(&mut self, world: &mut World, stream: u64) {
+        let (range_end, start_revision) = self.prng.one_of(&[("j", 0), ("k", 0), ("l", -1)]);
+        let (key, range_end) = ("k".into(), range_end.into());
+        let request = WatchRequest { key, range_end, start_revision, ..WatchRequest::default() };
+        self.send(world, WatchIn::Create { stream, request, revision: Revision(0) });
     }
 
     fn connect(&mut self, world: &mut World, stream: u64) {
@@ -246,7 +269,14 @@ impl WatchClient {
             is_lost: false,
             id_next: self.prng.one_of(&[0, 7]),
             start_revision_max: 0,
-            unconsumed: 0,
+            queued: Vec::new(),
+            outbox: WatchOutbox::new(self.prng.one_of(&[
+                300,
+                1_000,
+                WatchOptions::LARGE_SIZE_BYTES,
+            ])),
+            is_idle: true,
+            has_unconsumed: false,
         });
         (0..self.watches.len()).for_each(|at| self.create(world, at));
     }
@@ -265,10 +295,29 @@ impl WatchClient {
 
     /// Reports all responses received so far as consumed.
     fn consume(&mut self, world: &mut World) {
-        if let Some(Connection { stream, unconsumed, .. }) = &mut self.connection {
-            let input = WatchIn::Sent { stream: *stream, size_bytes: std::mem::take(unconsumed) };
-            self.send(world, input);
+        let Some(Connection { server, has_unconsumed, .. }) = &mut self.connection else { return };
+        let server = Endpoint::Server(*server);
+        if std::mem::take(has_unconsumed)
+            && let Some(delay) = self.transmit(world, self.endpoint(), server)
+        {
+            self.later(world, delay, Self::flush);
         }
+    }
+
+    /// Runs `act` after `delay`, unless the client has another stream by then.
+    fn later(
+        &self,
+        world: &mut World,
+        delay: Duration,
+        act: impl FnOnce(&mut Self, &mut World) + Send + 'static,
+    ) {
+        let stream_of = |client: &Self| client.connection.as_ref().map(|it| it.stream);
+        let (number, stream) = (self.number, stream_of(self));
+        world.later(delay, move |it: &mut Watchers, world| {
+            if stream_of(&it.all[number]) == stream {
+                act(&mut it.all[number], world);
+            }
+        });
     }
 
     /// Sends a message in one direction of the connection. Returns its delay, unless it is lost.
@@ -301,26 +350,54 @@ impl WatchClient {
         });
     }
 
-    /// Handles a response as it leaves the server. `None` evicts the stream.
-    fn on_sent(&mut self, world: &mut World, server: MemberId, response: Option<WatchResponse>) {
+    /// Queues a response of the server's hub. `None` evicts the stream.
+    fn on_queued(&mut self, world: &mut World, response: Option<WatchResponse>) {
         let Some(connection) = &mut self.connection else { return };
-        let (stream, number) = (connection.stream, self.number);
         let Some(response) = response else { return connection.is_lost = true };
+        connection.queued.push(response);
+        if std::mem::take(&mut connection.is_idle) {
+            self.later(world, LANE_DELAY, Self::flush);
+        }
+    }
+
+    /// Sends the queued responses through the production code that merges and splits them.
+    fn flush(&mut self, world: &mut World) {
+        let Some(it) = self.connection.as_mut().filter(|it| !it.is_lost) else { return };
+        if it.queued.is_empty() {
+            return it.is_idle = true;
+        }
+        let (stream, server, queued) = (it.stream, it.server, std::mem::take(&mut it.queued));
+        let (mut backlog, mut reported_bytes) = (VecDeque::from(queued.clone()), Vec::new());
+        let next = || it.outbox.next(&mut backlog, &mut |size| reported_bytes.push(size));
+        let sent = std::iter::from_fn(next).collect();
+        let flushed = WatchFlushed { queued, sent, reported_bytes };
+        world.report(&flushed);
+        for size_bytes in flushed.reported_bytes {
+            world.deliver_to(
+                server,
+                LANE_DELAY,
+                LaneIn::Watch(WatchIn::Sent { stream, size_bytes }),
+            );
+        }
         if let Some(delay) = self.transmit(world, Endpoint::Server(server), self.endpoint()) {
-            world.later(delay, move |it: &mut Watchers, world| {
-                it.all[number].on_response(world, stream, &response)
+            self.later(world, delay, move |client, world| {
+                client.on_responses(world, &flushed.sent)
             });
         }
     }
 
-    fn on_response(&mut self, world: &mut World, stream: u64, response: &WatchResponse) {
-        let Some(connection) = self.connection.as_mut().filter(|it| it.stream == stream) else {
-            return;
-        };
-        connection.last_response_at = world.now;
-        connection.unconsumed += response.size_bytes();
+    fn on_responses(&mut self, world: &mut World, responses: &[WatchResponse]) {
+        let Some(connection) = &mut self.connection else { return };
+        (connection.last_response_at, connection.has_unconsumed) = (world.now, true);
         if !self.is_slow {
             self.consume(world);
+        }
+        responses.iter().for_each(|response| self.on_response(world, response));
+    }
+
+    fn on_response(&mut self, world: &mut World, response: &WatchResponse) {
+        if response.created && response.canceled {
+            return;
         }
         if response.created
             && let Some(watch) = self.watches.iter_mut().find(|it| it.id.is_none())

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvraft_base::MemberId;
-use kvraft_kv::{Query, Request, Requester, VERSION_LEASES};
+use kvraft_kv::{Command, Query, Request, Requester, SessionOp, VERSION_LEASES};
 use kvraft_raft::Change;
 use kvraft_replica::{
     ClientRequest, Failure, LaneIn, LeaseRequest, Outcome, TableIn, policy::Admission,
@@ -20,6 +20,12 @@ const MESSAGE_SIZE_BYTES: usize = 100;
 #[derive(Clone, Debug)]
 pub(crate) enum CallRequest {
     Write(Request),
+    /// A write in a session, or with a limit that a leader sets when disks are nearly full.
+    Command {
+        request: Request,
+        session: Option<SessionOp>,
+        deletion_bytes_max: Option<u64>,
+    },
     Read {
         query: Query,
         linearizable: bool,
@@ -31,6 +37,9 @@ pub(crate) enum CallRequest {
     /// Starts a defragmentation of the server's table. It has no response.
     Defragment,
 }
+
+/// Reports that a client waits for the defragmentation of a server.
+pub(crate) struct DefragmentRequested(pub(crate) MemberId);
 
 #[derive(Debug)]
 pub(crate) struct Call {
@@ -95,6 +104,7 @@ impl World {
             return end(self, Some(Outcome::Failed(Failure::NoLeader)));
         }
         if matches!(ask, CallRequest::Defragment) {
+            self.report(&DefragmentRequested(id));
             self.trace_server(id, "defragment", id.0, String::new);
             self.deliver_to(id, LANE_DELAY, LaneIn::Table(TableIn::Defragment));
             return end(self, None);
@@ -110,6 +120,10 @@ impl World {
         let request = match ask {
             CallRequest::Write(request) => {
                 ClientRequest::Propose(self.command(id, ticket, request, by).encode())
+            }
+            CallRequest::Command { request, session, deletion_bytes_max } => {
+                let command = self.command(id, ticket, request, by);
+                ClientRequest::Propose(Command { session, deletion_bytes_max, ..command }.encode())
             }
             CallRequest::Read { query, linearizable } => {
                 let query = Box::new(Query::OnBehalfOf { by, query: Box::new(query) });

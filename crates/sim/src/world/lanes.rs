@@ -115,11 +115,13 @@ impl World {
 
     /// Steps a lane, dispatches its outputs, and keeps the lane busy for the virtual time that its
     /// disk operations took.
-    fn run_lane(&mut self, id: MemberId, lane: LaneId) {
+    pub(super) fn run_lane(&mut self, id: MemberId, lane: LaneId) {
         let mut outputs = std::mem::take(&mut self.processes.outputs);
         let may_discard = lane == LaneId::Table
             && self.servers.lanes(id).is_some_and(|it| it.table.lacks_space());
+        let prefetch = if lane == LaneId::Machine { self.install_prefetcher(id) } else { None };
         let cost = self.step_lane(id, lane, &mut outputs);
+        self.run_prefetch(id, prefetch);
         // A discarded table is lost data, even if power failed before the server could report it.
         if may_discard && self.servers[&id].disk.peek_size("table").is_none() {
             self.server(id).has_discarded_table = true;
@@ -285,7 +287,10 @@ impl World {
         if deadline == Instant::NEVER || lanes.busy[lane as usize] {
             return;
         }
-        let at = deadline.max(now + Duration::from_nanos(1));
+        let is_sliced = lane == LaneId::Machine && deadline <= now;
+        let at = if is_sliced { self.next_slice_at(id) } else { deadline };
+        let at = at.max(now + Duration::from_nanos(1));
+        let Some(lanes) = self.servers.lanes_mut(id) else { return };
         if lanes.wake_at[lane as usize].is_some_and(|planned| planned <= at) {
             return;
         }
@@ -380,7 +385,9 @@ impl Host for StepHost<'_> {
         }
         world.note_input(id, &input);
         let rest = match input {
-            LaneIn::Table(TableIn::GoOn) => world.pace_upkeep(id, self.delay - LANE_DELAY),
+            LaneIn::Table(TableIn::GoOn) => {
+                world.pace_upkeep(id, self.delay - LANE_DELAY) + world.upkeep_pause(id)
+            }
             _ => Duration::ZERO,
         };
         world.deliver_to(id, self.delay + rest, input);

@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use kvraft_base::{Damage, Entry, Index, Instant, MemberId, Position, Revision, Ticket};
+use kvraft_base::{Entry, Index, Instant, MemberId, Position, Revision, Ticket};
 use kvraft_history::{OpName, Searched};
 use kvraft_kv::{EvictionCause, WatchIn, WatchResponse};
 use kvraft_raft::{Event as RaftEvent, Message};
@@ -102,8 +102,6 @@ pub(crate) enum Notice<'a> {
     },
     /// A server responds to a request.
     Reply(MemberId, &'a Reply),
-    /// A server cannot read the deferred pairs of a response.
-    PairsUnreadable(MemberId, &'a Damage),
     /// A server's watch hub receives a client's input.
     WatchInput(&'a WatchIn),
     /// A server's watch hub responds on this stream.

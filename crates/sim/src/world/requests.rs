@@ -3,22 +3,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvraft_base::{Damage, MemberId, Records, Ticket};
+use kvraft_base::{MemberId, Ticket};
 use kvraft_history::OpName;
-use kvraft_kv::{
-    Answer, AuthStatus, Command, DeferredPairs, INLINE_SIZE_BYTES_MAX, KeyValue, Kv, Origin,
-    PutResponse, Query, Request, Requester, Response, ResponseOp, TxnResponse,
-};
+use kvraft_kv::{AuthStatus, Command, Origin, Query, Request, Requester};
 use kvraft_replica::{ClientRequest, Failure, LaneIn, NodeIn, Outcome, Reply};
 
 use super::{Cause, LANE_DELAY, World, observers::Notice, scheduling::Sender};
 use crate::trace::brief;
-
-/// The longest time that a client takes to read the deferred pairs of a response.
-const DEFERRED_DELAY_MAX: Duration = Duration::from_millis(500);
-
-/// The coverage counter of responses with deferred pairs.
-pub(crate) const DEFERRED: &str = "pairs deferred";
 
 /// The origin of a request.
 #[derive(Debug, Default)]
@@ -116,32 +107,12 @@ impl World {
         });
     }
 
-    pub(super) fn on_reply(&mut self, id: MemberId, mut reply: Reply) {
+    pub(super) fn on_reply(&mut self, id: MemberId, reply: Reply) {
         self.end_scheduled(id, reply.ticket, Some(&reply.outcome));
-        if !visit_pairs(&mut reply.outcome, &mut |_, deferred| deferred.is_some()) {
-            return self.send_reply(id, reply);
-        }
-        // A real server reads these pairs as it sends them, while compactions continue.
-        self.counts.add(DEFERRED, 1);
-        let incarnation = self.servers[&id].incarnation;
-        let delay = self.links.prng.duration(Duration::ZERO, DEFERRED_DELAY_MAX);
-        self.after(delay, move |world| {
-            let Some(lanes) = world.lanes_of(id, incarnation) else { return };
-            let (machine, mut failure) = (&lanes.machine, None);
-            let has_failed = visit_pairs(&mut reply.outcome, &mut |pairs, deferred| {
-                let loaded = load_pairs(machine.kv(), machine.reader(), pairs, deferred.take());
-                loaded.map_err(|damage| failure = damage).is_err()
-            });
-            if let Some(damage) = &failure {
-                world.publish(&Notice::PairsUnreadable(id, damage));
-            }
-            if !has_failed {
-                world.send_reply(id, reply);
-            }
-        });
+        self.send_with_pairs(id, reply);
     }
 
-    fn send_reply(&mut self, id: MemberId, reply: Reply) {
+    pub(super) fn send_reply(&mut self, id: MemberId, reply: Reply) {
         let hash = reply.ticket.0 ^ reply.index.0 << 20;
         self.trace_server(id, "reply", hash, || {
             format!("ticket {} {}", reply.ticket, brief(&reply.outcome))
@@ -152,62 +123,4 @@ impl World {
             self.defer(|world| waiter(world, Some(reply)));
         }
     }
-}
-
-type Deferred = Option<Box<DeferredPairs>>;
-
-/// Calls `visit` with the inline and the deferred pairs of each part of a response, until it
-/// returns true. Returns whether it did.
-fn visit_pairs(
-    outcome: &mut Outcome,
-    visit: &mut dyn FnMut(&mut Vec<KeyValue>, &mut Deferred) -> bool,
-) -> bool {
-    type Visit<'a> = dyn FnMut(&mut Vec<KeyValue>, &mut Deferred) -> bool + 'a;
-    fn of_put(put: &mut PutResponse, visit: &mut Visit<'_>) -> bool {
-        let mut pairs = Vec::new();
-        let stops = visit(&mut pairs, &mut put.deferred);
-        put.prev_kv = pairs.pop().or_else(|| put.prev_kv.take());
-        stops
-    }
-    fn of_txn(txn: &mut TxnResponse, visit: &mut Visit<'_>) -> bool {
-        txn.responses.iter_mut().any(|response| match response {
-            ResponseOp::Range(range) => visit(&mut range.kvs, &mut range.deferred),
-            ResponseOp::Put(put) => of_put(put, visit),
-            ResponseOp::DeleteRange(delete) => visit(&mut delete.prev_kvs, &mut delete.deferred),
-            ResponseOp::Txn(inner) => of_txn(inner, visit),
-        })
-    }
-    match outcome {
-        Outcome::Answered(Ok(Answer::Range(range))) => visit(&mut range.kvs, &mut range.deferred),
-        Outcome::Done(Ok(Response::Put(put))) => of_put(put, visit),
-        Outcome::Done(Ok(Response::DeleteRange(it))) => visit(&mut it.prev_kvs, &mut it.deferred),
-        Outcome::Answered(Ok(Answer::Txn(txn))) | Outcome::Done(Ok(Response::Txn(txn))) => {
-            of_txn(txn, visit)
-        }
-        _ => false,
-    }
-}
-
-/// Reads deferred pairs into `pairs`. The error is `None` if the server rejects the read, because a
-/// snapshot has replaced its state.
-pub(crate) fn load_pairs(
-    kv: &Kv,
-    table: &dyn Records,
-    pairs: &mut Vec<KeyValue>,
-    mut deferred: Deferred,
-) -> Result<(), Option<Damage>> {
-    while let Some(batch) =
-        deferred.as_mut().and_then(|it| it.next_batch(INLINE_SIZE_BYTES_MAX / 4))
-    {
-        let (stored, rest) = batch.read_stored(table);
-        let rest = as_server(Query::Pairs(rest.unwrap_or_default()));
-        let Ok(Answer::Pairs(rest)) = kv.query(table, &rest)? else { return Err(None) };
-        pairs.extend(
-            stored
-                .complete(rest)
-                .into_iter()
-                .map(|row| KeyValue::decode(row).expect("its checksum matches")),
-        );
-    }
-    Ok(())
 }

@@ -41,10 +41,16 @@ enum Kind {
     Alarm,
     Maintenance,
     Accounts,
+    Scan,
+    /// Writes that are repeated in a session.
+    Session,
+    LimitedDelete,
+    /// A long read, at the same time as writes that make its records obsolete.
+    Race,
 }
 
 /// Each kind, the percentage of runs that have it, and its weight in them.
-const KINDS: [(Kind, u64, usize); 10] = [
+const KINDS: [(Kind, u64, usize); 14] = [
     (Kind::Put, 100, 16),
     (Kind::Delete, 75, 5),
     (Kind::Get, 65, 8),
@@ -55,6 +61,10 @@ const KINDS: [(Kind, u64, usize); 10] = [
     (Kind::Quota, 12, 1),
     (Kind::Alarm, 8, 1),
     (Kind::Maintenance, 20, 1),
+    (Kind::Scan, 25, 2),
+    (Kind::Session, 25, 4),
+    (Kind::LimitedDelete, 15, 2),
+    (Kind::Race, 35, 1),
 ];
 
 pub(super) fn draw(draft: &mut Draft, prng: &mut Prng) {
@@ -79,7 +89,8 @@ pub(super) fn draw(draft: &mut Draft, prng: &mut Prng) {
     draft.expect_data(data_bytes);
     let mut kinds = vec![Kind::Accounts; if draft.config.accounts { 4 } else { 0 }];
     for (kind, percent, weight) in KINDS {
-        if prng.chance(percent, 100) {
+        // The model does not limit the size of a session's results.
+        if prng.chance(percent, 100) && (kind != Kind::Session || draft.data_bytes == 0) {
             kinds.extend(std::iter::repeat_n(kind, weight));
         }
     }
@@ -95,13 +106,19 @@ pub(super) fn draw(draft: &mut Draft, prng: &mut Prng) {
         filled: 0,
         number: 0,
         undo: None,
+        burst: Vec::new(),
+        has_session: false,
     };
     let mut times: Vec<_> =
         (0..count).map(|_| start + it.prng.duration(Duration::ZERO, span)).collect();
     times.sort_unstable();
-    for at in times {
-        let (at, (user, request)) =
-            (Duration::new(at.as_secs(), at.subsec_millis() * 1_000_000), it.next());
+    let mut at = Duration::ZERO;
+    for time in times {
+        let (user, request) =
+            it.burst.pop().map(|request| ("root", request)).unwrap_or_else(|| {
+                at = Duration::new(time.as_secs(), time.subsec_millis() * 1_000_000);
+                it.next()
+            });
         draft.lines.push(format!("api {} {user} {request}", seconds(at)));
     }
 }
@@ -120,6 +137,9 @@ struct Requests<'a> {
     number: u64,
     /// A request that must follow soon, because the store is unusable until then.
     undo: Option<String>,
+    /// The requests that are sent at the same time as the previous one, last first.
+    burst: Vec<String>,
+    has_session: bool,
 }
 
 impl Requests<'_> {
@@ -157,7 +177,7 @@ impl Requests<'_> {
                 (
                     mostly_root,
                     self.prng
-                        .one_of(&[&*hash, "hash none", "defragment", "close-session"])
+                        .one_of(&[&*hash, "hash none", "hash-all", "defragment", "close-session"])
                         .to_owned(),
                 )
             }
@@ -166,10 +186,69 @@ impl Requests<'_> {
                     format!("may-watch {}", self.range()),
                     format!("may-keep-alive {}", self.lease()),
                 );
-                let all =
-                    [&*watch, &*watch, &*renew, "users", "roles", "user u0", "role r1", "leases"];
+                let reads = ["users", "roles", "user u0", "role r1", "leases", "auth-status"];
+                let checks = [&*watch, &*watch, &*watch, &*renew, "may-connect", "may-administer"];
+                let all = if self.prng.chance(1, 2) { reads } else { checks };
                 (user, self.prng.one_of(&all).to_owned())
             }
+            Kind::Scan => (user, self.scan()),
+            Kind::Session => ("root", self.session_request()),
+            Kind::LimitedDelete => {
+                let size_bytes = self.prng.one_of(&[0, 70, 150, 300, 2_000]);
+                (user, format!("within {size_bytes} {}", self.deletion()))
+            }
+            Kind::Race => ("root", self.race()),
+        }
+    }
+
+    fn scan(&mut self) -> String {
+        let (first, count) = (self.prng.below(self.key_count), self.prng.between(8, 30));
+        let near = format!("{}..{}", self.name(first), self.name(first + count));
+        let range = if self.prng.chance(1, 2) { near } else { self.range() };
+        let (size_bytes, limit) = (self.prng.one_of(&[200, 2_000]), self.prng.one_of(&[0, count]));
+        let back = format!(" back={}", self.back());
+        let options = [&*back, " keys-only", " count-only", " serializable"];
+        let options = options.map(|option| self.maybe(8, option)).concat();
+        format!("scan {size_bytes} {range} limit={limit}{options}")
+    }
+
+    fn deletion(&mut self) -> String {
+        match self.prng.below(4) {
+            0 => format!("txn then {} {} else end", self.delete(), self.delete()),
+            1 if self.has(Kind::Lease) => format!("revoke {}", self.lease()),
+            _ => format!("delete {}{}", self.key_or_range(2), self.maybe(3, " prev-kv")),
+        }
+    }
+
+    fn session_request(&mut self) -> String {
+        let has_session = std::mem::replace(&mut self.has_session, true);
+        let write = match if has_session { self.prng.below(12) } else { 0 } {
+            0 | 1 => return "open-session".to_owned(),
+            2 if self.has(Kind::Lease) => format!("grant {} 2", self.lease()),
+            3 if self.has(Kind::Compact) => format!("compact {}", self.back()),
+            4 => self.deletion(),
+            5..=8 => self.txn(0),
+            _ => self.put(),
+        };
+        format!("twice {write}")
+    }
+
+    fn race(&mut self) -> String {
+        self.burst.extend(self.prng.chance(1, 8).then(|| "defragment".to_owned()));
+        let compact = format!("compact {}", self.prng.one_of(&[0, -1, -2]));
+        let writes = [compact, self.delete(), self.put()];
+        self.burst.extend(writes);
+        match self.prng.below(6) {
+            0 => self.prng.one_of(&["hash none", "hash-all"]).to_owned(),
+            1 => self.scan(),
+            2 => format!(
+                "txn{} then {} {} else {} end",
+                self.compare(),
+                self.get(),
+                self.get(),
+                self.get()
+            ),
+            _ => self.get(),
         }
     }
 

@@ -6,11 +6,12 @@ use bytes::Bytes;
 use kvraft_base::{ClientId, LeaseId, MemberId, Revision};
 use kvraft_kv::{
     Action as AuthAction, Alarm, AlarmKind, AuthQuery, CompactRequest, Compare, CompareTarget,
-    DeleteRangeRequest, PutRequest, Query, RangeRequest, Request, RequestOp, SortOrder, SortTarget,
-    TxnRequest,
+    DeleteRangeRequest, PutRequest, Query, RangeRequest, Request, RequestOp, SessionOp, SortOrder,
+    SortTarget, TxnRequest,
 };
 use kvraft_replica::LeaseRequest;
 
+use super::scan::Scan;
 use crate::{time::parse_time, workloads::put, world::CallRequest};
 
 pub(super) const FORMS: &[&str] = &[
@@ -26,6 +27,10 @@ pub(super) const FORMS: &[&str] = &[
     "api TIME USER raise|disarm nospace|corrupt",
     "api TIME USER quota KEY BYTES|none",
     "api TIME USER leases|quotas|users|roles|close-session|defragment",
+    "api TIME USER open-session|hash-all|auth-status|may-connect|may-administer",
+    "api TIME USER scan BYTES RANGE [OPTION]...",
+    "api TIME USER twice WRITE",
+    "api TIME USER within BYTES WRITE",
 ];
 
 /// The largest size of a key or a value, and the largest count.
@@ -34,6 +39,7 @@ const NUMBER_MAX: i64 = 1 << 20;
 const FILL_COUNT_MAX: i64 = 1_000;
 const FILL_SIZE_BYTES_MAX: u64 = 4 << 20;
 const TTL_S_MAX: i64 = 600;
+const SESSION_TTL_MS: u64 = 5_000;
 const NESTING_MAX: usize = 16;
 
 /// The client's knowledge, which some words refer to.
@@ -42,6 +48,8 @@ pub(super) struct Context {
     /// The newest revision that the client has seen.
     pub(super) revision: i64,
     pub(super) session: Option<ClientId>,
+    /// The next operation in the client's own session.
+    pub(super) next_op: Option<SessionOp>,
 }
 
 #[derive(Clone, Debug)]
@@ -49,8 +57,18 @@ pub(super) struct Planned {
     /// The user, or `None` for root.
     pub(super) user: Option<Bytes>,
     pub(super) ask: CallRequest,
-    /// Whether the client continues a range that has more pairs.
-    pub(super) is_paged: bool,
+    pub(super) sequel: Sequel,
+}
+
+/// The client's action after a response.
+#[derive(Clone, Debug)]
+pub(super) enum Sequel {
+    None,
+    /// Continues a range that has more pairs.
+    NextPage,
+    NextPart(Box<Scan>),
+    /// Sends the write again, as if the response had been lost.
+    Repeat,
 }
 
 /// The time of a valid line.
@@ -65,9 +83,20 @@ pub(super) fn parse(line: &str, context: &Context) -> Result<Planned, String> {
     parse_time(parser.word("time")?)?;
     let user = Some(parser.word("user")?).filter(|it| *it != "root").map(bytes);
     let verb = parser.word("request")?;
-    let ask = parser.request(verb)?;
+    let (ask, sequel) = match verb {
+        "scan" => {
+            parser.scan().map(|scan| (scan.next_request(), Sequel::NextPart(Box::new(scan))))?
+        }
+        "twice" => (parser.command(context.next_op, None)?, Sequel::Repeat),
+        "within" => {
+            let size_bytes = number(parser.word("bytes")?, 0, NUMBER_MAX)?.unsigned_abs();
+            (parser.command(None, Some(size_bytes))?, Sequel::None)
+        }
+        "list" | "stream" => (parser.request(verb)?, Sequel::NextPage),
+        _ => (parser.request(verb)?, Sequel::None),
+    };
     match parser.words.next() {
-        None => Ok(Planned { user, ask, is_paged: ["list", "stream"].contains(&verb) }),
+        None => Ok(Planned { user, ask, sequel }),
         Some(word) => Err(format!("unexpected word: {word}")),
     }
 }
@@ -171,6 +200,17 @@ impl<'a> Parser<'a> {
                 request.check(1).map_err(|error| error.to_string())?;
                 CallRequest::Write(request)
             }
+            _ => self.request_without_arguments(verb)?,
+        })
+    }
+
+    fn request_without_arguments(&self, verb: &str) -> Result<CallRequest, String> {
+        Ok(match verb {
+            "hash-all" => linearizable(Query::Hash),
+            "auth-status" => linearizable(Query::Auth(AuthQuery::Status)),
+            "may-connect" => linearizable(Query::CheckAccess(AuthAction::Any)),
+            "may-administer" => linearizable(Query::CheckAccess(AuthAction::Admin)),
+            "open-session" => CallRequest::Write(Request::OpenSession { ttl_ms: SESSION_TTL_MS }),
             "leases" => linearizable(Query::Leases),
             "quotas" => linearizable(Query::Quotas),
             "users" => linearizable(Query::Auth(AuthQuery::Users)),
@@ -181,6 +221,39 @@ impl<'a> Parser<'a> {
             "defragment" => CallRequest::Defragment,
             _ => return Err(format!("no such request: {verb}")),
         })
+    }
+
+    /// A read-only transaction stays a read, which has neither a session nor a limit.
+    fn command(
+        &mut self,
+        session: Option<SessionOp>,
+        deletion_bytes_max: Option<u64>,
+    ) -> Result<CallRequest, String> {
+        let verbs = ["put", "delete", "txn", "grant", "revoke", "compact"].map(|it| (it, it));
+        let verb = choice(self.word("write")?, &verbs)?;
+        Ok(match self.request(verb)? {
+            CallRequest::Write(request) => {
+                CallRequest::Command { request, session, deletion_bytes_max }
+            }
+            read => read,
+        })
+    }
+
+    fn scan(&mut self) -> Result<Scan, String> {
+        let size_bytes = usize::try_from(number(self.word("bytes")?, 1, NUMBER_MAX)?).unwrap_or(1);
+        let it = self.range()?;
+        let filters = [
+            it.min_mod_revision,
+            it.max_mod_revision,
+            it.min_create_revision,
+            it.max_create_revision,
+        ];
+        if (it.sort_order, it.sort_target, filters)
+            != (SortOrder::None, SortTarget::Key, [Revision(0); 4])
+        {
+            return Err("`scan` neither sorts nor filters".to_owned());
+        }
+        Ok(Scan::new(it, size_bytes))
     }
 
     fn read(&mut self, verb: &str) -> Result<CallRequest, String> {
