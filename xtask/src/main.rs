@@ -11,6 +11,7 @@ mod ci;
 mod cluster;
 mod conditions;
 mod conformance;
+mod coverage;
 mod determinism;
 mod example;
 mod load;
@@ -73,6 +74,8 @@ enum Job {
     Conditions(conditions::ConditionsOptions),
     /// Check that `kvraft chaos` reports faulty programs and libraries, and no corrected ones
     Mistakes(mistakes::MistakeOptions),
+    /// List the functions of the deterministic core that the simulator never runs
+    Coverage(coverage::CoverageOptions),
     /// Check that seeds give identical runs in debug on one thread and in release on three
     Determinism,
     /// Plant each of bugs/*.patch in a copy of the tree; the check that it names must find it
@@ -159,6 +162,7 @@ fn main() -> Result<()> {
         Job::Conformance(options) => conformance::conformance(&root, &options),
         Job::Conditions(options) => conditions::conditions(&root, &options),
         Job::Mistakes(options) => mistakes::mistakes(&root, &options),
+        Job::Coverage(options) => coverage::coverage(&root, &options),
         Job::Determinism => determinism::determinism(&root),
         Job::Bugs(options) => bugs::bugs(&root, &options),
         Job::ShowBug { name, no_open } => bugs::show_bug(&root, &name, !no_open),

@@ -10,6 +10,7 @@ use crate::browser_tests::browser_tests;
 use crate::bugs::{BugOptions, bugs};
 use crate::conditions::{ConditionsOptions, conditions};
 use crate::conformance::full_conformance;
+use crate::coverage::{CoverageOptions, coverage};
 use crate::determinism::determinism;
 use crate::repeat::{RepeatOptions, repeat};
 use crate::run::{Step, build_debug, cargo, run, run_all_steps};
@@ -46,6 +47,7 @@ pub(crate) fn nightly(root: &Path, seed: Option<u64>) -> Result<()> {
             let seeds = format!("{first}..{}", first + SEED_COUNT);
             run(Command::new(&kvraft).args(["sim", "--seeds", &seeds]))
         }),
+        Step::new("coverage of the simulator", || coverage(root, &CoverageOptions::default())),
         Step::new("the viewer at full size", || {
             browser_tests(root, &kvraft, &["--grep", "@nightly"])
         }),
