@@ -9,9 +9,11 @@ mod catch_up;
 mod compaction;
 pub mod fairness;
 mod limits;
+pub mod lock_queue;
 mod membership;
 mod rejoin;
 mod root_user;
+pub mod tokens;
 mod upkeep_pace;
 
 pub use announce::Announcer;

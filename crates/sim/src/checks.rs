@@ -24,6 +24,7 @@ mod history;
 mod idle;
 mod integrity;
 mod leases;
+mod lock_queues;
 mod online_backups;
 mod placement;
 mod policies;
@@ -33,12 +34,14 @@ mod rejoin;
 mod resources;
 mod responses;
 mod retention;
+mod root_setup;
 mod space;
 mod states;
 mod syncing;
 mod table_trials;
 #[cfg(test)]
 mod tests;
+mod tokens;
 mod versions;
 mod watches;
 
@@ -51,11 +54,14 @@ pub(crate) use health::may_be_low;
 pub(crate) use hints::Hint;
 pub(crate) use idle::CalmLoad;
 pub(crate) use integrity::explain_stall;
+pub(crate) use lock_queues::QueueReport;
 pub(crate) use online_backups::{Downloading, Mirrored};
 pub(crate) use progress::{round_time, time_limit};
 pub(crate) use rejoin::{Observed, RejoinReport};
 pub(crate) use resources::Reclaimed;
+pub(crate) use root_setup::RootReport;
 pub(crate) use space::{may_exceed_quota, may_lack_space};
+pub(crate) use tokens::{Issued, TokenReport};
 
 /// The names of the checks' own coverage counters.
 pub(crate) const COUNTERS: &[&[&str]] = &[
@@ -67,6 +73,8 @@ pub(crate) const COUNTERS: &[&[&str]] = &[
     resources::COUNTERS,
     discards::COUNTERS,
     failures::COUNTERS,
+    lock_queues::COUNTERS,
+    tokens::COUNTERS,
 ];
 
 /// Creates the checks of a run. If several fail on one notice, the first is reported.
@@ -77,7 +85,7 @@ pub(crate) fn all(world: &World) -> Vec<Box<dyn Observer>> {
     fn always(check: impl Observer) -> Option<Box<dyn Observer>> {
         only_if(true, check)
     }
-    let config = &world.config;
+    let (config, has_line) = (&world.config, |keyword| world.plan.lines(keyword).next().is_some());
     let checks = [
         always(elections::Elections::default()),
         always(commitment::Commitment::default()),
@@ -88,9 +96,9 @@ pub(crate) fn all(world: &World) -> Vec<Box<dyn Observer>> {
         always(versions::VersionSupport),
         always(responses::Responses::default()),
         always(leases::LeaseTimes::default()),
-        only_if(config.watchers > 0, watches::Watches::default()),
         always(delivery::Delivery::default()),
-        only_if(world.plan.lines("backup").next().is_some(), online_backups::OnlineBackups),
+        only_if(has_line("backup"), online_backups::OnlineBackups),
+        only_if(config.watchers > 0 || has_line("contenders"), watches::Watches::default()),
         always(states::States::default()),
         always(history::Linearizability),
         always(integrity::Integrity::default()),
@@ -112,7 +120,10 @@ pub(crate) fn all(world: &World) -> Vec<Box<dyn Observer>> {
         only_if(config.greedy_clients > 0, fair_shares::Fairness::default()),
         only_if(config.coordinator, hints::Hints::default()),
         only_if(config.auto_rejoin, rejoin::Rejoins),
-        only_if(world.plan.lines("copy").next().is_some(), copies::Copies),
+        only_if(has_line("contenders"), lock_queues::LockQueues::default()),
+        only_if(has_line("logins"), tokens::Tokens::default()),
+        only_if(has_line("root-password"), root_setup::RootSetups),
+        only_if(has_line("copy"), copies::Copies),
     ];
     checks.into_iter().flatten().collect()
 }

@@ -21,8 +21,8 @@ use std::{
 use bytes::Bytes;
 use kvraft_base::{ClientId, Entry, EntryKind, Index, LeaseId, Revision};
 use kvraft_kv::{
-    Alarm, Command, CompactResponse, Event as WatchEvent, Request, RequestError, Requester,
-    Response,
+    Alarm, Command, CompactResponse, Event as WatchEvent, KeyValue, Request, RequestError,
+    Requester, Response,
 };
 
 use self::{accounts::Access, keys::Keys, sessions::Sessions};
@@ -134,6 +134,11 @@ impl Model {
     /// The first live key of a range.
     pub(crate) fn first_key(&self, key: &[u8], end: &[u8]) -> Option<&Bytes> {
         self.keys.range(key, end, i64::MAX).first().map(|pair| &pair.key)
+    }
+
+    /// The pairs of a range at a revision, even if that is compacted.
+    pub(crate) fn pairs(&self, key: &[u8], end: &[u8], revision: i64) -> Vec<&KeyValue> {
+        self.keys.range(key, end, revision)
     }
 
     pub(crate) fn newest_session(&self) -> Option<ClientId> {

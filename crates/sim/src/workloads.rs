@@ -11,7 +11,11 @@ mod flood;
 mod greedy;
 mod large_values;
 mod late_renewals;
+mod lock_service;
 mod locks;
+mod logins;
+mod process;
+mod root_setup;
 mod service;
 mod watchers;
 
@@ -36,7 +40,10 @@ pub(crate) const ALL: &[Registration] = &[
     watchers::REGISTRATION,
     locks::REGISTRATION,
     late_renewals::REGISTRATION,
+    lock_service::REGISTRATION,
     administrator::REGISTRATION,
+    root_setup::REGISTRATION,
+    logins::REGISTRATION,
     greedy::REGISTRATION,
     cleanup::REGISTRATION,
     service::REGISTRATION,

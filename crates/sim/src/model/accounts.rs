@@ -1,6 +1,4 @@
 //! Users, roles and permissions.
-//!
-//! Not covered: passwords and tokens, which the server's API layer verifies.
 
 #[cfg(test)]
 mod tests;
@@ -11,8 +9,8 @@ use bytes::Bytes;
 use kvraft_base::LeaseId;
 use kvraft_kv::{
     Action as AuthAction, AuthAnswer, AuthQuery, AuthRequest, AuthStatus, DeleteRangeRequest,
-    Permission, PermissionKind, PutRequest, Query, Request, RequestError, RequestOp, Requester,
-    TxnRequest,
+    Login, Password, Permission, PermissionKind, PutRequest, Query, Request, RequestError,
+    RequestOp, Requester, TxnRequest,
 };
 
 use super::{
@@ -30,6 +28,10 @@ pub(crate) type Grants = BTreeMap<(Bytes, Bytes), PermissionKind>;
 pub(crate) struct Accounts {
     is_enabled: bool,
     change_count: u64,
+    /// Empty until authentication is first enabled.
+    pub(crate) token_key: Bytes,
+    /// Each user's password, and the auth revision at which it was set.
+    pub(crate) passwords: BTreeMap<Bytes, (Password, u64)>,
     /// The roles of each user.
     pub(crate) users: BTreeMap<Bytes, BTreeSet<Bytes>>,
     pub(crate) roles: BTreeMap<Bytes, Grants>,
@@ -58,27 +60,38 @@ impl Accounts {
 
     /// Applies a change. A rejected change has no effect.
     pub(super) fn apply(&mut self, request: &AuthRequest) -> Result<(), RequestError> {
-        let is_enabled = self.is_enabled;
+        let (is_enabled, revision) = (self.is_enabled, self.status().revision + 1);
         let spare_root =
             |is_root| require(!(is_enabled && is_root), RequestError::InvalidAuthChange);
         match request {
-            AuthRequest::Enable { .. } => {
+            AuthRequest::Enable { token_key } => {
                 let roles = self.users.get(ROOT).ok_or(RequestError::RootUserMissing)?;
                 require(roles.contains(ROOT), RequestError::RootRoleMissing)?;
-                self.is_enabled = true;
+                if !is_enabled {
+                    (self.is_enabled, self.token_key) = (true, token_key.clone());
+                }
                 return Ok(());
             }
             AuthRequest::Disable if !is_enabled => return Ok(()),
             AuthRequest::Disable => self.is_enabled = false,
-            AuthRequest::AddUser { name, .. } => {
+            AuthRequest::AddUser { name, password } => {
                 require(!self.users.contains_key(name), RequestError::UserExists)?;
                 self.users.insert(name.clone(), BTreeSet::new());
+                self.passwords.insert(name.clone(), (password.clone(), revision));
             }
             AuthRequest::DeleteUser { name } => {
                 spare_root(name == ROOT)?;
                 self.users.remove(name).ok_or(RequestError::UserNotFound)?;
+                self.passwords.remove(name);
             }
-            AuthRequest::ChangePassword { name, .. } => drop(self.user(name)?),
+            AuthRequest::ChangePassword { name, hash } => {
+                let (old, since) =
+                    self.passwords.get_mut(name).ok_or(RequestError::UserNotFound)?;
+                *since = revision;
+                if !old.none {
+                    old.hash = hash.clone();
+                }
+            }
             AuthRequest::GrantRole { user, role } => {
                 let is_known = role == ROOT || self.roles.contains_key(role);
                 let roles = self.user(user)?;
@@ -127,7 +140,11 @@ impl Accounts {
                 let permission = |((key, range_end), kind)| Permission { kind, key, range_end };
                 AuthAnswer::Permissions(grants.into_iter().map(permission).collect())
             }
-            AuthQuery::Login { .. } => unreachable!("no workload logs in"),
+            AuthQuery::Login { name } => AuthAnswer::Login(Login {
+                status: self.status(),
+                token_key: self.token_key.clone(),
+                user: self.passwords.get(name).cloned(),
+            }),
         })
     }
 

@@ -25,6 +25,9 @@ pub(super) const REGISTRATION: Registration = Registration {
 /// The number of users, and of roles.
 const USER_COUNT: u64 = 2;
 
+/// The number of roles that a user may get at once. Servers merge the permissions of that many.
+const MANY_ROLE_COUNT: usize = 9;
+
 /// The key ranges on which permissions are granted: all keys of a workload, overlapping subranges,
 /// and single keys. Each role starts with the first two.
 const RANGES: [(&str, &str); 12] = [
@@ -77,6 +80,20 @@ fn account(number: u64) -> Vec<AuthRequest> {
         .collect()
 }
 
+/// The requests that give a user many roles, each with one permission.
+fn many_roles(user: &Bytes, prng: &mut Prng) -> Vec<AuthRequest> {
+    let requests = (0..MANY_ROLE_COUNT).flat_map(|number| {
+        let role = Bytes::from(format!("m{number}"));
+        let kind = prng.one_of(&[PermissionKind::Read, PermissionKind::Write]);
+        [
+            AuthRequest::AddRole { name: role.clone() },
+            grant(role.clone(), kind, prng.one_of(&RANGES)),
+            AuthRequest::GrantRole { user: user.clone(), role },
+        ]
+    });
+    requests.collect()
+}
+
 struct Administrator(Prng);
 
 impl Actor for Administrator {
@@ -98,17 +115,26 @@ impl Administrator {
                 || !accounts.roles.contains_key(&role_of(*number))
         };
         let mut requests: Vec<_> = (0..USER_COUNT).filter(is_missing).flat_map(account).collect();
-        if !accounts.users.get(&root).is_some_and(|roles| roles.contains(&root)) {
+        if world.config.quota == 0
+            && accounts.roles.len() < MANY_ROLE_COUNT
+            && self.0.chance(1, 100)
+        {
+            requests.extend(many_roles(&user_of(0), &mut self.0));
+        }
+        let awaits_servers =
+            accounts.token_key.is_empty() && world.plan.lines("root-password").next().is_some();
+        if !awaits_servers && !accounts.users.get(&root).is_some_and(|roles| roles.contains(&root))
+        {
             requests.extend([
                 add_user(root.clone()),
                 AuthRequest::GrantRole { user: root.clone(), role: root },
             ]);
         }
-        requests.push(if accounts.is_enabled() {
-            self.draw(accounts)
-        } else {
-            AuthRequest::Enable { token_key: "key".into() }
-        });
+        if accounts.is_enabled() {
+            requests.push(self.draw(accounts));
+        } else if !awaits_servers {
+            requests.push(AuthRequest::Enable { token_key: self.0.next_u64().to_string().into() });
+        }
         if let Some(&id) =
             self.0.pick(&world.servers_in_use()).filter(|id| world.servers[id].is_up())
         {
@@ -132,7 +158,10 @@ impl Administrator {
         let kind =
             prng.one_of(&[PermissionKind::ReadWrite, PermissionKind::Read, PermissionKind::Write]);
         match prng.below(32) {
-            0..=13 => grant(role, kind, (key, range_end)),
+            0 | 1 | 29 => {
+                AuthRequest::ChangePassword { name: user, hash: prng.below(100).to_string().into() }
+            }
+            2..=13 => grant(role, kind, (key, range_end)),
             14..=19 => {
                 let granted: Vec<_> =
                     accounts.roles.get(&role).into_iter().flat_map(|it| it.keys()).collect();
@@ -147,7 +176,6 @@ impl Administrator {
             25 | 26 => AuthRequest::RevokeRole { user, role: "root".into() },
             27 => AuthRequest::DeleteUser { name: user },
             28 => AuthRequest::DeleteRole { name: role },
-            29 => AuthRequest::ChangePassword { name: user, hash: "hash".into() },
             30 => AuthRequest::DeleteUser { name: "root".into() },
             _ => AuthRequest::Disable,
         }

@@ -56,7 +56,8 @@ fn read_simple(text: &[u8]) -> Option<Requester> {
         user: Some((Password::default(), SINCE)),
     };
     let tokens = SimpleTokens::new(TIME_TO_LIVE);
-    let found = tokens.admit(&Bytes::copy_from_slice(text), &token, &login, NOW_MS);
+    let text = &Bytes::copy_from_slice(text);
+    let found = tokens.admit(text, &token, &login, NOW_MS);
     assert_eq!(tokens.find(text, AUTH_REVISION), found);
     assert_eq!(tokens.usage_frames().len(), usize::from(found.is_some()));
     found
@@ -73,10 +74,10 @@ fn read_jwt(text: &[u8]) -> Option<Requester> {
 /// then forwards are no larger than `frame`, and that a second server recognizes them.
 fn read_in_use(frame: &[u8]) {
     let [first, second] = [TIME_TO_LIVE; 2].map(SimpleTokens::new);
-    first.peer_usage.on_frame(&Bytes::copy_from_slice(frame));
+    first.on_frame(&Bytes::copy_from_slice(frame));
     for usage in first.usage_frames() {
         assert!(usage.len() <= frame.len());
-        assert!(second.peer_usage.on_frame(&usage));
+        assert!(second.on_frame(&usage));
     }
 }
 

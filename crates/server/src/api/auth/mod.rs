@@ -1,7 +1,7 @@
 //! Client authentication by token or certificate.
 //!
-//! This module verifies passwords, and issues and parses tokens. Only the state machine decides on
-//! permissions.
+//! This module verifies passwords, and signs and parses tokens. [`kvraft_replica::policy::tokens`]
+//! decides on their validity, and the state machine on permissions.
 //!
 //! Invariants:
 //! - passwords are hashed on blocking threads with limited concurrency, so a burst of logins delays
@@ -11,7 +11,6 @@
 mod caller;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzzing;
-mod in_use;
 mod jwt;
 mod keys;
 mod simple;
@@ -56,13 +55,13 @@ impl Tokens {
     /// Called when a peer connects. Triggers a broadcast that lists the auth tokens in use.
     pub(crate) fn on_peer(&self) {
         if let Self::Simple(tokens) = self {
-            tokens.peer_usage.on_peer();
+            tokens.peer_connected.notify_one();
         }
     }
 
     /// Handles a token usage frame from a peer. Returns false for any other kind of frame.
     pub(crate) fn on_frame(&self, frame: &Bytes) -> bool {
-        matches!(self, Self::Simple(tokens) if tokens.peer_usage.on_frame(frame))
+        matches!(self, Self::Simple(tokens) if tokens.on_frame(frame))
     }
 
     /// Broadcasts the tokens in use to the peers until the server stops.
@@ -74,9 +73,9 @@ impl Tokens {
         let Self::Simple(tokens) = &*self else { return };
         let broadcasting = async {
             loop {
-                tokens.peer_usage.due().await;
+                tokens.broadcast_due().await;
                 if let Some(peers) = edge.peers.get() {
-                    in_use::broadcast(peers, &tokens.usage_frames());
+                    tokens.broadcast(peers);
                 }
             }
         };

@@ -1,82 +1,72 @@
-//! Simple tokens. Every server can verify them, because the signing key is in the replicated state.
-//!
-//! In etcd, each member tracks a token's idle time separately, so a client that switches members
-//! must log in again. Here the servers share token usage; see `in_use`.
-//!
-//! Layout, in base64 without padding: version (1), since (8), issued (8), the user name, and the
-//! HMAC-SHA256 of all that (32). `since` is the revision at which the user's password was set, so a
-//! password change invalidates older tokens.
-//!
-//! Invariants:
-//! - a token expires when it has been idle on all servers for its TTL. If a server has no record of
-//!   a token, the TTL counts from the issue time;
-//! - memory is bounded.
+//! Supplies a [`TokenCache`] with HMAC-SHA256, a clock and the peers' frames. Clients receive its
+//! tokens in base64 without padding.
 
 use std::{
-    collections::HashMap,
-    time::{Duration, Instant},
+    hash::{BuildHasher as _, RandomState},
+    time::Duration,
 };
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
-use kvraft_base::{Reader, Writer};
+use kvraft_base::Instant;
 use kvraft_kv::{Login, Requester};
+use kvraft_replica::{
+    Now,
+    policy::tokens::{Mac, Signer, SimpleToken, TokenCache, is_usage_frame},
+};
 use parking_lot::Mutex;
 use ring::hmac;
+use tokio::{sync::Notify, time::timeout};
 
-use super::in_use::{PeerTokenUsage, TokenId};
-
-/// Maximum number of cached tokens. If more are in use, the cache is cleared. That forgets when
-/// each token was last used here, so its TTL counts from its issue time again.
-const KNOWN_COUNT_MAX: usize = 100_000;
+use crate::peers::{ConnectionKind, PeerNet};
 
 /// Longer tokens are rejected without parsing. A token contains its user's name, which could
 /// otherwise be as long as a request.
 const TOKEN_SIZE_BYTES_MAX: usize = 4096;
 
-const VERSION: u8 = 1;
-const MAC_SIZE_BYTES: usize = 32;
+/// A token's keyed hash, and its text. Lookups compare the hash first, so that their duration does
+/// not reveal how much of a guess matches a cached token.
+type CacheKey = (u64, Bytes);
 
-/// A parsed but unverified token.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct SimpleToken {
-    pub(crate) user: Bytes,
-    since: u64,
-    issued_ms: u64,
-    signed: Bytes,
-    mac: Bytes,
-}
+struct HmacSha256;
 
-impl SimpleToken {
-    fn id(&self) -> TokenId {
-        let (id, _) = self.mac.split_first_chunk().expect("a MAC is longer than an id");
-        *id
+impl Signer for HmacSha256 {
+    fn sign(key: &[u8], message: &[u8]) -> Mac {
+        let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), message);
+        tag.as_ref().try_into().expect("SHA-256 has 32 bytes")
+    }
+
+    fn verify(key: &[u8], message: &[u8], mac: &Mac) -> bool {
+        hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, key), message, mac).is_ok()
     }
 }
 
 #[derive(Debug)]
-struct VerifiedToken {
-    id: TokenId,
-    identity: Requester,
-    used: Instant,
-}
-
-/// The tokens that this server has seen.
-#[derive(Debug)]
 pub(crate) struct SimpleTokens {
-    time_to_live: Duration,
-    known: Mutex<HashMap<Bytes, VerifiedToken>>,
-    /// Token usage reported by other servers.
-    pub(super) peer_usage: PeerTokenUsage,
+    cache: Mutex<TokenCache<CacheKey>>,
+    hasher: RandomState,
+    /// The origin of the times that `cache` receives.
+    created_at: std::time::Instant,
+    /// Notified when a peer connects, since it may not know any tokens.
+    pub(super) peer_connected: Notify,
 }
 
 impl SimpleTokens {
     pub(crate) fn new(time_to_live: Duration) -> Self {
         Self {
-            time_to_live,
-            known: Mutex::default(),
-            peer_usage: PeerTokenUsage::new(time_to_live),
+            cache: Mutex::new(TokenCache::new(time_to_live)),
+            hasher: RandomState::new(),
+            created_at: std::time::Instant::now(),
+            peer_connected: Notify::new(),
         }
+    }
+
+    fn now(&self) -> Instant {
+        Instant::ZERO + self.created_at.elapsed()
+    }
+
+    fn key(&self, text: &Bytes) -> CacheKey {
+        (self.hasher.hash_one(text), text.clone())
     }
 
     /// Issues and caches a token for a user whose password was verified against `login`.
@@ -90,89 +80,69 @@ impl SimpleTokens {
     }
 
     fn issue(user: &[u8], since: u64, key: &[u8], now_ms: u64) -> String {
-        let mut writer = Writer::new();
-        writer.u8(VERSION).u64(since).u64(now_ms).raw(user);
-        let mac = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), writer.as_slice());
-        writer.raw(mac.as_ref());
-        URL_SAFE_NO_PAD.encode(writer.as_slice())
+        URL_SAFE_NO_PAD.encode(SimpleToken::issue::<HmacSha256>(user, since, key, now_ms))
     }
 
     /// Parses a token without verifying it.
-    pub(crate) fn read(token: &[u8]) -> Option<SimpleToken> {
-        if token.len() > TOKEN_SIZE_BYTES_MAX {
+    pub(crate) fn read(text: &[u8]) -> Option<SimpleToken> {
+        if text.len() > TOKEN_SIZE_BYTES_MAX {
             return None;
         }
-        let bytes = Bytes::from(URL_SAFE_NO_PAD.decode(token).ok()?);
-        let signed = bytes.slice(..bytes.len().checked_sub(MAC_SIZE_BYTES)?);
-        let mac = bytes.slice(signed.len()..);
-        let mut reader = Reader::new(signed.clone());
-        if reader.u8("version").ok()? != VERSION {
-            return None;
-        }
-        let (since, issued_ms) = (reader.u64("since").ok()?, reader.u64("issued").ok()?);
-        let user = reader.take("user", reader.remaining()).ok()?;
-        Some(SimpleToken { user, since, issued_ms, signed, mac })
+        SimpleToken::decode(&URL_SAFE_NO_PAD.decode(text).ok()?.into())
     }
 
-    /// Returns the token's user, if the token was verified at `auth_revision` or later.
-    pub(crate) fn find(&self, token: &[u8], auth_revision: u64) -> Option<Requester> {
-        let mut known = self.known.lock();
-        let found = known.get_mut(token)?;
-        if self.time_to_live <= found.used.elapsed() {
-            known.remove(token);
-            return None;
-        }
-        if found.identity.auth_revision < auth_revision {
-            return None;
-        }
-        found.used = Instant::now();
-        Some(found.identity.clone())
+    /// See [`TokenCache::find`].
+    pub(crate) fn find(&self, text: &Bytes, auth_revision: u64) -> Option<Requester> {
+        let key = self.key(text);
+        self.cache.lock().find(&key, auth_revision, self.now())
     }
 
-    /// Verifies a token against its user's state in `login`.
+    /// See [`TokenCache::admit`].
     pub(crate) fn admit(
         &self,
         text: &Bytes,
         token: &SimpleToken,
         login: &Login,
-        now_ms: u64,
+        wall_ms: u64,
     ) -> Option<Requester> {
-        if login.token_key.is_empty() {
-            // Reject all tokens while the signing key is empty, because anyone could forge one.
-            return None;
-        }
-        let key = hmac::Key::new(hmac::HMAC_SHA256, &login.token_key);
-        hmac::verify(&key, &token.signed, &token.mac).ok()?;
-        let is_current = login.user.as_ref().is_some_and(|(_, since)| *since == token.since);
-        let mut known = self.known.lock();
-        let was_used = known.get(text).is_some_and(|it| it.used.elapsed() < self.time_to_live)
-            || self.peer_usage.has(&token.id());
-        let age = Duration::from_millis(now_ms.saturating_sub(token.issued_ms));
-        if !login.status.enabled || !is_current || (!was_used && self.time_to_live <= age) {
-            known.remove(text);
-            return None;
-        }
-        let identity = Requester { user: token.user.clone(), auth_revision: login.status.revision };
-        if known.len() >= KNOWN_COUNT_MAX {
-            known.retain(|_, it| it.used.elapsed() < self.time_to_live);
-            // Clear the cache if only a few tokens expired. Otherwise every new token could cause a
-            // full scan.
-            if known.len() > KNOWN_COUNT_MAX / 2 {
-                known.clear();
-            }
-        }
-        let found =
-            VerifiedToken { id: token.id(), identity: identity.clone(), used: Instant::now() };
-        known.insert(text.clone(), found);
-        Some(identity)
+        let (key, mut cache) = (self.key(text), self.cache.lock());
+        cache.admit::<HmacSha256>(key, token, login, Now { instant: self.now(), wall_ms })
     }
 
-    /// Returns the usage frames to send to peers.
+    /// Records the tokens in a usage frame. Returns false if `frame` is of another kind.
+    pub(super) fn on_frame(&self, frame: &Bytes) -> bool {
+        if !is_usage_frame(frame) {
+            return false;
+        }
+        if let Err(error) = self.cache.lock().on_frame(frame.clone(), self.now()) {
+            tracing::debug!("dropped a malformed token usage frame: {error}");
+        }
+        true
+    }
+
     pub(super) fn usage_frames(&self) -> Vec<Bytes> {
-        let known = self.known.lock();
-        let known = known.values().filter(|it| it.used.elapsed() < self.time_to_live);
-        let used = known.map(|it| (it.id, it.used)).collect();
-        self.peer_usage.frames(used)
+        self.cache.lock().usage_frames(self.now())
+    }
+
+    /// Waits until the broadcast interval ends or a peer connects.
+    pub(super) async fn broadcast_due(&self) {
+        let interval = self.cache.lock().broadcast_interval();
+        drop(timeout(interval, self.peer_connected.notified()).await);
+    }
+
+    /// Sends the usage frames to all peers.
+    pub(super) fn broadcast(&self, peers: &PeerNet) {
+        let frames = self.usage_frames();
+        for peer in peers.counts().into_keys() {
+            for (index, frame) in frames.iter().enumerate() {
+                // Send only the first frame on the control connection, since more would delay
+                // heartbeats. Fall back to it while the bulk connection is down.
+                if index == 0 || peers.send(peer, ConnectionKind::Bulk, frame.clone()).is_err() {
+                    // A disconnected peer receives the tokens when it connects.
+                    let _ = peers.send(peer, ConnectionKind::Control, frame.clone());
+                }
+            }
+        }
     }
 }
 
@@ -223,7 +193,7 @@ mod tests {
         };
         assert!(!is_admitted(&second));
         let on_frame = |tokens: &SimpleTokens, frames: Vec<Bytes>| {
-            assert!(frames.iter().all(|frame| tokens.peer_usage.on_frame(frame)));
+            assert!(frames.iter().all(|frame| tokens.on_frame(frame)));
         };
         on_frame(&second, first.usage_frames());
         // A server that was offline learns of the token from any peer.
@@ -231,11 +201,12 @@ mod tests {
         assert!(is_admitted(&second) && is_admitted(&third));
 
         let idle = SimpleTokens::new(time_to_live);
-        let Some(long_ago) = Instant::now().checked_sub(time_to_live) else { return };
-        on_frame(&idle, PeerTokenUsage::new(time_to_live).frames(vec![(token.id(), long_ago)]));
+        let mut expired = first.usage_frames()[0].to_vec();
+        *expired.last_chunk_mut().unwrap() = 300_000_u64.to_le_bytes();
+        on_frame(&idle, vec![expired.into()]);
         assert!(!is_admitted(&idle) && idle.usage_frames().is_empty());
         let broken = first.usage_frames()[0].slice(..20);
-        assert!(idle.peer_usage.on_frame(&broken) && !idle.peer_usage.on_frame(&Bytes::new()));
+        assert!(idle.on_frame(&broken) && !idle.on_frame(&Bytes::new()));
     }
 
     #[test]

@@ -11,6 +11,7 @@ use kvraft_proto::{
     authpb,
     etcdserverpb::{self as pb, auth_server::Auth},
 };
+use kvraft_replica::policy::tokens::{LoginError, expected_password};
 use tonic::Status;
 
 use super::{GrpcRequest, GrpcResult, Service, errors, expect_reply};
@@ -97,21 +98,17 @@ impl Auth for Service {
         let pb::AuthenticateRequest { name, password } = request.into_inner();
         let read_login = || self.login(name.clone().into(), Urgency::Ordinary);
         let mut login = read_login().await.map_err(errors::login_unavailable)?;
-        if !login.status.enabled {
-            return Err(errors::auth_not_enabled());
-        }
-        if login.token_key.is_empty() {
-            // The token signing key is missing after a restore from a backup, so the first login
-            // creates one.
+        if expected_password(&login) == Err(LoginError::KeyMissing) {
             let enable = AuthRequest::Enable { token_key: random_token_key()? };
             Self::as_server(self.change_auth(enable)).await?;
             login = read_login().await.map_err(errors::login_unavailable)?;
         }
-        let (known, since) = login.user.clone().ok_or_else(errors::auth_failed)?;
-        if known.none {
-            return Err(errors::no_password());
-        }
-        let matches = self.0.passwords.matches(password, known.hash).await;
+        let (hash, since) = expected_password(&login).map_err(|error| match error {
+            LoginError::Disabled => errors::auth_not_enabled(),
+            LoginError::KeyMissing | LoginError::UnknownUser => errors::auth_failed(),
+            LoginError::NoPassword => errors::no_password(),
+        })?;
+        let matches = self.0.passwords.matches(password, hash).await;
         if !matches.map_err(hash_error).map_err(errors::login_unavailable)? {
             tracing::info!(user = %name, "authentication failed: wrong password");
             return Err(errors::auth_failed());

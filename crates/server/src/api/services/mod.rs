@@ -123,7 +123,7 @@ pub(crate) struct ServiceState {
     pub(crate) schemes: Schemes,
     pub(crate) response_budget: ResponseBudget,
     pub(crate) snapshot_slots: SnapshotSlots,
-    pub(crate) known_queues: lock_queue::KnownQueues,
+    pub(crate) known_queues: lock_queue::SharedQueues,
     pub(crate) passwords: Passwords,
     pub(crate) root_setup: Option<RootSetup>,
     pub(crate) tokens: Arc<Tokens>,

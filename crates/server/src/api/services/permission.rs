@@ -10,6 +10,7 @@ use bytes::Bytes;
 use kvraft_kv::{
     Action, Answer, AuthAnswer, AuthQuery, AuthStatus, Login, Query, RequestError, Requester,
 };
+use kvraft_replica::policy::tokens::{Attempts, has_same_password, is_outdated, local_read_delay};
 use tonic::Status;
 
 use super::{Service, errors, expect_reply};
@@ -21,13 +22,6 @@ use crate::{
 /// The user of a trusted certificate without a common name. As in etcd, it is authenticated but has
 /// no permissions. No real user has this name, because it is not valid UTF-8.
 const NAMELESS_CERTIFICATE: &[u8] = b"\xff(no common name)";
-
-/// Maximum number of attempts when users or roles change during a request.
-const ATTEMPT_COUNT_MAX: u32 = 5;
-
-/// How long a request waits for a leader before it is served from local state. etcdctl abandons a
-/// login after two seconds.
-const LEADERLESS_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Returns the permission required to call a method. New methods of the operator services require
 /// `root` by default.
@@ -113,21 +107,18 @@ impl Service {
         Ok(tokens.admit(text, &token, &login, crate::os::wall_ms()))
     }
 
-    /// Accepts a JSON Web Token with an old auth revision, unless the user's password has changed
-    /// since. Only access to keys requires the current auth revision, so `root` can make several
-    /// changes to users and roles with one token.
+    /// Accepts an identity with an old auth revision, unless its user's password has changed since.
     async fn check_age(
         &self,
         identity: Requester,
         status: AuthStatus,
         urgency: Urgency,
     ) -> Result<Option<Requester>, Status> {
-        if status.revision <= identity.auth_revision {
+        if !is_outdated(&identity, status) {
             return Ok(Some(identity));
         }
         let login = Box::pin(self.login(identity.user.clone(), urgency)).await?;
-        let is_current = login.user.is_some_and(|(_, since)| since <= identity.auth_revision);
-        Ok(Some(identity).filter(|_| is_current))
+        Ok(has_same_password(&identity, &login).then_some(identity))
     }
 
     /// Reads a user's credentials. The read is linearizable, because the user may just have been
@@ -153,12 +144,11 @@ impl Service {
     where
         F: Future<Output = Result<T, Status>>,
     {
-        // A server that has just joined has no local state to fall back on.
-        let has_state = self.published().raft.applied.0 > 0;
+        let delay = local_read_delay(self.published().raft.applied);
         tokio::select! {
             biased;
             answer = ask(true) => answer,
-            () = self.leaderless(LEADERLESS_TIME_MAX), if has_state => ask(false).await,
+            () = self.leaderless(delay.unwrap_or_default()), if delay.is_some() => ask(false).await,
         }
     }
 
@@ -191,25 +181,20 @@ impl Service {
     /// authentication.
     pub(super) async fn retry_as<T, F>(
         &self,
-        mut by: Requester,
+        by: Requester,
         urgency: Urgency,
         ask: impl Fn(Requester) -> F,
     ) -> Result<T, Status>
     where
         F: Future<Output = Result<Result<T, RequestError>, Status>>,
     {
-        let mut attempt_count = 1;
+        let mut attempts = Attempts::new(by);
         loop {
-            match ask(by.clone()).await? {
-                Err(RequestError::AuthRevisionOld) if attempt_count < ATTEMPT_COUNT_MAX => {
-                    let now = self.identity(urgency).await?;
-                    if now == by {
-                        // Authenticating again gave the same auth revision, which is fixed in the
-                        // token, so a retry would not help.
-                        return Err(errors::refused(RequestError::AuthRevisionOld));
+            match ask(attempts.requester()).await? {
+                Err(error) if attempts.may_retry(&error) => {
+                    if !attempts.retry_as(self.identity(urgency).await?) {
+                        return Err(errors::refused(error));
                     }
-                    by = now;
-                    attempt_count += 1;
                 }
                 outcome => return outcome.map_err(errors::refused),
             }

@@ -7,9 +7,11 @@
 
 use std::{sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use kvraft_base::{Entry, EntryKind, Index, LeaseId, MemberId, MemoryTable, Prng, Term, Ticket};
-use kvraft_kv::{Command, Kv, Origin, VERSION_LEASES};
+use kvraft_kv::{Command, Kv, Origin, PutRequest, ResponseOp, VERSION_LEASES};
+use kvraft_replica::policy::lock_queue::leader_request;
 use parking_lot::Mutex;
 use tokio::task::{JoinHandle, JoinSet, yield_now};
 
@@ -33,7 +35,7 @@ struct World {
 
 /// A server of a cluster with random delays. The channel announces each change.
 #[derive(Clone)]
-struct Cluster(Arc<Mutex<World>>, KnownQueues, tokio::sync::watch::Sender<()>);
+struct Cluster(Arc<Mutex<World>>, SharedQueues, tokio::sync::watch::Sender<()>);
 
 impl Cluster {
     fn new(seed: u64) -> Self {
@@ -62,7 +64,7 @@ impl Cluster {
 
     /// Returns another server of the same cluster.
     fn peer(&self) -> Self {
-        Self(Arc::clone(&self.0), KnownQueues::default(), self.2.clone())
+        Self(Arc::clone(&self.0), SharedQueues::default(), self.2.clone())
     }
 
     fn range(&self, range: RangeRequest) -> RangeResponse {
@@ -99,6 +101,14 @@ impl Cluster {
     }
 }
 
+fn get(key: &Bytes) -> RangeRequest {
+    RangeRequest { key: key.clone(), ..RangeRequest::default() }
+}
+
+fn acquire(lease: LeaseId) -> QueueCall {
+    QueueCall::acquire(b"name", lease, Bytes::new())
+}
+
 async fn yield_times(count: u64) {
     for _ in 0..count {
         yield_now().await;
@@ -124,21 +134,17 @@ impl Store for Cluster {
         }
     }
 
-    async fn read(&self, range: RangeRequest) -> Result<(Revision, Option<KeyValue>), Status> {
-        self.read_local(range).await.map(|mut range| (range.revision, range.kvs.pop()))
-    }
-
-    async fn read_local(&self, range: RangeRequest) -> Result<RangeResponse, Status> {
+    async fn read(&self, range: RangeRequest, _: bool) -> Result<RangeResponse, Status> {
         let range = self.ask(|it| it.range(range)).await?;
         self.0.lock().visited_count += range.count;
         Ok(range)
     }
 
-    fn known_queues(&self) -> &KnownQueues {
-        &self.1
+    fn known_queues(&self) -> &Mutex<KnownQueues> {
+        &self.1.0
     }
 
-    async fn wait_for_delete(&self, key: Bytes, _: Revision) -> Result<(), Status> {
+    async fn wait_for_event(&self, WatchRequest { key, .. }: WatchRequest) -> Result<(), Status> {
         let mut changes = self.2.subscribe();
         let is_reliable = self.0.lock().is_reliable;
         while is_reliable && self.range(get(&key)).count > 0 {
@@ -187,10 +193,10 @@ async fn compete(cluster: Cluster, lease: LeaseId) {
     for _ in 0..ROUND_COUNT {
         let key = loop {
             let lock = |_| {
-                let (store, name) = (cluster.clone(), Bytes::from_static(b"name"));
+                let store = cluster.clone();
                 async move {
-                    let won = wait_for_turn(&store, &name, lease, Bytes::new()).await;
-                    won.ok().flatten().map(|(entry, _)| entry.key.clone())
+                    let mut entered = enter(&store, acquire(lease)).await.ok()?;
+                    entered.complete().await.ok()?.map(|_| entered.call.entry().0)
                 }
             };
             let (aborts_others, count) = (cluster.below(3) != 0, 1 + cluster.below(2));
@@ -204,7 +210,7 @@ async fn compete(cluster: Cluster, lease: LeaseId) {
         cluster.0.lock().holder = None;
         let unlock = || {
             let (store, key) = (cluster.clone(), key.clone());
-            async move { unlock(&store, &key).await.ok() }
+            async move { run(&store, QueueCall::unlock(key)).await.ok() }
         };
         while first_of_calls(&cluster, true, [unlock()]).await.is_none() {}
     }
@@ -244,15 +250,17 @@ async fn waiters_share_the_scans_of_their_queue() {
     let (servers, mut waiters) = ([(); 3].map(|()| cluster.peer()), Vec::new());
     for (lease, server) in (1..=WAITER_COUNT).map(LeaseId).zip(servers.iter().cycle()) {
         cluster.apply(Request::GrantLease { lease, ttl_s: 60 }).unwrap();
-        let entry = enter(server.clone(), "name".into(), lease, Bytes::new()).await.unwrap();
-        waiters.push(tokio::spawn(async move { (entry.wait().await.unwrap(), entry) }));
+        let mut entered = enter(server, acquire(lease)).await.unwrap();
+        waiters.push(tokio::spawn(async move {
+            (entered.complete().await.unwrap(), entered.call.entry())
+        }));
     }
     for waiter in waiters {
-        let (won_at, entry) = waiter.await.unwrap();
+        let (won_at, (key, created)) = waiter.await.unwrap();
         let first =
-            cluster.range(RangeRequest { revision: won_at.unwrap(), ..first_of(&entry.prefix) });
-        assert_eq!(first.kvs[0].key, entry.key);
-        leave(&cluster, &entry.key, entry.created).await.unwrap();
+            cluster.range(RangeRequest { revision: won_at.unwrap(), ..leader_request(b"name") });
+        assert_eq!(first.kvs[0].key, key);
+        run(&cluster, QueueCall::resign(key, created)).await.unwrap();
     }
     let visited_count = cluster.0.lock().visited_count;
     assert!(visited_count < 20 * WAITER_COUNT, "{visited_count} keys were visited");
@@ -261,7 +269,6 @@ async fn waiters_share_the_scans_of_their_queue() {
 /// A client that stops waiting leaves no key behind, even if delete requests are lost.
 #[tokio::test]
 async fn cancelled_waiter_does_not_block_the_queue() {
-    let name = Bytes::from_static(b"name");
     for seed in 0..SEED_COUNT / 4 {
         let cluster = Cluster::new(seed);
         for lease in [1, 2].map(LeaseId) {
@@ -270,10 +277,8 @@ async fn cancelled_waiter_does_not_block_the_queue() {
         let key = Bytes::from_static(b"name/1");
         let put = PutRequest { key, lease: LeaseId(1), ..PutRequest::default() };
         cluster.apply(Request::Put(put)).unwrap();
-        let entered = enter(cluster.clone(), name.clone(), LeaseId(2), Bytes::new()).await;
-        let Ok(entry) = entered else { continue };
-        assert!(!entry.is_first);
-        drop(entry);
+        let Ok(entered) = enter(&cluster, acquire(LeaseId(2))).await else { continue };
+        drop(entered);
         // Longer than any request and its retries take.
         yield_times(10_000).await;
         let left = Query::Lease { lease: LeaseId(2) };
@@ -293,8 +298,8 @@ async fn queue_entry_keeps_its_lease() {
     let put = PutRequest { key: key.clone(), lease: LeaseId(1), ..PutRequest::default() };
     let Response::Put(put) = cluster.apply(Request::Put(put)).unwrap() else { panic!() };
     let value = Bytes::from_static(b"new");
-    let proclaim = || rewrite(&cluster, &key, put.revision, LeaseId::NONE, Some(value.clone()));
-    while proclaim().await.is_err() {}
+    let proclaim = || QueueCall::proclaim(key.clone(), put.revision, LeaseId::NONE, value.clone());
+    while run(&cluster, proclaim()).await.is_err() {}
     let kept = cluster.0.lock().kv.query(&MemoryTable::default(), &Query::Range(get(&key)));
     let Answer::Range(kept) = kept.unwrap().unwrap() else { panic!() };
     assert_eq!((&kept.kvs[0].value, kept.kvs[0].lease), (&value, LeaseId(1)));
