@@ -22,6 +22,7 @@ mod readded;
 mod reclaim;
 mod rejoin;
 mod responses;
+mod root_password;
 #[cfg(test)]
 mod tests;
 
@@ -39,7 +40,11 @@ pub use self::{
     provenance::{ForeignData, Provenance},
     readded::Readded,
     reclaim::{ReclaimConditions, ReclaimStep, Reclaimer},
-    responses::{ListedMember, PeerReport, Responses, RunningPeer, is_quorum_responding},
+    responses::{
+        ListedMember, PeerReport, Responses, RunningPeer, identifying_addresses,
+        is_quorum_responding,
+    },
+    root_password::{RootConditions, RootFile, RootStep},
 };
 
 /// A server changes its derived ids at most this often: before its first start, and once after it.
@@ -81,6 +86,18 @@ pub enum Role {
     Founder,
 }
 
+impl Role {
+    /// The role of a server with this many initial members, or with 0 if it is not one of them.
+    #[must_use]
+    pub fn of(founder_count: usize) -> Self {
+        match founder_count {
+            0 => Self::Joiner,
+            1 => Self::SoleFounder,
+            _ => Self::Founder,
+        }
+    }
+}
+
 /// The state of a server's data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DiskState {
@@ -120,6 +137,18 @@ pub struct Status {
 }
 
 impl DiskState {
+    /// The state of a directory that has no identity file, and has not been assigned a member.
+    #[must_use]
+    pub fn without_identity(settings: &Settings, found: Provenance) -> Self {
+        match found.has_data {
+            _ if settings.role == Role::Joiner => Self::Rejected(found),
+            true if settings.auto_rejoin => Self::Damaged(found),
+            // Opening the directory reports that its identity is missing.
+            true => Self::Stored,
+            false => Self::Empty,
+        }
+    }
+
     /// The state of the directory on which a server runs.
     #[must_use]
     pub fn of_running(status: Status) -> Self {

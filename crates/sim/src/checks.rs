@@ -36,6 +36,7 @@ mod responses;
 mod retention;
 mod root_setup;
 mod space;
+mod start_trials;
 mod states;
 mod syncing;
 mod table_trials;
@@ -75,6 +76,7 @@ pub(crate) const COUNTERS: &[&[&str]] = &[
     failures::COUNTERS,
     lock_queues::COUNTERS,
     tokens::COUNTERS,
+    start_trials::COUNTERS,
 ];
 
 /// Creates the checks of a run. If several fail on one notice, the first is reported.
@@ -119,6 +121,7 @@ pub(crate) fn all(world: &World) -> Vec<Box<dyn Observer>> {
         only_if(!world.plan.policies.is_empty(), policies::PolicyDecisions::default()),
         only_if(config.greedy_clients > 0, fair_shares::Fairness::default()),
         only_if(config.coordinator, hints::Hints::default()),
+        always(start_trials::StartTrials::new(&world.root)),
         only_if(config.auto_rejoin, rejoin::Rejoins),
         only_if(has_line("contenders"), lock_queues::LockQueues::default()),
         only_if(has_line("logins"), tokens::Tokens::default()),

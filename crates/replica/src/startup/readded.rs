@@ -8,7 +8,10 @@
 
 use kvraft_base::MemberId;
 
-use super::{Provenance, Responses, RunningPeer, Settings};
+use super::{DiskState, Provenance, Responses, RunningPeer, Settings};
+
+/// Limits the delay of a start whose peers are all unreachable.
+const QUERY_COUNT_MAX: u32 = 4;
 
 /// An unstarted learner that has taken the address of this server's removed member.
 #[derive(Clone, Copy, Debug)]
@@ -20,6 +23,12 @@ pub struct Readded<'a> {
 }
 
 impl<'a> Readded<'a> {
+    /// Whether to query the peers briefly before [`Self::find`], after `query_count` such queries.
+    #[must_use]
+    pub fn needs_query(disk: &DiskState, query_count: u32, responses: &Responses) -> bool {
+        *disk == DiskState::Stored && query_count < QUERY_COUNT_MAX && responses.running.is_empty()
+    }
+
     /// Searches the member lists of the cluster in `settings`.
     #[must_use]
     pub fn find(settings: &Settings, responses: &'a Responses) -> Option<Self> {

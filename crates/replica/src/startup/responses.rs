@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use kvraft_base::{ClusterId, MemberId, MemberInfo, Members, majority};
+use kvraft_base::{
+    ClusterId, MemberId, MemberInfo, Members, limits::MEMBER_ADDRESSES_MAX, majority,
+};
 use kvraft_store::Directories;
 
 use super::{EtcdData, Settings};
@@ -131,7 +133,30 @@ impl ListedMember {
     }
 }
 
+/// Selects [`Settings::addresses`] from a server's advertised and listed peer addresses.
+#[must_use]
+pub fn identifying_addresses(mut addresses: Vec<String>) -> Vec<String> {
+    // Drop wildcard addresses: any server may list one, so they do not identify this server.
+    addresses.retain(|it| !it.starts_with("0.0.0.0:") && !it.starts_with("[::]:"));
+    addresses.dedup();
+    addresses.truncate(MEMBER_ADDRESSES_MAX);
+    addresses
+}
+
 impl Settings {
+    /// The addresses with which this server asks `peer` to replace `member`. The leader compares
+    /// addresses literally, and may list this server with a shorter host.
+    #[must_use]
+    pub fn addresses_to_replace<'a>(
+        &'a self,
+        peer: &'a RunningPeer,
+        member: MemberId,
+    ) -> &'a [String] {
+        let listed =
+            peer.members.iter().find(|it| it.id == member).map(|it| &it.info.peer_addresses);
+        listed.filter(|listed| !share_address(listed, &self.addresses)).unwrap_or(&self.addresses)
+    }
+
     /// Whether a member has one of this server's addresses. If it has this server's name, the host
     /// may be more or less qualified, because a member that has lost its data cannot publish that
     /// change.

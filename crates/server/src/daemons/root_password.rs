@@ -1,17 +1,13 @@
 //! Reads the root password of a new cluster, and keeps its hash until authentication is enabled.
 //!
-//! Entrypoint scripts pass the password to the first start only, and continue if that start fails.
-//!
-//! Invariants:
-//! - [`PendingRoot`] is durable before the password is read and before the directory is formatted,
-//!   so every later start either enables authentication or is refused;
-//! - the server copies the password into no setting, message or file.
+//! Invariant: the server copies the password into no setting, message or file.
 
 use std::path::Path;
 
 use bytes::Bytes;
 use kvraft_input::Limit;
 use kvraft_kv::VERSION_AUTH;
+use kvraft_replica::startup::{RootConditions, RootFile, RootStep};
 
 use super::server::read_identity;
 use crate::{
@@ -30,14 +26,19 @@ pub fn check_root_password(
     config: &ServerConfig,
     options: &ServerOptions,
 ) -> Result<(), StartError> {
-    if options.has_root_password() && is_new(config) {
+    if conditions(config, options).applies_password() {
         read_password(config, options)?;
     }
     Ok(())
 }
 
-fn is_new(ServerConfig { data_dir, .. }: &ServerConfig) -> bool {
-    matches!(read_identity(data_dir), Ok(None)) && !holds_etcd_data(data_dir)
+fn conditions(config: &ServerConfig, options: &ServerOptions) -> RootConditions {
+    RootConditions {
+        is_joining: config.join.is_some(),
+        has_password: options.has_root_password(),
+        is_formatted: !matches!(read_identity(&config.data_dir), Ok(None)),
+        has_etcd_data: holds_etcd_data(&config.data_dir),
+    }
 }
 
 /// Returns the hash of root's password if this server must enable authentication before it serves.
@@ -54,15 +55,20 @@ fn update_file(
     options: &ServerOptions,
 ) -> Result<Option<Bytes>, StartError> {
     let file = PendingRoot::of(&config.data_dir);
-    if config.join.is_some() {
-        // Replacing one member must not lock out the clients of a running cluster.
-        file.remove()?;
-        return Ok(None);
-    }
-    match file.read()? {
-        None if options.has_root_password() && is_new(config) => file.write(b"")?,
-        None => return Ok(None),
-        Some(_) if holds_etcd_data(&config.data_dir) => {
+    // A joining server does not need to be able to read the file.
+    let stored = if config.join.is_some() { None } else { file.read()? };
+    let state = match &stored {
+        None => RootFile::Missing,
+        Some(hash) if is_hash(hash) => RootFile::Complete,
+        Some(_) => RootFile::Incomplete,
+    };
+    match conditions(config, options).decide(state) {
+        RootStep::Skip => return Ok(None),
+        RootStep::Delete => return Ok(file.remove().map(|()| None)?),
+        RootStep::Create => file.write(b"")?,
+        RootStep::Store => {}
+        RootStep::Enable => return Ok(stored),
+        RootStep::RefuseEtcdData => {
             let problem = format!(
                 "it holds etcd's data, and the root password of an earlier start without data. To \
                  adopt the data with etcd's users and authentication setting, delete {}",
@@ -70,9 +76,7 @@ fn update_file(
             );
             return Err(refusal(&config.data_dir, &problem).into());
         }
-        Some(_) if options.has_root_password() => {}
-        Some(hash) if is_hash(&hash) => return Ok(Some(hash)),
-        Some(_) => {
+        RootStep::RefuseLostPassword => {
             let problem = format!(
                 "an earlier start had a root password, but could not store it. Set \
                  ETCD_ROOT_PASSWORD or root-password-file again. To serve without authentication, \

@@ -17,12 +17,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kvraft_base::{ClusterId, limits::MEMBER_ADDRESSES_MAX};
+use kvraft_base::ClusterId;
 use kvraft_replica::{
     Fatal,
     startup::{
         DiskState, ExpectedCluster, Founding, Outcome, Query, Reclaimer, Refusal, Responses, Role,
-        Settings, Startup,
+        Settings, Startup, identifying_addresses,
     },
 };
 use tokio::{sync::watch, time};
@@ -117,11 +117,7 @@ impl Starter {
         peers: &[String],
     ) -> Self {
         let info = config.own_info();
-        let mut addresses = [info.peer_addresses, listed].concat();
-        // Drop wildcard addresses: any server may list one, so they do not identify this server.
-        addresses.retain(|it| !it.starts_with("0.0.0.0:") && !it.starts_with("[::]:"));
-        addresses.dedup();
-        addresses.truncate(MEMBER_ADDRESSES_MAX);
+        let addresses = identifying_addresses([info.peer_addresses, listed].concat());
         let mut queries = Queries::new(addresses.clone());
         let others = config.members.iter().filter(|member| member.id != config.member);
         queries.add(others.flat_map(|member| member.info().peer_addresses).chain(peers.to_vec()));
@@ -133,11 +129,7 @@ impl Starter {
             }
             _ => config.members.len(),
         };
-        let role = match founder_count {
-            0 => Role::Joiner,
-            1 => Role::SoleFounder,
-            _ => Role::Founder,
-        };
+        let role = Role::of(founder_count);
         let settings = Settings { name: info.name, addresses, role, ..Settings::default() };
         Self {
             options: ServerOptions::default(),

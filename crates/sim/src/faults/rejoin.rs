@@ -148,7 +148,7 @@ fn addresses_of(machine: MemberId) -> Vec<String> {
 }
 
 pub(crate) fn new_startup(machine: MemberId, machine_count: u64, disk: DiskState) -> Startup {
-    let role = if machine_count > 1 { Role::Founder } else { Role::SoleFounder };
+    let role = Role::of(usize::try_from(machine_count).unwrap_or(usize::MAX));
     let (addresses, ids) = (addresses_of(machine), (CLUSTER, machine));
     Startup::new(Settings { addresses, ids, role, auto_rejoin: true, ..Settings::default() }, disk)
 }

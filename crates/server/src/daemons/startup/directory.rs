@@ -5,7 +5,7 @@ use std::path::Path;
 use kvraft_backup::{stored_version, survey};
 use kvraft_base::{ClusterId, DiskError};
 use kvraft_kv::VERSION_MEMBER_DIRECTORY;
-use kvraft_replica::startup::{DiskState, Provenance, Role, StoredMembers};
+use kvraft_replica::startup::{DiskState, Provenance, StoredMembers};
 use kvraft_store::Options;
 
 use super::Starter;
@@ -32,13 +32,7 @@ impl Starter {
                 self.queries.add_members(&join.members, config.member);
                 DiskState::Assigned
             }
-            (Ok(None), None) => match provenance(config).await? {
-                found if settings.role == Role::Joiner => DiskState::Rejected(found),
-                found if found.has_data && settings.auto_rejoin => DiskState::Damaged(found),
-                // Opening the directory reports that its identity is missing.
-                found if found.has_data => DiskState::Stored,
-                _ => DiskState::Empty,
-            },
+            (Ok(None), None) => DiskState::without_identity(settings, provenance(config).await?),
             _ if !settings.force_new_cluster => DiskState::Stored,
             _ if layout::was_forced(&data_dir)? => {
                 tracing::warn!(

@@ -1,7 +1,7 @@
 //! Joins as the member that [`Readded`] finds, before the server opens its old data.
 
 use kvraft_proto::etcdserverpb as pb;
-use kvraft_replica::startup::{DiskState, ListedMember, Query, Readded, Responses};
+use kvraft_replica::startup::{ListedMember, Query, Readded, Responses};
 
 use super::{Starter, directory::provenance};
 use crate::{
@@ -12,23 +12,20 @@ use crate::{
     runtime::start_error::StartError,
 };
 
-/// Limits the delay of a start whose peers are all unreachable.
-const QUERY_COUNT_MAX: u32 = 4;
-
 impl Starter {
     /// With `rejoin-if-added`, sets the data aside if a new member has this server's address.
     pub(super) async fn join_if_readded(
         &mut self,
         config: &mut ServerConfig,
     ) -> Result<(), StartError> {
-        if !self.options.0.rejoin_if_added || *self.startup.disk() != DiskState::Stored {
+        if !self.options.0.rejoin_if_added {
             return Ok(());
         }
         let (volume, mut responses) = (Fingerprint::of(&config.data_dir), Responses::default());
-        for _ in 0..QUERY_COUNT_MAX {
-            if responses.running.is_empty() {
-                responses = self.queries.run(Query::Brief, None).await;
-            }
+        let mut query_count = 0;
+        while Readded::needs_query(self.startup.disk(), query_count, &responses) {
+            responses = self.queries.run(Query::Brief, None).await;
+            query_count += 1;
         }
         let settings = &self.startup.settings;
         let Some(readded) = Readded::find(settings, &responses) else { return Ok(()) };

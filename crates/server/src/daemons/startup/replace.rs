@@ -6,10 +6,7 @@
 use std::time::Duration;
 
 use kvraft_base::{ClusterId, MemberId};
-use kvraft_replica::{
-    policy::share_address,
-    startup::{DiskState, ListedMember, Reclaimer, Responses, RunningPeer},
-};
+use kvraft_replica::startup::{DiskState, ListedMember, Reclaimer, Responses, RunningPeer};
 
 use super::Starter;
 use crate::{
@@ -32,15 +29,12 @@ impl Starter {
         responses: &Responses,
         config: &ServerConfig,
     ) -> Result<Replaced, Vec<String>> {
-        let (own, tls) = (&self.startup.settings.addresses, self.queries.tls.as_deref());
+        let (settings, tls) = (&self.startup.settings, self.queries.tls.as_deref());
         let timeout = config.request_time_max() + ROUND_TRIP_TIME_MAX;
         let mut reasons = Vec::new();
         for (at, member) in targets {
-            let RunningPeer { address, cluster, members, .. } = &responses.running[at];
-            // The leader compares addresses literally, and may list this one with a shorter host.
-            let listed =
-                members.iter().find(|it| it.id == member).map(|it| &it.info.peer_addresses);
-            let addresses = listed.filter(|listed| !share_address(listed, own)).unwrap_or(own);
+            let peer @ RunningPeer { address, cluster, .. } = &responses.running[at];
+            let addresses = settings.addresses_to_replace(peer, member);
             match request_replacement(address, tls, (*cluster, member), addresses, timeout).await {
                 Ok(replaced) => return Ok(replaced),
                 Err(reason) => reasons.push(format!("{address}: {reason}")),

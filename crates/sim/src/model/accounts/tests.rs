@@ -15,7 +15,7 @@ fn grant(kind: PermissionKind, key: &'static str, end: &'static str) -> AuthRequ
 fn state(granted: &[AuthRequest]) -> State {
     let user = |name: &'static str| AuthRequest::AddUser {
         name: name.into(),
-        password: kvraft_kv::Password::default(),
+        password: Password::default(),
     };
     let role = |user: &'static str, role: &'static str| AuthRequest::GrantRole {
         user: user.into(),

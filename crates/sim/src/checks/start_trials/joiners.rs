@@ -1,0 +1,110 @@
+//! Trials of a server whose member a start script removes and adds again, twice. Each peer has
+//! applied a random part of those changes.
+
+use kvraft_base::{MemberId, Prng};
+use kvraft_kv::VERSION_MEMBER_DIRECTORY;
+use kvraft_replica::startup::{
+    DiskState, Joining, ListedMember, Outcome, Readded, Refusal, Responses, RunningPeer, Settings,
+    Startup,
+};
+
+use super::{
+    founders::{decide, judge},
+    scene::{OTHER_CLUSTER, Scene, WILDCARD, info_of, settings_of},
+};
+
+/// The stages of a member at the server's address, in order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Stage {
+    Added,
+    /// A learner that has published its name.
+    Started,
+    /// A voter that has lost its data before it could publish its name.
+    Unnamed,
+    Voter,
+    Removed,
+}
+
+/// Makes a peer list a random member at the server's address, and returns that member.
+fn draw_listing(own: MemberId, peer: &mut RunningPeer, prng: &mut Prng) -> (MemberId, Stage) {
+    use Stage as S;
+    let id = prng.one_of(&[own, MemberId(1 << 20), MemberId(2 << 20)]);
+    let stage = prng.one_of(&[S::Added, S::Added, S::Started, S::Unnamed, S::Voter, S::Removed]);
+    let (mut info, is_learner) = (info_of(own), stage <= S::Started);
+    if matches!(stage, S::Added | S::Unnamed) {
+        info.name.clear();
+    }
+    peer.members.retain(|it| it.id != own);
+    peer.members.iter_mut().for_each(|it| it.info.peer_addresses.push(WILDCARD.to_owned()));
+    peer.members.extend((stage != S::Removed).then_some(ListedMember { id, info, is_learner }));
+    (id, stage)
+}
+
+/// An empty server never takes the id of a member that may have voted, and chooses a layout that
+/// all members can read.
+pub(super) fn try_joining(scene: &Scene<'_>, prng: &mut Prng) -> Result<(), String> {
+    let (mut responses, [auto_rejoin, member_directory]) =
+        (scene.responses(), [2, 2].map(|it| prng.chance(1, it)));
+    let listing = responses.running.first_mut().map(|peer| draw_listing(scene.own, peer, prng));
+    let mut settings = Settings { auto_rejoin, member_directory, ..settings_of(scene.own, 0) };
+    let other = responses.running.first().and_then(|peer| peer.members.first());
+    let namesake =
+        other.filter(|_| prng.chance(1, 3)).inspect(|it| settings.name.clone_from(&it.info.name));
+    let mut startup = Startup::new(settings, DiskState::Empty);
+    let outcome = decide(&mut startup, &responses);
+    let has_started =
+        |id| [Stage::Started, Stage::Voter].iter().any(|it| listing == Some((id, *it)));
+    let is_unlisted = matches!(listing, Some((_, Stage::Removed)));
+    let is_right = match &outcome {
+        Outcome::Join(Joining::AsLearner(id)) => listing == Some((*id, Stage::Added)),
+        Outcome::Join(Joining::InsteadOf(id)) => listing == Some((*id, Stage::Unnamed)),
+        Outcome::Join(Joining::Add) => is_unlisted && namesake.is_none(),
+        Outcome::Refuse(Refusal::NameTaken { .. }) => is_unlisted && namesake.is_some(),
+        Outcome::Refuse(Refusal::Started(id)) => !auto_rejoin && has_started(*id),
+        Outcome::Replace(targets) => auto_rejoin && targets.iter().all(|(_, id)| has_started(*id)),
+        Outcome::Wait(_) => listing.is_none(),
+        _ => false,
+    };
+    judge(is_right, &startup, &outcome)?;
+    startup.on_disk(DiskState::Assigned);
+    let outcome = decide(&mut startup, &responses);
+    judge(outcome == Outcome::Start, &startup, &outcome)?;
+    let mut founded = scene.peers.iter().filter(|it| it.identity.founding != 0);
+    let is_supported =
+        listing.is_some() && founded.all(|it| it.identity.version >= VERSION_MEMBER_DIRECTORY);
+    match startup.creates_member_directory(&responses) == (member_directory && is_supported) {
+        true => Ok(()),
+        false => Err(format!("a joining server chooses the wrong layout: {startup:?}")),
+    }
+}
+
+/// A server with data takes a new member only if no response shows that this member has started or
+/// was superseded, and only if the data belongs to the cluster.
+pub(super) fn try_readded(scene: &Scene<'_>, prng: &mut Prng) -> Result<(), String> {
+    let (settings, mut reachable, mut listings) = (scene.settings(), scene.responses(), Vec::new());
+    for peer in &mut reachable.running {
+        match draw_listing(scene.own, peer, prng) {
+            _ if prng.chance(1, 8) => peer.cluster = OTHER_CLUSTER,
+            (_, Stage::Removed) => {}
+            listing => listings.push(listing),
+        }
+    }
+    let (mut responses, mut query_count, lost_count) = (Responses::default(), 0, prng.below(3));
+    while Readded::needs_query(&DiskState::Stored, query_count, &responses) {
+        query_count += 1;
+        if u64::from(query_count) > lost_count {
+            responses = reachable.clone();
+        }
+    }
+    let is_own = prng.chance(2, 3);
+    let data = scene.draw_data(is_own, prng);
+    let found = Readded::find(&settings, &responses).filter(|it| it.may_replace(&data, &settings));
+    let newest =
+        listings.iter().max().filter(|(id, stage)| *id != scene.own && *stage == Stage::Added);
+    match found.map(|it| it.member) {
+        found if found == newest.filter(|_| is_own).map(|(id, _)| *id) => Ok(()),
+        found => Err(format!(
+            "a server with {data:?} joins as {found:?}, and its peers list {listings:?}"
+        )),
+    }
+}
