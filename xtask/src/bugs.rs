@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::Seek as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -63,6 +63,9 @@ pub(crate) struct BugOptions {
     /// Skip the bugs that `kvraft chaos` searches for, which need one build each
     #[arg(long)]
     no_chaos: bool,
+    /// Search with this build of `cargo xtask mutants`, which contains the planted bugs too
+    #[arg(long, value_name = "FILE")]
+    binary: Option<PathBuf>,
 }
 
 impl BugOptions {
@@ -79,6 +82,7 @@ impl BugOptions {
             any_check: false,
             no_control: false,
             no_chaos: false,
+            binary: None,
         }
     }
 }
@@ -102,14 +106,19 @@ pub(crate) fn bugs(root: &Path, options: &BugOptions) -> Result<()> {
     simulated.into_iter().chain(real).collect()
 }
 
-fn simulate(root: &Path, bugs: &[Bug], options: &BugOptions, from: u64) -> Result<()> {
+fn build(root: &Path, bugs: &[Bug]) -> Result<PathBuf> {
     // Include the bugs that were not asked for, so that the next search needs no rebuild.
-    let merged = switches::merge(root, &planted(root, &[])?)?;
-    for (name, error) in &merged.rejected {
+    let all = planted(root, &[])?;
+    let (switches, rejected) = switches::Switches::of_bugs(root, &all);
+    for (name, error) in &rejected {
         ensure!(bugs.iter().all(|bug| bug.name != *name), "{name}: {error:#}");
         eprintln!("warning: the build omits {name}: {error:#}");
     }
-    let built = Scratch::with_sources(root, &merged.sources)?.build("kvraft-hunt", "hunt")?;
+    Scratch::with_sources(root, &switches.sources()?)?.build("kvraft-hunt", "hunt")
+}
+
+fn simulate(root: &Path, bugs: &[Bug], options: &BugOptions, from: u64) -> Result<()> {
+    let built = options.binary.clone().map_or_else(|| build(root, bugs), Ok)?;
     // Run a copy, because another build may replace the binary during a long search.
     let folder = tempfile::tempdir()?;
     let binary = folder.path().join("hunt");
@@ -138,7 +147,11 @@ fn simulate(root: &Path, bugs: &[Bug], options: &BugOptions, from: u64) -> Resul
 }
 
 /// Calls `work` for each item, on `jobs` threads. The results are in arbitrary order.
-fn map_parallel<T: Sync, R: Send>(items: &[T], jobs: u16, work: impl Fn(&T) -> R + Sync) -> Vec<R> {
+pub(crate) fn map_parallel<T: Sync, R: Send>(
+    items: &[T],
+    jobs: u16,
+    work: impl Fn(&T) -> R + Sync,
+) -> Vec<R> {
     let next = AtomicUsize::new(0);
     let worker = || -> Vec<R> {
         std::iter::from_fn(|| items.get(next.fetch_add(1, Ordering::Relaxed))).map(&work).collect()

@@ -17,6 +17,7 @@ mod example;
 mod load;
 mod mistakes;
 mod model;
+mod mutants;
 mod nightly;
 mod packages;
 mod planted;
@@ -80,6 +81,8 @@ enum Job {
     Determinism,
     /// Plant each of bugs/*.patch in a copy of the tree; the check that it names must find it
     Bugs(BugOptions),
+    /// Count how many of a random sample of mutants the simulator finds
+    Mutants(mutants::MutantOptions),
     /// Plant one of bugs/*.patch in a copy of the tree, find it, shrink the failing run, and open
     /// the viewer at the violation
     ShowBug {
@@ -165,6 +168,7 @@ fn main() -> Result<()> {
         Job::Coverage(options) => coverage::coverage(&root, &options),
         Job::Determinism => determinism::determinism(&root),
         Job::Bugs(options) => bugs::bugs(&root, &options),
+        Job::Mutants(options) => mutants::mutants(&root, &options),
         Job::ShowBug { name, no_open } => bugs::show_bug(&root, &name, !no_open),
         Job::Example => example::example(&root),
         Job::ModelCheck { planted: true, .. } => model::model_check_planted(&root),

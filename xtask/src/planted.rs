@@ -149,11 +149,17 @@ impl Scratch {
 
     /// Builds a binary from the copy and returns its path. The next build overwrites it.
     pub(crate) fn build(&self, package: &str, binary: &str) -> Result<PathBuf> {
-        let mut command = cargo(&self.folder);
-        command.args(["build", "--quiet", "--profile=quick", "--locked", "--package", package]);
-        // Build incrementally, because each bug recompiles a few crates.
-        run(command.env("CARGO_INCREMENTAL", "1").env("CARGO_TARGET_DIR", &self.target))?;
+        run(self.cargo("build", package).arg("--profile=quick"))?;
         Ok(self.target.join("quick").join(binary))
+    }
+
+    /// Returns a cargo command for a package of the copy.
+    pub(crate) fn cargo(&self, verb: &str, package: &str) -> Command {
+        let mut command = cargo(&self.folder);
+        command.args([verb, "--quiet", "--locked", "--package", package]);
+        // Build incrementally, because each bug recompiles a few crates.
+        command.env("CARGO_INCREMENTAL", "1").env("CARGO_TARGET_DIR", &self.target);
+        command
     }
 }
 

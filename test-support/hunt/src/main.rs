@@ -7,7 +7,7 @@
 //! Invariants:
 //! - only the named check counts; other failures are reported separately;
 //! - all times are CPU time of the process, so results do not depend on the machine's load;
-//! - the program exits with an error if a server's `step` function loops forever.
+//! - the program exits with code 3 if a server's `step` function loops forever.
 
 use std::{
     path::{Path, PathBuf},
@@ -29,8 +29,8 @@ use serde_json::{Value, json};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// The CPU time beyond its limits after which the program is considered stuck.
-const OVERRUN_SECONDS_MAX: u64 = 60;
+/// The CPU seconds of the process when a run last checked for cancellation.
+static POLLED_AT_SECONDS: AtomicU64 = AtomicU64::new(0);
 
 /// Searches consecutive seeds for a violation of one check.
 #[derive(Parser)]
@@ -55,6 +55,9 @@ struct Arguments {
     /// Time limit for shrinking the failing run, in CPU seconds; 0 disables shrinking
     #[arg(long, default_value_t = 0)]
     shrink_seconds: u64,
+    /// Exit with code 3 if no run makes progress for this many CPU seconds
+    #[arg(long, default_value_t = 120)]
+    stuck_seconds: u64,
     /// Number of threads
     #[arg(long, default_value_t = 2)]
     jobs: usize,
@@ -136,6 +139,7 @@ impl Executor for Threads {
     }
 
     fn is_cancelled(&self) -> bool {
+        POLLED_AT_SECONDS.store(cpu_seconds(), Ordering::Relaxed);
         self.elapsed().as_secs() >= self.seconds_max
     }
 }
@@ -148,7 +152,7 @@ impl Arguments {
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    exit_when_stuck(arguments.seconds.saturating_add(arguments.shrink_seconds));
+    exit_when_stuck(arguments.stuck_seconds);
     match hunt(&arguments) {
         Ok(line) => {
             println!("{line}");
@@ -161,16 +165,20 @@ fn main() -> ExitCode {
     }
 }
 
-/// Starts a thread that exits the process once it has overrun its CPU time limit. A run can only be
-/// cancelled between events.
+fn cpu_seconds() -> u64 {
+    ProcessTime::now().as_duration().as_secs()
+}
+
+/// Starts a thread that exits the process once the runs no longer check for cancellation, which
+/// they do only between events.
 fn exit_when_stuck(seconds_max: u64) {
-    let limit = Duration::from_secs(seconds_max.saturating_add(OVERRUN_SECONDS_MAX));
     std::thread::spawn(move || {
-        while ProcessTime::now().as_duration() < limit {
+        let polled_at = || POLLED_AT_SECONDS.load(Ordering::Relaxed);
+        while cpu_seconds().saturating_sub(polled_at()) < seconds_max {
             std::thread::sleep(Duration::from_secs(1));
         }
-        eprintln!("error: a run is stuck in one event after {limit:?} of CPU time");
-        std::process::exit(1);
+        eprintln!("error: a run has been stuck in one event for {seconds_max} CPU seconds");
+        std::process::exit(3);
     });
 }
 

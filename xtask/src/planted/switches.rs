@@ -1,12 +1,12 @@
-//! Merges the simulator's planted bugs into one set of sources, so that one build serves them all.
+//! Merges planted bugs and mutants into one set of sources, so that one build serves them all.
 //!
 //! Each function body that a patch changes becomes
-//! `if is_planted("NAME") { patched body } else { original body }`, and an environment variable
+//! `if is_planted!("NAME") { patched body } else { original body }`, and an environment variable
 //! selects the bug. The sources are formatted by rustfmt, so indentation delimits the bodies.
 //!
 //! A patch that changes anything outside function bodies is rejected.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::ops::Range;
 use std::path::Path;
@@ -18,14 +18,25 @@ use super::{Bug, Sources};
 /// The environment variable that names the enabled bug.
 pub(crate) const VARIABLE: &str = "KVRAFT_PLANTED_BUG";
 
+/// With this environment variable, each switch prints its name to stderr when it is first evaluated.
+pub(crate) const REACH_VARIABLE: &str = "KVRAFT_PRINT_SWITCHES";
+pub(crate) const REACH_PREFIX: &str = "reached ";
+
+/// The start of the line before a changed body, and the line after it.
+const BRANCH_START: &str = "if kvraft_base::is_planted!(";
+const BRANCH_END: &str = "} else // end of the planted body";
+
+/// The last two lints are errors that `cargo check` does not report.
+const ALLOW: &str = "#![allow(warnings, arithmetic_overflow, unconditional_panic)]";
+
 /// The file that receives the switch. Every simulated crate depends on `base`.
 const SWITCH_PATH: &str = "crates/base/src/lib.rs";
 
-pub(crate) struct Merged {
-    /// The files that differ from the tree.
-    pub(crate) sources: Sources,
-    /// The bugs that could not be merged, by name.
-    pub(crate) rejected: BTreeMap<String, Error>,
+/// The changed function bodies of a tree.
+pub(crate) struct Switches<'a> {
+    root: &'a Path,
+    /// By path.
+    variants: BTreeMap<String, Vec<Variant<'a>>>,
 }
 
 /// One bug's version of a function body.
@@ -36,30 +47,64 @@ struct Variant<'a> {
     body: String,
 }
 
-/// Merges the bugs that have a `check:` line.
-pub(crate) fn merge(root: &Path, bugs: &[Bug]) -> Result<Merged> {
-    let mut variants: BTreeMap<String, Vec<Variant<'_>>> = BTreeMap::new();
-    let mut rejected = BTreeMap::new();
-    for bug in bugs.iter().filter(|bug| bug.check.is_some()) {
-        match variants_by_path(root, bug) {
-            Ok(files) => {
-                for (path, changed) in files {
-                    variants.entry(path).or_default().extend(changed);
-                }
+impl<'a> Switches<'a> {
+    /// Merges the bugs that have a `check:` line. Also returns those that cannot be merged.
+    pub(crate) fn of_bugs(root: &'a Path, bugs: &'a [Bug]) -> (Self, BTreeMap<String, Error>) {
+        let mut switches = Self { root, variants: [(SWITCH_PATH.to_owned(), Vec::new())].into() };
+        let mut rejected = BTreeMap::new();
+        for bug in bugs.iter().filter(|bug| bug.check.is_some()) {
+            if let Err(error) = switches.add_patch(bug) {
+                switches.remove(&bug.name);
+                rejected.insert(bug.name.clone(), error);
             }
-            Err(error) => drop(rejected.insert(bug.name.clone(), error)),
         }
+        (switches, rejected)
     }
-    variants.entry(SWITCH_PATH.to_owned()).or_default();
-    let mut sources = Sources::new();
-    for (path, variants) in variants {
-        let mut text = with_switches(&read(root, &path)?, &variants);
-        if path == SWITCH_PATH {
-            text.push_str(&switch_source());
+
+    /// Applies the patch to a copy of the files that it names, and adds the changed bodies.
+    fn add_patch(&mut self, bug: &'a Bug) -> Result<()> {
+        let patch = fs::read_to_string(&bug.patch)?;
+        let folder = tempfile::tempdir()?;
+        let paths = BTreeSet::from_iter(patch.lines().filter_map(|it| it.strip_prefix("+++ b/")));
+        for path in &paths {
+            let copy = folder.path().join(path);
+            fs::create_dir_all(copy.parent().context("the path has no parent")?)?;
+            fs::write(copy, read(self.root, path)?)?;
         }
-        sources.insert(path, text);
+        bug.apply(folder.path())?;
+        paths.iter().try_for_each(|path| self.add(&bug.name, path, &read(folder.path(), path)?))
     }
-    Ok(Merged { sources, rejected })
+
+    /// Adds the switch `name`, which replaces the file at `path` with `changed`.
+    pub(crate) fn add(&mut self, name: &'a str, path: &str, changed: &str) -> Result<()> {
+        let variants = changed_bodies(name, &read(self.root, path)?, changed);
+        let variants = variants.with_context(|| path.to_owned())?;
+        self.variants.entry(path.to_owned()).or_default().extend(variants);
+        Ok(())
+    }
+
+    pub(crate) fn remove(&mut self, name: &str) {
+        self.variants.values_mut().for_each(|variants| variants.retain(|it| it.bug != name));
+    }
+
+    /// Returns the files that differ from the tree.
+    pub(crate) fn sources(&self) -> Result<Sources> {
+        let mut sources = Sources::new();
+        for (path, variants) in &self.variants {
+            let mut text = with_switches(&read(self.root, path)?, variants);
+            if path == SWITCH_PATH {
+                text.push_str(&switch_source());
+            }
+            sources.insert(path.clone(), text);
+        }
+        Ok(sources)
+    }
+}
+
+/// Returns the switch whose changed body contains a line of a merged file. Lines start at 1.
+pub(crate) fn switch_at(text: &str, line: usize) -> Option<&str> {
+    let is_border = |line: &&str| line.starts_with(BRANCH_START) || *line == BRANCH_END;
+    text.lines().take(line).filter(is_border).last()?.split('"').nth(1)
 }
 
 fn switch_source() -> String {
@@ -68,12 +113,22 @@ fn switch_source() -> String {
 #[allow(unused_extern_crates)]
 extern crate self as kvraft_base;
 
-static PLANTED_BUG: std::sync::LazyLock<String> =
-    std::sync::LazyLock::new(|| std::env::var({VARIABLE:?}).unwrap_or_default());
+#[doc(hidden)]
+pub fn read_switch(name: &str) -> bool {{
+    if std::env::var_os({REACH_VARIABLE:?}).is_some() {{
+        eprintln!(\"{REACH_PREFIX}{{name}}\");
+    }}
+    std::env::var({VARIABLE:?}).is_ok_and(|enabled| enabled == name)
+}}
 
-#[inline]
-pub fn is_planted(name: &str) -> bool {{
-    *PLANTED_BUG == name
+#[doc(hidden)]
+#[macro_export]
+macro_rules! is_planted {{
+    ($name:literal) => {{{{
+        static IS_ON: std::sync::LazyLock<bool> =
+            std::sync::LazyLock::new(|| $crate::read_switch($name));
+        *IS_ON
+    }}}};
 }}
 "
     )
@@ -81,26 +136,6 @@ pub fn is_planted(name: &str) -> bool {{
 
 fn read(folder: &Path, path: &str) -> Result<String> {
     fs::read_to_string(folder.join(path)).with_context(|| format!("reading {path}"))
-}
-
-/// Applies the patch to a copy of the files that it names, and returns the changed bodies.
-fn variants_by_path<'a>(root: &Path, bug: &'a Bug) -> Result<Vec<(String, Vec<Variant<'a>>)>> {
-    let patch = fs::read_to_string(&bug.patch)?;
-    let folder = tempfile::tempdir()?;
-    let mut originals = Sources::new();
-    for path in patch.lines().filter_map(|line| line.strip_prefix("+++ b/")) {
-        let (text, copy) = (read(root, path)?, folder.path().join(path));
-        fs::create_dir_all(copy.parent().context("the path has no parent")?)?;
-        fs::write(copy, &text)?;
-        originals.insert(path.to_owned(), text);
-    }
-    bug.apply(folder.path())?;
-    let mut files = Vec::new();
-    for (path, original) in originals {
-        let changed = changed_bodies(&bug.name, &original, &read(folder.path(), &path)?);
-        files.push((path.clone(), changed.context(path)?));
-    }
-    Ok(files)
 }
 
 fn changed_bodies<'a>(bug: &'a str, original: &str, patched: &str) -> Result<Vec<Variant<'a>>> {
@@ -179,12 +214,12 @@ fn with_switches(original: &str, variants: &[Variant<'_>]) -> String {
             .iter()
             .filter(|variant| variant.function == index)
             .map(|Variant { bug, body, .. }| {
-                format!("if kvraft_base::is_planted({bug:?}) {{\n{body}}} else ")
+                format!("{BRANCH_START}{bug:?}) {{\n{body}{BRANCH_END}\n")
             })
             .collect();
         if !branches.is_empty() {
             let body = &original[function.body.clone()];
-            let switch = format!("#![allow(warnings)]\n{branches}{{\n{body}}}\n");
+            let switch = format!("{ALLOW}\n{branches}{{\n{body}}}\n");
             text.replace_range(function.body, &switch);
         }
     }
@@ -193,7 +228,7 @@ fn with_switches(original: &str, variants: &[Variant<'_>]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{changed_bodies, merge, with_switches};
+    use super::{ALLOW, BRANCH_END, Switches, changed_bodies, switch_at, with_switches};
     use crate::{planted::planted, run::workspace_root};
 
     const SOURCE: &str = "\
@@ -222,12 +257,13 @@ fn opaque() -> impl Copy {
     fn every_simulator_patch_can_be_merged() {
         let root = workspace_root();
         let bugs = planted(&root, &[]).unwrap();
-        let merged = merge(&root, &bugs).unwrap();
-        let errors = merged.rejected.iter().map(|(name, error)| format!("{name}: {error:#}\n"));
-        assert!(merged.rejected.is_empty(), "{}", errors.collect::<String>());
+        let (switches, rejected) = Switches::of_bugs(&root, &bugs);
+        let sources = switches.sources().unwrap();
+        let errors = rejected.iter().map(|(name, error)| format!("{name}: {error:#}\n"));
+        assert!(rejected.is_empty(), "{}", errors.collect::<String>());
         for bug in bugs.iter().filter(|bug| bug.check.is_some()) {
-            let switch = format!("is_planted({:?})", bug.name);
-            assert!(merged.sources.values().any(|text| text.contains(&switch)), "{}", bug.name);
+            let switch = format!("is_planted!({:?})", bug.name);
+            assert!(sources.values().any(|text| text.contains(&switch)), "{}", bug.name);
         }
     }
 
@@ -239,13 +275,15 @@ fn opaque() -> impl Copy {
             format!("        fn nested() {{\n            {call}();\n        }}\n        a\n")
         };
         let switch = format!(
-            "#![allow(warnings)]\nif kvraft_base::is_planted(\"x\") {{\n{}}} \
-             else if kvraft_base::is_planted(\"y\") {{\n{}}} else {{\n{}}}\n",
+            "{ALLOW}\nif kvraft_base::is_planted!(\"x\") {{\n{}{BRANCH_END}\n\
+             if kvraft_base::is_planted!(\"y\") {{\n{}{BRANCH_END}\n{{\n{}}}\n",
             body("two"),
             body("six"),
             body("one"),
         );
         assert_eq!(with_switches(SOURCE, &variants), SOURCE.replace(&body("one"), &switch));
+        let owner = |call| switch_at(&switch, switch.lines().position(|it| it.contains(call))? + 1);
+        assert_eq!(["two", "six", "one"].map(owner), [Some("x"), Some("y"), None]);
     }
 
     #[test]

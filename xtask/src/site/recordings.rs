@@ -53,9 +53,11 @@ pub(super) fn record_bugs(root: &Path, out: &Path) -> Result<()> {
     let plans = plans(root)?;
     let mut names: Vec<_> = plans.iter().filter_map(|plan| plan.bug.clone()).collect();
     names.push(SHRUNK_BUG.to_owned());
-    let merged = switches::merge(root, &planted(root, &names)?)?;
-    ensure!(merged.rejected.is_empty(), "cannot plant {:?}", merged.rejected);
-    let program = Scratch::with_sources(root, &merged.sources)?.build("kvraft-hunt", "hunt")?;
+    let bugs = planted(root, &names)?;
+    let (switches, rejected) = switches::Switches::of_bugs(root, &bugs);
+    ensure!(rejected.is_empty(), "cannot plant {rejected:?}");
+    let program =
+        Scratch::with_sources(root, &switches.sources()?)?.build("kvraft-hunt", "hunt")?;
     let folder = tempfile::tempdir()?;
     let folder = folder.path();
     let hunt = |bug: &str, arguments: &str| {
