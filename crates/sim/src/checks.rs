@@ -18,6 +18,8 @@ pub(crate) mod exemptions;
 mod exits;
 mod failures;
 mod fair_shares;
+mod flights;
+mod flow_control;
 mod health;
 mod hints;
 mod history;
@@ -30,11 +32,14 @@ mod placement;
 mod policies;
 mod progress;
 mod queues;
+mod quiescence;
+mod read_leases;
 mod rejoin;
 mod resources;
 mod responses;
 mod retention;
 mod root_setup;
+mod salvage;
 mod space;
 mod start_trials;
 mod states;
@@ -46,7 +51,7 @@ mod tokens;
 mod versions;
 mod watches;
 
-use crate::world::{Observer, World};
+use crate::world::{Observer, Registration, World};
 
 pub(crate) use change_requests::{ChangeReport, ChangeRequests, reachable};
 pub(crate) use copies::ClaimDecided;
@@ -64,6 +69,9 @@ pub(crate) use root_setup::RootReport;
 pub(crate) use space::{may_exceed_quota, may_lack_space};
 pub(crate) use tokens::{Issued, TokenReport};
 
+/// The checks that have their own lines in a plan.
+pub(crate) const REGISTRATIONS: &[Registration] = &[quiescence::REGISTRATION];
+
 /// The names of the checks' own coverage counters.
 pub(crate) const COUNTERS: &[&[&str]] = &[
     responses::COUNTERS,
@@ -71,6 +79,8 @@ pub(crate) const COUNTERS: &[&[&str]] = &[
     delivery::COUNTERS,
     online_backups::COUNTERS,
     states::COUNTERS,
+    flights::COUNTERS,
+    salvage::COUNTERS,
     resources::COUNTERS,
     discards::COUNTERS,
     failures::COUNTERS,
@@ -104,6 +114,7 @@ pub(crate) fn all(world: &World) -> Vec<Box<dyn Observer>> {
         always(states::States::default()),
         always(history::Linearizability),
         always(integrity::Integrity::default()),
+        always(flow_control::FlowControl::new(world)),
         always(queues::Queues::default()),
         always(space::SpaceRejections::default()),
         always(failures::Failures::default()),
@@ -118,6 +129,13 @@ pub(crate) fn all(world: &World) -> Vec<Box<dyn Observer>> {
         always(table_trials::TableTrials::new(&world.root)),
         only_if(config.is_rehearsed, crash_trials::CrashTrials::new(&world.root)),
         only_if(config.is_rehearsed, backups::Backups::new(&world.root)),
+        only_if(config.is_rehearsed, salvage::Salvage::default()),
+        only_if(config.lease.is_some(), read_leases::ReadLeases::default()),
+        only_if(world.plan.lines("record-flights").next().is_some(), flights::Flights),
+        only_if(
+            world.plan.lines("expect-rest").next().is_some(),
+            quiescence::Quiescence::default(),
+        ),
         only_if(!world.plan.policies.is_empty(), policies::PolicyDecisions::default()),
         only_if(config.greedy_clients > 0, fair_shares::Fairness::default()),
         only_if(config.coordinator, hints::Hints::default()),

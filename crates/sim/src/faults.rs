@@ -12,6 +12,7 @@ mod copies;
 mod disks;
 mod divergence;
 mod hold;
+mod late_frames;
 mod links;
 mod notes;
 mod operator;
@@ -38,6 +39,7 @@ pub(crate) const ALL: &[Registration] = &[
     triggers::REGISTRATION,
     processes::REGISTRATION,
     clocks::REGISTRATION,
+    late_frames::REGISTRATION,
     links::REGISTRATION,
     disks::REGISTRATION,
     rot::REGISTRATION,

@@ -4,13 +4,16 @@
 
 mod administrator;
 mod api;
+mod audits;
 mod backups;
 mod cleanup;
 mod clients;
+mod flights;
 mod flood;
 mod greedy;
 mod large_values;
 mod late_renewals;
+mod latency;
 mod lock_service;
 mod locks;
 mod logins;
@@ -47,6 +50,9 @@ pub(crate) const ALL: &[Registration] = &[
     greedy::REGISTRATION,
     cleanup::REGISTRATION,
     service::REGISTRATION,
+    audits::REGISTRATION,
+    flights::REGISTRATION,
+    latency::REGISTRATION,
 ];
 
 /// The first network endpoint of each workload. The plan's clients use those below, and operators

@@ -14,6 +14,7 @@ mod controls;
 mod deferred;
 mod disks;
 mod exits;
+mod flight;
 mod lanes;
 mod ledger;
 mod members;
@@ -58,6 +59,7 @@ pub(crate) use disks::{
     Conditions, files_size_bytes, has_journal_damage, has_table_damage,
     is_newest_segment_unreadable, record_segments, segments,
 };
+pub(crate) use flight::Flight;
 pub(crate) use lanes::announces_rebuild;
 pub(crate) use ledger::{ConfigStep, Configured, Ledger, Turn};
 pub(crate) use members::{first_directory, has_same_roles};

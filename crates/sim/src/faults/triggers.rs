@@ -2,9 +2,12 @@
 //!
 //! A random time rarely falls into the few milliseconds after a vote or before a snapshot install.
 //! `on vote 2 0s crash it then 1s restart it` aims at such a moment: `it` is the server on which
-//! the second vote of the run is granted.
+//! the second vote of the run is granted. A further `on` in the same line counts its events from
+//! that moment.
 
-use std::{collections::BTreeMap, time::Duration};
+mod chains;
+
+use std::time::Duration;
 
 use kvraft_base::{Instant, MemberId, Prng};
 
@@ -17,17 +20,23 @@ use crate::{
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| {
-        let triggers =
-            world.plan.lines("on").map(|line| parse(line).expect("the plan was validated"));
-        Some(Box::new(Triggers { waiting: triggers.collect(), counts: BTreeMap::new() }))
+        let triggers = world
+            .plan
+            .lines("on")
+            .map(|line| (parse(line).expect("the plan was validated"), false));
+        Some(Box::new(Triggers { waiting: triggers.collect() }))
     },
-    forms: &["on EVENT N TIME FAULT [then TIME FAULT]"],
+    forms: &[
+        "on EVENT N TIME FAULT [then TIME FAULT]",
+        "on EVENT N TIME FAULT [on EVENT N TIME FAULT]...",
+    ],
     validate: |line| parse(line).map(drop),
     draw,
-    counters: &[FIRED],
+    counters: &[FIRED, CHAINED],
 };
 
 const FIRED: &str = "fault triggered by an event";
+const CHAINED: &str = "chain of faults continued";
 
 /// The faults that are drawn, each with the kind that enables it and its repair.
 const DRAWN: [(FaultKind, &str, &str); 14] = [
@@ -49,22 +58,33 @@ const DRAWN: [(FaultKind, &str, &str); 14] = [
 
 struct Trigger {
     milestone: Milestone,
-    /// The occurrence at which the trigger fires, starting at 1.
+    /// The number of occurrences until the trigger fires.
     number: u64,
     /// The faults, each with its delay after the event.
     faults: Vec<(Duration, String)>,
 }
 
-fn fault_of(text: &str, it: MemberId) -> Result<Fault, String> {
-    let id = it.to_string();
-    let parts = text.split_inclusive([' ', ':', ',']).map(|part| match part.strip_prefix("it") {
-        Some(rest @ ("" | " " | ",")) => [&id, rest].concat(),
-        _ => part.to_owned(),
+/// Parses a fault, with these servers in place of `it` and `other`.
+fn fault_of(text: &str, [it, other]: [MemberId; 2]) -> Result<Fault, String> {
+    let parts = text.split_inclusive([' ', ':', ',']).map(|part| {
+        match part.split_at(part.trim_end_matches([' ', ',']).len()) {
+            ("it", rest) => format!("{it}{rest}"),
+            ("other", rest) => format!("{other}{rest}"),
+            _ => part.to_owned(),
+        }
     });
     parts.collect::<String>().parse()
 }
 
-fn parse(line: &str) -> Result<Trigger, String> {
+/// Stand-ins for `it` and `other` outside a run.
+const ANY_SERVERS: [MemberId; 2] = [MemberId(1), MemberId(2)];
+
+fn parse(line: &str) -> Result<Vec<Trigger>, String> {
+    let words: Vec<_> = line.split_whitespace().collect();
+    words.chunk_by(|_, next| *next != "on").map(|words| parse_trigger(&words.join(" "))).collect()
+}
+
+fn parse_trigger(line: &str) -> Result<Trigger, String> {
     let mut words = Words::after_keyword(line);
     let name = words.next("event")?;
     let Some(&(milestone, _)) = Milestone::ALL.iter().find(|(_, it)| *it == name) else {
@@ -76,7 +96,7 @@ fn parse(line: &str) -> Result<Trigger, String> {
         delay += words.duration()?;
         let text =
             words.0.by_ref().take_while(|word| *word != "then").collect::<Vec<_>>().join(" ");
-        fault_of(&text, MemberId(1))
+        fault_of(&text, ANY_SERVERS)
             .map_err(|error| error.lines().next().unwrap_or_default().to_owned())?;
         faults.push((delay, text));
         if words.0.clone().next().is_none() {
@@ -87,11 +107,12 @@ fn parse(line: &str) -> Result<Trigger, String> {
 
 /// The faults of a valid plan that events may trigger, as if those were on server 1.
 pub(crate) fn triggered_faults(plan: &Plan) -> impl Iterator<Item = Fault> {
-    let texts = plan.lines("on").flat_map(parse).flat_map(|trigger| trigger.faults);
-    texts.flat_map(|(_, text)| fault_of(&text, MemberId(1)))
+    let texts = plan.lines("on").flat_map(parse).flatten().flat_map(|trigger| trigger.faults);
+    texts.flat_map(|(_, text)| fault_of(&text, ANY_SERVERS))
 }
 
 fn draw(draft: &mut Draft, prng: &mut Prng) {
+    chains::draw(draft, &mut prng.fork("chains"));
     let enabled: Vec<_> = DRAWN.iter().filter(|(kind, ..)| draft.kinds.has(*kind)).collect();
     let timeout = draft.config.election_timeout;
     if draft.allows(FaultKind::Kill) && draft.config.servers > 2 && prng.chance(1, 8) {
@@ -106,7 +127,7 @@ fn draw(draft: &mut Draft, prng: &mut Prng) {
         let most = match milestone {
             Milestone::Commit => 100,
             Milestone::Checkpoint | Milestone::Index | Milestone::Chunk => 20,
-            Milestone::Start | Milestone::Vote => 8,
+            Milestone::Start | Milestone::Campaign | Milestone::Vote => 8,
             _ => 3,
         };
         let delay_max = prng.one_of(&[Duration::ZERO, timeout / 100, timeout / 10]);
@@ -118,8 +139,33 @@ fn draw(draft: &mut Draft, prng: &mut Prng) {
 }
 
 struct Triggers {
-    waiting: Vec<Trigger>,
-    counts: BTreeMap<Milestone, u64>,
+    /// The remaining triggers of each line, and whether one has fired. Only the first counts events.
+    waiting: Vec<(Vec<Trigger>, bool)>,
+}
+
+impl Triggers {
+    fn on_milestone(&mut self, world: &mut World, id: MemberId, milestone: Milestone) {
+        for (chain, has_fired) in &mut self.waiting {
+            let Some(next) = chain.first_mut().filter(|it| it.milestone == milestone) else {
+                continue;
+            };
+            next.number -= 1;
+            if next.number > 0 {
+                continue;
+            }
+            world.counts.add(FIRED, 1);
+            world.counts.add(CHAINED, u64::from(std::mem::replace(has_fired, true)));
+            let others = world.members_in_use().into_iter().filter(|other| *other != id);
+            let other = others.min_by_key(|other| (*other < id, *other));
+            let other = other.unwrap_or(MemberId(id.0 + 1));
+            for (delay, text) in chain.remove(0).faults {
+                // A fault that also names a server by its number may have become invalid.
+                if let Ok(fault) = fault_of(&text, [id, other]) {
+                    world.after(delay, |world| world.inject(UNPLANNED, fault));
+                }
+            }
+        }
+    }
 }
 
 impl Actor for Triggers {
@@ -133,20 +179,10 @@ impl Actor for Triggers {
                 }
             }
             Signal::Milestone(id, milestone) if world.stage == Stage::Faults => {
-                let count = *self.counts.entry(milestone).and_modify(|it| *it += 1).or_insert(1);
-                for trigger in self
-                    .waiting
-                    .extract_if(.., |it| (it.milestone, it.number) == (milestone, count))
-                {
-                    world.counts.add(FIRED, 1);
-                    for (delay, text) in trigger.faults {
-                        let fault = fault_of(&text, id).expect("the plan was validated");
-                        world.after(delay, |world| world.inject(UNPLANNED, fault));
-                    }
-                }
+                self.on_milestone(world, id, milestone);
             }
             Signal::Stage(Stage::Quorum) => {
-                let count = self.waiting.len();
+                let count = self.waiting.iter().filter(|(_, has_fired)| !has_fired).count();
                 let note = || {
                     format!(
                         "{count} `on` lines had no effect: their events did not occur in the first phase"

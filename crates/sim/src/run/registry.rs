@@ -20,7 +20,11 @@ const SIZES: Registration = Registration {
 /// The registrations, in the order in which they are drawn and created. Workloads adapt to the
 /// lasting conditions, and sizes to the workloads' data.
 pub(crate) fn registrations() -> impl Iterator<Item = &'static Registration> {
-    faults::ALL.iter().chain(workloads::ALL).chain([&SLOW_READS, &SIZES])
+    faults::ALL
+        .iter()
+        .chain(workloads::ALL)
+        .chain(checks::REGISTRATIONS)
+        .chain([&SLOW_READS, &SIZES])
 }
 
 /// The names of the coverage counters that are not in [`Sometimes`](crate::types::Sometimes).

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use kvraft_base::{Index, MemberId, Prng};
 use kvraft_kv::WatchResponse;
 
@@ -79,6 +80,12 @@ pub(crate) enum Signal {
     /// A server sends a response on a watch stream. `None` ends the stream.
     Watch(MemberId, u64, Option<WatchResponse>),
     Milestone(MemberId, Milestone),
+    /// A server sends a frame, which may be lost. See [`World::signal_sent_frames`].
+    FrameSent {
+        from: MemberId,
+        to: MemberId,
+        bytes: Bytes,
+    },
 }
 
 macro_rules! milestones {
@@ -126,6 +133,16 @@ milestones! {
     Snapshot: "snapshot",
     /// The server has repaired records, or finished a scrub pass.
     Repair: "repair",
+    /// The server becomes a candidate.
+    Campaign: "campaign",
+    /// The leader has opened a snapshot for a follower.
+    Export: "export",
+    /// A snapshot has replaced the table, and the journal is about to be reset.
+    Install: "install",
+    /// The server has found damage.
+    Damage: "damage",
+    /// The server has replaced damaged records, or the lost part of its log.
+    Restore: "restore",
 }
 
 enum Pending {

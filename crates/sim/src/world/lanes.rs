@@ -120,6 +120,9 @@ impl World {
         let may_discard = lane == LaneId::Table
             && self.servers.lanes(id).is_some_and(|it| it.table.lacks_space());
         let prefetch = if lane == LaneId::Machine { self.install_prefetcher(id) } else { None };
+        if lane == LaneId::Node {
+            self.begin_flight_turn(id);
+        }
         let cost = self.step_lane(id, lane, &mut outputs);
         self.run_prefetch(id, prefetch);
         // A discarded table is lost data, even if power failed before the server could report it.
@@ -132,6 +135,7 @@ impl World {
         };
         self.record_step_causes(id, lane, cost);
         if lane == LaneId::Node {
+            self.end_flight_turn(id, &outputs);
             self.on_turn(id, &outputs);
         }
         self.publish(&Notice::Stepped { id, lane, outputs: &outputs });
@@ -324,6 +328,8 @@ impl World {
             }
             LaneIn::Node(NodeIn::ImportTaken { .. }) => Milestone::Chunk,
             LaneIn::Node(NodeIn::ImportReady { .. }) => Milestone::Snapshot,
+            LaneIn::Node(NodeIn::ExportOpened { .. }) => Milestone::Export,
+            LaneIn::Node(NodeIn::Installed { .. }) => Milestone::Install,
             LaneIn::Table(TableIn::Commit(_)) => Milestone::Checkpoint,
             _ => return,
         };
@@ -341,6 +347,8 @@ impl World {
         self.publish(&Notice::Raft(id, event));
         let milestone = match event {
             RaftEvent::BecameLeader { .. } => Milestone::Election,
+            RaftEvent::BecameCandidate { .. } => Milestone::Campaign,
+            RaftEvent::LogRepaired { .. } => Milestone::Restore,
             RaftEvent::VoteGranted { .. } => Milestone::Vote,
             RaftEvent::LogTruncated { .. } => Milestone::Truncation,
             RaftEvent::TransferBegun { .. } => Milestone::Transfer,
@@ -355,9 +363,13 @@ impl World {
         }
         self.sometimes.on_integrity(event);
         self.publish(&Notice::Integrity(id, event));
-        if matches!(event, IntegrityEvent::PassFinished { .. } | IntegrityEvent::Repaired { .. }) {
-            self.signal(Signal::Milestone(id, Milestone::Repair));
-        }
+        let milestones: &[_] = match event {
+            IntegrityEvent::Found { .. } => &[Milestone::Damage],
+            IntegrityEvent::PassFinished { .. } => &[Milestone::Repair],
+            IntegrityEvent::Repaired { .. } => &[Milestone::Repair, Milestone::Restore],
+            _ => &[],
+        };
+        milestones.iter().for_each(|it| self.signal(Signal::Milestone(id, *it)));
     }
 }
 

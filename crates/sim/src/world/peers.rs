@@ -12,8 +12,8 @@ use kvraft_base::{Instant, MemberId, Prng};
 use kvraft_raft::{Body, Message};
 use kvraft_replica::{ConnectionKind, Frame, LaneIn, NodeIn, NotSent};
 
-use super::{Event, LANE_DELAY, NOTICE_MAX, World, observers::Notice, recording::Sent};
-use crate::network::Endpoint;
+use super::{Event, LANE_DELAY, NOTICE_MAX, Signal, World, observers::Notice, recording::Sent};
+use crate::{network::Endpoint, trace::brief};
 
 #[derive(Debug)]
 pub(crate) struct Links {
@@ -22,11 +22,12 @@ pub(crate) struct Links {
     /// For each running process and peer: the connection state in the last notification, and its
     /// arrival time.
     reported: BTreeMap<(MemberId, MemberId), (bool, Instant)>,
+    signals_frames: bool,
 }
 
 impl Links {
     pub(super) fn new(prng: Prng) -> Self {
-        Self { prng, reported: BTreeMap::new() }
+        Self { prng, reported: BTreeMap::new(), signals_frames: false }
     }
 
     /// Records a notification that the connection to a peer is up or down. Returns its arrival
@@ -69,6 +70,21 @@ impl World {
         self.links.is_up_since(at, peer, Instant(self.now.0.saturating_sub(span)))
     }
 
+    /// Enables [`Signal::FrameSent`], which is too frequent for runs that do not need it.
+    pub(crate) fn signal_sent_frames(&mut self) {
+        self.links.signals_frames = true;
+    }
+
+    /// Delivers a copy of a frame that was sent long ago, unless the link is blocked.
+    pub(crate) fn deliver_late_frame(&mut self, from: MemberId, to: MemberId, bytes: Bytes) {
+        self.trace_server(to, "late frame", from.0, || {
+            format!("from s{from} {}", brief(&Frame::decode(bytes.clone())))
+        });
+        self.record_world("Fault", format_args!("late frame from server{from} to server{to}"));
+        let sent = Sent::default();
+        self.heap.push(self.now, Event::Frame { from, to, bytes, sent, is_damaged: false });
+    }
+
     pub(super) fn send_frame(
         &mut self,
         from: MemberId,
@@ -96,6 +112,9 @@ impl World {
     ) -> Result<(), NotSent> {
         if !self.servers.contains_key(&to) {
             return Err(NotSent::Closed); // The member's server has not been set up yet.
+        }
+        if self.links.signals_frames {
+            self.signal(Signal::FrameSent { from, to, bytes: bytes.clone() });
         }
         let ends = (Endpoint::Server(from), Endpoint::Server(to));
         let prng = &mut self.links.prng;

@@ -184,6 +184,7 @@ impl World {
         } else {
             self.servers[&id].disk.sever();
         }
+        self.end_flight(id);
         self.links.forget(id);
         let server = self.server(id);
         let (was_up, waiters) = (server.is_up(), server.stop());

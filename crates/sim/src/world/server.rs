@@ -44,6 +44,7 @@ pub(crate) struct Lanes {
     pub(crate) busy_until: Instant,
     /// The arrival time of the last message from `TableLane` to the core.
     pub(super) table_arrival: Instant,
+    pub(super) flight: Option<super::Flight>,
     pub(super) policies: Policies,
     pub(super) scheduling: Option<Scheduling>,
 }
@@ -228,6 +229,7 @@ impl Server {
             wake_at: [None; LANE_COUNT],
             busy_until: Instant::ZERO,
             table_arrival: Instant::ZERO,
+            flight: None,
             policies: Policies::new(self.id),
             scheduling: None,
         });

@@ -1,0 +1,103 @@
+//! Draws chains of faults, in which each fault waits for the cluster's reaction to the previous one.
+//!
+//! Independent faults rarely interrupt several elections in a row. They also leave a recovered server
+//! enough time to overwrite a mistake of its recovery, before anything depends on that server.
+
+use std::time::Duration;
+
+use FaultKind as K;
+use kvraft_base::Prng;
+
+use crate::{plan::FaultKind, time::seconds, types::Draft};
+
+/// Faults, with the kinds that they need. `SOON` stands for a time within which the peers notice
+/// nothing, `LATER` for one in which they elect a leader and move on, and `ANY` for either.
+type Template = (&'static [FaultKind], &'static str);
+
+const DEPOSITIONS: &[Template] = &[
+    (&[K::Crash], "crash it then ANY restart it"),
+    (&[K::Partition], "isolate it then LATER heal"),
+    (&[K::Partition], "partition mute it then LATER heal"),
+    (&[K::Transfer], "transfer other"),
+    (&[K::Transfer], "transfer other then ANY transfer it"),
+];
+
+const ELECTION_EVENTS: [&str; 6] =
+    ["campaign", "vote", "election", "election", "commit", "truncation"];
+
+const INTERRUPTIONS: &[Template] = &[
+    (&[K::Crash], "crash it then ANY restart it"),
+    (&[K::Crash], "crash other then SOON restart other"),
+    (&[K::Partition], "heal then 0s isolate it then LATER heal"),
+    (&[K::Partition], "heal then 0s partition deaf it then LATER heal"),
+    (&[K::Partition], "heal then 0s partition split it,other then LATER heal"),
+    (&[K::Pause], "pause it then LATER resume it"),
+    (&[K::Stall, K::Crash], "hang it then ANY crash it then 0s unhang it then SOON restart it"),
+    (&[K::Transfer], "transfer other"),
+];
+
+/// Faults that a server must recover from.
+const OUTAGES: &[Template] = &[
+    (&[K::Crash], "crash other then LATER restart other"),
+    (&[K::Kill], "kill it then LATER restart it"),
+    (&[K::Fuse], "fuse other 2 then LATER restart other"),
+];
+
+/// Faults that make a server read its disk again, or make the cluster depend on its data.
+const EXPOSURES: &[Template] = &[
+    (&[K::Crash], "crash it then SOON restart it"),
+    (&[K::Kill, K::Crash], "kill it then SOON restart it then SOON crash it then SOON restart it"),
+    (&[K::Fuse], "fuse it 2 then ANY restart it"),
+    (&[K::Power], "crash all then SOON restart it then 0s restart other then ANY restart all"),
+    (&[K::Crash], "crash leader then LATER restart all"),
+    (&[K::Transfer, K::Crash], "transfer it then ANY crash other then LATER restart other"),
+];
+
+pub(super) fn draw(draft: &mut Draft, prng: &mut Prng) {
+    let mut lines = Vec::new();
+    let start = |prng: &mut Prng| format!("commit {}", prng.between(2, 60));
+    if draft.config.servers > 1 && prng.chance(1, 4) {
+        let mut chain = vec![(start(prng), DEPOSITIONS)];
+        for _ in 0..prng.between(2, 5) {
+            chain.push((format!("{} 1", prng.one_of(&ELECTION_EVENTS)), INTERRUPTIONS));
+        }
+        lines.push(chain);
+    }
+    if prng.chance(1, 4) {
+        let again = || ("start 1".to_owned(), EXPOSURES);
+        lines.push(vec![(start(prng), OUTAGES), again(), again()]);
+    }
+    // Most runs lack these events, so most of these lines cost nothing.
+    for event in ["install", "rewrite", "damage", "restore", "truncation"] {
+        if prng.chance(1, 3) {
+            let mut chain = vec![(format!("{event} {}", prng.one_of(&[1, 1, 2])), EXPOSURES)];
+            chain.extend(prng.chance(1, 3).then(|| ("start 1".to_owned(), EXPOSURES)));
+            lines.push(chain);
+        }
+    }
+    for chain in lines {
+        let clauses = chain.iter().map(|(event, faults)| draw_clause(draft, event, faults, prng));
+        let line = clauses.collect::<Option<Vec<_>>>().map(|clauses| clauses.join(" "));
+        draft.lines.extend(line);
+    }
+}
+
+/// Returns `None` if the user's choice of faults permits none of the templates.
+fn draw_clause(draft: &Draft, event: &str, faults: &[Template], prng: &mut Prng) -> Option<String> {
+    let is_allowed = |(kinds, _): &&Template| kinds.iter().all(|kind| draft.allows(*kind));
+    let (_, template) = *prng.pick(&faults.iter().filter(is_allowed).collect::<Vec<_>>())?;
+    let timeout = draft.config.election_timeout;
+    let (soon, later) = ((timeout / 100, timeout / 10), (timeout * 2, timeout * 3));
+    let delay_max = prng.one_of(&[Duration::ZERO, timeout / 100, timeout / 10, timeout / 2]);
+    let delay = seconds(prng.duration(Duration::ZERO, delay_max));
+    let words = template.split(' ').map(|word| {
+        let (least, most) = match word {
+            "SOON" => soon,
+            "LATER" => later,
+            "ANY" => prng.one_of(&[soon, (soon.1, later.0)]),
+            _ => return word.to_owned(),
+        };
+        seconds(prng.duration(least, most))
+    });
+    Some(format!("on {event} {delay} {}", words.collect::<Vec<_>>().join(" ")))
+}

@@ -1,0 +1,58 @@
+//! Tests the lines of a plan that aim at transitions, and those that enable further checks.
+
+use crate::{
+    run::{Report, Scenario, run_counted},
+    types::Counts,
+};
+
+fn run(lines: &str) -> (Report, Counts) {
+    run_counted(format!("set first-phase 5s\n{lines}").parse().expect("the plan is valid"), &|| {
+        true
+    })
+}
+
+const TRANSFERS: &str = "on election 1 0.5s transfer other on election 1 0.5s transfer other";
+
+#[test]
+fn chained_trigger_counts_events_from_the_previous_trigger() {
+    let (report, counts) = run(TRANSFERS);
+    report.assert_clean();
+    assert_eq!((report.leader_count, counts.get("chain of faults continued")), (3, 1));
+}
+
+#[test]
+fn frames_are_late_by_the_given_number_of_terms() {
+    for (terms, is_delivered) in [(2, true), (9, false)] {
+        let (report, counts) = run(&format!("{TRANSFERS}\nlate-frames {terms}"));
+        report.assert_clean();
+        assert_eq!(counts.get("frame of an earlier term delivered") > 0, is_delivered);
+    }
+}
+
+#[test]
+fn malformed_chain_is_rejected() {
+    for rest in ["on", "on vote", "on vote 0 0s heal", "on vote 1 0s crash another"] {
+        assert!(format!("on start 1 0s heal {rest}").parse::<Scenario>().is_err(), "{rest}");
+    }
+}
+
+#[test]
+fn flight_recordings_do_not_affect_the_run() {
+    let mut replayed_count = 0;
+    for seed in 0..4 {
+        let plan =
+            format!("seed {seed}\n{TRANSFERS}\nat 3s change add-learner\nat 4s change add-voter");
+        let (report, counts) = run(&format!("{plan}\nrecord-flights 9"));
+        report.assert_clean();
+        replayed_count += counts.get("flight recording replayed");
+        assert_eq!(report.trace_hash, run(&plan).0.trace_hash);
+    }
+    assert!(replayed_count > 0);
+}
+
+#[test]
+fn healthy_cluster_is_fast_and_comes_to_rest() {
+    let (report, counts) = run("expect-low-latency\nexpect-rest");
+    report.assert_clean();
+    assert_eq!(counts.get("idle cluster came to rest"), 1);
+}
