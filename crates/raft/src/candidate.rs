@@ -50,7 +50,7 @@ impl Raft {
         if campaign > TERM_MAX {
             return self.core.ignore(from, "PreVoteRequest", IgnoreReason::Absurd);
         }
-        if self.core.is_log_incomplete() {
+        if self.core.awaits_repair() {
             return self.core.ignore(from, "PreVoteRequest", IgnoreReason::LogIncomplete);
         }
         if let Role::Leader(leader) = &mut self.role {
@@ -59,6 +59,7 @@ impl Raft {
         let granted = self.core.term < campaign
             && self.core.log.last() <= last
             && self.core.installing.is_none()
+            && self.core.covers_lost_tail(last)
             && !self.has_leader_other_than(from);
         if granted {
             self.defer_to_candidate();
@@ -73,13 +74,14 @@ impl Raft {
         if self.core.is_bound_by_read_lease() && !transfer {
             return self.core.ignore(from, "VoteRequest", IgnoreReason::HasLeader);
         }
-        if self.core.is_log_incomplete() {
+        if self.core.awaits_repair() {
             return self.core.ignore(from, "VoteRequest", IgnoreReason::LogIncomplete);
         }
         let free = self.core.vote.is_none() && self.leader().is_none();
         let granted = (free || self.core.vote == Some(from))
             && self.core.log.last() <= last
-            && self.core.installing.is_none();
+            && self.core.installing.is_none()
+            && self.core.covers_lost_tail(last);
         if granted {
             self.core.set_vote(from);
             self.restart_timer();

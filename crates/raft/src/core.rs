@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Body, Config, Event, IgnoreReason, Membership, Message, Output, Start,
-    disk_progress::DiskProgress, log::Log, transfer::Transfer,
+    disk_progress::DiskProgress, log::Log, lost_tail::LostTail, transfer::Transfer,
 };
 
 /// The state that all roles share.
@@ -55,6 +55,8 @@ pub(crate) struct Core {
     /// Set if recovery found that durable entries were lost. This server neither votes nor
     /// campaigns until its log is durable up to this index again.
     repair_until: Option<Index>,
+    /// Set while the log may lack an unknown number of acknowledged entries.
+    pub(crate) lost_tail: Option<LostTail>,
     /// The snapshot being installed. The log must not change meanwhile.
     pub(crate) installing: Option<Position>,
     /// Peers whose connection has closed, and that have sent no message since.
@@ -106,6 +108,7 @@ impl Core {
             members_changed: true,
             awaits_admission: false,
             repair_until: (start.last.index < repair).then_some(repair),
+            lost_tail: None,
             installing: None,
             down: BTreeSet::new(),
             fail_over_until: Instant::ZERO,
@@ -149,6 +152,7 @@ impl Core {
             members_changed: _,
             awaits_admission: _,
             repair_until: _,
+            lost_tail: _,
             installing: _,
             down: _,
             fail_over_until: _,
@@ -199,6 +203,11 @@ impl Core {
     }
 
     pub(crate) fn is_log_incomplete(&self) -> bool {
+        self.awaits_repair() || self.lost_tail.is_some()
+    }
+
+    /// Whether the log lacks entries that are known to have been durable.
+    pub(crate) fn awaits_repair(&self) -> bool {
         self.repair_until.is_some()
     }
 
@@ -329,7 +338,7 @@ impl Core {
             return;
         }
         assert!(self.vote.is_none(), "one vote per term");
-        assert!(!self.is_log_incomplete(), "a server with an incomplete log must not vote");
+        assert!(!self.awaits_repair(), "a server with an incomplete log must not vote");
         assert!(!self.awaits_admission, "a server must not vote before it is admitted");
         self.vote = Some(candidate);
         self.disk_progress.hard_state_changed(false);
@@ -428,9 +437,10 @@ impl Core {
 
     /// Ends the log repair once the lost entries are durable again.
     pub(crate) fn check_repair(&mut self) {
-        let durable = self.disk_progress.durable();
-        if self.repair_until.is_some_and(|until| until <= durable) {
-            self.repair_until = None;
+        let (durable, was_incomplete) = (self.disk_progress.durable(), self.is_log_incomplete());
+        self.repair_until.take_if(|until| *until <= durable);
+        self.lost_tail.take_if(|lost| self.log.term_at(durable) > Some(lost.term_max));
+        if was_incomplete && !self.is_log_incomplete() {
             self.event(Event::LogRepaired { durable });
         }
     }

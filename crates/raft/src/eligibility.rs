@@ -15,7 +15,7 @@
 //!    campaigns if a candidate with a shorter log requests its vote.
 //!
 //! Invariant: a server that lacks part of its log, or that may have forgotten its votes or
-//! acknowledgements, never campaigns.
+//! acknowledgements, never campaigns, except under the rules of [`crate::lost_tail`].
 
 use std::time::Duration;
 
@@ -43,7 +43,8 @@ pub(crate) enum Eligibility {
 
 impl Core {
     pub(crate) fn eligibility(&self) -> Eligibility {
-        if self.awaits_admission || self.is_log_incomplete() || self.installing.is_some() {
+        let lacks_entries = self.awaits_repair() || !self.covers_lost_tail(self.log.last());
+        if self.awaits_admission || lacks_entries || self.installing.is_some() {
             return Eligibility::Never;
         }
         // Index zero means that the configuration came from startup, not from the log. Such a

@@ -45,6 +45,7 @@ mod roles;
 
 mod core;
 mod eligibility;
+mod lost_tail;
 
 mod candidate;
 mod follower;

@@ -189,6 +189,14 @@ impl Raft {
         self.check();
     }
 
+    /// Supplies the wall clock before a batch of inputs. It can only end a read lease, after a
+    /// suspend that the monotonic clock has not counted.
+    pub fn observe_wall_clock(&mut self, now: Instant, wall_ms: u64) {
+        if let Role::Leader(leader) = &mut self.role {
+            leader.read_lease.compare_clocks(now, wall_ms);
+        }
+    }
+
     /// Advances the time, and invalidates a leader's read lease if the clock is unreliable. That is
     /// the case if it went backwards, or if more than two heartbeat intervals have passed since the
     /// last call: the process was then paused, and its clock may have stopped too.

@@ -9,7 +9,7 @@
 //! Assumptions:
 //! - clock rates differ by at most the configured bound, and all servers have the same election
 //!   timeout and read lease setting;
-//! - a clock keeps running while its process or machine is suspended, or its jump is detected.
+//! - the monotonic clock or the wall clock counts the time for which a machine is suspended.
 //!
 //! Invariants:
 //! - only a round sent after the last invalidation extends the read lease;
@@ -49,6 +49,8 @@ pub(crate) struct ReadLease {
     until: Instant,
     /// Whether the read lease is disabled for the rest of the term.
     is_disabled: bool,
+    /// The wall clock minus the monotonic clock, as of their last divergence.
+    wall_offset_ms: i64,
 }
 
 impl ReadLease {
@@ -81,6 +83,16 @@ impl ReadLease {
         self.until = Instant::ZERO;
     }
 
+    /// Invalidates the read lease if the clocks have diverged, because the monotonic clock may have
+    /// stopped meanwhile. A false alarm costs one heartbeat round.
+    pub(crate) fn compare_clocks(&mut self, now: Instant, wall_ms: u64) {
+        let offset_ms = wall_ms.wrapping_sub(now.0 / 1_000_000).cast_signed();
+        if offset_ms.abs_diff(self.wall_offset_ms) > ROUNDING_MS {
+            self.wall_offset_ms = offset_ms;
+            self.invalidate();
+        }
+    }
+
     /// Disables the read lease for this term, because another leader may be elected at any time.
     pub(crate) fn disable(&mut self) {
         self.invalidate();
@@ -91,3 +103,6 @@ impl ReadLease {
 /// The maximum number of unconfirmed heartbeat rounds that are tracked. Confirming an older round
 /// would barely extend the read lease.
 const ROUND_COUNT_MAX: usize = 64;
+
+/// The apparent divergence of two clocks that are rounded to milliseconds.
+const ROUNDING_MS: u64 = 1;

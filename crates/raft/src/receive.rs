@@ -24,6 +24,7 @@ impl Raft {
             return self.core.ignore(from, body.name(), IgnoreReason::Absurd);
         }
         self.core.down.remove(&from);
+        self.record_log_report(from, term, &body);
         if self.core.term < term && !self.follow_term(from, term, &body) {
             return;
         }

@@ -47,6 +47,7 @@ impl Raft {
                 if self.decides_to_campaign(is_leaderless, is_asked) {
                     return self.become_pre_candidate();
                 }
+                self.core.survey_logs();
                 if !is_leaderless {
                     self.become_follower(self.core.term, None);
                 }

@@ -1,4 +1,4 @@
-//! OS resources: threads, panics, memory pages, open files, output, randomness and the wall clock.
+//! OS resources: threads, panics, memory pages, open files, output, randomness and clocks.
 
 pub(crate) mod blocking;
 pub(crate) mod contain;
@@ -11,6 +11,18 @@ pub(crate) mod output;
 pub fn random_u64() -> u64 {
     let bytes = ring::rand::generate(&ring::rand::SystemRandom::new());
     u64::from_le_bytes(bytes.expect("the operating system has random numbers").expose())
+}
+
+/// A monotonic clock that keeps running while the machine is suspended, unlike
+/// [`std::time::Instant`]. To the replica, a suspend then looks like a paused process.
+pub(crate) fn boot_time() -> std::time::Duration {
+    use rustix::time::{ClockId, clock_gettime};
+    #[cfg(target_os = "linux")]
+    const CLOCK: ClockId = ClockId::Boottime;
+    // On macOS, this clock counts sleep.
+    #[cfg(not(target_os = "linux"))]
+    const CLOCK: ClockId = ClockId::Monotonic;
+    clock_gettime(CLOCK).try_into().expect("a monotonic clock is not negative")
 }
 
 /// The wall clock, as the time since the Unix epoch.

@@ -103,7 +103,7 @@ pub(crate) fn all(world: &World) -> Vec<Box<dyn Observer>> {
         always(commitment::Commitment::default()),
         always(configurations::Configurations::default()),
         always(ChangeRequests::default()),
-        always(durability::Durability),
+        always(durability::Durability::default()),
         always(exits::Exits::default()),
         always(versions::VersionSupport),
         always(responses::Responses::default()),

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - the monotonic clock never decreases, even when its rate changes;
 //! - the wall clock advances with the monotonic clock and may jump in either direction;
-//! - a stopped clock shows the same time until it resumes.
+//! - a stopped clock shows the same time until it resumes. The wall clock may then catch up.
 
 use kvraft_base::Instant;
 
@@ -19,6 +19,8 @@ pub(crate) struct Clock {
     reading: Instant,
     rate_ppm: u64,
     is_stopped: bool,
+    /// The start of a suspend that the wall clock counts.
+    suspended_at: Option<Instant>,
     /// Wall clock minus monotonic clock, in milliseconds.
     wall_offset_ms: i64,
 }
@@ -31,6 +33,7 @@ impl Clock {
             reading: Instant::ZERO,
             rate_ppm: RATE_PPM,
             is_stopped: false,
+            suspended_at: None,
             wall_offset_ms: wall_ms,
         }
     }
@@ -80,6 +83,15 @@ impl Clock {
     pub(crate) fn set_stopped(&mut self, now: Instant, is_stopped: bool) {
         self.rebase(now);
         self.is_stopped = is_stopped;
+        if let Some(at) = self.suspended_at.take() {
+            self.jump(i64::try_from(now.since(at).as_millis()).unwrap_or(i64::MAX));
+        }
+    }
+
+    /// Stops both clocks. With `keeps_time`, the wall clock catches up when they resume.
+    pub(crate) fn suspend(&mut self, now: Instant, keeps_time: bool) {
+        self.set_stopped(now, true);
+        self.suspended_at = keeps_time.then_some(now);
     }
 
     pub(crate) fn jump(&mut self, by_ms: i64) {

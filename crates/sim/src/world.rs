@@ -56,8 +56,7 @@ pub(crate) use calls::{Call, CallRequest, DefragmentRequested};
 pub(crate) use causes::Cause;
 pub(crate) use deferred::{DEFERRED, PairsReport};
 pub(crate) use disks::{
-    Conditions, files_size_bytes, has_journal_damage, has_table_damage,
-    is_newest_segment_unreadable, record_segments, segments,
+    Conditions, files_size_bytes, has_journal_damage, has_table_damage, record_segments, segments,
 };
 pub(crate) use flight::Flight;
 pub(crate) use lanes::announces_rebuild;

@@ -275,15 +275,13 @@ impl SimDisk {
     }
 
     /// Lists leftovers that no running server needs: temporary files of interrupted operations,
-    /// spare segments beyond the first, and open but unlinked files.
+    /// and open but unlinked files.
     pub fn leftover_files(&self) -> Vec<String> {
         let state = lock(&self.state);
         let endings = [".new", ".rebuild", ".refound"];
         let is_left = |path: &&str| endings.iter().any(|ending| path.ends_with(ending));
         let mut left: Vec<String> =
             state.names.paths().filter(is_left).map(str::to_owned).collect();
-        let is_spare = |path: &&str| path.ends_with(".old");
-        left.extend(state.names.paths().filter(is_spare).skip(1).map(str::to_owned));
         let named = state.names.live_files();
         let nameless = |(id, file): &(&FileId, &File)| file.open_count > 0 && !named.contains(id);
         let count = state.files.iter().filter(nameless).count();

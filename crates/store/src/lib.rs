@@ -26,7 +26,7 @@
 //! - every byte that is used is covered by a checksum that is seeded with its location or stored
 //!   elsewhere;
 //! - a torn tail may be truncated, but a damaged acknowledged entry may not: the recovered log then
-//!   ends before the damage, and [`Recovered::attested`] reports how far it once reached;
+//!   ends before the damage, and [`Recovered::attested`] or [`Journal::lost_tail`] reports that;
 //! - a new file is written under a temporary name, synced and renamed, and then its directory is
 //!   synced;
 //! - after a failed write or sync, the object rejects all further use and the process must exit.
@@ -51,7 +51,7 @@ pub use directory::{
     unreadable::{has_known_peers, is_table_unreadable},
 };
 pub use error::{ImportError, OpenError, TableError};
-pub use journal::{Journal, JournalFindings, LAGGING_RETENTION_FACTOR, RetentionBounds};
+pub use journal::{Journal, JournalFindings, LAGGING_RETENTION_FACTOR, LostTail, RetentionBounds};
 pub use note::Note;
 pub use offline::{
     dump::{DumpItem, dump},

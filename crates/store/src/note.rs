@@ -1,6 +1,6 @@
 //! The findings and actions of recovery, for the operator.
 
-use kvraft_base::{ClusterId, Index, Position};
+use kvraft_base::{ClusterId, Index, Position, Term};
 
 /// A finding or an action of recovery.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,6 +38,13 @@ pub enum Note {
         last: Position,
         /// The index up to which the log was once durable.
         attested: Index,
+    },
+    /// The last batches were damaged, and peers have not replaced them yet.
+    TailLost {
+        /// The log's last position.
+        last: Position,
+        /// The current term, which is above that of any lost vote.
+        term: Term,
     },
     /// The table held a snapshot that the journal did not yet reflect, so the journal was reset to
     /// it.
@@ -104,6 +111,12 @@ impl std::fmt::Display for Note {
                  not vote until another member has replicated the rest. If there is no other \
                  member, stop this server and continue with the remaining data: 'kvraft \
                  recover --force-new-cluster'"
+            ),
+            Self::TailLost { last, term } => write!(
+                f,
+                "the end of the journal is damaged, and entries after {last} may be missing: \
+                 this server continues in term {term}, and the next leader restores them. If no \
+                 leader is elected, start all other members"
             ),
             Self::InstallRolledForward { position } => {
                 write!(f, "snapshot install completed: the log begins after {position}")

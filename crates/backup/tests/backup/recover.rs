@@ -158,11 +158,12 @@ fn table_marked_as_damaged_can_be_exported() {
 }
 
 #[test]
-fn unreadable_end_of_the_journal_needs_a_new_member_or_a_new_cluster() {
+fn unreadable_end_of_the_journal_needs_peers_or_a_new_cluster() {
     let disk = survivor();
     assert!(disk.break_sector("journal/0000000000000001.seg", 512));
-    let error = run_server(&disk, ME, OLD).map(drop).expect_err("it cannot be read");
-    assert!(error.to_string().contains("as a new member"), "{error}");
+    let status = run_server(&disk, ME, OLD).expect("the server starts").node.status();
+    assert!(status.log_incomplete && status.role == RoleName::Follower, "{status:?}");
+    assert!(!inspect(&disk).is_whole());
     force_new_cluster(&disk, &Options::default(), NEW).expect("the rest is readable");
     run_server(&disk, ME, NEW).expect("the server starts");
 }

@@ -1,6 +1,6 @@
 //! A model of the disk as consensus sees it. Its contents survive a crash.
 
-use kvraft_base::{Entry, HardState, Index, Position, Write};
+use kvraft_base::{Entry, HardState, Index, MemberId, Position, Term, Write};
 
 /// A server's durable state.
 #[derive(Clone, Debug, Default)]
@@ -9,6 +9,8 @@ pub(crate) struct Disk {
     pub(crate) released: Position,
     pub(crate) entries: Vec<Entry>,
     pub(crate) attested: Index,
+    /// The arguments of `Raft::on_tail_lost`.
+    pub(crate) lost_tail: Option<(Term, MemberId)>,
     /// The last entry whose effects are in the state machine's checkpoint.
     pub(crate) table: Position,
     /// Whether the journal stores the cluster configuration as of `released`, the last compacted
@@ -43,6 +45,7 @@ impl Disk {
             assert_eq!(self.hard_state.vote, write.hard_state.vote, "one vote per term");
         }
         self.hard_state = write.hard_state;
+        self.lost_tail = self.lost_tail.filter(|(term_max, _)| self.last().term <= *term_max);
         self.attested = self.attested.max(self.last().index.min(write.hard_state.commit));
     }
 }

@@ -12,6 +12,7 @@ mod inject;
 mod interleavings;
 mod joining;
 mod liveness;
+mod lost_tail;
 mod members;
 mod random;
 mod read_lease;

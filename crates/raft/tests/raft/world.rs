@@ -225,7 +225,10 @@ impl World {
         // in the history that the invariants are checked against.
         let given = disk.hard_state.commit.min(disk.last().index).max(disk.table.index);
         let seed = seed.wrapping_mul(1000) + node.start_count;
-        node.raft = Some(Raft::new(node.config.clone(), start, seed, now)?);
+        let raft = node.raft.insert(Raft::new(node.config.clone(), start, seed, now)?);
+        if let Some((term_max, id_max)) = disk.lost_tail {
+            raft.on_tail_lost(term_max, id_max);
+        }
         self.history.commit_max = self.history.commit_max.max(given);
         self.turn(id, Vec::new());
         Ok(())

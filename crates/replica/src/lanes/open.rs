@@ -224,7 +224,10 @@ pub fn open(disk: &dyn Disk, options: OpenOptions, now: Now) -> Result<Replica, 
     let is_new = start.hard_state == HardState::default()
         && start.last == Position::ZERO
         && applied == Position::ZERO;
-    let raft = Raft::new(options.raft, start, options.seed, now.instant)?;
+    let mut raft = Raft::new(options.raft, start, options.seed, now.instant)?;
+    if let Some(lost) = opened.journal.lost_tail() {
+        raft.on_tail_lost(lost.term_max, lost.id_max);
+    }
     let versions = (options.version_hold.limit(options.versions), version);
     let mut node = Node::new(options.node, options.incarnation, raft, bootstrap, applied, versions);
     let (directory, founding) = (opened.identity.directory, machine.kv().founding());

@@ -22,8 +22,8 @@ use crate::messages::{
 pub struct Now {
     /// Monotonic: drives every timer.
     pub instant: Instant,
-    /// Wall clock, in milliseconds since 1970. The lanes only stamp it into commands, and never
-    /// compare it with another server's clock.
+    /// Wall clock, in milliseconds since 1970. The lanes stamp it into commands and detect suspends
+    /// with it, but never compare it with another server's clock.
     pub wall_ms: u64,
 }
 

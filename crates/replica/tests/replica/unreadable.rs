@@ -7,7 +7,7 @@ use kvraft_base::{
 };
 use kvraft_replica::{Now, OpenOptions, Replica, ReplicaError};
 use kvraft_simdisk::SimDisk;
-use kvraft_store::{Note, OpenError, Options};
+use kvraft_store::{Note, Options};
 
 use crate::harness::{A, CLUSTER, formatted_disk, founders};
 
@@ -41,23 +41,18 @@ fn is_rebuilt(replica: &Replica) -> bool {
 #[test]
 fn bad_journal_sector_is_damage_but_never_a_torn_write() {
     // The header, an attested batch, the last batch, the place of a next one, and unused space.
-    for (sector, last) in [(0, Some(3)), (2, Some(1)), (3, None), (4, None), (5, None)] {
+    for (sector, last) in [(0, 3), (2, 1), (3, 2), (4, 3), (5, 3)] {
         let disk = disk_of(founders());
         assert!(disk.break_sector(SEGMENT, sector * 512));
-        match (start(&disk), last) {
-            (Ok(replica), Some(last)) => {
-                let status = replica.node.status();
-                assert_eq!((status.last.index.0, status.log_incomplete), (last, last < 3));
-            }
-            (Err(ReplicaError::Store(OpenError::HardStateLost { .. })), None) => {}
-            (other, _) => panic!("sector {sector}: {:?}", other.map(|it| it.notes)),
-        }
+        let status = start(&disk).unwrap().node.status();
+        assert_eq!((status.last.index.0, status.log_incomplete), (last, sector > 0));
+        assert_eq!(status.term > Term(1), sector >= 3, "sector {sector} may hide a vote");
     }
 }
 
 #[test]
 fn sole_member_discards_nothing_that_may_become_readable() {
-    for (path, offset) in [(SEGMENT, 1024), ("table", 0)] {
+    for (path, offset) in [(SEGMENT, 1024), (SEGMENT, 1536), ("table", 0)] {
         let disk = disk_of(Members::new([A]).unwrap());
         disk.break_sector(path, offset);
         start(&disk).unwrap_err();

@@ -33,7 +33,7 @@ use std::{
         mpsc::{Sender, channel},
     },
     thread::JoinHandle,
-    time::Instant as StdInstant,
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -110,7 +110,8 @@ impl ServerStatus {
 /// The monotonic clock and the wall clock.
 #[derive(Clone, Copy, Debug)]
 struct Clock {
-    origin: StdInstant,
+    /// The [`crate::os::boot_time`] at the start.
+    origin: Duration,
 }
 
 impl Clock {
@@ -119,7 +120,7 @@ impl Clock {
     }
 
     fn instant(self) -> Instant {
-        Instant(u64::try_from(self.origin.elapsed().as_nanos()).unwrap_or(u64::MAX))
+        Instant::ZERO + crate::os::boot_time().saturating_sub(self.origin)
     }
 }
 
@@ -212,7 +213,7 @@ impl Driver {
         flight: Option<Flight>,
         edge: Arc<ServerEdge>,
     ) -> std::io::Result<Self> {
-        let clock = Clock { origin: StdInstant::now() };
+        let clock = Clock { origin: crate::os::boot_time() };
         let (journal_tx, journal_rx) = channel();
         let (table_tx, table_rx) = channel();
         let (replies, reply_batches) = unbounded_channel();

@@ -1,7 +1,9 @@
 //! Checks that acknowledged entries are on the disk, and survive a crash.
 
-use kvraft_base::MemberId;
-use kvraft_raft::{AppendOutcome, Body, Message};
+use std::collections::BTreeMap;
+
+use kvraft_base::{Entry, MemberId, Position};
+use kvraft_raft::{AppendOutcome, Body, Event, Message};
 use kvraft_store::Note;
 
 use super::exemptions;
@@ -10,7 +12,11 @@ use crate::{
     world::{Findings, Found, Lifecycle, Notice, Observer, World},
 };
 
-pub(super) struct Durability;
+#[derive(Default)]
+pub(super) struct Durability {
+    /// For each server with an incomplete log, the last committed entry that it had synced.
+    owed: BTreeMap<MemberId, Position>,
+}
 
 impl Observer for Durability {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
@@ -29,8 +35,42 @@ impl Observer for Durability {
                     out.fail(Check::LostDiskIsSilent, detail);
                 }
             }
-            Notice::Recovered(id, found) => check_recovery(world, id, found, out),
+            Notice::Recovered(id, found) => {
+                check_recovery(world, id, found, out);
+                let mut committed = world.ledger.agreed().iter().map(Entry::position);
+                if !found.log_incomplete {
+                    self.owed.remove(&id);
+                } else if let Some(last) = committed.rfind(|it| world.ledger.durable(id).holds(*it))
+                {
+                    self.owed.entry(id).or_insert(last);
+                }
+            }
+            Notice::Raft(id, Event::LogRepaired { .. }) => _ = self.owed.remove(&id),
+            Notice::Raft(id, Event::BecamePreCandidate { .. }) => {
+                self.check_support(world, id, id, out);
+            }
+            // A candidate may have been damaged since it sent its request.
+            Notice::Raft(id, &Event::VoteGranted { candidate, .. })
+                if !world.servers[&candidate].is_damaged =>
+            {
+                self.check_support(world, id, candidate, out);
+            }
             _ => {}
+        }
+    }
+}
+
+impl Durability {
+    /// Checks that a server supports no candidate that lacks a committed entry which it has lost.
+    fn check_support(&self, world: &World, id: MemberId, candidate: MemberId, out: &mut Findings) {
+        if let Some(owed) = self.owed.get(&id)
+            && !world.ledger.written(candidate).holds(*owed)
+        {
+            let detail = format!(
+                "server {id} had synced committed entry {owed}, but supports candidate \
+                 {candidate}, which lacks it"
+            );
+            out.fail(Check::LeaderCompleteness, detail);
         }
     }
 }
@@ -83,6 +123,7 @@ pub(super) fn loss(notes: &[Note]) -> Option<&Note> {
         Note::TableSetAside { .. }
         | Note::StateMissing { .. }
         | Note::LogIncomplete { .. }
+        | Note::TailLost { .. }
         | Note::JournalCut { .. }
         | Note::EndLost { .. }
         | Note::Damaged { .. } => true,

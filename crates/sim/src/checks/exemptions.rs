@@ -20,9 +20,6 @@ exemptions! {
     /// A fault or a membership change was skipped, because no quorum would have been left with the
     /// data.
     QUORUM_NEEDS_DATA: "quorum-needs-data",
-    /// A flipped bit in a compacted record was restored, because the compaction may have removed
-    /// the only intact copy.
-    COMPACTED_DAMAGE: "compacted-damage",
     /// Damage was undone in data that a server has not read yet: an interrupted snapshot, or a
     /// sector that only the simulator's final check reads.
     UNREAD_DAMAGE: "unread-damage",
@@ -34,8 +31,8 @@ exemptions! {
     FAILED_DISK: "failed-disk",
     /// A server that was low on space was not required to lead, replicate or accept puts.
     LOW_DISK: "low-disk",
-    /// An injected fault spared the journal's last batch, where damage looks like a torn write.
-    TORN_TAIL: "torn-tail",
+    /// A fault that would have zeroed a sector of the journal's last batches was skipped.
+    ZEROED_TAIL: "zeroed-tail",
     /// A member without its disk delayed a new cluster version, or allowed more elections.
     LOST_MEMBER: "lost-member",
     /// An initial member that can no longer be admitted was given up.
@@ -50,8 +47,8 @@ exemptions! {
     TINY_QUOTA: "tiny-quota",
     /// A clock ran faster than `clock-drift-max` allows, so leases were measured by that clock.
     FAST_CLOCK: "fast-clock",
-    /// A suspended machine's clock kept running, because the run has lease reads.
-    SUSPENDED_LEASE_HOLDER: "suspend-with-lease-reads",
+    /// A suspended machine's wall clock kept running, because the run has lease reads.
+    FROZEN_CLOCKS: "frozen-clocks",
     /// With one-way links, only a stable leader was required. Followers do not relay entries.
     ONE_WAY_LINKS: "one-way-links",
     /// Leader priorities were not required to take effect, because connections kept breaking.
@@ -63,7 +60,8 @@ exemptions! {
 }
 
 /// The names of former exemptions. Machine-readable output keeps them, with a count of 0.
-pub(crate) const RETIRED: &[&str] = &["uncommitted-backup"];
+pub(crate) const RETIRED: &[&str] =
+    &["compacted-damage", "suspend-with-lease-reads", "torn-tail", "uncommitted-backup"];
 
 /// Whether work on `copy`, a copy of a server's disk, may fail under [`UNREPAIRED_DISK`]: it or
 /// the server has read unrepaired damage, or the table was discarded. Counts that use.

@@ -16,10 +16,7 @@ use kvraft_store::{ImportError, OpenError, TableError, is_record_damage};
 use super::exemptions;
 use crate::{
     types::Check,
-    world::{
-        Findings, Lifecycle, Notice, Observer, Server, World, announces_rebuild,
-        is_newest_segment_unreadable,
-    },
+    world::{Findings, Lifecycle, Notice, Observer, Server, World, announces_rebuild},
 };
 
 #[derive(Debug, Default)]
@@ -150,12 +147,7 @@ fn check_start(world: &World, id: MemberId, error: &ReplicaError, out: &mut Find
         | ReplicaError::Store(OpenError::Table(TableError::Damage(damage @ Damage::Disk(_)))) => {
             is_fatal(world, server, damage, out)
         }
-        ReplicaError::Store(OpenError::HardStateLost { .. }) => {
-            has_lost_data
-                || out
-                    .counts
-                    .add_if(exemptions::DAMAGED_DISK, is_newest_segment_unreadable(&server.disk))
-        }
+        ReplicaError::Store(OpenError::HardStateLost { .. }) => has_lost_data,
         ReplicaError::Unsupported(_) => !has_lost_data,
         ReplicaError::Store(OpenError::Damaged { path, detail }) if !has_lost_data => is_fatal(
             world,

@@ -48,6 +48,12 @@ impl Observer for Idle {
         match *notice {
             Notice::Tick => out.record(self.check_terms(world)),
             Notice::Report(report) if report.is::<CalmLoad>() => self.watch(world, out),
+            // A server that has lost the end of its journal skips terms without an election.
+            Notice::Recovered(_, found) if found.log_incomplete => {
+                if let Some((before, _)) = &mut self.allowed {
+                    *before = found.hard_state.term.max(*before);
+                }
+            }
             Notice::Stage(stage) => {
                 out.record(self.check_terms(world));
                 self.allowed = None;

@@ -26,6 +26,10 @@ const ALARM_INTERVALS_MAX: u32 = 40;
 /// The time allowed for repairing all records, in scrub intervals.
 const REPAIR_INTERVALS_MAX: u32 = 8;
 
+/// The time between two permissions to rebuild a table. After a compaction, each server with a
+/// damaged record may need one from the same peer.
+const REBUILD_ELECTION_TIMEOUTS: u32 = 30;
+
 #[derive(Debug, Default)]
 pub(super) struct Integrity {
     /// The server that is made to diverge, and the deadline for the alarm.
@@ -128,7 +132,9 @@ impl Observer for Integrity {
         } else {
             REPAIR_INTERVALS_MAX * u32::from(is_damaged)
         };
-        world.config.scrub_interval * count
+        let rebuild = world.config.election_timeout * REBUILD_ELECTION_TIMEOUTS;
+        let rebuilds = world.servers.values().filter(|it| it.has_flipped_records).map(|_| rebuild);
+        world.config.scrub_interval * count + rebuilds.sum()
     }
 }
 

@@ -6,7 +6,7 @@
 //! Invariants:
 //! - until the damage is repaired, no other fault and no membership change removes the last intact
 //!   copy;
-//! - a compaction may remove that copy, so it also undoes the damage on all servers but one;
+//! - a compaction may remove that copy, and the servers must recover from that;
 //! - damage also hits an unfinished snapshot, and counts as outstanding while that snapshot may
 //!   still replace the table.
 
@@ -25,7 +25,7 @@ use super::tolerance::{is_healthy, reachable_members, spare};
 use crate::{
     checks::exemptions,
     plan::Fault,
-    world::{Actor, Milestone, Registration, Signal, World, record_segments},
+    world::{Actor, Milestone, Registration, Signal, Stage, World, record_segments},
 };
 
 pub(super) const REGISTRATION: Registration =
@@ -43,9 +43,8 @@ struct ColdRot {
     flips: Vec<Flip>,
     /// The servers that may have repaired their records since these were last verified.
     changed: BTreeSet<MemberId>,
-    /// The one server whose damaged records stay damaged after they are compacted. On all other
-    /// servers, the simulator undoes that damage.
-    keeps_compacted: MemberId,
+    /// The compacted revision at the injection, if the next compaction is to be interrupted.
+    ambush_after: Option<i64>,
 }
 
 /// A flipped bit in one server's copy of a record.
@@ -53,7 +52,7 @@ struct ColdRot {
 struct Flip {
     server: MemberId,
     revision: i64,
-    /// The record with the bit flipped. Empty once the flip is undone.
+    /// The record with the bit flipped.
     damaged: Vec<u8>,
     offset: usize,
     mask: u8,
@@ -61,18 +60,9 @@ struct Flip {
 
 impl Flip {
     /// Restores the bit wherever the disk still has the damaged record.
-    fn undo(&mut self, disk: &SimDisk) {
-        let damaged = std::mem::take(&mut self.damaged);
-        if !damaged.is_empty() {
-            flip_all(disk, &damaged, self.offset, self.mask);
-        }
+    fn undo(&self, disk: &SimDisk) {
+        flip_all(disk, &self.damaged, self.offset, self.mask);
     }
-}
-
-/// Whether any journal file has a bad sector. Spare files count: once one becomes the newest
-/// segment, recovery fails and the volume is lost.
-fn has_bad_journal_sector(disk: &SimDisk) -> bool {
-    disk.peek_files("journal").iter().any(|path| disk.has_broken_sectors(path))
 }
 
 impl Actor for ColdRot {
@@ -85,7 +75,10 @@ impl Actor for ColdRot {
             Signal::Milestone(id, Milestone::Repair | Milestone::Start | Milestone::Snapshot) => {
                 _ = self.changed.insert(id)
             }
-            Signal::Tick => self.track(world),
+            Signal::Tick => {
+                self.ambush(world);
+                self.track(world);
+            }
             _ => {}
         }
     }
@@ -109,10 +102,7 @@ impl ColdRot {
             );
         }
         let ids = members.ids();
-        let is_sound = |id: &MemberId| {
-            world.servers.get(id).is_some_and(|server| !has_bad_journal_sector(&server.disk))
-                && is_healthy(world, *id)
-        };
+        let is_sound = |id: &MemberId| world.servers.contains_key(id) && is_healthy(world, *id);
         if world.has_flipped_records() || !ids.iter().all(is_sound) {
             return Err(spare(world, "had no effect: a member is missing or already damaged"));
         }
@@ -131,8 +121,10 @@ impl ColdRot {
             }
         }
         let hit: BTreeSet<_> = self.flips.iter().map(|flip| flip.server).collect();
-        let first = hit.first().ok_or("had no effect: the servers share no record in a segment")?;
-        self.keeps_compacted = *first;
+        if hit.is_empty() {
+            return Err("had no effect: the servers share no record in a segment");
+        }
+        self.ambush_after = prng.chance(1, 2).then(|| world.ledger.model.newest().compacted);
         world.sometimes.cold_rots += 1;
         world.sometimes.cold_rots_everywhere += u64::from(hit.len() == ids.len());
         Ok(())
@@ -157,17 +149,23 @@ impl ColdRot {
         }
     }
 
-    /// Stops tracking the damage that servers have repaired. Also undoes the damage to compacted
-    /// records on all servers but one, because compaction may have removed the only intact copy.
-    fn track(&mut self, world: &mut World) {
+    /// Crashes the servers that have a damaged record when a compaction passes it. Their next start
+    /// needs the record, whose intact copy may have been removed by then.
+    fn ambush(&mut self, world: &mut World) {
         let compacted = world.ledger.model.newest().compacted;
-        for flip in self.flips.iter_mut().filter(|flip| flip.revision <= compacted) {
-            if flip.server != self.keeps_compacted && !flip.damaged.is_empty() {
-                flip.undo(&world.servers[&flip.server].disk);
-                self.changed.insert(flip.server);
-                world.counts.add(exemptions::COMPACTED_DAMAGE, 1);
+        let Some(oldest) = self.flips.iter().map(|flip| flip.revision).min() else { return };
+        if world.stage == Stage::Faults
+            && self.ambush_after.take_if(|before| compacted > oldest.max(*before)).is_some()
+        {
+            for flip in self.flips.iter().filter(|flip| flip.revision == oldest) {
+                world.crash(flip.server);
+                world.restart_after(world.config.election_timeout * 3, flip.server);
             }
         }
+    }
+
+    /// Stops tracking the damage that servers have repaired.
+    fn track(&mut self, world: &mut World) {
         for id in std::mem::take(&mut self.changed) {
             if self.flips.iter().any(|flip| flip.server == id) {
                 self.forget_if_repaired(world, id);
@@ -189,7 +187,7 @@ impl ColdRot {
             world.server(id).intact_copies.clear();
             // A server that has caught up keeps an interrupted snapshot for up to an hour, and does
             // not scrub it. Undo that damage, which would otherwise stay outstanding.
-            for mut flip in self.flips.extract_if(.., |flip| flip.server == id) {
+            for flip in self.flips.extract_if(.., |flip| flip.server == id) {
                 if has_snapshot {
                     world.counts.add(exemptions::UNREAD_DAMAGE, 1);
                     flip.undo(&disk);

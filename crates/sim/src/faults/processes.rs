@@ -65,15 +65,14 @@ fn stop(world: &mut World, id: MemberId) {
     world.cancel_after(world.config.election_timeout, id, ticket);
 }
 
-/// Suspends the machine. Its clocks do not advance until it resumes.
+/// Suspends the machine. Its monotonic clock does not advance until it resumes.
 fn suspend(world: &mut World, id: MemberId) {
     world.sometimes.suspends += 1;
-    // The leader's read lease would never expire on a stopped clock.
-    let (now, stops) = (world.now, world.config.lease.is_none());
-    world.counts.add(exemptions::SUSPENDED_LEASE_HOLDER, u64::from(!stops));
-    let server = world.server(id);
+    // A leader whose clocks both stop cannot detect that its read lease has expired.
+    let keeps_time = world.counts.add_if(exemptions::FROZEN_CLOCKS, world.config.lease.is_some());
+    let (now, server) = (world.now, world.server(id));
     server.paused = true;
-    server.clock.set_stopped(now, stops);
+    server.clock.suspend(now, keeps_time);
 }
 
 /// Suspends the machine until another server leads and a request reaches this one. Only one machine

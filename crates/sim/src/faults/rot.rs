@@ -2,21 +2,21 @@
 //! sectors.
 //!
 //! The location is drawn at injection time from a number in the plan, because the disk contents are
-//! not known earlier. In the newest journal segment, a batch is damaged only if a later batch
-//! records it as durable, because damage to the last batch is indistinguishable from a torn write.
+//! not known earlier. Any sector may be hit, but the journal's last batches are never zeroed,
+//! because they would then be indistinguishable from a torn write.
 //!
 //! Invariants:
 //! - a damaged server may lose durable data, but must detect the loss;
 //! - until a damaged server is repaired, the other servers form a quorum in every configuration
 //!   that may become active, so acknowledged data stays on a quorum.
 
-use std::ops::Range;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kvraft_base::{Disk, MemberId, Prng};
 use kvraft_simdisk::{SECTOR_SIZE_BYTES, SimDisk};
 use kvraft_store::{DumpItem, dump};
 
-use super::tolerance::{NEEDS_DATA, can_others_lead, may_lose, may_wipe, spare};
+use super::tolerance::{NEEDS_DATA, can_others_lead, may_lose, spare};
 use crate::{
     checks::exemptions,
     plan::{Decay, Fault, Part},
@@ -32,9 +32,13 @@ const SECTOR: u64 = SECTOR_SIZE_BYTES as u64;
 const SECTOR_COUNT_MAX: u64 = 8;
 
 pub(super) const REGISTRATION: Registration =
-    Registration { create: |_| Some(Box::new(Rot)), ..Registration::EMPTY };
+    Registration { create: |_| Some(Box::<Rot>::default()), ..Registration::EMPTY };
 
-struct Rot;
+#[derive(Default)]
+struct Rot {
+    /// The offsets of the sectors that faults have zeroed in each journal segment.
+    zeroed: BTreeMap<(MemberId, String), BTreeSet<u64>>,
+}
 
 impl Actor for Rot {
     fn on_signal(&mut self, world: &mut World, signal: &Signal) {
@@ -43,7 +47,7 @@ impl Actor for Rot {
                 (item, break_sector(world, server, part, draw))
             }
             Signal::Fault(item, Fault::Rot { decay, server, part, draw }) => {
-                (item, rot(world, server, decay, part, draw))
+                (item, rot(self, world, server, decay, part, draw))
             }
             _ => return,
         };
@@ -81,6 +85,7 @@ fn check_damage_is_tolerable(
 /// Cuts a server's power and corrupts its disk. If nothing could be damaged, the error explains
 /// why.
 fn rot(
+    actor: &mut Rot,
     world: &mut World,
     id: MemberId,
     decay: Decay,
@@ -94,14 +99,14 @@ fn rot(
     let disk = world.servers[&id].disk.reboot();
     let mut prng = Prng::new(draw);
     let place = choose(&disk, part, &mut prng).ok_or(ONLY_CRASHED)?;
-    world.counts.add_if(exemptions::TORN_TAIL, place.is_newest);
-    let is_hit = match decay {
-        Decay::Flip => choose_byte(&disk, &place, &mut prng)
-            .is_some_and(|offset| disk.damage(&place.path, offset, 1 << prng.below(8))),
-        Decay::Misdirect => each_pair(&disk, &place, &mut prng, SimDisk::misdirect),
-        Decay::Lose => lose_writes(&disk, &place, &mut prng),
-        Decay::Misread => each_pair(&disk, &place, &mut prng, SimDisk::misread),
-    };
+    if place.is_newest {
+        let zeroed = actor.zeroed.entry((id, place.path.clone())).or_default();
+        let is_hidden = !is_detectable(&disk, &place, decay, prng.clone(), zeroed);
+        if world.counts.add_if(exemptions::ZEROED_TAIL, is_hidden) {
+            return Err("only crashed the server: the damage would look like a torn write");
+        }
+    }
+    let is_hit = inflict(&disk, &place, decay, &mut prng);
     let _: std::time::Duration = disk.take_cost();
     if !is_hit {
         return Err(ONLY_CRASHED);
@@ -121,6 +126,49 @@ fn rot(
     Ok(())
 }
 
+/// Damages a file. Returns false if nothing changed.
+fn inflict(disk: &SimDisk, place: &Place, decay: Decay, prng: &mut Prng) -> bool {
+    match decay {
+        Decay::Flip => choose_byte(disk, place, prng)
+            .is_some_and(|offset| disk.damage(&place.path, offset, 1 << prng.below(8))),
+        Decay::Misdirect => each_pair(disk, place, prng, SimDisk::misdirect),
+        Decay::Lose => lose_writes(disk, place, prng),
+        Decay::Misread => each_pair(disk, place, prng, SimDisk::misread),
+    }
+}
+
+/// Tries a fault on a copy of the newest segment. Returns whether an intact batch still records
+/// every zeroed sector as durable, and if so, adds the new ones to `zeroed`.
+fn is_detectable(
+    disk: &SimDisk,
+    place: &Place,
+    decay: Decay,
+    mut prng: Prng,
+    zeroed: &mut BTreeSet<u64>,
+) -> bool {
+    let (copy, path, before) = (disk.copy().reboot(), &place.path, disk.contents(&place.path));
+    copy.mend();
+    copy.mend_sectors();
+    inflict(&copy, place, decay, &mut prng);
+    // Unlike `contents`, a read includes the misdirected reads.
+    let Ok(after) = copy.open(path).and_then(|it| it.read_vec(0, before.len())) else {
+        return false;
+    };
+    copy.set_contents(path, &after);
+    let sectors = before.chunks(SECTOR_SIZE_BYTES).zip(after.chunks(SECTOR_SIZE_BYTES));
+    let mut all = zeroed.clone();
+    for ((old, new), number) in sectors.zip(0..) {
+        all.extend((old != new && new.iter().all(|byte| *byte == 0)).then_some(number * SECTOR));
+    }
+    // The record of an earlier batch's durability is reliable only if it is durable too.
+    let is_attested = |offset| disk.is_synced(path) && Some(offset) < attested_end(&copy, path);
+    let is_detectable = all.last().copied().is_none_or(is_attested);
+    if is_detectable {
+        *zeroed = all;
+    }
+    is_detectable
+}
+
 /// Makes a sector unreadable. The server may give up its data, so the limits of
 /// [`rot`] apply. If no sector could be broken, the error explains why.
 fn break_sector(
@@ -131,13 +179,9 @@ fn break_sector(
 ) -> Result<(), &'static str> {
     const NO_SECTOR: &str = "had no effect: the file has no sector to break";
     check_damage_is_tolerable(world, id, part)?;
-    // A bad sector at the end of the journal costs the whole volume.
-    if part == Part::Journal && world.config.auto_rejoin && !may_wipe(world, id) {
-        return Err(spare(world, NEEDS_DATA));
-    }
     let disk = world.servers[&id].disk.clone();
     let mut prng = Prng::new(draw);
-    let place = choose_whole(&disk, part, &mut prng).ok_or(NO_SECTOR)?;
+    let place = choose(&disk, part, &mut prng).ok_or(NO_SECTOR)?;
     let offset = choose_byte(&disk, &place, &mut prng).ok_or(NO_SECTOR)?;
     if !disk.break_sector(&place.path, offset) {
         return Err(NO_SECTOR);
@@ -147,42 +191,29 @@ fn break_sector(
     Ok(())
 }
 
-/// The byte range of a file that may be damaged.
+/// The file to damage.
 struct Place {
     path: String,
-    bytes: Range<u64>,
+    size: u64,
     is_newest: bool,
 }
 
-/// Picks the table file, a record segment or a journal segment, with its whole byte range.
-fn choose_whole(disk: &SimDisk, part: Part, prng: &mut Prng) -> Option<Place> {
+/// Picks the table file, a record segment or a journal segment.
+fn choose(disk: &SimDisk, part: Part, prng: &mut Prng) -> Option<Place> {
     let (segments, records) = (segments(disk), record_segments(disk));
     let path = match part {
         Part::Table if records.is_empty() || prng.chance(1, 2) => "table".to_owned(),
         Part::Table => prng.pick(&records)?.clone(),
+        Part::Journal if prng.chance(1, 3) => segments.last()?.clone(),
         Part::Journal => prng.pick(&segments)?.clone(),
     };
     let size = disk.peek_size(&path)?;
     let is_newest = segments.last() == Some(&path);
-    Some(Place { path, bytes: 0..size, is_newest })
-}
-
-/// Picks a file, limited to the range in which damage is distinguishable from a torn write.
-fn choose(disk: &SimDisk, part: Part, prng: &mut Prng) -> Option<Place> {
-    let mut place = choose_whole(disk, part, prng)?;
-    if place.is_newest {
-        place.bytes = SECTOR..attested_end(disk, &place.path)?;
-    }
-    Some(place)
+    Some(Place { path, size, is_newest })
 }
 
 /// The offset up to which a segment's batches are recorded as durable by a later batch.
 fn attested_end(disk: &SimDisk, path: &str) -> Option<u64> {
-    // A batch records which earlier batches are durable. That record is reliable only if it is
-    // durable too, so the segment must be fully synced.
-    if !disk.is_synced(path) {
-        return None;
-    }
     let mut batches = Vec::new();
     dump(disk, &mut |item| {
         if let DumpItem::Batch { path: at, offset, sequence, .. } = item
@@ -199,8 +230,9 @@ fn attested_end(disk: &SimDisk, path: &str) -> Option<u64> {
         file.read_at(offset + DURABLE_OFFSET, &mut field).ok()?;
         durable = durable.max(u64::from_le_bytes(field));
     }
-    let after = batches.iter().find(|(_, sequence)| durable < *sequence)?;
-    Some(after.0).filter(|end| *end > SECTOR)
+    let (offset, sequence) = *batches.iter().find(|(_, sequence)| durable < *sequence)?;
+    // If the first unattested batch is damaged, its offset is unknown.
+    (sequence == durable + 1).then_some(offset)
 }
 
 /// The offset of the field in which a batch records which earlier batches were durable.
@@ -209,10 +241,16 @@ const DURABLE_OFFSET: u64 = 24;
 /// Picks the offset of a byte to damage. Prefers a non-zero byte, because most of a file is
 /// preallocated space.
 fn choose_byte(disk: &SimDisk, place: &Place, prng: &mut Prng) -> Option<u64> {
-    let size = place.bytes.end.checked_sub(place.bytes.start).filter(|size| *size > 0)?;
+    let size = Some(place.size).filter(|size| *size > 0)?;
+    if place.is_newest && prng.chance(1, 2) {
+        // Aim at the last sectors that hold data.
+        let end = disk.contents(&place.path).iter().rposition(|byte| *byte != 0)? as u64;
+        let start = (end / SECTOR).saturating_sub(prng.below(2)) * SECTOR;
+        return Some(prng.between(start, end));
+    }
     let mut offset = 0;
     for _ in 0..TRY_COUNT_MAX {
-        offset = place.bytes.start + prng.below(size);
+        offset = prng.below(size);
         if disk.peek_byte(&place.path, offset) != Some(0) {
             break;
         }
@@ -234,7 +272,7 @@ fn each_pair(
     let mut is_hit = false;
     for sector in 0..count {
         let (from, to) = (from + sector * SECTOR, to + sector * SECTOR);
-        let fits = from.max(to) / SECTOR * SECTOR + SECTOR <= place.bytes.end;
+        let fits = from.max(to) / SECTOR * SECTOR + SECTOR <= place.size;
         is_hit |= fits && hit(disk, &place.path, from, to);
     }
     is_hit
@@ -243,7 +281,7 @@ fn each_pair(
 /// Reverts some sectors written by the file's last sync to their previous contents.
 fn lose_writes(disk: &SimDisk, place: &Place, prng: &mut Prng) -> bool {
     let mut written = disk.written_last(&place.path);
-    written.retain(|offset| place.bytes.contains(offset) && offset + SECTOR <= place.bytes.end);
+    written.retain(|offset| offset + SECTOR <= place.size);
     if written.is_empty() {
         return false;
     }

@@ -347,7 +347,7 @@ impl Sometimes {
             match note {
                 Note::TableSetAside { .. } => self.table_set_aside += 1,
                 Note::StateMissing { .. } => self.hollow_start += 1,
-                Note::LogIncomplete { .. } => self.muted_start += 1,
+                Note::LogIncomplete { .. } | Note::TailLost { .. } => self.muted_start += 1,
                 Note::JournalCut { .. } => self.journal_cut += 1,
                 Note::InstallRolledForward { .. } => self.install_completed += 1,
                 _ => {}

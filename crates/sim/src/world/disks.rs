@@ -193,11 +193,6 @@ fn is_damaged(disk: &SimDisk, path: &str) -> bool {
     disk.has_damage(path) || disk.has_broken_sectors(path)
 }
 
-/// Whether the segment with the end of the log has an unreadable sector.
-pub(crate) fn is_newest_segment_unreadable(disk: &SimDisk) -> bool {
-    segments(disk).last().is_some_and(|path| disk.has_broken_sectors(path))
-}
-
 pub(crate) fn has_journal_damage(disk: &SimDisk) -> bool {
     segments(disk).iter().any(|path| is_damaged(disk, path))
 }

@@ -8,10 +8,7 @@ use kvraft_kv::Unsupported;
 use kvraft_replica::{Fatal, ReplicaError};
 use kvraft_store::{OpenError, TableError};
 
-use super::{
-    RESTART_MIN, Stage, World, actors::Signal, disks::is_newest_segment_unreadable,
-    observers::Notice, server::Lifecycle,
-};
+use super::{RESTART_MIN, Stage, World, actors::Signal, observers::Notice, server::Lifecycle};
 use crate::plan::Build;
 
 /// A removed server is not restarted once it has been started this many times.
@@ -60,8 +57,6 @@ impl World {
         if server.lifecycle == Lifecycle::DataLost {
             self.sometimes.mistakes_found += u64::from(has_lost_end);
             self.server(id).lifecycle = Lifecycle::Destroyed;
-        } else if has_lost_end && is_newest_segment_unreadable(&server.disk) {
-            self.lose_volume(id);
         } else if let ReplicaError::Unsupported(unsupported) = error {
             self.on_unsupported(id, *unsupported);
         } else if server.disk.has_failed() {

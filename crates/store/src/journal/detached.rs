@@ -26,6 +26,7 @@ impl Journal {
         let segments = segments.map(|segment| segment_path(segment.number));
         let peers = (!known.is_empty()).then(|| PEERS_PATH.to_owned());
         let small = [newest::path(), IDENTITY_PATH.to_owned()].into_iter().chain(peers);
+        let small = small.chain(self.bounds.paths());
         segments.chain(small.filter(|path| self.is_missing(path))).map(damage).collect()
     }
 
@@ -63,7 +64,7 @@ impl Journal {
             restore_dir(&*self.disk, DIR)?;
             newest::write(&*self.disk, self.active().number)?;
         }
-        Ok(())
+        self.bounds.restore(&*self.disk)
     }
 
     /// Returns false if the segment cannot be written now.

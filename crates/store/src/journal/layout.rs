@@ -8,9 +8,12 @@
 //! Batch header, 96 bytes: magic, CRC-32C of the rest of the header, size and CRC-32C of the body,
 //! sequence, last sequence known to be durable, attested index, hard state, truncation index,
 //! position before the first entry, entry count, file size in sectors. The body holds the entries,
-//! each with its own checksum. Both CRCs are seeded with the segment number and offset, so stale
-//! data in a recycled file never validates. Batches start at a sector boundary, so writing one
-//! never touches the bytes of another.
+//! each with its own checksum. Both CRCs are seeded with the segment number and offset, so
+//! misdirected data never validates. Batches start at a sector boundary, so writing one never
+//! touches the bytes of another.
+//!
+//! If a batch has blank sectors (all zeroes), the field of the truncation index holds their count
+//! and two flags instead. Older builds only display that field.
 
 use std::collections::BTreeMap;
 
@@ -35,6 +38,13 @@ const BATCH_MAGIC: u32 = u32::from_le_bytes(*b"kvBA");
 /// Upper bound on batch sequence numbers and log indexes. No real journal reaches it, so a header
 /// that exceeds it is corrupt even if its checksum matches. Keeps arithmetic far from overflow.
 const NUMBER_MAX: u64 = 1 << 63;
+
+/// The format version from which a segment's unwritten part is blank, and its batches count their
+/// blank sectors. Readers of version 1 can use such a segment.
+const VERSION_ZEROED: u32 = 2;
+/// The flags that accompany a count of blank sectors.
+const HAS_BLANKS: u64 = 1 << 63;
+const TRUNCATES: u64 = 1 << 62;
 
 /// How a segment relates to those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,6 +76,8 @@ pub(crate) struct SegmentHeader {
     pub(crate) members: Option<Members>,
     /// The durable size of the file when it was renamed into place, or 0 if unknown.
     pub(crate) file_size: u64,
+    /// Whether the unwritten part of the file is blank. Older builds reused files.
+    pub(crate) is_zeroed: bool,
 }
 
 /// The reason why a segment header was rejected.
@@ -78,7 +90,8 @@ pub(crate) enum HeaderFault {
 impl SegmentHeader {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut writer = Writer::with_capacity(SECTOR_BYTES);
-        writer.u64(SEGMENT_MAGIC).u32(FORMAT_VERSION).u32(READER_VERSION_MIN);
+        let version = if self.is_zeroed { VERSION_ZEROED } else { FORMAT_VERSION };
+        writer.u64(SEGMENT_MAGIC).u32(version).u32(READER_VERSION_MIN);
         writer.u64(GROUP).u64(self.cluster.0).u64(self.member.0).u64(self.segment);
         writer.bool(self.kind == SegmentKind::Reset);
         self.prev.encode(&mut writer);
@@ -105,7 +118,7 @@ impl SegmentHeader {
         let mut reader = Reader::new(sector.slice(..SECTOR_BYTES - 4));
         let damaged = |_| HeaderFault::Damaged("header cannot be decoded");
         let magic = reader.u64("magic").map_err(damaged)?;
-        reader.u32("format version").map_err(damaged)?;
+        let version = reader.u32("format version").map_err(damaged)?;
         let needed = reader.u32("reader version").map_err(damaged)?;
         if magic != SEGMENT_MAGIC {
             return Err(HeaderFault::Damaged("not a kvraft journal segment"));
@@ -113,14 +126,14 @@ impl SegmentHeader {
         if needed > FORMAT_VERSION {
             return Err(HeaderFault::Newer { needed });
         }
-        let header = Self::decode_fields(&mut reader).map_err(damaged)?;
+        let header = Self::decode_fields(&mut reader, version).map_err(damaged)?;
         if header.sequence.max(header.prev.index.0) > NUMBER_MAX {
             return Err(HeaderFault::Damaged("header has a sequence number or index out of range"));
         }
         Ok(header)
     }
 
-    fn decode_fields(reader: &mut Reader) -> Result<Self, DecodeError> {
+    fn decode_fields(reader: &mut Reader, version: u32) -> Result<Self, DecodeError> {
         reader.u64("group")?;
         let cluster = ClusterId(reader.u64("cluster")?);
         let member = MemberId(reader.u64("member")?);
@@ -154,6 +167,7 @@ impl SegmentHeader {
             hard_state,
             members,
             file_size,
+            is_zeroed: version >= VERSION_ZEROED,
         })
     }
 }
@@ -178,6 +192,8 @@ fn encode_members(members: &Members) -> Bytes {
 pub(crate) struct BatchHeader {
     pub(crate) body_size: u32,
     pub(crate) body_sum: u32,
+    /// The number of blank sectors in the intact batch.
+    pub(crate) blank_count: u64,
     /// The batch's sequence number, which increases by one with each batch.
     pub(crate) sequence: u64,
     /// All batches up to this sequence number were durable before this batch was written.
@@ -211,7 +227,10 @@ impl BatchHeader {
         writer.u32(self.body_size).u32(self.body_sum);
         writer.u64(self.sequence).u64(self.synced).u64(self.attested.0);
         write_hard_state(&mut writer, self.hard_state);
-        writer.u64(self.truncate_from.map_or(0, |index| index.0));
+        writer.u64(match self.blank_count {
+            0 => self.truncate_from.map_or(0, |index| index.0),
+            count => HAS_BLANKS | self.truncate_from.map_or(0, |_| TRUNCATES) | count,
+        });
         self.prev.encode(&mut writer);
         writer.u32(self.entry_count).u32(sectors(self.file_size));
         let fields = writer.finish();
@@ -245,13 +264,20 @@ impl BatchHeader {
         let synced = reader.u64("synced")?;
         let attested = Index(reader.u64("attested")?);
         let hard_state = read_hard_state(reader)?;
-        let truncate_from = Some(Index(reader.u64("truncate from")?)).filter(|i| i.0 > 0);
+        let field = reader.u64("truncate from")?;
         let prev = Position::decode(reader)?;
+        let (truncate_from, blank_count) = if field & HAS_BLANKS == 0 {
+            ((field > 0).then_some(Index(field)), 0)
+        } else {
+            let first = Index(prev.index.0.saturating_add(1));
+            ((field & TRUNCATES != 0).then_some(first), field & !(HAS_BLANKS | TRUNCATES))
+        };
         let entry_count = reader.u32("entry count")?;
         let file_size = u64::from(reader.u32("file size")?) * SECTOR;
         Ok(Self {
             body_size,
             body_sum,
+            blank_count,
             sequence,
             synced,
             attested,
@@ -265,7 +291,7 @@ impl BatchHeader {
 }
 
 /// Encodes a batch for the given location into `bytes`, replacing its contents, and pads it to
-/// whole sectors. Sets the body size and checksum in `header`.
+/// whole sectors. Sets the body size, checksum and blank count in `header`.
 pub(super) fn encode_batch(
     segment: u64,
     offset: u64,
@@ -283,8 +309,19 @@ pub(super) fn encode_batch(
     let body = &bytes.as_slice()[BATCH_HEADER_BYTES..];
     header.body_size = u32::try_from(body.len()).expect("a batch is bounded far below 4 GiB");
     header.body_sum = checksum_seeded(place, body);
-    bytes.replace(0, &header.encode(place));
     bytes.pad_to(bytes.len().next_multiple_of(SECTOR_BYTES));
+    header.blank_count = count_blanks(bytes.as_slice());
+    bytes.replace(0, &header.encode(place));
+}
+
+/// Whether a sector has the contents of an unwritten one. A batch never begins with such a sector.
+pub(super) fn is_blank(sector: &[u8]) -> bool {
+    const ZEROES: &[u8] = &[0; SECTOR_BYTES];
+    ZEROES.starts_with(sector)
+}
+
+fn count_blanks(batch: &[u8]) -> u64 {
+    batch.chunks(SECTOR_BYTES).skip(1).filter(|sector| is_blank(sector)).count() as u64
 }
 
 /// Padded size in bytes of a batch with these entries.
@@ -293,12 +330,31 @@ pub(super) fn batch_size(entries: &[Entry]) -> u64 {
     (BATCH_HEADER_BYTES as u64 + body as u64).next_multiple_of(SECTOR)
 }
 
+/// The reason why the body of a batch is invalid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Defect {
+    /// A sector is unwritten.
+    Torn,
+    Checksum,
+    Entries,
+}
+
+impl Defect {
+    pub(crate) fn describe(self) -> &'static str {
+        match self {
+            Self::Torn => "batch is incomplete",
+            Self::Checksum => "batch checksum mismatch",
+            Self::Entries => "entries do not match the batch header",
+        }
+    }
+}
+
 /// The result of parsing at a possible batch start.
 pub(super) enum Parsed {
     /// A complete, valid batch.
     Batch(BatchHeader, Vec<Entry>),
     /// A valid header with an invalid body.
-    Broken(BatchHeader, &'static str),
+    Broken(BatchHeader, Defect),
     /// No batch.
     Nothing,
 }
@@ -311,15 +367,17 @@ pub(super) fn parse_batch(segment: u64, offset: u64, bytes: &Bytes) -> Parsed {
     // Require the padding too: a file may end anywhere after a power loss, and later reads and
     // rewrites of this batch use whole sectors.
     if (bytes.len() as u64) < header.padded_size() {
-        return Parsed::Broken(header, "batch is truncated");
+        return Parsed::Broken(header, Defect::Torn);
     }
     let body = bytes.slice(BATCH_HEADER_BYTES..end);
     if checksum_seeded(place, &body) != header.body_sum {
-        return Parsed::Broken(header, "batch checksum mismatch");
+        let padded = &bytes[..end.next_multiple_of(SECTOR_BYTES)];
+        let is_torn = count_blanks(padded) > header.blank_count;
+        return Parsed::Broken(header, if is_torn { Defect::Torn } else { Defect::Checksum });
     }
     match decode_entries(&header, body) {
         Some(entries) => Parsed::Batch(header, entries),
-        None => Parsed::Broken(header, "entries do not match the batch header"),
+        None => Parsed::Broken(header, Defect::Entries),
     }
 }
 
@@ -352,11 +410,6 @@ pub(crate) fn segment_path(segment: u64) -> String {
 /// Path of a segment that is being created.
 pub(super) fn temp_path(segment: u64) -> String {
     format!("{DIR}/{segment:016x}.new")
-}
-
-/// Path of a released segment that is kept for reuse.
-pub(super) fn spare_path(segment: u64) -> String {
-    format!("{DIR}/{segment:016x}.old")
 }
 
 /// Staging path of a new cluster's segment, used until the conversion is committed.

@@ -4,7 +4,7 @@
 //! written so far durable. Each batch records the hard state and the preceding position. It also
 //! *attests* the earlier data: it records which batches and entries were already durable when it
 //! was written. Recovery uses this to distinguish a torn tail, which was never acknowledged, from
-//! damage to acknowledged data.
+//! damage to acknowledged data. [`tail`] does so for the last batches.
 //!
 //! Invariants:
 //! - a segment is synced before a later one exists, and appears atomically, by rename;
@@ -14,12 +14,13 @@
 //! - the journal never appends over unrecognized data: recovery starts a new segment instead, whose
 //!   header states how much of the earlier segments belongs to the log;
 //! - after a failure, all operations except reads are rejected;
-//! - a journal that has lost its tail is read-only, so that every later start also detects the
-//!   loss. Only such a journal may have no segment.
+//! - a journal that is opened despite a lost end is read-only, so that every later start also
+//!   detects the loss. Only such a journal may have no segment.
 //!
 //! The journal does not cache entries (consensus keeps the recent ones). A damaged region remains
 //! until its segment is released, which [`Journal::verify`] brings forward.
 
+mod bounds;
 mod configurations;
 mod detached;
 pub(crate) mod layout;
@@ -30,32 +31,35 @@ mod release;
 mod replay;
 mod scan;
 mod segment_files;
+mod tail;
 mod verify;
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 use kvraft_base::{
-    ClusterId, Damage, Disk, DiskError, DiskErrorKind, DiskFile, Entry, HardState, Index, MemberId,
-    Members, Position, Term, Write, Writer,
+    ClusterId, Damage, Disk, DiskError, DiskErrorKind, DiskFile, Entry, EntryKind, HardState,
+    Index, MemberId, Members, Position, Term, Write, Writer,
 };
 
+use self::bounds::Bounds;
 use self::configurations::Configurations;
 use self::layout::{
     BatchHeader, Parsed, SECTOR, SegmentHeader, SegmentKind, batch_size, encode_batch, parse_batch,
-    segment_path, spare_path,
+    segment_path,
 };
-use self::segment_files::{FILL_BYTES, create_segment, recycle_segment};
+use self::segment_files::{FILL_BYTES, create_segment};
+pub use self::{
+    bounds::LostTail,
+    release::{LAGGING_RETENTION_FACTOR, RetentionBounds},
+    verify::JournalFindings,
+};
 pub(crate) use self::{
     layout::DIR,
     new_cluster::{NewLog, check_log, publish_new_cluster_segment},
     recover::{accept_loss, end_lost, list_segments, recover},
     scan::{Part, Scan, scan},
     segment_files::{check_unused, clear_unused, create_first, find_cluster, may_hold_entries},
-};
-pub use self::{
-    release::{LAGGING_RETENTION_FACTOR, RetentionBounds},
-    verify::JournalFindings,
 };
 use crate::{
     directory::{
@@ -79,8 +83,9 @@ pub struct Journal {
     segments: Vec<Segment>,
     /// Locations of the entries from `released` to `last`, in order and without gaps.
     runs: VecDeque<Run>,
-    /// Released segment files kept for reuse.
-    spares: Vec<String>,
+    bounds: Bounds,
+    /// The field `is_zeroed` of the active segment's header.
+    is_zeroed: bool,
     hard_state: HardState,
     /// The sequence number of the last batch.
     sequence: u64,
@@ -103,15 +108,12 @@ pub struct Journal {
     durable_file_size: u64,
     /// Buffer for the last batch and its trailing zeroes. Reused for the next batch.
     batch: Writer,
-    /// Whether the disk is nearly full. If so, no entries are retained for lagging followers, and
-    /// no files for reuse.
+    /// Whether the disk is nearly full. If so, no entries are retained for lagging followers.
     is_scarce: bool,
     /// Whether acknowledged entries at the tail, and a vote, may be lost.
     has_lost_end: bool,
     /// The newest segment in which [`Journal::verify`] has found damage.
     damaged_segment: Option<u64>,
-    /// The newest segment in which recovery has found a bad sector.
-    unreadable_segment: Option<u64>,
     failure: Option<DiskError>,
 }
 
@@ -158,7 +160,7 @@ impl Run {
                 Ok(entries)
             }
             Parsed::Batch(..) => Err(lost("a different batch is at this offset")),
-            Parsed::Broken(_, detail) => Err(lost(detail)),
+            Parsed::Broken(_, defect) => Err(lost(defect.describe())),
             Parsed::Nothing => Err(lost("batch header checksum mismatch")),
         }
     }
@@ -221,16 +223,23 @@ impl Journal {
         self.has_lost_end
     }
 
+    /// Set from damage to the last batches until an entry of a later term is durable. Consensus
+    /// must not rely on this log being complete meanwhile.
+    #[must_use]
+    pub fn lost_tail(&self) -> Option<LostTail> {
+        self.bounds.lost_tail()
+    }
+
     /// Whether a part of the log that was once durable is missing.
     fn is_incomplete(&self) -> bool {
         self.last.index < self.attested()
     }
 
-    /// Whether the log has lost entries although later batches record it as once durable up to at
-    /// least `index`. The hard state is then still intact, because it was read from those later
-    /// batches.
-    pub(crate) fn is_missing_from(&self, index: Index) -> bool {
-        self.last.index < self.attested && index <= self.attested
+    /// Whether damage explains why the log lacks the committed entry at `position`. The hard state
+    /// is then still safe: it was read from later batches, or its term was raised.
+    pub(crate) fn has_lost(&self, position: Position) -> bool {
+        (self.last.index < self.attested && position.index <= self.attested)
+            || self.lost_tail().is_some_and(|lost| position.term <= lost.term_max)
     }
 
     /// Whether the log contains this position or begins directly after it.
@@ -258,11 +267,8 @@ impl Journal {
     }
 
     fn try_append(&mut self, write: &Write) -> Result<(), DiskError> {
-        self.check_hard_state(write.hard_state);
         let size = batch_size(&write.entries);
-        if self.end > SECTOR && self.segment_size_limit() < self.end + size {
-            self.rotate()?;
-        }
+        self.prepare_append(write, size)?;
         let prev = self.prev_position(write)?;
         // `attested` is the index up to which the log was once durable. A truncation normally
         // lowers it, since only uncommitted entries are removed. Keep it if part of the log is
@@ -275,6 +281,7 @@ impl Journal {
         let mut header = BatchHeader {
             body_size: 0,
             body_sum: 0,
+            blank_count: 0,
             sequence: self.sequence + 1,
             synced: self.synced,
             attested,
@@ -325,6 +332,21 @@ impl Journal {
         Ok(())
     }
 
+    /// Raises the bounds, and starts a new segment, as far as a batch of `size` bytes needs it.
+    fn prepare_append(&mut self, write: &Write, size: u64) -> Result<(), DiskError> {
+        self.check_hard_state(write.hard_state);
+        self.bounds.admit_term(&*self.disk, write.hard_state.term)?;
+        let configs = write.entries.iter().filter(|entry| entry.kind == EntryKind::Config);
+        let members = configs.filter_map(|entry| Members::decode(entry.payload.clone()).ok());
+        if let Some(id) = members.map(|members| members.id_max()).max()
+            && Some(id) > self.configurations.newest().map(Members::id_max)
+        {
+            self.bounds.admit_member(&*self.disk, id)?;
+        }
+        let is_full = self.end > SECTOR && self.segment_size_limit() < self.end + size;
+        if is_full || !self.is_zeroed { self.rotate() } else { Ok(()) }
+    }
+
     /// Whether the last seven batches and a next one of `size` bytes average at least 64 KiB. With
     /// such large batches, preallocating the file with zeroes would double the bytes written and
     /// speed up only a few syncs.
@@ -371,6 +393,7 @@ impl Journal {
             self.synced = self.sequence;
             self.durable_file_size = self.filled;
             self.attested = self.attested.max(self.last.index);
+            self.bounds.on_durable(&*self.disk, self.last.term)?;
         }
         Ok(())
     }
@@ -411,19 +434,18 @@ impl Journal {
             hard_state,
             members,
             file_size: 0,
+            is_zeroed: true,
         };
-        // Another program may have deleted the directory or the spare.
+        // Another program may have deleted the directory.
         if self.active().file.is_detached() {
             restore_dir(&*self.disk, DIR)?;
         }
-        let file = match self.spares.pop().filter(|spare| self.disk.open(spare).is_ok()) {
-            Some(spare) => recycle_segment(&*self.disk, header, &spare)?,
-            None => create_segment(&*self.disk, header, FILL_BYTES.min(self.segment_size))?,
-        };
+        self.bounds.admit_term(&*self.disk, hard_state.term)?;
+        let file = create_segment(&*self.disk, header, FILL_BYTES.min(self.segment_size))?;
         newest::write(&*self.disk, number)?;
         self.filled = file.size()?;
         self.durable_file_size = self.filled;
-        self.end = SECTOR;
+        (self.end, self.is_zeroed) = (SECTOR, true);
         self.segments.push(Segment { number, file, prev: Some(prev), floor: prev.index });
         Ok(())
     }
@@ -451,6 +473,7 @@ impl Journal {
                 found(journal.disk.remove(&segment_path(segment.number)))?;
             }
             journal.disk.sync_dir(DIR)?;
+            journal.bounds.on_durable(&*journal.disk, position.term)?;
             clear_marker(&*journal.disk)
         })
     }

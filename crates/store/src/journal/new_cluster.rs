@@ -52,6 +52,7 @@ impl Journal {
             // new cluster's is in the log's last entry.
             members: None,
             file_size: 0,
+            is_zeroed: true,
         };
         let file = self.disk.create(&new_cluster_segment_path(segment))?;
         file.write_at(0, &header.encode())?;
@@ -62,6 +63,7 @@ impl Journal {
             let mut header = BatchHeader {
                 body_size: 0,
                 body_sum: 0,
+                blank_count: 0,
                 sequence: sequence + 1,
                 // Each batch can record the earlier ones as durable, because the whole file is
                 // synced before it is renamed into place.

@@ -11,8 +11,9 @@
 //! Damage to entries that the table covers is harmless: the log then begins after the damage. The
 //! caller verifies that this is the right log by checking that it reaches the table's position.
 //!
-//! A sector that repeatedly fails to read counts as corrupt, but never as torn. After the last
-//! valid batch, it may hide an acknowledged one, so the tail counts as lost.
+//! A sector that repeatedly fails to read counts as corrupt, but never as torn. Damage after the
+//! last valid batch (see [`super::tail`]) may hide votes and acknowledged entries. The journal then
+//! records the loss, and continues in a term above all that it can have held.
 //!
 //! For why torn tails and damage must be distinguished, see Alagappan et al., "Protocol-Aware
 //! Recovery for Consensus-Based Storage", FAST 2018.
@@ -21,7 +22,7 @@
 //! are valid. Thus nothing is overwritten, truncated or damaged data is never accepted later, and a
 //! crash during recovery changes nothing.
 
-use kvraft_base::{Disk, DiskError, DiskErrorKind, Index};
+use kvraft_base::{Disk, DiskError, DiskErrorKind, HardState, Position};
 
 use super::{
     DIR, Journal, Part, Scan,
@@ -52,7 +53,7 @@ pub(crate) fn recover(
     disk: &dyn Disk,
     identity: &Identity,
     options: &Options,
-    covered: Index,
+    covered: Position,
     notes: &mut Vec<Note>,
 ) -> Result<Journal, OpenError> {
     let leftovers = match clear_leftovers(disk) {
@@ -69,8 +70,8 @@ pub(crate) fn recover(
     disk.sync_dir(DIR)?;
     let plan = plan(disk, identity)?;
     check_newest(disk, &plan, options, notes)?;
-    let mut replay = JournalReplay::new(covered);
-    let mut unreadable_segment = None;
+    let mut replay = JournalReplay::new(covered.index);
+    let (mut unreadable_segment, mut has_lost_tail) = (None, false);
     for (at, planned) in plan.iter().enumerate() {
         if !planned.void {
             let newest = at + 1 == plan.len();
@@ -78,22 +79,17 @@ pub(crate) fn recover(
             if newest {
                 check_size(&found, options, notes)?;
             }
-            let (path, last_bad) = (found.path.clone(), found.bad_sectors.last().copied());
-            if let Err(error) = replay.replay_segment(found, planned.bound, newest) {
-                accept_loss(error, options, notes)?;
+            replay.replay_segment(&found, planned.bound, newest);
+            if let Some(damage) = replay.tail_damage {
+                has_lost_tail = judge_tail(disk, (identity, options), &found, damage, notes)?;
             }
-            if let Some(offset) = last_bad.filter(|offset| newest && *offset >= replay.end) {
-                let detail = format!("repeated read error at offset {offset}");
-                accept_loss(end_lost(path, detail), options, notes)?;
-            }
-            if last_bad.is_some() {
+            if !found.bad_sectors.is_empty() {
                 unreadable_segment = Some(planned.number);
             }
         }
     }
     replay.finish();
     let mut journal = replay.open_journal(disk, identity, options, &plan)?;
-    journal.unreadable_segment = unreadable_segment;
     if let Some(path) = unreadable_segment.map(segment_path)
         && journal.is_incomplete()
         && !options.accepts_lost_end
@@ -103,13 +99,52 @@ pub(crate) fn recover(
     }
     rewrite_unattested(&journal, replay.unattested)?;
     journal.segments.last().map_or(Ok(()), |active| active.file.sync())?;
+    if has_lost_tail {
+        journal.bounds.mark_lost(disk, journal.hard_state.term.max(covered.term))?;
+    }
+    replay.needs_segment |= skip_lost_terms(&mut journal)?;
+    if journal.lost_tail().is_some() && options.accepts_lost_end {
+        accept_loss(end_lost(DIR, "damage at its end is not repaired yet"), options, notes)?;
+    }
     journal.has_lost_end = notes.iter().any(|note| matches!(note, Note::EndLost { .. }));
-    // Do not add a segment after a lost tail: the journal would look intact at the next start.
+    // Do not add a segment after a lost end: the journal would look intact at the next start.
     if replay.needs_segment && !journal.has_lost_end {
         journal.continue_in_new_segment()?;
     }
     notes.append(&mut replay.notes);
     Ok(journal)
+}
+
+/// Returns whether peers are to repair the damage at the end of the newest segment. A server that
+/// has never had a peer discards a corrupt batch, but nothing that may become readable again, and
+/// no whole segment.
+fn judge_tail(
+    disk: &dyn Disk,
+    (identity, options): (&Identity, &Options),
+    found: &Scan,
+    (offset, detail): (u64, &str),
+    notes: &mut Vec<Note>,
+) -> Result<bool, OpenError> {
+    let has_peers = has_known_peers(disk, identity)?;
+    let is_discardable = !found.has_no_hard_state() && !found.bad_sectors.contains(&offset);
+    if notes.iter().any(|note| matches!(note, Note::EndLost { .. })) {
+        return Ok(false);
+    }
+    if options.accepts_lost_end || !(has_peers || is_discardable) {
+        let error = end_lost(found.path.clone(), format!("{detail} at offset {offset}"));
+        return accept_loss(error, options, notes).map(|()| false);
+    }
+    Ok(has_peers)
+}
+
+/// Moves a durable journal past the terms in which it may have lost a vote. Returns whether its
+/// hard state has changed.
+fn skip_lost_terms(journal: &mut Journal) -> Result<bool, DiskError> {
+    journal.bounds.on_durable(&*journal.disk, journal.last.term)?;
+    let lost = journal.lost_tail().filter(|lost| journal.hard_state.term <= lost.term_max);
+    let Some(lost) = lost else { return Ok(false) };
+    journal.hard_state = HardState { term: lost.term_max.next(), vote: None, ..journal.hard_state };
+    Ok(true)
 }
 
 /// Checks that the newest segment exists. If not, the log's tail and possibly a vote are lost.
@@ -129,9 +164,12 @@ fn check_newest(
 }
 
 /// Checks that the newest segment is no shorter than at its last sync. A torn write cannot shrink
-/// it.
+/// or erase it.
 fn check_size(found: &Scan, options: &Options, notes: &mut Vec<Note>) -> Result<(), OpenError> {
-    let of_header = found.header.as_ref().map_or(0, |header| header.file_size);
+    if found.is_blank {
+        return accept_loss(end_lost(found.path.clone(), "the file was erased"), options, notes);
+    }
+    let of_header = found.header.as_ref().map_or(SECTOR, |header| header.file_size);
     let of_batches = found.parts.iter().filter_map(Part::header).map(|header| header.file_size);
     let size = of_batches.max().unwrap_or(0).max(of_header);
     if size <= found.size {

@@ -12,7 +12,7 @@
 use kvraft_base::{DiskError, Index, Position};
 use serde::{Deserialize, Serialize};
 
-use super::{Journal, Segment, layout::DIR, segment_path, spare_path};
+use super::{Journal, Segment, layout::DIR, segment_path};
 use crate::{directory::detached::restore_dir, error::found};
 
 /// The factor by which the retention limits rise for entries that a connected follower needs. Under
@@ -29,7 +29,7 @@ pub struct RetentionBounds {
     /// followers. They are limited by [`crate::Options::retained_size_bytes`], or by
     /// [`LAGGING_RETENTION_FACTOR`] times that.
     pub useful_after: Index,
-    /// Whether the disk is nearly full. If so, segments are small and no file is kept for reuse.
+    /// Whether the disk is nearly full. If so, segments are small.
     pub is_scarce: bool,
 }
 
@@ -75,7 +75,6 @@ impl Journal {
         self.is_scarce = needs.is_scarce;
         if needs.is_scarce {
             self.rotate_if_obsolete(needs.after)?;
-            self.drop_spares()?;
         }
         // Damaged segments are of no use to a lagging follower.
         let damaged = self.damaged_until().filter(|until| *until <= needs.after);
@@ -162,23 +161,14 @@ impl Journal {
         Ok(())
     }
 
-    /// Removes a segment or keeps its file for reuse.
-    fn retire(&mut self, segment: Segment) -> Result<(), DiskError> {
-        let path = segment_path(segment.number);
-        // A reused file keeps its bad sectors, which recovery would take for a lost tail.
-        let is_sound = Some(segment.number) > self.damaged_segment.max(self.unreadable_segment);
-        let is_wanted = is_sound && !self.is_scarce && self.spares.len() < SPARES_MAX;
+    /// Removes a segment. Its file is not reused, because [`super::tail`] relies on blank space.
+    fn retire(&self, segment: Segment) -> Result<(), DiskError> {
         if segment.file.is_detached() {
             // Another program has deleted or replaced the file, and perhaps the directory.
             restore_dir(&*self.disk, DIR)?;
-            found(self.disk.remove(&path))?;
-        } else if is_wanted && segment.file.size()? <= self.segment_size {
-            let spare = spare_path(segment.number);
-            self.disk.rename(&path, &spare)?;
-            self.spares.push(spare);
-        } else {
-            self.disk.remove(&path)?;
         }
+        found(self.disk.remove(&segment_path(segment.number)))?;
+        drop(segment);
         self.disk.sync_dir(DIR)
     }
 
@@ -188,16 +178,6 @@ impl Journal {
         let (segment, offset) = self.location_after(upto);
         let is_active = segment + 1 == self.segments.len();
         if is_active && self.segment_size_limit() < offset { self.rotate() } else { Ok(()) }
-    }
-
-    fn drop_spares(&mut self) -> Result<(), DiskError> {
-        if self.spares.is_empty() {
-            return Ok(());
-        }
-        for spare in self.spares.drain(..) {
-            found(self.disk.remove(&spare))?;
-        }
-        found(self.disk.sync_dir(DIR)).map(drop)
     }
 
     pub(super) fn segment_size_limit(&self) -> u64 {
@@ -214,6 +194,3 @@ impl Journal {
 }
 
 const LOW_SPACE_SEGMENT_BYTES: u64 = 4 * 1024 * 1024;
-/// Maximum number of released segments kept for reuse. One is enough, because new segments are
-/// started one at a time.
-const SPARES_MAX: usize = 1;

@@ -6,10 +6,11 @@ use kvraft_base::{Disk, Entry, HardState, Index, Position, Term, Writer};
 
 use super::{
     Journal, Part, Run, Scan, Segment,
+    bounds::Bounds,
     configurations::Configurations,
     layout::{BatchHeader, HeaderFault, SECTOR, SegmentHeader, SegmentKind, segment_path},
-    recover::{SegmentPlan, end_lost},
-    truncate_runs,
+    recover::SegmentPlan,
+    tail, truncate_runs,
 };
 use crate::{directory::identity::Identity, error::OpenError, note::Note, options::Options};
 
@@ -58,6 +59,9 @@ pub(super) struct JournalReplay {
     pub(super) end: u64,
     /// Offset in the newest segment of the first batch that no later batch records as durable.
     pub(super) unattested: Option<u64>,
+    /// The offset and description of damage at the end of the newest segment.
+    pub(super) tail_damage: Option<(u64, &'static str)>,
+    is_zeroed: bool,
     pub(super) needs_segment: bool,
     pub(super) notes: Vec<Note>,
 }
@@ -67,13 +71,9 @@ impl JournalReplay {
         Self { covered, ..Self::default() }
     }
 
-    pub(super) fn replay_segment(
-        &mut self,
-        found: Scan,
-        bound: u64,
-        newest: bool,
-    ) -> Result<(), OpenError> {
+    pub(super) fn replay_segment(&mut self, found: &Scan, bound: u64, newest: bool) {
         self.end = SECTOR;
+        self.is_zeroed = found.header.as_ref().is_ok_and(|header| header.is_zeroed);
         // Sequence numbers may have been reused, so only a header proves that no batch is missing.
         let is_next = self.segments.last().is_some_and(|last| last.0 + 1 == found.segment);
         if found.header.is_err() || !is_next {
@@ -86,7 +86,7 @@ impl JournalReplay {
             }
             Err(HeaderFault::Damaged(detail)) => {
                 let header_detail = (*detail).to_owned();
-                self.apply_damaged_header(&found, bound, newest, header_detail)?;
+                self.apply_damaged_header(found, bound, newest, header_detail);
                 self.segments.push((found.segment, None, Index(u64::MAX)));
             }
             Err(HeaderFault::Newer { .. }) => {
@@ -94,7 +94,6 @@ impl JournalReplay {
             }
         }
         self.apply_batches(found, bound, newest);
-        Ok(())
     }
 
     fn last(&self) -> Position {
@@ -131,47 +130,34 @@ impl JournalReplay {
     }
 
     /// Handles a segment with a damaged header. Its batches are still usable, although the first
-    /// may be missing. If the newest segment has no valid batch, the hard state is lost.
-    fn apply_damaged_header(
-        &mut self,
-        found: &Scan,
-        bound: u64,
-        newest: bool,
-        detail: String,
-    ) -> Result<(), OpenError> {
+    /// may be missing.
+    fn apply_damaged_header(&mut self, found: &Scan, bound: u64, newest: bool, detail: String) {
         let first = found.parts.iter().find_map(|part| match part {
             Part::Batch { header, .. } if header.sequence <= bound => Some(header),
             Part::Batch { .. } | Part::Broken { .. } | Part::Unknown { .. } => None,
         });
-        match first {
-            None if newest => {
-                return Err(end_lost(found.path.clone(), detail));
+        if let Some(first) = first {
+            // The segment may reuse the sequence numbers of discarded batches. Its own batches
+            // hold the latest vote, so they must not be skipped as stale.
+            self.seen = first.sequence - 1;
+            if !self.begun {
+                (self.begun, self.released, self.sequence) = (true, first.prev, self.seen);
             }
-            Some(first) => {
-                // The segment may reuse the sequence numbers of discarded batches. Its own batches
-                // hold the latest vote, so they must not be skipped as stale.
-                self.seen = first.sequence - 1;
-                if !self.begun {
-                    (self.begun, self.released, self.sequence) = (true, first.prev, self.seen);
-                }
-            }
-            None => {}
         }
         self.needs_segment |= newest;
         self.notes.push(Note::Damaged { path: found.path.clone(), offset: 0, detail });
-        Ok(())
     }
 
-    fn apply_batches(&mut self, found: Scan, bound: u64, newest: bool) {
-        let Scan { segment, path, parts, .. } = found;
+    fn apply_batches(&mut self, found: &Scan, bound: u64, newest: bool) {
+        let Scan { segment, ref path, ref parts, .. } = *found;
         // The highest sequence number that any batch, even after a gap, records as durable. In an
         // older segment, every batch was durable.
-        let synced = if newest { last_synced(&parts) } else { u64::MAX };
+        let synced = if newest { last_synced(parts) } else { u64::MAX };
         let mut anomaly: Option<(u64, String)> = None;
         let mut is_torn = false;
         for part in parts {
-            match part {
-                Part::Batch { offset, header, entries } => {
+            match *part {
+                Part::Batch { offset, header, ref entries } => {
                     if header.sequence <= self.seen || bound < header.sequence {
                         continue;
                     }
@@ -186,16 +172,16 @@ impl JournalReplay {
                         let (at, detail) = anomaly
                             .take()
                             .unwrap_or_else(|| (self.end, "batches are missing".to_owned()));
-                        self.on_gap(&path, at, detail);
+                        self.on_gap(path, at, detail);
                     }
                     (anomaly, is_torn) = (None, false);
                     if synced < header.sequence {
                         self.unattested.get_or_insert(offset);
                     }
-                    self.apply_batch(segment, &path, offset, header, &entries);
+                    self.apply_batch(segment, path, offset, header, entries);
                 }
-                Part::Broken { offset, header, detail } if self.seen < header.sequence => {
-                    anomaly.get_or_insert_with(|| (offset, detail.into()));
+                Part::Broken { offset, header, defect } if self.seen < header.sequence => {
+                    anomaly.get_or_insert_with(|| (offset, defect.describe().into()));
                     is_torn = true;
                 }
                 Part::Broken { .. } => {}
@@ -208,10 +194,12 @@ impl JournalReplay {
         if bound != u64::MAX || !newest {
             return;
         }
-        if let Some((offset, detail)) = anomaly {
-            // Bytes without a batch header may be stale data in a recycled file, not a torn write.
-            self.notes.extend(is_torn.then_some(Note::TornTail { path, offset, detail }));
-            self.needs_segment = true;
+        self.tail_damage = tail::find_damage(found, self.end, self.seen);
+        self.needs_segment |= anomaly.is_some();
+        if let Some((offset, detail)) = self.tail_damage.filter(|(offset, _)| *offset > 0) {
+            self.notes.push(Note::Damaged { path: path.clone(), offset, detail: detail.into() });
+        } else if let Some((offset, detail)) = anomaly.filter(|_| is_torn) {
+            self.notes.push(Note::TornTail { path: path.clone(), offset, detail });
         }
     }
 
@@ -389,9 +377,9 @@ impl JournalReplay {
             retained_size: options.retained_size_bytes,
             segments,
             runs: std::mem::take(&mut self.runs),
-            spares: Vec::new(),
+            bounds: Bounds::read(disk)?,
+            is_zeroed: self.is_zeroed,
             damaged_segment: None,
-            unreadable_segment: None,
             hard_state: self.hard_state,
             sequence: self.sequence,
             synced: self.sequence,

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use kvraft_base::{Disk, DiskError, Entry};
 
 use super::layout::{
-    BatchHeader, HeaderFault, Parsed, SECTOR, SECTOR_BYTES, SegmentHeader, parse_batch,
-    segment_path,
+    BatchHeader, Defect, HeaderFault, Parsed, SECTOR, SECTOR_BYTES, SegmentHeader, is_blank,
+    parse_batch, segment_path,
 };
 use crate::directory::unreadable::{Readable, read_around};
 
@@ -15,8 +15,8 @@ pub(crate) enum Part {
     /// A complete, valid batch.
     Batch { offset: u64, header: BatchHeader, entries: Vec<Entry> },
     /// A batch with a valid header and an invalid body.
-    Broken { offset: u64, header: BatchHeader, detail: &'static str },
-    /// Neither a batch nor zeroes: torn, corrupt, or stale data in a recycled file.
+    Broken { offset: u64, header: BatchHeader, defect: Defect },
+    /// Neither a batch nor zeroes: torn, corrupt, or stale data in a file that an older build reused.
     Unknown { offset: u64, size: u64 },
 }
 
@@ -37,10 +37,19 @@ pub(crate) struct Scan {
     pub(crate) path: String,
     pub(crate) header: Result<SegmentHeader, HeaderFault>,
     pub(crate) parts: Vec<Part>,
+    /// Whether the file holds nothing but zeroes.
+    pub(super) is_blank: bool,
     /// Size of the file in bytes.
     pub(crate) size: u64,
     /// The offsets of the sectors that cannot be read, ascending. They count as corrupt.
     pub(crate) bad_sectors: Vec<u64>,
+}
+
+impl Scan {
+    /// Whether neither the header nor any batch is valid.
+    pub(super) fn has_no_hard_state(&self) -> bool {
+        self.header.is_err() && !self.parts.iter().any(|part| matches!(part, Part::Batch { .. }))
+    }
 }
 
 /// Scans one segment. The whole file is held in memory meanwhile.
@@ -53,7 +62,8 @@ pub(crate) fn scan(disk: &dyn Disk, segment: u64) -> Result<Scan, DiskError> {
     let bytes = Bytes::from(bytes);
     let header = SegmentHeader::decode(segment, &bytes);
     let parts = scan_parts(segment, &bytes);
-    Ok(Scan { segment, path, header, parts, size, bad_sectors })
+    let is_blank = bytes.chunks(SECTOR_BYTES).all(is_blank);
+    Ok(Scan { segment, path, header, parts, is_blank, size, bad_sectors })
 }
 
 fn scan_parts(segment: u64, bytes: &Bytes) -> Vec<Part> {
@@ -63,13 +73,13 @@ fn scan_parts(segment: u64, bytes: &Bytes) -> Vec<Part> {
         let offset = at as u64;
         let sector = &bytes[at..bytes.len().min(at + SECTOR_BYTES)];
         // Most of a segment is still unwritten. Comparing whole sectors skips that part cheaply.
-        if *sector == ZEROES[..sector.len()] {
+        if is_blank(sector) {
             at += SECTOR_BYTES;
             continue;
         }
         let part = match parse_batch(segment, offset, &bytes.slice(at..)) {
             Parsed::Batch(header, entries) => Some(Part::Batch { offset, header, entries }),
-            Parsed::Broken(header, detail) => Some(Part::Broken { offset, header, detail }),
+            Parsed::Broken(header, defect) => Some(Part::Broken { offset, header, defect }),
             Parsed::Nothing => None,
         };
         let size = part.as_ref().and_then(Part::header).map_or(SECTOR, BatchHeader::padded_size);
@@ -84,6 +94,3 @@ fn scan_parts(segment: u64, bytes: &Bytes) -> Vec<Part> {
     }
     parts
 }
-
-/// The contents of an unwritten sector. A batch never begins with such a sector.
-const ZEROES: [u8; SECTOR_BYTES] = [0; SECTOR_BYTES];

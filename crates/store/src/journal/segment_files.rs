@@ -27,6 +27,7 @@ pub(crate) fn create_first(
         hard_state,
         members: identity.founding_members().cloned(),
         file_size: 0,
+        is_zeroed: true,
     };
     create_segment(disk, header, FIRST_BYTES)?;
     newest::write(disk, 1)
@@ -84,30 +85,8 @@ pub(super) fn create_segment(
     let file = disk.create(&temp)?;
     file.write_at(0, &bytes)?;
     file.sync()?;
-    publish_segment(disk, header.segment, &temp)
-}
-
-/// Reuses a released file as a new segment. The checksums of its old batches are seeded with
-/// another segment number, so they never validate.
-pub(super) fn recycle_segment(
-    disk: &dyn Disk,
-    mut header: SegmentHeader,
-    spare: &str,
-) -> Result<Box<dyn DiskFile>, DiskError> {
-    let file = disk.open(spare)?;
-    header.file_size = file.size()?;
-    file.write_at(0, &header.encode())?;
-    file.sync()?;
-    publish_segment(disk, header.segment, spare)
-}
-
-fn publish_segment(
-    disk: &dyn Disk,
-    number: u64,
-    from: &str,
-) -> Result<Box<dyn DiskFile>, DiskError> {
-    let path = segment_path(number);
-    disk.rename(from, &path)?;
+    let path = segment_path(header.segment);
+    disk.rename(&temp, &path)?;
     disk.sync_dir(DIR)?;
     disk.open(&path)
 }

@@ -138,11 +138,11 @@ fn dump_part(path: &str, part: Part, visit: &mut dyn FnMut(DumpItem)) {
                 visit(DumpItem::Entry { path: path.into(), offset, entry });
             }
         }
-        Part::Broken { offset, header, detail } => visit(DumpItem::Unreadable {
+        Part::Broken { offset, header, defect } => visit(DumpItem::Unreadable {
             path: path.into(),
             offset,
             size_bytes: header.padded_size(),
-            detail: format!("batch {}: {detail}", header.sequence),
+            detail: format!("batch {}: {}", header.sequence, defect.describe()),
         }),
         Part::Unknown { offset, size } => visit(DumpItem::Unreadable {
             path: path.into(),

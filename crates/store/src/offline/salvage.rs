@@ -45,10 +45,10 @@ fn read_log(
     applied: Option<Position>,
 ) -> Result<(Vec<Entry>, Option<String>), OpenError> {
     let options = Options { accepts_lost_end: true, ..Options::default() };
-    let covered = applied.unwrap_or_default().index;
+    let covered = applied.unwrap_or_default();
     let journal = journal::recover(disk, identity, &options, covered, &mut Vec::new())?;
     let (released, last) = (journal.released(), journal.last());
-    let is_whole_log = released.index == Index::ZERO && last.index >= covered;
+    let is_whole_log = released.index == Index::ZERO && last.index >= covered.index;
     let base = if is_whole_log { Some(released) } else { applied };
     let entries = base.map(|base| entries_after(&journal, base)).transpose()?.flatten();
     let problem = if entries.is_none() {

@@ -138,9 +138,12 @@ fn recover(
     table: &mut Table,
     mut notes: Vec<Note>,
 ) -> Result<(Journal, Recovered), OpenError> {
-    let covered = table.applied().index;
+    let covered = table.applied();
     let mut journal = journal::recover(disk, identity, options, covered, &mut notes)?;
     reconcile(disk, &mut journal, table, (identity, options), &mut notes)?;
+    if journal.lost_tail().is_some() && !journal.has_lost_end() {
+        notes.push(Note::TailLost { last: journal.last(), term: journal.hard_state().term });
+    }
     // Remove unlisted record segments only after the table is known to match the journal. A table
     // that does not match may be an old copy, and its list would omit newer segments.
     let unlisted = table.recover_segments()?;
@@ -221,7 +224,7 @@ fn reconcile(
         InstallMarker::At(position) if position == applied => {
             Note::InstallRolledForward { position }
         }
-        InstallMarker::At(_) | InstallMarker::Absent if journal.is_missing_from(applied.index) => {
+        InstallMarker::At(_) | InstallMarker::Absent if journal.has_lost(applied) => {
             Note::JournalCut { applied }
         }
         InstallMarker::At(_) | InstallMarker::Absent => {

@@ -5,7 +5,7 @@
 //! - the old file and its segments are renamed, never removed, and one such table is kept;
 //! - a rebuild can be interrupted at any point and repeated.
 
-use kvraft_base::{Damage, Disk, DiskError, DiskErrorKind, Index};
+use kvraft_base::{Damage, Disk, DiskError, DiskErrorKind, Index, Position};
 
 use crate::{
     directory::{
@@ -39,7 +39,7 @@ pub fn rebuild(
     // A partly damaged table may still provide the members and its applied index. Given that index,
     // recovery accepts a journal that lacks the entries up to it.
     let (released, is_lost) = with_table(disk, options, |table| {
-        let covered = table.map_or(Index::ZERO, |table| table.applied().index);
+        let covered = table.map_or(Position::ZERO, Table::applied);
         let journal = journal::recover(disk, &identity, options, covered, &mut notes)?;
         let released = journal.released();
         let is_lost = released.index > Index::ZERO && is_sole_voter(&identity, &journal, table);

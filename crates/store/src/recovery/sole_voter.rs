@@ -16,7 +16,7 @@ const READ_SIZE_BYTES: usize = 1024 * 1024;
 /// Whether the directory's member is certainly the only voter. If the journal contains no
 /// configuration, the one in `table` is used, provided that the table could be opened.
 pub(crate) fn is_sole_voter(identity: &Identity, journal: &Journal, table: Option<&Table>) -> bool {
-    if journal.last().index < journal.attested() {
+    if journal.last().index < journal.attested() || journal.lost_tail().is_some() {
         return false; // The missing entries may include a configuration.
     }
     let members = match last_config(journal) {

@@ -43,22 +43,21 @@ fn log_of(at: &Opened) -> Vec<Entry> {
     at.recovered.tail.clone()
 }
 
-/// After a flipped byte in any segment, the log is either complete or reported as incomplete. Only
-/// damage to the last batch, which no later batch records as durable, may be mistaken for a torn
-/// write.
+/// After a flipped byte in any segment, the log is either complete or reported as incomplete.
 #[test]
 fn every_flipped_journal_byte_is_detected() {
     let (disk, log, states) = small_journal();
-    let (mut whole, mut torn, mut incomplete) = (0, 0, 0);
+    let (mut whole, mut lost, mut incomplete) = (0, 0, 0);
     let refused = open_with_flipped_bytes(&disk, 7, |_, at, context| {
         let found = log_of(&at);
         let last = at.recovered.last.index;
-        if at.recovered.attested <= last {
+        if at.journal.lost_tail().is_some() {
+            assert!(found == log && at.recovered.hard_state.term > states[9].term, "{context}");
+            lost += 1;
+        } else if at.recovered.attested <= last {
             assert_eq!(found, log, "{context}: entries were lost silently");
-            let state = at.recovered.hard_state;
-            assert!(states[8..].contains(&state), "{context}: {state:?}");
+            assert_eq!(at.recovered.hard_state, states[9], "{context}");
             whole += 1;
-            torn += u64::from(state != states[9]);
         } else {
             // An entry that a lost batch replaced must not reappear. It was never committed, but it
             // would look committed, because the commit index is past it.
@@ -69,8 +68,8 @@ fn every_flipped_journal_byte_is_detected() {
         }
     });
     assert!(
-        whole > 0 && torn > 0 && incomplete > 0,
-        "{whole} whole, {torn} torn, {incomplete} incomplete"
+        whole > 0 && lost > 0 && incomplete > 0,
+        "{whole} whole, {lost} without their tail, {incomplete} incomplete"
     );
     assert_eq!(refused, 0, "the newest segment has batches");
 }
@@ -265,8 +264,6 @@ impl Written {
             self.log.extend(added.clone());
             append_synced(at, self.state(), (kept < last).then_some(kept + 1), added);
         }
-        // Recovery treats damage to the last batch as a torn write, so that batch is redundant.
-        append_synced(at, self.state(), None, Vec::new());
     }
 }
 
@@ -298,11 +295,22 @@ fn repeated_damage_loses_no_vote_and_no_entry_silently() {
             drop(at);
             damage_a_segment(&disk, &mut prng, 10 + round);
             let context = format!("seed {seed}, round {round}");
-            at = match open(&disk, &OPTIONS, None) {
-                Ok(at) => at,
-                Err(OpenError::HardStateLost { .. }) => break,
-                Err(error) => panic!("{context}: {error}"),
-            };
+            at = open(&disk, &OPTIONS, None).expect(&context);
+            if let Some(lost) = at.journal.lost_tail()
+                && at.recovered.hard_state != written.state()
+            {
+                // The log may be an earlier one, whose committed entries are still right.
+                let (found, commit) = (&at.recovered, at.recovered.hard_state.commit);
+                let mut committed = found.tail.iter().filter(|entry| entry.index <= commit);
+                assert!(committed.all(|entry| written.committed.contains(entry)), "{context}");
+                assert!(lost.term_max.0 >= written.term, "{context}");
+                if found.released.index != Index::ZERO || !written.log.starts_with(&found.tail) {
+                    break;
+                }
+                (written.term, written.log) = (found.hard_state.term.0, found.tail.clone());
+                reopened += 1;
+                continue;
+            }
             assert_eq!(at.recovered.hard_state, written.state(), "{context}");
             let (found, log) = (&at.recovered, &mut written.log);
             if found.released.index != Index::ZERO {
@@ -317,25 +325,6 @@ fn repeated_damage_loses_no_vote_and_no_entry_silently() {
         }
     }
     assert!(reopened > 1000 && incomplete > 100, "{reopened} starts, {incomplete} incomplete");
-}
-
-/// A reused file keeps its bad sectors. In the newest segment, they would look like a lost tail.
-#[test]
-fn segment_with_a_bad_sector_is_not_reused() {
-    for is_found_at_start in [false, true] {
-        let (disk, log, _) = small_journal();
-        let mut at = opened(&disk);
-        at.table.commit(&checkpoint(&log[..11])).unwrap();
-        disk.break_sector(&disk.segments()[0], 512);
-        if is_found_at_start {
-            drop(at);
-            at = opened(&disk);
-        } else {
-            assert!(at.journal.verify(Index::ZERO, 1 << 20).unwrap().damage.is_some());
-        }
-        release(&mut at.journal, Index(11)).unwrap();
-        assert!(!disk.paths().iter().any(|path| disk.has_broken_sectors(path)));
-    }
 }
 
 #[test]
@@ -355,7 +344,7 @@ fn damaged_segment_is_not_retained_for_a_lagging_follower() {
 fn lost_hard_state_requires_rejoining_as_a_new_member() {
     let disk = formatted();
     let path = "journal/0000000000000001.seg";
-    disk.flip(path, 100, 4);
+    disk.set_contents(path, &[]);
     let error = open_error(&disk);
     assert!(matches!(error, OpenError::HardStateLost { .. }));
     assert!(error.to_string().contains("as a new member"), "{error}");

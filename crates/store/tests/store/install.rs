@@ -163,27 +163,31 @@ fn log_bounds(at: &Opened) -> (Position, Position, Index) {
     (at.recovered.released, at.recovered.last, at.recovered.attested)
 }
 
-/// After a flipped byte in a fully checkpointed journal, either the hard state is intact and no
-/// entry is missing, or the directory is rejected.
+/// After a flipped byte in a fully checkpointed journal, no entry is missing, and the hard state is
+/// intact unless the damage is in the last batch.
 #[test]
 fn damage_below_the_table_does_not_reset_the_journal() {
     let (disk, log) = checkpointed();
     let end = log[19].position();
-    let mut whole = 0;
-    // Damage to the last batch looks like a torn write. But the table shows that the batch was
-    // durable, so `open` rejects the directory.
+    let (mut whole, mut lost) = (0, 0);
+    let newest = disk.segments().pop().unwrap();
     let refused = open_with_flipped_bytes(&disk, 31, |_, at, context| {
+        assert_eq!((at.recovered.applied, at.recovered.last), (end, end), "{context}");
+        if at.journal.lost_tail().is_some() {
+            assert!(context.starts_with(&newest), "{context}");
+            lost += 1;
+            return;
+        }
         let notes = &at.recovered.notes;
         let is_reset = |note: &Note| {
             matches!(note, Note::InstallRolledForward { .. } | Note::JournalCut { .. })
         };
         assert!(!notes.iter().any(is_reset), "{context}: {notes:?}");
         assert_eq!(at.recovered.hard_state, hard_state(1, 1, 20), "{context}");
-        assert_eq!((at.recovered.applied, at.recovered.last), (end, end), "{context}");
         assert_eq!(at.recovered.attested, end.index, "{context}");
         whole += 1;
     });
-    assert!(whole > 0 && refused > 0, "{whole} whole, {refused} refused");
+    assert!(whole > 0 && lost > 0 && refused == 0, "{whole} whole, {lost} lost, {refused} refused");
 }
 
 /// If the last entry that the table has applied is damaged in the journal, recovery resets the log

@@ -127,38 +127,27 @@ fn a_journal_without_its_newest_segment_is_refused() {
     assert!(error.to_string().contains(&newest), "{error}");
 }
 
-/// The remaining segments stay readable, and a reused file's old batches are ignored.
+/// The remaining segments stay readable.
 #[test]
-fn released_segment_files_are_reused() {
+fn released_segment_files_are_removed() {
     let disk = formatted();
     let mut at = filled(&disk, 20);
     let before = disk.segments().len();
     let released = release(&mut at.journal, Index(12)).unwrap();
     assert!(position(1, 1) < released && released <= position(1, 12));
     assert!(disk.segments().len() < before);
-    let is_one_kept = || disk.paths().iter().any(|path| path.ends_with(".old"));
-    assert!(is_one_kept());
     let first = released.index.next();
     let left = at.journal.read(released, first, Index(20), usize::MAX).unwrap().unwrap();
     assert_eq!(left.first().unwrap().index, first);
     assert_eq!(at.journal.read(position(1, 1), Index(2), Index(3), 9).unwrap(), None, "released");
     at.table.commit(&checkpoint(&[entry(1, 12, 5)])).unwrap();
-    let mut last = 20;
-    while is_one_kept() {
-        last += 1;
-        append_synced(&mut at, hard_state(1, 1, 0), None, vec![entry(1, last, 300)]);
-    }
     drop(at);
     let disk = disk.after_crash(Loss::All);
-    let mut unreadable = 0;
-    let is_unreadable = |item| matches!(item, DumpItem::Unreadable { .. });
-    dump(&disk, &mut |item| unreadable += u64::from(is_unreadable(item))).unwrap();
-    assert!(unreadable > 0, "the recycled file still has stale batches");
     let at = opened(&disk);
     assert_eq!(at.recovered.notes, []);
-    assert_eq!(at.recovered.last, position(1, last));
+    assert_eq!(at.recovered.last, position(1, 20));
     assert_eq!(at.recovered.released, released);
-    assert_eq!(at.recovered.tail.len() as u64, last - 12);
+    assert_eq!(at.recovered.tail.len() as u64, 20 - 12);
 }
 
 /// If a segment truncates entries of the previous one, the log cannot begin between the two, so
@@ -288,8 +277,7 @@ fn discarded_batches_never_reappear() {
 }
 
 /// Entries kept only for lagging followers (optional entries) are limited by size, not by count.
-/// Required entries are always kept. A nearly full disk keeps no optional entries and no spare
-/// file.
+/// Required entries are always kept. A nearly full disk keeps no optional entries.
 #[test]
 fn optional_entries_are_limited_in_bytes() {
     let disk = formatted();
@@ -311,7 +299,6 @@ fn optional_entries_are_limited_in_bytes() {
     let needs = RetentionBounds { after: Index(96), useful_after: Index(96), is_scarce: true };
     let released = at.journal.trim(needs, None).unwrap();
     assert!(Index(92) < released.index && released.index <= Index(96), "{released}");
-    assert!(!disk.paths().iter().any(|path| path.ends_with(".old")));
     drop(at);
     let at = opened(&disk.after_crash(Loss::All));
     assert_eq!((at.recovered.released, at.recovered.last), (released, position(1, 100)));

@@ -16,4 +16,5 @@ mod rewrite;
 mod scrub;
 mod segments;
 mod table;
+mod tail;
 mod world;

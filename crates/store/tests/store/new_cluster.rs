@@ -149,7 +149,7 @@ fn table_can_be_recovered_without_its_journal() {
         }),
         without(&whole, |disk, all| {
             let newest = all.last().unwrap();
-            disk.set_contents(newest, &vec![0xff; disk.contents(newest).len()]);
+            disk.set_contents(newest, &vec![0; disk.contents(newest).len()]);
         }),
         without(&whole, |disk, all| remove(disk, &all[all.len() - 1..])),
         without(&whole, |disk, all| remove(disk, &all[1..])),

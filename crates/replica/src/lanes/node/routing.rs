@@ -33,6 +33,7 @@ impl Node {
 
     /// Processes all inputs in `inbox` as one batch. Messages are handled before timers.
     pub fn step(&mut self, now: Now, inbox: &mut Vec<NodeIn>, out: &mut Vec<LaneOutput>) {
+        self.cx.raft.observe_wall_clock(now.instant, now.wall_ms);
         for input in inbox.drain(..) {
             self.admission.stalls.observe(&input);
             self.handle(now, input, out);

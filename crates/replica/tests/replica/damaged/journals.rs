@@ -79,6 +79,8 @@ pub(crate) fn read(mut input: &[u8]) -> bool {
                 let Some(mut follower) = world.follower.take().or_else(|| world.start()) else {
                     return false;
                 };
+                // After damage to its last batches, the follower forces a later term.
+                world.term = world.term.max(follower.journal.hard_state().term);
                 match kind {
                     APPEND => world.append(&mut follower, *numbers),
                     CHECKPOINT => world.checkpoint(&mut follower, numbers[0] % 2 == 1),
@@ -174,6 +176,7 @@ impl World {
         self.follower = None;
         self.is_damaged = true;
         let mut names = self.disk.list("journal").expect(WORKS);
+        names.retain(|name| name.ends_with(".seg") || name == "newest");
         names.sort();
         let Some(name) = names.get(usize::from(file) % names.len().max(1)) else { return };
         let path = format!("journal/{name}");

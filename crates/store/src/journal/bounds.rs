@@ -1,0 +1,143 @@
+//! Bounds on the journal's contents, which remain known if its last writes are damaged.
+//!
+//! Each is stored as the name of an empty file, `journal/<number in hex>.<kind>`, so no bad data
+//! sector affects it. Older builds ignore these files. A missing file stands for 0.
+//!
+//! | kind | invariant | written |
+//! |---|---|---|
+//! | `term` | `term <= number + TERM_STEP` for every write | once in `TERM_STEP` terms |
+//! | `member` | `id <= number` for every member that an entry adds | when a member is added |
+//! | `lost` | `term <= number` for every lost write | from a loss until its repair |
+//!
+//! Invariant: a bound is durable before the write that needs it begins.
+
+use kvraft_base::{Disk, DiskError, MemberId, Term};
+
+use super::DIR;
+use crate::{directory::detached::restore_dir, error::found};
+
+/// The terms for which one `term` file lasts, so that elections need no further sync.
+const TERM_STEP: u64 = 1024;
+
+/// Bounds on the writes that damage at the end of the journal may have destroyed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LostTail {
+    /// No lost vote or entry has a later term. The recovered term is above it.
+    pub term_max: Term,
+    /// No lost entry has added a member with a higher id.
+    pub id_max: MemberId,
+}
+
+#[derive(Debug)]
+struct Bound {
+    kind: &'static str,
+    number: u64,
+}
+
+impl Bound {
+    fn read(names: &[String], kind: &'static str) -> Self {
+        let number = names.iter().filter_map(|name| parse(name, kind)).max().unwrap_or(0);
+        Self { kind, number }
+    }
+
+    fn path(&self) -> Option<String> {
+        (self.number > 0).then(|| format!("{DIR}/{:016x}.{}", self.number, self.kind))
+    }
+
+    /// Durably replaces the number. After a crash, the higher of the two may remain.
+    fn set(&mut self, disk: &dyn Disk, number: u64) -> Result<(), DiskError> {
+        self.number = number;
+        // Another program may have deleted the directory.
+        let names = match found(disk.list(DIR))? {
+            Some(names) => names,
+            None => restore_dir(disk, DIR).map(|()| Vec::new())?,
+        };
+        self.create(disk)?;
+        for name in names {
+            if parse(&name, self.kind).is_some_and(|old| old != number) {
+                found(disk.remove(&format!("{DIR}/{name}")))?;
+                disk.sync_dir(DIR)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Creates the file if it is missing.
+    fn create(&self, disk: &dyn Disk) -> Result<(), DiskError> {
+        if let Some(path) = self.path()
+            && found(disk.open(&path))?.is_none()
+        {
+            disk.create(&path)?.sync()?;
+            disk.sync_dir(DIR)?;
+        }
+        Ok(())
+    }
+}
+
+fn parse(name: &str, kind: &str) -> Option<u64> {
+    let digits = name.strip_suffix(kind)?.strip_suffix('.').filter(|it| it.len() == 16)?;
+    u64::from_str_radix(digits, 16).ok()
+}
+
+#[derive(Debug)]
+pub(super) struct Bounds {
+    term: Bound,
+    member: Bound,
+    lost: Bound,
+}
+
+impl Bounds {
+    pub(super) fn read(disk: &dyn Disk) -> Result<Self, DiskError> {
+        let names = disk.list(DIR)?;
+        let [term, member, lost] = ["term", "member", "lost"].map(|it| Bound::read(&names, it));
+        Ok(Self { term, member, lost })
+    }
+
+    pub(super) fn paths(&self) -> impl Iterator<Item = String> {
+        [&self.term, &self.member, &self.lost].into_iter().filter_map(Bound::path)
+    }
+
+    /// Recreates the files that another program has deleted.
+    pub(super) fn restore(&self, disk: &dyn Disk) -> Result<(), DiskError> {
+        [&self.term, &self.member, &self.lost].into_iter().try_for_each(|it| it.create(disk))
+    }
+
+    /// Must precede each write of a hard state.
+    pub(super) fn admit_term(&mut self, disk: &dyn Disk, term: Term) -> Result<(), DiskError> {
+        if term.0 > self.term.number.saturating_add(TERM_STEP) {
+            self.term.set(disk, term.0)?;
+        }
+        Ok(())
+    }
+
+    /// Must precede each write of a configuration that adds a member.
+    pub(super) fn admit_member(&mut self, disk: &dyn Disk, id: MemberId) -> Result<(), DiskError> {
+        if id.0 > self.member.number {
+            self.member.set(disk, id.0)?;
+        }
+        Ok(())
+    }
+
+    /// Records a loss. `known` is the latest term that is still readable, which matters if an older
+    /// build has written since the file `term`.
+    pub(super) fn mark_lost(&mut self, disk: &dyn Disk, known: Term) -> Result<(), DiskError> {
+        let term_max = self.term.number.max(known.0).saturating_add(TERM_STEP);
+        self.lost.set(disk, term_max.max(self.lost.number))
+    }
+
+    /// Ends a loss once the durable log reaches a later `term`.
+    pub(super) fn on_durable(&mut self, disk: &dyn Disk, term: Term) -> Result<(), DiskError> {
+        if self.lost_tail().is_some_and(|lost| term > lost.term_max) {
+            self.lost.set(disk, 0)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn lost_tail(&self) -> Option<LostTail> {
+        // A later term must exist, whatever the file's name.
+        let term_max = Term(self.lost.number.min(u64::MAX - 1));
+        (self.lost.number > 0)
+            .then_some(LostTail { term_max, id_max: MemberId(self.member.number) })
+    }
+}
