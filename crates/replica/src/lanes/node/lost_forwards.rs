@@ -46,6 +46,11 @@ impl LostForwards {
         }
     }
 
+    /// The term of the newest committed entry.
+    pub(crate) fn committed_term(&self) -> Term {
+        self.term
+    }
+
     pub(crate) fn on_applied(&mut self, index: Index) {
         self.applied = index;
     }

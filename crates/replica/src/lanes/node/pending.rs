@@ -4,8 +4,8 @@
 //! - every tracked request gets exactly one reply, from this module or from the machine;
 //! - a forwarded command is abandoned only when the log has determined its outcome or a timeout
 //!   expires;
-//! - a request is reported as failed only if it was never appended, or was overwritten by a
-//!   committed entry of another term;
+//! - a request is reported as failed only if it was never appended, or if a committed entry of
+//!   another term has overwritten it or one of its predecessors;
 //! - all collections are bounded by the server's limits on concurrent requests.
 
 use std::{
@@ -309,17 +309,24 @@ impl PendingRequests {
     }
 
     /// Handles committed entries. A request that was appended at the same index in another term is
-    /// permanently overwritten, and fails.
+    /// permanently overwritten, and fails. So does one of an earlier term at a later index, because
+    /// the terms in a log never decrease.
     pub(crate) fn on_committed(&mut self, entries: &[Entry], out: &mut Vec<LaneOutput>) {
         assert!(self.appended.len() <= self.sent.len(), "a finished request leaves no position");
+        let mut term = self.lost_forwards.committed_term();
         self.lost_forwards.on_committed(entries);
         if self.appended.is_empty() {
             return;
         }
         for entry in entries {
             self.appended.remove(&(entry.index, entry.term));
-            let others = (entry.index, Term::ZERO)..=(entry.index, Term(u64::MAX));
-            for (_, ticket) in self.appended.extract_if(others, |_, _| true) {
+            // Visit the later indexes only once per term.
+            let is_new_term = std::mem::replace(&mut term, entry.term) < entry.term;
+            let last = if is_new_term { Index(u64::MAX) } else { entry.index };
+            let others = (entry.index, Term::ZERO)..=(last, Term(u64::MAX));
+            let is_lost =
+                |&(index, term): &(Index, Term)| index == entry.index || term < entry.term;
+            for (_, ticket) in self.appended.extract_if(others, |at, _| is_lost(at)) {
                 let stage = self.sent.remove(&ticket);
                 assert!(matches!(stage, Some(Stage::Appended(_))), "a request gets one reply");
                 reply(ticket, Outcome::Failed(Failure::LeaderChanged), out);
@@ -327,11 +334,13 @@ impl PendingRequests {
         }
     }
 
-    /// Handles a snapshot that replaced the log up to `index`. The outcomes of those entries are
-    /// unknown, and any forwarded command may be among them.
-    pub(crate) fn on_snapshot(&mut self, index: Index, out: &mut Vec<LaneOutput>) {
+    /// Handles a snapshot that replaced the log up to `last`. The outcomes of those entries are
+    /// unknown, and any forwarded command may be among them. No entry of an earlier term can follow.
+    pub(crate) fn on_snapshot(&mut self, last: Position, out: &mut Vec<LaneOutput>) {
         self.abandon(out, |stage| match stage {
-            Stage::Appended(position) | Stage::ChangeAppended(position) => position.index <= index,
+            Stage::Appended(position) | Stage::ChangeAppended(position) => {
+                position.index <= last.index || position.term < last.term
+            }
             Stage::Forwarded(..) => true,
             Stage::Proposed(_) => false,
         });

@@ -139,7 +139,7 @@ impl Node {
         members: Option<Members>,
         out: &mut Vec<LaneOutput>,
     ) {
-        self.clients.pending_mut().on_snapshot(position.index, out);
+        self.clients.pending_mut().on_snapshot(position, out);
         self.checkpoints.on_snapshot_installed(position);
         self.imports.on_reloaded(&mut self.cx, now.instant, position, members, out);
     }
