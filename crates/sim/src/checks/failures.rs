@@ -230,8 +230,10 @@ impl Pending {
             world.has_cause(id, &[Cause::Link(leader)], since)
                 || world.has_cause(leader, &[Cause::Leaderless, Cause::Down], since)
         };
+        // A leader does not serve a removed member.
+        let own = [Cause::Leaderless, Cause::Blocked, Cause::SlowDisk, Cause::Reconfiguring];
         self.needs_leader()
-            && (world.has_cause(id, &[Cause::Leaderless, Cause::Blocked, Cause::SlowDisk], since)
+            && (world.has_cause(id, &own, since)
                 || world.raft_views(id)[1].leader.into_iter().any(is_lost))
     }
 

@@ -22,6 +22,9 @@ pub(super) const COUNTERS: &[&str] = &[MEASURED];
 /// The size of a table's file without rows.
 const EMPTY_FILE_BYTES: u64 = 2 << 20;
 
+/// The time after which a snapshot transfer without progress is abandoned.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// The keys that a read may visit besides its pairs. This allows a few lookups in each run of an
 /// index on disk.
 const READ_KEY_COUNT_MAX: usize = 250;
@@ -68,6 +71,13 @@ impl Observer for Resources {
                 }
             }
         }
+    }
+
+    /// An outgoing snapshot keeps the old files until its transfer times out.
+    fn time_needed(&self, world: &World) -> Duration {
+        let is_pinned = world.stage == Stage::Cleanup
+            && world.servers.running().any(|(_, lanes)| lanes.node.is_sending_snapshots());
+        if is_pinned { TRANSFER_TIMEOUT } else { Duration::ZERO }
     }
 
     fn awaits(&self, world: &World) -> Option<(Check, &'static str)> {
