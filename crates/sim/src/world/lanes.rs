@@ -309,7 +309,8 @@ impl World {
             | NodeIn::ImportReady { .. }
             | NodeIn::Installed { .. }
             | NodeIn::Reloaded { .. },
-        ) = input
+        )
+        | LaneIn::Table(TableIn::Import { .. }) = input
         {
             self.record_cause(id, Cause::Snapshot);
         }
