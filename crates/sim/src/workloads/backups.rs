@@ -104,7 +104,7 @@ impl Backups {
 }
 
 /// Opens a view once `applied` is checkpointed. It is read only at the end of the download, so that
-/// as much as possible has changed in the table.
+/// as much as possible has changed in the table. If the server restarts, so does the download.
 fn open_view(world: &mut World, id: MemberId, applied: Index, takes: Duration) {
     if world.stage > Stage::Faults {
         return;
@@ -123,6 +123,8 @@ fn open_view(world: &mut World, id: MemberId, applied: Index, takes: Duration) {
         if server.is_up() && server.incarnation == incarnation {
             world.report(&download);
             let _: Duration = server.disk.take_cost();
+        } else {
+            open_view(world, id, applied, takes / 2);
         }
     });
 }
