@@ -42,7 +42,7 @@ struct Printer<W> {
     out: W,
     /// Describes the first unreadable region of the journal since the last batch. It is reported as
     /// damage only if a batch turns out to be missing. If none is missing, the region is just stale
-    /// data in a recycled file, or a write in progress.
+    /// data in a file that an older build reused, or a write in progress.
     unreadable: Option<String>,
     /// Sequence number of the last batch.
     batch_last: Option<u64>,

@@ -169,7 +169,7 @@ impl QueueCall {
         }
     }
 
-    /// Leaves the phases that need no action.
+    /// Advances past the phases that need no action from the caller.
     fn advance(&mut self, queues: &mut KnownQueues) {
         match self.phase {
             Phase::Entered { is_first: true } => self.phase = Phase::Done(Some(self.written)),

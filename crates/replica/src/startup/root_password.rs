@@ -1,4 +1,4 @@
-//! Decides whether a start must enable authentication, and how it updates the file that records so.
+//! Decides whether a start must enable authentication, and how it updates the password's file.
 //!
 //! Entrypoint scripts pass the password to the first start only, and continue if that start fails.
 //!

@@ -172,7 +172,7 @@ fn seen_by(id: i64, responses: &[WatchResponse]) -> Vec<WatchResponse> {
     seen
 }
 
-/// Merges one watcher's responses wherever that is allowed and `sent` has a longer one.
+/// Merges one watcher's queued responses to match the boundaries in `sent`, where that is allowed.
 fn merge_like(sent: &[WatchResponse], queued: Vec<WatchResponse>) -> Vec<WatchResponse> {
     let (mut merged, mut may_grow) = (Vec::<WatchResponse>::new(), false);
     for response in queued {

@@ -237,7 +237,7 @@ impl Pending {
                 || world.raft_views(id)[1].leader.into_iter().any(is_lost))
     }
 
-    /// Whether the request has had its time to wait for a leader, on a clock that is a tenth faster.
+    /// Whether the request's wait for a leader may have timed out, allowing for 10 % clock drift.
     fn has_waited(&self, world: &World, id: MemberId) -> bool {
         self.started <= Some(world.ago(world.open_options(id, 0).node.parked_time_max * 9 / 10))
             || world.has_cause(id, &[Cause::Blocked], self.since)
@@ -247,7 +247,7 @@ impl Pending {
         use Cause::{Blocked, Damage, Down, Lagging, Leaderless, Link, Reading, Snapshot};
         let since = world.ago(response_time_max(world));
         let is_slow = |id| world.has_cause(id, &[Blocked, Reading, Lagging, Snapshot], since);
-        // A lost message is repeated, and a lost leader given up, after a timeout.
+        // Resending a lost message and detecting a lost leader each take a timeout.
         let earlier = world.ago(response_time_max(world) + world.config.election_timeout * 5 / 2);
         let lacks_quorum = |leader| {
             let faults = [Down, Blocked, Reading, Leaderless, Damage, Link(leader)];

@@ -1,5 +1,5 @@
-//! Checks that a healthy cluster without clients comes to rest: for a while, it exchanges only
-//! heartbeats, changes no disk, and keeps no lane busy.
+//! Checks that a healthy cluster without clients becomes idle: for a while, it exchanges only
+//! heartbeats, writes nothing to disk, and keeps no lane busy.
 //!
 //! Upkeep that never ends, or a report that is repeated forever, changes no response.
 //!
@@ -30,16 +30,16 @@ pub(super) const REGISTRATION: Registration = Registration {
 
 const RESTED: &str = "idle cluster came to rest";
 
-/// The least length of the rest. It exceeds the interval of the servers' status reports.
+/// The minimum idle period. It exceeds the interval of the servers' status reports.
 const REST_MIN: Duration = Duration::from_millis(1_200);
 
-/// The time within which the rest must be complete, in multiples of its length. Until then, leases
-/// and sessions expire, and each expiry may be followed by a compaction and a checkpoint.
+/// The time within which the idle period must be complete, in multiples of its length. Until then,
+/// leases and sessions expire, and each expiry may be followed by a compaction and a checkpoint.
 const ATTEMPT_COUNT: u32 = 100;
 
 #[derive(Debug, Default)]
 pub(super) struct Quiescence {
-    /// Set while the check waits for the rest.
+    /// Set while the check waits for the idle period.
     deadline: Option<Instant>,
     /// The time of the last work, and its description.
     work: (Instant, String),

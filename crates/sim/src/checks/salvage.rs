@@ -1,5 +1,6 @@
 //! Salvages a copy of a disk at the end of some runs, first as it is and then with a flipped bit in
-//! a record segment. Salvage parses the table's file itself, so the usual reader is its judge.
+//! a record segment. Salvage parses the table's file itself, so its result is compared with the
+//! normal reader's.
 //!
 //! Salvage must return no wrong row or entry, and must report a loss if a row is missing.
 //!

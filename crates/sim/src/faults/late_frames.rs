@@ -38,10 +38,10 @@ pub(super) const REGISTRATION: Registration = Registration {
 
 const DELIVERED: &str = "frame of an earlier term delivered";
 
-/// The frames that are kept for one receiver. The oldest terms are dropped first.
+/// The maximum number of frames kept for one receiver. The oldest terms are dropped first.
 const KEPT_COUNT_MAX: usize = 64;
 
-/// The frames that are delivered at one event.
+/// The maximum number of frames delivered at one event.
 const BURST_COUNT_MAX: usize = 8;
 
 fn parse(line: &str) -> Result<u64, String> {

@@ -50,7 +50,7 @@ fn latency_max(config: &ClusterConfig) -> Duration {
 }
 
 struct Latency {
-    /// The requests that are missing from the streak.
+    /// The number of fast requests that the streak still needs.
     left: u32,
     /// A description of the last slow request.
     miss: String,

@@ -41,7 +41,7 @@ pub(super) const REGISTRATION: Registration = Registration {
 /// The other workloads use lower lease ids.
 const LEASE_BASE: LeaseId = LeaseId(1 << 40);
 
-/// The most calls with which a client waits at once.
+/// The maximum number of concurrent calls of one client.
 const CALL_COUNT_MAX: usize = 2;
 
 fn parse(line: &str) -> Result<u64, String> {

@@ -128,8 +128,8 @@ impl World {
             || self.has_cause(id, &[Cause::Down, Cause::Blocked, Cause::Damage], since)
     }
 
-    /// The time from which a server may still act on a measurement or report that is valid for
-    /// `lifetime`. There is no bound while the server or its input is held up.
+    /// The time of the oldest measurement or report that a server may still use, if each is valid
+    /// for `lifetime`. There is no bound while the server or its input is held up.
     pub(crate) fn knowledge_since(&self, id: MemberId, lifetime: Duration) -> Instant {
         let (since, delays) =
             (self.ago(lifetime), [Cause::Blocked, Cause::SlowDisk, Cause::LateFrame]);

@@ -64,7 +64,7 @@ pub(crate) enum Notice<'a> {
     Raft(MemberId, &'a RaftEvent),
     /// A server sends a Raft message.
     Message(&'a Message),
-    /// A server has sent a frame without Raft messages. `result` is what it learns of a loss.
+    /// A server has sent a frame without Raft messages. `result` is returned to the sender.
     FrameSent {
         from: MemberId,
         to: MemberId,

@@ -16,7 +16,7 @@ use kvraft_base::{Disk, DiskError, MemberId, Term};
 use super::DIR;
 use crate::{directory::detached::restore_dir, error::found};
 
-/// The terms for which one `term` file lasts, so that elections need no further sync.
+/// The number of terms that one `term` file covers. Elections within them need no extra sync.
 const TERM_STEP: u64 = 1024;
 
 /// Bounds on the writes that damage at the end of the journal may have destroyed.
@@ -135,7 +135,7 @@ impl Bounds {
     }
 
     pub(super) fn lost_tail(&self) -> Option<LostTail> {
-        // A later term must exist, whatever the file's name.
+        // Clamp the number from the file name, so that the next term cannot overflow.
         let term_max = Term(self.lost.number.min(u64::MAX - 1));
         (self.lost.number > 0)
             .then_some(LostTail { term_max, id_max: MemberId(self.member.number) })

@@ -84,7 +84,7 @@ pub struct Journal {
     /// Locations of the entries from `released` to `last`, in order and without gaps.
     runs: VecDeque<Run>,
     bounds: Bounds,
-    /// The field `is_zeroed` of the active segment's header.
+    /// Whether the active segment's unwritten part is known to be blank.
     is_zeroed: bool,
     hard_state: HardState,
     /// The sequence number of the last batch.
@@ -332,7 +332,7 @@ impl Journal {
         Ok(())
     }
 
-    /// Raises the bounds, and starts a new segment, as far as a batch of `size` bytes needs it.
+    /// Raises the bounds to cover `write`, and starts a new segment if its `size` bytes need one.
     fn prepare_append(&mut self, write: &Write, size: u64) -> Result<(), DiskError> {
         self.check_hard_state(write.hard_state);
         self.bounds.admit_term(&*self.disk, write.hard_state.term)?;

@@ -1,8 +1,8 @@
 //! Journal recovery: determines which bytes form the log, and how far the log once reached.
 //!
 //! Segments are replayed in order. A batch is accepted if its checksums match, its sequence number
-//! is the next one, and the log ends at its `prev`. If a check fails, either nothing later was
-//! durable (a torn tail, which is truncated) or later data attests the missing part (damage). On
+//! is the next one, and the log ends at its `prev`. If a check fails, the cause is a torn tail,
+//! which is truncated, or damage. A missing part that later data attests is always damage. On
 //! damage, the log is *stopped*: it takes no entries from later batches, which still supply the
 //! hard state and the attested index. It resumes at a batch whose `prev` it contains. If the log
 //! remains stopped, recovery drops the suffix that the missing part may have truncated. Otherwise

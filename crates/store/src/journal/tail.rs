@@ -5,8 +5,8 @@
 //! torn batch has more blank sectors than its header states, or lacks its header or its end. It was
 //! never acknowledged, and neither was any batch after it. Every other defect is damage.
 //!
-//! Damage that zeroes a whole sector cannot be distinguished from a torn write. The opposite
-//! mistake, on a disk that tears sectors, loses nothing.
+//! Damage that zeroes a whole sector cannot be distinguished from a torn write. On a disk that
+//! tears sectors, a torn write may count as damage, which loses nothing.
 
 use super::{
     Part, Scan,

@@ -57,7 +57,7 @@ pub enum DumpItem {
         /// The entry itself.
         entry: Entry,
     },
-    /// Invalid bytes: torn, corrupt, or stale data in a recycled file.
+    /// Invalid bytes: torn, corrupt, or stale data in a file that an older build reused.
     Unreadable {
         /// Path of the segment.
         path: String,

@@ -312,7 +312,8 @@ impl Repair {
     }
 
     /// Requests permission to discard the table while this server lacks space. Upkeep may still
-    /// free some, so it delays the request. It does not cancel one, since it also retries in vain.
+    /// free some, so it delays the request. It does not cancel one, because a failing flush is
+    /// retried indefinitely.
     pub(super) fn tick_discard(
         &mut self,
         storage: &Storage,

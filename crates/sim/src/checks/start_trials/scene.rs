@@ -71,7 +71,7 @@ impl<'a> Scene<'a> {
             let stored =
                 Identity { cluster: CLUSTER, member, members: founders.clone(), directory };
             let current = with_infos(raft.members());
-            // Every server is presented with its first directory, and so with any log that it had.
+            // Each peer reports its first directory, so it is empty only if it never had a log.
             let is_empty = raft.last().index.0 == 0 && !with_log.contains(&member);
             let lineage = (lanes.node.lineage().0, &Directories::new());
             let mut identity = PeerIdentity::new(&stored, &current, is_empty, lineage);
