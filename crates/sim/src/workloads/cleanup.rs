@@ -168,7 +168,8 @@ impl Cleanup {
 /// An application's next write, if the tombstones alone are too large for a single small disk. The
 /// cluster accepts it, and keeps the tombstones for watchers until a later revision is compacted.
 fn next_write(world: &World) -> Option<Request> {
-    let capacity_bytes = world.conditions().small_server.and(world.conditions().capacity_bytes)?;
+    let conditions = world.conditions();
+    let capacity_bytes = conditions.small_server.and(conditions.capacity_bytes)?;
     let table_bytes = world.servers.lanes(world.leader()?)?.table.space().in_use_bytes;
     // Reclaiming tombstones takes several times their size.
     (table_bytes * 8 + world.config.disk_reserve > capacity_bytes)

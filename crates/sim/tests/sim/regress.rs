@@ -31,9 +31,11 @@ fn check_plan(text: &str) -> Result<(), String> {
 fn regression_plans_run_clean() {
     let plans = plans_in("regress");
     assert!(!plans.is_empty(), "the folder holds plans");
-    for (name, text) in plans {
-        assert_eq!(check_plan(&text), Ok(()), "{name}");
-    }
+    let failures: Vec<_> = plans
+        .iter()
+        .filter_map(|(name, text)| check_plan(text).err().map(|error| format!("{name}: {error}")))
+        .collect();
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
 /// Runs the plan of an open finding, which must violate the check that it names.
