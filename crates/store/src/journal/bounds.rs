@@ -6,15 +6,18 @@
 //! | kind | invariant | written |
 //! |---|---|---|
 //! | `term` | `term <= number + TERM_STEP` for every write | once in `TERM_STEP` terms |
-//! | `member` | `id <= number` for every member that an entry adds | when a member is added |
+//! | `member` | `id <= number` for every member except the initial ones | when members are added |
 //! | `lost` | `term <= number` for every lost write | from a loss until its repair |
 //!
 //! Invariant: a bound is durable before the write that needs it begins.
 
-use kvraft_base::{Disk, DiskError, MemberId, Term};
+use kvraft_base::{Disk, DiskError, MemberId, Members, Term};
 
 use super::DIR;
-use crate::{directory::detached::restore_dir, error::found};
+use crate::{
+    directory::{detached::restore_dir, identity::Identity},
+    error::found,
+};
 
 /// The number of terms that one `term` file covers. Elections within them need no extra sync.
 const TERM_STEP: u64 = 1024;
@@ -85,13 +88,16 @@ pub(super) struct Bounds {
     term: Bound,
     member: Bound,
     lost: Bound,
+    /// The ids up to this one need no bound, because the file `identity` has them.
+    initial_id_max: MemberId,
 }
 
 impl Bounds {
-    pub(super) fn read(disk: &dyn Disk) -> Result<Self, DiskError> {
+    pub(super) fn read(disk: &dyn Disk, identity: &Identity) -> Result<Self, DiskError> {
         let names = disk.list(DIR)?;
         let [term, member, lost] = ["term", "member", "lost"].map(|it| Bound::read(&names, it));
-        Ok(Self { term, member, lost })
+        let initial_id_max = identity.founding_members().map_or(MemberId::ZERO, Members::id_max);
+        Ok(Self { term, member, lost, initial_id_max })
     }
 
     pub(super) fn paths(&self) -> impl Iterator<Item = String> {
@@ -111,10 +117,29 @@ impl Bounds {
         Ok(())
     }
 
-    /// Must precede each write of a configuration that adds a member.
-    pub(super) fn admit_member(&mut self, disk: &dyn Disk, id: MemberId) -> Result<(), DiskError> {
-        if id.0 > self.member.number {
+    /// Must precede each write of a configuration, in an entry or in a segment header.
+    pub(super) fn admit_members(
+        &mut self,
+        disk: &dyn Disk,
+        members: &Members,
+    ) -> Result<(), DiskError> {
+        let id = members.id_max();
+        if id.0 > self.member.number && id > self.initial_id_max {
             self.member.set(disk, id.0)?;
+        }
+        Ok(())
+    }
+
+    /// Whether a write may have added a member that is unknown to `members`.
+    pub(super) fn exceeds(&self, members: &Members) -> bool {
+        self.member.number > members.id_max().0
+    }
+
+    /// Forgets additions that were truncated or never written, which would block elections after
+    /// a later loss. `members` is the last configuration of a complete and durable log.
+    pub(super) fn lower_to(&mut self, disk: &dyn Disk, members: &Members) -> Result<(), DiskError> {
+        if self.exceeds(members) && self.lost_tail().is_none() {
+            self.member.set(disk, members.id_max().0)?;
         }
         Ok(())
     }

@@ -337,11 +337,8 @@ impl Journal {
         self.check_hard_state(write.hard_state);
         self.bounds.admit_term(&*self.disk, write.hard_state.term)?;
         let configs = write.entries.iter().filter(|entry| entry.kind == EntryKind::Config);
-        let members = configs.filter_map(|entry| Members::decode(entry.payload.clone()).ok());
-        if let Some(id) = members.map(|members| members.id_max()).max()
-            && Some(id) > self.configurations.newest().map(Members::id_max)
-        {
-            self.bounds.admit_member(&*self.disk, id)?;
+        for members in configs.filter_map(|entry| Members::decode(entry.payload.clone()).ok()) {
+            self.bounds.admit_members(&*self.disk, &members)?;
         }
         let is_full = self.end > SECTOR && self.segment_size_limit() < self.end + size;
         if is_full || !self.is_zeroed { self.rotate() } else { Ok(()) }
@@ -394,6 +391,9 @@ impl Journal {
             self.durable_file_size = self.filled;
             self.attested = self.attested.max(self.last.index);
             self.bounds.on_durable(&*self.disk, self.last.term)?;
+            if let Some(members) = self.configurations.newest().filter(|_| !self.is_incomplete()) {
+                self.bounds.lower_to(&*self.disk, members)?;
+            }
         }
         Ok(())
     }
@@ -441,6 +441,9 @@ impl Journal {
             restore_dir(&*self.disk, DIR)?;
         }
         self.bounds.admit_term(&*self.disk, hard_state.term)?;
+        if let Some(members) = &header.members {
+            self.bounds.admit_members(&*self.disk, members)?;
+        }
         let file = create_segment(&*self.disk, header, FILL_BYTES.min(self.segment_size))?;
         newest::write(&*self.disk, number)?;
         self.filled = file.size()?;

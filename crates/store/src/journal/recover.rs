@@ -71,7 +71,7 @@ pub(crate) fn recover(
     let plan = plan(disk, identity)?;
     check_newest(disk, &plan, options, notes)?;
     let mut replay = JournalReplay::new(covered.index);
-    let (mut unreadable_segment, mut has_lost_tail) = (None, false);
+    let (mut unreadable_segment, mut tail_damage) = (None, None);
     for (at, planned) in plan.iter().enumerate() {
         if !planned.void {
             let newest = at + 1 == plan.len();
@@ -80,9 +80,7 @@ pub(crate) fn recover(
                 check_size(&found, options, notes)?;
             }
             replay.replay_segment(&found, planned.bound, newest);
-            if let Some(damage) = replay.tail_damage {
-                has_lost_tail = judge_tail(disk, (identity, options), &found, damage, notes)?;
-            }
+            tail_damage = replay.tail_damage.map(|damage| TailDamage::new(&found, damage));
             if !found.bad_sectors.is_empty() {
                 unreadable_segment = Some(planned.number);
             }
@@ -90,6 +88,8 @@ pub(crate) fn recover(
     }
     replay.finish();
     let mut journal = replay.open_journal(disk, identity, options, &plan)?;
+    let judge = |damage| judge_tail(&journal, identity, options, damage, notes);
+    let has_lost_tail = tail_damage.map_or(Ok(false), judge)?;
     if let Some(path) = unreadable_segment.map(segment_path)
         && journal.is_incomplete()
         && !options.accepts_lost_end
@@ -115,26 +115,47 @@ pub(crate) fn recover(
     Ok(journal)
 }
 
-/// Returns whether peers are to repair the damage at the end of the newest segment. A server that
-/// has never had a peer discards a corrupt batch, but nothing that may become readable again, and
-/// no whole segment.
+/// Damage at the end of the newest segment.
+struct TailDamage {
+    error: OpenError,
+    /// False for data that may become readable again, and for a whole segment.
+    is_discardable: bool,
+}
+
+impl TailDamage {
+    fn new(found: &Scan, (offset, detail): (u64, &str)) -> Self {
+        Self {
+            error: end_lost(found.path.clone(), format!("{detail} at offset {offset}")),
+            is_discardable: !found.has_no_hard_state() && !found.bad_sectors.contains(&offset),
+        }
+    }
+}
+
+/// Returns whether the loss must be recorded, because peers may rely on the lost writes. Fails if
+/// no other member can have a copy, unless the damaged data is discardable.
 fn judge_tail(
-    disk: &dyn Disk,
-    (identity, options): (&Identity, &Options),
-    found: &Scan,
-    (offset, detail): (u64, &str),
+    journal: &Journal,
+    identity: &Identity,
+    options: &Options,
+    damage: TailDamage,
     notes: &mut Vec<Note>,
 ) -> Result<bool, OpenError> {
-    let has_peers = has_known_peers(disk, identity)?;
-    let is_discardable = !found.has_no_hard_state() && !found.bad_sectors.contains(&offset);
     if notes.iter().any(|note| matches!(note, Note::EndLost { .. })) {
         return Ok(false);
     }
-    if options.accepts_lost_end || !(has_peers || is_discardable) {
-        let error = end_lost(found.path.clone(), format!("{detail} at offset {offset}"));
-        return accept_loss(error, options, notes).map(|()| false);
+    let has_had_peers = has_known_peers(&*journal.disk, identity)?;
+    let may_have_copy = has_had_peers && !is_last_member(journal);
+    if options.accepts_lost_end || !(may_have_copy || damage.is_discardable) {
+        return accept_loss(damage.error, options, notes).map(|()| false);
     }
-    Ok(has_peers)
+    Ok(has_had_peers)
+}
+
+/// Whether the log ends without other members, and no lost write can have added one.
+fn is_last_member(journal: &Journal) -> bool {
+    journal.configurations.newest().is_some_and(|members| {
+        members.ids().into_iter().eq([journal.member]) && !journal.bounds.exceeds(members)
+    })
 }
 
 /// Moves a durable journal past the terms in which it may have lost a vote. Returns whether its

@@ -377,7 +377,7 @@ impl JournalReplay {
             retained_size: options.retained_size_bytes,
             segments,
             runs: std::mem::take(&mut self.runs),
-            bounds: Bounds::read(disk)?,
+            bounds: Bounds::read(disk, identity)?,
             is_zeroed: self.is_zeroed,
             damaged_segment: None,
             hard_state: self.hard_state,

@@ -1,8 +1,10 @@
 //! The end of the journal: a torn write is discarded, and damage is reported until its repair.
 
-use kvraft_base::{Disk, Entry, EntryKind, Index, MemberId, Members, Term, checksum_seeded};
+use kvraft_base::{
+    Disk, Entry, EntryKind, Index, MemberId, Members, MembersDraft, Term, checksum_seeded,
+};
 use kvraft_simdisk::SimDisk;
-use kvraft_store::{Identity, Note, Options, format, open};
+use kvraft_store::{Identity, Note, OpenError, Options, format, open};
 
 use crate::{
     disk::{DiskExt, Loss, losses, new_disk},
@@ -144,4 +146,57 @@ fn stale_data_in_a_segment_of_an_older_build_is_not_damage() {
         append_synced(&mut at, hard_state(2, 2, 1), None, Vec::new());
         assert_eq!(disk.contents(PATH), bytes, "new batches go to a blank segment");
     }
+}
+
+fn members(ids: &[u64], id_max: u64) -> Members {
+    let voters = ids.iter().copied().map(MemberId).collect();
+    MembersDraft { voters, id_max: MemberId(id_max), ..MembersDraft::default() }.finish().unwrap()
+}
+
+fn config(term: u64, index: u64, members: &Members) -> Entry {
+    Entry::new(Term(term), Index(index), EntryKind::Config, members.encode())
+}
+
+#[test]
+fn last_member_of_a_cluster_keeps_an_unreadable_batch() {
+    for has_added_member in [false, true] {
+        let disk = formatted();
+        let mut at = opened(&disk);
+        append_synced(&mut at, hard_state(1, 1, 0), None, vec![config(1, 1, &members(&[1], 3))]);
+        let last =
+            if has_added_member { config(1, 2, &members(&[1, 4], 4)) } else { entry(1, 2, 10) };
+        append_synced(&mut at, hard_state(1, 1, 1), None, vec![last]);
+        drop(at);
+        assert!(disk.break_sector(PATH, 1024));
+        if has_added_member {
+            assert_eq!(opened(&disk).journal.lost_tail().unwrap().id_max, MemberId(4));
+        } else {
+            assert!(matches!(open(&disk, &OPTIONS, None), Err(OpenError::HardStateLost { .. })));
+            disk.mend_sectors();
+            assert_eq!(opened(&disk).recovered.last.index, Index(2));
+        }
+    }
+}
+
+#[test]
+fn member_bound_covers_the_members_of_a_snapshot() {
+    let disk = formatted();
+    let (position, grown) = (entry(1, 9, 0).position(), members(&[1, 4, 5], 5));
+    opened(&disk).journal.reset(position, hard_state(1, 1, 9), Some(grown)).unwrap();
+    disk.flip("journal/0000000000000002.seg", 100, 1);
+    let at = opened(&disk);
+    assert_eq!(at.recovered.members, identity().members);
+    assert_eq!(at.journal.lost_tail().unwrap().id_max, MemberId(5));
+}
+
+#[test]
+fn member_bound_forgets_a_truncated_addition() {
+    let disk = formatted();
+    let (mut at, added) = (opened(&disk), config(1, 1, &members(&[1, 2, 3, 4], 4)));
+    append_synced(&mut at, hard_state(1, 1, 0), None, vec![added]);
+    append_synced(&mut at, hard_state(2, 2, 0), Some(1), vec![entry(2, 1, 10)]);
+    append_synced(&mut at, hard_state(2, 2, 1), None, vec![entry(2, 2, 10)]);
+    drop(at);
+    disk.flip(PATH, 1536 + 100, 1);
+    assert!(opened(&disk).journal.lost_tail().unwrap().id_max <= MemberId(3));
 }
