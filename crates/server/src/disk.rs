@@ -297,10 +297,10 @@ impl RealFile {
 }
 
 impl Drop for RealFile {
-    /// Closes a removed record segment on a thread of its own. That frees its blocks, which takes
-    /// milliseconds, and its last reader is often the thread that sends heartbeats.
+    /// Closes a removed segment on a thread of its own. That frees its blocks, which takes
+    /// milliseconds, and its last user is often the thread that sends heartbeats or syncs the log.
     fn drop(&mut self) {
-        if self.path.extension().is_some_and(|extension| extension == "rec")
+        if self.path.extension().is_some_and(|extension| extension == "rec" || extension == "seg")
             && self.file.metadata().is_ok_and(|it| it.nlink() == 0 && it.len() >= 1 << 20)
             && let Ok(placeholder) = File::open("/dev/null")
         {
