@@ -46,6 +46,12 @@ impl Observer for Durability {
                 }
             }
             Notice::Raft(id, Event::LogRepaired { .. }) => _ = self.owed.remove(&id),
+            // A new term drops all delayed acknowledgements, and a leader never replaces its entries.
+            Notice::Raft(id, Event::LogTruncated { first, promises_dropped: 1.. }) => {
+                let detail =
+                    format!("server {id} was about to acknowledge truncated entry {first}");
+                out.fail(Check::PromiseIsDurable, detail);
+            }
             Notice::Raft(id, Event::BecamePreCandidate { .. }) => {
                 self.check_support(world, id, id, out);
             }

@@ -1,7 +1,8 @@
 //! Compares copies of a server's table with the model and the log, while the server keeps running.
 //!
 //! The state hash shows neither a wrong index entry nor a record that should have been removed, and
-//! later upkeep often hides both. So the table is checked right after some changes of its index.
+//! later upkeep often hides both. So the table is checked right after some changes of its index,
+//! and after a rewrite.
 //!
 //! A migration to record segments takes only a few steps, which the plan's faults rarely hit. So it
 //! is also run on copies, with a power loss or a full disk at a random point.
@@ -24,7 +25,7 @@ use super::{
 };
 use crate::{
     types::Check,
-    world::{Findings, Lifecycle, Notice, Observer, Server, World},
+    world::{Findings, Lifecycle, Notice, Observer, Server, Stage, World},
 };
 
 /// The table is checked after one in this many changes of its index, up to a limit per run.
@@ -98,6 +99,7 @@ impl TableTrials {
         let Some(lanes) = world.servers.lanes(id).filter(|_| is_tried) else { return };
         let applied = lanes.table.checkpointed();
         let is_indexed = |it: &LaneOutput| matches!(it, LaneOutput::Machine(MachineIn::Indexed(_)));
+        let is_moved = |it: &LaneOutput| matches!(it, LaneOutput::Machine(MachineIn::Moved(_)));
         if lanes.table.is_migrating() && self.migration_trials_left > 0 {
             let is_unrepaired = server.lacks_data() || server.has_flipped_records;
             if out.counts.add_if(exemptions::UNREPAIRED_DISK, is_unrepaired) {
@@ -112,8 +114,8 @@ impl TableTrials {
                 }
             }
         } else if self.index_trials_left > 0
-            && outputs.iter().any(is_indexed)
-            && self.prng.chance(1, INDEX_ONE_IN)
+            && ((world.stage == Stage::Faults && outputs.iter().any(is_moved))
+                || (outputs.iter().any(is_indexed) && self.prng.chance(1, INDEX_ONE_IN)))
         {
             self.index_trials_left -= 1;
             out.sometimes.indexes_checked += 1;

@@ -36,6 +36,13 @@ pub(crate) const SLOW_READS: Registration = Registration {
         if draft.allows(FaultKind::Slow) && prng.chance(1, 2) {
             let pause_max = draft.config.heartbeat_interval * prng.one_of(&[1, 3]);
             draft.lines.push(format!("slow-reads {}", seconds(pause_max.min(PAUSE_MAX))));
+            // Only with small chunks does the rewrite of a small table take several steps.
+            if draft.config.chunk_size_bytes < 1 << 10 && draft.ops_max > 0 {
+                let (tenth, lines) = (draft.config.faults_until / 10, &mut draft.lines);
+                lines.extend(
+                    [3, 5].map(|it| format!("api {} root defragment", seconds(tenth * it))),
+                );
+            }
         }
     },
     counters: &[PREFETCHED],
@@ -109,7 +116,8 @@ impl World {
         let Some(it) = self.slow_reads.as_mut().filter(|_| self.stage == Stage::Faults) else {
             return Duration::ZERO;
         };
-        let may_wait = it.prng.chance(1, 4)
+        let is_rewriting = self.servers[&id].disk.peek_size("table.new").is_some();
+        let may_wait = (it.prng.chance(1, 4) || is_rewriting)
             && self.servers.lanes(id).is_some_and(|lanes| !lanes.table.is_upkeep_urgent());
         if may_wait { it.prng.duration(Duration::ZERO, it.pause_max) } else { Duration::ZERO }
     }

@@ -16,7 +16,8 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use kvraft_base::{Disk, TableId};
+use kvraft_base::{Damage, Disk, TableId};
+use redb::{ReadableDatabase, ReadableTableMetadata};
 
 use super::{
     Store, TABLE_TEMP_PATH, Table, TableView, apply, begin_temp,
@@ -96,6 +97,7 @@ impl Rewrite {
         let store = self.store.take().expect("the copy is not complete yet");
         let applied = store.applied()?;
         assert_eq!(applied, table.applied(), "the copy must be at the table's position");
+        check_row_counts(&store, &table.reader().view()?)?;
         store.write(|transaction| self.space.record(transaction, applied))?;
         close_temp(&*self.disk, store)?;
         Ok(true)
@@ -134,6 +136,24 @@ impl Rewrite {
         drop(store);
         remove_temp(&*disk)
     }
+}
+
+/// Checks that the complete copy has as many rows as the original, which reads no row. A difference
+/// is an error instead of a panic, because a lost write to either file can cause it.
+fn check_row_counts(copy: &Store, original: &TableView) -> Result<(), Damage> {
+    let transaction = copy.database.begin_read().map_err(|error| copy.fault(&error))?;
+    for table in RowTable::all() {
+        let count = match transaction.open_table(table.definition()) {
+            Ok(rows) => rows.len().map_err(|error| copy.fault(&error))?,
+            Err(redb::TableError::TableDoesNotExist(_)) => 0,
+            Err(error) => return Err(copy.fault(&error)),
+        };
+        let expected = original.row_count(table)?;
+        if count != expected {
+            return Err(copy.fault(&format!("{table:?} has {count} rows instead of {expected}")));
+        }
+    }
+    Ok(())
 }
 
 /// Reads about `size_bytes` of rows starting at `next`, and returns them with the next cursor.
