@@ -40,7 +40,7 @@ fn finish(root: &Path, flags: &str, script: Option<&str>, code: i32) -> Output {
     output
 }
 
-fn wait_until(what: &str, condition: impl Fn() -> bool) {
+fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     retry(TEST_TIME_MAX, || if condition() { Ok(()) } else { Err(what) }).unwrap();
 }
 
@@ -272,12 +272,13 @@ fn page_kills_and_restarts_servers_without_linux() {
     let printed = log();
     let line = printed.lines().find(|line| line.ends_with("; partitions need Linux")).unwrap();
     let url = line.split(' ').nth(1).unwrap();
-    let local = || call_page(url, "cluster", "null")["local"].take();
+    // On a busy machine, any sample may lack the local cluster.
+    let mut local = Value::Null;
     wait_until("the page finds the servers", || {
-        let local = local();
+        local = call_page(url, "cluster", "null")["local"].take();
         (0..3).all(|at| local["servers"][at]["state"] == "running")
     });
-    assert_eq!(local()["has_proxies"], false);
+    assert_eq!(local["has_proxies"], false);
     for (fault, state) in
         [("pause", "paused"), ("resume", "running"), ("kill", "down"), ("restart", "running")]
     {
