@@ -60,8 +60,21 @@ struct World {
     is_forged: bool,
 }
 
+/// The result of the last start.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    Refused,
+    /// The journal is open, and peers must repair its damaged end.
+    TailLost,
+    Opened,
+}
+
 /// Runs the input and returns whether the journal could finally be opened.
-pub(crate) fn read(mut input: &[u8]) -> bool {
+pub(crate) fn read(input: &[u8]) -> bool {
+    run(input) != Outcome::Refused
+}
+
+pub(crate) fn run(mut input: &[u8]) -> Outcome {
     let disk = SimDisk::new("disk", DiskCosts::FREE);
     let (cluster, member) = (ClusterId(1), MemberId(1));
     format(&disk, &Identity { cluster, member, members: members(3), directory: 1 }).expect(WORKS);
@@ -77,7 +90,7 @@ pub(crate) fn read(mut input: &[u8]) -> bool {
             APPEND | CHECKPOINT | SNAPSHOT if world.is_forged => break,
             kind @ (APPEND | CHECKPOINT | SNAPSHOT) => {
                 let Some(mut follower) = world.follower.take().or_else(|| world.start()) else {
-                    return false;
+                    return Outcome::Refused;
                 };
                 // After damage to its last batches, the follower forces a later term.
                 world.term = world.term.max(follower.journal.hard_state().term);
@@ -244,10 +257,11 @@ impl World {
         opened
     }
 
-    fn finish(mut self) -> bool {
+    fn finish(mut self) -> Outcome {
         self.follower = None;
         drop(dump(&self.disk, &mut |_| ()));
-        let Some(first) = self.start().map(|opened| opened.recovered) else { return false };
+        let started = self.start().map(|opened| (opened.journal.lost_tail(), opened.recovered));
+        let Some((lost_tail, first)) = started else { return Outcome::Refused };
         let second = self.open(false);
         if !self.is_forged {
             let second = second.as_ref().expect("the journal is open").recovered.clone();
@@ -262,7 +276,7 @@ impl World {
                 .trim(RetentionBounds { after, useful_after: after, is_scarce: false }, None)
                 .expect(WORKS);
         }
-        true
+        if lost_tail.is_some() { Outcome::TailLost } else { Outcome::Opened }
     }
 }
 

@@ -11,7 +11,7 @@ use std::cell::Cell;
 
 use kvraft_fuzzing::read_mutated;
 
-use self::journals::{APPEND, FLIP, FORGE, SYNCS};
+use self::journals::{APPEND, FLIP, FORGE, Outcome, SYNCS};
 
 /// Returns how many of `count` mutated samples are accepted.
 fn taken_count(samples: &[Vec<u8>], count: u64, read: fn(&[u8]) -> bool) -> u64 {
@@ -38,12 +38,13 @@ fn damaged_snapshots_are_refused_or_served() {
 fn numbers_of_a_journal_do_not_overflow() {
     let (segment_index, segment_sequence, batch_sequence) = (57, 65, 16);
     for place in [segment_index, segment_sequence] {
-        assert!(!journals::read(&[&[FORGE, 0, 0, place][..], &[0xff; 8]].concat()));
+        let steps = [&[FORGE, 0, 0, place][..], &[0xff; 8]];
+        assert_eq!(journals::run(&steps.concat()), Outcome::TailLost);
     }
     for sequence in [0, u64::MAX] {
         let (written, forged) = ([APPEND, 2, 9, SYNCS], [FORGE, 0, 1, batch_sequence]);
         let steps = [&written[..], &forged, &sequence.to_le_bytes(), &[FLIP, 0, 0, 3]];
-        assert!(!journals::read(&steps.concat()));
+        assert_eq!(journals::run(&steps.concat()), Outcome::TailLost);
     }
 }
 
