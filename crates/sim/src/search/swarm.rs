@@ -51,9 +51,9 @@ const OPERATOR_CHANGES: [FaultKind; 3] = [K::Members, K::Regrow, K::Replace];
 /// The faults that corrupt a disk.
 const DECAYS: [FaultKind; 4] = [K::Rot, K::Misdirect, K::Misread, K::LostWrite];
 
-/// The cluster sizes. Small ones are preferred, because each server repeats the same work.
-const SERVER_COUNTS: [u64; 24] =
-    [1, 2, 2, 2, 3, 3, 3, 3, 3, 3, 3, 3, 3, 3, 3, 3, 4, 4, 4, 5, 5, 5, 6, 7];
+/// The cluster sizes and their weights. Small ones are preferred, because each server repeats the
+/// same work.
+const SERVER_COUNTS: [(u64, usize); 7] = [(1, 3), (2, 6), (3, 29), (4, 4), (5, 4), (6, 1), (7, 1)];
 
 /// The length of the fault phase, in election timeouts, and its least length.
 const FIRST_PHASE_ELECTION_TIMEOUTS: (u32, u32) = (20, 40);
@@ -87,12 +87,14 @@ fn draw_draft(seed: u64, choices: Choices) -> Draft {
     let (lease, drift_ppm) = draw_lease(&mut root.fork("lease"));
     let kinds = draw_kinds(choices.faults, lease.is_some(), &mut root.fork("kinds"));
     // Draw these even if they are chosen, so that `-n` with the drawn number repeats the run.
-    let (servers, clients) = (prng.one_of(&SERVER_COUNTS), prng.between(1, 5));
+    let counts = SERVER_COUNTS.map(|(count, weight)| vec![count; weight]).concat();
+    let (servers, clients) = (prng.pick(&counts).copied().unwrap_or(3), prng.between(1, 5));
     let servers = choices.servers.unwrap_or(servers);
     let mut config = ClusterConfig { servers, lease, ..ClusterConfig::plain() };
     draw_timing(&mut config, choices, kinds, &mut root.fork("timing"));
     draw_storage(&mut config, kinds, &mut root.fork("storage"));
     draw_additions(&mut config, kinds, &mut root.fork("additions"));
+    economize(&mut config, &mut root.fork("economy"));
     let mix = ClientMix {
         keys: prng.between(1, 6),
         rich: prng.chance(2, 3),
@@ -246,6 +248,23 @@ fn draw_additions(config: &mut ClusterConfig, kinds: FaultKinds, prng: &mut Prng
         config.old_servers =
             if prng.chance(1, 2) { config.servers } else { prng.below(config.servers + 1) };
         config.old_newcomers = prng.chance(1, 2);
+    }
+}
+
+/// Makes most runs cheaper, without fewer requests or faults. Commits of the table and heartbeats
+/// take much of a run's time, so only some runs have them at the highest rate.
+fn economize(config: &mut ClusterConfig, prng: &mut Prng) {
+    // Storage is local to a server, so small clusters exercise it as well as large ones.
+    if prng.chance(if config.servers > 3 { 7 } else { 4 }, 8) {
+        config.checkpoint_size_bytes = config.checkpoint_size_bytes.max(16 << 10);
+        config.checkpoint_interval = (config.election_timeout * 3).min(Duration::from_secs(5));
+        config.overlay_size_bytes_max = config.overlay_size_bytes_max.max(64 << 10);
+        config.segment_size_bytes = config.segment_size_bytes.min(64 << 10);
+    }
+    // A lossy network needs more heartbeats in each election timeout.
+    let NetworkConfig { loss_ppm, corrupt_ppm, fifo, .. } = config.network;
+    if loss_ppm == 0 && corrupt_ppm == 0 && fifo && prng.chance(3, 4) {
+        config.heartbeat_interval = config.election_timeout / 5;
     }
 }
 

@@ -140,7 +140,10 @@ impl Flooder {
         let end = (self.written + BATCH_COUNT).min(small_count + long_count);
         let key = |number| match number < small_count {
             true => format!("/small/{number}"),
-            false => format!("{:_<key_size_bytes$}", format!("{}{number}", RANGE.0)),
+            false => {
+                let start = format!("{}{number}", RANGE.0);
+                format!("{start}{}", "_".repeat(key_size_bytes.saturating_sub(start.len())))
+            }
         };
         let value = |number| "v".repeat(if number < small_count { 1 } else { value_size_bytes });
         let success = (self.written..end)
