@@ -104,11 +104,9 @@ pub(super) struct Leftovers {
 impl Leftovers {
     pub(super) fn remove(self) -> Result<(), TableError> {
         found(self.disk.remove(&self.path))?;
-        if !self.segments.is_empty() {
-            // Make the table's removal durable before removing its segments, so that a crash cannot
-            // leave a table whose segments are missing.
-            self.disk.sync_dir("")?;
-        }
+        // Make the table's removal durable before removing its segments, so that a crash cannot
+        // leave a table whose segments are missing. This also frees its space.
+        self.disk.sync_dir("")?;
         Ok(files::remove(&*self.disk, &self.segments)?)
     }
 }

@@ -242,12 +242,15 @@ fn create_temp(disk: &dyn Disk, path: &str) -> Result<Store, TableError> {
 /// because an abandoned writer may still have it open. On failure the new file is removed too,
 /// because a full disk needs the space.
 fn begin_temp(disk: &dyn Disk, path: &str) -> Result<Store, TableError> {
-    found(disk.remove(path))?;
-    create_temp(disk, path).inspect_err(|_| drop(disk.remove(path)))
+    remove_temp(disk, path)?;
+    create_temp(disk, path).inspect_err(|_| drop(remove_temp(disk, path)))
 }
 
-fn remove_temp(disk: &dyn Disk) -> Result<(), TableError> {
-    found(disk.remove(TABLE_TEMP_PATH))?;
+/// Some file systems free a removed file's space only when its directory is synced.
+fn remove_temp(disk: &dyn Disk, path: &str) -> Result<(), TableError> {
+    if found(disk.remove(path))?.is_some() {
+        disk.sync_dir("")?;
+    }
     Ok(())
 }
 

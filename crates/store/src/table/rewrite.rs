@@ -134,7 +134,7 @@ impl Rewrite {
     pub fn abandon(self) -> Result<(), TableError> {
         let Self { disk, store, .. } = self;
         drop(store);
-        remove_temp(&*disk)
+        remove_temp(&*disk, TABLE_TEMP_PATH)
     }
 }
 
