@@ -227,8 +227,15 @@ impl Kv {
         reading: &mut ReadCursor,
         budget: &mut WorkBudget,
     ) -> Result<Option<Result<Answer, RequestError>>, Damage> {
-        let answer = ReadError::split(self.advance(records, reading, budget))?;
-        Ok(answer.transpose())
+        let is_overtaken =
+            reading.progress.as_ref().is_some_and(|it| it.compacted != self.meta.compacted);
+        match ReadError::split(self.advance(records, reading, budget))? {
+            // Start over, because a transaction may now take its other branch.
+            Err(RequestError::Compacted) if is_overtaken => {
+                self.read_within(records, reading, budget)
+            }
+            answer => Ok(answer.transpose()),
+        }
     }
 
     /// Adds the [`TableId::Records`](kvraft_base::TableId::Records) keys that a range or a batch
