@@ -59,6 +59,8 @@ pub struct Indexer {
     /// The merges in progress, oldest first. The last one is advanced first, because its input runs
     /// are the newest and smallest.
     merges: Vec<Merge>,
+    /// The newest input of the last merge that ran out of space, and the bytes that it had reached.
+    abandoned: Option<(u64, u64)>,
     /// The runs whose rows are to be deleted.
     obsolete: Vec<u64>,
     /// The number and the run ids of each `IndexUpdate` that the state machine may still be using.
@@ -148,6 +150,14 @@ pub struct IndexStep {
     /// Whether `ops` write the output of a merge or delete replaced runs, instead of indexing new
     /// records.
     pub is_merge: bool,
+}
+
+impl IndexStep {
+    /// An upper bound on the pages that the new rows take, in bytes.
+    #[must_use]
+    pub fn pages_bytes(&self) -> u64 {
+        self.ops.iter().map(merge::pages_bytes).sum()
+    }
 }
 
 /// The size and progress of the index on disk.

@@ -27,8 +27,6 @@ pub(super) struct MergePlan {
     /// The index of the oldest input run. The merge takes all runs from there on.
     pub(super) first: usize,
     pub(super) work: IndexWork,
-    /// An upper bound on the pages of the output, in bytes.
-    pub(super) needed_bytes: u64,
     /// Whether the output is only measured, and not written.
     pub(super) is_trial: bool,
 }
@@ -54,12 +52,14 @@ pub(super) struct Merge {
     key: Vec<u8>,
 }
 
-/// The most that a copy of `runs` takes, because the table rounds a row up to pages.
-pub(super) fn needed_bytes(runs: &[Run]) -> u64 {
-    total_size_bytes(runs).saturating_mul(2)
-}
-
 impl Indexer {
+    /// The space for merging `runs`. The table rounds a row up to pages, which at most doubles it.
+    /// An output with long keys can also exceed its inputs, which only an attempt shows.
+    pub(super) fn needed_bytes(&self, runs: &[Run]) -> u64 {
+        let abandoned = self.abandoned.filter(|(id, _)| runs.iter().any(|run| run.id == *id));
+        total_size_bytes(runs).saturating_mul(2).max(abandoned.map_or(0, |(_, bytes)| bytes))
+    }
+
     pub(super) fn next_merge(&self, context: IndexContext<'_>) -> Option<MergePlan> {
         self.next_reclaim(context).or_else(|| self.next_tier(context))
     }
@@ -74,10 +74,10 @@ impl Indexer {
         let weight = |run: &Run| u128::from(run.size_bytes.max(tiny_bytes));
         (first_free..runs.len()).find_map(|first| {
             let newer: u128 = runs[first + 1..].iter().map(weight).sum();
-            let (work, needed_bytes) = (IndexWork::Optional, needed_bytes(&runs[first..]));
-            let is_due =
-                5 * weight(&runs[first]) <= 2 * newer && needed_bytes < (context.room_bytes)(work);
-            is_due.then_some(MergePlan { first, work, needed_bytes, is_trial: false })
+            let work = IndexWork::Optional;
+            let is_due = 5 * weight(&runs[first]) <= 2 * newer
+                && self.needed_bytes(&runs[first..]) < (context.room_bytes)(work);
+            is_due.then_some(MergePlan { first, work, is_trial: false })
         })
     }
 
@@ -97,9 +97,9 @@ impl Indexer {
         let size_bytes = rows.iter().map(pages_bytes).sum::<u64>();
         merge.pages_bytes += size_bytes;
         if !merge.plan.is_trial {
-            // This check is no stricter than the plan's. Otherwise the merge would be planned and
-            // abandoned repeatedly with unchanged free space.
-            if size_bytes.min(merge.plan.needed_bytes) >= (context.room_bytes)(merge.plan.work) {
+            if size_bytes >= (context.room_bytes)(merge.plan.work) {
+                // Otherwise the merge would be planned again with unchanged free space.
+                self.abandoned = merge.inputs.last().map(|id| (*id, merge.pages_bytes));
                 self.obsolete.extend(self.merges.pop().map(|merge| merge.writer.id()));
                 return Ok(());
             }
@@ -147,7 +147,7 @@ impl Indexer {
 }
 
 /// An upper bound on the space of a row: pages are allocated in powers of two.
-fn pages_bytes(op: &TableOp) -> u64 {
+pub(super) fn pages_bytes(op: &TableOp) -> u64 {
     const OVERHEAD_BYTES: usize = BLOCK_SIZE_BYTES.next_power_of_two() - BLOCK_SIZE_BYTES;
     let TableOp::Put { value, .. } = op else { return 0 };
     (value.len() + OVERHEAD_BYTES).next_power_of_two().min(2 * value.len()) as u64

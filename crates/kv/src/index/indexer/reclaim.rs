@@ -11,7 +11,7 @@
 
 use super::{
     IndexContext, IndexWork, Indexer, Stage,
-    merge::{Merge, MergePlan, needed_bytes},
+    merge::{Merge, MergePlan},
 };
 use crate::index::runs::total_size_bytes;
 
@@ -95,12 +95,7 @@ impl Indexer {
         let is_trial = !is_due || needed_bytes >= (context.room_bytes)(work);
         let is_measured = self.trial().is_some_and(|trial| trial.purged == self.manifest.purged);
         let is_trial_useful = !is_measured && (is_due || self.dead.is_incomplete);
-        (!is_trial || is_trial_useful).then_some(MergePlan {
-            first: 0,
-            work,
-            needed_bytes,
-            is_trial,
-        })
+        (!is_trial || is_trial_useful).then_some(MergePlan { first: 0, work, is_trial })
     }
 
     /// The estimate omits the inner blocks, which with long keys are up to as large as the leaves.
@@ -121,6 +116,6 @@ impl Indexer {
     /// An upper bound on the pages of all runs once they are merged.
     fn merged_bytes_max(&self) -> u64 {
         let (count, bytes) = self.trial().map_or((0, 0), |it| (it.inputs.len(), it.pages_bytes));
-        bytes + needed_bytes(&self.manifest.runs[count..])
+        bytes + self.needed_bytes(&self.manifest.runs[count..])
     }
 }

@@ -19,7 +19,8 @@ use kvraft_store::{Options, Rewrite, Space, Table, TableError, TableReader};
 
 use crate::budget::{Purpose, SpaceBudget};
 
-/// The delay before the next automatic rewrite after one ran out of space. A compaction ends it.
+/// The delay before the next automatic rewrite after one ran out of space. It ends early at a
+/// compaction, or when the data to copy has halved.
 const RETRY_INTERVAL: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Default)]
@@ -102,7 +103,8 @@ impl RewriteScheduler {
             let is_needed = !budget.allows(Purpose::Optional) && !budget.has_free_pages;
             (is_sparse || is_needed) && budget.fits(purpose, file.in_use_bytes)
         };
-        let may_start = !self.is_fresh && self.not_before <= now;
+        let may_retry = self.not_before <= now || file.in_use_bytes < self.peak_bytes / 2;
+        let may_start = !self.is_fresh && may_retry;
         !self.is_snapshot_in_flight
             && (self.is_running() || self.is_asked || (may_start && is_due()))
     }

@@ -187,7 +187,7 @@ fn fits(storage: &Storage, step: &IndexStep) -> Result<bool, TableError> {
     // A row may fill only half of its pages, and the free pages are only an estimate.
     let size_bytes = 2 * puts.map(TableOp::size_bytes).sum::<usize>() as u64;
     let growth_bytes = size_bytes.saturating_sub(storage.table.file_space().free_bytes() / 2);
-    Ok(step.ops.is_empty() || storage.admit_commit(growth_bytes)?)
+    Ok(step.ops.is_empty() || storage.admit_commit(growth_bytes.min(step.pages_bytes()))?)
 }
 
 /// The space for `work`, on the disk and in the table's file.
