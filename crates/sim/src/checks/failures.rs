@@ -74,7 +74,10 @@ impl Observer for Failures {
             Notice::FrameSent { from, to, frame, bytes, result } => {
                 self.on_frame(world, (from, to), (frame, bytes), result, out);
             }
-            Notice::FrameRead(_, bytes) => self.unread.retain(|(_, unread)| unread != bytes),
+            Notice::FrameRead { from, to, bytes } => {
+                // The requests of two servers can have equal frames.
+                self.unread.retain(|((id, _), it)| it != bytes || ![from, to].contains(id));
+            }
             // The client may receive a large response much later.
             Notice::Stepped { id, lane: LaneId::Machine, outputs } => {
                 for output in outputs {

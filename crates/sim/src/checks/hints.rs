@@ -47,7 +47,7 @@ pub(super) struct Hints {
 impl Observer for Hints {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
         match (notice, notice.report()) {
-            (Notice::FrameRead(id, frame), _) => self.on_frame(world, *id, frame, out),
+            (Notice::FrameRead { to, bytes, .. }, _) => self.on_frame(world, *to, bytes, out),
             (_, Some(&Hint::Arriving(id))) => {
                 self.before = leader_view(world, id).zip(Some(self.has_live_leader(world, id)))
             }

@@ -47,7 +47,7 @@ pub(super) fn leaves_quorums(world: &World, changes: &[Change]) -> bool {
     let holders = world.last_copy_holders();
     reachable_members(world, Some(changes)).iter().all(|members| {
         members.is_quorum(|id| is_healthy(world, id))
-            && holders.iter().all(|id| members.is_voter(*id))
+            && holders.iter().all(|id| members.voters().contains(id))
     })
 }
 

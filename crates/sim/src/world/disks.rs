@@ -163,7 +163,9 @@ impl Server {
     pub(crate) fn has_read_bad_record(&self) -> bool {
         let is_unrepaired = self.is_damaged || self.has_flipped_records;
         self.disk.has_incident(|it| {
-            (it.is_current || is_unrepaired) && it.is_bad_read() && it.path.starts_with("records/")
+            // A table that has lost its last commit may refer to a removed segment.
+            let affects_records = it.path.starts_with("records/") || it.path == "table";
+            (it.is_current || is_unrepaired) && it.is_bad_read() && affects_records
         })
     }
 

@@ -56,8 +56,8 @@ impl World {
     /// Adds input to its lane's inbox, for the next step.
     pub(super) fn enqueue_input(&mut self, id: MemberId, input: LaneIn) {
         match &input {
-            LaneIn::Node(NodeIn::Frame { frame, .. }) => {
-                self.publish(&Notice::FrameRead(id, frame))
+            LaneIn::Node(NodeIn::Frame { from, frame }) => {
+                self.publish(&Notice::FrameRead { from: *from, to: id, bytes: frame })
             }
             LaneIn::Node(NodeIn::Client {
                 request: ClientRequest::Query { linearizable: true, .. },
@@ -129,13 +129,15 @@ impl World {
         if may_discard && self.servers[&id].disk.peek_size("table").is_none() {
             self.server(id).has_discarded_table = true;
         }
+        if lane == LaneId::Node {
+            self.end_flight_turn(id, &outputs);
+        }
         let Some(cost) = cost else {
             self.sometimes.fuse_blown += 1;
             return self.end_inside_write(id);
         };
         self.record_step_causes(id, lane, cost);
         if lane == LaneId::Node {
-            self.end_flight_turn(id, &outputs);
             self.on_turn(id, &outputs);
         }
         self.publish(&Notice::Stepped { id, lane, outputs: &outputs });

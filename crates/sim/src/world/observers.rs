@@ -73,7 +73,11 @@ pub(crate) enum Notice<'a> {
         result: Result<(), NotSent>,
     },
     /// A server's process reads a frame.
-    FrameRead(MemberId, &'a Bytes),
+    FrameRead {
+        from: MemberId,
+        to: MemberId,
+        bytes: &'a Bytes,
+    },
     /// A frame arrives corrupted.
     FrameDamaged {
         sent: &'a Bytes,
