@@ -100,7 +100,10 @@ impl RewriteScheduler {
                 return false;
             }
             let budget = measure();
-            let is_needed = !budget.allows(Purpose::Optional) && !budget.has_free_pages;
+            // Puts can use free pages, but only while the journal has space.
+            let next =
+                if budget.has_free_pages { Purpose::ReplicatedPut } else { Purpose::Optional };
+            let is_needed = !budget.allows(next);
             (is_sparse || is_needed) && budget.fits(purpose, file.in_use_bytes)
         };
         let may_retry = self.not_before <= now || file.in_use_bytes < self.peak_bytes / 2;
@@ -217,5 +220,31 @@ impl RewriteScheduler {
         drop(reader);
         self.readers_in_flight = self.readers_in_flight.saturating_sub(1);
         self.is_snapshot_in_flight &= self.readers_in_flight > 0;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_wanted(scheduler: &RewriteScheduler, free_bytes: u64) -> bool {
+        let file = Space { size_bytes: 9 << 20, in_use_bytes: 1_000 };
+        let budget = SpaceBudget { free_bytes, has_free_pages: true, ..SpaceBudget::new(4 << 20) };
+        let options = Options { rewrite_from_bytes: 64 << 20, ..Options::default() };
+        scheduler.is_wanted(Instant::ZERO, file, &options, budget, || budget)
+    }
+
+    #[test]
+    fn free_pages_are_returned_when_the_journal_lacks_space() {
+        assert!(!is_wanted(&RewriteScheduler::default(), 3 << 20));
+        assert!(is_wanted(&RewriteScheduler::default(), 1 << 20));
+    }
+
+    #[test]
+    fn failed_rewrite_is_retried_when_the_data_has_halved() {
+        let not_before = Instant::ZERO + RETRY_INTERVAL;
+        let failed = |peak_bytes| RewriteScheduler { not_before, peak_bytes, ..Default::default() };
+        assert!(!is_wanted(&failed(1_500), 1 << 20));
+        assert!(is_wanted(&failed(3_000), 1 << 20));
     }
 }
