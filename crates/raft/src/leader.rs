@@ -110,7 +110,10 @@ impl Leader {
         if let Some(transfer) = &core.transfer {
             return Err(Refusal::Transferring { to: transfer.to });
         }
-        let waiting = core.config.uncommitted_bytes_max <= self.uncommitted_size_bytes;
+        // Beyond its window, a follower accepts only one message per sync.
+        let window_bytes = core.config.window_bytes_max.saturating_mul(2);
+        let waiting =
+            core.config.uncommitted_bytes_max.min(window_bytes) <= self.uncommitted_size_bytes;
         if waiting || core.window_is_full() {
             return Err(Refusal::Busy);
         }
