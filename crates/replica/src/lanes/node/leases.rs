@@ -276,8 +276,9 @@ impl LeaseTimers {
                 ended.push(lease);
             } else {
                 timer.is_shortened = true;
-                let left_time = timer.deadline.since(now).as_millis();
-                left.push((lease, u64::try_from(left_time).unwrap_or(u64::MAX)));
+                // Omit the drift allowance, which applying the entry adds again.
+                let span = timer.deadline.since(now);
+                left.push((lease, self.left_ms(span)));
                 self.schedule(now, lease);
             }
         }
