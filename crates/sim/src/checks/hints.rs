@@ -120,6 +120,7 @@ fn leader_view(world: &World, id: MemberId) -> Option<LeaderView> {
     let lanes = world.servers.lanes(id)?;
     let is_free = !world.servers[&id].paused
         && !lanes.busy[LaneId::Node as usize]
+        && !lanes.node.raft().disk_hangs()
         && !lanes.has_input(LaneId::Node)
         && world.local_time(id) < lanes.node.deadline();
     let (status, deadline) = (lanes.node.raft().own_status(), lanes.node.raft().deadline());
