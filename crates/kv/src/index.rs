@@ -15,6 +15,7 @@
 
 mod batch;
 mod count_log;
+mod gap;
 mod handover;
 mod history;
 pub(crate) mod indexer;
@@ -34,7 +35,11 @@ use serde::{Deserialize, Serialize};
 
 pub use self::handover::{IndexOptions, IndexRequest, IndexUpdate};
 pub(crate) use self::{
-    batch::EntryBatch, handover::RequestKind, load::LoadedIndex, memtable::Memtable, walk::Walk,
+    batch::EntryBatch,
+    handover::RequestKind,
+    load::LoadedIndex,
+    memtable::Memtable,
+    walk::{Visit, Walk},
 };
 use self::{
     count_log::CountLog,
@@ -321,6 +326,17 @@ impl Index {
     ) -> Option<(RunReader<'a>, &'a [Run])> {
         let disk = self.disk.as_ref()?;
         Some((RunReader { records, cache: &disk.cache }, &disk.manifest.runs))
+    }
+
+    pub(crate) fn cache(&self) -> Option<&BlockCache> {
+        self.disk.as_ref().map(|disk| &disk.cache)
+    }
+
+    /// The approximate memory of the memtables and the count log.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        let flushed = self.disk.as_ref().and_then(|disk| disk.flushed.as_ref());
+        let memtables = self.memtables().chain(flushed).map(Memtable::memory_bytes);
+        memtables.sum::<usize>() + self.count_log.size_bytes
     }
 
     pub(crate) fn block_size_bytes(&self) -> usize {

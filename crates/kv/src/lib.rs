@@ -68,6 +68,7 @@ pub use machine::{
     applying::Progress,
     disk_demand::DiskDemand,
     kv::{Applied, Kv, Stats},
+    memory::MemoryUse,
     prefetch::Prefetch,
     read_cursor::{ANSWER_SIZE_BYTES_MAX, ReadCursor},
 };

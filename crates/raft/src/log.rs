@@ -30,6 +30,10 @@ pub(crate) struct Log {
     window_size_bytes: usize,
 }
 
+/// The number of entries above which applied ones leave memory. A small entry takes several times
+/// its encoded size.
+const WINDOW_COUNT_MAX: usize = 16_000;
+
 impl Log {
     /// Builds the recovered log. `applied` lies within it, and `tail` holds its last entries,
     /// already validated.
@@ -256,10 +260,10 @@ impl Log {
         }
     }
 
-    /// Evicts the oldest entries from memory until the window fits `size_bytes_max`. Entries after
-    /// `floor` are never evicted.
+    /// Evicts the oldest entries from memory until the window fits `size_bytes_max` and
+    /// [`WINDOW_COUNT_MAX`]. Entries after `floor` are never evicted.
     pub(crate) fn evict(&mut self, size_bytes_max: usize, floor: Index) {
-        while size_bytes_max < self.window_size_bytes
+        while (self.window_size_bytes > size_bytes_max || self.window.len() > WINDOW_COUNT_MAX)
             && let Some(entry) = self.window.pop_front_if(|entry| entry.index <= floor)
         {
             self.window_size_bytes -= entry.size_bytes();

@@ -87,6 +87,12 @@ impl Raft {
         self.core.disk_hangs()
     }
 
+    /// The size of the log entries in memory.
+    #[must_use]
+    pub fn window_size_bytes(&self) -> usize {
+        self.core.log.window_size_bytes()
+    }
+
     /// The configured election timeout.
     #[must_use]
     pub fn election_timeout(&self) -> std::time::Duration {

@@ -1,5 +1,7 @@
 //! Budgets for a server's resources: pure functions of measurements and settings.
 
+mod memory;
 mod space;
 
+pub use self::memory::{MemoryBudget, MemoryPressure, MemoryShare};
 pub(crate) use self::space::{Purpose, SpaceBudget};

@@ -27,7 +27,9 @@ impl Footprint {
         command.map_or(Self::Stays, |command| Self::of_request(&command.request))
     }
 
-    pub(crate) fn of_request(request: &Request) -> Self {
+    /// Classifies a request.
+    #[must_use]
+    pub fn of_request(request: &Request) -> Self {
         match request {
             Request::Put(_) | Request::GrantLease { .. } => Self::Grows,
             // The command only records the remaining time of leases.

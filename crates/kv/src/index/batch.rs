@@ -4,11 +4,15 @@ use std::ops::Range;
 
 use crate::index::runs::RunEntry;
 
+const CHUNK_LENGTH: usize = 512;
+
 #[derive(Debug, Default)]
 pub(crate) struct EntryBatch {
     /// The keys, concatenated.
     keys: Vec<u8>,
-    entries: Vec<(Range<usize>, RunEntry)>,
+    /// In chunks, because growing one allocation would briefly double a large deletion's entries.
+    entries: Vec<Vec<(Range<usize>, RunEntry)>>,
+    count: usize,
     /// The size of the prefix that all keys share.
     shared: usize,
     /// For each entry, the 16 bytes of its key after the shared prefix, and its index. Most
@@ -25,11 +29,14 @@ impl EntryBatch {
         }
         let start = self.keys.len();
         self.keys.extend_from_slice(key);
-        self.entries.push((start..self.keys.len(), entry));
+        let chunk = self.count / CHUNK_LENGTH;
+        self.entries.resize_with(chunk + 1, || Vec::with_capacity(CHUNK_LENGTH));
+        self.entries[chunk].push((start..self.keys.len(), entry));
+        self.count += 1;
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.entries.len()
+        self.count
     }
 
     pub(crate) fn keys_size_bytes(&self) -> usize {
@@ -38,10 +45,11 @@ impl EntryBatch {
 
     /// Orders the entries by key, and each key's entries by revision.
     pub(crate) fn sort(&mut self) {
-        let Self { keys, entries, shared, order } = self;
-        let rest = |at: usize| &keys[entries[at].0.start + *shared..entries[at].0.end];
+        let Self { keys, entries, count, shared, order } = self;
+        let rest =
+            |at: usize| &keys[entries[at / CHUNK_LENGTH][at % CHUNK_LENGTH].0.clone()][*shared..];
         order.clear();
-        order.extend((0..entries.len()).map(|at| (leading_words(rest(at)), at)));
+        order.extend((0..*count).map(|at| (leading_words(rest(at)), at)));
         order.sort_unstable_by(|one, other| {
             let by_key = || rest(one.1).cmp(rest(other.1)).then(one.1.cmp(&other.1));
             one.0.cmp(&other.0).then_with(by_key)
@@ -50,13 +58,15 @@ impl EntryBatch {
 
     /// The entry at this index in the sorted order.
     pub(crate) fn get(&self, at: usize) -> Option<(&[u8], RunEntry)> {
-        let (key, entry) = &self.entries[self.order.get(at)?.1];
+        let at = self.order.get(at)?.1;
+        let (key, entry) = &self.entries[at / CHUNK_LENGTH][at % CHUNK_LENGTH];
         Some((&self.keys[key.clone()], *entry))
     }
 
     pub(crate) fn clear(&mut self) {
         self.keys.clear();
         self.entries.clear();
+        self.count = 0;
         self.order.clear();
     }
 }

@@ -18,7 +18,7 @@ const ENTRY_SIZE_BYTES: usize = 32;
 pub(super) struct CountLog {
     covers_from: i64,
     chunks: VecDeque<Chunk>,
-    size_bytes: usize,
+    pub(super) size_bytes: usize,
 }
 
 #[derive(Clone, Debug, Default)]

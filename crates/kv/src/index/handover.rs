@@ -159,6 +159,7 @@ impl Index {
         }
         assert_eq!(indexed, manifest.indexed, "the runs end where a memtable begins");
         replaced.extend(disk.flushed.take_if(|it| it.is_full(&self.options, 2)));
+        disk.cache.retain(&manifest.runs);
         disk.manifest = manifest;
         self.requests.push(RequestKind::Adopted { number, _replaced: replaced });
     }

@@ -368,6 +368,7 @@ impl Indexer {
     }
 
     fn publish(&mut self) -> IndexUpdate {
+        self.cache.retain(&self.manifest.runs);
         let number = self.published.back().map_or(0, |(number, _)| number + 1);
         self.published.push_back((number, self.manifest.runs.iter().map(|run| run.id).collect()));
         IndexUpdate { loaded: self.loaded, number, manifest: self.manifest.clone() }

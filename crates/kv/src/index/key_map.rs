@@ -138,6 +138,20 @@ impl<V> KeyMap<V> {
         Iter { path, entries: block.entries[within].iter() }
     }
 
+    /// Searches for the last key for which `is_low` is true, in a logarithmic number of calls.
+    /// `is_low` may also receive keys that were removed.
+    pub(crate) fn bisect<'a>(&'a self, mut is_low: impl FnMut(&'a [u8]) -> bool) {
+        let mut order = |key| if is_low(key) { Ordering::Less } else { Ordering::Greater };
+        let mut node = &self.root;
+        while let Node::Branch(children) = node {
+            let (Ok(at) | Err(at)) = children[1..].binary_search_by(|child| order(&child.bound));
+            node = &children[at].node;
+        }
+        if let Node::Block(block) = node {
+            _ = block.entries.binary_search_by(|(key, _)| order(key));
+        }
+    }
+
     /// The total weight of the keys before `end`, or of all keys.
     pub(crate) fn weight_before(&self, end: Option<&[u8]>) -> i64 {
         let Some(end) = end else { return self.root.weight() };

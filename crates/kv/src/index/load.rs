@@ -13,10 +13,13 @@ use crate::{
     types::{codec::unknown, damage::undecodable, meta::Meta, rev_key::RevKey},
 };
 
-/// A batch is inserted when it has this many entries (25 MiB), or when its keys reach
+/// A batch is inserted when it has this many entries (8 MiB), or when its keys reach
 /// `BATCH_SIZE_BYTES_MAX`, which the last key may exceed.
-const BATCH_COUNT_MAX: usize = 1 << 18;
-const BATCH_SIZE_BYTES_MAX: usize = 16 << 20;
+const BATCH_COUNT_MAX: usize = 1 << 16;
+const BATCH_SIZE_BYTES_MAX: usize = 4 << 20;
+
+/// Lookups come in key order, so a small block cache suffices.
+const CACHE_SIZE_BYTES: usize = 4 << 20;
 
 pub(crate) struct LoadedIndex {
     pub(crate) index: Index,
@@ -53,7 +56,7 @@ impl LoadedIndex {
         let (manifest, options) = (Manifest::load(records, meta)?, IndexOptions::default());
         let indexed = manifest.as_ref().map(|manifest| manifest.indexed);
         let mut loader = Loader {
-            reader: RunReader { records, cache: &BlockCache::new(options.cache_size_bytes) },
+            reader: RunReader { records, cache: &BlockCache::new(CACHE_SIZE_BYTES) },
             manifest: manifest.as_ref(),
             meta,
             batch: EntryBatch::default(),

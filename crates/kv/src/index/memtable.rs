@@ -88,6 +88,11 @@ impl Memtable {
             || self.keys_size_bytes as u64 / factor >= options.keys_size_bytes_max()
     }
 
+    pub(super) fn memory_bytes(&self) -> usize {
+        let count = usize::try_from(self.totals.change_count).expect("the changes are in memory");
+        count * CHANGE_MEMORY_BYTES + self.keys_size_bytes
+    }
+
     /// An estimate of the size of this memtable as a run.
     pub(super) fn run_size_bytes(&self) -> u64 {
         self.totals.change_count * ENTRY_SIZE_BYTES + self.keys_size_bytes as u64
@@ -146,6 +151,9 @@ fn append(
     history.push(change, generation);
     (None, recorded)
 }
+
+/// The typical memory of a change, without its key.
+const CHANGE_MEMORY_BYTES: usize = 75;
 
 /// The approximate size of an entry in a run, without its key.
 pub(super) const ENTRY_SIZE_BYTES: u64 = 24;

@@ -12,6 +12,7 @@ use crate::{
     },
     index::{Count, Found},
     read::{
+        live_walk::LiveWalk,
         pair_loader::{self, InlineAllowance, PairLoader},
         sorted_pairs::{Rank, SortedPairs},
         view::View,
@@ -45,8 +46,8 @@ impl CompareCursor {
     ) -> Result<Option<bool>, Damage> {
         while let Some(compare) = txn.compare.get(self.done) {
             let span = Span::new(&compare.key, &compare.range_end);
-            let mut walk = view.walk(span, &self.from, view.revision, budget)?;
-            while let Some((key, found)) = walk.next_key()? {
+            let mut walk = LiveWalk::new(view, (span, &self.from), view.revision, budget)?;
+            while let Some((key, found)) = walk.next_key(budget)? {
                 budget.spend_key();
                 if let Some(found) = found {
                     self.found = true;
@@ -145,8 +146,8 @@ impl RangeCursor {
         if let Some(is_done) = self.count_rest(view, span, budget)? {
             return Ok(is_done);
         }
-        let mut walk = view.walk(span, &self.from, self.at, budget)?;
-        while let Some((key, found)) = walk.next_key()? {
+        let mut walk = LiveWalk::new(view, (span, &self.from), self.at, budget)?;
+        while let Some((key, found)) = walk.next_key(budget)? {
             budget.spend_key();
             if let Some(found) = found.filter(|_| self.pairs.len() < self.read_max) {
                 // If reading the record fails, save this key in `from`, so that the next call
@@ -264,10 +265,10 @@ impl RangeCursor {
         }
         let mut left = request.read_max().saturating_sub(self.pairs.len());
         let span = Span::new(&request.key, &request.range_end);
-        let mut walk = view.walk(span, &self.from, self.at, budget)?;
+        let mut walk = LiveWalk::new(view, (span, &self.from), self.at, budget)?;
         while left > 0
             && !budget.is_spent()
-            && let Some((_, found)) = walk.next_key()?
+            && let Some((_, found)) = walk.next_key(budget)?
         {
             budget.spend_key();
             if let Some(Found { change, .. }) = found {

@@ -30,6 +30,11 @@ pub const LEASE_TTL_S_MAX: i64 = 9_000_000_000;
 /// The maximum number of leases. Further grants are rejected.
 pub const LEASE_COUNT_MAX: usize = 1 << 20;
 
+/// The approximate memory of a lease with its timer and the first node of its keys, and of an
+/// attached key without its bytes.
+const LEASE_MEMORY_BYTES: usize = 600;
+const KEY_MEMORY_BYTES: usize = 170;
+
 /// A lease's TTL and remaining time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct LeaseTime {
@@ -75,6 +80,9 @@ pub(crate) struct Leases {
     leases: BTreeMap<LeaseId, Lease>,
     /// The lease of each key in `leases`.
     attached: BTreeMap<Bytes, LeaseId>,
+    /// The total size of the keys in `attached`. A replay starts at 0.
+    #[serde(skip)]
+    keys_size_bytes: usize,
     digest: u64,
 }
 
@@ -183,6 +191,7 @@ impl Leases {
         let key = Bytes::copy_from_slice(key);
         let found = self.leases.get_mut(&lease).expect("the put's lease was validated");
         found.keys.insert(key.clone());
+        self.keys_size_bytes += key.len();
         self.attached.insert(key, lease);
     }
 
@@ -194,6 +203,7 @@ impl Leases {
         if let Some(lease) = self.attached.remove(key) {
             let found = self.leases.get_mut(&lease).expect("an attached key's lease exists");
             found.keys.remove(key);
+            self.keys_size_bytes = self.keys_size_bytes.saturating_sub(key.len());
         }
     }
 
@@ -217,6 +227,12 @@ impl Leases {
             self.attach(&key, lease);
         }
         Ok(())
+    }
+
+    pub(crate) fn memory_bytes(&self) -> usize {
+        let overhead =
+            self.leases.len() * LEASE_MEMORY_BYTES + self.attached.len() * KEY_MEMORY_BYTES;
+        overhead + self.keys_size_bytes
     }
 
     pub(crate) fn totals(&self) -> Totals {

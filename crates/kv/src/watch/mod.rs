@@ -107,6 +107,15 @@ impl WatchHub {
         self.behind.len() + self.suspended_count
     }
 
+    /// The approximate memory of the watchers and their queued responses.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        const WATCHER_MEMORY_BYTES: usize = 400;
+        // Streams share their responses, but each counts them in full.
+        let queued_bytes = self.waiting_size_bytes.min(self.options.streams_size_bytes_max);
+        self.watcher_count * WATCHER_MEMORY_BYTES + self.keys_size_bytes + queued_bytes
+    }
+
     /// The bytes queued for all streams.
     #[cfg(test)]
     pub(crate) fn waiting_size_bytes(&self) -> usize {

@@ -22,6 +22,7 @@ use crate::{
     messages::{LaneOutput, MachineIn, NodeIn, Now, Outcome, Reply, TableIn},
 };
 
+mod caches;
 mod damage;
 mod demand;
 mod image;
@@ -60,7 +61,8 @@ pub struct MachineOptions {
     /// The sizes of the key index's parts. A replay does not depend on them.
     #[serde(skip)]
     pub index: IndexOptions,
-    /// The size thresholds of reads. A replay uses the defaults, like every real server.
+    /// The size thresholds of reads. A replay uses the defaults. A memory limit lowers only one
+    /// that entries use, `heads_size_bytes_max`, which still exceeds the keys of a full memtable.
     #[serde(skip)]
     pub reads: ReadOptions,
 }
@@ -127,6 +129,7 @@ pub struct MachineLane {
     /// When the next periodic checkpoint is due. Set while there are in-memory changes to
     /// checkpoint.
     checkpoint_due: Option<Instant>,
+    cache_expiry_due: Instant,
     failed: bool,
     /// Whether rows read from the table while applying are retained for a recording.
     is_recorded: bool,
@@ -172,6 +175,7 @@ impl MachineLane {
             checkpoint_excess_bytes: 0,
             checkpointed_upto,
             checkpoint_due: None,
+            cache_expiry_due: Instant::ZERO,
             failed: false,
             is_recorded: false,
             operation_counts: OperationCounts::default(),
@@ -277,6 +281,7 @@ impl MachineLane {
         self.compare_hashes(now.instant, out)?;
         self.reading_since = Some(now.instant).filter(|_| !self.readings.is_empty());
         self.checkpoint(now.instant, out);
+        self.expire_cached_records(now.instant);
         Ok(())
     }
 

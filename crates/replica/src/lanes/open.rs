@@ -9,6 +9,7 @@ use kvraft_store::{
 };
 
 use crate::{
+    budget::{MemoryBudget, MemoryShare},
     integrity::IntegrityOptions,
     lanes::{
         journal::JournalLane,
@@ -67,6 +68,38 @@ impl OpenOptions {
             cluster,
             incarnation: 1,
             seed: 1,
+        }
+    }
+
+    /// Lowers the size of each cache, queue and window to its share of the budget.
+    pub fn limit_memory(&mut self, budget: MemoryBudget) {
+        let Self { raft, store, machine, watch, .. } = self;
+        let (index, reads) = (&mut machine.index, &mut machine.reads);
+        for (size, share) in [
+            (&mut store.cache_size_bytes, MemoryShare::Cache),
+            (&mut index.cache_size_bytes, MemoryShare::Cache),
+            (&mut machine.checkpoint_size_bytes, MemoryShare::Batch),
+            (&mut index.commit_size_bytes, MemoryShare::Batch),
+            (&mut index.count_log_size_bytes_max, MemoryShare::Batch),
+            (&mut reads.metadata_size_bytes_max, MemoryShare::Batch),
+            (&mut raft.uncommitted_bytes_max, MemoryShare::Stage),
+            (&mut raft.inflight_bytes_max, MemoryShare::Stage),
+            (&mut raft.apply_bytes_max, MemoryShare::Stage),
+            (&mut raft.window_bytes_max, MemoryShare::Backlog),
+            (&mut machine.overlay_size_bytes_max, MemoryShare::Backlog),
+            (&mut reads.gathered_size_bytes_max, MemoryShare::Backlog),
+            (&mut watch.streams_size_bytes_max, MemoryShare::Backlog),
+            (&mut watch.large_buffers_size_bytes_max, MemoryShare::Backlog),
+            (&mut reads.heads_size_bytes_max, MemoryShare::Responses),
+        ] {
+            *size = usize::try_from(budget.size_of(share)).unwrap_or(usize::MAX).min(*size);
+        }
+        for (size, share) in [
+            (&mut store.segment_size_bytes, MemoryShare::Segment),
+            (&mut index.memtable_size_bytes_max, MemoryShare::IndexedRecords),
+            (&mut index.memtable_count_max, MemoryShare::IndexedChanges),
+        ] {
+            *size = budget.size_of(share).min(*size);
         }
     }
 }

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use kvraft_base::Prng;
-use kvraft_replica::OpenOptions;
+use kvraft_replica::{MemoryBudget, OpenOptions};
 
 use super::draft::Draft;
 use crate::plan::{Plan, Words};
@@ -62,6 +62,9 @@ const SIZES: &[Size] = &[
     }),
     ("watch-batch-us", &[0, 1_000], |it, size| {
         it.watch.batch_delay = Duration::from_micros(size as u64)
+    }),
+    ("memory-mib", &[64, 128, 1_024], |it, size| {
+        it.limit_memory(MemoryBudget::new((size as u64) << 20))
     }),
 ];
 

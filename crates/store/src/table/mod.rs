@@ -588,6 +588,17 @@ impl TableReader {
         TableView::begin(Arc::clone(&self.store))
     }
 
+    /// The memory of the record cache.
+    #[must_use]
+    pub fn cached_bytes(&self) -> usize {
+        self.store.segments.cached_bytes()
+    }
+
+    /// Evicts the cached records that no read has hit since the last call.
+    pub fn evict_unused(&self) {
+        self.store.segments.evict_unused();
+    }
+
     /// Records damage that the state machine found in the table, so that the next start rebuilds
     /// it.
     pub fn mark_damaged(&self, damage: &Damage) {

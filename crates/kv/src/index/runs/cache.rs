@@ -11,7 +11,7 @@ use std::{
 use bytes::Bytes;
 use kvraft_base::mix;
 
-use super::BLOCK_SIZE_BYTES;
+use super::{BLOCK_SIZE_BYTES, Run};
 
 const WAY_COUNT: usize = 8;
 /// The cache starts empty and grows by this factor, so that a small index allocates little.
@@ -43,6 +43,24 @@ impl BlockCache {
         let way = set.iter().position(|it| it.as_ref().is_some_and(|it| it.0 == (run, number)))?;
         set[..=way].rotate_right(1);
         set[0].as_ref().map(|(_, row)| row.clone())
+    }
+
+    pub(crate) fn size_bytes(&self) -> usize {
+        self.lock().iter().flatten().flatten().map(|(_, row)| row.len()).sum()
+    }
+
+    /// Evicts the rows of all other runs, which merges have replaced.
+    pub(crate) fn retain(&self, runs: &[Run]) {
+        for set in self.lock().iter_mut() {
+            let rows = std::mem::take(set).into_iter().flatten();
+            let kept = rows.filter(|((id, _), _)| runs.iter().any(|run| run.id == *id));
+            set.iter_mut().zip(kept).for_each(|(way, row)| *way = Some(row));
+        }
+    }
+
+    /// Keeps only the most recently used quarter of each set.
+    pub(crate) fn shrink(&self) {
+        self.lock().iter_mut().for_each(|set| set[WAY_COUNT / 4..].fill(None));
     }
 
     /// Adds a row, unless it is oversized because of very long keys.
@@ -99,5 +117,10 @@ mod tests {
         }
         assert_eq!((0..5_000).filter_map(|number| cache.get(1, number)).count(), 100 * WAY_COUNT);
         assert_eq!(cache.get(2, 0), None);
+        cache.shrink();
+        assert_eq!(cache.size_bytes(), 25 * WAY_COUNT * row(0).len());
+        assert_eq!(cache.get(1, 4_999), Some(row(4_999)));
+        cache.retain(&[]);
+        assert_eq!(cache.size_bytes(), 0);
     }
 }

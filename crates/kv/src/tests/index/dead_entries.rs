@@ -177,3 +177,58 @@ fn frequent_compactions_do_not_rewrite_the_whole_index() {
     }
     assert!(pair.merged_bytes < size_bytes, "{} bytes for {size_bytes}", pair.merged_bytes);
 }
+
+/// The oldest jobs are live in the runs, if there are any, and deleted in a memtable.
+#[test]
+fn head_of_a_queue_is_found_without_visiting_the_deleted_keys() {
+    for memtable_count_max in [1_000, u64::MAX] {
+        let mut pair = filled(memtable_count_max, 2_000);
+        let options = IndexOptions { count_log_size_bytes_max: 1 << 20, ..IndexOptions::default() };
+        pair.kv.set_index_options(options);
+        pair.put_keys(2_000..4_000);
+        pair.request(parse_request("del k0000 k3900"));
+        let past = pair.kv.revision();
+        pair.request(parse_request("del k3900 k3990"));
+        for (revision, head, count) in [(Revision(0), "k3990", 10), (past, "k3900", 100)] {
+            let range = RangeRequest { limit: 1, revision, ..range_all() };
+            let mut reading = ReadCursor::new(Query::Range(range));
+            // Visiting the deleted keys would cost 250,000.
+            let mut budget = WorkBudget::of_bytes(80_000);
+            let answer = pair.kv.read_within(&pair.memory, &mut reading, &mut budget).unwrap();
+            let Some(Ok(Answer::Range(found))) = answer else { panic!("{answer:?}") };
+            assert_eq!((&found.kvs[0].key[..], found.count), (head.as_bytes(), count));
+        }
+    }
+}
+
+/// The judge is a set of the live keys at each revision, because the oracle skips too.
+#[test]
+fn skipping_in_memtables_misses_no_live_key() {
+    let name = |number: &u64| format!("k{number:04}");
+    for (seed, memtable_count_max) in (0..).zip([40, 150, 290, u64::MAX]) {
+        let (mut prng, mut pair) = (kvraft_base::Prng::new(seed), filled(memtable_count_max, 300));
+        pair.kv
+            .set_index_options(IndexOptions { count_log_size_bytes_max: 8 << 10, ..pair.options });
+        let (mut live, mut states) = (std::collections::BTreeSet::from_iter(0..300), Vec::new());
+        for _ in 0..25 {
+            let (from, length, again) = (prng.below(300), prng.below(60), prng.below(300));
+            pair.request(parse_request(&format!("del {} {}", name(&from), name(&(from + length)))));
+            pair.request(put(name(&again), "again"));
+            live.retain(|number| !(from..from + length).contains(number));
+            live.insert(again);
+            states.push((pair.kv.revision(), live.clone()));
+            if prng.chance(1, 4) {
+                pair.settle();
+            }
+            for (revision, live) in &states {
+                let (first, end) = (prng.below(150), 150 + prng.below(160));
+                let (key, range_end) = (name(&first).into(), name(&end).into());
+                let range = RangeRequest { key, range_end, revision: *revision, ..range_all() };
+                let answer = pair.kv.query(&pair.memory, &Query::Range(range)).unwrap();
+                let Ok(Answer::Range(found)) = answer else { panic!("{answer:?}") };
+                let found = Vec::from_iter(found.kvs.into_iter().map(|kv| kv.key));
+                assert_eq!(found, Vec::from_iter(live.range(first..end).map(name)));
+            }
+        }
+    }
+}

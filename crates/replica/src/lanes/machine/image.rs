@@ -80,6 +80,7 @@ impl MachineLane {
             checkpoint_excess_bytes: image.checkpoint_excess_bytes,
             checkpointed_upto: image.checkpointed_upto,
             checkpoint_due: image.checkpoint_due,
+            cache_expiry_due: Instant::ZERO,
             failed: image.failed,
             is_recorded: false,
             operation_counts: OperationCounts::default(),

@@ -153,6 +153,18 @@ impl Shared {
         cache.shrink_to(self.cache_size_bytes_max);
     }
 
+    pub(in crate::table) fn cached_bytes(&self) -> usize {
+        lock(&self.cache).size_bytes
+    }
+
+    pub(in crate::table) fn evict_unused(&self) {
+        let cache = &mut *lock(&self.cache);
+        cache.recent = None;
+        let unused = cache.entries.extract_if(.., |_, it| !std::mem::take(&mut it.is_referenced));
+        cache.size_bytes -= unused.map(|(_, it)| it.loaded.size_bytes()).sum::<usize>();
+        cache.shrink_to(self.cache_size_bytes_max);
+    }
+
     pub(super) fn report(&self, record: &DamagedRecord) {
         let mut damaged = lock(&self.damaged);
         if damaged.len() < DAMAGED_COUNT_MAX {
@@ -184,6 +196,20 @@ mod tests {
             assert!(lock(&shared.cache).size_bytes <= 20_000);
         }
         assert!(shared.find(&[1]).is_none());
+    }
+
+    #[test]
+    fn only_blocks_that_are_read_again_stay_cached() {
+        let shared = Shared::new(20_000);
+        (0..5).for_each(|key| insert(&shared, key, key));
+        let block_bytes = shared.cached_bytes() / 5;
+        for _ in 0..2 {
+            assert!(shared.find(&[3]).is_some());
+            shared.evict_unused();
+            assert_eq!(shared.cached_bytes(), block_bytes);
+        }
+        shared.evict_unused();
+        assert_eq!((shared.cached_bytes(), lock(&shared.cache).clock.len()), (0, 0));
     }
 
     #[test]
