@@ -93,6 +93,8 @@ pub enum Kind {
     Lagging,
     /// One more failure would stop the cluster.
     NoFaultTolerance,
+    /// A server is near its memory limit.
+    Memory,
     /// A certificate expires soon, or has expired.
     Certificate,
     /// A member's clock differs from the others by a large part of a token's lifetime.
@@ -117,6 +119,7 @@ impl Kind {
             Self::CutOff => "cut-off",
             Self::Lagging => "lagging",
             Self::NoFaultTolerance => "no-fault-tolerance",
+            Self::Memory => "low-memory",
             Self::Certificate => "certificate",
             Self::Clock => "clock",
             Self::UncompactedHistory => "uncompacted-history",

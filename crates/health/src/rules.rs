@@ -7,6 +7,7 @@ mod clocks;
 mod commands;
 mod damage;
 mod latency;
+mod memory;
 mod space;
 mod versions;
 
@@ -54,6 +55,7 @@ impl<'a> Cluster<'a> {
         findings.extend(alarms::findings(self, &findings));
         findings.extend(clocks::findings(self));
         findings.extend(self.members.iter().filter_map(certificates::finding));
+        findings.extend(self.members.iter().filter_map(|it| memory::finding(self, it)));
         findings.sort_by_key(|finding| (finding.severity, finding.kind));
         let latency = |member| Latency {
             sync_seconds: latency::sync(self, member),

@@ -14,6 +14,7 @@ mod ids;
 mod join;
 mod listen;
 mod log_filter;
+mod memory;
 mod options;
 mod problems;
 mod retention;

@@ -1,6 +1,7 @@
 //! OS resources: threads, panics, memory pages, open files, output, randomness and clocks.
 
 pub(crate) mod blocking;
+pub(crate) mod cgroup;
 pub(crate) mod contain;
 pub(crate) mod memory;
 pub(crate) mod open_files;

@@ -7,6 +7,7 @@ pub(crate) mod edge;
 pub(crate) mod flight;
 pub(crate) mod guard_updater;
 pub(crate) mod location;
+pub(crate) mod memory;
 pub(crate) mod replace;
 pub(crate) mod request_memory;
 pub(crate) mod scheduler;

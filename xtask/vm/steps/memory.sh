@@ -12,7 +12,6 @@ load() {
 revision() { kvraft get color -w json | jq .header.revision; }
 
 install_package
-code_block $guide '[limits]' >>/etc/kvraft/server.toml
 follow $guide 'MemoryMax=128M'
 prints $((128 << 20)) cat /sys/fs/cgroup/system.slice/kvraft.service/memory.max
 kvraft put color blue

@@ -1,13 +1,16 @@
-//! A server stays within its documented memory bounds while many clients request large responses.
+//! A server stays within its documented memory bounds, and reports when it cannot.
 
 use bytes::Bytes;
 use futures::{StreamExt as _, stream::FuturesUnordered};
-use kvraft_client::Client;
+use kvraft_client::{
+    Client,
+    proto::etcdserverpb::{PutRequest, kv_client::KvClient},
+};
 use kvraft_wait::{apply, bounded_test};
 use tokio::net::TcpStream;
 use tonic::codegen::http::Request;
 
-use crate::nodes::{TEST_TIME_MAX, nodes};
+use crate::nodes::{TEST_TIME_MAX, combined, nodes};
 
 /// The kernel refuses the server any writable memory beyond this, including its thread stacks.
 const DATA_LIMIT_MIB: usize = 384;
@@ -85,4 +88,32 @@ async fn large_responses_stay_within_the_memory_limit() {
 
     let peak = peak_resident_mib(node.process().unwrap().pid());
     assert!(peak <= RESIDENT_MIB_MAX, "the server used {peak} MiB");
+}
+
+#[apply(bounded_test)]
+async fn leased_keys_that_fill_the_memory_are_reported_and_can_be_revoked() {
+    let mut node = nodes("memory-limit", 1).remove(0);
+    node.start(&["--set", "memory-limit=64MiB"]);
+    let client = Client::builder().endpoints([&node.client]).request_timeout(TEST_TIME_MAX);
+    let client = client.build().unwrap();
+    let lease = client.lease_grant(TEST_TIME_MAX).await.unwrap().id;
+    // Unlike `Client`, this does not retry.
+    let kv = KvClient::connect(format!("http://{}", node.client)).await.unwrap();
+    let put = async |number: usize| {
+        let key = format!("{}{number}", "k".repeat(16_000)).into();
+        kv.clone().put(PutRequest { key, lease, ..PutRequest::default() }).await
+    };
+    for round in 0.. {
+        let results = futures::future::join_all((0..200).map(|at| put(200 * round + at))).await;
+        let mut errors = results.into_iter().filter_map(Result::err);
+        // The pressure can fall again before `status` runs.
+        if errors.any(|it| it.message() == "etcdserver: too many requests")
+            && combined(&node.execute(&["status"])).contains("largest pool is leases")
+        {
+            break;
+        }
+        assert!(round < 100, "the server accepts several times its memory");
+    }
+    client.lease_revoke(lease).await.unwrap();
+    client.put("puts", "are accepted again").await.unwrap();
 }

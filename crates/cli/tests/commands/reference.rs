@@ -113,7 +113,7 @@ fn command_reference_matches_help() {
 }
 
 /// The meaning of each label.
-const LABELS: [(&str, &str); 20] = [
+const LABELS: [(&str, &str); 21] = [
     ("alarm_type", "`NOSPACE` or `CORRUPT`"),
     ("class", "the queue: `write`, `linearizable_read` or `local_read`"),
     ("client", "the address of a client's connection"),
@@ -126,6 +126,7 @@ const LABELS: [(&str, &str); 20] = [
     ("grpc_type", "`unary`, `client_stream`, `server_stream` or `bidi_stream`"),
     ("Local", "this server's member id"),
     ("part", "the kind of stored data: `records`, `table` or `journal`"),
+    ("pool", "a [use of memory](../internals/memory.md#near-the-limit)"),
     ("prefix", "a key prefix"),
     ("Remote", "the peer's member id"),
     ("server_id", "a member id"),

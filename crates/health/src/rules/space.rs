@@ -155,7 +155,7 @@ fn format_share(used: f64, quota: f64) -> String {
 }
 
 /// Uses binary units, as the settings do.
-fn format_size(bytes: f64) -> String {
+pub(super) fn format_size(bytes: f64) -> String {
     let units = (1..).zip(["KiB", "MiB", "GiB", "TiB", "PiB"]);
     let scaled = units.map(|(power, unit)| (bytes / 1024_f64.powi(power), unit));
     match scaled.take_while(|(number, _)| *number >= 1.0).last() {

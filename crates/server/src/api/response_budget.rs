@@ -19,6 +19,7 @@ const SMALL_SIZE_BYTES: usize = 4 << 10;
 #[derive(Clone)]
 pub(crate) struct ResponseBudget {
     all: Arc<Semaphore>,
+    size_bytes_max: usize,
     /// The share of `all` that streamed responses may use.
     streamed: Arc<Semaphore>,
     streamed_size_max: u32,
@@ -67,9 +68,14 @@ impl ResponseBudget {
         let streamed_size = size - size / 4;
         Self {
             all: Arc::new(Semaphore::new(size)),
+            size_bytes_max: size,
             streamed: Arc::new(Semaphore::new(streamed_size)),
             streamed_size_max: u32::try_from(streamed_size).unwrap_or(u32::MAX),
         }
+    }
+
+    pub(crate) fn used_bytes(&self) -> usize {
+        self.size_bytes_max - self.all.available_permits()
     }
 
     /// Reserves memory for a non-streamed response. Returns `None` if the budget is exhausted.

@@ -2,7 +2,10 @@
 //!
 //! Invariant: the metrics port serves only the monitoring endpoints, since it may not use TLS.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{
+    net::SocketAddr,
+    sync::{Arc, atomic::Ordering},
+};
 
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
@@ -128,8 +131,9 @@ impl Ports {
         tokio::spawn(service.clone().open_local_reads());
         let health = health.accept_compressed(CompressionEncoding::Gzip);
         let routes = services::routes(&service).add_service(health);
+        let permits = ConnectionPermits::new().with_memory(Arc::clone(&edge.memory));
+        tokio::spawn(monitor_memory(service.clone(), permits.clone()));
         let dispatcher = Dispatcher::new(routes, service);
-        let permits = ConnectionPermits::new();
         let gate = tls.map(|tls| Arc::new(ClientGate::new(tls, config.client_cert_auth)));
         let probe_permits = ConnectionPermits::of_probes();
         for (port, mode) in self.metrics {
@@ -149,6 +153,29 @@ impl Ports {
         let endpoint = Endpoint { dispatcher, gateway, keep_alive: KeepAlive::new(options) };
         tokio::spawn(connections::serve(clients, endpoint, stopping.clone()))
     }
+}
+
+/// Runs the memory monitor until the server stops.
+async fn monitor_memory(service: services::Service, connections: ConnectionPermits) {
+    /// The typical memory of a connection with its streams.
+    const CONNECTION_SIZE_BYTES: usize = 48 << 10;
+    let (stopping, memory) = (service.0.stopping.clone(), Arc::clone(&service.0.edge.memory));
+    let measure = move || {
+        let services::ServiceState { driver, edge, response_budget, .. } = &*service.0;
+        vec![
+            ("connections", connections.open_count() * CONNECTION_SIZE_BYTES),
+            ("requests", driver.request_memory().used_bytes()),
+            ("responses", response_budget.used_bytes()),
+            ("watches", edge.metrics.watch.memory_bytes.load(Ordering::Relaxed)),
+            ("peers", driver.peer_frames_size_bytes()),
+        ]
+    };
+    let (_running, stopped) = std::sync::mpsc::channel();
+    let thread = std::thread::Builder::new().name("kvraft-memory".to_owned());
+    if let Err(error) = thread.spawn(move || memory.run(&stopped, measure)) {
+        tracing::warn!(%error, "cannot start the memory monitor; running without it");
+    }
+    stopping.cancelled().await;
 }
 
 /// Maintains the gRPC health status. The server as a whole is healthy while it runs, since a

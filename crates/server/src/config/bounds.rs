@@ -5,15 +5,21 @@
 
 use std::time::Duration;
 
-use kvraft_base::limits::{ENTRY_SIZE_BYTES_MAX, REQUEST_SIZE_BYTES_CEILING, TXN_OPS_CEILING};
+use kvraft_base::{
+    ClusterId, MemberId,
+    limits::{ENTRY_SIZE_BYTES_MAX, REQUEST_SIZE_BYTES_CEILING, TXN_OPS_CEILING},
+};
 use kvraft_kv::{RequestLimits, WatchOptions};
-use kvraft_replica::{MachineOptions, NodeOptions};
+use kvraft_replica::{MachineOptions, MemoryBudget, MemoryShare, NodeOptions, OpenOptions};
 use kvraft_store::Options;
 use serde::{Deserialize, Serialize};
 
 use super::{ConfigError, units};
 
 /// The table `[limits]` of a configuration file. Sizes are bytes.
+///
+/// A server with little memory lowers the sizes of caches and queues that are at their defaults;
+/// see the option `memory-limit`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
 pub struct Limits {
@@ -93,9 +99,16 @@ pub struct Limits {
 
 impl Default for Limits {
     fn default() -> Self {
-        let (store, node) = (Options::default(), NodeOptions::default());
-        let machine = MachineOptions::default();
-        let raft = kvraft_raft::Config::new(kvraft_base::MemberId(1));
+        Self::within(MemoryBudget::new(u64::MAX))
+    }
+}
+
+impl Limits {
+    /// The defaults under a memory limit.
+    pub(super) fn within(budget: MemoryBudget) -> Self {
+        let mut options = OpenOptions::new(MemberId(1), ClusterId(1));
+        options.limit_memory(budget);
+        let OpenOptions { raft, store, node, machine, .. } = options;
         Self {
             journal_segment_size: store.segment_size_bytes,
             retained_entries: node.retain_count,
@@ -106,8 +119,8 @@ impl Default for Limits {
             checkpoint_size: machine.checkpoint_size_bytes as u64,
             checkpoint_interval: machine.checkpoint_interval,
             overlay_size: machine.overlay_size_bytes_max as u64,
-            waiting_size: WAITING_SIZE_DEFAULT,
-            unread_size: UNREAD_SIZE_DEFAULT,
+            waiting_size: WAITING_SIZE_DEFAULT.min(budget.size_of(MemoryShare::Requests)),
+            unread_size: UNREAD_SIZE_DEFAULT.min(budget.size_of(MemoryShare::Responses)),
             unapplied_entries: node.unapplied_count_max,
             uncommitted_size: raft.uncommitted_bytes_max as u64,
             applying_size: raft.apply_bytes_max as u64,
@@ -121,9 +134,7 @@ impl Default for Limits {
             max_txn_ops: node.request_limits.txn_ops_max as u64,
         }
     }
-}
 
-impl Limits {
     /// Checks each limit. An error names the key.
     pub(super) fn validate(&self) -> Result<(), ConfigError> {
         let numbers = [

@@ -370,7 +370,8 @@ impl ConfigFile {
                 let unquoted = parse_value(value).map(units::text_of);
                 options.set(key, unquoted.as_deref().unwrap_or(value))
             }
-            _ => self.set(key_and_value),
+            Some((key, _)) => self.set(key_and_value).map(|()| options.0.named_limits.add(key)),
+            None => self.set(key_and_value),
         }
     }
 

@@ -18,7 +18,12 @@ use toml::de::{DeTable, Deserializer};
 
 pub use self::value::OptionKind;
 use self::value::Value;
-use super::{ConfigError, ConfigFile, file::suggest, units::text_of};
+use super::{
+    ConfigError, ConfigFile,
+    file::suggest,
+    memory::{MemoryLimit, NamedLimits},
+    units::text_of,
+};
 
 /// The server settings that [`ConfigFile`] and [`ServerConfig`](super::ServerConfig) lack, by their
 /// keys in the configuration file.
@@ -100,7 +105,8 @@ pub(super) fn parse_file(text: &str) -> Result<(ConfigFile, ServerOptions), toml
         error.set_input(Some(text));
         error
     })?;
-    Ok((file, ServerOptions(toml::from_str(text)?)))
+    let named_limits = NamedLimits::in_file(&text.parse()?);
+    Ok((file, ServerOptions(Values { named_limits, ..toml::from_str(text)? })))
 }
 
 pub(super) fn find(key: &str) -> Option<&'static OptionInfo> {
@@ -125,11 +131,16 @@ macro_rules! declare_options {
         pub(crate) struct Values {
             $(#[serde(rename = $key, deserialize_with = "value::deserialize")]
             pub(crate) $field: $type,)+
+            #[serde(skip)]
+            pub(super) named_limits: NamedLimits,
         }
 
         impl Default for Values {
             fn default() -> Self {
-                Self { $($field: Value::parse($default).expect("a test parses the defaults"),)+ }
+                Self {
+                    $($field: Value::parse($default).expect("a test parses the defaults"),)+
+                    named_limits: NamedLimits::default(),
+                }
             }
         }
 
@@ -159,6 +170,13 @@ declare_options! {
         etcd_flag: Some("grpc-keepalive-timeout"),
         help: "a connection is closed if its client does not answer a ping within this time; 0 \
                disables the pings",
+    }
+    memory_limit: MemoryLimit {
+        key: "memory-limit",
+        default: "0",
+        etcd_flag: Some("memory-limit"),
+        help: "the memory from which the sizes of caches and queues derive, at least 64MiB; 0 is \
+               the cgroup's limit, or else the machine's memory. The flag is an addition to etcd's",
     }
     version_hold: VersionHold {
         key: "hold-cluster-version",

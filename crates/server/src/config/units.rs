@@ -71,6 +71,10 @@ pub(super) fn deserialize_text<'de, D: Deserializer<'de>, T, E: Display>(
     parse(&text_of(toml::Value::deserialize(from)?)).map_err(D::Error::custom)
 }
 
+pub(super) fn size_text(size: u64) -> String {
+    print(size, &SIZES)
+}
+
 /// Formats a TOML value, without quotes if it is a string.
 pub(super) fn text_of(value: toml::Value) -> String {
     match value {

@@ -12,8 +12,8 @@ use bytes::Bytes;
 use kvraft_base::{Disk, DiskErrorKind, Instant};
 use kvraft_kv::{Origin, VERSION_GUARD_FOLDER, Versions, WatchOptions};
 use kvraft_replica::{
-    BACKUP_PATH, ClientRequest, Fatal, IntegrityOptions, NodeOptions, Now, OpenOptions, Outcome,
-    Replica, SNAPSHOT_CHUNK_BYTES, VersionHold,
+    BACKUP_PATH, ClientRequest, Fatal, IntegrityOptions, MachineOptions, MemoryBudget, NodeOptions,
+    Now, OpenOptions, Outcome, Replica, SNAPSHOT_CHUNK_BYTES, VersionHold,
 };
 use kvraft_store::Identity;
 use kvraft_tls::Acceptor;
@@ -117,24 +117,26 @@ impl Server {
 
     /// `root_hash` is the result of [`root_password::prepare`].
     pub(super) async fn start_prepared(
-        config: ServerConfig,
+        mut config: ServerConfig,
         options: &ServerOptions,
         root_hash: Option<Bytes>,
         on_fatal: Option<FatalHandler>,
     ) -> Result<Self, StartError> {
+        let budget = options.memory_budget();
+        config.limits.fit(budget, options);
         let tls = start_tls(&config)?;
         late_address::wait_for(config.listen_addresses().map(|address| address.ip())).await;
         let ports = Ports::bind(&config)?.with_root_hash(root_hash);
         let peers = Port::bind_peers(&config)?;
         let incarnation = new_incarnation();
         let (opening, hold) = (config.clone(), options.0.version_hold);
-        let (replica, disk) = on_thread(move || open(&opening, hold, incarnation)).await?;
+        let (replica, disk) = on_thread(move || open(&opening, hold, budget, incarnation)).await?;
         let tracer = config.tracing_server.is_some().then(|| {
             let trace_id = random_u64() >> 1;
             Tracer::new(&config.tracing_identity(), config.cluster, config.member, trace_id)
         });
         let on_fatal = on_fatal.unwrap_or_else(|| Arc::new(exit_process));
-        let edge = Arc::new(ServerEdge::new(&config, hold, tracer, on_fatal));
+        let edge = Arc::new(ServerEdge::new(&config, hold, budget, tracer, on_fatal));
         edge.directory.get_or_init(|| replica.identity.directory);
         edge.metrics.integrity.on_recovered(&replica.notes);
         let folder = disk.path().to_owned();
@@ -152,15 +154,7 @@ impl Server {
         let stopping = CancellationToken::new();
         let serving =
             ports.serve((&config, options), incarnation, tls.clients, &driver, &edge, &stopping);
-        tracing::info!(
-            member = %hex(config.member),
-            cluster = format_args!("{:x}", config.cluster),
-            clients = %describe_listen(client_address, &config.listen_client_unix),
-            peers = %describe_listen(config.listen_peer, &config.listen_peer_unix),
-            data = %config.data_dir.display(),
-            version = env!("CARGO_PKG_VERSION"),
-            "serving"
-        );
+        log_start(&config, client_address, budget);
         let mut tasks = JoinSet::new();
         tasks.spawn(announce(
             Arc::clone(&driver),
@@ -254,6 +248,19 @@ impl Server {
     }
 }
 
+fn log_start(config: &ServerConfig, client_address: SocketAddr, budget: MemoryBudget) {
+    tracing::info!(
+        member = %hex(config.member),
+        cluster = format_args!("{:x}", config.cluster),
+        clients = %describe_listen(client_address, &config.listen_client_unix),
+        peers = %describe_listen(config.listen_peer, &config.listen_peer_unix),
+        data = %config.data_dir.display(),
+        version = env!("CARGO_PKG_VERSION"),
+        memory_limit_mib = (budget.limit_bytes() < u64::MAX).then_some(budget.limit_bytes() >> 20),
+        "serving"
+    );
+}
+
 /// Fails pending requests soon after this server is removed, so that clients can try another. A
 /// removed server receives no more entries, so it would never learn their outcomes.
 async fn abandon_when_removed(driver: Arc<Driver>, status_cache: Arc<StatusCache>) {
@@ -304,6 +311,7 @@ pub fn check_layout(data_dir: &Path, options: &ServerOptions) -> Result<(), Star
 fn open(
     config: &ServerConfig,
     hold: VersionHold,
+    budget: MemoryBudget,
     incarnation: u64,
 ) -> Result<(Replica, RealDisk), StartError> {
     layout::check(&config.data_dir, false)?;
@@ -340,13 +348,21 @@ fn open(
     // Pass `Instant::ZERO`, because the replica's monotonic clock starts only when the driver
     // starts.
     let now = Now { instant: Instant::ZERO, wall_ms: wall_ms() };
-    let replica =
-        kvraft_replica::open(disk.as_ref(), open_options(config, hold, incarnation), now)?;
+    let options = open_options(config, hold, budget, incarnation);
+    let replica = kvraft_replica::open(disk.as_ref(), options, now)?;
     version_hold::log(hold, replica.machine.kv().cluster_version());
     Ok((replica, real))
 }
 
-fn open_options(config: &ServerConfig, version_hold: VersionHold, incarnation: u64) -> OpenOptions {
+fn open_options(
+    config: &ServerConfig,
+    version_hold: VersionHold,
+    budget: MemoryBudget,
+    incarnation: u64,
+) -> OpenOptions {
+    let mut defaults = OpenOptions::new(config.member, config.cluster);
+    defaults.limit_memory(budget);
+    let MachineOptions { index, reads, .. } = defaults.machine;
     OpenOptions {
         integrity: IntegrityOptions {
             scrub_interval: Some(config.scrub_interval).filter(|it| !it.is_zero()),
@@ -365,10 +381,10 @@ fn open_options(config: &ServerConfig, version_hold: VersionHold, incarnation: u
             auto_rejoin: config.auto_rejoin,
             ..config.limits.node()
         },
-        machine: config.limits.machine(),
+        machine: MachineOptions { index, reads, ..config.limits.machine() },
         watch: WatchOptions {
             progress_interval: config.limits.watch_progress_notify_interval,
-            ..WatchOptions::default()
+            ..defaults.watch
         },
         snapshot_chunk_bytes: SNAPSHOT_CHUNK_BYTES,
         versions: Versions::OF_BUILD,

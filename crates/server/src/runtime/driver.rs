@@ -294,6 +294,11 @@ impl Driver {
         tokio::time::sleep(at.since(self.now())).await;
     }
 
+    /// The size of the peers' frames that wait for the core.
+    pub(crate) fn peer_frames_size_bytes(&self) -> usize {
+        self.peer_frames_size.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn request_memory(&self) -> &RequestMemory {
         &self.request_memory
     }

@@ -13,7 +13,8 @@ use kvraft_kv::VERSION_MEMBER_DIRECTORY;
 use kvraft_proto::etcdserverpb as pb;
 use kvraft_raft::{Event, Membership};
 use kvraft_replica::{
-    ConnectionKind, Fatal, NotSent, PeerIdentity, VersionHold, policy::fairness::SchedulerOptions,
+    ConnectionKind, Fatal, MemoryBudget, NotSent, PeerIdentity, VersionHold,
+    policy::fairness::SchedulerOptions,
 };
 use kvraft_store::Identity;
 use parking_lot::Mutex;
@@ -25,6 +26,7 @@ use crate::{
     runtime::{
         driver::ServerStatus,
         flight::flush_flight_recorders,
+        memory::MemoryMonitor,
         scheduler::RequestScheduler,
         status_cache::{KnownMembers, StatusCache},
     },
@@ -43,6 +45,7 @@ pub(crate) struct ServerEdge {
     pub(crate) tracer: Option<Arc<Tracer>>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) scheduler: RequestScheduler,
+    pub(crate) memory: Arc<MemoryMonitor>,
     pub(crate) auto_rejoin: bool,
     pub(crate) version_hold: VersionHold,
     pub(crate) request_timeout: Duration,
@@ -67,6 +70,7 @@ impl ServerEdge {
     pub(crate) fn new(
         config: &ServerConfig,
         version_hold: VersionHold,
+        budget: MemoryBudget,
         tracer: Option<Arc<Tracer>>,
         on_fatal: FatalHandler,
     ) -> Self {
@@ -88,6 +92,7 @@ impl ServerEdge {
                 queued_size_bytes_max: config.limits.waiting_size_max(),
                 ..SchedulerOptions::default()
             }),
+            memory: Arc::new(MemoryMonitor::new(budget)),
             auto_rejoin: config.auto_rejoin,
             version_hold,
             request_timeout: config.request_time_max(),

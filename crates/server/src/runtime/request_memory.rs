@@ -51,6 +51,8 @@ const TXN_OP_SIZE_BYTES: usize = 16 << 10;
 pub(crate) struct RequestMemory {
     /// The remaining budget, in bytes.
     all: Arc<Semaphore>,
+    /// The size of the whole budget `all`.
+    size_bytes_max: Arc<AtomicUsize>,
     /// The remaining reserve for urgent requests, in bytes.
     urgent: Arc<Semaphore>,
     /// The remaining budget for large requests that are still arriving, in bytes. It is separate,
@@ -98,6 +100,7 @@ impl RequestMemory {
         let size_bytes_max = size_bytes_max.min(Semaphore::MAX_PERMITS / 2);
         Self {
             all: Arc::new(Semaphore::new(size_bytes_max)),
+            size_bytes_max: Arc::new(AtomicUsize::new(size_bytes_max)),
             urgent: Arc::new(Semaphore::new(URGENT_SIZE_BYTES_MAX)),
             arriving: Arc::new(Semaphore::new(size_bytes_max)),
             arriving_size_bytes_max: Arc::new(AtomicUsize::new(size_bytes_max)),
@@ -106,6 +109,14 @@ impl RequestMemory {
                 limits::REQUEST_SIZE_BYTES_MAX + MESSAGE_MARGIN_BYTES,
             )),
         }
+    }
+
+    /// The memory of the requests that are arriving or pending.
+    pub(crate) fn used_bytes(&self) -> usize {
+        let used = |total: &AtomicUsize, free: &Semaphore| {
+            total.load(Ordering::Relaxed).saturating_sub(free.available_permits())
+        };
+        used(&self.size_bytes_max, &self.all) + used(&self.arriving_size_bytes_max, &self.arriving)
     }
 
     /// Returns the current size limit for decoding a message.
@@ -123,6 +134,7 @@ impl RequestMemory {
     pub(crate) fn grow(&self, before: RequestLimits, after: RequestLimits) {
         let (before, after) = (before.above_default(), after.above_default());
         let (size_bytes, ops) = (after.0 - before.0, after.1 - before.1);
+        self.size_bytes_max.fetch_add(size_bytes, Ordering::Relaxed);
         self.all.add_permits(size_bytes);
         let growth = size_bytes * ARRIVING_GROWTH_FACTOR + ops * TXN_OP_SIZE_BYTES;
         self.arriving_size_bytes_max.fetch_add(growth, Ordering::Relaxed);

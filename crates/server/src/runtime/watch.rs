@@ -116,6 +116,7 @@ impl WatchTask {
                 blocks_until = now() + BLOCKING_TIME;
             }
             streams.counts.set_slow_watchers(self.hub.behind_count());
+            streams.counts.memory_bytes.store(self.hub.memory_bytes(), Ordering::Relaxed);
             outputs.drain(..).for_each(|output| route(output.into(), &mut streams));
         }
     }

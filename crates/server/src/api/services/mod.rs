@@ -59,7 +59,7 @@ use kvraft_proto::{
     v3lockpb::lock_server::LockServer,
 };
 use kvraft_replica::{
-    ClientRequest, Failure, Outcome, Stall,
+    ClientRequest, Failure, MemoryPressure, Outcome, Stall,
     policy::fairness::{Job, key_of_write},
 };
 use tokio::time::Instant;
@@ -293,6 +293,12 @@ impl Service {
     /// Submits a command, and retries while the cluster is busy, because etcd's clients do not
     /// retry a rejected write.
     async fn send(&self, command: &mut Command, size_bytes: usize) -> Result<Outcome, Status> {
+        if self.0.edge.memory.pressure() >= MemoryPressure::Critical {
+            let held = self.0.driver.request_memory().hold(size_bytes);
+            if held.is_none() || !Box::pin(self.0.edge.memory.admit_write(&command.request)).await {
+                return Ok(Outcome::Failed(Failure::Busy));
+            }
+        }
         let until = Instant::now() + self.0.request_timeout;
         let (job, key) =
             (Job::of_write(&command.request, size_bytes), key_of_write(&command.request));

@@ -21,6 +21,7 @@ use crate::{
     config::TlsMode,
     net::listener::{Listener, LogThrottle, Port, RejectionLog, Remote, Socket},
     os::open_files::{PROBES_MAX, clients_max, open_files_max},
+    runtime::memory::MemoryMonitor,
 };
 
 /// TCP keepalive as in etcd. Three unanswered probes end the connection.
@@ -49,6 +50,8 @@ pub(crate) struct Connection {
 #[derive(Clone)]
 pub(crate) struct ConnectionPermits {
     free: Arc<Semaphore>,
+    count_max: usize,
+    memory: Option<Arc<MemoryMonitor>>,
     /// The log message for when the limit is reached.
     limit: Arc<str>,
 }
@@ -73,8 +76,27 @@ impl ConnectionPermits {
     }
 
     fn of(count_max: usize, limit: String) -> Self {
-        let free = Semaphore::new(count_max.min(Semaphore::MAX_PERMITS));
-        Self { free: Arc::new(free), limit: limit.into() }
+        let count_max = count_max.min(Semaphore::MAX_PERMITS);
+        let free = Arc::new(Semaphore::new(count_max));
+        Self { free, count_max, memory: None, limit: limit.into() }
+    }
+
+    /// Also limits connections while memory is short.
+    pub(crate) fn with_memory(self, memory: Arc<MemoryMonitor>) -> Self {
+        Self { memory: Some(memory), ..self }
+    }
+
+    pub(crate) fn open_count(&self) -> usize {
+        self.count_max - self.free.available_permits()
+    }
+
+    /// The error is a message for the log.
+    fn acquire(&self) -> Result<OwnedSemaphorePermit, &str> {
+        let pressure = self.memory.as_ref().map(|it| it.pressure()).unwrap_or_default();
+        if !pressure.admits_connection(self.open_count()) {
+            return Err("low on memory; closing new client connections (memory-limit)");
+        }
+        Arc::clone(&self.free).try_acquire_owned().map_err(|_| &*self.limit)
     }
 }
 
@@ -93,9 +115,12 @@ pub(crate) fn clients(
         let (listener, throttle, permits, gate) = &mut state;
         loop {
             let (stream, address) = listener.accept().await;
-            let Ok(permit) = Arc::clone(&permits.free).try_acquire_owned() else {
-                throttle.add().inspect(|count| tracing::warn!(count, "{}", permits.limit));
-                continue;
+            let permit = match permits.acquire() {
+                Ok(permit) => permit,
+                Err(message) => {
+                    throttle.add().inspect(|count| tracing::warn!(count, "{message}"));
+                    continue;
+                }
             };
             let client = ClientIdentity::at(address);
             let stream = match stream {

@@ -122,7 +122,8 @@ async fn serve_client(
     if is_http2 {
         return Ok(http2::serve(stream, endpoint, stopping).await?);
     }
-    Ok(serve_http1(stream, move |request| endpoint.clone().serve(request), stopping).await?)
+    // Boxed, so that the tasks of HTTP/2 connections stay small.
+    Ok(Box::pin(serve_http1(stream, move |it| endpoint.clone().serve(it), stopping)).await?)
 }
 
 /// Serves plain requests in any version of HTTP.

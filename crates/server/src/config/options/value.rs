@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use kvraft_kv::Versions;
-use kvraft_replica::VersionHold;
+use kvraft_replica::{MemoryBudget, VersionHold};
 use serde::Deserializer;
 
-use crate::config::units;
+use crate::config::{memory::MemoryLimit, units};
 
 /// The type of an option's value, which determines the syntax of its etcd flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,5 +105,25 @@ impl Value for VersionHold {
 
     fn to_toml(&self) -> toml::Value {
         self.version().unwrap_or(0).into()
+    }
+}
+
+impl Value for MemoryLimit {
+    const KIND: OptionKind = OptionKind::Number;
+
+    fn parse(text: &str) -> Result<Self, String> {
+        match u64::parse(text)? {
+            0 => Ok(Self(None)),
+            size @ MemoryBudget::LIMIT_BYTES_MIN.. => Ok(Self(Some(size))),
+            _ => Err(format!(
+                "{text:?} is too little memory: use at least {}, or 0 for the limit of the \
+                 container or machine",
+                units::size_text(MemoryBudget::LIMIT_BYTES_MIN)
+            )),
+        }
+    }
+
+    fn to_toml(&self) -> toml::Value {
+        self.0.map_or_else(|| 0.into(), |size| units::size_text(size).into())
     }
 }

@@ -5,7 +5,7 @@ use std::{fs, path::Path, time::Duration};
 use prometheus_client::metrics::counter::ConstCounter;
 
 use super::Registry;
-use crate::os::open_files::open_files_max;
+use crate::os::{memory::size_in, open_files::open_files_max};
 
 /// The clock tick rate of `/proc/self/stat`, which is the same on all supported systems.
 const TICKS_PER_SECOND: f64 = 100.0;
@@ -33,7 +33,7 @@ pub(super) fn collect(scrape: &mut Registry, started_at: Duration) {
         ("VmRSS:", "process_resident_memory_bytes", "Resident memory of the process"),
         ("VmSize:", "process_virtual_memory_bytes", "Virtual memory of the process"),
     ] {
-        if let Some(size) = size_of(&status, key) {
+        if let Some(size) = size_in(&status, key) {
             scrape.gauge(name, help, size);
         }
     }
@@ -55,11 +55,4 @@ fn processor_time() -> Option<f64> {
     let (_, fields) = stat.rsplit_once(')')?;
     let ticks = fields.split_ascii_whitespace().skip(11).take(2).map(str::parse::<f64>);
     Some(ticks.sum::<Result<f64, _>>().ok()? / TICKS_PER_SECOND)
-}
-
-/// Parses a size in kB from `/proc/self/status`, and returns it in bytes.
-fn size_of(status: &str, key: &str) -> Option<u64> {
-    let line = status.lines().find_map(|line| line.strip_prefix(key))?;
-    let size: u64 = line.split_ascii_whitespace().next()?.parse().ok()?;
-    Some(size * 1024)
 }

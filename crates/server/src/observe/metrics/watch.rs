@@ -1,6 +1,9 @@
 //! Metrics of watch events, and of watchers that are behind.
 
-use std::sync::{Arc, atomic::AtomicU64};
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, AtomicUsize},
+};
 
 use kvraft_kv::WatchResponse;
 use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
@@ -14,6 +17,8 @@ pub(crate) struct WatchCounts {
     slow_watchers: Gauge<u64, AtomicU64>,
     pending_events: Gauge<u64, AtomicU64>,
     sent_events: Counter,
+    /// The size of the memory pool `watches`.
+    pub(crate) memory_bytes: AtomicUsize,
 }
 
 impl WatchCounts {
@@ -28,6 +33,7 @@ impl WatchCounts {
                 "Watch events queued for clients",
             ),
             sent_events: r.create("etcd_debugging_mvcc_events_total", "Watch events sent"),
+            memory_bytes: AtomicUsize::new(0),
         }
     }
 

@@ -159,6 +159,7 @@ impl Core {
         self.route();
         self.publish();
         self.answer();
+        self.edge.memory.on_turn(&self.node, &self.machine);
         self.turns.add_cpu_time(cpu_began.elapsed());
     }
 

@@ -31,7 +31,8 @@ fn edge(other_members: Option<MemberConfig>) -> ServerEdge {
     let at: SocketAddr = "127.0.0.1:1".parse().unwrap();
     let mut config = ServerConfig { member: ME, ..ServerConfig::alone(PathBuf::new(), at, at) };
     config.members.extend(other_members);
-    ServerEdge::new(&config, kvraft_replica::VersionHold::default(), None, Arc::new(|_| {}))
+    let budget = kvraft_replica::MemoryBudget::new(u64::MAX);
+    ServerEdge::new(&config, kvraft_replica::VersionHold::default(), budget, None, Arc::new(|_| {}))
 }
 
 /// During an uncommitted change, both the removed and the added member are peers.

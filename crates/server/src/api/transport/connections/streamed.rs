@@ -86,7 +86,8 @@ pub(super) async fn serve(
     let budget = (!is_watch).then(|| endpoint.dispatcher.state().response_budget.clone());
     let response = tokio::select! {
         biased;
-        response = endpoint.serve(request.map(Body::new)) => response,
+        // Boxed, so that a long-lived stream does not keep the memory of this large future.
+        response = Box::pin(endpoint.serve(request.map(Body::new))) => response,
         _ = poll_fn(|context| respond.poll_reset(context)) => return,
     };
     // An error means that the client has disconnected.

@@ -25,6 +25,7 @@ pub(crate) fn page(edge: &ServerEdge, mut scrape: Registry) -> String {
     collect_raft(&mut scrape, &status.raft);
     collect_store(&mut scrape, &status, edge);
     collect_health(&mut scrape, &status);
+    edge.memory.collect(&mut scrape);
     if let Some(peers) = edge.peers.get() {
         collect_peers(&mut scrape, status.raft.id, peers);
     }

@@ -1,0 +1,35 @@
+//! The rule about servers that are near their memory limit.
+
+use kvraft_base::Escaped;
+
+use super::{Cluster, space::format_size};
+use crate::{Finding, Kind, Observation};
+
+/// Names the largest pool. `other` is no pool, and suggests no remedy.
+pub(super) fn finding(cluster: &Cluster<'_>, member: &Observation) -> Option<Finding> {
+    let pressure = member.gauge("kvraft_memory_pressure").filter(|level| *level > 0.0)?;
+    let pools = member.metrics.as_ref()?.series("kvraft_memory_pool_bytes");
+    let pools = pools.filter_map(|it| Some((it.label("pool")?, it.value)));
+    let (pool, size) = pools.filter(|it| it.0 != "other").max_by(|a, b| a.1.total_cmp(&b.1))?;
+    let effect = match pressure {
+        ..2.0 => "shrinks its caches",
+        ..3.0 => "delays puts",
+        _ => "rejects puts",
+    };
+    let cause = format!(
+        "{} uses {} of its {} of memory, and {effect}. Its largest pool is {}, with {}.",
+        member.name(),
+        format_size(member.gauge("kvraft_memory_used_bytes")?),
+        format_size(member.gauge("kvraft_memory_limit_bytes")?),
+        Escaped(pool.as_bytes()),
+        format_size(size),
+    );
+    let (remedy, command) = match pool {
+        "leases" => ("delete keys that have a lease", "kvraft usage"),
+        "index" => ("delete keys and compact", "kvraft usage"),
+        _ => ("reduce the load", "kvraft top"),
+    };
+    let advice = format!("Restart it with a higher memory limit, or {remedy}.");
+    let finding = Finding::new(Kind::Memory, &[member], cause, &advice, cluster.command(command));
+    Some(finding.critical_if(pressure >= 3.0))
+}

@@ -1,0 +1,125 @@
+//! The setting `memory-limit`, and the limits that derive from it.
+
+use kvraft_replica::MemoryBudget;
+
+use super::{Limits, ServerOptions};
+use crate::os::cgroup;
+
+/// The value of `memory-limit` in bytes, or `None` for the limit of the process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct MemoryLimit(pub(super) Option<u64>);
+
+type Field = fn(&mut Limits) -> &mut u64;
+
+/// The keys under `[limits]` whose defaults derive from the budget.
+const DERIVED: [(&str, Field); 10] = [
+    ("journal-segment-size", |it| &mut it.journal_segment_size),
+    ("table-cache-size", |it| &mut it.table_cache_size),
+    ("checkpoint-size", |it| &mut it.checkpoint_size),
+    ("overlay-size", |it| &mut it.overlay_size),
+    ("waiting-size", |it| &mut it.waiting_size),
+    ("unread-size", |it| &mut it.unread_size),
+    ("uncommitted-size", |it| &mut it.uncommitted_size),
+    ("applying-size", |it| &mut it.applying_size),
+    ("log-window-size", |it| &mut it.log_window_size),
+    ("inflight-size", |it| &mut it.inflight_size),
+];
+
+/// Which of [`DERIVED`] a file or an override names. [`Limits`] cannot show that for a limit that
+/// is set to its default.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct NamedLimits([bool; DERIVED.len()]);
+
+impl NamedLimits {
+    /// A file that names all of them counts as naming none, because `--print-config` writes such
+    /// files.
+    pub(super) fn in_file(file: &toml::Table) -> Self {
+        let named = DERIVED.map(|(key, _)| file.get("limits").and_then(|it| it.get(key)).is_some());
+        if named.contains(&false) { Self(named) } else { Self::default() }
+    }
+
+    /// Records the key of an override, such as `limits.unread-size`.
+    pub(super) fn add(&mut self, key: &str) {
+        for (is_named, (name, _)) in self.0.iter_mut().zip(DERIVED) {
+            *is_named |= key.strip_prefix("limits.") == Some(name);
+        }
+    }
+}
+
+impl ServerOptions {
+    /// Determines the budget, and warns of a limit that the process cannot keep.
+    pub(crate) fn memory_budget(&self) -> MemoryBudget {
+        let available_bytes = cgroup::memory_limit().unwrap_or(u64::MAX);
+        let budget = MemoryBudget::new(self.0.memory_limit.0.unwrap_or(available_bytes));
+        if budget.limit_bytes() > available_bytes {
+            tracing::warn!(
+                available_mib = available_bytes >> 20,
+                needed_mib = budget.limit_bytes() >> 20,
+                "the container or machine has less memory than memory-limit, which is at least \
+                 {}MiB; the kernel may kill this server under load. Give it more memory",
+                MemoryBudget::LIMIT_BYTES_MIN >> 20
+            );
+        }
+        budget
+    }
+}
+
+impl Limits {
+    /// Lowers the limits that are not set explicitly to their shares of the budget.
+    pub(crate) fn fit(&mut self, budget: MemoryBudget, options: &ServerOptions) {
+        let (mut defaults, mut derived) = (Self::default(), Self::within(budget));
+        let overlay_size = self.overlay_size;
+        for (is_named, (_, field)) in options.0.named_limits.0.into_iter().zip(DERIVED) {
+            if !is_named && field(self) == field(&mut defaults) {
+                *field(self) = *field(&mut derived);
+            }
+        }
+        // Leave room for applying entries during a checkpoint of an explicit size.
+        let needed = self.checkpoint_size.saturating_mul(2);
+        self.overlay_size = self.overlay_size.max(needed.min(overlay_size));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::options::parse_file, *};
+
+    const REQUIRED: &str = "data-dir = 'd'\nlisten-client = 'off'\nlisten-peer = 'off'\n";
+
+    fn fitted(text: &str, overrides: &[&str], limit_bytes: u64) -> Limits {
+        let (mut file, mut options) = parse_file(text).unwrap();
+        overrides.iter().for_each(|it| file.set_with_options(it, &mut options).unwrap());
+        file.limits.fit(MemoryBudget::new(limit_bytes), &options);
+        file.limits.validate().unwrap();
+        file.limits
+    }
+
+    #[test]
+    fn derived_limits_are_valid_and_reach_the_defaults() {
+        let printed = parse_file(REQUIRED).unwrap().0.to_toml();
+        for limit_bytes in [0, 100_000_001, 128 << 20, 1 << 30, u64::MAX] {
+            let expected = Limits::within(MemoryBudget::new(limit_bytes));
+            assert_eq!(fitted(REQUIRED, &[], limit_bytes), expected);
+            assert_eq!(fitted(&printed, &[], limit_bytes), expected);
+        }
+        assert_eq!(fitted(REQUIRED, &[], 8 << 30), Limits::default());
+    }
+
+    #[test]
+    fn explicit_limits_are_kept_even_at_their_defaults() {
+        let text = format!("{REQUIRED}[limits]\nunread-size = '1GiB'\ncheckpoint-size = '20MiB'");
+        let it = fitted(&text, &["limits.waiting-size=64MiB"], 128 << 20);
+        let sizes = [it.unread_size, it.checkpoint_size, it.waiting_size];
+        assert_eq!(sizes.map(|size| size >> 20), [1024, 20, 64]);
+        assert_eq!([it.overlay_size >> 20, it.table_cache_size >> 20], [40, 4]);
+    }
+
+    #[test]
+    fn too_small_limit_is_rejected_with_the_minimum() {
+        let mut options = ServerOptions::default();
+        let error = options.set("memory-limit", "63MiB").unwrap_err().to_string();
+        assert!(error.contains("at least 64MiB"), "{error}");
+        options.set("memory-limit", "67108864").unwrap();
+        assert_eq!(options.get("memory-limit").as_deref(), Some("64MiB"));
+    }
+}

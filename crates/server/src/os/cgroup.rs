@@ -1,0 +1,85 @@
+//! The memory limit of this process: that of its control groups, or else the machine's memory.
+
+use std::path::Path;
+
+use super::memory::size_in;
+
+/// The lowest limit in bytes, or `None` on a system without `/proc`.
+pub(crate) fn memory_limit() -> Option<u64> {
+    limit_from(|path| std::fs::read_to_string(path).unwrap_or_default())
+}
+
+/// `read` returns an empty text for a missing file.
+fn limit_from(read: impl Fn(&Path) -> String) -> Option<u64> {
+    let [groups, mounts, machine] =
+        ["/proc/self/cgroup", "/proc/self/mountinfo", "/proc/meminfo"].map(|it| read(it.as_ref()));
+    let limits = mounts.lines().filter_map(|mount| limit_in_mount(mount, &groups, &read));
+    limits.chain(size_in(&machine, "MemTotal:")).min()
+}
+
+/// The lowest limit of the process's group and its visible ancestors. For the formats of `mount`
+/// and `groups`, see proc_pid_mountinfo(5) and cgroups(7).
+fn limit_in_mount(mount: &str, groups: &str, read: impl Fn(&Path) -> String) -> Option<u64> {
+    let (place, system) = mount.split_once(" - ")?;
+    let (controller, files) = match system.split(' ').next()? {
+        // The kernel stalls a process above `memory.high`.
+        "cgroup2" => ("", &["memory.max", "memory.high"][..]),
+        "cgroup" => ("memory", &["memory.limit_in_bytes"][..]),
+        _ => return None,
+    };
+    let group = groups.lines().find_map(|line| {
+        let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
+        controllers.split(',').any(|it| it == controller).then_some(Path::new(path))
+    })?;
+    let unescape = |path: &str| path.replace("\\040", " ").replace("\\134", "\\");
+    let mut paths = place.split(' ').skip(3).map(unescape);
+    let (root, mount_point) = (paths.next()?, paths.next()?);
+    let folders = group.strip_prefix(root).ok()?.ancestors();
+    let folders = folders.map(|folder| Path::new(&mount_point).join(folder));
+    let paths = folders.flat_map(|folder| files.iter().map(move |file| folder.join(file)));
+    paths.filter_map(|path| read(&path).trim().parse().ok()).min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const V2: &str = "30 23 0:26 / /c rw shared:4 - cgroup2 cgroup2 rw,nsdelegate";
+    const V1: &str = "40 36 0:36 /docker/a\\134x2db /m rw - cgroup cgroup rw,memory";
+
+    fn limit(groups: &str, mounts: &str, files: &[(&str, &str)]) -> Option<u64> {
+        let machine = ("/proc/meminfo", "MemTotal:   8 kB\n");
+        let common = [("/proc/self/cgroup", groups), ("/proc/self/mountinfo", mounts), machine];
+        limit_from(|path| {
+            let found = common.iter().chain(files).find(|it| Path::new(it.0) == path);
+            found.map_or("", |it| it.1).to_owned()
+        })
+    }
+
+    #[test]
+    fn lowest_limit_of_a_group_and_its_ancestors_applies() {
+        assert_eq!(limit("0::/", V2, &[("/c/memory.max", "100\n")]), Some(100));
+        let files = [
+            ("/c/a/b/memory.max", "max\n"),
+            ("/c/a/memory.max", "70"),
+            ("/c/a/c/memory.high", "9"),
+        ];
+        assert_eq!(limit("0::/a/b", V2, &files), Some(70));
+        assert_eq!(limit("0::/a/c", V2, &files), Some(9));
+    }
+
+    #[test]
+    fn version_1_container_sees_its_group_at_the_mount_point() {
+        let (groups, mounts) = ("5:cpu:/\n4:memory:/docker/a\\x2db\n0::/", format!("{V2}\n{V1}"));
+        assert_eq!(limit(groups, &mounts, &[("/m/memory.limit_in_bytes", "100\n")]), Some(100));
+        let unlimited = [("/m/memory.limit_in_bytes", "9223372036854771712\n")];
+        assert_eq!(limit(groups, &mounts, &unlimited), Some(8192));
+    }
+
+    #[test]
+    fn machine_memory_applies_without_a_visible_group() {
+        assert_eq!(limit("4:memory:/other", V1, &[("/m/memory.limit_in_bytes", "1")]), Some(8192));
+        assert_eq!(limit("nonsense", " - cgroup2", &[]), Some(8192));
+        assert_eq!(limit_from(|_| String::new()), None);
+    }
+}

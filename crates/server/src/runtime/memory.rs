@@ -1,0 +1,162 @@
+//! Measures the process's memory, and publishes the pressure that [`MemoryBudget`] derives from it.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        atomic::{AtomicBool, Ordering},
+        mpsc::{Receiver, RecvTimeoutError},
+    },
+    time::Duration,
+};
+
+use kvraft_kv::{Footprint, Request};
+use kvraft_replica::{MachineLane, MemoryBudget, MemoryPressure, Node};
+use parking_lot::Mutex;
+use prometheus_client::metrics::gauge::ConstGauge;
+use tokio::time::{Instant, sleep};
+
+use crate::{observe::metrics::Registry, os::memory};
+
+/// Samples are so frequent that growth at this rate cannot pass the limit between two of them.
+const GROWTH_BYTES_PER_MS: u64 = 2 << 20;
+const SAMPLE_INTERVAL_MIN: Duration = Duration::from_millis(20);
+const SAMPLE_INTERVAL_MAX: Duration = Duration::from_secs(1);
+
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+/// A label of `kvraft_memory_pool_bytes`, and its estimated size.
+pub(crate) type Pool = (&'static str, usize);
+
+pub(crate) struct MemoryMonitor {
+    pub(crate) budget: MemoryBudget,
+    sample: Mutex<Sample>,
+    /// Whether the pressure is above `Low`. Otherwise a request takes no lock.
+    is_short: AtomicBool,
+    is_core_sample_due: AtomicBool,
+}
+
+#[derive(Clone, Default)]
+struct Sample {
+    pressure: MemoryPressure,
+    used_bytes: u64,
+    /// The part that only a deletion frees.
+    state_bytes: u64,
+    pools: BTreeMap<&'static str, usize>,
+}
+
+impl Sample {
+    /// All pools, and the memory that none of them explains.
+    fn pools(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        let pools = self.pools.iter().map(|(name, size)| (*name, *size as u64));
+        let other = self.used_bytes.saturating_sub(pools.clone().map(|it| it.1).sum());
+        pools.chain([("other", other)])
+    }
+}
+
+impl MemoryMonitor {
+    pub(crate) fn new(budget: MemoryBudget) -> Self {
+        let (sample, is_short) = Default::default();
+        Self { budget, sample, is_short, is_core_sample_due: AtomicBool::new(true) }
+    }
+
+    pub(crate) fn pressure(&self) -> MemoryPressure {
+        match self.is_short.load(Ordering::Relaxed) {
+            true => self.sample.lock().pressure,
+            false => MemoryPressure::Low,
+        }
+    }
+
+    /// Delays a write while memory is short. Returns false if the write must be rejected.
+    pub(crate) async fn admit_write(&self, request: &Request) -> bool {
+        let (footprint, began) = (Footprint::of_request(request), Instant::now());
+        loop {
+            match self.pressure().admits_write(footprint, began.elapsed()) {
+                Some(is_admitted) => return is_admitted,
+                None => sleep(SAMPLE_INTERVAL_MIN).await,
+            }
+        }
+    }
+
+    /// Once per sample, measures the core's pools, and shrinks its caches if memory is short.
+    pub(super) fn on_turn(&self, node: &Node, machine: &MachineLane) {
+        if !self.is_core_sample_due.load(Ordering::Relaxed) {
+            return;
+        }
+        self.is_core_sample_due.store(false, Ordering::Relaxed);
+        if self.pressure() >= MemoryPressure::High {
+            machine.shrink_caches();
+        }
+        let state = machine.kv().memory_use();
+        let pools = [
+            ("log", node.raft().window_size_bytes()),
+            ("overlay", machine.kv().overlay_size_bytes()),
+            ("record-cache", machine.reader().cached_bytes()),
+            ("index-cache", state.index_cache),
+            ("index", state.index),
+            ("leases", state.leases),
+            ("sessions", state.sessions),
+        ];
+        let index = if machine.kv().is_index_on_disk() { 0 } else { state.index };
+        let mut sample = self.sample.lock();
+        sample.pools.extend(pools);
+        sample.state_bytes = (index + state.leases + state.sessions) as u64;
+    }
+
+    /// Samples until `stopping` closes. It needs a thread, because a task would wait behind the
+    /// requests that use the memory. `measure` returns the pools outside the core.
+    pub(crate) fn run(&self, stopping: &Receiver<()>, measure: impl Fn() -> Vec<Pool>) {
+        let mut warning_due = Instant::now();
+        loop {
+            let sample = self.update(self.release_and_measure(), measure());
+            if sample.pressure >= MemoryPressure::Critical && Instant::now() >= warning_due {
+                warning_due = Instant::now() + WARNING_INTERVAL;
+                tracing::warn!(
+                    used_mib = sample.used_bytes >> 20,
+                    limit_mib = self.budget.limit_bytes() >> 20,
+                    largest_pool = sample.pools.iter().max_by_key(|it| it.1).map(|it| *it.0),
+                    "low on memory; limiting puts and new connections. Reduce the load, or raise \
+                     memory-limit and the container's limit"
+                );
+            }
+            let free_bytes = self.budget.limit_bytes().saturating_sub(sample.used_bytes);
+            let interval = Duration::from_millis(free_bytes / GROWTH_BYTES_PER_MS);
+            let interval = interval.clamp(SAMPLE_INTERVAL_MIN, SAMPLE_INTERVAL_MAX);
+            if stopping.recv_timeout(interval) != Err(RecvTimeoutError::Timeout) {
+                return;
+            }
+        }
+    }
+
+    /// Free pages save page faults, so the allocator keeps them for a second if memory is ample.
+    fn release_and_measure(&self) -> u64 {
+        let used_bytes = memory::anonymous_bytes().unwrap_or(0);
+        if used_bytes < self.budget.limit_bytes() / 3 {
+            memory::release_expired_pages();
+            return used_bytes;
+        }
+        memory::release_free_pages();
+        memory::anonymous_bytes().unwrap_or(0)
+    }
+
+    fn update(&self, used_bytes: u64, pools: Vec<Pool>) -> Sample {
+        let mut sample = self.sample.lock();
+        sample.pools.extend(pools);
+        sample.used_bytes = used_bytes;
+        sample.pressure = self.budget.pressure(used_bytes, sample.state_bytes);
+        self.is_short.store(sample.pressure > MemoryPressure::Low, Ordering::Relaxed);
+        self.is_core_sample_due.store(true, Ordering::Relaxed);
+        sample.clone()
+    }
+
+    pub(crate) fn collect(&self, r: &mut Registry) {
+        let sample = self.sample.lock().clone();
+        let help = "The setting memory-limit, or else the memory of the container or machine";
+        r.gauge("kvraft_memory_limit_bytes", help, self.budget.limit_bytes() as f64);
+        r.gauge("kvraft_memory_used_bytes", "Anonymous memory of the process", sample.used_bytes);
+        let help = "1 while caches shrink, 2 while puts are delayed, 3 while they are rejected";
+        r.gauge("kvraft_memory_pressure", help, sample.pressure as u64);
+        let series =
+            |(name, size): (&str, u64)| (vec![("pool", name.into())], ConstGauge::new(size));
+        r.family("kvraft_memory_pool_bytes", "Estimated memory by use", sample.pools().map(series));
+    }
+}
