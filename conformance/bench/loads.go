@@ -47,4 +47,12 @@ var loads = []load{
 	{"beside-stalled", "200 puts a second, with 50,000 stalled watchers", paced, 1, 100, 256, stalled(atRate(200, put))},
 	{"beside-deletion", "deleted keys, 300,000 at once; p99 is the slowest concurrent put", !paced, 16, 300_000, 100, filled(pauseOf(deleteAll))},
 	{"beside-compaction", "puts of 1 client while 100,000 revisions are compacted", !paced, 16, 100_000, 100, overwritten(during(compactAll))},
+	{"sustained-put", "puts with compactions, 256 clients", !paced, 256, 100_000, 256, sustained(repeat(put))},
+	{"sustained-queue", "queue jobs with compactions, 32 clients", !paced, 32, 300_000, 100, sustained(filled(repeat(job)))},
+}
+
+// overloads test a server's memory limit, and are not compared with etcd.
+var overloads = []load{
+	{"put-crowd", "attempted puts of 1 MB, 1,000 connections", !paced, 1000, 100, 1_000_000, repeat(putOverloaded)},
+	{"stalled-streams", "puts of 24 KiB, with 300 stalled connections", !paced, 16, 300, 24 * kib, stalledStreams(repeat(put))},
 }

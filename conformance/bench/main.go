@@ -27,7 +27,7 @@ var (
 	loadName   = flag.String("load", "put", "the load to run")
 	endpoints  = flag.String("endpoints", "127.0.0.1:2379", "servers, the leader first; connections are assigned round-robin")
 	cacert     = flag.String("cacert", "", "use TLS, and trust the CAs in this file")
-	duration   = flag.Duration("duration", 10*time.Second, "how long to send requests; the run fails 2 minutes after that")
+	duration   = flag.Duration("duration", 10*time.Second, "how long to send requests; a sustained load takes 10 times as long")
 	clients    = flag.Int("clients", 0, "override the load's number of requests in flight")
 	keyCount   = flag.Int("keys", 0, "override the load's number of keys")
 	valueSize  = flag.Int("value-size", 0, "override the load's value size in bytes")
@@ -132,13 +132,14 @@ func main() {
 		check(output.Encode(loads))
 		return
 	}
-	at := slices.IndexFunc(loads, func(it load) bool { return it.Name == *loadName })
+	all := slices.Concat(loads, overloads)
+	at := slices.IndexFunc(all, func(it load) bool { return it.Name == *loadName })
 	if at < 0 {
 		log.Fatalf("unknown load %q: -list prints the names", *loadName)
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), *duration+grace)
+	ctx, cancel := context.WithTimeout(context.Background(), *duration*sustainedFactor+grace)
 	defer cancel()
-	b := newBench(ctx, loads[at])
+	b := newBench(ctx, all[at])
 	if *fillOnly {
 		b.fill(b.keys)
 		return

@@ -8,6 +8,7 @@ import (
 	"os"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"go.etcd.io/etcd/client/pkg/v3/transport"
@@ -22,6 +23,8 @@ const (
 	// The position of the count of written sectors in a block device's statistics.
 	writtenSectorsField = 6
 
+	memorySampleInterval = 20 * time.Millisecond
+
 	coreTimeMetric = "kvraft_core_cpu_seconds_total"
 )
 
@@ -29,17 +32,20 @@ const (
 type usage struct {
 	CPUMicroseconds int64 `json:"cpu_us"`
 	// The sum of the servers' peaks of resident memory.
-	PeakKiB      int64 `json:"peak_kib"`
+	PeakKiB int64 `json:"peak_kib"`
+	// The peak of anonymous memory of the largest server, which a container's limit must cover.
+	AnonymousKiB int64 `json:"anonymous_kib"`
 	WrittenBytes int64 `json:"written_bytes"`
 	// The CPU time of the leader's consensus and state machine. Zero for etcd.
 	CoreMicroseconds int64 `json:"core_us"`
 }
 
 type meter struct {
-	pids    []string
-	dataDir string
-	leader  string
-	before  usage
+	pids         []string
+	dataDir      string
+	leader       string
+	before       usage
+	anonymousKiB atomic.Int64
 }
 
 func startMeter(pids []string, dataDir, leader string) *meter {
@@ -48,6 +54,7 @@ func startMeter(pids []string, dataDir, leader string) *meter {
 		// Resets the peak of resident memory; see proc_pid_clear_refs(5).
 		check(os.WriteFile("/proc/"+pid+"/clear_refs", []byte("5"), 0))
 	}
+	go m.sampleMemory()
 	// The servers' CPU time is read last here and first in stop, to leave out the cost of metrics.
 	m.before = usage{CoreMicroseconds: m.coreTime(), WrittenBytes: m.writtenBytes()}
 	m.before.CPUMicroseconds = m.cpuTime()
@@ -64,14 +71,27 @@ func (m *meter) stop(hasWritten bool) *usage {
 	}
 	used := &usage{CPUMicroseconds: m.cpuTime() - m.before.CPUMicroseconds}
 	for _, pid := range m.pids {
-		_, rest, _ := strings.Cut(string(must(os.ReadFile("/proc/"+pid+"/status"))), "VmHWM:")
-		var peak int64
-		must(fmt.Sscan(rest, &peak))
-		used.PeakKiB += peak
+		used.PeakKiB += statusKiB(pid, "VmHWM:")
 	}
+	used.AnonymousKiB = m.anonymousKiB.Load()
 	used.WrittenBytes = m.writtenBytes() - m.before.WrittenBytes
 	used.CoreMicroseconds = m.coreTime() - m.before.CoreMicroseconds
 	return used
+}
+
+// sampleMemory runs until the process ends. The kernel records no peak of anonymous memory.
+func (m *meter) sampleMemory() {
+	for ; ; time.Sleep(memorySampleInterval) {
+		for _, pid := range m.pids {
+			m.anonymousKiB.Store(max(m.anonymousKiB.Load(), statusKiB(pid, "RssAnon:")))
+		}
+	}
+}
+
+func statusKiB(pid, field string) (size int64) {
+	_, rest, _ := strings.Cut(string(must(os.ReadFile("/proc/"+pid+"/status"))), field)
+	must(fmt.Sscan(rest, &size))
+	return size
 }
 
 func (m *meter) cpuTime() (microseconds int64) {

@@ -15,6 +15,7 @@ mod coverage;
 mod determinism;
 mod example;
 mod load;
+mod memory;
 mod mistakes;
 mod model;
 mod mutants;
@@ -29,6 +30,7 @@ mod run;
 mod scripts;
 mod seed_demo;
 mod site;
+mod soak;
 mod vm;
 
 use std::path::PathBuf;
@@ -131,6 +133,10 @@ enum Job {
     },
     /// Run KVRaft (Go)'s example end to end; writes logs and a page to target/seed-demo
     SeedDemo,
+    /// Check that servers stay below a memory-limit of 128 MiB under heavy loads
+    CheckMemory(memory::MemoryOptions),
+    /// Run checked clients and faults for 30 minutes, and fail if a resource keeps growing
+    Soak(soak::SoakOptions),
     /// Compare throughput, latency and resource use with etcd, for the loads in conformance/bench
     Bench(BenchOptions),
     /// Compare disk use, paging, compaction, memory and startup time of one server with etcd
@@ -189,6 +195,8 @@ fn main() -> Result<()> {
             platforms::check_arm(&root, &binary.map_or_else(build, Ok)?)
         }
         Job::SeedDemo => seed_demo::seed_demo(&root, &run::build_debug(&root)?),
+        Job::CheckMemory(options) => memory::check_memory(&root, &options),
+        Job::Soak(options) => soak::soak(&root, &options),
         Job::Bench(options) => bench::bench(&root, &options),
         Job::BenchStorage(options) => bench::bench_storage(&root, &options),
         Job::BenchKubernetes(options) => bench::bench_kubernetes(&root, &options),

@@ -12,9 +12,11 @@ use crate::conditions::{ConditionsOptions, conditions};
 use crate::conformance::full_conformance;
 use crate::coverage::{CoverageOptions, coverage};
 use crate::determinism::determinism;
+use crate::memory::{MemoryOptions, check_memory};
 use crate::repeat::{RepeatOptions, repeat};
 use crate::run::{Step, build_debug, cargo, run, run_all_steps};
 use crate::site::{SiteOptions, site};
+use crate::soak::{SoakOptions, soak};
 
 const SEED_COUNT: u64 = 2000;
 
@@ -58,6 +60,8 @@ pub(crate) fn nightly(root: &Path, seed: Option<u64>) -> Result<()> {
         Step::new("adverse conditions, beside etcd", || {
             conditions(root, &ConditionsOptions::default())
         }),
+        Step::new("the memory limit", || check_memory(root, &MemoryOptions::default())),
+        Step::new("soak", || soak(root, &SoakOptions::default())),
         Step::new("determinism across build profiles", || determinism(root)),
         Step::new("planted bugs", || bugs(root, &BugOptions::nightly(first))),
     ])

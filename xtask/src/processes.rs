@@ -6,7 +6,11 @@ use anyhow::{Context, Result};
 pub(crate) use kvraft_launcher::Guard;
 
 pub(crate) fn resident_kib(pid: u32) -> Result<u64> {
-    field(pid, "status", "VmRSS:")
+    status_number(pid, "VmRSS:")
+}
+
+pub(crate) fn status_number(pid: u32, name: &str) -> Result<u64> {
+    field(pid, "status", name)
 }
 
 /// Returns the user and system time of all threads of a process.

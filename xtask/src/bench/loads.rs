@@ -18,8 +18,8 @@ use crate::conformance::Go;
 use crate::run::{json_output, output};
 
 const HEAD: &str = "\
-| load | operation | per second | p99, ms | server CPU, µs | memory, MiB | written, bytes | core thread, µs |
-|---|---|--:|--:|--:|--:|--:|--:|";
+| load | operation | per second | p99, ms | server CPU, µs | memory, MiB | anonymous, MiB | written, bytes | core thread, µs |
+|---|---|--:|--:|--:|--:|--:|--:|--:|";
 
 const SYNC_COUNT: usize = 201;
 const BANDWIDTH_SAMPLE_MIB: u32 = 512;
@@ -50,8 +50,8 @@ struct Load {
     is_paced: bool,
 }
 
-/// Throughput, p99, CPU time, peak memory, written bytes and the core's time, as in [`HEAD`].
-type Figures = [f64; 6];
+/// Throughput, p99, CPU time, two peaks of memory, written bytes and core time, as in [`HEAD`].
+type Figures = [f64; 7];
 
 /// Measures both systems, and prints markdown.
 ///
@@ -113,6 +113,7 @@ fn measure(command: &mut Command, servers: &Servers) -> Result<Figures> {
         report.number("/latency_us/p99")? / 1_000.0,
         report.number("/servers/cpu_us")? / operations,
         report.number("/servers/peak_kib")? / 1_024.0,
+        report.number("/servers/anonymous_kib")? / 1_024.0,
         report.number("/servers/written_bytes")? / operations,
         report.number("/servers/core_us")? / operations,
     ])
@@ -194,7 +195,7 @@ mod tests {
     fn row_is_behind_if_p99_or_an_unpaced_rate_is_worse() {
         let loads = select(&listed(), &[]).unwrap();
         let is_behind = |rate, p99| {
-            let verdict = |load: &Load| load.is_behind([rate, p99, 0., 0., 0., 0.], [5.; 6]);
+            let verdict = |load: &Load| load.is_behind([rate, p99, 0., 0., 0., 0., 0.], [5.; 7]);
             loads.iter().map(verdict).collect::<Vec<_>>()
         };
         assert_eq!(is_behind(5., 5.), [false, false]);

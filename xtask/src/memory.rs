@@ -1,0 +1,92 @@
+//! Checks that servers stay below `memory-limit` under the loads that need the most memory.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+
+use crate::cluster::Cluster;
+use crate::conformance::Go;
+use crate::processes::status_number;
+use crate::run::{build_kvraft, json_output, target_folder};
+
+const LIMIT_MIB: u64 = 128;
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Loads of `conformance/bench`, and their `-duration`.
+const LOADS: [(&str, &str); 7] = [
+    ("sustained-put", "4s"),
+    ("txn", "15s"),
+    ("list", "3s"),
+    ("put-crowd", "10s"),
+    ("beside-stalled", "5s"),
+    ("stalled-streams", "15s"),
+    ("beside-deletion", "5s"),
+];
+
+/// Options for the check of `memory-limit`.
+#[derive(clap::Args, Default)]
+pub(crate) struct MemoryOptions {
+    /// Run only these loads
+    #[arg(value_parser = LOADS.map(|it| it.0))]
+    loads: Vec<String>,
+    /// Use this kvraft binary instead of building with the `release` profile
+    #[arg(long, value_name = "FILE")]
+    binary: Option<PathBuf>,
+}
+
+/// Runs each load on a new cluster, then kills and restarts a server, and adds one.
+///
+/// # Errors
+/// When a request fails, or a server's anonymous memory reaches the limit.
+pub(crate) fn check_memory(root: &Path, options: &MemoryOptions) -> Result<()> {
+    let binary = options.binary.clone().map_or_else(|| build_kvraft(root, "release"), Ok)?;
+    let client = Go::find(root)?.tool("bench", "./bench")?;
+    let (limit, mut exceeded) = (format!("memory-limit={LIMIT_MIB}MiB"), Vec::new());
+    println!("| load | operations | peak, MiB | restart and join, MiB |\n|---|--:|--:|--:|");
+    let is_chosen = |name| options.loads.is_empty() || options.loads.iter().any(|it| it == name);
+    for (name, duration) in LOADS.into_iter().filter(|it| is_chosen(it.0)) {
+        let folder = tempfile::tempdir_in(target_folder(root)?)?;
+        let mut cluster = Cluster::start(&binary, folder.path(), 1, &["--set", &limit])?;
+        let leader = cluster.leader()?;
+        cluster.known.rotate_left(leader);
+        let pids = Mutex::new(cluster.pids());
+        let mut load = Command::new(&client);
+        load.args(["-load", name, "-duration", duration, "-endpoints", &cluster.endpoints()]);
+        let (report, load_mib) = peak_mib(&pids, || json_output(&mut load))?;
+        let ((), join_mib) = peak_mib(&pids, || {
+            let follower = cluster.known[1];
+            cluster.start_founder(follower)?;
+            cluster.join(3)?;
+            *pids.lock().expect("sampling does not panic") = cluster.pids();
+            cluster.caught_up(follower)?;
+            cluster.member(3, false)?;
+            cluster.caught_up(3)
+        })?;
+        println!("| `{name}` | {} | {load_mib} | {join_mib} |", report["operations"]);
+        exceeded.extend((load_mib.max(join_mib) >= LIMIT_MIB).then_some(name));
+    }
+    ensure!(exceeded.is_empty(), "a server exceeded {limit} in: {}", exceeded.join(", "));
+    Ok(())
+}
+
+/// Runs `work`, and also returns the most anonymous memory that one of the processes had meanwhile.
+fn peak_mib<T: Send>(
+    pids: &Mutex<Vec<u32>>,
+    work: impl FnOnce() -> Result<T> + Send,
+) -> Result<(T, u64)> {
+    std::thread::scope(|scope| {
+        let (worker, mut peak_kib) = (scope.spawn(work), 0);
+        while !worker.is_finished() {
+            let pids = pids.lock().expect("the work does not panic").clone();
+            let sizes = pids.into_iter().flat_map(|pid| status_number(pid, "RssAnon:"));
+            peak_kib = sizes.fold(peak_kib, u64::max);
+            std::thread::sleep(SAMPLE_INTERVAL);
+        }
+        let result = worker.join().expect("the work does not panic")?;
+        ensure!(peak_kib > 0, "cannot measure memory: this check needs Linux");
+        Ok((result, peak_kib >> 10))
+    })
+}
