@@ -6,7 +6,8 @@
 //! Invariants:
 //! - a voter grants permission only if a pass over all its data, begun after the request arrived,
 //!   has left no damage, and its table is at least as new as the requester's;
-//! - a voter grants it to one server at a time, so at most half of the voters restart at once.
+//! - a voter grants it to one server at a time, so at most half of the voters restart at once;
+//! - requesters take turns, so one that never receives its permission cannot starve the others.
 
 use std::collections::BTreeMap;
 
@@ -58,8 +59,19 @@ impl Verifications {
 #[derive(Debug, Default)]
 pub(crate) struct RebuildGrants {
     requests: Verifications,
-    /// The last peer that got permission, and the time before which no other peer gets it.
-    granted: Option<(MemberId, Instant)>,
+    /// The requesters in the order of their turns, each with the time of its latest request.
+    queue: Vec<(MemberId, Instant)>,
+    granted: Option<Grant>,
+}
+
+/// The last permission. It is repeated on request, because it may have been lost.
+#[derive(Clone, Copy, Debug)]
+struct Grant {
+    to: MemberId,
+    /// After this time, it is repeated only while no other peer waits.
+    turn_ends_at: Instant,
+    /// Before this time, no other peer gets permission.
+    expires_at: Instant,
 }
 
 impl RebuildGrants {
@@ -72,12 +84,40 @@ impl RebuildGrants {
         is_intact: bool,
         scrubber: &mut Scrubber,
     ) -> bool {
-        let is_busy = self.granted.is_some_and(|(to, until)| to != from && now < until);
-        let is_granted = self.requests.verify(now, (from, round), is_intact && !is_busy, scrubber);
+        self.update_queue((now, options), from, is_intact);
+        let current = self.granted.filter(|it| now < it.expires_at);
+        let may_grant = self.is_first(from) && current.is_none_or(|it| it.to == from);
+        let is_granted = self.requests.verify(now, (from, round), may_grant, scrubber);
         if is_granted {
-            self.granted = Some((from, now + options.repair_timeout() * 3));
+            self.granted = Some(Grant {
+                to: from,
+                turn_ends_at: current.map_or(now + options.query_timeout(), |it| it.turn_ends_at),
+                expires_at: now + options.repair_timeout() * 3,
+            });
         }
         is_granted
+    }
+
+    fn update_queue(
+        &mut self,
+        (now, options): (Instant, &IntegrityOptions),
+        from: MemberId,
+        is_eligible: bool,
+    ) {
+        match self.queue.iter_mut().find(|(peer, _)| *peer == from) {
+            Some((_, requested_at)) => *requested_at = now,
+            None => self.queue.push((from, now)),
+        }
+        self.queue.retain(|(peer, requested_at)| {
+            now < *requested_at + options.repair_timeout() && (is_eligible || *peer != from)
+        });
+        if self.granted.is_some_and(|it| now >= it.turn_ends_at && self.is_first(it.to)) {
+            self.queue.rotate_left(1);
+        }
+    }
+
+    fn is_first(&self, peer: MemberId) -> bool {
+        self.queue.first().is_some_and(|(first, _)| *first == peer)
     }
 
     /// Forgets the requests of servers that are no longer members.
@@ -97,4 +137,32 @@ pub(crate) struct RebuildRequest {
     /// index.
     pub(crate) applied: Index,
     pub(crate) repeat_at: Instant,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn peers_that_keep_requesting_take_turns_and_never_overlap() {
+        let options = IntegrityOptions { scrub_interval: None, ..IntegrityOptions::default() };
+        let mut scrubber = Scrubber::new(&options, Instant::ZERO);
+        let (mut grants, mut turns, mut granted_at) = (RebuildGrants::default(), vec![], None);
+        for now in (0..250).map(|step| Instant::ZERO + options.retry_interval * step) {
+            if scrubber.take_due(now).is_some() {
+                scrubber.on_verified(now, (1, 1), None);
+            }
+            for peer in [1, 2, 3] {
+                if !grants.on_request((now, &options), (MemberId(peer), 0), true, &mut scrubber) {
+                    continue;
+                }
+                if turns.last() != Some(&peer) {
+                    assert!(granted_at.is_none_or(|at| now >= at + options.repair_timeout() * 3));
+                    turns.push(peer);
+                }
+                granted_at = Some(now);
+            }
+        }
+        assert_eq!(turns, [1, 2, 3, 1]);
+    }
 }
