@@ -41,6 +41,8 @@ pub(super) struct Idle {
     until: Instant,
     /// The highest term at the start of the current period, and the number of terms allowed in it.
     allowed: Option<(Term, u64)>,
+    /// The highest term that a running server has had in the current period.
+    highest: Term,
 }
 
 impl Observer for Idle {
@@ -48,10 +50,13 @@ impl Observer for Idle {
         match *notice {
             Notice::Tick => out.record(self.check_terms(world)),
             Notice::Report(report) if report.is::<CalmLoad>() => self.watch(world, out),
-            // A server that has lost the end of its journal skips terms without an election.
-            Notice::Recovered(_, found) if found.log_incomplete => {
+            // A term that no running server has had is not from an election of this period. The
+            // server had it before, or has skipped terms after losing the end of its journal.
+            Notice::Recovered(_, found) => {
+                let unseen_count = found.hard_state.term.0.saturating_sub(self.highest.0);
+                self.highest = self.highest.max(found.hard_state.term);
                 if let Some((before, _)) = &mut self.allowed {
-                    *before = found.hard_state.term.max(*before);
+                    before.0 += unseen_count;
                 }
             }
             Notice::Stage(stage) => {
@@ -91,12 +96,14 @@ impl Idle {
         let is_healthy = world.stage >= Stage::Recovery
             && !out.counts.add_if(exemptions::LOST_MEMBER, !has_spare_voters(world));
         let most = if is_healthy { TERM_COUNT_MAX_HEALTHY } else { TERM_COUNT_MAX_BROKEN };
-        self.allowed = Some((term_max(world), most));
+        self.highest = term_max(world);
+        self.allowed = Some((self.highest, most));
     }
 
-    fn check_terms(&self, world: &World) -> Result<(), Violation> {
+    fn check_terms(&mut self, world: &World) -> Result<(), Violation> {
         let Some((before, most)) = self.allowed else { return Ok(()) };
         let after = term_max(world);
+        self.highest = self.highest.max(after);
         if after.0 <= before.0 + most {
             return Ok(());
         }

@@ -126,8 +126,6 @@ impl Quiescence {
                 // Followers keep reporting the settings that differ from the defaults.
                 Frame::Priority { .. } if !world.config.leader_priorities.is_empty() => None,
                 Frame::Limits(limits) if limits != RequestLimits::DEFAULT => None,
-                // Simulated connections have no keep-alive, so one to a stopped peer can stay open.
-                Frame::DiskIdentity(_) if world.servers.lanes(*to).is_none() => None,
                 frame => Some(format!("keeps sending {} to server {to}", brief(&frame))),
             }
         })

@@ -12,7 +12,9 @@ use kvraft_base::{Instant, MemberId, Prng};
 use kvraft_raft::{Body, Message};
 use kvraft_replica::{ConnectionKind, Frame, LaneIn, NodeIn, NotSent};
 
-use super::{Event, LANE_DELAY, NOTICE_MAX, Signal, World, observers::Notice, recording::Sent};
+use super::{
+    Event, LANE_DELAY, NOTICE_MAX, Signal, Stage, World, observers::Notice, recording::Sent,
+};
 use crate::{network::Endpoint, trace::brief};
 
 #[derive(Debug)]
@@ -201,6 +203,10 @@ impl World {
         }
         if !is_open {
             return self.on_frame_lost(from, to);
+        }
+        // A healthy network resets a half-open connection.
+        if self.stage >= Stage::Recovery && !self.servers[&to].is_up() {
+            self.notify_link(from, to, false, LANE_DELAY);
         }
         let incarnation = self.servers[&to].incarnation;
         self.on_deliver(to, incarnation, LaneIn::Node(NodeIn::Frame { from, frame }));
