@@ -113,9 +113,14 @@ impl SpaceBudget {
     /// The purpose of a rewrite that copies `copied_bytes` and frees `gain_bytes`.
     pub(crate) fn rewrite_purpose(&self, copied_bytes: u64, gain_bytes: u64) -> Purpose {
         let is_worthwhile = gain_bytes >= (copied_bytes / 4).max(self.floor(Purpose::Entry));
-        // Puts can use the free pages as they are, and a large copy would stop them for long.
-        let is_disruptive = self.has_free_pages && copied_bytes > self.reserve_bytes;
-        if is_worthwhile && !is_disruptive { Purpose::Reclaim } else { Purpose::Optional }
+        if !is_worthwhile {
+            Purpose::Optional
+        } else if self.has_free_pages && copied_bytes > self.reserve_bytes {
+            // Puts can use the free pages as they are, so a long copy must leave them their floor.
+            Purpose::ReplicatedPut
+        } else {
+            Purpose::Reclaim
+        }
     }
 
     /// The maximum size, including the space that it sets aside, of a table that replaces one of

@@ -185,7 +185,7 @@ impl JournalLane {
             };
             out.push(LaneOutput::Node(NodeIn::Released(released)));
             if needs.is_scarce {
-                self.room.remove_damaged_table();
+                self.room.remove_damaged_table().map_err(Fatal::Journal)?;
             }
             self.probe();
             self.sample_free_space(out);

@@ -74,8 +74,11 @@ impl SpaceMonitor {
     }
 
     /// See [`remove_damaged_table`].
-    pub fn remove_damaged_table(&self) {
-        remove_damaged_table(&self.disk);
+    ///
+    /// # Errors
+    /// When a sync fails.
+    pub fn remove_damaged_table(&self) -> Result<(), DiskError> {
+        remove_damaged_table(&self.disk)
     }
 
     fn resize(
@@ -93,10 +96,15 @@ pub fn reserved_bytes(disk: &dyn Disk) -> u64 {
 }
 
 /// Removes the damaged table that is kept only for inspection, to free space on a nearly full disk.
-pub fn remove_damaged_table(disk: &dyn Disk) {
-    // Ignore errors: the file usually does not exist, and leaving it in place is harmless.
-    drop(disk.remove(DAMAGED_TABLE_PATH));
-    drop(files::remove_set_aside(disk));
+///
+/// # Errors
+/// When a sync fails.
+pub fn remove_damaged_table(disk: &dyn Disk) -> Result<(), DiskError> {
+    // The file usually does not exist, and leaving it in place is harmless.
+    if disk.remove(DAMAGED_TABLE_PATH).is_ok() {
+        disk.sync_dir("")?;
+    }
+    files::remove_set_aside(disk)
 }
 
 /// Removes the reserve file if `size_bytes` do not fit beside it.

@@ -128,7 +128,7 @@ impl SnapshotReceiver {
     ) -> Result<(), Fatal> {
         let position = chunk.position;
         // Without disk space, drop the chunk silently. The sender times out and retries later.
-        if !has_room_for_import(storage) {
+        if !has_room_for_import(storage)? {
             return self.refuse_incoming(now);
         }
         self.has_dropped_chunk = self.incoming.is_none()
@@ -337,10 +337,10 @@ fn load_state(import: &mut Import, versions: Versions) -> Result<Kv, StateError>
 
 /// Whether an import may continue. It takes precedence over a damaged table that is kept only for
 /// inspection.
-fn has_room_for_import(storage: &Storage) -> bool {
+fn has_room_for_import(storage: &Storage) -> Result<bool, Damage> {
     if storage.budget().allows(Purpose::Put) {
-        return true;
+        return Ok(true);
     }
-    remove_damaged_table(&*storage.disk);
-    storage.budget().allows(Purpose::Snapshot)
+    remove_damaged_table(&*storage.disk)?;
+    Ok(storage.budget().allows(Purpose::Snapshot))
 }

@@ -122,10 +122,12 @@ pub(crate) fn set_aside(disk: &dyn Disk) -> Result<(), DiskError> {
     if numbers.is_empty() { Ok(()) } else { disk.sync_dir(DIR) }
 }
 
-/// Removes the segments that were kept along with a damaged table.
+/// Removes the segments that were kept along with a damaged table. Only a failed sync is an error.
 pub(crate) fn remove_set_aside(disk: &dyn Disk) -> Result<(), DiskError> {
-    for number in list(disk, DAMAGED_EXTENSION)? {
-        found(disk.remove(&path_with(number, DAMAGED_EXTENSION)))?;
+    let mut has_removed = false;
+    for number in list(disk, DAMAGED_EXTENSION).unwrap_or_default() {
+        has_removed |= disk.remove(&path_with(number, DAMAGED_EXTENSION)).is_ok();
     }
-    Ok(())
+    // Some file systems free the space only after this sync.
+    if has_removed { disk.sync_dir(DIR) } else { Ok(()) }
 }
