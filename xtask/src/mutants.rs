@@ -20,7 +20,7 @@ use search::{Control, Outcome};
 /// Options for the mutation score.
 #[derive(clap::Args)]
 pub(crate) struct MutantOptions {
-    /// Ids of the sample's mutants to search for [default: all]
+    /// Ids of the mutants to build and search for [default: the whole sample]
     ids: Vec<String>,
     /// The seed that selects the mutants
     #[arg(long, value_name = "SEED")]
@@ -56,8 +56,9 @@ pub(crate) fn mutants(root: &Path, options: &MutantOptions) -> Result<()> {
     let folder = target_folder(root)?.join("mutants").join(options.sample.to_string());
     let (binary, list) = (folder.join("hunt"), folder.join("mutants.txt"));
     if !options.no_build {
-        let count = usize::from(options.count);
-        let draws = sample::draw(root, options.sample, &options.except, count)?;
+        let count =
+            if options.ids.is_empty() { usize::from(options.count) } else { options.ids.len() };
+        let draws = sample::draw(root, options)?;
         let (built, sample) = build::build(root, &draws, count)?;
         empty_folder(&folder)?;
         fs::copy(built, &binary)?;

@@ -12,6 +12,7 @@ use anyhow::{Context, Result};
 use kvraft_base::Prng;
 use serde_json::Value;
 
+use super::MutantOptions;
 use crate::run::{cargo, json_output, output};
 
 const CRATES: [&str; 5] = ["raft", "kv", "store", "replica", "session"];
@@ -26,12 +27,16 @@ pub(super) struct Mutant {
     pub(super) text: String,
 }
 
-/// Returns the draws for a sample of `count` mutants, with spares for those that do not compile.
-pub(super) fn draw(root: &Path, seed: u64, except: &[u64], count: usize) -> Result<Vec<Mutant>> {
+/// Returns the named mutants, or else a sample with spares for those that do not compile.
+pub(super) fn draw(root: &Path, options: &MutantOptions) -> Result<Vec<Mutant>> {
+    let MutantOptions { ids, sample, except, count, .. } = options;
     let listing = output(&mut list(root))
         .context("listing the mutants, which needs `cargo install --locked cargo-mutants`")?;
     println!("drawing from {} mutants", listing.lines().count());
-    let drawn = select(&listing, seed, except, 2 * count + 10)?;
+    let drawn = match ids.is_empty() {
+        true => select(&listing, *sample, except, 2 * usize::from(*count) + 10)?,
+        false => find(&listing, ids)?,
+    };
     // The JSON form contains a diff for each mutant, and is too slow for the whole list.
     let mut command = list(root);
     for (_, name) in &drawn {
@@ -55,6 +60,14 @@ fn list(root: &Path) -> Command {
     command.args(["mutants", "--list", "--no-config", "--no-shuffle", "--colors=never"]);
     command.args(CRATES.map(|name| format!("--package=kvraft-{name}")));
     command
+}
+
+fn find<'a>(listing: &'a str, ids: &[String]) -> Result<Vec<(String, &'a str)>> {
+    let mut all = BTreeMap::from_iter(select(listing, 0, &[], usize::MAX)?);
+    let take = |id| {
+        all.remove_entry(id).with_context(|| format!("mutant {id} is repeated or no longer exists"))
+    };
+    ids.iter().map(take).collect()
 }
 
 /// Returns the ids and names of the first `count` draws.
@@ -98,7 +111,7 @@ fn mutate(text: &str, detail: &Value) -> Option<String> {
 mod tests {
     use serde_json::json;
 
-    use super::{mutate, select};
+    use super::{find, mutate, select};
 
     fn ids(first_line: u32, seed: u64, except: &[u64]) -> Vec<String> {
         let line = |it| format!("a.rs:{}:1: replace + with - in f{}\n", first_line + it, it / 2);
@@ -116,6 +129,14 @@ mod tests {
     fn sample_omits_the_draws_of_an_excepted_sample() {
         let both = [ids(1, 1, &[]), ids(1, 2, &[1])].concat();
         assert_eq!(std::collections::BTreeSet::from_iter(both).len(), 20);
+    }
+
+    #[test]
+    fn mutant_is_found_by_id_after_it_has_moved() {
+        let ids = [select("a.rs:1:1: delete ! in f", 1, &[], 1).unwrap().remove(0).0];
+        let listing = "a.rs:1:1: delete ! in g\na.rs:9:1: delete ! in f";
+        assert_eq!(find(listing, &ids).unwrap()[0].1, "a.rs:9:1: delete ! in f");
+        assert!(find("a.rs:1:1: delete ! in g", &ids).is_err());
     }
 
     #[test]
