@@ -59,9 +59,10 @@ const hint = (text) => make("p", { class: "hint" }, text);
 
 /** A broken rule: how it was broken, and what it demands. */
 export function violationPart({ check, text, summary }) {
+  const rule = Object.keys(RULES).find((name) => text.startsWith(`${name}: `)) ?? check;
   return make("div", { class: "violation" },
     make("strong", {}, failureName(check)), make("p", {}, summary ?? text),
-    hint(`Rule “${check}”${RULES[check] ? `: ${RULES[check]}` : ""}`),
+    hint(`Rule “${rule}”${RULES[rule] ? `: ${RULES[rule]}` : ""}`),
     summary ? make("details", {}, make("summary", { class: "hint" }, "Full report"), hint(text)) : null);
 }
 
