@@ -3,6 +3,7 @@
 //! To add one, implement [`Observer`] in a new file, and list it in [`all`]. A check that needs an
 //! actor's knowledge defines a report type, which the actor passes to [`World::report`].
 
+mod acknowledgements;
 mod backups;
 mod change_requests;
 mod commitment;
@@ -10,6 +11,7 @@ mod configurations;
 mod contents;
 mod copies;
 mod crash_trials;
+mod decisions;
 mod delivery;
 mod discards;
 mod durability;
@@ -34,7 +36,9 @@ mod progress;
 mod queues;
 mod quiescence;
 mod read_leases;
+mod recounts;
 mod rejoin;
+mod reserves;
 mod resources;
 mod responses;
 mod retention;
@@ -43,6 +47,7 @@ mod salvage;
 mod space;
 mod start_trials;
 mod states;
+mod storage_trials;
 mod syncing;
 mod table_trials;
 #[cfg(test)]
@@ -87,6 +92,7 @@ pub(crate) const COUNTERS: &[&[&str]] = &[
     lock_queues::COUNTERS,
     tokens::COUNTERS,
     start_trials::COUNTERS,
+    storage_trials::COUNTERS,
 ];
 
 /// Creates the checks of a run. If several fail on one notice, the first is reported.
@@ -145,6 +151,12 @@ pub(crate) fn all(world: &World) -> Vec<Box<dyn Observer>> {
         only_if(has_line("logins"), tokens::Tokens::default()),
         only_if(has_line("root-password"), root_setup::RootSetups),
         only_if(has_line("copy"), copies::Copies),
+        always(acknowledgements::Acknowledgements::default()),
+        always(recounts::Recounts),
+        always(decisions::Decisions),
+        // A quarter of a smaller reserve is 0 bytes, which disables it.
+        only_if(config.disk_reserve >= 4, reserves::Reserves::default()),
+        always(storage_trials::StorageTrials::default()),
     ];
     checks.into_iter().flatten().collect()
 }

@@ -128,6 +128,22 @@ impl WatchHub {
         self.large.size_bytes()
     }
 
+    /// Each counter's name, its value, and a recount that visits all watchers. For the simulator.
+    #[must_use]
+    pub fn recount(&self) -> [(&'static str, usize, usize); 5] {
+        let watchers = || self.streams.values().flat_map(|stream| stream.watchers.values());
+        let behind = watchers().filter(|it| !matches!(it.state, State::Live { .. }));
+        let keys = watchers().map(|it| it.interest.key.len() + it.interest.range_end.len());
+        let queues = self.streams.values().map(|stream| stream.waiting_size_bytes);
+        [
+            ("the number of watchers", self.watcher_count, watchers().count()),
+            ("the number of lagging watchers", self.behind_count(), behind.count()),
+            ("the number of progress timers", self.progress_due.len(), self.streams.len()),
+            ("the size of the watched keys", self.keys_size_bytes, keys.sum()),
+            ("the size of the watch queues", self.waiting_size_bytes, queues.sum()),
+        ]
+    }
+
     /// Whether a revision has been read in part, so the next step may encode a large response.
     #[must_use]
     pub fn has_partial_revision(&self) -> bool {

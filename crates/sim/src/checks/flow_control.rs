@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// The chunks that a snapshot transfer may send before its first acknowledgement.
-const INITIAL_CHUNK_COUNT_MAX: usize = 4;
+pub(super) const INITIAL_CHUNK_COUNT_MAX: usize = 4;
 
 #[derive(Debug)]
 pub(super) struct FlowControl {

@@ -20,7 +20,7 @@ use kvraft_simdisk::{CrashPolicy, SimDisk};
 use kvraft_store::{Options, Table};
 
 use super::{
-    contents, exemptions,
+    contents, exemptions, recounts,
     states::{States, compare_records},
 };
 use crate::{
@@ -177,7 +177,7 @@ impl TableTrials {
     }
 }
 
-fn can_try(world: &World, server: &Server) -> bool {
+pub(super) fn can_try(world: &World, server: &Server) -> bool {
     server.lifecycle == Lifecycle::InUse
         && server.tamper.is_none()
         && world.ledger.agreed().len() <= ENTRY_COUNT_MAX
@@ -194,7 +194,12 @@ fn migration_options(world: &World, id: MemberId) -> OpenOptions {
 }
 
 /// Checks that a table on a disk copy holds the state after the entry at `applied`.
-fn check_table(world: &World, disk: &SimDisk, table: Table, applied: Index) -> Result<(), String> {
+pub(super) fn check_table(
+    world: &World,
+    disk: &SimDisk,
+    table: Table,
+    applied: Index,
+) -> Result<(), String> {
     let check = || {
         let view = table.reader().view().map_err(|damage| damage.to_string())?;
         let kv = Kv::load(&view, Versions::OF_BUILD).map_err(|error| error.to_string())?;
@@ -202,7 +207,8 @@ fn check_table(world: &World, disk: &SimDisk, table: Table, applied: Index) -> R
         let state = state.ok_or_else(|| format!("the state is at {}", kv.applied()))?;
         world.observer::<States>().compare(&kv)?;
         contents::compare(&kv, &view, &world.ledger.model, state)?;
-        compare_records(world, &kv, &view)
+        compare_records(world, &kv, &view)?;
+        recounts::compare(table.recount().map_err(|damage| damage.to_string())?)
     };
     let checked = check();
     // Detach the disk, because dropping a table would write to it.

@@ -175,12 +175,13 @@ impl Stream {
         let (id, compacted) = (response.watch_id, response.compact_revision);
         let next = self.watchers.remove(&id).map(|watcher| watcher.next);
         let is_justified = match compacted {
-            0 => self.cancelling.remove(&id),
+            0 => self.cancelling.remove(&id) && response.revision > 0,
             _ => next.is_some_and(|next| next < compacted) && compacted <= model.newest().compacted,
         };
         out.counts.add(CANCELLED, u64::from(compacted == 0));
         out.sometimes.watches_compacted += u64::from(compacted != 0);
-        is_justified.then_some(()).ok_or_else(|| {
+        let is_bare = response.events.is_empty() && response.also.is_empty() && !response.fragment;
+        (is_justified && is_bare).then_some(()).ok_or_else(|| {
             let newest = model.newest().compacted;
             format!("{response:?} is wrong: the next revision is {next:?}, and the log is compacted at {newest}")
         })

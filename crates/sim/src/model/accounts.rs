@@ -137,6 +137,11 @@ impl Accounts {
             }
             AuthQuery::Role { name } => {
                 let grants = self.roles.get(name).ok_or(RequestError::RoleNotFound)?.clone();
+                if name == ROOT {
+                    let (kind, range_end) = (PermissionKind::ReadWrite, Bytes::from_static(b"\0"));
+                    let all = Permission { kind, key: Bytes::new(), range_end };
+                    return Ok(AuthAnswer::Permissions(vec![all]));
+                }
                 let permission = |((key, range_end), kind)| Permission { kind, key, range_end };
                 AuthAnswer::Permissions(grants.into_iter().map(permission).collect())
             }

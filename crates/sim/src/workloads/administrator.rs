@@ -176,6 +176,7 @@ impl Administrator {
             25 | 26 => AuthRequest::RevokeRole { user, role: "root".into() },
             27 => AuthRequest::DeleteUser { name: user },
             28 => AuthRequest::DeleteRole { name: role },
+            30 if user == user_of(0) => AuthRequest::AddRole { name: "root".into() },
             30 => AuthRequest::DeleteUser { name: "root".into() },
             _ => AuthRequest::Disable,
         }

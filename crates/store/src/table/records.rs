@@ -27,6 +27,7 @@ mod clean;
 mod edit;
 pub(crate) mod files;
 mod read;
+mod recount;
 mod repair;
 mod write;
 

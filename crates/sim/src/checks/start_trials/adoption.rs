@@ -46,6 +46,18 @@ fn id_of(at: usize) -> MemberId {
     MemberId(at as u64 + 1)
 }
 
+/// Whether the founding id is nonzero, and changes with each part of the converted data.
+fn has_distinct_founding_id(conversion: &Conversion) -> bool {
+    let id = |it: &Conversion| StateHeader::founding_id(it.seed());
+    let mut others = [(); 5].map(|()| conversion.clone());
+    others[0].cluster.0 ^= 1;
+    others[1].state.index ^= 1;
+    others[2].state.checksum ^= 1;
+    others[3].position.term.0 ^= 1;
+    others[4].position.index.0 ^= 1;
+    !others.iter().map(id).chain([0]).any(|other| other == id(conversion))
+}
+
 /// Returns whether the data was adopted.
 pub(super) fn try_adoption(prng: &mut Prng) -> Result<bool, String> {
     let cluster = EtcdCluster::draw(prng);
@@ -182,6 +194,7 @@ impl Trial {
                 let mut sources =
                     cluster.data.iter().enumerate().filter(|(_, it)| it.state == conversion.state);
                 conversion.member == id_of(at)
+                    && has_distinct_founding_id(conversion)
                     && sources.any(|(at, _)| address_of(id_of(at)) == address)
             }
             (Outcome::Adopt(Adoption::AsLearner(..)), _) => at >= voter_count && has_started,

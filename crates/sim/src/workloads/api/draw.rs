@@ -284,6 +284,7 @@ impl Requests<'_> {
         let end = self.prng.between(first + 1, self.key_count);
         match self.prng.below(8) {
             0 | 1 => "/..0".to_owned(),
+            3 if first == 0 => format!("/a/..{}", self.name(end)),
             2 | 3 => "/a/../a0".to_owned(),
             4 => format!("{}..", self.name(first)),
             _ => format!("{}..{}", self.name(first), self.name(end)),
