@@ -91,7 +91,8 @@ impl RebuildGrants {
         if is_granted {
             self.granted = Some(Grant {
                 to: from,
-                turn_ends_at: current.map_or(now + options.query_timeout(), |it| it.turn_ends_at),
+                turn_ends_at: current
+                    .map_or_else(|| now + options.query_timeout(), |it| it.turn_ends_at),
                 expires_at: now + options.repair_timeout() * 3,
             });
         }
