@@ -3,7 +3,7 @@
 //! A recorded component may depend on a payload's length but never on its contents, so replaying
 //! the recording needs only the length.
 
-use std::sync::LazyLock;
+use std::sync::OnceLock;
 
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -15,16 +15,19 @@ static ZEROES: [u8; 64 * 1024] = [0; 64 * 1024];
 /// The longest blanked payload that decoding accepts. No entry or snapshot chunk is longer.
 const SIZE_BYTES_MAX: usize = crate::limits::FRAME_SIZE_BYTES_CEILING;
 
-/// The shared buffer for payloads larger than `ZEROES`. Too large to embed in the binary.
-static LARGE_ZEROES: LazyLock<Bytes> = LazyLock::new(|| vec![0; SIZE_BYTES_MAX].into());
+/// The shared buffers for payloads larger than `ZEROES`, one for each power of two. An allocator may
+/// clear a buffer by writing it, so a single one of the maximum size could occupy that much memory.
+static LARGE_ZEROES: [OnceLock<Bytes>; 32] = [const { OnceLock::new() }; 32];
 
-/// Returns `size_bytes` zeroes. They share one buffer, so decoding a length allocates nothing.
+/// Returns `size_bytes` zeroes. They share a few buffers, so decoding lengths takes bounded memory.
 #[must_use]
 pub fn zeroes(size_bytes: usize) -> Bytes {
     if size_bytes <= ZEROES.len() {
         Bytes::from_static(&ZEROES[..size_bytes])
     } else if size_bytes <= SIZE_BYTES_MAX {
-        LARGE_ZEROES.slice(..size_bytes)
+        let capacity = size_bytes.next_power_of_two();
+        let allocate = || vec![0; capacity.min(SIZE_BYTES_MAX)].into();
+        LARGE_ZEROES[capacity.ilog2() as usize].get_or_init(allocate).slice(..size_bytes)
     } else {
         vec![0; size_bytes].into()
     }

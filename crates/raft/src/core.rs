@@ -534,8 +534,15 @@ impl Core {
             self.delivered = index;
             committed.push(entry);
         }
-        let floor = self.applied.min(self.disk_progress.durable());
-        self.log.evict(self.config.window_bytes_max / APPLIED_DIVISOR, floor);
+    }
+
+    /// Evicts applied entries from memory. No follower needs those up to `replicated`.
+    pub(crate) fn evict_applied(&mut self, replicated: Index) {
+        if !self.state_missing {
+            let floor = self.applied.min(self.disk_progress.durable());
+            self.log.evict(self.config.window_bytes_max / APPLIED_DIVISOR, floor);
+            self.log.evict(REPLICATED_SIZE_BYTES_MAX, floor.min(replicated));
+        }
     }
 
     pub(crate) fn check(&self) {
@@ -562,6 +569,9 @@ impl Core {
 /// Applied entries may fill `1 / APPLIED_DIVISOR` of the in-memory log window, so that slightly
 /// lagging followers are served without disk reads.
 const APPLIED_DIVISOR: usize = 4;
+
+/// The limit for applied entries that no follower needs. They save a new leader some disk reads.
+const REPLICATED_SIZE_BYTES_MAX: usize = 1 << 20;
 
 /// A disk has stalled if it completes no write for this many election timeouts.
 const DISK_STALL_ELECTION_TIMEOUTS: u32 = 2;

@@ -188,6 +188,11 @@ impl Raft {
         out.snapshots.append(&mut core.outbox.snapshots);
         out.events.append(&mut core.outbox.events);
         core.deliver_committed(&mut out.committed);
+        let lowest_match = match &self.role {
+            Role::Leader(leader) => leader.progress.values().map(|it| it.matched.index).min(),
+            Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => None,
+        };
+        core.evict_applied(lowest_match.unwrap_or(core.commit));
         if let Some(membership) = core.take_membership() {
             out.members = Some(membership);
             self.prune_down_peers();

@@ -1,17 +1,37 @@
 //! A batch of records' index entries. They arrive in revision order and leave in key order.
 
-use std::ops::Range;
+use kvraft_base::LeaseId;
 
-use crate::index::runs::RunEntry;
+use crate::{
+    index::{Generation, runs::RunEntry},
+    types::indexed_change::IndexedChange,
+};
 
 const CHUNK_LENGTH: usize = 512;
+
+/// An entry without the fields that a tombstone lacks, because a deletion can fill a huge batch.
+#[derive(Debug)]
+struct Slot {
+    key_start: usize,
+    key_size: u32,
+    /// For a put, its index in `EntryBatch::puts`.
+    put: u32,
+    change: IndexedChange,
+}
+
+impl Slot {
+    fn key<'a>(&self, keys: &'a [u8]) -> &'a [u8] {
+        &keys[self.key_start..][..self.key_size as usize]
+    }
+}
 
 #[derive(Debug, Default)]
 pub(crate) struct EntryBatch {
     /// The keys, concatenated.
     keys: Vec<u8>,
     /// In chunks, because growing one allocation would briefly double a large deletion's entries.
-    entries: Vec<Vec<(Range<usize>, RunEntry)>>,
+    entries: Vec<Vec<Slot>>,
+    puts: Vec<(Generation, LeaseId)>,
     count: usize,
     /// The size of the prefix that all keys share.
     shared: usize,
@@ -21,17 +41,24 @@ pub(crate) struct EntryBatch {
 }
 
 impl EntryBatch {
+    /// Adds a result of [`RunEntry::of_record`].
     pub(crate) fn push(&mut self, key: &[u8], entry: RunEntry) {
         if self.entries.is_empty() {
             self.shared = key.len();
         } else if !key.starts_with(&self.keys[..self.shared]) {
             self.shared = self.keys.iter().zip(key).take_while(|(one, other)| one == other).count();
         }
-        let start = self.keys.len();
+        let slot = Slot {
+            key_start: self.keys.len(),
+            key_size: u32::try_from(key.len()).expect("a record is below 4 GiB"),
+            put: u32::try_from(self.puts.len()).expect("a batch has about a memtable's puts"),
+            change: entry.change,
+        };
+        self.puts.extend(entry.generation.map(|generation| (generation, entry.lease)));
         self.keys.extend_from_slice(key);
         let chunk = self.count / CHUNK_LENGTH;
         self.entries.resize_with(chunk + 1, || Vec::with_capacity(CHUNK_LENGTH));
-        self.entries[chunk].push((start..self.keys.len(), entry));
+        self.entries[chunk].push(slot);
         self.count += 1;
     }
 
@@ -45,9 +72,8 @@ impl EntryBatch {
 
     /// Orders the entries by key, and each key's entries by revision.
     pub(crate) fn sort(&mut self) {
-        let Self { keys, entries, count, shared, order } = self;
-        let rest =
-            |at: usize| &keys[entries[at / CHUNK_LENGTH][at % CHUNK_LENGTH].0.clone()][*shared..];
+        let Self { keys, entries, count, shared, order, .. } = self;
+        let rest = |at: usize| &entries[at / CHUNK_LENGTH][at % CHUNK_LENGTH].key(keys)[*shared..];
         order.clear();
         order.extend((0..*count).map(|at| (leading_words(rest(at)), at)));
         order.sort_unstable_by(|one, other| {
@@ -59,13 +85,21 @@ impl EntryBatch {
     /// The entry at this index in the sorted order.
     pub(crate) fn get(&self, at: usize) -> Option<(&[u8], RunEntry)> {
         let at = self.order.get(at)?.1;
-        let (key, entry) = &self.entries[at / CHUNK_LENGTH][at % CHUNK_LENGTH];
-        Some((&self.keys[key.clone()], *entry))
+        let slot = &self.entries[at / CHUNK_LENGTH][at % CHUNK_LENGTH];
+        let change = slot.change;
+        let (generation, lease) =
+            (!change.rev.tombstone).then(|| self.puts[slot.put as usize]).unzip();
+        let lease = lease.unwrap_or(LeaseId::NONE);
+        Some((
+            slot.key(&self.keys),
+            RunEntry { change, generation, lease, delta: 0, stored_bytes: 0 },
+        ))
     }
 
     pub(crate) fn clear(&mut self) {
         self.keys.clear();
         self.entries.clear();
+        self.puts.clear();
         self.count = 0;
         self.order.clear();
     }

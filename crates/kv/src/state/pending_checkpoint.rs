@@ -60,8 +60,13 @@ impl PendingCheckpoint {
     /// Builds the checkpoint's rows. A row that changed several times appears once.
     #[must_use]
     pub fn checkpoint(&self) -> Checkpoint {
-        let mut ops = Vec::with_capacity(self.change_count() + META_OPS_MAX);
-        self.add_records(&mut ops);
+        let Checkpoint { applied, ops } = self.without_records();
+        Checkpoint { applied, ops: self.records().chain(ops).collect() }
+    }
+
+    /// Builds all rows but the [records](Self::records).
+    #[must_use]
+    pub fn without_records(&self) -> Checkpoint {
         let mut rows: BTreeMap<(TableId, &Bytes), &TableOp> = BTreeMap::new();
         let mut members = None;
         for batch in &self.batches {
@@ -72,7 +77,7 @@ impl PendingCheckpoint {
             members = batch.members.as_ref().or(members);
         }
         let meta = self.last().meta;
-        ops.extend(rows.into_values().cloned());
+        let mut ops = Vec::from_iter(rows.into_values().cloned());
         ops.extend(meta.ops());
         ops.extend(members.map(|value| TableOp::Put {
             table: TableId::Meta,
@@ -82,15 +87,15 @@ impl PendingCheckpoint {
         Checkpoint { applied: meta.applied, ops }
     }
 
-    /// Adds the written records in row key order.
-    fn add_records(&self, ops: &mut Vec<TableOp>) {
+    /// The written records, in row key order.
+    pub fn records(&self) -> impl Iterator<Item = TableOp> {
         // Share one allocation among many keys.
         let mut keys = BytesMut::with_capacity(KEYS_SIZE_BYTES);
-        for (rev, value) in self.changes().flat_map(|changed| changed.records.iter_from(0)) {
+        self.changes().flat_map(|changed| changed.records.iter_from(0)).map(move |(rev, value)| {
             rev.encode_to(&mut keys);
             let (table, key) = (TableId::Records, keys.split().freeze());
-            ops.push(TableOp::Put { table, key, value });
-        }
+            TableOp::Put { table, key, value }
+        })
     }
 
     fn changes(&self) -> impl Iterator<Item = &TableChanges> {
@@ -102,7 +107,5 @@ impl PendingCheckpoint {
     }
 }
 
-/// The number of rows for the scalar values and the configuration.
-const META_OPS_MAX: usize = 3;
 const ROW_OVERHEAD_BYTES: usize = 16;
 const KEYS_SIZE_BYTES: usize = 16 << 10;

@@ -31,3 +31,22 @@ fn pending_reads_are_bounded_at_leader_and_follower() {
         assert_eq!(out.reads, refused, "at {id}");
     }
 }
+
+#[test]
+fn applied_entries_stay_in_memory_only_while_a_follower_needs_them() {
+    let mut world = World::new(3, 1, |_| {});
+    world.start_with_leader();
+    let leader = world.leader().unwrap();
+    let followers = Vec::from_iter(world.ids().into_iter().filter(|id| *id != leader));
+    let sizes_mib = |world: &mut World| {
+        [leader, followers[0]]
+            .map(|id| world.node(id).raft.as_ref().unwrap().window_size_bytes() >> 20)
+    };
+    world.crash(followers[1]);
+    world.propose_batch(leader, &[&vec![7; 512 << 10][..]; 6]);
+    world.run_for(500);
+    assert_eq!(sizes_mib(&mut world), [3, 0]);
+    world.start(followers[1], 0).unwrap();
+    world.run_for(2000);
+    assert_eq!(sizes_mib(&mut world), [0, 0]);
+}

@@ -24,6 +24,9 @@ use crate::{
 /// monotonic time passed to `step`.
 const STATE_HASH_INTERVAL: u64 = 1_000_000_000;
 
+/// The buffer of a larger turn is freed.
+const REUSED_SIZE_BYTES_MAX: usize = 512 << 10;
+
 const KIND_TURN: u8 = 1;
 const KIND_END: u8 = 2;
 
@@ -163,6 +166,9 @@ impl TurnWriter {
 
     /// Discards the buffered bytes after the caller has stored them.
     pub fn clear(&mut self) {
+        if self.writer.len() > REUSED_SIZE_BYTES_MAX {
+            self.writer = Writer::new();
+        }
         self.writer.clear();
     }
 

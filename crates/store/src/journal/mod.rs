@@ -344,12 +344,12 @@ impl Journal {
         if is_full || !self.is_zeroed { self.rotate() } else { Ok(()) }
     }
 
-    /// Whether the last seven batches and a next one of `size` bytes average at least 64 KiB. With
+    /// Whether the last seven batches and a next one of `size` bytes average at least 16 KiB. With
     /// such large batches, preallocating the file with zeroes would double the bytes written and
     /// speed up only a few syncs.
     fn is_bulk(&self, size: u64) -> bool {
         let recent: u64 = self.runs.iter().rev().take(7).map(|run| run.size).sum();
-        recent + size >= FILL_BYTES / 2
+        recent + size >= 8 * (16 << 10)
     }
 
     fn check_hard_state(&self, next: HardState) {

@@ -74,7 +74,7 @@ impl TableBuilder {
     pub(super) fn flush(&mut self, position: Position) -> Result<(), TableError> {
         let ops = std::mem::take(&mut self.pending);
         self.pending_bytes = 0;
-        self.table.write(position, |table| table.plan_ops(&ops))?;
+        self.table.write(position, |table| table.plan_ops(|| ops.iter()))?;
         drop(self.table.take_changes());
         Ok(())
     }

@@ -417,11 +417,28 @@ impl Table {
     /// # Panics
     /// When the checkpoint does not advance the applied position, or does not record it.
     pub fn commit(&mut self, checkpoint: &Checkpoint) -> Result<(), TableError> {
+        self.commit_with(checkpoint, std::iter::empty)
+    }
+
+    /// Commits a checkpoint together with `records`, which must return the same rows in each call.
+    /// They are not collected, because that takes several times the memory of small records.
+    ///
+    /// # Errors
+    /// The same as [`Table::commit`].
+    ///
+    /// # Panics
+    /// In the same cases as [`Table::commit`].
+    pub fn commit_with<I: Iterator<Item = TableOp>>(
+        &mut self,
+        checkpoint: &Checkpoint,
+        records: impl Fn() -> I,
+    ) -> Result<(), TableError> {
         self.check_not_failed()?;
         assert!(self.applied.index < checkpoint.applied.index, "the applied index must increase");
         assert!(self.applied.term <= checkpoint.applied.term, "the applied term must not decrease");
         assert!(records_its_position(checkpoint), "a checkpoint must record its position");
-        self.write(checkpoint.applied, |table| table.plan_ops(&checkpoint.ops))
+        let ops = || records().chain(checkpoint.ops.iter().cloned());
+        self.write(checkpoint.applied, |table| table.plan_ops(ops))
     }
 
     /// Commits changes that leave the applied position as it is, atomically and durably.
@@ -429,7 +446,7 @@ impl Table {
     /// # Errors
     /// The same as [`Table::commit`].
     pub fn write_rows(&mut self, ops: &[TableOp]) -> Result<(), TableError> {
-        self.write(self.applied, |table| table.plan_ops(ops))
+        self.write(self.applied, |table| table.plan_ops(|| ops.iter()))
     }
 
     /// Removes at least one obsolete row, and stops once the work done is comparable to writing

@@ -72,7 +72,7 @@ fn try_commit(
     if pending.cluster_version() >= VERSION_STORAGE {
         table.enable_segments()?;
     }
-    match table.commit(&pending.checkpoint()) {
+    match table.commit_with(&pending.without_records(), || pending.records()) {
         Err(TableError::Damage(Damage::Disk(_))) if may_wait && !table.has_failed() => {
             // The journal needs the space of the partial append.
             if !has_import {

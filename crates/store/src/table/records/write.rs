@@ -1,7 +1,7 @@
 //! Decides where the records of a commit go, and moves records from plain redb rows to segments
 //! once enough have accumulated.
 
-use std::ops::ControlFlow;
+use std::{borrow::Borrow, ops::ControlFlow};
 
 use bytes::Bytes;
 use kvraft_base::{Damage, TableId, TableOp};
@@ -64,12 +64,41 @@ impl Edit<'_> {
     }
 }
 
-/// Whether `ops` are puts with ascending keys after `after`, as those of a checkpoint are.
-fn is_ascending<'a>(mut after: &'a [u8], mut ops: impl Iterator<Item = &'a TableOp>) -> bool {
-    ops.all(|op| match op {
-        TableOp::Put { key, .. } => std::mem::replace(&mut after, key) < &key[..],
-        TableOp::Delete { .. } => false,
-    })
+/// A summary of the records among a commit's operations.
+#[derive(Default)]
+struct RecordSummary {
+    count: usize,
+    size_bytes: usize,
+    first: Option<Bytes>,
+    /// Whether a record is deleted, or does not follow the previous one in key order.
+    is_irregular: bool,
+}
+
+impl RecordSummary {
+    fn of(ops: impl Iterator<Item: Borrow<TableOp>>) -> Self {
+        let (mut summary, mut last) = (Self::default(), Vec::new());
+        for op in ops.filter(|op| is_record(op.borrow())) {
+            summary.count += 1;
+            summary.size_bytes += op.borrow().size_bytes();
+            match op.borrow() {
+                TableOp::Put { key, .. } if key[..] > last[..] => {
+                    summary.first.get_or_insert_with(|| key.clone());
+                    key[..].clone_into(&mut last);
+                }
+                _ => summary.is_irregular = true,
+            }
+        }
+        summary
+    }
+
+    /// Whether all are puts with ascending keys after `after`, as those of a checkpoint are.
+    fn is_ascending(&self, after: &[u8]) -> bool {
+        !self.is_irregular && self.first.as_deref().is_none_or(|first| first > after)
+    }
+}
+
+fn is_record(op: &TableOp) -> bool {
+    table_of(op) == TableId::Records
 }
 
 impl Table {
@@ -126,18 +155,20 @@ impl Table {
         })
     }
 
-    /// Plans the commit of `ops`.
-    pub(in crate::table) fn plan_ops(&mut self, ops: &[TableOp]) -> Result<Plan, Damage> {
-        let all_plain = || ops.iter().map(RowChange::from).collect::<Vec<_>>().into();
+    /// Plans the commit of `ops`, which must return the same operations in each call.
+    pub(in crate::table) fn plan_ops<I: Iterator<Item: Borrow<TableOp>>>(
+        &mut self,
+        ops: impl Fn() -> I,
+    ) -> Result<Plan, Damage> {
+        let changes = || ops().map(|op| RowChange::from(op.borrow()));
+        let all_plain = || changes().collect::<Vec<_>>().into();
         let Some(list) = &mut self.segments else { return Ok(all_plain()) };
-        let is_record = |op: &&TableOp| table_of(op) == TableId::Records;
-        let records = ops.iter().filter(is_record);
-        let size_bytes: usize = records.clone().map(TableOp::size_bytes).sum();
-        let is_new = is_ascending(&list.state.boundary, records.clone());
+        let records = RecordSummary::of(ops());
+        let (size_bytes, is_new) = (records.size_bytes, records.is_ascending(&list.state.boundary));
         let was_migrating = list.is_migrating(self.sizes);
         let tail_bytes = list.tail_bytes.saturating_add(size_bytes as u64);
         if was_migrating {
-            self.tail_growth_bytes += size_bytes + records.clone().count() * ROW_OVERHEAD_BYTES;
+            self.tail_growth_bytes += size_bytes + records.count * ROW_OVERHEAD_BYTES;
         }
         if is_new && (was_migrating || tail_bytes < self.sizes.tail_bytes()) {
             list.tail_bytes = tail_bytes;
@@ -145,25 +176,30 @@ impl Table {
         }
         let (plan, ()) = Edit::run(self, &self.view()?, |edit| {
             let last_plain = edit.view.last_key(PLAIN)?.unwrap_or_default();
-            if is_new && is_ascending(&last_plain, records.clone()) {
+            if is_new && records.is_ascending(&last_plain) {
                 edit.move_tail(usize::MAX)?;
-                for op in records {
-                    if let TableOp::Put { key, value, .. } = op {
-                        edit.append(key, value, record_checksum(key, value))?;
+                let mut others = Vec::new();
+                for op in ops() {
+                    match op.borrow() {
+                        TableOp::Put { table: TableId::Records, key, value } => {
+                            edit.append(key, value, record_checksum(key, value))?;
+                        }
+                        other => others.push(RowChange::from(other)),
                     }
                 }
                 edit.list.head = edit.target;
-                edit.changes.extend(ops.iter().filter(|op| !is_record(op)).map(RowChange::from));
+                edit.changes.append(&mut others);
                 return Ok(());
             }
             // These ops replace or delete records, or are out of key order, so they cannot be
             // appended. Remove any old version from its block, and apply them to the plain redb
             // rows.
-            for TableOp::Put { key, .. } | TableOp::Delete { key, .. } in records {
+            for op in ops().filter(|op| is_record(op.borrow())) {
+                let (TableOp::Put { key, .. } | TableOp::Delete { key, .. }) = op.borrow();
                 edit.remove(key)?;
             }
             edit.list.tail_bytes = tail_bytes;
-            edit.changes.extend(ops.iter().map(RowChange::from));
+            edit.changes.extend(changes());
             Ok(())
         })?;
         Ok(plan)
