@@ -14,7 +14,7 @@ mod ids;
 mod join;
 mod listen;
 mod log_filter;
-mod memory;
+pub(crate) mod memory;
 mod options;
 mod problems;
 mod retention;

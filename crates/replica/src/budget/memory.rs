@@ -22,12 +22,17 @@ pub enum MemoryShare {
     Batch,
     /// The entries at one stage of replication: uncommitted, in flight, or being applied.
     Stage,
-    /// The log window, the overlay, unfinished queries, or one pool of watch events.
+    /// The log window, the overlay, unfinished queries, one pool of watch events, or the flight
+    /// recorder's buffer.
     Backlog,
     /// Each pool of client requests.
     Requests,
     /// Unread responses, or the keys that one range copies.
     Responses,
+    /// The frames that wait to be sent on one connection to a peer.
+    PeerQueue,
+    /// The frames from all peers that wait to be processed.
+    PeerInbox,
     /// A journal segment, which recovery reads whole.
     Segment,
     /// The records that a memtable covers. Its keys may take an eighth of that.
@@ -89,14 +94,20 @@ impl MemoryBudget {
     pub fn size_of(self, share: MemoryShare) -> u64 {
         let limit = self.limit_bytes;
         match share {
-            MemoryShare::IndexedRecords => limit / 4,
-            MemoryShare::Responses | MemoryShare::Segment => limit / 8,
+            MemoryShare::IndexedRecords | MemoryShare::PeerInbox => limit / 4,
+            MemoryShare::Responses | MemoryShare::Segment | MemoryShare::PeerQueue => limit / 8,
             MemoryShare::Requests => (limit / 16).max(REQUESTS_BYTES_MIN),
             MemoryShare::Backlog => limit / 16,
             MemoryShare::Cache | MemoryShare::Stage => limit / 32,
             MemoryShare::Batch => limit / 64,
             MemoryShare::IndexedChanges => limit / 4096,
         }
+    }
+
+    /// The smaller of `default` and the share.
+    #[must_use]
+    pub fn cap(self, default: usize, share: MemoryShare) -> usize {
+        usize::try_from(self.size_of(share)).unwrap_or(usize::MAX).min(default)
     }
 
     /// The pressure on a process that uses `used_bytes`, of which `state_bytes` cannot be evicted.

@@ -92,7 +92,7 @@ impl OpenOptions {
             (&mut watch.large_buffers_size_bytes_max, MemoryShare::Backlog),
             (&mut reads.heads_size_bytes_max, MemoryShare::Responses),
         ] {
-            *size = usize::try_from(budget.size_of(share)).unwrap_or(usize::MAX).min(*size);
+            *size = budget.cap(*size, share);
         }
         for (size, share) in [
             (&mut store.segment_size_bytes, MemoryShare::Segment),

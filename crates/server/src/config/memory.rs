@@ -1,6 +1,7 @@
 //! The setting `memory-limit`, and the limits that derive from it.
 
-use kvraft_replica::MemoryBudget;
+use kvraft_base::limits::{PEER_INBOX_SIZE_BYTES_MAX, PEER_QUEUE_SIZE_BYTES_MAX};
+use kvraft_replica::{MemoryBudget, MemoryShare};
 
 use super::{Limits, ServerOptions};
 use crate::os::cgroup;
@@ -64,7 +65,24 @@ impl ServerOptions {
     }
 }
 
+/// The limits on the frames that wait between a server and its peers, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PeerBuffers {
+    pub(crate) queue_size: usize,
+    pub(crate) inbox_size: usize,
+}
+
 impl Limits {
+    /// The shares of the budget, but enough for an explicit `inflight-size`.
+    pub(crate) fn peer_buffers(&self, budget: MemoryBudget) -> PeerBuffers {
+        let needed = usize::try_from(self.inflight_size.saturating_mul(2)).unwrap_or(usize::MAX);
+        let size = |default, share| needed.clamp(budget.cap(default, share), default);
+        PeerBuffers {
+            queue_size: size(PEER_QUEUE_SIZE_BYTES_MAX, MemoryShare::PeerQueue),
+            inbox_size: size(PEER_INBOX_SIZE_BYTES_MAX, MemoryShare::PeerInbox),
+        }
+    }
+
     /// Lowers the limits that are not set explicitly to their shares of the budget.
     pub(crate) fn fit(&mut self, budget: MemoryBudget, options: &ServerOptions) {
         let (mut defaults, mut derived) = (Self::default(), Self::within(budget));
@@ -112,6 +130,17 @@ mod tests {
         let sizes = [it.unread_size, it.checkpoint_size, it.waiting_size];
         assert_eq!(sizes.map(|size| size >> 20), [1024, 20, 64]);
         assert_eq!([it.overlay_size >> 20, it.table_cache_size >> 20], [40, 4]);
+    }
+
+    #[test]
+    fn peer_buffers_follow_the_limit_and_an_explicit_inflight_size() {
+        let sizes_mib = |overrides: &[&str], limit| {
+            let it = fitted(REQUIRED, overrides, limit).peer_buffers(MemoryBudget::new(limit));
+            [it.queue_size >> 20, it.inbox_size >> 20]
+        };
+        assert_eq!(sizes_mib(&[], 64 << 20), [8, 16]);
+        assert_eq!(sizes_mib(&["limits.inflight-size=6MiB"], 64 << 20), [12, 16]);
+        assert_eq!(sizes_mib(&[], u64::MAX), [16, 64]);
     }
 
     #[test]

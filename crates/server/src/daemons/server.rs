@@ -406,7 +406,7 @@ fn start_driver(
     let status_cache = Arc::clone(&edge.status_cache);
     let edge = Arc::clone(edge);
     let waiting = config.limits.waiting_size_max();
-    let flight = start_flight(config, folder, incarnation);
+    let flight = start_flight(config, folder, incarnation, edge.memory.budget);
     let driver =
         Driver::start(replica, waiting, incarnation, flight, edge).map_err(StartError::Thread)?;
     // Publish the membership now, because the driver may not process its first batch of inputs for
@@ -417,7 +417,12 @@ fn start_driver(
 }
 
 /// Starts the flight recorder. The server also runs if this fails.
-fn start_flight(config: &ServerConfig, folder: &Path, incarnation: u64) -> Option<Flight> {
+fn start_flight(
+    config: &ServerConfig,
+    folder: &Path,
+    incarnation: u64,
+    budget: MemoryBudget,
+) -> Option<Flight> {
     let directory = folder.join(FLIGHT_DIRECTORY);
     // Restrict access even if recording is disabled, because old recordings may remain.
     if let Err(error) = flight::make_private(&directory) {
@@ -432,7 +437,7 @@ fn start_flight(config: &ServerConfig, folder: &Path, incarnation: u64) -> Optio
     let (size_bytes, cluster) = (config.flight_recorder, config.cluster);
     let member = config.member;
     let started =
-        Flight::start(FlightConfig { directory, size_bytes, cluster, member, incarnation });
+        Flight::start(FlightConfig { directory, size_bytes, cluster, member, incarnation }, budget);
     match started {
         Ok(flight) => Some(flight),
         Err(error) => {
@@ -520,7 +525,8 @@ fn start_peers(
         election_timeout: config.election_timeout,
         drift_ppm_max: config.clock_drift_max,
     });
-    let net = PeerNet::start_with_ports(ports, peers, events)?;
+    let mut net = PeerNet::start_with_ports(ports, peers, events)?;
+    net.queue_size_bytes_max = edge.peer_buffers.queue_size;
     edge.peers.set(net).expect("the transport is started once");
     // Apply any membership change that arrived before the peer transport existed.
     edge.update_peers();

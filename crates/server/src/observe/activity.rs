@@ -20,6 +20,7 @@ use std::{
 };
 
 use kvraft_proto::kvraft::v1::{Change, ChangesRequest, TopResponse};
+use kvraft_replica::{MemoryBudget, MemoryShare};
 use parking_lot::Mutex;
 
 pub(crate) use self::changes::Changed;
@@ -73,6 +74,11 @@ impl Activity {
             counted: Mutex::new(counted),
             changes: Mutex::new(Changes::new(CHANGES_SIZE_BYTES_MAX)),
         }
+    }
+
+    /// Lowers the limit for recorded changes. Call it before the first change.
+    pub(crate) fn limit_memory(&self, budget: MemoryBudget) {
+        *self.changes.lock() = Changes::new(budget.cap(CHANGES_SIZE_BYTES_MAX, MemoryShare::Batch));
     }
 
     /// Counts a request if it is large or sampled. `describe` returns its access type and key.

@@ -384,6 +384,7 @@ impl Net {
 pub struct PeerNet {
     net: Arc<Net>,
     local_address: SocketAddr,
+    pub(crate) queue_size_bytes_max: usize,
 }
 
 impl Drop for PeerNet {
@@ -474,7 +475,8 @@ impl PeerNet {
         });
         net.set_peers(peers);
         net.spawn(accept::accept(Arc::clone(&net), ports));
-        Ok(Self { net, local_address })
+        let queue_size_bytes_max = kvraft_base::limits::PEER_QUEUE_SIZE_BYTES_MAX;
+        Ok(Self { net, local_address, queue_size_bytes_max })
     }
 
     /// Replaces the set of peers. New peers are dialled, changed addresses apply at the next
@@ -505,7 +507,7 @@ impl PeerNet {
         let peer = roster.peers.get(&to).ok_or(SendError::Stranger)?;
         let size = payload.len();
         let sent = if size <= FRAME_SIZE_BYTES_CEILING {
-            peer.queue(kind).push(payload)
+            peer.queue(kind).push(payload, self.queue_size_bytes_max)
         } else {
             let peer = hex(to);
             tracing::error!(%peer, size, "dropped a frame that exceeds the size limit");

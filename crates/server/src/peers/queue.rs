@@ -1,8 +1,8 @@
 //! The bounded, non-blocking send queue of a connection.
 //!
 //! Invariants:
-//! - at most [`limits::PEER_QUEUE_SIZE_BYTES_MAX`] is queued, regardless of the peer, plus a
-//!   reserve for small frames, so that heartbeats are sent even when data has filled the queue;
+//! - at most the caller's limit is queued, regardless of the peer, plus a reserve for small frames,
+//!   so that heartbeats are sent even when data has filled the queue;
 //! - a frame larger than the default frame size limit may exceed that bound by its own size;
 //! - nothing is queued without a connection: such frames are dropped and counted. Stale frames
 //!   would only delay new ones after a reconnect.
@@ -45,12 +45,11 @@ impl Queue {
     }
 
     /// Adds a frame, unless there is no connection or the queue is full.
-    pub(super) fn push(&self, frame: Bytes) -> Result<(), SendError> {
+    pub(super) fn push(&self, frame: Bytes, limit: usize) -> Result<(), SendError> {
         let mut state = self.state.lock();
         if !state.open {
             return Err(SendError::Closed);
         }
-        let limit = limits::PEER_QUEUE_SIZE_BYTES_MAX;
         let is_oversized = frame.len() > limits::FRAME_SIZE_BYTES_MAX;
         let has_room = match is_oversized {
             true => state.size_bytes <= limit,

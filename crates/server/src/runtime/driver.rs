@@ -160,6 +160,7 @@ pub(crate) struct Driver {
     request_memory: RequestMemory,
     /// Total size in bytes of the peer frames queued for the core.
     peer_frames_size: Arc<AtomicUsize>,
+    peer_frames_size_max: usize,
     threads: Mutex<Vec<JoinHandle<()>>>,
     clock: Clock,
     watchers: Watchers,
@@ -220,6 +221,7 @@ impl Driver {
         tokio::spawn(send_replies(reply_batches));
         let (watchers, watch, watch_task) = watchers(replica.watch);
         let peer_frames_size = Arc::new(AtomicUsize::new(0));
+        let peer_frames_size_max = edge.peer_buffers.inbox_size;
         let request_memory = RequestMemory::new(waiting_size_max);
         let core_timeout = Stall::core_timeout(replica.node.raft().election_timeout());
         let (alive, watchdog) = watchdog::start(Arc::clone(&edge.status_cache), core_timeout)?;
@@ -277,6 +279,7 @@ impl Driver {
             ticket_next: AtomicU64::new(first_client_ticket(incarnation).0),
             request_memory,
             peer_frames_size,
+            peer_frames_size_max,
             threads: Mutex::new(threads),
             clock,
             watchers,
@@ -380,7 +383,8 @@ impl Driver {
     pub(crate) fn on_frame(&self, from: MemberId, frame: Bytes) -> bool {
         let size = limits::peer_frame_cost(frame.len());
         let before = self.peer_frames_size.fetch_add(size, Ordering::Relaxed);
-        let most = limits::PEER_INBOX_SIZE_BYTES_MAX;
+        // A frame of any size fits beside a backlog within the share, so that every entry arrives.
+        let most = limits::PEER_INBOX_SIZE_BYTES_MAX.min(self.peer_frames_size_max + size);
         let room = limits::peer_frame_fits(frame.len(), before, most);
         if room {
             self.core.put(CoreIn::Lane(LaneIn::Node(NodeIn::Frame { from, frame })));

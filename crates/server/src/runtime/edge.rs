@@ -46,6 +46,7 @@ pub(crate) struct ServerEdge {
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) scheduler: RequestScheduler,
     pub(crate) memory: Arc<MemoryMonitor>,
+    pub(crate) peer_buffers: crate::config::memory::PeerBuffers,
     pub(crate) auto_rejoin: bool,
     pub(crate) version_hold: VersionHold,
     pub(crate) request_timeout: Duration,
@@ -82,17 +83,20 @@ impl ServerEdge {
         }
         let others = config.members.iter().filter(|it| it.id != config.member);
         let named = others.filter(|it| !it.name.is_empty());
+        let metrics = Arc::new(Metrics::new(config));
+        metrics.activity.limit_memory(budget);
         Self {
             status_cache: Arc::default(),
             peers: OnceLock::new(),
             on_fatal,
             tracer,
-            metrics: Arc::new(Metrics::new(config)),
+            metrics,
             scheduler: RequestScheduler::new(SchedulerOptions {
                 queued_size_bytes_max: config.limits.waiting_size_max(),
                 ..SchedulerOptions::default()
             }),
             memory: Arc::new(MemoryMonitor::new(budget)),
+            peer_buffers: config.limits.peer_buffers(budget),
             auto_rejoin: config.auto_rejoin,
             version_hold,
             request_timeout: config.request_time_max(),

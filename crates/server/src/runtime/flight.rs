@@ -33,7 +33,7 @@ use std::{
 
 use kvraft_base::{ClusterId, MemberId};
 use kvraft_replica::{
-    LaneOutput, MachineIn, MachineLane, Node, NodeIn, Now,
+    LaneOutput, MachineIn, MachineLane, MemoryBudget, MemoryShare, Node, NodeIn, Now,
     flight::{Cut, Follows, Image, KIND_RECORDS, TurnWriter},
 };
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -43,12 +43,12 @@ use ring::Ring;
 pub(crate) use ring::make_private;
 pub use ring::{flight_file_name, flight_files};
 
-/// Maximum size of the write buffer.
+/// Maximum size of the write buffer, unless the memory limit lowers it.
 const BUFFER_SIZE_BYTES_MAX: usize = 8 << 20;
 
-/// Maximum capacity of a buffer that is reused. It holds one `BATCH_DELAY` of inputs at 100 MB/s.
-/// Growing a buffer copies it on the core's thread.
-const SPARE_SIZE_BYTES_MAX: usize = 4 << 20;
+/// The capacity up to which a buffer is reused even if it was mostly empty. Growing a buffer copies
+/// it on the core's thread.
+const SPARE_SIZE_BYTES_MAX: usize = 256 << 10;
 
 /// How long the writer collects records before it writes them. A killed process loses the records
 /// of this period. A delay a quarter as long would double the cost of recording.
@@ -103,6 +103,7 @@ struct State {
 /// State shared by the core and the writer.
 #[derive(Default)]
 struct Sink {
+    budget: Option<MemoryBudget>,
     state: Mutex<State>,
     filled: Condvar,
     drained: Condvar,
@@ -145,8 +146,8 @@ pub(crate) struct Flight {
 }
 
 impl Flight {
-    pub(crate) fn start(config: FlightConfig) -> std::io::Result<Self> {
-        let sink = Arc::new(Sink::default());
+    pub(crate) fn start(config: FlightConfig, budget: MemoryBudget) -> std::io::Result<Self> {
+        let sink = Arc::new(Sink { budget: Some(budget), ..Sink::default() });
         let machine_image_size_bytes_max = config.size_bytes / 16;
         let ring = Ring::open(config)?;
         let shared = Arc::clone(&sink);
@@ -262,7 +263,7 @@ impl Flight {
         let has_room = self.sink.push_records(turns.bytes(), self.is_urgent);
         turns.clear();
         if !has_room {
-            if size_bytes > BUFFER_SIZE_BYTES_MAX / 2 {
+            if size_bytes > self.sink.size_bytes_max() / 2 {
                 tracing::debug!(
                     size_bytes,
                     "flight recorder: skipped a batch of inputs with large requests"
@@ -315,8 +316,13 @@ impl Drop for Flight {
 }
 
 impl Sink {
+    fn size_bytes_max(&self) -> usize {
+        let default = BUFFER_SIZE_BYTES_MAX;
+        self.budget.map_or(default, |budget| budget.cap(default, MemoryShare::Backlog))
+    }
+
     fn has_room(&self) -> bool {
-        self.state.lock().size_bytes < BUFFER_SIZE_BYTES_MAX / 2
+        self.state.lock().size_bytes < self.size_bytes_max() / 2
     }
 
     /// Queues a small or rare item, without a size check.
@@ -336,14 +342,14 @@ impl Sink {
     /// Returns false if the buffer is full.
     fn push_records(&self, bytes: &[u8], is_urgent: bool) -> bool {
         let mut state = self.state.lock();
-        if state.size_bytes + bytes.len() > BUFFER_SIZE_BYTES_MAX {
+        if state.size_bytes + bytes.len() > self.size_bytes_max() {
             return false;
         }
         state.size_bytes += bytes.len();
         // Also wake the writer once the buffer is an eighth full. That much data means real
         // traffic, not just heartbeats, and the buffer could overflow before the writer wakes on
         // its own.
-        if is_urgent || BUFFER_SIZE_BYTES_MAX / 8 <= state.size_bytes {
+        if is_urgent || state.size_bytes >= self.size_bytes_max() / 8 {
             self.wake(&mut state);
         }
         if let Some(Item::Records(last)) = state.items.back_mut() {
@@ -401,9 +407,10 @@ impl Sink {
 
     /// Keeps a written block's allocation for reuse, unless it is oversized or a larger one is kept.
     fn recycle(&self, mut block: Vec<u8>) {
+        let is_oversized = block.capacity() > SPARE_SIZE_BYTES_MAX.max(block.len() * 8);
         block.clear();
         let spare = &mut self.state.lock().spare;
-        if spare.capacity() < block.capacity() && block.capacity() <= SPARE_SIZE_BYTES_MAX {
+        if spare.capacity() < block.capacity() && !is_oversized {
             *spare = block;
         }
     }
@@ -457,10 +464,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn largest_buffer_within_the_limit_is_reused() {
+    fn largest_buffer_is_reused_unless_oversized() {
         let sink = Sink::default();
         for size in [100, SPARE_SIZE_BYTES_MAX, 200, SPARE_SIZE_BYTES_MAX + 1] {
-            sink.recycle(vec![7; size]);
+            sink.recycle(Vec::with_capacity(size));
         }
         assert!(sink.push_records(b"x", false));
         let Some(Item::Records(block)) = sink.state.lock().items.pop_front() else { panic!() };
