@@ -5,7 +5,7 @@
 use std::fs::File;
 use std::io::Write;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Instant;
 
@@ -13,6 +13,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
 use super::Report;
+use super::plot::{Panel, plot};
 use super::setup::{Servers, Setup, SetupOptions, medians};
 use crate::conformance::Go;
 use crate::run::{json_output, output};
@@ -20,6 +21,9 @@ use crate::run::{json_output, output};
 const HEAD: &str = "\
 | load | operation | per second | p99, ms | server CPU, µs | memory, MiB | anonymous, MiB | written, bytes | core thread, µs |
 |---|---|--:|--:|--:|--:|--:|--:|--:|";
+
+/// The load of `--plot`, and the length of its runs as a multiple of `--seconds`.
+const PLOTTED_LOAD: (&str, u64) = ("sustained-put", 10);
 
 const SYNC_COUNT: usize = 201;
 const BANDWIDTH_SAMPLE_MIB: u32 = 512;
@@ -38,6 +42,9 @@ pub(crate) struct BenchOptions {
     /// Connect clients with TLS
     #[arg(long)]
     tls: bool,
+    /// Write a plot of the runs of `sustained-put` to this SVG file
+    #[arg(long, value_name = "FILE")]
+    plot: Option<PathBuf>,
     #[command(flatten)]
     setup: SetupOptions,
 }
@@ -60,6 +67,8 @@ type Figures = [f64; 7];
 pub(crate) fn bench(root: &Path, options: &BenchOptions) -> Result<()> {
     let client = Go::find(root)?.tool("bench", "./bench")?;
     let loads = select(&json_output(Command::new(&client).arg("-list"))?, &options.loads)?;
+    let has_plotted = loads.iter().any(|load| load.name == PLOTTED_LOAD.0);
+    ensure!(has_plotted || options.plot.is_none(), "--plot needs the load {}", PLOTTED_LOAD.0);
     let mut setup = Setup::build(root, &options.setup)?;
     setup.has_tls = options.tls;
     print_limits(&setup)?;
@@ -67,11 +76,17 @@ pub(crate) fn bench(root: &Path, options: &BenchOptions) -> Result<()> {
     let mut behind = Vec::new();
     for load in loads {
         let systems = [setup.start_kvraft()?, setup.start_etcd()?];
+        let mut runs = Vec::new();
         let figures = medians(&systems, options.rounds, |servers| {
             let mut command = Command::new(&client);
             command.args(["-load", &load.name, "-duration", &format!("{}s", options.seconds)]);
-            measure(command.arg("-data-dir").arg(&setup.data_dir), servers).context(servers.name)
+            command.arg("-data-dir").arg(&setup.data_dir);
+            measure(&mut command, servers).context(servers.name).inspect(|run| runs.push(*run))
         })?;
+        if let Some(file) = options.plot.as_ref().filter(|_| load.name == PLOTTED_LOAD.0) {
+            let image = plot_runs(&runs, options.seconds * PLOTTED_LOAD.1)?;
+            std::fs::write(file, image).with_context(|| format!("writing {}", file.display()))?;
+        }
         println!("{}", load.row(figures[0], figures[1]));
         if load.is_behind(figures[0], figures[1]) {
             behind.push(load.name);
@@ -79,6 +94,17 @@ pub(crate) fn bench(root: &Path, options: &BenchOptions) -> Result<()> {
     }
     ensure!(behind.is_empty(), "kvraft is slower than etcd in: {}", behind.join(", "));
     Ok(())
+}
+
+/// Plots consecutive runs of `seconds` each, which alternate between kvraft and etcd.
+fn plot_runs(runs: &[Figures], seconds: u64) -> Result<String> {
+    let columns = [("puts per second", 0), ("p99, ms", 1), ("anonymous memory, MiB", 4)];
+    let panels = columns.map(|(title, column)| Panel {
+        title,
+        series: [0, 1].map(|system| runs.chunks(2).map(|pair| pair[system][column]).collect()),
+    });
+    let times = Vec::from_iter((1..=runs.len() as u64 / 2).map(|count| count * seconds));
+    Ok(plot("seconds of load", &times, &panels)?)
 }
 
 /// Returns the listed loads that are named, or all of them if `names` is empty.
