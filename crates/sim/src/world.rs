@@ -53,7 +53,7 @@ use crate::{
 
 pub(crate) use actors::{Actor, Milestone, Registration, Signal};
 pub(crate) use calls::{Call, CallRequest, DefragmentRequested};
-pub(crate) use causes::Cause;
+pub(crate) use causes::{Cause, MEASUREMENT_LIFETIME};
 pub(crate) use deferred::{DEFERRED, PairsReport};
 pub(crate) use disks::{
     Conditions, files_size_bytes, has_journal_damage, has_table_damage, record_segments, segments,

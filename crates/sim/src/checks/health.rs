@@ -6,10 +6,9 @@ use std::time::Duration;
 use kvraft_base::{Instant, MemberId};
 use kvraft_raft::Status;
 
-use super::space::MEASUREMENT_LIFETIME;
 use crate::{
     types::Check,
-    world::{Cause, Findings, Notice, Observer, Stage, World},
+    world::{Cause, Findings, MEASUREMENT_LIFETIME, Notice, Observer, Stage, World},
 };
 
 /// The election timeouts within which a disruption may cost a server its leader.

@@ -10,10 +10,9 @@ use kvraft_raft::Event as RaftEvent;
 use kvraft_replica::{LaneId, LaneOutput, NodeIn};
 use kvraft_store::LAGGING_RETENTION_FACTOR;
 
-use super::space::MEASUREMENT_LIFETIME;
 use crate::{
     types::Check,
-    world::{Cause, Findings, Notice, Observer, World, segments},
+    world::{Cause, Findings, MEASUREMENT_LIFETIME, Notice, Observer, World, segments},
 };
 
 #[derive(Debug, Default)]

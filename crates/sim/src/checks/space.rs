@@ -21,9 +21,6 @@ use crate::{
     world::{Cause, Findings, Notice, Observer, Stage, World},
 };
 
-/// The longest time for which a server relies on a measurement of its free space.
-pub(super) const MEASUREMENT_LIFETIME: Duration = Duration::from_secs(3);
-
 /// The longest time for which a server relies on a peer's measurement.
 const REPORT_LIFETIME: Duration = Duration::from_secs(8);
 

@@ -16,6 +16,9 @@ use kvraft_replica::LaneId;
 use super::{World, server::Lanes};
 use crate::clock::RATE_PPM;
 
+/// The longest time for which a server relies on a measurement of its free space.
+pub(crate) const MEASUREMENT_LIFETIME: Duration = Duration::from_secs(3);
+
 /// A condition of one server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Cause {
@@ -91,6 +94,8 @@ pub(super) struct Causes {
     views: BTreeMap<MemberId, [RaftView; 2]>,
     /// The index that each server must have applied by the next tick.
     due: BTreeMap<MemberId, Index>,
+    /// The time of each server's last measurement of its disk, and the usable bytes then.
+    measured: BTreeMap<MemberId, (Instant, u64)>,
 }
 
 impl World {
@@ -196,6 +201,25 @@ impl World {
     pub(super) fn record_start_causes(&mut self, id: MemberId) {
         self.causes.views.remove(&id);
         self.record_cause(id, Cause::Down);
+        self.record_measurement(id);
+    }
+
+    pub(super) fn record_measurement(&mut self, id: MemberId) {
+        let usable_bytes = self.servers[&id].usable_bytes();
+        let before = self.measured_bytes(id);
+        if before.is_some_and(|it| it < usable_bytes.unwrap_or(u64::MAX)) {
+            self.sample_cause(id, Cause::LowSpace);
+        }
+        match usable_bytes {
+            Some(bytes) => self.causes.measured.insert(id, (self.now, bytes)),
+            None => self.causes.measured.remove(&id),
+        };
+    }
+
+    /// The usable bytes at a server's last measurement, if it may still rely on that.
+    pub(super) fn measured_bytes(&self, id: MemberId) -> Option<u64> {
+        let (at, bytes) = *self.causes.measured.get(&id)?;
+        (at >= self.knowledge_since(id, MEASUREMENT_LIFETIME)).then_some(bytes)
     }
 
     pub(super) fn sample_causes(&mut self) {

@@ -124,7 +124,9 @@ impl World {
     /// and a half reserves, two copies of the data, and the space that is set aside for the keys.
     pub(super) fn is_short_of_space(&self, id: MemberId) -> bool {
         let (server, model) = (&self.servers[&id], &self.ledger.model);
-        let Some(usable_bytes) = server.usable_bytes() else { return false };
+        // A server compares its current needs with its last measurement.
+        let known = server.usable_bytes().into_iter().chain(self.measured_bytes(id));
+        let Some(usable_bytes) = known.min() else { return false };
         let fixed_bytes = (self.config.disk_reserve * 3 / 2).max(NEW_TABLE_BYTES);
         let Some(spare_bytes) = usable_bytes.checked_sub(fixed_bytes) else { return true };
         let stored = server.lanes.as_ref().map_or(Index::ZERO, |it| it.table.checkpointed());

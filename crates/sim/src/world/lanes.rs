@@ -329,6 +329,7 @@ impl World {
                 self.sometimes.resume_points += 1;
                 return;
             }
+            LaneIn::Node(NodeIn::Room(_)) => return self.record_measurement(id),
             LaneIn::Node(NodeIn::ImportTaken { .. }) => Milestone::Chunk,
             LaneIn::Node(NodeIn::ImportReady { .. }) => Milestone::Snapshot,
             LaneIn::Node(NodeIn::ExportOpened { .. }) => Milestone::Export,
