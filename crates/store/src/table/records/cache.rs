@@ -20,6 +20,13 @@ const DAMAGED_COUNT_MAX: usize = 1024;
 /// Memory per cached block for its map entry, queue entry, key and allocation headers.
 const ENTRY_OVERHEAD_BYTES: usize = 384;
 
+/// A value of this size is cached only when it is read again. Most are read once, as the previous
+/// value of an event, and keeping those for seconds fragments the heap.
+const LARGE_VALUE_BYTES: usize = 2048;
+
+/// The number of first reads of large values that are remembered.
+const FIRST_READ_COUNT: usize = 4096;
+
 /// A block with its unverified bytes. Each reader verifies the value that it takes.
 #[derive(Debug)]
 pub(super) struct Loaded {
@@ -58,9 +65,18 @@ struct Cache {
     /// often written together, so their records share a block.
     recent: Option<(Arc<Loaded>, u64)>,
     size_bytes: usize,
+    /// A direct-mapped table of the hashed row keys of large values that were read.
+    first_reads: Vec<u32>,
 }
 
 impl Cache {
+    /// Records a read, and returns whether it repeats a recent one.
+    fn record_read(&mut self, row_key: &[u8]) -> bool {
+        let hash = kvraft_base::checksum(row_key);
+        self.first_reads.resize(FIRST_READ_COUNT, 0);
+        std::mem::replace(&mut self.first_reads[hash as usize % FIRST_READ_COUNT], hash) == hash
+    }
+
     fn remove(&mut self, row_key: &[u8]) {
         self.size_bytes -= self.entries.remove(row_key).map_or(0, |it| it.loaded.size_bytes());
     }
@@ -136,6 +152,10 @@ impl Shared {
             return;
         }
         let cache = &mut *lock(&self.cache);
+        let is_large = loaded.block.record_count() == 1 && loaded.data.len() >= LARGE_VALUE_BYTES;
+        if is_large && !cache.entries.contains_key(&row_key) && !cache.record_read(&row_key) {
+            return;
+        }
         cache.recent = None;
         // Evict cached blocks within this block's key range. Cleaning has merged them into this
         // block, and `find` would otherwise stop at one of them instead of reaching this one.
@@ -196,6 +216,17 @@ mod tests {
             assert!(lock(&shared.cache).size_bytes <= 20_000);
         }
         assert!(shared.find(&[1]).is_none());
+    }
+
+    #[test]
+    fn large_value_is_cached_from_its_second_read() {
+        let shared = Shared::new(1 << 20);
+        for is_cached in [false, true] {
+            let mut block = Block::new(1, 0);
+            block.push(b"k", LARGE_VALUE_BYTES, 0);
+            shared.insert("k".into(), Loaded { block, data: vec![0; LARGE_VALUE_BYTES].into() }, 0);
+            assert_eq!(shared.find(b"k").is_some(), is_cached);
+        }
     }
 
     #[test]
