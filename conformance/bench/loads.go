@@ -53,6 +53,6 @@ var loads = []load{
 
 // overloads test a server's memory limit, and are not compared with etcd.
 var overloads = []load{
-	{"put-crowd", "attempted puts of 1 MB, 1,000 connections", !paced, 1000, 100, 1_000_000, repeat(putOverloaded)},
+	{"put-crowd", "puts of 1 MB, 1,000 connections", !paced, 1000, 100, 1_000_000, repeat(putOverloaded)},
 	{"stalled-streams", "puts of 24 KiB, with 300 stalled connections", !paced, 16, 300, 24 * kib, stalledStreams(repeat(put))},
 }

@@ -54,22 +54,23 @@ func (b *bench) dialLeader() *grpc.ClientConn {
 		grpc.WithDefaultCallOptions(grpc.WaitForReady(true)), grpc.WithInitialWindowSize(64*kib)))
 }
 
-// putOverloaded puts on a connection of its own, and tolerates the errors of an overloaded server.
+// putOverloaded puts on a connection of its own, and retries after the errors of an overloaded server.
 func putOverloaded(b *bench, _ *clientv3.Client, _ int) func() {
 	kv := pb.NewKVClient(b.dialLeader())
 	request := &pb.PutRequest{Key: []byte(b.randomKey()), Value: []byte(b.value)}
 	must(kv.Range(b.ctx, &pb.RangeRequest{Key: request.Key, CountOnly: true}))
 	return func() {
-		_, err := kv.Put(b.ctx, request)
-		if err = rpctypes.Error(err); errors.Is(err, rpctypes.ErrTooManyRequests) || errors.Is(err, rpctypes.ErrTimeout) {
-			time.Sleep(rand.N(5 * time.Second))
-		} else {
-			check(err)
+		for ; ; time.Sleep(rand.N(5 * time.Second)) {
+			_, err := kv.Put(b.ctx, request)
+			if err = rpctypes.Error(err); !errors.Is(err, rpctypes.ErrTooManyRequests) && !errors.Is(err, rpctypes.ErrTimeout) {
+				check(err)
+				return
+			}
 		}
 	}
 }
 
-// stalledStreams first creates a watcher of each key, on a connection that is then never read.
+// stalledStreams first creates a watcher of each key, on its own connection, and never reads its events.
 func stalledStreams(prepare preparer) preparer {
 	return func(b *bench) func() outcome {
 		for number := range b.keys {

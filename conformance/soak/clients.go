@@ -7,6 +7,7 @@ import (
 	"log"
 	"math/rand/v2"
 	"strings"
+	"sync"
 	"sync/atomic"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -17,7 +18,8 @@ const (
 	keysPerWriter = 100
 	queueLength   = 50
 	// Revisions that a compaction keeps behind the watcher.
-	retainedCount = 2000
+	retainedCount = 10_000
+	smallKeyCount = 50
 )
 
 // objects are keys that each have one writer. A value follows from its key and version.
@@ -121,6 +123,15 @@ func queue(client *clientv3.Client) func() {
 		}
 		next++
 	}
+}
+
+// putSmall overwrites keys concurrently. The high request rate exposes small per-request leaks.
+func putSmall(client *clientv3.Client) {
+	var running sync.WaitGroup
+	for number := range smallKeyCount {
+		running.Go(func() { do(client, clientv3.OpPut(fmt.Sprint("small/", number), "")) })
+	}
+	running.Wait()
 }
 
 // register connects, watches, writes a key with a lease, and disconnects without cleaning up.

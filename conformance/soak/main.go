@@ -70,6 +70,7 @@ func main() {
 	}
 	every(10*time.Second, func() { store.list(client) })
 	every(100*time.Millisecond, queue(client))
+	every(100*time.Millisecond, func() { putSmall(client) })
 	every(500*time.Millisecond, register)
 	every(10*time.Second, func() { store.compact(client) })
 
@@ -82,6 +83,12 @@ func main() {
 	retry(func(context.Context) (any, error) {
 		if seen := store.eventCount.Load(); seen != count {
 			return nil, fmt.Errorf("the watcher received %d of %d events", seen, count)
+		}
+		return nil, nil
+	})
+	retry(func(context.Context) (any, error) {
+		if left := do(client, clientv3.OpGet("services/", clientv3.WithPrefix())).Get().Count; left > 0 {
+			return nil, fmt.Errorf("the leases of %d keys have not expired", left)
 		}
 		return nil, nil
 	})

@@ -57,6 +57,8 @@ pub(crate) fn check_memory(root: &Path, options: &MemoryOptions) -> Result<()> {
         load.args(["-load", name, "-duration", duration, "-endpoints", &cluster.endpoints()]);
         let (report, load_mib) = peak_mib(&pids, || json_output(&mut load))?;
         let ((), join_mib) = peak_mib(&pids, || {
+            cluster.kvraft(&["put", "after", "the load"])?;
+            cluster.known.iter().try_for_each(|at| cluster.caught_up(*at))?;
             let follower = cluster.known[1];
             cluster.start_founder(follower)?;
             cluster.join(3)?;

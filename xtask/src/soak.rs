@@ -15,8 +15,8 @@ use crate::run::{build_kvraft, output, target_folder};
 const DEFAULT_MINUTES: u32 = 30;
 const ROUND_COUNT: u32 = 12;
 
-/// Each resource, and the growth that is noise even if it exceeds a tenth. Disk use moves in steps
-/// of a segment.
+/// Each resource, and the absolute growth that is tolerated even if it exceeds 10 %. Disk use
+/// changes by whole segments.
 const RESOURCES: [(&str, u64); 4] =
     [("memory, MiB", 8), ("disk, MiB", 64), ("descriptors", 4), ("threads", 3)];
 
