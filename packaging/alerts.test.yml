@@ -198,3 +198,14 @@ tests:
         eval_time: 20m
         exp_samples:
           - {labels: '{alertname="KvraftBackupDown", cluster="gone"}', value: 1}
+
+  - name: lasting memory pressure fires, and a burst does not
+    interval: 1m
+    input_series:
+      - {series: 'kvraft_memory_pressure{job="etcd", cluster="prod", instance="a"}', values: 1x10}
+      - {series: 'kvraft_memory_pressure{job="etcd", cluster="prod", instance="b"}', values: 0x7 2x2}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="KvraftLowMemory", instance="a"}', value: 1}

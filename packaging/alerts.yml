@@ -174,6 +174,13 @@ groups:
         annotations:
           summary: "The clocks of {{ $labels.cluster }} differ by over half a token's lifetime."
 
+      - alert: KvraftLowMemory
+        expr: kvraft_memory_pressure > 0
+        for: 5m
+        labels: {severity: warning, finding: low-memory}
+        annotations:
+          summary: "{{ $labels.instance }} is near its memory limit."
+
       # The ranges keep these two alerts pending while a failing backup restarts.
       - alert: KvraftBackupBehind
         expr: last_over_time(kvraft_backup_age_seconds[3m]) > 60

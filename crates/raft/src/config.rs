@@ -40,7 +40,9 @@ pub struct Config {
     /// heartbeats. A larger backlog uses the separate bulk connection, and so do entries that are
     /// no longer in memory.
     pub catch_up_bytes_min: usize,
-    /// The target size of the in-memory log window. Applied entries may use a quarter of it.
+    /// The target size of the in-memory log window. A leader may use a quarter of it for applied
+    /// entries that a follower still needs.
+    ///
     /// Entries that wait to be persisted or applied can grow the window to twice this size, at
     /// which point proposals are rejected and Appends are dropped.
     pub window_bytes_max: usize,

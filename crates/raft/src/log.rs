@@ -30,8 +30,8 @@ pub(crate) struct Log {
     window_size_bytes: usize,
 }
 
-/// The number of entries above which applied ones leave memory. A small entry takes several times
-/// its encoded size.
+/// The number of entries above which applied ones are evicted. A size limit is not enough, because
+/// a small entry takes several times its encoded size in memory.
 const WINDOW_COUNT_MAX: usize = 16_000;
 
 impl Log {

@@ -100,7 +100,7 @@ pub(crate) async fn top(args: TopArgs) -> Result<()> {
 
 /// Show who changed a key, newest first
 ///
-/// Each server keeps its own clients' most recent changes in 4 MiB of memory, until it stops. Keys
+/// Each server keeps its own clients' most recent changes in up to 4 MiB, until it stops. Keys
 /// deleted with their lease are not recorded, nor are etcd's locks and elections.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:

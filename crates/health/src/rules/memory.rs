@@ -5,7 +5,7 @@ use kvraft_base::Escaped;
 use super::{Cluster, space::format_size};
 use crate::{Finding, Kind, Observation};
 
-/// Names the largest pool. `other` is no pool, and suggests no remedy.
+/// Reports memory pressure with the largest pool. Ignores `other`, which suggests no remedy.
 pub(super) fn finding(cluster: &Cluster<'_>, member: &Observation) -> Option<Finding> {
     let pressure = member.gauge("kvraft_memory_pressure").filter(|level| *level > 0.0)?;
     let pools = member.metrics.as_ref()?.series("kvraft_memory_pool_bytes");

@@ -9,7 +9,8 @@ use crate::{
 
 const CHUNK_LENGTH: usize = 512;
 
-/// An entry without the fields that a tombstone lacks, because a deletion can fill a huge batch.
+/// The fields that puts and tombstones share. The others are stored separately to save memory,
+/// because one deletion can add a huge number of tombstones.
 #[derive(Debug)]
 struct Slot {
     key_start: usize,
@@ -29,7 +30,7 @@ impl Slot {
 pub(crate) struct EntryBatch {
     /// The keys, concatenated.
     keys: Vec<u8>,
-    /// In chunks, because growing one allocation would briefly double a large deletion's entries.
+    /// Chunked, because reallocating one vector would briefly double its memory.
     entries: Vec<Vec<Slot>>,
     puts: Vec<(Generation, LeaseId)>,
     count: usize,

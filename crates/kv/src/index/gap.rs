@@ -1,6 +1,6 @@
 //! Finds the end of a sequence of deleted keys in the memtables, without visiting them.
 //!
-//! The number of live keys in an interval takes logarithmic time, so a binary search over a
+//! Counting the live keys in an interval takes logarithmic time, so a binary search over a
 //! memtable's keys finds the last one that has no live key before it.
 //!
 //! Invariant: a key is returned only if the count up to it was exactly 0.
@@ -63,7 +63,7 @@ struct GapCounter<'a> {
     records: &'a dyn Records,
     keys: &'a Interval<'a>,
     revision: i64,
-    /// A cursor at the start of the interval in each run, from the first count on.
+    /// A cursor at the start of the interval in each run. Created by the first count.
     runs: Option<Vec<RunCursor>>,
 }
 

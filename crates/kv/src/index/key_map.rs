@@ -139,7 +139,7 @@ impl<V> KeyMap<V> {
     }
 
     /// Searches for the last key for which `is_low` is true, in a logarithmic number of calls.
-    /// `is_low` may also receive keys that were removed.
+    /// `is_low` must record the result itself, and may also receive keys that were removed.
     pub(crate) fn bisect<'a>(&'a self, mut is_low: impl FnMut(&'a [u8]) -> bool) {
         let mut order = |key| if is_low(key) { Ordering::Less } else { Ordering::Greater };
         let mut node = &self.root;

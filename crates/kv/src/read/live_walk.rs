@@ -1,4 +1,4 @@
-//! A walk over a range whose cost follows the live keys, such as the head of a queue.
+//! A range walk whose cost depends mostly on the live keys, so finding a queue's head stays fast.
 
 use kvraft_base::Damage;
 

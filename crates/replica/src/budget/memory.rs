@@ -37,7 +37,8 @@ pub enum MemoryShare {
     Segment,
     /// The records that a memtable covers. Its keys may take an eighth of that.
     IndexedRecords,
-    /// The number of changes in a memtable. Three memtables and a flush take about 500 bytes each.
+    /// The number of changes in a memtable. Each permitted change costs about 500 bytes in total,
+    /// across three memtables and a flush.
     IndexedChanges,
 }
 
@@ -48,7 +49,7 @@ pub enum MemoryPressure {
     /// Less than 75 % is in use.
     #[default]
     Low,
-    /// Caches shrink.
+    /// At least 75 % is in use. Caches shrink.
     High,
     /// At least 85 % is in use. New connections are limited, and writes that add data are delayed.
     Critical,
@@ -66,7 +67,7 @@ pub struct MemoryBudget {
 /// The gateway needs this much to receive and parse a request of the default maximum size.
 const REQUESTS_BYTES_MIN: u64 = 12 << 20;
 
-/// The number of connections that are accepted under any pressure, so that an operator can still
+/// The number of additional connections accepted during a shortage, so that an operator can still
 /// inspect the server and delete data.
 const CONNECTION_COUNT_MIN: usize = 128;
 
@@ -123,7 +124,8 @@ impl MemoryBudget {
 }
 
 impl MemoryPressure {
-    /// Whether to accept another client connection.
+    /// Whether to accept another client connection. `open_count` is the number of connections
+    /// added during the shortage.
     #[must_use]
     pub fn admits_connection(self, open_count: usize) -> bool {
         self < Self::Critical || open_count < CONNECTION_COUNT_MIN

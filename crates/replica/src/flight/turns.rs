@@ -24,7 +24,7 @@ use crate::{
 /// monotonic time passed to `step`.
 const STATE_HASH_INTERVAL: u64 = 1_000_000_000;
 
-/// The buffer of a larger turn is freed.
+/// The largest buffer that is reused, so that one large turn does not hold memory permanently.
 const REUSED_SIZE_BYTES_MAX: usize = 512 << 10;
 
 const KIND_TURN: u8 = 1;

@@ -61,8 +61,9 @@ pub struct MachineOptions {
     /// The sizes of the key index's parts. A replay does not depend on them.
     #[serde(skip)]
     pub index: IndexOptions,
-    /// The size thresholds of reads. A replay uses the defaults. A memory limit lowers only one
-    /// that entries use, `heads_size_bytes_max`, which still exceeds the keys of a full memtable.
+    /// The size thresholds of reads. A replay uses the defaults. Of the thresholds that affect
+    /// applying entries, a memory limit lowers only `heads_size_bytes_max`, and the keys of a full
+    /// memtable still fit within it.
     #[serde(skip)]
     pub reads: ReadOptions,
 }

@@ -79,12 +79,22 @@ impl ResponseBudget {
     }
 
     /// Reserves memory for a non-streamed response. Returns `None` if the budget is exhausted.
+    /// A response that exceeds the budget is charged half of it plus a byte, so that only one is in
+    /// progress, and smaller responses continue beside it.
     pub(crate) fn try_reserve(&self, size_bytes: usize) -> Option<Reservation> {
         if size_bytes <= SMALL_SIZE_BYTES {
             return Some(Reservation::default());
         }
-        let size = u32::try_from(size_bytes).ok()?;
+        let cost =
+            if size_bytes > self.size_bytes_max { self.size_bytes_max / 2 + 1 } else { size_bytes };
+        let size = u32::try_from(cost).ok()?;
         Some(Reservation::new(Arc::clone(&self.all).try_acquire_many_owned(size).ok()?, None))
+    }
+
+    /// Reserves memory for a result that waits to be streamed, at most half of the part that
+    /// streamed responses leave free.
+    pub(crate) fn try_reserve_waiting(&self, size_bytes: usize) -> Option<Reservation> {
+        self.try_reserve(size_bytes.min(self.size_bytes_max / 8))
     }
 
     /// Charges `bytes` to the budget until they are dropped. Returns `None` if it is exhausted.
@@ -126,6 +136,17 @@ mod tests {
     use futures::FutureExt as _;
 
     use super::*;
+
+    #[test]
+    fn oversized_responses_are_admitted_one_at_a_time() {
+        let budget = ResponseBudget::new(100_000);
+        let first = budget.try_reserve(1 << 30).unwrap();
+        assert!(budget.try_reserve(1 << 30).is_none() && budget.try_reserve(40_000).is_some());
+        drop(first);
+        let _streamed = budget.try_reserve_streamed(1 << 30).unwrap();
+        let _waiting = budget.try_reserve_waiting(1 << 30).unwrap();
+        assert!(budget.try_reserve(10_000).is_some());
+    }
 
     #[test]
     fn a_response_counts_until_its_last_part_is_dropped() {

@@ -48,7 +48,7 @@ impl NamedLimits {
 }
 
 impl ServerOptions {
-    /// Determines the budget, and warns of a limit that the process cannot keep.
+    /// Determines the budget, and warns if it exceeds the memory of the container or machine.
     pub(crate) fn memory_budget(&self) -> MemoryBudget {
         let available_bytes = cgroup::memory_limit().unwrap_or(u64::MAX);
         let budget = MemoryBudget::new(self.0.memory_limit.0.unwrap_or(available_bytes));
@@ -57,7 +57,8 @@ impl ServerOptions {
                 available_mib = available_bytes >> 20,
                 needed_mib = budget.limit_bytes() >> 20,
                 "the container or machine has less memory than memory-limit, which is at least \
-                 {}MiB; the kernel may kill this server under load. Give it more memory",
+                 {}MiB; the kernel may kill this server under load. Give it more memory, or lower \
+                 memory-limit",
                 MemoryBudget::LIMIT_BYTES_MIN >> 20
             );
         }
@@ -73,7 +74,7 @@ pub(crate) struct PeerBuffers {
 }
 
 impl Limits {
-    /// The shares of the budget, but enough for an explicit `inflight-size`.
+    /// The peers' shares of the budget, raised to twice `inflight-size` but at most the defaults.
     pub(crate) fn peer_buffers(&self, budget: MemoryBudget) -> PeerBuffers {
         let needed = usize::try_from(self.inflight_size.saturating_mul(2)).unwrap_or(usize::MAX);
         let size = |default, share| needed.clamp(budget.cap(default, share), default);
@@ -86,6 +87,10 @@ impl Limits {
     /// Lowers the limits that are not set explicitly to their shares of the budget.
     pub(crate) fn fit(&mut self, budget: MemoryBudget, options: &ServerOptions) {
         let (mut defaults, mut derived) = (Self::default(), Self::within(budget));
+        // A streamed response reserves three times its largest value, and may use only three
+        // quarters of `unread-size`.
+        let largest_values = self.max_request_bytes.saturating_mul(4);
+        derived.unread_size = largest_values.clamp(derived.unread_size, defaults.unread_size);
         let overlay_size = self.overlay_size;
         for (is_named, (_, field)) in options.0.named_limits.0.into_iter().zip(DERIVED) {
             if !is_named && field(self) == field(&mut defaults) {

@@ -48,6 +48,7 @@ use crate::{
         flight::{self, Flight, FlightConfig},
         guard_updater::GuardUpdater,
         location::LocationMonitor,
+        request_memory::RequestMemory,
         start_error::StartError,
         status_cache::StatusCache,
     },
@@ -405,10 +406,11 @@ fn start_driver(
 ) -> Result<Arc<Driver>, StartError> {
     let status_cache = Arc::clone(&edge.status_cache);
     let edge = Arc::clone(edge);
-    let waiting = config.limits.waiting_size_max();
+    let memory = RequestMemory::new(config.limits.waiting_size_max())
+        .with_send_queue(edge.peer_buffers.queue_size);
     let flight = start_flight(config, folder, incarnation, edge.memory.budget);
     let driver =
-        Driver::start(replica, waiting, incarnation, flight, edge).map_err(StartError::Thread)?;
+        Driver::start(replica, memory, incarnation, flight, edge).map_err(StartError::Thread)?;
     // Publish the membership now, because the driver may not process its first batch of inputs for
     // a while.
     let first = status_cache.snapshot().raft.membership;

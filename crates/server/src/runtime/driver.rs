@@ -205,11 +205,9 @@ impl Drop for Pending<'_> {
 
 impl Driver {
     /// Starts the replica's threads, and its tasks on the current runtime.
-    ///
-    /// `waiting_size_max` limits the memory of pending requests, in bytes.
     pub(crate) fn start(
         replica: Replica,
-        waiting_size_max: usize,
+        request_memory: RequestMemory,
         incarnation: u64,
         flight: Option<Flight>,
         edge: Arc<ServerEdge>,
@@ -222,7 +220,6 @@ impl Driver {
         let (watchers, watch, watch_task) = watchers(replica.watch);
         let peer_frames_size = Arc::new(AtomicUsize::new(0));
         let peer_frames_size_max = edge.peer_buffers.inbox_size;
-        let request_memory = RequestMemory::new(waiting_size_max);
         let core_timeout = Stall::core_timeout(replica.node.raft().election_timeout());
         let (alive, watchdog) = watchdog::start(Arc::clone(&edge.status_cache), core_timeout)?;
         let (metrics, applied) = (Arc::clone(&edge.metrics), replica.machine.kv().applied());
@@ -258,11 +255,7 @@ impl Driver {
         tokio::spawn(Arc::clone(&core).step_for_readers());
         let [watch_core, run_core, prefetch_core] = [(); 3].map(|()| Arc::clone(&core));
         let deliver = move |input| watch_core.put_and_step(CoreIn::Lane(input));
-        tokio::spawn(watch_task.run(
-            Arc::clone(&edge.metrics.watch),
-            move || clock.instant(),
-            deliver,
-        ));
+        tokio::spawn(watch_task.run(Arc::clone(&metrics.watch), move || clock.instant(), deliver));
         edge.status_cache.set_space(replica.table.space());
         let host = DiskLaneHost { core: Arc::clone(&core), edge, clock };
         let table_host = host.clone();
@@ -383,7 +376,7 @@ impl Driver {
     pub(crate) fn on_frame(&self, from: MemberId, frame: Bytes) -> bool {
         let size = limits::peer_frame_cost(frame.len());
         let before = self.peer_frames_size.fetch_add(size, Ordering::Relaxed);
-        // A frame of any size fits beside a backlog within the share, so that every entry arrives.
+        // Only the backlog counts against the share, or a larger frame could never be received.
         let most = limits::PEER_INBOX_SIZE_BYTES_MAX.min(self.peer_frames_size_max + size);
         let room = limits::peer_frame_fits(frame.len(), before, most);
         if room {

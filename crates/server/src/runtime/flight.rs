@@ -101,9 +101,8 @@ struct State {
 }
 
 /// State shared by the core and the writer.
-#[derive(Default)]
 struct Sink {
-    budget: Option<MemoryBudget>,
+    size_bytes_max: usize,
     state: Mutex<State>,
     filled: Condvar,
     drained: Condvar,
@@ -147,7 +146,7 @@ pub(crate) struct Flight {
 
 impl Flight {
     pub(crate) fn start(config: FlightConfig, budget: MemoryBudget) -> std::io::Result<Self> {
-        let sink = Arc::new(Sink { budget: Some(budget), ..Sink::default() });
+        let sink = Arc::new(Sink::new(budget.cap(BUFFER_SIZE_BYTES_MAX, MemoryShare::Backlog)));
         let machine_image_size_bytes_max = config.size_bytes / 16;
         let ring = Ring::open(config)?;
         let shared = Arc::clone(&sink);
@@ -263,7 +262,7 @@ impl Flight {
         let has_room = self.sink.push_records(turns.bytes(), self.is_urgent);
         turns.clear();
         if !has_room {
-            if size_bytes > self.sink.size_bytes_max() / 2 {
+            if size_bytes > self.sink.size_bytes_max / 2 {
                 tracing::debug!(
                     size_bytes,
                     "flight recorder: skipped a batch of inputs with large requests"
@@ -316,13 +315,14 @@ impl Drop for Flight {
 }
 
 impl Sink {
-    fn size_bytes_max(&self) -> usize {
-        let default = BUFFER_SIZE_BYTES_MAX;
-        self.budget.map_or(default, |budget| budget.cap(default, MemoryShare::Backlog))
+    fn new(size_bytes_max: usize) -> Self {
+        let (state, filled, drained) = Default::default();
+        let (wants_image, has_skipped_image, has_failed) = Default::default();
+        Self { size_bytes_max, state, filled, drained, wants_image, has_skipped_image, has_failed }
     }
 
     fn has_room(&self) -> bool {
-        self.state.lock().size_bytes < self.size_bytes_max() / 2
+        self.state.lock().size_bytes < self.size_bytes_max / 2
     }
 
     /// Queues a small or rare item, without a size check.
@@ -342,14 +342,14 @@ impl Sink {
     /// Returns false if the buffer is full.
     fn push_records(&self, bytes: &[u8], is_urgent: bool) -> bool {
         let mut state = self.state.lock();
-        if state.size_bytes + bytes.len() > self.size_bytes_max() {
+        if state.size_bytes + bytes.len() > self.size_bytes_max {
             return false;
         }
         state.size_bytes += bytes.len();
         // Also wake the writer once the buffer is an eighth full. That much data means real
         // traffic, not just heartbeats, and the buffer could overflow before the writer wakes on
         // its own.
-        if is_urgent || state.size_bytes >= self.size_bytes_max() / 8 {
+        if is_urgent || state.size_bytes >= self.size_bytes_max / 8 {
             self.wake(&mut state);
         }
         if let Some(Item::Records(last)) = state.items.back_mut() {
@@ -465,7 +465,7 @@ mod tests {
 
     #[test]
     fn largest_buffer_is_reused_unless_oversized() {
-        let sink = Sink::default();
+        let sink = Sink::new(BUFFER_SIZE_BYTES_MAX);
         for size in [100, SPARE_SIZE_BYTES_MAX, 200, SPARE_SIZE_BYTES_MAX + 1] {
             sink.recycle(Vec::with_capacity(size));
         }
@@ -479,7 +479,7 @@ mod tests {
     /// when the leader hangs.
     #[test]
     fn large_backlog_wakes_the_writer() {
-        let sink = Sink::default();
+        let sink = Sink::new(BUFFER_SIZE_BYTES_MAX);
         assert!(sink.push_records(b"heartbeat", false));
         assert!(!sink.state.lock().is_urgent);
         assert!(sink.push_records(&[0; BUFFER_SIZE_BYTES_MAX / 8], false));

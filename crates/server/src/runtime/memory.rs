@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::{observe::metrics::Registry, os::memory};
 
-/// Samples are so frequent that growth at this rate cannot pass the limit between two of them.
+/// The assumed peak allocation rate. The next sample is due when it would reach the limit.
 const GROWTH_BYTES_PER_MS: u64 = 2 << 20;
 const SAMPLE_INTERVAL_MIN: Duration = Duration::from_millis(20);
 const SAMPLE_INTERVAL_MAX: Duration = Duration::from_secs(1);
@@ -30,7 +30,7 @@ pub(crate) type Pool = (&'static str, usize);
 pub(crate) struct MemoryMonitor {
     pub(crate) budget: MemoryBudget,
     sample: Mutex<Sample>,
-    /// Whether the pressure is above `Low`. Otherwise a request takes no lock.
+    /// Whether the pressure is above `Low`. Lets requests skip the lock in the common case.
     is_short: AtomicBool,
     is_core_sample_due: AtomicBool,
 }

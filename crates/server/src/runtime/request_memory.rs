@@ -62,6 +62,7 @@ pub(crate) struct RequestMemory {
     arriving_size_bytes_max: Arc<AtomicUsize>,
     /// The remaining budget for large writes, in bytes.
     large_writes: Arc<Semaphore>,
+    large_writes_size_max: usize,
     /// The current size limit for decoding a message.
     message_size_bytes_max: Arc<AtomicUsize>,
 }
@@ -105,10 +106,17 @@ impl RequestMemory {
             arriving: Arc::new(Semaphore::new(size_bytes_max)),
             arriving_size_bytes_max: Arc::new(AtomicUsize::new(size_bytes_max)),
             large_writes: Arc::new(Semaphore::new(LARGE_WRITES_SIZE_BYTES_MAX)),
+            large_writes_size_max: LARGE_WRITES_SIZE_BYTES_MAX,
             message_size_bytes_max: Arc::new(AtomicUsize::new(
                 limits::REQUEST_SIZE_BYTES_MAX + MESSAGE_MARGIN_BYTES,
             )),
         }
+    }
+
+    /// Limits the large writes to half of the send queue to the leader.
+    pub(crate) fn with_send_queue(self, size_bytes: usize) -> Self {
+        let size = LARGE_WRITES_SIZE_BYTES_MAX.min(size_bytes / 2);
+        Self { large_writes: Arc::new(Semaphore::new(size)), large_writes_size_max: size, ..self }
     }
 
     /// The memory of the requests that are arriving or pending.
@@ -192,7 +200,7 @@ impl RequestMemory {
             return Ok(None);
         }
         // A write that exceeds the budget takes all of it, and so runs alone.
-        let cost = cost(size_bytes.min(LARGE_WRITES_SIZE_BYTES_MAX - REQUEST_OVERHEAD_BYTES));
+        let cost = cost(size_bytes.min(self.large_writes_size_max - REQUEST_OVERHEAD_BYTES));
         let turn = timeout_at(until, self.large_writes.acquire_many(cost)).await?;
         Ok(turn.ok())
     }

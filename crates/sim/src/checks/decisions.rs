@@ -1,5 +1,5 @@
-//! Compares decisions that a run seldom needs with their rules. Membership requests are tried on
-//! drawn clusters, and late inputs on each server's Raft state.
+//! Checks rarely reached decisions against a model. Membership requests are tried on randomly
+//! generated clusters, and late inputs on each server's Raft state.
 //!
 //! Invariant: no decision is carried out, so the run is unaffected.
 

@@ -348,8 +348,9 @@ impl Journal {
     /// such large batches, preallocating the file with zeroes would double the bytes written and
     /// speed up only a few syncs.
     fn is_bulk(&self, size: u64) -> bool {
+        const BULK_BATCH_BYTES: u64 = 16 << 10;
         let recent: u64 = self.runs.iter().rev().take(7).map(|run| run.size).sum();
-        recent + size >= 8 * (16 << 10)
+        recent + size >= 8 * BULK_BATCH_BYTES
     }
 
     fn check_hard_state(&self, next: HardState) {

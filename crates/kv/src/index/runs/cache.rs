@@ -49,7 +49,7 @@ impl BlockCache {
         self.lock().iter().flatten().flatten().map(|(_, row)| row.len()).sum()
     }
 
-    /// Evicts the rows of all other runs, which merges have replaced.
+    /// Keeps only the rows of `runs`. Merges have replaced the other runs.
     pub(crate) fn retain(&self, runs: &[Run]) {
         for set in self.lock().iter_mut() {
             let rows = std::mem::take(set).into_iter().flatten();

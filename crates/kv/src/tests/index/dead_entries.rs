@@ -201,7 +201,7 @@ fn head_of_a_queue_is_found_without_visiting_the_deleted_keys() {
     }
 }
 
-/// The judge is a set of the live keys at each revision, because the oracle skips too.
+/// Compares with the set of live keys at each revision, because the oracle also skips keys.
 #[test]
 fn skipping_in_memtables_misses_no_live_key() {
     let name = |number: &u64| format!("k{number:04}");

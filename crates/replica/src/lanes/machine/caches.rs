@@ -11,7 +11,8 @@ use super::MachineLane;
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(5);
 
 impl MachineLane {
-    /// Evicts what was not used since the last call. Call it repeatedly while memory is short.
+    /// Evicts the records that were not read since the last call, and the least recently used
+    /// index blocks. Call it repeatedly under memory pressure.
     pub fn shrink_caches(&self) {
         self.reader().evict_unused();
         self.kv.shrink_cache();

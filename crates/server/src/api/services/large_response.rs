@@ -298,7 +298,7 @@ impl Service {
             None => {
                 // A read can drop its result while it waits for memory and run again later, but a
                 // write cannot. So the write's `Layout` is kept, and charged to the budget.
-                let held = budget.try_reserve(2 * layout.memory_size());
+                let held = budget.try_reserve_waiting(2 * layout.memory_size());
                 let _held = held.ok_or_else(errors::budget_exhausted)?;
                 self.wait_for_memory(size, Instant::now() + QUEUE_TIME_MAX).await?
             }

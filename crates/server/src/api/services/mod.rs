@@ -43,8 +43,8 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use kvraft_base::{ClusterId, MemberId, Revision, Ticket};
 use kvraft_kv::{
-    Answer, Command, Origin, Query, RangeRequest, Request, RequestError, RequestOp, Requester,
-    Response, SessionOp,
+    Answer, Command, Footprint, Origin, Query, RangeRequest, Request, RequestError, RequestOp,
+    Requester, Response, SessionOp,
 };
 use kvraft_proto::{
     etcdserverpb::{
@@ -293,7 +293,9 @@ impl Service {
     /// Submits a command, and retries while the cluster is busy, because etcd's clients do not
     /// retry a rejected write.
     async fn send(&self, command: &mut Command, size_bytes: usize) -> Result<Outcome, Status> {
-        if self.0.edge.memory.pressure() >= MemoryPressure::Critical {
+        if self.0.edge.memory.pressure() >= MemoryPressure::Critical
+            && Footprint::of_request(&command.request) == Footprint::Grows
+        {
             let held = self.0.driver.request_memory().hold(size_bytes);
             if held.is_none() || !Box::pin(self.0.edge.memory.admit_write(&command.request)).await {
                 return Ok(Outcome::Failed(Failure::Busy));

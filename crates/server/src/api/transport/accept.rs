@@ -4,9 +4,18 @@
 //! - clients never use up the descriptors that the server needs for its own files;
 //! - a handshake never delays other connections.
 
-use std::{io, pin::Pin, sync::Arc, time::Duration};
+use std::{
+    io,
+    pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
 
 use kvraft_authority::AuthorityRewriter;
+use kvraft_replica::MemoryPressure;
 use kvraft_tls::{Acceptor, Stream};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{
@@ -52,6 +61,8 @@ pub(crate) struct ConnectionPermits {
     free: Arc<Semaphore>,
     count_max: usize,
     memory: Option<Arc<MemoryMonitor>>,
+    /// The number of connections that were open before memory pressure became critical.
+    earlier_count: Arc<AtomicUsize>,
     /// The log message for when the limit is reached.
     limit: Arc<str>,
 }
@@ -78,7 +89,7 @@ impl ConnectionPermits {
     fn of(count_max: usize, limit: String) -> Self {
         let count_max = count_max.min(Semaphore::MAX_PERMITS);
         let free = Arc::new(Semaphore::new(count_max));
-        Self { free, count_max, memory: None, limit: limit.into() }
+        Self { free, count_max, memory: None, earlier_count: Arc::default(), limit: limit.into() }
     }
 
     /// Also limits connections while memory is short.
@@ -90,11 +101,28 @@ impl ConnectionPermits {
         self.count_max - self.free.available_permits()
     }
 
-    /// The error is a message for the log.
-    fn acquire(&self) -> Result<OwnedSemaphorePermit, &str> {
+    /// Whether `pressure` permits another connection. Only those added during a shortage count, so
+    /// that existing clients cannot lock an operator out. Also updates `earlier_count`.
+    fn admit(&self, pressure: MemoryPressure, is_local: bool) -> bool {
+        /// Additional connections that are reserved for an operator on this host.
+        const LOCAL_COUNT: usize = 32;
+        let open_count = self.open_count();
+        if pressure < MemoryPressure::Critical {
+            self.earlier_count.store(open_count, Ordering::Relaxed);
+        }
+        let earlier_count = self.earlier_count.fetch_min(open_count, Ordering::Relaxed);
+        let exempt_count = earlier_count + if is_local { LOCAL_COUNT } else { 0 };
+        pressure.admits_connection(open_count.saturating_sub(exempt_count))
+    }
+
+    /// Acquires a permit, or returns the reason for the rejection as a log message.
+    fn acquire(&self, is_local: bool) -> Result<OwnedSemaphorePermit, &str> {
         let pressure = self.memory.as_ref().map(|it| it.pressure()).unwrap_or_default();
-        if !pressure.admits_connection(self.open_count()) {
-            return Err("low on memory; closing new client connections (memory-limit)");
+        if !self.admit(pressure, is_local) {
+            return Err(
+                "low on memory; closing new client connections. Reduce the load, or raise \
+                 memory-limit",
+            );
         }
         Arc::clone(&self.free).try_acquire_owned().map_err(|_| &*self.limit)
     }
@@ -115,7 +143,7 @@ pub(crate) fn clients(
         let (listener, throttle, permits, gate) = &mut state;
         loop {
             let (stream, address) = listener.accept().await;
-            let permit = match permits.acquire() {
+            let permit = match permits.acquire(address.is_local()) {
                 Ok(permit) => permit,
                 Err(message) => {
                     throttle.add().inspect(|count| tracing::warn!(count, "{message}"));
@@ -223,5 +251,18 @@ mod tests {
         set_options(&stream, Duration::from_millis(100)).unwrap();
         let writing = async { while stream.write_all(&[0; 1 << 16]).await.is_ok() {} };
         tokio::time::timeout(Duration::from_secs(60), writing).await.unwrap();
+    }
+
+    #[test]
+    fn memory_shortage_leaves_connections_for_new_clients_and_a_local_operator() {
+        let (permits, mut open) = (ConnectionPermits::of(10_000, String::new()), Vec::new());
+        let mut connect = |pressure, is_local| {
+            let admitted = (0..500).filter(|_| permits.admit(pressure, is_local));
+            open.extend(admitted.map(|_| permits.free.try_acquire().unwrap()));
+            open.len()
+        };
+        assert_eq!(connect(MemoryPressure::High, false), 500);
+        assert_eq!(connect(MemoryPressure::Critical, false), 627);
+        assert_eq!(connect(MemoryPressure::Exhausted, true), 659);
     }
 }

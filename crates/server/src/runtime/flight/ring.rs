@@ -252,7 +252,7 @@ mod tests {
         // The fourth file is being written when the disk fills up.
         (ring.number, ring.size_bytes) = ring.kept.pop_back().unwrap();
         ring.file = Some(File::options().write(true).open("/dev/full").unwrap());
-        let sink = Sink::default();
+        let sink = Sink::new(1000);
         sink.push(Item::Records(vec![0; 100]));
         write(&sink, ring);
         let left: Vec<u64> = flight_files(path).unwrap().into_iter().map(|file| file.0).collect();

@@ -20,8 +20,8 @@ const DAMAGED_COUNT_MAX: usize = 1024;
 /// Memory per cached block for its map entry, queue entry, key and allocation headers.
 const ENTRY_OVERHEAD_BYTES: usize = 384;
 
-/// A value of this size is cached only when it is read again. Most are read once, as the previous
-/// value of an event, and keeping those for seconds fragments the heap.
+/// A value of at least this size is cached only from its second read. Most are read once, as the
+/// previous value of an event, and keeping those for seconds fragments the heap.
 const LARGE_VALUE_BYTES: usize = 2048;
 
 /// The number of first reads of large values that are remembered.
