@@ -163,7 +163,9 @@ impl Server {
     /// Whether the disk has failed or corrupted a read of a record segment. Until the damage is
     /// repaired, earlier processes count too, because they may have moved the damaged record.
     pub(crate) fn has_read_bad_record(&self) -> bool {
-        let is_unrepaired = self.is_damaged || self.has_flipped_records;
+        // The machine gets its state only after the step that repaired the disk has ended.
+        let is_loading = self.lanes.as_ref().is_some_and(|lanes| lanes.machine.is_loading());
+        let is_unrepaired = self.is_damaged || self.has_flipped_records || is_loading;
         self.disk.has_incident(|it| {
             // A table that has lost its last commit may refer to a removed segment.
             let affects_records = it.path.starts_with("records/") || it.path == "table";
