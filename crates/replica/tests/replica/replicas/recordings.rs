@@ -262,9 +262,11 @@ fn damaged_blocks_are_refused_or_read() {
     written.node_done(&replica.node, &[]);
     written.end(&mut replica.machine, &[]);
     let samples = [segment.image_bytes(), written.bytes()];
-    // Allocate the shared zeroed buffer now, so that it does not count towards the memory limit of
+    // Allocate the shared zeroed buffers now, so that they do not count towards the memory limit of
     // decoding.
-    drop(blank::zeroes(1 << 20));
+    for shift in 0..10 {
+        drop(blank::zeroes(kvraft_base::limits::FRAME_SIZE_BYTES_CEILING >> shift));
+    }
     read_mutated(&samples, 3000, |bytes| {
         drop(Image::decode(bytes));
         let file = file_of(&header(), &[&[1], &records_block(bytes)]);
