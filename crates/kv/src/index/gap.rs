@@ -29,7 +29,7 @@ impl Index {
         revision: i64,
         budget: &mut WorkBudget,
     ) -> Result<Option<&[u8]>, Damage> {
-        // A walk skips the gaps in the runs by itself, and reads only blocks that were prefetched.
+        // A walk already skips the gaps in the runs, and reads only blocks that were prefetched.
         if !self.memtables().any(|it| it.contains(&keys.first)) {
             return Ok(None);
         }

@@ -67,7 +67,7 @@ fn run(world: &World, id: MemberId, (name, scenario): Scenario, prng: Prng, out:
     let (server, mut options) = (&world.servers[&id], world.open_options(id, 0));
     options.integrity.scrub_interval = None;
     options.snapshot_chunk_bytes = SNAPSHOT_CHUNK_BYTES;
-    // The copy has unlimited space, so no rewrite is due by itself.
+    // The copy has unlimited space, so no automatic rewrite is due.
     (options.store.reserve_size_bytes, options.store.rewrite_from_bytes) = (0, u64::MAX);
     let (disk, now) = (server.copy_disk(), server.now(world.now));
     drop(disk.remove("probe"));
