@@ -108,9 +108,7 @@ impl Cleanup {
             _ if world.stage > Stage::Cleanup => return,
             Some(request) => Some(request),
             // A follower without space cannot catch up before the keys are deleted.
-            None if world.servers.running().any(|(_, lanes)| lanes.table.lacks_space())
-                && world.conditions().capacity_bytes.is_some() =>
-            {
+            None if world.conditions().capacity_bytes.is_some() && has_full_member(world) => {
                 match self.next_request(&world.ledger.model).or_else(|| next_write(world)) {
                     None => return world.later(TICK, Self::step),
                     request => request,
@@ -163,6 +161,12 @@ impl Cleanup {
         }
         world.report(reclaimed);
     }
+}
+
+/// Whether a member has no space to catch up. A removed server receives no more deletions.
+fn has_full_member(world: &World) -> bool {
+    let mut members = world.members_in_use().into_iter().filter_map(|id| world.servers.lanes(id));
+    members.any(|lanes| lanes.table.lacks_space())
 }
 
 /// An application's next write, if the tombstones alone are too large for a single small disk. The

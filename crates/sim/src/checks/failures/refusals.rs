@@ -36,7 +36,10 @@ pub(super) fn is_justified(
             has_backlog(world, id) || world.servers[&id].may_lack_table()
         }
         (ClientRequest::ChangeMembers(_), Refusal::ChangePending { index }) => {
-            (views[0].configured..=views[1].configured).contains(&index)
+            // A new leader may have truncated the change in the same step.
+            let is_deposed = views[0].leader == Some(id) && views[1].leader != Some(id);
+            views[0].configured <= index
+                && (index <= views[1].configured || is_deposed)
                 && (index > views[0].applied || members.any(|it| it.is_joint()))
         }
         (ClientRequest::ChangeMembers(changes), Refusal::Change(error)) => {
