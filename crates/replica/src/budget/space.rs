@@ -128,6 +128,13 @@ impl SpaceBudget {
     pub(crate) fn replacement_bytes(&self, table_bytes: u64) -> u64 {
         self.free_bytes.saturating_add(table_bytes).saturating_sub(self.reserve_bytes)
     }
+
+    /// Whether a log of `log_bytes` may grow while its server awaits a snapshot of unknown size.
+    /// [`Self::replacement_bytes`] leaves half a reserve above a snapshot's floor, and the log gets
+    /// half of that.
+    pub(crate) fn allows_log_before_snapshot(&self, log_bytes: u64) -> bool {
+        self.reserve_bytes == 0 || log_bytes < self.reserve_bytes / 4
+    }
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@
 //!   replicating, or it would never receive the deletions that free its space.
 //! - If other files have taken the space that was set aside, [deletions](super::deletions) are
 //!   limited.
+//! - A follower that has lost its table keeps its space for the snapshot, unless the quorum needs it.
 //! - With almost no space left, a follower drops all entries, since a leader that runs an older
 //!   build does not stop writes.
 //!
@@ -174,13 +175,27 @@ impl DiskSpace {
     }
 
     /// Whether to treat a message as lost, because there is no space for its entries.
-    pub(super) fn drops(&mut self, message: &Message) -> bool {
+    pub(super) fn drops(
+        &mut self,
+        cx: &Context,
+        health: &ClusterHealth,
+        message: &Message,
+    ) -> bool {
         let Body::Append { entries, .. } = &message.body else { return false };
         if !self.allows(Purpose::Entry) && !entries.is_empty() {
             self.mode = Mode::Exhausted;
             return true;
         }
-        self.mode == Mode::Paused && has_footprint(entries, Footprint::Grows)
+        (self.mode == Mode::Paused || self.saves_space_for_snapshot(cx, health))
+            && has_footprint(entries, Footprint::Grows)
+    }
+
+    /// Whether the log must stop growing until a snapshot arrives. A server without its state can
+    /// release no entry, so it would never get the space back.
+    fn saves_space_for_snapshot(&self, cx: &Context, health: &ClusterHealth) -> bool {
+        cx.raft.is_state_missing()
+            && !self.measured.allows_log_before_snapshot(cx.raft.window_size_bytes() as u64)
+            && !health.is_needed_for_quorum(cx)
     }
 
     pub(super) fn is_falling_behind(&self) -> bool {

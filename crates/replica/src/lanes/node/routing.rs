@@ -268,7 +268,7 @@ impl Node {
 
     fn on_messages(&mut self, now: Instant, from: MemberId, messages: Vec<Message>) {
         for message in messages {
-            if self.admission.disk.drops(&message) {
+            if self.admission.disk.drops(&self.cx, &self.admission.health, &message) {
                 continue; // Treat the message as lost.
             }
             if message.from == from {
