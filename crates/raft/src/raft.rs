@@ -93,6 +93,15 @@ impl Raft {
         self.core.log.window_size_bytes()
     }
 
+    /// Whether the entries that are not yet durable take more than `size_bytes`.
+    #[must_use]
+    pub fn unsynced_exceeds(&self, size_bytes: usize) -> bool {
+        let log = &self.core.log;
+        // The first comparison usually avoids a walk over the entries.
+        size_bytes < log.window_size_bytes()
+            && log.exceeds(self.core.disk_progress.durable().next(), size_bytes)
+    }
+
     /// The configured election timeout.
     #[must_use]
     pub fn election_timeout(&self) -> std::time::Duration {

@@ -129,6 +129,12 @@ impl SpaceBudget {
         self.free_bytes.saturating_add(table_bytes).saturating_sub(self.reserve_bytes)
     }
 
+    /// The size of the entries that fit. Each takes its size in the journal, and up to twice that
+    /// in the table. Without a reserve, there is no limit.
+    pub(crate) fn entries_bytes(&self) -> u64 {
+        if self.reserve_bytes == 0 { u64::MAX } else { self.available(Purpose::Entry) / 3 }
+    }
+
     /// Whether a log of `log_bytes` may grow while its server awaits a snapshot of unknown size.
     /// [`Self::replacement_bytes`] leaves half a reserve above a snapshot's floor, and the log gets
     /// half of that.

@@ -96,7 +96,8 @@ impl Simulation {
         self.world.step();
         let count = self.world.event_count;
         if count > EVENT_COUNT_MAX && count > event_count_max(&self.world.plan) {
-            return Err(Violation::new(Check::RunEnds, "too many events"));
+            let detail = format!("too many events: {}", self.world.describe());
+            return Err(Violation::new(Check::RunEnds, detail));
         }
         Ok(())
     }

@@ -186,8 +186,17 @@ impl DiskSpace {
             self.mode = Mode::Exhausted;
             return true;
         }
-        (self.mode == Mode::Paused || self.saves_space_for_snapshot(cx, health))
-            && has_footprint(entries, Footprint::Grows)
+        let is_short = self.mode == Mode::Paused
+            || self.outruns_samples(cx, entries)
+            || self.saves_space_for_snapshot(cx, health);
+        is_short && has_footprint(entries, Footprint::Grows)
+    }
+
+    /// Whether `entries` may not fit beside the accepted ones that the last sample did not include.
+    fn outruns_samples(&self, cx: &Context, entries: &[Entry]) -> bool {
+        let size_bytes = entries.iter().map(Entry::size_bytes).sum();
+        let size_bytes_max = usize::try_from(self.budget().entries_bytes()).unwrap_or(usize::MAX);
+        cx.raft.unsynced_exceeds(size_bytes_max.saturating_sub(size_bytes))
     }
 
     /// Whether the log must stop growing until a snapshot arrives. A server without its state can
