@@ -98,7 +98,7 @@ impl Raft {
     pub fn unsynced_exceeds(&self, size_bytes: usize) -> bool {
         let log = &self.core.log;
         // The first comparison usually avoids a walk over the entries.
-        size_bytes < log.window_size_bytes()
+        log.window_size_bytes() > size_bytes
             && log.exceeds(self.core.disk_progress.durable().next(), size_bytes)
     }
 

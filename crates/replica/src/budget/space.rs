@@ -16,6 +16,9 @@ use serde::{Deserialize, Serialize};
 /// Keeps a very large reserve from stopping checkpoints, and with them backups.
 const MARGIN_BYTES_MAX: u64 = 64 << 20;
 
+/// From this size, the margin in a snapshot's estimated size exceeds the default log window.
+const LARGE_SNAPSHOT_BYTES: u64 = 4 << 30;
+
 /// The uses of disk space, most important first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Purpose {
@@ -131,15 +134,16 @@ impl SpaceBudget {
 
     /// The size of the entries that fit. Each takes its size in the journal, and up to twice that
     /// in the table. Without a reserve, there is no limit.
-    pub(crate) fn entries_bytes(&self) -> u64 {
+    pub(crate) fn entries_bytes_max(&self) -> u64 {
         if self.reserve_bytes == 0 { u64::MAX } else { self.available(Purpose::Entry) / 3 }
     }
 
     /// Whether a log of `log_bytes` may grow while its server awaits a snapshot of unknown size.
-    /// [`Self::replacement_bytes`] leaves half a reserve above a snapshot's floor, and the log gets
-    /// half of that.
+    /// A quarter of the reserve fits beside any table that [`Self::replacement_bytes`] allows.
     pub(crate) fn allows_log_before_snapshot(&self, log_bytes: u64) -> bool {
-        self.reserve_bytes == 0 || log_bytes < self.reserve_bytes / 4
+        self.reserve_bytes == 0
+            || log_bytes < self.reserve_bytes / 4
+            || self.fits(Purpose::Snapshot, LARGE_SNAPSHOT_BYTES)
     }
 }
 

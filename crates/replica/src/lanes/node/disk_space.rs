@@ -11,7 +11,9 @@
 //!   replicating, or it would never receive the deletions that free its space.
 //! - If other files have taken the space that was set aside, [deletions](super::deletions) are
 //!   limited.
-//! - A follower that has lost its table keeps its space for the snapshot, unless the quorum needs it.
+//! - A follower that has lost its table saves space for the snapshot, unless the quorum needs that
+//!   follower.
+//! - A follower accepts no more unsynced entries than its disk can hold.
 //! - With almost no space left, a follower drops all entries, since a leader that runs an older
 //!   build does not stop writes.
 //!
@@ -187,15 +189,17 @@ impl DiskSpace {
             return true;
         }
         let is_short = self.mode == Mode::Paused
-            || self.outruns_samples(cx, entries)
+            || self.exceeds_unsynced_limit(cx, entries)
             || self.saves_space_for_snapshot(cx, health);
         is_short && has_footprint(entries, Footprint::Grows)
     }
 
-    /// Whether `entries` may not fit beside the accepted ones that the last sample did not include.
-    fn outruns_samples(&self, cx: &Context, entries: &[Entry]) -> bool {
+    /// Whether `entries` may not fit beside the unsynced ones, which no sample includes. It is
+    /// false once all are synced, so this delays a quorum but never blocks it.
+    fn exceeds_unsynced_limit(&self, cx: &Context, entries: &[Entry]) -> bool {
         let size_bytes = entries.iter().map(Entry::size_bytes).sum();
-        let size_bytes_max = usize::try_from(self.budget().entries_bytes()).unwrap_or(usize::MAX);
+        let size_bytes_max =
+            usize::try_from(self.budget().entries_bytes_max()).unwrap_or(usize::MAX);
         cx.raft.unsynced_exceeds(size_bytes_max.saturating_sub(size_bytes))
     }
 

@@ -37,7 +37,7 @@ pub(super) fn is_justified(
         }
         (ClientRequest::ChangeMembers(_), Refusal::ChangePending { index }) => {
             // A new leader may have truncated the change in the same step.
-            let is_deposed = views[0].leader == Some(id) && views[1].leader != Some(id);
+            let is_deposed = views[0].leader == Some(id) && views[0].term < views[1].term;
             views[0].configured <= index
                 && (index <= views[1].configured || is_deposed)
                 && (index > views[0].applied || members.any(|it| it.is_joint()))
