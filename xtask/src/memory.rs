@@ -26,6 +26,9 @@ const LOADS: [(&str, &str); 7] = [
     ("beside-deletion", "5s"),
 ];
 
+/// This load writes more than the journal retains, so a new member needs a snapshot.
+const SNAPSHOT_LOAD: &str = "put-crowd";
+
 /// Options for the check of `memory-limit`.
 #[derive(clap::Args, Default)]
 pub(crate) struct MemoryOptions {
@@ -67,6 +70,8 @@ pub(crate) fn check_memory(root: &Path, options: &MemoryOptions) -> Result<()> {
             cluster.member(3, false)?;
             cluster.caught_up(3)
         })?;
+        let has_snapshot = cluster.servers[3].log.read().contains("installed a snapshot");
+        ensure!(has_snapshot || name != SNAPSHOT_LOAD, "the join after `{name}` used no snapshot");
         println!("| `{name}` | {} | {load_mib} | {join_mib} |", report["operations"]);
         exceeded.extend((load_mib.max(join_mib) >= LIMIT_MIB).then_some(name));
     }
