@@ -125,8 +125,8 @@ struct Segment {
     /// The log position before the segment, or `None` if its header is damaged or recovery ignored
     /// the segment.
     prev: Option<Position>,
-    /// The lowest `prev` index recorded in this segment. Entries above this index in earlier
-    /// segments are obsolete.
+    /// The lowest `prev` index in this segment, as far as damage lets recovery infer it. Entries
+    /// above this index in earlier segments are obsolete.
     floor: Index,
 }
 

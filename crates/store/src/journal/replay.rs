@@ -345,11 +345,27 @@ impl JournalReplay {
             self.needs_segment = true;
             self.notes.push(Note::Damaged { path, offset, detail });
         }
+        self.lower_floors();
         let last = self.last();
         let attested = self.attested.max(self.hard_state.commit);
         if last.index < attested {
             self.notes.push(Note::LogIncomplete { last, attested });
         }
+    }
+
+    /// Accounts for truncations whose batches are lost to damage. If the entry before a segment was
+    /// replaced, the log must never begin at that segment.
+    fn lower_floors(&mut self) {
+        let mut segments = std::mem::take(&mut self.segments);
+        let indexes = self.released.index..=self.last().index;
+        for (_, prev, floor) in &mut segments {
+            if let Some(prev) = prev.filter(|it| indexes.contains(&it.index))
+                && self.term_at(prev.index) != prev.term
+            {
+                *floor = (*floor).min(prev.index.prev());
+            }
+        }
+        self.segments = segments;
     }
 
     pub(super) fn open_journal(

@@ -106,6 +106,23 @@ fn damage_to_checkpointed_entries_loses_nothing() {
     assert!(whole > 0 && incomplete > 0, "{whole} whole, {incomplete} incomplete");
 }
 
+/// The second segment follows entry 4 of term 1, which its first batch replaces.
+#[test]
+fn damaged_truncation_does_not_release_up_to_a_replaced_entry() {
+    let disk = formatted();
+    let mut at = opened(&disk);
+    for (term, first, truncate) in [(1, 1, None), (1, 3, None), (2, 3, Some(3)), (2, 5, None)] {
+        let entries = vec![entry(term, first, 600), entry(term, first + 1, 600)];
+        append_synced(&mut at, hard_state(term, 1, first - 1), truncate, entries);
+    }
+    let log = [(1, 1), (1, 2), (2, 3), (2, 4)].map(|(term, index)| entry(term, index, 600));
+    at.table.commit(&checkpoint(&log)).unwrap();
+    drop(at);
+    assert_eq!(disk.segments().len(), 2);
+    disk.flip(&disk.segments()[1], 700, 1);
+    assert_eq!(release(&mut opened(&disk).journal, Index(4)).unwrap(), log[3].position());
+}
+
 /// An incomplete log accepts appends and stays incomplete across restarts until it regains its
 /// former length. The damaged data is never used again.
 #[test]
