@@ -43,7 +43,8 @@ pub enum TransferError {
     /// The successor must be another server.
     #[error("member {0:x} is already the leader")]
     AlreadyLeads(MemberId),
-    /// The successor must be a voter, and must remain one after any pending membership change.
+    /// The successor must be a voter. If a client names it, it must remain one after any pending
+    /// membership change.
     #[error("member {0:x} is not a voter, or is being removed or demoted")]
     NotAVoter(MemberId),
     /// The successor's connection is closed.
@@ -83,7 +84,9 @@ impl Leader {
         if to == core.id() {
             return Some(TransferError::AlreadyLeads(to));
         }
-        if core.members().voters().binary_search(&to).is_err() {
+        // The caller may name an outgoing voter, because the change may need a snapshot that this
+        // leader cannot send.
+        if !core.members().is_voter(to) {
             return Some(TransferError::NotAVoter(to));
         }
         if core.down.contains(&to) {

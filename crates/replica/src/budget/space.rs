@@ -187,6 +187,16 @@ mod tests {
     }
 
     #[test]
+    fn log_before_a_snapshot_is_limited_only_on_a_small_disk_with_a_reserve() {
+        let allows = |(reserve, free_bytes, log_bytes)| {
+            SpaceBudget { free_bytes, ..SpaceBudget::new(reserve) }
+                .allows_log_before_snapshot(log_bytes)
+        };
+        let cases = [(100, 999, 24), (100, 999, 25), (100, 5 << 30, 25), (0, 999, 25)];
+        assert_eq!(cases.map(allows), [true, false, true, true]);
+    }
+
+    #[test]
     fn demand_covers_a_whole_record_segment() {
         let segment_bytes = kvraft_store::Options::default().record_segment_size_bytes;
         assert_eq!(DiskDemand::CLEANING_BYTES_MAX, segment_bytes);

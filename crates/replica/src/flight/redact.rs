@@ -162,6 +162,7 @@ fn redact_frame(bytes: &Bytes, redaction: Redaction) -> Bytes {
         | Frame::DiskIdentity(_)
         | Frame::Limits(_)
         | Frame::Health(_)
+        | Frame::NeededForQuorum { .. }
         | Frame::DeletionLimit(_)
         | Frame::Priority { .. }
         | Frame::Room { .. } => bytes.clone(),

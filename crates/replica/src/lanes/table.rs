@@ -258,7 +258,9 @@ impl TableLane {
                 sender.resend(&storage.table, repair.has_damaged_records(), now, to, out)?;
             }
             TableIn::ExportClose { to } => sender.close(to),
-            TableIn::Import { from, chunk } => receiver.on_chunk(storage, now, from, chunk, out)?,
+            TableIn::Import { from, chunk, received_at } => {
+                receiver.on_chunk(storage, now, from, chunk, received_at, out)?
+            }
             TableIn::Install { position, keeps_log } => {
                 self.install(now, position, keeps_log, out)?
             }

@@ -89,6 +89,12 @@ pub enum Frame {
     DeletionLimit(Option<DeletionLimit>),
     /// The sender's health, repeated while any member is degraded. Earlier builds drop it.
     Health(Health),
+    /// Notifies a degraded voter that the leader cannot commit without the degraded voters.
+    /// Repeated while that holds. Earlier builds drop it.
+    NeededForQuorum {
+        /// The index of the leader's configuration. A voter that has it decides by itself.
+        configured: Index,
+    },
     /// A follower's report of its configured request limits to the leader.
     Limits(RequestLimits),
     /// An encoded message of repair or hash comparison, which the node passes to another lane.

@@ -361,12 +361,12 @@ pub enum TableIn {
     },
     /// The follower has acknowledged the chunks up to this number.
     ExportTaken { to: MemberId, position: Position, seq: u64 },
-    /// Retransmits the unacknowledged chunks, or the last chunk if all were acknowledged.
+    /// Retransmits the oldest unacknowledged chunk, or the last chunk if all were acknowledged.
     ExportResend { to: MemberId },
     /// The follower is gone or no longer needs the snapshot.
     ExportClose { to: MemberId },
-    /// A chunk of an incoming snapshot.
-    Import { from: MemberId, chunk: SnapshotChunk },
+    /// A chunk of an incoming snapshot, and the time at which the node received it.
+    Import { from: MemberId, chunk: SnapshotChunk, received_at: Instant },
     /// Replaces the table with the received snapshot.
     Install {
         position: Position,

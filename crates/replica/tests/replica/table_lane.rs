@@ -122,7 +122,7 @@ fn chunks(emitted: Vec<NodeIn>) -> Vec<SnapshotChunk> {
 }
 
 fn import(lane: &mut TableLane, from: MemberId, chunk: &SnapshotChunk) -> Vec<NodeIn> {
-    step(lane, TableIn::Import { from, chunk: chunk.clone() })
+    step(lane, TableIn::Import { from, chunk: chunk.clone(), received_at: Instant::ZERO })
 }
 
 fn is_taken(emitted: &[NodeIn], number: u64) -> bool {
@@ -142,6 +142,17 @@ fn restarted_receiver_reports_an_unknown_snapshot() {
         matches!(&emitted[..], [NodeIn::ImportUnknown { from: A, position: p }] if *p == position(9)),
         "{emitted:?}"
     );
+}
+
+#[test]
+fn repeated_out_of_order_chunk_restarts_the_transfer() {
+    let (parts, mut receiver) = (parts(A, 9), lane(C));
+    for seq in [0, 2, 2, 2] {
+        assert!(is_taken(&import(&mut receiver, A, &parts[seq]), 0));
+    }
+    let emitted = import(&mut receiver, A, &parts[2]);
+    assert!(matches!(emitted[..], [NodeIn::ImportUnknown { .. }]), "{emitted:?}");
+    assert!(is_taken(&import(&mut receiver, A, &parts[0]), 0));
 }
 
 /// A dropped import is removed from disk and starts over, even if it had superseded another.
@@ -518,7 +529,7 @@ fn import_backs_off_after_running_out_of_space() {
     // Time passes, or the disk is enlarged.
     let mut later = Vec::new();
     let now = Now { instant: Instant::ZERO + Duration::from_secs(300), wall_ms: 0 };
-    let again = TableIn::Import { from: A, chunk: parts[0].clone() };
+    let again = TableIn::Import { from: A, chunk: parts[0].clone(), received_at: now.instant };
     receiver.step(now, &mut vec![again], &mut later);
     assert!(matches!(later[..], [LaneOutput::Node(NodeIn::ImportTaken { .. })]), "{later:?}");
     has_left(20 << 20);

@@ -131,9 +131,12 @@ pub(crate) fn may_lack_space(world: &World, id: MemberId) -> bool {
 fn may_be_needed(world: &World, id: MemberId) -> bool {
     let since = world.ago(REPORT_LIFETIME * 2 + world.config.election_timeout);
     let changes = [Cause::Leaderless, Cause::Reconfiguring, Cause::Blocked, Cause::SlowDisk];
-    world.raft_views(id)[1].leader == Some(id)
+    let leader = world.raft_views(id)[1].leader;
+    let is_available = |it| it != id && !world.is_disrupted(it, since);
+    let lacks_quorum = |server| !world.ledger.members_of(server).1.is_quorum(is_available);
+    leader == Some(id)
         || world.has_cause(id, &changes, since)
-        || !world.ledger.members_of(id).1.is_quorum(|it| it != id && !world.is_disrupted(it, since))
+        || leader.into_iter().chain([id]).any(lacks_quorum)
 }
 
 impl SpaceRejections {

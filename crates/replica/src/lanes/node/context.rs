@@ -51,6 +51,11 @@ impl Context {
         self.raft.leader() == Some(self.me)
     }
 
+    /// Whether a pending membership change removes or demotes this voter.
+    pub(super) fn is_outgoing_voter(&self, id: MemberId) -> bool {
+        self.raft.members().is_voter(id) && !self.raft.members().voters().contains(&id)
+    }
+
     /// See [`kvraft_store::Identity::founding_members`].
     pub(super) fn founding_members(&self) -> Option<&Members> {
         Some(&self.bootstrap).filter(|members| members.is_voter(self.me))
@@ -65,9 +70,11 @@ impl Context {
         self.options.unapplied_count_max < self.raft.unapplied_count()
     }
 
-    /// Sends a frame to all other members.
+    /// Sends a frame to all other members, and to a leader that is removing itself.
     pub(super) fn broadcast(&self, frame: &Frame, out: &mut Vec<LaneOutput>) {
-        for to in self.raft.members().ids().into_iter().filter(|id| *id != self.me) {
+        let mut ids = self.raft.members().ids();
+        ids.extend(self.raft.leader());
+        for to in ids.into_iter().filter(|id| *id != self.me) {
             send(to, ConnectionKind::Control, frame, out);
         }
     }

@@ -13,7 +13,7 @@
 
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
-use kvraft_base::{Instant, MemberId};
+use kvraft_base::{Index, Instant, MemberId};
 use kvraft_raft::Input;
 use serde::{Deserialize, Serialize};
 
@@ -23,7 +23,7 @@ use super::{
     stall::{Stall, timeout_unit},
     ticket::Proposer,
 };
-use crate::messages::{Frame, Health, LaneOutput};
+use crate::messages::{ConnectionKind, Frame, Health, LaneOutput, send};
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -51,6 +51,8 @@ pub(super) struct ClusterHealth {
     leaderless_since: Option<Instant>,
     /// The target of the last leadership transfer, and the earliest time for another attempt.
     last_transfer: Option<(MemberId, Instant)>,
+    /// The configuration index of the leader's last [`Frame::NeededForQuorum`], and its expiry.
+    needed: Option<(Index, Instant)>,
 }
 
 impl ClusterHealth {
@@ -73,7 +75,8 @@ impl ClusterHealth {
         }
     }
 
-    /// Whether the healthy voters are too few to commit without this server.
+    /// Whether the healthy voters are too few to commit without this server, in its own
+    /// configuration or in a different one that the leader has.
     pub(super) fn is_needed_for_quorum(&self, cx: &Context) -> bool {
         let is_available = |voter| match self.of(voter) {
             _ if voter == cx.me || cx.unreachable.contains(&voter) => false,
@@ -81,7 +84,35 @@ impl ClusterHealth {
             None => !self.are_reports_complete,
         };
         let members = cx.raft.members();
-        members.is_voter(cx.me) && !members.is_quorum(is_available)
+        self.needed.is_some_and(|(index, _)| index != cx.raft.own_status().membership.index)
+            || (members.is_voter(cx.me) && !members.is_quorum(is_available))
+    }
+
+    pub(super) fn on_needed_for_quorum(
+        &mut self,
+        cx: &Context,
+        now: Instant,
+        from: MemberId,
+        configured: Index,
+    ) {
+        if cx.raft.leader() == Some(from) {
+            self.needed = Some((configured, now + REPORT_TIME_TO_LIVE));
+        }
+    }
+
+    /// Notifies the degraded voters if the others are too few to commit. A follower that drops
+    /// entries cannot determine this itself, because it also misses membership changes.
+    fn notify_needed_voters(&self, cx: &Context, now: Instant, out: &mut Vec<LaneOutput>) {
+        let members = cx.raft.members();
+        let is_degraded = |voter| self.of(voter).is_some_and(Health::is_degraded);
+        let is_available =
+            |voter| voter == cx.me || (!is_degraded(voter) && cx.raft.is_responding(voter, now));
+        if cx.is_leading() && !members.is_quorum(is_available) {
+            let configured = cx.raft.own_status().membership.index;
+            for to in self.peers.keys().filter(|id| members.is_voter(**id) && is_degraded(**id)) {
+                send(*to, ConnectionKind::Control, &Frame::NeededForQuorum { configured }, out);
+            }
+        }
     }
 
     /// Whether a peer is connected and has recently reported its health.
@@ -91,11 +122,11 @@ impl ClusterHealth {
 
     fn healthy_voters(&self, cx: &Context) -> impl Iterator<Item = MemberId> {
         let is_healthy = |voter: &MemberId| self.of(*voter) == Some(Health::Healthy);
-        cx.raft.members().voters().iter().copied().filter(is_healthy)
+        self.peers.keys().copied().filter(|id| cx.raft.members().is_voter(*id)).filter(is_healthy)
     }
 
     pub(super) fn on_report(&mut self, cx: &Context, now: Instant, from: MemberId, health: Health) {
-        if cx.raft.members().contains(from) {
+        if cx.raft.knows(from) {
             self.peers.insert(from, (health, now + REPORT_TIME_TO_LIVE));
         }
     }
@@ -166,6 +197,7 @@ impl ClusterHealth {
         if is_due {
             self.reported = Some((own, now + REPORT_INTERVAL));
             cx.broadcast(&Frame::Health(own), out);
+            self.notify_needed_voters(cx, now, out);
         }
         if !is_any_degraded {
             self.reported = None;
@@ -180,7 +212,9 @@ impl ClusterHealth {
         let candidates = self.healthy_voters(cx).filter(|voter| cx.raft.is_up_to_date(*voter));
         // Prefers another voter to the previous target, since that transfer may have failed.
         let was_tried = |voter: &MemberId| last.is_some_and(|(target, _)| target == *voter);
-        let rank = |voter: &MemberId| (was_tried(voter), Reverse(placement.priority_of(*voter)));
+        let rank = |voter: &MemberId| {
+            (was_tried(voter), cx.is_outgoing_voter(*voter), Reverse(placement.priority_of(*voter)))
+        };
         let Some(target) = candidates.min_by_key(rank) else { return };
         let retry_at = now + cx.raft.election_timeout() * TRANSFER_RETRY_ELECTION_TIMEOUTS;
         self.last_transfer = Some((target, retry_at));
@@ -190,5 +224,6 @@ impl ClusterHealth {
 
     pub(super) fn expire_reports(&mut self, now: Instant) {
         self.peers.retain(|_, (_, expires_at)| now < *expires_at);
+        self.needed.take_if(|(_, expires_at)| *expires_at <= now);
     }
 }

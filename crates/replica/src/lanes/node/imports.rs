@@ -72,7 +72,7 @@ impl Imports {
         let expected = cx.raft.expects_snapshot(from, chunk.term, chunk.position);
         if expected && !is_late && self.installing.is_none() {
             self.importing = Some((chunk.term, chunk.position));
-            out.push(LaneOutput::Table(TableIn::Import { from, chunk }));
+            out.push(LaneOutput::Table(TableIn::Import { from, chunk, received_at: now }));
         }
     }
 

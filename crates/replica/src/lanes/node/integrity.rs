@@ -18,9 +18,10 @@ pub(super) fn announce_cluster(cx: &Context, out: &mut Vec<LaneOutput>) {
     out.push(LaneOutput::Machine(MachineIn::Comparison(cluster)));
 }
 
-/// Passes a message to its lane. Only members may read records or report hashes.
+/// Passes a message to its lane. Only members, and a leader that is removing itself, may read
+/// records or report hashes.
 pub(super) fn on_message(cx: &Context, from: MemberId, bytes: Bytes, out: &mut Vec<LaneOutput>) {
-    if !cx.raft.members().contains(from) {
+    if !cx.raft.knows(from) {
         return;
     }
     out.push(if Message::is_comparison(&bytes) {

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use kvraft_base::{Instant, MemberId, Members, Position, Ticket};
-use kvraft_raft::{Input, Message, Output, Refusal};
+use kvraft_raft::{Input, Message, Output, Refusal, TransferError};
 
 use super::{
     Node,
@@ -173,6 +173,12 @@ impl Node {
             ClientRequest::Propose(command) => LeaderRequest::Command(command),
             ClientRequest::ChangeMembers(changes) => LeaderRequest::Members(changes),
             ClientRequest::Lease(ask) => LeaderRequest::Lease(ask),
+            ClientRequest::Transfer { to: Some(to) }
+                if path.cx.is_leading() && to != path.cx.me && path.cx.is_outgoing_voter(to) =>
+            {
+                let refusal = TransferError::NotAVoter(to).into();
+                return reply(ticket, Outcome::Transferred(Err(refusal)), out);
+            }
             ClientRequest::Transfer { to } => {
                 self.membership.on_transfer(ticket);
                 let to = to.or_else(|| self.placement.preferred_successor(cx));
@@ -249,6 +255,9 @@ impl Node {
             }
             Frame::DeletionLimit(limit) => admission.deletions.on_report(cx, instant, from, limit),
             Frame::Health(health) => admission.health.on_report(cx, instant, from, health),
+            Frame::NeededForQuorum { configured } => {
+                admission.health.on_needed_for_quorum(cx, instant, from, configured);
+            }
             Frame::Integrity(message) => integrity::on_message(cx, from, message, out),
             Frame::Priority { priority, is_ready } => {
                 let can_lead = admission.can_lead(cx, greetings);

@@ -5,7 +5,7 @@
 //! - chunks are imported strictly in order, and at most one send window of early chunks is
 //!   buffered;
 //! - an out-of-order chunk is acknowledged with the last imported sequence number, and a duplicate
-//!   with its own sequence number;
+//!   with its own sequence number. If the sender never fills the gap, the transfer restarts;
 //! - a received table replaces the old one only on the node's request, durably, and only if
 //!   its content is a valid state.
 
@@ -124,6 +124,7 @@ impl SnapshotReceiver {
         now: Instant,
         from: MemberId,
         chunk: SnapshotChunk,
+        received_at: Instant,
         out: &mut Vec<LaneOutput>,
     ) -> Result<(), Fatal> {
         let position = chunk.position;
@@ -136,7 +137,7 @@ impl SnapshotReceiver {
         if self.has_dropped_chunk {
             return Ok(());
         }
-        let is_restarted = self.incoming.as_ref().is_some_and(|it| it.is_restarted(now));
+        let is_restarted = self.incoming.as_ref().is_some_and(|it| it.is_restarted(received_at));
         if chunk.seq == 0
             && (is_restarted || !self.receives(from, chunk.term, position))
             && !self.begin_incoming(storage, now, from, &chunk)?
@@ -153,7 +154,11 @@ impl SnapshotReceiver {
         let Some(incoming) = self.incoming.as_mut() else {
             return Ok(());
         };
-        incoming.received_at = now;
+        incoming.on_arrival(chunk.seq, received_at);
+        if incoming.is_stuck() {
+            out.push(LaneOutput::Node(NodeIn::ImportUnknown { from, position }));
+            return self.suspend_incoming(now);
+        }
         let answer = match incoming.take(chunk.seq, chunk.bytes) {
             Ok(answer) => answer,
             // The records from an earlier transfer are damaged. The sender starts over.
@@ -222,6 +227,8 @@ impl SnapshotReceiver {
             free_bytes,
             next_seq: 0,
             received_at: now,
+            last_seq: 0,
+            repeat_count: 0,
             early: BTreeMap::new(),
             complete: false,
         });

@@ -12,7 +12,7 @@ use super::{
     SnapshotChunk,
 };
 
-// Kinds of frames. The next free one is 20.
+// Kinds of frames. The next free one is 21.
 const KIND_RAFT: u8 = 1;
 const KIND_FORWARD: u8 = 2;
 const KIND_FORWARD_REFUSED: u8 = 3;
@@ -33,6 +33,7 @@ const KIND_HEALTH: u8 = 17;
 const KIND_INTEGRITY: u8 = 31;
 const KIND_PRIORITY: u8 = 18;
 const KIND_DELETION_LIMIT: u8 = 19;
+const KIND_NEEDED_FOR_QUORUM: u8 = 20;
 
 impl Frame {
     /// Encodes the frame for the transport.
@@ -82,6 +83,9 @@ impl Frame {
             Self::Room { refuses_growth } => _ = writer.u8(KIND_ROOM).bool(*refuses_growth),
             Self::DeletionLimit(limit) => encode_limit(*limit, writer.u8(KIND_DELETION_LIMIT)),
             Self::Health(health) => _ = writer.u8(KIND_HEALTH).u8(*health as u8),
+            Self::NeededForQuorum { configured } => {
+                writer.u8(KIND_NEEDED_FOR_QUORUM).u64(configured.0);
+            }
             Self::Integrity(message) => _ = writer.u8(KIND_INTEGRITY).bytes(message),
             Self::Limits(limits) => limits.encode(writer.u8(KIND_LIMITS)),
             Self::Priority { priority, is_ready } => {
@@ -165,6 +169,9 @@ impl Frame {
             KIND_ROOM => Self::Room { refuses_growth: reader.bool("nearly full")? },
             KIND_DELETION_LIMIT => Self::DeletionLimit(decode_limit(&mut reader)?),
             KIND_HEALTH => Self::Health(decode_health(&mut reader)?),
+            KIND_NEEDED_FOR_QUORUM => {
+                Self::NeededForQuorum { configured: Index(reader.u64("configuration index")?) }
+            }
             KIND_INTEGRITY => Self::Integrity(reader.bytes("integrity message")?),
             KIND_LIMITS => Self::Limits(RequestLimits::decode(&mut reader)?),
             KIND_PRIORITY => decode_priority(&mut reader)?,

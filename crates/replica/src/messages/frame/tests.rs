@@ -110,6 +110,7 @@ fn frames() -> Vec<Frame> {
         Frame::Versions { round, versions },
         Frame::DiskIdentity(greeting),
         Frame::Room { refuses_growth: true },
+        Frame::NeededForQuorum { configured: Index(9) },
         Frame::DeletionLimit(None),
         Frame::DeletionLimit(Some(DeletionLimit { size_bytes: 5, applied: Index(9) })),
         Frame::Health(Health::DiskLow),

@@ -10,8 +10,8 @@
 
 use bytes::Bytes;
 use kvraft_base::{
-    ClusterId, DecodeError, Disk, Entry, EntryKind, Index, MemberId, Members, Position, Reader,
-    Term, Writer, checksum_seeded,
+    ClusterId, DecodeError, Disk, Entry, EntryKind, Index, Instant, MemberId, Members, Position,
+    Reader, Term, Writer, checksum_seeded,
 };
 use kvraft_kv::{AuthQuery, Kv, Query, RangeRequest, StateError, Versions};
 use kvraft_replica::{
@@ -126,7 +126,11 @@ impl Sender {
             seq: u64::from(which).wrapping_add(bit(3)).wrapping_sub(bit(4)),
             bytes: [body, &sum.to_le_bytes()[..]].concat().into(),
         };
-        self.arrivals.push(TableIn::Import { from: MemberId(2 + bit(0)), chunk });
+        self.arrivals.push(TableIn::Import {
+            from: MemberId(2 + bit(0)),
+            chunk,
+            received_at: Instant::ZERO,
+        });
     }
 }
 

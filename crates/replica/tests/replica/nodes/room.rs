@@ -120,6 +120,17 @@ fn paused_follower_uses_its_reserve_once_the_quorum_needs_it() {
 }
 
 #[test]
+fn paused_follower_resumes_for_a_configuration_that_it_has_not_received() {
+    let mut group = Group::led_by_a();
+    measure(&mut group, C, VERY_LOW);
+    assert_eq!(put(&mut group, A), Ok(()));
+    group.change_and_settle(A, vec![Change::Demote { id: B }]);
+    group.advance(Duration::from_secs(8));
+    assert!(!group.nodes[&C].raft().members().is_voter(B));
+    assert_delete_succeeds(&mut group, A);
+}
+
+#[test]
 fn quota_of_a_voter_rejects_puts_but_that_of_a_learner_does_not() {
     let mut group = Group::led_by_a();
     group.input_and_settle(C, vec![NodeIn::OverQuota(true)]);

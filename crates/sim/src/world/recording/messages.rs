@@ -63,6 +63,7 @@ pub(super) fn describe_frame(
             .with("priority", u64::from(*priority))
             .with("ready", yes_no(*is_ready)),
         Frame::Health(health) => event("Health").with("health", format!("{health:?}")),
+        Frame::NeededForQuorum { .. } => event("NeededForQuorum"),
         Frame::SnapshotChunk(chunk) => event("SnapshotChunk")
             .with("term", chunk.term.0)
             .with("index", chunk.position.index.0)

@@ -15,6 +15,9 @@ use crate::{
 /// long. A sender waits longer than this before it abandons a transfer.
 const RESTART_SILENCE_MIN: Duration = Duration::from_secs(4);
 
+/// The number of consecutive repeats of one out-of-order chunk at which a transfer is stuck.
+const STUCK_REPEAT_COUNT: u32 = 3;
+
 #[derive(Debug)]
 pub(super) struct Incoming {
     pub(super) from: MemberId,
@@ -24,8 +27,12 @@ pub(super) struct Incoming {
     /// The free disk space when the import began.
     pub(super) free_bytes: u64,
     pub(super) next_seq: u64,
-    /// When the last chunk arrived.
+    /// When the last chunk arrived at the node. It may then have waited for a slow disk.
     pub(super) received_at: Instant,
+    /// The number of the last chunk that arrived.
+    pub(super) last_seq: u64,
+    /// How often chunk `last_seq` has arrived again with no other chunk in between.
+    pub(super) repeat_count: u32,
     /// Out-of-order chunks, by number. Invariant: there are fewer than [`CHUNKS_IN_FLIGHT_MAX`],
     /// all after `next_seq`, and none once the import is complete. None is added once they hold
     /// [`IN_FLIGHT_SIZE_BYTES_MAX`].
@@ -34,13 +41,26 @@ pub(super) struct Incoming {
 }
 
 impl Incoming {
-    /// Whether a first chunk that arrives now means that the sender has restarted the transfer, as
+    pub(super) fn on_arrival(&mut self, seq: u64, at: Instant) {
+        self.repeat_count =
+            if seq == self.last_seq { self.repeat_count.saturating_add(1) } else { 0 };
+        (self.last_seq, self.received_at) = (seq, at);
+    }
+
+    /// Whether the sender will never send the next chunk. It retransmits only its oldest
+    /// unacknowledged chunk, so repeats beyond a gap mean that it considers the gap acknowledged.
+    /// A sender before 0.2.0 retransmits its whole window, and times out instead.
+    pub(super) fn is_stuck(&self) -> bool {
+        !self.complete && self.last_seq > self.next_seq && self.repeat_count >= STUCK_REPEAT_COUNT
+    }
+
+    /// Whether a first chunk that arrived `at` means that the sender has restarted the transfer, as
     /// opposed to being a duplicate. Always false for an import that cannot resume, because it
     /// would gain nothing from a restart.
-    pub(super) fn is_restarted(&self, now: Instant) -> bool {
+    pub(super) fn is_restarted(&self, at: Instant) -> bool {
         self.import.can_resume()
             && !self.complete
-            && now.since(self.received_at) >= RESTART_SILENCE_MIN
+            && at.since(self.received_at) >= RESTART_SILENCE_MIN
     }
 
     /// The special `seq` (see [`SEQ_HELD`]) that lets the sender skip records kept from an earlier
