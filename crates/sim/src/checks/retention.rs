@@ -28,6 +28,8 @@ struct Journal {
 pub(super) struct Retention {
     journals: BTreeMap<MemberId, Journal>,
     uncovered: BTreeSet<MemberId>,
+    /// The servers whose current process has sent a snapshot.
+    exporters: BTreeSet<MemberId>,
 }
 
 impl Observer for Retention {
@@ -35,7 +37,9 @@ impl Observer for Retention {
         match *notice {
             Notice::Stepped { id, lane: LaneId::Table, outputs } => {
                 for output in outputs {
-                    if let LaneOutput::Node(NodeIn::Checkpointed(position)) = output {
+                    if let LaneOutput::Node(NodeIn::ExportOpened { .. }) = output {
+                        self.exporters.insert(id);
+                    } else if let LaneOutput::Node(NodeIn::Checkpointed(position)) = output {
                         self.journals.entry(id).or_default().on_checkpoint(
                             world,
                             id,
@@ -44,12 +48,16 @@ impl Observer for Retention {
                     }
                 }
             }
-            Notice::Ended(id) => drop(self.journals.remove(&id)),
+            Notice::Ended(id) => {
+                self.journals.remove(&id);
+                self.exporters.remove(&id);
+            }
             Notice::Raft(id, RaftEvent::LogTruncated { .. } | RaftEvent::SnapshotNeeded { .. }) => {
                 self.uncovered.insert(id);
             }
             Notice::Tick => {
-                self.journals.retain(|id, _| !self.uncovered.contains(id));
+                self.journals
+                    .retain(|id, _| !self.uncovered.contains(id) && !self.exporters.contains(id));
                 self.journals.iter_mut().for_each(|(id, it)| it.check(world, *id, out));
             }
             _ => {}

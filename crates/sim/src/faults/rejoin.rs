@@ -75,8 +75,8 @@ pub(crate) enum Volume {
     Data,
     Empty,
     /// The volume was empty, and the machine's initial member was started on it as if for the first
-    /// time. The fields save that member's original disk and lifecycle, to be restored later.
-    Founder(SimDisk, Lifecycle),
+    /// time. The fields save that member's original disk, lifecycle and `filled_to_bytes`.
+    Founder(SimDisk, Lifecycle, Option<u64>),
     /// The volume's data was rejected or is unusable, and counts as lost.
     Lost,
 }
@@ -279,10 +279,13 @@ impl Machines {
             Volume::Founder(..) => it.startup.on_disk(DiskState::Stored),
             Volume::Lost => it.startup.on_disk(DiskState::Rejected(Provenance::default())),
         }
-        if let Volume::Founder(disk, lifecycle) = std::mem::replace(&mut it.volume, volume) {
+        if let Volume::Founder(disk, lifecycle, filled_to_bytes) =
+            std::mem::replace(&mut it.volume, volume)
+        {
             world.kill(machine);
             let founder = world.server(machine);
             (founder.disk, founder.lifecycle) = (disk, lifecycle);
+            founder.filled_to_bytes = filled_to_bytes;
         }
     }
 
@@ -402,7 +405,8 @@ impl Machines {
     fn start_founder(&mut self, world: &mut World, machine: MemberId) {
         world.sometimes.empty_founders += 1;
         let founder = &world.servers[&machine];
-        let volume = Volume::Founder(founder.disk.clone(), founder.lifecycle);
+        let volume =
+            Volume::Founder(founder.disk.clone(), founder.lifecycle, founder.filled_to_bytes);
         self.set_volume(world, machine, volume);
         if world.empty_disk(machine) {
             world.server(machine).lifecycle = Lifecycle::DataLost;

@@ -223,6 +223,10 @@ fn heal_links(world: &mut World) {
 /// Clears all faults of a server and starts it. A server whose disk has lost acknowledged state is
 /// started too, to check that the cluster rejects it.
 fn mend(world: &mut World, id: MemberId) {
+    // After a power loss between two steps, the process would end only after this repair.
+    if world.servers[&id].disk.has_lost_power() {
+        world.crash(id);
+    }
     let (now, server) = (world.now, world.server(id));
     if !matches!(server.lifecycle, Lifecycle::InUse | Lifecycle::DataLost) {
         return;

@@ -13,7 +13,7 @@ use kvraft_base::{Index, Instant, MemberId, Term};
 use kvraft_raft::{RoleName, Status};
 use kvraft_replica::LaneId;
 
-use super::{World, server::Lanes};
+use super::{LANE_DELAY, World, server::Lanes};
 use crate::clock::RATE_PPM;
 
 /// The longest time for which a server relies on a measurement of its free space.
@@ -96,6 +96,8 @@ pub(super) struct Causes {
     due: BTreeMap<MemberId, Index>,
     /// The time of each server's last measurement of its disk, and the usable bytes then.
     measured: BTreeMap<MemberId, (Instant, u64)>,
+    /// The times of each server's latest replies, of which its node may not have learned yet.
+    replies: BTreeMap<MemberId, Vec<Instant>>,
 }
 
 impl World {
@@ -201,7 +203,15 @@ impl World {
     pub(super) fn record_start_causes(&mut self, id: MemberId) {
         self.causes.views.remove(&id);
         self.record_cause(id, Cause::Down);
+        self.sample_cause(id, Cause::OverQuota);
         self.record_measurement(id);
+    }
+
+    pub(super) fn record_reply_time(&mut self, id: MemberId) {
+        let since = self.ago(LANE_DELAY);
+        let replies = self.causes.replies.entry(id).or_default();
+        replies.retain(|at| *at >= since);
+        replies.push(self.now);
     }
 
     pub(super) fn record_measurement(&mut self, id: MemberId) {
@@ -249,7 +259,11 @@ impl World {
                 self.config.quota > 0
                     && runs(&|it| it.table.space().in_use_bytes > self.config.quota)
             }
-            Cause::QueueFull => server.tickets.len() >= self.config.waiting_count_max,
+            Cause::QueueFull => {
+                let replies = self.causes.replies.get(&id).into_iter().flatten();
+                let replied_count = replies.filter(|at| **at >= self.ago(LANE_DELAY)).count();
+                server.tickets.len() + replied_count >= self.config.waiting_count_max
+            }
             Cause::Lagging => self.causes.due.get(&id) > Some(&self.raft_views(id)[1].applied),
             Cause::Reading => {
                 runs(&|it| it.busy[LaneId::Machine as usize] || it.busy[LaneId::Node as usize])

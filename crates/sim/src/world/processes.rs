@@ -47,6 +47,8 @@ impl World {
         let (incarnation, versions) = (server.incarnation + 1, server.versions());
         let mut options = self.config.open_options(id, CLUSTER, incarnation, versions, seed);
         self.processes.sizes.apply(&mut options);
+        // A client needs a round trip to acknowledge a response. The third delay is a margin.
+        options.watch.stall_timeout = options.watch.stall_timeout.max(self.frame_delay_max() * 3);
         if self.has_version_hold(id) {
             let hold = VersionHold::at(versions_of(Build::Old).newest);
             options.version_hold = hold.expect("this build supports the previous version");

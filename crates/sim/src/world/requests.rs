@@ -120,6 +120,7 @@ impl World {
         self.sometimes.busy += u64::from(matches!(reply.outcome, Outcome::Failed(Failure::Busy)));
         self.publish(&Notice::Reply(id, &reply));
         if let Some(waiter) = self.server(id).tickets.remove(&reply.ticket) {
+            self.record_reply_time(id);
             self.defer(|world| waiter(world, Some(reply)));
         }
     }
