@@ -435,6 +435,12 @@ impl Core {
         !self.is_disk_idle() && self.stall_timeout() <= self.now.since(self.disk_silent_since)
     }
 
+    /// Whether the disk has stalled for longer than a merely slow disk would.
+    pub(crate) fn disk_hangs_persistently(&self) -> bool {
+        let timeout = self.config.election_timeout * PERSISTENT_STALL_ELECTION_TIMEOUTS;
+        self.disk_hangs() && timeout <= self.now.since(self.disk_silent_since)
+    }
+
     /// Ends the log repair once the lost entries are durable again.
     pub(crate) fn check_repair(&mut self) {
         let (durable, was_incomplete) = (self.disk_progress.durable(), self.is_log_incomplete());
@@ -575,3 +581,4 @@ const REPLICATED_SIZE_BYTES_MAX: usize = 1 << 20;
 
 /// A disk has stalled if it completes no write for this many election timeouts.
 const DISK_STALL_ELECTION_TIMEOUTS: u32 = 2;
+const PERSISTENT_STALL_ELECTION_TIMEOUTS: u32 = 10;

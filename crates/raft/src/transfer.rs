@@ -173,7 +173,10 @@ impl Raft {
     /// leader still sends heartbeats, so it would otherwise never be replaced.
     pub(crate) fn hand_over_if_disk_hangs(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
-        let due = self.core.disk_hangs() && leader.has_quorum_without_self(&self.core);
+        // Voters that cannot reach this leader may still reach each other.
+        let may_be_replaced = || self.core.members().is_quorum(|id| id != self.core.id());
+        let due = (self.core.disk_hangs() && leader.has_quorum_without_self(&self.core))
+            || (self.core.disk_hangs_persistently() && may_be_replaced());
         if !due || self.core.transfer.is_some() {
             return;
         }
