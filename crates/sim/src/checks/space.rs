@@ -9,9 +9,9 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use kvraft_base::{MemberId, Ticket};
+use kvraft_base::{Index, MemberId, Ticket};
 use kvraft_kv::{Command, Response, Stats};
-use kvraft_replica::{ClientRequest, Failure, Outcome};
+use kvraft_replica::{ClientRequest, Failure, LaneId, LaneOutput, NodeIn, Outcome};
 
 use super::{exemptions, states::States};
 use crate::{
@@ -60,6 +60,10 @@ pub(super) struct SpaceRejections {
     /// Whether the data has been large enough for a table to exceed the quota.
     was_full: bool,
     has_rejected: bool,
+    /// With a quota, [`table_size_bytes_max`] after each committed entry.
+    sizes: BTreeMap<Index, u64>,
+    /// The last entry in each server's table.
+    stored: BTreeMap<MemberId, Index>,
 }
 
 impl Observer for SpaceRejections {
@@ -80,8 +84,12 @@ impl Observer for SpaceRejections {
                     _ => {}
                 }
             }
-            Notice::Committed(_) => {
+            Notice::Committed(index) if world.config.quota > 0 => {
                 self.was_full = self.was_full || may_be_full(world);
+                self.sizes.insert(index, table_size_bytes_max(&world.observer::<States>().stats()));
+            }
+            Notice::Stepped { id, lane: LaneId::Table, outputs } => {
+                outputs.iter().for_each(|output| self.on_table_output(world, id, output));
             }
             // Every server has served a write.
             Notice::Stage(Stage::Idle) => self.was_full = may_be_full(world),
@@ -140,6 +148,27 @@ fn may_be_needed(world: &World, id: MemberId) -> bool {
 }
 
 impl SpaceRejections {
+    /// A checkpoint writes the records of all its entries, however many compactions it spans. The
+    /// compacted ones are removed afterwards.
+    fn on_table_output(&mut self, world: &World, id: MemberId, output: &LaneOutput) {
+        match output {
+            LaneOutput::Node(NodeIn::Installed { position, .. }) => {
+                self.stored.insert(id, position.index);
+            }
+            LaneOutput::Node(NodeIn::Checkpointed(position)) => {
+                let first =
+                    self.stored.insert(id, position.index).filter(|it| *it <= position.index);
+                let (mut before, mut size_bytes) = (0, 0);
+                for (_, after) in self.sizes.range(first.unwrap_or_default()..=position.index) {
+                    size_bytes += after.saturating_sub(before);
+                    before = *after;
+                }
+                self.was_full |= size_bytes > world.config.quota;
+            }
+            _ => {}
+        }
+    }
+
     fn check_rejection(
         &mut self,
         world: &World,
@@ -164,7 +193,11 @@ impl SpaceRejections {
         };
         out.fail(
             Check::RoomIsUsed,
-            format!("server {id} rejected {} as out of space, but {wrong}", brief(&request)),
+            format!(
+                "server {id} rejected {} as out of space, but {wrong}; {}",
+                brief(&request),
+                world.describe()
+            ),
         );
     }
 }
