@@ -97,8 +97,12 @@ impl World {
                     && lanes.table.damage_status() == kvraft_replica::DamageStatus::default()
             });
             server.has_discarded_table &= !is_whole;
+            // An earlier process may have copied a damaged record to intact sectors. The new one
+            // reports it only in the table lane's first step.
+            let is_loading = server.lanes.as_ref().is_some_and(|it| it.machine.is_loading());
             if server.is_damaged
                 && is_whole
+                && !is_loading
                 && !has_table_damage(&server.disk)
                 && !has_journal_damage(&server.disk)
             {
