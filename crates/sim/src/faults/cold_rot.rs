@@ -167,7 +167,9 @@ impl ColdRot {
     /// Stops tracking the damage that servers have repaired.
     fn track(&mut self, world: &mut World) {
         for id in std::mem::take(&mut self.changed) {
-            if self.flips.iter().any(|flip| flip.server == id) {
+            if world.servers[&id].has_table_step_in_flight(world.now) {
+                self.changed.insert(id);
+            } else if self.flips.iter().any(|flip| flip.server == id) {
                 self.forget_if_repaired(world, id);
             }
         }

@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kvraft_base::{Index, MemberId, Prng};
+use kvraft_base::{Index, Instant, MemberId, Prng};
+use kvraft_replica::LaneId;
 use kvraft_simdisk::{Incident, SimDisk};
 
 use super::{Server, World};
@@ -175,6 +176,12 @@ impl Server {
             let affects_records = it.path.starts_with("records/") || it.path == "table";
             (it.is_current || is_unrepaired) && it.is_bad_read() && affects_records
         })
+    }
+
+    /// Whether the machine may still read a view from before the table lane's last step.
+    pub(crate) fn has_table_step_in_flight(&self, now: Instant) -> bool {
+        let lanes = self.lanes.as_ref();
+        lanes.is_some_and(|it| it.busy[LaneId::Table as usize] || it.table_arrival > now)
     }
 
     /// The free space including the reserve file, or `None` if the disk is unlimited.
