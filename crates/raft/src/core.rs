@@ -435,7 +435,7 @@ impl Core {
         !self.is_disk_idle() && self.stall_timeout() <= self.now.since(self.disk_silent_since)
     }
 
-    /// Whether the disk has stalled for longer than a merely slow disk would.
+    /// Whether the disk has stalled for [`PERSISTENT_STALL_ELECTION_TIMEOUTS`].
     pub(crate) fn disk_hangs_persistently(&self) -> bool {
         let timeout = self.config.election_timeout * PERSISTENT_STALL_ELECTION_TIMEOUTS;
         self.disk_hangs() && timeout <= self.now.since(self.disk_silent_since)
@@ -581,4 +581,5 @@ const REPLICATED_SIZE_BYTES_MAX: usize = 1 << 20;
 
 /// A disk has stalled if it completes no write for this many election timeouts.
 const DISK_STALL_ELECTION_TIMEOUTS: u32 = 2;
+/// Long enough that a slow sync does not depose a leader that the quorum needs.
 const PERSISTENT_STALL_ELECTION_TIMEOUTS: u32 = 10;

@@ -91,6 +91,9 @@ impl Observer for SpaceRejections {
             Notice::Stepped { id, lane: LaneId::Table, outputs } => {
                 outputs.iter().for_each(|output| self.on_table_output(world, id, output));
             }
+            Notice::Started(id) => {
+                self.stored.extend(world.servers.lanes(id).map(|it| (id, it.table.checkpointed())));
+            }
             // Every server has served a write.
             Notice::Stage(Stage::Idle) => self.was_full = may_be_full(world),
             Notice::Stage(Stage::Verdict)
@@ -148,8 +151,8 @@ fn may_be_needed(world: &World, id: MemberId) -> bool {
 }
 
 impl SpaceRejections {
-    /// A checkpoint writes the records of all its entries, however many compactions it spans. The
-    /// compacted ones are removed afterwards.
+    /// Sets `was_full` if the size at the previous checkpoint plus all growth since exceeds the
+    /// quota. A checkpoint also writes compacted records, which are removed afterwards.
     fn on_table_output(&mut self, world: &World, id: MemberId, output: &LaneOutput) {
         match output {
             LaneOutput::Node(NodeIn::Installed { position, .. }) => {

@@ -16,7 +16,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use kvraft_base::{MemberId, Prng, Records, TableId};
+use kvraft_base::{Instant, MemberId, Prng, Records, TableId};
 use kvraft_kv::{DamagedRecordName, VERSION_STORAGE};
 use kvraft_simdisk::SimDisk;
 use kvraft_store::{Options, TableView};
@@ -41,8 +41,9 @@ const UNFINISHED_SNAPSHOT: &str = "table.part";
 #[derive(Debug, Default)]
 struct ColdRot {
     flips: Vec<Flip>,
-    /// The servers that may have repaired their records since these were last verified.
-    changed: BTreeSet<MemberId>,
+    /// The servers that may have repaired their records since these were last verified, and when
+    /// their machine gets the new view of the table. The next tick sets that time.
+    changed: BTreeMap<MemberId, Option<Instant>>,
     /// The compacted revision at the injection, if the next compaction is to be interrupted.
     ambush_after: Option<i64>,
 }
@@ -73,7 +74,7 @@ impl Actor for ColdRot {
                 world.notes.add_error(item, result);
             }
             Signal::Milestone(id, Milestone::Repair | Milestone::Start | Milestone::Snapshot) => {
-                _ = self.changed.insert(id)
+                _ = self.changed.insert(id, None)
             }
             Signal::Tick => {
                 self.ambush(world);
@@ -145,7 +146,7 @@ impl ColdRot {
             damaged[offset] ^= mask;
             self.flips.push(Flip { server, revision, damaged, offset, mask });
             world.server(server).has_flipped_records = true;
-            self.changed.insert(server);
+            self.changed.insert(server, None);
         }
     }
 
@@ -166,9 +167,10 @@ impl ColdRot {
 
     /// Stops tracking the damage that servers have repaired.
     fn track(&mut self, world: &mut World) {
-        for id in std::mem::take(&mut self.changed) {
-            if world.servers[&id].has_table_step_in_flight(world.now) {
-                self.changed.insert(id);
+        for (id, due) in std::mem::take(&mut self.changed) {
+            let due = due.unwrap_or_else(|| world.servers[&id].outputs_delivered_by());
+            if due > world.now {
+                self.changed.insert(id, Some(due));
             } else if self.flips.iter().any(|flip| flip.server == id) {
                 self.forget_if_repaired(world, id);
             }
@@ -181,7 +183,7 @@ impl ColdRot {
         let applied = world.servers.lanes(id).map(|lanes| lanes.machine.kv().applied().index.0);
         if has_snapshot && applied != Some(world.ledger.agreed().len() as u64) {
             // An intact table proves nothing yet, because the snapshot may replace it.
-            self.changed.insert(id);
+            self.changed.insert(id, None);
             return;
         }
         if is_intact(&disk) {

@@ -3,10 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvraft_base::{Index, Instant, MemberId, Prng};
-use kvraft_replica::LaneId;
 use kvraft_simdisk::{Incident, SimDisk};
 
-use super::{Server, World};
+use super::{LANE_DELAY, Server, World};
 
 /// The most space that a server sets aside for one change: a multiple of its key, and a constant.
 const SET_ASIDE_PER_KEY_BYTE: u64 = 9;
@@ -178,10 +177,10 @@ impl Server {
         })
     }
 
-    /// Whether the machine may still read a view from before the table lane's last step.
-    pub(crate) fn has_table_step_in_flight(&self, now: Instant) -> bool {
+    /// The time by which the outputs of all steps so far reach the other lanes.
+    pub(crate) fn outputs_delivered_by(&self) -> Instant {
         let lanes = self.lanes.as_ref();
-        lanes.is_some_and(|it| it.busy[LaneId::Table as usize] || it.table_arrival > now)
+        lanes.map_or(Instant::ZERO, |it| it.busy_until.max(it.table_arrival) + LANE_DELAY)
     }
 
     /// The free space including the reserve file, or `None` if the disk is unlimited.

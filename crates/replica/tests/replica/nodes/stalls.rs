@@ -63,6 +63,18 @@ fn stalled_server_steps_aside_and_returns() {
 }
 
 #[test]
+fn hung_leader_without_a_responding_quorum_steps_down_later() {
+    let mut group = Group::led_by_a();
+    group.nodes.remove(&C);
+    stall(&mut group, A, Stall::Journal);
+    let timeout = group.nodes[&A].raft().election_timeout();
+    group.advance(timeout * 9);
+    assert_eq!(group.nodes[&A].raft().leader(), Some(A));
+    group.advance(timeout * 3);
+    assert_ne!(group.nodes[&A].raft().leader(), Some(A));
+}
+
+#[test]
 fn leadership_moves_only_to_a_healthy_voter() {
     let mut group = Group::led_by_a();
     stall(&mut group, B, Stall::Apply);
