@@ -92,7 +92,7 @@ pub enum Frame {
     /// Notifies a degraded voter that the leader cannot commit without the degraded voters.
     /// Repeated while that holds. Earlier builds drop it.
     NeededForQuorum {
-        /// The index of the leader's configuration. A voter that has it decides by itself.
+        /// The index of the leader's configuration. A voter with that index ignores the frame.
         configured: Index,
     },
     /// A follower's report of its configured request limits to the leader.
