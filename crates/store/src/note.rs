@@ -136,7 +136,8 @@ impl std::fmt::Display for Note {
                     Index::ZERO => "a new table is rebuilt from the journal",
                     _ => "a peer must send a snapshot",
                 };
-                write!(f, "the table is damaged ({detail}); it is kept as {path}, and {source}")
+                write!(f, "the table is damaged ({detail}); ")?;
+                write!(f, "it is kept as {path} if the disk has room, and {source}")
             }
             Self::NewCluster { cluster } => {
                 write!(f, "recovery completed: this server now belongs to cluster {cluster:x}")

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - the journal and the hard state are not modified, so votes and acknowledgements remain valid;
-//! - the old file and its segments are renamed, never removed, and one such table is kept;
+//! - the old file and its segments are renamed, and one such table is kept if the disk has room;
 //! - a rebuild can be interrupted at any point and repeated.
 
 use kvraft_base::{Damage, Disk, DiskError, DiskErrorKind, Index, Position};
@@ -12,11 +12,12 @@ use crate::{
         identity::read_identity,
         table_files::{DAMAGED_TABLE_PATH, mark_damaged, marked_damage, remove_marker},
     },
-    error::{OpenError, TableError},
+    error::{OpenError, TableError, found},
     journal,
     note::Note,
     options::Options,
     recovery::sole_voter::is_sole_voter,
+    space::reserve::remove_damaged_table,
     table::{TABLE_PATH, Table, create, create_over, records::files, resume::remove_partial},
 };
 
@@ -57,19 +58,38 @@ pub fn rebuild(
         // Either an interrupted rebuild created this empty table, or the empty table is itself
         // damaged. The cases are indistinguishable, so recreate it without overwriting
         // `table.damaged`.
-        create(disk)?;
+        retry_without_old_table(disk, options, create(disk))?;
         files::set_aside(disk)?;
         remove_marker(disk)?;
         return Ok(notes);
     }
     mark_damaged(disk, damage)?;
     files::remove_set_aside(disk)?;
-    create_over(disk, DAMAGED_TABLE_PATH)?;
+    retry_without_old_table(disk, options, create_over(disk, DAMAGED_TABLE_PATH))?;
     files::set_aside(disk)?;
     remove_marker(disk)?;
     let detail = damage.to_string();
     notes.push(Note::TableSetAside { path: DAMAGED_TABLE_PATH.into(), detail, released });
     Ok(notes)
+}
+
+/// If the empty table did not fit, creates it in the space of the damaged one. A server with a
+/// reserve would remove that table from a full disk as soon as it runs.
+fn retry_without_old_table(
+    disk: &dyn Disk,
+    options: &Options,
+    created: Result<(), TableError>,
+) -> Result<(), TableError> {
+    match created {
+        Err(TableError::Damage(Damage::Disk(error)))
+            if error.is_out_of_space() && options.reserve_size_bytes > 0 => {}
+        done => return done,
+    }
+    found(disk.remove(TABLE_PATH))?;
+    disk.sync_dir("")?;
+    files::set_aside(disk)?;
+    remove_damaged_table(disk)?;
+    create(disk)
 }
 
 /// Whether an earlier attempt already created the empty table.

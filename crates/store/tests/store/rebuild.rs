@@ -251,6 +251,37 @@ fn rebuild_survives_power_loss() {
     }
 }
 
+#[test]
+fn rebuild_on_a_full_disk_removes_the_damaged_table_only_with_a_reserve() {
+    let (whole, log) = used(&[1, 2, 3], 0);
+    whole.flip("table", 40, 1);
+    whole.open("table").unwrap().set_len(4 << 20).unwrap();
+    let damaged = whole.contents("table");
+    let damage = open_and_read(&whole.copy()).map(drop).unwrap_err();
+    let used_bytes: usize = whole.paths().iter().map(|path| whole.contents(path).len()).sum();
+    let rebuild_when_full = |disk: &SimDisk, reserve_size_bytes| {
+        disk.set_capacity(Some(used_bytes as u64 + (64 << 10)));
+        rebuild(disk, &Options { reserve_size_bytes, ..OPTIONS }, &damage)
+    };
+    let disk = whole.copy();
+    rebuild_when_full(&disk, 0).unwrap_err();
+    assert!(disk.contents("table") == damaged);
+    rebuild_when_full(&disk, 1 << 20).unwrap();
+    assert!(!disk.paths().iter().any(|path| path.ends_with("damaged")));
+
+    for (at, disk, _) in crash_at_each_step(&whole, |it| rebuild_when_full(it, 1 << 20).is_ok()) {
+        for loss in losses(at, 2) {
+            let disk = disk.after_crash(loss);
+            if open_and_read(&disk).is_err() {
+                rebuild_when_full(&disk, 1 << 20).unwrap();
+            }
+            let recovered = opened(&disk).recovered;
+            assert_eq!(recovered.tail, log, "operation {at}, {loss:?}");
+            assert_eq!(recovered.hard_state, hard_state(4, 2, 20), "operation {at}, {loss:?}");
+        }
+    }
+}
+
 /// A server that lost its table can atomically install a snapshot whose position is within its log,
 /// and keep that log.
 #[test]
