@@ -23,6 +23,8 @@ pub(crate) struct Downloading {
     pub(crate) id: MemberId,
     pub(crate) index: Index,
     pub(crate) view: Result<TableView, Damage>,
+    /// Whether the server had read a damaged record when it opened the view.
+    pub(crate) had_bad_record: bool,
 }
 
 /// Reports a client's copy of the metadata after the entry at `index`.
@@ -56,7 +58,9 @@ impl Observer for OnlineBackups {
 impl Downloading {
     fn check(&self, world: &World, out: &mut Findings) -> Result<(), String> {
         let (model, server) = (&world.ledger.model, &world.servers[&self.id]);
-        let has_read_damage = || server.disk.has_incident(|it| it.is_current && it.is_bad_read());
+        let has_read_damage = || {
+            self.had_bad_record || server.disk.has_incident(|it| it.is_current && it.is_bad_read())
+        };
         let (kv, table) = match self.restore(&SimDisk::new("restored", DiskCosts::FREE)) {
             Ok(restored) => restored,
             Err(_) if exemptions::exempt_if_unrepaired(server, &server.disk, out) => return Ok(()),

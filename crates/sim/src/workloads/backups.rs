@@ -114,8 +114,12 @@ fn open_view(world: &mut World, id: MemberId, applied: Index, takes: Duration) {
         world.deliver_to(id, LANE_DELAY, LaneIn::Machine(MachineIn::Checkpoint));
         return world.after(TICK, move |world| open_view(world, id, applied, takes));
     };
-    let download =
-        Downloading { id, index: lanes.table.checkpointed(), view: lanes.table.begin_backup() };
+    let download = Downloading {
+        id,
+        index: lanes.table.checkpointed(),
+        view: lanes.table.begin_backup(),
+        had_bad_record: world.servers[&id].has_read_bad_record(),
+    };
     let incarnation = world.servers[&id].incarnation;
     let left = world.config.faults_until.saturating_sub(world.now.since(Instant::ZERO));
     world.after(takes.min(left), move |world| {
