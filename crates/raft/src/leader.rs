@@ -27,7 +27,7 @@ use crate::{
     quorum,
     read_lease::ReadLease,
     reads::{LeaderReads, Reader},
-    replicate::{move_probe, on_conflict, request_snapshot, send_appends},
+    replicate::{move_probe, on_conflict, request_snapshot, send_appends, send_fetched},
 };
 
 /// The state of a leader.
@@ -279,7 +279,7 @@ impl Leader {
         let Some((peer, progress)) = self.progress.iter_mut().find(|(_, p)| asked(p)) else {
             return;
         };
-        let State::Replicate { inflight, fetch } = &mut progress.state else { return };
+        let State::Replicate { fetch, .. } = &mut progress.state else { return };
         *fetch = None;
         let prev = progress.sent;
         let entries = entries.unwrap_or_default();
@@ -289,13 +289,10 @@ impl Leader {
         }
         let known = |entry: &Entry| core.log.term_at(entry.index).is_none_or(|t| t == entry.term);
         let whole = entries_are_valid(prev, &entries, core.term) && entries.iter().all(known);
-        let Some(last) = entries.last().map(Entry::position).filter(|_| whole) else {
+        if entries.is_empty() || !whole {
             return request_snapshot(core, *peer, progress);
-        };
-        let size_bytes = entries.iter().map(Entry::size_bytes).sum();
-        inflight.add(last.index, size_bytes, self.round);
-        progress.sent = last;
-        core.send(*peer, Body::Append { prev, commit: core.commit, entries });
+        }
+        send_fetched(core, *peer, progress, entries, self.round);
     }
 
     /// Handles a follower that has its log but lacks the applied state. Replication to it

@@ -244,6 +244,9 @@ impl Search {
     }
 }
 
+/// Bounds the time for which one fetch delays the journal's writes, and the burst that follows.
+const FETCH_SIZE_BYTES_MAX: usize = 4 << 20;
+
 /// The Appends in flight to one follower, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct Inflight {
@@ -289,13 +292,29 @@ struct SentAppend {
 
 impl Inflight {
     pub(crate) fn has_room(&self, config: &Config) -> bool {
-        let count_max = if self.is_recovering { 1 } else { config.inflight_count_max };
-        self.appends.len() < count_max && self.size_bytes < config.inflight_bytes_max
+        self.appends.len() < self.count_max(config) && self.size_bytes < config.inflight_bytes_max
+    }
+
+    fn count_max(&self, config: &Config) -> usize {
+        if self.is_recovering { 1 } else { config.inflight_count_max }
     }
 
     /// The size limit of the next Append. One entry always fits.
     pub(crate) fn append_size_bytes_max(&self, config: &Config) -> usize {
         if self.is_recovering { 1 } else { config.append_size_bytes_max }
+    }
+
+    /// The size limit of the next fetch: all that may be sent now. A fetch waits for the journal's
+    /// sync, and one sync may add many Appends to what the follower lacks.
+    pub(crate) fn fetch_size_bytes_max(&self, config: &Config) -> usize {
+        let append_bytes = self.append_size_bytes_max(config);
+        let free_count = self.count_max(config).saturating_sub(self.appends.len());
+        let free_bytes = config.inflight_bytes_max.saturating_sub(self.size_bytes);
+        append_bytes
+            .saturating_mul(free_count)
+            .min(free_bytes)
+            .min(FETCH_SIZE_BYTES_MAX)
+            .max(append_bytes)
     }
 
     pub(crate) fn is_empty(&self) -> bool {

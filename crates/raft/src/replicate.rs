@@ -115,6 +115,7 @@ fn send_pipelined(core: &mut Core, peer: MemberId, progress: &mut Progress, roun
             let id = core.next_fetch();
             *fetch = Some(id);
             let last = core.log.window_first().prev();
+            let size_bytes_max = inflight.fetch_size_bytes_max(&core.config);
             core.outbox.fetches.push(Fetch { id, peer, prev, first, last, size_bytes_max });
             return;
         }
@@ -125,6 +126,33 @@ fn send_pipelined(core: &mut Core, peer: MemberId, progress: &mut Progress, roun
         inflight.add(end.index, size_bytes, round);
         progress.sent = end;
         progress.sent_commit = core.commit;
+        core.send(peer, Body::Append { prev, commit: core.commit, entries });
+    }
+}
+
+/// Sends fetched entries, which follow the last one sent, until the in-flight window is full.
+pub(crate) fn send_fetched(
+    core: &mut Core,
+    peer: MemberId,
+    progress: &mut Progress,
+    fetched: Vec<Entry>,
+    round: u64,
+) {
+    let State::Replicate { inflight, .. } = &mut progress.state else { return };
+    let size_bytes_max = inflight.append_size_bytes_max(&core.config);
+    let mut fetched = fetched.into_iter().peekable();
+    while inflight.has_room(&core.config)
+        && let Some(first) = fetched.next()
+    {
+        let (mut end, mut size_bytes) = (first.position(), first.size_bytes());
+        let mut entries = vec![first];
+        while let Some(entry) = fetched.next_if(|it| size_bytes + it.size_bytes() <= size_bytes_max)
+        {
+            (end, size_bytes) = (entry.position(), size_bytes + entry.size_bytes());
+            entries.push(entry);
+        }
+        inflight.add(end.index, size_bytes, round);
+        let prev = std::mem::replace(&mut progress.sent, end);
         core.send(peer, Body::Append { prev, commit: core.commit, entries });
     }
 }
