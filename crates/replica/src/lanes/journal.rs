@@ -184,7 +184,7 @@ impl JournalLane {
                 false => self.journal.trim(needs, lagging_match).map_err(Fatal::Journal)?,
             };
             out.push(LaneOutput::Node(NodeIn::Released(released)));
-            if needs.is_scarce {
+            if needs.is_scarce && !self.journal.needs_damaged_table(checkpointed) {
                 self.room.remove_damaged_table().map_err(Fatal::Journal)?;
             }
             self.probe();

@@ -39,12 +39,12 @@ pub fn rebuild(
     let mut notes = Vec::new();
     // A partly damaged table may still provide the members and its applied index. Given that index,
     // recovery accepts a journal that lacks the entries up to it.
-    let (released, is_lost) = with_table(disk, options, |table| {
+    let (released, is_lost, is_needed) = with_table(disk, options, |table| {
         let covered = table.map_or(Position::ZERO, Table::applied);
         let journal = journal::recover(disk, &identity, options, covered, &mut notes)?;
         let released = journal.released();
         let is_lost = released.index > Index::ZERO && is_sole_voter(&identity, &journal, table);
-        Ok::<_, OpenError>((released, is_lost))
+        Ok::<_, OpenError>((released, is_lost, journal.needs_damaged_table(Index::ZERO)))
     })??;
     if is_lost {
         let detail = damage.to_string();
@@ -53,19 +53,21 @@ pub fn rebuild(
     // Remove any partly received snapshot (`table.part`) first, because its segments would be
     // renamed along with the damaged table's.
     remove_partial(disk)?;
+    // A running server removes the damaged table from a full disk under the same conditions.
+    let may_remove = options.reserve_size_bytes > 0 && !is_needed;
     let begun = marked_damage(disk)?.is_some();
     if begun && is_empty(disk, options)? {
         // Either an interrupted rebuild created this empty table, or the empty table is itself
         // damaged. The cases are indistinguishable, so recreate it without overwriting
         // `table.damaged`.
-        retry_without_old_table(disk, options, create(disk))?;
+        retry_without_old_table(disk, may_remove, create(disk))?;
         files::set_aside(disk)?;
         remove_marker(disk)?;
         return Ok(notes);
     }
     mark_damaged(disk, damage)?;
     files::remove_set_aside(disk)?;
-    retry_without_old_table(disk, options, create_over(disk, DAMAGED_TABLE_PATH))?;
+    retry_without_old_table(disk, may_remove, create_over(disk, DAMAGED_TABLE_PATH))?;
     files::set_aside(disk)?;
     remove_marker(disk)?;
     let detail = damage.to_string();
@@ -73,16 +75,14 @@ pub fn rebuild(
     Ok(notes)
 }
 
-/// If the empty table did not fit, creates it in the space of the damaged one. A server with a
-/// reserve would remove that table from a full disk as soon as it runs.
+/// If the empty table did not fit, creates it in the space of the damaged one.
 fn retry_without_old_table(
     disk: &dyn Disk,
-    options: &Options,
+    may_remove: bool,
     created: Result<(), TableError>,
 ) -> Result<(), TableError> {
     match created {
-        Err(TableError::Damage(Damage::Disk(error)))
-            if error.is_out_of_space() && options.reserve_size_bytes > 0 => {}
+        Err(TableError::Damage(Damage::Disk(error))) if error.is_out_of_space() && may_remove => {}
         done => return done,
     }
     found(disk.remove(TABLE_PATH))?;

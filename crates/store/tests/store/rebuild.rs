@@ -251,24 +251,40 @@ fn rebuild_survives_power_loss() {
     }
 }
 
-#[test]
-fn rebuild_on_a_full_disk_removes_the_damaged_table_only_with_a_reserve() {
-    let (whole, log) = used(&[1, 2, 3], 0);
-    whole.flip("table", 40, 1);
-    whole.open("table").unwrap().set_len(4 << 20).unwrap();
-    let damaged = whole.contents("table");
-    let damage = open_and_read(&whole.copy()).map(drop).unwrap_err();
-    let used_bytes: usize = whole.paths().iter().map(|path| whole.contents(path).len()).sum();
-    let rebuild_when_full = |disk: &SimDisk, reserve_size_bytes| {
+/// Damages the table, and returns a rebuild with a given reserve, on a disk that has room for an
+/// empty table only in place of the damaged one.
+fn damage_and_fill(disk: &SimDisk) -> impl Fn(&SimDisk, u64) -> Result<Vec<Note>, OpenError> {
+    disk.flip("table", 40, 1);
+    disk.open("table").unwrap().set_len(4 << 20).unwrap();
+    let damage = open_and_read(&disk.copy()).map(drop).unwrap_err();
+    let used_bytes: usize = disk.paths().iter().map(|path| disk.contents(path).len()).sum();
+    move |disk, reserve_size_bytes| {
         disk.set_capacity(Some(used_bytes as u64 + (64 << 10)));
         rebuild(disk, &Options { reserve_size_bytes, ..OPTIONS }, &damage)
-    };
-    let disk = whole.copy();
-    rebuild_when_full(&disk, 0).unwrap_err();
-    assert!(disk.contents("table") == damaged);
-    rebuild_when_full(&disk, 1 << 20).unwrap();
-    assert!(!disk.paths().iter().any(|path| path.ends_with("damaged")));
+    }
+}
 
+#[test]
+fn full_disk_keeps_a_damaged_table_without_a_reserve_or_another_copy() {
+    for (members, released, reserve_bytes, is_kept) in [
+        (&[1, 2, 3][..], 20, 1 << 20, false),
+        (&[1, 2, 3], 20, 0, true),
+        (&[1], 20, 1 << 20, true),
+        (&[1], 0, 1 << 20, false),
+    ] {
+        let (disk, _) = used(members, released);
+        let rebuild_when_full = damage_and_fill(&disk);
+        let damaged = disk.contents("table");
+        let result = rebuild_when_full(&disk, reserve_bytes);
+        let exists = disk.paths().iter().any(|path| disk.contents(path) == damaged);
+        assert_eq!((result.is_err(), exists), (is_kept, is_kept), "{members:?}, {released}");
+    }
+}
+
+#[test]
+fn rebuild_on_a_full_disk_survives_power_loss() {
+    let (whole, log) = used(&[1, 2, 3], 0);
+    let rebuild_when_full = damage_and_fill(&whole);
     for (at, disk, _) in crash_at_each_step(&whole, |it| rebuild_when_full(it, 1 << 20).is_ok()) {
         for loss in losses(at, 2) {
             let disk = disk.after_crash(loss);
