@@ -304,8 +304,8 @@ impl Inflight {
         if self.is_recovering { 1 } else { config.append_size_bytes_max }
     }
 
-    /// The size limit of the next fetch: all that may be sent now. A fetch waits for the journal's
-    /// sync, and one sync may add many Appends to what the follower lacks.
+    /// The size limit of the next fetch: the free part of the in-flight window. A fetch waits for
+    /// a journal sync, so one Append per fetch may not keep up with new writes.
     pub(crate) fn fetch_size_bytes_max(&self, config: &Config) -> usize {
         let append_bytes = self.append_size_bytes_max(config);
         let free_count = self.count_max(config).saturating_sub(self.appends.len());

@@ -193,6 +193,19 @@ impl Journal {
         self.configurations.base()
     }
 
+    /// Whether a damaged table may hold the only copy of some data, and must be kept for salvage:
+    /// the log may lack entries after `checkpointed`, and this server may be the sole voter.
+    #[must_use]
+    pub fn needs_damaged_table(&self, checkpointed: Index) -> bool {
+        let may_lack_entries = checkpointed < self.released.index
+            || self.last.index < self.attested()
+            || self.lost_tail().is_some();
+        let may_be_sole_voter = [self.base_members(), self.configurations.newest()]
+            .iter()
+            .any(|members| members.is_none_or(|it| it.is_quorum(|voter| voter == self.member)));
+        may_lack_entries && may_be_sole_voter
+    }
+
     /// Records that, according to the table, `members` is in effect at `index`.
     pub(crate) fn learn_members(&mut self, index: Index, members: &Members) {
         if self.released.index <= index {

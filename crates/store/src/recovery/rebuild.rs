@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! - the journal and the hard state are not modified, so votes and acknowledgements remain valid;
-//! - the old file and its segments are renamed, and one such table is kept if the disk has room;
+//! - the old file and its segments are renamed, and one such table is kept, unless the disk is full
+//!   and salvage does not need it;
 //! - a rebuild can be interrupted at any point and repeated.
 
 use kvraft_base::{Damage, Disk, DiskError, DiskErrorKind, Index, Position};
@@ -60,14 +61,14 @@ pub fn rebuild(
         // Either an interrupted rebuild created this empty table, or the empty table is itself
         // damaged. The cases are indistinguishable, so recreate it without overwriting
         // `table.damaged`.
-        retry_without_old_table(disk, may_remove, create(disk))?;
+        retry_without_damaged_table(disk, may_remove, create(disk))?;
         files::set_aside(disk)?;
         remove_marker(disk)?;
         return Ok(notes);
     }
     mark_damaged(disk, damage)?;
     files::remove_set_aside(disk)?;
-    retry_without_old_table(disk, may_remove, create_over(disk, DAMAGED_TABLE_PATH))?;
+    retry_without_damaged_table(disk, may_remove, create_over(disk, DAMAGED_TABLE_PATH))?;
     files::set_aside(disk)?;
     remove_marker(disk)?;
     let detail = damage.to_string();
@@ -75,8 +76,8 @@ pub fn rebuild(
     Ok(notes)
 }
 
-/// If the empty table did not fit, creates it in the space of the damaged one.
-fn retry_without_old_table(
+/// If `created` failed on a full disk, removes the damaged table and its segments, and retries.
+fn retry_without_damaged_table(
     disk: &dyn Disk,
     may_remove: bool,
     created: Result<(), TableError>,

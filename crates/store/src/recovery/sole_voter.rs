@@ -7,7 +7,7 @@
 //! without its state and waits. If a peer exists, it restores the state; if not, waiting loses
 //! nothing.
 
-use kvraft_base::{Damage, Entry, EntryKind, Index, Members};
+use kvraft_base::{Damage, Entry, EntryKind, Members};
 
 use crate::{directory::identity::Identity, journal::Journal, table::Table};
 
@@ -31,16 +31,6 @@ pub(crate) fn is_sole_voter(identity: &Identity, journal: &Journal, table: Optio
         Err(_) => return false,
     };
     members.is_some_and(|members| members.is_quorum(|voter| voter == identity.member))
-}
-
-impl Journal {
-    /// Whether a damaged table may hold the only copy of the data, and must be kept for salvage:
-    /// the log does not reach back to `checkpointed`, and no other member is known.
-    #[must_use]
-    pub fn needs_damaged_table(&self, checkpointed: Index) -> bool {
-        checkpointed < self.released().index
-            && self.base_members().is_none_or(|members| members.ids().len() == 1)
-    }
 }
 
 fn last_config(journal: &Journal) -> Result<Option<Entry>, Damage> {

@@ -282,6 +282,17 @@ fn full_disk_keeps_a_damaged_table_without_a_reserve_or_another_copy() {
 }
 
 #[test]
+fn damaged_table_is_needed_if_the_log_starts_or_ends_with_a_sole_voter() {
+    for (first, later, is_needed) in
+        [(&[1, 2][..], &[1][..], true), (&[1], &[1, 2], true), (&[1, 2], &[1, 3], false)]
+    {
+        let journal = opened(&used_by(first, Some(later), 19).0).journal;
+        assert_eq!(journal.needs_damaged_table(Index::ZERO), is_needed, "{first:?}, {later:?}");
+        assert!(!journal.needs_damaged_table(Index(20)), "the new table has caught up");
+    }
+}
+
+#[test]
 fn rebuild_on_a_full_disk_survives_power_loss() {
     let (whole, log) = used(&[1, 2, 3], 0);
     let rebuild_when_full = damage_and_fill(&whole);
