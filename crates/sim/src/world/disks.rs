@@ -87,8 +87,9 @@ impl World {
     }
 
     /// Marks as repaired the running servers that report no missing or damaged data and have no
-    /// damaged sector left.
+    /// damaged sector or lost record left.
     pub(crate) fn find_repaired(&mut self) {
+        let mut candidates = Vec::new();
         for server in self.servers.values_mut().filter(|server| server.lacks_data()) {
             let is_whole = server.lanes.as_ref().is_some_and(|lanes| {
                 let status = lanes.node.status();
@@ -106,7 +107,17 @@ impl World {
                 && !has_table_damage(&server.disk)
                 && !has_journal_damage(&server.disk)
             {
-                server.is_damaged = false;
+                candidates.push(server.id);
+            }
+        }
+        for id in candidates {
+            // A table that has lost its last commit may refer to a removed segment, which the
+            // server notices only when it reads there. Flipped records are tracked separately.
+            let server = &self.servers[&id];
+            let may_be_outdated = !server.has_flipped_records
+                && server.disk.has_incident(|it| it.is_bad_read() && it.path == "table");
+            if !(may_be_outdated && server.has_lost_record(self.open_options(id, 0), self.now)) {
+                self.server(id).is_damaged = false;
                 self.sometimes.healed += 1;
             }
         }

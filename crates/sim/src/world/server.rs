@@ -272,6 +272,15 @@ impl Server {
         Ok((found, written.transpose()?))
     }
 
+    /// Whether the table refers to a record that is lost. Reads a copy, to leave the run unchanged.
+    pub(super) fn has_lost_record(&self, options: OpenOptions, now: Instant) -> bool {
+        let disk = self.disk.copy();
+        let opened = Self::open(&disk, options, self.now(now));
+        let is_lost = opened.as_ref().is_ok_and(|(replica, _)| lost_record(replica).is_some());
+        disk.sever();
+        is_lost
+    }
+
     /// Stops the process and returns its pending waiters. The caller must sever the disk first, so
     /// that nothing is written on drop.
     pub(crate) fn stop(&mut self) -> Vec<Waiter> {
