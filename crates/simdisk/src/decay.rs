@@ -115,6 +115,12 @@ impl SimDisk {
         lock(&self.state).image(path).map(|image| image.size() as u64)
     }
 
+    /// Like [`Self::peek_size`], without the holes of a sparse file.
+    pub fn peek_used_bytes(&self, path: &str) -> Option<u64> {
+        let state = lock(&self.state);
+        Some(state.files.get(&state.names.lookup(path)?)?.used_bytes() as u64)
+    }
+
     /// Returns the free space, at no cost in virtual time; `None` if the capacity is unlimited.
     pub fn peek_free_bytes(&self) -> Option<u64> {
         let state = lock(&self.state);

@@ -106,7 +106,7 @@ fn find_waste(
     };
     if lanes.table.space().in_use_bytes > live_bytes {
         Some("space-follows-live-data: a table keeps the space of deleted and compacted keys")
-    } else if disk.peek_size("table")?
+    } else if disk.peek_used_bytes("table")?
         > dead_bytes.saturating_add(EMPTY_FILE_BYTES + 2 * live_bytes)
     {
         Some("space-follows-live-data: a table's file does not shrink")
