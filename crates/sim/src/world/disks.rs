@@ -64,7 +64,10 @@ impl World {
 
     /// Creates a disk with this run's latencies.
     pub(super) fn make_disk(&mut self, id: MemberId) -> SimDisk {
-        SimDisk::new(&format!("s{id}"), self.config.disk_costs(&mut self.disks.cost_prng))
+        let disk =
+            SimDisk::new(&format!("s{id}"), self.config.disk_costs(&mut self.disks.cost_prng));
+        disk.allow_sparse_files();
+        disk
     }
 
     /// Makes a disk no faster and no larger than the lasting conditions allow.
@@ -76,7 +79,6 @@ impl World {
             && conditions.small_server.is_none_or(|small| small == id)
             && !conditions.enlarged.contains(&id)
         {
-            disk.allow_sparse_files();
             disk.set_capacity(conditions.capacity_bytes);
         }
     }
