@@ -56,6 +56,7 @@ impl std::fmt::Display for Position {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum EntryKind {
     /// A new leader's empty first entry in its term (Raft §8).
+    /// A leader also pads its log with these for a follower that has lost entries.
     Noop,
     /// A command of the state machine.
     Command,

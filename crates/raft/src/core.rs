@@ -54,7 +54,7 @@ pub(crate) struct Core {
     pub(crate) awaits_admission: bool,
     /// Set if recovery found that durable entries were lost. This server neither votes nor
     /// campaigns until its log is durable up to this index again.
-    repair_until: Option<Index>,
+    pub(crate) repair_until: Option<Index>,
     /// Set while the log may lack an unknown number of acknowledged entries.
     pub(crate) lost_tail: Option<LostTail>,
     /// The snapshot being installed. The log must not change meanwhile.

@@ -316,6 +316,11 @@ impl Raft {
         };
         let last = core.log.last().index;
         core.send(from, Body::HeartbeatAnswer { round, received, last, matched });
+        // The lost entries may extend past the leader's log, which does not grow while idle. That
+        // log ends in the current term, so an earlier match leaves entries to replicate.
+        if let Some(last) = core.repair_until.filter(|_| matched.term == core.term) {
+            core.send(from, Body::HeartbeatAnswer { round: 0, received, last, matched });
+        }
     }
 
     /// Requests a snapshot at every heartbeat while the applied state is missing.

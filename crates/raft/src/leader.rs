@@ -383,8 +383,21 @@ impl Leader {
                     self.on_accepted(core, from, matched);
                 }
                 self.confirm_reads(core);
+                // A follower with the whole log reports a later `last` only if it has lost entries.
+                if matched == core.log.last() {
+                    self.pad_log(core, last);
+                }
             }
             _ => unreachable!("the caller passes only Append and heartbeat responses"),
+        }
+    }
+
+    /// Appends no-ops towards `until`, the index from which a damaged follower may vote again.
+    fn pad_log(&mut self, core: &mut Core, until: Index) {
+        const NOOP_COUNT_MAX: u64 = 1024;
+        let until = until.min(Index(core.log.last().index.0 + NOOP_COUNT_MAX));
+        while core.log.last().index < until && self.check_can_append(core).is_ok() {
+            self.append(core, EntryKind::Noop, Bytes::new());
         }
     }
 

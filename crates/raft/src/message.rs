@@ -82,6 +82,9 @@ pub enum Body {
     },
     /// Response to a [`Body::Heartbeat`]. It acknowledges only entries that are already durable, so
     /// it is sent without waiting for the disk.
+    ///
+    /// A follower that has lost entries sends a second one, in which `last` is the index that its
+    /// log must regain. Its `round` is 0, so no leader uses it to confirm reads or detect losses.
     HeartbeatAnswer {
         /// The round of the heartbeat.
         round: u64,
