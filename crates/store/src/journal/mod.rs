@@ -198,10 +198,11 @@ impl Journal {
     #[must_use]
     pub fn needs_damaged_table(&self, checkpointed: Index) -> bool {
         let may_lack_entries = checkpointed < self.released.index
-            || self.last.index < self.attested()
+            || self.is_incomplete()
             || self.lost_tail().is_some();
-        let may_be_sole_voter = [self.base_members(), self.configurations.newest()]
-            .iter()
+        let may_be_sole_voter = self
+            .configurations
+            .all()
             .any(|members| members.is_none_or(|it| it.is_quorum(|voter| voter == self.member)));
         may_lack_entries && may_be_sole_voter
     }

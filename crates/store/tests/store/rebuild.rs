@@ -282,11 +282,15 @@ fn full_disk_keeps_a_damaged_table_without_a_reserve_or_another_copy() {
 }
 
 #[test]
-fn damaged_table_is_needed_if_the_log_starts_or_ends_with_a_sole_voter() {
+fn damaged_table_is_needed_if_any_configuration_has_a_sole_voter() {
     for (first, later, is_needed) in
         [(&[1, 2][..], &[1][..], true), (&[1], &[1, 2], true), (&[1, 2], &[1, 3], false)]
     {
-        let journal = opened(&used_by(first, Some(later), 19).0).journal;
+        let mut at = opened(&used_by(first, Some(later), 19).0);
+        assert_eq!(at.journal.needs_damaged_table(Index::ZERO), is_needed, "{first:?}, {later:?}");
+        let grown = configuration(1, 31, &Members::new([1, 4].map(MemberId)).unwrap());
+        append_all(&mut at, hard_state(4, 2, 20), [vec![grown]]);
+        let journal = at.journal;
         assert_eq!(journal.needs_damaged_table(Index::ZERO), is_needed, "{first:?}, {later:?}");
         assert!(!journal.needs_damaged_table(Index(20)), "the new table has caught up");
     }
