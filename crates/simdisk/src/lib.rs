@@ -110,7 +110,8 @@ struct File {
     sync_failed: bool,
     /// Maps a sector to the sector whose content its next read returns.
     misreads: BTreeMap<usize, usize>,
-    /// The pages that take no space, by their number. A power loss may leave some beyond the end.
+    /// The pages that take no space, by their number. Some may lie beyond the end, because a power
+    /// loss can undo a truncation.
     holes: BTreeSet<usize>,
 }
 
@@ -339,7 +340,7 @@ impl SimDisk {
         lock(&self.state).stall_ns = u64::try_from(lasts.as_nanos()).unwrap_or(u64::MAX);
     }
 
-    /// Limits the total size of all files. Growth beyond it fails with
+    /// Limits [`Self::size_bytes`]. Growth beyond it fails with
     /// [`kvraft_base::DiskErrorKind::Full`].
     pub fn set_capacity(&self, capacity_bytes: Option<u64>) {
         let mut state = lock(&self.state);
@@ -378,7 +379,7 @@ impl SimDisk {
         lock(&self.state).stats
     }
 
-    /// Total size of all files reachable through a name or a handle.
+    /// Total size of all files reachable through a name or a handle, excluding holes.
     #[must_use]
     pub fn size_bytes(&self) -> u64 {
         lock(&self.state).size_bytes()

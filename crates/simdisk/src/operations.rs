@@ -109,11 +109,12 @@ impl DiskState {
 
     /// Takes the space for these bytes of a file, and for any gap between its end and them.
     fn take_space(&mut self, id: FileId, bytes: Range<usize>) -> Result<(), Failure> {
-        let pages = bytes.start / PAGE_SIZE_BYTES..bytes.end.div_ceil(PAGE_SIZE_BYTES);
         let file = self.file(id);
+        let size = file.image.size();
+        let pages = bytes.start.min(size) / PAGE_SIZE_BYTES..bytes.end.div_ceil(PAGE_SIZE_BYTES);
         let filled: Vec<usize> = file.holes.range(pages).copied().collect();
-        let growth =
-            (bytes.end.saturating_sub(file.image.size()) + filled.len() * PAGE_SIZE_BYTES) as u64;
+        let within_count = filled.partition_point(|page| *page < size / PAGE_SIZE_BYTES);
+        let growth = (bytes.end.saturating_sub(size) + within_count * PAGE_SIZE_BYTES) as u64;
         if self.capacity_bytes.is_some_and(|it| growth > 0 && it < self.size_bytes() + growth) {
             self.has_failed = true;
             return Err(FULL);
@@ -258,7 +259,9 @@ impl DiskState {
         }
         let leaves_holes = self.is_sparse && !allocates;
         let holes = &mut self.file(handle.file).holes;
-        drop(holes.split_off(&(size.min(present) / PAGE_SIZE_BYTES)));
+        if size > present {
+            drop(holes.split_off(&(present / PAGE_SIZE_BYTES)));
+        }
         holes.extend(
             (present.div_ceil(PAGE_SIZE_BYTES)..size / PAGE_SIZE_BYTES).filter(|_| leaves_holes),
         );

@@ -40,6 +40,22 @@ fn crash(disk: &SimDisk, policy: CrashPolicy) -> SimDisk {
 }
 
 #[test]
+fn holes_take_no_space_after_a_lost_truncation() {
+    let disk = disk();
+    disk.allow_sparse_files();
+    let file = put_durable(&disk, "sparse", b"");
+    file.set_len(1 << 20).unwrap();
+    file.sync().unwrap();
+    file.set_len(0).unwrap();
+    let disk = crash(&disk, CrashPolicy::LOSE_ALL);
+    assert_eq!((disk.peek_size("sparse"), disk.size_bytes()), (Some(1 << 20), 0));
+
+    disk.set_capacity(Some(64 << 10));
+    put(&disk, "sparse", &vec![1; 64 << 10]);
+    assert_eq!(disk.peek_used_bytes("sparse"), Some(64 << 10));
+}
+
+#[test]
 fn content_and_name_need_separate_syncs() {
     let disk = disk();
     let both = put(&disk, "both", b"synced");
