@@ -62,7 +62,7 @@ impl World {
         self.servers.keys().for_each(|id| self.impose_conditions(*id));
     }
 
-    /// Creates a disk with this run's latencies.
+    /// Creates a disk with sparse files and this run's latencies.
     pub(super) fn make_disk(&mut self, id: MemberId) -> SimDisk {
         let disk =
             SimDisk::new(&format!("s{id}"), self.config.disk_costs(&mut self.disks.cost_prng));
@@ -114,7 +114,7 @@ impl World {
         }
         for id in candidates {
             // A table that has lost its last commit may refer to a removed segment, which the
-            // server notices only when it reads there. Flipped records are tracked separately.
+            // server detects only on reading that segment. Flipped records are tracked separately.
             let server = &self.servers[&id];
             let may_be_outdated = !server.has_flipped_records
                 && server.disk.has_incident(|it| it.is_bad_read() && it.path == "table");

@@ -274,7 +274,7 @@ impl Server {
 
     /// Whether the table refers to a record that is lost. Reads a copy, to leave the run unchanged.
     pub(super) fn has_lost_record(&self, options: OpenOptions, now: Instant) -> bool {
-        let disk = self.disk.copy();
+        let disk = self.copy_disk();
         let opened = Self::open(&disk, options, self.now(now));
         let is_lost = opened.as_ref().is_ok_and(|(replica, _)| lost_record(replica).is_some());
         disk.sever();
