@@ -113,12 +113,15 @@ impl World {
             }
         }
         for id in candidates {
-            // A table that has lost its last commit may refer to a removed segment, which the
-            // server detects only on reading that segment. Flipped records are tracked separately.
+            // A record can be lost without a damaged sector: a table that has lost its last commit
+            // may refer to a removed segment, and a partial repair moves damaged records. A new
+            // process detects that only on reading them. Flipped records are tracked separately.
             let server = &self.servers[&id];
-            let may_be_outdated = !server.has_flipped_records
-                && server.disk.has_incident(|it| it.is_bad_read() && it.path == "table");
-            if !(may_be_outdated && server.has_lost_record(self.open_options(id, 0), self.now)) {
+            let may_lack_records = !server.has_flipped_records
+                && server.disk.has_incident(|it| {
+                    it.is_bad_read() && (it.path == "table" || it.path.starts_with("records/"))
+                });
+            if !(may_lack_records && server.has_lost_record(self.open_options(id, 0), self.now)) {
                 self.server(id).is_damaged = false;
                 self.sometimes.healed += 1;
             }
