@@ -101,7 +101,10 @@ impl Observer for Integrity {
         }
         // The first pass may have begun before the damage.
         let is_unread = |id: &MemberId| {
-            has_table_damage(&world.servers[id].disk) && self.pass_counts.get(id) < Some(&2)
+            let server = &world.servers[id];
+            let may_lack_records = server.is_damaged && server.has_read_bad_record();
+            (may_lack_records || has_table_damage(&server.disk))
+                && self.pass_counts.get(id) < Some(&2)
         };
         if world.stage == Stage::Drain
             && !world.config.scrub_interval.is_zero()

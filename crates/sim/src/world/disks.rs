@@ -100,8 +100,8 @@ impl World {
                     && lanes.table.damage_status() == kvraft_replica::DamageStatus::default()
             });
             server.has_discarded_table &= !is_whole;
-            // An earlier process may have copied a damaged record to intact sectors. The new one
-            // reports it only in the table lane's first step.
+            // An earlier process may have copied a damaged record to intact sectors. If loading
+            // finds that record, the new process reports it only in the table lane's first step.
             let is_loading = server.lanes.as_ref().is_some_and(|it| it.machine.is_loading());
             if server.is_damaged
                 && is_whole
@@ -113,14 +113,11 @@ impl World {
             }
         }
         for id in candidates {
-            // A record can be lost without a damaged sector: a table that has lost its last commit
-            // may refer to a removed segment, and a partial repair moves damaged records. A new
-            // process detects that only on reading them. Flipped records are tracked separately.
+            // A record can be lost although no sector is damaged. After a restart, the server
+            // detects the loss only when it reads the record.
+            // Flipped records are tracked separately.
             let server = &self.servers[&id];
-            let may_lack_records = !server.has_flipped_records
-                && server.disk.has_incident(|it| {
-                    it.is_bad_read() && (it.path == "table" || it.path.starts_with("records/"))
-                });
+            let may_lack_records = !server.has_flipped_records && server.has_read_bad_record();
             if !(may_lack_records && server.has_lost_record(self.open_options(id, 0), self.now)) {
                 self.server(id).is_damaged = false;
                 self.sometimes.healed += 1;
