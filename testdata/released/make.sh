@@ -1,14 +1,18 @@
 #!/usr/bin/env bash
 # make.sh PROGRAM COMMIT: writes COMMIT.tar.gz into the current folder, with data that PROGRAM wrote.
-# It needs etcd, etcdctl, curl, Python, user namespaces, and the ports 26310 to 26331.
+# It needs etcd, etcdctl, SeaweedFS's weed, curl, ip, Python, and user namespaces.
 set -euo pipefail
-[ -n "${HAS_OWN_MOUNTS:-}" ] || HAS_OWN_MOUNTS=1 exec unshare --map-root-user --mount "$0" "$@"
+[ -n "${IS_ISOLATED:-}" ] || IS_ISOLATED=1 exec unshare --map-root-user --mount --net "$0" "$@"
+ip link set lo up
 kvraft=$(realpath "$1") commit=$2 archive=$PWD/$2.tar.gz
-work=$(mktemp -d) pids=()
-trap 'kill -9 "${pids[@]}" 2>/dev/null || true; umount -l "$work/$commit"/m?; rm -rf "$work"' EXIT
+work=$(mktemp -d) pids=() store=()
+trap 'kill -9 "${pids[@]}" "${store[@]}" 2>/dev/null || true; umount -l "$work/$commit"/m?; rm -rf "$work"' EXIT
 mkdir "$work/$commit" && cd "$work/$commit"
 for n in 1 2 3; do mkdir m$n && mount -t tmpfs -o size=512m,mode=700 tmpfs m$n; done
 export KVRAFT_ENDPOINTS=127.0.0.1:26310 ETCDCTL_ENDPOINTS=127.0.0.1:26310
+export AWS_ACCESS_KEY_ID=test-key AWS_SECRET_ACCESS_KEY=test-secret
+export AWS_ENDPOINT_URL=http://127.0.0.1:8333
+objects=http://127.0.0.1:8888/buckets/backups
 
 k() { "$kvraft" "$@" --command-timeout 60s >/dev/null; }
 field() { python3 -c "import hashlib, json, sys; it = json.load(sys.stdin); print($1)"; }
@@ -67,6 +71,9 @@ start --initial-cluster m1=127.0.0.1:26311,m2=127.0.0.1:26321,m3=127.0.0.1:26331
 await_metric etcd_server_has_leader '> 0'
 rm -r m?/etcd-before-kvraft
 k quota set app/ 1MiB
+# An added member leaves a marker file in each journal.
+k member add gone --peer 127.0.0.1:26341 --learner
+k member remove 127.0.0.1:26341
 
 # 32 MiB of keys move the index to the disk, where it stays after they are gone.
 put_many bulk/ 265 128000 0
@@ -94,9 +101,20 @@ export KVRAFT_USER=root:secret ETCDCTL_USER=root:secret
 sleep 3 && kill "${pids[@]}" && wait
 start --set limits.checkpoint-interval=1h
 
+mkdir "$work/store"
+env -C "$work/store" weed -logtostderr server -dir=. -s3 -ip=127.0.0.1 -master.telemetry=false \
+  -master.peers=none -volume.max=100 -volume.minFreeSpace=0 -filer.localSocket=filer.sock \
+  -s3.localSocket=s3.sock 2>"$work/store/log" &
+store=($!)
+curl -sf --retry 60 --retry-delay 1 --retry-all-errors -o /dev/null -X PUT -d 1 $objects/ready
+"$kvraft" backup --continuous s3://backups/prod &
+pids+=($!)
+until "$kvraft" backup --verify s3://backups/prod &>/dev/null; do kill -0 $! && sleep 0.5; done
 "$kvraft" backup --continuous continuous &
 pids+=($!)
 until compgen -G 'continuous/base-*.db' >/dev/null; do kill -0 $! && sleep 0.1; done
+# This change is too large for the bucket's manifest, so it gets an object.
+put_many large/ 1 0 128000
 put_many app/ 3 0 10
 earlier=$(revision)
 k user add late:late
@@ -120,6 +138,7 @@ Data as commit $commit left it after \`kill -9\`, made by \`testdata/released/ma
 The servers adopted their ids and first keys from etcd. Their journals end with two limited deletions.
 The users are \`root:secret\`, and \`app:app\` and \`late:late\`, who may read and write \`app/\`.
 That prefix has a quota of 1 MiB. History before revision $compacted is compacted.
+The folder \`bucket\` holds the objects of a continuous backup in S3.
 A digest is the SHA-256 of Python's \`json.dumps(kvs, sort_keys=True)\` over etcdctl's JSON.
 
 | what | expected |
@@ -132,7 +151,12 @@ A digest is the SHA-256 of Python's \`json.dumps(kvs, sort_keys=True)\` over etc
 | leases of \`app/leased\` and \`app/late\` | $lease $late_lease |
 | bytes used of the quota | $(curl -s 127.0.0.1:26310/metrics | awk '/^kvraft_prefix_used_bytes/ { print $2 }') |
 END
-kill -9 "${pids[@]}" && wait
+kill -9 "${pids[@]}"
+wait "${pids[@]}" || true
 pids=()
+for path in $(curl -sf -H 'Accept: application/json' $objects/prod/ |
+  field '*(entry["FullPath"] for entry in it["Entries"])'); do
+  curl -sf --create-dirs -o "bucket/${path##*/}" "$objects/prod/${path##*/}"
+done
 cat README.md
 tar -C "$work" -cf - "$commit" | gzip -9 >"$archive"

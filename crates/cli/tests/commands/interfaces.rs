@@ -1,4 +1,5 @@
-//! Checks that the released settings, etcd flags, routes, metrics and JSON keys still exist.
+//! Checks that the released settings, etcd flags, routes, metrics, JSON keys and chart values still
+//! exist.
 //!
 //! `KVRAFT_PROGRAM` selects another build, so that a release's facts can be recorded from it.
 
@@ -66,6 +67,10 @@ fn released_etcd_flags_and_variables_take_effect() {
     let root = folder("interfaces-etcd");
     let defaults = printed_config(&mut kvraft(&root, "etcd"));
     assert_kept("etcd-flags.txt", |flags, _| {
+        if flags.starts_with("ETCD_") {
+            let variables = flags.split(' ').map(|variable| variable.split_once('=').unwrap());
+            return changes(&defaults, printed_config(kvraft(&root, "etcd").envs(variables)));
+        }
         let variables = flags.split(' ').map(|flag| {
             let (name, value) = flag.trim_start_matches('-').split_once('=').unwrap();
             (format!("ETCD_{}", name.to_uppercase().replace('-', "_")), value)
@@ -155,6 +160,9 @@ fn released_json_of_client_commands_keeps_its_keys() {
         let probe = probe.replace("PEER", &spare.peer).replace("CLIENT", &spare.client);
         let mut command = client(&probe.replace("LEASE", lease));
         match probe.split(' ').next().unwrap() {
+            "log" if probe.ends_with("etcd's flags") => {
+                keys(&stderr(&kvraft(root, "etcd --unknown=1").output().unwrap()))
+            }
             "log" => keys(node.log().lines().find(|it| it.contains("\"serving\"")).unwrap()),
             "txn" => json_facts(command.stdin(fs::File::open(root.join("txn")).unwrap())),
             // These run until they are stopped.
@@ -228,12 +236,29 @@ fn metric_fact(line: &str) -> Option<String> {
     Some(format!("{name}{{{}}}", labels.join(",")))
 }
 
+/// Runs a continuous backup of `source`, and returns its metrics.
+#[cfg(target_os = "linux")]
+fn backup_metrics(source: &Node, arguments: &str, released: &Facts) -> Facts {
+    let backup = nodes("interfaces-backup", 1).remove(0);
+    let mut command = kvraft(backup.data.parent().unwrap(), arguments);
+    command.args(["--endpoints", &source.client, "--listen-metrics", &backup.client]);
+    let _running = crate::nodes::spawn(&mut command, &backup.log.path);
+    backup.wait_for(|| TcpStream::connect(&backup.client).map_err(|error| error.to_string()));
+    let page = || request(&backup, "GET /metrics").1;
+    // Some metrics have no sample before the first base.
+    backup.wait_for_text("\nkvraft_backup_restorable 1", page);
+    settled(released, || page().lines().filter_map(metric_fact).collect())
+}
+
 // The process metrics need `/proc`.
 #[cfg(target_os = "linux")]
 #[test]
 fn released_metrics_keep_their_names_and_labels() {
     let nodes = cluster("interfaces-metrics", 2);
     assert_kept("metrics.txt", |probe, released| {
+        if probe.starts_with("backup") {
+            return backup_metrics(&nodes[0], probe, released);
+        }
         settled(released, || {
             // The recent latencies need several writes.
             nodes.iter().for_each(|node| node.put("k", "v"));
@@ -241,5 +266,47 @@ fn released_metrics_keep_their_names_and_labels() {
             let pages: Vec<_> = nodes.iter().map(|node| request(node, probe).1).collect();
             pages.iter().flat_map(|page| page.lines()).filter_map(metric_fact).collect()
         })
+    });
+}
+
+/// Adds `PATH = DEFAULT` for each value of the chart.
+fn add_defaults(path: &str, value: &Value, facts: &mut Facts) {
+    let Some(fields) = value.as_object().filter(|fields| !fields.is_empty()) else {
+        facts.insert(format!("{path} = {value}"));
+        return;
+    };
+    for (key, field) in fields {
+        add_defaults(&format!("{path}.{key}"), field, facts);
+    }
+}
+
+/// Adds `PATH accepts X` for each type and each choice that the chart's schema allows.
+fn add_accepted(path: &str, rule: &Value, schema: &Value, facts: &mut Facts) {
+    let rule = match rule["$ref"].as_str() {
+        Some(reference) => schema.pointer(reference.trim_start_matches('#')).unwrap(),
+        None => rule,
+    };
+    for accepted in ["type", "enum"].iter().filter_map(|keyword| rule.get(keyword)) {
+        let choices = accepted.as_array().cloned().unwrap_or_else(|| vec![accepted.clone()]);
+        facts.extend(choices.iter().map(|choice| format!("{path} accepts {choice}")));
+    }
+    for (key, field) in rule["properties"].as_object().into_iter().flatten() {
+        add_accepted(&format!("{path}.{key}"), field, schema, facts);
+    }
+}
+
+#[test]
+fn released_chart_values_keep_their_defaults_and_types() {
+    let chart = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../packaging/chart");
+    assert_kept("chart.txt", |file, _| {
+        let text = fs::read_to_string(chart.join(file)).unwrap();
+        let mut facts = Facts::new();
+        if file.ends_with(".schema.json") {
+            let schema = serde_json::from_str(&text).unwrap();
+            add_accepted(".Values", &schema, &schema, &mut facts);
+        } else {
+            add_defaults(".Values", &serde_saphyr::from_str(&text).unwrap(), &mut facts);
+        }
+        facts
     });
 }

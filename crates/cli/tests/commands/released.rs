@@ -1,7 +1,9 @@
 //! Data written by a release opens with the results that the release returned.
 //!
 //! `testdata/released/COMMIT.tar.gz` holds three data directories as SIGKILL left them, a backup
-//! and a continuous backup. Its README lists the expected results, which `RELEASES` repeats.
+//! and continuous backups. Its README lists the expected results, which `RELEASES` repeats.
+
+mod objects;
 
 use std::{
     fs,
@@ -18,6 +20,7 @@ use kvraft_launcher::Guard;
 use sha2::{Digest as _, Sha256};
 use tokio::net::TcpSocket;
 
+use self::objects::serve_objects;
 use crate::{
     nodes::{KVRAFT, Node, first_members, nodes, run, spawn, success, text},
     reference::fetch_metrics,
@@ -48,12 +51,14 @@ struct Release {
     has_segments_and_index: bool,
     /// Whether the servers have etcd's ids, and keep their files in `member`.
     is_adopted: bool,
+    /// Whether the folder `bucket` holds the objects of a continuous backup in S3.
+    has_bucket: bool,
     /// The peer ports stored in the data directories. Servers started on those directories still
     /// dial these ports, so the test binds them to keep other programs from listening there.
     stored_peer_ports: [u16; 3],
 }
 
-const RELEASES: [Release; 3] = [
+const RELEASES: [Release; 4] = [
     Release {
         commit: "3c798cb8",
         folder: "released-2",
@@ -73,6 +78,7 @@ const RELEASES: [Release; 3] = [
         quotas: &[],
         has_segments_and_index: false,
         is_adopted: false,
+        has_bucket: false,
         stored_peer_ports: [26_111, 26_121, 26_131],
     },
     Release {
@@ -94,6 +100,7 @@ const RELEASES: [Release; 3] = [
         quotas: &[("app/", 1 << 20, 70_895)],
         has_segments_and_index: true,
         is_adopted: false,
+        has_bucket: false,
         stored_peer_ports: [26_311, 26_321, 26_331],
     },
     Release {
@@ -115,6 +122,29 @@ const RELEASES: [Release; 3] = [
         quotas: &[("app/", 1 << 20, 70_895)],
         has_segments_and_index: true,
         is_adopted: true,
+        has_bucket: false,
+        stored_peer_ports: [26_311, 26_321, 26_331],
+    },
+    Release {
+        commit: "526a2295",
+        folder: "526a2295",
+        newest: (370, "2d7bf3a4ab4329fec6a8e04db72f57e7512077acd49fb2447a113a4bd8f410d2"),
+        key_count: 55,
+        earlier: (368, "f3ff6ffd8e88781e9c5dd035a9f7ba277b7a13263cdbcce81eacdc8d314f1e51"),
+        oldest_revision: 311,
+        hash_kv: 879_852_181,
+        cluster_id: 9_123_934_634_526_737_397,
+        member_ids: [
+            1_542_348_930_948_302_458,
+            7_167_318_510_191_711_407,
+            12_622_557_642_458_510_956,
+        ],
+        leases: &[(0x366c_a2cd_4afb_7530, "app/leased"), (0x2cd1_0f45_cdb9_50bc, "app/late")],
+        users: &["app", "late"],
+        quotas: &[("app/", 1 << 20, 70_895)],
+        has_segments_and_index: true,
+        is_adopted: true,
+        has_bucket: true,
         stored_peer_ports: [26_311, 26_321, 26_331],
     },
 ];
@@ -177,6 +207,30 @@ async fn continuous_backup_restores_an_earlier_revision() {
         restore(&unpack(release, node).join("continuous"), &["--revision", &revision], node);
         let range = ready_client(node).range(all_keys(0)).await.unwrap();
         assert_eq!((range.header.unwrap().revision, &*digest(&range.kvs)), release.earlier);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bucket_restores_completely_and_to_an_earlier_revision() {
+    for release in RELEASES.iter().filter(|release| release.has_bucket) {
+        let mut nodes = nodes(&format!("released-bucket-{}", release.commit), 2);
+        let endpoint = serve_objects(unpack(release, &nodes[0]).join("bucket")).await;
+        // A base has the revision `earlier`. The one before it needs the objects with changes.
+        let revision = release.earlier.0 - 1;
+        let revision_flag = format!("--revision={revision}");
+        for (node, flags) in nodes.iter_mut().zip([None, Some(&revision_flag)]) {
+            let mut command = Command::new(KVRAFT);
+            command.args(["restore", "s3://backups/prod", "--data-dir", text(&node.data)]);
+            // Without keys and an endpoint, the command would contact a cloud.
+            command.env_clear().env("AWS_ENDPOINT_URL", &endpoint);
+            command.env("AWS_ACCESS_KEY_ID", "key").env("AWS_SECRET_ACCESS_KEY", "secret");
+            success(&command.args(flags).output().unwrap());
+            node.start(&[]);
+        }
+        check_contents(release, &nodes[0]).await;
+        let expected = ready_client(&nodes[0]).range(all_keys(revision)).await.unwrap().kvs;
+        let range = ready_client(&nodes[1]).range(all_keys(0)).await.unwrap();
+        assert_eq!((range.header.unwrap().revision, range.kvs), (revision, expected));
     }
 }
 
