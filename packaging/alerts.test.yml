@@ -120,6 +120,17 @@ tests:
         eval_time: 70m
         exp_samples: []
 
+  - name: a root password is set while authentication is disabled
+    interval: 1m
+    input_series:
+      - {series: 'kvraft_root_password_ignored{job="etcd", cluster="prod", instance="a"}', values: 1}
+      - {series: 'kvraft_root_password_ignored{job="etcd", cluster="prod", instance="b"}', values: 0}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 0m
+        exp_samples:
+          - {labels: '{alertname="KvraftRootPasswordIgnored", instance="a"}', value: 1}
+
   - name: data is damaged, and a certificate expires
     interval: 1m
     input_series:

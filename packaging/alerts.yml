@@ -137,6 +137,12 @@ groups:
         annotations:
           summary: "The history of {{ $labels.cluster }} is not being compacted."
 
+      - alert: KvraftRootPasswordIgnored
+        expr: kvraft_root_password_ignored == 1
+        labels: {severity: critical, finding: authentication}
+        annotations:
+          summary: "{{ $labels.instance }} has a root password, but authentication is disabled."
+
       - alert: KvraftDamagedData
         expr: >-
           kvraft_recent_damage == 1 or kvraft_log_incomplete == 1

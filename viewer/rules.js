@@ -77,6 +77,7 @@ export const RULES = {
   "space-follows-live-data": "Deleted and compacted keys take no disk space, index memory or work in a read, even without defrag. The journal releases old segments.",
   "work-follows-live-data": "Deleted and compacted keys take no disk space, index memory or work in a read, even without defrag. The journal releases old segments.",
   "tokens-follow-the-log": "A server rejects altered, expired and revoked tokens, and accepts all others.",
+  "unknown-permissions-deny": "A server with known permissions ignores no restriction that has reached it.",
   "root-password-applies-once": "A root password enables authentication before its server serves, and never again.",
   "locks-are-exclusive": "Only the oldest key of a queue wins, and no cancelled call deletes a held key.",
   "starts-are-safe": "A trial start in any role loses no data and reuses no member that may have voted.",

@@ -101,6 +101,8 @@ pub enum Kind {
     Clock,
     /// Old revisions accumulate.
     UncompactedHistory,
+    /// A root password is set, but authentication is disabled.
+    Authentication,
 }
 
 impl Kind {
@@ -123,6 +125,7 @@ impl Kind {
             Self::Certificate => "certificate",
             Self::Clock => "clock",
             Self::UncompactedHistory => "uncompacted-history",
+            Self::Authentication => "authentication",
         }
     }
 }

@@ -1,6 +1,7 @@
 //! The rules, and the facts about the whole cluster that they share.
 
 mod alarms;
+mod authentication;
 mod availability;
 mod certificates;
 mod clocks;
@@ -54,6 +55,7 @@ impl<'a> Cluster<'a> {
         findings.extend(damage::findings(self));
         findings.extend(alarms::findings(self, &findings));
         findings.extend(clocks::findings(self));
+        findings.extend(authentication::finding(self));
         findings.extend(self.members.iter().filter_map(certificates::finding));
         findings.extend(self.members.iter().filter_map(|it| memory::finding(self, it)));
         findings.sort_by_key(|finding| (finding.severity, finding.kind));

@@ -40,7 +40,7 @@ pub use api::{
         Permission, PermissionKind, ROOT, Requester,
     },
     changes::{ChangePage, ChangesError, ChangesRequest, ChangesResponse, Cursor, Feed, KeyChange},
-    command::{Command, Origin, SessionOp, is_lease_change, set_time},
+    command::{Command, Origin, SessionOp, is_auth_change, is_lease_change, set_time},
     deferred::{DeferredPairs, DeferredSizes, PairBatch},
     describe::describe,
     footprint::Footprint,

@@ -2,7 +2,7 @@
 //!
 //! They are copies, so that callers hold no reference to the protocol's state.
 
-use kvraft_base::{HardState, Index, Instant, MemberId, MemberRole, Position, Term};
+use kvraft_base::{Entry, HardState, Index, Instant, MemberId, MemberRole, Position, Term};
 
 use crate::Membership;
 
@@ -143,6 +143,11 @@ impl crate::Raft {
     #[must_use]
     pub fn unapplied_count(&self) -> u64 {
         self.core.commit.0 - self.core.applied.0
+    }
+
+    /// The entries after `index`, committed or not. They are in memory unless they are applied.
+    pub fn entries_after(&self, index: Index) -> impl Iterator<Item = &Entry> {
+        self.core.log.entries_from(index.next())
     }
 
     /// Whether this server is the leader and appended the log's first entry in its current term, so

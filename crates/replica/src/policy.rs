@@ -5,25 +5,25 @@
 //! inputs, so flight recordings and peers do not depend on them.
 
 mod announce;
-mod catch_up;
 mod compaction;
 pub mod fairness;
 mod limits;
 pub mod lock_queue;
 mod membership;
+mod permission_gate;
 mod rejoin;
 mod root_user;
 pub mod tokens;
 mod upkeep_pace;
 
 pub use announce::Announcer;
-pub use catch_up::{Admission, CatchingUp};
 pub use compaction::{Compactor, Retention};
 pub use limits::{LimitCheck, check_limits};
 pub use membership::{
     MemberRejection, MemberRequest, MemberView, TransferStep, first_version_delay, is_in_effect,
     retry_delay,
 };
+pub use permission_gate::{Admission, GateRound, PermissionGate, Permissions, UnknownCause};
 pub use rejoin::{ReplaceRefusal, Replacement, share_address};
 pub use root_user::root_user_requests;
 pub use upkeep_pace::UpkeepPace;

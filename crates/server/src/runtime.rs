@@ -11,6 +11,7 @@ pub(crate) mod memory;
 pub(crate) mod replace;
 pub(crate) mod request_memory;
 pub(crate) mod scheduler;
+pub(crate) mod shared_gate;
 pub(crate) mod start_error;
 pub(crate) mod status_cache;
 pub(crate) mod watch;

@@ -30,6 +30,7 @@ mod integrity;
 mod leases;
 mod lock_queues;
 mod online_backups;
+mod permissions;
 mod placement;
 mod policies;
 mod progress;
@@ -91,6 +92,7 @@ pub(crate) const COUNTERS: &[&[&str]] = &[
     failures::COUNTERS,
     lock_queues::COUNTERS,
     tokens::COUNTERS,
+    permissions::COUNTERS,
     start_trials::COUNTERS,
     storage_trials::COUNTERS,
 ];
@@ -143,6 +145,7 @@ pub(crate) fn all(world: &World) -> Vec<Box<dyn Observer>> {
             quiescence::Quiescence::default(),
         ),
         only_if(!world.plan.policies.is_empty(), policies::PolicyDecisions::default()),
+        only_if(!world.plan.policies.is_empty(), permissions::KnownPermissions),
         only_if(config.greedy_clients > 0, fair_shares::Fairness::default()),
         only_if(config.coordinator, hints::Hints::default()),
         always(start_trials::StartTrials::new(&world.root)),

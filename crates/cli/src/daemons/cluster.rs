@@ -168,6 +168,7 @@ async fn launch(
     let members = members(directory, args)?;
     let configure = |member| configure(member, &members, directory, args);
     let mut configs = members.iter().map(configure).collect::<Result<Vec<_>>>()?;
+    super::root_password::warn_of_unused(&configs[0].1);
     let services = Services::start(&args.services, &configs[0].0, screen).await?;
     for (member, (config, options)) in members.iter().zip(&mut configs) {
         services.apply(config);

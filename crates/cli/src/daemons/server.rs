@@ -18,7 +18,7 @@ use kvraft_server::{
 use sd_notify::NotifyState;
 use tokio::io::AsyncReadExt as _;
 
-use super::tuning::Tuning;
+use super::{root_password, tuning::Tuning};
 use crate::{
     common::{
         config_file::overlay,
@@ -167,6 +167,7 @@ pub(crate) async fn run(mut args: ServerArgs) -> Result<ExitCode> {
     }
     let config = bootstrap.config();
     kvraft_server::start_logs(config.log_format, &config.log_level)?;
+    root_password::warn_of_unused(&bootstrap.options);
     if args.check_config {
         output::print(check(&bootstrap)?.as_bytes())?;
         return Ok(ExitCode::SUCCESS);
@@ -285,6 +286,7 @@ pub(super) fn resolve(args: &ServerArgs) -> Result<Bootstrap> {
         options.set("hold-cluster-version", version)?;
     }
     args.tuning.apply(&mut file, &mut options)?;
+    root_password::apply_variables(&mut options)?;
     let flags = Flags {
         uses_defaults: args.config.is_none(),
         config_path: args.config.clone(),

@@ -54,11 +54,14 @@ impl Launch {
         self
     }
 
-    /// Builds the command. Its first word must be `etcd`, under any path.
+    /// Builds the command. Its first word must be `kvraft`, or `etcd` under any path.
     pub(crate) fn to_command(&self, folder: &Path) -> Command {
         let (program, flags) = self.command.split_first().unwrap();
-        assert!(program.ends_with("etcd"), "{program}");
-        let mut command = Command::new(folder.join("etcd"));
+        let mut command = match program.as_str() {
+            "kvraft" => Command::new(env!("CARGO_BIN_EXE_kvraft")),
+            _ if program.ends_with("etcd") => Command::new(folder.join("etcd")),
+            _ => panic!("unknown program {program}"),
+        };
         let variables = self.variables.iter().map(|(k, v)| (k, v));
         command.current_dir(folder).args(flags).env_clear().envs(variables).stdin(Stdio::null());
         command

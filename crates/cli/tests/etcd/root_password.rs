@@ -7,7 +7,7 @@ use std::{
 };
 
 use crate::{
-    launch::Process,
+    launch::{Launch, Process},
     site::{Site, Variables},
 };
 
@@ -135,4 +135,56 @@ fn existing_cluster_only_warns() {
     let site = Site::new("root-existing", 1);
     drop(site.start(0, "", &[]));
     site.start(0, "", PASSWORD).wait_for_log("authentication is disabled");
+}
+
+#[test]
+fn status_reports_a_password_while_authentication_is_disabled() {
+    let site = Site::new("root-status", 1);
+    drop(site.start(0, "", &[]));
+    let server = site.start(0, "", PASSWORD);
+    server.wait_for_log("authentication is disabled");
+    let status = site.run(0, "status --cluster -w json").unwrap();
+    assert!(status.contains(r#""kind":"authentication""#), "{status}");
+    site.run(0, "status --check").unwrap_err();
+    for command in ["user add root:s3cret", "auth enable"] {
+        site.run(0, command).unwrap();
+    }
+    let status = site.run(0, &format!("status --cluster -w json {AS_ROOT}")).unwrap();
+    assert!(!status.contains(r#""kind":"authentication""#), "{status}");
+}
+
+/// Starts `kvraft server`, not `kvraft etcd`.
+fn start_server(site: &Site, flags: &str, variables: Variables<'_>) -> Process {
+    fs::write(site.folder.join("password"), "s3cret\n").unwrap();
+    let (client, peer) = (site.client(0), site.peer(0));
+    let line = format!(
+        "kvraft server --listen-client {client} --listen-peer {peer} --set bcrypt-cost=4 \
+         --log-level error {flags}"
+    );
+    Launch::new(&line, variables).start(&site.folder, "server")
+}
+
+#[test]
+fn server_command_applies_both_variables() {
+    for variables in [PASSWORD, &[("ETCD_ROOT_PASSWORD_FILE", "password")]] {
+        let site = Site::new("root-server", 1);
+        let server = start_server(&site, "", variables);
+        assert_closed(&site, 0, &server);
+        assert!(!server.log().contains("is ignored"), "{}", server.log());
+    }
+}
+
+#[test]
+fn unused_password_variable_is_named_at_any_log_level() {
+    for (flags, variable) in [
+        ("--set root-password-file=password", PASSWORD[0]),
+        ("--set root-password-file=password", ("ETCD_ROOT_PASSWORD_FILE", "other")),
+        ("", ("ETCD_ROOT_PASSWORD", "")),
+        ("", ("KVRAFT_ROOT_PASSWORD", "s3cret")),
+    ] {
+        let site = Site::new("root-unused", 1);
+        let server = start_server(&site, flags, &[variable]);
+        server.wait_for_log(&format!("{} is ignored", variable.0));
+        assert!(!server.log().contains("s3cret"));
+    }
 }

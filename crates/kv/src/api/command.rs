@@ -26,7 +26,7 @@ use crate::{
         footprint::Footprint,
         request::{CompareTarget, Request, RequestOp, TxnRequest},
         request_codec::{
-            KIND_GRANT_LEASE, KIND_RAISE_VERSION, KIND_REVOKE_LEASE, KIND_SET_LIMITS,
+            KIND_AUTH, KIND_GRANT_LEASE, KIND_RAISE_VERSION, KIND_REVOKE_LEASE, KIND_SET_LIMITS,
             KIND_TEND_LEASES,
         },
     },
@@ -224,6 +224,12 @@ pub fn set_time(payload: &Bytes, time_ms: u64) -> Result<Bytes, DecodeError> {
 #[must_use]
 pub fn is_lease_change(payload: &[u8]) -> bool {
     matches!(payload, [VERSION, KIND_GRANT_LEASE | KIND_REVOKE_LEASE, ..])
+}
+
+/// Whether an encoded command changes users, roles or authentication. Only its kind is read.
+#[must_use]
+pub fn is_auth_change(payload: &[u8]) -> bool {
+    matches!(payload, [VERSION, KIND_AUTH, ..])
 }
 
 const VERSION: u8 = 1;

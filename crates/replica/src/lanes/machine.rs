@@ -266,7 +266,14 @@ impl MachineLane {
             self.wait_for_state(now.instant, out);
             return Ok(());
         }
+        let auth_before = self.kv.auth_status();
         self.apply_backlog(now.instant, out)?;
+        let auth = self.kv.auth_status();
+        if auth.enabled && auth != auth_before {
+            // The journal records a commit only with its next write. Without a checkpoint, a
+            // restart without a quorum would leave this change undecided, and permissions unknown.
+            self.checkpoint_due = Some(Instant::ZERO);
+        }
         // `TableLane` must receive the list of compacted records before the checkpoint that
         // contains the compaction.
         let removed = self.kv.take_removed().into_iter();

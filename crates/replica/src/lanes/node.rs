@@ -34,7 +34,7 @@ mod version;
 
 use std::collections::BTreeSet;
 
-use kvraft_base::{Instant, LeaseId, MemberId, Members, Position};
+use kvraft_base::{Index, Instant, LeaseId, MemberId, Members, Position};
 use kvraft_kv::{DiskDemand, LeaseTime, Redaction, RequestLimits, Versions};
 use kvraft_raft::{Output, Raft, Status};
 use kvraft_store::Directories;
@@ -68,6 +68,9 @@ pub struct Node {
     placement: Placement,
     /// The number of undecodable frames since the server started. Exposed in metrics.
     frames_refused: u64,
+    /// The highest commit index that a leader has sent, which may be past the end of this log. It
+    /// affects no output, so an image omits it.
+    leader_commit: Index,
 }
 
 impl Node {
@@ -96,6 +99,7 @@ impl Node {
             checkpoints: Checkpoints::new(checkpoint),
             placement: Placement::default(),
             frames_refused: 0,
+            leader_commit: Index::ZERO,
         }
     }
 
@@ -191,6 +195,21 @@ impl Node {
         self.exports.is_active()
     }
 
+    /// Whether a snapshot is being received or installed.
+    pub(crate) fn is_receiving_snapshot(&self) -> bool {
+        self.imports.is_active()
+    }
+
+    /// Whether this server is an initial member. One that joins later starts as a learner.
+    pub(crate) fn is_founder(&self) -> bool {
+        self.cx.bootstrap.is_voter(self.cx.me)
+    }
+
+    /// The highest index that is known to be committed, even if this log ends before it.
+    pub(crate) fn known_commit(&self) -> Index {
+        self.leader_commit.max(self.cx.raft.hard_state().commit)
+    }
+
     /// The reason why this server makes no progress, as of the last call of `step`.
     #[must_use]
     pub fn stall(&self) -> Option<Stall> {
@@ -239,6 +258,7 @@ impl Node {
             checkpoints: self.checkpoints.clone(),
             placement: self.placement.clone(),
             frames_refused: self.frames_refused,
+            leader_commit: self.leader_commit,
         })
     }
 
@@ -264,6 +284,7 @@ impl Node {
             checkpoints: _,
             placement: _,
             frames_refused: _,
+            leader_commit: _,
         } = self;
         cx.raft.replace_commands(&mut |payload| redaction.command(payload));
         clients.redact(redaction);

@@ -14,7 +14,6 @@ mod simple;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvraft_base::Index;
 use kvraft_kv::{AuthStatus, Login, RequestError, Requester};
 
 pub use self::{
@@ -25,15 +24,9 @@ pub use self::{
 /// Maximum number of attempts when users or roles change during a request.
 const ATTEMPT_COUNT_MAX: u32 = 5;
 
-/// etcdctl abandons a login after two seconds.
-const LEADERLESS_TIME_MAX: Duration = Duration::from_secs(1);
-
 /// The time without a leader after which a [`Login`] is read from the local state, so that an
-/// operator can still log in to back up the server. `None` for a server that has no state yet.
-#[must_use]
-pub fn local_read_delay(applied: Index) -> Option<Duration> {
-    (applied > Index::ZERO).then_some(LEADERLESS_TIME_MAX)
-}
+/// operator can still log in to back up the server. etcdctl abandons a login after two seconds.
+pub const LOCAL_READ_DELAY: Duration = Duration::from_secs(1);
 
 /// The reason why a login ends before its password is verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,8 +1,9 @@
 //! The request pipeline, which every transport uses for every gRPC call.
 //!
 //! In order: call metrics, `hasleader`, `grpc-timeout`, request memory and size limits,
-//! decompression, activity tracking, catching up, and the caller's identity and permission. New
-//! checks belong here. The conditions that end a running stream are in `services::streams`.
+//! decompression, activity tracking, the wait for known permissions, and the caller's identity and
+//! permission. New checks belong here. The conditions that end a running stream are in
+//! `services::streams`.
 //!
 //! Each call runs in a [`CallContext`], with which `services::scheduling` queues its reads and
 //! writes fairly.
@@ -194,18 +195,12 @@ impl Dispatcher {
         };
         CallContext::enter(Stage::Admit);
         let size_bytes = if let Payload::Kv(_, size) = payload { size } else { 0 };
-        if self.service.needs_root(head.uri.path()) {
-            let _memory = memory.hold(size_bytes).ok_or_else(errors::use_another_server)?;
-            Box::pin(self.service.wait_for_root()).await?;
-        }
-        if self.service.needs_state(head.uri.path()) {
-            self.service.ready(size_bytes).await?;
-        }
+        self.service.admit(head.uri.path(), size_bytes).await?;
         let caller = Caller::of(&head.headers, &self.client);
         let calling = pin!(async {
             // The rare steps are boxed, so that the futures of `KV` calls stay small.
             if let Some(action) = required_permission(head.uri.path()) {
-                Box::pin(self.service.permit(action)).await?;
+                Box::pin(self.service.permit_call(head.uri.path(), action)).await?;
             }
             match payload {
                 Payload::Kv(request, _) => self.call_kv(request, head.headers).await,

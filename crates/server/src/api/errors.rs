@@ -11,7 +11,7 @@ use kvraft_base::DiskError;
 use kvraft_kv::RequestError;
 use kvraft_proto::METADATA_OUTCOME;
 use kvraft_raft::Refusal;
-use kvraft_replica::{Failure, Stall};
+use kvraft_replica::{Failure, Stall, policy::UnknownCause};
 use tonic::{Code, Status, codegen::http::HeaderMap, metadata::MetadataValue};
 
 pub(crate) const NO_LEADER: &str = "etcdserver: no leader";
@@ -152,6 +152,15 @@ pub(crate) fn leader_unknown() -> Status {
 /// retry.
 pub(crate) fn use_another_server() -> Status {
     with_certainty(Status::unavailable("there is no connection available"), Certainty::Failed)
+}
+
+/// This server has no leader, and cannot check permissions without one.
+pub(crate) fn permissions_unknown(cause: UnknownCause) -> Status {
+    let text = format!(
+        "kvraft: this server has no leader, and its permissions are unknown because {cause}; \
+         restore the quorum, or stop the server and run `kvraft export`"
+    );
+    with_certainty(Status::unavailable(text), Certainty::Failed)
 }
 
 /// Ends a stream or waiting call on a stalled server. The code makes clients try another server.

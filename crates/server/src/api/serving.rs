@@ -9,6 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
+use kvraft_replica::policy::PermissionGate;
 use kvraft_tls::Acceptor;
 use tokio::{sync::watch, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
@@ -20,7 +21,7 @@ use crate::{
         auth::{Passwords, Tokens},
         dispatch::Dispatcher,
         response_budget::ResponseBudget,
-        services::{self, CatchingUp, RootSetup},
+        services,
         transport::{
             Endpoint,
             accept::{self, ClientGate, ConnectionPermits},
@@ -42,7 +43,7 @@ pub(crate) struct Ports {
     metrics: Vec<(Port, TlsMode)>,
     /// The token provider, which also handles peers' token usage frames.
     pub(crate) tokens: Arc<Tokens>,
-    root_setup: Option<RootSetup>,
+    root_hash: Option<Bytes>,
 }
 
 impl Ports {
@@ -60,12 +61,12 @@ impl Ports {
         let metrics = metrics.map(|(address, mode)| Ok((Port::bind("metrics", &address)?, mode)));
         let metrics = metrics.collect::<Result<_, StartError>>()?;
         let tokens = Arc::new(Tokens::new(config).map_err(StartError::Tokens)?);
-        Ok(Self { client_address, clients, metrics, tokens, root_setup: None })
+        Ok(Self { client_address, clients, metrics, tokens, root_hash: None })
     }
 
     /// With the hash of a password, clients must wait until `root` exists and authentication is on.
     pub(crate) fn with_root_hash(self, hash: Option<Bytes>) -> Self {
-        Self { root_setup: hash.map(RootSetup::new), ..self }
+        Self { root_hash: hash, ..self }
     }
 
     /// Responds to probes as a server that is alive but not ready, until the future is dropped.
@@ -96,6 +97,7 @@ impl Ports {
         tokio::spawn(stopping.clone().run_until_cancelled_owned(async move {
             reporting.scheduler.report_to(&reporting.peers).await;
         }));
+        edge.gate.update(|gate| gate.set_awaits_root(self.root_hash.is_some()));
         let service = services::Service(Arc::new(services::ServiceState {
             driver: Arc::clone(driver),
             edge: Arc::clone(edge),
@@ -104,8 +106,6 @@ impl Ports {
             incarnation,
             request_timeout: config.request_time_max(),
             election_timeout: config.election_timeout,
-            catching_up: watch::Sender::new(CatchingUp::Begun),
-            serves_local_reads: watch::Sender::new(false),
             stopping: stopping.clone(),
             members: config.members.clone(),
             schemes: services::Schemes::new(config.peer_tls.is_server_secure(), tls.is_some()),
@@ -113,22 +113,18 @@ impl Ports {
             snapshot_slots: Default::default(),
             known_queues: Default::default(),
             passwords: Passwords::new(config.bcrypt_cost),
-            root_setup: self.root_setup,
+            root_hash: self.root_hash,
             tokens: self.tokens,
         }));
-        if service.0.root_setup.is_some() || options.has_root_password() {
+        if service.0.root_hash.is_some() || options.has_root_password() {
+            edge.has_root_password.store(true, Ordering::Relaxed);
             let setup = service.clone().set_up_root(PendingRoot::of(&config.data_dir));
             tokio::spawn(stopping.clone().run_until_cancelled_owned(setup));
         }
-        let catching_up = service.catching_up();
-        tokio::spawn(report_health(
-            reporter,
-            edge.status_cache.leader_known(),
-            catching_up,
-            stopping.clone(),
-        ));
-        tokio::spawn(service.clone().catch_up());
-        tokio::spawn(service.clone().open_local_reads());
+        tokio::spawn(report_health(reporter, edge.gate.subscribe(), stopping.clone()));
+        let confirming = service.clone().confirm_permissions();
+        tokio::spawn(stopping.clone().run_until_cancelled_owned(confirming));
+        tokio::spawn(stopping.clone().run_until_cancelled_owned(service.clone().log_rejections()));
         let health = health.accept_compressed(CompressionEncoding::Gzip);
         let routes = services::routes(&service).add_service(health);
         let permits = ConnectionPermits::new().with_memory(Arc::clone(&edge.memory));
@@ -180,19 +176,17 @@ async fn monitor_memory(service: services::Service, connections: ConnectionPermi
 
 /// Maintains the gRPC health status. The server as a whole is healthy while it runs, since a
 /// restart would not restore a leader. The service `etcdserverpb.KV` reports readiness: a leader is
-/// known, and this server has caught up.
+/// known, and so are the permissions.
 async fn report_health(
     mut reporter: HealthReporter,
-    mut leader_known: watch::Receiver<bool>,
-    mut catching_up: watch::Receiver<CatchingUp>,
+    mut gate: watch::Receiver<PermissionGate>,
     stopping: CancellationToken,
 ) {
     // The empty name is the server as a whole.
     reporter.set_service_status("", ServingStatus::Serving).await;
     let mut was_ready = false;
     loop {
-        let has_caught_up = *catching_up.borrow_and_update() == CatchingUp::Done;
-        let ready = *leader_known.borrow_and_update() && has_caught_up;
+        let ready = gate.borrow_and_update().is_ready();
         if ready && !was_ready {
             // Programs that launch etcd wait for this exact message.
             tracing::info!("ready to serve client requests");
@@ -201,8 +195,7 @@ async fn report_health(
         let status = if ready { ServingStatus::Serving } else { ServingStatus::NotServing };
         reporter.set_service_status("etcdserverpb.KV", status).await;
         tokio::select! {
-            changed = leader_known.changed() => if changed.is_err() { return },
-            changed = catching_up.changed() => if changed.is_err() { return },
+            changed = gate.changed() => if changed.is_err() { return },
             () = stopping.cancelled() => break,
         }
     }

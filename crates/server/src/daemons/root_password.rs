@@ -64,7 +64,12 @@ fn update_file(
     };
     match conditions(config, options).decide(state) {
         RootStep::Skip => return Ok(None),
-        RootStep::Delete => return Ok(file.remove().map(|()| None)?),
+        RootStep::Delete => {
+            if file.path().exists() {
+                tracing::warn!("discarding an earlier start's root password, to join a cluster");
+            }
+            return Ok(file.remove().map(|()| None)?);
+        }
         RootStep::Create => file.write(b"")?,
         RootStep::Store => {}
         RootStep::Enable => return Ok(stored),

@@ -243,7 +243,7 @@ impl Driver {
             edge: Arc::clone(&edge),
             flight,
             clock,
-            auth: None,
+            gate_deadline: Instant::NEVER,
             direct_reads: Arc::default(),
             _alive: alive,
         };

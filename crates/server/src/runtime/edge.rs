@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, OnceLock},
+    sync::{Arc, OnceLock, atomic::AtomicBool},
     time::Duration,
 };
 
@@ -14,7 +14,7 @@ use kvraft_proto::etcdserverpb as pb;
 use kvraft_raft::{Event, Membership};
 use kvraft_replica::{
     ConnectionKind, Fatal, MemoryBudget, NotSent, PeerIdentity, VersionHold,
-    policy::fairness::SchedulerOptions,
+    policy::{PermissionGate, fairness::SchedulerOptions},
 };
 use kvraft_store::Identity;
 use parking_lot::Mutex;
@@ -28,6 +28,7 @@ use crate::{
         flight::flush_flight_recorders,
         memory::MemoryMonitor,
         scheduler::RequestScheduler,
+        shared_gate::SharedGate,
         status_cache::{KnownMembers, StatusCache},
     },
 };
@@ -38,6 +39,9 @@ pub type FatalHandler = Arc<dyn Fn(&Fatal) + Send + Sync>;
 /// The IO side of one server, shared by the replica's threads and the API.
 pub(crate) struct ServerEdge {
     pub(crate) status_cache: Arc<StatusCache>,
+    pub(crate) gate: SharedGate,
+    /// Whether this server has started with a root password, even one without effect.
+    pub(crate) has_root_password: AtomicBool,
     /// The peer transport. It is set late, because it needs the driver, which needs this
     /// `ServerEdge`. Frames sent before then are dropped, which Raft tolerates.
     pub(crate) peers: OnceLock<PeerNet>,
@@ -85,8 +89,11 @@ impl ServerEdge {
         let named = others.filter(|it| !it.name.is_empty());
         let metrics = Arc::new(Metrics::new(config));
         metrics.activity.limit_memory(budget);
+        let gate = PermissionGate::new(config.election_timeout, config.request_time_max());
         Self {
             status_cache: Arc::default(),
+            gate: SharedGate::new(gate),
+            has_root_password: AtomicBool::new(false),
             peers: OnceLock::new(),
             on_fatal,
             tracer,

@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use kvraft_base::{Index, Position};
-use kvraft_kv::{AuthStatus, RequestLimits};
+use kvraft_kv::RequestLimits;
 use kvraft_raft::{Membership, RoleName};
 use kvraft_replica::Stall;
 use kvraft_store::{Directories, Space};
@@ -27,8 +27,6 @@ pub(crate) struct StatusCache {
     /// A copy of the Raft term that can be read without a lock, because every response header needs
     /// it.
     term: AtomicU64,
-    /// Whether authentication is enabled (the lowest bit), and the auth revision.
-    auth: AtomicU64,
     /// Copies of the request limits, which every write reads.
     request_size_bytes_max: AtomicUsize,
     txn_ops_max: AtomicUsize,
@@ -183,18 +181,6 @@ impl StatusCache {
         self.snapshot.lock().clone()
     }
 
-    /// Stores a change to users or roles. Called before any later response or event is sent.
-    pub(crate) fn set_auth_status(&self, status: AuthStatus) {
-        self.auth.store(status.revision << 1 | u64::from(status.enabled), Ordering::Release);
-    }
-
-    /// Whether authentication is enabled, and the auth revision. A change to either is visible here
-    /// before this server sends any later response or event.
-    pub(crate) fn auth_status(&self) -> AuthStatus {
-        let auth = self.auth.load(Ordering::Acquire);
-        AuthStatus { enabled: auth & 1 == 1, revision: auth >> 1 }
-    }
-
     pub(crate) fn request_limits(&self) -> RequestLimits {
         RequestLimits {
             size_bytes_max: self.request_size_bytes_max.load(Ordering::Acquire),
@@ -252,13 +238,6 @@ impl StatusCache {
     /// Whether a leader has been known since the server started.
     pub(crate) fn has_had_leader(&self) -> bool {
         self.has_had_leader.load(Ordering::Relaxed)
-    }
-
-    /// Whether this server joined a cluster and has not received its state yet. Joining servers
-    /// start as learners, and founding members as voters.
-    pub(crate) fn awaits_first_state(&self) -> bool {
-        let raft = self.snapshot().raft;
-        raft.applied == Index::ZERO && raft.membership.members.learner(raft.id).is_some()
     }
 
     /// Whether this server is a founding member with an empty log.

@@ -1,8 +1,12 @@
 //! Tests authorization on real servers: the whole API against a table that matches etcd 3.7, and
 //! the effects of permission changes.
 
+mod link;
+mod phases;
+
 use std::{
     path::Path,
+    sync::LazyLock,
     time::{Duration, Instant},
 };
 
@@ -22,7 +26,7 @@ use tokio::{
     net::TcpStream,
     sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel},
 };
-use tonic::{Code, Request, Streaming, client::Grpc};
+use tonic::{Code, Request, Status, Streaming, client::Grpc, transport::Channel};
 use tonic_prost::ProstCodec;
 
 use super::{
@@ -73,22 +77,45 @@ async fn call(server: &Server, path: &str, body: &Value, token: &str) -> Value {
     serde_json::from_str(&text).unwrap()
 }
 
-/// Calls a method over gRPC. Returns an empty object, or the error in the gateway's format.
-async fn call_grpc(server: &Server, path: &'static str, body: &Value, token: &str) -> Value {
+/// Calls a method over gRPC. Returns the error or cancel reason in the gateway's format, or else an
+/// empty object.
+async fn call_grpc(channel: Channel, path: &str, body: &Value, token: &str) -> Value {
+    static POOL: LazyLock<DescriptorPool> =
+        LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).unwrap());
     let (service, name) = path[1..].split_once('/').unwrap();
-    let service = DescriptorPool::decode(DESCRIPTORS).unwrap().get_service_by_name(service);
+    let service = POOL.get_service_by_name(service);
     let method = service.unwrap().methods().find(|method| method.name() == name).unwrap();
     let message = DynamicMessage::deserialize(method.input(), body).unwrap();
     let request = if token.is_empty() { Request::new(message) } else { with_token(message, token) };
-    let mut client = Grpc::new(connect(server));
+    let response = match name {
+        "Watch" => first_response(channel, path, request).await.map(|it: Option<WatchResponse>| {
+            let reason = it.filter(|it| it.canceled).map(|it| it.cancel_reason);
+            json!({ "result": { "cancel_reason": reason } })
+        }),
+        _ => first_response::<()>(channel, path, request).await.map(|_| json!({})),
+    };
+    response.unwrap_or_else(|it| json!({ "code": it.code() as i32, "message": it.message() }))
+}
+
+async fn first_response<T: prost::Message + Default + 'static>(
+    channel: Channel,
+    path: &str,
+    request: Request<DynamicMessage>,
+) -> Result<Option<T>, Status> {
+    let mut client = Grpc::new(channel);
     client.ready().await.unwrap();
-    let (path, codec) = (path.parse().unwrap(), ProstCodec::<_, ()>::default());
-    let response =
-        async { client.server_streaming(request, path, codec).await?.into_inner().message().await };
-    match response.await {
-        Ok(_) => json!({}),
-        Err(status) => json!({ "code": status.code() as i32, "message": status.message() }),
-    }
+    let (path, codec) = (path.parse().unwrap(), ProstCodec::<_, T>::default());
+    client.server_streaming(request, path, codec).await?.into_inner().message().await
+}
+
+/// The rows of the permission table: call, request and expected responses.
+fn rows() -> impl Iterator<Item = (&'static str, Value, Vec<&'static str>)> {
+    let lines = include_str!("../permissions.txt").lines();
+    lines.filter(|line| !line.is_empty() && !line.starts_with('#')).map(|line| {
+        let mut columns = line.split(" | ");
+        let (path, body) = (columns.next().unwrap(), columns.next().unwrap());
+        (path, encoded(serde_json::from_str(body).unwrap()), columns.collect())
+    })
 }
 
 async fn call_ok(server: &Server, path: &str, body: Value, token: &str) -> Value {
@@ -175,21 +202,15 @@ async fn permissions_of_every_call_match_etcd() {
         tokens.push(login(server, user).await);
     }
     let (mut wrong, mut count) = (Vec::new(), 0);
-    for line in include_str!("../permissions.txt").lines() {
-        if line.is_empty() || line.starts_with('#') {
-            continue;
-        }
-        let mut columns = line.split(" | ");
-        let (path, body) = (columns.next().unwrap(), columns.next().unwrap());
-        let body = encoded(serde_json::from_str(body).unwrap());
-        for (column, expected) in columns.enumerate().filter(|(_, expected)| *expected != "-") {
+    for (path, body, columns) in rows() {
+        for (column, expected) in columns.into_iter().enumerate().filter(|(_, it)| *it != "-") {
             let found = outcome(&match path.starts_with('/') {
-                true => call_grpc(server, path, &body, &tokens[column]).await,
+                true => call_grpc(connect(server), path, &body, &tokens[column]).await,
                 false => call(server, path, &body, &tokens[column]).await,
             });
             let is_refused = ["name", "token", "denied"].contains(&found.as_str());
             if found != expected && (expected != "any" || is_refused) {
-                wrong.push(format!("column {column}, {found}: {line}"));
+                wrong.push(format!("column {column}, {found}: {path} {body}"));
             }
             count += 1;
         }
@@ -375,9 +396,16 @@ async fn watch(
     server: &Server,
     token: &str,
 ) -> (UnboundedSender<WatchRequest>, Streaming<WatchResponse>) {
+    try_watch(server, token).await.unwrap()
+}
+
+async fn try_watch(
+    server: &Server,
+    token: &str,
+) -> Result<(UnboundedSender<WatchRequest>, Streaming<WatchResponse>), Status> {
     let (requests, sent) = request_stream();
-    let responses = WatchClient::new(connect(server)).watch(with_token(sent, token)).await.unwrap();
-    (requests, responses.into_inner())
+    let responses = WatchClient::new(connect(server)).watch(with_token(sent, token)).await?;
+    Ok((requests, responses.into_inner()))
 }
 
 /// A server without quorum still authenticates users, so an operator can inspect it and back it up.

@@ -12,8 +12,9 @@ use crate::{
 
 #[derive(Debug, Default)]
 struct Process {
-    /// The end of the committed log when the process started.
-    committed_at_start: Index,
+    /// The end of the committed log when the process last found a leader after having none.
+    committed_at_contact: Index,
+    has_leader: bool,
     /// The local time at which the cluster was first seen at each revision.
     reached: BTreeMap<i64, Instant>,
 }
@@ -27,7 +28,7 @@ impl Observer for PolicyDecisions {
         match *notice {
             Notice::Recovered(id, _) => {
                 let reached = [(newest, world.local_time(id))].into();
-                self.0.insert(id, Process { committed_at_start: world.ledger.end(), reached });
+                self.0.insert(id, Process { reached, ..Process::default() });
             }
             Notice::Tick => {
                 for (id, process) in &mut self.0 {
@@ -55,7 +56,7 @@ impl Observer for PolicyDecisions {
             Notice::Admitted(id) => {
                 let applied = world.servers.lanes(id).map(|it| it.machine.kv().applied().index);
                 let (applied, needed) =
-                    (applied.unwrap_or_default(), self.0[&id].committed_at_start);
+                    (applied.unwrap_or_default(), self.0[&id].committed_at_contact);
                 if applied < needed {
                     let detail = format!(
                         "server {id} serves at index {applied} before catching up to {needed}"
@@ -64,6 +65,11 @@ impl Observer for PolicyDecisions {
                 }
             }
             Notice::Turn(turn) => {
+                let process = self.0.entry(turn.status.id).or_default();
+                if !process.has_leader {
+                    process.committed_at_contact = world.ledger.end();
+                }
+                process.has_leader = turn.status.leader.is_some();
                 let announcements =
                     turn.steps.iter().filter(|it| world.is_announcement(&it.before, &it.next));
                 announcements.for_each(|step| check_announcement(step, out));

@@ -12,7 +12,7 @@ use kvraft_replica::{
     Now, Outcome, Reply,
     policy::tokens::{
         Attempts, Mac, Signer, SimpleToken, TokenCache, expected_password, has_same_password,
-        is_outdated, is_usage_frame, local_read_delay,
+        is_outdated, is_usage_frame,
     },
 };
 
@@ -111,10 +111,9 @@ fn now(world: &World, process: Process) -> Now {
 /// Whether a server reads credentials from its local state. It does so without the production delay,
 /// which is longer than most simulated outages.
 fn reads_locally(world: &World, process: Process) -> bool {
-    process.replica(world).is_some_and(|it| {
-        !it.node.raft().knows_leader()
-            && local_read_delay(it.machine.kv().applied().index).is_some()
-    })
+    process
+        .replica(world)
+        .is_some_and(|it| !it.node.raft().knows_leader() && it.machine.kv().applied().index.0 > 0)
 }
 
 impl Logins {

@@ -140,6 +140,9 @@ impl World {
         if lane == LaneId::Node {
             self.on_turn(id, &outputs);
         }
+        if matches!(lane, LaneId::Node | LaneId::Machine) {
+            self.step_gate(id);
+        }
         self.publish(&Notice::Stepped { id, lane, outputs: &outputs });
         let incarnation = self.servers[&id].incarnation;
         for output in outputs.drain(..) {

@@ -115,8 +115,10 @@ pub(crate) enum Notice<'a> {
     Integrity(MemberId, &'a IntegrityEvent),
     /// A server's auto-compaction proposes this revision.
     AutoCompaction(MemberId, Retention, Revision),
-    /// A follower that delays its clients after a start serves a request.
+    /// The permission gate of a server that knows a leader admits a request.
     Admitted(MemberId),
+    /// A server without a leader decides that its local state has the permissions.
+    KnownLocally(MemberId),
     /// A decision of a server's fair scheduler, at the server's local time.
     Scheduler(MemberId, Instant, SchedulerEvent<'a>),
     /// An actor's report, of a type that the interested check defines.

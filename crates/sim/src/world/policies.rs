@@ -10,8 +10,8 @@ use kvraft_raft::{Change, RoleName};
 use kvraft_replica::{
     ClientRequest, Outcome,
     policy::{
-        Admission, Announcer, CatchingUp, Compactor, MemberRequest, MemberView, Retention,
-        UpkeepPace,
+        Admission, Announcer, Compactor, GateRound, MemberRequest, MemberView, PermissionGate,
+        Permissions, Retention, UnknownCause, UpkeepPace,
     },
 };
 
@@ -28,7 +28,10 @@ use crate::plan::Policy;
 #[derive(Debug)]
 pub(crate) struct Policies {
     announcer: Announcer,
-    progress: CatchingUp,
+    /// `None` unless the plan has the policy `catch-up`.
+    gate: Option<PermissionGate>,
+    /// The round in which the gate's last read began.
+    read_round: Option<GateRound>,
     pace: UpkeepPace,
     compactor: Option<(Retention, Compactor)>,
     /// The policies that have a pending request.
@@ -39,7 +42,8 @@ impl Policies {
     pub(super) fn new(id: MemberId) -> Self {
         Self {
             announcer: Announcer::new(id, |_| false),
-            progress: CatchingUp::Done,
+            gate: None,
+            read_round: None,
             pace: UpkeepPace::default(),
             compactor: None,
             waiting: Vec::new(),
@@ -73,6 +77,8 @@ impl World {
 
     pub(super) fn start_policies(&mut self, id: MemberId) {
         let (now, is_gated) = (self.local_time(id), self.has_policy(Policy::CatchUp));
+        let gate =
+            PermissionGate::new(self.config.election_timeout, self.config.request_time_max());
         let Some(lanes) = self.servers.lanes_mut(id) else { return };
         let revision = lanes.machine.kv().revision();
         lanes.policies.compactor =
@@ -80,9 +86,7 @@ impl World {
                 Policy::Compact(it) => Some((it, Compactor::new(it, TICK * 2, now, revision))),
                 _ => None,
             });
-        if is_gated {
-            lanes.policies.progress = CatchingUp::Begun;
-        }
+        lanes.policies.gate = is_gated.then_some(gate);
     }
 
     /// Runs the background tasks of all running servers.
@@ -94,10 +98,6 @@ impl World {
             let (now, is_paused) = (self.local_time(id), self.servers[&id].paused);
             let Some(lanes) = self.servers.lanes_mut(id).filter(|_| !is_paused) else { continue };
             let status = lanes.node.raft().own_status();
-            if status.leader.is_some() {
-                lanes.policies.progress.on_leader_known(now, self.config.request_time_max());
-            }
-            let is_catching_up = lanes.policies.progress != CatchingUp::Done;
             if status.leader.is_some()
                 && let Some((change, _)) = self.announcement(id).filter(|(_, at)| *at <= now)
                 && let Some(ticket) = self.policy_ticket(id, Policy::Announce)
@@ -109,19 +109,36 @@ impl World {
                     Caller::default(),
                 );
             }
-            if is_catching_up && let Some(ticket) = self.policy_ticket(id, Policy::CatchUp) {
-                let range = RangeRequest { key: "\0".into(), ..Default::default() };
-                let query = Box::new(as_server(Query::Range(range)));
-                self.submit(
-                    id,
-                    ticket,
-                    ClientRequest::Query { query, linearizable: true },
-                    Caller::default(),
-                );
-            }
+            self.step_gate(id);
+            self.confirm_permissions(id);
             // Stop compacting after the fault phase, so that the cluster can become idle.
             self.step_compactor(id, status.role == RoleName::Leader && self.stage == Stage::Faults);
         }
+    }
+
+    /// Updates a server's permission gate from its lanes.
+    pub(super) fn step_gate(&mut self, id: MemberId) {
+        let now = self.local_time(id);
+        let Some(Lanes { replica, policies, .. }) = self.servers.lanes_mut(id) else { return };
+        let Some(gate) = &mut policies.gate else { return };
+        let was_unknown = matches!(gate.permissions(), Permissions::Unknown(cause) if cause != UnknownCause::UnappliedChange);
+        gate.observe(now, &replica.node, &replica.machine);
+        if was_unknown && matches!(gate.permissions(), Permissions::Known(_)) {
+            self.publish(&Notice::KnownLocally(id));
+        }
+    }
+
+    /// Begins the linearizable read that a server's permission gate asks for, if any.
+    fn confirm_permissions(&mut self, id: MemberId) {
+        let gate = self.servers.lanes(id).and_then(|lanes| lanes.policies.gate);
+        let Some(round) = gate.and_then(|gate| gate.wanted_read()) else { return };
+        let Some(ticket) = self.policy_ticket(id, Policy::CatchUp) else { return };
+        let Some(lanes) = self.servers.lanes_mut(id) else { return };
+        lanes.policies.read_round = Some(round);
+        let range = RangeRequest { key: "\0".into(), ..Default::default() };
+        let query = Box::new(as_server(Query::Range(range)));
+        let read = ClientRequest::Query { query, linearizable: true };
+        self.submit(id, ticket, read, Caller::default());
     }
 
     /// Allocates a request id for a policy. Returns `None` if the policy's previous request is
@@ -140,7 +157,9 @@ impl World {
             policies.waiting.retain(|it| *it != policy);
             match (policy, reply.map(|reply| reply.outcome)) {
                 (Policy::CatchUp, Some(Outcome::Answered(Ok(_)))) => {
-                    policies.progress = CatchingUp::Done
+                    if let Some((gate, round)) = policies.gate.as_mut().zip(policies.read_round) {
+                        gate.on_caught_up(round);
+                    }
                 }
                 (Policy::Announce, Some(outcome)) => {
                     let committed = match &outcome {
@@ -157,7 +176,8 @@ impl World {
 
     /// Whether a server has caught up and published its name and addresses.
     pub(crate) fn are_policies_idle(&self, id: MemberId) -> bool {
-        let is_idle = |it: &Policies| it.waiting.is_empty() && it.progress == CatchingUp::Done;
+        let is_idle =
+            |it: &Policies| it.waiting.is_empty() && it.gate.is_none_or(|gate| gate.is_ready());
         self.servers.lanes(id).is_none_or(|lanes| is_idle(&lanes.policies))
             && self.announcement(id).is_none()
     }
@@ -195,15 +215,12 @@ impl World {
     /// Decides whether to serve a client's request now.
     pub(crate) fn admit(&mut self, id: MemberId) -> Admission {
         let server = &self.servers[&id];
-        let is_gated = self.has_policy(Policy::CatchUp) && !server.paused;
-        let Some(lanes) = server.lanes.as_ref().filter(|_| is_gated) else {
-            return Admission::Serve;
-        };
-        let follows = lanes.node.raft().own_status().leader.is_some_and(|leader| leader != id);
-        let admission = lanes.policies.progress.admit(self.local_time(id), || follows);
+        let gate = server.lanes.as_ref().and_then(|lanes| lanes.policies.gate);
+        let Some(gate) = gate.filter(|_| !server.paused) else { return Admission::Serve };
+        let admission = gate.admit(self.local_time(id));
         if admission != Admission::Serve {
             self.record_decision(id, Policy::CatchUp, || format!("{admission:?}"));
-        } else if follows {
+        } else if gate.is_ready() {
             self.publish(&Notice::Admitted(id));
         }
         admission

@@ -3,6 +3,7 @@
 //! The encoding is positional, and nesting adds no bytes. A change to the order or types of the
 //! fields, here or within a part, needs a new `flight::FORMAT_VERSION`.
 
+use kvraft_base::Index;
 use kvraft_raft::Output;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -23,6 +24,7 @@ impl Serialize for Node {
             checkpoints,
             placement,
             frames_refused,
+            leader_commit: _,
         } = self;
         let Context { options, me, incarnation, raft, bootstrap, led_by, unreachable } = cx;
         let Admission { version, limits, disk, deletions, stalls, health } = admission;
@@ -60,6 +62,7 @@ impl<'de> Deserialize<'de> for Node {
             checkpoints,
             placement,
             frames_refused,
+            leader_commit: Index::ZERO,
         })
     }
 }

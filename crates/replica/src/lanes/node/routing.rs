@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use kvraft_base::{Instant, MemberId, Members, Position, Ticket};
-use kvraft_raft::{Input, Message, Output, Refusal, TransferError};
+use kvraft_raft::{Body, Input, Message, Output, Refusal, TransferError};
 
 use super::{
     Node,
@@ -281,6 +281,9 @@ impl Node {
                 continue; // Treat the message as lost.
             }
             if message.from == from {
+                if let Body::Append { commit, .. } = message.body {
+                    self.leader_commit = self.leader_commit.max(commit);
+                }
                 self.greetings.on_message(&message);
                 self.cx.raft.step(now, Input::Receive(message));
             } else {

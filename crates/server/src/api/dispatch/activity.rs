@@ -26,7 +26,7 @@ impl Dispatcher {
         let state = self.state();
         // Record no user while authentication is disabled, because the name that the caller claims
         // is then unverified.
-        let is_verified = state.edge.status_cache.auth_status().enabled;
+        let is_verified = state.edge.gate.auth_status().is_some_and(|status| status.enabled);
         let user = if is_verified { state.tokens.user(&Caller::current()) } else { Bytes::new() };
         let (revision, time_ms) = (header.unwrap_or_default().revision, crate::os::wall_ms());
         state.edge.metrics.activity.changed(changes.into_iter().map(|change| Changed {

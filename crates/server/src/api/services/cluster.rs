@@ -34,6 +34,8 @@ impl Cluster for Service {
     ) -> GrpcResult<pb::MemberListResponse> {
         if request.into_inner().linearizable {
             self.barrier().await?;
+            // The call may have been admitted before the permissions were known.
+            self.permit(Action::Any).await?;
             self.wait_for_committed_members().await?;
         }
         let (header, members) = (self.cluster_header(), self.members());
@@ -182,8 +184,8 @@ impl Service {
         deadline: Instant,
     ) -> Result<Result<Membership, Refusal>, Status> {
         self.check_member()?;
-        // Catch up before checking the permission, because a server that has just joined may have
-        // older users and roles than the leader.
+        // Catch up before checking the permission, because a follower that lags may have older
+        // users and roles than the leader.
         if self.published().raft.leader != Some(self.0.member) {
             self.barrier().await?;
         }

@@ -111,7 +111,8 @@ impl Observer {
             };
             let stopped = |_| errors::stopped(Certainty::Unknown);
             let response = watch.next().await.map_err(stopped)?;
-            if !self.state.on_response(&response, self.service.auth_status()) {
+            let status = self.service.known_auth_status().await?;
+            if !self.state.on_response(&response, status) {
                 self.leader = None;
             }
         }
@@ -119,7 +120,7 @@ impl Observer {
 
     /// Reads the current leader, or waits for a candidate if there is none.
     async fn find(&mut self) -> Result<(), Status> {
-        let range = self.state.begin_read(self.service.auth_status());
+        let range = self.state.begin_read(self.service.known_auth_status().await?);
         match self.state.on_read(self.service.read(range, true).await?) {
             LeaderWatch::Leader(it) => self.leader = Some(self.service.watch_after_read(it)),
             LeaderWatch::Candidates(it) => self.service.wait_for_event(it).await?,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use kvraft_backup::STORAGE_VERSION;
 use kvraft_base::{MemberId, Revision};
-use kvraft_kv::{Answer, Query};
+use kvraft_kv::{Action, Answer, Query};
 use kvraft_proto::etcdserverpb::{self as pb, maintenance_server::Maintenance};
 use kvraft_replica::{
     ClientRequest, Outcome,
@@ -35,7 +35,12 @@ const STATUS_WAIT_MAX: Duration = Duration::from_secs(1);
 #[tonic::async_trait]
 impl Maintenance for Service {
     async fn status(&self, _: GrpcRequest<pb::StatusRequest>) -> GrpcResult<pb::StatusResponse> {
-        drop(tokio::time::timeout(STATUS_WAIT_MAX, self.local_reads_open()).await);
+        if self.gate().auth_status().is_none()
+            && let Ok(Ok(_)) =
+                tokio::time::timeout(STATUS_WAIT_MAX, self.wait_for_permissions()).await
+        {
+            self.permit(Action::Any).await?;
+        }
         let snapshot = self.published();
         let raft = &snapshot.raft;
         let space = self.status_cache().space();

@@ -12,10 +12,10 @@ mod activity;
 mod alarms;
 mod auth;
 mod backup;
-mod catching_up;
 mod cluster;
 pub(super) mod convert;
 mod election;
+mod gate;
 mod kv;
 mod large_response;
 mod lease;
@@ -67,20 +67,17 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Status, body::Body, codec::CompressionEncoding, codegen::http::Uri, service::Routes};
 
 pub(crate) use self::{
-    catching_up::CatchingUp,
     large_response::LargeResponse,
     maintenance::{ETCD_CLUSTER_VERSION, ETCD_VERSION},
     membership::Schemes,
     metadata::{needs_leader, timeout_of, wants_identity},
     permission::required_permission,
     range_stream::RangeParts,
-    root_user::RootSetup,
     snapshot::SnapshotSlots,
     streams::ends_without_leader,
 };
 use self::{
     reply::{expect_reply, outcome_by},
-    streams::LEADERLESS_TIMEOUTS,
     watch::WatchServer,
 };
 use crate::{
@@ -111,10 +108,6 @@ pub(crate) struct ServiceState {
     /// The longest that a client waits.
     pub(crate) request_timeout: Duration,
     pub(crate) election_timeout: Duration,
-    pub(crate) catching_up: tokio::sync::watch::Sender<CatchingUp>,
-    /// Whether serializable reads are served. Set once this server has caught up, or has had no
-    /// leader for a while.
-    pub(crate) serves_local_reads: tokio::sync::watch::Sender<bool>,
     /// Cancelled at shutdown, which ends all streams.
     pub(crate) stopping: CancellationToken,
     /// The members in this server's configuration. They supply the names and addresses that the
@@ -125,7 +118,8 @@ pub(crate) struct ServiceState {
     pub(crate) snapshot_slots: SnapshotSlots,
     pub(crate) known_queues: lock_queue::SharedQueues,
     pub(crate) passwords: Passwords,
-    pub(crate) root_setup: Option<RootSetup>,
+    /// The hash of root's password, if this server has started with it to enable authentication.
+    pub(crate) root_hash: Option<Bytes>,
     pub(crate) tokens: Arc<Tokens>,
 }
 
@@ -385,7 +379,7 @@ impl Service {
         self.read_state(true).await
     }
 
-    /// Reads keys. A serializable read first waits until `open_local_reads` has enabled such reads.
+    /// Reads keys, and records the duration of a range.
     fn read_keys(
         &self,
         query: Query,
@@ -400,9 +394,6 @@ impl Service {
         query: Box<Query>,
         linearizable: bool,
     ) -> Result<Answer, Status> {
-        if !linearizable {
-            self.local_reads_open().await?;
-        }
         let is_range = matches!(*query, Query::Range(_) | Query::RangePage(_));
         let began = Instant::now();
         let answer = self.query_as(known, query, linearizable).await;
@@ -410,42 +401,6 @@ impl Service {
             self.0.edge.metrics.on_range(began.elapsed(), answer.is_ok());
         }
         answer
-    }
-
-    /// Enables serializable reads once this server is up to date. During log replay after a crash,
-    /// they would return older state than before.
-    ///
-    /// They are also enabled after three election timeouts without a leader, unless the server has
-    /// just joined and its store is still empty.
-    pub(crate) async fn open_local_reads(self) {
-        let time_max = self.0.election_timeout * LEADERLESS_TIMEOUTS;
-        let mut catching_up = self.catching_up();
-        tokio::select! {
-            _ = catching_up.wait_for(|it| *it == CatchingUp::Done) => {}
-            () = self.leaderless_with_state(time_max) => {}
-            () = self.0.stopping.cancelled() => {}
-        }
-        self.0.serves_local_reads.send_replace(true);
-    }
-
-    /// Waits until there has been no leader for `time_max`, and this server has state to read.
-    async fn leaderless_with_state(&self, time_max: Duration) {
-        loop {
-            self.leaderless(time_max).await;
-            if !self.status_cache().awaits_first_state() {
-                return;
-            }
-        }
-    }
-
-    /// Waits until serializable reads are enabled.
-    async fn local_reads_open(&self) -> Result<(), Status> {
-        if *self.0.serves_local_reads.borrow() {
-            return Ok(());
-        }
-        let mut open = self.0.serves_local_reads.subscribe();
-        let open = tokio::time::timeout(self.0.request_timeout, open.wait_for(|open| *open));
-        open.await.map(drop).map_err(|_| errors::timed_out(Certainty::Failed))
     }
 
     /// Performs a minimal read, which fails if this server has no usable state.

@@ -10,10 +10,10 @@ use bytes::Bytes;
 use kvraft_kv::{
     Action, Answer, AuthAnswer, AuthQuery, AuthStatus, Login, Query, RequestError, Requester,
 };
-use kvraft_replica::policy::tokens::{Attempts, has_same_password, is_outdated, local_read_delay};
+use kvraft_replica::policy::tokens::{Attempts, LOCAL_READ_DELAY, has_same_password, is_outdated};
 use tonic::Status;
 
-use super::{Service, errors, expect_reply};
+use super::{Service, errors, expect_reply, gate::is_status_call};
 use crate::{
     api::auth::{Caller, SimpleTokens, Tokens},
     runtime::request_memory::Urgency,
@@ -42,14 +42,21 @@ pub(crate) fn required_permission(path: &str) -> Option<Action> {
 }
 
 impl Service {
-    /// Whether authentication is enabled, and the auth revision.
-    pub(super) fn auth_status(&self) -> AuthStatus {
-        self.status_cache().auth_status()
+    /// Authenticates the current caller. A client is anonymous while authentication is disabled.
+    pub(super) async fn identity(&self, urgency: Urgency) -> Result<Requester, Status> {
+        // The server's own requests are valid in every state.
+        if let Caller::Server = Caller::current() {
+            return Ok(Requester::server());
+        }
+        let status = self.known_auth_status().await?;
+        self.identity_under(status, urgency).await
     }
 
-    /// Authenticates the current caller. The result is anonymous while authentication is disabled.
-    pub(super) async fn identity(&self, urgency: Urgency) -> Result<Requester, Status> {
-        let status = self.auth_status();
+    async fn identity_under(
+        &self,
+        status: AuthStatus,
+        urgency: Urgency,
+    ) -> Result<Requester, Status> {
         if !status.enabled {
             return Ok(Requester::default());
         }
@@ -76,7 +83,7 @@ impl Service {
         let Caller::Token(_) = Caller::current() else {
             return self.identity(Urgency::Urgent).await;
         };
-        let status = self.auth_status();
+        let status = self.known_auth_status().await?;
         if !status.enabled {
             return Ok(Requester::default());
         }
@@ -144,16 +151,15 @@ impl Service {
     where
         F: Future<Output = Result<T, Status>>,
     {
-        let delay = local_read_delay(self.published().raft.applied);
         tokio::select! {
             biased;
             answer = ask(true) => answer,
-            () = self.leaderless(delay.unwrap_or_default()), if delay.is_some() => ask(false).await,
+            () = self.leaderless(LOCAL_READ_DELAY) => ask(false).await,
         }
     }
 
     /// Waits until no leader has been known for `time_max`.
-    pub(super) async fn leaderless(&self, time_max: Duration) {
+    async fn leaderless(&self, time_max: Duration) {
         let mut leader_known = self.status_cache().leader_known();
         loop {
             drop(leader_known.wait_for(|leader_known| !leader_known).await);
@@ -166,15 +172,26 @@ impl Service {
     }
 
     /// Checks the caller's permission against the local state.
-    pub(crate) async fn permit(&self, action: Action) -> Result<(), Status> {
-        match self.auth_status().enabled {
-            true => self.query(Query::CheckAccess(action), false).await.map(drop),
-            // Without its table, the server cannot know whether authentication is enabled.
-            false if !matches!(action, Action::Any) && self.published().raft.state_missing => {
-                Err(errors::failed(kvraft_replica::Failure::StateMissing))
-            }
-            false => Ok(()),
+    pub(super) async fn permit(&self, action: Action) -> Result<(), Status> {
+        let status = self.known_auth_status().await?;
+        self.permit_under(status, action).await
+    }
+
+    /// Checks the [permission](required_permission) for a call. A status call cannot wait for known
+    /// permissions, but still needs a login if even the applied state requires one.
+    pub(crate) async fn permit_call(&self, path: &str, action: Action) -> Result<(), Status> {
+        match is_status_call(path) {
+            true => self.permit_under(self.gate().get().applied_auth_status(), action).await,
+            false => self.permit(action).await,
         }
+    }
+
+    async fn permit_under(&self, status: AuthStatus, action: Action) -> Result<(), Status> {
+        if !status.enabled {
+            return Ok(());
+        }
+        let by = self.identity_under(status, Urgency::Urgent).await?;
+        self.query_as(Some(by), Box::new(Query::CheckAccess(action)), false).await.map(drop)
     }
 
     /// Runs `ask` as `by`, and retries with a fresh identity if users or roles have changed since

@@ -1,51 +1,35 @@
 //! Enables authentication in a new cluster, as [`root_user_requests`] plans.
 //!
-//! Invariant: until that is applied here, this server reports only its status and the members.
+//! Invariant: until that is applied here, this server's permissions are unknown.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvraft_kv::ROOT;
-use kvraft_replica::policy::root_user_requests;
+use kvraft_kv::{ROOT, Request, Requester, VERSION_AUTH};
+use kvraft_replica::policy::{Permissions, root_user_requests};
 use tokio::time;
-use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use super::{CatchingUp, Service, auth::random_token_key, errors};
+use super::{Service, auth::random_token_key, errors};
 use crate::{
     disk::pending_root::PendingRoot,
+    observe::logs::{Severity, log_unfiltered},
     os::blocking::on_thread,
     runtime::{driver::TableRequest, request_memory::Urgency},
 };
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The calls that an operator needs while a new cluster has no quorum.
-const UNGATED: [&str; 3] =
-    ["/etcdserverpb.Maintenance/Status", "/etcdserverpb.Cluster/MemberList", "/grpc."];
-
-/// The state of a server that has started with a [`PendingRoot`].
-pub(crate) struct RootSetup {
-    hash: Bytes,
-    done: CancellationToken,
-}
-
-impl RootSetup {
-    pub(crate) fn new(hash: Bytes) -> Self {
-        Self { hash, done: CancellationToken::new() }
-    }
-}
-
 impl Service {
-    /// Completes the [`RootSetup`], if any. Then warns if clients need no password.
+    /// Enables authentication if this server has a hash for it. Then reports the outcome.
     pub(crate) async fn set_up_root(self, file: PendingRoot) {
-        if let Some(RootSetup { hash, done }) = &self.0.root_setup {
+        if let Some(hash) = &self.0.root_hash {
             tracing::info!("delaying client requests until authentication is enabled");
             while let Err(status) = self.enable_with_root(hash).await {
                 tracing::debug!(reason = status.message(), "cannot enable authentication yet");
                 time::sleep(RETRY_INTERVAL).await;
             }
-            done.cancel();
+            self.gate().update(|gate| gate.set_awaits_root(false));
             while self.checkpoint().await.is_err() {
                 time::sleep(RETRY_INTERVAL).await;
             }
@@ -53,13 +37,20 @@ impl Service {
                 tracing::warn!(%error, "cannot delete the hash of root's password");
             }
         }
-        drop(self.catching_up().wait_for(|it| *it == CatchingUp::Done).await);
-        if self.auth_status().enabled {
+        let gate =
+            self.gate().wait_for(|it| matches!(it.permissions(), Permissions::Known(_))).await;
+        if !gate.applied_auth_status().enabled {
+            log_unfiltered(
+                Severity::Warning,
+                "authentication is disabled, because the root password applies only to a new \
+                 cluster; run `kvraft user add root` and `kvraft auth enable`",
+            );
+        } else if self.0.root_hash.is_some() {
             tracing::info!("authentication is enabled");
         } else {
-            tracing::warn!(
-                "authentication is disabled, because the root password applies only to a new \
-                 cluster; run `kvraft user add root` and `kvraft auth enable`"
+            tracing::info!(
+                "authentication is enabled; the configured root password applies only to a new \
+                 cluster, so change it with `kvraft user passwd root`"
             );
         }
     }
@@ -71,33 +62,23 @@ impl Service {
     }
 
     async fn enable_with_root(&self, hash: &Bytes) -> Result<(), Status> {
+        // An outdated state could lack an `auth enable` that an operator has since undone.
+        self.barrier().await?;
+        self.wait_for_version(VERSION_AUTH).await?;
         let root = self.login(Bytes::from_static(ROOT), Urgency::Urgent).await?;
         let requests = root_user_requests(&root, hash.clone(), random_token_key()?);
         for request in requests.into_iter().flatten() {
-            self.change_auth(request).await?;
+            let proposing =
+                self.propose_once(Requester::default(), Request::Auth(request), 0, None);
+            proposing.await?.map_err(errors::refused)?;
         }
         Ok(())
     }
 
-    /// Whether a call has to [wait](Self::wait_for_root) until authentication is enabled.
-    pub(crate) fn needs_root(&self, path: &str) -> bool {
-        self.0.root_setup.is_some()
-            && !self.auth_status().enabled
-            && !UNGATED.iter().any(|it| path.starts_with(it))
-    }
-
-    /// Waits until the [`RootSetup`], if any, is complete.
-    pub(crate) async fn wait_for_root(&self) -> Result<(), Status> {
-        let Some(RootSetup { done, .. }) = &self.0.root_setup else { return Ok(()) };
-        let waiting = time::timeout(self.0.request_timeout, done.cancelled());
-        let waited = self.0.stopping.run_until_cancelled(waiting).await;
-        waited.and_then(Result::ok).ok_or_else(errors::use_another_server)
-    }
-
-    /// Whether a `UserAdd` repeats this process's [`RootSetup`], with `root` and its current
+    /// Whether a `UserAdd` repeats this process's own setup, with `root` and its current
     /// password. Containers' entrypoint scripts send that request, and exit if it fails.
     pub(super) async fn repeats_root_setup(&self, name: &str, password: &str) -> bool {
-        if self.0.root_setup.is_none() || name.as_bytes() != ROOT {
+        if self.0.root_hash.is_none() || name.as_bytes() != ROOT {
             return false;
         }
         let root = self.login(Bytes::from_static(ROOT), Urgency::Ordinary).await;

@@ -9,7 +9,7 @@
 //! Invariants:
 //! - at most [`DOWNLOAD_COUNT_MAX`] views are open, however many clients there are;
 //! - a download is aborted only if it is stalled, or slow while its slot or disk space is needed;
-//! - a client without permission gets no view in which authentication is enabled;
+//! - the client has the permission in a state that is at least as new as its view;
 //! - the view is closed before the stream ends, so shutdown leaves the table closed.
 
 use std::{
@@ -20,7 +20,7 @@ use std::{
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kvraft_backup::{BackupError, BackupMembers, STORAGE_VERSION, stream_backup};
-use kvraft_kv::{Action, Query, StateHeader};
+use kvraft_kv::{Action, Query, Requester, StateHeader};
 use kvraft_proto::etcdserverpb as pb;
 use kvraft_store::TableView;
 use sha2::{Digest as _, Sha256};
@@ -35,7 +35,10 @@ use super::{
     Service,
     errors::{self, Certainty},
 };
-use crate::{api::auth::Caller, runtime::driver::TableRequest};
+use crate::{
+    api::auth::Caller,
+    runtime::{driver::TableRequest, request_memory::Urgency},
+};
 
 /// The number of snapshot bytes per response message, as in etcd.
 const PART_SIZE_BYTES: usize = 32 * 1024;
@@ -85,37 +88,33 @@ type Piece = (Bytes, u64);
 
 impl Service {
     pub(super) async fn stream_snapshot(&self) -> Result<BoxStream<pb::SnapshotResponse>, Status> {
-        // A server that is behind may learn only while it waits that authentication is enabled.
-        let unchecked = (!self.auth_status().enabled).then(Caller::current);
-        self.permit(Action::Admin).await?;
-        // Check that this server has state. If it has lost its state, or has none yet, the backup
-        // would be empty.
-        self.read_state(false).await?;
-        self.local_reads_open().await?;
+        let by = self.identity(Urgency::Ordinary).await?;
         let (client, mut parts) = mpsc::channel(1);
         // Download in a separate task, which can abort a stalled download. The response stream
         // could not, because it is not polled while its client does not read.
         let service = self.clone();
-        let download = tokio::spawn(async move { service.download(&client, unchecked).await });
+        let download = async move { service.download(&client, by).await };
+        let download = tokio::spawn(Caller::current().run(download));
         let parts = stream::poll_fn(move |context| parts.poll_recv(context)).map(Ok);
         let failure = stream::once(async { download.await.map_err(|_| stopped())? });
         Ok(Box::pin(parts.chain(failure.try_filter_map(async |()| Ok(None)))))
     }
 
     /// Checks the caller's permission against a state that is at least as new as `view`.
-    async fn permit_view(&self, view: &TableView) -> Result<(), Status> {
+    async fn permit_view(&self, view: &TableView, by: Requester) -> Result<(), Status> {
         let header = StateHeader::read(view).map_err(|it| errors::backup_failed(&it.into()))?;
         while self.published().raft.applied < header.applied.index {
             tokio::time::sleep(APPLIED_POLL_INTERVAL).await;
         }
-        self.query(Query::CheckAccess(Action::Admin), false).await.map(drop)
+        let by = self.revalidate(by).await?;
+        self.query_as(Some(by), Box::new(Query::CheckAccess(Action::Admin)), false).await.map(drop)
     }
 
-    /// `unchecked` is the caller, if it was admitted while authentication was disabled.
+    /// `by` is the caller's identity at the start of the call.
     async fn download(
         &self,
         client: &mpsc::Sender<pb::SnapshotResponse>,
-        unchecked: Option<Caller>,
+        by: Requester,
     ) -> Result<(), Status> {
         let begin = async {
             let slot = self.0.snapshot_slots.acquire().await;
@@ -123,9 +122,7 @@ impl Service {
             self.table_request(TableRequest::Checkpointed(raft.applied)).await?;
             let view = self.0.driver.begin_backup().await.ok_or_else(stopped)?;
             let view = view.map_err(|damage| errors::backup_failed(&damage.into()))?;
-            if let Some(caller) = unchecked {
-                caller.run(self.permit_view(&view)).await?;
-            }
+            self.permit_view(&view, by).await?;
             let members = BackupMembers {
                 members: (*raft.membership.members).clone(),
                 peer_scheme: self.0.schemes.peer,

@@ -17,7 +17,7 @@ use super::{
 
 /// As in etcd, a stream that sets `hasleader` ends after this many election timeouts without a
 /// leader.
-pub(super) const LEADERLESS_TIMEOUTS: u32 = 3;
+const LEADERLESS_TIMEOUTS: u32 = 3;
 
 /// Converts an error from reading a client's stream. As in etcd, a disconnect counts as a
 /// cancellation, not as a server failure that would trigger alerts.

@@ -83,7 +83,7 @@ fn watch(service: Service, request: http::Request<Body>) -> Result<http::Respons
     let end_conditions = Box::pin(async move { end_conditions.reached().await });
     let watch = service.0.driver.watch();
     let count = service.0.edge.metrics.watch_stream();
-    let permissions = WatchPermissions::new(service.auth_status());
+    let permissions = WatchPermissions::default();
     let frames = WatchFrames::new(watch.large_events());
     let client =
         Client { service, requests: Some(requests), watch, permissions, count, unchecked: None };
@@ -217,15 +217,11 @@ impl Client {
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
                 let mut request = watch_request(create);
-                // Wait until this server has caught up. Stale permissions could reject the watcher
-                // permanently. The revision in the response must be current too, because the client
-                // treats it as already seen.
-                self.service.ready(0).await?;
                 self.permissions.admit(&self.service, &mut request).await?;
-                if request.start_revision == 0 {
+                if request.start_revision == 0 && !self.service.gate().get().has_caught_up() {
                     // A watch without a start revision starts at this server's current revision,
                     // which must not be stale.
-                    self.service.caught_up().await?;
+                    self.service.barrier().await?;
                 }
                 self.watch.create(request, self.service.published().revision);
             }

@@ -1,7 +1,8 @@
 //! Enforces the permissions of one watch stream, including changes while it is open.
 //!
 //! Every event is checked here before it is sent. The core publishes a change to users or roles
-//! before any later event, so no event bypasses the check.
+//! before any later event, so no event bypasses the check. While permissions are unknown, events
+//! wait.
 //!
 //! Limitation: streams opened while authentication was disabled end when it is enabled, and clients
 //! reopen them.
@@ -24,9 +25,10 @@ type RequestedWatcher = Result<Span, String>;
 /// An invalid start revision. A denied request gets it, so that creating its watcher fails.
 const NEVER: i64 = -1;
 
+#[derive(Default)]
 pub(super) struct WatchPermissions {
-    /// The auth status against which the watchers were checked.
-    status: AuthStatus,
+    /// The auth status against which the watchers were checked. `None` before the first watcher.
+    status: Option<AuthStatus>,
     /// The client's identity and the auth revision at which it was verified.
     client: Requester,
     /// Watchers that are requested but not yet created, in order.
@@ -38,16 +40,6 @@ pub(super) struct WatchPermissions {
 }
 
 impl WatchPermissions {
-    pub(super) fn new(status: AuthStatus) -> Self {
-        Self {
-            status,
-            client: Requester::default(),
-            creating: VecDeque::new(),
-            watched: HashMap::new(),
-            denied: HashSet::new(),
-        }
-    }
-
     /// Checks the permission for a new watcher. Returns an error only if the check cannot be
     /// performed now. A rejection is queued behind all earlier responses, because clients rely on
     /// that order.
@@ -56,11 +48,12 @@ impl WatchPermissions {
         service: &Service,
         request: &mut WatchRequest,
     ) -> Result<(), Status> {
-        let status = service.auth_status();
+        let status = service.known_auth_status().await?;
+        self.status.get_or_insert(status);
         if !status.enabled {
             // Record that authentication is disabled, so that enabling it ends the stream and the
             // client recreates its watchers.
-            self.status = status;
+            self.status = Some(status);
             return Ok(());
         }
         let key =
@@ -99,26 +92,26 @@ impl WatchPermissions {
         Ok(span)
     }
 
-    /// Whether the auth status is unchanged since the last check.
+    /// Whether the auth status is known, and unchanged since the last check.
     pub(super) fn is_up_to_date(&self, service: &Service) -> bool {
-        self.status == service.auth_status()
+        self.status.is_some() && self.status == service.gate().auth_status()
     }
 
     /// Rechecks all watchers, and returns those to cancel.
     pub(super) async fn renew(&mut self, service: &Service) -> Result<Vec<i64>, Status> {
-        let status = service.auth_status();
+        let status = service.known_auth_status().await?;
         if !status.enabled {
-            self.status = status;
+            self.status = Some(status);
             self.watched.clear();
             return Ok(Vec::new());
         }
-        if !self.status.enabled {
+        if self.status.is_some_and(|before| !before.enabled) {
             return Err(errors::auth_enabled_since_open());
         }
         if self.creating.is_empty() {
             // Record the new auth status only if no watcher is being created. Otherwise the old
             // status stays, which triggers another check that includes those watchers.
-            self.status = status;
+            self.status = Some(status);
         }
         let (ids, spans): (Vec<_>, Vec<_>) =
             self.watched.iter().map(|(id, span)| (*id, span.clone())).unzip();
@@ -199,7 +192,7 @@ mod tests {
     /// Watchers that share a response may have different permissions.
     #[test]
     fn denied_watchers_receive_no_events() {
-        let mut permissions = WatchPermissions::new(AuthStatus { enabled: true, revision: 1 });
+        let mut permissions = WatchPermissions::default();
         permissions.denied.extend([1, 3]);
         let mut recipients = |watch_id, also| {
             let mut response = WatchResponse { watch_id, also, ..WatchResponse::default() };

@@ -13,7 +13,6 @@ use std::{
 use bytes::Bytes;
 use cpu_time::ThreadTime;
 use kvraft_base::{Instant, MemberId, Ticket, limits};
-use kvraft_kv::AuthStatus;
 use kvraft_raft::{Event, Membership};
 use kvraft_replica::{
     ConnectionKind, Fatal, Host, IntegrityEvent, LaneIn, LaneOutput, MachineIn, MachineLane, Node,
@@ -58,8 +57,8 @@ pub(super) struct Core {
     pub(super) direct_reads: Arc<DirectReads>,
     pub(super) flight: Option<Flight>,
     pub(super) clock: Clock,
-    /// The auth status last published to the status cache.
-    pub(super) auth: Option<AuthStatus>,
+    /// The time at which the permission gate needs its next observation.
+    pub(super) gate_deadline: Instant,
     /// Dropping this sender stops the watchdog thread.
     pub(super) _alive: Sender<()>,
     pub(super) limits: LimitsObserver,
@@ -70,7 +69,7 @@ impl Core {
     /// Publishes the initial status, before any input is processed.
     pub(super) fn begin(&mut self) {
         self.publish_table();
-        self.publish_auth();
+        self.publish_permissions(self.clock.instant());
         self.publish();
     }
 
@@ -101,7 +100,7 @@ impl Core {
 
     /// The time at which `turn` must be called even if no input arrives.
     pub(super) fn deadline(&self) -> Instant {
-        self.node.deadline().min(self.machine.deadline())
+        self.node.deadline().min(self.machine.deadline()).min(self.gate_deadline)
     }
 
     fn accept(&mut self, input: CoreIn) {
@@ -155,7 +154,7 @@ impl Core {
         if let Some(flight) = &mut self.flight {
             flight.end(&mut self.machine, &self.outputs);
         }
-        self.publish_auth();
+        self.publish_permissions(now.instant);
         self.route();
         self.publish();
         self.answer();
@@ -195,12 +194,8 @@ impl Core {
         self.direct_reads.set_table(Some(self.machine.reader().clone()));
     }
 
-    fn publish_auth(&mut self) {
-        let status = self.machine.kv().auth_status();
-        if self.auth != Some(status) {
-            self.auth = Some(status);
-            self.edge.status_cache.set_auth_status(status);
-        }
+    fn publish_permissions(&mut self, now: Instant) {
+        self.gate_deadline = self.edge.gate.observe(now, &self.node, &self.machine);
     }
 
     fn publish(&mut self) {

@@ -45,7 +45,8 @@ impl Check {
             if let Some(cause) = dispatcher.state().edge.status_cache.stall() {
                 return Err(format!("this server is stalled: {cause}"));
             }
-            read(dispatcher, serializable).await.map_err(|status| status.message().to_owned())
+            let read = admitted_read(dispatcher, serializable).await;
+            read.map_err(|status| status.message().to_owned())
         };
         match self {
             // A server that has lost its state or records counts as alive: only a peer can supply
@@ -115,8 +116,8 @@ pub(super) async fn probe(
 }
 
 /// Serves `/health`, which fails on an alarm, a stall, no leader, or a failed read. With
-/// `serializable=true` it is a liveness probe and ignores stalls, since a restart would interrupt a
-/// snapshot transfer.
+/// `serializable=true` it is a liveness probe and ignores stalls and unknown permissions, since a
+/// restart would interrupt a snapshot transfer.
 pub(super) async fn health(dispatcher: &Dispatcher, query: &str) -> Response<Body> {
     let serializable = has_parameter(query, "serializable", "true");
     let snapshot = dispatcher.state().edge.status_cache.snapshot();
@@ -128,7 +129,10 @@ pub(super) async fn health(dispatcher: &Dispatcher, query: &str) -> Response<Bod
     } else if !serializable && snapshot.raft.leader.is_none() {
         "RAFT NO LEADER".to_owned()
     } else {
-        let read = read(dispatcher, serializable).await;
+        let read = match serializable {
+            true => read(dispatcher, true).await,
+            false => admitted_read(dispatcher, false).await,
+        };
         read.err().map_or(String::new(), |status| format!("RANGE ERROR:{}", status.message()))
     };
     let is_healthy = reason.is_empty();
@@ -139,10 +143,13 @@ pub(super) async fn health(dispatcher: &Dispatcher, query: &str) -> Response<Bod
     respond(status, JSON, body.to_string())
 }
 
+/// Reads as a client would, which requires known permissions.
+async fn admitted_read(dispatcher: &Dispatcher, serializable: bool) -> Result<(), Status> {
+    dispatcher.service.wait_for_permissions().await?;
+    read(dispatcher, serializable).await
+}
+
 async fn read(dispatcher: &Dispatcher, serializable: bool) -> Result<(), Status> {
-    if !serializable {
-        dispatcher.service.wait_for_root().await?;
-    }
     let key = b"health".as_slice().into();
     let range = RangeRequest { key, serializable, count_only: true, ..RangeRequest::default() };
     Caller::Server.run(dispatcher.service.range(tonic::Request::new(range))).await.map(drop)

@@ -21,9 +21,9 @@ const QUOTAS_TIME_MAX: Duration = Duration::from_millis(500);
 
 pub(super) async fn collect(dispatcher: &Dispatcher) -> Registry {
     let (mut r, edge) = (Registry::default(), &dispatcher.state().edge);
-    // Anyone can scrape without a login, so hide the key prefixes of queued requests while
-    // authentication is enabled.
-    let shows_prefixes = !edge.status_cache.auth_status().enabled;
+    // Anyone can scrape without a login, so hide the key prefixes of queued requests unless
+    // authentication is known to be disabled.
+    let shows_prefixes = edge.gate.auth_status().is_some_and(|status| !status.enabled);
     collect_scheduler(&mut r, &edge.scheduler.status(), shows_prefixes);
     let quotas = tokio::time::timeout(QUOTAS_TIME_MAX, dispatcher.service.local_quotas()).await;
     let quotas = quotas.ok().and_then(Result::ok).unwrap_or_default();

@@ -3,7 +3,7 @@
 //! Metrics that etcd lacks start with `kvraft_`. They use etcd's labels, so that queries can join
 //! them with etcd's metrics.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::atomic::Ordering};
 
 use kvraft_base::MemberId;
 use kvraft_kv::{Alarm, AlarmKind, Versions};
@@ -25,6 +25,7 @@ pub(crate) fn page(edge: &ServerEdge, mut scrape: Registry) -> String {
     collect_raft(&mut scrape, &status.raft);
     collect_store(&mut scrape, &status, edge);
     collect_health(&mut scrape, &status);
+    collect_permissions(&mut scrape, edge);
     edge.memory.collect(&mut scrape);
     if let Some(peers) = edge.peers.get() {
         collect_peers(&mut scrape, status.raft.id, peers);
@@ -96,7 +97,7 @@ fn collect_store(r: &mut Registry, status: &ServerStatus, edge: &ServerEdge) {
     r.counter("etcd_mvcc_txn_total", "Transactions executed by this member", counts.txns);
     r.counter("etcd_mvcc_range_total", "Ranges executed by this member", counts.ranges);
     r.counter("etcd_debugging_lease_granted_total", "Leases granted", counts.lease_grants);
-    let auth_revision = edge.status_cache.auth_status().revision;
+    let auth_revision = edge.gate.get().applied_auth_status().revision;
     r.gauge("etcd_debugging_auth_revision", "Changes to users and roles", auth_revision);
     r.gauge("etcd_debugging_mvcc_keys_total", "Keys in the store", status.key_count);
     r.gauge("etcd_debugging_mvcc_current_revision", "The current revision", status.revision);
@@ -122,6 +123,16 @@ fn collect_health(r: &mut Registry, status: &ServerStatus) {
         (vec![("alarm_type", kind.name().to_owned()), id], ConstGauge::new(value))
     });
     r.family("etcd_debugging_server_alarms", "1 while this member has this alarm", alarms);
+}
+
+fn collect_permissions(r: &mut Registry, edge: &ServerEdge) {
+    let status = edge.gate.auth_status();
+    let help = "1 while this server cannot check permissions, and serves only probes and status";
+    r.flag("kvraft_permissions_unknown", help, status.is_none());
+    let is_disabled = status.is_some_and(|status| !status.enabled);
+    let help = "1 if this server has a root password, but authentication is disabled";
+    let has_password = edge.has_root_password.load(Ordering::Relaxed);
+    r.flag("kvraft_root_password_ignored", help, has_password && is_disabled);
 }
 
 fn collect_peers(r: &mut Registry, me: MemberId, peers: &PeerNet) {

@@ -1,0 +1,307 @@
+//! Decides whether a server knows who may do what, and delays or rejects requests until it does.
+//!
+//! The applied state alone cannot decide that. An early prefix of the log has no users, and looks
+//! as if authentication were disabled, although its keys may still be current.
+//!
+//! | event | permissions |
+//! |---|---|
+//! | the server starts | unknown |
+//! | it finds a leader after having none, or resumes after a pause or a full disk | unknown |
+//! | it begins to receive a snapshot | unknown |
+//! | a linearizable read succeeds that began after the last of these events | known |
+//! | it has had no leader for three election timeouts, and its [local state](local_state) suffices | known |
+//!
+//! They are also unknown while a root password has yet to enable authentication, and while a
+//! committed restriction waits to be applied. A server that loses its leader keeps its permissions,
+//! so that operators can read its keys and back it up.
+//!
+//! Invariants:
+//! - known permissions include every change that was committed before the server last found a
+//!   leader or, if it has no leader, every restriction in its own log at that time;
+//! - they are unknown before the server applies an entry that it receives after such an event, if
+//!   the owner calls [`PermissionGate::observe`] after each step of `Node` and `MachineLane`.
+
+mod local_state;
+
+use std::time::Duration;
+
+use kvraft_base::{Index, Instant};
+use kvraft_kv::AuthStatus;
+use kvraft_raft::RoleName;
+
+use crate::lanes::{
+    machine::MachineLane,
+    node::{Node, Stall},
+};
+
+/// Election timeouts without a leader, after which a server relies on its local state.
+const LEADERLESS_TIMEOUTS: u32 = 3;
+
+/// A server's knowledge of users, roles and whether authentication is enabled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Permissions {
+    /// The applied state may permit too much. Only probes and status requests are served.
+    Unknown(UnknownCause),
+    /// The applied state decides.
+    Known(AuthStatus),
+}
+
+/// The reason why permissions are unknown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum UnknownCause {
+    /// No leader has confirmed that the state is current.
+    #[error("it has not caught up with a leader")]
+    Unconfirmed,
+    /// The state lacks entries that are known to be committed.
+    #[error("it has applied only a part of the committed log")]
+    Incomplete,
+    /// An entry that restricts access is committed, but not applied.
+    #[error("it has not applied a committed change to authentication")]
+    UnappliedChange,
+    /// The server has a root password for its new cluster.
+    #[error("its root password has not enabled authentication yet")]
+    RootPending,
+    /// The table is lost, and the log cannot rebuild it.
+    #[error("it has lost its state")]
+    StateMissing,
+    /// A damaged record keeps the state from loading, or the journal has lost entries.
+    #[error("its data is damaged")]
+    Damaged,
+    /// Only a quorum can tell whether an entry that restricts access is committed.
+    #[error("its log ends with a change to authentication that may be committed")]
+    UndecidedChange,
+}
+
+/// The decision on a request that needs permissions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Admission {
+    /// The request is served.
+    Serve,
+    /// The request is checked again at this time, or when the gate changes.
+    Wait(Instant),
+    /// The client should use another server.
+    Reject,
+}
+
+/// Identifies one period of unknown permissions, so that an earlier read cannot end a later one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct GateRound(u64);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Leader {
+    None,
+    Own,
+    Other,
+}
+
+/// The facts that the gate reads from the lanes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Observation {
+    leader: Leader,
+    is_disk_full: bool,
+    is_receiving_snapshot: bool,
+    has_unapplied_restriction: bool,
+    auth: AuthStatus,
+}
+
+/// Tracks the [`Permissions`] of one server process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PermissionGate {
+    election_timeout: Duration,
+    request_timeout: Duration,
+    unknown: Option<UnknownCause>,
+    round: GateRound,
+    round_began_at: Instant,
+    has_caught_up: bool,
+    awaits_root: bool,
+    observed: Observation,
+    observed_at: Instant,
+    leaderless_since: Option<Instant>,
+    /// The progress of [`local_state::has_unapplied_restriction`].
+    scanned: Index,
+}
+
+impl PermissionGate {
+    /// The delay before a failed linearizable read is retried.
+    pub const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+    /// Creates the gate of a starting server.
+    #[must_use]
+    pub fn new(election_timeout: Duration, request_timeout: Duration) -> Self {
+        Self {
+            election_timeout,
+            request_timeout,
+            unknown: Some(UnknownCause::Unconfirmed),
+            round: GateRound::default(),
+            round_began_at: Instant::ZERO,
+            has_caught_up: false,
+            awaits_root: false,
+            observed: Observation {
+                leader: Leader::None,
+                is_disk_full: false,
+                is_receiving_snapshot: false,
+                has_unapplied_restriction: false,
+                auth: AuthStatus { enabled: false, revision: 0 },
+            },
+            observed_at: Instant::ZERO,
+            leaderless_since: None,
+            scanned: Index::ZERO,
+        }
+    }
+
+    /// Sets whether a root password has yet to enable authentication.
+    pub fn set_awaits_root(&mut self, awaits_root: bool) {
+        self.awaits_root = awaits_root;
+    }
+
+    /// Updates the gate from the lanes. Returns whether waiting requests must be checked again.
+    pub fn observe(&mut self, now: Instant, node: &Node, machine: &MachineLane) -> bool {
+        let leader = match node.raft().leader() {
+            None => Leader::None,
+            Some(_) if node.raft().role() == RoleName::Leader => Leader::Own,
+            Some(_) => Leader::Other,
+        };
+        let observation = Observation {
+            leader,
+            is_disk_full: node.stall() == Some(Stall::DiskFull),
+            is_receiving_snapshot: node.is_receiving_snapshot(),
+            has_unapplied_restriction: local_state::has_unapplied_restriction(
+                node,
+                machine,
+                &mut self.scanned,
+            ),
+            auth: machine.kv().auth_status(),
+        };
+        self.step(now, observation, || local_state::deficiency(node, machine))
+    }
+
+    fn step(
+        &mut self,
+        now: Instant,
+        new: Observation,
+        deficiency: impl FnOnce() -> Option<UnknownCause>,
+    ) -> bool {
+        let before = Self { observed_at: now, ..*self };
+        let old = self.observed;
+        let has_found_leader = old.leader == Leader::None && new.leader != Leader::None;
+        let has_regained_space = old.is_disk_full && !new.is_disk_full;
+        let has_begun_snapshot = !old.is_receiving_snapshot && new.is_receiving_snapshot;
+        if has_found_leader || has_regained_space || has_begun_snapshot || self.was_paused(now) {
+            self.unknown = Some(UnknownCause::Unconfirmed);
+            self.round.0 += 1;
+            self.round_began_at = now;
+        }
+        self.observed = new;
+        self.observed_at = now;
+        self.leaderless_since = match new.leader {
+            Leader::None => self.leaderless_since.or(Some(now)),
+            Leader::Own | Leader::Other => None,
+        };
+        if self.unknown.is_some() && self.local_state_due() <= now {
+            self.unknown = deficiency();
+        }
+        *self != before
+    }
+
+    /// Whether the process has stood still for so long that its leader may have moved on.
+    fn was_paused(&self, now: Instant) -> bool {
+        self.observed.leader != Leader::None && now > self.observed_at + self.election_timeout
+    }
+
+    /// The time from which the local state may replace a leader's confirmation.
+    fn local_state_due(&self) -> Instant {
+        let delay = self.election_timeout * LEADERLESS_TIMEOUTS;
+        self.leaderless_since.map_or(Instant::NEVER, |since| since + delay)
+    }
+
+    /// The time at which [`Self::observe`] must be called even without input.
+    #[must_use]
+    pub fn deadline(&self) -> Instant {
+        let due = self.local_state_due();
+        match self.observed.leader {
+            Leader::None if self.unknown.is_some() && due > self.observed_at => due,
+            Leader::None => Instant::NEVER,
+            // A silent leader must not look like a pause of this process.
+            Leader::Own | Leader::Other => self.observed_at + self.election_timeout / 4,
+        }
+    }
+
+    /// The round for which the owner must now begin a linearizable read, if any.
+    #[must_use]
+    pub fn wanted_read(&self) -> Option<GateRound> {
+        (self.unknown.is_some() && self.observed.leader != Leader::None).then_some(self.round)
+    }
+
+    /// Records the success of a linearizable read that began in `round`.
+    pub fn on_caught_up(&mut self, round: GateRound) {
+        self.has_caught_up = true;
+        if round == self.round {
+            self.unknown = None;
+        }
+    }
+
+    /// Whether this process has been up to date at least once.
+    #[must_use]
+    pub fn has_caught_up(&self) -> bool {
+        self.has_caught_up
+    }
+
+    /// The permissions as of the last observation.
+    #[must_use]
+    pub fn permissions(&self) -> Permissions {
+        let auth = self.observed.auth;
+        match self.unknown {
+            _ if self.awaits_root && !auth.enabled => {
+                Permissions::Unknown(UnknownCause::RootPending)
+            }
+            Some(cause) => Permissions::Unknown(cause),
+            None if self.observed.has_unapplied_restriction => {
+                Permissions::Unknown(UnknownCause::UnappliedChange)
+            }
+            None => Permissions::Known(auth),
+        }
+    }
+
+    /// The status in the applied state. It may be outdated, so it can only justify a denial.
+    #[must_use]
+    pub fn applied_auth_status(&self) -> AuthStatus {
+        self.observed.auth
+    }
+
+    /// Whether this server knows a leader and its permissions.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.observed.leader != Leader::None && matches!(self.permissions(), Permissions::Known(_))
+    }
+
+    /// Whether another server is the leader.
+    #[must_use]
+    pub fn is_following(&self) -> bool {
+        self.observed.leader == Leader::Other
+    }
+
+    /// Decides whether to serve, delay or reject a request.
+    #[must_use]
+    pub fn admit(&self, now: Instant) -> Admission {
+        // After a pause, a request can arrive before the next observation.
+        if self.was_paused(now) {
+            return Admission::Wait(now + Self::RETRY_INTERVAL);
+        }
+        let Permissions::Unknown(cause) = self.permissions() else { return Admission::Serve };
+        // Half of the timeout leaves a rejected client time to try another server.
+        let until = self.round_began_at + self.request_timeout / 2;
+        match cause {
+            UnknownCause::StateMissing | UnknownCause::Damaged | UnknownCause::UndecidedChange => {
+                Admission::Reject
+            }
+            UnknownCause::UnappliedChange => Admission::Wait(Instant::NEVER),
+            // No other server would do better.
+            _ if !self.is_following() => Admission::Wait(Instant::NEVER),
+            _ if now < until => Admission::Wait(until),
+            _ => Admission::Reject,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
