@@ -5,7 +5,7 @@ use kvraft_base::{EntryKind, Index, MemberId, Members};
 use crate::{
     model::State,
     types::Check,
-    world::{Findings, Notice, Observer, World},
+    world::{Findings, Lifecycle, Notice, Observer, World},
 };
 
 const KNOWN_LOCALLY: &str = "permissions known without a leader";
@@ -16,7 +16,9 @@ pub(super) struct KnownPermissions;
 impl Observer for KnownPermissions {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
         let (Notice::KnownLocally(id) | Notice::Admitted(id)) = *notice else { return };
-        let Some(lanes) = world.servers.lanes(id) else { return };
+        // The ledger does not follow a process that has started on an empty disk.
+        let is_in_use = world.servers[&id].lifecycle == Lifecycle::InUse;
+        let Some(lanes) = world.servers.lanes(id).filter(|_| is_in_use) else { return };
         let (ledger, applied) = (&world.ledger, lanes.machine.kv().applied().index);
         let is_local = matches!(notice, Notice::KnownLocally(_));
         let newest = if is_local {
