@@ -108,8 +108,7 @@ pub enum RecoverError {
     },
 }
 
-/// Inspects a data directory. Runs the same recovery as a server start and changes nothing else. A
-/// directory that lost the end of its journal is still rejected at the next start.
+/// Inspects a data directory without changing it.
 ///
 /// # Errors
 /// [`RecoverError`].

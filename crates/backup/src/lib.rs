@@ -167,6 +167,8 @@ impl BackupError {
                 | OpenError::Damaged { .. }
                 | OpenError::IdentityLost { .. }
                 | OpenError::Gap { .. }
+                | OpenError::TableLost { .. }
+                | OpenError::LogLost { .. }
         )
     }
 

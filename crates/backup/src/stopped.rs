@@ -78,20 +78,18 @@ pub fn export(
     Ok(Exported { size_bytes, hash, last, uncommitted, is_whole, table_damage })
 }
 
-/// Returns the cluster version that a build needs to serve a data directory, and the problems that
-/// opening it has found.
+/// Returns the cluster version that a build needs to serve a data directory, without changing it.
 ///
 /// # Errors
 /// [`BackupError`].
-pub fn stored_version(disk: &dyn Disk) -> Result<(u32, Vec<Note>), BackupError> {
-    let opened = kvraft_store::open(disk, &Options::default(), None)?;
+pub fn stored_version(disk: &dyn Disk) -> Result<u32, BackupError> {
+    let opened = kvraft_store::inspect(disk, &Options::default(), None)?.read()?;
     let commands = opened.recovered.tail.iter().filter(|entry| entry.kind == EntryKind::Command);
     let raised = commands.filter_map(|entry| match Command::decode(entry.payload.clone()) {
         Ok(Command { request: Request::RaiseVersion { version }, .. }) => Some(version),
         _ => None,
     });
-    let version = raised.fold(StateHeader::read_version(&opened.table.reader())?, u32::max);
-    Ok((version, opened.recovered.notes))
+    Ok(raised.fold(StateHeader::read_version(&opened.table.reader())?, u32::max))
 }
 
 /// A table with in-memory changes on top.

@@ -36,11 +36,20 @@ fn main() -> ExitCode {
         if error.is::<output::OutputClosed>() {
             return ExitCode::SUCCESS;
         }
-        kvraft_server::log_unfiltered(kvraft_server::Severity::Fatal, &format!("{error:#}"));
+        kvraft_server::log_unfiltered(kvraft_server::Severity::Fatal, &describe(&error));
         ExitCode::FAILURE
     });
     kvraft_server::flush_output();
     code
+}
+
+/// Formats an error with its causes. Advice about a data directory gets the directory's path, so that
+/// it can be copied.
+fn describe(error: &anyhow::Error) -> String {
+    let text = format!("{error:#}");
+    let Some(kvraft_bootstrap::Error::DataDir(path, _)) = error.downcast_ref() else { return text };
+    let path = common::connection::quote(&path.to_string_lossy());
+    text.replace("--data-dir DIR", &format!("--data-dir {path}"))
 }
 
 fn run(command: Command) -> Result<ExitCode> {

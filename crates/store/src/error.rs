@@ -12,6 +12,11 @@ pub(crate) fn found<T>(done: Result<T, DiskError>) -> Result<Option<T>, DiskErro
     }
 }
 
+/// The advice for a server whose data no peer can restore.
+const SALVAGE_ADVICE: &str = "No file was changed. Put the right files back and start again, restore \
+                              a backup, or save what is readable with 'kvraft export salvaged.db \
+                              --data-dir DIR --salvage'";
+
 /// An error from creating or opening a data directory.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
@@ -96,9 +101,21 @@ pub enum OpenError {
         "{path}: {detail}: term and vote are lost, and possibly acknowledged entries; rejoin \
          this server as a new member: 'kvraft member remove', then 'kvraft server --join' with \
          an empty data directory; if there is no other member, 'kvraft recover \
-         --force-new-cluster' continues with the remaining data"
+         --force-new-cluster --data-dir DIR' continues with the remaining data"
     )]
     HardStateLost {
+        /// The file.
+        path: String,
+        /// Description of the problem.
+        detail: String,
+    },
+    /// The journal may have lost acknowledged entries, and there is no other member.
+    #[error(
+        "{path}: {detail}: acknowledged writes may be lost, and this is the only member. \
+         {SALVAGE_ADVICE}. To accept the loss and continue in this directory, run 'kvraft recover \
+         --force-new-cluster --data-dir DIR'"
+    )]
+    LogLost {
         /// The file.
         path: String,
         /// Description of the problem.
@@ -107,7 +124,7 @@ pub enum OpenError {
     /// The table ends before the journal begins, and no other voter can supply the gap.
     #[error(
         "the table ends at {applied} but the journal begins after {released}, and this is the only \
-         voter: restore the data directory from a backup"
+         voter. {SALVAGE_ADVICE}"
     )]
     Gap {
         /// The table's applied position.
@@ -115,15 +132,14 @@ pub enum OpenError {
         /// The position just before the journal's first entry.
         released: Position,
     },
-    /// The table could not be opened. If it is damaged, [`crate::rebuild`] may help.
+    /// The table could not be opened.
     #[error(transparent)]
     Table(#[from] TableError),
     /// The table is damaged and cannot be rebuilt: the journal has released its first entries, and
     /// there is no other voter.
     #[error(
-        "{path}: {detail}; the journal begins after {released}, and this is the only voter. \
-         The read error may be transient: try 'kvraft export' and restore its output. If that \
-         fails, restore from a backup"
+        "{detail}; the journal cannot rebuild {path}, because it begins after {released}, and this \
+         is the only voter. {SALVAGE_ADVICE}"
     )]
     TableLost {
         /// The table's file.
@@ -132,6 +148,19 @@ pub enum OpenError {
         detail: String,
         /// The position just before the journal's first entry.
         released: Position,
+    },
+    /// The table is damaged, and the disk has no space for an empty one beside it.
+    #[error(
+        "the table is damaged ({detail}), and an empty one does not fit beside it: {error}. It is \
+         kept, because no peer has supplied a copy yet. Free 2 MiB on this disk and start again. \
+         If no member has intact data, save what is readable with 'kvraft export salvaged.db \
+         --data-dir DIR --salvage'"
+    )]
+    NoSpaceToRebuild {
+        /// Description of the damage.
+        detail: String,
+        /// The failed write.
+        error: DiskError,
     },
 }
 

@@ -20,13 +20,15 @@
 //! - `table.part`: an incoming snapshot, which is kept if the transfer is interrupted;
 //! - `table.rebuild`: a marker, once damage was detected in the table;
 //! - `table.unreadable`: the location of a failed read of the table, until a start repeats it;
-//! - `table.damaged`: a discarded table.
+//! - `table.damaged`, `records/*.damaged`: a table that a rebuild has replaced ([`SetAside`]).
 //!
 //! Invariants:
 //! - every byte that is used is covered by a checksum that is seeded with its location or stored
 //!   elsewhere;
 //! - a torn tail may be truncated, but a damaged acknowledged entry may not: the recovered log then
 //!   ends before the damage, and [`Recovered::attested`] or [`Journal::lost_tail`] reports that;
+//! - a start that is refused changes no file;
+//! - a table or segment that may hold acknowledged data is destroyed only with a [`Replacement`];
 //! - a new file is written under a temporary name, synced and renamed, and then its directory is
 //!   synced;
 //! - after a failed write or sync, the object rejects all further use and the process must exit.
@@ -47,8 +49,9 @@ mod table;
 pub use directory::{
     identity::{FORMAT_VERSION, Identity, is_formatted, read_identity},
     peers::Directories,
+    replacement::Replacement,
     restore::{RESTORE_MARKER_PATH, refuse_unfinished},
-    unreadable::{has_known_peers, is_table_unreadable},
+    unreadable::is_table_unreadable,
 };
 pub use error::{ImportError, OpenError, TableError};
 pub use journal::{Journal, JournalFindings, LAGGING_RETENTION_FACTOR, LostTail, RetentionBounds};
@@ -63,14 +66,15 @@ pub use offline::{
 };
 pub use options::Options;
 pub use recovery::{
+    inspect::{Inspection, inspect, inspect_damaged},
     open::{Opened, Recovered, open},
-    rebuild::rebuild,
 };
 pub use space::{
     probe::ProbedDisk,
-    reserve::{ReservedDisk, SpaceMonitor, make_room, remove_damaged_table, reserved_bytes},
+    reserve::{ReservedDisk, SpaceMonitor, make_room, reserved_bytes},
 };
 pub use table::{
     BlockFindings, BlockScan, CleaningGoal, DamagedRecord, Export, Import, Loss, Rewrite,
-    RowChange, SalvagedTable, Space, Table, TableReader, TableView, Verified, is_record_damage,
+    RowChange, SalvagedTable, SetAside, Space, Table, TableReader, TableView, Verified,
+    is_record_damage,
 };

@@ -70,6 +70,13 @@ pub enum Note {
         /// rebuild the table.
         released: Position,
     },
+    /// The table and its segments did not exist, as after a discard. An empty table was created.
+    TableMissing,
+    /// The table lists a segment that an earlier start had set aside, so it got its name back.
+    SegmentRestored {
+        /// The segment.
+        path: String,
+    },
     /// The journal is damaged before the table's applied position, or all its entries after that
     /// position are damaged. The log restarts at that position, and the later entries must be
     /// recovered from peers.
@@ -108,9 +115,7 @@ impl std::fmt::Display for Note {
             Self::LogIncomplete { last, attested } => write!(
                 f,
                 "the log ends at {last} but was durable up to {attested}: this server does \
-                 not vote until another member has replicated the rest. If there is no other \
-                 member, stop this server and continue with the remaining data: 'kvraft \
-                 recover --force-new-cluster'"
+                 not vote until another member has replicated the rest"
             ),
             Self::TailLost { last, term } => write!(
                 f,
@@ -137,7 +142,11 @@ impl std::fmt::Display for Note {
                     _ => "a peer must send a snapshot",
                 };
                 write!(f, "the table is damaged ({detail}); ")?;
-                write!(f, "it is kept as {path} if the disk has room, and {source}")
+                write!(f, "{source}. It is kept as {path}, until it is replaced and space is low")
+            }
+            Self::TableMissing => write!(f, "there is no table; starting with an empty one"),
+            Self::SegmentRestored { path } => {
+                write!(f, "{path}: restored a record segment that an earlier start had set aside")
             }
             Self::NewCluster { cluster } => {
                 write!(f, "recovery completed: this server now belongs to cluster {cluster:x}")

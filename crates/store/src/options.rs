@@ -22,11 +22,11 @@ pub struct Options {
     /// Table size in bytes from which every checkpoint records the free pages, so that a restart
     /// after a crash need not scan the table for them.
     pub quick_repair_from_bytes: u64,
-    /// Whether to open a journal that has lost its tail. Use only for reading, or for a directory
-    /// that will continue without its peers: as a cluster member it might vote twice.
+    /// Whether to open a journal that has lost its tail. The directory is then only read,
+    /// or converted to a new cluster: as a member of the old one it might vote twice.
     pub accepts_lost_end: bool,
-    /// Whether to open a table in which damage was detected at runtime. Use only to salvage
-    /// readable data: missing rows go undetected.
+    /// Whether to open a table in which damage was detected at runtime. The directory is then only
+    /// read, and missing rows go undetected.
     pub accepts_damaged_table: bool,
     /// The table is rewritten when this many bytes of its file, and more than half of it, are
     /// unused.

@@ -2,9 +2,7 @@
 //!
 //! Invariants:
 //! - the directory's cluster changes only after its lock is held, the other servers were probed,
-//!   and the user or `--yes` has confirmed. Before that, opening the directory performs the normal
-//!   startup repairs: truncating a torn write and completing an interrupted step. A journal with a
-//!   lost tail is left as is, and still prevents a start;
+//!   and the user or `--yes` has confirmed. Before that, the directory is only read;
 //! - recovery is rejected while a quorum responds, because the cluster can continue without it;
 //! - after any interruption, the directory is in either the old or the new state, and rerunning the
 //!   command completes the recovery.

@@ -225,18 +225,15 @@ fn damaged_journal_is_reported() {
     assert!(printed.contains("DAMAGED") && printed.contains(file), "{printed}");
     assert!(printed.contains("Put(key-9,value)"), "later entries are printed: {printed}");
 
-    // A single server has no peer to repair its journal from, so it rejects requests instead of
-    // serving partial data. Destroy the table too: on a slow machine, the damaged entry may already
-    // be checkpointed there, and the server would not need the journal's copy.
+    // A single server has no peer to repair its journal from, so it exits instead of serving partial
+    // data. Destroy the table too: on a slow machine, the damaged entry may already be checkpointed
+    // there, and the server would not need the journal's copy.
     fs::write(data.join("table"), [0; 1000]).unwrap();
-    let server = Server::start(&data);
-    // Retry, because the server waits for a leader before it reports the damage.
-    let is_advised = (0..100).any(|_| {
-        let get = server.run(&["get", "key-9", "--command-timeout", "1s"]);
-        assert!(!get.status.success(), "{get:?}");
-        String::from_utf8_lossy(&get.stderr).contains("kvraft recover")
-    });
-    assert!(is_advised);
+    let start = command(&data).output().unwrap();
+    assert_eq!(start.status.code(), Some(1));
+    let printed = String::from_utf8_lossy(&start.stderr);
+    let advice = format!("kvraft export salvaged.db --data-dir {} --salvage", data.display());
+    assert!(printed.contains(file) && printed.contains(&advice), "{printed}");
 }
 
 /// The damaged file is set aside, and the table is rebuilt from the journal.

@@ -8,7 +8,7 @@ use kvraft_store::{Directories, Journal, RetentionBounds, SpaceMonitor};
 use self::check::Checks;
 use crate::{
     budget::{Purpose, SpaceBudget},
-    messages::{Fatal, JournalCheck, JournalIn, LaneOutput, NodeIn, Now},
+    messages::{Fatal, JournalCheck, JournalIn, LaneOutput, NodeIn, Now, RepairIn, TableIn},
 };
 
 /// Persists the log. It acknowledges `Write` inputs with `Durable`, asynchronously and in order.
@@ -26,6 +26,8 @@ pub struct JournalLane {
     unsampled_bytes: u64,
     /// The last index in the newest checkpoint.
     checkpointed: Index,
+    /// Whether the table lane has the proof that the log and the table hold everything.
+    has_reported_replacement: bool,
     checks: Checks,
     deferred: Deferred,
     /// Set at the first failure. The lane does no IO afterwards.
@@ -55,6 +57,7 @@ impl JournalLane {
     #[must_use]
     pub fn new(journal: Journal, room: SpaceMonitor, reserve: u64, checkpointed: Index) -> Self {
         Self {
+            has_reported_replacement: journal.replacement(checkpointed).is_some(),
             journal,
             room,
             budget: SpaceBudget::new(reserve),
@@ -184,13 +187,21 @@ impl JournalLane {
                 false => self.journal.trim(needs, lagging_match).map_err(Fatal::Journal)?,
             };
             out.push(LaneOutput::Node(NodeIn::Released(released)));
-            if needs.is_scarce && !self.journal.needs_damaged_table(checkpointed) {
-                self.room.remove_damaged_table().map_err(Fatal::Journal)?;
-            }
+            self.report_replacement(out);
             self.probe();
             self.sample_free_space(out);
         }
         Ok(())
+    }
+
+    /// Notifies the table lane once peers have restored what the start found missing.
+    fn report_replacement(&mut self, out: &mut Vec<LaneOutput>) {
+        if !self.has_reported_replacement
+            && let Some(proof) = self.journal.replacement(self.checkpointed)
+        {
+            self.has_reported_replacement = true;
+            out.push(LaneOutput::Table(TableIn::Repair(RepairIn::Restored(proof))));
+        }
     }
 
     fn sync(

@@ -4,8 +4,8 @@ use kvraft_base::{ClusterId, Damage, Disk, DiskError, HardState, Instant, Member
 use kvraft_kv::{StateError, Unsupported, Versions, WatchHub, WatchOptions};
 use kvraft_raft::{Config, Raft, Start, StartError};
 use kvraft_store::{
-    Identity, Note, OpenError, Opened, Options, ProbedDisk, ReservedDisk, SpaceMonitor, TableError,
-    has_known_peers, is_table_unreadable,
+    Identity, Inspection, Note, OpenError, Opened, Options, ProbedDisk, ReservedDisk, SpaceMonitor,
+    Table, TableError, is_table_unreadable,
 };
 
 use crate::{
@@ -104,7 +104,7 @@ impl OpenOptions {
     }
 }
 
-/// The reason why a server's state could not be opened. No previously trusted data was modified.
+/// The reason why a server's state could not be opened. No data was destroyed.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplicaError {
     /// The data directory is damaged or unreadable, belongs to another member, or has a newer
@@ -153,15 +153,14 @@ impl ReplicaError {
         }
     }
 
-    /// Adds advice for the operator if this error is a failed read of the table or journal.
+    /// Adds advice for the operator if this error is a failed read of the journal.
     fn advised(self) -> Self {
-        let Some(error) = self.disk_error().filter(|it| it.is_read_failure()) else { return self };
-        let advice = match error.path.rsplit('/').next() {
-            Some("table") => TABLE_ADVICE,
-            Some(name) if name.ends_with(".seg") => JOURNAL_ADVICE,
-            Some(_) | None => return self,
-        };
-        Self::Unreadable { error: error.clone(), advice }
+        match self.disk_error() {
+            Some(error) if error.is_read_failure() && error.path.ends_with(".seg") => {
+                Self::Unreadable { error: error.clone(), advice: JOURNAL_ADVICE }
+            }
+            Some(_) | None => self,
+        }
     }
 }
 
@@ -232,8 +231,8 @@ impl Replica {
 /// [`ReplicaError`]. The server must not run.
 pub fn open(disk: &dyn Disk, options: OpenOptions, now: Now) -> Result<Replica, ReplicaError> {
     let disk = &ProbedDisk::new(disk);
-    let (opened, mut machine, mut notes) =
-        open_rebuilt(&ReservedDisk::new(disk), &options).map_err(ReplicaError::advised)?;
+    let (opened, mut machine) =
+        open_state(&ReservedDisk::new(disk), &options).map_err(ReplicaError::advised)?;
     let recovered = opened.recovered;
     let applied: Position = machine.kv().applied();
     assert_eq!(applied, recovered.applied, "machine and store read the same checkpoint");
@@ -252,7 +251,6 @@ pub fn open(disk: &dyn Disk, options: OpenOptions, now: Now) -> Result<Replica, 
         tail: recovered.tail,
         attested: recovered.attested,
     };
-    notes.extend(recovered.notes);
     let version = machine.kv().cluster_version();
     let is_new = start.hard_state == HardState::default()
         && start.last == Position::ZERO
@@ -269,6 +267,7 @@ pub fn open(disk: &dyn Disk, options: OpenOptions, now: Now) -> Result<Replica, 
     node.init_leases(machine.kv().leases());
     let reserve = options.store.reserve_size_bytes;
     let room = SpaceMonitor::new(disk, reserve);
+    let replacement = opened.journal.replacement(applied.index);
     let mut journal = JournalLane::new(opened.journal, room, reserve, applied.index);
     journal.set_small_files(opened.identity.clone(), recovered.peers);
     journal.probe();
@@ -280,6 +279,7 @@ pub fn open(disk: &dyn Disk, options: OpenOptions, now: Now) -> Result<Replica, 
         options.versions,
         opened.table,
     );
+    table.on_recovered(replacement, is_state_missing);
     table.start_repair(
         (opened.identity.member, options.integrity),
         now.instant,
@@ -288,69 +288,60 @@ pub fn open(disk: &dyn Disk, options: OpenOptions, now: Now) -> Result<Replica, 
     machine.start_comparison(options.integrity, now.instant);
     node.init_table_status(table.is_over_quota(), table.has_room());
     let (watch, inboxes) = (WatchHub::new(options.watch), Inboxes::default());
-    Ok(Replica { node, journal, machine, table, watch, inboxes, identity: opened.identity, notes })
+    let (identity, notes) = (opened.identity, recovered.notes);
+    Ok(Replica { node, journal, machine, table, watch, inboxes, identity, notes })
 }
 
-/// Opens the store and the machine. If the table is damaged, discards it and retries.
-fn open_rebuilt(
-    disk: &dyn Disk,
-    options: &OpenOptions,
-) -> Result<(Opened, MachineLane, Vec<Note>), ReplicaError> {
-    let mut notes = Vec::new();
-    for _ in 0..REBUILD_COUNT_MAX {
-        let error = match open_retrying(disk, options) {
-            Ok((opened, machine)) => return Ok((opened, machine, notes)),
-            Err(error) => error,
-        };
-        let Some(damage) = error.table_damage().cloned() else { return Err(error) };
-        notes.extend(kvraft_store::rebuild(disk, &options.store, &damage)?);
-    }
-    let (opened, machine) = open_state(disk, options)?;
-    Ok((opened, machine, notes))
-}
-
-/// Opens the store and the machine, and retries once if a read of the table fails. A second
-/// failure counts as damage, unless no peer can have a copy.
-fn open_retrying(
-    disk: &dyn Disk,
-    options: &OpenOptions,
-) -> Result<(Opened, MachineLane), ReplicaError> {
-    let is_unreadable = |error: &ReplicaError| error.disk_error().is_some_and(is_table_unreadable);
-    let error = match open_state(disk, options) {
-        Err(error) if is_unreadable(&error) => match open_state(disk, options) {
-            Err(error) if is_unreadable(&error) => error,
-            opened => return opened,
-        },
-        opened => return opened,
-    };
-    let identity = kvraft_store::read_identity(disk)?;
-    if !has_known_peers(disk, &identity).map_err(OpenError::from)? {
-        return Err(error);
-    }
-    let detail = format!("repeated read error: {error}");
-    Err(Damage::Lost { what: "table".into(), detail }.into())
-}
-
+/// Opens the store and the machine. The machine loads its state before anything is written, because
+/// the load can find damage that changes the store's plan.
 fn open_state(
     disk: &dyn Disk,
     options: &OpenOptions,
 ) -> Result<(Opened, MachineLane), ReplicaError> {
-    let me = options.raft.id;
-    let opened = kvraft_store::open(disk, &options.store, Some((options.cluster, me)))?;
-    let reader = opened.table.reader();
-    match MachineLane::new(me, options.incarnation, options.machine, options.versions, reader) {
-        Ok(machine) => Ok((opened, machine)),
-        Err(error) => {
-            opened.table.close().map_err(OpenError::from)?;
-            Err(error.into())
-        }
+    let owner = Some((options.cluster, options.raft.id));
+    let is_unreadable = |error: &ReplicaError| error.disk_error().is_some_and(is_table_unreadable);
+    let mut inspected = inspect_and_load(disk, options);
+    // A read error counts as damage only if it repeats.
+    if inspected.as_ref().is_err_and(is_unreadable) {
+        inspected = inspect_and_load(disk, options);
     }
+    let (inspection, machine) = match inspected {
+        Ok(inspected) => inspected,
+        Err(error) => {
+            let damage = if is_unreadable(&error) {
+                let detail = format!("repeated read error: {error}");
+                Damage::Lost { what: "table".into(), detail }
+            } else {
+                error.table_damage().cloned().ok_or(error)?
+            };
+            (kvraft_store::inspect_damaged(disk, &options.store, owner, damage)?, None)
+        }
+    };
+    let opened = inspection.start()?;
+    let machine = match machine {
+        Some(machine) => machine,
+        None => load_machine(&opened.table, options)?,
+    };
+    Ok((opened, machine))
 }
 
-const TABLE_ADVICE: &str =
-    "and there are other voters, move it away: it is then rebuilt from a peer";
+/// Inspects the store, and loads the machine unless the table must be rebuilt.
+fn inspect_and_load(
+    disk: &dyn Disk,
+    options: &OpenOptions,
+) -> Result<(Inspection, Option<MachineLane>), ReplicaError> {
+    let owner = Some((options.cluster, options.raft.id));
+    let inspection = kvraft_store::inspect(disk, &options.store, owner)?;
+    let machine = inspection.table().map(|table| load_machine(table, options)).transpose()?;
+    Ok((inspection, machine))
+}
+
+fn load_machine(table: &Table, options: &OpenOptions) -> Result<MachineLane, StateError> {
+    let OpenOptions { raft, incarnation, machine, versions, .. } = options;
+    MachineLane::new(raft.id, *incarnation, *machine, *versions, table.reader())
+}
+
 const JOURNAL_ADVICE: &str = "bring this server back as a new member: 'kvraft member remove', then \
-                              'kvraft server --join' with an empty data directory";
-/// The maximum number of attempts to rebuild a damaged table at startup: one to finish an
-/// interrupted rebuild, and one for damage found afterwards.
-const REBUILD_COUNT_MAX: usize = 2;
+                              'kvraft server --join' with an empty data directory. If it is the only \
+                              member, save what is readable with 'kvraft export salvaged.db \
+                              --data-dir DIR --salvage'";

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use kvraft_base::{Damage, Disk, DiskError, Index, Instant, MemberId, Position};
 use kvraft_kv::{IndexStatus, Versions};
-use kvraft_store::{Options, Space, Table, TableView};
+use kvraft_store::{Options, Replacement, Space, Table, TableView};
 
 pub use self::upkeep::Migration;
 use self::{
@@ -71,6 +71,13 @@ impl TableLane {
             storage: Storage::new(disk, options, versions, table),
             failed: false,
         }
+    }
+
+    /// Supplies the result of the start: the log's [proof](kvraft_store::Journal::replacement), and
+    /// whether the table ends before the log begins.
+    pub fn on_recovered(&mut self, replacement: Option<Replacement>, awaits_snapshot: bool) {
+        self.storage.log_replacement = replacement;
+        self.storage.awaits_snapshot = awaits_snapshot;
     }
 
     /// Enables scrubbing. With `is_load_pending`, the lane sends the machine its state once the
@@ -200,7 +207,10 @@ impl TableLane {
         if self.failed {
             return Instant::NEVER;
         }
-        self.repair.deadline().min(self.checkpoints.deadline()).min(self.upkeep.deadline())
+        self.repair
+            .deadline()
+            .min(self.checkpoints.deadline())
+            .min(self.upkeep.deadline(&self.storage))
     }
 
     /// Processes all inputs in `inbox` as one batch.
@@ -224,6 +234,7 @@ impl TableLane {
             self.receiver.expire_suspended(&self.storage, now)?;
         }
         let Self { storage, checkpoints, receiver, upkeep, repair, .. } = self;
+        storage.remove_replaced_tables().map_err(Damage::from)?;
         if let Some(pending) = checkpoints.take_due(now) {
             checkpoints.commit(storage, now, pending, receiver.has_import(), out)?;
         }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvraft_base::{Damage, Index, MemberId, Members};
+use kvraft_store::Replacement;
 
 use super::LaneOutput;
 
@@ -126,6 +127,8 @@ pub enum RepairIn {
     JournalRetained,
     /// The journal's response to [`JournalCheck::ReleaseForDiscard`].
     JournalReleased,
+    /// Peers have restored the part of the log or of the state that the start found missing.
+    Restored(Replacement),
     /// Whether the node drops entries for lack of space. Sent on change.
     DroppingEntries(bool),
 }

@@ -52,7 +52,7 @@ fn bad_journal_sector_is_damage_but_never_a_torn_write() {
 
 #[test]
 fn sole_member_discards_nothing_that_may_become_readable() {
-    for (path, offset) in [(SEGMENT, 1024), (SEGMENT, 1536), ("table", 0)] {
+    for (path, offset) in [(SEGMENT, 1024), (SEGMENT, 1536)] {
         let disk = disk_of(Members::new([A]).unwrap());
         disk.break_sector(path, offset);
         start(&disk).unwrap_err();

@@ -58,7 +58,21 @@ pub(super) fn exists(path: &Path) -> bool {
 /// The entries of `folder` that belong to a member, with the journal first and the identity last.
 pub(super) fn member_files(folder: &Path) -> impl Iterator<Item = String> {
     let names = NAMES.iter().flat_map(|name| SUFFIXES.map(|suffix| format!("{name}{suffix}")));
-    names.filter(move |name| exists(&folder.join(name)))
+    let names = names.filter(move |name| exists(&folder.join(name)));
+    let mut names: Vec<_> = names.collect();
+    let after_journal = usize::from(names.first().is_some_and(|name| name == "journal"));
+    names.splice(after_journal..after_journal, later_damaged_tables(folder));
+    names.into_iter()
+}
+
+/// The names `table.damaged.2` and so on, which a table gets while `table.damaged` exists.
+fn later_damaged_tables(folder: &Path) -> Vec<String> {
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
+    let is_numbered = |name: &String| {
+        name.strip_prefix("table.damaged.").is_some_and(|number| number.parse::<u16>().is_ok())
+    };
+    names.filter(is_numbered).collect()
 }
 
 fn server_files(folder: &Path) -> Vec<String> {
@@ -217,7 +231,14 @@ pub(crate) fn set_forced(data_dir: &Path, is_forced: bool) -> Result<(), DiskErr
         return Ok(());
     }
     let disk = RealDisk::open(data_dir)?;
-    if is_forced { disk.create(FORCED)?.sync() } else { disk.remove(FORCED) }?;
+    if is_forced {
+        // The content is never read, but some copies omit empty files.
+        let marker = disk.create(FORCED)?;
+        marker.write_at(0, b"force-new-cluster was set at the last start.\n")?;
+        marker.sync()?;
+    } else {
+        disk.remove(FORCED)?;
+    }
     disk.sync_dir("")
 }
 

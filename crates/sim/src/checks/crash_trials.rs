@@ -15,7 +15,10 @@ use kvraft_replica::{Fatal, LaneId, LaneOutput, TableIn};
 use kvraft_simdisk::{ContentLoss, CopyCounts, CrashPolicy, NameLoss, SimDisk};
 use kvraft_store::Note;
 
-use super::{durability::loss, exemptions};
+use super::{
+    durability::{is_about_table, loss},
+    exemptions,
+};
 use crate::{
     types::{Check, Violation},
     world::{
@@ -291,7 +294,7 @@ fn judge(
     let Expected { durable, reset, is_rebuilding, .. } = *expected;
     let mut notes = found.notes.clone();
     if is_rebuilding {
-        notes.retain(|it| !matches!(it, Note::TableSetAside { .. } | Note::StateMissing { .. }));
+        notes.retain(|note| !is_about_table(note));
     }
     if let Some(note) = loss(&notes) {
         return Err(Violation::new(Check::SyncedSurvives, note.to_string()));

@@ -111,7 +111,7 @@ fn check_recovery(world: &World, id: MemberId, found: &Found, out: &mut Findings
     }
     let mut notes = found.notes.clone();
     if world.servers[&id].has_discarded_table {
-        notes.retain(|it| !matches!(it, Note::TableSetAside { .. } | Note::StateMissing { .. }));
+        notes.retain(|note| !is_about_table(note));
     }
     match loss(&notes) {
         Some(_) if is_damaged => out.counts.add(exemptions::DAMAGED_DISK, 1),
@@ -123,10 +123,17 @@ fn check_recovery(world: &World, id: MemberId, found: &Found, out: &mut Findings
     }
 }
 
+/// Whether a recovery note only reports that the table is gone.
+pub(super) fn is_about_table(note: &Note) -> bool {
+    matches!(note, Note::TableSetAside { .. } | Note::TableMissing | Note::StateMissing { .. })
+}
+
 /// The first recovery note that indicates data loss.
 pub(super) fn loss(notes: &[Note]) -> Option<&Note> {
     notes.iter().find(|note| match note {
         Note::TableSetAside { .. }
+        | Note::TableMissing
+        | Note::SegmentRestored { .. }
         | Note::StateMissing { .. }
         | Note::LogIncomplete { .. }
         | Note::TailLost { .. }

@@ -147,7 +147,14 @@ fn check_start(world: &World, id: MemberId, error: &ReplicaError, out: &mut Find
         | ReplicaError::Store(OpenError::Table(TableError::Damage(damage @ Damage::Disk(_)))) => {
             is_fatal(world, server, damage, out)
         }
-        ReplicaError::Store(OpenError::HardStateLost { .. }) => has_lost_data,
+        ReplicaError::Store(OpenError::HardStateLost { .. } | OpenError::LogLost { .. }) => {
+            has_lost_data
+        }
+        ReplicaError::Store(OpenError::NoSpaceToRebuild { error, .. }) => {
+            let has_cause = server.lacks_data() || server.has_flipped_records;
+            let is_full = has_occurred(server, &error.clone().into());
+            out.counts.add_if(exemptions::ENLARGED_DISK, has_cause && is_full)
+        }
         ReplicaError::Unsupported(_) => !has_lost_data,
         ReplicaError::Store(OpenError::Damaged { path, detail }) if !has_lost_data => is_fatal(
             world,

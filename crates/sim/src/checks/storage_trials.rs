@@ -6,13 +6,12 @@
 
 use std::{collections::BTreeSet, error::Error, time::Duration};
 
-use kvraft_base::{Damage, Disk as _, MemberId, Prng, Term};
+use kvraft_base::{Disk as _, MemberId, Prng, Term};
 use kvraft_replica::{
     JournalCheck, JournalIn, LaneOutput, MachineIn, NodeIn, Now, OpenOptions, Replica,
     SNAPSHOT_CHUNK_BYTES, TableIn,
 };
 use kvraft_simdisk::{CrashPolicy, SimDisk};
-use kvraft_store::OpenError;
 
 use super::{
     durability::loss,
@@ -40,7 +39,7 @@ const SCENARIOS: [Scenario; 4] = [
     ("deleted files", delete_files),
     ("a withdrawn discard", withdraw_discard),
     ("a lossy snapshot transfer", send_snapshot),
-    ("a rebuild", rebuild),
+    ("a replaced table", remove_replaced_table),
 ];
 
 #[derive(Debug, Default)]
@@ -191,18 +190,18 @@ fn send_snapshot(trial: &mut Trial<'_>) -> Tried {
     Ok(())
 }
 
-/// A table is set aside, and then removed for lack of space. None of its files may remain.
-fn rebuild(Trial { disk, options, .. }: &mut Trial<'_>) -> Tried {
-    let damage = Damage::Lost { what: "table".into(), detail: "a trial".into() };
-    match kvraft_store::rebuild(disk, &options.store, &damage) {
-        // A sole voter keeps its table.
-        Err(OpenError::TableLost { .. }) => return Ok(()),
-        rebuilt => drop(rebuilt?),
+/// A damaged table has been replaced, and space is short. None of its files may remain.
+fn remove_replaced_table(trial: &mut Trial<'_>) -> Tried {
+    trial.disk.create_dir("records")?;
+    let paths = ["table.damaged", "table.damaged.2", "records/0000000000000001.damaged"];
+    paths.iter().try_for_each(|path| trial.disk.create(path).map(drop))?;
+    let reserve_bytes = 16 << 20;
+    trial.options.store.reserve_size_bytes = reserve_bytes;
+    trial.disk.set_capacity(Some(trial.disk.size_bytes() + reserve_bytes));
+    let mut replica = trial.open()?;
+    trial.settle(&mut replica)?;
+    if let Some(path) = paths.iter().find(|path| trial.disk.peek_size(path).is_some()) {
+        return Err(format!("{path} remains").into());
     }
-    kvraft_store::remove_damaged_table(disk)?;
-    let is_old = |path: &String| path.starts_with("records/") || path == "table.damaged";
-    disk.paths()
-        .into_iter()
-        .find(is_old)
-        .map_or(Ok(()), |path| Err(format!("{path} remains").into()))
+    trial.check_restart(replica)
 }

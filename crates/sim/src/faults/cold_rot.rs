@@ -206,7 +206,7 @@ fn with_table<T>(disk: &SimDisk, read: impl FnOnce(&TableView) -> Option<T>) -> 
     let copy = disk.copy();
     copy.sever();
     let copy = copy.reboot();
-    let opened = kvraft_store::open(&copy, &Options::default(), None).ok()?;
+    let opened = kvraft_store::inspect(&copy, &Options::default(), None).ok()?.read().ok()?;
     let result = read(&opened.table.reader().view().ok()?);
     copy.sever();
     result

@@ -80,10 +80,7 @@ impl Actor for SmallDisks {
                 before.get(&peer.id).filter(|it| it.0 == applied).map_or(world.now, |it| it.1);
             self.lagging.insert(peer.id, (applied, since));
             if world.now.since(since) > STUCK_TIME_MAX + world.config.election_timeout * 4 {
-                let mut conditions = world.conditions().clone();
-                conditions.enlarged.insert(peer.id);
-                world.set_conditions(conditions);
-                world.servers[&peer.id].disk.set_capacity(None);
+                world.enlarge_disk(peer.id);
                 world.counts.add(exemptions::ENLARGED_DISK, 1);
             }
         }

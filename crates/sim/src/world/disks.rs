@@ -83,6 +83,14 @@ impl World {
         }
     }
 
+    /// Removes a disk's size limit for the rest of the run, as an operator would enlarge it.
+    pub(crate) fn enlarge_disk(&mut self, id: MemberId) {
+        let mut conditions = self.conditions().clone();
+        conditions.enlarged.insert(id);
+        self.set_conditions(conditions);
+        self.servers[&id].disk.set_capacity(None);
+    }
+
     /// Whether a fault makes the disk slower than its lasting condition.
     pub(crate) fn has_slow_fault(&self, id: MemberId) -> bool {
         self.servers[&id].disk.trouble().slowness > self.conditions().slowness_of(id)

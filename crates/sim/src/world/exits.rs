@@ -53,12 +53,19 @@ impl World {
             return self.restart_after(cost + RESTART_MIN, id);
         }
         self.publish(&Notice::StartFailed(id, error));
-        let has_lost_end = matches!(error, ReplicaError::Store(OpenError::HardStateLost { .. }));
+        let has_lost_end = matches!(
+            error,
+            ReplicaError::Store(OpenError::HardStateLost { .. } | OpenError::LogLost { .. })
+        );
         if server.lifecycle == Lifecycle::DataLost {
             self.sometimes.mistakes_found += u64::from(has_lost_end);
             self.server(id).lifecycle = Lifecycle::Destroyed;
         } else if let ReplicaError::Unsupported(unsupported) = error {
             self.on_unsupported(id, *unsupported);
+        } else if let ReplicaError::Store(OpenError::NoSpaceToRebuild { .. }) = error {
+            // The operator follows the advice.
+            self.enlarge_disk(id);
+            self.stop_on_failure(id, error);
         } else if server.disk.has_failed() {
             self.stop_on_failure(id, error);
         } else {

@@ -7,11 +7,11 @@
 use kvraft_base::{Disk, DiskError, DiskFile, Writer};
 
 use crate::{
-    directory::{identity::Identity, peers::read_peers, small_file, table_files::TABLE_PATH},
+    directory::{small_file, table_files::TABLE_PATH},
     error::found,
 };
 
-const MARKER_PATH: &str = "table.unreadable";
+pub(super) const UNREADABLE_PATH: &str = "table.unreadable";
 const MARKER_MAGIC: u64 = u64::from_le_bytes(*b"kvraftUR");
 const MARKER_BYTES: usize = 8 + 8 + 8 + 4;
 
@@ -70,20 +70,21 @@ fn bisect(
 
 /// Records that a read of the table has failed, unless an earlier failure is recorded.
 pub(crate) fn mark_table(disk: &dyn Disk, offset: u64, size: usize) -> Result<(), DiskError> {
-    if found(disk.open(MARKER_PATH))?.is_some() {
+    if found(disk.open(UNREADABLE_PATH))?.is_some() {
         return Ok(());
     }
     let mut writer = Writer::with_capacity(MARKER_BYTES);
     writer.u64(MARKER_MAGIC).u64(offset).u64(size as u64);
-    let file = disk.create(MARKER_PATH)?;
+    let file = disk.create(UNREADABLE_PATH)?;
     file.write_at(0, &small_file::finish_checked(writer))?;
     file.sync()?;
     disk.sync_dir("")
 }
 
-/// Repeats the recorded read of the table. Removes the record unless the read fails again.
-pub(crate) fn retry_table(disk: &dyn Disk, table: &dyn DiskFile) -> Result<(), DiskError> {
-    let Some(marker) = found(disk.open(MARKER_PATH))? else { return Ok(()) };
+/// Repeats the recorded read of the table, if there is one.
+pub(crate) fn retry_table(disk: &dyn Disk) -> Result<(), DiskError> {
+    let Some(marker) = found(disk.open(UNREADABLE_PATH))? else { return Ok(()) };
+    let Some(table) = found(disk.open(TABLE_PATH))? else { return Ok(()) };
     let bytes = read_around(&*marker, 0, MARKER_BYTES)?.bytes;
     let range = small_file::checked_reader(&bytes, MARKER_MAGIC)
         .and_then(|mut reader| reader.u64("offset").ok().zip(reader.u64("size").ok()));
@@ -93,21 +94,11 @@ pub(crate) fn retry_table(disk: &dyn Disk, table: &dyn DiskFile) -> Result<(), D
     {
         table.read_uncached(offset, size)?;
     }
-    disk.remove(MARKER_PATH)
+    Ok(())
 }
 
 /// Whether `error` is a failed read of the file `table`.
 #[must_use]
 pub fn is_table_unreadable(error: &DiskError) -> bool {
     error.is_read_failure() && error.path.rsplit('/').next() == Some(TABLE_PATH)
-}
-
-/// Whether this server has ever had a peer. If not, no other copy exists, so it never gives up
-/// unreadable data: the disk may recover.
-///
-/// # Errors
-/// Disk failures.
-pub fn has_known_peers(disk: &dyn Disk, identity: &Identity) -> Result<bool, DiskError> {
-    let recorded = read_peers(disk, identity.cluster)?.into_keys();
-    Ok(recorded.chain(identity.members.ids()).any(|id| id != identity.member))
 }

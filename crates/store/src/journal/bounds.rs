@@ -1,7 +1,8 @@
 //! Bounds on the journal's contents, which remain known if its last writes are damaged.
 //!
-//! Each is stored as the name of an empty file, `journal/<number in hex>.<kind>`, so no bad data
-//! sector affects it. Older builds ignore these files. A missing file stands for 0.
+//! Each is stored as the name of a file, `journal/<number in hex>.<kind>`, so no bad data sector
+//! affects it. Its content is never read, and exists because some copies omit empty files. Older
+//! builds ignore these files. A missing file stands for 0.
 //!
 //! | kind | invariant | written |
 //! |---|---|---|
@@ -21,6 +22,8 @@ use crate::{
 
 /// The number of terms that one `term` file covers. Elections within them need no extra sync.
 const TERM_STEP: u64 = 1024;
+
+const CONTENT: &[u8] = b"The name of this file is a part of the journal. Do not delete it.\n";
 
 /// Bounds on the writes that damage at the end of the journal may have destroyed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,15 +69,17 @@ impl Bound {
         Ok(())
     }
 
-    /// Creates the file if it is missing.
+    /// Writes the file if it is missing or empty.
     fn create(&self, disk: &dyn Disk) -> Result<(), DiskError> {
-        if let Some(path) = self.path()
-            && found(disk.open(&path))?.is_none()
-        {
-            disk.create(&path)?.sync()?;
-            disk.sync_dir(DIR)?;
-        }
-        Ok(())
+        let Some(path) = self.path() else { return Ok(()) };
+        let file = match found(disk.open(&path))? {
+            Some(file) if file.size()? > 0 => return Ok(()),
+            Some(file) => file,
+            None => disk.create(&path)?,
+        };
+        file.write_at(0, CONTENT)?;
+        file.sync()?;
+        disk.sync_dir(DIR)
     }
 }
 
@@ -94,7 +99,7 @@ pub(super) struct Bounds {
 
 impl Bounds {
     pub(super) fn read(disk: &dyn Disk, identity: &Identity) -> Result<Self, DiskError> {
-        let names = disk.list(DIR)?;
+        let names = found(disk.list(DIR))?.unwrap_or_default();
         let [term, member, lost] = ["term", "member", "lost"].map(|it| Bound::read(&names, it));
         let initial_id_max = identity.founding_members().map_or(MemberId::ZERO, Members::id_max);
         Ok(Self { term, member, lost, initial_id_max })
@@ -104,7 +109,7 @@ impl Bounds {
         [&self.term, &self.member, &self.lost].into_iter().filter_map(Bound::path)
     }
 
-    /// Recreates the files that another program has deleted.
+    /// Writes the files that another program has deleted, or that an older build left empty.
     pub(super) fn restore(&self, disk: &dyn Disk) -> Result<(), DiskError> {
         [&self.term, &self.member, &self.lost].into_iter().try_for_each(|it| it.create(disk))
     }

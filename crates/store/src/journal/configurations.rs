@@ -32,11 +32,6 @@ impl Configurations {
         self.changes.last().map_or_else(|| self.base(), |(_, members)| members.as_ref())
     }
 
-    /// Every configuration from the start of the log to its end; `None` for an unknown one.
-    pub(super) fn all(&self) -> impl Iterator<Item = Option<&Members>> {
-        std::iter::once(self.base()).chain(self.changes.iter().map(|(_, members)| members.as_ref()))
-    }
-
     /// Records that `members` is in effect at `index`, which must not precede the log. If the log
     /// has no configuration entry up to `index`, `members` must also have been in effect at the
     /// log's start.

@@ -418,7 +418,17 @@ pub(super) fn new_cluster_segment_path(segment: u64) -> String {
 }
 
 pub(crate) fn segment_of_name(name: &str) -> Option<u64> {
-    let digits = name.strip_suffix(".seg").filter(|digits| digits.len() == 16)?;
+    number_of_name(name, ".seg")
+}
+
+/// Whether this is the name of a temporary segment, or of one that an older build kept for reuse.
+/// An operator's copy, such as `NUMBER.seg.old`, is not.
+pub(super) fn is_leftover(name: &str) -> bool {
+    [".new", ".old", ".refound"].iter().any(|ending| number_of_name(name, ending).is_some())
+}
+
+fn number_of_name(name: &str, ending: &str) -> Option<u64> {
+    let digits = name.strip_suffix(ending).filter(|digits| digits.len() == 16)?;
     u64::from_str_radix(digits, 16).ok()
 }
 

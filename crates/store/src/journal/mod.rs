@@ -14,8 +14,8 @@
 //! - the journal never appends over unrecognized data: recovery starts a new segment instead, whose
 //!   header states how much of the earlier segments belongs to the log;
 //! - after a failure, all operations except reads are rejected;
-//! - a journal that is opened despite a lost end is read-only, so that every later start also
-//!   detects the loss. Only such a journal may have no segment.
+//! - only a read-only journal may have lost its end, or have no segment;
+//! - after damage has cost entries, no segment changes before the first write.
 //!
 //! The journal does not cache entries (consensus keeps the recent ones). A damaged region remains
 //! until its segment is released, which [`Journal::verify`] brings forward.
@@ -57,7 +57,7 @@ pub use self::{
 pub(crate) use self::{
     layout::DIR,
     new_cluster::{NewLog, check_log, publish_new_cluster_segment},
-    recover::{accept_loss, end_lost, list_segments, recover},
+    recover::{InspectedJournal, Loss, inspect, list_segments},
     scan::{Part, Scan, scan},
     segment_files::{check_unused, clear_unused, create_first, find_cluster, may_hold_entries},
 };
@@ -66,6 +66,7 @@ use crate::{
         detached::restore_dir,
         install::clear_marker,
         peers::{Directories, write_peers},
+        replacement::Replacement,
     },
     error::found,
 };
@@ -112,6 +113,9 @@ pub struct Journal {
     is_scarce: bool,
     /// Whether acknowledged entries at the tail, and a vote, may be lost.
     has_lost_end: bool,
+    is_read_only: bool,
+    /// The kind of the segment that will make a loss of entries permanent, until it is written.
+    deferred: Option<SegmentKind>,
     /// The newest segment in which [`Journal::verify`] has found damage.
     damaged_segment: Option<u64>,
     failure: Option<DiskError>,
@@ -193,25 +197,24 @@ impl Journal {
         self.configurations.base()
     }
 
-    /// Whether a damaged table may hold the only copy of some data, and must be kept for salvage:
-    /// the log may lack entries after `checkpointed`, and this server may be the sole voter.
-    #[must_use]
-    pub fn needs_damaged_table(&self, checkpointed: Index) -> bool {
-        let may_lack_entries = checkpointed < self.released.index
-            || self.is_incomplete()
-            || self.lost_tail().is_some();
-        let may_be_sole_voter = self
-            .configurations
-            .all()
-            .any(|members| members.is_none_or(|it| it.is_quorum(|voter| voter == self.member)));
-        may_lack_entries && may_be_sole_voter
+    /// The configuration in effect at [`Journal::last`], if known.
+    pub(crate) fn last_members(&self) -> Option<&Members> {
+        self.configurations.newest()
     }
 
-    /// Records that, according to the table, `members` is in effect at `index`.
-    pub(crate) fn learn_members(&mut self, index: Index, members: &Members) {
-        if self.released.index <= index {
-            self.configurations.learn(index, members);
+    /// Whether a write may have added a member that is unknown to `members`.
+    pub(crate) fn may_exceed(&self, members: &Members) -> bool {
+        self.bounds.exceeds(members)
+    }
+
+    /// Returns the proof that this log, after a table that holds the entries up to `checkpointed`,
+    /// has everything that this server has acknowledged.
+    #[must_use]
+    pub fn replacement(&self, checkpointed: Index) -> Option<Replacement> {
+        if self.is_incomplete() || self.lost_tail().is_some() || self.has_lost_end {
+            return None;
         }
+        Replacement::by_log(self.released.index, checkpointed)
     }
 
     /// The hard state as last appended.
@@ -241,19 +244,15 @@ impl Journal {
     /// must not rely on this log being complete meanwhile.
     #[must_use]
     pub fn lost_tail(&self) -> Option<LostTail> {
-        self.bounds.lost_tail()
+        // A crash may have left the record of a loss that is over.
+        let is_over =
+            |lost: &LostTail| self.synced == self.sequence && self.last.term > lost.term_max;
+        self.bounds.lost_tail().filter(|lost| !is_over(lost))
     }
 
     /// Whether a part of the log that was once durable is missing.
     fn is_incomplete(&self) -> bool {
         self.last.index < self.attested()
-    }
-
-    /// Whether damage explains why the log lacks the committed entry at `position`. The hard state
-    /// is then still safe: it was read from later batches, or its term was raised.
-    pub(crate) fn has_lost(&self, position: Position) -> bool {
-        (self.last.index < self.attested && position.index <= self.attested)
-            || self.lost_tail().is_some_and(|lost| position.term <= lost.term_max)
     }
 
     /// Whether the log contains this position or begins directly after it.
@@ -349,6 +348,7 @@ impl Journal {
     /// Raises the bounds to cover `write`, and starts a new segment if its `size` bytes need one.
     fn prepare_append(&mut self, write: &Write, size: u64) -> Result<(), DiskError> {
         self.check_hard_state(write.hard_state);
+        self.write_deferred_segment()?;
         self.bounds.admit_term(&*self.disk, write.hard_state.term)?;
         let configs = write.entries.iter().filter(|entry| entry.kind == EntryKind::Config);
         for members in configs.filter_map(|entry| Members::decode(entry.payload.clone()).ok()) {
@@ -429,6 +429,14 @@ impl Journal {
         self.begin_segment(SegmentKind::Continue, prev, attested, hard_state, members)
     }
 
+    fn write_deferred_segment(&mut self) -> Result<(), DiskError> {
+        match self.deferred {
+            Some(SegmentKind::Continue) => self.continue_in_new_segment(),
+            Some(SegmentKind::Reset) => self.write_reset(),
+            None => Ok(()),
+        }
+    }
+
     fn begin_segment(
         &mut self,
         kind: SegmentKind,
@@ -464,6 +472,7 @@ impl Journal {
         self.filled = file.size()?;
         self.durable_file_size = self.filled;
         (self.end, self.is_zeroed) = (SECTOR, true);
+        self.deferred = None;
         self.segments.push(Segment { number, file, prev: Some(prev), floor: prev.index });
         Ok(())
     }
@@ -482,39 +491,41 @@ impl Journal {
     ) -> Result<(), DiskError> {
         self.guarded("reset", |journal| {
             journal.check_hard_state(hard_state);
-            let attested = journal.attested_after_reset(position);
-            let known = members.clone();
-            journal.begin_segment(SegmentKind::Reset, position, attested, hard_state, known)?;
-            journal.clear_log(position, attested, hard_state, members);
-            let old = journal.segments.len() - 1;
-            for segment in journal.segments.drain(..old) {
-                found(journal.disk.remove(&segment_path(segment.number)))?;
-            }
-            journal.disk.sync_dir(DIR)?;
-            journal.bounds.on_durable(&*journal.disk, position.term)?;
+            journal.restart(position, hard_state, members);
+            journal.write_reset()?;
             clear_marker(&*journal.disk)
         })
     }
 
-    /// Marks the tail as lost, based on evidence from outside the journal.
-    pub(crate) fn set_end_lost(&mut self) {
-        self.has_lost_end = true;
-    }
-
-    /// Empties the log in memory, so that it begins after `position`. Does not write to disk.
-    pub(crate) fn clear_log(
+    /// Empties the log in memory, so that it begins after `position`. The old segments stay until
+    /// the next write.
+    pub(crate) fn restart(
         &mut self,
         position: Position,
-        attested: Index,
         hard_state: HardState,
         members: Option<Members>,
     ) {
+        self.attested = self.attested_after_reset(position);
         self.configurations = Configurations::at(members);
         self.synced = self.sequence;
-        (self.released, self.last) = (position, position);
+        self.released = position;
+        self.last = position;
         self.is_base_released = true;
-        (self.attested, self.hard_state) = (attested, hard_state);
+        self.hard_state = hard_state;
         self.runs.clear();
+        self.deferred = Some(SegmentKind::Reset);
+    }
+
+    /// Makes a [`Journal::restart`] durable, and removes the old segments.
+    fn write_reset(&mut self) -> Result<(), DiskError> {
+        let members = self.configurations.base().cloned();
+        self.begin_segment(SegmentKind::Reset, self.last, self.attested, self.hard_state, members)?;
+        let old = self.segments.len() - 1;
+        for segment in self.segments.drain(..old) {
+            found(self.disk.remove(&segment_path(segment.number)))?;
+        }
+        self.disk.sync_dir(DIR)?;
+        self.bounds.on_durable(&*self.disk, self.last.term)
     }
 
     /// Returns the new [`Journal::attested`] index (how far the log must be restored) after a reset
@@ -617,7 +628,7 @@ impl Journal {
         operation: &'static str,
         run: impl FnOnce(&mut Self) -> Result<T, DiskError>,
     ) -> Result<T, DiskError> {
-        assert!(!self.has_lost_end, "a journal that has lost its tail is read-only");
+        assert!(!self.is_read_only, "an offline command never writes to the journal");
         if let Some(first) = &self.failure {
             let detail = format!("refused after an earlier failure: {first}");
             let (kind, path) = (DiskErrorKind::Failed, first.path.clone());

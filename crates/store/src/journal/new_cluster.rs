@@ -54,6 +54,9 @@ impl Journal {
             file_size: 0,
             is_zeroed: true,
         };
+        // The directory may have been lost too.
+        self.disk.create_dir(DIR)?;
+        self.disk.sync_dir("")?;
         let file = self.disk.create(&new_cluster_segment_path(segment))?;
         file.write_at(0, &header.encode())?;
         let (mut offset, mut sequence, mut prev) = (SECTOR, self.sequence, log.prev);

@@ -19,16 +19,17 @@
 //! Recovery for Consensus-Based Storage", FAST 2018.
 //!
 //! A truncated or stopped log continues in a new segment, whose header states which earlier batches
-//! are valid. Thus nothing is overwritten, truncated or damaged data is never accepted later, and a
-//! crash during recovery changes nothing.
+//! are valid. Thus nothing is overwritten, and a crash during recovery changes nothing. After damage,
+//! that segment waits for the first write, which only a peer causes. Until then, putting an intact
+//! file back restores the log.
 
-use kvraft_base::{Disk, DiskError, DiskErrorKind, HardState, Position};
+use kvraft_base::{Disk, DiskError, HardState, Index, Members, Position};
 
 use super::{
     DIR, Journal, Part, Scan,
     layout::{
-        HeaderFault, SECTOR, SECTOR_BYTES, SegmentHeader, SegmentKind, segment_of_name,
-        segment_path,
+        HeaderFault, SECTOR, SECTOR_BYTES, SegmentHeader, SegmentKind, is_leftover,
+        segment_of_name, segment_path,
     },
     newest,
     replay::JournalReplay,
@@ -37,187 +38,217 @@ use super::{
 use crate::{
     directory::{
         identity::{FORMAT_VERSION, Identity},
-        unreadable::{has_known_peers, read_around},
+        replacement::Replacement,
+        unreadable::read_around,
     },
-    error::OpenError,
+    error::{OpenError, found},
     note::Note,
     options::Options,
 };
 
-const NO_COPY_ADVICE: &str = "repeated read error, and no other member has these entries; if the \
-                              disk does not recover, 'kvraft recover --force-new-cluster' \
-                              continues with the remaining data";
+/// The evidence that acknowledged entries may be lost.
+#[derive(Clone, Debug)]
+pub(crate) struct Loss {
+    pub(crate) path: String,
+    pub(crate) detail: String,
+}
 
-/// Opens the journal of a data directory whose table contains all entries up to `covered`.
-pub(crate) fn recover(
+impl Loss {
+    fn new(path: impl Into<String>, detail: impl Into<String>) -> Self {
+        Self { path: path.into(), detail: detail.into() }
+    }
+}
+
+/// A journal that was read without changing any file.
+#[derive(Debug)]
+pub(crate) struct InspectedJournal {
+    journal: Journal,
+    /// The position of the table, which holds all entries up to it.
+    covered: Position,
+    /// Evidence that the newest segment is missing, truncated or erased.
+    lost_end: Option<Loss>,
+    /// Damage after the last valid batch.
+    tail_damage: Option<Loss>,
+    /// The segments before the newest reset.
+    obsolete: Vec<u64>,
+    /// Offset in the newest segment of the first batch that no later batch records as durable.
+    unattested: Option<u64>,
+    needs_segment: bool,
+    notes: Vec<Note>,
+}
+
+/// Reads the journal of a data directory whose table contains all entries up to `covered`.
+pub(crate) fn inspect(
     disk: &dyn Disk,
     identity: &Identity,
     options: &Options,
     covered: Position,
-    notes: &mut Vec<Note>,
-) -> Result<Journal, OpenError> {
-    let leftovers = match clear_leftovers(disk) {
-        Err(error) if error.kind == DiskErrorKind::NotFound => {
-            accept_loss(end_lost(DIR, "no such directory"), options, notes)?;
-            disk.create_dir(DIR)?;
-            disk.sync_dir("")?;
-            Vec::new()
-        }
-        leftovers => leftovers?,
-    };
-    leftovers.into_iter().for_each(|path| notes.push(Note::LeftoverRemoved { path }));
-    // Writes of a killed process may be visible but not yet durable.
-    disk.sync_dir(DIR)?;
-    let plan = plan(disk, identity)?;
-    check_newest(disk, &plan, options, notes)?;
+) -> Result<InspectedJournal, OpenError> {
+    let (plan, obsolete) = plan(disk, identity)?;
+    let mut lost_end = find_missing_segment(disk, &plan)?;
     let mut replay = JournalReplay::new(covered.index);
-    let (mut unreadable_segment, mut tail_damage) = (None, None);
-    for (at, planned) in plan.iter().enumerate() {
-        if !planned.void {
-            let newest = at + 1 == plan.len();
-            let found = scan(disk, planned.number)?;
-            if newest {
-                check_size(&found, options, notes)?;
-            }
-            replay.replay_segment(&found, planned.bound, newest);
-            tail_damage = replay.tail_damage.map(|damage| TailDamage::new(&found, damage));
-            if !found.bad_sectors.is_empty() {
-                unreadable_segment = Some(planned.number);
-            }
+    let mut tail_damage = None;
+    for (at, planned) in plan.iter().enumerate().filter(|(_, planned)| !planned.void) {
+        let is_newest = at + 1 == plan.len();
+        let found = scan(disk, planned.number)?;
+        replay.replay_segment(&found, planned.bound, is_newest);
+        if is_newest {
+            lost_end = lost_end.or_else(|| find_truncation(&found));
+            let describe = |(offset, detail)| format!("{detail} at offset {offset}");
+            tail_damage = replay.tail_damage.map(|it| Loss::new(found.path, describe(it)));
         }
     }
     replay.finish();
-    let mut journal = replay.open_journal(disk, identity, options, &plan)?;
-    let judge = |damage| judge_tail(&journal, identity, options, damage, notes);
-    let has_lost_tail = tail_damage.map_or(Ok(false), judge)?;
-    if let Some(path) = unreadable_segment.map(segment_path)
-        && journal.is_incomplete()
-        && !options.accepts_lost_end
-        && !has_known_peers(disk, identity)?
-    {
-        return Err(OpenError::Damaged { path, detail: NO_COPY_ADVICE.into() });
-    }
-    rewrite_unattested(&journal, replay.unattested)?;
-    journal.segments.last().map_or(Ok(()), |active| active.file.sync())?;
-    if has_lost_tail {
-        journal.bounds.mark_lost(disk, journal.hard_state.term.max(covered.term))?;
-    }
-    replay.needs_segment |= skip_lost_terms(&mut journal)?;
-    if journal.lost_tail().is_some() && options.accepts_lost_end {
-        accept_loss(end_lost(DIR, "damage at its end is not repaired yet"), options, notes)?;
-    }
-    journal.has_lost_end = notes.iter().any(|note| matches!(note, Note::EndLost { .. }));
-    // Do not add a segment after a lost end: the journal would look intact at the next start.
-    if replay.needs_segment && !journal.has_lost_end {
-        journal.continue_in_new_segment()?;
-    }
-    notes.append(&mut replay.notes);
-    Ok(journal)
-}
-
-/// Damage at the end of the newest segment.
-struct TailDamage {
-    error: OpenError,
-    /// False for data that may become readable again, and for a whole segment.
-    is_discardable: bool,
-}
-
-impl TailDamage {
-    fn new(found: &Scan, (offset, detail): (u64, &str)) -> Self {
-        Self {
-            error: end_lost(found.path.clone(), format!("{detail} at offset {offset}")),
-            is_discardable: !found.has_no_hard_state() && !found.bad_sectors.contains(&offset),
-        }
-    }
-}
-
-/// Returns whether the loss must be recorded, because peers may rely on the lost writes. Fails if
-/// no other member can have a copy, unless the damaged data is discardable.
-fn judge_tail(
-    journal: &Journal,
-    identity: &Identity,
-    options: &Options,
-    damage: TailDamage,
-    notes: &mut Vec<Note>,
-) -> Result<bool, OpenError> {
-    if notes.iter().any(|note| matches!(note, Note::EndLost { .. })) {
-        return Ok(false);
-    }
-    let has_had_peers = has_known_peers(&*journal.disk, identity)?;
-    let may_have_copy = has_had_peers && !is_last_member(journal);
-    if options.accepts_lost_end || !(may_have_copy || damage.is_discardable) {
-        return accept_loss(damage.error, options, notes).map(|()| false);
-    }
-    Ok(has_had_peers)
-}
-
-/// Whether the log ends without other members, and no lost write can have added one.
-fn is_last_member(journal: &Journal) -> bool {
-    journal.configurations.newest().is_some_and(|members| {
-        members.ids().into_iter().eq([journal.member]) && !journal.bounds.exceeds(members)
+    Ok(InspectedJournal {
+        journal: replay.open_journal(disk, identity, options, &plan)?,
+        covered,
+        lost_end,
+        tail_damage,
+        obsolete,
+        unattested: replay.unattested,
+        needs_segment: replay.needs_segment,
+        notes: replay.notes,
     })
 }
 
-/// Moves a durable journal past the terms in which it may have lost a vote. Returns whether its
-/// hard state has changed.
-fn skip_lost_terms(journal: &mut Journal) -> Result<bool, DiskError> {
-    journal.bounds.on_durable(&*journal.disk, journal.last.term)?;
+impl InspectedJournal {
+    pub(crate) fn journal(&self) -> &Journal {
+        &self.journal
+    }
+
+    pub(crate) fn last(&self) -> Position {
+        self.journal.last
+    }
+
+    /// Whether a vote may be lost, in a term that cannot be bounded.
+    pub(crate) fn has_lost_end(&self) -> bool {
+        self.lost_end.is_some()
+    }
+
+    /// Marks the end as lost, based on evidence from outside the journal.
+    pub(crate) fn set_end_lost(&mut self, detail: String) {
+        self.lost_end.get_or_insert_with(|| Loss::new(self.journal.path(), detail));
+    }
+
+    /// The evidence that entries are lost, if there is any.
+    pub(crate) fn loss(&self) -> Option<Loss> {
+        self.loss_at_end().or_else(|| self.loss_within())
+    }
+
+    /// A loss of unknown extent, after the last valid batch.
+    fn loss_at_end(&self) -> Option<Loss> {
+        let found = self.lost_end.as_ref().or(self.tail_damage.as_ref());
+        let recorded = || Loss::new(DIR, "damage at its end is not repaired yet");
+        found.cloned().or_else(|| self.journal.lost_tail().map(|_| recorded()))
+    }
+
+    fn loss_within(&self) -> Option<Loss> {
+        if !self.journal.is_incomplete() {
+            return None;
+        }
+        let (last, attested) = (self.journal.last, self.journal.attested());
+        let extent = format!("the log ends at {last}, but was durable up to {attested}");
+        Some(match self.notes.iter().rfind(|note| matches!(note, Note::Damaged { .. })) {
+            Some(Note::Damaged { path, offset, detail }) => {
+                Loss::new(path, format!("{detail} at offset {offset}; {extent}"))
+            }
+            _ => Loss::new(DIR, extent),
+        })
+    }
+
+    /// Whether damage explains why the log lacks the committed entry at `position`. The hard state
+    /// is then still safe: it was read from later batches, or its term is raised.
+    pub(crate) fn has_lost(&self, position: Position) -> bool {
+        let Journal { last, attested, .. } = self.journal;
+        (last.index < attested && position.index <= attested)
+            || self.journal.lost_tail().is_some_and(|lost| position.term <= lost.term_max)
+            || self.tail_damage.is_some()
+    }
+
+    /// See [`Journal::replacement`].
+    pub(crate) fn replacement(&self, checkpointed: Index) -> Option<Replacement> {
+        self.journal.replacement(checkpointed).filter(|_| self.loss().is_none())
+    }
+
+    /// Records that, according to the table, `members` is in effect at `index` of this log.
+    pub(crate) fn learn_members(&mut self, index: Index, members: &Members) {
+        self.journal.configurations.learn(index, members);
+    }
+
+    /// Returns a journal that rejects writes, so that every later start detects the same losses.
+    pub(crate) fn into_read_only(mut self, notes: &mut Vec<Note>) -> Journal {
+        if let Some(Loss { path, detail }) = self.loss_at_end() {
+            notes.push(Note::EndLost { path, detail });
+            self.journal.has_lost_end = true;
+        }
+        notes.append(&mut self.notes);
+        skip_lost_terms(&mut self.journal);
+        self.journal.is_read_only = true;
+        self.journal
+    }
+
+    /// Makes the log durable, and prepares it for writes.
+    pub(crate) fn into_writable(mut self, notes: &mut Vec<Note>) -> Result<Journal, DiskError> {
+        assert!(self.lost_end.is_none(), "a journal that has lost its tail is read-only");
+        let is_damaged = self.loss().is_some();
+        let mut journal = self.journal;
+        let disk = journal.disk.handle();
+        let leftovers = clear_leftovers(&*disk)?;
+        notes.extend(leftovers.into_iter().map(|path| Note::LeftoverRemoved { path }));
+        // Writes of a killed process may be visible but not yet durable.
+        disk.sync_dir(DIR)?;
+        for number in self.obsolete {
+            disk.remove(&segment_path(number))?;
+        }
+        rewrite_unattested(&journal, self.unattested)?;
+        journal.active().file.sync()?;
+        journal.bounds.restore(&*disk)?;
+        if self.tail_damage.is_some() {
+            journal.bounds.mark_lost(&*disk, journal.hard_state.term.max(self.covered.term))?;
+        }
+        journal.bounds.on_durable(&*disk, journal.last.term)?;
+        let has_skipped = skip_lost_terms(&mut journal);
+        if is_damaged && (self.needs_segment || has_skipped) {
+            journal.deferred = Some(SegmentKind::Continue);
+        } else if self.needs_segment {
+            journal.continue_in_new_segment()?;
+        }
+        notes.append(&mut self.notes);
+        Ok(journal)
+    }
+}
+
+/// Moves the journal past the terms in which it may have lost a vote. Returns whether its hard
+/// state has changed. The recorded loss makes the new term durable: each start derives it again.
+fn skip_lost_terms(journal: &mut Journal) -> bool {
     let lost = journal.lost_tail().filter(|lost| journal.hard_state.term <= lost.term_max);
-    let Some(lost) = lost else { return Ok(false) };
+    let Some(lost) = lost else { return false };
     journal.hard_state = HardState { term: lost.term_max.next(), vote: None, ..journal.hard_state };
-    Ok(true)
+    true
 }
 
 /// Checks that the newest segment exists. If not, the log's tail and possibly a vote are lost.
-fn check_newest(
-    disk: &dyn Disk,
-    plan: &[SegmentPlan],
-    options: &Options,
-    notes: &mut Vec<Note>,
-) -> Result<(), OpenError> {
+fn find_missing_segment(disk: &dyn Disk, plan: &[SegmentPlan]) -> Result<Option<Loss>, DiskError> {
     let newest = newest::read(disk)?;
-    let error = match plan.last() {
-        Some(last) if newest <= last.number => return Ok(()),
-        None if newest == 0 => end_lost(DIR, "there is no segment"),
-        Some(_) | None => end_lost(segment_path(newest), "the file is missing"),
-    };
-    accept_loss(error, options, notes)
+    Ok(match plan.last() {
+        Some(last) if newest <= last.number => None,
+        None if found(disk.list(DIR))?.is_none() => Some(Loss::new(DIR, "no such directory")),
+        None if newest == 0 => Some(Loss::new(DIR, "there is no segment")),
+        Some(_) | None => Some(Loss::new(segment_path(newest), "the file is missing")),
+    })
 }
 
 /// Checks that the newest segment is no shorter than at its last sync. A torn write cannot shrink
 /// or erase it.
-fn check_size(found: &Scan, options: &Options, notes: &mut Vec<Note>) -> Result<(), OpenError> {
+fn find_truncation(found: &Scan) -> Option<Loss> {
     if found.is_blank {
-        return accept_loss(end_lost(found.path.clone(), "the file was erased"), options, notes);
+        return Some(Loss::new(&found.path, "the file was erased"));
     }
     let of_header = found.header.as_ref().map_or(SECTOR, |header| header.file_size);
     let of_batches = found.parts.iter().filter_map(Part::header).map(|header| header.file_size);
     let size = of_batches.max().unwrap_or(0).max(of_header);
-    if size <= found.size {
-        return Ok(());
-    }
     let detail = format!("the file was truncated from {size} to {} bytes", found.size);
-    accept_loss(end_lost(found.path.clone(), detail), options, notes)
-}
-
-pub(crate) fn end_lost(path: impl Into<String>, detail: impl Into<String>) -> OpenError {
-    OpenError::HardStateLost { path: path.into(), detail: detail.into() }
-}
-
-/// Turns a lost journal tail into a note if `options` accepts the loss. Otherwise returns the
-/// error.
-pub(crate) fn accept_loss(
-    error: OpenError,
-    options: &Options,
-    notes: &mut Vec<Note>,
-) -> Result<(), OpenError> {
-    match error {
-        OpenError::HardStateLost { path, detail } if options.accepts_lost_end => {
-            notes.push(Note::EndLost { path, detail });
-            Ok(())
-        }
-        error => Err(error),
-    }
+    (size > found.size).then(|| Loss::new(&found.path, detail))
 }
 
 /// Forces the batches from `offset` on to disk by writing them again, unchanged. No later batch
@@ -238,7 +269,7 @@ fn rewrite_unattested(journal: &Journal, offset: Option<u64>) -> Result<(), Disk
 pub(crate) fn clear_leftovers(disk: &dyn Disk) -> Result<Vec<String>, DiskError> {
     let mut removed = Vec::new();
     for name in disk.list(DIR)? {
-        if [".new", ".old", ".refound"].iter().any(|ending| name.ends_with(ending)) {
+        if is_leftover(&name) {
             let path = format!("{DIR}/{name}");
             disk.remove(&path)?;
             removed.push(path);
@@ -249,7 +280,7 @@ pub(crate) fn clear_leftovers(disk: &dyn Disk) -> Result<Vec<String>, DiskError>
 
 /// Numbers of the segments, in order.
 pub(crate) fn list_segments(disk: &dyn Disk) -> Result<Vec<u64>, DiskError> {
-    let names = disk.list(DIR)?;
+    let names = found(disk.list(DIR))?.unwrap_or_default();
     let mut numbers: Vec<u64> = names.iter().filter_map(|name| segment_of_name(name)).collect();
     numbers.sort_unstable();
     Ok(numbers)
@@ -265,14 +296,15 @@ pub(super) struct SegmentPlan {
 }
 
 /// Reads the segment headers to check their owner, find the newest reset, and determine how much of
-/// each segment is valid.
-fn plan(disk: &dyn Disk, identity: &Identity) -> Result<Vec<SegmentPlan>, OpenError> {
+/// each segment is valid. Also returns the segments before that reset.
+fn plan(disk: &dyn Disk, identity: &Identity) -> Result<(Vec<SegmentPlan>, Vec<u64>), OpenError> {
     let mut planned = Vec::new();
+    let mut obsolete = Vec::new();
     let mut bound = u64::MAX;
     let mut reset = false;
     for number in list_segments(disk)?.into_iter().rev() {
         if reset {
-            disk.remove(&segment_path(number))?;
+            obsolete.push(number);
             continue;
         }
         let header = read_header(disk, number, identity)?;
@@ -284,7 +316,7 @@ fn plan(disk: &dyn Disk, identity: &Identity) -> Result<Vec<SegmentPlan>, OpenEr
         }
     }
     planned.reverse();
-    Ok(planned)
+    Ok((planned, obsolete))
 }
 
 /// Reads a segment header and checks its owner. Returns `None` if the header is damaged.

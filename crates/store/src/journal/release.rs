@@ -57,6 +57,8 @@ impl Journal {
     /// The same as [`Journal::trim`].
     pub fn release_all(&mut self, upto: Index) -> Result<Position, DiskError> {
         self.guarded("release", |journal| {
+            // A quorum has a newer state, which replaces any entries behind damage.
+            journal.write_deferred_segment()?;
             if journal.released.index < upto && journal.last().index == upto {
                 journal.rotate()?;
             }
@@ -73,6 +75,9 @@ impl Journal {
         lagging_match: Option<Index>,
     ) -> Result<Position, DiskError> {
         self.is_scarce = needs.is_scarce;
+        if self.deferred.is_some() {
+            return Ok(self.released);
+        }
         if needs.is_scarce {
             self.rotate_if_obsolete(needs.after)?;
         }

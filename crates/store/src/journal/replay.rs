@@ -412,6 +412,8 @@ impl JournalReplay {
             batch: Writer::new(),
             is_scarce: false,
             has_lost_end: false,
+            is_read_only: false,
+            deferred: None,
             failure: None,
         })
     }

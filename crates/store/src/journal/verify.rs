@@ -38,6 +38,10 @@ impl Journal {
     /// # Errors
     /// If a new segment cannot be started, after which the journal rejects all further use.
     pub fn verify(&mut self, first: Index, size_bytes: u64) -> Result<JournalFindings, DiskError> {
+        // The damage is known, and a new segment would make it permanent.
+        if self.deferred.is_some() {
+            return Ok(JournalFindings::default());
+        }
         let runs = self.next_stretch(first, size_bytes);
         let damaged_header = if first == Index::ZERO { self.damaged_header() } else { None };
         let damaged = damaged_header.or_else(|| self.damaged_batch(&runs));
@@ -71,8 +75,8 @@ impl Journal {
     pub fn can_rebuild_table(&mut self) -> Result<bool, DiskError> {
         const STEP_BYTES: u64 = 1 << 20;
         let mut next = Some(Index::ZERO);
-        while self.released.index == Index::ZERO && self.damaged_segment.is_none() {
-            let Some(first) = next else { return Ok(!self.is_incomplete()) };
+        while self.replacement(Index::ZERO).is_some() && self.damaged_segment.is_none() {
+            let Some(first) = next else { return Ok(true) };
             next = self.verify(first, STEP_BYTES)?.next;
         }
         Ok(false)

@@ -8,7 +8,8 @@ use crate::{
         restore::refuse_unfinished,
     },
     error::OpenError,
-    journal, table,
+    journal,
+    table::{self, records::files},
 };
 
 /// Creates a data directory: an empty journal, an empty table, and finally the identity file.
@@ -58,6 +59,9 @@ pub(crate) fn prepare(disk: &dyn Disk) -> Result<(), OpenError> {
     })?;
     if table::is_used(disk)? {
         return Err(missing(table::TABLE_PATH.into()));
+    }
+    if !files::list_all(disk)?.is_empty() {
+        return Err(missing(files::DIR.into()));
     }
     Ok(())
 }

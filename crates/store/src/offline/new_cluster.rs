@@ -35,7 +35,7 @@ use crate::{
 /// When the entries do not follow the table, or the hard state is behind them.
 pub fn form_new_cluster(
     disk: &dyn Disk,
-    opened: Opened,
+    mut opened: Opened,
     identity: &Identity,
     hard_state: HardState,
     entries: &[Entry],
@@ -47,6 +47,8 @@ pub fn form_new_cluster(
     check_log(prev, hard_state, entries);
     let (cluster, member) = (identity.cluster, identity.member);
     let log = NewLog { cluster, member, prev, hard_state, entries };
+    // The new log begins at the table's position, which a killed process may have left unsynced.
+    opened.table.begin_writing()?;
     let segment = opened.journal.write_new_cluster_segment(log)?;
     drop(opened);
     write_marker(disk, segment, identity)?;

@@ -8,10 +8,9 @@ use crate::{
     directory::{
         identity::read_identity,
         peers::{self, Directories},
-        table_files::DAMAGED_TABLE_PATH,
     },
     journal,
-    table::{SalvagedTable, TABLE_PATH, records::files},
+    table::{SalvagedTable, SetAside, TABLE_PATH, records::files},
 };
 
 /// The evidence of a data directory's owner.
@@ -46,7 +45,7 @@ impl Remains {
         directories.extend(identity.map(|it| (it.member, it.directory)));
         let table = SalvagedTable::open_newest(disk).ok();
         let has_data = has_log
-            || exists(disk, DAMAGED_TABLE_PATH)
+            || !SetAside::list(disk).is_ok_and(|set_aside| set_aside.is_empty())
             || disk.list(files::DIR).is_ok_and(|names| !names.is_empty())
             || (exists(disk, TABLE_PATH) && !table.as_ref().is_some_and(is_blank));
         Self { cluster, directories, table: table.unwrap_or_default(), has_data }

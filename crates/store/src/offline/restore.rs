@@ -39,7 +39,9 @@ impl RestoreWriter {
         if disk.list("")?.iter().any(|name| name != RESTORE_MARKER_PATH && name != LOST_AND_FOUND) {
             prepare(disk)?;
         }
-        disk.create(RESTORE_MARKER_PATH)?.sync()?;
+        let marker = disk.create(RESTORE_MARKER_PATH)?;
+        marker.write_at(0, b"A restore into this directory has not finished.\n")?;
+        marker.sync()?;
         disk.sync_dir("")?;
         disk.create_dir(journal::DIR)?;
         disk.sync_dir("")?;

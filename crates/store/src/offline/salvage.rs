@@ -23,7 +23,7 @@ pub struct Salvaged {
     pub log_problem: Option<String>,
 }
 
-/// Opens a stopped server's directory for salvage. Only the journal's usual recovery writes to it.
+/// Opens a stopped server's directory for salvage, without changing it.
 ///
 /// # Errors
 /// If the directory cannot be listed, a file cannot be opened, or the table has an unknown format.
@@ -44,9 +44,9 @@ fn read_log(
     identity: &Identity,
     applied: Option<Position>,
 ) -> Result<(Vec<Entry>, Option<String>), OpenError> {
-    let options = Options { accepts_lost_end: true, ..Options::default() };
     let covered = applied.unwrap_or_default();
-    let journal = journal::recover(disk, identity, &options, covered, &mut Vec::new())?;
+    let inspected = journal::inspect(disk, identity, &Options::default(), covered)?;
+    let journal = inspected.into_read_only(&mut Vec::new());
     let (released, last) = (journal.released(), journal.last());
     let is_whole_log = released.index == Index::ZERO && last.index >= covered.index;
     let base = if is_whole_log { Some(released) } else { applied };

@@ -1,6 +1,7 @@
-//! Opens a data directory, and completes or removes interrupted work.
+//! Opens a data directory in three steps, identically in production and in the simulator:
+//! [`inspect`] reads it, [`decide`] chooses a plan, and [`open`] carries that out.
 
+pub(crate) mod decide;
+pub(crate) mod inspect;
 pub(crate) mod new_cluster;
 pub(crate) mod open;
-pub(crate) mod rebuild;
-pub(crate) mod sole_voter;

@@ -1,34 +1,32 @@
-//! Recovery: loads a data directory into memory, identically in production and in the simulator.
-//!
-//! In order, recovery completes any pending conversion to a new cluster, checks the identity,
-//! removes leftovers of interrupted operations, opens the table, replays the journal, and
-//! reconciles table and journal.
+//! Carries out the plan of a start, and loads the directory into memory.
 //!
 //! Invariants:
 //! - the returned state is durable, even if a killed process had not synced it;
 //! - the table ends within the journal or before its start. In the latter case, a snapshot is
 //!   required first;
-//! - recovery can be interrupted at any point and repeated.
+//! - a start can be interrupted at any point and repeated.
 
-use kvraft_base::{
-    ClusterId, Damage, Disk, DiskErrorKind, Entry, HardState, Index, MemberId, Members, Position,
+use kvraft_base::{Damage, Disk, Entry, HardState, Index, Members, Position};
+
+use super::{
+    decide::Plan,
+    inspect::{Inspection, Owner, certain_members, inspect},
 };
-
 use crate::{
     directory::{
-        identity::{IDENTITY_PATH, IDENTITY_TEMP_PATH, Identity, read_identity},
-        install::{InstallMarker, MARKER_PATH, MARKER_TEMP_PATH, clear_marker, read_marker},
+        identity::{IDENTITY_TEMP_PATH, Identity},
+        install::{MARKER_TEMP_PATH, clear_marker},
         new_cluster::NEW_CLUSTER_TEMP_PATH,
         peers::{Directories, PEERS_TEMP_PATH, read_peers},
+        replacement::Replacement,
         restore::RESTORE_MARKER_PATH,
-        table_files::marked_damage,
+        table_files::clear_damage_markers,
     },
     error::{OpenError, TableError, found},
-    journal::{self, Journal},
+    journal::Journal,
     note::Note,
     options::Options,
-    recovery::{new_cluster, sole_voter::is_sole_voter},
-    table::{TABLE_PATH, TABLE_TEMP_PATH, Table},
+    table::{TABLE_TEMP_PATH, Table, set_aside},
 };
 
 /// An open data directory.
@@ -70,36 +68,104 @@ pub struct Recovered {
     pub notes: Vec<Note>,
 }
 
-/// Opens and recovers a data directory. `expected` is its required owner.
+/// Inspects a data directory, and starts on it. With an option that accepts damage, it only reads
+/// the directory. `expected` is its required owner.
 ///
 /// # Errors
-/// [`OpenError`], which names the file and the remedy. If [`OpenError::table_damage`] reports
-/// damage, the directory can be opened again after [`crate::rebuild`].
+/// [`OpenError`], which names the file and the remedy.
 ///
 /// # Panics
 /// When the options are out of bounds.
-pub fn open(
-    disk: &dyn Disk,
-    options: &Options,
-    expected: Option<(ClusterId, MemberId)>,
-) -> Result<Opened, OpenError> {
-    assert!(options.segment_size_bytes >= 4096, "a segment has at least 4 KiB");
-    // This must come before any other read, because a conversion may be only partly applied.
-    let is_new_cluster = new_cluster::finish(disk)?;
-    let identity = read_identity(disk)?;
-    let owner = (identity.cluster, identity.member);
-    crate::directory::identity::check_owner(IDENTITY_PATH, owner, expected.unwrap_or(owner))?;
-    let mut notes = Vec::new();
-    match marked_damage(disk)? {
-        Some(Damage::Lost { what, detail }) if options.accepts_damaged_table => {
-            notes.push(Note::Damaged { path: what, offset: 0, detail });
+pub fn open(disk: &dyn Disk, options: &Options, expected: Owner) -> Result<Opened, OpenError> {
+    let inspection = inspect(disk, options, expected)?;
+    if options.accepts_lost_end || options.accepts_damaged_table {
+        inspection.read()
+    } else {
+        inspection.start()
+    }
+}
+
+impl Inspection {
+    /// Carries out the plan.
+    ///
+    /// # Errors
+    /// [`OpenError::NoSpaceToRebuild`], and disk failures.
+    ///
+    /// # Panics
+    /// When the options accept a lost end, because such a server might vote twice.
+    pub fn start(self) -> Result<Opened, OpenError> {
+        assert!(!self.options.accepts_lost_end, "a journal that has lost its tail is read-only");
+        match (self.plan, self.table.as_ref().err().cloned()) {
+            (Plan::Rebuild(replacement), Some(damage)) => self.rebuild(&damage, replacement),
+            _ => self.start_with_table(),
         }
-        Some(damage) => return Err(TableError::from(damage).into()),
-        None => {}
     }
-    if is_new_cluster {
-        notes.push(Note::NewCluster { cluster: identity.cluster });
+
+    /// Loads the state on which a server would start, without changing any file. The journal is
+    /// read-only, and writes to the table are discarded.
+    ///
+    /// # Errors
+    /// The table's damage, if a start would rebuild it, and disk failures.
+    pub fn read(self) -> Result<Opened, OpenError> {
+        let Self { disk, identity, log, table, plan, mut notes, .. } = self;
+        let table = table.map_err(TableError::from)?;
+        let mut journal = log.into_read_only(&mut notes);
+        if matches!(plan, Plan::CompleteInstall | Plan::RestartLog) {
+            restart_log(&mut journal, &table, &identity)?;
+        }
+        load(&*disk, identity, journal, table, plan, notes)
     }
+
+    fn rebuild(
+        self,
+        damage: &Damage,
+        replacement: Option<Replacement>,
+    ) -> Result<Opened, OpenError> {
+        let Self { disk, options, log, mut notes, .. } = self;
+        let released = log.journal().released();
+        drop(log);
+        notes.push(match set_aside::replace_table(&*disk, damage, replacement)? {
+            Some(path) => Note::TableSetAside { path, detail: damage.to_string(), released },
+            None => Note::TableMissing,
+        });
+        let mut inspection = inspect(&*disk, &options, None)?;
+        inspection.notes.splice(..0, notes);
+        inspection.start_with_table()
+    }
+
+    fn start_with_table(self) -> Result<Opened, OpenError> {
+        let Self { disk, identity, log, table, plan, mut notes, .. } = self;
+        let disk = &*disk;
+        let mut table = table.map_err(TableError::from)?;
+        remove_temporary_files(disk, &mut notes)?;
+        // A killed process may have renamed a table without making the rename durable. The journal
+        // must not be reset to that table until it is.
+        disk.sync_dir("")?;
+        let restored = table.begin_writing()?;
+        notes.extend(restored.into_iter().map(|path| Note::SegmentRestored { path }));
+        clear_damage_markers(disk)?;
+        let mut journal = log.into_writable(&mut notes)?;
+        let replacement = match plan {
+            Plan::CompleteInstall => {
+                let hard_state = hard_state_after(journal.hard_state(), table.applied());
+                journal.reset(table.applied(), hard_state, certain_members(&table, &identity)?)?;
+                journal.replacement(table.applied().index)
+            }
+            Plan::RestartLog => {
+                restart_log(&mut journal, &table, &identity)?;
+                None
+            }
+            Plan::Start(replacement) => replacement,
+            Plan::AwaitSnapshot | Plan::Rebuild(_) | Plan::Refuse(_) => None,
+        };
+        clear_marker(disk)?;
+        let removed = table.recover_segments(replacement)?;
+        notes.extend(removed.into_iter().map(|path| Note::LeftoverRemoved { path }));
+        load(disk, identity, journal, table, plan, notes)
+    }
+}
+
+fn remove_temporary_files(disk: &dyn Disk, notes: &mut Vec<Note>) -> Result<(), OpenError> {
     for path in [
         TABLE_TEMP_PATH,
         IDENTITY_TEMP_PATH,
@@ -112,60 +178,47 @@ pub fn open(
             notes.push(Note::LeftoverRemoved { path: path.into() });
         }
     }
-    // A killed process may have renamed a table without making the rename durable. The journal must
-    // not be reset to that table until it is.
-    disk.sync_dir("")?;
-    let file = disk.open(TABLE_PATH).map_err(table_missing)?;
-    file.sync()?;
-    if !options.accepts_damaged_table {
-        crate::directory::unreadable::retry_table(disk, &*file)?;
-    }
-    drop(file);
-    let mut table = Table::open(disk, options)?;
-    match recover(disk, options, &identity, &mut table, notes) {
-        Ok((journal, recovered)) => Ok(Opened { identity, journal, table, recovered }),
-        Err(error) => {
-            table.close()?;
-            Err(error)
-        }
-    }
+    Ok(())
 }
 
-fn recover(
+fn restart_log(journal: &mut Journal, table: &Table, identity: &Identity) -> Result<(), OpenError> {
+    let hard_state = hard_state_after(journal.hard_state(), table.applied());
+    journal.restart(table.applied(), hard_state, certain_members(table, identity)?);
+    Ok(())
+}
+
+/// Collects the initial state for consensus.
+fn load(
     disk: &dyn Disk,
-    options: &Options,
-    identity: &Identity,
-    table: &mut Table,
+    identity: Identity,
+    journal: Journal,
+    table: Table,
+    plan: Plan,
     mut notes: Vec<Note>,
-) -> Result<(Journal, Recovered), OpenError> {
-    let covered = table.applied();
-    let mut journal = journal::recover(disk, identity, options, covered, &mut notes)?;
-    reconcile(disk, &mut journal, table, (identity, options), &mut notes)?;
+) -> Result<Opened, OpenError> {
+    let (applied, released) = (table.applied(), journal.released());
+    notes.extend(match plan {
+        Plan::AwaitSnapshot => Some(Note::StateMissing { applied, released }),
+        Plan::CompleteInstall => Some(Note::InstallRolledForward { position: applied }),
+        Plan::RestartLog if !journal.has_lost_end() => Some(Note::JournalCut { applied }),
+        Plan::RestartLog | Plan::Start(_) | Plan::Rebuild(_) | Plan::Refuse(_) => None,
+    });
     if journal.lost_tail().is_some() && !journal.has_lost_end() {
         notes.push(Note::TailLost { last: journal.last(), term: journal.hard_state().term });
     }
-    // Remove unlisted record segments only after the table is known to match the journal. A table
-    // that does not match may be an old copy, and its list would omit newer segments.
-    let unlisted = table.recover_segments()?;
-    notes.extend(unlisted.into_iter().map(|path| Note::LeftoverRemoved { path }));
-    let applied = table.applied();
-    if let Some(members) = certain_members(table, identity)? {
-        journal.learn_members(applied.index, &members);
-    }
-    let members = table.members()?.unwrap_or_else(|| identity.members.clone());
     let recovered = Recovered {
         hard_state: journal.hard_state(),
-        released: journal.released(),
+        released,
         last: journal.last(),
         tail: read_tail(&journal, applied)?,
         attested: journal.attested(),
         applied,
-        members,
-        members_at_base: members_at_base(&journal, identity),
+        members: table.members()?.unwrap_or_else(|| identity.members.clone()),
+        members_at_base: members_at_base(&journal, &identity),
         peers: read_peers(disk, identity.cluster)?,
         notes,
     };
-    Ok((journal, recovered))
+    Ok(Opened { identity, journal, table, recovered })
 }
 
 /// The journal's base configuration. Names and addresses that did not fit in the segment header are
@@ -179,91 +232,6 @@ fn members_at_base(journal: &Journal, identity: &Identity) -> Option<Members> {
         }
     }
     draft.finish().ok()
-}
-
-fn table_missing(error: kvraft_base::DiskError) -> OpenError {
-    if error.kind == DiskErrorKind::NotFound {
-        let detail = "the file is missing".into();
-        return TableError::from(Damage::Lost { what: error.path, detail }).into();
-    }
-    error.into()
-}
-
-/// Reconciles the journal with the table. The journal normally contains the table's applied
-/// position. If it does not, there are three cases. An interrupted snapshot install is completed. A
-/// journal that is damaged at that position is reset to it. In any other case the journal has lost
-/// its tail and possibly a vote, and recovery continues from the table only if the caller accepts
-/// that.
-fn reconcile(
-    disk: &dyn Disk,
-    journal: &mut Journal,
-    table: &Table,
-    (identity, options): (&Identity, &Options),
-    notes: &mut Vec<Note>,
-) -> Result<(), OpenError> {
-    let (applied, released) = (table.applied(), journal.released());
-    if applied.index < released.index {
-        if is_sole_voter(identity, journal, Some(table)) {
-            return Err(OpenError::Gap { applied, released });
-        }
-        if journal.is_base_committed() {
-            notes.push(Note::StateMissing { applied, released });
-            return Ok(clear_marker(disk)?);
-        }
-        // The journal's start is damaged. Keeping its log would imply that all entries up to
-        // `released` are committed, which is unknown, so reset it to the table's position.
-        reset_to_table(journal, table, identity)?;
-        notes.push(Note::JournalCut { applied });
-        return Ok(());
-    }
-    let mark = read_marker(disk)?;
-    if journal.contains(applied).map_err(OpenError::of_journal)? {
-        return Ok(clear_marker(disk)?);
-    }
-    let note = match mark {
-        InstallMarker::At(position) if position == applied => {
-            Note::InstallRolledForward { position }
-        }
-        InstallMarker::At(_) | InstallMarker::Absent if journal.has_lost(applied) => {
-            Note::JournalCut { applied }
-        }
-        InstallMarker::At(_) | InstallMarker::Absent => {
-            let detail =
-                format!("the log ends at {}, but the table holds {applied}", journal.last());
-            journal::accept_loss(journal::end_lost(journal.path(), detail), options, notes)?;
-            journal.set_end_lost();
-            return reset_to_table(journal, table, identity);
-        }
-        InstallMarker::Damaged => {
-            let detail = "the snapshot install marker is corrupt".into();
-            return Err(OpenError::Damaged { path: MARKER_PATH.into(), detail });
-        }
-    };
-    reset_to_table(journal, table, identity)?;
-    notes.push(note);
-    Ok(())
-}
-
-fn reset_to_table(
-    journal: &mut Journal,
-    table: &Table,
-    identity: &Identity,
-) -> Result<(), OpenError> {
-    let applied = table.applied();
-    let hard_state = hard_state_after(journal.hard_state(), applied);
-    let members = certain_members(table, identity)?;
-    if journal.has_lost_end() {
-        // This journal is read-only, so reset it only in memory. `form_new_cluster` writes the new
-        // log to disk.
-        journal.clear_log(applied, applied.index, hard_state, members);
-        return Ok(());
-    }
-    Ok(journal.reset(applied, hard_state, members)?)
-}
-
-/// The configuration at the table's position, if it is certain.
-fn certain_members(table: &Table, identity: &Identity) -> Result<Option<Members>, TableError> {
-    Ok(table.members()?.or_else(|| identity.founding_members().cloned()))
 }
 
 /// Raises the commit index and the term to at least those of the table's applied position.

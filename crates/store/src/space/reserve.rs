@@ -11,10 +11,7 @@
 
 use kvraft_base::{Disk, DiskError, DiskFile};
 
-use crate::{
-    directory::table_files::DAMAGED_TABLE_PATH, error::found, space::probe::ProbedDisk,
-    table::records::files,
-};
+use crate::{error::found, space::probe::ProbedDisk};
 
 pub(crate) const RESERVE_PATH: &str = "reserve";
 
@@ -73,14 +70,6 @@ impl SpaceMonitor {
         Some(left)
     }
 
-    /// See [`remove_damaged_table`].
-    ///
-    /// # Errors
-    /// When a sync fails.
-    pub fn remove_damaged_table(&self) -> Result<(), DiskError> {
-        remove_damaged_table(&self.disk)
-    }
-
     fn resize(
         &self,
         resize: impl FnOnce(&dyn DiskFile) -> Result<(), DiskError>,
@@ -93,18 +82,6 @@ impl SpaceMonitor {
 /// The size of the reserve file.
 pub fn reserved_bytes(disk: &dyn Disk) -> u64 {
     disk.open(RESERVE_PATH).and_then(|file| file.size()).unwrap_or(0)
-}
-
-/// Removes the damaged table that is kept only for inspection, to free space on a nearly full disk.
-///
-/// # Errors
-/// When a sync fails.
-pub fn remove_damaged_table(disk: &dyn Disk) -> Result<(), DiskError> {
-    // The file usually does not exist, and leaving it in place is harmless.
-    if disk.remove(DAMAGED_TABLE_PATH).is_ok() {
-        disk.sync_dir("")?;
-    }
-    files::remove_set_aside(disk)
 }
 
 /// Removes the reserve file if `size_bytes` do not fit beside it.

@@ -20,22 +20,24 @@ mod changes;
 mod crashes;
 mod detached;
 mod fill;
+mod inspect;
 mod pages;
 pub(crate) mod records;
 pub(crate) mod resume;
 mod rewrite;
 mod salvage;
+pub(crate) mod set_aside;
 mod snapshot;
 mod space;
 mod sums;
 mod view;
 
-use std::{fmt, sync::Arc};
+use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use bytes::Bytes;
 use kvraft_base::{
-    Checkpoint, Damage, Disk, DiskError, META_APPLIED, META_MEMBERS, Members, Position, Reader,
-    Records, RowVisitor, TableId, TableOp, Writer,
+    Checkpoint, Damage, Disk, DiskError, DiskFile, META_APPLIED, META_MEMBERS, Members, Position,
+    Reader, Records, RowVisitor, TableId, TableOp, Writer,
 };
 use redb::{Database, Durability, ReadableDatabase, TableDefinition, WriteTransaction};
 
@@ -52,13 +54,14 @@ pub use self::{
     records::{CleaningGoal, DamagedRecord, Verified, is_record_damage},
     rewrite::Rewrite,
     salvage::{Loss, SalvagedTable},
+    set_aside::SetAside,
     snapshot::{Export, Import},
     space::Space,
     view::TableView,
 };
 pub(crate) use crate::directory::table_files::{TABLE_PATH, TABLE_TEMP_PATH};
 use crate::{
-    directory::table_files::mark_damaged,
+    directory::{held::Hold, replacement::Replacement, table_files::mark_damaged},
     error::{TableError, found},
     options::Options,
 };
@@ -84,6 +87,8 @@ struct Store {
     segments: Shared,
     /// Table size in bytes from which a commit records the free pages.
     quick_repair_from_bytes: u64,
+    /// The file, if it was opened for an inspection.
+    hold: Option<Hold>,
 }
 
 impl fmt::Debug for Store {
@@ -96,6 +101,16 @@ impl Store {
     /// Opens the file at `path`, or creates it if `new` is set.
     fn open(disk: &dyn Disk, path: &str, options: &Options, new: bool) -> Result<Self, TableError> {
         let file = if new { disk.create(path)? } else { disk.open(path)? };
+        Self::of_file(disk, file, path, options, new)
+    }
+
+    fn of_file(
+        disk: &dyn Disk,
+        file: Box<dyn DiskFile>,
+        path: &str,
+        options: &Options,
+        new: bool,
+    ) -> Result<Self, TableError> {
         let blocks = Arc::new(Blocks::open(file, path)?);
         if blocks.is_empty() && !new {
             // redb would silently initialize an empty file as a new database.
@@ -109,7 +124,8 @@ impl Store {
         let quick_repair_from_bytes = options.quick_repair_from_bytes;
         let database = opened.map_err(|error| fault(&blocks, &error))?;
         let segments = Shared::new(options.cache_size_bytes);
-        Ok(Self { disk: disk.handle(), database, blocks, segments, quick_repair_from_bytes })
+        let disk = disk.handle();
+        Ok(Self { disk, database, blocks, segments, quick_repair_from_bytes, hold: None })
     }
 
     fn fault(&self, error: &dyn fmt::Display) -> Damage {
@@ -121,7 +137,8 @@ impl Store {
     /// Records table damage, so that the next start rebuilds the table even if it does not detect
     /// the damage itself. Errors are ignored, because the process exits either way.
     fn mark_damaged(&self, damage: &Damage) {
-        if self.blocks.path() != TABLE_PATH || self.blocks.is_replaced() {
+        let is_held = self.hold.as_ref().is_some_and(|hold| !hold.is_released());
+        if self.blocks.path() != TABLE_PATH || self.blocks.is_replaced() || is_held {
             return;
         }
         match (damage, self.blocks.failed_read()) {
@@ -207,23 +224,12 @@ pub(crate) fn is_used(disk: &dyn Disk) -> Result<bool, TableError> {
     if found(disk.open(TABLE_PATH))?.is_none() {
         return Ok(false);
     }
-    let store = Store::open(disk, TABLE_PATH, &TEMP_OPTIONS, false)?;
+    let store = Store::inspect(disk, &TEMP_OPTIONS)?;
     Ok(store.applied()? != Position::ZERO)
 }
 
 pub(crate) fn create(disk: &dyn Disk) -> Result<(), TableError> {
     close_temp(disk, create_temp(disk, TABLE_TEMP_PATH)?)?;
-    publish_temp(disk)
-}
-
-/// Renames the existing table to `aside` and creates an empty one in its place.
-pub(crate) fn create_over(disk: &dyn Disk, aside: &str) -> Result<(), TableError> {
-    close_temp(disk, create_temp(disk, TABLE_TEMP_PATH)?)?;
-    if found(disk.rename(TABLE_PATH, aside))?.is_some() {
-        // Without this sync, a crash could persist only the second rename, which would destroy the
-        // old table.
-        disk.sync_dir("")?;
-    }
     publish_temp(disk)
 }
 
@@ -288,7 +294,7 @@ pub struct Table {
     changes_due: Vec<RowChange>,
     /// The row changes of the last commit, until they are taken.
     changes: Vec<RowChange>,
-    found_import: bool,
+    has_leftovers: bool,
     failure: Option<String>,
 }
 
@@ -313,7 +319,7 @@ impl Table {
             tail_growth_bytes: 0,
             changes_due: Vec::new(),
             changes: Vec::new(),
-            found_import: false,
+            has_leftovers: false,
             failure: None,
         }
     }
@@ -345,24 +351,14 @@ impl Table {
     ///
     /// # Errors
     /// When the disk fails.
-    pub fn remove_unlisted_segments(&self) -> Result<Vec<String>, DiskError> {
+    pub fn remove_unlisted_segments(&self, proof: Replacement) -> Result<Vec<String>, DiskError> {
         resume::remove_partial(&*self.store.disk)?;
-        let lengths = self.segments.as_ref().map(SegmentList::lengths).unwrap_or_default();
         let files = self.store.segments.files().clone().unwrap_or_default();
-        files::trim(&*self.store.disk, &lengths, &files)
+        files::trim(&*self.store.disk, &self.segment_lengths(), &files, proof)
     }
 
-    /// Recovers the segment directory. An interrupted import keeps its files, so that it can resume.
-    pub(crate) fn recover_segments(&mut self) -> Result<Vec<String>, DiskError> {
-        self.found_import = found(self.store.disk.open(resume::PARTIAL_PATH))?.is_some();
-        if self.found_import { Ok(Vec::new()) } else { self.remove_unlisted_segments() }
-    }
-
-    /// Whether recovery found an interrupted import. It takes disk space until it is resumed, or
-    /// removed by [`Table::remove_unlisted_segments`].
-    #[must_use]
-    pub fn found_import(&self) -> bool {
-        self.found_import
+    fn segment_lengths(&self) -> BTreeMap<u64, u64> {
+        self.segments.as_ref().map(SegmentList::lengths).unwrap_or_default()
     }
 
     fn view(&self) -> Result<TableView, Damage> {
@@ -532,18 +528,18 @@ impl Table {
     }
 
     /// Deletes the table and its segments. Their space returns once the table and its readers are
-    /// dropped, and the next start [rebuilds](crate::rebuild) the table.
+    /// dropped, and the next start creates an empty table.
     ///
     /// # Errors
     /// When the disk fails. The table is then either whole or missing.
-    pub fn discard(&mut self) -> Result<(), DiskError> {
+    pub fn discard(&mut self, proof: Replacement) -> Result<(), DiskError> {
         self.failure = Some("the table was discarded".to_owned());
         self.set_replaced();
         let disk = &*self.store.disk;
         resume::remove_partial(disk)?;
         found(disk.remove(TABLE_PATH))?;
         disk.sync_dir("")?;
-        files::trim(disk, &[].into(), &[].into()).map(drop)
+        files::trim(disk, &[].into(), &[].into(), proof).map(drop)
     }
 
     /// Whether an operation has failed in a way that makes the table unusable.

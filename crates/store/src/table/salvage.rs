@@ -14,16 +14,13 @@ use kvraft_base::{
 use redb::TableHandle as _;
 
 use super::{
-    TABLE_PATH,
     blocks::DamagedFile,
     changes::RowTable,
     pages::{self, DEPTH_MAX, PageNumber},
-    records::{files, salvage_block},
+    records::salvage_block,
+    set_aside::{Generation, SetAside},
 };
-use crate::{
-    directory::table_files::DAMAGED_TABLE_PATH,
-    error::{TableError, found},
-};
+use crate::error::{TableError, found};
 
 /// A part of a table that cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,25 +64,39 @@ pub struct SalvagedTable {
 }
 
 impl SalvagedTable {
-    /// Opens whichever has the newer state: `table`, or the `table.damaged` that an earlier rebuild
-    /// moved aside.
+    /// Opens whichever has the newest state: `table`, or one that a rebuild has set aside.
     pub(crate) fn open_newest(disk: &dyn Disk) -> Result<Self, TableError> {
-        let current = Self::open(disk, TABLE_PATH)?;
-        if found(disk.open(DAMAGED_TABLE_PATH))?.is_none() {
-            return Ok(current);
-        }
-        let set_aside = Self::open(disk, DAMAGED_TABLE_PATH)?;
+        let set_aside = SetAside::list(disk)?;
         let index = |table: &Self| table.applied().map(|applied| applied.index);
-        let is_empty = current.applied().is_none() && current.damaged_pages.is_empty();
-        let is_older = index(&current).is_some() && index(&current) < index(&set_aside);
-        Ok(if is_empty || is_older { set_aside } else { current })
+        let mut newest: Option<Self> = None;
+        for generation in set_aside.generations().chain([Generation::CURRENT]) {
+            let table = Self::open(disk, &set_aside, generation)?;
+            let is_worse = |earlier: &Self| match index(&table) {
+                Some(own) => Some(own) < index(earlier),
+                None => !table.has_records(),
+            };
+            if !newest.as_ref().is_some_and(is_worse) {
+                newest = Some(table);
+            }
+        }
+        Ok(newest.unwrap_or_default())
     }
 
-    fn open(disk: &dyn Disk, path: &str) -> Result<Self, TableError> {
+    fn has_records(&self) -> bool {
+        let tables = [RowTable::State(TableId::Records), RowTable::Blocks];
+        tables.iter().any(|table| self.leaves.get(&table.number()).is_some_and(|it| !it.is_empty()))
+    }
+
+    fn open(
+        disk: &dyn Disk,
+        set_aside: &SetAside,
+        generation: Generation,
+    ) -> Result<Self, TableError> {
+        let path = &generation.table_path();
         let file = found(disk.open(path))?.map(|file| DamagedFile::open(file, path));
         let mut table = Self {
             file: file.transpose()?.flatten(),
-            segments: files::open_all(disk, path == DAMAGED_TABLE_PATH)?,
+            segments: set_aside.open_segments(disk, generation)?,
             ..Self::default()
         };
         let Some(root) = table.file.as_ref().and_then(|file| file.header.user_root) else {

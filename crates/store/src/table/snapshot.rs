@@ -27,6 +27,7 @@ use super::{
 };
 use crate::{
     directory::install::write_marker,
+    directory::replacement::Replacement,
     error::{ImportError, TableError},
     options::Options,
 };
@@ -232,7 +233,9 @@ impl Import {
             let fill = TableBuilder::extend(table);
             return Ok(Self { held: Some(held), ..Self::new(fill, options, position) });
         }
-        current.remove_unlisted_segments()?;
+        if let Some(proof) = Replacement::by_snapshot(position, current.applied().index) {
+            current.remove_unlisted_segments(proof)?;
+        }
         let path = if can_resume { PARTIAL_PATH } else { TABLE_TEMP_PATH };
         Ok(Self::new(TableBuilder::begin(disk, path, options)?, options, position))
     }

@@ -422,6 +422,8 @@ fn read_all(disk: &SimDisk) -> Result<Rows, Box<dyn std::error::Error>> {
 fn error_for_a_truncated_or_missing_table_names_the_file() {
     let disk = formatted();
     let whole = disk.contents("table");
+    let offline = Options { accepts_lost_end: true, ..OPTIONS };
+    let open_error = |disk: &SimDisk| open(disk, &offline, None).unwrap_err();
     for size in [0, 100, 4096, whole.len() - 1, whole.len() - 4096] {
         let disk = disk.copy();
         disk.set_contents("table", &whole[..size]);

@@ -130,16 +130,11 @@ fn a_gap_between_table_and_journal_is_refused() {
     for founders in [&[1][..], &[1, 2, 3]] {
         let error = open_error(&with_a_gap(founders, Some(&[1]), 20));
         assert!(matches!(error, OpenError::Gap { .. }), "{founders:?}: {error}");
-        let cases = [(Some(&[1, 2, 3][..]), 20), (Some(&[1]), 18), (None, 20)];
-        for (members, commit) in cases {
-            let at = open(&with_a_gap(founders, members, commit), &OPTIONS, None).unwrap();
-            let state_missing = |note: &Note| matches!(note, Note::StateMissing { .. });
-            assert!(
-                at.recovered.notes.iter().any(state_missing),
-                "{founders:?}, {members:?}, {commit}"
-            );
-        }
+        let at = opened(&with_a_gap(founders, Some(&[1, 2, 3]), 20));
+        let is_state_missing = |note: &Note| matches!(note, Note::StateMissing { .. });
+        assert!(at.recovered.notes.iter().any(is_state_missing), "{founders:?}");
     }
+    assert!(matches!(open_error(&with_a_gap(&[1], None, 20)), OpenError::Gap { .. }));
 }
 
 /// Leftovers of interrupted operations are removed and reported. Unknown files are kept.
@@ -147,7 +142,7 @@ fn a_gap_between_table_and_journal_is_refused() {
 fn leftovers_are_removed() {
     let disk = formatted();
     let leftovers = ["table.new", "identity.new", "journal/0000000000000002.new"];
-    for path in leftovers.iter().chain(&["lock", "journal/notes.txt"]) {
+    for path in leftovers.iter().chain(&["lock", "journal/0000000000000001.seg.old"]) {
         kvraft_base::Disk::create(&disk, path).unwrap();
     }
     let at = opened(&disk);
@@ -156,7 +151,7 @@ fn leftovers_are_removed() {
         assert!(at.recovered.notes.contains(&note), "{path}");
     }
     let paths = disk.paths();
-    assert!(paths.contains(&"lock".into()) && paths.contains(&"journal/notes.txt".into()));
+    assert!(paths.contains(&"lock".into()) && paths.iter().any(|it| it.ends_with(".seg.old")));
     assert!(!paths.iter().any(|path| path.ends_with(".new")));
 }
 

@@ -33,11 +33,18 @@ pub(crate) trait DiskExt {
     /// Flips bits of a byte, and syncs the file.
     fn flip(&self, path: &str, offset: usize, mask: u8);
 
+    /// Returns the path and the contents of every file.
+    fn files(&self) -> Vec<(String, Vec<u8>)>;
+
     /// Returns the paths of the journal's segments, oldest first.
     fn segments(&self) -> Vec<String>;
 }
 
 impl DiskExt for SimDisk {
+    fn files(&self) -> Vec<(String, Vec<u8>)> {
+        self.paths().into_iter().map(|path| (path.clone(), self.contents(&path))).collect()
+    }
+
     fn after_crash(&self, loss: Loss) -> SimDisk {
         let content = ContentLoss::Each { kept: 1, lost: 1, torn: 0 };
         let (seed, policy) = match loss {

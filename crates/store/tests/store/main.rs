@@ -9,6 +9,7 @@ mod disk;
 mod false_clean;
 mod install;
 mod journal;
+mod last_copy;
 mod members;
 mod new_cluster;
 mod rebuild;

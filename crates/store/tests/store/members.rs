@@ -41,7 +41,8 @@ impl Model {
 }
 
 fn some_members(prng: &mut Prng) -> Members {
-    Members::new((1..=prng.between(1, 7)).map(MemberId)).unwrap()
+    // A sole voter would not open without its table.
+    Members::new((1..=prng.between(2, 7)).map(MemberId)).unwrap()
 }
 
 /// Performs one random operation and syncs it.

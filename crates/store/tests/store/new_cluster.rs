@@ -214,10 +214,10 @@ fn the_new_log_attests_itself() {
     for offset in (512..size - 512).step_by(509) {
         let disk = whole.copy();
         disk.flip(segment, offset, 1);
-        let at = opened(&disk);
-        let recovered = &at.recovered;
-        let whole = recovered.last.index == Index(41);
-        assert!(whole || recovered.last.index < recovered.attested, "offset {offset}");
+        match open(&disk, &OPTIONS, None) {
+            Ok(at) => assert_eq!(at.recovered.last.index, Index(41), "offset {offset}"),
+            Err(error) => assert!(error.to_string().contains("durable up to 41"), "{error}"),
+        }
     }
 }
 

@@ -3,7 +3,9 @@
 
 use kvraft_base::{Damage, Disk, Entry, Index, MemberId, Members, Position};
 use kvraft_simdisk::SimDisk;
-use kvraft_store::{Identity, Note, OpenError, Options, format, open, rebuild};
+use kvraft_store::{
+    Identity, Note, OpenError, Opened, Options, SetAside, format, inspect, inspect_damaged, open,
+};
 
 use crate::{
     disk::{DiskExt, Loss, losses, new_disk},
@@ -36,19 +38,30 @@ fn used_by(members: &[u64], later: Option<&[u64]>, released: u64) -> (SimDisk, V
     (disk.after_crash(Loss::All), log)
 }
 
-/// Opens and reads everything, as a server does when it starts.
-fn open_and_read(disk: &SimDisk) -> Result<kvraft_store::Opened, Damage> {
-    let lost = |error: OpenError| error.table_damage().cloned().expect("only the table is damaged");
-    let at = open(disk, &OPTIONS, None).map_err(lost)?;
+/// Reads everything, as a server does when it starts, and starts without the table if that fails.
+fn start(disk: &SimDisk) -> Result<Opened, OpenError> {
+    let inspection = inspect(disk, &OPTIONS, None)?;
     let visit = &mut |_: &[u8], _: &[u8]| std::ops::ControlFlow::Continue(());
-    let table = kvraft_base::TableId::Records;
-    kvraft_base::Records::scan(&at.table.reader(), table, &[], None, visit)?;
-    Ok(at)
+    let id = kvraft_base::TableId::Records;
+    let read =
+        inspection.table().map(|it| kvraft_base::Records::scan(&it.reader(), id, &[], None, visit));
+    match read {
+        Some(Err(damage)) => inspect_damaged(disk, &OPTIONS, None, damage)?.start(),
+        Some(Ok(())) | None => inspection.start(),
+    }
+}
+
+fn lost_row() -> Damage {
+    Damage::Lost { what: "revision 7".into(), detail: "not in the table".into() }
 }
 
 fn corrupt_and_rebuild(disk: &SimDisk) {
     disk.flip("table", 40, 1);
-    rebuild(disk, &OPTIONS, &open_and_read(disk).unwrap_err()).unwrap();
+    assert!(is_set_aside(&opened(disk)));
+}
+
+fn is_set_aside(at: &Opened) -> bool {
+    matches!(at.recovered.notes.first(), Some(Note::TableSetAside { .. }))
 }
 
 /// After a flipped byte in the table, either reads are correct, or the table is discarded and the
@@ -62,16 +75,12 @@ fn a_damaged_table_is_set_aside() {
     for offset in (0..512).step_by(3).chain((512..size).step_by(509)) {
         let disk = whole.copy();
         disk.flip("table", offset, 1 << (offset % 8));
-        let damage = match open_and_read(&disk) {
-            Ok(at) => {
-                assert_eq!(rows(&at.table.reader()), expected, "offset {offset}");
-                same += 1;
-                continue;
-            }
-            Err(damage) => damage,
-        };
-        let notes = rebuild(&disk, &OPTIONS, &damage).unwrap();
-        assert!(matches!(&notes[..], [Note::TableSetAside { .. }]), "offset {offset}: {notes:?}");
+        let at = start(&disk).unwrap();
+        if !is_set_aside(&at) {
+            assert_eq!(rows(&at.table.reader()), expected, "offset {offset}");
+            same += 1;
+            continue;
+        }
         let at = opened(&disk.after_crash(Loss::All));
         assert_eq!(at.recovered.hard_state, hard_state(4, 2, 20), "offset {offset}");
         assert_eq!(at.recovered.applied, Position::ZERO, "offset {offset}");
@@ -88,16 +97,14 @@ fn a_damaged_table_is_set_aside() {
 fn damage_detected_at_runtime_is_persisted() {
     let (disk, _) = used(&[1, 2, 3], 0);
     let at = opened(&disk);
-    let gone = Damage::Lost { what: "revision 7".into(), detail: "not in the table".into() };
-    at.table.reader().mark_damaged(&gone);
+    at.table.reader().mark_damaged(&lost_row());
     drop(at);
     let disk = disk.after_crash(Loss::All);
-    let error = open_error(&disk);
-    assert!(error.to_string().contains("revision 7"), "{error}");
     let accepting = Options { accepts_damaged_table: true, ..OPTIONS };
     let notes = open(&disk, &accepting, None).unwrap().recovered.notes;
     assert!(matches!(&notes[..], [Note::Damaged { .. }]), "{notes:?}");
-    rebuild(&disk, &OPTIONS, error.table_damage().unwrap()).unwrap();
+    let note = opened(&disk).recovered.notes[0].to_string();
+    assert!(note.contains("revision 7"), "{note}");
     let at = opened(&disk.after_crash(Loss::All));
     assert_eq!(at.recovered.applied, Position::ZERO);
     assert_eq!(at.recovered.notes, []);
@@ -105,27 +112,30 @@ fn damage_detected_at_runtime_is_persisted() {
 
 #[test]
 fn marker_without_text_refers_to_the_log() {
-    let (disk, _) = used(&[1, 2, 3], 0);
+    let (disk, _) = used(&[1], 15);
     disk.create("table.rebuild").unwrap();
     let error = open_error(&disk);
     assert!(error.to_string().contains("the previous process logged the cause"), "{error}");
 }
 
-/// The new empty table may be damaged too, before its first checkpoint. A rebuild must recreate it,
-/// instead of mistaking it for the valid result of an earlier attempt.
 #[test]
-fn damaged_empty_table_is_recreated() {
-    let (disk, log) = used(&[1, 2, 3], 0);
-    let gone = Damage::Lost { what: "revision 7".into(), detail: "not in the table".into() };
-    rebuild(&disk, &OPTIONS, &gone).unwrap();
-    for offset in (0..disk.contents("table").len()).step_by(1024) {
-        let Ok(at) = open(&disk, &OPTIONS, None) else { continue };
-        at.table.reader().mark_damaged(&gone);
-        drop(at);
+fn marker_of_a_damaged_block_ends_when_the_file_is_put_back() {
+    for members in [&[1][..], &[1, 2, 3]] {
+        let (disk, _) = used(members, 15);
+        drop(opened(&disk));
+        let intact = disk.contents("table");
+        let offset = intact.windows(5).position(|bytes| bytes == b"17@1 ").unwrap();
         disk.flip("table", offset, 1);
-        rebuild(&disk, &OPTIONS, &gone).unwrap();
-        let mut at = opened(&disk.copy());
-        at.table.commit(&checkpoint(&log[..10])).unwrap();
+        let at = opened(&disk);
+        let id = kvraft_base::TableId::Records;
+        kvraft_base::Records::read(&at.table.reader(), id, &crate::world::key(17)).unwrap_err();
+        drop(at);
+        assert!(disk.paths().contains(&"table.rebuild".into()));
+        let inspected = inspect(&disk, &OPTIONS, None);
+        assert!(!inspected.is_ok_and(|it| it.table().is_some()), "the damage is still there");
+        disk.set_contents("table", &intact);
+        assert_eq!(opened(&disk).recovered.applied.index, Index(20));
+        assert!(!disk.paths().contains(&"table.rebuild".into()));
     }
 }
 
@@ -145,23 +155,35 @@ fn write_failure_does_not_mark_the_table_as_damaged() {
 fn a_missing_table_is_rebuilt() {
     let (disk, log) = used(&[1], 0);
     disk.remove("table").unwrap();
-    let damage = open_and_read(&disk).map(drop).unwrap_err();
-    rebuild(&disk, &OPTIONS, &damage).unwrap();
-    assert_eq!(opened(&disk).recovered.tail, log);
+    let recovered = opened(&disk).recovered;
+    assert_eq!((recovered.tail, recovered.notes), (log, vec![Note::TableMissing]));
 }
 
 #[test]
-fn only_the_newest_damaged_table_is_kept() {
-    let (disk, _) = used(&[1, 2, 3], 0);
-    for mask in [1, 2] {
-        disk.flip("table", 40, mask);
-        let bytes = disk.contents("table");
-        let damage = open_and_read(&disk).map(drop).unwrap_err();
-        rebuild(&disk, &OPTIONS, &damage).unwrap();
-        assert_eq!(disk.contents("table.damaged"), bytes);
+fn second_rebuild_keeps_the_first_damaged_table_until_it_is_replaced() {
+    let (disk, _) = used(&[1, 2, 3], 15);
+    let mut damaged = Vec::new();
+    for _ in 0..2 {
+        disk.flip("table", 40, 1);
+        damaged.push(disk.contents("table"));
+        assert_eq!(opened(&disk).journal.replacement(Index::ZERO), None);
     }
-    let kept = disk.paths().into_iter().filter(|path| path.starts_with("table")).count();
-    assert_eq!(kept, 2, "{:?}", disk.paths());
+    assert_eq!(["table.damaged", "table.damaged.2"].map(|it| disk.contents(it)), damaged[..]);
+    let salvaged = kvraft_store::salvage(&disk).unwrap().table;
+    assert_eq!(salvaged.applied().map(|it| it.index), Some(Index(20)));
+
+    let proof = opened(&disk).journal.replacement(Index(20)).unwrap();
+    SetAside::list(&disk).unwrap().remove_older(&disk, proof).unwrap();
+    let tables: Vec<_> = disk.paths().into_iter().filter(|it| it.starts_with("table")).collect();
+    assert_eq!(tables, ["table", "table.damaged.2"]);
+}
+
+#[test]
+fn disk_that_damages_every_new_table_is_given_up() {
+    let (disk, _) = used(&[1, 2, 3], 15);
+    (0..16).for_each(|_| corrupt_and_rebuild(&disk));
+    disk.flip("table", 40, 1);
+    assert!(open_error(&disk).to_string().contains("replace this disk"));
 }
 
 #[test]
@@ -180,41 +202,31 @@ fn rebuild_with_released_entries_waits_for_a_snapshot() {
         assert!(at.recovered.notes.contains(&state_missing), "{:?}", at.recovered.notes);
     }
 
-    // A server that started alone may have peers by now. If it has peers, or cannot rule them out,
-    // it opens without its state and waits for a snapshot.
-    for later in [Some(&[1, 2, 3][..]), None] {
-        let (disk, _) = used_by(&[1], later, 15);
-        corrupt_and_rebuild(&disk);
-        assert_eq!(opened(&disk).recovered.applied, Position::ZERO, "{later:?}");
-    }
+    // A server that started alone may have peers by now.
+    let (disk, _) = used_by(&[1], Some(&[1, 2, 3]), 15);
+    corrupt_and_rebuild(&disk);
 }
 
-/// If there is certainly no other voter, no peer can help, so the rebuild fails and modifies
-/// nothing. Only the current voters matter, not the initial members.
+/// No peer can help a sole voter. Only the current voters matter, not the initial members.
 #[test]
-fn sole_voter_cannot_rebuild_without_the_full_log() {
-    // The table can be opened, but neither it nor the journal contains a configuration.
-    let (disk, log) = used(&[1], 15);
-    let found = Damage::Lost { what: "revision 7".into(), detail: "not in the table".into() };
-    for _ in 0..2 {
-        let error = rebuild(&disk, &OPTIONS, &found).unwrap_err();
+fn sole_voter_without_the_whole_log_refuses_and_changes_nothing() {
+    for (founders, later) in [(&[1][..], None), (&[1, 2, 3], Some(&[1][..]))] {
+        let (disk, log) = used_by(founders, later, 15);
+        let files = disk.files();
+        let error = inspect_damaged(&disk, &OPTIONS, None, lost_row()).unwrap_err();
         assert!(matches!(error, OpenError::TableLost { .. }), "{error}");
-        assert_eq!(opened(&disk).recovered.tail, log[20..]);
-        // Damage to journal entries that are already applied to the table does not change the
-        // result.
-        disk.flip(&disk.segments()[0], 512 + 100, 1);
-    }
+        assert_eq!(disk.files(), files);
 
-    let (disk, _) = used_by(&[1, 2, 3], Some(&[1]), 15);
-    disk.flip("table", 40, 1);
-    let before = disk.contents("table");
-    let damage = open_and_read(&disk).map(drop).unwrap_err();
-    let error = rebuild(&disk, &OPTIONS, &damage).unwrap_err();
-    assert!(matches!(error, OpenError::TableLost { .. }), "{error}");
-    assert!(error.to_string().contains("table at offset 0"), "{error}");
-    assert_eq!(disk.contents("table"), before);
-    let again = open_and_read(&disk).map(drop).unwrap_err();
-    assert_eq!(again, damage);
+        disk.flip("table", 40, 1);
+        let files = disk.files();
+        for _ in 0..2 {
+            let error = open_error(&disk).to_string();
+            assert!(error.contains("table at offset 0") && error.contains("--salvage"), "{error}");
+            assert_eq!(disk.files(), files);
+        }
+        disk.flip("table", 40, 1);
+        assert_eq!(opened(&disk).recovered.tail, log[20..]);
+    }
 }
 
 /// Cuts the power at every operation of a rebuild. The rebuild is repeated, and the damaged file is
@@ -224,89 +236,51 @@ fn rebuild_survives_power_loss() {
     let (whole, log) = used(&[1, 2, 3], 0);
     whole.flip("table", 40, 1);
     let damaged = whole.contents("table");
-    let damage = open_and_read(&whole.copy()).map(drop).unwrap_err();
-    for (at, disk, done) in
-        crash_at_each_step(&whole, |disk| rebuild(disk, &OPTIONS, &damage).is_ok())
-    {
+    for (at, disk, done) in crash_at_each_step(&whole, |disk| start(disk).is_ok()) {
         for loss in losses(at, 2) {
             let context = format!("operation {at}, {loss:?}");
             let disk = disk.after_crash(loss);
-            let mut rebuilds = 0;
-            let opened = loop {
-                match open_and_read(&disk) {
-                    Ok(opened) => break opened,
-                    Err(damage) => {
-                        rebuilds += 1;
-                        assert!(rebuilds <= 2, "{context}: {damage}");
-                        rebuild(&disk, &OPTIONS, &damage).unwrap();
-                    }
-                }
-            };
-            assert!(!done || rebuilds == 0, "{context}: a finished rebuild was repeated");
+            let opened = start(&disk).unwrap();
+            assert!(!done || !is_set_aside(&opened), "{context}: a finished rebuild was repeated");
             assert_eq!(opened.recovered.tail, log, "{context}");
             assert_eq!(opened.recovered.hard_state, hard_state(4, 2, 20), "{context}");
             assert_eq!(disk.contents("table.damaged"), damaged, "{context}");
-            assert!(!disk.paths().contains(&"table.rebuild".into()), "{context}");
         }
     }
 }
 
-/// Damages the table, and returns a rebuild with a given reserve, on a disk that has room for an
-/// empty table only in place of the damaged one.
-fn damage_and_fill(disk: &SimDisk) -> impl Fn(&SimDisk, u64) -> Result<Vec<Note>, OpenError> {
+/// Damages the table, and returns a start on a disk that has room for an empty table only in place
+/// of the damaged one.
+fn damage_and_fill(disk: &SimDisk) -> impl Fn(&SimDisk) -> Result<Opened, OpenError> {
     disk.flip("table", 40, 1);
     disk.open("table").unwrap().set_len(4 << 20).unwrap();
-    let damage = open_and_read(&disk.copy()).map(drop).unwrap_err();
     let used_bytes: usize = disk.paths().iter().map(|path| disk.contents(path).len()).sum();
-    move |disk, reserve_size_bytes| {
+    move |disk| {
         disk.set_capacity(Some(used_bytes as u64 + (64 << 10)));
-        rebuild(disk, &Options { reserve_size_bytes, ..OPTIONS }, &damage)
+        start(disk)
     }
 }
 
 #[test]
-fn full_disk_keeps_a_damaged_table_without_a_reserve_or_another_copy() {
-    for (members, released, reserve_bytes, is_kept) in [
-        (&[1, 2, 3][..], 20, 1 << 20, false),
-        (&[1, 2, 3], 20, 0, true),
-        (&[1], 20, 1 << 20, true),
-        (&[1], 0, 1 << 20, false),
-    ] {
-        let (disk, _) = used(members, released);
-        let rebuild_when_full = damage_and_fill(&disk);
-        let damaged = disk.contents("table");
-        let result = rebuild_when_full(&disk, reserve_bytes);
-        let exists = disk.paths().iter().any(|path| disk.contents(path) == damaged);
-        assert_eq!((result.is_err(), exists), (is_kept, is_kept), "{members:?}, {released}");
-    }
-}
-
-#[test]
-fn damaged_table_is_needed_if_any_configuration_has_a_sole_voter() {
-    for (first, later, is_needed) in
-        [(&[1, 2][..], &[1][..], true), (&[1], &[1, 2], true), (&[1, 2], &[1, 3], false)]
-    {
-        let mut at = opened(&used_by(first, Some(later), 19).0);
-        assert_eq!(at.journal.needs_damaged_table(Index::ZERO), is_needed, "{first:?}, {later:?}");
-        let grown = configuration(1, 31, &Members::new([1, 4].map(MemberId)).unwrap());
-        append_all(&mut at, hard_state(4, 2, 20), [vec![grown]]);
-        let journal = at.journal;
-        assert_eq!(journal.needs_damaged_table(Index::ZERO), is_needed, "{first:?}, {later:?}");
-        assert!(!journal.needs_damaged_table(Index(20)), "the new table has caught up");
+fn full_disk_keeps_a_damaged_table_unless_the_log_replaces_it() {
+    for members in [&[1][..], &[1, 2, 3]] {
+        for (released, is_kept) in [(20, true), (0, false)] {
+            let (disk, _) = used(members, released);
+            let start_when_full = damage_and_fill(&disk);
+            let files = disk.files();
+            let is_refused = start_when_full(&disk).is_err();
+            assert_eq!((is_refused, disk.files() == files), (is_kept, is_kept), "{members:?}");
+        }
     }
 }
 
 #[test]
 fn rebuild_on_a_full_disk_survives_power_loss() {
     let (whole, log) = used(&[1, 2, 3], 0);
-    let rebuild_when_full = damage_and_fill(&whole);
-    for (at, disk, _) in crash_at_each_step(&whole, |it| rebuild_when_full(it, 1 << 20).is_ok()) {
+    let start_when_full = damage_and_fill(&whole);
+    for (at, disk, _) in crash_at_each_step(&whole, |disk| start_when_full(disk).is_ok()) {
         for loss in losses(at, 2) {
-            let disk = disk.after_crash(loss);
-            if open_and_read(&disk).is_err() {
-                rebuild_when_full(&disk, 1 << 20).unwrap();
-            }
-            let recovered = opened(&disk).recovered;
+            let recovered = start_when_full(&disk.after_crash(loss)).unwrap().recovered;
             assert_eq!(recovered.tail, log, "operation {at}, {loss:?}");
             assert_eq!(recovered.hard_state, hard_state(4, 2, 20), "operation {at}, {loss:?}");
         }

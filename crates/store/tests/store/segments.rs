@@ -3,10 +3,10 @@
 use std::{collections::BTreeMap, ops::ControlFlow};
 
 use bytes::Bytes;
-use kvraft_base::{Checkpoint, Disk, Prng, Records, TableId, TableOp};
+use kvraft_base::{Checkpoint, Disk, Index, Prng, Records, TableId, TableOp};
 use kvraft_simdisk::SimDisk;
 use kvraft_store::{
-    CleaningGoal, Import, Options, Rewrite, Table, TableError, is_record_damage, open, rebuild,
+    CleaningGoal, Import, Options, Replacement, Rewrite, Table, TableError, is_record_damage, open,
 };
 
 use crate::{
@@ -337,7 +337,8 @@ fn snapshot_replaces_the_segments_atomically() {
         let mut import = Import::begin(disk, &OPTIONS, at)?;
         chunks.iter().try_for_each(|chunk| import.push(chunk.clone()))?;
         import.install_keeping_log()?;
-        Table::open(disk, &OPTIONS)?.remove_unlisted_segments()?;
+        let proof = Replacement::by_snapshot(at, Index::ZERO).unwrap();
+        Table::open(disk, &OPTIONS)?.remove_unlisted_segments(proof)?;
         Ok(())
     };
     for (step, disk, is_done) in crash_at_each_step(&disk, |disk| install(disk).is_ok()) {
@@ -418,8 +419,6 @@ fn damaged_table_is_kept_with_its_segments() {
     let (disk, table) = filled();
     drop(table);
     disk.flip("table", 40, 1);
-    let damage = open(&disk, &OPTIONS, None).unwrap_err().table_damage().cloned().unwrap();
-    rebuild(&disk, &OPTIONS, &damage).unwrap();
     assert_eq!(numbers(&opened(&disk).table.reader()), [0; 0]);
     assert_eq!(
         disk.list("records").unwrap().iter().filter(|it| it.ends_with(".damaged")).count(),

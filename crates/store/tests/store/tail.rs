@@ -120,15 +120,33 @@ fn offline_tools_report_the_loss_before_and_after_a_start() {
 }
 
 #[test]
-fn sole_member_reports_a_damaged_last_batch_and_starts() {
+fn sole_member_keeps_a_damaged_last_batch_and_refuses() {
     let disk = new_disk();
     let members = Members::new([MemberId(1)]).unwrap();
     format(&disk, &Identity { members, ..identity() }).unwrap();
     let disk = fill(disk, 2);
     disk.flip(PATH, 1200, 1);
-    let found = opened(&disk).recovered;
-    assert!(matches!(found.notes[..], [Note::Damaged { offset: 1024, .. }]));
-    assert_eq!((found.last.index, found.attested), (Index(1), Index(0)));
+    let files = disk.files();
+    assert!(matches!(open(&disk, &OPTIONS, None), Err(OpenError::LogLost { .. })));
+    assert_eq!(disk.files(), files);
+    disk.flip(PATH, 1200, 1);
+    assert_eq!(opened(&disk).recovered.last.index, Index(2));
+}
+
+#[test]
+fn loss_survives_a_copy_that_omits_empty_files() {
+    let disk = fill(formatted(), 2);
+    disk.flip(PATH, 1200, 1);
+    let mut at = opened(&disk);
+    let term = at.recovered.hard_state.term.0;
+    append_synced(&mut at, hard_state(term, 0, 1), None, Vec::new());
+    drop(at);
+    let marker = disk.paths().into_iter().find(|path| path.ends_with(".lost")).unwrap();
+    assert!(disk.files().iter().all(|(_, bytes)| !bytes.is_empty()));
+    // Older builds left the marker empty.
+    disk.set_contents(&marker, &[]);
+    assert!(opened(&disk).journal.lost_tail().is_some());
+    assert!(!disk.contents(&marker).is_empty());
 }
 
 #[test]
@@ -171,7 +189,7 @@ fn last_member_of_a_cluster_keeps_an_unreadable_batch() {
         if has_added_member {
             assert_eq!(opened(&disk).journal.lost_tail().unwrap().id_max, MemberId(4));
         } else {
-            assert!(matches!(open(&disk, &OPTIONS, None), Err(OpenError::HardStateLost { .. })));
+            assert!(matches!(open(&disk, &OPTIONS, None), Err(OpenError::LogLost { .. })));
             disk.mend_sectors();
             assert_eq!(opened(&disk).recovered.last.index, Index(2));
         }

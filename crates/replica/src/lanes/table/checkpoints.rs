@@ -75,8 +75,8 @@ fn try_commit(
     match table.commit_with(&pending.without_records(), || pending.records()) {
         Err(TableError::Damage(Damage::Disk(_))) if may_wait && !table.has_failed() => {
             // The journal needs the space of the partial append.
-            if !has_import {
-                table.remove_unlisted_segments()?;
+            if let Some(proof) = storage.replacement().filter(|_| !has_import) {
+                storage.table.remove_unlisted_segments(proof)?;
             }
             Ok(false)
         }

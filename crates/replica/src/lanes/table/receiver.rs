@@ -15,7 +15,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use kvraft_base::{Damage, Index, Instant, MemberId, Position, Term};
 use kvraft_kv::{Kv, StateError, Versions};
-use kvraft_store::{Import, ImportError, ReservedDisk, Table, TableError, remove_damaged_table};
+use kvraft_store::{Import, ImportError, Replacement, ReservedDisk, Table, TableError};
 
 use self::incoming::{ImportBackoff, Incoming};
 use super::{sender::SnapshotSender, storage::Storage};
@@ -27,14 +27,17 @@ use crate::{
 /// How long the records of an interrupted transfer are kept.
 const SUSPENSION_TIME_MAX: Duration = Duration::from_secs(3600);
 
-/// The records of an interrupted transfer, which are kept on disk for the next one.
-#[derive(Clone, Copy, Debug)]
+/// The records of an interrupted transfer, which are kept on disk for the next one. After a start,
+/// they may also be other segments that the table does not list.
+#[derive(Clone, Copy, Debug, Default)]
 struct Suspended {
     /// The interrupted snapshot's log index, if known. Once the table has applied this index, the
     /// kept records are obsolete.
     index: Option<Index>,
     /// When the kept records expire. After a restart, it is `None` until the lane's first step.
     until: Option<Instant>,
+    /// The proof that a peer has these records. After a restart, it is `None` until a chunk arrives.
+    replacement: Option<Replacement>,
 }
 
 #[derive(Debug, Default)]
@@ -54,7 +57,7 @@ pub(super) struct SnapshotReceiver {
 
 impl SnapshotReceiver {
     pub(super) fn new(table: &Table) -> Self {
-        let suspended = table.found_import().then_some(Suspended { index: None, until: None });
+        let suspended = table.has_leftovers().then(Suspended::default);
         Self { suspended, ..Self::default() }
     }
 
@@ -93,9 +96,12 @@ impl SnapshotReceiver {
     /// Ends the import, and keeps its records if the next transfer can use them.
     pub(super) fn suspend_incoming(&mut self, now: Instant) -> Result<(), Fatal> {
         self.has_dropped_chunk = false;
-        let Some(Incoming { import, position, .. }) = self.incoming.take() else { return Ok(()) };
+        let Some(Incoming { import, position, proof, .. }) = self.incoming.take() else {
+            return Ok(());
+        };
         let (index, until) = (Some(position.index), Some(now + SUSPENSION_TIME_MAX));
-        self.suspended = import.suspend()?.then_some(Suspended { index, until });
+        let suspended = Suspended { index, until, replacement: Some(proof) };
+        self.suspended = import.suspend()?.then_some(suspended);
         Ok(())
     }
 
@@ -111,9 +117,11 @@ impl SnapshotReceiver {
         let is_expired = *suspended.until.get_or_insert(now + SUSPENSION_TIME_MAX) <= now;
         let is_overtaken =
             suspended.index.is_some_and(|index| index <= storage.table.applied().index);
-        if is_expired || is_overtaken || !storage.budget().allows(Purpose::Optional) {
+        if (is_expired || is_overtaken || !storage.budget().allows(Purpose::Optional))
+            && let Some(proof) = suspended.replacement.or_else(|| storage.replacement())
+        {
             self.suspended = None;
-            storage.table.remove_unlisted_segments().map_err(TableError::from)?;
+            storage.table.remove_unlisted_segments(proof).map_err(TableError::from)?;
         }
         Ok(())
     }
@@ -128,8 +136,17 @@ impl SnapshotReceiver {
         out: &mut Vec<LaneOutput>,
     ) -> Result<(), Fatal> {
         let position = chunk.position;
+        let proof = Replacement::by_snapshot(position, storage.checkpointed());
+        let Some(proof) = proof.or_else(|| self.incoming.as_ref().map(|it| it.proof)) else {
+            // The table has overtaken this snapshot.
+            out.push(LaneOutput::Node(NodeIn::ImportUnknown { from, position }));
+            return Ok(());
+        };
+        if let Some(suspended) = &mut self.suspended {
+            suspended.replacement = Some(proof);
+        }
         // Without disk space, drop the chunk silently. The sender times out and retries later.
-        if !has_room_for_import(storage)? {
+        if !has_room_for_import(storage, proof)? {
             return self.refuse_incoming(now);
         }
         self.has_dropped_chunk = self.incoming.is_none()
@@ -140,7 +157,7 @@ impl SnapshotReceiver {
         let is_restarted = self.incoming.as_ref().is_some_and(|it| it.is_restarted(received_at));
         if chunk.seq == 0
             && (is_restarted || !self.receives(from, chunk.term, position))
-            && !self.begin_incoming(storage, now, from, &chunk)?
+            && !self.begin_incoming(storage, now, from, &chunk, proof)?
         {
             return Ok(());
         }
@@ -192,6 +209,7 @@ impl SnapshotReceiver {
         now: Instant,
         from: MemberId,
         first: &SnapshotChunk,
+        proof: Replacement,
     ) -> Result<bool, Fatal> {
         self.suspend_incoming(now)?;
         storage.rewriting.abandon()?;
@@ -211,7 +229,7 @@ impl SnapshotReceiver {
             start,
         ) {
             Err(error) if ImportError::from(error.clone()).is_out_of_space() => {
-                storage.table.remove_unlisted_segments().map_err(TableError::from)?;
+                storage.table.remove_unlisted_segments(proof).map_err(TableError::from)?;
                 self.import_backoff = Some(ImportBackoff::new(now, free_bytes));
                 return Ok(false);
             }
@@ -223,6 +241,7 @@ impl SnapshotReceiver {
             from,
             term: first.term,
             position: first.position,
+            proof,
             import,
             free_bytes,
             next_seq: 0,
@@ -310,7 +329,8 @@ impl SnapshotReceiver {
         }
         storage.table.set_replaced();
         storage.table = Table::open(&ReservedDisk::new(&*storage.disk), &storage.options)?;
-        storage.table.remove_unlisted_segments().map_err(TableError::from)?;
+        storage.table.remove_unlisted_segments(incoming.proof).map_err(TableError::from)?;
+        storage.awaits_snapshot = false;
         storage.rewriting.on_snapshot_installed();
         self.retried_bytes = None;
         assert_eq!(
@@ -342,12 +362,11 @@ fn load_state(import: &mut Import, versions: Versions) -> Result<Kv, StateError>
     Ok(kv)
 }
 
-/// Whether an import may continue. It takes precedence over a damaged table that is kept only for
-/// inspection.
-fn has_room_for_import(storage: &Storage) -> Result<bool, Damage> {
+/// Whether an import may continue. It takes precedence over the damaged tables that it replaces.
+fn has_room_for_import(storage: &mut Storage, proof: Replacement) -> Result<bool, Damage> {
     if storage.budget().allows(Purpose::Put) {
         return Ok(true);
     }
-    remove_damaged_table(&*storage.disk)?;
+    storage.set_aside.remove_all(&*storage.disk, proof)?;
     Ok(storage.budget().allows(Purpose::Snapshot))
 }

@@ -14,7 +14,7 @@ mod file_check;
 use bytes::Bytes;
 use kvraft_base::{Damage, Index, Instant, MemberId, Members};
 use kvraft_kv::{Kv, StateError};
-use kvraft_store::{BlockScan, DamagedRecord, is_record_damage};
+use kvraft_store::{BlockScan, DamagedRecord, Replacement, is_record_damage};
 
 use self::{
     discard::{Discard, fitting_table_bytes},
@@ -212,11 +212,13 @@ impl Repair {
             }
             RepairIn::JournalDamaged(is_damaged) => self.is_journal_damaged = is_damaged,
             RepairIn::DroppingEntries(is_dropping) => self.is_dropping_entries = is_dropping,
-            RepairIn::JournalReleased if self.may_discard(storage, receiver, now) => {
-                storage.table.discard().map_err(Damage::from)?;
-                return Err(Fatal::TableDiscarded);
+            RepairIn::JournalReleased => {
+                if let Some(proof) = self.discard_permission(storage, receiver, now) {
+                    storage.table.discard(proof).map_err(Damage::from)?;
+                    return Err(Fatal::TableDiscarded);
+                }
             }
-            RepairIn::JournalReleased => {}
+            RepairIn::Restored(proof) => storage.log_replacement = Some(proof),
             RepairIn::JournalRetained => {
                 // Rebuild even if the damage is gone by now. The journal has stopped releasing
                 // entries for this rebuild, so it would otherwise grow forever.
@@ -282,7 +284,7 @@ impl Repair {
                 self.discard.on_granted(from, round, now + self.options.query_timeout());
                 if receiver.retry_if_fitting(storage, table_bytes) {
                     self.discard = Discard::default();
-                } else if self.may_discard(storage, receiver, now) {
+                } else if self.discard_permission(storage, receiver, now).is_some() {
                     out.push(LaneOutput::Journal(JournalIn::Check(
                         JournalCheck::ReleaseForDiscard,
                     )));
@@ -305,10 +307,14 @@ impl Repair {
         (self.is_dropping_entries || receiver.lacks_space()) && !receiver.is_receiving()
     }
 
-    fn may_discard(&self, storage: &Storage, receiver: &SnapshotReceiver, now: Instant) -> bool {
-        let is_permitted =
-            |members| self.discard.is_permitted(storage.checkpointed(), members, now);
-        self.lacks_space(receiver) && self.members.as_ref().is_some_and(is_permitted)
+    fn discard_permission(
+        &self,
+        storage: &Storage,
+        receiver: &SnapshotReceiver,
+        now: Instant,
+    ) -> Option<Replacement> {
+        let members = self.members.as_ref().filter(|_| self.lacks_space(receiver))?;
+        self.discard.permission(storage.checkpointed(), members, now)
     }
 
     /// Requests permission to discard the table while this server lacks space. Upkeep may still

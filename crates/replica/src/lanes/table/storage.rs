@@ -4,7 +4,7 @@
 
 use kvraft_base::{Disk, DiskError, DiskErrorKind, Index, Instant};
 use kvraft_kv::{DiskDemand, Versions};
-use kvraft_store::{Options, Table, TableError, make_room, reserved_bytes};
+use kvraft_store::{Options, Replacement, SetAside, Table, TableError, make_room, reserved_bytes};
 
 use super::rewriting::RewriteScheduler;
 use crate::{
@@ -20,6 +20,13 @@ pub(super) struct Storage {
     /// The cluster versions that this build can load.
     pub(super) versions: Versions,
     pub(super) table: Table,
+    /// Whether the table ends before the log begins. It may be an old copy that lists only a part of
+    /// the record segments, so upkeep must not change them.
+    pub(super) awaits_snapshot: bool,
+    /// The proof that the log, after this table, has lost no entry.
+    pub(super) log_replacement: Option<Replacement>,
+    /// The damaged tables that earlier starts have kept.
+    pub(super) set_aside: SetAside,
     /// The copy of the table's file, which must follow every write.
     pub(super) rewriting: RewriteScheduler,
     pub(super) demand: DiskDemand,
@@ -41,6 +48,10 @@ impl Storage {
         table: Table,
     ) -> Self {
         let mut storage = Self {
+            awaits_snapshot: false,
+            log_replacement: None,
+            // Files that cannot be listed stay, which is harmless.
+            set_aside: SetAside::list(&*disk).unwrap_or_default(),
             disk,
             options,
             versions,
@@ -60,6 +71,27 @@ impl Storage {
     /// The last entry whose effects are in the table.
     pub(super) fn checkpointed(&self) -> Index {
         self.table.applied().index
+    }
+
+    /// The proof that the table and the log hold everything, so that no other file is needed.
+    pub(super) fn replacement(&self) -> Option<Replacement> {
+        self.log_replacement.filter(|_| self.table.has_all_segments() == Ok(true))
+    }
+
+    /// Once damaged tables are replaced, removes all but the last, and that one if space is short.
+    pub(super) fn remove_replaced_tables(&mut self) -> Result<(), DiskError> {
+        if self.set_aside.is_empty() {
+            return Ok(());
+        }
+        let is_short = !self.budget().allows(Purpose::Optional);
+        if !is_short && !self.set_aside.has_older() {
+            return Ok(());
+        }
+        match self.replacement() {
+            Some(proof) if is_short => self.set_aside.remove_all(&*self.disk, proof),
+            Some(proof) => self.set_aside.remove_older(&*self.disk, proof),
+            None => Ok(()),
+        }
     }
 
     /// The budget without its free space, which takes system calls to measure.

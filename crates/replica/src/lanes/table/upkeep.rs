@@ -139,8 +139,12 @@ impl Upkeep {
         self.index.status(storage)
     }
 
-    pub(super) fn deadline(&self) -> Instant {
-        if self.is_queued { Instant::NEVER } else { self.index.deadline() }
+    pub(super) fn deadline(&self, storage: &Storage) -> Instant {
+        if self.is_queued || storage.awaits_snapshot {
+            Instant::NEVER
+        } else {
+            self.index.deadline()
+        }
     }
 
     pub(super) fn is_urgent(&self, storage: &Storage) -> bool {
@@ -182,6 +186,9 @@ impl Upkeep {
         is_receiving: bool,
         now: Instant,
     ) -> Option<Task> {
+        if storage.awaits_snapshot {
+            return None;
+        }
         let segment_task =
             || if is_receiving { None } else { self.segments.next_task(storage, now) };
         let removing = self.index.removing();

@@ -106,10 +106,7 @@ fn upgrade_layout(data_dir: &Path) -> Result<(), DiskError> {
         return Ok(());
     }
     // The start that follows reports a damaged directory.
-    let (version, notes) = stored_version(&disk).unwrap_or_default();
-    for note in notes {
-        tracing::warn!("recovery: {note}");
-    }
+    let version = stored_version(&disk).unwrap_or_default();
     let until = if version < VERSION_MEMBER_DIRECTORY {
         format!("it moves there at the first start with cluster version {VERSION_MEMBER_DIRECTORY}")
     } else if let Err(error) = layout::move_to_member_directory(disk) {

@@ -16,6 +16,7 @@ use kvraft_base::Damage;
 
 use super::{BLOCK_BYTES, Blocks, block_sum};
 use crate::{
+    directory::table_files::BLOCK_MISMATCH,
     error::TableError,
     table::{
         Table, fault,
@@ -53,6 +54,14 @@ impl Table {
         Some((stretch.end - stretch.start) * BLOCK_BYTES as u64)
     }
 
+    /// Whether every block that is in use passes its checksum. Reads the whole file.
+    pub(crate) fn has_intact_blocks(&self) -> bool {
+        const STEP_BYTES: usize = 1 << 20;
+        let mut scan = BlockScan::default();
+        while self.verify_blocks(&mut scan, STEP_BYTES).is_some() {}
+        self.store.blocks.in_use(&scan.suspects).is_empty()
+    }
+
     /// Verifies the header and the stored checksums, and examines the suspect blocks of `scan`
     /// again. Blocks that are damaged remain in `scan`, so the call can be repeated, also after the
     /// table was replaced. `cache_size_bytes` is the size of the table's cache.
@@ -71,7 +80,7 @@ impl Table {
         let mut suspects = std::mem::take(&mut scan.suspects);
         suspects.retain(|block| !blocks.mismatches(*block..block + 1).is_empty());
         for block in blocks.in_use(&suspects) {
-            let damage = blocks.lost(physical_offset(block), "block checksum mismatch");
+            let damage = blocks.lost(physical_offset(block), BLOCK_MISMATCH);
             if blocks.restore_from_page_cache(block).map_err(|error| fault(blocks, &error))? {
                 findings.repaired.push(damage);
             } else {

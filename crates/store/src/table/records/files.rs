@@ -7,12 +7,10 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use kvraft_base::{Disk, DiskError, DiskFile};
 
-use crate::error::found;
+use crate::{directory::replacement::Replacement, error::found};
 
 pub(crate) const DIR: &str = "records";
 const EXTENSION: &str = "rec";
-/// The extension of the segments that belong to `table.damaged`.
-const DAMAGED_EXTENSION: &str = "damaged";
 
 /// Open segment files by number. A missing file has no entry.
 pub(in crate::table) type Files = BTreeMap<u64, Arc<dyn DiskFile>>;
@@ -25,20 +23,27 @@ pub(super) fn is_segment(path: &str) -> bool {
     path.rsplit_once('.').is_some_and(|(_, extension)| extension == EXTENSION)
 }
 
-fn path_with(number: u64, extension: &str) -> String {
+pub(in crate::table) fn path_with(number: u64, extension: &str) -> String {
     format!("{DIR}/{number:016x}.{extension}")
 }
 
-/// Lists the numbers of the files with this extension. Other files are ignored.
-fn list(disk: &dyn Disk, extension: &str) -> Result<Vec<u64>, DiskError> {
-    let number = |name: &String| {
-        let number = u64::from_str_radix(name.split_once('.')?.0, 16).ok()?;
+/// Lists the number and the extension of each file whose name begins like a segment's.
+pub(crate) fn list_all(disk: &dyn Disk) -> Result<Vec<(u64, String)>, DiskError> {
+    let parse = |name: &String| {
+        let (digits, extension) = name.split_once('.')?;
+        let number = u64::from_str_radix(digits, 16).ok()?;
         // Ignore huge numbers. New segments are numbered above all existing files, so a stray file
         // could otherwise use up the number range.
         (number < 1 << 48 && path_with(number, extension) == format!("{DIR}/{name}"))
-            .then_some(number)
+            .then(|| (number, extension.to_owned()))
     };
-    Ok(found(disk.list(DIR))?.unwrap_or_default().iter().filter_map(number).collect())
+    Ok(found(disk.list(DIR))?.unwrap_or_default().iter().filter_map(parse).collect())
+}
+
+/// Lists the numbers of the segments. Other files are ignored.
+pub(in crate::table) fn list(disk: &dyn Disk) -> Result<Vec<u64>, DiskError> {
+    let segments = list_all(disk)?.into_iter().filter(|(_, extension)| extension == EXTENSION);
+    Ok(segments.map(|(number, _)| number).collect())
 }
 
 pub(in crate::table) fn open(
@@ -48,21 +53,6 @@ pub(in crate::table) fn open(
     let mut files = Files::new();
     for number in numbers {
         files.extend(found(disk.open(&path(number)))?.map(|file| (number, Arc::from(file))));
-    }
-    Ok(files)
-}
-
-/// Opens all segments in the directory. With `is_set_aside`, also opens the segments of
-/// `table.damaged`, which take precedence over current segments with the same number.
-pub(in crate::table) fn open_all(
-    disk: &dyn Disk,
-    is_set_aside: bool,
-) -> Result<BTreeMap<u64, Box<dyn DiskFile>>, DiskError> {
-    let mut files = BTreeMap::new();
-    for extension in [EXTENSION].into_iter().chain(is_set_aside.then_some(DAMAGED_EXTENSION)) {
-        for number in list(disk, extension)? {
-            files.insert(number, disk.open(&path_with(number, extension))?);
-        }
     }
     Ok(files)
 }
@@ -78,7 +68,8 @@ pub(super) fn create(
         disk.create_dir(DIR)?;
         disk.sync_dir("")?;
     }
-    let above = list(disk, EXTENSION)?.into_iter().max().map_or(1, |number| number + 1);
+    // Segments that were set aside count too, so that they can get their names back.
+    let above = list_all(disk)?.into_iter().map(|(number, _)| number + 1).max().unwrap_or(1);
     let number = above.max(number_min);
     Ok((number, disk.create(&path(number))?.into()))
 }
@@ -99,8 +90,9 @@ pub(in crate::table) fn trim(
     disk: &dyn Disk,
     lengths: &BTreeMap<u64, u64>,
     files: &Files,
+    _: Replacement,
 ) -> Result<Vec<String>, DiskError> {
-    let mut unlisted = list(disk, EXTENSION)?;
+    let mut unlisted = list(disk)?;
     unlisted.retain(|number| !lengths.contains_key(number));
     remove(disk, &unlisted)?;
     for (number, length) in lengths {
@@ -111,23 +103,4 @@ pub(in crate::table) fn trim(
         }
     }
     Ok(unlisted.into_iter().map(path).collect())
-}
-
-/// Gives all segments the extension `.damaged`, so that they are preserved with `table.damaged`.
-pub(crate) fn set_aside(disk: &dyn Disk) -> Result<(), DiskError> {
-    let numbers = list(disk, EXTENSION)?;
-    for number in &numbers {
-        disk.rename(&path(*number), &path_with(*number, DAMAGED_EXTENSION))?;
-    }
-    if numbers.is_empty() { Ok(()) } else { disk.sync_dir(DIR) }
-}
-
-/// Removes the segments that were kept along with a damaged table. Only a failed sync is an error.
-pub(crate) fn remove_set_aside(disk: &dyn Disk) -> Result<(), DiskError> {
-    let mut has_removed = false;
-    for number in list(disk, DAMAGED_EXTENSION).unwrap_or_default() {
-        has_removed |= disk.remove(&path_with(number, DAMAGED_EXTENSION)).is_ok();
-    }
-    // Some file systems free the space only after this sync.
-    if has_removed { disk.sync_dir(DIR) } else { Ok(()) }
 }

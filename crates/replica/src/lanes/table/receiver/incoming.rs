@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use kvraft_base::{Disk, Instant, MemberId, Position, Term};
-use kvraft_store::{Import, ImportError};
+use kvraft_store::{Import, ImportError, Replacement};
 
 use crate::{
     lanes::table::sender::{CHUNKS_IN_FLIGHT_MAX, IN_FLIGHT_SIZE_BYTES_MAX},
@@ -23,6 +23,8 @@ pub(super) struct Incoming {
     pub(super) from: MemberId,
     pub(super) term: Term,
     pub(super) position: Position,
+    /// The proof that this snapshot replaces the table.
+    pub(super) proof: Replacement,
     pub(super) import: Import,
     /// The free disk space when the import began.
     pub(super) free_bytes: u64,

@@ -13,6 +13,7 @@
 use std::collections::BTreeMap;
 
 use kvraft_base::{Index, Instant, MemberId, Members};
+use kvraft_store::Replacement;
 
 use super::Storage;
 use crate::{
@@ -77,13 +78,19 @@ impl Discard {
         self.request.iter_mut().for_each(|request| _ = request.grants.remove(&peer));
     }
 
-    /// Whether a table that holds the entries up to `applied` may be discarded.
-    pub(super) fn is_permitted(&self, applied: Index, members: &Members, now: Instant) -> bool {
-        self.request.as_ref().is_some_and(|request| {
-            let has_granted =
-                |id| request.grants.get(&id).is_some_and(|expires_at| now < *expires_at);
-            applied > Index::ZERO && applied == request.applied && members.is_quorum(has_granted)
-        })
+    /// The proof that a table with the entries up to `applied` may be discarded.
+    pub(super) fn permission(
+        &self,
+        applied: Index,
+        members: &Members,
+        now: Instant,
+    ) -> Option<Replacement> {
+        let request = self.request.as_ref()?;
+        if applied == Index::ZERO || applied != request.applied {
+            return None;
+        }
+        let has_granted = |id| request.grants.get(&id).is_some_and(|expires_at| now < *expires_at);
+        Replacement::by_quorum(members, has_granted)
     }
 }
 
@@ -116,13 +123,16 @@ mod tests {
         let mut discard = Discard { request: Some(request) };
         for (peer, round) in [(2, 7), (2, 7), (3, 6), (4, 7)] {
             discard.on_granted(MemberId(peer), round, expiry);
-            assert!(!discard.is_permitted(applied, &members, now), "{peer} in round {round}");
+            assert!(
+                discard.permission(applied, &members, now).is_none(),
+                "{peer} in round {round}"
+            );
         }
         discard.on_granted(MemberId(3), 7, expiry);
-        assert!(discard.is_permitted(applied, &members, now));
-        assert!(!discard.is_permitted(applied, &members, expiry));
-        assert!(!discard.is_permitted(applied.next(), &members, now));
+        assert!(discard.permission(applied, &members, now).is_some());
+        assert!(discard.permission(applied, &members, expiry).is_none());
+        assert!(discard.permission(applied.next(), &members, now).is_none());
         discard.revoke(MemberId(2));
-        assert!(!discard.is_permitted(applied, &members, now));
+        assert!(discard.permission(applied, &members, now).is_none());
     }
 }

@@ -1,0 +1,245 @@
+//! Holds back the writes to a file, so that a start can inspect a table without changing it.
+//!
+//! redb writes whenever it opens a database: the header and, after a crash, its list of free pages.
+//! That is a few bytes for each page of the table, so the writes fit in memory.
+//!
+//! Invariants:
+//! - reads see the held writes;
+//! - [`Hold::release`] repeats the operations in their order, so they are as crash-safe as redb
+//!   made them;
+//! - after a failed release, every operation fails and performs no IO.
+
+use std::sync::{
+    Arc, Mutex, MutexGuard, PoisonError,
+    atomic::{AtomicBool, Ordering},
+};
+
+use kvraft_base::{DiskError, DiskFile};
+
+#[derive(Debug)]
+enum Operation {
+    Write { offset: u64, bytes: Vec<u8> },
+    SetLen(u64),
+    Sync,
+}
+
+#[derive(Debug)]
+struct Pending {
+    operations: Vec<Operation>,
+    /// The size of the file on the disk.
+    stored_size: u64,
+    /// The size after all operations.
+    size: u64,
+    failure: Option<DiskError>,
+}
+
+#[derive(Debug)]
+struct Shared {
+    file: Box<dyn DiskFile>,
+    /// Lets a released file skip the mutex.
+    is_released: AtomicBool,
+    pending: Mutex<Pending>,
+}
+
+/// A file whose changes stay in memory until [`Hold::release`]. Dropping it discards them.
+#[derive(Clone, Debug)]
+pub(crate) struct Hold(Arc<Shared>);
+
+impl Hold {
+    pub(crate) fn new(file: Box<dyn DiskFile>) -> Result<Self, DiskError> {
+        let size = file.size()?;
+        let pending = Pending { operations: Vec::new(), stored_size: size, size, failure: None };
+        let is_released = AtomicBool::new(false);
+        Ok(Self(Arc::new(Shared { file, is_released, pending: Mutex::new(pending) })))
+    }
+
+    pub(crate) fn is_released(&self) -> bool {
+        self.0.is_released.load(Ordering::Acquire)
+    }
+
+    /// Performs the held operations. All later ones go directly to the file.
+    pub(crate) fn release(&self) -> Result<(), DiskError> {
+        let Some(mut pending) = self.pending()? else { return Ok(()) };
+        let operations = std::mem::take(&mut pending.operations);
+        if let Err(error) = perform(&*self.0.file, &operations) {
+            pending.failure = Some(error.clone());
+            return Err(error);
+        }
+        self.0.is_released.store(true, Ordering::Release);
+        Ok(())
+    }
+
+    /// The held operations, or `None` once they are released.
+    fn pending(&self) -> Result<Option<MutexGuard<'_, Pending>>, DiskError> {
+        if self.is_released() {
+            return Ok(None);
+        }
+        let pending = self.0.pending.lock().unwrap_or_else(PoisonError::into_inner);
+        match &pending.failure {
+            Some(error) => Err(error.clone()),
+            None => Ok(Some(pending)),
+        }
+    }
+}
+
+fn perform(file: &dyn DiskFile, operations: &[Operation]) -> Result<(), DiskError> {
+    // The operations build on what was read, which a killed process may have left unsynced.
+    file.sync()?;
+    for operation in operations {
+        match operation {
+            Operation::Write { offset, bytes } => file.write_at(*offset, bytes)?,
+            Operation::SetLen(size) => file.set_len(*size)?,
+            Operation::Sync => file.sync()?,
+        }
+    }
+    Ok(())
+}
+
+impl Pending {
+    /// The number of the `size` bytes at `offset` that must be read from the disk. A read beyond
+    /// the end goes to the disk as a whole, which reports the error.
+    fn stored_part(&self, offset: u64, size: usize) -> usize {
+        if offset.saturating_add(size as u64) > self.size {
+            return size;
+        }
+        clamp(self.stored_size.saturating_sub(offset), size)
+    }
+
+    /// Applies the operations to `buffer`, which holds the stored bytes at `start`.
+    fn overlay(&self, start: u64, buffer: &mut [u8]) {
+        for operation in &self.operations {
+            match operation {
+                Operation::Write { offset, bytes } => {
+                    let source = &bytes[clamp(start.saturating_sub(*offset), bytes.len())..];
+                    let first = clamp(offset.saturating_sub(start), buffer.len());
+                    let target = &mut buffer[first..];
+                    let size = source.len().min(target.len());
+                    target[..size].copy_from_slice(&source[..size]);
+                }
+                Operation::SetLen(size) => {
+                    let first = clamp(size.saturating_sub(start), buffer.len());
+                    buffer[first..].fill(0);
+                }
+                Operation::Sync => {}
+            }
+        }
+    }
+}
+
+fn clamp(value: u64, limit: usize) -> usize {
+    usize::try_from(value).map_or(limit, |value| value.min(limit))
+}
+
+impl DiskFile for Hold {
+    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), DiskError> {
+        let Some(pending) = self.pending()? else { return self.0.file.read_at(offset, buffer) };
+        let (stored, added) = buffer.split_at_mut(pending.stored_part(offset, buffer.len()));
+        if !stored.is_empty() {
+            self.0.file.read_at(offset, stored)?;
+        }
+        added.fill(0);
+        pending.overlay(offset, buffer);
+        Ok(())
+    }
+
+    fn read_vec(&self, offset: u64, size: usize) -> Result<Vec<u8>, DiskError> {
+        if self.is_released() {
+            return self.0.file.read_vec(offset, size);
+        }
+        let mut bytes = vec![0; size];
+        self.read_at(offset, &mut bytes)?;
+        Ok(bytes)
+    }
+
+    fn read_uncached(&self, offset: u64, size: usize) -> Result<Vec<u8>, DiskError> {
+        let Some(pending) = self.pending()? else { return self.0.file.read_uncached(offset, size) };
+        let mut bytes = match pending.stored_part(offset, size) {
+            0 => Vec::new(),
+            stored_size => self.0.file.read_uncached(offset, stored_size)?,
+        };
+        bytes.resize(size, 0);
+        pending.overlay(offset, &mut bytes);
+        Ok(bytes)
+    }
+
+    fn write_at(&self, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
+        let Some(mut pending) = self.pending()? else { return self.0.file.write_at(offset, bytes) };
+        pending.size = pending.size.max(offset + bytes.len() as u64);
+        pending.operations.push(Operation::Write { offset, bytes: bytes.to_vec() });
+        Ok(())
+    }
+
+    fn size(&self) -> Result<u64, DiskError> {
+        match self.pending()? {
+            Some(pending) => Ok(pending.size),
+            None => self.0.file.size(),
+        }
+    }
+
+    fn set_len(&self, size: u64) -> Result<(), DiskError> {
+        let Some(mut pending) = self.pending()? else { return self.0.file.set_len(size) };
+        pending.size = size;
+        pending.operations.push(Operation::SetLen(size));
+        Ok(())
+    }
+
+    fn is_severed(&self) -> bool {
+        self.0.file.is_severed()
+    }
+
+    fn is_detached(&self) -> bool {
+        self.0.file.is_detached()
+    }
+
+    fn write_back(&self) -> Result<(), DiskError> {
+        if self.is_released() { self.0.file.write_back() } else { Ok(()) }
+    }
+
+    fn sync(&self) -> Result<(), DiskError> {
+        let Some(mut pending) = self.pending()? else { return self.0.file.sync() };
+        pending.operations.push(Operation::Sync);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kvraft_base::{Disk as _, Prng};
+    use kvraft_simdisk::SimDisk;
+
+    use super::*;
+
+    #[test]
+    fn held_file_behaves_like_a_file_and_changes_only_when_released() {
+        for seed in 0..200 {
+            let mut prng = Prng::new(seed);
+            let disk = SimDisk::default();
+            let original = vec![0xaa; clamp(prng.below(40), 40)];
+            let [plain, stored] = ["plain", "held"].map(|path| disk.create(path).unwrap());
+            plain.write_at(0, &original).unwrap();
+            stored.write_at(0, &original).unwrap();
+            let held = Hold::new(stored).unwrap();
+            for step in 1..12 {
+                let offset = prng.below(60);
+                let bytes = vec![step; clamp(prng.between(1, 20), 20)];
+                let is_write = prng.chance(2, 3);
+                for file in [&*plain, &held] {
+                    match is_write {
+                        true => file.write_at(offset, &bytes).unwrap(),
+                        false => file.set_len(offset).unwrap(),
+                    }
+                }
+                let size = plain.size().unwrap();
+                assert_eq!(held.size().unwrap(), size);
+                let start = prng.between(0, size);
+                let length = clamp(prng.between(0, size - start), usize::MAX);
+                let expected = plain.read_vec(start, length).unwrap();
+                assert_eq!(held.read_vec(start, length).unwrap(), expected, "seed {seed}");
+                assert_eq!(held.read_uncached(start, length).unwrap(), expected, "seed {seed}");
+            }
+            assert_eq!(disk.contents("held"), original);
+            held.release().unwrap();
+            assert_eq!(disk.contents("held"), disk.contents("plain"), "seed {seed}");
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! Opens the table for a start's inspection, and compares it with the record segments on the disk.
+//!
+//! Invariant: no file changes before [`Table::begin_writing`].
+
+use std::sync::Arc;
+
+use kvraft_base::{Disk, DiskError};
+
+use super::{
+    Store, TABLE_PATH, Table,
+    records::files::{self, Files},
+    resume::PARTIAL_PATH,
+    set_aside::SetAside,
+};
+use crate::{
+    directory::{held::Hold, replacement::Replacement},
+    error::{TableError, found},
+    options::Options,
+};
+
+impl Store {
+    pub(super) fn inspect(disk: &dyn Disk, options: &Options) -> Result<Self, TableError> {
+        let hold = Hold::new(disk.open(TABLE_PATH)?)?;
+        let mut store = Self::of_file(disk, Box::new(hold.clone()), TABLE_PATH, options, false)?;
+        store.hold = Some(hold);
+        Ok(store)
+    }
+}
+
+impl Table {
+    /// Opens the table of a data directory without changing it. If an operator has put the file
+    /// back after a rebuild, it uses the segments that the rebuild has set aside.
+    pub(crate) fn inspect(disk: &dyn Disk, options: &Options) -> Result<Self, TableError> {
+        let table = Self::new(Store::inspect(disk, options)?, options).loaded()?;
+        for (number, path) in table.set_aside_segments()? {
+            table.use_segment(number, &path)?;
+        }
+        Ok(table)
+    }
+
+    /// Ends the inspection, and makes the table durable. Returns the paths of the segments that got
+    /// their names back.
+    pub(crate) fn begin_writing(&mut self) -> Result<Vec<String>, DiskError> {
+        if let Some(hold) = &self.store.hold {
+            hold.release()?;
+        }
+        let disk = &*self.store.disk;
+        let mut restored = Vec::new();
+        for (number, source) in self.set_aside_segments()? {
+            let path = files::path(number);
+            disk.rename(&source, &path)?;
+            disk.sync_dir(files::DIR)?;
+            // The handle for the old name would count as detached.
+            self.use_segment(number, &path)?;
+            restored.push(path);
+        }
+        Ok(restored)
+    }
+
+    /// The number and path of each listed segment that exists only as a file that was set aside.
+    fn set_aside_segments(&self) -> Result<Vec<(u64, String)>, DiskError> {
+        let disk = &*self.store.disk;
+        let mut missing = self.segment_lengths();
+        for number in files::list(disk)? {
+            missing.remove(&number);
+        }
+        if missing.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut paths = SetAside::list(disk)?.newest_segments();
+        paths.retain(|number, _| missing.contains_key(number));
+        Ok(paths.into_iter().collect())
+    }
+
+    fn use_segment(&self, number: u64, path: &str) -> Result<(), DiskError> {
+        let mut files = self.segment_files();
+        Arc::make_mut(&mut files).insert(number, self.store.disk.open(path)?.into());
+        self.store.segments.publish(files);
+        Ok(())
+    }
+
+    fn segment_files(&self) -> Arc<Files> {
+        self.store.segments.files().clone().unwrap_or_default()
+    }
+
+    /// Whether every listed segment exists, with at least its recorded length.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub fn has_all_segments(&self) -> Result<bool, DiskError> {
+        let files = self.segment_files();
+        for (number, length) in self.segment_lengths() {
+            match files.get(&number) {
+                Some(file) if file.size()? >= length => {}
+                Some(_) | None => return Ok(false),
+            }
+        }
+        Ok(true)
+    }
+
+    /// Whether the directory has a segment that this table does not list.
+    pub(crate) fn has_unlisted_segments(&self) -> Result<bool, DiskError> {
+        let lengths = self.segment_lengths();
+        Ok(files::list(&*self.store.disk)?.iter().any(|number| !lengths.contains_key(number)))
+    }
+
+    /// With a proof, removes what an interrupted operation has left among the segments, and returns
+    /// the paths. An interrupted import keeps its files, so that it can resume.
+    pub(crate) fn recover_segments(
+        &mut self,
+        replacement: Option<Replacement>,
+    ) -> Result<Vec<String>, DiskError> {
+        let has_import = found(self.store.disk.open(PARTIAL_PATH))?.is_some();
+        if let Some(proof) = replacement.filter(|_| !has_import) {
+            return self.remove_unlisted_segments(proof);
+        }
+        self.has_leftovers = has_import || self.has_unlisted_segments()?;
+        Ok(Vec::new())
+    }
+
+    /// Whether the start has kept an interrupted import, or other unlisted segments. They take disk
+    /// space until [`Table::remove_unlisted_segments`], or until the import is resumed.
+    #[must_use]
+    pub fn has_leftovers(&self) -> bool {
+        self.has_leftovers
+    }
+}
