@@ -11,6 +11,7 @@ mod configurations;
 mod contents;
 mod copies;
 mod crash_trials;
+mod damage_trials;
 mod decisions;
 mod delivery;
 mod discards;
@@ -95,6 +96,7 @@ pub(crate) const COUNTERS: &[&[&str]] = &[
     permissions::COUNTERS,
     start_trials::COUNTERS,
     storage_trials::COUNTERS,
+    damage_trials::COUNTERS,
 ];
 
 /// Creates the checks of a run. If several fail on one notice, the first is reported.
@@ -160,6 +162,7 @@ pub(crate) fn all(world: &World) -> Vec<Box<dyn Observer>> {
         // A quarter of a smaller reserve is 0 bytes, which disables it.
         only_if(config.disk_reserve >= 4, reserves::Reserves::default()),
         always(storage_trials::StorageTrials::default()),
+        always(damage_trials::DamageTrials),
     ];
     checks.into_iter().flatten().collect()
 }

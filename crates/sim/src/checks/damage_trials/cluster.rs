@@ -1,0 +1,259 @@
+//! The servers of a trial, with a perfect network, one clock, and a supervisor that restarts them.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::Bytes;
+use kvraft_base::{MemberId, Ticket};
+use kvraft_kv::{
+    Answer, Command, DeleteRangeRequest, Origin, PutRequest, Query, RangeRequest, Request,
+};
+use kvraft_replica::{
+    ClientRequest, ConnectionKind, Fatal, Host, LaneId, LaneIn, NodeIn, NotSent, Now, OpenOptions,
+    Outcome, Replica, ReplicaError, Reply, route,
+};
+use kvraft_simdisk::SimDisk;
+
+/// The time for which a request is repeated, in election timeouts. It covers a rebuild.
+pub(super) const SERVICE_TIMEOUT_COUNT: u32 = 40;
+/// A supervisor gives up after this many exits in a row.
+const EXIT_COUNT_MAX: u32 = 3;
+/// The time that passes with each round of steps.
+const STEP_TIME: Duration = Duration::from_micros(100);
+
+/// The result of a read.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Read {
+    Value(Bytes),
+    Missing,
+    Failed,
+}
+
+pub(super) struct Machine {
+    pub(super) disk: SimDisk,
+    pub(super) options: OpenOptions,
+    replica: Option<Replica>,
+    exit_count: u32,
+}
+
+impl Machine {
+    /// Replaces the run's timeouts, which allow for its network and disks, and its space limits.
+    pub(super) fn new(disk: SimDisk, of_run: OpenOptions) -> Self {
+        let OpenOptions { raft, store, machine, versions, cluster, incarnation, seed, .. } = of_run;
+        let mut options = OpenOptions::new(raft.id, cluster);
+        options.store.segment_size_bytes = store.segment_size_bytes;
+        options.store.record_segment_size_bytes = store.record_segment_size_bytes;
+        options.store.retained_size_bytes = store.retained_size_bytes;
+        options.store.reserve_size_bytes = 1 << 20;
+        options.machine.index = machine.index;
+        options.node.retain_count = of_run.node.retain_count;
+        options.integrity.retry_interval = Duration::from_millis(100);
+        let options = OpenOptions { versions, incarnation, seed, ..options };
+        Self { disk, options, replica: None, exit_count: 0 }
+    }
+
+    fn stop(&mut self) {
+        // Detach the disk first, because dropping a table would write to it.
+        self.disk.sever();
+        self.replica = None;
+        self.disk = self.disk.reboot();
+    }
+}
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        self.disk.sever();
+    }
+}
+
+pub(super) struct Cluster {
+    pub(super) machines: BTreeMap<MemberId, Machine>,
+    now: Now,
+    last_ticket: Ticket,
+    outcome: Option<Outcome>,
+}
+
+impl Cluster {
+    pub(super) fn new(machines: BTreeMap<MemberId, Machine>, now: Now) -> Self {
+        Self { machines, now, last_ticket: Ticket::ZERO, outcome: None }
+    }
+
+    pub(super) fn ids(&self) -> Vec<MemberId> {
+        self.machines.keys().copied().collect()
+    }
+
+    fn machine(&mut self, id: MemberId) -> &mut Machine {
+        self.machines.get_mut(&id).expect("the id is a member's")
+    }
+
+    pub(super) fn start(&mut self, id: MemberId) -> Result<(), ReplicaError> {
+        let now = self.now;
+        let machine = self.machine(id);
+        machine.options.incarnation += 1;
+        machine.replica = Some(kvraft_replica::open(&machine.disk, machine.options.clone(), now)?);
+        for peer in self.ids() {
+            if peer != id && self.machines[&peer].replica.is_some() {
+                self.deliver(id, LaneIn::Node(NodeIn::Connected(peer)));
+                self.deliver(peer, LaneIn::Node(NodeIn::Connected(id)));
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn start_all(&mut self) -> Result<(), ReplicaError> {
+        self.ids().into_iter().try_for_each(|id| self.start(id))
+    }
+
+    pub(super) fn stop_all(&mut self) {
+        for machine in self.machines.values_mut() {
+            machine.stop();
+            machine.exit_count = 0;
+        }
+    }
+
+    /// Whether every server is down.
+    pub(super) fn has_exited(&self) -> bool {
+        self.machines.values().all(|machine| machine.replica.is_none())
+    }
+
+    fn on_exit(&mut self, id: MemberId) {
+        for peer in self.ids().into_iter().filter(|peer| *peer != id) {
+            self.deliver(peer, LaneIn::Node(NodeIn::Disconnected(id)));
+        }
+        let machine = self.machine(id);
+        machine.stop();
+        machine.exit_count += 1;
+        if machine.exit_count < EXIT_COUNT_MAX {
+            // After a refusal, the server stays down.
+            drop(self.start(id));
+        }
+    }
+
+    fn deliver(&mut self, id: MemberId, input: LaneIn) {
+        if let Some(replica) = self.machines.get_mut(&id).and_then(|it| it.replica.as_mut()) {
+            replica.inboxes.deliver(input);
+        }
+    }
+
+    /// Steps every lane that has work, and advances the clock to the next work.
+    fn step(&mut self) {
+        for id in self.ids() {
+            for lane in [LaneId::Node, LaneId::Journal, LaneId::Machine, LaneId::Table] {
+                self.step_lane(id, lane);
+            }
+        }
+        let replicas = self.machines.values().filter_map(|machine| machine.replica.as_ref());
+        let lanes =
+            replicas.flat_map(|replica| LaneId::ALL[..4].iter().map(move |it| (replica, *it)));
+        let pause = |(replica, lane): (&Replica, LaneId)| match replica.inboxes.has_input(lane) {
+            true => Duration::ZERO,
+            false => replica.deadline(lane).max(self.now.instant).since(self.now.instant),
+        };
+        let pause = lanes.map(pause).min().unwrap_or(Duration::MAX);
+        self.now.instant = self.now.instant + pause.clamp(STEP_TIME, self.election_timeout());
+    }
+
+    fn step_lane(&mut self, id: MemberId, lane: LaneId) {
+        let (now, mut outputs) = (self.now, Vec::new());
+        let Some(replica) = &mut self.machine(id).replica else { return };
+        if replica.inboxes.has_input(lane) || replica.deadline(lane) <= now.instant {
+            replica.step(lane, now, &mut outputs);
+        }
+        let mut host = Member { cluster: self, id, has_exited: false };
+        outputs.into_iter().for_each(|output| route(output, &mut host));
+        if host.has_exited {
+            self.on_exit(id);
+        }
+    }
+
+    fn election_timeout(&self) -> Duration {
+        let machine = self.machines.values().next().expect("a cluster has a member");
+        machine.options.raft.election_timeout
+    }
+
+    fn run_until(&mut self, limit: Duration, is_done: impl Fn(&Self) -> bool) {
+        let end = self.now.instant + limit;
+        while self.now.instant < end && !is_done(self) && !self.has_exited() {
+            self.step();
+        }
+    }
+
+    /// Runs for long enough that the entries so far are checkpointed, and their segments released.
+    pub(super) fn await_checkpoints(&mut self) {
+        self.run_until(self.election_timeout() * 5, |_| false);
+    }
+
+    /// Sends a request, and returns its outcome. Takes an election timeout unless it succeeds.
+    fn call(&mut self, id: MemberId, request: impl Fn(Origin) -> ClientRequest) -> Option<Outcome> {
+        self.last_ticket = self.last_ticket.next();
+        let (ticket, incarnation) = (self.last_ticket, self.machines[&id].options.incarnation);
+        let request = request(Origin { member: id, incarnation, ticket });
+        self.outcome = None;
+        self.deliver(id, LaneIn::Node(NodeIn::Client { ticket, request }));
+        self.run_until(self.election_timeout(), |cluster| {
+            matches!(cluster.outcome, Some(Outcome::Done(_) | Outcome::Answered(_)))
+        });
+        self.deliver(id, LaneIn::Node(NodeIn::Cancel(ticket)));
+        self.outcome.take()
+    }
+
+    fn propose(&mut self, id: MemberId, request: &Request) -> Option<Outcome> {
+        self.call(id, |origin| {
+            ClientRequest::Propose(Command::new(origin, 0, request.clone()).encode())
+        })
+    }
+
+    /// Returns whether a server applies a request in time. It is a deletion without effect, which a
+    /// full disk does not reject.
+    pub(super) fn await_service(&mut self) -> bool {
+        let key = Bytes::from_static(b"damage trial");
+        let request = Request::DeleteRange(DeleteRangeRequest { key, ..Default::default() });
+        let mut ids = self.ids().into_iter().cycle().take(SERVICE_TIMEOUT_COUNT as usize);
+        ids.any(|id| matches!(self.propose(id, &request), Some(Outcome::Done(_))))
+    }
+
+    /// Returns whether the put was acknowledged.
+    pub(super) fn put(&mut self, key: &Bytes, value: &Bytes) -> bool {
+        let put = PutRequest { key: key.clone(), value: value.clone(), ..PutRequest::default() };
+        let id = self.ids()[0];
+        matches!(self.propose(id, &Request::Put(put)), Some(Outcome::Done(Ok(_))))
+    }
+
+    /// Reads a key, in at most `attempt_count` attempts.
+    pub(super) fn read(&mut self, id: MemberId, key: &Bytes, attempt_count: u32) -> Read {
+        let query = Query::Range(RangeRequest { key: key.clone(), ..RangeRequest::default() });
+        let request = |_| ClientRequest::Query { query: query.clone().into(), linearizable: true };
+        for _ in 0..attempt_count {
+            if let Some(Outcome::Answered(Ok(Answer::Range(mut range)))) = self.call(id, request) {
+                return range.kvs.pop().map_or(Read::Missing, |pair| Read::Value(pair.value));
+            }
+        }
+        Read::Failed
+    }
+}
+
+struct Member<'a> {
+    cluster: &'a mut Cluster,
+    id: MemberId,
+    has_exited: bool,
+}
+
+impl Host for Member<'_> {
+    fn deliver(&mut self, input: LaneIn) {
+        self.cluster.deliver(self.id, input);
+    }
+
+    fn send(&mut self, to: MemberId, _: ConnectionKind, frame: Bytes) -> Result<(), NotSent> {
+        self.cluster.deliver(to, LaneIn::Node(NodeIn::Frame { from: self.id, frame }));
+        Ok(())
+    }
+
+    fn on_reply(&mut self, reply: Reply) {
+        if reply.ticket == self.cluster.last_ticket {
+            self.cluster.outcome = Some(reply.outcome);
+        }
+    }
+
+    fn on_fatal(&mut self, _: Fatal) {
+        self.has_exited = true;
+    }
+}

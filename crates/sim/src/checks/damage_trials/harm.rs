@@ -1,0 +1,138 @@
+//! The damage of a trial, and the operator's repair.
+
+use std::collections::BTreeMap;
+
+use kvraft_base::{Disk as _, Prng};
+use kvraft_simdisk::{SECTOR_SIZE_BYTES, SimDisk};
+
+use crate::{
+    checks::exemptions,
+    world::{Findings, record_segments, segments},
+};
+
+/// The contents of a disk's files, by path.
+pub(super) type Files = BTreeMap<String, Vec<u8>>;
+
+/// Reads all files, except those that only take or measure space.
+pub(super) fn files_of(disk: &SimDisk) -> Files {
+    let paths = disk.paths().into_iter().filter(|path| path != "reserve" && path != "probe");
+    paths.map(|path| (path.clone(), disk.contents(&path))).collect()
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Target {
+    Table,
+    Records,
+    NewestSegment,
+    OlderSegment,
+    /// `identity`, `peers`, and the markers in `journal`.
+    SmallFile,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Mutation {
+    Flip,
+    Truncate,
+    Zero,
+    Delete,
+    Outdate,
+}
+
+/// The kind of damage that hits every disk of a trial.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Harm {
+    target: Target,
+    mutation: Mutation,
+    /// The free space at each start, if it is limited.
+    free_bytes: Option<u64>,
+}
+
+impl Harm {
+    pub(super) fn draw(prng: &mut Prng) -> Self {
+        use {Mutation::*, Target::*};
+        let targets = [Table, Table, Records, NewestSegment, OlderSegment, SmallFile];
+        Self {
+            target: prng.one_of(&targets),
+            mutation: prng.one_of(&[Flip, Flip, Truncate, Zero, Delete, Outdate]),
+            free_bytes: prng.one_of(&[None, None, None, Some(0), Some(256 << 10), Some(2 << 20)]),
+        }
+    }
+
+    pub(super) fn may_hit_last_batch(self) -> bool {
+        self.target == Target::NewestSegment
+    }
+
+    pub(super) fn limit_space(self, disk: &SimDisk) {
+        disk.set_capacity(self.free_bytes.map(|free_bytes| disk.size_bytes() + free_bytes));
+    }
+
+    /// Damages one file, and returns its path. Returns `None` if there is no such file.
+    pub(super) fn inflict(
+        self,
+        disk: &SimDisk,
+        outdated: &Files,
+        prng: &mut Prng,
+        out: &mut Findings,
+    ) -> Option<String> {
+        let path = prng.pick(&self.candidates(disk))?.clone();
+        // Both would blank the last batches, which cannot be distinguished from a torn write.
+        let is_hidden = self.target == Target::NewestSegment
+            && matches!(self.mutation, Mutation::Zero | Mutation::Outdate);
+        if out.counts.add_if(exemptions::ZEROED_TAIL, is_hidden) {
+            return None;
+        }
+        let mut bytes = disk.contents(&path);
+        let offset = choose_offset(&bytes, prng)?;
+        match self.mutation {
+            Mutation::Flip => bytes[offset] ^= 1 << prng.below(8),
+            Mutation::Truncate => bytes.truncate(offset),
+            Mutation::Zero => {
+                bytes.chunks_mut(SECTOR_SIZE_BYTES).nth(offset / SECTOR_SIZE_BYTES)?.fill(0);
+            }
+            Mutation::Outdate => bytes.clone_from(outdated.get(&path)?),
+            Mutation::Delete => return disk.remove(&path).ok().map(|()| path),
+        }
+        write(disk, &path, &bytes);
+        Some(path)
+    }
+
+    fn candidates(self, disk: &SimDisk) -> Vec<String> {
+        let mut older = segments(disk);
+        let newest = older.pop();
+        match self.target {
+            Target::Table => vec!["table".to_owned()],
+            Target::Records => record_segments(disk),
+            Target::NewestSegment => Vec::from_iter(newest),
+            Target::OlderSegment => older,
+            Target::SmallFile => {
+                let is_marker =
+                    |path: &str| path.starts_with("journal/") && !path.ends_with(".seg");
+                let mut paths = disk.paths();
+                paths.retain(|path| path == "identity" || path == "peers" || is_marker(path));
+                paths
+            }
+        }
+    }
+}
+
+/// Picks a byte that is not zero, because most of a file is unused. Prefers the first and last ones.
+fn choose_offset(bytes: &[u8], prng: &mut Prng) -> Option<usize> {
+    let used: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
+    let edge = used.len().min(SECTOR_SIZE_BYTES / 4);
+    let part = prng.one_of(&[&used[..edge], &used[used.len() - edge..], &used[..], &used[..]]);
+    prng.pick(part).copied()
+}
+
+/// Restores the damaged file from `intact`, and frees the disk.
+pub(super) fn put_back(disk: &SimDisk, path: Option<&String>, intact: &Files, damaged: &Files) {
+    disk.mend();
+    let Some(path) = path else { return };
+    // If the server has written to the journal's file since, the copy would lose a vote.
+    if !path.starts_with("journal/") || files_of(disk).get(path) == damaged.get(path) {
+        write(disk, path, &intact[path]);
+    }
+}
+
+fn write(disk: &SimDisk, path: &str, bytes: &[u8]) {
+    disk.set_contents(path, bytes).sync().expect("the disk is unlimited");
+}
