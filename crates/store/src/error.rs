@@ -109,9 +109,9 @@ pub enum OpenError {
         /// Description of the problem.
         detail: String,
     },
-    /// The journal may have lost acknowledged entries, and there is no other member.
+    /// The journal may have lost acknowledged entries, and there is no other voter.
     #[error(
-        "{path}: {detail}: acknowledged writes may be lost, and this is the only member. \
+        "{path}: {detail}: acknowledged writes may be lost, and this is the only voter. \
          {SALVAGE_ADVICE}. To accept the loss and continue in this directory, run 'kvraft recover \
          --force-new-cluster --data-dir DIR'"
     )]
@@ -135,11 +135,11 @@ pub enum OpenError {
     /// The table could not be opened.
     #[error(transparent)]
     Table(#[from] TableError),
-    /// The table is damaged and cannot be rebuilt: the journal has released its first entries, and
-    /// there is no other voter.
+    /// The table is damaged and cannot be rebuilt: the journal lacks entries, and there
+    /// is no other voter.
     #[error(
-        "{detail}; the journal cannot rebuild {path}, because it begins after {released}, and this \
-         is the only voter. {SALVAGE_ADVICE}"
+        "{detail}; the journal, which begins after {released}, cannot rebuild {path}, and this is \
+         the only voter. {SALVAGE_ADVICE}"
     )]
     TableLost {
         /// The table's file.

@@ -42,6 +42,22 @@ pub(crate) fn copy(
     Ok(target)
 }
 
+/// Renames a file that has taken the name of a detached one to `PATH.foreign`, or `PATH.foreign.2`
+/// and so on. It may be an intact copy, which an operator has put in place of a damaged file.
+pub(crate) fn keep_foreign(disk: &dyn Disk, path: &str) -> Result<(), DiskError> {
+    let mut target = format!("{path}.foreign");
+    for number in 2.. {
+        if found(disk.open(&target))?.is_none() {
+            break;
+        }
+        target = format!("{path}.foreign.{number}");
+    }
+    if found(disk.rename(path, &target))?.is_some() {
+        disk.sync_dir(path.rsplit_once('/').map_or("", |(dir, _)| dir))?;
+    }
+    Ok(())
+}
+
 /// Creates the directory `dir` durably, in case it was deleted with its files.
 pub(crate) fn restore_dir(disk: &dyn Disk, dir: &str) -> Result<(), DiskError> {
     disk.create_dir(dir)?;

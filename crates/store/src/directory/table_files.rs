@@ -14,8 +14,6 @@ pub(crate) const TABLE_PATH: &str = "table";
 pub(crate) const TABLE_TEMP_PATH: &str = "table.new";
 /// Name of the marker file, which contains a description of the damage.
 pub(crate) const REBUILD_PATH: &str = "table.rebuild";
-/// The description of a block that fails its checksum.
-pub(crate) const BLOCK_MISMATCH: &str = "block checksum mismatch";
 /// The maximum bytes read from the marker file `table.rebuild`, in case that file is itself
 /// damaged.
 const TEXT_BYTES_MAX: u64 = 1024;
@@ -23,8 +21,8 @@ const TEXT_BYTES_MAX: u64 = 1024;
 /// The content of the marker.
 pub(crate) struct Marked {
     pub(crate) damage: Damage,
-    /// Whether a block failed its checksum, so that verifying all blocks finds the damage again.
-    pub(crate) is_in_block: bool,
+    /// Whether the damage is in the file's bytes, so that verifying all blocks finds it again.
+    pub(crate) is_verifiable: bool,
 }
 
 /// Returns the damage recorded in the marker, if there is one.
@@ -38,9 +36,13 @@ pub(crate) fn marked_damage(disk: &dyn Disk) -> Result<Option<Marked>, DiskError
         "" => "the previous process logged the cause",
         cause => cause,
     };
-    let detail = format!("damage detected at runtime, and recorded in {REBUILD_PATH}: {cause}");
-    let damage = Damage::Lost { what: TABLE_PATH.into(), detail };
-    Ok(Some(Marked { damage, is_in_block: cause.ends_with(BLOCK_MISMATCH) }))
+    let detail = format!(
+        "damage detected at runtime: {cause} (if you have put an intact table back, delete \
+         {REBUILD_PATH})"
+    );
+    let is_verifiable =
+        cause.starts_with("table at offset") || cause.ends_with("the file is missing");
+    Ok(Some(Marked { damage: Damage::Lost { what: TABLE_PATH.into(), detail }, is_verifiable }))
 }
 
 /// Writes the marker, unless one exists.

@@ -12,7 +12,7 @@ use super::{
     newest,
 };
 use crate::directory::{
-    detached::{copy, damage, restore_dir, unless_postponed},
+    detached::{copy, damage, keep_foreign, restore_dir, unless_postponed},
     identity::{IDENTITY_PATH, Identity, write_identity},
     peers::{Directories, PEERS_PATH, write_peers},
 };
@@ -71,7 +71,9 @@ impl Journal {
     fn restore_segment(&mut self, at: usize) -> Result<bool, DiskError> {
         let (disk, segment) = (&*self.disk, &mut self.segments[at]);
         let (temp, path) = (temp_path(segment.number), segment_path(segment.number));
-        let copied = copy(disk, &*segment.file, &temp).and_then(|_| disk.rename(&temp, &path));
+        let copied = copy(disk, &*segment.file, &temp)
+            .and_then(|_| keep_foreign(disk, &path))
+            .and_then(|()| disk.rename(&temp, &path));
         if unless_postponed(copied)?.is_none() {
             return Ok(false);
         }

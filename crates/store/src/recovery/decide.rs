@@ -85,22 +85,23 @@ pub(super) fn decide(log: Log, state: State, fallback: Fallback) -> Plan {
     use self::{Fallback::*, Log::*, Plan::*, State::*};
     match (log, state, fallback) {
         // log          table                        fallback
-        (EndLost,       _,                           Peers | Nothing)    => Refuse(Refusal::Log),
-        (Damaged,       _,                           Nothing)            => Refuse(Refusal::Log),
-        (_,             Ahead,                       Peers | Nothing)    => Refuse(Refusal::Log),
-
         (Whole(proof),  Unusable,                    Peers | Nothing)    => Rebuild(Some(proof)),
         (Whole(proof),  Mismatched,                  Nothing)            => Rebuild(Some(proof)),
-        (_,             Unusable,                    Peers)              => Rebuild(None),
-        (_,             Unusable | Mismatched,       Nothing | Operator) => Refuse(Refusal::Table),
 
+        (_,             Unusable | Mismatched,       Nothing)            => Refuse(Refusal::Table),
+        (_,             Unusable,                    Operator)           => Refuse(Refusal::Table),
         (_,             Behind | BehindLostEntries,  Nothing)            => Refuse(Refusal::Gap),
+        (Damaged,       _,                           Nothing)            => Refuse(Refusal::Log),
+        (EndLost,       _,                           Peers | Nothing)    => Refuse(Refusal::Log),
+        (_,             Ahead,                       Peers | Nothing)    => Refuse(Refusal::Log),
+
+        (_,             Unusable,                    Peers)              => Rebuild(None),
         (_,             Behind,                      Peers | Operator)   => AwaitSnapshot,
         (_,             BehindLostEntries,           Peers | Operator)   => RestartLog,
         (_,             AheadOfDamage | Ahead,       _)                  => RestartLog,
+        (_,             Mismatched,                  Peers | Operator)   => Start(None),
 
         (_,             Installed,                   _)                  => CompleteInstall,
-        (_,             Mismatched,                  Peers)              => Start(None),
         (_,             Continued(proof),            _)                  => Start(proof),
     }
 }

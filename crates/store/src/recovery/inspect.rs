@@ -117,7 +117,7 @@ fn inspect_table(disk: &dyn Disk, options: &Options) -> Result<Result<Table, Dam
 /// The damage that an earlier process has recorded, unless the operator has put an intact file back.
 fn remaining_damage(disk: &dyn Disk, table: &Table) -> Result<Option<Damage>, OpenError> {
     let Some(marked) = marked_damage(disk)? else { return Ok(None) };
-    let is_gone = marked.is_in_block && table.has_intact_blocks();
+    let is_gone = marked.is_verifiable && table.has_intact_blocks();
     Ok((!is_gone).then_some(marked.damage))
 }
 
@@ -187,7 +187,10 @@ impl Inspection {
             (_, Ok(table)) => OpenError::Gap { applied: table.applied(), released },
             (_, Err(damage)) if fallback == Fallback::Operator => TableError::from(damage).into(),
             (_, Err(damage)) => {
-                let detail = damage.to_string();
+                let detail = match self.log.loss() {
+                    Some(Loss { path, detail }) => format!("{damage}; {path}: {detail}"),
+                    None => damage.to_string(),
+                };
                 OpenError::TableLost { path: TABLE_PATH.into(), detail, released }
             }
         }
@@ -226,7 +229,7 @@ fn state_of(
         if let Some(members) = certain_members(table, identity)? {
             log.learn_members(applied.index, &members);
         }
-        if table.has_all_segments()? {
+        if table.has_all_segments() {
             return Ok(State::Continued(log.replacement(applied.index)));
         }
         let is_old = table.has_unlisted_segments()?;
@@ -261,10 +264,11 @@ fn is_alone(
     let me = identity.member;
     let journal: &Journal = log.journal();
     match journal.last_members() {
-        // Only a leader sends snapshots, and a learner never leads.
-        Some(members) if log.loss().is_none() => Ok(members.is_quorum(|voter| voter == me)),
-        // A lost entry may have added a member, or promoted a learner.
-        Some(members) => Ok(members.ids().into_iter().eq([me]) && !journal.may_exceed(members)),
+        // A learner never leads, so it cannot restore anything. A lost entry may have added a voter.
+        Some(members) => {
+            let may_have_grown = log.loss().is_some() && journal.may_exceed(members);
+            Ok(members.is_quorum(|voter| voter == me) && !may_have_grown)
+        }
         None => {
             let recorded = read_peers(disk, identity.cluster)?.into_keys();
             let has_had_peers = recorded.chain(identity.members.ids()).any(|id| id != me);

@@ -65,7 +65,7 @@ use super::{
         physical_offset,
     },
 };
-use crate::{directory::table_files::BLOCK_MISMATCH, error::TableError};
+use crate::error::TableError;
 
 const BLOCK_BYTES: usize = 4096;
 /// The part of the header sector that redb may use.
@@ -340,7 +340,7 @@ impl Blocks {
                     _ => sum == block_sum(block, bytes),
                 };
                 if !matches {
-                    return Err(self.lost(physical_offset(block), BLOCK_MISMATCH));
+                    return Err(self.lost(physical_offset(block), "block checksum mismatch"));
                 }
             }
             Ok(())

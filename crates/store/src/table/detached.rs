@@ -15,6 +15,17 @@ impl Table {
         self.store.blocks.is_detached().then(|| detached::damage(TABLE_PATH.into()))
     }
 
+    /// Renames a file that has replaced the file `table`, so that a rewrite does not overwrite it.
+    ///
+    /// # Errors
+    /// If a sync fails, after which the process must exit.
+    pub fn keep_foreign_file(&self) -> Result<(), TableError> {
+        if self.store.blocks.is_detached() {
+            detached::unless_postponed(detached::keep_foreign(&*self.store.disk, TABLE_PATH))?;
+        }
+        Ok(())
+    }
+
     /// The damage of each open record segment that was deleted or replaced.
     #[must_use]
     pub fn detached_segments(&self) -> Vec<Damage> {
@@ -35,8 +46,10 @@ impl Table {
             return Ok(false);
         };
         let disk = &*self.store.disk;
+        let path = files::path(number);
         let copied = detached::restore_dir(disk, files::DIR)
-            .and_then(|()| detached::copy(disk, &**old, &files::path(number)));
+            .and_then(|()| detached::keep_foreign(disk, &path))
+            .and_then(|()| detached::copy(disk, &**old, &path));
         let Some(file) = detached::unless_postponed(copied)? else { return Ok(false) };
         disk.sync_dir(files::DIR)?;
         Arc::make_mut(&mut files).insert(number, Arc::<dyn DiskFile>::from(file));

@@ -83,19 +83,11 @@ impl Table {
         self.store.segments.files().clone().unwrap_or_default()
     }
 
-    /// Whether every listed segment exists, with at least its recorded length.
-    ///
-    /// # Errors
-    /// When the disk fails.
-    pub fn has_all_segments(&self) -> Result<bool, DiskError> {
+    /// Whether every segment that this table lists exists.
+    #[must_use]
+    pub fn has_all_segments(&self) -> bool {
         let files = self.segment_files();
-        for (number, length) in self.segment_lengths() {
-            match files.get(&number) {
-                Some(file) if file.size()? >= length => {}
-                Some(_) | None => return Ok(false),
-            }
-        }
-        Ok(true)
+        self.segment_lengths().keys().all(|number| files.contains_key(number))
     }
 
     /// Whether the directory has a segment that this table does not list.

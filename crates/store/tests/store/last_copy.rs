@@ -158,3 +158,23 @@ fn damaged_log_is_cut_only_by_the_first_write() {
         }
     }
 }
+
+#[test]
+fn file_that_is_put_back_under_a_running_server_is_kept() {
+    let disk = Directory::new(CLUSTER, 35, false).disk;
+    let mut at = opened(&disk);
+    let record = disk.paths().into_iter().find(|path| path.ends_with(".rec")).unwrap();
+    let paths = [disk.segments().remove(0), record, "table".to_owned()];
+    for (extension, contents) in [("foreign", b"one"), ("foreign.2", b"two")] {
+        for path in &paths {
+            disk.set_contents("copy", contents);
+            disk.rename("copy", path).unwrap();
+        }
+        at.journal.restore_files(&at.identity, &at.recovered.peers).unwrap();
+        assert!(at.table.restore_segment().unwrap());
+        at.table.keep_foreign_file().unwrap();
+        for path in &paths {
+            assert_eq!(disk.contents(&format!("{path}.{extension}")), contents);
+        }
+    }
+}

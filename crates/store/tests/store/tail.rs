@@ -197,6 +197,19 @@ fn last_member_of_a_cluster_keeps_an_unreadable_batch() {
 }
 
 #[test]
+fn sole_voter_does_not_wait_for_a_learner() {
+    let disk = formatted();
+    let mut draft = members(&[1], 4).draft();
+    draft.learners.insert(MemberId(4), false);
+    let mut at = opened(&disk);
+    append_synced(&mut at, hard_state(1, 1, 0), None, vec![config(1, 1, &draft.finish().unwrap())]);
+    append_synced(&mut at, hard_state(1, 1, 1), None, vec![entry(1, 2, 10)]);
+    drop(at);
+    disk.flip(PATH, 1024 + 100, 1);
+    assert!(matches!(open(&disk, &OPTIONS, None), Err(OpenError::LogLost { .. })));
+}
+
+#[test]
 fn member_bound_covers_the_members_of_a_snapshot() {
     let disk = formatted();
     let (position, grown) = (entry(1, 9, 0).position(), members(&[1, 4, 5], 5));

@@ -75,7 +75,7 @@ impl Storage {
 
     /// The proof that the table and the log hold everything, so that no other file is needed.
     pub(super) fn replacement(&self) -> Option<Replacement> {
-        self.log_replacement.filter(|_| self.table.has_all_segments() == Ok(true))
+        self.log_replacement.filter(|_| self.table.has_all_segments())
     }
 
     /// Once damaged tables are replaced, removes all but the last, and that one if space is short.

@@ -251,6 +251,7 @@ fn rewrite(
 ) -> Result<(), Fatal> {
     let (disk, slice) = (&ReservedDisk::new(&*storage.disk), rewrite_slice(storage, size_bytes));
     if storage.rewriting.run_slice(now, disk, &storage.table, slice)? {
+        storage.table.keep_foreign_file()?;
         let table = storage.rewriting.install(disk, &storage.options)?;
         table.inherit_segments(&storage.table);
         storage.table.set_replaced();

@@ -16,7 +16,6 @@ use kvraft_base::Damage;
 
 use super::{BLOCK_BYTES, Blocks, block_sum};
 use crate::{
-    directory::table_files::BLOCK_MISMATCH,
     error::TableError,
     table::{
         Table, fault,
@@ -80,7 +79,7 @@ impl Table {
         let mut suspects = std::mem::take(&mut scan.suspects);
         suspects.retain(|block| !blocks.mismatches(*block..block + 1).is_empty());
         for block in blocks.in_use(&suspects) {
-            let damage = blocks.lost(physical_offset(block), BLOCK_MISMATCH);
+            let damage = blocks.lost(physical_offset(block), "block checksum mismatch");
             if blocks.restore_from_page_cache(block).map_err(|error| fault(blocks, &error))? {
                 findings.repaired.push(damage);
             } else {
