@@ -385,7 +385,7 @@ impl Leader {
                 self.confirm_reads(core);
                 // A follower with the whole log reports a later `last` only if it has lost entries.
                 if matched == core.log.last() {
-                    self.pad_log(core, last);
+                    self.pad_log(core, from, last);
                 }
             }
             _ => unreachable!("the caller passes only Append and heartbeat responses"),
@@ -393,11 +393,16 @@ impl Leader {
     }
 
     /// Appends no-ops towards `until`, the index from which a damaged follower may vote again.
-    fn pad_log(&mut self, core: &mut Core, until: Index) {
+    fn pad_log(&mut self, core: &mut Core, peer: MemberId, until: Index) {
         const NOOP_COUNT_MAX: u64 = 1024;
-        let until = until.min(Index(core.log.last().index.0 + NOOP_COUNT_MAX));
+        let before = core.log.last().index;
+        let until = until.min(Index(before.0 + NOOP_COUNT_MAX));
         while core.log.last().index < until && self.check_can_append(core).is_ok() {
             self.append(core, EntryKind::Noop, Bytes::new());
+        }
+        let last = core.log.last().index;
+        if last > before {
+            core.event(Event::LogPadded { peer, first: before.next(), last });
         }
     }
 

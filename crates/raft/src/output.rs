@@ -274,6 +274,16 @@ pub enum Event {
         /// Its priority.
         priority: u8,
     },
+    /// This leader appended no-ops, because a follower has lost entries past the end of this log,
+    /// and votes only once its log is that long again.
+    LogPadded {
+        /// The follower.
+        peer: MemberId,
+        /// The index of the first no-op.
+        first: Index,
+        /// The index of the last no-op.
+        last: Index,
+    },
     /// A message was ignored.
     Ignored {
         /// Its sender.

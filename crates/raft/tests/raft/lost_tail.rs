@@ -1,6 +1,6 @@
 //! Elections after damage to the last writes of some journals.
 
-use kvraft_base::{HardState, MemberId, MemberInfo, Term};
+use kvraft_base::{HardState, Index, MemberId, MemberInfo, Term};
 use kvraft_raft::Change;
 
 use crate::{
@@ -51,6 +51,16 @@ fn entry_survives_while_one_copy_remains() {
             assert!(node.disk.contains(position) && !node.status().unwrap().log_incomplete);
         }
     }
+}
+
+#[test]
+fn leader_reports_the_no_ops_that_it_appends_for_a_damaged_follower() {
+    let mut world = World::new(3, 1, |_| ());
+    world.node(MemberId(3)).disk.attested = Index(5);
+    world.start_with_leader();
+    world.run_for(1_000);
+    let padded: Vec<_> = world.trace.iter().filter(|line| line.contains("LogPadded")).collect();
+    assert_eq!(padded, ["1: LogPadded peer=3 first=2 last=5"]);
 }
 
 #[test]

@@ -373,6 +373,10 @@ fn log_event(event: &Event) {
         Event::LogRepaired { durable } => {
             tracing::info!(%durable, "log repaired; voting again");
         }
+        Event::LogPadded { peer, first, last } => tracing::warn!(
+            peer = %hex(peer), %first, %last,
+            "appended no-ops, so that a follower that lost uncommitted entries can vote again"
+        ),
         Event::BecamePreCandidate { term } => {
             tracing::debug!(%term, "became pre-candidate");
         }
@@ -398,15 +402,7 @@ fn log_event(event: &Event) {
         Event::Admitted => tracing::info!(
             "joined the cluster; no peer knows this member with a different data directory"
         ),
-        Event::AdmissionAwaited { silent } => tracing::warn!(
-            "data directory is new; waiting for members {} to confirm that they do not know this \
-             member with a different one. Start them, and check that the right volume is mounted. \
-             If they were removed or lost, remove this member too, and start it with --join on an \
-             empty directory; without a quorum, see 'kvraft recover --help'. If they are running \
-             and the cluster has never served a request, a volume was recreated during the first \
-             start: empty the data directories of all initial members",
-            silent.iter().map(hex).collect::<Vec<_>>().join(", ")
-        ),
+        Event::AdmissionAwaited { silent } => log_admission_wait(silent),
         Event::StrangerMet { peer, is_other_state } => log_foreign_peer(*peer, *is_other_state),
         // `on_members` logs configuration changes.
         Event::ConflictFound { .. }
@@ -415,6 +411,18 @@ fn log_event(event: &Event) {
         | Event::AppendLost { .. }
         | Event::Ignored { .. } => tracing::debug!("{event:?}"),
     }
+}
+
+fn log_admission_wait(silent: &[MemberId]) {
+    tracing::warn!(
+        "data directory is new; waiting for members {} to confirm that they do not know this \
+         member with a different one. Start them, and check that the right volume is mounted. \
+         If they were removed or lost, remove this member too, and start it with --join on an \
+         empty directory; without a quorum, see 'kvraft recover --help'. If they are running \
+         and the cluster has never served a request, a volume was recreated during the first \
+         start: empty the data directories of all initial members",
+        silent.iter().map(hex).collect::<Vec<_>>().join(", ")
+    );
 }
 
 fn log_foreign_peer(peer: MemberId, is_other_state: bool) {

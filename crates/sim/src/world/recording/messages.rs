@@ -166,6 +166,9 @@ pub(super) fn describe_raft(now: Instant, node: NodeId, event: &Raft) -> Option<
         Raft::AppendLost { peer, matched } => {
             of("AppendLost").with("who", format!("server{peer}")).with("matched", matched.0)
         }
+        Raft::LogPadded { peer, last, .. } => {
+            of("LogPadded").with("who", format!("server{peer}")).with("last", last.0)
+        }
         Raft::Admitted => of("Admitted"),
         Raft::HigherPriorityFound { peer, priority } => of("HigherPriorityFound")
             .with("who", format!("server{peer}"))
