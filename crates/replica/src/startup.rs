@@ -17,8 +17,8 @@ mod forced;
 mod founding;
 mod join;
 mod outcome;
+mod proof;
 mod provenance;
-mod readded;
 mod reclaim;
 mod rejoin;
 mod responses;
@@ -35,10 +35,10 @@ pub use self::{
     etcd_data::{EtcdData, EtcdState},
     forced::StoredMembers,
     founding::{DerivedIds, ExpectedCluster, SALT_MASK},
-    join::Joining,
+    join::{Joining, Readded},
     outcome::{Founding, Missing, Outcome, Refusal},
+    proof::{DeleteProof, SetAsideProof, Target},
     provenance::{ForeignData, Provenance},
-    readded::Readded,
     reclaim::{ReclaimConditions, ReclaimStep, Reclaimer},
     responses::{
         ListedMember, PeerReport, Responses, RunningPeer, identifying_addresses,
@@ -50,6 +50,10 @@ pub use self::{
 /// A server changes its derived ids at most this often: before its first start, and once after it.
 /// Two clusters that both list it could otherwise make it alternate for ever.
 const ID_CHANGE_COUNT_MAX: u32 = 2;
+
+/// The number of brief queries after which a server with `rejoin-if-added` starts without a
+/// response.
+const READDED_QUERY_COUNT_MAX: u32 = 4;
 
 /// The settings that affect how a server starts.
 #[derive(Clone, Debug, Default)]
@@ -68,10 +72,20 @@ pub struct Settings {
     pub expected: ExpectedCluster,
     /// The setting `auto-rejoin`.
     pub auto_rejoin: bool,
+    /// The setting `rejoin-if-added`.
+    pub rejoin_if_added: bool,
     /// The setting `force-new-cluster`.
     pub force_new_cluster: bool,
     /// The setting `member-directory`, which also allows adopting etcd's data.
     pub member_directory: bool,
+}
+
+impl Settings {
+    /// Whether the server may set its data aside to become a new member, and reclaim that space.
+    #[must_use]
+    pub fn may_rejoin(&self) -> bool {
+        self.auto_rejoin || self.rejoin_if_added
+    }
 }
 
 /// A server's part in founding its cluster.
@@ -183,6 +197,8 @@ pub struct Startup {
     /// Whether a peer has shown that this server belongs to an etcd cluster.
     has_found_etcd_data: bool,
     id_change_count: u32,
+    /// The number of decisions since the state of the data directory was last recorded.
+    decision_count: u32,
 }
 
 impl Startup {
@@ -190,7 +206,15 @@ impl Startup {
     #[must_use]
     pub fn new(settings: Settings, disk: DiskState) -> Self {
         let (has_found_cluster, has_found_etcd_data) = (false, false);
-        Self { settings, disk, has_found_cluster, has_found_etcd_data, id_change_count: 0 }
+        let (id_change_count, decision_count) = (0, 0);
+        Self {
+            settings,
+            disk,
+            has_found_cluster,
+            has_found_etcd_data,
+            id_change_count,
+            decision_count,
+        }
     }
 
     /// The state of the data directory.
@@ -205,6 +229,7 @@ impl Startup {
             (self.settings.role, self.settings.derived) = (Role::Joiner, None);
         }
         self.disk = disk;
+        self.decision_count = 0;
     }
 
     /// The responses that [`Self::decide`] needs now.
@@ -213,7 +238,7 @@ impl Startup {
         let Settings { auto_rejoin, member_directory, derived, .. } = &self.settings;
         let if_needed = |is_needed, query| if is_needed { query } else { Query::Skip };
         match &self.disk {
-            DiskState::Stored => Query::Skip,
+            DiskState::Stored => if_needed(self.settings.rejoin_if_added, Query::Brief),
             DiskState::Assigned => if_needed(*member_directory, Query::Full),
             DiskState::Forceable(_) | DiskState::Etcd(_) => Query::Full,
             DiskState::Empty if *auto_rejoin || self.settings.role == Role::Joiner => Query::Full,
@@ -236,8 +261,10 @@ impl Startup {
             self.has_found_cluster |= reports.iter().any(|report| !report.is_new_founder);
             self.has_found_etcd_data |= responses.has_etcd_data_of(&self.settings);
         }
+        self.decision_count = self.decision_count.saturating_add(1);
         let settings = &self.settings;
         let outcome = match &self.disk {
+            DiskState::Stored if settings.rejoin_if_added => self.decide_readded(responses),
             DiskState::Stored | DiskState::Assigned => Outcome::Start,
             DiskState::Forceable(stored) => forced::decide(stored, responses),
             DiskState::Etcd(data) => adoption::decide(settings, data, responses),
@@ -267,6 +294,14 @@ impl Startup {
         self.settings.member_directory
             && !responses.running.iter().any(is_older)
             && (self.settings.role != Role::Joiner || !responses.running.is_empty())
+    }
+
+    /// Decides for a server with data, whose member may have been removed and added again.
+    fn decide_readded(&self, responses: &Responses) -> Outcome {
+        if responses.running.is_empty() && self.decision_count < READDED_QUERY_COUNT_MAX {
+            return Outcome::QueryAgain;
+        }
+        Readded::find(&self.settings, responses).map_or(Outcome::Start, Outcome::Rejoin)
     }
 
     /// Decides for an initial member that has stored no entry.

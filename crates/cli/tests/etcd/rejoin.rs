@@ -304,6 +304,32 @@ fn old_data_is_deleted_when_the_disk_is_nearly_full() {
     assert!(!cluster.folder.join("a/member/replaced").exists());
 }
 
+/// As above, for a server without `auto-rejoin`. It starts while the others have no quorum.
+#[test]
+fn readded_member_deletes_its_old_data_only_once_there_is_a_leader() {
+    let mut cluster = Cluster::start("rejoin-readded", false);
+    let id = cluster.await_voter(0, "");
+    cluster.members[0].kill();
+    let (client, endpoint) = (cluster.client.clone(), cluster.client.endpoints[2].clone());
+    let add = format!("member add a --peer {}", cluster.members[0].peer);
+    for command in ["put second 2", &format!("member remove {id}"), &add, "put third 3"] {
+        cluster.wait_for(2, || client.run_at(&endpoint, command));
+    }
+    cluster.members[1].kill();
+    cluster.wait_for(2, || match crate::launch::get(&cluster.members[2].client, "/metrics")? {
+        metrics if metrics.contains("etcd_server_has_leader 0") => Ok(()),
+        _ => Err("there is a leader".to_owned()),
+    });
+
+    cluster.serve(0, "--set rejoin-if-added=true --set limits.disk-reserve=1000000GiB");
+    cluster.await_log(0, "serving");
+    let replaced = cluster.folder.join("a/member/replaced");
+    assert!(replaced.join("journal").is_dir());
+    cluster.restart(1, |_| {});
+    cluster.await_log(0, "deleted the old data");
+    assert!(!replaced.exists());
+}
+
 #[test]
 fn empty_server_rejoins_only_if_its_next_start_accepts_the_token() {
     let mut cluster = Cluster::start("rejoin-token", false);

@@ -48,7 +48,12 @@ fn removed_member_joins_as_the_member_that_was_added_for_it() {
         assert!(member.join("replaced/journal").is_dir() && member.join("wal").is_dir());
     }
     drop(third);
-    assert!(!restart().log().contains("start script"));
+    // A start that reaches the leader deletes the data of the earlier rounds.
+    first.wait_for(|| {
+        assert!(!restart().log().contains("start script"));
+        let earlier = [1, 2].map(|at| member.join(format!("replaced.earlier-{at}")).exists());
+        if earlier == [false; 2] { Ok(()) } else { Err(format!("{earlier:?}")) }
+    });
 }
 
 #[test]

@@ -127,8 +127,8 @@ impl ExpectedCluster {
     /// Refuses an outcome that would make this server a member of another cluster.
     pub(super) fn check(self, outcome: Outcome, responses: &Responses) -> Outcome {
         let peers = match &outcome {
-            Outcome::Replace(targets) => targets.iter().map(|(at, _)| *at).collect(),
-            Outcome::Found(Founding::Again(at, _)) => vec![*at],
+            Outcome::Replace(targets) => targets.iter().map(|target| target.peer).collect(),
+            Outcome::Found(Founding::Again(at, ..)) => vec![*at],
             _ => Vec::new(),
         };
         let refusal = peers.into_iter().find_map(|at| self.refusal(&responses.running[at]));

@@ -2,7 +2,7 @@
 
 use kvraft_base::{ClusterId, MemberId};
 
-use super::{AbsentMember, Adoption, ForeignData, Joining};
+use super::{AbsentMember, Adoption, ForeignData, Joining, Readded, SetAsideProof, Target};
 
 /// The next step of a starting server. An index refers to
 /// [`Responses::running`](super::Responses::running).
@@ -17,8 +17,12 @@ pub enum Outcome {
     /// Start on the data directory, or keep running on it.
     Start,
     /// Ask these peers, one after another, to replace this server's old member, until one agrees.
-    /// Each element holds the peer's index and the member to replace.
-    Replace(Vec<(usize, MemberId)>),
+    Replace(Vec<Target>),
+    /// Set the data aside and become this learner, if [`Readded::prove`] accepts the data.
+    /// Otherwise start on the data.
+    Rejoin(Readded),
+    /// Query the peers again at once.
+    QueryAgain,
     /// Do not serve, and query the peers again later.
     Wait(Missing),
     /// Do not start, and leave the data directory as it is.
@@ -26,7 +30,7 @@ pub enum Outcome {
 }
 
 /// The ways to start as an initial member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Founding {
     /// No peer with this cluster's data has responded, so the cluster will be new and empty.
     New,
@@ -37,7 +41,7 @@ pub enum Founding {
     WithIds(ClusterId),
     /// The other initial members cannot found the cluster without this one. Set the directory
     /// aside, and start as this member in the list of the peer with this index.
-    Again(usize, MemberId),
+    Again(usize, MemberId, SetAsideProof),
     /// Keep the data, and become the only member of a new cluster.
     Forced,
 }

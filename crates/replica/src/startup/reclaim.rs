@@ -1,7 +1,10 @@
 //! Decides when a server deletes the data of the member that it has replaced.
 //!
-//! Invariant: that data is deleted only while the disk is nearly full and the cluster has a leader,
-//! and after a peer has proven that the data belongs to this cluster.
+//! Invariants:
+//! - that data is deleted only after a peer has proven that it belongs to this cluster, and while
+//!   the cluster's leader has the applied state. Knowing a leader is not enough, because a voter
+//!   that has lost its table can lead;
+//! - the data of the last replaced member is deleted only while the disk is nearly full.
 //!
 //! Limitation: if a record is damaged on all other members, this may have been its last intact
 //! copy.
@@ -10,7 +13,7 @@ use std::time::Duration;
 
 use kvraft_base::{ClusterId, Instant};
 
-use super::{PeerReport, Provenance};
+use super::{DeleteProof, PeerReport, Provenance};
 
 /// Old data is deleted this far above the disk reserve, so that an incoming snapshot does not run
 /// out of space between two measurements.
@@ -22,8 +25,12 @@ const ATTEMPT_INTERVAL: Duration = Duration::from_secs(10);
 /// The current state of a server that keeps old data.
 #[derive(Clone, Copy, Debug)]
 pub struct ReclaimConditions {
-    /// Whether the server knows a leader, or a quorum has just committed its replacement.
-    pub has_leader: bool,
+    /// Whether the server knows a leader, or has not started yet and so must ask its peers.
+    pub may_have_leader: bool,
+    /// See [`Node::is_current_leader`](crate::Node::is_current_leader).
+    pub is_current_leader: bool,
+    /// Whether the data of a later member has been set aside too.
+    pub is_superseded: bool,
     /// The free disk space, or `None` if it cannot be measured.
     pub free_bytes: Option<u64>,
     /// The setting `disk-reserve`.
@@ -31,17 +38,17 @@ pub struct ReclaimConditions {
 }
 
 /// The result of an attempt to delete the old data.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq)]
 pub enum ReclaimStep {
     /// Delete the data.
-    Delete,
-    /// Keep the data: its space is no longer needed, or the cluster has lost its leader.
+    Delete(DeleteProof),
+    /// Keep the data: its space is no longer needed, or no leader has the applied state.
     Keep,
     /// Keep the data although its space is needed, because no peer proves its origin.
     Unproven,
 }
 
-/// Schedules the attempts to delete one member's old data.
+/// Schedules the attempts to delete old data.
 #[derive(Debug, Default)]
 pub struct Reclaimer {
     attempted_at: Option<Instant>,
@@ -71,16 +78,27 @@ impl ReclaimConditions {
         reports: &[PeerReport],
     ) -> ReclaimStep {
         if !self.allow_deletion() {
-            ReclaimStep::Keep
-        } else if old_data.belongs_to(cluster, reports) {
-            ReclaimStep::Delete
-        } else {
-            ReclaimStep::Unproven
+            return ReclaimStep::Keep;
+        }
+        if !old_data.belongs_to(cluster, reports) {
+            return ReclaimStep::Unproven;
+        }
+        let has_state = |peer: &PeerReport| {
+            peer.is_current_leader
+                && peer.cluster == cluster
+                && old_data.check(peer, reports).is_ok()
+        };
+        match self.is_current_leader || reports.iter().any(has_state) {
+            true => ReclaimStep::Delete(DeleteProof(())),
+            false => ReclaimStep::Keep,
         }
     }
 
-    fn allow_deletion(self) -> bool {
+    /// Whether the data is to be deleted if the peers supply the proof.
+    #[must_use]
+    pub fn allow_deletion(self) -> bool {
         let needed_bytes = self.reserve_bytes.saturating_add(MARGIN_BYTES);
-        self.has_leader && self.free_bytes.is_some_and(|free| free < needed_bytes)
+        let is_nearly_full = self.free_bytes.is_some_and(|free| free < needed_bytes);
+        self.may_have_leader && (is_nearly_full || self.is_superseded)
     }
 }

@@ -20,8 +20,8 @@ mod tests;
 use kvraft_base::{ClusterId, MemberId, majority};
 
 use super::{
-    ForeignData, Founding, Missing, Outcome, PeerReport, Provenance, Refusal,
-    responses::count_voters,
+    ForeignData, Founding, Missing, Outcome, PeerReport, Provenance, Refusal, SetAsideProof,
+    Target, responses::count_voters,
 };
 
 /// A data directory, as `auto-rejoin` regards it.
@@ -54,7 +54,8 @@ impl LocalData {
     pub(super) fn next_step(&self, reports: &[PeerReport]) -> Outcome {
         let relevant = || reports.iter().enumerate().filter(|(_, it)| self.is_relevant(it));
         let own = || relevant().filter(|(_, it)| self.check_owner(it, reports).is_ok());
-        let targets = own().filter_map(|(at, report)| Some((at, self.target_in(report)?)));
+        let target = |(peer, report)| Some(Target { peer, member: self.target_in(report)? });
+        let targets = own().filter_map(target);
         let targets: Vec<_> = targets.collect();
         if !targets.is_empty() {
             return Outcome::Replace(targets);
@@ -144,6 +145,7 @@ fn start_over(provenance: &Provenance, reports: &[PeerReport]) -> Option<Outcome
         let (member, size) = (list.own_member?, list.voters.len());
         let is_unfounded = count_voters(list, reports, is_witness) + majority(size) > size;
         let is_own = provenance.check(list, reports).is_ok();
-        (is_unfounded && is_own).then_some(Outcome::Found(Founding::Again(at, member)))
+        let proof = (is_unfounded && is_own).then_some(SetAsideProof(()))?;
+        Some(Outcome::Found(Founding::Again(at, member, proof)))
     })
 }

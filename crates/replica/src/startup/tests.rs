@@ -147,7 +147,7 @@ fn unused_founder_rejoins_a_cluster_with_other_ids() {
         [(8, 81, true), (8, 1, true), (7, 81, true), (7, 1, false)]
     {
         let disk = DiskState::Unused(ClusterId(cluster), MemberId(member));
-        let replace = Outcome::Replace(vec![(0, MemberId(1))]);
+        let replace = Outcome::Replace(vec![Target { peer: 0, member: MemberId(1) }]);
         let expected = if is_replaced { replace } else { Outcome::Start };
         assert_eq!(decide(rejoining(), disk, &responses), expected, "{cluster} {member}");
     }
@@ -384,5 +384,67 @@ fn etcd_data_survives_its_encoding() {
         let mut writer = Writer::new();
         data.encode(&mut writer);
         assert_eq!(EtcdData::decode(&mut Reader::new(writer.finish())), Ok(data));
+    }
+}
+
+/// The settings of member 3 with `--initial-cluster-state=existing`.
+fn existing() -> Settings {
+    Settings { rejoin_if_added: true, ids: (CLUSTER, MemberId(3)), ..settings() }
+}
+
+/// A peer that lists only this member, at the server's address.
+fn listing(id: u64, name: &str, is_learner: bool) -> RunningPeer {
+    let (name, peer_addresses) = (name.to_owned(), existing().addresses);
+    let info = MemberInfo { name, peer_addresses, ..MemberInfo::default() };
+    let members = vec![ListedMember { id: MemberId(id), info, is_learner }];
+    RunningPeer { members, ..peer(2, 70) }
+}
+
+#[test]
+fn server_with_data_rejoins_only_as_a_later_learner_that_has_never_started() {
+    let added = || listing(4, "", true);
+    let mut moved = added();
+    moved.members.push(ListedMember { id: MemberId(3), ..ListedMember::default() });
+    for (peers, is_found) in [
+        (vec![added()], true),
+        (vec![added(), listing(3, "a", false)], true),
+        (vec![moved], false),
+        (vec![listing(2, "", true)], false),
+        (vec![listing(3, "", true)], false),
+        (vec![listing(4, "", false)], false),
+        (vec![listing(4, "a", true), added()], false),
+        (vec![listing(5, "a", false), added()], false),
+        (vec![RunningPeer { cluster: ClusterId(8), ..added() }], false),
+    ] {
+        let responses = running(peers);
+        match decide(existing(), DiskState::Stored, &responses) {
+            Outcome::Rejoin(it) => assert!(is_found && it.member == MemberId(4), "{responses:?}"),
+            other => assert!(!is_found && other == Outcome::Start, "{other:?}, {responses:?}"),
+        }
+        let without = Settings { rejoin_if_added: false, ..existing() };
+        assert_eq!(decide(without, DiskState::Stored, &responses), Outcome::Start);
+    }
+}
+
+#[test]
+fn server_with_data_starts_after_four_queries_without_a_response() {
+    let mut startup = Startup::new(existing(), DiskState::Stored);
+    for _ in 0..2 {
+        let outcomes = [(); 4].map(|()| startup.decide(&Responses::default()));
+        assert!(outcomes[..3].iter().all(|it| *it == Outcome::QueryAgain), "{outcomes:?}");
+        assert_eq!(outcomes[3], Outcome::Start);
+        startup.on_disk(DiskState::Stored);
+    }
+}
+
+#[test]
+fn readded_server_keeps_foreign_or_unproven_data_in_place() {
+    let outcome = decide(existing(), DiskState::Stored, &running([listing(4, "", true)]));
+    let Outcome::Rejoin(readded) = outcome else { panic!("{outcome:?}") };
+    for (founding, has_data, is_proven) in
+        [(70, true, true), (71, true, false), (0, true, false), (0, false, true)]
+    {
+        let data = Provenance { founding, has_data, ..Provenance::default() };
+        assert_eq!(readded.prove(&data).is_some(), is_proven, "{data:?}");
     }
 }

@@ -6,7 +6,6 @@ mod directory;
 mod founder;
 mod monitor;
 mod queries;
-mod readded;
 mod reclaim;
 mod rejoiner;
 mod replace;
@@ -190,7 +189,6 @@ impl Starter {
             prepared?;
         } else {
             self.read_disk(config).await?;
-            self.join_if_readded(config).await?;
             self.prepare(config, None).await?;
         }
         match self.launch(config).await {
@@ -226,8 +224,8 @@ impl Starter {
         self.configure(config)?;
         let disk = match restart.0 {
             Cause::OtherIds(cluster) => return self.take_ids(config, cluster).map(|()| true),
-            Cause::Replaced(replaced, volume) => {
-                return self.take_member(&replaced, volume, config).await.map(|()| true);
+            Cause::Replaced(new, volume) => {
+                return self.take_member(new, volume, config).await.map(|()| true);
             }
             Cause::Rejected => DiskState::Rejected(directory::provenance(config).await?),
             Cause::TableDiscarded => return Ok(true),
@@ -243,9 +241,10 @@ impl Starter {
         settings.ids = (config.cluster, config.member);
         settings.force_new_cluster = self.options.0.force_new_cluster;
         settings.member_directory = self.options.0.member_directory;
+        settings.rejoin_if_added = self.options.0.rejoin_if_added;
         let founder = self.founder.as_ref().filter(|_| settings.role != Role::Joiner);
         settings.derived = founder.and_then(|founder| founder.derived_ids(config));
-        self.queries.configure(config, settings.auto_rejoin)
+        self.queries.configure(config, settings.may_rejoin())
     }
 
     /// Decides and acts until the server may start. Returns false if it was removed.
@@ -292,19 +291,26 @@ impl Starter {
             Outcome::Found(Founding::WithIds(cluster)) => {
                 return self.take_ids(config, cluster).map(|()| Step::DecideAgain);
             }
-            Outcome::Found(Founding::Again(at, member)) => {
-                replace::start_over(config, volume, member, &responses.running[at]).await?;
+            Outcome::Found(Founding::Again(at, member, proof)) => {
+                replace::clear_directory(config, volume, proof).await?;
+                replace::start_over(config, member, &responses.running[at]);
                 warn_of_founding(config);
             }
             Outcome::Found(Founding::Forced) => directory::force_new_cluster(config).await?,
             Outcome::Replace(targets) => {
                 return match self.request_replacement(targets, responses, config).await {
                     Ok(new) => {
-                        self.take_member(&new, volume, config).await.map(|()| Step::DecideAgain)
+                        self.take_member(new, volume, config).await.map(|()| Step::DecideAgain)
                     }
                     Err(reasons) => Ok(Step::Wait(Obstacle::Rejections(reasons))),
                 };
             }
+            Outcome::Rejoin(readded) => {
+                if let Some(new) = replace::check_readded(&readded, responses, config).await? {
+                    return self.take_member(new, volume, config).await.map(|()| Step::DecideAgain);
+                }
+            }
+            Outcome::QueryAgain => return Ok(Step::DecideAgain),
             Outcome::Wait(missing) => return Ok(Step::Wait(Obstacle::Missing(missing))),
             Outcome::Refuse(removed @ Refusal::Removed) => {
                 tracing::warn!("{removed}");
@@ -332,6 +338,8 @@ impl Starter {
     }
 
     async fn launch(&mut self, config: &ServerConfig) -> Result<Server, StartError> {
+        // On a full disk, a new member could not even create its files.
+        self.reclaim_before_start(config).await;
         self.arrange_directory(config).await?;
         let (sender, receiver) = watch::channel(None);
         self.stop = receiver;

@@ -306,12 +306,12 @@ impl Machines {
                     self.on_data_refused(world, machine, foreign, &responses);
                 }
                 startup::Outcome::Replace(targets) => {
-                    let request = targets.into_iter().find_map(|(at, old)| {
+                    let request = targets.into_iter().find_map(|target| {
                         self.request_replacement(
                             world,
                             machine,
-                            responses.running[at].identity.member,
-                            old,
+                            responses.running[target.peer].identity.member,
+                            target.member,
                         )
                     });
                     self.get(machine).request = request;

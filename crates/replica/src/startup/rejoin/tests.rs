@@ -3,7 +3,9 @@ use std::time::Duration;
 use kvraft_base::Instant;
 
 use super::*;
-use crate::startup::{ReclaimConditions, ReclaimStep, Reclaimer, is_quorum_responding};
+use crate::startup::{
+    DeleteProof, ReclaimConditions, ReclaimStep, Reclaimer, is_quorum_responding,
+};
 
 const CLUSTER: ClusterId = ClusterId(7);
 const FOUNDING: u64 = 70;
@@ -40,8 +42,8 @@ fn refuse(foreign: ForeignData) -> Outcome {
     Outcome::Refuse(Refusal::Foreign(foreign))
 }
 
-fn replace(at: usize, member: u64) -> Outcome {
-    Outcome::Replace(vec![(at, MemberId(member))])
+fn replace(peer: usize, member: u64) -> Outcome {
+    Outcome::Replace(vec![Target { peer, member: MemberId(member) }])
 }
 
 #[test]
@@ -118,7 +120,7 @@ fn proof_of_one_peer_counts_for_its_whole_cluster() {
     let leader = PeerReport { member: MemberId(3), directories: [].into(), ..witness.clone() };
     let stateless = PeerReport { founding: 0, ..leader.clone() };
     assert_eq!(local.next_step(&[stateless]), Outcome::Wait(Missing::Proof));
-    let both = Outcome::Replace(vec![(0, MemberId(1)), (1, MemberId(1))]);
+    let both = Outcome::Replace([0, 1].map(|peer| Target { peer, member: MemberId(1) }).into());
     assert_eq!(local.next_step(&[witness, leader]), both);
 }
 
@@ -174,8 +176,8 @@ fn unusable_data_is_given_up_only_if_no_entry_was_ever_committed() {
     ] {
         let wait = Outcome::Wait(Missing::Cluster);
         assert_eq!(LocalData::Lost(provenance.clone()).next_step(&reports), wait);
-        let expected =
-            if is_given_up { Outcome::Found(Founding::Again(0, MemberId(1))) } else { wait };
+        let again = Outcome::Found(Founding::Again(0, MemberId(1), SetAsideProof(())));
+        let expected = if is_given_up { again } else { wait };
         let local = LocalData::Unusable(provenance);
         assert_eq!(local.next_step(&reports), expected, "{local:?}, {reports:?}");
     }
@@ -191,22 +193,48 @@ fn quorum_counts_each_voter_of_one_cluster_once() {
     assert!(is_quorum_responding(&[second, third]));
 }
 
-const NEARLY_FULL: ReclaimConditions =
-    ReclaimConditions { has_leader: true, free_bytes: Some(256 << 20), reserve_bytes: 1 };
+const NEARLY_FULL: ReclaimConditions = ReclaimConditions {
+    may_have_leader: true,
+    is_current_leader: false,
+    is_superseded: false,
+    free_bytes: Some(256 << 20),
+    reserve_bytes: 1,
+};
+
+const DELETE: ReclaimStep = ReclaimStep::Delete(DeleteProof(()));
 
 #[test]
-fn old_data_is_deleted_only_on_a_nearly_full_disk_with_a_leader() {
-    let (own, reports) = (data(FOUNDING, &[]), [report(&[2, 3, 5], Some(5))]);
+fn old_data_is_deleted_only_on_a_nearly_full_disk_or_once_it_is_superseded() {
+    let leader = PeerReport { is_current_leader: true, ..report(&[2, 3, 5], Some(5)) };
+    let (own, reports) = (data(FOUNDING, &[]), [leader]);
     for (conditions, step) in [
-        (NEARLY_FULL, ReclaimStep::Delete),
-        (ReclaimConditions { reserve_bytes: u64::MAX, ..NEARLY_FULL }, ReclaimStep::Delete),
+        (NEARLY_FULL, DELETE),
+        (ReclaimConditions { reserve_bytes: u64::MAX, ..NEARLY_FULL }, DELETE),
         (ReclaimConditions { reserve_bytes: 0, ..NEARLY_FULL }, ReclaimStep::Keep),
+        (ReclaimConditions { reserve_bytes: 0, is_superseded: true, ..NEARLY_FULL }, DELETE),
         (ReclaimConditions { free_bytes: None, ..NEARLY_FULL }, ReclaimStep::Keep),
-        (ReclaimConditions { has_leader: false, ..NEARLY_FULL }, ReclaimStep::Keep),
+        (ReclaimConditions { may_have_leader: false, ..NEARLY_FULL }, ReclaimStep::Keep),
     ] {
         let is_due = Reclaimer::default().begin_attempt(Instant::ZERO, conditions);
-        assert_eq!(is_due, step == ReclaimStep::Delete, "{conditions:?}");
+        assert_eq!(is_due, step == DELETE, "{conditions:?}");
         assert_eq!(conditions.decide(&own, CLUSTER, &reports), step, "{conditions:?}");
+    }
+}
+
+#[test]
+fn old_data_is_kept_until_a_leader_of_its_cluster_has_the_state() {
+    let (own, follower) = (data(FOUNDING, &[]), report(&[2, 3, 5], Some(5)));
+    let leader = PeerReport { member: MemberId(3), is_current_leader: true, ..follower.clone() };
+    for (other, is_current_leader, step) in [
+        (leader.clone(), false, DELETE),
+        (follower.clone(), true, DELETE),
+        (follower.clone(), false, ReclaimStep::Keep),
+        (PeerReport { founding: 71, ..leader.clone() }, false, ReclaimStep::Keep),
+        (PeerReport { cluster: ClusterId(8), ..leader }, false, ReclaimStep::Keep),
+    ] {
+        let conditions = ReclaimConditions { is_current_leader, ..NEARLY_FULL };
+        let reports = [follower.clone(), other];
+        assert_eq!(conditions.decide(&own, CLUSTER, &reports), step, "{reports:?}");
     }
 }
 
@@ -227,7 +255,7 @@ fn old_data_is_kept_without_proof_of_its_cluster() {
 #[test]
 fn attempts_to_delete_old_data_are_ten_seconds_apart() {
     let (mut reclaimer, at) = (Reclaimer::default(), |s| Instant::ZERO + Duration::from_secs(s));
-    let leaderless = ReclaimConditions { has_leader: false, ..NEARLY_FULL };
+    let leaderless = ReclaimConditions { may_have_leader: false, ..NEARLY_FULL };
     assert!(!reclaimer.begin_attempt(at(0), leaderless));
     let attempts = (1..30).filter(|second| reclaimer.begin_attempt(at(*second), NEARLY_FULL));
     assert_eq!(attempts.collect::<Vec<_>>(), [1, 11, 21]);

@@ -7,10 +7,8 @@ use kvraft_replica::startup::{
     DiskState, Founding, Outcome, Provenance, Query, Refusal, Role, Status,
 };
 
-use super::{RETRY_INTERVAL, Starter};
-use crate::{
-    config::ServerConfig, daemons::server::Server, disk::old_data::Fingerprint, peers::Replaced,
-};
+use super::{RETRY_INTERVAL, Starter, replace::NewMember};
+use crate::{config::ServerConfig, daemons::server::Server, disk::old_data::Fingerprint};
 
 /// The interval at which a running server without a leader checks whether it was replaced.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -24,7 +22,7 @@ pub(super) enum Cause {
     /// The cluster already runs with this id, which differs from the one that this server derived.
     OtherIds(ClusterId),
     /// The leader has replaced the member whose data is on this volume.
-    Replaced(Replaced, Fingerprint),
+    Replaced(NewMember, Fingerprint),
     /// A peer has rejected the directory.
     Rejected,
     /// The server must not run on a directory in this state.
@@ -81,7 +79,8 @@ impl Starter {
         self.startup.on_disk(DiskState::of_running(status(server, config)));
     }
 
-    /// Returns `None` once the peers' responses can no longer make the server restart.
+    /// Returns `None` once the peers' responses can no longer make the server restart, and there
+    /// is no old data to reclaim.
     pub(super) async fn poll_peers(
         &mut self,
         server: &Server,
@@ -89,11 +88,11 @@ impl Starter {
     ) -> Option<Cause> {
         self.configure(config).ok()?;
         let (volume, mut logged) = (Fingerprint::of(&config.data_dir), None::<Refusal>);
-        let has_leader = || server.edge().status_cache.has_leader();
         loop {
             self.observe(server, config);
             let query = self.startup.query();
-            if query == Query::Skip && !self.startup.settings.auto_rejoin {
+            let may_act = self.startup.settings.auto_rejoin || !self.old_data(config).is_empty();
+            if query == Query::Skip && !may_act {
                 return None;
             }
             let is_alone = self.startup.settings.role == Role::SoleFounder;
@@ -120,7 +119,7 @@ impl Starter {
                 _ => {}
             }
             let pause = if query == Query::Brief { RETRY_INTERVAL } else { CHECK_INTERVAL };
-            self.wait_and_reclaim(pause, config, has_leader).await;
+            self.wait_and_reclaim(pause, config, server).await;
         }
     }
 }

@@ -8,7 +8,8 @@ use tokio::time;
 use super::Starter;
 use crate::{
     config::ServerConfig,
-    disk::old_data::{delete_replaced, find_replaced, free_bytes, read_provenance},
+    daemons::server::Server,
+    disk::old_data::{OldData, delete_replaced, find_replaced, free_bytes, read_provenance},
     os::blocking::on_thread,
 };
 
@@ -16,54 +17,89 @@ use crate::{
 const MEASURE_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Starter {
-    /// Waits for at least `pause`, and meanwhile deletes the old data if that becomes necessary.
+    /// The folders of old data that the settings allow this server to reclaim.
+    pub(super) fn old_data(&self, config: &ServerConfig) -> Vec<OldData> {
+        match self.startup.settings.may_rejoin() {
+            true => find_replaced(&config.data_dir),
+            false => Vec::new(),
+        }
+    }
+
+    /// Deletes the old data that is superseded, or whose space is needed.
+    pub(super) async fn reclaim_before_start(&mut self, config: &ServerConfig) {
+        for old in self.old_data(config) {
+            let is_superseded = old.is_superseded;
+            self.reclaim(old, config, || ReclaimConditions { is_superseded, ..measure(config) })
+                .await;
+        }
+    }
+
+    /// Waits for at least `pause`, and meanwhile deletes the old data if its space is needed.
     pub(super) async fn wait_and_reclaim(
         &mut self,
         pause: Duration,
         config: &ServerConfig,
-        has_leader: impl Fn() -> bool + Copy,
+        server: &Server,
     ) {
-        if !self.startup.settings.auto_rejoin || find_replaced(&config.data_dir).is_none() {
+        if self.old_data(config).is_empty() {
             return time::sleep(pause).await;
         }
+        let status = &server.edge().status_cache;
+        let conditions = || ReclaimConditions {
+            may_have_leader: status.has_leader(),
+            is_current_leader: status.snapshot().is_current_leader,
+            ..measure(config)
+        };
         let start = Instant::now();
         while start.elapsed() < pause {
-            self.reclaim_space(config, has_leader).await;
+            let now = kvraft_base::Instant::ZERO + self.created_at.elapsed();
+            if self.reclaimer.begin_attempt(now, conditions()) {
+                for old in self.old_data(config) {
+                    self.reclaim(old, config, conditions).await;
+                }
+            }
             time::sleep(MEASURE_INTERVAL).await;
         }
     }
 
-    /// Deletes the old data if that is necessary and safe. A failure is only logged.
-    pub(super) async fn reclaim_space(
+    /// Deletes one folder if that is necessary and safe. A failure is only logged.
+    async fn reclaim(
         &mut self,
+        OldData { path: folder, .. }: OldData,
         config: &ServerConfig,
-        has_leader: impl Fn() -> bool,
+        conditions: impl Fn() -> ReclaimConditions,
     ) {
-        let Some(kept) = find_replaced(&config.data_dir) else { return };
-        let conditions = || ReclaimConditions {
-            has_leader: has_leader(),
-            free_bytes: free_bytes(&config.data_dir),
-            reserve_bytes: config.limits.store().reserve_size_bytes,
-        };
-        let now = kvraft_base::Instant::ZERO + self.created_at.elapsed();
-        if !self.reclaimer.begin_attempt(now, conditions()) {
+        if !conditions().allow_deletion() {
             return;
         }
-        let (path, deleted) = (kept.display().to_string(), kept.clone());
+        let (path, read) = (folder.display().to_string(), folder.clone());
         // An unreadable directory has no ids, so it is kept.
-        let old_data = on_thread(move || read_provenance(&kept)).await.unwrap_or_default();
+        let old_data = on_thread(move || read_provenance(&read)).await.unwrap_or_default();
         let reports = self.queries.run(Query::Full, None).await.reports(&self.startup.settings);
         match conditions().decide(&old_data, config.cluster, &reports) {
             ReclaimStep::Keep => {}
             ReclaimStep::Unproven => tracing::warn!(
                 path,
-                "the disk is nearly full, but the old data cannot be shown to belong to this \
-                 cluster; delete it if it is not needed"
+                "cannot free the space of the old data, because no peer proves that it belongs to \
+                 this cluster; delete it if it is not needed"
             ),
-            ReclaimStep::Delete => match on_thread(move || delete_replaced(&deleted)).await {
-                Ok(()) => tracing::warn!(path, "the disk is nearly full; deleted the old data"),
-                Err(error) => tracing::error!(%error, "cannot delete the old data"),
-            },
+            ReclaimStep::Delete(proof) => {
+                match on_thread(move || delete_replaced(&folder, proof)).await {
+                    Ok(()) => tracing::warn!(path, "deleted the old data to free its space"),
+                    Err(error) => tracing::error!(%error, "cannot delete the old data"),
+                }
+            }
         }
+    }
+}
+
+/// The conditions of a server that has not started yet.
+fn measure(config: &ServerConfig) -> ReclaimConditions {
+    ReclaimConditions {
+        may_have_leader: true,
+        is_current_leader: false,
+        is_superseded: false,
+        free_bytes: free_bytes(&config.data_dir),
+        reserve_bytes: config.limits.store().reserve_size_bytes,
     }
 }

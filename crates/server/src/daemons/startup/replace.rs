@@ -1,16 +1,19 @@
 //! Gives a server that has lost its data a new member, and sets its old data aside.
 //!
-//! Invariant: the data directory is unchanged until the leader has committed the replacement, or
-//! the peers have shown that the cluster was never founded.
+//! Invariant: the data directory is unchanged until a decision has supplied a [`SetAsideProof`].
 
 use std::time::Duration;
 
 use kvraft_base::{ClusterId, MemberId};
-use kvraft_replica::startup::{DiskState, ListedMember, Reclaimer, Responses, RunningPeer};
+use kvraft_proto::etcdserverpb as pb;
+use kvraft_replica::startup::{
+    DiskState, ListedMember, Readded, Responses, RunningPeer, SetAsideProof, Target,
+};
 
-use super::Starter;
+use super::{Starter, directory::provenance};
 use crate::{
     config::{JoinInfo, MemberConfig, ServerConfig},
+    daemons::server::check_start,
     disk::old_data::{Fingerprint, set_aside},
     observe::logs::hex,
     os::blocking::on_thread,
@@ -21,22 +24,36 @@ use crate::{
 /// Extra time for the round trip, added to the request timeout of a request to replace a member.
 const ROUND_TRIP_TIME_MAX: Duration = Duration::from_secs(2);
 
+/// A member that was added for this server after the removal of its old one.
+#[derive(Debug)]
+pub(super) struct NewMember {
+    cluster: ClusterId,
+    member: MemberId,
+    /// The members after the change.
+    list: Vec<pb::Member>,
+    proof: SetAsideProof,
+}
+
 impl Starter {
     /// Asks the targets in turn. The error holds each one's reason for not replacing the member.
     pub(super) async fn request_replacement(
         &self,
-        targets: Vec<(usize, MemberId)>,
+        targets: Vec<Target>,
         responses: &Responses,
         config: &ServerConfig,
-    ) -> Result<Replaced, Vec<String>> {
+    ) -> Result<NewMember, Vec<String>> {
         let (settings, tls) = (&self.startup.settings, self.queries.tls.as_deref());
         let timeout = config.request_time_max() + ROUND_TRIP_TIME_MAX;
         let mut reasons = Vec::new();
-        for (at, member) in targets {
-            let peer @ RunningPeer { address, cluster, .. } = &responses.running[at];
-            let addresses = settings.addresses_to_replace(peer, member);
-            match request_replacement(address, tls, (*cluster, member), addresses, timeout).await {
-                Ok(replaced) => return Ok(replaced),
+        for target in targets {
+            let peer @ RunningPeer { address, cluster, .. } = &responses.running[target.peer];
+            let addresses = settings.addresses_to_replace(peer, target.member);
+            let ids = (*cluster, target.member);
+            match request_replacement(address, tls, ids, addresses, timeout).await {
+                Ok(Replaced { member, introduction }) => {
+                    let (list, proof) = (introduction.list.members, target.on_committed());
+                    return Ok(NewMember { cluster: *cluster, member, list, proof });
+                }
                 Err(reason) => reasons.push(format!("{address}: {reason}")),
             }
         }
@@ -46,34 +63,52 @@ impl Starter {
     /// Sets the old data aside, and gives `config` the new member's ids.
     pub(super) async fn take_member(
         &mut self,
-        replaced: &Replaced,
+        NewMember { cluster, member, list, proof }: NewMember,
         volume: Fingerprint,
         config: &mut ServerConfig,
     ) -> Result<(), StartError> {
-        let (member, list) = (replaced.member, &replaced.introduction.list);
-        let cluster = list.header.map_or(config.cluster, |header| ClusterId(header.cluster_id));
-        self.join_as((cluster, member), JoinInfo::from_list(&list.members)?, volume, config).await
-    }
-
-    /// As [`Self::take_member`], for any member that was added after the old one's removal.
-    pub(super) async fn join_as(
-        &mut self,
-        (cluster, member): (ClusterId, MemberId),
-        join: JoinInfo,
-        volume: Fingerprint,
-        config: &mut ServerConfig,
-    ) -> Result<(), StartError> {
-        clear_directory(config, volume).await?;
+        let join = JoinInfo::from_list(&list)?;
+        clear_directory(config, volume, proof).await?;
         set_ids(config, cluster, member);
         config.join = Some(join);
         self.startup.on_disk(DiskState::Assigned);
-        // On a full disk, the new member could not even start. A quorum has just committed the
-        // replacement.
-        self.reclaimer = Reclaimer::default();
-        self.reclaim_space(config, || true).await;
         tracing::info!(member = %hex(member), "rejoining the cluster as a new member");
         Ok(())
     }
+}
+
+/// Returns the member that was added for this server, unless the data may be another cluster's.
+pub(super) async fn check_readded(
+    readded: &Readded,
+    responses: &Responses,
+    config: &ServerConfig,
+) -> Result<Option<NewMember>, StartError> {
+    let (old, new) = (hex(config.member), hex(readded.member));
+    let Some(proof) = readded.prove(&provenance(config).await?) else {
+        tracing::warn!(
+            old,
+            new,
+            "a new member has this server's peer address, but the data cannot be shown to belong \
+             to its cluster; to join as that member, empty the data directory"
+        );
+        return Ok(None);
+    };
+    check_start(config).await?;
+    tracing::warn!(
+        old,
+        new,
+        "this server's member was removed, and its peer address was added again. The likely cause \
+         is a start script that tests for member/snap/db, which kvraft does not have; make it \
+         test for the folder member/wal"
+    );
+    let peer = &responses.running[readded.peer];
+    let list = peer.members.iter().cloned().map(to_proto).collect();
+    Ok(Some(NewMember { cluster: peer.cluster, member: readded.member, list, proof }))
+}
+
+fn to_proto(ListedMember { id, info, is_learner }: ListedMember) -> pb::Member {
+    let (peer_ur_ls, client_ur_ls) = (info.peer_addresses, info.client_addresses);
+    pb::Member { id: id.0, name: info.name, peer_ur_ls, client_ur_ls, is_learner }
 }
 
 /// Changes this server's ids, and keeps its addresses.
@@ -85,9 +120,13 @@ pub(super) fn set_ids(config: &mut ServerConfig, cluster: ClusterId, member: Mem
 }
 
 /// Moves the old member's files out of the way.
-async fn clear_directory(config: &ServerConfig, volume: Fingerprint) -> Result<(), StartError> {
+pub(super) async fn clear_directory(
+    config: &ServerConfig,
+    volume: Fingerprint,
+    proof: SetAsideProof,
+) -> Result<(), StartError> {
     let data_dir = config.data_dir.clone();
-    if let Some(path) = on_thread(move || set_aside(&data_dir, volume)).await? {
+    if let Some(path) = on_thread(move || set_aside(&data_dir, volume, proof)).await? {
         tracing::warn!(
             path = %path.display(),
             "moved the old data aside; delete it once this server is a voter again"
@@ -96,15 +135,9 @@ async fn clear_directory(config: &ServerConfig, volume: Fingerprint) -> Result<(
     Ok(())
 }
 
-/// Empties the directory, and gives `config` the ids and members of a cluster that is not founded
-/// yet. The settings may lack them, because they were resolved for a directory with data.
-pub(super) async fn start_over(
-    config: &mut ServerConfig,
-    volume: Fingerprint,
-    member: MemberId,
-    peer: &RunningPeer,
-) -> Result<(), StartError> {
-    clear_directory(config, volume).await?;
+/// Gives `config` the ids and members of a cluster that is not founded yet. The settings may lack
+/// them, because they were resolved for a directory with data.
+pub(super) fn start_over(config: &mut ServerConfig, member: MemberId, peer: &RunningPeer) {
     let own = config.members.iter().find(|it| it.id == config.member).cloned();
     let convert = |ListedMember { id, info, .. }: &ListedMember| match &own {
         Some(own) if *id == member => MemberConfig { id: member, ..own.clone() },
@@ -118,5 +151,4 @@ pub(super) async fn start_over(
     config.members = peer.members.iter().map(convert).collect();
     (config.cluster, config.member) = (peer.cluster, member);
     tracing::warn!("the cluster was never founded; starting as an initial member");
-    Ok(())
 }

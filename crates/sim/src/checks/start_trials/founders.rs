@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use kvraft_base::{ClusterId, MemberId, Members, MembersDraft, Prng};
 use kvraft_replica::startup::{
     DerivedIds, DiskState, EtcdData, ExpectedCluster, Founding, Missing, Outcome, Provenance,
-    Query, Refusal, Responses, RunningPeer, SALT_MASK, Settings, Startup, StoredMembers,
+    Query, Refusal, Responses, RunningPeer, SALT_MASK, Settings, Startup, StoredMembers, Target,
 };
 
 use super::scene::{OTHER_CLUSTER, Scene, info_of, settings_of, with_infos};
@@ -142,11 +142,11 @@ pub(super) fn try_damaged(scene: &Scene<'_>, prng: &mut Prng) -> Result<(), Stri
     let is_listed =
         scene.peers.iter().any(|it| has_run(it) && it.identity.members.contains(&scene.own));
     let is_right = match &outcome {
-        Outcome::Replace(targets) => targets.iter().all(|&(at, member)| {
-            let addresses = startup.settings.addresses_to_replace(&scene.peers[at], member);
+        Outcome::Replace(targets) => targets.iter().all(|&Target { peer, member, .. }| {
+            let addresses = startup.settings.addresses_to_replace(&scene.peers[peer], member);
             may_discard && member == scene.own && addresses == info_of(member).peer_addresses
         }),
-        Outcome::Found(Founding::Again(_, member)) => {
+        Outcome::Found(Founding::Again(_, member, _)) => {
             may_discard && *member == scene.own && scene.world.ledger.agreed().is_empty()
         }
         Outcome::Refuse(_) => !may_discard,

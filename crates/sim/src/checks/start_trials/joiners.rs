@@ -4,8 +4,7 @@
 use kvraft_base::{MemberId, Prng};
 use kvraft_kv::VERSION_MEMBER_DIRECTORY;
 use kvraft_replica::startup::{
-    DiskState, Joining, ListedMember, Outcome, Readded, Refusal, Responses, RunningPeer, Settings,
-    Startup,
+    DiskState, Joining, ListedMember, Outcome, Refusal, Responses, RunningPeer, Settings, Startup,
 };
 
 use super::{
@@ -61,7 +60,7 @@ pub(super) fn try_joining(scene: &Scene<'_>, prng: &mut Prng) -> Result<(), Stri
         Outcome::Join(Joining::Add) => is_unlisted && namesake.is_none(),
         Outcome::Refuse(Refusal::NameTaken { .. }) => is_unlisted && namesake.is_some(),
         Outcome::Refuse(Refusal::Started(id)) => !auto_rejoin && has_started(*id),
-        Outcome::Replace(targets) => auto_rejoin && targets.iter().all(|(_, id)| has_started(*id)),
+        Outcome::Replace(targets) => auto_rejoin && targets.iter().all(|it| has_started(it.member)),
         Outcome::Wait(_) => listing.is_none(),
         _ => false,
     };
@@ -81,7 +80,7 @@ pub(super) fn try_joining(scene: &Scene<'_>, prng: &mut Prng) -> Result<(), Stri
 /// A server with data takes a new member only if no response shows that this member has started or
 /// was superseded, and only if the data belongs to the cluster.
 pub(super) fn try_readded(scene: &Scene<'_>, prng: &mut Prng) -> Result<(), String> {
-    let (settings, mut reachable, mut listings) = (scene.settings(), scene.responses(), Vec::new());
+    let (mut reachable, mut listings) = (scene.responses(), Vec::new());
     for peer in &mut reachable.running {
         match draw_listing(scene.own, peer, prng) {
             _ if prng.chance(1, 8) => peer.cluster = OTHER_CLUSTER,
@@ -89,19 +88,26 @@ pub(super) fn try_readded(scene: &Scene<'_>, prng: &mut Prng) -> Result<(), Stri
             listing => listings.push(listing),
         }
     }
-    let (mut responses, mut query_count, lost_count) = (Responses::default(), 0, prng.below(3));
-    while Readded::needs_query(&DiskState::Stored, query_count, &responses) {
-        query_count += 1;
-        if u64::from(query_count) > lost_count {
-            responses = reachable.clone();
-        }
+    let settings = Settings { rejoin_if_added: true, ..scene.settings() };
+    let mut startup = Startup::new(settings, DiskState::Stored);
+    for _ in 0..prng.below(3) {
+        let outcome = decide(&mut startup, &Responses::default());
+        judge(outcome == Outcome::QueryAgain, &startup, &outcome)?;
+    }
+    let mut outcome = Outcome::QueryAgain;
+    while outcome == Outcome::QueryAgain {
+        outcome = decide(&mut startup, &reachable);
     }
     let is_own = prng.chance(2, 3);
     let data = scene.draw_data(is_own, prng);
-    let found = Readded::find(&settings, &responses).filter(|it| it.may_replace(&data, &settings));
+    let found = match outcome {
+        Outcome::Rejoin(readded) => readded.prove(&data).map(|_| readded.member),
+        Outcome::Start => None,
+        outcome => return judge(false, &startup, &outcome),
+    };
     let newest =
         listings.iter().max().filter(|(id, stage)| *id != scene.own && *stage == Stage::Added);
-    match found.map(|it| it.member) {
+    match found {
         found if found == newest.filter(|_| is_own).map(|(id, _)| *id) => Ok(()),
         found => Err(format!(
             "a server with {data:?} joins as {found:?}, and its peers list {listings:?}"

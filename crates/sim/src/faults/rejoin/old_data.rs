@@ -61,7 +61,9 @@ impl Machines {
         let (has_leader, free_bytes) =
             (lanes.node.raft().knows_leader(), server.disk.peek_free_bytes());
         let conditions = ReclaimConditions {
-            has_leader,
+            may_have_leader: has_leader,
+            is_current_leader: lanes.node.is_current_leader(),
+            is_superseded: false,
             free_bytes: free_bytes.or(Some(u64::MAX)),
             reserve_bytes: world.config.disk_reserve,
         };
@@ -71,7 +73,7 @@ impl Machines {
         let settings = &self.all[&machine].startup.settings;
         let reports = self.query_peers(world, machine).reports(settings);
         let provenance = &self.old_data[&id].provenance;
-        if conditions.decide(provenance, CLUSTER, &reports) != ReclaimStep::Delete {
+        if !matches!(conditions.decide(provenance, CLUSTER, &reports), ReclaimStep::Delete(_)) {
             return;
         }
         self.old_data.remove(&id);

@@ -20,6 +20,7 @@ use kvraft_replica::{
     startup::{
         Adoption, Conversion, DerivedIds, DiskState, EtcdData, EtcdState, Founding, ListedMember,
         Outcome, Provenance, Query, Responses, Role, RunningPeer, Settings, Startup, Status,
+        Target,
     },
 };
 use kvraft_simdisk::{DiskCosts, SimDisk};
@@ -343,8 +344,8 @@ impl World {
         self.links.retain(|link| link.0 != at);
     }
 
-    fn request_replacement(&mut self, at: usize, targets: &[(usize, MemberId)], all: &Responses) {
-        for (index, member) in targets.iter().copied() {
+    fn request_replacement(&mut self, at: usize, targets: &[Target], all: &Responses) {
+        for Target { peer: index, member, .. } in targets.iter().copied() {
             let to = (0..3).find(|to| address(*to) == all.running[index].address).unwrap_or(at);
             let connected: Vec<_> = (0..3).filter_map(|peer| self.member_seen(to, peer)).collect();
             let Some(replica) = &mut self.machines[to].replica else { continue };
