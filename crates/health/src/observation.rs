@@ -89,6 +89,16 @@ impl Observation {
         }
     }
 
+    /// Whether damage restricts the server's votes.
+    pub(crate) fn has_damaged_log(&self) -> bool {
+        self.is_set("kvraft_log_incomplete")
+    }
+
+    /// Whether the server waits for a snapshot to replace its table.
+    pub(crate) fn lacks_table(&self) -> bool {
+        self.is_set("kvraft_state_missing")
+    }
+
     pub(crate) fn applied(&self) -> Option<f64> {
         self.gauge("etcd_server_proposals_applied_total")
     }

@@ -230,3 +230,70 @@ fn clock_is_reported_only_if_it_provably_differs_from_another_members() {
     assert_eq!(blamed(&[9000, 9000, 9100], 0.1), "");
     assert_eq!(blamed(&[0, 0, 160], 20.0), "");
 }
+
+fn causes(report: &Report) -> Vec<&str> {
+    report.findings.iter().map(|it| it.cause.as_str()).collect()
+}
+
+/// The metrics of a server that has recently found damage in one part.
+fn damage(part: &str, found: u32, repaired: u32) -> String {
+    format!(
+        "kvraft_recent_damage 1\nkvraft_damage_found_total{{part=\"{part}\"}} {found}\n\
+         kvraft_damage_repaired_total{{part=\"{part}\"}} {repaired}\n"
+    )
+}
+
+#[test]
+fn damage_is_called_repaired_only_if_every_part_was_repaired() {
+    for (metrics, expected) in [
+        (damage("journal", 1, 1), "s1 has found and repaired damaged data"),
+        (damage("journal", 1, 0), "s1 has found damaged data"),
+        (damage("journal", 2, 1), "s1 has found damaged data"),
+        (damage("journal", 1, 0) + &damage("records", 1, 2), "s1 has found damaged data"),
+        ("kvraft_recent_damage 1".to_owned(), "s1 has found damaged data"),
+    ] {
+        let report = examine([kvraft(1, &metrics)]);
+        assert_eq!(causes(&report), [format!("{expected} within the last hour.")]);
+    }
+}
+
+#[test]
+fn missing_table_counts_as_damage_only_if_it_was_damaged() {
+    for (found, kind) in [(damage("table", 1, 0), "damage"), (String::new(), "lagging")] {
+        let waiting = kvraft(3, &format!("{found}kvraft_state_missing 1"));
+        let report = examine([kvraft(1, ""), kvraft(2, ""), waiting]);
+        assert_eq!(
+            summary(&report),
+            [format!("{kind} [s3] ssh host3 journalctl -n 100 -u kvraft")]
+        );
+        assert!(causes(&report)[0].contains("waits for a snapshot"), "{report:?}");
+    }
+}
+
+#[test]
+fn lost_quorum_names_the_members_whose_damage_causes_it() {
+    let (log, table) = ("kvraft_log_incomplete 1", "kvraft_state_missing 1");
+    let leaderless = |id, metrics| {
+        let mut server = kvraft(id, metrics);
+        server.status.as_mut().unwrap().leader = 0;
+        server
+    };
+    let three =
+        |[a, b, c]: [&'static str; 3]| [leaderless(1, a), leaderless(2, b), leaderless(3, c)];
+    let down = || Observation::failed(member(3), "refused", false);
+    let (restart, read_log) =
+        ("ssh host3 sudo systemctl restart kvraft", "ssh host1 journalctl -n 100 -u kvraft");
+    for (members, names, command) in [
+        (three([log, log, ""]), "s1 s2", "kvraft recover --help"),
+        (three([log, "", ""]), "", read_log),
+        ([leaderless(1, ""), leaderless(2, log), down()], "s2", restart),
+        (three([table; 3]), "s1 s2 s3", "kvraft export --help"),
+        ([1, 2, 3].map(|id| kvraft(id, table)), "s1 s2 s3", "kvraft export --help"),
+        (three([table, table, ""]), "", read_log),
+        ([leaderless(1, table), leaderless(2, table), down()], "s1 s2", restart),
+    ] {
+        assert_eq!(summary(&examine(members))[0], format!("no-quorum [{names}] {command}"));
+    }
+    let repairing = examine([kvraft(1, ""), kvraft(2, log), kvraft(3, log)]);
+    assert!(summary(&repairing).iter().all(|it| it.starts_with("damage")), "{repairing:?}");
+}

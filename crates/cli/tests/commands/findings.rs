@@ -284,6 +284,37 @@ fn repaired_damage_and_the_corruption_alarm_are_reported() {
     assert!(next_command(&finding).starts_with("etcdctl alarm disarm"), "{finding}");
 }
 
+#[test]
+fn damaged_tables_are_reported_until_a_snapshot_has_replaced_them() {
+    let mut nodes = nodes("findings-table", 3);
+    let flags = ["journal-segment-size=128KiB", "retained-size=0", "checkpoint-interval=100ms"]
+        .map(|setting| format!("--set=limits.{setting}"));
+    found(&mut nodes, &flags.each_ref().map(String::as_str));
+    let monitor = Monitor::of(&nodes[0]);
+    // Otherwise a server rebuilds its table from its own log.
+    let has_first_entry = |node: &Node| stdout(&run(&["log", text(&node.data)])).starts_with("1. ");
+    nodes[0].wait_for(|| {
+        monitor.put_megabytes("k", 1);
+        if nodes.iter().any(has_first_entry) { Err("the log is whole".into()) } else { Ok(()) }
+    });
+    let restart_damaged = |node: &mut Node| {
+        node.kill();
+        fs::write(node.data.join("table"), "damaged").unwrap();
+        node.start(&[]);
+    };
+    restart_damaged(&mut nodes[2]);
+    monitor.expect("WARNING damage: s2 has found and repaired damaged data");
+
+    nodes.iter_mut().for_each(|node| node.kill());
+    nodes.iter_mut().for_each(restart_damaged);
+    let finding = monitor.expect("CRITICAL no-quorum: The cluster has no leader that can serve");
+    assert!(finding.contains("lost its table"), "{finding}");
+    for name in ["s0", "s1", "s2"] {
+        monitor
+            .expect(&format!("WARNING damage: {name} has set its damaged table aside, and waits"));
+    }
+}
+
 /// Writes a self-signed certificate with a lifetime of one year.
 fn write_certificate(path: &Path, key: &KeyPair, days_left: i64) -> OffsetDateTime {
     let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();

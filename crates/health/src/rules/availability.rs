@@ -33,6 +33,9 @@ fn no_quorum(cluster: &Cluster<'_>) -> Option<Finding> {
         let command = cluster.start_command(first);
         return Some(Finding::new(Kind::NoQuorum, &down, cause, advice, command).critical());
     }
+    if let Some(finding) = lost_tables(cluster).or_else(|| damaged_logs(cluster)) {
+        return Some(finding);
+    }
     let witness =
         cluster.members.iter().find(|it| it.status.is_some() && cluster.leader.is_none())?;
     let mut cause = format!("The cluster has no leader, with {up} of {count} voters up.");
@@ -44,6 +47,62 @@ fn no_quorum(cluster: &Cluster<'_>) -> Option<Finding> {
     Some(
         Finding::new(Kind::NoQuorum, &down, cause, advice, cluster.log_command(witness)).critical(),
     )
+}
+
+/// This applies with a leader too: a voter without a table leads at times, but cannot serve.
+fn lost_tables(cluster: &Cluster<'_>) -> Option<Finding> {
+    let up: Vec<_> = cluster.voters().filter(|voter| !cluster.is_down(voter)).collect();
+    if !up.iter().all(|voter| voter.lacks_table()) {
+        return None;
+    }
+    let cause = format!(
+        "The cluster has no leader that can serve, because every running voter has lost its \
+         table: {}.",
+        names(&up)
+    );
+    let advice = "No server can send a snapshot. Stop all servers, and keep their data \
+                  directories. Then restore a backup, or follow \"Salvage\" in \
+                  docs/guides/backups.md.";
+    blocked_by_damage(cluster, &up, cause, (advice, "kvraft export --help"))
+}
+
+fn damaged_logs(cluster: &Cluster<'_>) -> Option<Finding> {
+    let up = cluster.voters().filter(|voter| !cluster.is_down(voter));
+    let (damaged, intact): (Vec<_>, Vec<_>) = up.partition(|voter| voter.has_damaged_log());
+    if cluster.leader.is_some() || intact.len() >= cluster.quorum() {
+        return None;
+    }
+    let cause = format!(
+        "The cluster has no leader, because voters with a damaged log do not vote: {}. It needs \
+         {} intact voters, and has {}.",
+        names(&damaged),
+        cluster.quorum(),
+        intact.len()
+    );
+    let advice = "If no leader is elected within a minute, follow \"Damaged logs block the \
+                  election\" in docs/guides/operations.md. Do not empty any data directory.";
+    blocked_by_damage(cluster, &damaged, cause, (advice, "kvraft recover --help"))
+}
+
+/// Suggests the remedy only while all members run, because one that is down may have the data.
+fn blocked_by_damage(
+    cluster: &Cluster<'_>,
+    damaged: &[&Observation],
+    mut cause: String,
+    remedy: (&str, &str),
+) -> Option<Finding> {
+    let down: Vec<_> = cluster.members.iter().filter(|it| cluster.is_down(it)).collect();
+    let (advice, command) = match down.first() {
+        None => (remedy.0, remedy.1.to_owned()),
+        Some(first) => {
+            cause += &format!(" Down: {}.", names(&down));
+            let advice = "Start the servers that are down, which may have the lost data. If they \
+                          are permanently lost, see \"Damaged data\" in docs/guides/operations.md.";
+            (advice, cluster.start_command(first))
+        }
+    };
+    let finding = Finding::new(Kind::NoQuorum, damaged, cause, advice, command);
+    (!damaged.is_empty()).then(|| finding.critical())
 }
 
 fn down(cluster: &Cluster<'_>, member: &Observation) -> Option<Finding> {

@@ -3,6 +3,9 @@
 use super::{Cluster, versions::removal_warning};
 use crate::{Finding, Kind, Observation};
 
+const FOUND: &str = "kvraft_damage_found_total";
+const REPAIRED: &str = "kvraft_damage_repaired_total";
+
 pub(super) fn findings(cluster: &Cluster<'_>) -> Vec<Finding> {
     let of_member = |member| diverged(cluster, member).or_else(|| damaged(cluster, member));
     let mut findings: Vec<_> = cluster.members.iter().filter_map(of_member).collect();
@@ -43,14 +46,41 @@ fn damaged(cluster: &Cluster<'_>, member: &Observation) -> Option<Finding> {
             Finding::new(Kind::Damage, &[member], cause, advice, "kvraft export --help").critical(),
         );
     }
-    let cause = if member.is_set("kvraft_damaged_pieces") || member.is_set("kvraft_log_incomplete")
-    {
+    if member.lacks_table() {
+        return Some(awaits_snapshot(cluster, member));
+    }
+    let cause = if member.is_set("kvraft_damaged_pieces") || member.has_damaged_log() {
         format!("{name} has damaged data, which is not repaired yet.")
-    } else if member.is_set("kvraft_recent_damage") {
+    } else if !member.is_set("kvraft_recent_damage") {
+        return None;
+    } else if has_repaired_all(member) {
         format!("{name} has found and repaired damaged data within the last hour.")
     } else {
-        return None;
+        format!("{name} has found damaged data within the last hour.")
     };
     let advice = "Replace its disk if this repeats. Its log names the files.";
     Some(Finding::new(Kind::Damage, &[member], cause, advice, cluster.log_command(member)))
+}
+
+/// A server that is low on space discards an intact table, which is not damage.
+fn awaits_snapshot(cluster: &Cluster<'_>, member: &Observation) -> Finding {
+    let (kind, event) = match count(member, FOUND, "table") > 0.0 {
+        true => (Kind::Damage, "has set its damaged table aside"),
+        false => (Kind::Lagging, "has no table"),
+    };
+    let cause = format!("{} {event}, and waits for a snapshot. It serves no data.", member.name());
+    let advice = "The leader sends the snapshot. If this persists, check that the cluster has a \
+                  leader, and that this server's disk has space.";
+    Finding::new(kind, &[member], cause, advice, cluster.log_command(member))
+}
+
+fn has_repaired_all(member: &Observation) -> bool {
+    let series = member.metrics.iter().flat_map(|metrics| metrics.series(FOUND));
+    let mut parts = series.filter_map(|it| it.label("part"));
+    member.is_set(REPAIRED)
+        && parts.all(|part| count(member, REPAIRED, part) >= count(member, FOUND, part))
+}
+
+fn count(member: &Observation, counter: &str, part: &str) -> f64 {
+    member.metrics.as_ref().and_then(|it| it.find(counter, "part", part)).unwrap_or(0.0)
 }

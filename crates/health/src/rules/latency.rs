@@ -161,7 +161,9 @@ fn lag(cluster: &Cluster<'_>, member: &Observation) -> Option<f64> {
     let (applied, committed) = (member.applied()?, highest(cluster.members)?);
     earlier(cluster, member)?;
     let is_behind = applied < highest(cluster.earlier)?.min(committed);
-    (is_behind && cluster.is_available(member)).then_some(committed - applied)
+    // A member that waits for a snapshot has a finding of its own.
+    (is_behind && cluster.is_available(member) && !member.lacks_table())
+        .then_some(committed - applied)
 }
 
 fn lagging(cluster: &Cluster<'_>, member: &Observation) -> Option<Finding> {

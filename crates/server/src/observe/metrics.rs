@@ -171,7 +171,7 @@ impl Metrics {
     pub(crate) fn encode(&self, mut scrape: Registry, raft: &Status) -> String {
         self.calls.versions.collect(&mut scrape);
         self.peers.collect(&mut scrape, raft);
-        self.integrity.collect(&mut scrape);
+        self.integrity.collect(&mut scrape, raft);
         certificates::collect(&mut scrape, &self.client_tls, &self.peer_tls);
         let help = "Median of the last 9 journal syncs; 0 with fewer than 5 in 5 minutes";
         let median = self.recent_journal_syncs.median_seconds(Instant::now());

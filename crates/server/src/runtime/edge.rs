@@ -324,6 +324,7 @@ impl ServerEdge {
     pub(crate) fn on_status(&self, status: ServerStatus) {
         self.log_disk_space(&status.out_of_space);
         self.metrics.on_leader(status.raft.leader);
+        self.metrics.integrity.count_restored(&status.raft);
         self.status_cache.publish(status);
     }
 }

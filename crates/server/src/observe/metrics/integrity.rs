@@ -5,7 +5,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kvraft_base::MemberId;
+use kvraft_base::{Index, MemberId};
+use kvraft_raft::Status;
 use kvraft_replica::{DamageStatus, HashKind, IntegrityEvent, StoredPart};
 use kvraft_store::Note;
 use parking_lot::Mutex;
@@ -20,11 +21,21 @@ const RECENT_DAMAGE_TIME: Duration = Duration::from_hours(1);
 /// One series for each of [`StoredPart::ALL`].
 type PerPart<M> = [M; StoredPart::ALL.len()];
 
+/// The damage that a start has found, and that is counted as repaired once its data is restored.
+#[derive(Default)]
+struct Unrestored {
+    journal_count: u64,
+    table_count: u64,
+    /// The commit index at the start. A table that is rebuilt from the journal must reach it.
+    commit: Option<Index>,
+}
+
 pub(crate) struct Integrity {
     damaged: PerPart<Gauge<u64, AtomicU64>>,
     found: PerPart<Counter>,
     last_found_at: Mutex<Option<Instant>>,
     repaired: PerPart<Counter>,
+    unrestored: Mutex<Unrestored>,
     lost_records: Gauge<u64, AtomicU64>,
     scrubbed_bytes: Counter,
     passes: Counter,
@@ -49,6 +60,7 @@ impl Integrity {
             found: per_part(r, "kvraft_damage_found_total", "Damaged pieces found"),
             last_found_at: Mutex::default(),
             repaired: per_part(r, "kvraft_damage_repaired_total", "Damaged pieces repaired"),
+            unrestored: Mutex::default(),
             lost_records: r
                 .create("kvraft_lost_records", "Damaged records that no peer has supplied"),
             scrubbed_bytes: r.create("kvraft_scrubbed_bytes_total", "Bytes verified on the disk"),
@@ -62,7 +74,9 @@ impl Integrity {
         }
     }
 
-    pub(super) fn collect(&self, scrape: &mut Registry) {
+    pub(super) fn collect(&self, scrape: &mut Registry, raft: &Status) {
+        let help = "1 while this server has no table, and waits for a snapshot";
+        scrape.flag("kvraft_state_missing", help, raft.state_missing);
         let last_found_at = *self.last_found_at.lock();
         let is_recent = last_found_at.is_some_and(|at| at.elapsed() < RECENT_DAMAGE_TIME);
         scrape.flag("kvraft_recent_damage", "1 if damage was found in the last hour", is_recent);
@@ -94,6 +108,39 @@ impl Integrity {
                 _ => continue,
             };
             self.count_found(part, 1);
+        }
+        let count = |is_match: fn(&Note) -> bool| notes.iter().filter(|it| is_match(it)).count();
+        let has_gap = count(|note| matches!(note, Note::LogIncomplete { .. })) > 0;
+        let has_lost_tail = count(|note| matches!(note, Note::TailLost { .. })) > 0;
+        if has_gap || has_lost_tail {
+            tracing::warn!(
+                "the log is damaged. If all members run and no leader is elected, follow \
+                 'Damaged logs block the election' in docs/guides/operations.md"
+            );
+        }
+        let mut unrestored = self.unrestored.lock();
+        unrestored.table_count = count(|note| matches!(note, Note::TableSetAside { .. })) as u64;
+        // Only a log with a known end can be shown to be restored. A lost tail ends with the next
+        // election, even if no member had a copy of it.
+        if has_gap && !has_lost_tail {
+            unrestored.journal_count = count(|note| matches!(note, Note::Damaged { .. })) as u64;
+        }
+    }
+
+    /// Counts the damage that the start has found as repaired, once `raft` has the data again.
+    pub(crate) fn count_restored(&self, raft: &Status) {
+        let mut unrestored = self.unrestored.lock();
+        let commit = *unrestored.commit.get_or_insert(raft.commit);
+        let has_state = !raft.state_missing && raft.applied >= commit;
+        let Unrestored { journal_count, table_count, .. } = &mut *unrestored;
+        for (part, pending, is_restored) in [
+            (StoredPart::Journal, journal_count, !raft.log_incomplete),
+            (StoredPart::Table, table_count, has_state),
+        ] {
+            if is_restored && *pending > 0 {
+                let count = std::mem::take(pending);
+                self.on_event(&IntegrityEvent::Repaired { part, count, from: None });
+            }
         }
     }
 
@@ -166,5 +213,73 @@ fn log_divergence(kind: HashKind, index: u64, member: MemberId) {
             "member has diverged from the majority; raising the CORRUPT alarm. Replace it with a \
              new member on an empty data directory, then run 'etcdctl alarm disarm'"
         );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use kvraft_base::{Members, Position, Term};
+    use kvraft_raft::{Membership, RoleName};
+
+    use super::*;
+
+    /// A follower that knows 9 entries to be committed.
+    fn status(applied: u64, state_missing: bool, log_incomplete: bool) -> Status {
+        let members = Arc::new(Members::new([MemberId(1)]).unwrap());
+        Status {
+            id: MemberId(1),
+            term: Term(1),
+            vote: None,
+            role: RoleName::Follower,
+            leader: None,
+            last: Position::new(Term(1), Index(9)),
+            commit: Index(9),
+            durable: Index(9),
+            applied: Index(applied),
+            released: Position::ZERO,
+            state_missing,
+            log_incomplete,
+            membership: Membership { index: Index::ZERO, members, committed: true },
+            transfer: None,
+            lease_until: None,
+            peers: Vec::new(),
+        }
+    }
+
+    /// The number of repairs after each status.
+    fn repairs<const N: usize>(notes: &[Note], statuses: [Status; N]) -> [u64; N] {
+        let integrity = Integrity::new(&mut Registry::default());
+        integrity.on_recovered(notes);
+        statuses.map(|status| {
+            integrity.count_restored(&status);
+            integrity.repaired.iter().map(Counter::get).sum()
+        })
+    }
+
+    #[test]
+    fn table_that_was_set_aside_is_repaired_once_its_state_is_applied_again() {
+        let (path, detail, released) = (String::new(), String::new(), Position::ZERO);
+        let notes = [Note::TableSetAside { path, detail, released }];
+        let (waiting, replaying) = (status(9, true, false), status(8, false, false));
+        let restored = || status(9, false, false);
+        assert_eq!(repairs(&notes, [waiting, replaying, restored(), restored()]), [0, 0, 1, 1]);
+    }
+
+    #[test]
+    fn damaged_log_is_repaired_only_once_it_reaches_its_known_end() {
+        let damaged = || Note::Damaged { path: String::new(), offset: 0, detail: String::new() };
+        let gap = || Note::LogIncomplete { last: Position::ZERO, attested: Index(9) };
+        let tail = || Note::TailLost { last: Position::ZERO, term: Term(1) };
+        for (notes, expected) in [
+            (vec![damaged(), gap()], [0, 1]),
+            (vec![damaged(), gap(), tail()], [0, 0]),
+            (vec![damaged(), tail()], [0, 0]),
+            (vec![damaged()], [0, 0]),
+        ] {
+            let statuses = [status(9, false, true), status(9, false, false)];
+            assert_eq!(repairs(&notes, statuses), expected, "{notes:?}");
+        }
     }
 }
