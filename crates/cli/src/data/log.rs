@@ -9,6 +9,7 @@ use std::{
 use anyhow::{Context as _, Result};
 use kvraft_base::{Entry, EntryKind, Index, Position};
 use kvraft_bootstrap::data_dir::refuse_folder_above;
+use kvraft_kv::{Command, Request};
 use kvraft_server::RealDisk;
 use kvraft_store::DumpItem;
 
@@ -26,12 +27,15 @@ use crate::output::check_written;
 pub(crate) struct LogArgs {
     /// The server's data directory
     dir: PathBuf,
+    /// Print every field of puts, deletions and transactions, and do not shorten values
+    #[arg(long)]
+    full: bool,
 }
 
 pub(crate) fn run(args: &LogArgs) -> Result<ExitCode> {
     refuse_folder_above(&args.dir)?;
     let disk = RealDisk::inspect(&args.dir)?;
-    let mut printer = Printer::new(BufWriter::new(io::stdout().lock()));
+    let mut printer = Printer::new(BufWriter::new(io::stdout().lock()), args.full);
     kvraft_store::dump(&disk, &mut |item| printer.print_item(&item))
         .with_context(|| format!("cannot read the log in {}", args.dir.display()))?;
     printer.finish()
@@ -40,6 +44,7 @@ pub(crate) fn run(args: &LogArgs) -> Result<ExitCode> {
 /// Prints journal items until a write fails.
 struct Printer<W> {
     out: W,
+    is_full: bool,
     /// Describes the first unreadable region of the journal since the last batch. It is reported as
     /// damage only if a batch turns out to be missing. If none is missing, the region is just stale
     /// data in a file that an older build reused, or a write in progress.
@@ -56,9 +61,10 @@ struct Printer<W> {
 }
 
 impl<W: Write> Printer<W> {
-    fn new(out: W) -> Self {
+    fn new(out: W, is_full: bool) -> Self {
         Self {
             out,
+            is_full,
             unreadable: None,
             batch_last: None,
             last: Position::ZERO,
@@ -90,7 +96,7 @@ impl<W: Write> Printer<W> {
             }
             DumpItem::Entry { entry, .. } => {
                 (self.last, self.is_beginning) = (entry.position(), false);
-                self.line(&describe(entry));
+                self.line(&describe(entry, self.is_full));
             }
             DumpItem::Unreadable { path, offset, size_bytes, detail } => {
                 let text = format!("{path} at offset {offset}, {size_bytes} bytes: {detail}");
@@ -138,13 +144,24 @@ impl<W: Write> Printer<W> {
     }
 }
 
-fn describe(entry: &Entry) -> String {
+fn describe(entry: &Entry, is_full: bool) -> String {
     let text = match entry.kind {
         EntryKind::Noop => "No-Op".to_owned(),
+        EntryKind::Command if is_full => describe_in_full(entry),
         EntryKind::Command => kvraft_kv::describe(&entry.payload),
         EntryKind::Config => "Config".to_owned(),
     };
     line_of(entry.position(), &text)
+}
+
+/// Other requests keep their short form, which omits password hashes.
+fn describe_in_full(entry: &Entry) -> String {
+    match Command::decode(entry.payload.clone()).map(|command| command.request) {
+        Ok(write @ (Request::Put(_) | Request::DeleteRange(_) | Request::Txn(_))) => {
+            format!("{write:?}")
+        }
+        _ => kvraft_kv::describe(&entry.payload),
+    }
 }
 
 fn line_of(Position { term, index }: Position, text: &str) -> String {
@@ -162,7 +179,7 @@ mod tests {
     #[test]
     fn last_line_shows_the_end_of_an_empty_log() {
         let mut out = Vec::new();
-        let mut printer = Printer::new(&mut out);
+        let mut printer = Printer::new(&mut out, false);
         let segment = |path: &str, prev, reset| DumpItem::Segment {
             path: path.into(),
             size_bytes: 0,

@@ -41,7 +41,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
   - the other servers' data directories must never be started with this one again
 
 Choose the server whose last entry has the highest Term and, among equals, the highest Index:
-`kvraft log DIR | tail -n 1` shows the last entry of each.
+`kvraft log DIR | tail -n 1` shows the last entry of each. If a log is damaged, follow 'Damaged logs
+block the election' in docs/guides/operations.md instead.
 
 Examples:
   kvraft recover --force-new-cluster --data-dir ./data/server-1/data

@@ -8,6 +8,7 @@ mod bad_input;
 mod chaos;
 mod continuous;
 mod coordination;
+mod damaged_logs;
 mod discovery;
 mod environment;
 #[path = "../support/evidence.rs"]
