@@ -23,7 +23,7 @@ mod prng;
 mod table;
 mod time;
 
-pub use checksum::{checksum, checksum_append, checksum_seeded};
+pub use checksum::{checksum, checksum_append, checksum_seeded, find_flipped_bit};
 pub use codec::{DecodeError, Reader, Writer};
 pub use disk::{Disk, DiskError, DiskErrorKind, DiskFile, write_zeroes};
 pub use entry::{Entry, EntryKind, HardState, Position, Write};
@@ -35,7 +35,7 @@ pub use ids::{
 pub use members::{Learner, MemberInfo, MemberRole, Members, MembersDraft, MembersError, majority};
 pub use prng::{Prng, mix};
 pub use table::{
-    Checkpoint, Damage, META_APPLIED, META_MEMBERS, MemoryTable, Records, RowVisitor, TableId,
-    TableOp,
+    CheckedRowVisitor, Checkpoint, Damage, DamagedRow, META_APPLIED, META_MEMBERS, MemoryTable,
+    Records, RowVisitor, TableId, TableOp,
 };
 pub use time::Instant;

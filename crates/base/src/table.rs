@@ -101,6 +101,21 @@ pub enum Damage {
 /// A callback for each row of a scan. It returns `Break` to stop the scan early.
 pub type RowVisitor<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
+/// A row of [`TableId::Records`] whose value is unreadable or fails its checksum.
+#[derive(Clone, Debug)]
+pub struct DamagedRow {
+    /// The unverified bytes in the value's place, padded with zeroes to the intact value's size.
+    pub remains: Vec<u8>,
+    /// The CRC-32C of the intact value.
+    pub checksum: u32,
+    /// The error of reading the row.
+    pub damage: Damage,
+}
+
+/// A [`RowVisitor`] that also receives damaged rows.
+pub type CheckedRowVisitor<'a> =
+    dyn FnMut(&[u8], Result<&[u8], DamagedRow>) -> ControlFlow<()> + 'a;
+
 /// Read access to the checkpointed rows of the tables.
 pub trait Records {
     /// Reads the value of `key`, if it exists.
@@ -120,6 +135,20 @@ pub trait Records {
         end: Option<&[u8]>,
         visit: &mut RowVisitor<'_>,
     ) -> Result<(), Damage>;
+
+    /// Scans [`TableId::Records`], and visits a damaged row instead of failing if the damage is
+    /// known to be confined to its value.
+    ///
+    /// # Errors
+    /// [`Damage`] when other data is corrupt or unreadable.
+    fn scan_past_damage(
+        &self,
+        first: &[u8],
+        end: Option<&[u8]>,
+        visit: &mut CheckedRowVisitor<'_>,
+    ) -> Result<(), Damage> {
+        self.scan(TableId::Records, first, end, &mut |key, row| visit(key, Ok(row)))
+    }
 
     /// Reads the rows of [`TableId::Records`] with these keys, which should ascend. A row that is
     /// missing or unreadable is `None`. The others may be corrupt, so the caller must verify them.

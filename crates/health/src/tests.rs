@@ -297,3 +297,12 @@ fn lost_quorum_names_the_members_whose_damage_causes_it() {
     let repairing = examine([kvraft(1, ""), kvraft(2, log), kvraft(3, log)]);
     assert!(summary(&repairing).iter().all(|it| it.starts_with("damage")), "{repairing:?}");
 }
+
+#[test]
+fn lost_records_are_named_by_revision_and_their_removal_is_no_repair() {
+    let cause = |metrics| examine([kvraft(1, metrics)]).findings.remove(0).cause;
+    let lost = cause("kvraft_lost_records 2\nkvraft_first_lost_revision 42");
+    assert!(lost.ends_with("2 of its records have no copy, the first at revision 42."), "{lost}");
+    let removed = cause("kvraft_recent_damage 1\nkvraft_damage_removed_total 2");
+    assert!(removed.contains("removed") && !removed.contains("repaired"), "{removed}");
+}

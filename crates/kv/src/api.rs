@@ -10,6 +10,7 @@ pub(crate) mod deferred;
 pub(crate) mod describe;
 pub(crate) mod footprint;
 pub(crate) mod limits;
+pub(crate) mod lost;
 pub(crate) mod metadata;
 pub(crate) mod quota;
 pub(crate) mod redact;

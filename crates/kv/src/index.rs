@@ -18,6 +18,7 @@ mod count_log;
 mod gap;
 mod handover;
 mod history;
+mod identify;
 pub(crate) mod indexer;
 mod key_map;
 mod key_sizes;
@@ -25,6 +26,7 @@ mod load;
 mod memtable;
 pub(crate) mod removed;
 pub(crate) mod runs;
+mod search;
 pub(crate) mod tombstones;
 mod walk;
 
@@ -37,7 +39,7 @@ pub use self::handover::{IndexOptions, IndexRequest, IndexUpdate};
 pub(crate) use self::{
     batch::EntryBatch,
     handover::RequestKind,
-    load::LoadedIndex,
+    load::{LoadedIndex, OnDamage},
     memtable::Memtable,
     walk::{Visit, Walk},
 };

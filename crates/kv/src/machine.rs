@@ -8,6 +8,7 @@ pub(crate) mod disk_demand;
 mod index_work;
 pub(crate) mod kv;
 mod load;
+pub(crate) mod lost;
 pub(crate) mod memory;
 mod metadata;
 pub(crate) mod prefetch;

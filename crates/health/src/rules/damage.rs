@@ -38,13 +38,7 @@ fn diverged(cluster: &Cluster<'_>, member: &Observation) -> Option<Finding> {
 fn damaged(cluster: &Cluster<'_>, member: &Observation) -> Option<Finding> {
     let name = member.name();
     if let Some(count) = member.gauge("kvraft_lost_records").filter(|count| *count > 0.0) {
-        let cause =
-            format!("{name} has damaged data, and no peer has supplied {count} of its records.");
-        let advice = "Start any missing servers. If none has a copy, restore a backup, or save the \
-                      rest with `kvraft export --salvage`.";
-        return Some(
-            Finding::new(Kind::Damage, &[member], cause, advice, "kvraft export --help").critical(),
-        );
+        return Some(lost_records(cluster, member, count));
     }
     if member.lacks_table() {
         return Some(awaits_snapshot(cluster, member));
@@ -55,6 +49,8 @@ fn damaged(cluster: &Cluster<'_>, member: &Observation) -> Option<Finding> {
         return None;
     } else if has_repaired_all(member) {
         format!("{name} has found and repaired damaged data within the last hour.")
+    } else if member.is_set("kvraft_damage_removed_total") {
+        format!("{name} has found damage within the last hour. A compaction removed damaged data.")
     } else {
         format!("{name} has found damaged data within the last hour.")
     };
@@ -83,4 +79,20 @@ fn has_repaired_all(member: &Observation) -> bool {
 
 fn count(member: &Observation, counter: &str, part: &str) -> f64 {
     member.metrics.as_ref().and_then(|it| it.find(counter, "part", part)).unwrap_or(0.0)
+}
+
+/// Names only a revision, because metrics need no login and so must not contain keys.
+fn lost_records(cluster: &Cluster<'_>, member: &Observation, count: f64) -> Finding {
+    let cause = format!("{} has damaged data: {count} of its records have no copy", member.name());
+    let Some(revision) = member.gauge("kvraft_first_lost_revision").filter(|it| *it > 0.0) else {
+        let advice = "Start any missing servers. If none has a copy, restore a backup, or save the \
+                      rest with `kvraft export --salvage`.";
+        let cause = format!("{cause}.");
+        return Finding::new(Kind::Damage, &[member], cause, advice, "kvraft export --help")
+            .critical();
+    };
+    let cause = format!("{cause}, the first at revision {revision}.");
+    let advice = "Start any missing servers. If none has a copy, overwrite or delete the keys that \
+                  its log names as `lost record`, and run the compaction that it logs.";
+    Finding::new(Kind::Damage, &[member], cause, advice, cluster.log_command(member)).critical()
 }

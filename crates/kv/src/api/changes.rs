@@ -60,6 +60,17 @@ pub struct KeyChange {
     pub kv: Bytes,
     /// The encoded previous pair, if it was requested and is available.
     pub prev_kv: Option<Bytes>,
+    /// The part that is missing because its record is lost. Watchers that need it must fail.
+    pub lost: Option<LostPart>,
+}
+
+/// The part of a [`KeyChange`] whose record is lost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LostPart {
+    /// The changed pair, of which only the key is known.
+    Pair,
+    /// The previous pair.
+    Previous,
 }
 
 /// The response to a [`ChangesRequest`].

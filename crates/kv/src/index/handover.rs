@@ -11,11 +11,12 @@
 
 use std::{collections::VecDeque, sync::Weak};
 
+use bytes::Bytes;
 use kvraft_base::{Index as LogIndex, Position};
 
 use super::{DiskIndex, Index, Memtable, key_map::CHILD_COUNT_MAX};
 use crate::{
-    index::runs::{BLOCK_SIZE_BYTES, BlockCache, Manifest},
+    index::runs::{BLOCK_SIZE_BYTES, BlockCache, Manifest, RunEntry},
     types::{meta::Meta, record_pin::PinSource, version::VERSION_STORAGE},
 };
 
@@ -94,6 +95,8 @@ pub(crate) enum RequestKind {
     Flush { at: LogIndex, revision: i64 },
     /// Removes the records that the compaction at `revision` drops.
     Purge { at: LogIndex, revision: i64, pins: Weak<()> },
+    /// Supplies the key and entry of a lost record, which a flush cannot read.
+    Substitute { key: Bytes, entry: RunEntry },
     /// Confirms that the state machine has switched to update `number`. It carries the replaced
     /// memtables for the indexer to drop, because freeing them would block the state machine too
     /// long.
@@ -114,6 +117,12 @@ impl IndexRequest {
     #[must_use]
     pub fn compaction(&self) -> Option<LogIndex> {
         if let RequestKind::Purge { at, .. } = self.kind { Some(at) } else { None }
+    }
+
+    /// Whether the request lets a flush pass a lost record.
+    #[must_use]
+    pub fn is_substitute(&self) -> bool {
+        matches!(self.kind, RequestKind::Substitute { .. })
     }
 }
 
@@ -146,6 +155,10 @@ impl Index {
     pub(crate) fn take_requests(&mut self, loaded: Position) -> Vec<IndexRequest> {
         let options = self.options;
         self.requests.drain(..).map(|kind| IndexRequest { loaded, options, kind }).collect()
+    }
+
+    pub(crate) fn substitute(&mut self, key: Bytes, entry: RunEntry) {
+        self.requests.push(RequestKind::Substitute { key, entry });
     }
 
     /// Switches to the runs of update `number`, and confirms that to the indexer.

@@ -50,6 +50,10 @@ impl History {
         }
     }
 
+    pub(crate) fn changes(&self) -> impl Iterator<Item = &IndexedChange> {
+        self.older().iter().chain([&self.last])
+    }
+
     pub(crate) fn count(&self) -> usize {
         self.older().len() + 1
     }

@@ -18,7 +18,11 @@ mod merge;
 mod purge;
 mod reclaim;
 
-use std::{collections::VecDeque, ops::ControlFlow, sync::Weak};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    ops::ControlFlow,
+    sync::Weak,
+};
 
 use bytes::Bytes;
 use kvraft_base::{Damage, Index, Instant, Position, Records, TableId, TableOp};
@@ -28,12 +32,12 @@ use crate::{
     index::{
         IndexOptions, IndexRequest, IndexUpdate, RequestKind,
         removed::CompactedRecords,
-        runs::{BlockCache, Manifest, row_key, total_size_bytes},
+        runs::{BlockCache, Manifest, RunEntry, row_key, total_size_bytes},
     },
     types::{
         meta::Meta,
         record_pin::PIN_TIME_MAX,
-        rev_key::big_endian,
+        rev_key::{RevKey, big_endian},
         version::{StateError, Versions},
         work_budget::WorkBudget,
     },
@@ -43,6 +47,9 @@ use crate::{
 const RUN_COUNT_HIGH: usize = 20;
 /// The maximum factor by which one step's work budget grows while the indexer is behind.
 const BACKLOG_FACTOR_MAX: usize = 16;
+
+/// The keys and entries of the lost records that are not in the runs yet.
+type Substitutes = BTreeMap<RevKey, (Bytes, RunEntry)>;
 
 /// Maintains the index in one table. It is idle until the state machine sends a request.
 #[derive(Debug, Default)]
@@ -55,6 +62,7 @@ pub struct Indexer {
     flushes: VecDeque<(Index, i64)>,
     compactions: VecDeque<Compaction>,
     flush: Option<Flush>,
+    substitutes: Substitutes,
     purge: Option<Purge>,
     /// The merges in progress, oldest first. The last one is advanced first, because its input runs
     /// are the newest and smallest.
@@ -227,6 +235,9 @@ impl Indexer {
             RequestKind::Purge { at, revision, pins } => {
                 let pins_expire = now + PIN_TIME_MAX;
                 self.compactions.push_back(Compaction { at, revision, pins, pins_expire });
+            }
+            RequestKind::Substitute { key, entry } => {
+                self.substitutes.insert(entry.change.rev, (key, entry));
             }
             RequestKind::Adopted { number, .. } => self.published.retain(|it| it.0 >= number),
         }

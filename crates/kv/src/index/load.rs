@@ -3,10 +3,11 @@
 use std::{collections::BTreeMap, ops::ControlFlow};
 
 use bytes::Bytes;
-use kvraft_base::{Damage, DecodeError, LeaseId, Records, TableId};
+use kvraft_base::{Damage, DamagedRow, DecodeError, LeaseId, Records};
 
 use super::{
     CountLog, DiskIndex, EntryBatch, Generation, Index, IndexOptions, Memtable, RequestKind,
+    identify::{Claim, Claims},
 };
 use crate::{
     index::runs::{BlockCache, Manifest, RunCursor, RunEntry, RunReader, Target, Wanted},
@@ -21,6 +22,14 @@ const BATCH_SIZE_BYTES_MAX: usize = 4 << 20;
 /// Lookups come in key order, so a small block cache suffices.
 const CACHE_SIZE_BYTES: usize = 4 << 20;
 
+/// The treatment of a damaged record during a load.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OnDamage {
+    Fail,
+    /// Fail only if the record cannot be [identified](super::identify).
+    Identify,
+}
+
 pub(crate) struct LoadedIndex {
     pub(crate) index: Index,
     /// The lease of each key that has one.
@@ -33,6 +42,8 @@ struct Loader<'a> {
     reader: RunReader<'a>,
     manifest: Option<&'a Manifest>,
     meta: &'a Meta,
+    on_damage: OnDamage,
+    claims: Claims,
     /// Entries that wait to be inserted into `memtable`. They are sorted by key first, because
     /// inserting them in revision order would spend most of the time on CPU cache misses.
     batch: EntryBatch,
@@ -50,6 +61,7 @@ impl LoadedIndex {
     pub(crate) fn load(
         records: &dyn Records,
         meta: &Meta,
+        on_damage: OnDamage,
         lease_count: usize,
         is_granted: impl Fn(LeaseId) -> bool,
     ) -> Result<Self, Damage> {
@@ -59,6 +71,8 @@ impl LoadedIndex {
             reader: RunReader { records, cache: &BlockCache::new(CACHE_SIZE_BYTES) },
             manifest: manifest.as_ref(),
             meta,
+            on_damage,
+            claims: Claims::new(meta.compacted),
             batch: EntryBatch::default(),
             memtable: Memtable::default(),
             after: (0, 0),
@@ -68,11 +82,12 @@ impl LoadedIndex {
         };
         let first = indexed.map(|it| RevKey { main: it + 1, sub: 0, tombstone: false }.encode());
         let mut outcome = Ok(());
-        records.scan(TableId::Records, &first.unwrap_or_default(), None, &mut |key, row| {
+        records.scan_past_damage(&first.unwrap_or_default(), None, &mut |key, row| {
             outcome = loader.add(key, row);
             if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
         outcome?;
+        loader.claims.finish()?;
         loader.insert_batch()?;
         loader.attach_from_runs(lease_count, is_granted)?;
         let Loader { memtable, counted_from, attached, removed, .. } = loader;
@@ -88,10 +103,39 @@ impl LoadedIndex {
 }
 
 impl Loader<'_> {
-    fn add(&mut self, row_key: &[u8], row: &[u8]) -> Result<(), Damage> {
-        let (key, entry) = self.decode(row_key, row).map_err(|error| {
-            undecodable(format!("table Records, row {}", row_key.escape_ascii()), &error)
-        })?;
+    fn add(&mut self, row_key: &[u8], row: Result<&[u8], DamagedRow>) -> Result<(), Damage> {
+        let invalid =
+            |error| undecodable(format!("table Records, row {}", row_key.escape_ascii()), &error);
+        let rev = self.decode_revision(row_key).map_err(invalid)?;
+        match row {
+            Ok(row) => {
+                let (key, entry) = RunEntry::of_record(rev, row).map_err(invalid)?;
+                self.claims.confirm(key, &entry)?;
+                self.push(key, entry)
+            }
+            Err(row) if self.on_damage == OnDamage::Fail => Err(row.damage),
+            Err(row) => {
+                let claim = Claim::read(rev, row)?;
+                let key = claim.key.clone();
+                let before = self.newest_generation(&key)?;
+                let entry = self.claims.admit(claim, before)?;
+                self.push(&key, entry)
+            }
+        }
+    }
+
+    /// The generation of `key` after the records so far, if the key is live.
+    fn newest_generation(&mut self, key: &[u8]) -> Result<Option<Generation>, Damage> {
+        self.insert_batch()?;
+        if let Some(history) = self.memtable.keys.get(key) {
+            return Ok(history.generation());
+        }
+        let runs = self.manifest.map_or(&[][..], |manifest| &manifest.runs);
+        let newest = self.reader.find(runs, Target::at(key, i64::MAX))?;
+        Ok(newest.and_then(|entry| entry.generation))
+    }
+
+    fn push(&mut self, key: &[u8], entry: RunEntry) -> Result<(), Damage> {
         if entry.lease != LeaseId::NONE {
             self.attached.insert(Bytes::copy_from_slice(key), entry.lease);
         } else if !self.attached.is_empty() {
@@ -106,11 +150,7 @@ impl Loader<'_> {
         Ok(())
     }
 
-    fn decode<'a>(
-        &mut self,
-        row_key: &[u8],
-        row: &'a [u8],
-    ) -> Result<(&'a [u8], RunEntry), DecodeError> {
+    fn decode_revision(&mut self, row_key: &[u8]) -> Result<RevKey, DecodeError> {
         let rev = RevKey::decode(row_key)?;
         if (rev.main, rev.sub) <= self.after {
             return Err(unknown("revision of a record, out of order", rev.main.cast_unsigned()));
@@ -119,7 +159,7 @@ impl Loader<'_> {
             return Err(unknown("revision of a record", rev.main.cast_unsigned()));
         }
         self.after = (rev.main, rev.sub);
-        RunEntry::of_record(rev, row)
+        Ok(rev)
     }
 
     fn insert_batch(&mut self) -> Result<(), Damage> {

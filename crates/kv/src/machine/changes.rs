@@ -7,16 +7,17 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use kvraft_base::{Damage, Records, Revision, Writer};
+use kvraft_base::{Damage, Records, Revision, RowVisitor, TableId, Writer};
 
 use crate::{
     api::changes::{
         ChangePage, ChangesError, ChangesRequest, ChangesResponse, Cursor, Feed, KeyChange,
+        LostPart,
     },
-    machine::kv::Kv,
+    machine::{kv::Kv, lost::LostTracker},
     types::{
         damage::undecodable,
-        key_value::{Fields, encode_deleted},
+        key_value::{Fields, encode_deleted, encode_tombstone},
         rev_key::RevKey,
         span_set::SpanSet,
         work_budget::WorkBudget,
@@ -84,6 +85,7 @@ impl Kv {
     ) -> Result<(), Damage> {
         let mut outcome = Ok(());
         let first = (from.revision, from.sub);
+        let records = &WithLostKeys { records, lost: &self.lost };
         self.overlay.scan_records(records, first, &mut |key, row| {
             let added = RevKey::decode(key)
                 .map_err(|error| undecodable("key of a record", &error))
@@ -109,12 +111,16 @@ impl Kv {
         // dominates the cost here. A change at or before the compaction revision gets no previous
         // value, because that value has been compacted.
         let mut prev_kv = None;
+        let mut lost = self.lost.key_of(rev).map(|_| LostPart::Pair);
         if rev.main > self.meta.compacted
             && with_prev.contains(&key)
             && let Some(before) =
                 self.view_at(records, rev.main).find(&key, rev.main - 1, budget)?
         {
-            prev_kv = self.overlay.read_record(records, before.change.rev)?;
+            match self.lost.key_of(before.change.rev) {
+                Some(_) => lost = lost.or(Some(LostPart::Previous)),
+                None => prev_kv = self.overlay.read_record(records, before.change.rev)?,
+            }
         }
         let kv = if rev.tombstone {
             let mut writer = Writer::new();
@@ -123,6 +129,45 @@ impl Kv {
         } else {
             row
         };
-        Ok(KeyChange { revision: rev.main, key, is_delete: rev.tombstone, kv, prev_kv })
+        Ok(KeyChange { revision: rev.main, key, is_delete: rev.tombstone, kv, prev_kv, lost })
+    }
+}
+
+/// A table in whose scans a lost record has only its key.
+struct WithLostKeys<'a> {
+    records: &'a dyn Records,
+    lost: &'a LostTracker,
+}
+
+impl Records for WithLostKeys<'_> {
+    fn read(&self, table: TableId, key: &[u8]) -> Result<Option<Bytes>, Damage> {
+        self.records.read(table, key)
+    }
+
+    fn scan(
+        &self,
+        table: TableId,
+        first: &[u8],
+        end: Option<&[u8]>,
+        visit: &mut RowVisitor<'_>,
+    ) -> Result<(), Damage> {
+        if table != TableId::Records || self.lost.is_empty() {
+            return self.records.scan(table, first, end, visit);
+        }
+        let mut outcome = Ok(());
+        self.records.scan_past_damage(first, end, &mut |row_key, row| {
+            let damage = match row {
+                Ok(row) => return visit(row_key, row),
+                Err(row) => row.damage,
+            };
+            let Some(key) = RevKey::decode(row_key).ok().and_then(|it| self.lost.key_of(it)) else {
+                outcome = Err(damage);
+                return ControlFlow::Break(());
+            };
+            let mut only_key = Writer::new();
+            encode_tombstone(key, &mut only_key);
+            visit(row_key, &only_key.finish())
+        })?;
+        outcome
     }
 }

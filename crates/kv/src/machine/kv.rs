@@ -9,7 +9,7 @@ use crate::{
         request_error::RequestError, response::Response,
     },
     index::{self, Index, removed::CompactedRecords},
-    machine::applying::EntryInProgress,
+    machine::{applying::EntryInProgress, lost::LostTracker},
     read::{options::ReadOptions, view::View},
     state::{
         alarms::Alarms,
@@ -66,6 +66,8 @@ pub struct Kv {
     /// recordings stay readable.
     #[serde(skip)]
     pub(crate) quotas: Quotas,
+    #[serde(skip)]
+    pub(crate) lost: LostTracker,
 }
 
 /// A summary of the state. It is taken between entries, so a partially applied entry is never
@@ -161,6 +163,7 @@ impl Kv {
             pins: PinSource::default(),
             metadata_log: MetadataLog::default(),
             quotas: Quotas::default(),
+            lost: LostTracker::default(),
         }
     }
 

@@ -10,7 +10,7 @@ use kvraft_base::{Damage, DecodeError, META_MEMBERS, Members, Records, TableId};
 
 use crate::{
     api::limits::RequestLimits,
-    index::{LoadedIndex, removed::CompactedRecords},
+    index::{LoadedIndex, OnDamage, removed::CompactedRecords},
     machine::kv::{Kv, Summary},
     state::{alarms::Alarms, auth::Auth, leases::Leases, quotas::Quotas, sessions::Sessions},
     types::{
@@ -27,6 +27,23 @@ impl Kv {
     /// [`StateError::Damage`] if rows are missing, unreadable or inconsistent.
     /// [`StateError::Unsupported`] if the state's cluster version is not in `versions`.
     pub fn load(records: &dyn Records, versions: Versions) -> Result<Self, StateError> {
+        Self::load_with(records, versions, OnDamage::Fail)
+    }
+
+    /// Like [`Kv::load`], but accepts the damaged records whose keys intact data confirms. The
+    /// state is the same as without the damage, and reading such a record still fails.
+    ///
+    /// # Errors
+    /// As [`Kv::load`].
+    pub fn load_past_damage(records: &dyn Records, versions: Versions) -> Result<Self, StateError> {
+        Self::load_with(records, versions, OnDamage::Identify)
+    }
+
+    fn load_with(
+        records: &dyn Records,
+        versions: Versions,
+        on_damage: OnDamage,
+    ) -> Result<Self, StateError> {
         let Some(meta) = Meta::load(records, versions)? else {
             check_empty(records)?;
             versions.check(VERSION_FIRST)?;
@@ -40,8 +57,9 @@ impl Kv {
         };
         let mut leases = Leases::default();
         scan(records, TableId::Leases, &mut |key, value| leases.load(key, value))?;
+        let lease_count = leases.totals().count;
         let LoadedIndex { index, attached, removed } =
-            LoadedIndex::load(records, &meta, leases.totals().count, |id| leases.contains(id))?;
+            LoadedIndex::load(records, &meta, on_damage, lease_count, |id| leases.contains(id))?;
         let loaded = meta.applied;
         let removed = Vec::from_iter((!removed.is_empty()).then(|| CompactedRecords {
             loaded,

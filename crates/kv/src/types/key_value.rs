@@ -112,6 +112,26 @@ impl<'a> Fields<'a> {
         Ok(fields)
     }
 
+    /// Decodes only the fields of a put that precede its value.
+    pub(crate) fn decode_head(mut bytes: &'a [u8]) -> Option<Self> {
+        let is_next = |bytes: &mut &[u8], field: u64, wire: u64| {
+            (take_varint(bytes).ok()? == field << 3 | wire).then_some(())
+        };
+        is_next(&mut bytes, FIELD_KEY, WIRE_BYTES)?;
+        let key = take_bytes(&mut bytes).ok()?;
+        let mut number = |field| {
+            is_next(&mut bytes, field, WIRE_VARINT)?;
+            take_number(&mut bytes).ok()
+        };
+        Some(Self {
+            key,
+            create_revision: number(FIELD_CREATE_REVISION)?,
+            mod_revision: number(FIELD_MOD_REVISION)?,
+            version: number(FIELD_VERSION)?,
+            ..Self::default()
+        })
+    }
+
     pub(crate) fn decode(mut bytes: &'a [u8]) -> Result<Self, DecodeError> {
         let mut fields = Self::default();
         while !bytes.is_empty() {

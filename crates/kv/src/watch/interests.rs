@@ -9,7 +9,10 @@ use std::{
 use bytes::Bytes;
 
 use super::{WatcherId, encode::Events, previous::PreviousKeys, ranges::Ranges, visits};
-use crate::{api::changes::KeyChange, types::span_set::SpanSet};
+use crate::{
+    api::changes::{KeyChange, LostPart},
+    types::span_set::SpanSet,
+};
 
 /// A watcher's key range and filters.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -147,6 +150,17 @@ impl Interests {
         let mut is_wanted = false;
         self.visit(change, &mut |_, _| is_wanted = true);
         is_wanted
+    }
+
+    /// The watchers that match a change and need its lost part.
+    pub(super) fn needing_lost(&self, change: &KeyChange, part: LostPart) -> Vec<WatcherId> {
+        let mut watchers = Vec::new();
+        self.visit(change, &mut |id, interest| {
+            if part == LostPart::Pair || interest.with_prev {
+                watchers.extend(&self.groups[&id].members);
+            }
+        });
+        watchers
     }
 
     /// Visits the groups that match a change.

@@ -388,7 +388,8 @@ impl WatchHub {
             has_more = true;
         }
         let end = page.next.revision;
-        let whole = source.take(page, interests);
+        let mut whole = source.take(page, interests);
+        self.evict_for_lost(wanted.feed, begin, &mut whole, out);
         let queued_before = out.len();
         let postponed = self.deliver(now, wanted.feed, (begin, end), &whole, out);
         match wanted.feed {

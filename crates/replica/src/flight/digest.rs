@@ -113,7 +113,7 @@ fn add_output(digest: &mut Digest, output: &LaneOutput) {
         // Scrubbing, repair and the hash comparison are not replayed either.
         LaneOutput::Table(TableIn::Repair(_))
         | LaneOutput::Journal(JournalIn::Check(_))
-        | LaneOutput::Machine(MachineIn::Comparison(_))
+        | LaneOutput::Machine(MachineIn::Comparison(_) | MachineIn::LostRecords(_))
         | LaneOutput::Integrity(_) => {}
         LaneOutput::Table(_) | LaneOutput::Journal(JournalIn::Demand(_)) => digest.add(10),
         LaneOutput::Peer { to, kind, frame } => {

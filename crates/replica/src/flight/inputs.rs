@@ -330,6 +330,7 @@ pub(super) fn encode_machine(input: &MachineIn, writer: &mut Writer) -> bool {
         | MachineIn::Cancel(_)
         | MachineIn::Changes(_)
         | MachineIn::Comparison(_)
+        | MachineIn::LostRecords(_)
         | MachineIn::MeasureKeys
         | MachineIn::Prefetched { .. }
         | MachineIn::Moved(_) => _ = writer.u8(2),

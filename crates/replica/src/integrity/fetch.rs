@@ -28,6 +28,7 @@ struct Listed {
     record: DamagedRecord,
     /// The table's applied index when the damage was found. The record is not newer than this.
     applied: Index,
+    found_at: Instant,
     overdue_at: Instant,
     /// Whether a peer has removed the record in a compaction. This server will remove it too when
     /// it applies that compaction.
@@ -60,9 +61,18 @@ impl DamagedRecords {
         self.count() - self.overdue(now).count() >= BACKLOG_COUNT_MAX
     }
 
-    /// The number of records that are still needed and for which no copy has arrived in time.
-    pub(crate) fn lost_count(&self, now: Instant) -> usize {
-        self.overdue(now).filter(|it| !it.is_compacted).count()
+    /// The keys of the records that are still needed and for which no copy has arrived in time. A
+    /// sole member expects no copy.
+    pub(crate) fn lost(&self, now: Instant, is_sole: bool) -> impl Iterator<Item = &Bytes> {
+        let is_lost = move |it: &&Listed| (is_sole || it.overdue_at <= now) && !it.is_compacted;
+        self.listed.values().filter(is_lost).map(|it| &it.record.key)
+    }
+
+    /// Shortens the timeouts for a sole member, which waits only for a read error to pass.
+    pub(crate) fn expect_no_copies(&mut self, options: &IntegrityOptions) {
+        for listed in self.listed.values_mut() {
+            listed.overdue_at = listed.found_at + options.query_timeout();
+        }
     }
 
     /// Returns the [`Damage`] error for a record of which no peer has sent a copy in time.
@@ -95,7 +105,8 @@ impl DamagedRecords {
         let (count, overdue_at) = (found.len(), now + options.repair_timeout());
         for record in found {
             let key = record.key.clone();
-            self.listed.insert(key, Listed { record, applied, overdue_at, is_compacted: false });
+            let listed = Listed { record, applied, found_at: now, overdue_at, is_compacted: false };
+            self.listed.insert(key, listed);
         }
         self.request_at = now;
         assert!(self.count() <= LISTED_COUNT_MAX, "the list of damaged records is bounded");
@@ -147,8 +158,8 @@ impl DamagedRecords {
         self.listed.remove(key);
     }
 
-    /// Schedules the next request for copies immediately. Called when the previous one repaired
-    /// records.
+    /// Schedules the next request for copies immediately. Called when records were repaired or
+    /// removed.
     pub(crate) fn request_now(&mut self) {
         self.request_at = Instant::ZERO;
     }

@@ -222,6 +222,7 @@ impl MachineLane {
         let is_suspended = self.suspended.apply_at.is_some();
         let can_read = self.readings.iter().any(|(_, it)| !is_suspended || self.kv.can_read(it));
         let has_work = self.can_apply() || can_read || self.kv.has_removed();
+        let has_work = has_work || self.kv.is_tracking_lost_records();
         if has_work || has_changes || self.demand.is_measuring || self.kv.has_index_requests() {
             return Instant::ZERO;
         }
@@ -274,6 +275,7 @@ impl MachineLane {
             // restart without a quorum would leave this change undecided, and permissions unknown.
             self.checkpoint_due = Some(Instant::ZERO);
         }
+        self.track_lost_records(out)?;
         // `TableLane` must receive the list of compacted records before the checkpoint that
         // contains the compaction.
         let removed = self.kv.take_removed().into_iter();
@@ -328,6 +330,7 @@ impl MachineLane {
                     comparison.handle(input, kv, out);
                 }
             }
+            MachineIn::LostRecords(row_keys) => self.on_lost_records(row_keys),
             MachineIn::Reload { reader, kv } => self.reload(reader, *kv, out),
         }
     }
@@ -357,6 +360,7 @@ impl MachineLane {
             self.kv.applied().index <= kv.applied().index,
             "a snapshot is never older than the state"
         );
+        self.hand_over_lost_records(&mut kv);
         let position = kv.applied();
         self.suspended.retry_now();
         self.comparison.iter_mut().for_each(Comparison::abandon);

@@ -257,7 +257,12 @@ impl TableLane {
                 checkpoints.commit(storage, now, pending, receiver.has_import(), out)?;
             }
             TableIn::Remove(removed) => upkeep.on_removed(storage, now, removed),
-            TableIn::Index(request) => upkeep.on_index_request(storage, now, *request),
+            TableIn::Index(request) => {
+                if request.is_substitute() {
+                    repair.on_index_step(false);
+                }
+                upkeep.on_index_request(storage, now, *request);
+            }
             TableIn::Demand(demand) => storage.demand = demand,
             TableIn::Export { to, term } => {
                 sender.open_export(&storage.table, now, to, term, out)?

@@ -14,6 +14,14 @@ pub enum Fatal {
     /// Stored state is damaged.
     #[error("damage: {0}")]
     Damage(#[from] Damage),
+    /// The only member cannot load its state or apply its log without a damaged record. The host
+    /// adds the command that salvages the data directory.
+    #[error(
+        "cannot continue without a damaged record ({0}): this is the only member, and its journal \
+         cannot rebuild the table. No data was changed. Put back an intact copy of the file, restore \
+         a backup, or salvage the rest"
+    )]
+    RecordLost(Damage),
     /// Writing the table failed.
     #[error("table: {0}")]
     Table(#[from] TableError),

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvraft_base::{Damage, Index, MemberId, Members};
+use kvraft_kv::LostRecords;
 use kvraft_store::Replacement;
 
 use super::LaneOutput;
@@ -44,7 +45,8 @@ impl StoredPart {
 pub struct DamageStatus {
     /// The number of damaged records, blocks and segments, ordered like [`StoredPart::ALL`].
     pub piece_counts: [u64; 3],
-    /// The damaged records of which no peer has supplied a copy within the repair timeout.
+    /// The damaged records of which no peer has supplied a copy within the repair timeout. On a
+    /// sole member, these are all damaged records.
     pub lost_record_count: u64,
 }
 
@@ -76,6 +78,10 @@ pub enum IntegrityEvent {
         /// The peer that supplied the copies, if any.
         from: Option<MemberId>,
     },
+    /// A compaction has removed this many damaged records, which were never repaired.
+    Removed(u64),
+    /// The lost records with known keys have changed, or one of them was overwritten.
+    Lost(LostRecords),
     /// The unrepaired damage has changed.
     Status(DamageStatus),
     /// The server is about to exit, so that its next start rebuilds the table.
@@ -114,6 +120,8 @@ pub enum RepairIn {
         /// Whether no entry can be applied until the record is repaired.
         is_blocking: bool,
     },
+    /// One entry has waited for this damaged record for longer than a query would.
+    EntryStuck(Damage),
     /// The journal's response to [`JournalCheck::Verify`].
     JournalVerified {
         /// The index to continue from, or `None` at the end of the log.
@@ -125,6 +133,8 @@ pub enum RepairIn {
     JournalDamaged(bool),
     /// The journal can rebuild the table, and releases no entries from now on.
     JournalRetained,
+    /// The journal cannot rebuild the table.
+    JournalInsufficient,
     /// The journal's response to [`JournalCheck::ReleaseForDiscard`].
     JournalReleased,
     /// Peers have restored the part of the log or of the state that the start found missing.
@@ -138,7 +148,8 @@ pub enum RepairIn {
 pub enum JournalCheck {
     /// Verifies about `size_bytes` of the entries from `first` on.
     Verify { first: Index, size_bytes: u64 },
-    /// Responds with [`RepairIn::JournalRetained`] if the journal can rebuild the table.
+    /// Responds with [`RepairIn::JournalRetained`] if the journal can rebuild the table, and
+    /// otherwise with [`RepairIn::JournalInsufficient`].
     RetainForRebuild,
     /// Restores the files that were deleted or replaced.
     Files,

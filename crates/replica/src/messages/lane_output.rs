@@ -333,6 +333,8 @@ pub enum MachineIn {
     Moved(TableReader),
     /// An input to the hash comparison.
     Comparison(ComparisonIn),
+    /// The table keys of the damaged records that have no known copy. Sent on change.
+    LostRecords(Vec<Bytes>),
     /// Loads an installed snapshot, or the state that damaged records had made unreadable.
     Reload {
         /// Read access to the new table.

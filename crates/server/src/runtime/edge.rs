@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeMap,
+    path::PathBuf,
     sync::{Arc, OnceLock, atomic::AtomicBool},
     time::Duration,
 };
@@ -58,6 +59,7 @@ pub(crate) struct ServerEdge {
     pub(crate) directory: OnceLock<u64>,
     me: MemberId,
     cluster: ClusterId,
+    data_dir: PathBuf,
     /// This server's configured name, which may be empty.
     name: String,
     /// The configured peer addresses of all members, including this one.
@@ -110,6 +112,7 @@ impl ServerEdge {
             directory: OnceLock::new(),
             me: config.member,
             cluster: config.cluster,
+            data_dir: config.data_dir.clone(),
             name,
             configured,
             configured_names: named.map(|it| (it.name.clone(), it.info().peer_addresses)).collect(),
@@ -314,6 +317,10 @@ impl ServerEdge {
                  --initial-cluster-state=existing if it uses etcd's flags"
             ),
             Fatal::TableDiscarded => tracing::warn!("{fatal}; stopping"),
+            Fatal::RecordLost(_) => tracing::error!(
+                "fatal error: {fatal}: 'kvraft export salvaged.db --data-dir {} --salvage'",
+                self.data_dir.display()
+            ),
             _ => tracing::error!("fatal error: {fatal}"),
         }
         flush_flight_recorders();

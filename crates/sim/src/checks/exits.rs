@@ -3,7 +3,7 @@
 //! Invariants:
 //! - a reported disk error is one that the disk has returned to this process;
 //! - reported damage is in a part, journal or table, of which the disk has returned a damaged
-//!   sector. A damaged record ends a process only for a rebuild;
+//!   sector. A damaged record ends a process only for a rebuild, or if no other member exists;
 //! - a full disk ends a process only if other files have left it less than its reserve file, and
 //!   the failed write cannot wait.
 
@@ -116,6 +116,10 @@ fn check_exit(world: &World, id: MemberId, fatal: &Fatal, out: &mut Findings) {
         Fatal::DiskReplaced { .. } => {
             let is_late = world.config.auto_rejoin && world.may_wait_for_others(id);
             out.counts.add_if(exemptions::STRANDED_FOUNDER, is_late)
+        }
+        Fatal::RecordLost(damage) => {
+            let is_sole = world.ledger.committed_members().1.ids().into_iter().eq([id]);
+            is_sole && is_fatal(world, server, damage, out)
         }
         Fatal::Journal(error) => is_fatal(world, server, &error.clone().into(), out),
         Fatal::Damage(damage)

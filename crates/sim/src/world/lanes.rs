@@ -373,7 +373,9 @@ impl World {
         let milestones: &[_] = match event {
             IntegrityEvent::Found { .. } => &[Milestone::Damage],
             IntegrityEvent::PassFinished { .. } => &[Milestone::Repair],
-            IntegrityEvent::Repaired { .. } => &[Milestone::Repair, Milestone::Restore],
+            IntegrityEvent::Repaired { .. } | IntegrityEvent::Removed(_) => {
+                &[Milestone::Repair, Milestone::Restore]
+            }
             _ => &[],
         };
         milestones.iter().for_each(|it| self.signal(Signal::Milestone(id, *it)));

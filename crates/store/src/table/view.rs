@@ -12,7 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use kvraft_base::{Damage, Records, RowVisitor, TableId};
+use kvraft_base::{CheckedRowVisitor, Damage, Records, RowVisitor, TableId};
 use redb::{
     AccessGuard, ReadOnlyTable, ReadTransaction, ReadableDatabase, ReadableTable,
     ReadableTableMetadata,
@@ -151,6 +151,15 @@ impl Records for TableView {
             return self.scan_records(first, end, visit);
         }
         self.scan_rows(RowTable::State(table), first, end, visit)
+    }
+
+    fn scan_past_damage(
+        &self,
+        first: &[u8],
+        end: Option<&[u8]>,
+        visit: &mut CheckedRowVisitor<'_>,
+    ) -> Result<(), Damage> {
+        self.scan_checked_records(first, end, visit)
     }
 
     fn read_unverified(&self, keys: &[Bytes]) -> Vec<Option<Bytes>> {

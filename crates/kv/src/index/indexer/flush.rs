@@ -6,9 +6,9 @@
 
 use std::ops::ControlFlow;
 
-use kvraft_base::{Damage, Records, TableId};
+use kvraft_base::{Damage, DamagedRow, Records};
 
-use super::{IndexStep, Indexer};
+use super::{IndexStep, Indexer, Substitutes};
 use crate::{
     index::{
         EntryBatch, IndexOptions, Totals,
@@ -40,7 +40,8 @@ impl Indexer {
         let Some(&(_, boundary)) = self.flushes.front() else { return Ok(()) };
         let flush = self.flush.get_or_insert_with(|| Flush::new(boundary));
         if flush.writer.is_none() {
-            if !flush.read(records, self.manifest.indexed, &self.options, budget)? {
+            let indexed = self.manifest.indexed;
+            if !flush.read(records, &self.substitutes, indexed, &self.options, budget)? {
                 return Ok(());
             }
             flush.batch.sort();
@@ -59,6 +60,7 @@ impl Indexer {
         self.manifest.totals = self.manifest.totals.plus(flush.totals);
         self.manifest.indexed = flush.upto;
         self.flush = None;
+        self.substitutes.retain(|rev, _| rev.main > self.manifest.indexed);
         if self.manifest.indexed == boundary {
             self.boundary = boundary;
             self.flushes.pop_front();
@@ -78,6 +80,7 @@ impl Flush {
     fn read(
         &mut self,
         records: &dyn Records,
+        substitutes: &Substitutes,
         indexed: i64,
         options: &IndexOptions,
         budget: &mut WorkBudget,
@@ -87,16 +90,14 @@ impl Flush {
         let [first, end] = [(main, sub), (self.upto + 1, 0)]
             .map(|(main, sub)| RevKey { main, sub, tombstone: false }.encode());
         let mut outcome = Ok(true);
-        records.scan(TableId::Records, &first, Some(&end), &mut |row_key, row| {
-            let (key, entry) =
-                match RevKey::decode(row_key).and_then(|it| RunEntry::of_record(it, row)) {
-                    Ok(decoded) => decoded,
-                    Err(error) => {
-                        outcome =
-                            Err(undecodable(format!("record {}", row_key.escape_ascii()), &error));
-                        return ControlFlow::Break(());
-                    }
-                };
+        records.scan_past_damage(&first, Some(&end), &mut |row_key, row| {
+            let (key, entry) = match decode(row_key, row, substitutes) {
+                Ok(decoded) => decoded,
+                Err(damage) => {
+                    outcome = Err(damage);
+                    return ControlFlow::Break(());
+                }
+            };
             let rev = entry.change.rev;
             if let Some(last) = self.last.filter(|it| it.main < rev.main && self.is_full(options)) {
                 self.upto = last.main;
@@ -104,7 +105,7 @@ impl Flush {
             }
             self.batch.push(key, entry);
             self.last = Some(rev);
-            budget.spend_put(row.len());
+            budget.spend_put(entry.change.size_bytes as usize);
             outcome = Ok(!budget.is_spent());
             if budget.is_spent() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
@@ -141,5 +142,19 @@ impl Flush {
             }
         }
         Ok(writer.finish(budget))
+    }
+}
+
+/// The key and entry of a record, or its substitute if it is damaged.
+fn decode<'a>(
+    row_key: &[u8],
+    row: Result<&'a [u8], DamagedRow>,
+    substitutes: &'a Substitutes,
+) -> Result<(&'a [u8], RunEntry), Damage> {
+    let invalid = |error| undecodable(format!("record {}", row_key.escape_ascii()), &error);
+    let rev = RevKey::decode(row_key).map_err(invalid)?;
+    match row {
+        Ok(row) => RunEntry::of_record(rev, row).map_err(invalid),
+        Err(row) => substitutes.get(&rev).map(|(key, entry)| (&key[..], *entry)).ok_or(row.damage),
     }
 }

@@ -42,6 +42,8 @@ impl JournalLane {
                 if !self.checks.retains_all && self.journal.can_rebuild_table()? {
                     self.checks.retains_all = true;
                     out.push(to_table(RepairIn::JournalRetained));
+                } else if !self.checks.retains_all {
+                    out.push(to_table(RepairIn::JournalInsufficient));
                 }
                 return Ok(());
             }

@@ -4,7 +4,7 @@
 //! periodically, because a read can also fail only once.
 //!
 //! Invariants:
-//! - an entry waits for as long as it takes, since its result must be the same on every member;
+//! - an entry is never skipped or failed, since its result must be the same on every member;
 //! - a query or a watch stream fails after a short wait, so that its client can use another server;
 //! - until the state is loaded, no entry is applied and no query is answered.
 
@@ -17,14 +17,14 @@ use bytes::Bytes;
 use kvraft_base::{Damage, Index, Instant, Records, RowVisitor, TableId, Ticket};
 use kvraft_kv::{
     ChangesError, ChangesRequest, ChangesResponse, Feed, Kv, Progress, ReadCursor, StateError,
-    Versions,
+    Versions, WorkBudget,
 };
 use kvraft_store::{TableReader, is_record_damage};
 
 use super::MachineLane;
 use crate::{
     integrity::{IntegrityOptions, comparison::Comparison},
-    messages::{Failure, LaneOutput, Outcome, RepairIn, Reply, TableIn},
+    messages::{Failure, IntegrityEvent, LaneOutput, Outcome, RepairIn, Reply, TableIn},
 };
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
@@ -39,6 +39,10 @@ pub(super) struct Suspended {
     /// When to retry applying the first entry of the backlog. This timer is separate from that of
     /// queries: a replay omits queries, but must retry entries at the same times as the recording.
     pub(super) apply_at: Option<Instant>,
+    /// The applied index and the time at which the last suspended entry first failed.
+    entry_since: Option<(Index, Instant)>,
+    /// The table keys of the records that have no known copy.
+    lost: Vec<Bytes>,
     /// When to retry `queries` and `feeds`.
     retry_at: Option<Instant>,
     queries: Vec<(Ticket, ReadCursor)>,
@@ -118,6 +122,29 @@ impl MachineLane {
         self.suspended.is_loading
     }
 
+    pub(super) fn on_lost_records(&mut self, row_keys: Vec<Bytes>) {
+        self.kv.set_lost_records(&row_keys);
+        self.suspended.lost = row_keys;
+    }
+
+    /// Passes the lost records on to a state that is about to replace the current one.
+    pub(super) fn hand_over_lost_records(&self, kv: &mut Kv) {
+        if !self.suspended.lost.is_empty() || self.kv.is_tracking_lost_records() {
+            kv.set_lost_records(&self.suspended.lost);
+        }
+    }
+
+    /// Reports the keys of the lost records, once they are found and whenever they change.
+    pub(super) fn track_lost_records(
+        &mut self,
+        out: &mut Vec<LaneOutput>,
+    ) -> Result<(), StateError> {
+        let mut budget = WorkBudget::of_bytes(self.reading_size_bytes);
+        let lost = self.kv.track_lost_records(&self.table, &mut budget)?;
+        out.extend(lost.map(|lost| IntegrityEvent::Lost(lost).into()));
+        Ok(())
+    }
+
     /// Requeues the suspended work whose retry time has come.
     pub(super) fn resume(&mut self, now: Instant) {
         let it = &mut self.suspended;
@@ -143,7 +170,13 @@ impl MachineLane {
         // real damage, so do not report it.
         let is_replayed = self.table.reader().is_none();
         if !is_replayed {
-            report(damage, true, out)?;
+            report(damage.clone(), true, out)?;
+            let (it, applied) = (&mut self.suspended, self.kv.applied().index);
+            it.entry_since.take_if(|(index, _)| *index != applied);
+            let (_, since) = *it.entry_since.get_or_insert((applied, now));
+            if now >= since + it.options.query_timeout() {
+                out.push(LaneOutput::Table(TableIn::Repair(RepairIn::EntryStuck(damage))));
+            }
         }
         self.suspended.apply_at = Some(now + RETRY_INTERVAL);
         Ok(Progress::Unfinished)

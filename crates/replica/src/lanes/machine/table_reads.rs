@@ -6,7 +6,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use kvraft_base::{Damage, Records, RowVisitor, TableId};
+use kvraft_base::{CheckedRowVisitor, Damage, Records, RowVisitor, TableId};
 use kvraft_store::{TableReader, TableView};
 
 /// The result of one table read.
@@ -145,5 +145,14 @@ impl Records for TableReads {
             // Applying an entry never scans.
             Source::Replay(_) => Err(unrecorded()),
         }
+    }
+
+    fn scan_past_damage(
+        &self,
+        first: &[u8],
+        end: Option<&[u8]>,
+        visit: &mut CheckedRowVisitor<'_>,
+    ) -> Result<(), Damage> {
+        self.view()?.ok_or_else(unrecorded)?.scan_past_damage(first, end, visit)
     }
 }

@@ -6,19 +6,22 @@
 //! | a block of the file `table` that is still cached | rewriting the block or the table |
 //! | a deleted or replaced file | a copy through its open handle |
 //! | any other block; a record that has no copy | a rebuild, once that is safe |
+//! | a record that has no copy, until a rebuild | [serving without it](lost), or exiting |
 //! | an outdated table that fills the disk | [discarding](discard) it |
 
 mod discard;
 mod file_check;
+mod lost;
 
 use bytes::Bytes;
-use kvraft_base::{Damage, Index, Instant, MemberId, Members};
+use kvraft_base::{Damage, Index, Instant, MemberId, Members, Records, TableId};
 use kvraft_kv::{Kv, StateError};
 use kvraft_store::{BlockScan, DamagedRecord, Replacement, is_record_damage};
 
 use self::{
     discard::{Discard, fitting_table_bytes},
     file_check::FileCheck,
+    lost::Lost,
 };
 use super::{receiver::SnapshotReceiver, storage::Storage};
 use crate::{
@@ -42,6 +45,7 @@ pub(super) struct Repair {
     members: Option<Members>,
     scrubber: Scrubber,
     records: DamagedRecords,
+    lost: Lost,
     blocks: Option<DamagedBlocks>,
     files: FileCheck,
     is_journal_damaged: bool,
@@ -92,6 +96,7 @@ impl Repair {
             members: None,
             scrubber: Scrubber::new(&options, now),
             records: DamagedRecords::default(),
+            lost: Lost::default(),
             blocks: None,
             files: FileCheck::new(interval, now + interval),
             is_journal_damaged: false,
@@ -146,7 +151,7 @@ impl Repair {
                 table_count,
                 self.is_journal_damaged.into(),
             ],
-            lost_record_count: self.records.lost_count(now) as u64,
+            lost_record_count: self.records.lost(now, self.is_sole()).count() as u64,
         }
     }
 
@@ -207,6 +212,8 @@ impl Repair {
             // Nothing to do: the table has noted the damaged record, and `tick` will request
             // a copy.
             RepairIn::ReadFailed { is_blocking: false } => {}
+            RepairIn::EntryStuck(damage) => self.exit_without_copy(damage)?,
+            RepairIn::JournalInsufficient => self.on_journal_insufficient()?,
             RepairIn::JournalVerified { next, size_bytes } => {
                 self.on_verified(storage, now, size_bytes, next.map(Stage::Journal), out);
             }
@@ -371,17 +378,26 @@ impl Repair {
         out: &mut Vec<LaneOutput>,
     ) -> Result<Vec<Bytes>, Damage> {
         let (view, count) = (storage.table.reader().view()?, keys.len());
-        let mut damaged = Vec::new();
+        let (mut damaged, mut removed_count) = (Vec::new(), 0);
         for key in keys {
             if view.verify_records(&key, 1)?.damaged.iter().any(|record| record.key == key) {
                 damaged.push(key);
             } else {
                 self.records.remove(&key);
+                let is_removed = from.is_none() && view.read(TableId::Records, &key) == Ok(None);
+                removed_count += usize::from(is_removed);
             }
         }
         if damaged.len() < count {
             self.is_index_blocked = false;
-            out.push(repaired(StoredPart::Records, count - damaged.len(), from));
+            let repaired_count = count - damaged.len() - removed_count;
+            if repaired_count > 0 {
+                out.push(repaired(StoredPart::Records, repaired_count, from));
+            }
+            if removed_count > 0 {
+                out.push(IntegrityEvent::Removed(removed_count as u64).into());
+                self.records.request_now();
+            }
             // `Checkpointed` makes `MachineLane` open a new view of the table and retry the work
             // that waits for these records.
             out.push(LaneOutput::Machine(MachineIn::Checkpointed(storage.table.applied())));
@@ -403,7 +419,7 @@ impl Repair {
     ) -> Result<(), Fatal> {
         self.files.run(storage, now, out)?;
         self.request_records(storage, now, out)?;
-        self.load_for_machine(storage, out)?;
+        self.load_for_machine(storage, now, out)?;
         self.collect_read_failures(storage, now, out)?;
         if !self.records.has_backlog(now)
             && let Some(stage) = self.scrubber.take_due(now)
@@ -416,6 +432,7 @@ impl Repair {
             let scan = std::mem::take(&mut blocks.scan);
             self.resolve_blocks(storage, now, scan, out)?;
         }
+        self.report_lost(now, out);
         self.request_rebuild(storage, now, out);
         let status = self.status(now);
         if std::mem::replace(&mut self.reported, status) != status {
@@ -481,25 +498,34 @@ impl Repair {
     }
 
     /// Loads the key-value state and sends it to `MachineLane`, if that lane is waiting for it and
-    /// no damaged record prevents the load.
+    /// no damaged record prevents the load. A copy is preferred to identifying a damaged record.
     fn load_for_machine(
         &mut self,
         storage: &mut Storage,
+        now: Instant,
         out: &mut Vec<LaneOutput>,
     ) -> Result<(), Fatal> {
-        // A load is slow, so retry it only when the list of damaged records has changed.
-        let has_changed = self.records.count() as u64 != self.reported.piece_counts[0];
-        if !self.is_load_pending || (self.records.count() > 0 && !has_changed) {
+        if !self.is_load_pending {
+            return Ok(());
+        }
+        let expects_no_copy = self.is_sole() || self.records.lost(now, false).next().is_some();
+        // A load is slow, so retry it only when it may have another result.
+        let has_changed = self.records.count() as u64 != self.reported.piece_counts[0]
+            || expects_no_copy != self.lost.unidentified.is_some();
+        if self.records.count() > 0 && !has_changed {
             return Ok(());
         }
         let reader = storage.table.reader();
-        match Kv::load(&reader, storage.versions) {
+        let load = if expects_no_copy { Kv::load_past_damage } else { Kv::load };
+        match reader.view().map_err(StateError::from).and_then(|it| load(&it, storage.versions)) {
             Ok(kv) => {
                 self.is_load_pending = false;
                 storage.rewriting.on_reader_sent();
                 out.push(LaneOutput::Machine(MachineIn::Reload { reader, kv: Box::new(kv) }));
             }
-            Err(StateError::Damage(damage)) if is_record_damage(&damage) => {}
+            Err(StateError::Damage(damage)) if is_record_damage(&damage) => {
+                self.lost.unidentified = expects_no_copy.then_some(damage);
+            }
             Err(StateError::Damage(damage)) => {
                 reader.mark_damaged(&damage);
                 return Err(damage.into());

@@ -231,7 +231,13 @@ impl Upkeep {
         self.was_indexing = matches!(task, Some(Task::Index));
         match task {
             Some(Task::Index) => self.index.run(storage, repair, now, size_bytes, out),
-            Some(Task::RemoveRecords) => self.index.remove(storage, now, size_bytes, out),
+            Some(Task::RemoveRecords) => {
+                self.index.remove(storage, now, size_bytes, out)?;
+                if self.index.removing().is_empty() {
+                    repair.on_records_removed();
+                }
+                Ok(())
+            }
             Some(Task::Segments(task)) => self.segments.run(storage, now, task, size_bytes, out),
             Some(Task::MeasureTombstones) => {
                 self.tombstones.run(storage, &self.index, now, size_bytes, out)

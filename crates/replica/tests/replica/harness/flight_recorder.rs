@@ -165,6 +165,9 @@ impl FlightRecorder {
             assert_digest_moves(&first.segment);
         }
         assert_eq!((outcome.turns, outcome.borders), (self.turns_all, self.borders));
+        if replica.machine.is_loading() {
+            return assert!(segments.is_empty(), "a recording starts once the state is loaded");
+        }
         let kv = replica.machine.kv();
         if kv.is_index_on_disk() {
             assert!(outcome.compared >= self.turns_all && outcome.state.is_none());

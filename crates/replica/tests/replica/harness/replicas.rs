@@ -134,6 +134,14 @@ impl ReplicaGroup {
         Self::elect_a(group)
     }
 
+    /// Starts A as the only member.
+    pub(crate) fn alone(tune: fn(&mut OpenOptions)) -> Self {
+        let mut group = Self::empty();
+        group.tune = Some(tune);
+        group.start_new(A, Members::new([A]).expect("one member is a cluster"));
+        group
+    }
+
     fn elect_a(mut group: Self) -> Self {
         for id in [A, B, C] {
             group.start_new(id, founders());

@@ -4,6 +4,7 @@
 mod disk_states;
 mod index;
 mod limits;
+mod lost_records;
 mod recordings;
 mod redacted;
 mod repair;

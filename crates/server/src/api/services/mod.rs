@@ -262,6 +262,9 @@ impl Service {
         session: Option<SessionOp>,
     ) -> Result<Result<Response, RequestError>, Status> {
         self.check_member()?;
+        if self.0.edge.metrics.integrity.needs_lost_record(&request) {
+            return Err(errors::failed(Failure::Damaged));
+        }
         let proposal = self.0.edge.metrics.proposal();
         let (member, incarnation) = (self.0.member, self.0.incarnation);
         let origin = Origin { member, incarnation, ticket: Ticket::ZERO };

@@ -6,10 +6,11 @@ use std::{
 };
 
 use kvraft_base::{Index, MemberId};
+use kvraft_kv::{LostRecord, LostRecords, Request};
 use kvraft_raft::Status;
 use kvraft_replica::{DamageStatus, HashKind, IntegrityEvent, StoredPart};
 use kvraft_store::Note;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use prometheus_client::metrics::{TypedMetric, counter::Counter, gauge::Gauge};
 
 use super::Registry;
@@ -17,6 +18,9 @@ use crate::observe::logs::hex;
 
 /// How long damage counts as recent, even after its repair.
 const RECENT_DAMAGE_TIME: Duration = Duration::from_hours(1);
+
+/// The most lost records that are logged at a time. The others follow as these are removed.
+const LOGGED_COUNT_MAX: usize = 100;
 
 /// One series for each of [`StoredPart::ALL`].
 type PerPart<M> = [M; StoredPart::ALL.len()];
@@ -37,6 +41,9 @@ pub(crate) struct Integrity {
     repaired: PerPart<Counter>,
     unrestored: Mutex<Unrestored>,
     lost_records: Gauge<u64, AtomicU64>,
+    lost: RwLock<LostRecords>,
+    first_lost_revision: Gauge,
+    removed: Counter,
     scrubbed_bytes: Counter,
     passes: Counter,
     comparisons: Counter,
@@ -63,6 +70,15 @@ impl Integrity {
             unrestored: Mutex::default(),
             lost_records: r
                 .create("kvraft_lost_records", "Damaged records that no peer has supplied"),
+            lost: RwLock::default(),
+            first_lost_revision: r.create(
+                "kvraft_first_lost_revision",
+                "The revision of the oldest lost record, or 0",
+            ),
+            removed: r.create(
+                "kvraft_damage_removed_total",
+                "Damaged records that a compaction removed before any repair",
+            ),
             scrubbed_bytes: r.create("kvraft_scrubbed_bytes_total", "Bytes verified on the disk"),
             passes: r.create("kvraft_scrub_passes_total", "Complete passes over all stored data"),
             comparisons: r.create(
@@ -91,6 +107,11 @@ impl Integrity {
     pub(crate) fn data_loss(&self) -> Option<String> {
         let count = self.lost_records.get();
         (count > 0).then(|| format!("no intact copy found for {count} of the stored records"))
+    }
+
+    /// Whether applying `request` may have to wait for a lost record.
+    pub(crate) fn needs_lost_record(&self, request: &Request) -> bool {
+        self.lost.read().are_needed_by(request)
     }
 
     pub(crate) fn has_damaged_records(&self) -> bool {
@@ -161,6 +182,11 @@ impl Integrity {
                 let (part, peer) = (part.name(), from.map(hex));
                 tracing::info!(part, count, peer, "repaired damaged data");
             }
+            IntegrityEvent::Removed(count) => {
+                self.removed.inc_by(*count);
+                tracing::info!(count, "a compaction has removed damaged records");
+            }
+            IntegrityEvent::Lost(lost) => self.on_lost(lost),
             IntegrityEvent::Status(status) => self.on_status(status),
             IntegrityEvent::Rebuilding { source } => tracing::warn!(
                 source = source.map_or_else(|| "journal".to_owned(), hex),
@@ -185,11 +211,48 @@ impl Integrity {
         if self.lost_records.set(count) == 0 && count > 0 {
             tracing::error!(
                 count,
-                "no peer has supplied an intact copy of damaged records; reading them fails. Start \
-                 or reconnect the other members. If no member has a copy, delete the keys and \
-                 compact, or use 'kvraft export --salvage'"
+                "no peer has supplied an intact copy of damaged records; requests that need them \
+                 fail. Start or reconnect the other members, if any. Without a copy, follow the \
+                 advice in each 'lost record' line. If there is none, stop the server and run \
+                 'kvraft export salvaged.db --data-dir DIR --salvage'"
             );
         }
+    }
+
+    fn on_lost(&self, lost: &LostRecords) {
+        let before = std::mem::replace(&mut *self.lost.write(), lost.clone());
+        let first = lost.as_slice().iter().map(|record| record.revision.0).min();
+        self.first_lost_revision.set(first.unwrap_or(0));
+        let was_logged = |record: &LostRecord| {
+            before.as_slice().iter().take(LOGGED_COUNT_MAX).any(|logged| logged == record)
+        };
+        let logged = lost.as_slice().iter().take(LOGGED_COUNT_MAX);
+        logged.filter(|record| !was_logged(record)).for_each(log_lost);
+    }
+}
+
+fn log_lost(record: &LostRecord) {
+    let (key, revision) = (record.key.escape_ascii(), record.revision.0);
+    match record.obsolete_at.map(|at| at.0) {
+        None => tracing::error!(
+            %key,
+            revision,
+            "lost record: the current value of a key is damaged. If no member has a copy, \
+             overwrite or delete the key without --prev-kv, and run the compaction that is logged \
+             next"
+        ),
+        Some(at) if record.is_tombstone => tracing::error!(
+            %key,
+            revision,
+            "lost record: the deletion of a key is damaged. If no member has a copy, write any \
+             key, and delete the older history with 'kvraft compact {at} --physical'"
+        ),
+        Some(at) => tracing::error!(
+            %key,
+            revision,
+            "lost record: an old value of a key is damaged. If no member has a copy, delete the \
+             older history with 'kvraft compact {at} --physical'"
+        ),
     }
 }
 

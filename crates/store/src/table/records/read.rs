@@ -6,7 +6,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use kvraft_base::{Damage, DiskError, DiskErrorKind, DiskFile, RowVisitor, TableId};
+use kvraft_base::{
+    CheckedRowVisitor, Damage, DamagedRow, DiskError, DiskErrorKind, DiskFile, RowVisitor, TableId,
+    checksum,
+};
 
 use super::{
     STATE_KEY, State,
@@ -115,6 +118,8 @@ enum Place<'a> {
 /// A damaged record, and the disk's error if it reported one.
 pub(super) struct Unreadable<'a> {
     pub(super) record: DamagedRecord,
+    /// The part of the value that the file still has.
+    remains: &'a [u8],
     error: Option<&'a DiskError>,
 }
 
@@ -129,7 +134,13 @@ impl<'a> Unreadable<'a> {
             Ok(_) => "the file is missing or truncated".to_owned(),
             Err(error) => error.to_string(),
         };
-        Self { record: DamagedRecord::new(block, record, detail), error: data.as_ref().err() }
+        let bytes = data.as_deref().unwrap_or_default();
+        let remains = bytes.get(record.value.start..record.value.end.min(bytes.len()));
+        Self {
+            record: DamagedRecord::new(block, record, detail),
+            remains: remains.unwrap_or_default(),
+            error: data.as_ref().err(),
+        }
     }
 }
 
@@ -248,6 +259,27 @@ impl TableView {
             }
         })?;
         outcome
+    }
+
+    pub(in crate::table) fn scan_checked_records(
+        &self,
+        first: &[u8],
+        end: Option<&[u8]>,
+        visit: &mut CheckedRowVisitor<'_>,
+    ) -> Result<(), Damage> {
+        self.visit_records(first, end, &mut |key, value| {
+            visit(key, value.map_err(|unreadable| self.report_row(unreadable)))
+        })
+    }
+
+    fn report_row(&self, unreadable: Unreadable<'_>) -> DamagedRow {
+        let record = &unreadable.record;
+        let mut remains = unreadable.remains.to_vec();
+        remains.resize(record.size_bytes as usize, 0);
+        // The stored CRC also covers the key, which has the same effect on all values of one size.
+        let key_effect = record_checksum(&record.key, &remains) ^ checksum(&remains);
+        let checksum = record.checksum ^ key_effect;
+        DamagedRow { remains, checksum, damage: self.report(unreadable) }
     }
 
     /// An upper bound on the keys of the records, or `None` if there never was one.
