@@ -6,9 +6,9 @@
 //! | damage | confirmation |
 //! |---|---|
 //! | one flipped bit | the stored checksum matches once that bit is inverted |
-//! | any that spares the fields before the value | the key's next record needs exactly this predecessor |
+//! | any after the record's version | the key's next record needs exactly this predecessor |
 //!
-//! A gap in a key's versions is not enough, because compactions and salvaged backups leave gaps too.
+//! A gap in a key's versions is not enough: compactions and salvaged backups leave gaps too.
 //!
 //! Invariants:
 //! - a claim continues the key's known history;

@@ -1,4 +1,4 @@
-//! Finds the keys of records by their revisions. The index is ordered by key, so this visits it all.
+//! Finds the keys of records by revision. The index is ordered by key, so this visits all of it.
 //!
 //! Invariant: the position between slices is a key, so flushes and merges cannot hide a change.
 

@@ -18,8 +18,8 @@ pub enum Fatal {
     /// adds the command that salvages the data directory.
     #[error(
         "cannot continue without a damaged record ({0}): this is the only member, and its journal \
-         cannot rebuild the table. No data was changed. Put back an intact copy of the file, restore \
-         a backup, or salvage the rest"
+         cannot rebuild the table. No data was changed. Put back an intact copy of the file, \
+         restore a backup, or salvage the rest"
     )]
     RecordLost(Damage),
     /// Writing the table failed.
