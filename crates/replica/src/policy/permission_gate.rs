@@ -194,7 +194,7 @@ impl PermissionGate {
         self.observed = new;
         self.observed_at = now;
         self.leaderless_since = match new.leader {
-            Leader::None => self.leaderless_since.or(Some(now)),
+            Leader::None => Some(self.leaderless_since.unwrap_or(now)),
             Leader::Own | Leader::Other => None,
         };
         if self.unknown.is_some() && self.local_state_due() <= now {
