@@ -1,7 +1,7 @@
 //! Opens a server's lanes from its disk. Production and the simulator share this recovery code.
 
 use kvraft_base::{ClusterId, Damage, Disk, DiskError, HardState, Instant, MemberId, Position};
-use kvraft_kv::{StateError, Unsupported, Versions, WatchHub, WatchOptions};
+use kvraft_kv::{Kv, StateError, Unsupported, Versions, WatchHub, WatchOptions};
 use kvraft_raft::{Config, Raft, Start, StartError};
 use kvraft_store::{
     Identity, Inspection, Note, OpenError, Opened, Options, ProbedDisk, ReservedDisk, SpaceMonitor,
@@ -332,8 +332,13 @@ fn inspect_and_load(
 ) -> Result<(Inspection, Option<MachineLane>), ReplicaError> {
     let owner = Some((options.cluster, options.raft.id));
     let inspection = kvraft_store::inspect(disk, &options.store, owner)?;
-    let machine = inspection.table().map(|table| load_machine(table, options)).transpose()?;
-    Ok((inspection, machine))
+    let Some(table) = inspection.table() else { return Ok((inspection, None)) };
+    let machine = load_machine(table, options)?;
+    if machine.is_loading() && inspection.is_only_member() {
+        // No peer will supply the damaged record, so the table is usable only if it loads without.
+        Kv::load_past_damage(&table.reader().view()?, options.versions)?;
+    }
+    Ok((inspection, Some(machine)))
 }
 
 fn load_machine(table: &Table, options: &OpenOptions) -> Result<MachineLane, StateError> {

@@ -166,6 +166,13 @@ impl Inspection {
         self.table.as_ref().ok()
     }
 
+    /// Whether the log ends in a configuration without other members, learners included.
+    #[must_use]
+    pub fn is_only_member(&self) -> bool {
+        let members = self.log.journal().last_members();
+        members.is_some_and(|members| members.ids().into_iter().eq([self.identity.member]))
+    }
+
     /// Decides again, without the table. The log may have relied on it to skip damaged entries.
     fn without_table(self, damage: Damage) -> Result<Self, OpenError> {
         Self::new(&*self.disk, &self.options, self.identity, Err(damage))

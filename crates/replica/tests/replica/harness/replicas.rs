@@ -8,7 +8,7 @@ use kvraft_kv::{Kv, PutRequest, Request, Versions};
 use kvraft_raft::Change;
 use kvraft_replica::{
     ClientRequest, Fatal, Frame, Host, LaneId, LaneIn, LaneOutput, Node, NodeIn, NodeOptions, Now,
-    OpenOptions, Outcome, Replica, SnapshotChunk, TableIn, route,
+    OpenOptions, Outcome, Replica, ReplicaError, SnapshotChunk, TableIn, route,
 };
 use kvraft_simdisk::{DiskCosts, SimDisk};
 use kvraft_store::Identity;
@@ -162,6 +162,14 @@ impl ReplicaGroup {
     }
 
     pub(crate) fn start(&mut self, id: MemberId) {
+        self.try_start(id).expect("the disk is intact");
+    }
+
+    pub(crate) fn is_running(&self, id: MemberId) -> bool {
+        self.processes.contains_key(&id)
+    }
+
+    pub(crate) fn try_start(&mut self, id: MemberId) -> Result<(), ReplicaError> {
         let (disk, incarnation) = (self.disks[&id].reboot(), self.now.0);
         let mut options = small_options(id, incarnation, id.0);
         options.raft.window_bytes_max = 4 << 10;
@@ -171,11 +179,11 @@ impl ReplicaGroup {
         options.node = NodeOptions { retain_count: 0, ..self.node_options };
         options.versions = self.versions.unwrap_or(Versions::OF_BUILD);
         self.tune.inspect(|tune| tune(&mut options));
-        let replica =
-            kvraft_replica::open(&disk, options, self.clock()).expect("the disk is intact");
+        let replica = kvraft_replica::open(&disk, options, self.clock())?;
         self.disks.insert(id, disk);
         self.processes
             .insert(id, Process { replica, recorder: FlightRecorder::new(id), incarnation });
+        Ok(())
     }
 
     pub(crate) fn kv(&self, id: MemberId) -> &Kv {

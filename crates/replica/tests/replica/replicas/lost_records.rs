@@ -139,11 +139,21 @@ fn flip(group: &Group, id: MemberId, text: &str, mask: u8) {
 
 /// Restarts A. Returns false if it exits instead of loading its state.
 fn restart(group: &mut Group) -> bool {
-    if std::mem::take(&mut group.fatals).is_empty() {
+    if group.is_running(A) {
         group.stop(A);
     }
+    group.fatals.clear();
     group.integrity.clear();
-    group.start(A);
+    let files = |group: &Group| {
+        let disk = &group.disks[&A];
+        disk.paths().iter().map(|path| disk.contents(path)).collect::<Vec<_>>()
+    };
+    let before = files(group);
+    if let Err(error) = group.try_start(A) {
+        assert!(error.to_string().contains("--salvage"), "{error}");
+        assert!(files(group) == before, "the refusal has changed a file");
+        return false;
+    }
     until(group, |it| {
         !it.fatals.is_empty() || (it.leads(A) && it.kv(A).applied() == it.status(A).last)
     });
@@ -262,16 +272,15 @@ fn sole_member_exits_for_an_unidentified_record_and_serves_once_it_is_back() {
     let (mut group, _) = sole_member(in_memory);
     flip(&group, A, "<current value>", 0x03);
     for _ in 0..2 {
-        assert!(!restart(&mut group));
-        assert!(matches!(group.fatals[..], [(A, Fatal::RecordLost(_))]), "{:?}", group.fatals);
+        assert!(!restart(&mut group) && group.fatals.is_empty(), "{:?}", group.fatals);
     }
     flip(&group, A, "?current value>", 0x03);
     assert!(restart(&mut group));
     assert_eq!(value(&mut group, "note", 0).unwrap(), "<current value>");
 }
 
-/// Restarts A with the segment of the current value of `note` missing, or truncated before it.
-fn start_with_cut_segment(group: &mut Group, is_missing: bool) {
+/// Stops A, and removes the segment of the current value of `note`, or truncates it before that.
+fn cut_segment(group: &mut Group, is_missing: bool) {
     let (path, offset) = find(group, A, b"<current value>").remove(0);
     group.stop(A);
     let disk = group.disks[&A].reboot();
@@ -282,7 +291,6 @@ fn start_with_cut_segment(group: &mut Group, is_missing: bool) {
     }
     disk.sever();
     group.disks.insert(A, disk);
-    group.start(A);
 }
 
 #[test]
@@ -294,7 +302,8 @@ fn index_on_disk_names_the_keys_of_a_missing_or_truncated_segment() {
             wait(it, MILLISECOND * 10);
             it.replica(A).table.index_status().indexed == revision
         });
-        start_with_cut_segment(&mut group, is_missing);
+        cut_segment(&mut group, is_missing);
+        group.start(A);
         wait(&mut group, MILLISECOND * 250);
         assert_eq!(value(&mut group, "note", 0), None);
         for record in lost(&group).as_slice().iter().filter(|it| it.obsolete_at.is_none()) {
@@ -315,9 +324,8 @@ fn index_on_disk_names_the_keys_of_a_missing_or_truncated_segment() {
 fn sole_member_exits_for_a_missing_or_truncated_segment() {
     for is_missing in [true, false] {
         let (mut group, _) = sole_member(in_memory);
-        start_with_cut_segment(&mut group, is_missing);
-        until(&mut group, |it| !it.fatals.is_empty());
-        assert!(matches!(group.fatals[..], [(A, Fatal::RecordLost(_))]), "{:?}", group.fatals);
+        cut_segment(&mut group, is_missing);
+        assert!(!restart(&mut group) && group.fatals.is_empty(), "{:?}", group.fatals);
     }
 }
 

@@ -127,7 +127,7 @@ fn run(seed: u64) -> Option<bool> {
     }
     let maybe_restart = |group: &mut Group, is_wanted: bool| {
         if is_wanted && !restart(group) {
-            assert!(!is_identifiable && matches!(group.fatals[..], [(A, Fatal::RecordLost(_))]));
+            assert!(!is_identifiable && group.fatals.is_empty(), "{:?}", group.fatals);
             return None;
         }
         // A pass of the scrubber finds all damage.
