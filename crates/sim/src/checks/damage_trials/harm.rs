@@ -127,10 +127,24 @@ fn choose_offset(bytes: &[u8], prng: &mut Prng) -> Option<usize> {
 pub(super) fn put_back(disk: &SimDisk, path: Option<&String>, intact: &Files, damaged: &Files) {
     disk.mend();
     let Some(path) = path else { return };
-    // If the server has written to the journal's file since, the copy would lose a vote.
-    if !path.starts_with("journal/") || files_of(disk).get(path) == damaged.get(path) {
+    // A start that has accepted the files continues from them, which makes the copy an older one.
+    // If it was wrong to accept them, keys stay missing.
+    let now = files_of(disk);
+    let has_changed = |path: &String| now.get(path).is_some_and(|it| damaged.get(path) != Some(it));
+    let is_gone = |path: &String| !now.keys().any(|name| name.starts_with(stem(path)));
+    let mut records = damaged.keys().filter(|path| path.ends_with(".rec"));
+    let has_moved_on = match path.as_str() {
+        "table" => records.any(|path| has_changed(path) || is_gone(path)),
+        _ => path.starts_with("journal/") && has_changed(path),
+    };
+    if !has_moved_on {
         write(disk, path, &intact[path]);
     }
+}
+
+/// The part of a record segment's path that stays when it is set aside.
+fn stem(path: &str) -> &str {
+    path.trim_end_matches("rec")
 }
 
 fn write(disk: &SimDisk, path: &str, bytes: &[u8]) {
