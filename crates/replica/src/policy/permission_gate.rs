@@ -9,7 +9,7 @@
 //! | it finds a leader after having none, or resumes after a pause or a full disk | unknown |
 //! | it begins to receive a snapshot | unknown |
 //! | a linearizable read succeeds that began after the last of these events | known |
-//! | it has had no leader for three election timeouts, and its [local state](local_state) suffices | known |
+//! | it has had no leader for three election timeouts, and its local state suffices | known |
 //!
 //! They are also unknown while a root password has yet to enable authentication, and while a
 //! committed restriction waits to be applied. A server that loses its leader keeps its permissions,

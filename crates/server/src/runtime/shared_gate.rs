@@ -15,7 +15,7 @@ use tokio::sync::watch;
 pub(crate) struct SharedGate {
     gate: watch::Sender<PermissionGate>,
     /// A copy of the permissions that needs no lock, because every watch event reads it. From the
-    /// lowest bit: whether they are known, whether authentication is enabled, and the auth revision.
+    /// lowest bit: whether they are known, whether authentication is on, and the auth revision.
     permissions: AtomicU64,
 }
 

@@ -121,8 +121,13 @@ impl World {
         let now = self.local_time(id);
         let Some(Lanes { replica, policies, .. }) = self.servers.lanes_mut(id) else { return };
         let Some(gate) = &mut policies.gate else { return };
-        let was_unknown = matches!(gate.permissions(), Permissions::Unknown(cause) if cause != UnknownCause::UnappliedChange);
+        let before = gate.permissions();
         gate.observe(now, &replica.node, &replica.machine);
+        // Applying a committed restriction restores permissions that were known before.
+        let was_unknown = match before {
+            Permissions::Unknown(cause) => cause != UnknownCause::UnappliedChange,
+            Permissions::Known(_) => false,
+        };
         if was_unknown && matches!(gate.permissions(), Permissions::Known(_)) {
             self.publish(&Notice::KnownLocally(id));
         }
@@ -220,7 +225,7 @@ impl World {
         let admission = gate.admit(self.local_time(id));
         if admission != Admission::Serve {
             self.record_decision(id, Policy::CatchUp, || format!("{admission:?}"));
-        } else if gate.is_ready() {
+        } else if self.servers.lanes(id).is_some_and(|it| it.node.raft().knows_leader()) {
             self.publish(&Notice::Admitted(id));
         }
         admission
