@@ -12,6 +12,7 @@ use crate::browser_tests::browser_tests;
 use crate::chaos::chaos;
 use crate::chart::check_chart;
 use crate::conformance::{ConformanceOptions, Go, conformance};
+use crate::damage::{DamageOptions, damage};
 use crate::determinism::determinism_across_threads;
 use crate::packages::packages;
 
@@ -55,6 +56,7 @@ pub(crate) fn ci(root: &Path) -> Result<()> {
     foreground.and(background)?;
     // These steps have time limits, so run them last, when nothing else competes for the CPU.
     run_steps(vec![
+        Step::new("damaged data directories", || damage(root, &DamageOptions::quick(&kvraft))),
         Step::new("simulation", || {
             run(Command::new(&kvraft).args(["sim", "--seeds", "0..20", "--jobs", "2"]))
         }),

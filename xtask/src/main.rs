@@ -12,6 +12,7 @@ mod cluster;
 mod conditions;
 mod conformance;
 mod coverage;
+mod damage;
 mod determinism;
 mod example;
 mod load;
@@ -75,6 +76,8 @@ enum Job {
     Conformance(ConformanceOptions),
     /// Compare kvraft with etcd on slow disks, full disks and bad networks
     Conditions(conditions::ConditionsOptions),
+    /// Damage the data directories of real servers, and check what they serve and keep
+    Damage(damage::DamageOptions),
     /// Check that `kvraft chaos` reports faulty programs and libraries, and no corrected ones
     Mistakes(mistakes::MistakeOptions),
     /// List the functions of the deterministic core that the simulator never runs
@@ -170,6 +173,7 @@ fn main() -> Result<()> {
         Job::Site(options) => site::site(&root, &options),
         Job::Conformance(options) => conformance::conformance(&root, &options),
         Job::Conditions(options) => conditions::conditions(&root, &options),
+        Job::Damage(options) => damage::damage(&root, &options),
         Job::Mistakes(options) => mistakes::mistakes(&root, &options),
         Job::Coverage(options) => coverage::coverage(&root, &options),
         Job::Determinism => determinism::determinism(&root),

@@ -11,6 +11,7 @@ use crate::bugs::{BugOptions, bugs};
 use crate::conditions::{ConditionsOptions, conditions};
 use crate::conformance::full_conformance;
 use crate::coverage::{CoverageOptions, coverage};
+use crate::damage::{DamageOptions, damage};
 use crate::determinism::determinism;
 use crate::memory::{MemoryOptions, check_memory};
 use crate::repeat::{RepeatOptions, repeat};
@@ -19,6 +20,7 @@ use crate::site::{SiteOptions, site};
 use crate::soak::{SoakOptions, soak};
 
 const SEED_COUNT: u64 = 2000;
+const DAMAGE_CASE_COUNT: u64 = 1000;
 
 /// The number of times that the tests with real servers are repeated.
 const ROUND_COUNT: u32 = 6;
@@ -48,6 +50,9 @@ pub(crate) fn nightly(root: &Path, seed: Option<u64>) -> Result<()> {
         Step::new("simulation of new seeds", || {
             let seeds = format!("{first}..{}", first + SEED_COUNT);
             run(Command::new(&kvraft).args(["sim", "--seeds", &seeds]))
+        }),
+        Step::new("damaged data directories", || {
+            damage(root, &DamageOptions::of_seeds(&kvraft, first..first + DAMAGE_CASE_COUNT))
         }),
         Step::new("coverage of the simulator", || coverage(root, &CoverageOptions::default())),
         Step::new("the viewer at full size", || {

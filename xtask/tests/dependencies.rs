@@ -97,12 +97,13 @@ fn cores_depend_on_what_they_may() {
 }
 
 /// Packages, and dependencies that would make their builds wait for most of the workspace.
-const UNWANTED: [(&str, &[&str]); 5] = [
+const UNWANTED: [(&str, &[&str]); 6] = [
     ("kvraft-server", &["object_store"]),
     ("kvraft-ui", &["kvraft-chaos", "kvraft-server", "kvraft-sim"]),
     ("kvraft-chaos", &["kvraft-server"]),
     ("kvraft-replica", &["kvraft-sim"]),
     ("kvraft-launcher", &["kvraft-server", "kvraft-sim", "tokio", "tonic"]),
+    ("kvraft-damage", &["kvraft-server", "kvraft-sim", "kvraft-store"]),
 ];
 
 #[test]

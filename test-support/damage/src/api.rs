@@ -1,0 +1,101 @@
+//! Requests to one server's JSON API. An error holds the server's message.
+
+use std::{
+    collections::BTreeSet,
+    io::{Read as _, Write as _},
+    net::TcpStream,
+    thread,
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result, bail};
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use serde_json::{Value, json};
+
+use crate::history::{Reading, Record, WRITES};
+
+/// Exceeds the servers' `request-timeout`, so that their own error arrives first.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
+
+fn request(address: &str, method: &str, path: &str, body: &str) -> Result<String> {
+    let mut stream = TcpStream::connect(address)?;
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+    let text = format!("{method} {path} HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+    stream.write_all(text.as_bytes())?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    let (head, body) = response.split_once("\r\n\r\n").context("the response is incomplete")?;
+    if head.split(' ').nth(1) != Some("200") {
+        let error: Value = serde_json::from_str(body).unwrap_or_default();
+        bail!("{}", error["message"].as_str().unwrap_or(body));
+    }
+    Ok(body.to_owned())
+}
+
+fn call(address: &str, path: &str, body: &Value) -> Result<Value> {
+    Ok(serde_json::from_str(&request(address, "POST", path, &body.to_string())?)?)
+}
+
+pub(crate) fn metric(address: &str, name: &str) -> Result<f64> {
+    let page = request(address, "GET", "/metrics", "")?;
+    let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    Ok(value.with_context(|| format!("there is no metric {name}"))?.parse()?)
+}
+
+/// Writes `record`. A retry has no further effect.
+pub(crate) fn write(address: &str, record: &Record) -> Result<()> {
+    let key = STANDARD.encode(&record.key);
+    let operation = match &record.value {
+        Some(value) => json!({"request_put": {"key": key, "value": STANDARD.encode(value)}}),
+        None => json!({"request_delete_range": {"key": key}}),
+    };
+    let is_older =
+        json!({"key": key, "target": "MOD", "result": "LESS", "mod_revision": record.revision});
+    call(address, "/v3/kv/txn", &json!({"compare": [is_older], "success": [operation]})).map(drop)
+}
+
+/// Reads the keys from `key` up to `end`, or only `key` if `end` is empty.
+fn range(address: &str, key: &str, end: &str) -> Result<Vec<Record>> {
+    let body = json!({"key": STANDARD.encode(key), "range_end": STANDARD.encode(end)});
+    let response = call(address, "/v3/kv/range", &body)?;
+    let record = |pair: &Value| {
+        let text = |field: &str| pair[field].as_str().unwrap_or_default();
+        Ok(Record {
+            key: String::from_utf8_lossy(&STANDARD.decode(text("key"))?).into_owned(),
+            revision: text("mod_revision").parse()?,
+            value: Some(STANDARD.decode(text("value"))?),
+        })
+    };
+    response["kvs"].as_array().into_iter().flatten().map(record).collect()
+}
+
+/// Succeeds if the server answers a linearizable read that needs no stored value.
+pub(crate) fn ping(address: &str) -> Result<()> {
+    range(address, "absent", "").map(drop)
+}
+
+/// Reads all keys: at once, or one by one if a value is damaged.
+pub(crate) fn read_all(address: &str) -> Result<Reading> {
+    let is_damage = |error: &anyhow::Error| error.to_string().contains("damaged");
+    match range(address, "\0", "\0") {
+        Ok(records) => return Ok(Reading { records, refused: Vec::new() }),
+        Err(error) if is_damage(&error) => ping(address)?,
+        Err(error) => return Err(error),
+    }
+    let keys: BTreeSet<&str> = WRITES.iter().map(|record| record.key.as_str()).collect();
+    // A read may wait for a repair, so all of them run at once.
+    let results: Vec<_> = thread::scope(|scope| {
+        let reads: Vec<_> =
+            keys.iter().map(|key| scope.spawn(|| range(address, key, ""))).collect();
+        reads.into_iter().map(|read| read.join().expect("a read does not panic")).collect()
+    });
+    let mut reading = Reading::default();
+    for (key, result) in keys.into_iter().zip(results) {
+        match result {
+            Ok(records) => reading.records.extend(records),
+            Err(error) if is_damage(&error) => reading.refused.push(key.to_owned()),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(reading)
+}

@@ -1,0 +1,75 @@
+//! A copy of a data directory in memory.
+
+use std::{collections::BTreeMap, fs, path::Path};
+
+use anyhow::{Context as _, Result};
+
+/// Maps each relative path to its contents, or to `None` for a folder.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Files(pub(crate) BTreeMap<String, Option<Vec<u8>>>);
+
+impl Files {
+    pub(crate) fn read(root: &Path) -> Result<Self> {
+        let mut files = Self::default();
+        let mut folders = vec![root.to_owned()];
+        while let Some(folder) = folders.pop() {
+            let entries = fs::read_dir(&folder);
+            for entry in entries.with_context(|| format!("cannot list {}", folder.display()))? {
+                let path = entry?.path();
+                let name = path.strip_prefix(root)?.to_string_lossy().into_owned();
+                if path.is_dir() {
+                    files.0.insert(name, None);
+                    folders.push(path);
+                } else {
+                    files.0.insert(name, Some(fs::read(path)?));
+                }
+            }
+        }
+        Ok(files)
+    }
+
+    /// Replaces the directory `root` with these files.
+    pub(crate) fn write(&self, root: &Path) -> Result<()> {
+        remove_folder(root)?;
+        fs::create_dir_all(root)?;
+        // A folder sorts before its contents.
+        for (name, contents) in &self.0 {
+            let path = root.join(name);
+            let written = match contents {
+                Some(bytes) => fs::write(&path, bytes),
+                None => fs::create_dir(&path),
+            };
+            written.with_context(|| format!("cannot write {}", path.display()))?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn bytes(&self, path: &str) -> Option<&[u8]> {
+        self.0.get(path)?.as_deref()
+    }
+
+    /// The file at `path`, or the folder with its contents.
+    pub(crate) fn at(&self, path: &str) -> Self {
+        let entries = self.0.iter().filter(|(name, _)| Path::new(name).starts_with(path));
+        Self(entries.map(|(name, contents)| (name.clone(), contents.clone())).collect())
+    }
+
+    /// Makes the file or folder at `path` equal to that of `source`.
+    pub(crate) fn replace(&mut self, path: &str, source: &Self) {
+        self.0.retain(|name, _| !Path::new(name).starts_with(path));
+        self.0.extend(source.at(path).0);
+    }
+
+    /// The sorted paths of the entries in `folder`.
+    pub(crate) fn list(&self, folder: &str) -> Vec<String> {
+        let is_inside = |name: &&String| Path::new(name).parent() == Some(Path::new(folder));
+        self.0.keys().filter(is_inside).cloned().collect()
+    }
+}
+
+pub(crate) fn remove_folder(path: &Path) -> Result<()> {
+    if path.exists() {
+        fs::remove_dir_all(path).with_context(|| format!("cannot remove {}", path.display()))?;
+    }
+    Ok(())
+}

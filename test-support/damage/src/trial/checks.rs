@@ -1,0 +1,137 @@
+//! The requirements that hold after every start.
+
+use std::path::Path;
+
+use anyhow::Result;
+
+use super::Trial;
+use crate::{
+    case::{Kind, Mutation, Space},
+    cluster::is_panic,
+    files::Files,
+    history::{Reading, WRITES, describe, live},
+    observe::{Outcome, State, names_space},
+    report::Violation,
+    salvage::salvage,
+};
+
+/// An exit message names its cause with one of these words, or with the damaged file.
+const CAUSE_WORDS: [&str; 7] =
+    ["damage", "corrupt", "checksum", "lost", "missing", "older copy", "journal begins after"];
+
+/// The files and folders that hold data.
+const DATA_PATHS: [&str; 5] = ["table", "records", "journal", "identity", "peers"];
+
+impl Trial {
+    pub(super) fn check_readings(&mut self, outcome: &Outcome) {
+        for (number, state) in (1..).zip(&outcome.states) {
+            if let State::Answers(reading) = state {
+                self.check_reading(number, reading);
+            }
+        }
+    }
+
+    fn check_reading(&mut self, number: usize, reading: &Reading) {
+        let is_one_value =
+            (self.case.kind, self.case.mutation) == (Kind::RecordSegment, Mutation::Flipped);
+        if is_one_value && reading.refused.len() > 1 {
+            let detail = format!("m{number} refuses {:?} for one bit", reading.refused);
+            self.report.fail(Violation::IntactValueRefused, detail);
+        }
+        let count = reading.matching_count(self.write_count);
+        if count == Some(self.write_count) {
+            return;
+        }
+        self.is_finished = true;
+        if let Some(record) = reading.invented() {
+            self.report.fail(Violation::WrongValue, format!("m{number}: {}", describe([record])));
+        } else if let Some(exemption) = self.exemption.filter(|it| count >= Some(it.count_min)) {
+            self.report.count(format!("exempted: {}", exemption.name));
+        } else {
+            let expected = describe(live(&WRITES[..self.write_count]).into_values());
+            let detail = format!("m{number} serves {}, not {expected}", describe(&reading.records));
+            self.report.fail(Violation::LostWrite, detail);
+        }
+    }
+
+    pub(super) fn check_exits(&mut self, outcome: &Outcome) {
+        for (member, state) in self.cluster.members.iter().zip(&outcome.states) {
+            let detail = format!("{} {state}", member.name);
+            if is_panic(&member.log.read()) {
+                self.report.fail(Violation::Crash, format!("{detail}\n{}", member.log.tail()));
+            }
+            let State::Exited { status, message } = state else { continue };
+            let names_file = self.victims.iter().any(|victim| {
+                let name = Path::new(&victim.damage.path).file_name().unwrap_or_default();
+                message.contains(&*name.to_string_lossy())
+            });
+            let names_cause = names_file
+                || CAUSE_WORDS.iter().any(|word| message.contains(word))
+                || (self.space != Space::Ample && names_space(message));
+            match status.code() {
+                None => self.report.fail(Violation::Crash, detail),
+                Some(code) if code == 0 || !names_cause => {
+                    self.report.fail(Violation::NoCause, detail);
+                }
+                Some(_) => {}
+            }
+        }
+    }
+
+    /// Checks what a start has done to the victims that did not serve.
+    pub(super) fn check_directories(&mut self, outcome: &Outcome, before: &[Files]) -> Result<()> {
+        let has_serving_peer = outcome.states.iter().any(State::is_serving);
+        for (index, before) in self.case.victims.clone().into_iter().zip(before) {
+            let state = &outcome.states[index];
+            // A running member may have learned that a peer has a copy.
+            if state.is_serving() || (has_serving_peer && !state.has_exited()) {
+                continue;
+            }
+            let after = Files::read(&self.cluster.members[index].data)?;
+            if outcome.states.len() == 1 {
+                self.check_unchanged(state, before, &after);
+            }
+            self.check_salvage(index, before, &after)?;
+        }
+        Ok(())
+    }
+
+    /// A sole member that refuses to start changes no data.
+    fn check_unchanged(&mut self, state: &State, before: &Files, after: &Files) {
+        let State::Exited { message, .. } = state else { return };
+        // A server that has started has begun a term, and one without space may have tried to.
+        let has_started = self.cluster.members[0].log.read().contains(" serving ");
+        if has_started || (self.space != Space::Ample && names_space(message)) {
+            return;
+        }
+        let files = DATA_PATHS.iter().flat_map(|name| before.at(&self.case.setup.path(name)).0);
+        let changed = files.filter(|(path, contents)| after.0.get(path) != Some(contents));
+        let changed: Vec<_> = changed.map(|(path, _)| path).collect();
+        if !changed.is_empty() {
+            self.report.fail(Violation::FilesChanged, format!("{changed:?}; the server {state}"));
+        }
+    }
+
+    fn check_salvage(&mut self, index: usize, before: &Files, after: &Files) -> Result<()> {
+        let lock = self.case.setup.path("LOCK");
+        let is_other = |(path, _): &(&String, _)| **path != lock;
+        if before.0.iter().filter(is_other).eq(after.0.iter().filter(is_other)) {
+            self.report.count("salvage: a start changed no file");
+            return Ok(());
+        }
+        self.report.count("salvage: compared before and after a start");
+        let before = salvage(&self.cluster, before, &self.work)?;
+        let after = salvage(&self.cluster, after, &self.work)?;
+        let name = &self.cluster.members[index].name;
+        if let Some(record) = before.iter().chain(&after).find(|record| !WRITES.contains(record)) {
+            let detail = format!("a salvage of {name} saves {}", describe([record]));
+            self.report.fail(Violation::WrongValue, detail);
+        }
+        let lost: Vec<_> = before.iter().filter(|record| !after.contains(record)).collect();
+        if !lost.is_empty() {
+            let detail = format!("a salvage of {name} no longer saves {}", describe(lost));
+            self.report.fail(Violation::SalvageReduced, detail);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,65 @@
+//! The network and the volumes of a case, and the shortage of space on them.
+
+use std::{fs, path::Path, process::Command};
+
+use anyhow::{Context as _, Result, ensure};
+
+use crate::files::Files;
+
+/// The arguments of `unshare`. The user namespace makes root unnecessary.
+pub(crate) const NAMESPACES: [&str; 3] = ["--map-root-user", "--net", "--mount"];
+
+/// Above the free space at which a follower without a table limits its log. Only used pages count.
+const AMPLE_BYTES: u64 = 8 << 30;
+
+pub(crate) fn run(command: &mut Command) -> Result<()> {
+    let output = command.output().with_context(|| format!("cannot start {command:?}"))?;
+    ensure!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+    Ok(())
+}
+
+/// Prepares new namespaces: enables their loopback interface, and mounts a volume in memory.
+pub(crate) fn isolate(work: &Path) -> Result<()> {
+    run(Command::new("ip").args(["link", "set", "lo", "up"]))?;
+    mount(work, AMPLE_BYTES)
+}
+
+fn mount(path: &Path, size_bytes: u64) -> Result<()> {
+    fs::create_dir_all(path)?;
+    let size = format!("size={size_bytes}");
+    run(Command::new("mount").args(["-t", "tmpfs", "-o", &size, "tmpfs"]).arg(path))
+}
+
+/// Writes the directory `data` to a new volume at its parent, which leaves `free_bytes`.
+pub(crate) fn write_to_full_volume(files: &Files, data: &Path, free_bytes: u64) -> Result<()> {
+    let page_size = rustix::fs::statvfs(volume_of(data))?.f_bsize;
+    let sizes = files.0.values().flatten().map(|bytes| bytes.len() as u64);
+    let used_bytes: u64 = sizes.map(|size| size.next_multiple_of(page_size)).sum();
+    mount(volume_of(data), used_bytes + free_bytes)?;
+    files.write(data)?;
+    let left_bytes = free_space(data)?;
+    ensure!(left_bytes == free_bytes, "the volume has {left_bytes} bytes free, not {free_bytes}");
+    Ok(())
+}
+
+/// Moves the directory `data` from its full volume to the ample one beneath it.
+pub(crate) fn leave_full_volume(data: &Path) -> Result<()> {
+    let files = Files::read(data)?;
+    run(Command::new("umount").arg(volume_of(data)))?;
+    files.write(data)
+}
+
+/// Returns a flag that makes the disk of `data` count as nearly full. A server allocates a quarter
+/// of its reserve if that is at most half of the free space, so this reserve allocates nothing.
+pub(crate) fn excessive_reserve_flag(data: &Path) -> Result<String> {
+    Ok(format!("--set=limits.disk-reserve={}", 6 * free_space(data)?))
+}
+
+fn volume_of(data: &Path) -> &Path {
+    data.parent().expect("a data directory is in the folder of its case")
+}
+
+fn free_space(path: &Path) -> Result<u64> {
+    let volume = rustix::fs::statvfs(path)?;
+    Ok(volume.f_bavail * volume.f_frsize)
+}
