@@ -28,7 +28,7 @@ pub(crate) const CHECKPOINTED_COUNT: usize = 15;
 pub(crate) const TEMPLATE_COUNT: usize = PLAN.len() - 1;
 
 /// One revision of one key.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Record {
     pub(crate) key: String,
     pub(crate) revision: u64,

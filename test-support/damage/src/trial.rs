@@ -5,17 +5,17 @@
 mod checks;
 mod steps;
 
-use std::{fs, path::PathBuf};
+use std::{collections::BTreeSet, fs, path::PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use kvraft_base::Prng;
 
 use crate::{
     Options, api,
-    case::{Case, Space, Step},
+    case::{Case, Mutation, Space, Step},
     cluster::Cluster,
     files::Files,
-    history::{EARLIER_COUNTS, TEMPLATE_COUNT, WRITES},
+    history::{EARLIER_COUNTS, Record, TEMPLATE_COUNT, WRITES},
     mutation::{Damage, Exemption, exemption, flip_last_write, inflict},
     observe::{Outcome, State, Tolerance, note_exit, observe},
     report::{Report, Violation},
@@ -33,6 +33,8 @@ struct Victim {
     damaged: Files,
     /// Whether it has followed a leader since, so that its intact journal is an older copy.
     has_had_leader: bool,
+    /// The records that a salvage has saved since this member or a peer last served.
+    salvageable: BTreeSet<Record>,
 }
 
 pub(crate) struct Trial {
@@ -61,6 +63,7 @@ impl Trial {
         if !options.no_namespaces {
             volumes::isolate(&work)?;
         }
+        let needs_earlier = case.mutation == Mutation::Outdated;
         let template = template::folder(options, case.setup);
         let mut trial = Self {
             prng: Prng::new(seed).fork("trial"),
@@ -81,7 +84,8 @@ impl Trial {
             fs::create_dir_all(&member.data)?;
             let copy = |count| Files::read(&copy_path(&template, &name, count));
             if trial.case.victims.contains(&index) {
-                let earlier = EARLIER_COUNTS.iter().map(|count| Ok((*count, copy(*count)?)));
+                let counts = EARLIER_COUNTS.iter().filter(|_| needs_earlier);
+                let earlier = counts.map(|count| Ok((*count, copy(*count)?)));
                 trial.damage(
                     index,
                     copy(TEMPLATE_COUNT)?,
@@ -109,7 +113,14 @@ impl Trial {
             }
             Space::Ample | Space::BelowReserve => damaged.write(&member.data)?,
         }
-        self.victims.push(Victim { index, damage, intact, damaged, has_had_leader: false });
+        self.victims.push(Victim {
+            index,
+            damage,
+            intact,
+            damaged,
+            has_had_leader: false,
+            salvageable: BTreeSet::new(),
+        });
         Ok(())
     }
 

@@ -81,17 +81,19 @@ impl Trial {
     /// Checks what a start has done to the victims that did not serve.
     pub(super) fn check_directories(&mut self, outcome: &Outcome, before: &[Files]) -> Result<()> {
         let has_serving_peer = outcome.states.iter().any(State::is_serving);
-        for (index, before) in self.case.victims.clone().into_iter().zip(before) {
+        for (place, before) in before.iter().enumerate() {
+            let index = self.victims[place].index;
             let state = &outcome.states[index];
             // A running member may have learned that a peer has a copy.
             if state.is_serving() || (has_serving_peer && !state.has_exited()) {
+                self.victims[place].salvageable.clear();
                 continue;
             }
             let after = Files::read(&self.cluster.members[index].data)?;
             if outcome.states.len() == 1 {
                 self.check_unchanged(state, before, &after);
             }
-            self.check_salvage(index, before, &after)?;
+            self.check_salvage(place, before, &after)?;
         }
         Ok(())
     }
@@ -112,22 +114,28 @@ impl Trial {
         }
     }
 
-    fn check_salvage(&mut self, index: usize, before: &Files, after: &Files) -> Result<()> {
+    /// Compares with the salvages before all earlier starts too. An operator's rename can hide
+    /// files from a salvage, and the next start could then delete them unnoticed.
+    fn check_salvage(&mut self, place: usize, before: &Files, after: &Files) -> Result<()> {
+        let victim = &mut self.victims[place];
         let lock = self.case.setup.path("LOCK");
         let is_other = |(path, _): &(&String, _)| **path != lock;
-        if before.0.iter().filter(is_other).eq(after.0.iter().filter(is_other)) {
+        let is_unchanged = before.0.iter().filter(is_other).eq(after.0.iter().filter(is_other));
+        if is_unchanged && victim.salvageable.is_empty() {
             self.report.count("salvage: a start changed no file");
             return Ok(());
         }
         self.report.count("salvage: compared before and after a start");
-        let before = salvage(&self.cluster, before, &self.work)?;
-        let after = salvage(&self.cluster, after, &self.work)?;
-        let name = &self.cluster.members[index].name;
-        if let Some(record) = before.iter().chain(&after).find(|record| !WRITES.contains(record)) {
+        victim.salvageable.extend(salvage(&self.cluster, before, &self.work)?);
+        let saved = salvage(&self.cluster, after, &self.work)?;
+        let name = &self.cluster.members[victim.index].name;
+        if let Some(record) =
+            victim.salvageable.iter().chain(&saved).find(|it| !WRITES.contains(it))
+        {
             let detail = format!("a salvage of {name} saves {}", describe([record]));
             self.report.fail(Violation::WrongValue, detail);
         }
-        let lost: Vec<_> = before.iter().filter(|record| !after.contains(record)).collect();
+        let lost: Vec<_> = victim.salvageable.iter().filter(|it| !saved.contains(it)).collect();
         if !lost.is_empty() {
             let detail = format!("a salvage of {name} no longer saves {}", describe(lost));
             self.report.fail(Violation::SalvageReduced, detail);

@@ -31,8 +31,10 @@ impl Trial {
         for (victim, files) in self.victims.iter().zip(self.read_victims()?) {
             let data = &self.cluster.members[victim.index].data;
             for path in files.0.keys() {
-                let Some(old) = path.strip_suffix(SET_ASIDE_SUFFIX) else { continue };
-                if with_records || old.ends_with("table") {
+                let Some(stem) = path.strip_suffix(SET_ASIDE_SUFFIX) else { continue };
+                let is_table = stem.ends_with("table");
+                let old = if is_table { stem.to_owned() } else { format!("{stem}.rec") };
+                if is_table || with_records {
                     fs::rename(data.join(path), data.join(old))?;
                     has_renamed = true;
                 }
@@ -83,7 +85,7 @@ impl Trial {
         let is_records = matches!(self.case.kind, Kind::RecordSegment | Kind::RecordsFolder);
         let has_grown = files.at(path).0.iter().any(|(name, contents)| {
             let intact_size = victim.intact.bytes(name).map_or(0, <[u8]>::len);
-            !name.ends_with(SET_ASIDE_SUFFIX) && contents.as_ref().map_or(0, Vec::len) > intact_size
+            name.ends_with(".rec") && contents.as_ref().map_or(0, Vec::len) > intact_size
         });
         Some(path.clone()).filter(|_| !(is_records && has_grown && victim.has_had_leader))
     }
