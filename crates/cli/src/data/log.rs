@@ -7,9 +7,9 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use kvraft_base::{Entry, EntryKind, Index, Position};
+use kvraft_base::{Entry, EntryKind, Escaped, Index, Position};
 use kvraft_bootstrap::data_dir::refuse_folder_above;
-use kvraft_kv::{Command, Request};
+use kvraft_kv::{AuthRequest, Command, Request};
 use kvraft_server::RealDisk;
 use kvraft_store::DumpItem;
 
@@ -154,13 +154,29 @@ fn describe(entry: &Entry, is_full: bool) -> String {
     line_of(entry.position(), &text)
 }
 
-/// Other requests keep their short form, which omits password hashes.
+/// Also prints the user and the session, because the log holds denied and repeated requests too.
+/// Requests with secrets keep their short form.
 fn describe_in_full(entry: &Entry) -> String {
-    match Command::decode(entry.payload.clone()).map(|command| command.request) {
-        Ok(write @ (Request::Put(_) | Request::DeleteRange(_) | Request::Txn(_))) => {
-            format!("{write:?}")
+    let short = || kvraft_kv::describe(&entry.payload);
+    let Ok(command) = Command::decode(entry.payload.clone()) else { return short() };
+    let session = command.session.map(|it| format!(" session={} op={}", it.client, it.op));
+    let session = session.unwrap_or_default();
+    let text = match &command.request {
+        Request::Auth(AuthRequest::Enable { .. }) => short(),
+        Request::Auth(
+            AuthRequest::AddUser { name, .. } | AuthRequest::ChangePassword { name, .. },
+        ) => format!("{} name={}", short(), Escaped(name)),
+        request @ (Request::Put(_)
+        | Request::DeleteRange(_)
+        | Request::Txn(_)
+        | Request::Auth(_)) => {
+            format!("{request:?}{session}")
         }
-        _ => kvraft_kv::describe(&entry.payload),
+        _ => short(),
+    };
+    match command.user.is_empty() {
+        true => text,
+        false => format!("{text} user={}", Escaped(&command.user)),
     }
 }
 

@@ -61,45 +61,15 @@ impl LostRecords {
     /// the limits and filters of its ranges are ignored.
     #[must_use]
     pub fn are_needed_by(&self, request: &Request) -> bool {
-        match request {
-            _ if self.0.is_empty() => false,
-            Request::Put(put) => self.are_needed_by_put(put),
-            Request::DeleteRange(delete) => self.are_needed_by_delete(delete),
-            Request::Txn(txn) => self.are_needed_by_txn(txn),
-            _ => false,
-        }
+        let is_lost =
+            |read: &ValueRead| self.has_visible(&read.key, &read.range_end, read.revision);
+        !self.0.is_empty() && value_reads(request).iter().any(is_lost)
     }
 
-    fn are_needed_by_put(&self, put: &PutRequest) -> bool {
-        let reads_previous = put.prev_kv || put.ignore_value || put.ignore_lease;
-        reads_previous && self.has_visible(&put.key, &[], Revision(0))
-    }
-
-    fn are_needed_by_delete(&self, delete: &DeleteRangeRequest) -> bool {
-        delete.prev_kv && self.has_visible(&delete.key, &delete.range_end, Revision(0))
-    }
-
-    fn are_needed_by_range(&self, range: &RangeRequest) -> bool {
-        // The index has all other fields of a key's newest record, but not always of older ones.
-        let reads_records =
-            !range.keys_only || range.sort_target == SortTarget::Value || range.revision.0 > 0;
-        reads_records
-            && !range.count_only
-            && self.has_visible(&range.key, &range.range_end, range.revision)
-    }
-
-    fn are_needed_by_txn(&self, txn: &TxnRequest) -> bool {
-        let is_compared = txn.compare.iter().any(|compare| {
-            matches!(compare.target, CompareTarget::Value(_))
-                && self.has_visible(&compare.key, &compare.range_end, Revision(0))
-        });
-        is_compared
-            || txn.success.iter().chain(&txn.failure).any(|op| match op {
-                RequestOp::Range(range) => self.are_needed_by_range(range),
-                RequestOp::Put(put) => self.are_needed_by_put(put),
-                RequestOp::DeleteRange(delete) => self.are_needed_by_delete(delete),
-                RequestOp::Txn(txn) => self.are_needed_by_txn(txn),
-            })
+    /// The key ranges whose values `request` may read, as pairs of key and range end.
+    #[must_use]
+    pub fn ranges_read_by(request: &Request) -> Vec<(Bytes, Bytes)> {
+        value_reads(request).into_iter().map(|read| (read.key, read.range_end)).collect()
     }
 
     fn has_visible(&self, key: &[u8], range_end: &[u8], revision: Revision) -> bool {
@@ -111,5 +81,62 @@ impl LostRecords {
         };
         let first = self.0.partition_point(|record| record.key[..] < *key);
         self.0[first..].iter().take_while(is_in_span).any(|record| record.is_visible_at(revision))
+    }
+}
+
+/// A key range whose records a write may read.
+struct ValueRead {
+    key: Bytes,
+    range_end: Bytes,
+    revision: Revision,
+}
+
+impl ValueRead {
+    fn current(key: &Bytes, range_end: &Bytes) -> Self {
+        Self { key: key.clone(), range_end: range_end.clone(), revision: Revision(0) }
+    }
+
+    fn of_put(put: &PutRequest) -> Option<Self> {
+        let reads_previous = put.prev_kv || put.ignore_value || put.ignore_lease;
+        reads_previous.then(|| Self::current(&put.key, &Bytes::new()))
+    }
+
+    fn of_delete(delete: &DeleteRangeRequest) -> Option<Self> {
+        delete.prev_kv.then(|| Self::current(&delete.key, &delete.range_end))
+    }
+
+    fn of_range(range: &RangeRequest) -> Option<Self> {
+        // The index has all other fields of a key's newest record, but not always of older ones.
+        let reads_records =
+            !range.keys_only || range.sort_target == SortTarget::Value || range.revision.0 > 0;
+        let read = Self { revision: range.revision, ..Self::current(&range.key, &range.range_end) };
+        (reads_records && !range.count_only).then_some(read)
+    }
+}
+
+fn value_reads(request: &Request) -> Vec<ValueRead> {
+    let mut reads = Vec::new();
+    match request {
+        Request::Put(put) => reads.extend(ValueRead::of_put(put)),
+        Request::DeleteRange(delete) => reads.extend(ValueRead::of_delete(delete)),
+        Request::Txn(txn) => add_txn_reads(txn, &mut reads),
+        _ => {}
+    }
+    reads
+}
+
+fn add_txn_reads(txn: &TxnRequest, reads: &mut Vec<ValueRead>) {
+    for compare in &txn.compare {
+        if matches!(compare.target, CompareTarget::Value(_)) {
+            reads.push(ValueRead::current(&compare.key, &compare.range_end));
+        }
+    }
+    for op in txn.success.iter().chain(&txn.failure) {
+        match op {
+            RequestOp::Range(range) => reads.extend(ValueRead::of_range(range)),
+            RequestOp::Put(put) => reads.extend(ValueRead::of_put(put)),
+            RequestOp::DeleteRange(delete) => reads.extend(ValueRead::of_delete(delete)),
+            RequestOp::Txn(txn) => add_txn_reads(txn, reads),
+        }
     }
 }

@@ -7,7 +7,7 @@
 //! |---|---|
 //! | the server starts | unknown |
 //! | it finds a leader after having none, or resumes after a pause or a full disk | unknown |
-//! | it begins to receive a snapshot | unknown |
+//! | it begins to receive a snapshot, or drops committed entries for lack of space | unknown |
 //! | a linearizable read succeeds that began after the last of these events | known |
 //! | it has had no leader for three election timeouts, and its local state suffices | known |
 //!
@@ -99,6 +99,8 @@ enum Leader {
 struct Observation {
     leader: Leader,
     is_disk_full: bool,
+    /// Whether a full disk has made this server drop entries that are committed.
+    is_missing_entries: bool,
     is_receiving_snapshot: bool,
     has_unapplied_restriction: bool,
     auth: AuthStatus,
@@ -139,6 +141,7 @@ impl PermissionGate {
             observed: Observation {
                 leader: Leader::None,
                 is_disk_full: false,
+                is_missing_entries: false,
                 is_receiving_snapshot: false,
                 has_unapplied_restriction: false,
                 auth: AuthStatus { enabled: false, revision: 0 },
@@ -161,9 +164,12 @@ impl PermissionGate {
             Some(_) if node.raft().role() == RoleName::Leader => Leader::Own,
             Some(_) => Leader::Other,
         };
+        let is_disk_full = node.stall() == Some(Stall::DiskFull);
         let observation = Observation {
             leader,
-            is_disk_full: node.stall() == Some(Stall::DiskFull),
+            is_disk_full,
+            is_missing_entries: is_disk_full
+                && node.known_commit() > node.raft().own_status().last.index,
             is_receiving_snapshot: node.is_receiving_snapshot(),
             has_unapplied_restriction: local_state::has_unapplied_restriction(
                 node,
@@ -185,8 +191,9 @@ impl PermissionGate {
         let old = self.observed;
         let has_found_leader = old.leader == Leader::None && new.leader != Leader::None;
         let has_regained_space = old.is_disk_full && !new.is_disk_full;
-        let has_begun_snapshot = !old.is_receiving_snapshot && new.is_receiving_snapshot;
-        if has_found_leader || has_regained_space || has_begun_snapshot || self.was_paused(now) {
+        let has_fallen_behind = (!old.is_receiving_snapshot && new.is_receiving_snapshot)
+            || (!old.is_missing_entries && new.is_missing_entries);
+        if has_found_leader || has_regained_space || has_fallen_behind || self.was_paused(now) {
             self.unknown = Some(UnknownCause::Unconfirmed);
             self.round.0 += 1;
             self.round_began_at = now;

@@ -9,6 +9,7 @@ const UNCONFIRMED: Permissions = Permissions::Unknown(UnknownCause::Unconfirmed)
 const LEADERLESS: Observation = Observation {
     leader: Leader::None,
     is_disk_full: false,
+    is_missing_entries: false,
     is_receiving_snapshot: false,
     has_unapplied_restriction: false,
     auth: DISABLED,
@@ -66,6 +67,7 @@ fn permissions_stay_known_during_an_outage_and_become_unknown_after_it() {
     for (during, (now, after)) in [
         (LEADERLESS, (20, FOLLOWING)),
         (full, (20, FOLLOWING)),
+        (full, (20, Observation { is_missing_entries: true, ..full })),
         (FOLLOWING, (20, receiving)),
         (FOLLOWING, (111, FOLLOWING)),
     ] {

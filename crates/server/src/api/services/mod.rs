@@ -43,8 +43,8 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use kvraft_base::{ClusterId, MemberId, Revision, Ticket};
 use kvraft_kv::{
-    Answer, Command, Footprint, Origin, Query, RangeRequest, Request, RequestError, RequestOp,
-    Requester, Response, SessionOp,
+    Answer, Command, Footprint, LostRecords, Origin, Query, RangeRequest, Request, RequestError,
+    RequestOp, Requester, Response, SessionOp,
 };
 use kvraft_proto::{
     etcdserverpb::{
@@ -195,7 +195,7 @@ impl Service {
     /// Waits until this server's table has completed `request`.
     async fn table_request(&self, request: TableRequest) -> Result<(), Status> {
         // Fail the request if this server stalls, unless the cause is a full disk or a pending
-        // snapshot. Those only make it lag behind, so it can still be backed up and defragmented.
+        // snapshot. Those only make it lag behind, so a request that it has admitted can finish.
         let blocks_table = |stall| !matches!(stall, Stall::DiskFull | Stall::Snapshot);
         let outcome = tokio::select! {
             outcome = self.0.driver.request_from_table(request) => outcome,
@@ -263,6 +263,11 @@ impl Service {
     ) -> Result<Result<Response, RequestError>, Status> {
         self.check_member()?;
         if self.0.edge.metrics.integrity.needs_lost_record(&request) {
+            // Only a client that may read these keys learns that one of them is lost.
+            let ranges = LostRecords::ranges_read_by(&request);
+            if Box::pin(self.watchable(by, ranges)).await?.contains(&false) {
+                return Ok(Err(RequestError::PermissionDenied));
+            }
             return Err(errors::failed(Failure::Damaged));
         }
         let proposal = self.0.edge.metrics.proposal();

@@ -162,7 +162,12 @@ impl WatchPermissions {
 }
 
 impl Service {
-    async fn watchable(&self, by: Requester, spans: Vec<Span>) -> Result<Vec<bool>, Status> {
+    /// Whether the user may read each of the ranges.
+    pub(super) async fn watchable(
+        &self,
+        by: Requester,
+        spans: Vec<Span>,
+    ) -> Result<Vec<bool>, Status> {
         let ask = |by| {
             let query = Box::new(Query::CheckAccess(Action::Watch(spans.clone())));
             self.query_once(Box::new(Query::OnBehalfOf { by, query }), false)
