@@ -164,10 +164,13 @@ fn mutate(bytes: &mut Vec<u8>, case: &Case, prng: &mut Prng) -> String {
 fn draw_offset(bytes: &[u8], kind: Kind, prng: &mut Prng) -> usize {
     let used: Vec<usize> = (0..bytes.len()).filter(|offset| bytes[*offset] != 0).collect();
     let (first, last) = (&used[..used.len().min(40)], &used[used.len().saturating_sub(200)..]);
+    let last_batch = batch_offsets(bytes).pop().unwrap_or(0);
     let choices = match prng.below(6) {
         0 => first,
         1 => last,
-        2 | 3 if kind == Kind::NewestSegment => last,
+        2..=4 if kind == Kind::NewestSegment => {
+            &used[used.partition_point(|offset| *offset < last_batch)..]
+        }
         _ => &used,
     };
     prng.pick(choices).copied().unwrap_or(0)
@@ -182,6 +185,11 @@ pub(crate) fn flip_last_write(setup: Setup, files: &mut Files) -> Option<()> {
     Some(())
 }
 
+fn batch_offsets(segment: &[u8]) -> Vec<usize> {
+    let sectors = (0..segment.len()).step_by(SECTOR);
+    sectors.filter(|offset| segment[*offset..].starts_with(BATCH_MAGIC)).collect()
+}
+
 fn find_write(segment: &[u8], index: usize) -> Option<usize> {
     let start = WRITES[index].value.as_ref()?.get(..16)?;
     segment.windows(start.len()).position(|window| window == start)
@@ -193,8 +201,7 @@ fn count_before_damaged_tail(original: &[u8], damaged: &[u8]) -> Option<usize> {
     let is_changed = |offset: &usize| damaged.get(*offset) != original.get(*offset);
     let first_change = (0..original.len()).find(is_changed)?;
     let last_change = (0..original.len()).rfind(is_changed)?;
-    let sectors = (0..original.len()).step_by(SECTOR);
-    let batches: Vec<_> = sectors.filter(|at| original[*at..].starts_with(BATCH_MAGIC)).collect();
+    let batches = batch_offsets(original);
     if last_change < *batches.last()? {
         return None;
     }

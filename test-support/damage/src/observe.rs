@@ -26,7 +26,7 @@ const REPAIR_TIME: Duration = Duration::from_secs(5);
 /// Words for a shortage of space.
 const SPACE_WORDS: [&str; 3] = ["space", "disk is full", "does not fit"];
 /// Words for damage in the messages of a running server.
-const DAMAGE_WORDS: [&str; 3] = ["damaged", "corrupt", "lost its state"];
+const DAMAGE_WORDS: [&str; 4] = ["damaged", "corrupt", "lost its state", "has no table"];
 
 #[derive(Debug)]
 pub(crate) enum State {
