@@ -12,7 +12,8 @@ const DELETED: usize = 0;
 /// The key and the value's size of each write.
 #[rustfmt::skip]
 const PLAN: [(&str, usize); 22] = [
-    ("a", LARGE), ("b", LARGE), ("c", LARGE), ("d", LARGE), ("e", LARGE), ("f", LARGE), ("g", SMALL),
+    ("a", LARGE), ("b", LARGE), ("c", LARGE), ("d", LARGE), ("e", LARGE), ("f", LARGE),
+    ("g", SMALL),
     ("a", SMALL), ("b", LARGE), ("c", DELETED), ("h", LARGE), ("d", LARGE), ("i", LARGE),
     ("h", LARGE), ("e", LARGE),
     ("i", LARGE), ("j", LARGE), ("j", LARGE), ("k", SMALL),
