@@ -16,6 +16,7 @@ mod evidence;
 mod findings;
 mod hints;
 mod interfaces;
+mod lost_records;
 #[cfg(target_os = "linux")]
 mod memory;
 mod nodes;

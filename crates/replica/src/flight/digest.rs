@@ -115,7 +115,8 @@ fn add_output(digest: &mut Digest, output: &LaneOutput) {
         | LaneOutput::Journal(JournalIn::Check(_))
         | LaneOutput::Machine(MachineIn::Comparison(_) | MachineIn::LostRecords(_))
         | LaneOutput::Integrity(_) => {}
-        LaneOutput::Table(_) | LaneOutput::Journal(JournalIn::Demand(_)) => digest.add(10),
+        LaneOutput::Table(_)
+        | LaneOutput::Journal(JournalIn::Demand(_) | JournalIn::TableDamaged(_)) => digest.add(10),
         LaneOutput::Peer { to, kind, frame } => {
             let bulk = u64::from(*kind == ConnectionKind::Bulk);
             let head = checksum(Frame::head(frame));

@@ -155,6 +155,7 @@ impl JournalLane {
             JournalIn::Remember(met) => self.deferred.peers = Some(met),
             JournalIn::Check(check) if self.deferred.checks.contains(&check) => {}
             JournalIn::Check(check) => self.deferred.checks.push(check),
+            JournalIn::TableDamaged(is_damaged) => self.set_table_damaged(is_damaged),
             JournalIn::Demand(demand) => self.budget.demand = demand,
             JournalIn::Fetch(fetch) => {
                 let read =
@@ -182,7 +183,7 @@ impl JournalLane {
             assert!(needs.after <= checkpointed, "only checkpointed entries are released");
             self.checkpointed = checkpointed;
             self.report_covered_damage(out);
-            let released = match self.checks.retains_all {
+            let released = match self.retains_all() {
                 true => self.journal.released(),
                 false => self.journal.trim(needs, lagging_match).map_err(Fatal::Journal)?,
             };

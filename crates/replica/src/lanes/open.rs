@@ -270,6 +270,7 @@ pub fn open(disk: &dyn Disk, options: OpenOptions, now: Now) -> Result<Replica, 
     let replacement = opened.journal.replacement(applied.index);
     let mut journal = JournalLane::new(opened.journal, room, reserve, applied.index);
     journal.set_small_files(opened.identity.clone(), recovered.peers);
+    journal.set_table_damaged(machine.is_loading());
     journal.probe();
     node.init_disk_space(journal.room(), machine.kv().disk_demand());
     let mut table = TableLane::new(

@@ -294,6 +294,8 @@ pub enum JournalIn {
     Remember(Directories),
     /// Verifies the journal for the scrubber.
     Check(JournalCheck),
+    /// Whether the table has damage that is not repaired yet. Sent on change.
+    TableDamaged(bool),
 }
 
 /// An input to the state machine lane.

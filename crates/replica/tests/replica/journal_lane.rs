@@ -46,3 +46,24 @@ fn syncs_per_batch_do_not_grow_with_the_backlog() {
     };
     assert_eq!(sync_count(20), sync_count(1));
 }
+
+#[test]
+fn whole_log_is_not_released_while_the_table_is_damaged() {
+    let disk = formatted_disk(A, founders(), 1);
+    let options = crate::harness::small_options(A, 1, 1);
+    let mut lane = kvraft_replica::open(&disk, options, Now::default()).unwrap().journal;
+    lane.step(Now::default(), &mut (1..=20).flat_map(inputs).collect(), &mut Vec::new());
+    for is_damaged in [true, false] {
+        let last = Index(20);
+        let needs = RetentionBounds { after: last, useful_after: last, is_scarce: true };
+        let release = JournalIn::Release { needs, lagging_match: None, checkpointed: last };
+        let mut outputs = Vec::new();
+        lane.step(
+            Now::default(),
+            &mut vec![JournalIn::TableDamaged(is_damaged), release],
+            &mut outputs,
+        );
+        let is_kept = |it: &LaneOutput| matches!(it, LaneOutput::Node(NodeIn::Released(at)) if at.index == Index::ZERO);
+        assert_eq!(outputs.iter().any(is_kept), is_damaged);
+    }
+}

@@ -145,7 +145,17 @@ impl Trial {
             }
             Advice::Export(words) => {
                 let salvageable = salvage(&self.cluster, &files, &self.work)?;
-                advice::export(&mut self.cluster, index, words, &salvageable)?;
+                match advice::export(&mut self.cluster, index, words, &salvageable) {
+                    // Record segments are unreadable without the table that lists their contents.
+                    Err(error)
+                        if self.case.kind == Kind::Table
+                            && salvageable.is_empty()
+                            && error.to_string().contains("no record is readable") =>
+                    {
+                        self.report.count("advice: export finds nothing without the table");
+                    }
+                    exported => exported?,
+                }
                 return Ok(None);
             }
             Advice::Recover(words) => {

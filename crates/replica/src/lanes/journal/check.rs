@@ -20,13 +20,29 @@ pub(super) struct Checks {
     uncovered_count: u64,
     detached: DetachedFiles,
     /// Whether the table is about to be rebuilt from the journal, so that nothing may be released.
-    pub(super) retains_all: bool,
+    retains_all: bool,
+    is_table_damaged: bool,
 }
 
 impl JournalLane {
     /// Supplies the contents of the files `identity` and `peers`, so that they can be repaired.
     pub(crate) fn set_small_files(&mut self, identity: Identity, peers: Directories) {
         (self.checks.identity, self.checks.peers) = (Some(identity), peers);
+    }
+
+    /// Records whether the table has damage that is not repaired yet.
+    pub(crate) fn set_table_damaged(&mut self, is_damaged: bool) {
+        self.checks.is_table_damaged = is_damaged;
+    }
+
+    /// Whether no entry may be released. A whole log may be the last copy of what a damaged table
+    /// has lost, and rebuilds the table unless a peer repairs it within the repair timeout.
+    pub(super) fn retains_all(&self) -> bool {
+        let is_whole = || {
+            self.journal.replacement(Index::ZERO).is_some()
+                && self.journal.damaged_until().is_none()
+        };
+        self.checks.retains_all || (self.checks.is_table_damaged && is_whole())
     }
 
     pub(super) fn check(

@@ -63,6 +63,8 @@ pub(super) struct Repair {
     /// The peers' requests to discard their tables.
     discard_requests: Verifications,
     reported: DamageStatus,
+    /// Whether the journal lane knows of damage to the table.
+    was_damaged: bool,
 }
 
 /// Blocks of the file `table` that are in use and damaged.
@@ -109,6 +111,7 @@ impl Repair {
             discard: Discard::default(),
             discard_requests: Verifications::default(),
             reported: DamageStatus::default(),
+            was_damaged: is_load_pending,
         }
     }
 
@@ -434,6 +437,11 @@ impl Repair {
         }
         self.report_lost(now, out);
         self.request_rebuild(storage, now, out);
+        let is_damaged =
+            self.is_load_pending || self.has_damaged_records() || self.blocks.is_some();
+        if std::mem::replace(&mut self.was_damaged, is_damaged) != is_damaged {
+            out.push(LaneOutput::Journal(JournalIn::TableDamaged(is_damaged)));
+        }
         let status = self.status(now);
         if std::mem::replace(&mut self.reported, status) != status {
             out.push(IntegrityEvent::Status(status).into());

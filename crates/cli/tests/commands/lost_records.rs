@@ -1,0 +1,51 @@
+//! A single server with a damaged value that has no copy.
+
+use std::fs;
+
+use crate::nodes::{Node, assert_fails, assert_succeeds, found, nodes};
+
+const SHORT_LOG: [&str; 2] =
+    ["--set=limits.journal-segment-size=128KiB", "--set=limits.retained-entries=2"];
+const ROOT: [&str; 2] = ["--user", "root:secret"];
+
+/// Flips one bit of a value in its record segment.
+fn damage(node: &Node, value: &str) {
+    for file in fs::read_dir(node.data.join("records")).unwrap() {
+        let path = file.unwrap().path();
+        let mut bytes = fs::read(&path).unwrap();
+        if let Some(at) = bytes.windows(value.len()).position(|it| it == value.as_bytes()) {
+            bytes[at] ^= 4;
+            return fs::write(path, bytes).unwrap();
+        }
+    }
+    panic!("no record segment has the value");
+}
+
+#[test]
+fn lost_value_fails_only_its_requests_and_is_hidden_from_anonymous_clients() {
+    let mut nodes = nodes("lost-records", 1);
+    found(&mut nodes, &SHORT_LOG);
+    let node = &mut nodes[0];
+    node.wait(&["status"], |it| it.contains("version"));
+    node.put("note", "precious");
+    let first_segment = node.data.join("journal/0000000000000001.seg");
+    node.wait_for(|| {
+        node.put("filler", &"x".repeat(70_000));
+        let is_moved = node.data.join("records").exists() && !first_segment.exists();
+        is_moved.then_some(()).ok_or_else(|| "the log is not released".to_owned())
+    });
+    assert_succeeds(&node.execute(&["user", "add", "root:secret"]), &[]);
+    assert_succeeds(&node.execute(&["auth", "enable"]), &[]);
+    node.kill();
+    damage(node, "precious");
+    node.start(&SHORT_LOG);
+    node.wait_for_text("lost record", || node.log());
+
+    let as_root = |arguments: &[&str]| node.execute(&[arguments, &ROOT].concat());
+    assert_succeeds(&as_root(&["get", "filler"]), &["xxx"]);
+    assert_fails(&as_root(&["del", "note", "--prev-kv"]), &["damaged"]);
+    for key in ["note", "other"] {
+        assert_fails(&node.execute(&["del", key, "--prev-kv"]), &["user name is empty"]);
+    }
+    assert_succeeds(&as_root(&["del", "note"]), &[]);
+}
