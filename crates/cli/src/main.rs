@@ -43,8 +43,8 @@ fn main() -> ExitCode {
     code
 }
 
-/// Formats an error with its causes. Advice about a data directory gets the directory's path, so that
-/// it can be copied.
+/// Formats an error with its causes. Advice about a data directory gets the directory's path, so
+/// that it can be copied.
 fn describe(error: &anyhow::Error) -> String {
     let text = format!("{error:#}");
     let Some(kvraft_bootstrap::Error::DataDir(path, _)) = error.downcast_ref() else { return text };

@@ -21,7 +21,7 @@ pub(crate) struct Damage {
     intact_count: Option<usize>,
 }
 
-/// A limit in `docs/reference/guarantees.md` that applies to a case.
+/// A limit or requirement in `docs/reference/guarantees.md` that excuses a case's lost writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Exemption {
     pub(crate) name: &'static str,

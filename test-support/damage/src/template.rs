@@ -127,7 +127,7 @@ fn keep_copies(cluster: &Cluster, count: usize) -> Result<()> {
     Ok(())
 }
 
-/// Checks that the template is what its setup says, and that a salvage of it yields every write.
+/// Checks that the template matches its setup, and that a salvage of it yields every write.
 fn verify(cluster: &Cluster, setup: Setup) -> Result<()> {
     for member in &cluster.members {
         let files = Files::read(&member.data)?;

@@ -225,9 +225,9 @@ fn damaged_journal_is_reported() {
     assert!(printed.contains("DAMAGED") && printed.contains(file), "{printed}");
     assert!(printed.contains("Put(key-9,value)"), "later entries are printed: {printed}");
 
-    // A single server has no peer to repair its journal from, so it exits instead of serving partial
-    // data. Destroy the table too: on a slow machine, the damaged entry may already be checkpointed
-    // there, and the server would not need the journal's copy.
+    // A single server has no peer to repair its journal from, so it exits instead of serving
+    // partial data. Destroy the table too: on a slow machine, the damaged entry may already be
+    // checkpointed there, and the server would not need the journal's copy.
     fs::write(data.join("table"), [0; 1000]).unwrap();
     let start = command(&data).output().unwrap();
     assert_eq!(start.status.code(), Some(1));

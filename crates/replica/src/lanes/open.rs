@@ -336,7 +336,7 @@ fn inspect_and_load(
     let Some(table) = inspection.table() else { return Ok((inspection, None)) };
     let machine = load_machine(table, options)?;
     if machine.is_loading() && inspection.is_only_member() {
-        // No peer will supply the damaged record, so the table is usable only if it loads without.
+        // No peer will supply the damaged record, so the table must load without it.
         Kv::load_past_damage(&table.reader().view()?, options.versions)?;
     }
     Ok((inspection, Some(machine)))

@@ -1,4 +1,4 @@
-//! Decides whether a server knows who may do what, and delays or rejects requests until it does.
+//! Decides whether a server knows its permissions, and delays or rejects requests until it does.
 //!
 //! The applied state alone cannot decide that. An early prefix of the log has no users, and looks
 //! as if authentication were disabled, although its keys may still be current.
@@ -67,7 +67,7 @@ pub enum UnknownCause {
     /// A damaged record keeps the state from loading, or the journal has lost entries.
     #[error("its data is damaged")]
     Damaged,
-    /// Only a quorum can tell whether an entry that restricts access is committed.
+    /// Only a quorum can decide whether an entry that restricts access is committed.
     #[error("its log ends with a change to authentication that may be committed")]
     UndecidedChange,
 }
@@ -210,7 +210,7 @@ impl PermissionGate {
         *self != before
     }
 
-    /// Whether the process has stood still for so long that its leader may have moved on.
+    /// Whether the process was paused for so long that its state may be outdated.
     fn was_paused(&self, now: Instant) -> bool {
         self.observed.leader != Leader::None && now > self.observed_at + self.election_timeout
     }

@@ -1,8 +1,8 @@
 //! Damages a single server, or all members alike, and acts as their operator.
 //!
-//! No quorum survives such damage, so it would end a run. A trial therefore uses copies of the disks
-//! at the end of the run. It writes its own keys, cuts the power, damages one kind of file on every
-//! disk, and starts the servers twice. If they do not serve, it puts the files back.
+//! No quorum survives such damage, so it would end a run. A trial therefore uses copies of the
+//! disks at the end of the run. It writes its own keys, cuts the power, damages one kind of file on
+//! every disk, and starts the servers twice. If they do not serve, it puts the files back.
 //!
 //! Invariants:
 //! - a read returns the acknowledged value, or fails;
@@ -39,8 +39,8 @@ pub(super) const COUNTERS: &[&str] = &[ALONE, ALIKE, PUT_BACK];
 /// One in this many runs has a trial, because it costs as much as a short run.
 const ONE_IN: u64 = 3;
 
-/// The keys are written in this many rounds, with checkpoints in between, so that some are in record
-/// segments, some in the table, and some only in the journal.
+/// The keys are written in this many rounds, with checkpoints in between, so that some are in
+/// record segments, some in the table, and some only in the journal.
 const ROUND_COUNT: u64 = 3;
 
 type Tried<T = ()> = Result<T, Box<dyn Error>>;

@@ -19,9 +19,9 @@
 //! Recovery for Consensus-Based Storage", FAST 2018.
 //!
 //! A truncated or stopped log continues in a new segment, whose header states which earlier batches
-//! are valid. Thus nothing is overwritten, and a crash during recovery changes nothing. After damage,
-//! that segment waits for the first write, which only a peer causes. Until then, putting an intact
-//! file back restores the log.
+//! are valid. Thus nothing is overwritten, and a crash during recovery changes nothing. After
+//! damage, that segment waits for the first write, which only a peer causes. Until then, putting an
+//! intact file back restores the log.
 
 use kvraft_base::{Disk, DiskError, HardState, Index, Members, Position};
 

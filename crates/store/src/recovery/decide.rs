@@ -1,5 +1,7 @@
 //! The decision of a start, as one table. It reads and writes nothing.
 //!
+//! "Starting" in `docs/internals/storage.md` describes the same decision in words.
+//!
 //! Invariants:
 //! - a server that has lost data starts only if a peer can restore that data, or its own log does;
 //! - a plan destroys data only with the [`Replacement`] that it holds.
@@ -11,9 +13,9 @@ use crate::directory::replacement::Replacement;
 pub(super) enum Log {
     /// It has every entry since the first, so it replaces any table.
     Whole(Replacement),
-    /// It has every entry that it has not released.
+    /// It has released its first entries, and has lost none of the others.
     Complete,
-    /// Damage has destroyed entries, or may have. No vote can be repeated.
+    /// Damage has destroyed entries, or may have. The server still cannot vote twice in a term.
     Damaged,
     /// Its newest segment is missing, truncated or erased, so a vote may be lost too.
     EndLost,
@@ -22,11 +24,11 @@ pub(super) enum Log {
 /// The state of the table, relative to the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
-    /// The log continues it. With the proof, the two hold everything, so the record files that the
-    /// table does not list are leftovers.
+    /// It ends within the log. With the proof, the two hold all data, so the record segments that
+    /// the table does not list are leftovers.
     Continued(Option<Replacement>),
-    /// The log continues it, but it lists missing record segments, while others are not listed.
-    /// It is probably an old copy.
+    /// It ends within the log, but lists missing record segments and omits existing ones. It is
+    /// probably an old copy.
     Mismatched,
     /// It is missing, corrupt or unreadable.
     Unusable,
@@ -42,12 +44,12 @@ pub(super) enum State {
     Ahead,
 }
 
-/// The source that makes up for lost data.
+/// The source that can restore lost data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fallback {
     /// Other members exist, or may exist.
     Peers,
-    /// No other member can restore this server's data.
+    /// The server is alone: no other voter can restore its data.
     Nothing,
     /// An operator runs an offline command that accepts a shorter log.
     Operator,
@@ -56,7 +58,7 @@ pub(super) enum Fallback {
 /// The outcome of a start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Plan {
-    /// Use the table and the log. With the proof, also delete leftover record files.
+    /// Use the table and the log. With the proof, also delete leftover record segments.
     Start(Option<Replacement>),
     /// Use the log, and leave the table unchanged until a snapshot replaces it.
     AwaitSnapshot,
@@ -64,8 +66,8 @@ pub(super) enum Plan {
     CompleteInstall,
     /// Continue with an empty log after the table.
     RestartLog,
-    /// Set the table aside, and create an empty one. With the proof, delete the table if there is
-    /// no space for both.
+    /// Set the table aside, and create an empty one for the log or a snapshot to fill. With the
+    /// proof, delete the old table if there is no space for both.
     Rebuild(Option<Replacement>),
     /// Fail, and change nothing.
     Refuse(Refusal),
@@ -74,12 +76,18 @@ pub(super) enum Plan {
 /// The loss that prevents a start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Refusal {
+    /// The log may have lost entries or a vote.
     Log,
+    /// The table is unusable or outdated, and cannot be rebuilt.
     Table,
+    /// The entries between the table and the log are missing.
     Gap,
 }
 
 /// Chooses the plan. The first row that matches applies.
+///
+/// The four groups of rows cover, in order: a table that the log rebuilds, a loss that prevents
+/// the start, a loss that peers restore or the operator accepts, and a usable table.
 #[rustfmt::skip]
 pub(super) fn decide(log: Log, state: State, fallback: Fallback) -> Plan {
     use self::{Fallback::*, Log::*, Plan::*, State::*};

@@ -114,7 +114,7 @@ fn inspect_table(disk: &dyn Disk, options: &Options) -> Result<Result<Table, Dam
     }
 }
 
-/// The damage that an earlier process has recorded, unless the operator has put an intact file back.
+/// The damage that an earlier process has recorded, unless an intact file was put back since.
 fn remaining_damage(disk: &dyn Disk, table: &Table) -> Result<Option<Damage>, OpenError> {
     let Some(marked) = marked_damage(disk)? else { return Ok(None) };
     let is_gone = marked.is_verifiable && table.has_intact_blocks();

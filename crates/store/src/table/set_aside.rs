@@ -22,7 +22,7 @@ use crate::{
 
 const EXTENSION: &str = "damaged";
 
-/// Bounds the space that a disk takes if it damages each new table before a peer has filled it.
+/// Bounds the space used if a disk damages each new table before a peer has filled it.
 const TABLE_COUNT_MAX: usize = 16;
 
 /// The position of a table in the order of all tables that a directory has had.
@@ -219,7 +219,7 @@ pub(crate) fn replace_table(
         }
         (Err(error), _) => return Err(error.into()),
     };
-    // The markers go while there is no table, which is as good as a marker.
+    // A missing table also causes a rebuild, so the markers can be removed now.
     clear_damage_markers(disk)?;
     publish_temp(disk)?;
     Ok(path)

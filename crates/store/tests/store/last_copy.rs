@@ -1,4 +1,4 @@
-//! A start on files that do not match destroys nothing, so putting the right ones back restores all.
+//! A start on files that do not match destroys nothing, so the right ones restore all data.
 
 use kvraft_base::{Disk as _, Entry, Index, MemberId, Members, TableId};
 use kvraft_simdisk::SimDisk;

@@ -36,7 +36,7 @@ struct Suspended {
     index: Option<Index>,
     /// When the kept records expire. After a restart, it is `None` until the lane's first step.
     until: Option<Instant>,
-    /// The proof that a peer has these records. After a restart, it is `None` until a chunk arrives.
+    /// The proof that a peer has these records. `None` after a restart, until a chunk arrives.
     replacement: Option<Replacement>,
 }
 

@@ -20,8 +20,8 @@ pub(super) struct Storage {
     /// The cluster versions that this build can load.
     pub(super) versions: Versions,
     pub(super) table: Table,
-    /// Whether the table ends before the log begins. It may be an old copy that lists only a part of
-    /// the record segments, so upkeep must not change them.
+    /// Whether the table ends before the log begins. It may be an old copy that lists only a part
+    /// of the record segments, so upkeep must not change them.
     pub(super) awaits_snapshot: bool,
     /// The proof that the log, after this table, has lost no entry.
     pub(super) log_replacement: Option<Replacement>,
@@ -33,7 +33,8 @@ pub(super) struct Storage {
     /// The space in use that merges of the index have added, and will free when they delete their
     /// inputs. It does not count towards the quota.
     pub(super) merge_bytes: u64,
-    /// The space of the compacted revision's tombstones. It does not count towards the quota either.
+    /// The space of the compacted revision's tombstones. It does not count towards the quota
+    /// either.
     pub(super) tombstones_bytes: u64,
     /// The last reports to the node.
     was_over_quota: bool,

@@ -58,13 +58,13 @@ pub(super) fn may_restrict(entry: &Entry, is_enabled: bool) -> bool {
         | AuthRequest::AddRole { .. }
         | AuthRequest::GrantRole { .. } => false,
         // Disabling revokes all tokens, and a grant can replace a wider one for the same keys.
+        // An anonymous change will be denied, so it must not lock out the operator.
         AuthRequest::Disable
         | AuthRequest::GrantPermission { .. }
         | AuthRequest::DeleteUser { .. }
         | AuthRequest::ChangePassword { .. }
         | AuthRequest::RevokeRole { .. }
         | AuthRequest::DeleteRole { .. }
-        // An anonymous change will be denied, so it must not lock out the operator.
         | AuthRequest::RevokePermission { .. } => is_enabled && !command.user.is_empty(),
     }
 }

@@ -93,8 +93,8 @@ impl Service {
         loop {
             let gate = self.gate().wait_for(|gate| gate.wanted_read().is_some()).await;
             let query = Box::new(cheapest_query());
-            // A denial confirms the state as well as a result does, so the read needs no user. It is
-            // urgent, because keep-alives wait for it.
+            // A denial confirms the state as well as a result does, so the read needs no user. It
+            // is urgent, because keep-alives wait for it.
             let read = self.submit_query(Urgency::Urgent, query, true, self.0.request_timeout);
             match (read.await, gate.wanted_read()) {
                 (Ok(_), Some(round)) => self.gate().update(|gate| gate.on_caught_up(round)),

@@ -115,7 +115,7 @@ impl Harm {
     }
 }
 
-/// Picks a byte that is not zero, because most of a file is unused. Prefers the first and last ones.
+/// Picks a non-zero byte, because most of a file is unused. Prefers the first and last ones.
 fn choose_offset(bytes: &[u8], prng: &mut Prng) -> Option<usize> {
     let used: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
     let edge = used.len().min(SECTOR_SIZE_BYTES / 4);
